@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -133,7 +133,7 @@ pub(super) struct SharedState {
     name: String,
     endpoints: Vec<Address>,
     local_node: Option<LocalNode>,
-    pool: Pool,
+    pub(super) pool: Pool,
     congestion: CongestionControl,
     map: ArcSwap<ClusterMap>,
     hints: Mutex<RoutingHints>,
@@ -358,11 +358,23 @@ impl Cluster {
     }
 
     /// Like [`Cluster::call`], and also returns the trailer of the response.
-    pub(super) async fn exchange(
+    pub(super) fn exchange(
         &self,
         node: NodeId,
         body: request::Body,
         within: Duration,
+    ) -> impl Future<Output = Result<(reply::Body, ReplyTrailer), AttemptError>> {
+        self.exchange_tracked(node, body, within, None)
+    }
+
+    /// Like [`Cluster::exchange`], for a caller that may stop waiting. Sets `is_sent` before the request can reach a
+    /// remote member.
+    pub(super) async fn exchange_tracked(
+        &self,
+        node: NodeId,
+        body: request::Body,
+        within: Duration,
+        is_sent: Option<&AtomicBool>,
     ) -> Result<(reply::Body, ReplyTrailer), AttemptError> {
         if let Some(Delegation { authorizer, .. }) = self.delegation.as_deref() {
             authorizer.authorize(&body).map_err(|refusal| AttemptError::Failure(node, refusal))?;
@@ -375,7 +387,7 @@ impl Cluster {
             (permit, sent_at) = (Some(acquired.ok_or_else(|| self.held_back(node, within))?), Instant::now());
         }
         let left = end.saturating_duration_since(sent_at);
-        let response = self.send_now(node, body, left, end).await;
+        let response = self.send_now(node, body, left, end, is_sent).await;
         let full_attempt = self.timeout.min(Duration::from_millis(ATTEMPT_MS));
         let was_late = left < full_attempt / 2;
         match (flow, &response) {
@@ -405,6 +417,7 @@ impl Cluster {
         body: request::Body,
         within: Duration,
         end: Instant,
+        is_sent: Option<&AtomicBool>,
     ) -> Result<(reply::Body, ReplyTrailer), AttemptError> {
         let relay = self.local_node.as_ref().and_then(|local_node| local_node.member.relay_to(node));
         let path = CallPath { target: node, relay };
@@ -448,6 +461,9 @@ impl Cluster {
         };
         let left = end.saturating_duration_since(Instant::now());
         let request = self.encode(self.build_request(body, left));
+        if let Some(is_sent) = is_sent {
+            is_sent.store(true, Ordering::Relaxed);
+        }
         match timeout_at(end, path.call(&caller, kind::CLIENT_REQUEST, request, left)).await {
             Err(_) => Err(self.mark_suspect(node, AttemptError::Lost(no_response(within)))),
             Ok(Err(source @ CallError::Lost(_))) => {

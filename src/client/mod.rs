@@ -160,6 +160,7 @@ mod retry;
 mod cert_renewal;
 pub mod local_node;
 mod cluster;
+mod failover;
 mod routing;
 mod write;
 mod kv;

@@ -6,15 +6,16 @@
 //! respond to their last request ("suspect").
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 use super::error::Cause;
-use nodenomad_model::id::NodeId;
+use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::fair_semaphore::FairSemaphore;
 use nodenomad_net::rpc::{Caller, ServeLimits};
@@ -44,6 +45,10 @@ struct Slot {
     ready: Mutex<Option<Caller>>,
     suspect: AtomicBool,
     last_response_at: Mutex<Option<Instant>>,
+    /// How long it took to open the connection, which is at least two round trips.
+    connect_time: Mutex<Duration>,
+    /// For each shard with requests that this member leaves unanswered: the next leader, once it is known.
+    successors: Mutex<BTreeMap<ShardId, Weak<OnceCell<NodeId>>>>,
     /// Number of completed connection attempts.
     attempts: AtomicU64,
     /// Held during a connection attempt. Contains the error of the last attempt, if it failed.
@@ -127,6 +132,24 @@ impl Pool {
             .is_some_and(|last_response_at| last_response_at.elapsed() < within)
     }
 
+    /// How long it took to open the last connection to a member.
+    pub(super) fn connect_time(&self, node: NodeId) -> Duration {
+        *self.slot(node).connect_time.lock()
+    }
+
+    /// The cell in which all requests that wait for `node` receive its successor as the leader of `shard`.
+    pub(super) fn successor(&self, node: NodeId, shard: ShardId) -> Arc<OnceCell<NodeId>> {
+        let slot = self.slot(node);
+        let mut successors = slot.successors.lock();
+        if let Some(successor) = successors.get(&shard).and_then(Weak::upgrade) {
+            return successor;
+        }
+        successors.retain(|_, successor| successor.strong_count() > 0);
+        let successor = Arc::new(OnceCell::new());
+        successors.insert(shard, Arc::downgrade(&successor));
+        successor
+    }
+
     /// Drops the connections to all members for which `wanted` returns `false`.
     pub(super) fn retain(&self, wanted: impl Fn(NodeId) -> bool) {
         self.slots.lock().retain(|node, _| wanted(*node));
@@ -137,6 +160,7 @@ impl Pool {
     }
 
     async fn open(&self, address: &Address, expect: Option<NodeId>) -> Result<(Peer, Caller), Cause> {
+        let begin = Instant::now();
         let connect = self.transport.connect(address, Class::Client, expect);
         let connection = connect
             .await
@@ -145,6 +169,9 @@ impl Pool {
         let caller = Caller::open(connection, self.exec)
             .await
             .map_err(|source| Cause::Open { address: address.clone(), source: Arc::new(source) })?;
+        if let Peer::Node(node) = &peer {
+            *self.slot(*node).connect_time.lock() = begin.elapsed();
+        }
         Ok((peer, caller))
     }
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use super::cluster::Cluster;
 use super::error::Error;
+use super::failover::Attempt;
 use super::map::{ClusterMap, Route};
 use super::retry::{AttemptError, Retry, RetryAction};
 use nodenomad_model::id::{NodeId, ShardId};
@@ -58,7 +59,9 @@ impl Cluster {
             // can be retried on another member.
             let is_brief = self.is_suspect(node) && retry.is_idempotent();
             let within = if is_brief { within / SUSPECT_TIMEOUT_DIVISOR } else { within };
-            match self.exchange(node, make(&route), within).await {
+            let attempt = Attempt { node, shard: route.shard, within };
+            let response = self.exchange_or_fail_over(attempt, make(&route), retry).await;
+            match response {
                 Ok((body, trailer)) => {
                     if choice == ReplicaChoice::Leader {
                         self.set_leader(route.shard, node);
@@ -131,8 +134,10 @@ impl Cluster {
                 self.prepare_retry(retry, None, next).await;
                 continue;
             };
-            match self.call(node, body.clone(), within).await {
-                Ok(body) => return Ok((node, body)),
+            let attempt = Attempt { node, shard: self.shard_near(near), within };
+            let response = self.exchange_or_fail_over(attempt, body.clone(), retry).await;
+            match response {
+                Ok((body, _)) => return Ok((node, body)),
                 Err(error) => {
                     let next = retry.on_error(error)?;
                     tracing::debug!(%node, why = %retry.last_cause, misses = retry.failed_attempts, "request attempt failed");

@@ -141,6 +141,10 @@ pub const STRICT_READS_SINCE: ClusterVersion = ClusterVersion(4);
 #[doc(hidden)]
 pub const RELAY_SINCE: ClusterVersion = ClusterVersion(4);
 
+/// From this version on, voters hold early elections, and clients can wait for the successor of a failed leader.
+#[doc(hidden)]
+pub const FAILOVER_SINCE: ClusterVersion = ClusterVersion(4);
+
 /// A cluster version, which determines the behavior and the formats that all members use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterVersion(pub u32);

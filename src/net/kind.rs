@@ -51,6 +51,9 @@ pub const RELAY: u16 = 54;
 /// A call that a member forwards: `RelayedCall`, answered with `RelayReply`.
 #[doc(hidden)]
 pub const RELAYED: u16 = 55;
+/// Waits for the successor of a failed leader: `AwaitLeader`, answered with `AwaitLeaderReply`.
+#[doc(hidden)]
+pub const AWAIT_LEADER: u16 = 45;
 
 /// The kinds that the first release does not support. A node sends them only to peers that have advertised
 /// them.
@@ -130,6 +133,13 @@ pub const RULES: &[Rule] = &[
     rule(AWAIT_METADATA, "AWAIT_METADATA", RpcShape::Call, AllowedCallers::Members, BETWEEN_MEMBERS),
     rule(RELAY, "RELAY", RpcShape::Call, AllowedCallers::Members, RELAYED_CLASSES),
     rule(RELAYED, "RELAYED", RpcShape::Call, AllowedCallers::Members, RELAYED_CLASSES),
+    rule(
+        AWAIT_LEADER,
+        "AWAIT_LEADER",
+        RpcShape::Call,
+        AllowedCallers::Known,
+        &[Class::Control, Class::Client],
+    ),
 ];
 
 const fn rule(
@@ -242,6 +252,9 @@ mod tests {
             "Call RELAYED on Control by node n1",
             "Call RELAYED on Append by node n1",
             "Call RELAYED on Client by node n1",
+            "Call AWAIT_LEADER on Control by node n1",
+            "Call AWAIT_LEADER on Client by node n1",
+            "Call AWAIT_LEADER on Client by client ann",
         ];
         assert_eq!(allowed, expected);
     }

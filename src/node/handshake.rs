@@ -35,6 +35,7 @@ use nodenomad_net::wire::{self, NodeHeartbeat, NodeHeartbeatReply};
 
 use super::incarnation::IncarnationTracker;
 use super::member::StopReason;
+use super::suspicion::Suspicions;
 
 /// Builds this node's handshake messages and evaluates those of its peers. Clones share their state and are
 /// cheap.
@@ -46,6 +47,7 @@ struct Shared {
     incarnation: u64,
     incarnations: Arc<IncarnationTracker>,
     stopped: watch::Sender<Option<StopReason>>,
+    suspicions: Suspicions,
 }
 
 impl NodeHandshake {
@@ -54,7 +56,13 @@ impl NodeHandshake {
         incarnations: Arc<IncarnationTracker>,
         stopped: watch::Sender<Option<StopReason>>,
     ) -> NodeHandshake {
-        NodeHandshake(Arc::new(Shared { incarnation: incarnation.max(1), incarnations, stopped }))
+        let suspicions = Suspicions::default();
+        NodeHandshake(Arc::new(Shared { incarnation: incarnation.max(1), incarnations, stopped, suspicions }))
+    }
+
+    /// The evidence of failures, to which handshakes and heartbeats contribute.
+    pub fn suspicions(&self) -> &Suspicions {
+        &self.0.suspicions
     }
 
     /// The ID that distinguishes this process from earlier ones. Never 0.
@@ -149,6 +157,7 @@ impl NodeHandshake {
 impl PeerHandshake for NodeHandshake {
     fn greet<'a>(&'a self, node: NodeId, caller: &'a Caller) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
+            self.0.suspicions.record_address(node, caller.connection().remote_addr());
             let response = caller.call(kind::PULSE, self.heartbeat_for(node).encode_to_vec().into()).await;
             let reply = NodeHeartbeatReply::decode(response.map_err(|error| error.to_string())?);
             let reply = reply.map_err(|error| error.to_string())?;

@@ -12,6 +12,7 @@
 //! | replication | [`raft`]; a [`replica`] combines Raft, log and store for one shard; [`shards`] holds all replicas of the node |
 //! | memory and disk space | [`flusher`], [`compactor`], [`space_reclaimer`], [`file_space`], [`disk_space`] |
 //! | failure handling | [`stall`] detects a hung disk, [`file_check`] deleted files, and [`scrubber`] corrupt files; [`quorum`] detects an isolated leader; [`handover`] transfers leadership; [`relay`] routes calls around a broken link |
+//! | failover | [`suspicion`] detects failed nodes; [`failover`] replaces their leaders before Raft's timeouts expire |
 //! | idle shards | [`node_heartbeat`]: idle Raft groups sleep, and node heartbeats replace their heartbeats |
 //! | the whole cluster | [`meta`]: cluster metadata and the controller that runs on its leader; [`early_reports`] tells it when a migration can continue |
 //! | becoming a member | [`enrollment`] initializes a directory; [`formation`] finds or founds a cluster from a list of peers |
@@ -59,6 +60,7 @@ pub mod slow_log;
 pub mod disk_space;
 pub mod file_space;
 pub mod incarnation;
+pub mod suspicion;
 pub mod handshake;
 pub mod stall;
 pub mod quorum;
@@ -77,6 +79,7 @@ pub mod space_reclaimer;
 pub mod flusher;
 pub mod compactor;
 pub mod scrubber;
+pub mod failover;
 pub mod txn;
 pub mod change_feed;
 pub mod recent_clients;

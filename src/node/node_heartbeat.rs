@@ -357,6 +357,7 @@ impl NodeHeartbeats {
     /// Records the incarnation in a message from a node. The message identifies the process, but does not
     /// prove that the node can receive.
     async fn observe_incarnation(&self, from: NodeId, incarnation: u64) {
+        self.0.handshake.suspicions().record_message(from, incarnation);
         let before = {
             let mut peer = self.0.peer_states.lock();
             if peer.len() >= NODES_MAX && !peer.contains_key(&from) {

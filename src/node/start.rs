@@ -38,6 +38,7 @@ use super::compactor::Compactor;
 use super::disk_space::DiskSpace;
 use super::early_reports;
 use super::file_check::FileCheck;
+use super::failover::{Failover, FailoverDeps};
 use super::file_space;
 use super::flusher::{FlushMetrics, Flusher};
 use super::formation::agent::{AgentDeps, FormationAgent};
@@ -299,7 +300,18 @@ fn prepare_requests(
     });
     let relays = Relays::new(deps.member.node, heartbeats.clone());
     deps.exec.spawn(relays.clone().run(view.clone(), peers.clone()));
+    let failover = FailoverDeps {
+        node: deps.member.node,
+        shards: shards.clone(),
+        view: view.clone(),
+        peers: peers.clone(),
+        handshake: handshake.clone(),
+        exec: deps.exec,
+        stop: stop.clone(),
+    };
+    let failover = Failover::start(failover, &*deps.transport);
     let transactions = TxnCoordinator::new(TransactionDeps {
+        failover: failover.clone(),
         node: deps.member.node,
         shards: shards.clone(),
         view: view.clone(),
@@ -366,6 +378,7 @@ fn prepare_requests(
         messages: Arc::new(build_pubsub(deps, opened, view, relays.clone())),
         relays,
         transactions,
+        failover,
         sign_in: Authenticator::new(view.watch(), clock.clone(), deps.exec),
         audit: AuditLog::new(deps.member.node, clock.clone(), deps.disk.clone(), deps.exec),
         history: Arc::new(HistoryReader::new(deps.disk.clone(), deps.exec)),

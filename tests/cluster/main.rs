@@ -18,6 +18,7 @@ mod data_jobs;
 mod data_types;
 mod disk;
 mod expelled;
+mod failover;
 mod faults;
 mod feed;
 mod formation;

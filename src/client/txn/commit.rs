@@ -26,6 +26,7 @@ use super::Txn;
 use super::draft::Draft;
 use crate::cluster::Cluster;
 use crate::error::{Cause, Error};
+use crate::failover::Attempt;
 use crate::kv::{Client, unexpected_response};
 use crate::retry::{AttemptError, Retry, RetryAction, RetryKind};
 use crate::session::Ticket;
@@ -34,6 +35,7 @@ use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::{TransactionName, TxnId, span_of};
 use nodenomad_model::wire::{self, Identity, Outcome, Transaction, outcome};
+use nodenomad_net::trailer::ReplyTrailer;
 use nodenomad_net::wire::{
     CommitRequest, FailureCode, MapRequest, OutcomeReply, OutcomeRequest, OutcomeState, ReadTimestampRequest,
     reply, request,
@@ -338,11 +340,13 @@ impl Cluster {
             let attempt_error = match self.nearest(Some(&finalized.primary), retry.turn) {
                 None => AttemptError::Unsent(Cause::NoRoute),
                 Some(node) => {
+                    let within = if again { within } else { retry.long_attempt()? };
+                    let attempt = Attempt { node, shard: self.shard_near(Some(&finalized.primary)), within };
                     let response = match again {
-                        true => self.call(node, body, within).await,
-                        false => self.call_while_alive(node, body, retry.long_attempt()?).await,
+                        true => self.exchange_or_fail_over(attempt, body, retry).await,
+                        false => self.exchange_while_alive(attempt, body, retry).await,
                     };
-                    match response {
+                    match response.map(|(body, _)| body) {
                         Ok(reply::Body::Commit(outcome)) => {
                             match self.interpret_commit_outcome(node, outcome) {
                                 Ok(Ok(CommitResult::Aborted)) => {
@@ -407,14 +411,14 @@ impl Cluster {
 
     /// Sends a request and waits as long as the member responds to liveness probes. A commit can take a long
     /// time, and querying its outcome too early would abort it.
-    async fn call_while_alive(
+    async fn exchange_while_alive(
         &self,
-        node: NodeId,
+        attempt: Attempt,
         body: request::Body,
-        within: Duration,
-    ) -> Result<reply::Body, AttemptError> {
+        retry: &Retry,
+    ) -> Result<(reply::Body, ReplyTrailer), AttemptError> {
         let probe_interval = Duration::from_millis(PROBE_INTERVAL_MS);
-        let mut response = std::pin::pin!(self.call(node, body, within));
+        let mut response = std::pin::pin!(self.exchange_or_fail_over(attempt, body, retry));
         loop {
             tokio::select! {
                 biased;
@@ -425,7 +429,7 @@ impl Cluster {
             tokio::select! {
                 biased;
                 response = &mut response => return response,
-                probe = self.call(node, probe, probe_interval) => {
+                probe = self.call(attempt.node, probe, probe_interval) => {
                     if let Err(AttemptError::Lost(cause) | AttemptError::Unsent(cause)) = probe {
                         return Err(AttemptError::Lost(cause));
                     }

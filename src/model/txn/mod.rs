@@ -41,7 +41,8 @@
 //! - *An expired lock* is one older than [`LOCK_LIMIT_MS`]. A request that encounters it sends `Abort` to the
 //!   primary and resolves the lock according to the response. A large transaction may need more time, so its
 //!   coordinator sends heartbeats to the primary, and the transaction is not aborted while they arrive.
-//!   Heartbeats are kept only in memory; losing one costs a retry.
+//!   Heartbeats are kept only in memory; losing one costs a retry. A writer sends `Abort` sooner if the
+//!   coordinator seems to have failed.
 //!
 //! ## Durability and crash recovery
 //!

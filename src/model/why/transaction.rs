@@ -126,7 +126,7 @@ impl TxnFacts {
             }
             Some(AbortReason::Condition) => "the condition of a write did not hold".to_owned(),
             Some(AbortReason::Silent) => format!(
-                "its coordinator had not responded for {} s. A retry may succeed",
+                "its coordinator had failed, or had not responded for {} s. A retry may succeed",
                 LOCK_LIMIT_MS / 1000
             ),
             Some(AbortReason::Unreachable) => {

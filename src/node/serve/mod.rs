@@ -86,6 +86,7 @@ use super::authentication::Authenticator;
 use super::clock::{Clock, TimeReport};
 use super::disk::Disk;
 use super::disk_space::DiskSpace;
+use super::failover::Failover;
 use super::formation::agent::FormationAgent;
 use super::handshake::NodeHandshake;
 use super::history::HistoryReader;
@@ -144,6 +145,7 @@ pub struct NodeRequestHandler {
     pub recent_clients: Arc<RecentClients>,
     pub messages: Arc<PubSub>,
     pub transactions: TxnCoordinator,
+    pub failover: Failover,
     pub sign_in: Authenticator,
     pub audit: Arc<AuditLog>,
     pub history: Arc<HistoryReader>,
@@ -241,6 +243,7 @@ impl NodeRequestHandler {
             kind::AWAIT_METADATA => encode(&Box::pin(self.serve_await_metadata(body)).await),
             kind::RELAY => Box::pin(self.serve_relay(from, body)).await,
             kind::RELAYED => self.serve_relayed(from, body).await,
+            kind::AWAIT_LEADER => encode(&Box::pin(self.failover.handle_await_leader(body)).await),
             _ => unreachable!("call kind {kind} is allowed but has no handler"),
         }
     }

@@ -121,7 +121,8 @@ impl NodeRequestHandler {
         };
         let leader_alive =
             replica.group.leadership().node.is_some_and(|leader| self.heartbeats.is_alive(leader));
-        let response = replica.group.handle_vote_request(request, message.pre_vote, leader_alive).await;
+        let response =
+            self.failover.handle_vote_request(&replica.group, request, message.pre_vote, leader_alive).await;
         let response = response.map_err(|error| refused(PeerFailureCode::PeerFailed, error))?;
         Ok(wire::BallotReply {
             vote: Some(vote_to_wire(&response.vote)),

@@ -3,21 +3,27 @@
 //! Guarantees: the locks of a decided transaction are resolved instead of blocking a request. A transaction
 //! whose coordinator has been silent for [`LOCK_LIMIT_MS`] is aborted on its primary shard, unless it is
 //! already decided there.
+//!
+//! A lock does not name its coordinator. If a member has failed since a lock was taken, a waiting writer therefore asks
+//! all members, and aborts the transaction at once if none of the remaining ones coordinates it. The first `Decide` or
+//! `Abort` wins, so a wrong suspicion costs only a retry.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::replica::Replica;
 use nodenomad_model::evaluate::{LockHolder, access_kind, committed_at, part_of};
+use nodenomad_model::id::NodeId;
 use nodenomad_model::key::Key;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::{KeyAccess, LOCK_LIMIT_MS, TxnId, UnresolvedParts, range_of};
 use nodenomad_model::wire::{self, Outcome, Refusal, Step, outcome, step};
 use nodenomad_net::fault::{Bug, Knob, knob, planted};
-use nodenomad_net::wire::{OutcomeState, TxnStatusRequest};
+use nodenomad_net::wire::{OutcomeState, StepRequest, TxnStatusRequest, step_reply, step_request};
 
 use super::TxnCoordinator;
 use super::route::RouteError;
@@ -34,6 +40,10 @@ const RANGE_MOVE_BACKOFF: Duration = Duration::from_millis(5);
 /// How often a waiting request asks the primary shard for the status of the lock holder. This helps only
 /// after a failure; normally the coordinator resolves the lock.
 const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The age from which a lock can be checked for a missing coordinator. Most locks are released much sooner.
+const ORPHAN_AGE_MIN: Duration = Duration::from_millis(100);
+/// How long a member has to say whether it coordinates a transaction.
+const COORDINATOR_TIMEOUT: Duration = Duration::from_millis(400);
 /// How often leaders scan for old locks, and for commit records whose locks are not known to be resolved.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of transactions that one sweep handles in a shard.
@@ -66,12 +76,16 @@ impl TxnCoordinator {
             heartbeat: false,
         };
         let status = self.request_status(query, deadline).await?;
+        // Reads at a timestamp do not wait for an undecided transaction.
+        let is_waiting = at.is_none() && status.state() == OutcomeState::OutcomeUndecided;
+        let is_abandoned = !status.has_heartbeat
+            && (self.is_old(holder.since) || is_waiting && Box::pin(self.is_orphan(holder)).await);
         let committed_at = match status.state() {
             OutcomeState::OutcomeCommitted => Some(Timestamp(status.committed_at)),
             // A committed transaction's record is pruned only after all its locks are resolved, so an unknown
             // transaction with a lock is aborted.
             OutcomeState::OutcomeAborted | OutcomeState::OutcomeUnknown => None,
-            _ if self.is_old(holder.since) && !status.has_heartbeat => {
+            _ if is_abandoned => {
                 let ended = committed_at(&self.abort(holder.id, &holder.home, deadline).await?);
                 if ended.is_none() {
                     self.traces.record_abandoned(holder.id);
@@ -82,6 +96,31 @@ impl TxnCoordinator {
         };
         self.resolve_local(replica, holder.id, committed_at).await?;
         Ok(LockStatus::Resolved { committed_at })
+    }
+
+    /// Whether a member has failed since the lock was taken, and no other member coordinates its transaction.
+    async fn is_orphan(&self, holder: &LockHolder) -> bool {
+        let age = Duration::from_millis(self.deps.clock.peek().ms().saturating_sub(holder.since.ms()));
+        if age < ORPHAN_AGE_MIN || !self.deps.failover.suspicions().may_any_have_failed(age) {
+            return false;
+        }
+        let members: Vec<NodeId> = self.deps.view.current().map.members().map(|node| node.id).collect();
+        let answers = join_all(members.into_iter().map(|node| self.may_coordinate(node, holder.id))).await;
+        !answers.contains(&true)
+    }
+
+    /// Returns false if `node` has failed, or says that it does not coordinate the transaction.
+    async fn may_coordinate(&self, node: NodeId, id: TxnId) -> bool {
+        let body = Some(step_request::Body::Trace(id.to_wire()));
+        let request = StepRequest { shard: 0, timeout_ms: COORDINATOR_TIMEOUT.as_millis() as u32, body };
+        let lifetime = Duration::from_millis(LOCK_LIMIT_MS);
+        let give_up = async {
+            let _ = timeout(COORDINATOR_TIMEOUT, self.deps.failover.wait_until_failed(node, lifetime)).await;
+        };
+        match self.send_until(node, request, give_up).await.map(|reply| reply.body) {
+            Ok(Some(step_reply::Body::Trace(trace))) => trace.carried_out,
+            _ => !self.deps.failover.suspicions().has_failed(node, lifetime),
+        }
     }
 
     /// Waits until a conflicting transaction has released its locks. Returns false on timeout.

@@ -15,7 +15,10 @@
 //! - The timestamp of a fresh snapshot is at or above every acknowledged write: guarded by
 //!   `cluster::transactions::a_snapshot_sees_all_that_was_acknowledged`.
 //! - The locks of a crashed coordinator are released promptly: guarded by
-//!   `cluster::transactions::locks_of_a_crashed_coordinator_are_resolved_soon_and_consistently`.
+//!   `cluster::transactions::locks_of_a_crashed_coordinator_are_resolved_soon_and_consistently`,
+//!   `cluster::failover::writer_does_not_wait_for_the_locks_of_a_failed_coordinator`.
+//! - The failure of another node aborts no transaction whose coordinator responds: guarded by
+//!   `cluster::failover::locks_of_a_slow_coordinator_outlast_the_failure_of_another_node`.
 //!
 //! Relies on [`super::replica`] for operations within one shard. This module does not authorize requests.
 
@@ -65,6 +68,7 @@ use nodenomad_net::wire::{
 
 use super::clock::Clock;
 use super::disk_space::DiskSpace;
+use super::failover::Failover;
 use super::meta::view::ClusterView;
 use super::raft::group::{ConfirmError, ProposeError};
 use super::relay::Relays;
@@ -93,6 +97,7 @@ pub struct TransactionDeps {
     pub clock: Clock,
     pub exec: Exec,
     pub disk_space: Arc<DiskSpace>,
+    pub failover: Failover,
 }
 
 /// A shared handle to the node's transaction coordinator, which also executes steps for other coordinators.

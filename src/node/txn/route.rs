@@ -1,7 +1,8 @@
 //! Routes a request to the leader of a key's shard, retrying with exponential backoff.
 //!
 //! A request is retried after any failure until its deadline. It may therefore be delivered several times, so
-//! only idempotent requests may be sent this way. This module does not interpret responses.
+//! only idempotent requests may be sent this way. An attempt ends early if its node has failed and another
+//! node leads the shard ([`crate::failover`]). This module does not interpret responses.
 
 use std::time::Duration;
 
@@ -87,7 +88,12 @@ impl TxnCoordinator {
             if let Some((shard, node)) = self.candidate(key, leader_hint.take(), attempt) {
                 let timeout_ms = remaining.as_millis() as u32;
                 let request = StepRequest { shard: shard.0, timeout_ms, body: Some(body.clone()) };
-                match self.send_to_node(node, request, remaining.min(limit)).await {
+                let give_up = async {
+                    leader_hint =
+                        timeout(remaining.min(limit), self.deps.failover.successor(shard, node)).await.ok();
+                };
+                let response = self.send_until(node, request, give_up).await;
+                match response {
                     Ok(StepReply { body: Some(step_reply::Body::Failure(failure)), leader_node, .. }) => {
                         let code = failure.code();
                         last_error = failure.message;
@@ -134,6 +140,16 @@ impl TxnCoordinator {
         request: StepRequest,
         limit: Duration,
     ) -> Result<StepReply, NoResponse> {
+        self.send_until(node, request, sleep(limit)).await
+    }
+
+    /// Like [`TxnCoordinator::send_to_node`], and waits for the response until `give_up` completes.
+    pub(super) async fn send_until(
+        &self,
+        node: NodeId,
+        request: StepRequest,
+        give_up: impl Future<Output = ()>,
+    ) -> Result<StepReply, NoResponse> {
         let mut was_sent = false;
         let response = async {
             if node == self.deps.node {
@@ -151,13 +167,12 @@ impl TxnCoordinator {
             let response = path.call(&caller, kind::TRANSACTION, request.encode_to_vec().into(), limit).await;
             StepReply::decode(response.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
         };
-        let response = timeout(limit, response).await;
-        let why = match response {
-            Ok(Ok(reply)) => return Ok(reply),
-            Ok(Err(why)) => why,
-            Err(_) => format!("{node} did not respond in time"),
+        let response: Result<StepReply, String> = tokio::select! {
+            biased;
+            response = response => response,
+            () = give_up => Err(format!("{node} did not respond in time")),
         };
-        Err(NoResponse { why, was_sent })
+        response.map_err(|why| NoResponse { why, was_sent })
     }
 }
 

@@ -2,7 +2,7 @@
 
 use nodenomad::node::raft::group::QUORUM_TIMEOUT;
 use nodenomad::node::serve::{self, request_limiter};
-use nodenomad::node::{clock, replica, stall, store, txn, wal};
+use nodenomad::node::{clock, failover, replica, stall, store, txn, wal};
 
 use super::{NO_TEST, Row, bytes, duration, ms};
 
@@ -24,6 +24,12 @@ pub fn rows() -> Vec<Row> {
             replica::LEADER_WAITERS_MAX.to_string(),
             REDIRECTED,
             "cluster::access::requests_waiting_for_a_leader_are_bounded",
+        ),
+        (
+            "requests waiting for the successor of a failed leader",
+            failover::WAITERS_MAX.to_string(),
+            "refused; the client tries another voter",
+            NO_TEST,
         ),
         (
             "requests waiting for keys that are moving to another shard",

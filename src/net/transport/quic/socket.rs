@@ -149,7 +149,8 @@ impl UdpPoller for SendPoller {
     }
 }
 
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(target_os = "linux")]
+#[cfg(test)]
 mod tests {
     use std::future::poll_fn;
 

@@ -13,6 +13,7 @@ mod claim;
 mod silence;
 mod sole_voter;
 mod watchdog;
+mod early_election;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -49,6 +50,7 @@ use super::types::{
 
 use claim::AbandonedProposals;
 pub use claim::LeaderClaim;
+use early_election::EarlyElection;
 use quorum::QuorumMonitor;
 pub use quorum::{QUORUM_TIMEOUT, SILENCE_DURATION};
 use raft_core::{CoreParts, RaftCore};
@@ -161,6 +163,7 @@ pub struct Group {
     wake_signal: Arc<WakeSignal>,
     quorum: Arc<Mutex<QuorumMonitor>>,
     watchdog: Arc<Mutex<Watchdog>>,
+    early_election: Arc<Mutex<EarlyElection>>,
     silence: Arc<Silence>,
     log: RaftLog,
     store: Store,
@@ -225,6 +228,7 @@ impl Group {
             wake_signal,
             quorum,
             watchdog,
+            early_election: Arc::new(Mutex::new(EarlyElection::new(Instant::now()))),
             silence,
             log,
             store,
@@ -454,6 +458,7 @@ impl Group {
         &self,
         request: openraft::raft::AppendEntriesRequest<Types>,
     ) -> Result<openraft::raft::AppendEntriesResponse<Types>, AppendError> {
+        self.record_leader_message();
         let _admitted = self.admit_entries(&request.entries)?;
         let core = self.core().await.map_err(AppendError::Stopped)?;
         let response = core.append_entries(request).await;
@@ -472,6 +477,7 @@ impl Group {
         pre_vote: bool,
         leader_alive: bool,
     ) -> Result<openraft::raft::VoteResponse<Types>, String> {
+        self.record_candidate(&request);
         if self.wake_on_vote_request(leader_alive).await && pre_vote {
             let vote = self.core.with_metrics(|metrics| metrics.vote);
             return Ok(openraft::raft::VoteResponse { vote, vote_granted: false, last_log_id: None });

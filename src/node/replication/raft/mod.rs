@@ -39,6 +39,11 @@
 //! not batched: groups that are awake send them individually, and sleeping groups send none. The openraft
 //! instance of a sleeping group is stopped altogether, which is called *parking* ([`group::Group::park`]).
 //!
+//! ## Early elections
+//!
+//! Voters that have evidence of their leader's failure hold an election before the timeouts expire
+//! ([`group::Group::campaign`]). This changes when an election starts, but not who can win it.
+//!
 //! ## Silence
 //!
 //! A replica becomes *silent*, that is, it stops sending Raft messages, when its node's disk hangs

@@ -109,6 +109,17 @@ impl Network {
         (self.peers.clone(), self.silence.clone())
     }
 
+    /// Sends a pre-vote that openraft has not requested. Returns `replica` if it grants the pre-vote.
+    pub(super) async fn send_early_ballot(
+        &self,
+        replica: u64,
+        member_node: MemberNode,
+        request: VoteRequest<Types>,
+    ) -> Option<u64> {
+        let connection = self.connection(replica, &member_node, Class::Control);
+        connection.request_vote(request, true).await.ok()?.vote_granted.then_some(replica)
+    }
+
     fn connection(&self, replica: u64, member_node: &MemberNode, class: Class) -> ReplicaConnection {
         let catch_up = CatchUp::new(self.shard, replica, &self.store);
         let (network, backoff) = (self.clone(), AppendBackoff::default());

@@ -173,6 +173,10 @@ impl RaftCore {
         &self.parts.exec
     }
 
+    pub fn network(&self) -> &Network {
+        &self.parts.network
+    }
+
     /// Returns the running core, or `None` if it is parked.
     pub fn running(&self) -> Option<RunningCore> {
         match &*self.state.read() {

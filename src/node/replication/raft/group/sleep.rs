@@ -257,16 +257,19 @@ impl Group {
     /// Wakes a sleeping follower whose leader has failed. It starts an election after `wait`, or later if
     /// other voters rank before it.
     pub fn wake_for_election(&self, wait: Duration) {
-        let view = self.sleep_view();
-        let leader = view.leadership.replica;
+        self.wake_at(Instant::now() + wait + ELECTION_STAGGER * self.election_rank(self.replica.0) as u32);
+    }
+
+    /// The position of `replica` in the order in which the followers succeed the current leader.
+    pub(super) fn election_rank(&self, replica: u64) -> u64 {
+        let leader = self.leadership().replica;
         let mut voters: Vec<u64> = self.core.with_metrics(|metrics| {
             metrics.membership_config.voter_ids().filter(|voter| Some(ReplicaId(*voter)) != leader).collect()
         });
         voters.sort_unstable();
-        let position = voters.iter().position(|voter| *voter == self.replica.0).unwrap_or(voters.len());
+        let position = voters.iter().position(|voter| *voter == replica).unwrap_or(voters.len());
         // Rotate the order by shard id, so that one node does not take over all the shards.
-        let rank = (position as u64 + self.shard.0) % (voters.len() as u64).max(1);
-        self.wake_at(Instant::now() + wait + ELECTION_STAGGER * rank as u32);
+        (position as u64 + self.shard.0) % (voters.len() as u64).max(1)
     }
 
     fn wake_at(&self, until: Instant) {

@@ -1,0 +1,254 @@
+//! A failure detector for other members, which combines closed ports, restarts and silence.
+//!
+//! A question about a node states how long ago the caller last knew it to be alive, such as the age of a leader's last
+//! message. The node has *failed* since then in these cases:
+//!
+//! | evidence | further condition |
+//! |---|---|
+//! | It has a new incarnation. | none |
+//! | Its host has reported a closed port since the node's last message. | A probe has been unanswered for [`PROBE_INTERVAL`]. |
+//! | It has sent nothing for 1.5 s. | the same |
+//!
+//! Reports of closed ports can be late or forged, and silence can be this node's own pause. The probe lets a healthy
+//! node refute both. A verdict can still be wrong, so it may decide only when something happens, never its outcome.
+//! This module sends nothing; [`crate::failover`] sends the probes and acts on the verdicts.
+//!
+//! ## Invariants and what guards each
+//!
+//! - A node that responds has not failed, and neither has one that is merely slow: guarded by
+//!   `tests::closed_port_counts_once_a_probe_is_ignored`, `tests::silence_counts_from_the_last_sign_of_life`.
+//! - A restart condemns only what the earlier process did: guarded by `tests::restart_ends_only_earlier_roles`.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use nodenomad_model::id::NodeId;
+
+/// The shortest interval between two probes of a node, and the time that the node has to refute a suspicion.
+pub const PROBE_INTERVAL: Duration = Duration::from_millis(50);
+/// The silence that makes a node suspect. It equals Raft's shortest wait for a leader, including the lease.
+const SILENCE: Duration = Duration::from_millis(1500);
+/// A running node sends a heartbeat within this time.
+const HEARTBEAT_GAP_MAX: Duration = Duration::from_secs(1);
+/// Maximum number of tracked nodes.
+const NODES_MAX: usize = 10_000;
+
+/// The evidence about all other members.
+#[derive(Default)]
+pub struct Suspicions {
+    nodes: Mutex<BTreeMap<NodeId, Evidence>>,
+    restarts: Notify,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Evidence {
+    /// Where the last connection reached the node.
+    address: Option<SocketAddr>,
+    /// 0 until the first message arrives.
+    incarnation: u64,
+    /// When the last heartbeat or response arrived, or when tracking began.
+    seen_at: Instant,
+    restarted_at: Option<Instant>,
+    /// The last report of a closed port since `seen_at`.
+    closed_at: Option<Instant>,
+    probed_at: Option<Instant>,
+    /// The first probe since `seen_at`.
+    unanswered_since: Option<Instant>,
+}
+
+impl Evidence {
+    fn new(now: Instant) -> Evidence {
+        Evidence {
+            address: None,
+            incarnation: 0,
+            seen_at: now,
+            restarted_at: None,
+            closed_at: None,
+            probed_at: None,
+            unanswered_since: None,
+        }
+    }
+
+    /// Returns true if the message comes from a new process.
+    fn record_message(&mut self, incarnation: u64, now: Instant) -> bool {
+        let has_restarted = self.incarnation != 0 && self.incarnation != incarnation;
+        let restarted_at = if has_restarted { Some(now) } else { self.restarted_at };
+        *self = Evidence {
+            incarnation,
+            seen_at: now,
+            restarted_at,
+            closed_at: None,
+            unanswered_since: None,
+            ..*self
+        };
+        has_restarted
+    }
+
+    /// Returns true if a probe is due, and records it as sent.
+    fn begin_probe(&mut self, now: Instant) -> bool {
+        let is_due = self.probed_at.is_none_or(|at| now >= at + PROBE_INTERVAL);
+        if is_due {
+            self.probed_at = Some(now);
+            self.unanswered_since.get_or_insert(now);
+        }
+        is_due
+    }
+
+    fn has_restarted(&self, alive_ago: Duration, now: Instant) -> bool {
+        self.restarted_at.is_some_and(|at| now - at < alive_ago)
+    }
+
+    /// Whether there is evidence of a failure, which a probe may still refute.
+    fn is_doubtful(&self, alive_ago: Duration, now: Instant) -> bool {
+        let silence = alive_ago.min(now - self.seen_at);
+        self.has_restarted(alive_ago, now)
+            || silence >= SILENCE
+            || self.closed_at.is_some_and(|at| now - at <= silence)
+    }
+
+    fn has_failed(&self, alive_ago: Duration, now: Instant) -> bool {
+        let ignores_probe = self.unanswered_since.is_some_and(|at| alive_ago.min(now - at) >= PROBE_INTERVAL);
+        self.has_restarted(alive_ago, now) || ignores_probe && self.is_doubtful(alive_ago, now)
+    }
+}
+
+impl Suspicions {
+    /// Records the address at which a new connection has reached a node.
+    pub fn record_address(&self, node: NodeId, address: SocketAddr) {
+        self.update(node, |evidence| evidence.address = Some(address));
+    }
+
+    /// Records a heartbeat or a response. A node that cannot serve responds without an incarnation, which does not count.
+    pub fn record_message(&self, node: NodeId, incarnation: u64) {
+        let record = |evidence: &mut Evidence| evidence.record_message(incarnation, Instant::now());
+        if incarnation != 0 && self.update(node, record) == Some(true) {
+            self.restarts.notify_one();
+        }
+    }
+
+    /// Records a closed port. Returns the nodes at that address whose silence would not yet make them suspect.
+    pub fn record_closed_port(&self, address: SocketAddr) -> Vec<NodeId> {
+        let mut fresh = Vec::new();
+        for (node, evidence) in self.nodes.lock().iter_mut() {
+            if evidence.address == Some(address) {
+                evidence.closed_at = Some(Instant::now());
+                fresh.extend((evidence.seen_at.elapsed() < SILENCE).then_some(*node));
+            }
+        }
+        fresh
+    }
+
+    /// Returns true if the caller must probe the node now.
+    pub fn begin_probe(&self, node: NodeId) -> bool {
+        self.update(node, |evidence| evidence.begin_probe(Instant::now())) == Some(true)
+    }
+
+    /// Waits until some node has restarted.
+    pub async fn restarted(&self) {
+        self.restarts.notified().await;
+    }
+
+    /// Whether a message of the node has arrived after `since`.
+    pub fn has_responded(&self, node: NodeId, since: Instant) -> bool {
+        self.nodes
+            .lock()
+            .get(&node)
+            .is_some_and(|evidence| evidence.incarnation != 0 && evidence.seen_at > since)
+    }
+
+    /// Whether a node that was alive `alive_ago` has failed since.
+    pub fn has_failed(&self, node: NodeId, alive_ago: Duration) -> bool {
+        self.nodes.lock().get(&node).is_some_and(|evidence| evidence.has_failed(alive_ago, Instant::now()))
+    }
+
+    /// Whether any node that may have been running `ago` seems to have failed since.
+    pub fn may_any_have_failed(&self, ago: Duration) -> bool {
+        self.nodes.lock().values().any(|evidence| {
+            evidence.seen_at.elapsed() <= ago + HEARTBEAT_GAP_MAX && evidence.is_doubtful(ago, Instant::now())
+        })
+    }
+
+    fn update<R>(&self, node: NodeId, change: impl FnOnce(&mut Evidence) -> R) -> Option<R> {
+        let mut nodes = self.nodes.lock();
+        if nodes.len() >= NODES_MAX && !nodes.contains_key(&node) {
+            return None;
+        }
+        Some(change(nodes.entry(node).or_insert_with(|| Evidence::new(Instant::now()))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    const NODE: NodeId = NodeId(2);
+    const LONG_AGO: Duration = Duration::from_secs(60);
+
+    fn address() -> SocketAddr {
+        SocketAddr::from(([10, 0, 0, 2], 7300))
+    }
+
+    fn connected() -> Suspicions {
+        let suspicions = Suspicions::default();
+        suspicions.record_address(NODE, address());
+        suspicions.record_message(NODE, 1);
+        suspicions
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn closed_port_counts_once_a_probe_is_ignored() {
+        let suspicions = connected();
+        assert!(suspicions.record_closed_port(SocketAddr::from(([10, 0, 0, 2], 7301))).is_empty());
+        assert_eq!(suspicions.record_closed_port(address()), [NODE]);
+        advance(PROBE_INTERVAL).await;
+        assert!(!suspicions.has_failed(NODE, LONG_AGO), "no probe was sent");
+        assert!(suspicions.begin_probe(NODE) && !suspicions.begin_probe(NODE));
+        assert!(!suspicions.has_failed(NODE, LONG_AGO), "the node has had no time to respond");
+        advance(PROBE_INTERVAL).await;
+        assert!(suspicions.has_failed(NODE, LONG_AGO));
+        assert!(
+            !suspicions.has_failed(NODE, PROBE_INTERVAL),
+            "the leader's last message followed the report"
+        );
+        suspicions.record_message(NODE, 1);
+        assert!(suspicions.begin_probe(NODE));
+        advance(PROBE_INTERVAL).await;
+        assert!(!suspicions.has_failed(NODE, LONG_AGO), "a response refutes the report");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn silence_counts_from_the_last_sign_of_life() {
+        let suspicions = connected();
+        assert!(suspicions.begin_probe(NODE));
+        advance(SILENCE - PROBE_INTERVAL).await;
+        assert!(!suspicions.has_failed(NODE, LONG_AGO) && !suspicions.may_any_have_failed(LONG_AGO));
+        suspicions.record_message(NODE, 0);
+        advance(PROBE_INTERVAL).await;
+        assert!(suspicions.has_failed(NODE, LONG_AGO) && suspicions.may_any_have_failed(SILENCE));
+        assert!(
+            !suspicions.has_failed(NODE, SILENCE - PROBE_INTERVAL),
+            "the leader has sent a later message"
+        );
+        advance(LONG_AGO).await;
+        assert!(!suspicions.may_any_have_failed(SILENCE), "the node was gone long before");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn restart_ends_only_earlier_roles() {
+        let suspicions = connected();
+        assert!(!suspicions.has_failed(NODE, LONG_AGO), "the first incarnation is no restart");
+        suspicions.record_message(NODE, 2);
+        suspicions.restarted().await;
+        advance(2 * PROBE_INTERVAL).await;
+        suspicions.record_message(NODE, 2);
+        assert!(suspicions.has_failed(NODE, LONG_AGO));
+        assert!(!suspicions.has_failed(NODE, PROBE_INTERVAL), "the new process was elected again");
+    }
+}

@@ -178,6 +178,10 @@ pub trait DiskFile: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Asks the operating system to drop the clean pages of this byte range from its cache, so that the next read
+    /// reaches the device. It may do nothing.
+    fn drop_cache(&self, _bytes: Range<u64>) {}
+
     /// Makes the file's contents and length durable.
     fn sync_data(&self) -> io::Result<()>;
 }

@@ -389,6 +389,15 @@ impl DiskFile for RealFile {
         }
     }
 
+    #[cfg(target_os = "linux")]
+    fn drop_cache(&self, bytes: Range<u64>) {
+        use rustix::fs::{Advice, fadvise};
+        if let Some(len) = std::num::NonZeroU64::new(bytes.end - bytes.start) {
+            // After an error, the next read merely uses the cache.
+            let _ = fadvise(&self.0, bytes.start, Some(len), Advice::DontNeed);
+        }
+    }
+
     fn sync_data(&self) -> io::Result<()> {
         self.0.sync_data()
     }

@@ -211,12 +211,16 @@ groups:
   - name: nodenomad-disks
     rules:
       - alert: NodeNomadDataCorrupt
-        expr: nodenomad_replicas_damaged{job=~"nodenomad.*"} > 0 or nodenomad_wal_damage{job=~"nodenomad.*"} > 0
+        expr: |-
+          nodenomad_replicas_damaged{job=~"nodenomad.*"} > 0
+          or nodenomad_recent_damage_events{job=~"nodenomad.*"} > 0
+          or nodenomad_wal_damage{job=~"nodenomad.*"} > 0
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.instance }} found corrupt data"
           description: >-
             The cluster replaces the damaged replicas, but the disk may be failing. The node's log names the files.
+            The alert lasts until the damage is repaired, and for at least a day.
           runbook: nomad doctor
 
       # Clients are refused once the reserve is reached. The log refuses entries only when the reserve is used up.

@@ -26,6 +26,7 @@ pub mod migrations;
 pub mod plans;
 pub mod nodes;
 pub mod shards;
+pub mod scrubs;
 pub mod why;
 pub mod classes;
 pub mod outbox;

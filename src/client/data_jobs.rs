@@ -240,7 +240,7 @@ impl Client {
         trailer.jobs.map(|reply| *reply).ok_or_else(|| unexpected_response(node))
     }
 
-    async fn trailer_request(
+    pub(super) async fn trailer_request(
         &self,
         kind: RetryKind,
         body: request_trailer::Body,

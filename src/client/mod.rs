@@ -187,6 +187,7 @@ mod class;
 mod bulk;
 mod data_jobs;
 mod deletion;
+mod scrub;
 mod diagnostics;
 #[doc(hidden)]
 pub mod private_file;

@@ -182,7 +182,8 @@ async fn cluster(client: &Client) -> Vec<Finding> {
             let (trends, hot_spots) =
                 tokio::join!(capacity::trends(client, &model), capacity::hot_spots(client, &model, |_| true));
             let forecasts = capacity::forecasts(&model, &trends);
-            let remarks = model.messages.into_iter().chain(forecasts).chain(hot_spots);
+            let remarks =
+                model.messages.into_iter().chain(model.oldest_scrub).chain(forecasts).chain(hot_spots);
             findings.extend(remarks.map(|remark| Finding::new(remark.state, remark.text, remark.hint)));
         }
     }

@@ -24,6 +24,7 @@ use nodenomad_view::metadata;
 mod waiting;
 mod merge;
 mod split;
+mod scrub;
 
 /// How often a waiting command polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -79,6 +80,17 @@ pub enum Shard {
         /// ID of the shard with the lower keys, as shown by `shard ls`
         id: ShardId,
     },
+    /// Verify the files of shards, and compare their replicas
+    ///
+    /// Each replica rereads its files from disk, at up to 16 MiB/s per node. The cluster replaces damaged
+    /// replicas one at a time. It also scrubs every shard by itself, as often as the setting
+    /// `scrub_interval_ms` says. Exits with code 7 if damage is found, and otherwise with 1 if a replica could
+    /// not be checked. Ctrl-C stops waiting, but the scrub continues.
+    Scrub {
+        /// Shard IDs, as shown by `shard ls` [default: all shards]
+        #[arg(value_name = "SHARD")]
+        ids: Vec<ShardId>,
+    },
 }
 
 /// The result of a leadership transfer.
@@ -99,6 +111,7 @@ impl Shard {
             Shard::Lead { id, to } => lead(&ui, &client, id, to).await,
             Shard::Split { id, at } => split::split(&ui, &client, id, at).await,
             Shard::Merge { id } => merge::merge(&ui, &client, id).await,
+            Shard::Scrub { ids } => scrub::scrub(&ui, &client, &ids).await,
             Shard::Ls(watch) => watch.show(&ui, async |ui| list(ui, &client).await).await,
             Shard::Show { id, watch } => watch.show(&ui, async |ui| show(ui, &client, id).await).await,
         }

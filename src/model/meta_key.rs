@@ -10,7 +10,9 @@
 //! | `_/sealed/data_jobs/<id>` | a data job; it is sealed, because it can quote keys and values | 4 |
 //! | `_/cluster/last_data_job` | the ID of the newest data job, in 8 bytes | 4 |
 //! | `_/backups/schedule_hashes`, `_/backups/log_hashes` | the location of the schedule or log, if its user had the permission `access` | 4 |
+//! | `_/scrubs/<shard>` | empty: its timestamp is the time at which the shard last passed a scrub | 4 |
 
+use crate::id::ShardId;
 use crate::key::Key;
 use crate::system::{SystemKey, is_name};
 
@@ -19,6 +21,7 @@ const DATA_JOBS: &str = "_/sealed/data_jobs/";
 const DATA_JOB_COUNTER: &str = "_/cluster/last_data_job";
 const SCHEDULE_HASHES: &str = "_/backups/schedule_hashes";
 const LOG_HASHES: &str = "_/backups/log_hashes";
+const SCRUBS: &str = "_/scrubs/";
 
 /// A key of the cluster metadata that is not a [`SystemKey`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,6 +36,8 @@ pub enum MetaKey {
     ScheduleHashes,
     /// Allows the same for the backup log.
     LogHashes,
+    /// Written whenever this shard passes a scrub.
+    Scrub(ShardId),
 }
 
 /// Either kind of key of the cluster metadata.
@@ -47,6 +52,9 @@ impl MetaKey {
         let name = std::str::from_utf8(key.name()).ok().filter(|_| key.is_system())?;
         if let Some(id) = name.strip_prefix(DATA_JOBS) {
             return id.parse().ok().map(MetaKey::DataJob);
+        }
+        if let Some(shard) = name.strip_prefix(SCRUBS) {
+            return shard.parse().ok().map(MetaKey::Scrub);
         }
         match name {
             DATA_JOB_COUNTER => return Some(MetaKey::DataJobCounter),
@@ -67,6 +75,7 @@ impl MetadataKey for MetaKey {
             MetaKey::DataJobCounter => DATA_JOB_COUNTER.to_owned(),
             MetaKey::ScheduleHashes => SCHEDULE_HASHES.to_owned(),
             MetaKey::LogHashes => LOG_HASHES.to_owned(),
+            MetaKey::Scrub(shard) => format!("{SCRUBS}{}", shard.0),
         };
         Key::from_name(name.as_bytes()).expect("a system key has a valid length")
     }
@@ -90,6 +99,7 @@ mod tests {
             MetaKey::DataJobCounter,
             MetaKey::ScheduleHashes,
             MetaKey::LogHashes,
+            MetaKey::Scrub(ShardId(7)),
         ] {
             assert_eq!(SystemKey::parse(&added.key()), None);
             assert_eq!(MetaKey::parse(&added.key()), Some(added));

@@ -16,6 +16,7 @@
 //! | scheduling decisions | [`placement`] for replicas, [`leadership`] and [`workload`] for leaders, [`sizing`] for splits and merges, [`tiering`] for idle shards; [`membership`] decides which nodes can be removed, [`forecast`] predicts the effects, [`migration_target`] proposes where to move a replica |
 //! | founding and joining a cluster with a shared secret | [`formation`] |
 //! | crash-safe execution of those decisions | [`job`]; [`stall`] detects jobs without progress |
+//! | finding and replacing damaged replicas | [`scrub`] |
 //! | bulk changes of data | [`bulk`] plans them, and [`data_job`] lets the cluster run and undo them |
 //! | memory budgets of a node | [`memory`] |
 //! | status reports and diagnostics | [`state`], [`why`], [`latency`], [`capacity`] |
@@ -86,6 +87,7 @@ pub mod formation;
 pub mod forecast;
 pub mod job;
 pub mod stall;
+pub mod scrub;
 pub mod migration_target;
 pub mod state;
 pub mod why;

@@ -145,6 +145,10 @@ pub const RELAY_SINCE: ClusterVersion = ClusterVersion(4);
 #[doc(hidden)]
 pub const FAILOVER_SINCE: ClusterVersion = ClusterVersion(4);
 
+/// From this version on, the meta leader scrubs shards, and decides when a damaged voter is set aside.
+#[doc(hidden)]
+pub const SCRUB_SINCE: ClusterVersion = ClusterVersion(4);
+
 /// A cluster version, which determines the behavior and the formats that all members use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterVersion(pub u32);

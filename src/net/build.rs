@@ -42,6 +42,8 @@ fn main() -> Result<()> {
         .boxed(".nodenomad.trailer.RequestTrailer.body.credentials")
         .boxed(".nodenomad.trailer.ReplyTrailer.jobs")
         .boxed(".nodenomad.trailer.ReplyTrailer.catalog")
+        .boxed(".nodenomad.trailer.RequestTrailer.body.scrub")
+        .boxed(".nodenomad.trailer.ReplyTrailer.scrub")
         .extern_path(".nodenomad.data_job", "::nodenomad_model::data_job::wire")
         .extern_path(".nodenomad.model", "::nodenomad_model::wire")
         .compile_fds(files)

@@ -54,6 +54,9 @@ pub const RELAYED: u16 = 55;
 /// Waits for the successor of a failed leader: `AwaitLeader`, answered with `AwaitLeaderReply`.
 #[doc(hidden)]
 pub const AWAIT_LEADER: u16 = 45;
+/// One step of a scrub: `ScrubStep`, answered with `ScrubStepReply`.
+#[doc(hidden)]
+pub const SCRUB: u16 = 48;
 
 /// The kinds that the first release does not support. A node sends them only to peers that have advertised
 /// them.
@@ -140,6 +143,7 @@ pub const RULES: &[Rule] = &[
         AllowedCallers::Known,
         &[Class::Control, Class::Client],
     ),
+    rule(SCRUB, "SCRUB", RpcShape::Call, AllowedCallers::Members, BETWEEN_MEMBERS),
 ];
 
 const fn rule(
@@ -255,6 +259,8 @@ mod tests {
             "Call AWAIT_LEADER on Control by node n1",
             "Call AWAIT_LEADER on Client by node n1",
             "Call AWAIT_LEADER on Client by client ann",
+            "Call SCRUB on Control by node n1",
+            "Call SCRUB on Append by node n1",
         ];
         assert_eq!(allowed, expected);
     }

@@ -106,7 +106,7 @@ const UNSTAGGERED_BYTES: u64 = 64 << 20;
 const MIN_FLUSH_DIVISOR: u64 = 32;
 const MIN_FLUSHABLE_DIVISOR: u64 = 4;
 
-/// Metrics of flushes, sweeps, compactions and scrubbing.
+/// Metrics of flushes, sweeps and compactions.
 #[derive(Debug)]
 pub struct FlushMetrics {
     pub flush_seconds: Histogram,
@@ -114,8 +114,6 @@ pub struct FlushMetrics {
     pub compaction_seconds: Histogram,
     /// The size of the runs that compactions wrote.
     pub compaction_written_bytes: Counter,
-    /// The size of the run files whose hashes were verified.
-    pub scrubbed_bytes: Counter,
     /// The memory that flushed rows occupied.
     pub flushed_bytes: Counter,
     /// Checks at which a flush was due but did not fit on the disk.
@@ -130,7 +128,6 @@ impl Default for FlushMetrics {
             flush_seconds: Histogram::for_seconds(),
             compaction_seconds: Histogram::for_seconds(),
             compaction_written_bytes: Counter::default(),
-            scrubbed_bytes: Counter::default(),
             flushed_bytes: Counter::default(),
             postponed: Counter::default(),
             sweep_seconds: Histogram::for_seconds(),

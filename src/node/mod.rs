@@ -11,7 +11,7 @@
 //! | the memory tier | [`memory_table`] holds the rows of a shard; [`tier_change`] moves shards between the tiers |
 //! | replication | [`raft`]; a [`replica`] combines Raft, log and store for one shard; [`shards`] holds all replicas of the node |
 //! | memory and disk space | [`flusher`], [`compactor`], [`space_reclaimer`], [`file_space`], [`disk_space`] |
-//! | failure handling | [`stall`] detects a hung disk, [`file_check`] deleted files, and [`scrubber`] corrupt files; [`quorum`] detects an isolated leader; [`handover`] transfers leadership; [`relay`] routes calls around a broken link |
+//! | failure handling | [`stall`] detects a hung disk, [`file_check`] deleted files, and [`scrubber`] damaged replicas, also for the requests in [`scrub_queue`]; [`quorum`] detects an isolated leader; [`handover`] transfers leadership; [`relay`] routes calls around a broken link |
 //! | failover | [`suspicion`] detects failed nodes; [`failover`] replaces their leaders before Raft's timeouts expire |
 //! | idle shards | [`node_heartbeat`]: idle Raft groups sleep, and node heartbeats replace their heartbeats |
 //! | the whole cluster | [`meta`]: cluster metadata and the controller that runs on its leader; [`early_reports`] tells it when a migration can continue |
@@ -55,6 +55,7 @@ pub mod request_origins;
 pub mod class_activity;
 pub mod worker_states;
 pub mod cluster_summary;
+pub mod scrub_queue;
 pub mod request_metrics;
 pub mod slow_log;
 pub mod disk_space;
@@ -78,7 +79,6 @@ pub mod catch_up;
 pub mod space_reclaimer;
 pub mod flusher;
 pub mod compactor;
-pub mod scrubber;
 pub mod failover;
 pub mod txn;
 pub mod change_feed;
@@ -92,6 +92,7 @@ pub mod metrics;
 pub mod http;
 pub mod running;
 pub mod worker;
+pub mod scrubber;
 pub mod start;
 pub mod inspect;
 pub mod salvage;

@@ -12,6 +12,7 @@ use crate::http_metrics::HttpMetrics;
 use crate::outbox::OutboxLink;
 use crate::redis_metrics::RedisMetrics;
 use crate::request_origins::RequestOrigins;
+use crate::scrub_queue::ScrubQueue;
 use crate::worker_states::WorkerStates;
 use nodenomad_net::kind::RULES;
 use nodenomad_net::wire::{Failure, FailureCode, reply, request};
@@ -54,6 +55,7 @@ pub struct RequestMetrics {
     pub http: HttpMetrics,
     pub outbox: OutboxLink,
     pub workers: WorkerStates,
+    pub scrubs: ScrubQueue,
     /// Set only while this node is the meta leader and has a quorum.
     pub cluster: Mutex<Option<ClusterSummary>>,
 }
@@ -153,6 +155,7 @@ impl Default for RequestMetrics {
             http: HttpMetrics::default(),
             outbox: OutboxLink::default(),
             workers: WorkerStates::default(),
+            scrubs: ScrubQueue::default(),
             cluster: Mutex::default(),
         }
     }

@@ -28,6 +28,7 @@ use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::wire::NodeRecord;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::peers::Peers;
+use nodenomad_net::rng::Rng;
 use nodenomad_net::rpc::{ServeCounts, ServeLimits, serve};
 use nodenomad_net::transport::{Address, Transport};
 
@@ -69,7 +70,7 @@ use super::relay::Relays;
 use super::replica::{self, ProposalSlots, ReplicaMetrics, ReplicaParts, VoteChecks};
 use super::request_metrics::RequestMetrics;
 use super::running::{Node, NodeDeps, NodeError, StopReason};
-use super::scrubber;
+use super::scrubber::Scrubber;
 use super::serve::request_limiter::RequestLimiter;
 use super::serve::{Admission, NodeRequestHandler, NodeService, RANGE_MOVE_WAITERS_MAX, WATCHERS_MAX};
 use super::shards::{self, Shards};
@@ -80,6 +81,7 @@ use super::tier_change;
 use super::txn::{TransactionDeps, TxnCoordinator};
 use super::versions::VersionTracker;
 use super::wal::{FailureHook, GroupId, Wal, WalError};
+use super::worker;
 
 /// Signals that the node must stop, and why.
 type Stopper = watch::Sender<Option<StopReason>>;
@@ -145,7 +147,7 @@ impl Node {
             http_refused: OnceLock::new(),
             started_ms,
         }));
-        Ok(Node {
+        let node = Node {
             member: deps.member,
             shards,
             view,
@@ -162,7 +164,10 @@ impl Node {
             exec,
             stop,
             stopped,
-        })
+        };
+        let jitter = Rng::from_seed(node.member.node.0);
+        worker::start(&node.handle(deps.advertise), Scrubber(node.requests.clone()), &jitter);
+        Ok(node)
     }
 }
 
@@ -514,7 +519,7 @@ fn follow_cluster(
     exec.spawn(agent::follow_placement(view.clone(), shards, own));
 }
 
-/// Starts the flusher, the compactor and the scrubber, and returns their metrics.
+/// Starts the flusher and the compactor, and returns their metrics.
 fn start_maintenance(
     deps: &NodeDeps,
     requests: &NodeRequestHandler,
@@ -543,7 +548,6 @@ fn start_maintenance(
     };
     deps.exec.spawn(stop_on_failure("a flush", flusher.run(), stopper.clone()));
     deps.exec.spawn(stop_on_failure("a compaction", compactor.run(), stopper));
-    deps.exec.spawn(scrubber::run(requests.shards.clone(), counts.clone()));
     counts
 }
 

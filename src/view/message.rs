@@ -37,6 +37,10 @@ pub enum Topic {
     Check(NodeId, &'static str),
     /// Another cluster has this cluster's secret.
     SecondCluster,
+    /// The damaged replicas of a node whose repair is in this state.
+    Damage(NodeId, &'static str),
+    /// The age of the oldest scrub.
+    Scrubs,
     /// The shards whose status is this text.
     Shards(String),
     Backups,

@@ -16,7 +16,7 @@ use nodenomad_net::wire::{MapReply, MonitorReply, NodeLoad, NodeStatus, OutboxSt
 use super::backups;
 use super::classes;
 use super::cluster::problems::links::lag_messages;
-use super::cluster::problems::{Evidence, Problem, Subject};
+use super::cluster::problems::{Evidence, Problem, Subject, damage};
 use super::cluster::regions::{RegionView, single_points_of_failure};
 use super::cluster::{Cluster, DISK_WARNING_PERCENT, Health, NodeView, ReplicaView, ShardView};
 use super::humanize;
@@ -51,6 +51,8 @@ pub struct ViewModel {
     pub health: Health,
     /// Health messages, most severe first. There is always at least one.
     pub messages: Vec<HealthMessage>,
+    /// The age of the oldest scrub, which only `doctor` shows.
+    pub oldest_scrub: Option<HealthMessage>,
     pub nodes: Vec<NodeRow>,
     pub shards: Vec<ShardRow>,
     /// Migrations in progress, followed by the most recent ones.
@@ -150,12 +152,14 @@ impl ViewModel {
             response.backups.iter().flat_map(|known| backups::health_messages(known, response.now_ms)),
         );
         messages.extend(classes::health_messages(&health.classes));
+        messages.extend(damage::repaired(cluster.observed(), response.now_ms));
         messages.sort_by_key(|message| std::cmp::Reverse(message.state));
         ViewModel {
             now_ms: response.now_ms,
             reported_by: response.node,
             health,
             messages,
+            oldest_scrub: damage::oldest_scrub(cluster.observed(), response.now_ms),
             nodes,
             shards,
             migrations,

@@ -56,6 +56,7 @@ mod regions;
 mod relay;
 mod scale;
 mod schema;
+mod scrub;
 mod slow_requests;
 mod sole_voter;
 mod split;

@@ -1,4 +1,4 @@
-//! The background work on sorted runs: compaction, the conversion of B-tree files, and scrubbing.
+//! The background work on sorted runs: compaction, and the conversion of B-tree files.
 
 use std::time::Duration;
 
@@ -8,8 +8,7 @@ use nodenomad_model::id::ShardId;
 use nodenomad_model::version::{ClusterVersion, SORTED_RUNS_SINCE, SUPPORTED, VersionRange};
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{UpgradeRequest, UpgradeRequestKind};
-use nodenomad_node::replica::directory;
-use tokio::time::{sleep, sleep_until};
+use tokio::time::sleep;
 
 use nodenomad_simulation::{World, for_seeds};
 
@@ -19,7 +18,7 @@ const SHARD: ShardId = ShardId(1);
 const LIMIT: Duration = Duration::from_secs(120);
 
 /// Returns the value of a series without labels.
-fn metric(world: &World, n: usize, name: &str) -> u64 {
+pub fn metric(world: &World, n: usize, name: &str) -> u64 {
     let text = world.machine(n).node().metrics.text();
     let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     value.expect("the series is exported").parse().unwrap()
@@ -30,7 +29,7 @@ fn depth(world: &World) -> u64 {
 }
 
 /// Writes ten values below each prefix, flushes all replicas, and returns the rows.
-async fn write_and_flush(world: &World, client: &Client, prefixes: &[&str]) -> Vec<(String, Vec<u8>)> {
+pub async fn write_and_flush(world: &World, client: &Client, prefixes: &[&str]) -> Vec<(String, Vec<u8>)> {
     let keys = prefixes.iter().flat_map(|prefix| (0..10).map(move |n| format!("{prefix}/{n}")));
     let rows: Vec<_> = keys.map(|key| (key, incompressible(&world.rng, 2000))).collect();
     for (key, value) in &rows {
@@ -45,7 +44,7 @@ async fn write_and_flush(world: &World, client: &Client, prefixes: &[&str]) -> V
     rows
 }
 
-async fn assert_rows(world: &World, client: &Client, rows: &[(String, Vec<u8>)]) {
+pub async fn assert_rows(world: &World, client: &Client, rows: &[(String, Vec<u8>)]) {
     world.assert_equal_digests(client).await;
     for (key, value) in rows {
         assert_eq!(client.get(key.as_bytes()).await.unwrap().expect("the key exists").value, *value, "{key}");
@@ -160,46 +159,6 @@ fn replicas_are_converted_after_an_upgrade_unless_postponed() {
         world.until("the third node is converted", LIMIT, || async { with_runs(2) == 4 }).await;
         world.cut_all_power();
         world.start_all().await;
-        assert_rows(&world, &client, &rows).await;
-    });
-}
-
-#[test]
-fn the_scrub_only_reports_corruption_of_the_only_copy() {
-    for_seeds("the_scrub_only_reports_corruption_of_the_only_copy", [1], |world| async move {
-        let client = world.start_single_node().await;
-        write_and_flush(&world, &client, &["a"]).await;
-        sleep_until(world.begin + Duration::from_secs(270)).await;
-        let machine = world.machine(0);
-        let files = machine.run_files(&directory(SHARD, world.replica(0, SHARD).unwrap().id));
-        machine.disk.borrow().flip_bit(&files[0], 100, 0);
-        let is_reported = || async { metric(&world, 0, "nodenomad_replicas_damaged") == 1 };
-        world.until("the corruption is reported", LIMIT, is_reported).await;
-        sleep(Duration::from_secs(5)).await;
-        assert!(machine.is_running() && !world.replica(0, SHARD).unwrap().is_damaged());
-        assert!(client.get(b"z").await.unwrap().is_none());
-    });
-}
-
-#[test]
-fn the_scrub_finds_a_flipped_bit_and_the_replica_is_replaced() {
-    for_seeds("the_scrub_finds_a_flipped_bit_and_the_replica_is_replaced", [1], |world| async move {
-        let client = world.start_cluster(3).await;
-        let rows = write_and_flush(&world, &client, &["a"]).await;
-        // The shard is compacted once it is idle. The first scrub begins five minutes after startup.
-        sleep_until(world.begin + Duration::from_secs(270)).await;
-        let n = (world.wait_for_leader(SHARD).await + 1) % 3;
-        let (machine, damaged) = (world.machine(n), world.replica(n, SHARD).unwrap().id);
-        let files = machine.run_files(&directory(SHARD, damaged));
-        machine.disk.borrow().flip_bit(&files[0], 100, 0);
-        sleep(Duration::from_secs(20)).await;
-        assert!(!world.replica(n, SHARD).unwrap().is_damaged(), "nothing else reads the run");
-        let is_replaced = || async { world.replica(n, SHARD).is_some_and(|replica| replica.id != damaged) };
-        world.until("the replica is replaced", Duration::from_secs(600), is_replaced).await;
-        world.wait_until_replicated(&client).await;
-        let has_scrubbed =
-            || async { metric(&world, (n + 1) % 3, "nodenomad_scrubbed_bytes_total") >= 20_000 };
-        world.until("an intact replica is scrubbed", LIMIT, has_scrubbed).await;
         assert_rows(&world, &client, &rows).await;
     });
 }

@@ -192,6 +192,13 @@ CASES = [
             ("SecondCluster", "second_cluster"),
         ]
     ),
+    Case(
+        "DataCorrupt",
+        1,
+        series("nodenomad_replicas_damaged", "0 0") | series("nodenomad_recent_damage_events", "0 1"),
+        series("nodenomad_recent_damage_events", "1 0"),
+        "page",
+    ),
     Case("DiskFull", 1, disk("1100 900"), disk("1100 1001"), "page"),
     Case("DiskFull", 1, disk("1100 900", "wal_disk"), disk("1100 1001", "wal_disk"), "page"),
     Case(

@@ -260,6 +260,11 @@ $ shard lead s2 --to n1
 = 0 200
 ? shards/s2 "leader":"n1"
 
+$ shard scrub s2
+> POST /scrubs {"shards":["s2"]}
+= 0 202
+? scrubs "result":"sound"
+
 $ node label n2 rack=7
 > POST /nodes/n2/labels {"set":["rack=7"]}
 = 0 200

@@ -154,6 +154,7 @@ async fn every_endpoint_needs_its_permission_and_is_audited() {
         "DELETE /nodes/n3?force=true",
         "POST /shards/s1/split",
         "POST /shards/s1/merge",
+        "POST /scrubs",
         r#"POST /shards/s1/lead {"to":"n2"}"#,
         r#"POST /migrations {"shard":"s1","to":"n2"}"#,
         r#"PUT /migrations/limit {"bytes_per_s":0}"#,

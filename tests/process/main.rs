@@ -20,6 +20,7 @@ mod cli_jobs;
 mod cli_login;
 mod cli_mistakes;
 mod cli_migrate;
+mod cli_scrub;
 mod cli_temporary;
 mod cli_top;
 mod cli_txn;

@@ -206,7 +206,7 @@ impl FaultInjector {
         is_free
             && self.corrupted.get().is_none()
             && !self.active.borrow().iter().any(is_damaging)
-            && all().all(|one| one.is_running() && one.node().shards.damaged().is_empty())
+            && all().all(|one| one.is_running() && one.node().shards.damage().marks().is_empty())
             && all().all(|one| is_fully_replicated(&one.node().view.current().map))
     }
 
@@ -240,7 +240,7 @@ impl FaultInjector {
         !self.active.borrow().iter().any(destroys)
             && running.all(|one| {
                 let node = one.node();
-                node.shards.damaged().is_empty() && is_fully_replicated(&node.view.current().map)
+                node.shards.damage().marks().is_empty() && is_fully_replicated(&node.view.current().map)
             })
     }
 

@@ -6,6 +6,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use nodenomad_net::rng::Rng;
+use nodenomad_net::trailer::scrub_step::Action;
+use nodenomad_net::trailer::{ScrubPosition, ScrubStep};
 use nodenomad_node::replica::Replica;
 use nodenomad_node::running::Node;
 use nodenomad_node::store::StoreError;
@@ -59,25 +61,23 @@ pub fn corrupt_run(machine: &Machine, count: u64, rng: &Rng) -> bool {
     !files.is_empty()
 }
 
-/// Verifies all run files of a node, as its own scrub would do much later. Returns true if they are intact and no
-/// damaged replica awaits its replacement.
+/// Verifies all run files of a node, as a scrub would do much later. Returns true if they are intact and no damaged
+/// replica awaits its replacement.
 pub async fn scrub(node: Rc<Node>) -> bool {
     for replica in node.shards.all().iter() {
-        // The child of a split may still get links to damaged files.
-        if !replica.store.is_file_complete() || scrub_replica(replica).await.is_err() || replica.is_damaged()
-        {
-            return false;
+        let mut next = Some(ScrubPosition { offset: 0, runs_below: Some(u64::MAX) });
+        while let Some(position) = next {
+            let action = Some(Action::VerifyFiles(position));
+            let step = ScrubStep { shard: replica.shard.0, replica: replica.id.0, action };
+            let reply = node.shards.scrub_step(step).await;
+            // The step fails for the child of a split, which may still get links to damaged files.
+            if !reply.failure.is_empty() {
+                return false;
+            }
+            next = reply.next;
         }
     }
-    node.shards.damaged().is_empty()
-}
-
-async fn scrub_replica(replica: &Replica) -> Result<(), StoreError> {
-    let mut number = 0;
-    while let Some(run) = replica.store.scrub_run(number).await? {
-        number = run.number + 1;
-    }
-    Ok(())
+    node.shards.damage().marks().is_empty()
 }
 
 /// Waits until every running replica has removed the run files that its manifest does not list.

@@ -43,6 +43,7 @@ mod links;
 mod outbox;
 mod shards;
 mod shard_actions;
+mod scrubs;
 mod monitor;
 mod why;
 mod metadata;
@@ -117,6 +118,7 @@ fn cluster_routes() -> OpenApiRouter {
         .routes(routes!(shard_actions::post_split))
         .routes(routes!(shard_actions::post_merge))
         .routes(routes!(shard_actions::post_lead))
+        .routes(routes!(scrubs::get_all, scrubs::post))
         .routes(routes!(migrations::get_all, migrations::post))
         .routes(routes!(migrations::get))
         .routes(routes!(migrations::post_pause))

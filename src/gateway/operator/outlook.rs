@@ -123,6 +123,8 @@ impl Outlook {
             Topic::Outbox(id) => of_node(id, "outbox", &|_| None),
             Topic::Check(id, name) => of_node(id, name, &|_| None),
             Topic::SecondCluster => plain("second-cluster".to_owned()),
+            Topic::Damage(id, state) => of_node(id, &format!("damage/{state}"), &|_| None),
+            Topic::Scrubs => plain("scrubs".to_owned()),
             Topic::Clock(id) => of_node(id, "clock", &|_| None),
             Topic::RoundTrip(id) => of_node(id, "round-trip", &|_| None),
             Topic::Links(id) => of_node(id, "links", &|_| None),

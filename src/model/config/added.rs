@@ -25,7 +25,17 @@ pub static STRICT_READS: Setting = Setting {
     field: None,
 };
 
-static ADDED: [&Setting; 2] = [&DATA_UNDO_WINDOW_MS, &STRICT_READS];
+/// How often each shard is scrubbed.
+pub static SCRUB_INTERVAL_MS: Setting = Setting {
+    name: "scrub_interval_ms",
+    default: 7 * DAY_MS,
+    unit: Unit::Milliseconds,
+    allowed: Allowed::ZeroOrBetween(MINUTE_MS, 365 * DAY_MS),
+    doc: "how often the files of each shard are verified and its replicas compared; 0: only on request",
+    field: None,
+};
+
+static ADDED: [&Setting; 3] = [&DATA_UNDO_WINDOW_MS, &STRICT_READS, &SCRUB_INTERVAL_MS];
 
 /// Returns the settings of both tables, ordered by name.
 pub fn all() -> Vec<&'static Setting> {

@@ -174,7 +174,7 @@ pub async fn follow_meta_replacement(
     }
 }
 
-/// Sets aside replicas that turn out to be damaged. Returns only when the node must stop, with the reason: a
+/// Marks or sets aside replicas that turn out to be damaged. Returns only when the node must stop, with the reason: a
 /// damaged replica cannot be set aside, or a replica has stopped because of a disk error.
 pub async fn watch_damage(shards: Shards) -> String {
     loop {
@@ -184,18 +184,15 @@ pub async fn watch_damage(shards: Shards) -> String {
             // Read the failure first: a replica is marked as damaged before it fails, so the check below sees
             // the mark.
             let failure = replica.failure();
-            if !replica.is_damaged() {
+            let Some(cause) = shards.check_damage(replica).await else {
                 // A replica that was closed in the meantime has stopped too, even if it has been reopened.
                 let is_open = || shards.get(shard).is_some_and(|open| Arc::ptr_eq(&open, replica));
                 match failure.filter(|_| is_open()) {
                     Some(why) => return format!("replica {id} of shard {shard} has stopped: {why}"),
                     None => continue,
                 }
-            }
-            match shards
-                .set_aside(replica, "the data read from disk differs from the data that was written")
-                .await
-            {
+            };
+            match shards.set_aside(replica, cause).await {
                 Ok(true) => {}
                 Ok(false) => {
                     return format!("replica {id} is damaged and is the only voter of shard {shard}");

@@ -53,6 +53,8 @@ pub struct ClusterMetadata {
     pub fences: Fences,
     pub schemas: Schemas,
     pub data_jobs: DataJobs,
+    /// When each shard last passed a scrub.
+    pub scrubbed: Arc<BTreeMap<ShardId, Timestamp>>,
     /// `None` if the cluster has no shared secret.
     pub formation: Option<Arc<FormationRecord>>,
 }
@@ -184,6 +186,13 @@ impl ClusterMetadata {
                     if let Err(error) = self.data_jobs.set(job, value) {
                         tracing::error!(job, %error, "cannot parse the record of a data job");
                     }
+                }
+                Some(MetaKey::Scrub(shard)) => {
+                    let scrubbed = Arc::make_mut(&mut self.scrubbed);
+                    match value {
+                        Some(_) => scrubbed.insert(shard, version.stamp),
+                        None => scrubbed.remove(&shard),
+                    };
                 }
                 Some(MetaKey::DataJobCounter) => self.data_jobs.set_last_id(value),
                 Some(MetaKey::ScheduleHashes | MetaKey::LogHashes) | None => {}

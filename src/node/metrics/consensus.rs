@@ -1,8 +1,6 @@
 //! Raft metrics, summed over the node's groups: entries, appends, elections, read rounds and snapshot
 //! transfers.
 
-use std::sync::atomic::Ordering;
-
 use nodenomad_model::time::Timestamp;
 
 use super::metric::MetricKind::{Counter, Gauge, Histogram};
@@ -77,13 +75,16 @@ pub(super) const METRICS: &[Metric] = &[
     unlabeled(
         Gauge,
         "nodenomad_replicas_damaged",
-        "Replicas whose data is corrupt; each is out of service, unless it is its shard's only voter",
-        "the disk has lost or corrupted data; the node's log has details",
-        |scrape, out| {
-            let open = scrape.shards.all();
-            let corrupt = open.iter().filter(|replica| replica.has_corrupt_run.load(Ordering::Relaxed));
-            out.value(scrape.shards.damaged().len() + corrupt.count())
-        },
+        "Replicas whose data is corrupt or differs from that of their peers, until they are replaced",
+        "the disk has lost or corrupted data; `nomad doctor` shows whether the cluster can repair it",
+        |scrape, out| out.value(scrape.shards.damage().marks().len()),
+    ),
+    unlabeled(
+        Gauge,
+        "nodenomad_recent_damage_events",
+        "Times that this node has found a damaged replica in the last 24 hours, also at or before its start",
+        "above 0: the disk or the memory may be failing; `nomad doctor` shows the last cause",
+        |scrape, out| out.value(scrape.shards.damage().recent_events().len()),
     ),
     unlabeled(
         Gauge,

@@ -53,9 +53,9 @@ pub(super) const METRICS: &[Metric] = &[
     unlabeled(
         Counter,
         "nodenomad_scrubbed_bytes_total",
-        "Bytes of run files whose hashes the weekly scrub has verified",
+        "Bytes of shard files that scrubs have verified",
         "a corrupt file makes its replica count in `nodenomad_replicas_damaged`",
-        |scrape, out| out.value(scrape.flushes.scrubbed_bytes.get()),
+        |scrape, out| out.value(scrape.shards.metrics().scrubbed_bytes.get()),
     ),
     unlabeled(
         Gauge,

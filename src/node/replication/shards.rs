@@ -3,7 +3,8 @@
 //! A replica with corrupt or missing data is *set aside* (quarantined). It is closed, a file named `damaged`
 //! in its directory records the reason, and it is never opened again, even if its data later appears intact.
 //! Its data is kept until its id is retired, that is, until another replica has replaced it. A shard's only
-//! voter is never set aside, because nothing can replace it.
+//! voter is never set aside, because nothing can replace it. A damaged replica that can still vote is only *marked*
+//! ([`super::damage`]) until its shard can spare it ([`super::scrub`]).
 //!
 //! ## Invariants and what guards each
 //!
@@ -25,6 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
@@ -33,7 +35,9 @@ use tokio::time::Instant;
 
 use nodenomad_model::id::{ReplicaId, ShardId};
 use nodenomad_net::error_chain;
+use nodenomad_net::trailer::Integrity;
 
+use super::damage::{DamageLog, Finding};
 use super::raft::group::WakeSignal;
 use super::raft::heartbeat::HeartbeatInterval;
 use super::raft::metrics::RaftMetricSet;
@@ -47,6 +51,8 @@ use nodenomad_machine::versions::VersionTracker;
 use nodenomad_memory_table::TableBudget;
 use nodenomad_store::{FILE_NAME, is_incomplete_child, remove_incomplete_child};
 use nodenomad_wal::{GroupId, WalError};
+
+pub use super::damage::EVENTS_MAX as DAMAGE_EVENTS_MAX;
 
 /// Maximum replicas on one node.
 pub const REPLICAS_MAX: usize = 4096;
@@ -69,6 +75,7 @@ pub struct DamagedReplica {
 pub struct Shards {
     parts: ReplicaParts,
     damaged: Arc<RwLock<BTreeMap<ReplicaId, DamagedReplica>>>,
+    damage: Arc<DamageLog>,
     open: Arc<RwLock<OpenReplicas>>,
     /// Serializes opening and closing. Two instances of the same replica would share its file.
     lifecycle_lock: Arc<tokio::sync::Mutex<()>>,
@@ -135,12 +142,14 @@ impl OpenReplicas {
 impl Shards {
     pub fn new(parts: ReplicaParts) -> Shards {
         let (damaged, open, lifecycle_lock) = (Arc::default(), Arc::default(), Arc::default());
-        Shards { parts, damaged, open, lifecycle_lock, pending_child: Arc::default() }
+        let damage = Arc::new(DamageLog::new(parts.disk.clone(), parts.clock.clone()));
+        Shards { parts, damaged, damage, open, lifecycle_lock, pending_child: Arc::default() }
     }
 
     /// Opens every replica that has a directory on this node, except damaged ones.
     pub async fn open_all(&self) -> Result<(), ReplicaError> {
         let mut listed = list_replicas(&*self.parts.disk).map_err(WalError::from)?;
+        self.damage.load(&listed);
         for group in self.parts.wal.damaged_groups() {
             // The replica was already removed, and the damage lost the log's record of that.
             if listed.iter().all(|(_, replica)| replica.0 != group.0) {
@@ -233,7 +242,7 @@ impl Shards {
         new_child: Option<Box<NewChild>>,
     ) -> Result<Option<Arc<Replica>>, ReplicaError> {
         if let Some(why) = damage_reason(&*self.parts.disk, shard, id).map_err(WalError::from)? {
-            self.damaged.write().insert(id, DamagedReplica { shard, id, why });
+            self.list_as_damaged(shard, id, &why);
             return Ok(None);
         }
         if let Some(replica) = self.get(shard) {
@@ -254,6 +263,7 @@ impl Shards {
         };
         match opened {
             Ok(replica) => {
+                self.copy_mark(&replica);
                 let applied = replica.applied().borrow().index;
                 tracing::info!(%shard, replica = %id, applied, "replica opened");
                 let mut open = self.open.write();
@@ -316,8 +326,48 @@ impl Shards {
         tracing::error!(%shard, replica = %id, why, "replica is damaged; it is set aside and will be rebuilt from its peers");
         let path = directory(shard, id).join(DAMAGED_FILE);
         write_file(&*self.parts.disk, Path::new(&path), why.as_bytes())?;
-        self.damaged.write().insert(id, DamagedReplica { shard, id, why: why.to_owned() });
+        self.list_as_damaged(shard, id, why);
         Ok(())
+    }
+
+    fn list_as_damaged(&self, shard: ShardId, id: ReplicaId, why: &str) {
+        self.damaged.write().insert(id, DamagedReplica { shard, id, why: why.to_owned() });
+        let integrity = Integrity::Corrupt;
+        if self.damage.add(Finding { shard, replica: id, integrity, cause: why, is_set_aside: true }) {
+            self.damage.save();
+        }
+    }
+
+    /// Marks an open replica durably. `Sound` removes its mark.
+    pub(crate) async fn mark(&self, replica: &Replica, integrity: Integrity, cause: &str) {
+        let shard = replica.shard;
+        let has_changed = match integrity {
+            _ if self.get_exact(shard, replica.id).is_none() => false,
+            Integrity::Sound => self.damage.remove_mark(replica.id),
+            _ => {
+                self.damage.add(Finding { shard, replica: replica.id, integrity, cause, is_set_aside: false })
+            }
+        };
+        if !has_changed {
+            return;
+        }
+        if integrity != Integrity::Sound {
+            tracing::error!(%shard, replica = %replica.id, cause, "replica is damaged; `nomad doctor` shows its repair");
+        }
+        self.copy_mark(replica);
+        let damage = self.damage.clone();
+        self.parts.exec.blocking(move || damage.save()).await;
+    }
+
+    /// Copies a replica's mark to the flag that its reads check.
+    fn copy_mark(&self, replica: &Replica) {
+        let is_marked = matches!(self.damage.integrity(replica.id), Integrity::Corrupt | Integrity::Diverged);
+        replica.is_marked.store(is_marked, Ordering::Release);
+    }
+
+    /// The marks of the damaged replicas, and the recent findings.
+    pub fn damage(&self) -> &DamageLog {
+        &self.damage
     }
 
     /// The cluster version, as far as this node knows it.
@@ -374,6 +424,9 @@ impl Shards {
         let destroyed = Replica::destroy(&self.parts, shard, id).await;
         destroyed.inspect_err(|_| _ = self.open.write().incomplete.insert((shard, id)))?;
         self.damaged.write().remove(&id);
+        if self.damage.remove_mark(id) {
+            self.damage.save();
+        }
         self.open.write().incomplete.remove(&(shard, id));
         tracing::info!(%shard, replica = %id, "replica removed");
         Ok(())

@@ -35,6 +35,7 @@ mod data_jobs;
 pub mod catalog;
 mod trailer;
 mod permissions;
+mod scrub;
 mod outbox;
 mod origins;
 mod diagnostics;
@@ -244,6 +245,7 @@ impl NodeRequestHandler {
             kind::RELAY => Box::pin(self.serve_relay(from, body)).await,
             kind::RELAYED => self.serve_relayed(from, body).await,
             kind::AWAIT_LEADER => encode(&Box::pin(self.failover.handle_await_leader(body)).await),
+            kind::SCRUB => encode(&Box::pin(self.serve_scrub_step(body)).await),
             _ => unreachable!("call kind {kind} is allowed but has no handler"),
         }
     }

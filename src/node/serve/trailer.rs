@@ -50,6 +50,9 @@ impl Trailers {
 
     /// Describes the change that the trailer requests, for the audit log.
     pub fn describe_change(&self) -> Option<String> {
+        if let Some(request_trailer::Body::Scrub(request)) = &self.request.body {
+            return request.start.then(|| "scrub shards".to_owned());
+        }
         let Some(request_trailer::Body::Jobs(request)) = &self.request.body else { return None };
         describe_job_request(request)
     }
@@ -70,6 +73,9 @@ impl NodeRequestHandler {
             }
             Some(request_trailer::Body::Catalog(request)) => {
                 reply.catalog = Some(Box::new(self.serve_catalog(request, user).await?));
+            }
+            Some(request_trailer::Body::Scrub(request)) => {
+                reply.scrub = Some(Box::new(self.serve_scrub(request, user).await?));
             }
             _ => return Err(invalid(UNKNOWN_REQUEST)),
         }

@@ -23,6 +23,7 @@ use nodenomad_net::fault::{Bug, Knob, knob, planted};
 use super::deletions::Deletion;
 use super::engine::EngineError;
 use super::error::{FailedEarlier, StoreError};
+use super::fault;
 use super::handle::{Applier, ReadView, Shared, Store, holders, summary};
 use super::memtable::Memtable;
 
@@ -135,7 +136,7 @@ impl Applier {
                 {
                     batch.writes.iter_mut().for_each(|write| write.epoch = 0);
                 }
-                if planted(Bug::CopyDiffers) && !rows.shared.is_voter(&self.membership) {
+                if rows.shared.stores_wrong_values(&self.membership) {
                     corrupt_values(&mut entry);
                 }
                 let digest_request = match entry.kind {
@@ -312,14 +313,17 @@ impl Shared {
         }
     }
 
-    /// Returns true if this replica is a voter or its id is unknown. Always true for the meta shard.
-    fn is_voter(&self, membership: &wire::Membership) -> bool {
-        if self.shard == ShardId::META {
-            return true;
+    /// Whether a planted bug makes this replica diverge: as a learner of a user shard, or by its ID.
+    fn stores_wrong_values(&self, membership: &wire::Membership) -> bool {
+        let own = || self.dir.file_name()?.to_str()?.rsplit_once("-r")?.1.parse::<u64>().ok();
+        match fault::planted() {
+            Some(fault::Bug::WritesDiffer(replica)) => own() == Some(replica.0),
+            None => {
+                planted(Bug::CopyDiffers)
+                    && self.shard != ShardId::META
+                    && own().is_some_and(|own| !membership.votes(own))
+            }
         }
-        let name = self.dir.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        let own = name.rsplit_once("-r").and_then(|(_, id)| id.parse().ok());
-        own.is_none_or(|own| membership.votes(own))
     }
 }
 

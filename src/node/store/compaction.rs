@@ -1,4 +1,4 @@
-//! Runs the compactions and the scrubbing of a store's sorted runs. The caller schedules them.
+//! Runs the compactions of a store's sorted runs. The caller schedules them.
 //!
 //! A compaction takes the writer lock only for its commit, so a flush never waits for a merge. A store has at most one
 //! compaction in progress.
@@ -8,26 +8,14 @@ use std::sync::Arc;
 use tokio::sync::OwnedMutexGuard;
 
 use nodenomad_net::fault::ExtraBug;
-use nodenomad_runs::{ReadContext, Run, RunError, RunStream};
+use nodenomad_runs::RunError;
 
-use super::backend::CorruptionFlag;
 use super::database::catch_corruption;
-use super::engine::EngineError;
 use super::error::StoreError;
-use super::handle::{Shared, Store, classify_error};
+use super::handle::{Shared, Store};
 use super::lsm::compaction::{Compacted, CompactionJob, DueCompaction};
 use super::lsm::snapshot::RunSnapshot;
 use super::writer::{Engine, Snapshot, WriterState};
-
-/// Bytes that a scrub reads at once.
-const SCRUB_READ_BYTES: usize = 1 << 20;
-
-/// A run file whose hash was verified.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ScrubbedRun {
-    pub number: u64,
-    pub bytes: u64,
-}
 
 impl Store {
     /// The most pressing compaction of this store's runs, or `None` if none is due or one is in progress. `is_idle`
@@ -73,48 +61,6 @@ impl Store {
         self.shared.exec.blocking(move || shared.commit_compaction(writer, merged)).await
     }
 
-    /// Verifies the hash of the run file with the lowest number from `number` on, at a slow pace. Returns `None` if
-    /// there is no such file.
-    ///
-    /// # Errors
-    /// `Damaged`, which also marks the store as damaged. `Failed` if the file cannot be opened. Also `Closed`.
-    pub async fn scrub_run(&self, number: u64) -> Result<Option<ScrubbedRun>, StoreError> {
-        self.verify_run(number, &self.shared.corruption).await
-    }
-
-    /// Like [`Store::scrub_run`], but never marks the store as damaged.
-    pub async fn check_run(&self, number: u64) -> Result<Option<ScrubbedRun>, StoreError> {
-        self.verify_run(number, &CorruptionFlag::default()).await
-    }
-
-    /// Opens the file again, so that damage sets only `corruption`.
-    async fn verify_run(
-        &self,
-        number: u64,
-        corruption: &CorruptionFlag,
-    ) -> Result<Option<ScrubbedRun>, StoreError> {
-        self.shared.check_usable()?;
-        let next = self.own_runs().and_then(|runs| {
-            runs.manifest().files().filter(|one| one.number >= number).min_by_key(|one| one.number).cloned()
-        });
-        let Some(run) = next else { return Ok(None) };
-        let exec = self.shared.exec;
-        let source = self.shared.directory.file(run.number);
-        let cache = self.shared.options.runs.cache.clone();
-        let context = ReadContext { cache, corruption: corruption.shared() };
-        let verify = move || {
-            let mut pacer = exec.duty_cycle();
-            let mut bytes = RunStream::new(Run::open(source, run.description().clone(), &context)?);
-            while bytes.next_chunk(SCRUB_READ_BYTES)?.is_some() {
-                pacer.pause();
-            }
-            Ok(Some(ScrubbedRun { number: run.number, bytes: run.description().file_bytes }))
-        };
-        let verified: Result<_, EngineError> = exec.low_priority(verify).await;
-        self.shared.check_usable()?; // the files of a closed store may have been removed
-        verified.map_err(|error| classify_error(&self.shared.path(), error))
-    }
-
     /// The durable runs, unless the store has a B-tree or still reads its parent's files.
     pub(super) fn own_runs(&self) -> Option<RunSnapshot> {
         self.is_file_complete().then(|| self.shared.view.read().snapshot.runs().cloned()).flatten()
@@ -126,7 +72,7 @@ impl Store {
         is_pressing: impl Fn() -> bool,
     ) -> Result<Compacted, StoreError> {
         let Shared { exec, directory, .. } = &*self.shared;
-        let failed = |error: RunError| self.shared.write_error(error.into());
+        let failed = |error: RunError| self.shared.merge_error(error);
         if ExtraBug::UndurableWatermark.is_planted() {
             due.set_watermark(self.state(|state| state.watermark));
         }
@@ -151,7 +97,15 @@ impl Shared {
     /// Runs a step that writes the output of a merge, unless the store is closed or has failed. Blocks.
     fn merge_step<R>(&self, step: impl FnOnce() -> Result<R, RunError>) -> Result<R, StoreError> {
         let _borrowed = self.borrow_directory()?;
-        step().map_err(|error| self.write_error(error.into()))
+        step().map_err(|error| self.merge_error(error))
+    }
+
+    /// A corrupt input leaves the store usable, because a merge changes nothing before its commit.
+    fn merge_error(&self, error: RunError) -> StoreError {
+        match error {
+            RunError::Damaged(_) => self.classify_error(error.into()),
+            _ => self.write_error(error.into()),
+        }
     }
 
     /// Commits the result of a merge, and removes the files that are then unused. Blocks.

@@ -290,7 +290,7 @@ fn read_all(file: &dyn DiskFile, checksums: &[u32], mut consume: impl FnMut(&[u8
 
 /// Verifies copied blocks against the source's checksums. A hash computed from the copy alone would not
 /// reveal corruption.
-fn check_blocks(bytes: &[u8], checksums: &[u32], offset: u64) -> std::io::Result<()> {
+pub(super) fn check_blocks(bytes: &[u8], checksums: &[u32], offset: u64) -> std::io::Result<()> {
     let first = offset as usize / BLOCK_BYTES;
     for (n, block) in bytes.chunks(BLOCK_BYTES).enumerate() {
         let known = checksums.get(first + n).copied().unwrap_or(0);

@@ -96,6 +96,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod fault;
 mod budget;
 mod cache;
 
@@ -137,6 +138,7 @@ mod idle;
 mod rewrite;
 mod flush;
 mod compaction;
+mod scrub;
 mod transfer;
 mod read;
 mod locks;
@@ -149,7 +151,6 @@ pub use budget::MemoryBudget;
 pub use cache::{CacheBudget, FILE_MIN_BYTES as CACHE_MIN_BYTES};
 pub use changes::{ChangeQuery, PendingChanges};
 pub use checksum::{BYTES_MAX as CHECKSUM_MAX_BYTES, ChecksumPage, KEYS_MAX as CHECKSUM_KEYS_MAX};
-pub use compaction::ScrubbedRun;
 pub use copy::{FileCopy, inspect};
 pub use database::catches_panics;
 pub use deletions::{Deletion, Deletions};
@@ -165,6 +166,7 @@ pub use nodenomad_runs::policy::Policy as CompactionPolicy;
 pub use nodenomad_runs::{CacheUsage, WriterOptions};
 pub use read::{RecentChanges, ScanOptions, ScanPage};
 pub use rewrite::FlushKind;
+pub use scrub::ScrubbedPart;
 pub use split_child::{ChildFile, is_incomplete_child, remove_incomplete_child};
 pub use split_key::shorten_hidden_key;
 pub use stats::StoreStats;

@@ -10,6 +10,8 @@ mod stalled_jobs;
 
 pub(crate) mod links;
 
+pub(crate) mod damage;
+
 use std::collections::BTreeMap;
 
 use nodenomad_model::id::{NodeId, ShardId};
@@ -55,6 +57,7 @@ pub enum ProblemKind {
     ShardWithoutLeader,
     ShardUnderReplicated,
     JobStalled,
+    UnrepairedDamage,
 }
 
 /// What has a problem, and how to describe that.
@@ -79,6 +82,7 @@ impl ProblemKind {
         (ProblemKind::ShardWithoutLeader, "shard_without_leader"),
         (ProblemKind::ShardUnderReplicated, "shard_under_replicated"),
         (ProblemKind::JobStalled, "job_stalled"),
+        (ProblemKind::UnrepairedDamage, "unrepaired_damage"),
     ];
 
     pub fn count_in(self, problems: &[Problem]) -> u64 {
@@ -112,6 +116,7 @@ pub fn find(evidence: Evidence<'_>) -> Vec<Problem> {
     }
     problems.extend(checks::problems(evidence.observed.values().copied()));
     problems.extend(stalled_jobs::find(evidence));
+    problems.extend(damage::unrepaired(evidence));
     for shard in shards {
         problems.extend(without_leader(shard));
         problems.extend(under_replicated(shard, shard.target_voters(replicas, nodes.len() as u64)));

@@ -5,6 +5,7 @@ use std::time::Duration;
 use nodenomad_client::ClusterMap;
 use nodenomad_model::access::Verb::Operate;
 use nodenomad_model::key::Key;
+use nodenomad_net::trailer::Integrity;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{MigrationBegin, ShardMerge, ShardSplit};
 
@@ -24,6 +25,12 @@ const MERGE: Operation = Operation {
 };
 
 pub const OPERATIONS: &[Operation] = &[
+    Operation {
+        name: "shard scrub",
+        targets: |kind| !kind.boundaries().is_empty(),
+        run: |call| Box::pin(scrub(call)),
+        ..MERGE
+    },
     MERGE,
     Operation {
         name: "shard split",
@@ -81,6 +88,13 @@ async fn merge(call: &Call<'_>) -> Reply {
     let shard = call.client.newest_map().await?.route(&key(call.prefix)).unwrap().shard;
     let request = Body::ShardMerge(ShardMerge { shard: shard.0 });
     run_job(call, request, |map| map.route(&boundary).is_some_and(|route| route.shard == shard)).await
+}
+
+async fn scrub(call: &Call<'_>) -> Reply {
+    let shard = call.client.newest_map().await?.route(&key(call.prefix)).unwrap().shard;
+    let scrubs = call.client.scrub(&[shard], |_| {}).await?;
+    assert!(scrubs[0].replicas.iter().all(|it| it.integrity() == Integrity::Sound), "{scrubs:?}");
+    Ok(())
 }
 
 /// Grows the cluster to four nodes, so that each shard has a node to move to.

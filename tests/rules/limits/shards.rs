@@ -35,6 +35,12 @@ pub fn rows() -> Vec<Row> {
             "model::capacity::hot_keys_are_the_few_with_a_large_share",
         ),
         (
+            "findings of damage that a node keeps",
+            shards::DAMAGE_EVENTS_MAX.to_string(),
+            "the oldest is dropped",
+            "node::replication::damage::events_are_bounded_survive_a_restart_and_expire",
+        ),
+        (
             "replicas per node",
             shards::REPLICAS_MAX.to_string(),
             "the node logs an error and opens no further replica",

@@ -20,6 +20,7 @@
 //! | split and merge shards automatically | [`sizing`] | `sizing` |
 //! | change data classes, and split shards at their prefixes | [`classes`] | `class` |
 //! | balance shard leadership across nodes | [`leadership`] | `leadership`, `workload` |
+//! | set marked replicas aside | [`damage`] | `scrub` |
 //! | open a new cluster, and remove members that were replaced | [`formation`] | `formation` |
 //! | change the rules for writes | [`fences`], [`schemas`] | `fence` |
 //! | create and drop materialized views | [`views`] | `materialized`, `fence` |
@@ -72,6 +73,7 @@ pub mod jobs;
 pub mod sizing;
 pub mod views;
 pub mod leadership;
+pub mod damage;
 pub mod upgrade;
 pub mod access;
 pub mod credentials;
@@ -208,6 +210,7 @@ impl Controller {
         let mut liveness = self.reports.liveness(term, &cluster.map, &statuses);
         liveness.damaged.extend(lost_child_replicas(&cluster.map, &statuses));
         let round = ControllerRound { term, cluster: &cluster, statuses: &statuses, liveness: &liveness };
+        self.set_aside_marked(&round).await;
         self.follow_versions(&round).await;
         self.register_nodes(&round).await?;
         self.record_start_labels(&round).await?;

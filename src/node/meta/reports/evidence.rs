@@ -18,6 +18,8 @@ impl NodeReports {
             address: heartbeats.own_address().evidence(),
             findings: self.findings(),
             stalled_jobs: self.stalled_jobs(),
+            damage: self.own_damage(),
+            scrub_age: *self.own.sources.requests.scrubs.age.lock(),
         }
     }
 

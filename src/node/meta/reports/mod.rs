@@ -12,6 +12,7 @@ pub mod regions;
 pub mod traffic;
 pub mod history;
 mod findings;
+mod damage;
 mod evidence;
 mod stalled_jobs;
 mod links;

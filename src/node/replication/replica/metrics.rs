@@ -27,6 +27,8 @@ pub struct ReplicaMetrics {
     pub check_reads: Histogram,
     /// Read rounds that fell back to ReadIndex because no vote check could confirm them.
     pub check_fallbacks: Counter,
+    /// The size of the files that scrubs have verified.
+    pub scrubbed_bytes: Counter,
 }
 
 /// Request metrics of one replica. They are dropped with the replica.
@@ -103,6 +105,7 @@ impl Default for ReplicaMetrics {
             check_shards: Histogram::for_counts(),
             check_reads: Histogram::for_counts(),
             check_fallbacks: Counter::default(),
+            scrubbed_bytes: Counter::default(),
         }
     }
 }

@@ -161,8 +161,10 @@ pub struct Replica {
     parent: OnceLock<ShardId>,
     /// Why the file of this child replica could not be written.
     file_failure: OnceLock<String>,
-    /// The last scrub found a corrupt run, and the replica stays in service because it is its shard's only voter.
-    pub has_corrupt_run: AtomicBool,
+    /// The replica is marked as corrupt or diverged, so it serves reads only as the leader.
+    pub(crate) is_marked: AtomicBool,
+    /// The meta leader has ordered that the replica is set aside.
+    pub(crate) must_close: AtomicBool,
     cleanup: Arc<CleanupState>,
     /// The operation count last seen during sleep, and when that value was first seen.
     last_activity: Mutex<Option<(u64, Instant)>>,
@@ -315,7 +317,8 @@ impl Replica {
             split_request: Mutex::default(),
             parent: OnceLock::new(),
             file_failure: OnceLock::new(),
-            has_corrupt_run: AtomicBool::new(false),
+            is_marked: AtomicBool::new(false),
+            must_close: AtomicBool::new(false),
             cleanup: Arc::default(),
             last_activity: Mutex::default(),
             undecided: Mutex::default(),
@@ -453,6 +456,11 @@ impl Replica {
     /// Returns true once corruption has been detected in the store or the log.
     pub fn is_damaged(&self) -> bool {
         self.store.is_damaged() || self.log.is_damaged()
+    }
+
+    /// Returns true while the replica can log and apply entries, which it may also do with a corrupt run.
+    pub(crate) fn can_apply(&self) -> bool {
+        self.store.is_usable() && !self.log.is_damaged() && self.failure().is_none()
     }
 
     /// Why the replica has stopped, if it has.

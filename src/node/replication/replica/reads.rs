@@ -48,6 +48,7 @@ use crate::raft::group::{ConfirmError, ConfirmedLeadership};
 use crate::stages::{self, Timeline};
 use nodenomad_model::evaluate::{LockHolder, ShardState};
 use nodenomad_model::feed::VersionQuery;
+use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::Version;
 use nodenomad_model::time::Timestamp;
@@ -305,6 +306,13 @@ impl Replica {
 
     /// Waits until this replica is allowed to serve the read.
     pub(super) async fn prepare(&self, request: ReadRequest) -> Result<(), ReadError> {
+        // A node reads the cluster metadata from its own replica, even if that is marked.
+        if self.is_marked.load(Ordering::Relaxed) && self.shard != ShardId::META {
+            let leadership = self.group.leadership();
+            if !leadership.here {
+                return Err(ConfirmError::NotLeader { node: leadership.node }.into());
+            }
+        }
         match (request.at, request.consistency) {
             (Some(at), _) => self.prepare_at(at).await?,
             (None, Consistency::Linearizable) => _ = self.confirm().await?,

@@ -117,6 +117,11 @@ impl RunEngine {
         Ok(true)
     }
 
+    /// The checksum of each block of the redb file, or 0 where it is unknown.
+    pub fn block_checksums(&self) -> Vec<u32> {
+        self.source.checksums.copy()
+    }
+
     pub fn is_open(&self) -> bool {
         self.database.is_some()
     }

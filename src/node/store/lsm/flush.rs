@@ -172,8 +172,13 @@ impl<'a> ReplacementSample<'a> {
         let stored = match look_up(ReadMode::NonBlocking) {
             Err(RunError::WouldBlock) => {
                 *self.disk_lookups_left = self.disk_lookups_left.saturating_sub(1);
-                look_up(ReadMode::Cached)?
+                look_up(ReadMode::Cached)
             }
+            stored => stored,
+        };
+        let stored = match stored {
+            // The run has marked the store as damaged. An estimate is no reason to stop it too.
+            Err(RunError::Damaged(_)) => None,
             stored => stored?,
         };
         if let Some(value) = stored.and_then(|version| version.value) {

@@ -13,6 +13,7 @@ use super::*;
 use crate::engine::ReadSnapshot;
 use nodenomad_machine::disk::Disk;
 use nodenomad_net::fault::ExtraBug;
+use nodenomad_net::trailer::ScrubPosition;
 
 const ROWS: usize = 20;
 
@@ -386,7 +387,8 @@ async fn corrupt_each_block() {
         ["1", "2"].map(|text| (log.write((0..ROWS).map(|n| put(numbered(n), text, 0)).collect()), text));
     log.flush_into(&store).await;
     let path = Path::new("s").join(run_files(&store).first().unwrap());
-    let bytes = store.scrub_run(0).await.unwrap().unwrap().bytes;
+    let runs = ScrubPosition { offset: 0, runs_below: Some(u64::MAX) };
+    let bytes = store.scrub(runs).await.unwrap().bytes;
     store.close().await;
     for offset in (0..bytes).step_by(17) {
         disk.flip(&path, offset);
@@ -412,11 +414,12 @@ async fn corrupt_each_block() {
         let store = open(&disk.kill(), "s");
         let is_reported = match reader {
             "apply" => store.apply(log.entries[log.entries.len() - 1..].to_vec()).is_err(),
-            "scrub" => is_damage(&store.scrub_run(0).await),
+            "scrub" => is_damage(&store.scrub(runs).await),
             "compaction" => is_damage(&compact_fully(&store).await),
             _ => is_damage(&store.export_runs().await.unwrap().unwrap().next_chunk(usize::MAX)),
         };
-        assert!(is_reported && store.is_damaged(), "{reader}");
+        assert!(is_reported && store.is_damaged() == (reader != "scrub"), "{reader}");
+        assert_eq!(store.is_usable(), reader != "apply", "{reader}");
     }
     assert!(is_damage(&inspect(&encrypted::mount(&disk), &Path::new("s").join(FILE_NAME), SHARD)));
 }

@@ -1,0 +1,57 @@
+//! Serves the requests about scrubs: those of clients on the meta leader, and the meta leader's steps on every node.
+
+use bytes::Bytes;
+use prost::Message;
+
+use nodenomad_model::access::Verb;
+use nodenomad_model::id::ShardId;
+use nodenomad_model::version::SCRUB_SINCE;
+use nodenomad_net::trailer::{ScrubReply, ScrubRequest, ScrubStep, ScrubStepReply};
+use nodenomad_net::wire::{Failure, FailureCode};
+
+use super::NodeRequestHandler;
+use super::failures::{failure, forbidden};
+use super::permissions::{RequiredPermission, is_permitted};
+
+impl NodeRequestHandler {
+    /// Starting a scrub needs `operate`. Following one needs that or `monitor`. `user` is `None` for a member.
+    pub(super) async fn serve_scrub(
+        &self,
+        request: &ScrubRequest,
+        user: Option<&str>,
+    ) -> Result<ScrubReply, Failure> {
+        self.confirm_meta_leader().await?;
+        self.controller.sync_view().await.map_err(|error| self.admin_failure(error))?;
+        let cluster = self.view.current();
+        let needed = RequiredPermission::Cluster(if request.start { Verb::Operate } else { Verb::Monitor });
+        if let Some(name) = user
+            && !is_permitted(&cluster.access, user, needed)
+            && !is_permitted(&cluster.access, user, RequiredPermission::Cluster(Verb::Operate))
+        {
+            return Err(forbidden(needed.denial_message(name)));
+        }
+        self.require_version("scrubs", SCRUB_SINCE)?;
+        let mut shards: Vec<ShardId> = request.shards.iter().copied().map(ShardId).collect();
+        shards.sort_unstable();
+        shards.dedup();
+        if request.start {
+            if let Some(missing) = shards.iter().find(|shard| cluster.map.shard(**shard).is_none()) {
+                return Err(failure(FailureCode::FailureNotFound, format!("shard {missing} does not exist")));
+            }
+            if shards.is_empty() {
+                shards.extend(cluster.map.shards().map(|shard| shard.id));
+                shards.sort_unstable();
+            }
+            self.counts.scrubs.request(&shards, &cluster.map);
+        }
+        Ok(ScrubReply { shards: self.counts.scrubs.statuses(&shards) })
+    }
+
+    pub(super) async fn serve_scrub_step(&self, body: Bytes) -> ScrubStepReply {
+        let Ok(step) = ScrubStep::decode(body) else {
+            self.counts.undecodable.inc();
+            return ScrubStepReply::default();
+        };
+        self.shards.scrub_step(step).await
+    }
+}

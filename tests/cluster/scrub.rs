@@ -1,0 +1,339 @@
+//! Scrubs, the repair of the damage that they find, and how damage is reported.
+
+use std::path::Path;
+use std::time::Duration;
+
+use nodenomad_client::{Client, Error};
+use nodenomad_model::id::{ReplicaId, ShardId};
+use nodenomad_model::key::Key;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
+use nodenomad_net::trailer::Integrity::{self, Corrupt, Disputed, Diverged, Sound, Unchecked};
+use nodenomad_net::trailer::ShardScrub;
+use nodenomad_net::wire::Consistency;
+use nodenomad_node::replica::{ReadError, ReadRequest, directory};
+use nodenomad_node::store::FILE_NAME;
+use nodenomad_node::store::fault::{Bug, plant};
+use nodenomad_view::cluster::problems::{Problem, ProblemKind};
+use nodenomad_view::observation;
+use nodenomad_view::severity::Severity;
+use tokio::time::sleep;
+
+use nodenomad_simulation::{Ledger, World, for_seeds};
+
+use crate::query::restricted_client;
+use crate::storage::{assert_rows, metric, write_and_flush};
+
+const SHARD: ShardId = ShardId(1);
+const LIMIT: Duration = Duration::from_secs(120);
+
+type Rows = Vec<(String, Vec<u8>)>;
+
+/// Starts three nodes with flushed rows in [`SHARD`]. The first node leads every shard.
+async fn start(world: &World) -> (Client, Rows) {
+    let client = world.start_cluster(3).await;
+    world.transfer_all_leaders(&client, 0).await;
+    let rows = write_and_flush(world, &client, &["a"]).await;
+    (client, rows)
+}
+
+fn replica_id(world: &World, n: usize) -> ReplicaId {
+    world.replica(n, SHARD).expect("the replica is open").id
+}
+
+/// Flips the first bit of the first row's value in a machine's files. A second call restores it.
+fn flip_bit(world: &World, n: usize, rows: &Rows) {
+    let machine = world.machine(n);
+    let rest = &rows[0].1[1..65];
+    let dir = directory(SHARD, replica_id(world, n));
+    let find = |file: &Path| machine.content(file).windows(rest.len()).position(|bytes| bytes == rest);
+    let files = machine.files(dir.to_str().unwrap());
+    let (file, at) = files.iter().find_map(|file| Some((file, find(file)?))).expect("a file has the value");
+    machine.disk.borrow().flip_bit(file, at as u64 - 1, 0);
+}
+
+/// Writes a key whose value is wrong on one machine.
+async fn diverge(world: &World, client: &Client, n: usize) {
+    plant(Some(Bug::WritesDiffer(replica_id(world, n))));
+    client.put(format!("b/{n}").as_bytes(), "right").await.unwrap();
+    world.wait_until_caught_up(n).await;
+    plant(None);
+}
+
+/// Scrubs [`SHARD`], and checks the result of each machine.
+async fn assert_scrub(world: &World, client: &Client, expected: &[Integrity]) {
+    let scrubs = client.scrub(&[SHARD], |_| {}).await.unwrap();
+    let found: Vec<Integrity> = (0..world.count()).map(|n| result_on(world, &scrubs[0], n)).collect();
+    assert_eq!(found, expected, "{scrubs:?}");
+}
+
+fn result_on(world: &World, scrub: &ShardScrub, n: usize) -> Integrity {
+    let node = world.machine(n).id().0;
+    scrub.replicas.iter().find(|replica| replica.node == node).expect("the node has a replica").integrity()
+}
+
+fn assert_all_sound(scrubs: &[ShardScrub]) {
+    let is_sound = |scrub: &ShardScrub| {
+        scrub.bytes > 0 && scrub.replicas.iter().filter(|replica| replica.integrity() == Sound).count() == 3
+    };
+    assert!(scrubs.len() == 4 && scrubs.iter().all(is_sound), "{scrubs:?}");
+}
+
+/// The texts of the problems about damage.
+async fn damage_problems(client: &Client) -> Vec<String> {
+    let problems = observation::health(client).await.unwrap().problems;
+    let damage = problems.iter().filter(|problem| problem.kind == ProblemKind::UnrepairedDamage);
+    damage.filter_map(Problem::message).map(|message| message.text.clone()).collect()
+}
+
+/// Waits until the cluster is healthy without these replicas, and checks that [`SHARD`] always has a quorum.
+async fn wait_until_replaced(world: &World, client: &Client, damaged: &[ReplicaId]) {
+    let is_replaced = || async {
+        let open: Vec<u64> = (0..3).filter_map(|n| world.replica(n, SHARD)).map(|it| it.id.0).collect();
+        let leader = world.leader_of(SHARD).and_then(|n| world.replica(n, SHARD));
+        for voters in leader.iter().flat_map(|leader| leader.group.status().membership.configs) {
+            let serving = voters.replicas.iter().filter(|id| open.contains(id)).count();
+            assert!(2 * serving > voters.replicas.len(), "the quorum is lost\n{}", world.describe());
+        }
+        open.len() == 3 && damaged.iter().all(|id| !open.contains(&id.0))
+    };
+    world.until("the damaged replicas are replaced", LIMIT, is_replaced).await;
+    world.wait_until_replicated(client).await;
+    let is_healthy = || async { observation::health(client).await.is_ok_and(|health| health.healthy) };
+    world.until("the cluster is healthy", LIMIT, is_healthy).await;
+}
+
+#[test]
+fn a_scrub_under_writes_finds_nothing() {
+    for_seeds("a_scrub_under_writes_finds_nothing", 1..=2, |world| async move {
+        let (client, _) = start(&world).await;
+        let oldest = || async { observation::from_leader(&client).await.unwrap().oldest_scrub.unwrap().text };
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(oldest().await, "no shard has been scrubbed yet");
+        let ledger = Ledger::new(world.now_ms());
+        let writers = ledger.start(&client, &world.rng, 4, 5);
+        for _ in 0..3 {
+            ledger.wait_for(100, LIMIT).await;
+            assert_all_sound(&client.scrub(&[], |_| {}).await.unwrap());
+        }
+        ledger.stop(writers).await;
+        let text = oldest().await;
+        assert!(text.starts_with("the oldest scrub, of s0, was") && text.ends_with("ago"), "{text}");
+        assert_eq!([0, 1, 2].map(|n| metric(&world, n, "nodenomad_recent_damage_events")), [0; 3]);
+        assert!(metric(&world, 1, "nodenomad_scrubbed_bytes_total") > 20_000);
+    });
+}
+
+#[test]
+fn two_corrupt_followers_are_replaced_without_losing_the_quorum() {
+    for_seeds("two_corrupt_followers_are_replaced_without_losing_the_quorum", 1..=2, |world| async move {
+        let (client, rows) = start(&world).await;
+        let damaged = [1, 2].map(|n| replica_id(&world, n));
+        (1..3).for_each(|n| flip_bit(&world, n, &rows));
+        let ledger = Ledger::new(world.now_ms());
+        let writers = ledger.start(&client, &world.rng, 3, 40);
+        assert_scrub(&world, &client, &[Unchecked, Corrupt, Corrupt]).await;
+        wait_until_replaced(&world, &client, &damaged).await;
+        ledger.stop(writers).await;
+        assert_eq!(ledger.first_error(), None);
+        assert_scrub(&world, &client, &[Sound; 3]).await;
+
+        world.machine(0).lose();
+        assert_rows(&world, &client, &rows).await;
+        ledger.verify(&client).await;
+    });
+}
+
+#[test]
+fn a_voter_whose_read_fails_stays_until_the_others_form_a_quorum() {
+    for_seeds("a_voter_whose_read_fails_stays_until_the_others_form_a_quorum", [1], |world| async move {
+        let (client, rows) = start(&world).await;
+        let damaged = replica_id(&world, 1);
+        world.machine(2).crash();
+        flip_bit(&world, 1, &rows);
+        assert!(world.replica(1, SHARD).unwrap().store.digest().await.is_err());
+        sleep(Duration::from_secs(10)).await;
+        client.put(b"b", "the damaged replica still votes").await.unwrap();
+        assert_eq!(
+            damage_problems(&client).await,
+            ["n2: damage in s1; the repair needs a quorum of the others"]
+        );
+        let stale = ReadRequest { consistency: Consistency::Stale, at: None, seen: Timestamp::ZERO };
+        let read = world.replica(1, SHARD).unwrap().get(&Key::from_name(b"b").unwrap(), stale).await;
+        assert!(matches!(read, Err(ReadError::Confirm(_))), "a marked follower serves no read: {read:?}");
+
+        assert!(world.machine(2).start().await);
+        wait_until_replaced(&world, &client, &[damaged]).await;
+        assert_rows(&world, &client, &rows).await;
+    });
+}
+
+#[test]
+fn a_diverged_replica_is_replaced() {
+    // A follower diverges with the first seed, and the leader with the second.
+    for_seeds("a_diverged_replica_is_replaced", 1..=2, |world| async move {
+        let (client, rows) = start(&world).await;
+        let n = world.seed as usize % 2;
+        let damaged = replica_id(&world, n);
+        diverge(&world, &client, n).await;
+        let mut expected = [Sound; 3];
+        expected[n] = Diverged;
+        assert_scrub(&world, &client, &expected).await;
+        wait_until_replaced(&world, &client, &[damaged]).await;
+        assert_rows(&world, &client, &rows).await;
+        assert_eq!(client.get(format!("b/{n}").as_bytes()).await.unwrap().unwrap().value, "right");
+    });
+}
+
+#[test]
+fn nothing_is_replaced_without_a_majority_digest() {
+    for_seeds("nothing_is_replaced_without_a_majority_digest", [1], |world| async move {
+        let (client, _) = start(&world).await;
+        let before = [0, 1, 2].map(|n| replica_id(&world, n));
+        for n in 1..3 {
+            diverge(&world, &client, n).await;
+        }
+        assert_scrub(&world, &client, &[Disputed; 3]).await;
+        sleep(Duration::from_secs(30)).await;
+        assert_eq!([0, 1, 2].map(|n| replica_id(&world, n)), before);
+        let problems = damage_problems(&client).await;
+        assert!(problems.len() == 3 && problems[0].ends_with("differ without a majority"), "{problems:?}");
+        assert_eq!(metric(&world, 0, "nodenomad_replicas_damaged"), 1);
+
+        // As the manual says, a rebuilt replica gives the leader's data a majority.
+        let machine = world.machine(1);
+        machine.crash();
+        machine.disk().remove(&directory(SHARD, before[1]).join(FILE_NAME)).unwrap();
+        assert!(machine.start().await);
+        world.until("the replica is rebuilt", LIMIT, || async { world.replica(1, SHARD).is_some() }).await;
+        world.wait_until_replicated(&client).await;
+        assert_scrub(&world, &client, &[Sound, Sound, Diverged]).await;
+        wait_until_replaced(&world, &client, &before[1..]).await;
+        world.assert_equal_digests(&client).await;
+    });
+}
+
+#[test]
+fn the_periodic_scrub_survives_restarts_and_finds_a_flipped_bit() {
+    for_seeds("the_periodic_scrub_survives_restarts_and_finds_a_flipped_bit", [1], |world| async move {
+        let (client, rows) = start(&world).await;
+        world.configure(&client, "scrub_interval_ms", "90000").await;
+        let scrubbed = || world.machine(0).node().view.current().scrubbed.clone();
+        world.until("every shard is scrubbed", 2 * LIMIT, || async { scrubbed().len() == 4 }).await;
+        let first = scrubbed();
+        let damaged = replica_id(&world, 1);
+        flip_bit(&world, 1, &rows);
+        let events = || world.machine(1).node().shards.damage().recent_events();
+        for restart in 0..4 {
+            if restart <= 2 {
+                assert!(events().is_empty() && scrubbed() == first, "no scrub is due: {:?}", events());
+            }
+            world.cut_all_power();
+            world.start_all().await;
+            sleep(Duration::from_secs(35)).await;
+        }
+        assert!(matches!(&events()[..], [only] if only.cause.ends_with("wrong hash")), "{:?}", events());
+        assert!(scrubbed()[&ShardId::META] > first[&ShardId::META]);
+        wait_until_replaced(&world, &client, &[damaged]).await;
+        assert_rows(&world, &client, &rows).await;
+    });
+}
+
+#[test]
+fn a_scrub_ends_although_a_node_or_the_meta_leader_dies() {
+    for_seeds("a_scrub_ends_although_a_node_or_the_meta_leader_dies", 1..=2, |world| async move {
+        let (client, _) = start(&world).await;
+        let victim = world.seed as usize % 2;
+        let crash = async {
+            sleep(Duration::from_millis(30)).await;
+            world.machine(victim).crash();
+        };
+        let (scrubs, ()) = tokio::join!(client.scrub(&[], |_| {}), crash);
+        let scrubs = scrubs.unwrap();
+        let mut replicas = scrubs.iter().flat_map(|scrub| &scrub.replicas);
+        assert!(replicas.all(|replica| matches!(replica.integrity(), Sound | Unchecked)), "{scrubs:?}");
+        assert_eq!(result_on(&world, &scrubs[3], victim), Unchecked, "{scrubs:?}");
+
+        assert!(world.machine(victim).start().await);
+        wait_until_replaced(&world, &client, &[]).await;
+        world.wait_until_caught_up(victim).await;
+        sleep(Duration::from_secs(2)).await; // the meta leader reconnects
+        assert_all_sound(&client.scrub(&[], |_| {}).await.unwrap());
+    });
+}
+
+#[test]
+fn corruption_of_the_only_copy_is_only_reported() {
+    for has_runs in [true, false] {
+        for_seeds("corruption_of_the_only_copy_is_only_reported", [1], |world| async move {
+            world.on_new_machine(move |machine| machine.set_converts(has_runs));
+            let client = world.start_single_node().await;
+            let rows = write_and_flush(&world, &client, &["a"]).await;
+            assert_eq!(world.replica(0, SHARD).unwrap().store.stats().runs.is_some(), has_runs);
+            assert_rows(&world, &client, &rows).await; // fills the caches
+            flip_bit(&world, 0, &rows);
+            assert_scrub(&world, &client, &[Corrupt]).await;
+            sleep(Duration::from_secs(5)).await;
+            assert_eq!(damage_problems(&client).await, ["n1: damage in s1; no replica is sound"]);
+            assert!(!world.replica(0, SHARD).unwrap().is_damaged(), "the node would stop");
+            assert!(client.get(b"b").await.unwrap().is_none());
+
+            flip_bit(&world, 0, &rows);
+            assert_scrub(&world, &client, &[Sound]).await;
+            assert!(damage_problems(&client).await.is_empty(), "a scrub that passes removes the mark");
+        });
+    }
+}
+
+#[test]
+fn damage_at_startup_is_reported_after_its_repair() {
+    for_seeds("damage_at_startup_is_reported_after_its_repair", [1], |world| async move {
+        let (client, _) = start(&world).await;
+        let machine = world.machine(1);
+        let damaged = replica_id(&world, 1);
+        machine.crash();
+        machine.flip_bits(&directory(SHARD, damaged).join(FILE_NAME), 200, &world.rng);
+        assert!(machine.start().await);
+        wait_until_replaced(&world, &client, &[damaged]).await;
+        world.wait_for_replica_cleanup(&client).await;
+        machine.cut_power();
+        assert!(machine.start().await);
+        sleep(Duration::from_secs(5)).await;
+
+        let model = observation::from_leader(&client).await.unwrap();
+        let warning = model.messages.iter().find(|it| it.text.starts_with("n2: damage in s1 was repaired"));
+        assert!(model.health.healthy, "{:?}", model.messages);
+        assert_eq!(warning.map(|it| it.state), Some(Severity::Warning), "{:?}", model.messages);
+        let metrics = ["nodenomad_replicas_damaged", "nodenomad_recent_damage_events"];
+        assert_eq!(metrics.map(|name| metric(&world, 1, name)), [0, 1]);
+    });
+}
+
+#[test]
+fn a_scrub_needs_the_permission_to_operate() {
+    for_seeds("a_scrub_needs_the_permission_to_operate", [1], |world| async move {
+        world.start_single_node().await;
+        let operator = restricted_client(&world, "oncall", &[("operate", "")]).await;
+        let monitor = restricted_client(&world, "watcher", &[("monitor", "")]).await;
+        let writer = restricted_client(&world, "app", &[("read", ""), ("write", "")]).await;
+        for refused in
+            [monitor.start_scrubs(&[]).await, writer.start_scrubs(&[]).await, writer.scrubs().await]
+        {
+            assert!(matches!(refused, Err(Error::Forbidden(_))), "{refused:?}");
+        }
+        let missing = operator.start_scrubs(&[SHARD, ShardId(99)]).await;
+        assert!(matches!(missing, Err(Error::NotFound(_))), "{missing:?}");
+        assert!(monitor.scrubs().await.unwrap().is_empty(), "a refused request starts nothing");
+        assert_scrub(&world, &operator, &[Sound]).await;
+        assert_eq!(monitor.scrubs().await.unwrap().len(), 1);
+    });
+}
+
+#[test]
+fn a_scrub_needs_cluster_version_4() {
+    for_seeds("a_scrub_needs_cluster_version_4", [1], |world| async move {
+        world.supports.set(VersionRange { highest: ClusterVersion(3), ..SUPPORTED });
+        let refusal = world.start_single_node().await.start_scrubs(&[]).await.unwrap_err();
+        assert!(refusal.cause().to_string().contains("require cluster version 4"), "{refusal:?}");
+    });
+}

@@ -11,8 +11,12 @@
 //! | `_/cluster/last_data_job` | the ID of the newest data job, in 8 bytes | 4 |
 //! | `_/backups/schedule_hashes`, `_/backups/log_hashes` | the location of the schedule or log, if its user had the permission `access` | 4 |
 //! | `_/scrubs/<shard>` | empty: its timestamp is the time at which the shard last passed a scrub | 4 |
+//! | `_/recoveries/<shard>` | the unfinished recovery of a shard | 4 |
+//! | `_/lost_nodes/<node>` | empty: a recovery has declared the node destroyed | 4 |
+//! | `_/cluster/last_recovery` | empty: its timestamp is the start of the newest recovery | 4 |
 
 use crate::id::ShardId;
+use crate::id::{NodeId, ShardId};
 use crate::key::Key;
 use crate::system::{SystemKey, is_name};
 
@@ -22,6 +26,9 @@ const DATA_JOB_COUNTER: &str = "_/cluster/last_data_job";
 const SCHEDULE_HASHES: &str = "_/backups/schedule_hashes";
 const LOG_HASHES: &str = "_/backups/log_hashes";
 const SCRUBS: &str = "_/scrubs/";
+const RECOVERIES: &str = "_/recoveries/";
+const LOST_NODES: &str = "_/lost_nodes/";
+const LAST_RECOVERY: &str = "_/cluster/last_recovery";
 
 /// A key of the cluster metadata that is not a [`SystemKey`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,6 +45,12 @@ pub enum MetaKey {
     LogHashes,
     /// Written whenever this shard passes a scrub.
     Scrub(ShardId),
+    /// The unfinished recovery of this shard.
+    Recovery(ShardId),
+    /// Members refuse this node, even while the map lists its replicas.
+    LostNode(NodeId),
+    /// Changes with the start of each recovery.
+    LastRecovery,
 }
 
 /// Either kind of key of the cluster metadata.
@@ -56,10 +69,17 @@ impl MetaKey {
         if let Some(shard) = name.strip_prefix(SCRUBS) {
             return shard.parse().ok().map(MetaKey::Scrub);
         }
+        if let Some(id) = name.strip_prefix(RECOVERIES) {
+            return id.parse().ok().map(|id| MetaKey::Recovery(ShardId(id)));
+        }
+        if let Some(id) = name.strip_prefix(LOST_NODES) {
+            return id.parse().ok().map(|id| MetaKey::LostNode(NodeId(id)));
+        }
         match name {
             DATA_JOB_COUNTER => return Some(MetaKey::DataJobCounter),
             SCHEDULE_HASHES => return Some(MetaKey::ScheduleHashes),
             LOG_HASHES => return Some(MetaKey::LogHashes),
+            LAST_RECOVERY => return Some(MetaKey::LastRecovery),
             _ => {}
         }
         let user = name.strip_prefix(USER_INCARNATIONS).filter(|user| is_name(user))?;
@@ -76,6 +96,9 @@ impl MetadataKey for MetaKey {
             MetaKey::ScheduleHashes => SCHEDULE_HASHES.to_owned(),
             MetaKey::LogHashes => LOG_HASHES.to_owned(),
             MetaKey::Scrub(shard) => format!("{SCRUBS}{}", shard.0),
+            MetaKey::Recovery(shard) => format!("{RECOVERIES}{}", shard.0),
+            MetaKey::LostNode(node) => format!("{LOST_NODES}{}", node.0),
+            MetaKey::LastRecovery => LAST_RECOVERY.to_owned(),
         };
         Key::from_name(name.as_bytes()).expect("a system key has a valid length")
     }
@@ -100,6 +123,9 @@ mod tests {
             MetaKey::ScheduleHashes,
             MetaKey::LogHashes,
             MetaKey::Scrub(ShardId(7)),
+            MetaKey::Recovery(ShardId(7)),
+            MetaKey::LostNode(NodeId(7)),
+            MetaKey::LastRecovery,
         ] {
             assert_eq!(SystemKey::parse(&added.key()), None);
             assert_eq!(MetaKey::parse(&added.key()), Some(added));

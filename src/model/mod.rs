@@ -15,7 +15,7 @@
 //! | target placement of replicas | [`ring`] and [`assign`]; [`voters`] is their number; [`locality`] names regions and zones, and [`label`] the kinds of nodes |
 //! | scheduling decisions | [`placement`] for replicas, [`leadership`] and [`workload`] for leaders, [`sizing`] for splits and merges, [`tiering`] for idle shards; [`membership`] decides which nodes can be removed, [`forecast`] predicts the effects, [`migration_target`] proposes where to move a replica |
 //! | founding and joining a cluster with a shared secret | [`formation`] |
-//! | crash-safe execution of those decisions | [`job`]; [`stall`] detects jobs without progress |
+//! | crash-safe execution of those decisions | [`job`]; [`stall`] detects jobs without progress; [`recovery`] rebuilds a shard without a quorum |
 //! | finding and replacing damaged replicas | [`scrub`] |
 //! | bulk changes of data | [`bulk`] plans them, and [`data_job`] lets the cluster run and undo them |
 //! | memory budgets of a node | [`memory`] |
@@ -88,6 +88,7 @@ pub mod forecast;
 pub mod job;
 pub mod stall;
 pub mod scrub;
+pub mod recovery;
 pub mod migration_target;
 pub mod state;
 pub mod why;

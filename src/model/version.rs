@@ -149,6 +149,10 @@ pub const FAILOVER_SINCE: ClusterVersion = ClusterVersion(4);
 #[doc(hidden)]
 pub const SCRUB_SINCE: ClusterVersion = ClusterVersion(4);
 
+/// From this version on, a user shard without a quorum can be recovered in place.
+#[doc(hidden)]
+pub const SHARD_RECOVERY_SINCE: ClusterVersion = ClusterVersion(4);
+
 /// A cluster version, which determines the behavior and the formats that all members use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterVersion(pub u32);

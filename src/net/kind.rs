@@ -57,6 +57,9 @@ pub const AWAIT_LEADER: u16 = 45;
 /// One step of a scrub: `ScrubStep`, answered with `ScrubStepReply`.
 #[doc(hidden)]
 pub const SCRUB: u16 = 48;
+/// A step of a shard's recovery: `RecoveryCall`, answered with `RecoveryCallReply`.
+#[doc(hidden)]
+pub const RECOVERY: u16 = 51;
 
 /// The kinds that the first release does not support. A node sends them only to peers that have advertised
 /// them.
@@ -144,6 +147,7 @@ pub const RULES: &[Rule] = &[
         &[Class::Control, Class::Client],
     ),
     rule(SCRUB, "SCRUB", RpcShape::Call, AllowedCallers::Members, BETWEEN_MEMBERS),
+    rule(RECOVERY, "RECOVERY", RpcShape::Call, AllowedCallers::Members, BETWEEN_MEMBERS),
 ];
 
 const fn rule(
@@ -261,6 +265,8 @@ mod tests {
             "Call AWAIT_LEADER on Client by client ann",
             "Call SCRUB on Control by node n1",
             "Call SCRUB on Append by node n1",
+            "Call RECOVERY on Control by node n1",
+            "Call RECOVERY on Append by node n1",
         ];
         assert_eq!(allowed, expected);
     }

@@ -56,6 +56,7 @@ use super::meta::controller::placement_client::PlacementClient;
 use super::meta::controller::{Controller, ControllerState};
 use super::meta::join::JoinHandler;
 use super::meta::metadata::MetadataStore;
+use super::meta::recovery_agent::RecoveryAgent;
 use super::meta::reports::{NodeReports, ReportSources};
 use super::meta::split_children;
 use super::meta::trusted_keys::TrustedKeys;
@@ -359,7 +360,7 @@ fn prepare_requests(
         addresses,
         formation: FormationAgent::start(formation, deps.authority.is_some(), stop),
         join_handler: admission(deps, opened, view),
-        controller: Arc::new(controller(deps, opened, view, &reports)),
+        controller: Arc::new(controller(deps, opened, view, &reports, &disk_space)),
         reports,
         counts,
         limiter: Arc::new(RequestLimiter::new(&deps.budgets)),
@@ -415,13 +416,20 @@ fn admission(deps: &NodeDeps, opened: &OpenedNode, view: &ClusterView) -> JoinHa
     }
 }
 
-fn controller(deps: &NodeDeps, opened: &OpenedNode, view: &ClusterView, reports: &NodeReports) -> Controller {
+fn controller(
+    deps: &NodeDeps,
+    opened: &OpenedNode,
+    view: &ClusterView,
+    reports: &NodeReports,
+    disk_space: &Arc<DiskSpace>,
+) -> Controller {
     Controller {
         metadata: opened.records.clone(),
         view: view.clone(),
         reports: reports.clone(),
         clock: opened.clock.clone(),
         placement_client: PlacementClient { peers: opened.peers.clone(), shards: opened.shards.clone() },
+        recovery_agent: RecoveryAgent::new(opened.shards.clone(), view.clone(), disk_space.clone()),
         rng: deps.rng.fork(),
         secrets: deps.secrets.clone(),
         ca_fingerprint: deps.ca_fingerprint.clone(),

@@ -32,7 +32,6 @@ use nodenomad_model::backup::Holds;
 use nodenomad_model::config::Settings;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::map::{Role, ShardMap};
-use nodenomad_model::membership;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::JobPhase;
 
@@ -87,7 +86,7 @@ pub async fn follow_addresses(
 
 /// Notifies this node that it was removed from the cluster, as soon as its own copy of the shard map says so.
 pub async fn watch_own_removal(view: ClusterView, own: NodeId, handshake: NodeHandshake) {
-    let is_gone = |cluster: &Arc<ClusterMetadata>| membership::is_gone(&cluster.map, own);
+    let is_gone = |cluster: &Arc<ClusterMetadata>| cluster.is_released(own);
     if view.watch().wait_for(is_gone).await.is_ok() {
         handshake.on_removed(own);
     }

@@ -15,7 +15,7 @@ use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::job::shard_record;
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::map::{NodeState, ShardMap};
-use nodenomad_model::meta_key::MetadataKey;
+use nodenomad_model::meta_key::{MetaKey, MetadataKey};
 use nodenomad_model::system::{Counter, Listing, SystemKey, take_ids};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::{ClusterVersion, UpgradeStage, VersionRange, upgrade_stage};
@@ -198,7 +198,7 @@ impl MetadataStore {
     /// was planned.
     ///
     /// # Errors
-    /// `Conflict` if the shard's record has changed. A newly elected leader may have a stale map.
+    /// `Conflict` if the shard's record has changed, or the shard is being recovered. A newly elected leader may have a stale map.
     pub fn add_job(
         &self,
         change: MetadataBatch,
@@ -208,8 +208,16 @@ impl MetadataStore {
         let shard = ShardId(job.shard);
         let known = ShardRecord::from(map.shard(shard).ok_or(MetaError::Conflict)?);
         let stamp = self.stamp_if_equal(&SystemKey::Shard(shard), &known)?.ok_or(MetaError::Conflict)?;
+        if self.is_recovering(shard)? {
+            return Err(MetaError::Conflict);
+        }
         let change = change.check(&SystemKey::Shard(shard), Some(stamp));
         Ok(change.put(&SystemKey::Job(shard), job.encode_to_vec(), None))
+    }
+
+    /// The start of a recovery rewrites the shard's record, so a false result holds while that record is unchanged.
+    fn is_recovering(&self, shard: ShardId) -> Result<bool, MetaError> {
+        Ok(self.read(&MetaKey::Recovery(shard))?.is_some())
     }
 
     /// Allocates `count` new IDs as part of `change`, and returns the first.
@@ -270,6 +278,9 @@ impl MetadataStore {
     ) -> Result<Option<MetadataBatch>, MetaError> {
         let name = SystemKey::Shard(shard);
         let Some((record, stamp)) = self.shard(shard)? else { return Ok(None) };
+        if self.is_recovering(shard)? {
+            return Ok(None);
+        }
         let repaired = shard_record::map_repair(&record, membership, epoch, bounds);
         let Some(repaired) = repaired else { return Ok(None) };
         let mut change = MetadataBatch::default().put(&name, repaired.encode_to_vec(), Some(stamp));

@@ -6,7 +6,7 @@
 //!
 //! | Node | Responsibilities |
 //! |---|---|
-//! | every node | follows the metadata ([`view`]), opens and removes its replicas accordingly ([`agent`]), creates its child replicas after a split ([`split_children`]), reports its status to the meta leader ([`reports`]), and tracks the other members' addresses ([`addresses`]) and public keys ([`trusted_keys`]) |
+//! | every node | follows the metadata ([`view`]), opens and removes its replicas accordingly ([`agent`]), creates its child replicas after a split ([`split_children`]), rebuilds a shard without a quorum ([`recovery_agent`], [`survivor`]), reports its status to the meta leader ([`reports`]), and tracks the other members' addresses ([`addresses`]) and public keys ([`trusted_keys`]) |
 //! | the first node | creates the cluster ([`bootstrap`]) |
 //! | the meta leader | admits new nodes ([`join`], [`secret_join`]), and runs the [`controller`], which does all other cluster-wide work |
 //!
@@ -26,4 +26,6 @@ pub mod join;
 pub mod secret_join;
 pub mod agent;
 pub mod split_children;
+pub mod survivor;
+pub mod recovery_agent;
 pub mod controller;

@@ -6,7 +6,7 @@
 //! Every node updates its view on every change, so updates are incremental. All rows are read again only if a
 //! change may have been flushed to the file before the view saw it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,9 +22,10 @@ use nodenomad_model::class::Classes;
 use nodenomad_model::config::Settings;
 use nodenomad_model::data_job::DataJobs;
 use nodenomad_model::fence::Fences;
-use nodenomad_model::id::ShardId;
+use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::map::ShardMap;
+use nodenomad_model::membership;
 use nodenomad_model::meta_key::MetaKey;
 use nodenomad_model::row::Version;
 use nodenomad_model::system::SystemKey;
@@ -32,6 +33,7 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::FormationRecord;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::{Knob, knob};
+use nodenomad_net::trailer::ShardRecovery;
 use nodenomad_schema::Schemas;
 
 /// Interval between checks for a local replica of the meta shard, while there is none.
@@ -55,6 +57,10 @@ pub struct ClusterMetadata {
     pub data_jobs: DataJobs,
     /// When each shard last passed a scrub.
     pub scrubbed: Arc<BTreeMap<ShardId, Timestamp>>,
+    /// The unfinished recoveries of shards.
+    pub recoveries: Arc<BTreeMap<ShardId, ShardRecovery>>,
+    /// The nodes that a recovery has declared destroyed.
+    pub lost_nodes: Arc<BTreeSet<NodeId>>,
     /// `None` if the cluster has no shared secret.
     pub formation: Option<Arc<FormationRecord>>,
 }
@@ -164,6 +170,12 @@ fn read_all(replica: &Replica) -> Result<(ClusterMetadata, Timestamp), StoreErro
 }
 
 impl ClusterMetadata {
+    /// Returns true for a former member that must stop. The replicas of a lost node could serve the keys of a
+    /// recovered shard, so it must stop even while other shards list them.
+    pub fn is_released(&self, node: NodeId) -> bool {
+        self.lost_nodes.contains(&node) || membership::is_gone(&self.map, node)
+    }
+
     /// Applies rows to the snapshot. A row that this binary cannot parse is logged and does not affect the
     /// others.
     fn apply_rows(&mut self, rows: &[(Key, Version)]) {
@@ -195,7 +207,13 @@ impl ClusterMetadata {
                     };
                 }
                 Some(MetaKey::DataJobCounter) => self.data_jobs.set_last_id(value),
-                Some(MetaKey::ScheduleHashes | MetaKey::LogHashes) | None => {}
+                Some(MetaKey::Recovery(shard)) => match value.map(ShardRecovery::decode).transpose() {
+                    Ok(Some(record)) => _ = Arc::make_mut(&mut self.recoveries).insert(shard, record),
+                    Ok(None) => _ = Arc::make_mut(&mut self.recoveries).remove(&shard),
+                    Err(error) => tracing::error!(%shard, %error, "cannot parse the record of a recovery"),
+                },
+                Some(MetaKey::LostNode(node)) => _ = Arc::make_mut(&mut self.lost_nodes).insert(node),
+                Some(MetaKey::ScheduleHashes | MetaKey::LogHashes | MetaKey::LastRecovery) | None => {}
             }
             let Some(system) = SystemKey::parse(key) else { continue };
             if let Err(error) = self.access.set(&system, value) {

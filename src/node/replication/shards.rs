@@ -22,6 +22,8 @@
 //! - A lookup by replica id never returns a different replica: guarded by
 //!   `cluster::node::unauthorized_and_misaddressed_messages_change_nothing`.
 
+mod recovery;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;

@@ -109,6 +109,9 @@ impl NodeRequestHandler {
             _ => DEFINITIONS,
         };
         let mut reply = CatalogReply { at: upto.0, has_users: reader.sees_users, ..CatalogReply::default() };
+        let recovered_at = self.metadata.stamp(&MetaKey::LastRecovery);
+        reply.recovered_at =
+            recovered_at.map_err(|error| self.admin_failure(error.into()))?.unwrap_or_default().0;
         let mut bytes = 0;
         for prefix in prefixes {
             let all = KeyRange::with_prefix(prefix.as_bytes()).expect("the prefix is a valid key");

@@ -33,6 +33,7 @@ mod admission;
 mod scan;
 mod data_jobs;
 pub mod catalog;
+mod recovery;
 mod trailer;
 mod permissions;
 mod scrub;
@@ -246,6 +247,7 @@ impl NodeRequestHandler {
             kind::RELAYED => self.serve_relayed(from, body).await,
             kind::AWAIT_LEADER => encode(&Box::pin(self.failover.handle_await_leader(body)).await),
             kind::SCRUB => encode(&Box::pin(self.serve_scrub_step(body)).await),
+            kind::RECOVERY => encode(&Box::pin(self.serve_recovery_call(body)).await),
             _ => unreachable!("call kind {kind} is allowed but has no handler"),
         }
     }

@@ -17,7 +17,6 @@ use nodenomad_model::data_job::JobClaim;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::map::NodeState;
 use nodenomad_model::materialized::target_of_progress;
-use nodenomad_model::membership;
 use nodenomad_model::wire::{
     BackupLog, BackupSchedule, FenceMark, Operation, Owner, Transaction, operation, read_set_entry,
 };
@@ -101,7 +100,7 @@ impl NodeRequestHandler {
     /// Returns true for a former member whose replicas no shard depends on any more. Its certificate is still
     /// valid.
     pub(super) fn is_released(&self, caller: &Peer) -> bool {
-        matches!(caller, Peer::Node(node) if membership::is_gone(&self.view.current().map, *node))
+        matches!(caller, Peer::Node(node) if self.view.current().is_released(*node))
     }
 
     fn has_left(&self, caller: &Peer) -> bool {

@@ -15,6 +15,7 @@ use nodenomad_net::wire::{AdminReply, MonitorReply, Reply, StatusReply, reply};
 use super::NodeRequestHandler;
 use super::data_jobs::describe_job_request;
 use super::failures::{HandlerResult, invalid};
+use super::recovery::describe_recover_request;
 
 /// The trailers of one request and of its reply.
 #[derive(Default)]
@@ -53,6 +54,9 @@ impl Trailers {
         if let Some(request_trailer::Body::Scrub(request)) = &self.request.body {
             return request.start.then(|| "scrub shards".to_owned());
         }
+        if let Some(request_trailer::Body::Recover(request)) = &self.request.body {
+            return describe_recover_request(request);
+        }
         let Some(request_trailer::Body::Jobs(request)) = &self.request.body else { return None };
         describe_job_request(request)
     }
@@ -76,6 +80,9 @@ impl NodeRequestHandler {
             }
             Some(request_trailer::Body::Scrub(request)) => {
                 reply.scrub = Some(Box::new(self.serve_scrub(request, user).await?));
+            }
+            Some(request_trailer::Body::Recover(request)) => {
+                reply.recover = Some(Box::new(self.serve_recover(request, user).await?));
             }
             _ => return Err(invalid(UNKNOWN_REQUEST)),
         }

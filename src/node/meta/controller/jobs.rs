@@ -47,6 +47,10 @@ impl Controller {
         leader: Option<NodeId>,
     ) -> Result<bool, MetaError> {
         let shard = ShardId(job.shard);
+        // The end of the recovery deletes the job.
+        if round.cluster.recoveries.contains_key(&shard) {
+            return Ok(false);
+        }
         let Some(stamp) = self.metadata.stamp_if_equal(&SystemKey::Job(shard), job)? else {
             return Ok(false);
         };

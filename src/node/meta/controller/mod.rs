@@ -17,6 +17,7 @@
 //! | execute jobs: membership changes, splits and merges | [`jobs`], [`membership_changes`], [`splits`], [`merges`] | `job` |
 //! | report stalled jobs, and end those that block a repair | `stalls` | `stall` |
 //! | run operators' migrations and plans | [`migrations`], [`plans`] | `job::migration`, `job::plan` |
+//! | recover shards that have lost their quorum | [`recovery_plans`], [`recoveries`] | `recovery` |
 //! | split and merge shards automatically | [`sizing`] | `sizing` |
 //! | change data classes, and split shards at their prefixes | [`classes`] | `class` |
 //! | balance shard leadership across nodes | [`leadership`] | `leadership`, `workload` |
@@ -72,6 +73,8 @@ pub mod membership_changes;
 pub mod jobs;
 pub mod sizing;
 pub mod views;
+pub mod recoveries;
+pub mod recovery_plans;
 pub mod leadership;
 pub mod damage;
 pub mod upgrade;
@@ -95,6 +98,7 @@ use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::NodeStatus;
 
 use super::metadata::{MetaError, MetadataStore};
+use super::recovery_agent::RecoveryAgent;
 use super::reports::leaders::leaders;
 use super::reports::{NodeReports, REPORT_INTERVAL};
 use super::view::{ClusterMetadata, ClusterView};
@@ -124,6 +128,7 @@ pub struct Controller {
     pub reports: NodeReports,
     pub clock: Clock,
     pub placement_client: PlacementClient,
+    pub recovery_agent: RecoveryAgent,
     pub rng: Rng,
     pub secrets: Secrets,
     /// The fingerprint of the cluster's CA, which join tokens pin. Empty on an insecure cluster.
@@ -216,6 +221,7 @@ impl Controller {
         self.record_start_labels(&round).await?;
         self.record_usage(&round).await?;
         self.advance_rotation(&round).await;
+        Box::pin(self.drive_recoveries(&round)).await?;
         let has_follow_up = self.drive_jobs(&round, &leaders).await?;
         self.finalize_splits(&round).await?;
         self.balance_leaders(&round).await;

@@ -51,6 +51,7 @@ impl Controller {
         if proposals.is_empty() && !has_plan {
             proposals = self.rebalance_proposals(cluster, liveness, &avoided)?;
         }
+        proposals.retain(|proposal| !cluster.recoveries.contains_key(&proposal.shard));
         let has_started = !proposals.is_empty();
         for proposal in proposals {
             self.start_placement_job(cluster, proposal).await?;

@@ -92,7 +92,7 @@ pub use metrics::{ReplicaMetrics, ShardMetrics};
 pub use placement::LEADER_TRANSFER_TIMEOUT;
 pub use proposal_slots::ProposalSlots;
 pub use proposer::PROPOSAL_QUEUE_MAX;
-use proposer::newest_timestamp;
+pub use proposer::newest_timestamp;
 pub use proposer::{Proposer, WriteError};
 pub use read_rounds::ReadRounds;
 pub use reads::{PageRequest, ReadError, ReadRequest};

@@ -341,7 +341,7 @@ impl Worker {
 }
 
 /// Returns the timestamp of the newest writes in a log, applied or not, if they are among its last entries.
-pub(super) fn newest_timestamp(log: &GroupLog) -> Timestamp {
+pub fn newest_timestamp(log: &GroupLog) -> Timestamp {
     let state = log.state();
     let (Some(last), purged) = (state.last, state.purged.map_or(0, |purged| purged.index)) else {
         return Timestamp::ZERO;

@@ -1,0 +1,54 @@
+//! Serves the requests and calls about the recovery of shards.
+//!
+//! A plan needs the permission `operate`. A start discards writes to any key, so it also needs `write` on all keys.
+
+use bytes::Bytes;
+use prost::Message;
+
+use super::NodeRequestHandler;
+use super::failures::forbidden;
+use nodenomad_model::access::{Rule, Verb};
+use nodenomad_model::data_job::grants;
+use nodenomad_model::id::{NodeId, ShardId, format_nodes};
+use nodenomad_model::recovery::{LOST_MAX, SHARDS_MAX};
+use nodenomad_model::version::SHARD_RECOVERY_SINCE;
+use nodenomad_net::trailer::{RecoverAction, RecoverReply, RecoverRequest, RecoveryCall, RecoveryCallReply};
+use nodenomad_net::wire::Failure;
+
+impl NodeRequestHandler {
+    /// `user` is `None` for a member.
+    pub(super) async fn serve_recover(
+        &self,
+        request: &RecoverRequest,
+        user: Option<&str>,
+    ) -> Result<RecoverReply, Failure> {
+        self.confirm_meta_leader().await?;
+        self.controller.sync_view().await.map_err(|error| self.admin_failure(error))?;
+        let write = (request.action() == RecoverAction::Start).then_some((Verb::Write, " all keys"));
+        for (verb, keys) in [(Verb::Operate, "")].into_iter().chain(write) {
+            if grants(&self.view.current().access, user, &[Rule { verb, prefix: Vec::new() }]).is_err() {
+                return Err(forbidden(format!("{} may not {verb}{keys}", user.unwrap_or_default())));
+            }
+        }
+        self.require_version("shard recoveries", SHARD_RECOVERY_SINCE)?;
+        Box::pin(self.controller.recover(request, user)).await.map_err(|error| self.admin_failure(error))
+    }
+
+    pub(super) async fn serve_recovery_call(&self, body: Bytes) -> RecoveryCallReply {
+        let Ok(call) = RecoveryCall::decode(body) else {
+            self.counts.undecodable.inc();
+            return RecoveryCallReply::default();
+        };
+        self.controller.recovery_agent.serve(call).await
+    }
+}
+
+/// Describes a request for the audit log. Returns `None` if it changes nothing.
+pub(super) fn describe_recover_request(request: &RecoverRequest) -> Option<String> {
+    (request.action() == RecoverAction::Start).then(|| {
+        let shards: Vec<String> =
+            request.shards.iter().take(SHARDS_MAX).map(|id| ShardId(*id).to_string()).collect();
+        let lost: Vec<NodeId> = request.lost.iter().take(LOST_MAX).copied().map(NodeId).collect();
+        format!("recover the shards [{}] without the nodes [{}]", shards.join(" "), format_nodes(&lost))
+    })
+}

@@ -1,0 +1,82 @@
+//! Writes the files of a new replica from sorted rows, for the recovery of a shard. The rows get no history.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use nodenomad_machine::disk::Disk;
+use nodenomad_model::key::Key;
+use nodenomad_model::row::Version;
+use nodenomad_runs::Row;
+
+use super::backend::CorruptionFlag;
+use super::database::UNFINISHED_SUFFIX;
+use super::engine::EngineError;
+use super::error::StoreError;
+use super::handle::{DurableState, FILE_NAME, classify_error};
+use super::lsm::builder::{BuildOptions, RunBuilder};
+use super::lsm::directory::{RunDirectory, RunOptions};
+use super::lsm::engine::RunEngine;
+use super::lsm::manifest::{Manifest, Partition, stored_key};
+use super::record::{FileHeader, without_dedup_entries};
+
+/// Durably writes `contents` and the newest versions in `pages`, whose keys must ascend, into `dir`. That directory
+/// must have no files of a store. After a crash, it has either the complete store or no shard file. Blocks.
+///
+/// # Errors
+/// The first error in `pages`, or `Failed` on a disk error.
+pub fn write_recovered_file(
+    disk: &Arc<dyn Disk>,
+    dir: &Path,
+    options: &RunOptions,
+    contents: DurableState,
+    pages: impl Iterator<Item = Result<Vec<(Key, Version)>, StoreError>>,
+) -> Result<(), StoreError> {
+    let path = dir.join(FILE_NAME);
+    let classify = |error: EngineError| classify_error(&path, error);
+    let corruption = CorruptionFlag::default();
+    let directory =
+        RunDirectory::new(disk.clone(), dir, options, &corruption).map_err(|error| classify(error.into()))?;
+    let run_bytes = directory.layout.policy.partition_bytes;
+    let build = BuildOptions {
+        watermark: contents.state.watermark,
+        now: contents.state.highest_stamp,
+        is_bottom: true,
+        compress: true,
+        first_run_bytes: run_bytes,
+        run_bytes,
+        undivided_upto: Vec::new(),
+    };
+    let mut builder = RunBuilder::new(directory.clone(), build);
+    for page in pages {
+        for (key, version) in &page? {
+            builder.add(Row::new(key, version)).map_err(|error| classify(error.into()))?;
+        }
+    }
+    commit(&directory, &corruption, builder, contents).map_err(classify)
+}
+
+/// Completes the runs, and writes the shard file that lists them.
+fn commit(
+    directory: &Arc<RunDirectory>,
+    corruption: &CorruptionFlag,
+    builder: RunBuilder,
+    contents: DurableState,
+) -> Result<(), EngineError> {
+    let mut partitions: Vec<Arc<Partition>> = Vec::new();
+    for run in builder.finish()?.runs {
+        partitions.push(Partition::new(stored_key(&run.description().first_key)?, vec![run]));
+    }
+    let state = contents.state.to_wire();
+    let header = FileHeader {
+        state: Some(without_dedup_entries(&state)),
+        applied: contents.applied,
+        membership: Some(contents.membership.clone()),
+        uniform: Some(contents.membership),
+        ..FileHeader::default()
+    };
+    let unfinished = directory.path.join(format!("{FILE_NAME}{UNFINISHED_SUFFIX}"));
+    let location = (directory, unfinished.as_path());
+    drop(RunEngine::create(location, corruption, (header, &state), Manifest::new(partitions))?);
+    directory.disk.rename(&unfinished, &directory.path.join(FILE_NAME))?;
+    Ok(directory.disk.sync_dir(&directory.path)?)
+}

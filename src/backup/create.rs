@@ -210,6 +210,12 @@ impl BackupJob {
         let mut restarts = 0;
         loop {
             let at = self.client.fresh_snapshot().await?.at();
+            if running.has_catalog {
+                // A recovered shard can have rows that are older than the last backup, but are not in it.
+                let recovered_at =
+                    self.client.catalog_rows(None).await?.map_or(0, |reply| reply.recovered_at);
+                known.retain(|part| part.at.0 > recovered_at);
+            }
             let work = running.plan(bounds.clone(), &known, &boundaries, std::mem::take(&mut merge_small));
             running.written.lock().clear();
             let mut done = Vec::new();

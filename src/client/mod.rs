@@ -188,6 +188,7 @@ mod bulk;
 mod data_jobs;
 mod deletion;
 mod scrub;
+mod recovery;
 mod diagnostics;
 #[doc(hidden)]
 pub mod private_file;

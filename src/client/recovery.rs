@@ -1,0 +1,17 @@
+//! Sends the requests that recover shards without a quorum ([`nodenomad_model::recovery`]). All are idempotent.
+
+use super::error::Error;
+use super::kv::{Client, unexpected_response};
+use super::retry::RetryKind;
+use nodenomad_net::trailer::{RecoverAction, RecoverReply, RecoverRequest, request_trailer};
+
+#[doc(hidden)]
+impl Client {
+    /// Plans, starts or follows the recovery of shards.
+    pub async fn recover_shards(&self, request: RecoverRequest) -> Result<RecoverReply, Error> {
+        let kind = if request.action() == RecoverAction::Start { RetryKind::Write } else { RetryKind::Read };
+        let (node, trailer) =
+            self.trailer_request(kind, request_trailer::Body::Recover(Box::new(request))).await?;
+        trailer.recover.map(|reply| *reply).ok_or_else(|| unexpected_response(node))
+    }
+}

@@ -28,6 +28,7 @@ pub mod nodes;
 pub mod shards;
 pub mod scrubs;
 pub mod why;
+pub mod recovery;
 pub mod classes;
 pub mod outbox;
 pub mod upgrade;

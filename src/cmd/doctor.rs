@@ -30,8 +30,8 @@ use nodenomad_tui::humanize;
 use nodenomad_tui::theme::Severity;
 use nodenomad_tui::view_model;
 use nodenomad_view::cluster::problems::checks;
-use nodenomad_view::probe::{self, Probe};
-use nodenomad_view::{capacity, observation};
+use nodenomad_view::probe::Probe;
+use nodenomad_view::{advice, capacity, observation};
 
 /// A member that takes longer than this to respond is reported as slow.
 const SLOW_RESPONSE: Duration = Duration::from_millis(200);
@@ -161,9 +161,9 @@ async fn cluster(client: &Client) -> Vec<Finding> {
         findings.push(finding);
         responses.record(node, answer);
     }
-    let lost_quorum = probe::lost_quorum(client, &responses.missing);
+    let (lost_quorum, hint) = advice::quorum_loss(client, &responses).await.unzip();
     if let Some(cause) = &lost_quorum {
-        findings.insert(0, Finding::new(Severity::Bad, cause, probe::RECOVER_HINT));
+        findings.insert(0, Finding::new(Severity::Bad, cause, hint.unwrap_or_default()));
     }
     // A meta leader of release 0.3.0 does not relay these.
     let checked = checks::messages(responses.evidence.iter());

@@ -32,6 +32,8 @@ use nodenomad_node::salvage::{OfflineNode, SalvageError};
 /// their data directories. It reads them without changing them and writes the data as a backup, which nomad
 /// restore loads into a new cluster. Never start the old nodes again, because their clients would reconnect
 /// to them.
+///
+/// If the meta shard still has its quorum, nomad shard recover repairs the other shards in place.
 #[derive(Debug, Subcommand)]
 pub enum Recover {
     /// Show which data survives and which may be missing

@@ -23,6 +23,7 @@ use nodenomad_view::metadata;
 
 mod waiting;
 mod merge;
+mod recover;
 mod split;
 mod scrub;
 
@@ -91,6 +92,7 @@ pub enum Shard {
         #[arg(value_name = "SHARD")]
         ids: Vec<ShardId>,
     },
+    Recover(recover::Recover),
 }
 
 /// The result of a leadership transfer.
@@ -112,6 +114,7 @@ impl Shard {
             Shard::Split { id, at } => split::split(&ui, &client, id, at).await,
             Shard::Merge { id } => merge::merge(&ui, &client, id).await,
             Shard::Scrub { ids } => scrub::scrub(&ui, &client, &ids).await,
+            Shard::Recover(recover) => recover.run(&ui, &client).await,
             Shard::Ls(watch) => watch.show(&ui, async |ui| list(ui, &client).await).await,
             Shard::Show { id, watch } => watch.show(&ui, async |ui| show(ui, &client, id).await).await,
         }

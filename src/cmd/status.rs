@@ -66,7 +66,7 @@ pub async fn health(client: &Client) -> Result<Health, Failure> {
     Ok(Health { backup_time_ms, backup_oldest_ms, backup_log_ms, ..health })
 }
 
-fn render(health: &Health, verdict: &str, advice: Option<(String, &str)>) -> String {
+fn render(health: &Health, verdict: &str, advice: Option<(String, String)>) -> String {
     let nodes = match health.nodes - health.nodes_up {
         0 => format!("{}, all up", health.nodes),
         down => format!("{}, {down} not up", health.nodes),
@@ -124,7 +124,7 @@ fn render(health: &Health, verdict: &str, advice: Option<(String, &str)>) -> Str
         rows.extend([("problem", message.text.clone()), ("try", message.hint.clone())]);
     }
     if let Some((problem, hint)) = advice {
-        rows.extend([("problem", problem), ("try", hint.to_owned())]);
+        rows.extend([("problem", problem), ("try", hint)]);
     }
     table::pairs(&rows)
 }

@@ -134,7 +134,10 @@ pub fn overlay(sorted_bytes: usize) -> LogOverlay {
     LogOverlay::new(Repository::scratch(location, Secrets::Simulated(Rng::from_seed(6))), EXEC, sorted_bytes)
 }
 
-async fn restored(repository: &Repository, record: &Manifest) -> Result<BTreeMap<Bytes, Bytes>, BackupError> {
+pub async fn restored(
+    repository: &Repository,
+    record: &Manifest,
+) -> Result<BTreeMap<Bytes, Bytes>, BackupError> {
     let mut all = BTreeMap::new();
     for part in &record.parts {
         let rows = PartRows::open(repository, &record.cluster, part).await?;

@@ -57,6 +57,7 @@ mod relay;
 mod scale;
 mod schema;
 mod scrub;
+mod shard_recovery;
 mod slow_requests;
 mod sole_voter;
 mod split;

@@ -88,9 +88,39 @@ async fn status_and_doctor_report_a_user_shard_without_a_majority() {
     let status = until(|| run(&cluster, "status"), |status| status.text().contains(&cause));
     let doctor = run(&cluster, "doctor --timeout 2s");
     assert!(
-        status.text().contains("nomad recover") && doctor.text().contains(&cause),
+        status.text().contains("nomad shard recover s1 --lost") && doctor.text().contains(&cause),
         "{status:?} {doctor:?}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_hint_of_doctor_recovers_a_shard_that_has_lost_two_nodes() {
+    let mut cluster = Cluster::new(5);
+    cluster.start_all_with_settings("", &[("rebalance", "0")]);
+    let client = cluster.client().await;
+    until(|| run(&cluster, "status"), |status| status.code == 0);
+    succeeds(&cluster, "kv put /a kept");
+    cluster.wait_for_equal_digests(&client, LIMIT).await;
+    let map = client.newest_map().await.unwrap();
+    let holders = &map.shards().last().unwrap().replicas;
+    for node in &mut cluster.nodes[1..] {
+        if holders.iter().any(|replica| replica.node.0 == node.id()) {
+            node.kill();
+        }
+    }
+    let c = &cluster;
+    let doctor = until(|| run(c, "doctor"), |doctor| doctor.text().contains("nomad shard recover"));
+    let command = doctor.text().lines().find_map(|line| line.split_once("is lost: nomad ")).unwrap().1;
+    let plan = until(|| run(c, &format!("{command} -o json")), |plan| plan.code == 0).json();
+    assert_eq!((&plan["shards"][0]["source"], &plan["applied"]), (&1.into(), &false.into()), "{plan}");
+    let unconfirmed = run(c, &format!("{command} --apply"));
+    assert!(unconfirmed.code == 2 && unconfirmed.err.contains("may lose"), "{unconfirmed:?}");
+
+    assert!(succeeds(c, &format!("{command} --apply --yes")).text().contains("recovered s1"));
+    assert_eq!(succeeds(c, "kv get /a").out, b"kept");
+    succeeds(c, "kv put /b new");
+    until(|| run(c, "status"), |status| status.code == 0);
+    assert!(fails(c, "shard recover s1", 1).err.contains("still has a quorum"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

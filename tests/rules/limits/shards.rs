@@ -5,6 +5,7 @@ use nodenomad::model::job::merge;
 use nodenomad::model::sizing;
 use nodenomad::node::raft::snapshot;
 use nodenomad::node::{request_origins, shards, store};
+use nodenomad_model::recovery;
 
 use super::{NO_TEST, Row, bytes, ms};
 
@@ -14,6 +15,12 @@ pub fn rows() -> Vec<Row> {
             "shards per cluster",
             sizing::SHARDS_MAX.to_string(),
             "shards are no longer split automatically",
+            NO_TEST,
+        ),
+        (
+            "shards; lost nodes in one `shard recover`",
+            format!("{}; {}", recovery::SHARDS_MAX, recovery::LOST_MAX),
+            "rejected",
             NO_TEST,
         ),
         (

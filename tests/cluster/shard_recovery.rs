@@ -1,0 +1,350 @@
+//! `shard recover` in simulated time: two of five nodes are lost, and with them the quorum of every user shard.
+
+use std::path::Path;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use nodenomad_admin::recovery::{self, Plan};
+use nodenomad_backup::create::BackupJob;
+use nodenomad_client::{Client, Error, TransactionOutcome};
+use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
+use nodenomad_model::key::KeyRange;
+use nodenomad_model::recovery::RecoveryRefusal;
+use nodenomad_model::txn::{TransactionName, TxnId};
+use nodenomad_model::wire::{Refusal, Write, outcome};
+use nodenomad_net::trailer::RecoveryPhase;
+use nodenomad_node::replica::directory;
+use nodenomad_node::running::StopReason;
+use nodenomad_node::store::FILE_NAME;
+use nodenomad_simulation::indexes::{Comparison, compare_indexes};
+use nodenomad_simulation::machine::EXEC;
+use nodenomad_simulation::wire_client::{WireClient, decide, key, prepare, put};
+use nodenomad_simulation::{World, for_seeds};
+use nodenomad_view::{advice, observation, probe};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::backup::{repository, restored};
+use crate::query::restricted_client;
+
+const LIMIT: Duration = Duration::from_secs(120);
+/// Long enough for every follower to receive a write.
+const REPLICATION: Duration = Duration::from_millis(500);
+/// The machine that keeps a replica of each user shard.
+const SURVIVOR: usize = 0;
+const LOST_MACHINES: [usize; 2] = [1, 2];
+const LIVING_MACHINES: [usize; 3] = [SURVIVOR, 3, 4];
+const LOST: [NodeId; 2] = [NodeId(2), NodeId(3)];
+/// The shard of the keys before `h`.
+const FIRST: ShardId = ShardId(1);
+const KEYS: usize = 30;
+
+/// Starts five voters of the meta shard. The first three have all user shards, and the first one leads them.
+async fn start(world: &World) -> Client {
+    let client = world.start_cluster(3).await;
+    world.configure(&client, "rebalance", "0").await;
+    world.transfer_all_leaders(&client, SURVIVOR).await;
+    let token = world.token().await;
+    for _ in 0..2 {
+        world.join(&token).await;
+    }
+    world.wait_until_replicated(&client).await;
+    let client = world.client("whole").await.with_timeout(Duration::from_secs(30));
+    // Half of the keys are in the survivor's files, and the others only in its log.
+    for n in 0..KEYS {
+        client.put(name(n).as_bytes(), name(n)).await.unwrap();
+        if n == KEYS / 2 {
+            let flush = world
+                .machine(SURVIVOR)
+                .spawn(|node| async move { node.shards.get(FIRST).unwrap().flush().await });
+            flush.await.unwrap().unwrap();
+        }
+    }
+    sleep(REPLICATION).await;
+    client
+}
+
+/// Spreads the keys over the three user shards.
+fn name(n: usize) -> String {
+    format!("{}{n:02}", ["a", "k", "t"][n % 3])
+}
+
+fn lose_nodes(world: &World) {
+    LOST_MACHINES.into_iter().for_each(|n| world.machine(n).lose());
+}
+
+async fn apply(world: &World, client: &Client, plan: &Plan, accept_missing: bool) {
+    recovery::start(client, plan, accept_missing).await.unwrap();
+    finish(world, client, plan).await;
+}
+
+async fn finish(world: &World, client: &Client, plan: &Plan) {
+    let waited = timeout(LIMIT, recovery::wait(client, plan, |_| ())).await;
+    waited.unwrap_or_else(|_| panic!("the recovery does not end\n{}", world.describe())).unwrap();
+    client.newest_map().await.unwrap();
+}
+
+async fn value(client: &Client, name: &str) -> Option<String> {
+    client.get(name.as_bytes()).await.unwrap().map(|found| String::from_utf8(found.value.to_vec()).unwrap())
+}
+
+/// Checks that all keys are there, that writes work, and that the cluster becomes healthy.
+async fn assert_recovered(world: &World, client: &Client) {
+    for n in 0..KEYS {
+        assert_eq!(value(client, &name(n)).await, Some(name(n)));
+    }
+    for name in ["b", "l", "u"] {
+        client.put(name.as_bytes(), "after").await.unwrap();
+    }
+    let is_healthy = || async { observation::health(client).await.is_ok_and(|health| health.healthy) };
+    world.until("the cluster is healthy", LIMIT, is_healthy).await;
+    world.assert_equal_digests(client).await;
+}
+
+async fn hint(client: &Client) -> String {
+    client.newest_map().await.unwrap();
+    advice::quorum_loss(client, &probe::members(client).await).await.expect("a shard has no quorum").1
+}
+
+#[test]
+fn the_survivors_data_is_served_and_its_history_is_gone() {
+    for_seeds("the_survivors_data_is_served_and_its_history_is_gone", [1], |world| async move {
+        let client = start(&world).await;
+        let (repository, _disk) = repository().await;
+        let backup = BackupJob {
+            client: client.clone(),
+            repository: repository.clone(),
+            exec: EXEC,
+            full: false,
+            manual: false,
+            bytes_per_s: None,
+        };
+        world.machine(SURVIVOR).cut_power();
+        let lost_at = client.put(name(0).as_bytes(), "lost").await.unwrap();
+        // The second backup has one part, to which the next one would only add the changes.
+        for _ in 0..2 {
+            backup.run(|_| ()).await.unwrap();
+        }
+        lose_nodes(&world);
+        assert!(world.machine(SURVIVOR).start().await);
+
+        let hint = hint(&client).await;
+        assert!(hint.ends_with("nomad shard recover s1 s2 s3 --lost n2 n3"), "{hint}");
+        let plan = recovery::plan(&client, &[], &LOST).await.unwrap();
+        assert_eq!(plan.shard_list(), "s1 s2 s3");
+        for shard in &plan.shards {
+            assert!(shard.source == Some(NodeId(1)) && shard.missing.is_empty(), "{shard:?}");
+        }
+        assert!(plan.shards[0].newest_write_ms.is_some_and(|ms| ms > 0 && ms < lost_at.ms()), "{plan:?}");
+        apply(&world, &client, &plan, false).await;
+
+        let read = client.snapshot(lost_at).get(name(0).as_bytes()).await;
+        assert!(matches!(read, Err(Error::TooOld(_))), "{read:?}");
+        let mut watch = client.watch(KeyRange::with_prefix(b"a").unwrap(), Some(lost_at)).await.unwrap();
+        let error = timeout(LIMIT, watch.next()).await.unwrap().unwrap().err();
+        assert!(matches!(error, Some(Error::TooOld(_))), "{error:?}");
+        assert_recovered(&world, &client).await;
+        let manifest = backup.run(|_| ()).await.unwrap();
+        let rows = restored(&repository, &manifest).await.unwrap();
+        assert_eq!(rows[name(0).as_bytes()], name(0), "the backup does not keep the lost write");
+    });
+}
+
+#[test]
+fn each_refusal_changes_nothing() {
+    for_seeds("each_refusal_changes_nothing", [1], |world| async move {
+        let client = start(&world).await;
+        let assert_refused = async |shards: &[ShardId], lost: &[NodeId], refusal: RecoveryRefusal| {
+            let error = recovery::plan(&client, shards, lost).await.unwrap_err();
+            assert_eq!(error.because, Some(refusal.to_string()), "{error:?}");
+        };
+        assert_refused(&[ShardId::META], &LOST, RecoveryRefusal::MetaShard).await;
+        assert_refused(&[ShardId(9)], &LOST, RecoveryRefusal::NoShard(ShardId(9))).await;
+        assert_refused(&[FIRST], &[NodeId(9)], RecoveryRefusal::NoNode(NodeId(9))).await;
+        assert_refused(&[FIRST], &[NodeId(4)], RecoveryRefusal::Unrelated(NodeId(4))).await;
+        assert_refused(&[FIRST], &LOST, RecoveryRefusal::Responds(LOST[0])).await;
+        assert_refused(&[], &[], RecoveryRefusal::NothingToRecover).await;
+        world.machine(LOST_MACHINES[0]).cut_power();
+        assert_refused(&[FIRST], &LOST[..1], RecoveryRefusal::HasQuorum(FIRST)).await;
+        world.machine(LOST_MACHINES[1]).cut_power();
+        assert_refused(&[FIRST], &LOST[..1], RecoveryRefusal::Silent(FIRST, LOST[1])).await;
+
+        // A node returns between the plan and its start.
+        let plan = recovery::plan(&client, &[FIRST], &LOST).await.unwrap();
+        assert!(world.machine(LOST_MACHINES[0]).start().await);
+        client.put(b"b", "the quorum is back").await.unwrap();
+        let late = recovery::start(&client, &plan, true).await.unwrap_err();
+        assert!(matches!(late.cluster_error(), Some(Error::Conflict(_))), "{late:?}");
+        world.machine(LOST_MACHINES[0]).cut_power();
+
+        world.transfer_leader(ShardId::META, SURVIVOR).await;
+        let writer = restricted_client(&world, "ann", &[("monitor", ""), ("write", "")]).await;
+        let denied = recovery::plan(&writer, &[FIRST], &LOST).await.unwrap_err();
+        assert!(matches!(denied.cluster_error(), Some(Error::Forbidden(_))), "{denied:?}");
+        let operator = restricted_client(&world, "bob", &[("operate", ""), ("write", "a")]).await;
+        let plan = recovery::plan(&operator, &[FIRST], &LOST).await.unwrap();
+        let denied = recovery::start(&operator, &plan, false).await.unwrap_err();
+        assert!(matches!(denied.cluster_error(), Some(Error::Forbidden(_))), "{denied:?}");
+
+        let node = world.machine(SURVIVOR).node();
+        let cluster = node.view.current();
+        assert_eq!((cluster.map.members().count(), cluster.recoveries.len()), (5, 0));
+        assert_eq!(node.shards.damaged(), []);
+    });
+}
+
+/// How far the recovery of the first shard has come on the survivor: 1 set aside, 2 source chosen, 3 being built,
+/// 4 running, 5 published.
+fn progress(world: &World, old: ReplicaId) -> u8 {
+    let node = world.machine(SURVIVOR).node();
+    let cluster = node.view.current();
+    let set_aside: Vec<_> = node.shards.damaged().into_iter().filter(|it| it.shard == FIRST).collect();
+    if cluster.map.is_retired(old) {
+        return 5;
+    }
+    if let Some(new) = node.shards.get(FIRST).filter(|replica| replica.id != old) {
+        assert!(set_aside.iter().any(|it| it.id == old), "{} runs beside the old replica", new.id);
+        return if new.store.flushed().is_some() { 4 } else { 3 };
+    }
+    let is_chosen = cluster.recoveries.get(&FIRST).is_some_and(|it| it.phase() == RecoveryPhase::Rebuild);
+    match set_aside.len() {
+        0 => 0,
+        1 => 1 + u8::from(is_chosen),
+        _ => 3,
+    }
+}
+
+#[test]
+fn recovery_survives_a_power_cut_at_each_step() {
+    for_seeds("recovery_survives_a_power_cut_at_each_step", 1..=2, |world| async move {
+        let client = start(&world).await;
+        let old = world.replica(SURVIVOR, FIRST).unwrap().id;
+        lose_nodes(&world);
+        let plan = recovery::plan(&client, &[], &LOST).await.unwrap();
+        recovery::start(&client, &plan, false).await.unwrap();
+        for step in 0..=5 {
+            let deadline = Instant::now() + LIMIT;
+            while progress(&world, old) < step {
+                assert!(Instant::now() < deadline, "step {step} is not reached\n{}", world.describe());
+                sleep(Duration::from_millis(1)).await;
+            }
+            sleep(world.random_duration_ms(0, 3)).await;
+            let machines = LIVING_MACHINES.map(|n| world.machine(n));
+            machines.iter().for_each(|machine| machine.cut_power());
+            assert_eq!(join_all(machines.iter().map(|machine| machine.start())).await, [true; 3]);
+        }
+        finish(&world, &client, &plan).await;
+        assert_recovered(&world, &client).await;
+    });
+}
+
+#[test]
+fn returning_nodes_stop_and_shards_are_recovered_in_turn() {
+    for_seeds("returning_nodes_stop_and_shards_are_recovered_in_turn", [1], |world| async move {
+        let client = start(&world).await;
+        let schema = r#"{"title": "person", "x-prefix": "p/", "properties": {"age": {"type": "integer", "x-index": true}}}"#;
+        client.apply_schema(schema).await.unwrap();
+        client.put(b"p/ann", r#"{"age": 30}"#).await.unwrap();
+        sleep(REPLICATION).await;
+        LOST_MACHINES.into_iter().for_each(|n| world.machine(n).cut_power());
+        let plan = recovery::plan(&client, &[FIRST], &LOST).await.unwrap();
+        assert_eq!(plan.other_shards, [ShardId(2), ShardId(3)]);
+        assert!(plan.follow_ups.is_empty(), "{plan:?}");
+        // A repeated start joins the running recovery.
+        recovery::start(&client, &plan, false).await.unwrap();
+        apply(&world, &client, &plan, false).await;
+        client.put(b"c", "new").await.unwrap();
+
+        // The other shards still list these nodes.
+        let machines = LOST_MACHINES.map(|n| world.machine(n));
+        assert_eq!(join_all(machines.iter().map(|machine| machine.start())).await, [true; 2]);
+        for machine in &machines {
+            let stopped = timeout(Duration::from_secs(5), machine.node().stopped()).await;
+            assert!(matches!(stopped, Ok(StopReason::Removed)), "{stopped:?}");
+        }
+        lose_nodes(&world);
+
+        let hint = hint(&client).await;
+        assert!(hint.ends_with("nomad shard recover s2 s3 --lost n2 n3"), "{hint}");
+        for (shard, lost) in [(ShardId(2), &LOST[..]), (ShardId(3), &[][..])] {
+            let plan = recovery::plan(&client, &[shard], lost).await.unwrap();
+            // One shard has the rows, and the other has the index entries.
+            assert!(plan.follow_ups.iter().any(|it| it.command == "nomad schema check person"), "{plan:?}");
+            apply(&world, &client, &plan, false).await;
+        }
+        assert_eq!(value(&client, "c").await.as_deref(), Some("new"));
+        assert_recovered(&world, &client).await;
+
+        client.put(b"p/bob", r#"{"age": 40}"#).await.unwrap();
+        let compared = compare_indexes(&client, "person").await.unwrap();
+        assert!(matches!(compared, Comparison::Equal(2)), "{compared:?}");
+    });
+}
+
+#[test]
+fn locks_without_a_record_are_released_and_retries_are_unknown() {
+    for_seeds("locks_without_a_record_are_released_and_retries_are_unknown", [1], |world| async move {
+        let client = start(&world).await;
+        world.transfer_leader(FIRST, LOST_MACHINES[0]).await;
+
+        // The survivor has the lock, but not the commit record.
+        let wire = WireClient::new(&world, "coordinator");
+        let identity = wire.identity(wire.snapshot().await);
+        let locked_at = prepare(&world, identity, "x", "d").await;
+        sleep(REPLICATION).await;
+        LOST_MACHINES.into_iter().for_each(|n| world.partition(SURVIVOR, n, true));
+        decide(&world, identity, "d", &["x"], locked_at).await;
+        lose_nodes(&world);
+
+        let plan = recovery::plan(&client, &[], &LOST).await.unwrap();
+        let name = TransactionName::new(TxnId::of(&identity), key("d"));
+        assert!(plan.shards[2].transaction_names.contains(&name.to_string()), "{plan:?}");
+        apply(&world, &client, &plan, false).await;
+
+        assert_eq!((value(&client, "d").await, value(&client, "x").await), (None, None));
+        client.put(b"x", "free").await.unwrap();
+        assert_eq!(client.transaction_outcome(&name).await.unwrap(), TransactionOutcome::Forgotten);
+        let retry =
+            Write { identity: Some(identity), operations: vec![put("d", "again")], ..Write::default() };
+        let leader = world.machine(world.wait_for_leader(FIRST).await);
+        let retried = leader.spawn(|node| async move { node.shards.get(FIRST).unwrap().write(retry).await });
+        let kind = retried.await.unwrap().unwrap().kind;
+        assert!(
+            matches!(&kind, Some(outcome::Kind::Refused(it)) if it.reason() == Refusal::Forgotten),
+            "{kind:?}"
+        );
+    });
+}
+
+#[test]
+fn damage_after_the_plan_needs_a_new_plan() {
+    for_seeds("damage_after_the_plan_needs_a_new_plan", [1], |world| async move {
+        let client = start(&world).await;
+        let file = directory(FIRST, world.replica(SURVIVOR, FIRST).unwrap().id).join(FILE_NAME);
+        lose_nodes(&world);
+        let complete = recovery::plan(&client, &[], &LOST).await.unwrap();
+        recovery::start(&client, &complete, true).await.unwrap();
+        world.machine(SURVIVOR).cut_power();
+        overwrite_start(&world, &file);
+        assert!(world.machine(SURVIVOR).start().await);
+        let stopped = timeout(LIMIT, recovery::wait(&client, &complete, |_| ())).await.unwrap().unwrap_err();
+        assert!(stopped.what.contains("s1 has stopped"), "{stopped:?}");
+
+        let plan = recovery::plan(&client, &[], &[]).await.unwrap();
+        assert_eq!((plan.shard_list().as_str(), plan.shards[0].source), ("s1", None));
+        assert_eq!(plan.shards[0].missing[0].end.as_deref(), Some("h"));
+        recovery::start(&client, &plan, false).await.unwrap_err();
+        apply(&world, &client, &plan, true).await;
+        assert_eq!((value(&client, &name(0)).await, value(&client, &name(1)).await), (None, Some(name(1))));
+        for n in (0..KEYS).step_by(3) {
+            client.put(name(n).as_bytes(), name(n)).await.unwrap();
+        }
+        assert_recovered(&world, &client).await;
+    });
+}
+
+fn overwrite_start(world: &World, path: &Path) {
+    let file = world.machine(SURVIVOR).disk().open(path, false).unwrap();
+    file.write_at(0, &[0xAB; 512]).unwrap();
+    file.sync_data().unwrap();
+}

@@ -381,14 +381,14 @@ impl Cluster {
         }
         let (mut sent_at, flow) = (Instant::now(), Flow::of(node, self.caller_id(), &body));
         let (end, mut permit) = (sent_at + within, None);
+        let full_attempt = self.timeout.min(Duration::from_millis(ATTEMPT_MS));
         if let Some(permits) = flow.and_then(|flow| self.congestion.permits(flow)) {
             // Boxed, so that requests to a healthy cluster don't each carry this future.
-            let acquired = Box::pin(congestion::acquire(permits, end)).await;
+            let acquired = Box::pin(congestion::acquire(permits, end, full_attempt / 2)).await;
             (permit, sent_at) = (Some(acquired.ok_or_else(|| self.held_back(node, within))?), Instant::now());
         }
         let left = end.saturating_duration_since(sent_at);
         let response = self.send_now(node, body, left, end, is_sent).await;
-        let full_attempt = self.timeout.min(Duration::from_millis(ATTEMPT_MS));
         let was_late = left < full_attempt / 2;
         match (flow, &response) {
             (Some(flow), Ok(_)) => self.congestion.record_success(flow),

@@ -162,14 +162,27 @@ impl CongestionControl {
     }
 }
 
-/// Waits for a place in a window. The newest request goes first as soon as the oldest has used a quarter of its time,
-/// so that the node gets requests that can still wait there.
-pub(super) async fn acquire(permits: Arc<FairSemaphore>, deadline: Instant) -> Option<Permit> {
+/// Waits for a place in a window, but leaves the queue once less than `needed` remains until `deadline`. The node would
+/// refuse such a request, or execute it after its caller has given up.
+///
+/// The newest request goes first as soon as the oldest has used a quarter of its time in the queue, so that the node gets
+/// requests that can still wait there.
+pub(super) async fn acquire(
+    permits: Arc<FairSemaphore>,
+    deadline: Instant,
+    needed: Duration,
+) -> Option<Permit> {
     let now = Instant::now();
-    let stale_at = now + deadline.saturating_duration_since(now) / 4;
+    let wait_max = deadline.saturating_duration_since(now).saturating_sub(needed);
+    let stale_at = now + wait_max / 4;
     let Ok(mut permit) = permits.request(CallerId::default, Some(stale_at), |_| Ok::<(), Infallible>(()));
-    timeout_at(deadline, permit.granted()).await.ok()?;
-    Some(permit)
+    if timeout_at(now + wait_max, permit.granted()).await.is_ok() {
+        return Some(permit);
+    }
+    drop(permit);
+    // An earlier failure would be retried, which only adds load.
+    sleep_until(deadline).await;
+    None
 }
 
 /// Keeps the place of an abandoned request until `at`. Otherwise short attempts could pass through even the smallest
@@ -211,6 +224,19 @@ mod tests {
         assert_eq!(limit(&control, FLOW), Some(384));
         assert_eq!(limit(&control, Flow { gate: Gate::Writes { shard: 3 }, ..FLOW }), None);
         assert_eq!(limit(&control, Flow { connection: 7, ..FLOW }), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_with_little_time_left_gets_only_a_free_place() {
+        let permits = FairSemaphore::new(1);
+        let request = |ms| {
+            let deadline = Instant::now() + Duration::from_millis(ms);
+            acquire(Arc::clone(&permits), deadline, Duration::from_millis(50))
+        };
+        let first = request(10).await.expect("the place is free");
+        let release = release_at(first, Instant::now() + Duration::from_millis(60));
+        let (late, timely, ()) = tokio::join!(request(100), request(200), release);
+        assert!(late.is_none() && timely.is_some());
     }
 
     #[tokio::test(start_paused = true)]

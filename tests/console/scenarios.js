@@ -36,7 +36,16 @@ export const ROWS = [
 /** The path of the Keys screen with a key selected. */
 export const keyPath = (/** @type {string | Buffer} */ key) => `keys?key=${Buffer.from(key).toString('base64url')}`;
 
-export const SCREENS = ['overview', 'load', 'migrations', 'shards', 'shards/s2', keyPath(SAMPLE_KEY), 'access'];
+export const SCREENS = [
+  'overview',
+  'overview/links',
+  'load',
+  'migrations',
+  'shards',
+  'shards/s2',
+  keyPath(SAMPLE_KEY),
+  'access',
+];
 
 /** @param {string} name */
 const read = (name) => JSON.parse(readFileSync(join(import.meta.dirname, `recorded/${name}.json`), 'utf8'));
@@ -48,11 +57,32 @@ const rows = (pairs) =>
     .sort((a, b) => a.key.compare(b.key));
 
 /**
+ * A response of `/v1/links`. With `broken`, n3 is down, the last node cannot reach n2, and n1 loses heartbeats to n2.
+ * @param {number} count
+ * @param {boolean} broken
+ */
+export function links(count, broken) {
+  const nodes = Array.from({ length: count }, (_, at) => `n${at + 1}`);
+  const up = { state: 'up', round_trip_us: 300, lost: 0, down_ms: null, cause: null };
+  const cause = 'no response within 400 ms';
+  /** @type {(from: string, to: string) => object} */
+  const fault = (from, to) => {
+    if (from === 'n3') return { state: 'unknown', round_trip_us: null };
+    if (to === 'n3' || (from === nodes.at(-1) && to === 'n2'))
+      return { state: 'down', round_trip_us: null, lost: 14, down_ms: 7000, cause };
+    return from === 'n1' && to === 'n2' ? { lost: 3, cause } : {};
+  };
+  const row = (/** @type {string} */ from) =>
+    nodes.filter((to) => to !== from).map((to) => ({ from, to, ...up, ...(broken && fault(from, to)) }));
+  return { status: 200, body: { nodes, links: nodes.flatMap(row) } };
+}
+
+/**
  * @param {string} name
  * @returns {Scenario}
  */
 const recorded = (name) => ({
-  replies: { ...read('healthy'), ...read(name) },
+  replies: { 'v1/links': links(5, name === 'broken'), ...read('healthy'), ...read(name) },
   rows: name === 'empty' ? [] : rows(ROWS),
 });
 
@@ -89,6 +119,7 @@ function hostile() {
     'who',
     'what',
     'because',
+    'cause',
     'sentences',
     'summary',
   ];

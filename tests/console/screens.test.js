@@ -3,7 +3,7 @@ import assert from 'node:assert/strict';
 import { after, test } from 'node:test';
 import { assertAccessible, assertSound, launch, open, settled, THEMES, visit, WIDTHS } from './browser.js';
 import { Mock } from './mock.js';
-import { HOSTILE, HOSTILE_KEY, keyPath, SAMPLE_KEY, SCENARIOS, SCREENS } from './scenarios.js';
+import { HOSTILE, HOSTILE_KEY, keyPath, links, SAMPLE_KEY, SCENARIOS, SCREENS } from './scenarios.js';
 
 const browser = await launch();
 after(() => browser.close());
@@ -119,7 +119,7 @@ test('a user without permissions learns what is missing and who can grant it', a
   }
   await assertAccessible(page, 'access');
   assert.deepEqual(
-    mock.requests.filter((request) => /v1\/(monitor|users|audit)/.test(request)),
+    mock.requests.filter((request) => /v1\/(monitor|links|users|audit)/.test(request)),
     [],
   );
 });
@@ -137,6 +137,47 @@ test('3,000 shards: the worst come first, and the map has few elements', async (
   await visit(page, 'migrations');
   assert.ok((await page.locator('.map svg *').count()) < 100);
   await assertSound(page, 'migrations');
+});
+
+test('the links of three nodes are a table, and are requested only on their own screen', async (t) => {
+  const { page, mock } = await start(t, 'healthy', '', ({ scenario }) => {
+    scenario.replies['v1/links'] = links(3, true);
+  });
+  await settled(page);
+  assert.ok(!mock.requests.includes('GET v1/links'));
+  await page.getByRole('link', { name: 'Show links' }).click();
+  await page.getByText('2 of 6 links up').waitFor();
+  const cells = await page.getByRole('table', { name: 'Round trips' }).getByRole('cell').allTextContents();
+  assert.deepEqual(
+    cells.map((text) => text.replace(/^\W+(?=\w)/, '')),
+    ['–', '3% lost', 'Down', '0.3 ms', '–', 'Down', 'Unknown', 'Unknown', '–'],
+  );
+  await assertAccessible(page, 'links');
+});
+
+test('100 nodes: the links are drawn with few elements, and one between running nodes is listed first', async (t) => {
+  const { page } = await start(t, 'healthy', '#/overview/links', ({ scenario }) => {
+    scenario.replies['v1/links'] = links(100, true);
+  });
+  const rows = page.locator('tbody tr');
+  assert.match(await rows.first().innerText(), /n100 → n2.*Down.*7s.*no response within 400 ms/s);
+  assert.equal(await page.locator('.matrix svg *').count(), 4);
+  assert.equal((await page.locator('.matrix .bad').getAttribute('d'))?.match(/M/g)?.length, 100);
+  await page.getByPlaceholder('Node, such as n1').fill('n7');
+  await page.getByText('20 of 198 rows').waitFor();
+  assert.match(await rows.nth(1).innerText(), /n1 → n7.*0\.3 ms/s);
+  for (const width of [360, 1280]) {
+    await page.setViewportSize({ width, height: 800 });
+    await assertAccessible(page, `links at ${width} px`);
+  }
+});
+
+test('the links show the error if the permission was revoked after the login', async (t) => {
+  const { page } = await start(t, 'healthy', '#/overview/links', ({ scenario }) => {
+    scenario.replies['v1/links'] = SCENARIOS['no-permissions']().replies['v1/monitor'];
+  });
+  await page.locator('main .failure').getByText('may not monitor').waitFor();
+  await assertAccessible(page, 'links');
 });
 
 test('a large value and a large folder are loaded in part', async (t) => {

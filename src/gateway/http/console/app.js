@@ -11,6 +11,7 @@ import { link, route } from './route.js';
 import { Access } from './screens/access.js';
 import { Jobs } from './screens/jobs.js';
 import { Keys } from './screens/keys.js';
+import { Links } from './screens/links.js';
 import { Load } from './screens/load.js';
 import { Login } from './screens/login.js';
 import { Migrations } from './screens/migrations.js';
@@ -108,6 +109,7 @@ function Screen({ screen }) {
     return html`${heading}<${Missing} permission="monitor" consequence="This screen is unavailable." />
       <p class="muted">You can still <a href=${link('keys')}>browse the keys</a> that your roles allow.</p>`;
   }
+  if (screen === 'overview' && route.value.id === 'links') return html`<${Links} />`;
   if (!cluster.value) return html`${heading}${loaded({ error: pollError.value, loading: true }, () => null)}`;
   return html`<${MONITORS[/** @type {keyof typeof MONITORS} */ (screen)]} cluster=${cluster.value} />`;
 }

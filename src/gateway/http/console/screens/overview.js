@@ -130,6 +130,7 @@ export function Overview({ cluster }) {
     !local && `${size(cluster.bytes)} of data`,
     cluster.replicas > 0 && `replication factor ${cluster.replicas}`,
   ];
+  const toLinks = nodes.length > 1 && html`<a class="button" href=${link('overview/links')}>Show links</a>`;
   return html`<div class="heading verdict">
       <div><h1 tabindex="-1">${verdict(cluster)}</h1><p class="muted">${summary.filter(Boolean).join(' · ')}</p></div>
     </div>
@@ -137,7 +138,7 @@ export function Overview({ cluster }) {
     ${cluster.empty && firstSteps()}
     ${figures(cluster)}
     ${!local && charts(cluster)}
-    <${Panel} title="Nodes">${nodeTable(nodes)}<//>
+    <${Panel} title="Nodes" tools=${toLinks}>${nodeTable(nodes)}<//>
     ${classes.length > 0 && html`<${Panel} title="Data classes">${classTable(classes)}<//>`}
     <${Missing} permission="operate" consequence="The actions are disabled." />
     ${active.length > 0 && html`<${Panel} title="Migrations in progress">${activeTable(active)}<//>`}`;

@@ -7,6 +7,7 @@ pub mod overview;
 pub mod shards;
 pub mod ring;
 pub mod migrations;
+mod links;
 pub mod nodes;
 
 use ratatui::buffer::Buffer;

@@ -3,6 +3,7 @@
 //! `INSTA_UPDATE=always cargo test -p nodenomad-tui` regenerates the snapshots in `snapshots/`.
 
 pub mod fixtures;
+mod links;
 mod view_model;
 
 use std::time::Duration;
@@ -67,7 +68,8 @@ async fn every_screen_at_every_size() {
 
 const MONITOR_HEAD: &str = "# The monitor\n\n`nomad top` shows the state of the whole cluster and refreshes it once per second \
      (`--every`). It queries only the leader of\nthe meta shard, which already receives reports from all \
-     nodes, so monitoring adds almost no load. The monitor changes nothing\nunless you start it with \
+     nodes, so monitoring adds almost no load. While no leader has a\nquorum, it shows what each member reports \
+     about itself, and `--once` exits with 3. The monitor changes nothing\nunless you start it with \
      `--allow-changes`.\n\n- Press `1` to `6` to choose a screen, and the arrow keys or `j` and `k` to \
      select a row. `enter` shows details and `esc` goes back. You can also use the mouse.\n- `/` filters \
      rows, `s` and `S` sort them, `space` freezes the display, `?` lists all keys, and `q` quits.\n- With \
@@ -75,7 +77,10 @@ const MONITOR_HEAD: &str = "# The monitor\n\n`nomad top` shows the state of the 
      asks for confirmation.\n- `y` copies a `nomad` command for the selected row to your clipboard.\n- \
      `nomad top --once` prints a screen as text and exits. `--screen shards` starts on that screen. \
      `--ascii` uses only ASCII characters.\n\nEvery state has a symbol as well as a colour: `●` healthy, \
-     `▶` in progress, `▲` needs attention, `✖` failed.\n";
+     `▶` in progress, `▲` needs attention, `✖` failed.\n\n\
+     The Nodes screen shows the [links](health.md#links) from each node, one row per node. A cell has the round trip in ms,\n\
+     `▲ 3%` for lost heartbeats, `✖ down`, or `?` if the node has not reported the link. Nodes that share no shard may show\n\
+     only `up`. If the matrix does not fit, it keeps the nodes with the most faulty links. `e` enlarges it.\n";
 
 /// Checks that the screens in the documentation are current. `NODENOMAD_TEST_WRITE=1` regenerates them.
 #[tokio::test(start_paused = true)]

@@ -22,6 +22,7 @@ const NO_RESPONSE_US: u64 = 400_000;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct LinkMatrix {
+    /// Ordered by ID.
     pub nodes: Vec<u64>,
     /// One link for each ordered pair of nodes, row by row.
     pub links: Vec<LinkView>,
@@ -60,6 +61,13 @@ impl LinkState {
     }
 }
 
+impl LinkView {
+    /// Whether the link is down, or has lost heartbeats recently.
+    pub fn is_faulty(&self) -> bool {
+        self.state == LinkState::Down || self.lost > 0
+    }
+}
+
 impl Serialize for LinkState {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(self.word())
@@ -68,7 +76,8 @@ impl Serialize for LinkState {
 
 impl LinkMatrix {
     /// `statuses` are the reports of the nodes that are up. The evidence of other nodes is ignored.
-    pub fn new(nodes: Vec<u64>, statuses: &[&NodeStatus], evidence: &[NodeEvidence]) -> LinkMatrix {
+    pub fn new(mut nodes: Vec<u64>, statuses: &[&NodeStatus], evidence: &[NodeEvidence]) -> LinkMatrix {
+        nodes.sort_unstable();
         let mut links = Vec::new();
         for &from in &nodes {
             let status = statuses.iter().find(|status| status.node == from);
@@ -101,6 +110,12 @@ impl LinkMatrix {
             }
         }
         LinkMatrix { nodes, links }
+    }
+
+    /// Returns `None` unless these are two different members.
+    pub fn link(&self, from: u64, to: u64) -> Option<&LinkView> {
+        let at = self.links.binary_search_by_key(&(from, to), |link| (link.from, link.to)).ok()?;
+        Some(&self.links[at])
     }
 
     /// Each node with its links to the others. A single node has no row.
@@ -144,12 +159,13 @@ mod tests {
             NodeEvidence { node: 1, links: vec![down], ..NodeEvidence::default() },
             NodeEvidence { node: 3, ..NodeEvidence::default() },
         ];
-        let matrix = LinkMatrix::new(vec![1, 2, 3], &[&current, &released], &evidence);
+        let matrix = LinkMatrix::new(vec![3, 1, 2], &[&current, &released], &evidence);
         let states: Vec<&str> = matrix.links.iter().map(|link| link.state.word()).collect();
         assert_eq!(states, ["up", "down", "up", "down", "unknown", "unknown"]);
         let expected = serde_json::json!({
             "from": 1, "to": 3, "state": "down", "round_trip_us": null, "lost": 4, "down_ms": 2000, "cause": "why"
         });
-        assert_eq!(serde_json::to_value(&matrix.links[1]).unwrap(), expected);
+        assert_eq!(serde_json::to_value(matrix.link(1, 3)).unwrap(), expected);
+        assert_eq!((matrix.link(1, 1), matrix.link(4, 1)), (None, None));
     }
 }

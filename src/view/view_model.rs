@@ -21,6 +21,7 @@ use super::cluster::regions::{RegionView, single_points_of_failure};
 use super::cluster::{Cluster, DISK_WARNING_PERCENT, Health, NodeView, ReplicaView, ShardView};
 use super::humanize;
 use super::jobs::JobView;
+use super::links::LinkMatrix;
 use super::migration::MigrationView;
 use super::severity::Severity;
 use super::workers;
@@ -54,6 +55,7 @@ pub struct ViewModel {
     /// The age of the oldest scrub, which only `doctor` shows.
     pub oldest_scrub: Option<HealthMessage>,
     pub nodes: Vec<NodeRow>,
+    pub links: LinkMatrix,
     pub shards: Vec<ShardRow>,
     /// Migrations in progress, followed by the most recent ones.
     pub migrations: Vec<MigrationView>,
@@ -81,9 +83,7 @@ pub struct NodeRow {
     pub certificate_left_ms: Option<u64>,
     /// The certificate's total lifetime, or 0 if unknown.
     pub certificate_life_ms: u64,
-    /// Round-trip time to each other node, in microseconds.
-    pub links: BTreeMap<u64, u64>,
-    /// The most distant node that is up, and its round-trip time. A node that is down only seems distant.
+    /// The most distant node and its round-trip time. A node that is down, or behind a down link, only seems distant.
     farthest: Option<(u64, u64)>,
     /// The node's share of all user shard replicas, and its target share according to its weight, in
     /// thousandths.
@@ -144,7 +144,9 @@ impl ViewModel {
             migrations.map(|one| one.with_digests(&response.nodes)).collect();
         migrations.sort_by_key(|one| (one.is_over(), std::cmp::Reverse(one.ended_at_ms), one.id));
         let shards = shards(map, response, views, &migrations, &health.problems);
-        let nodes = nodes(response, node_views, &shards, &health.problems);
+        let links =
+            LinkMatrix::new(node_views.iter().map(|node| node.id).collect(), &cluster.nodes_up(), evidence);
+        let nodes = nodes(response, node_views, &shards, &links, &health.problems);
         let mut messages = cluster_messages(&health, &nodes, &shards);
         messages.extend(lag);
         messages.extend(single_points_of_failure(&health.regions, response.replicas).map(region_message));
@@ -161,6 +163,7 @@ impl ViewModel {
             messages,
             oldest_scrub: damage::oldest_scrub(cluster.observed(), response.now_ms),
             nodes,
+            links,
             shards,
             migrations,
             plans: response.plans.clone(),
@@ -289,6 +292,7 @@ fn nodes(
     response: &MonitorReply,
     views: Vec<NodeView>,
     shards: &[ShardRow],
+    links: &LinkMatrix,
     problems: &[Problem],
 ) -> Vec<NodeRow> {
     let statuses: HashMap<u64, &NodeStatus> = response.nodes.iter().map(|node| (node.node, node)).collect();
@@ -306,7 +310,10 @@ fn nodes(
         let used_bytes = status.disk_bytes.saturating_sub(status.free_bytes);
         let disk_used = (status.disk_bytes > 0).then(|| used_bytes * 100 / status.disk_bytes);
         let wants = if view.state == NodeCondition::Draining { 0 } else { u64::from(view.weight) };
-        let links = || status.links.iter().map(|link| (link.node, link.round_trip_us));
+        let is_reached =
+            |to: u64| up.contains(&to) && links.link(view.id, to).is_some_and(|link| link.down_ms.is_none());
+        let reached = status.links.iter().filter(|link| is_reached(link.node));
+        let farthest = reached.map(|link| (link.node, link.round_trip_us)).max_by_key(|(_, us)| *us);
         let mut node = NodeRow {
             state: Severity::Good,
             cpu_permille: load.cpu_permille,
@@ -319,8 +326,7 @@ fn nodes(
                 .then(|| status.certificate_until_ms.saturating_sub(response.now_ms)),
             outbox: status.outbox.as_deref().copied().unwrap_or_default(),
             certificate_life_ms: status.certificate_life_ms,
-            links: links().collect(),
-            farthest: links().filter(|(node, _)| up.contains(node)).max_by_key(|(_, us)| *us),
+            farthest,
             share_permille: held.get(&view.id).copied().unwrap_or(0) * 1000 / all,
             target_permille: wants * 1000 / weights,
             view,

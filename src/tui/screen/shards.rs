@@ -16,6 +16,7 @@ use crate::widgets::{LineWriter, pane};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::state::ReplicaState;
 use nodenomad_model::wording::counted;
+use nodenomad_view::links::{LinkState, LinkView};
 
 pub fn draw(app: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
     let (list, detail) = split(app, area);
@@ -82,9 +83,11 @@ fn details(shard: &ShardRow, model: &ViewModel, buffer: &mut Buffer, area: Rect)
     for replica in &view.replicas {
         let behind = last.saturating_sub(replica.applied_index);
         let unflushed = replica.applied_index.saturating_sub(replica.flushed_index);
-        let leader = view.leader.and_then(|leader| model.node(leader));
-        let round_trip = leader.and_then(|leader| leader.links.get(&replica.node));
-        let round_trip = round_trip.map_or("-".to_owned(), |us| format!("{} ms", humanize::short_ms(*us)));
+        let round_trip = match view.leader.and_then(|leader| model.links.link(leader, replica.node)) {
+            Some(LinkView { round_trip_us: Some(us), .. }) => format!("{} ms", humanize::short_ms(*us)),
+            Some(link) if link.state == LinkState::Down => "link down".to_owned(),
+            _ => "-".to_owned(),
+        };
         let is_healthy =
             matches!(replica.state, ReplicaState::Leader | ReplicaState::Follower | ReplicaState::Learner);
         let style = if is_healthy { Severity::Good } else { Severity::Bad }.style();

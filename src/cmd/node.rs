@@ -19,7 +19,8 @@ use nodenomad_admin::plans;
 use nodenomad_client::Client;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::wording::counted;
-use nodenomad_view::cluster::{Cluster, NodeView};
+use nodenomad_view::cluster::NodeView;
+use nodenomad_view::escape;
 use nodenomad_view::humanize::short_size;
 
 /// List, label, drain and remove nodes
@@ -109,14 +110,8 @@ impl Node {
 /// The position of the region in a list, which has that column only if a node has a region.
 const REGION_COLUMN: usize = 2;
 
-/// Fetches the display views of all members.
-async fn nodes(client: &Client) -> Result<Vec<NodeView>, Failure> {
-    let (status, map) = (session::status(client).await?, session::map(client).await?);
-    Ok(Cluster::new(&map, &status).nodes())
-}
-
 async fn list(ui: &Ui, client: &Client) -> CommandResult {
-    let nodes = nodes(client).await?;
+    let nodes = session::nodes(client).await?;
     let has_regions = nodes.iter().any(|node| node.region.is_some());
     let mut header =
         vec!["ID", "ADDR", "ZONE", "STATE", ">LEADERS", ">REPLICAS", ">SIZE", ">FREE", "VERSION"];
@@ -133,7 +128,7 @@ async fn list(ui: &Ui, client: &Client) -> CommandResult {
 }
 
 async fn show(ui: &Ui, client: &Client, id: NodeId) -> CommandResult {
-    let nodes = nodes(client).await?;
+    let nodes = session::nodes(client).await?;
     let none = || Failure::new(Exit::No, format!("node {id} does not exist")).hint("nomad node ls");
     let node = nodes.iter().find(|node| node.id == id.0).ok_or_else(none)?;
     ui.show(node, || page(node), || node.id.to_string())?;
@@ -193,7 +188,8 @@ fn row(node: &NodeView, has_regions: bool) -> Vec<String> {
         NodeId(node.id).to_string(),
         node.addr.clone(),
         zone(node),
-        node.state.to_string(),
+        // No longer than "draining", so that the list fits into 80 columns.
+        if node.address_failure.is_some() { "bad addr".to_owned() } else { node.state.to_string() },
         node.leaders.to_string(),
         node.replicas.to_string(),
         format::size(node.bytes),
@@ -237,6 +233,9 @@ fn page(node: &NodeView) -> String {
             format!("{} free, {} reserved", format::size(node.free_bytes), format::size(node.reserve_bytes)),
         ),
     ]);
+    if let Some(failure) = &node.address_failure {
+        rows.push(("problem", format!("no peer reaches its address: {}", escape::cell(failure.as_bytes()))));
+    }
     rows.extend(redis.map(|redis| ("redis", redis)));
     table::pairs(&rows)
 }

@@ -178,13 +178,13 @@ impl ClusterFacts<'_> {
         let (silent_s, limit_ms) = (silent_ms / 1000, self.settings.silent_after_ms);
         match limit_ms.checked_sub(silent_ms) {
             Some(left_ms) => format!(
-                "the node has not responded for {silent_s} s; in another {} s its replicas will be rebuilt \
-                 on other nodes",
+                "the node has been unreachable for {silent_s} s; in another {} s its replicas will be \
+                 rebuilt on other nodes",
                 left_ms / 1000
             ),
             None => format!(
-                "the node has not responded for {silent_s} s, which exceeds `silent_after_ms`; its replicas \
-                 are rebuilt on other nodes, if any are available"
+                "the node has been unreachable for {silent_s} s, which exceeds `silent_after_ms`; its \
+                 replicas are rebuilt on other nodes, if any are available"
             ),
         }
     }
@@ -319,7 +319,7 @@ impl ClusterFacts<'_> {
             NodeState::Member => format!("{id} is a member."),
         }];
         if silent_ms > TARGET_SILENT_MAX_MS && node.state != NodeState::Left {
-            sentences.push(format!("It has not responded for {} s.", silent_ms / 1000));
+            sentences.push(format!("It has been unreachable for {} s.", silent_ms / 1000));
             if node.state == NodeState::Member && holds > 0 {
                 sentences.push(format!(
                     "Its {} affected: {}.",

@@ -24,7 +24,7 @@ use super::classes::{self, ClassView};
 use super::escape;
 use super::message::HealthMessage;
 use super::workers::WorkerView;
-use problems::links::RECONNECT_MS;
+use problems::links::{RECONNECT_MS, unreachable_address};
 use problems::{Evidence, Problem, ProblemKind};
 use regions::{RegionView, regions};
 
@@ -77,6 +77,9 @@ pub struct ReplicaView {
 pub struct NodeView {
     pub id: u64,
     pub addr: String,
+    /// Why no peer reaches the node at `addr`. Absent unless that is the case.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub address_failure: Option<String>,
     pub http: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub region: Option<String>,
@@ -404,12 +407,14 @@ impl<'a> Cluster<'a> {
             },
             _ => NodeCondition::Silent,
         };
+        let observed = self.observed.get(&record.node).copied();
         let stored = status.map_or(0, |status| status.replicas.iter().map(|replica| replica.bytes).sum());
         let mut labelled = self.map.placement.iter().flat_map(|placement| &placement.nodes);
         let Locality { region, zone } = Locality::parse(&record.zone);
         NodeView {
             id: record.node,
             addr: record.quic.clone(),
+            address_failure: observed.and_then(unreachable_address).map(|address| address.failure.clone()),
             http: record.http.clone(),
             region: (!region.is_empty()).then(|| region.to_owned()),
             zone: zone.to_owned(),

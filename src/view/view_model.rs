@@ -16,7 +16,7 @@ use nodenomad_net::wire::{MapReply, MonitorReply, NodeLoad, NodeStatus, OutboxSt
 use super::backups;
 use super::classes;
 use super::cluster::problems::links::lag_messages;
-use super::cluster::problems::{Evidence, Problem, Subject, damage};
+use super::cluster::problems::{Evidence, Problem, ProblemKind, Subject, damage};
 use super::cluster::regions::{RegionView, single_points_of_failure};
 use super::cluster::{Cluster, DISK_WARNING_PERCENT, Health, NodeView, ReplicaView, ShardView};
 use super::humanize;
@@ -209,6 +209,17 @@ impl ViewModel {
 
     pub fn node(&self, id: u64) -> Option<&NodeRow> {
         self.nodes.iter().find(|node| node.view.id == id)
+    }
+
+    /// The messages of what is wrong with these nodes, except that they are down.
+    pub fn faults_of(&self, nodes: &[NodeId]) -> Vec<&HealthMessage> {
+        let is_fault = |problem: &&Problem| {
+            problem.kind != ProblemKind::NodeDown && nodes.iter().any(|node| problem.concerns(*node))
+        };
+        let is_lag =
+            |message: &&HealthMessage| matches!(message.topic, Topic::Lag(node) if nodes.contains(&node));
+        let problems = self.health.problems.iter().filter(is_fault).filter_map(Problem::message);
+        problems.chain(self.messages.iter().filter(is_lag)).collect()
     }
 
     /// The migrations in progress.

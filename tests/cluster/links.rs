@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use nodenomad_admin::why::{self, Subject};
 use nodenomad_client::Client;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_net::wire::JoinRequest;
@@ -59,6 +60,11 @@ fn names_link(world: &World, health: &Health, one: usize, other: usize) -> bool 
     })
 }
 
+async fn assert_explains(client: &Client, subject: Subject, expected: &str) {
+    let text = why::explain(client, subject).await.unwrap().join("\n");
+    assert!(text.contains(expected), "{text}");
+}
+
 fn drop_packets(world: &World, from: usize, to: usize) {
     world.net.partition_one_way(&world.machine(from).address, &world.machine(to).address, true);
 }
@@ -106,6 +112,7 @@ fn voter_behind_a_down_link_is_not_healthy() {
         let metrics = world.machine(0).node().metrics.text();
         let count = metrics.lines().find_map(|line| line.strip_prefix("nodenomad_shards_under_replicated "));
         assert!(count.unwrap().parse::<f64>().unwrap() > 0.0, "{count:?}");
+        assert_explains(&client, Subject::Shard(1), "Problem: the link from n").await;
 
         let heartbeats = |n: usize| world.machine(n).node().requests.heartbeats.clone();
         assert_eq!(heartbeats(0).link_down_for(NodeId(3)), None);
@@ -124,6 +131,9 @@ fn node_cut_off_from_the_meta_leader_is_shown_as_a_broken_link() {
         let health = wait_for(&client, "the link is named", |health| names_link(&world, health, 0, 2)).await;
         let first = &health.problems[0].message().unwrap().text;
         assert!(first.ends_with("n3 seems silent, but n2 reaches it"), "{health:#?}");
+        assert_explains(&client, Subject::Node(3), "n3 seems silent, but n2 reaches it").await;
+        let bystander = why::explain(&client, Subject::Node(2)).await.unwrap().join("\n");
+        assert!(!bystander.contains("the link from"), "{bystander}");
         let matrix = links::fetch(&client).await.unwrap();
         for link in &matrix.links {
             let is_cut = link.from != 2 && link.to != 2;
@@ -183,6 +193,10 @@ async fn assert_address_is_named(client: &Client, node: NodeId, readiness: &Read
     let is_named = |health: &Health| matches!(texts(health, ProblemKind::AddressUnreachable)[..], [text] if text.starts_with(&expected));
     let health = wait_for(client, "the address is named", is_named).await;
     assert!(texts(&health, ProblemKind::LinkDown).is_empty(), "{health:#?}");
+    assert_explains(client, Subject::Node(node.0), &expected).await;
+    let model = observation::from_leader(client).await.unwrap();
+    let marked = model.nodes.iter().filter(|row| row.view.address_failure.is_some());
+    assert_eq!(marked.map(|row| row.view.id).collect::<Vec<_>>(), [node.0]);
     let reason = readiness.reason().expect("the node is not ready");
     assert!(reason.is_blocked && reason.text.contains(TYPO), "{reason:?}");
 }

@@ -21,7 +21,7 @@ use nodenomad_net::identity::Identity;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::quic::BindError;
 use nodenomad_net::wire::{MapReply, StatusReply};
-use nodenomad_view::cluster::{Cluster, ShardView};
+use nodenomad_view::cluster::{Cluster, NodeView, ShardView};
 
 /// The client library enforces the timeout itself. This margin is a fallback for cases in which it does not.
 const GRACE: Duration = Duration::from_millis(250);
@@ -102,8 +102,21 @@ pub async fn status(client: &Client) -> Result<StatusReply, Failure> {
 
 /// Fetches the current views of all shards.
 pub async fn shards(client: &Client) -> Result<Vec<ShardView>, Failure> {
-    let (status, map) = (status(client).await?, map(client).await?);
-    Ok(Cluster::new(&map, &status).shards())
+    view(client, |cluster| cluster.shards()).await
+}
+
+/// Fetches the current views of all members.
+pub async fn nodes(client: &Client) -> Result<Vec<NodeView>, Failure> {
+    view(client, |cluster| cluster.nodes()).await
+}
+
+/// Builds a view from the same reports and observations as `status`.
+async fn view<T>(client: &Client, build: fn(&Cluster<'_>) -> T) -> Result<T, Failure> {
+    let (status, trailer) =
+        client.status_with_trailer().await.or_fail(|| "cannot get the status of the nodes".to_owned())?;
+    let map = map(client).await?;
+    let cluster = Cluster::new(&map, &status).with_evidence(&trailer.evidence);
+    Ok(build(&cluster))
 }
 
 /// Returns the members' addresses, ordered by node ID.

@@ -20,6 +20,8 @@ pub struct Node {
     pub id: NodeName,
     /// The address for nodes and native clients, as `HOST:PORT`.
     pub addr: String,
+    /// Why no peer reaches the node at `addr`. Null unless that is the case.
+    pub address_failure: Option<String>,
     /// The address of the HTTP port.
     pub http: String,
     /// Null if the node has no region.
@@ -239,6 +241,7 @@ impl From<&NodeRow> for Node {
         Node {
             id: NodeName(view.id),
             addr: view.addr,
+            address_failure: view.address_failure,
             http: view.http,
             region: view.region,
             zone: view.zone,

@@ -99,11 +99,11 @@ fn unresponsive_node_and_its_repair_are_explained() {
     let map = cluster.map();
     let text = explain(&cluster, &map, &[], |facts| facts.shard(ShardId(1)));
     assert!(
-        text.contains("has not responded for 60 s; in another 240 s its replicas will be rebuilt"),
+        text.contains("has been unreachable for 60 s; in another 240 s its replicas will be rebuilt"),
         "{text}"
     );
     let text = explain(&cluster, &map, &[], |facts| facts.node(NodeId(2)));
-    assert!(text.contains("It has not responded for 60 s."), "{text}");
+    assert!(text.contains("It has been unreachable for 60 s."), "{text}");
     cluster.silence(2);
     let text = explain(&cluster, &map, &[], |facts| facts.shard(ShardId(1)));
     assert!(

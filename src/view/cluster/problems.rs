@@ -65,6 +65,8 @@ pub enum ProblemKind {
 pub enum Subject {
     Cluster(HealthMessage),
     Node(NodeId, HealthMessage),
+    /// The links from one node to these others.
+    Links(NodeId, Vec<NodeId>, HealthMessage),
     /// The text is the shard's status in a word or two. Shards with the same status share one message.
     Shard(ShardId, Severity, String),
 }
@@ -94,13 +96,21 @@ impl Problem {
     /// The problem's own message. The problem of a shard has none.
     pub fn message(&self) -> Option<&HealthMessage> {
         match &self.subject {
-            Subject::Cluster(message) | Subject::Node(_, message) => Some(message),
+            Subject::Cluster(message) | Subject::Node(_, message) | Subject::Links(_, _, message) => {
+                Some(message)
+            }
             Subject::Shard(..) => None,
         }
     }
 
     pub fn node(&self) -> Option<NodeId> {
-        if let Subject::Node(node, _) = self.subject { Some(node) } else { None }
+        if let Subject::Node(node, _) | Subject::Links(node, ..) = self.subject { Some(node) } else { None }
+    }
+
+    /// Whether the problem is on this node, or on a link to it.
+    pub fn concerns(&self, node: NodeId) -> bool {
+        self.node() == Some(node)
+            || matches!(&self.subject, Subject::Links(_, peers, _) if peers.contains(&node))
     }
 }
 

@@ -175,6 +175,19 @@ fn only_the_leader_can_report_a_voter_as_lagging() {
 }
 
 #[test]
+fn only_a_failed_address_is_marked() {
+    let (map, status) = cluster();
+    let mut evidence = observations(&[]);
+    let untested = nodenomad_net::trailer::AddressEvidence::default();
+    evidence[1].address = Some(untested.clone());
+    evidence[2].address =
+        Some(nodenomad_net::trailer::AddressEvidence { failure: "why".to_owned(), ..untested });
+    let nodes = Cluster::new(&map, &status).with_evidence(&evidence).nodes();
+    let failures: Vec<Option<&str>> = nodes.iter().map(|node| node.address_failure.as_deref()).collect();
+    assert_eq!(failures, [None, None, Some("why")]);
+}
+
+#[test]
 fn leader_with_the_higher_term_wins() {
     let (map, mut status) = cluster();
     status.nodes[2].replicas[1].state = "leader".into();

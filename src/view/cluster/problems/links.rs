@@ -71,7 +71,7 @@ fn reaches(from: &NodeEvidence, to: u64) -> bool {
         && link_to(from, to).is_none_or(|link| !link.is_down && link.for_ms >= BROKEN_AFTER_MS)
 }
 
-fn unreachable_address(observed: &NodeEvidence) -> Option<&AddressEvidence> {
+pub(crate) fn unreachable_address(observed: &NodeEvidence) -> Option<&AddressEvidence> {
     observed.address.as_ref().filter(|address| !address.failure.is_empty())
 }
 
@@ -100,7 +100,8 @@ fn link_problem(from: NodeId, links: &[&Broken<'_>]) -> Option<Problem> {
     let text = format!("{subject} down: {}{}", first.link.cause, note.unwrap_or_default());
     let hint = format!("let UDP pass both ways between {from} and {to}; see nomad node links");
     let message = HealthMessage::new(Topic::Links(from), Severity::Bad, text, hint);
-    Some(Problem { kind: ProblemKind::LinkDown, subject: Subject::Node(from, message) })
+    let peers = links.iter().map(|it| NodeId(it.link.node)).collect();
+    Some(Problem { kind: ProblemKind::LinkDown, subject: Subject::Links(from, peers, message) })
 }
 
 /// Names the nodes that are up, but whose replicas do not keep up. The shards' own problems make the cluster unhealthy.

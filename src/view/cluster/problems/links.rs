@@ -13,6 +13,7 @@ use nodenomad_net::trailer::{AddressEvidence, LinkEvidence, NodeEvidence};
 
 use super::{Evidence, Problem, ProblemKind, Subject};
 use crate::cluster::{NodeView, ShardView};
+use crate::escape;
 use crate::message::{HealthMessage, Topic};
 use crate::severity::Severity;
 
@@ -78,7 +79,9 @@ pub(crate) fn unreachable_address(observed: &NodeEvidence) -> Option<&AddressEvi
 fn address_problem(observed: &NodeEvidence) -> Option<Problem> {
     let AddressEvidence { address, failure, .. } = unreachable_address(observed)?;
     let id = NodeId(observed.node);
-    let text = format!("{id}: no peer reaches its advertised address {address}: {failure}");
+    let text = escape::value(
+        format!("{id}: no peer reaches its advertised address {address}: {failure}").as_bytes(),
+    );
     let hint = format!("restart {id} with the right --advertise, or let UDP through to that address");
     let message = HealthMessage::new(Topic::Address(id), Severity::Bad, text, hint);
     Some(Problem { kind: ProblemKind::AddressUnreachable, subject: Subject::Node(id, message) })
@@ -97,7 +100,8 @@ fn link_problem(from: NodeId, links: &[&Broken<'_>]) -> Option<Problem> {
     };
     let note =
         first.witness.map(|witness| format!("; {to} seems silent, but {} reaches it", NodeId(witness)));
-    let text = format!("{subject} down: {}{}", first.link.cause, note.unwrap_or_default());
+    let cause = escape::value(first.link.cause.as_bytes());
+    let text = format!("{subject} down: {cause}{}", note.unwrap_or_default());
     let hint = format!("let UDP pass both ways between {from} and {to}; see nomad node links");
     let message = HealthMessage::new(Topic::Links(from), Severity::Bad, text, hint);
     let peers = links.iter().map(|it| NodeId(it.link.node)).collect();

@@ -25,6 +25,7 @@ pub mod config;
 pub mod migrations;
 pub mod plans;
 pub mod nodes;
+pub mod can_stop;
 pub mod shards;
 pub mod scrubs;
 pub mod why;

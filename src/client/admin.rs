@@ -174,9 +174,19 @@ impl Client {
     /// Like [`Client::node_status`], with the member's background workers and observations.
     #[doc(hidden)]
     pub async fn node_status_with_trailer(&self, node: NodeId) -> Result<(StatusReply, ReplyTrailer), Error> {
+        self.node_status_with(node, workers_request()).await
+    }
+
+    /// Like [`Client::node_status`], with the member's response to `trailer`.
+    #[doc(hidden)]
+    pub async fn node_status_with(
+        &self,
+        node: NodeId,
+        trailer: RequestTrailer,
+    ) -> Result<(StatusReply, ReplyTrailer), Error> {
         let mut retry = Retry::new(RetryKind::Read, self.0.timeout);
         let request = request::Body::Status(StatusRequest { cluster: false });
-        match self.0.with_trailer(workers_request()).exchange_with_member(&mut retry, node, request).await? {
+        match self.0.with_trailer(trailer).exchange_with_member(&mut retry, node, request).await? {
             (reply::Body::Status(status), trailer) => Ok((status, trailer)),
             _ => Err(kv::unexpected_response(node)),
         }

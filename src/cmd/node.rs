@@ -1,5 +1,6 @@
 //! `nomad node`: lists, labels, drains and removes the cluster's nodes.
 
+mod can_stop;
 pub mod drain;
 mod label;
 mod links;
@@ -40,6 +41,12 @@ pub enum Node {
     /// Asks each node directly, so it works without a quorum. Exits with code 1 unless all links are up. With more than
     /// ten nodes, each node's links are summarized; -o json lists all of them.
     Links(WatchArgs),
+    /// Check whether nodes can stop without making a shard unavailable
+    ///
+    /// Asks every member for new evidence. Each shard on the nodes must keep a majority of voters that work, have
+    /// caught up and reach each other. Otherwise the command names the shards and exits with code 1. The result
+    /// reserves nothing, so stop the nodes right away.
+    CanStop(can_stop::CanStop),
     /// Change the labels by which classes select nodes
     ///
     /// placement=performance uses disk=ssd, placement=cost prefers disk=hdd, and storage=cold marks the nodes of the
@@ -94,6 +101,7 @@ impl Node {
             Node::Ls(watch) => watch.show(&ui, async |ui| list(ui, &client).await).await,
             Node::Show { id, watch } => watch.show(&ui, async |ui| show(ui, &client, id).await).await,
             Node::Links(watch) => watch.show(&ui, async |ui| links::show(ui, &client).await).await,
+            Node::CanStop(can_stop) => can_stop.run(&ui, &client).await,
             Node::Label(label) => label.run(&ui, &client).await,
             Node::Drain { id, wait, force, dry_run } => {
                 drain(&ui, &client, id, Options { force, dry_run }, wait).await

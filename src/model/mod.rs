@@ -18,6 +18,7 @@
 //! | crash-safe execution of those decisions | [`job`]; [`stall`] detects jobs without progress; [`recovery`] rebuilds a shard without a quorum |
 //! | finding and replacing damaged replicas | [`scrub`] |
 //! | bulk changes of data | [`bulk`] plans them, and [`data_job`] lets the cluster run and undo them |
+//! | rolling restarts | [`can_stop`] |
 //! | memory budgets of a node | [`memory`] |
 //! | status reports and diagnostics | [`state`], [`why`], [`latency`], [`capacity`] |
 //! | latency and overload of requests | [`stages`], [`trace_parent`], [`admission`] |
@@ -91,6 +92,7 @@ pub mod scrub;
 pub mod recovery;
 pub mod migration_target;
 pub mod state;
+pub mod can_stop;
 pub mod why;
 pub mod latency;
 pub mod stages;

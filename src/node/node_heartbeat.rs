@@ -78,6 +78,7 @@ mod links;
 mod address;
 mod lag;
 mod evidence;
+mod extra_round;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

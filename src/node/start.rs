@@ -369,6 +369,7 @@ fn prepare_requests(
         outdated: OnceLock::new(),
         metadata_caught_up: OnceLock::new(),
         metadata_applied: watch::Sender::default(),
+        stop_intent: Default::default(),
         restarted_at: opened
             .incarnations
             .own()

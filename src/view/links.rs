@@ -16,9 +16,9 @@ use nodenomad_net::wire::NodeStatus;
 use super::probe;
 
 /// How long [`fetch`] waits for a newer list of members.
-const REFRESH_TIMEOUT: Duration = Duration::from_millis(700);
+pub(crate) const REFRESH_TIMEOUT: Duration = Duration::from_millis(700);
 /// The round trip that a node of release 0.3.0 reports for a peer that does not respond, in microseconds.
-const NO_RESPONSE_US: u64 = 400_000;
+pub(crate) const NO_RESPONSE_US: u64 = 400_000;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct LinkMatrix {

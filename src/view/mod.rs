@@ -19,6 +19,7 @@ pub mod severity;
 mod message;
 pub mod probe;
 pub mod links;
+pub mod can_stop;
 pub mod classes;
 pub mod jobs;
 pub mod workers;

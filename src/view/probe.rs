@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use nodenomad_client::{Cause, Client, Error};
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_net::trailer::{NodeEvidence, ReplyTrailer};
+use nodenomad_net::trailer::{
+    NodeEvidence, ReplyTrailer, RequestTrailer, StopEvidence, WorkersRequest, request_trailer,
+};
 use nodenomad_net::wire::{NodeStatus, StatusReply};
 
 /// How long a member has to respond.
@@ -22,6 +24,8 @@ pub const RECOVER_HINT: &str = "start the missing nodes; if their data is lost, 
 pub struct Probe {
     pub statuses: BTreeMap<NodeId, NodeStatus>,
     pub evidence: Vec<NodeEvidence>,
+    /// Empty unless it was requested.
+    pub stop_evidence: BTreeMap<NodeId, StopEvidence>,
     /// Members that did not respond. A refusal is a response.
     pub missing: BTreeSet<NodeId>,
     /// The error of a member that responded without its status, for example because the caller lacks permission.
@@ -37,6 +41,7 @@ impl Probe {
             Ok((reply, trailer)) => {
                 self.statuses.extend(reply.nodes.into_iter().map(|status| (node, status)));
                 self.evidence.extend(trailer.evidence);
+                self.stop_evidence.extend(trailer.stop_evidence.map(|evidence| (node, *evidence)));
             }
             Err(error @ (Error::Unreachable(_) | Error::TimedOut(_))) => {
                 self.missing.insert(node);
@@ -73,9 +78,19 @@ pub async fn members(client: &Client) -> Probe {
 
 /// Like [`members`], but gives each member only `timeout` to respond.
 pub async fn members_within(client: &Client, timeout: Duration) -> Probe {
+    ask_members(client, timeout, &request_trailer::Body::Workers(WorkersRequest {})).await
+}
+
+/// Sends each member a status request that `request` accompanies.
+pub(crate) async fn ask_members(
+    client: &Client,
+    timeout: Duration,
+    request: &request_trailer::Body,
+) -> Probe {
     let nodes = client.members().into_iter().map(|(node, _)| node);
     let requests = nodes.map(|node| async move {
-        (node, tokio::time::timeout(timeout, client.node_status_with_trailer(node)).await)
+        let trailer = RequestTrailer { body: Some(request.clone()) };
+        (node, tokio::time::timeout(timeout, client.node_status_with(node, trailer)).await)
     });
     let mut probe = Probe::default();
     for (node, response) in futures_util::future::join_all(requests).await {

@@ -138,6 +138,7 @@ async fn a_user_has_only_the_permissions_and_the_rate_of_its_roles() {
         ann.get("/v1/changes?prefix=inbox/&follow=false"),
         ann.get("/v1/cluster"),
         ann.get("/v1/links"),
+        ann.get("/v1/can-stop?nodes=n1"),
         ann.put("/v1/kv?key=shop/price"),
         ann.delete("/v1/kv?key=shop/price"),
         ann.put("/v1/kv?key=inbox/1").header("if-none-match", "*"),

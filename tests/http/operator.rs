@@ -70,6 +70,15 @@ async fn reads_agree_with_the_cli() {
         &run(&cluster, "node links -o json").json()["links"],
         "from to",
     );
+    eventually("n2 can stop", async || get("can-stop?nodes=n2").await["can_stop"] == true).await;
+    let verdict = get("can-stop?nodes=n3,n2").await;
+    assert_eq!((&verdict["can_stop"], &verdict["nodes"]), (&json!(false), &json!(["n2", "n3"])));
+    assert_same(
+        &verdict["shards"],
+        &run(&cluster, "node can-stop n2 n3 -o json").json()["shards"],
+        "shard cause",
+    );
+    http.get("/v1/can-stop?nodes=n9").await.problem(404, "not_found");
     assert_same(&get("shards").await["shards"], &cli(&cluster, "shard ls"), "id start end epoch");
     assert_same(
         &get("shards/2").await["replicas"],

@@ -40,6 +40,7 @@ mod action;
 mod migrations;
 mod nodes;
 mod links;
+mod can_stop;
 mod outbox;
 mod shards;
 mod shard_actions;
@@ -113,6 +114,7 @@ fn cluster_routes() -> OpenApiRouter {
         .routes(routes!(nodes::post_undrain))
         .routes(routes!(nodes::post_labels))
         .routes(routes!(links::get))
+        .routes(routes!(can_stop::get))
         .routes(routes!(shards::get_all))
         .routes(routes!(shards::get))
         .routes(routes!(shard_actions::post_split))

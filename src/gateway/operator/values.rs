@@ -17,7 +17,7 @@ use nodenomad_model::id::{MigrationId, NodeId, PlanId, ShardId};
 use nodenomad_model::system::is_name;
 
 /// An ID with this many digits always fits in 64 bits.
-const ID_MAX_DIGITS: usize = 18;
+pub const ID_MAX_DIGITS: usize = 18;
 /// The number of audit log entries that a node returns at most.
 pub const AUDIT_LINES_MAX: u32 = 1000;
 /// The longest time that a request can wait for a migration or a job.

@@ -221,6 +221,9 @@ impl NodeRequestHandler {
             request::Body::Memory(req) => Box::pin(self.memory_request(req)).await,
             request::Body::Tier(req) => Box::pin(self.change_tier(req)).await,
             request::Body::Map(map) => Box::pin(self.map(map)).await,
+            request::Body::Status(status) if !status.cluster && trailers.asks_for_stop_evidence() => {
+                Box::pin(self.status_with_stop_evidence(trailers)).await
+            }
             request::Body::Status(status) => self.status(status.cluster, trailers.needs_quorum()).await,
             request::Body::Digest(digest) => Box::pin(self.digest(ShardId(digest.shard))).await,
             request::Body::Admin(admin) => {

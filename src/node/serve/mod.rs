@@ -34,6 +34,7 @@ mod scan;
 mod data_jobs;
 pub mod catalog;
 mod recovery;
+mod stop_evidence;
 mod trailer;
 mod permissions;
 mod scrub;
@@ -70,6 +71,7 @@ use futures_util::future::{BoxFuture, ready};
 use prost::Message;
 use tokio::sync::{Semaphore, watch};
 
+use nodenomad_model::can_stop::Intent;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::map::{Replica, Role};
 use nodenomad_model::time::Timestamp;
@@ -135,6 +137,8 @@ pub struct NodeRequestHandler {
     pub metadata_caught_up: std::sync::OnceLock<()>,
     /// The timestamp up to which this node's view, settings and history holds follow the cluster metadata.
     pub metadata_applied: watch::Sender<Timestamp>,
+    /// Whether the node has received a stop signal.
+    pub stop_intent: parking_lot::Mutex<Intent>,
     /// Permits for requests that wait while their keys move to another shard.
     pub range_move_permits: Semaphore,
     /// Permits for watch requests that wait for changes.

@@ -36,6 +36,10 @@ impl Trailers {
         matches!(self.request.body, Some(request_trailer::Body::Workers(_)))
     }
 
+    pub fn asks_for_stop_evidence(&self) -> bool {
+        matches!(self.request.body, Some(request_trailer::Body::StopEvidence(_)))
+    }
+
     /// The job for which an admin request changes a definition.
     pub fn claim(&self) -> Option<JobClaim> {
         if let Some(request_trailer::Body::Claim(claim)) = &self.request.body { Some(**claim) } else { None }
@@ -88,6 +92,15 @@ impl NodeRequestHandler {
         }
         trailers.reply = Some(reply);
         Ok(reply::Body::Admin(AdminReply::default()))
+    }
+
+    /// Serves a request for this node's status and stop evidence.
+    pub(super) async fn status_with_stop_evidence(&self, trailers: &mut Trailers) -> HandlerResult {
+        // The caller compares the log indexes of all members, so they are read before the heartbeats, whose duration varies.
+        let status = StatusReply { nodes: vec![self.reports.own_status()], now: self.clock.peek().0 };
+        let stop_evidence = Some(Box::new(self.stop_evidence().await));
+        trailers.reply = Some(Box::new(ReplyTrailer { stop_evidence, ..ReplyTrailer::default() }));
+        Ok(reply::Body::Status(status))
     }
 
     /// Returns the trailer of `reply`.

@@ -1,0 +1,54 @@
+//! Checks whether nodes can stop without making a shard unavailable ([`nodenomad_model::can_stop`]).
+
+use serde::Serialize;
+
+use nodenomad_client::Client;
+use nodenomad_model::can_stop::{self as rule, BlockingShard};
+use nodenomad_model::id::NodeId;
+use nodenomad_model::wording::counted;
+use nodenomad_view::can_stop::fetch;
+
+use super::error::Error;
+use super::outcome::Outcome;
+
+#[derive(Debug, Serialize)]
+pub struct Verdict {
+    pub nodes: Vec<NodeId>,
+    pub can_stop: bool,
+    /// The shards that could become unavailable.
+    pub shards: Vec<BlockingShard>,
+}
+
+/// Checks whether `nodes` can stop together now. The result reserves nothing.
+pub async fn check(client: &Client, nodes: &[NodeId]) -> Result<Outcome<Verdict>, Error> {
+    let mut nodes = nodes.to_vec();
+    nodes.sort_unstable();
+    nodes.dedup();
+    let named = names(&nodes);
+    let reports = fetch(client).await;
+    let reports =
+        reports.map_err(|error| Error::cluster(format!("cannot check whether {named} can stop"), error))?;
+    let map = client.map();
+    if let Some(unknown) = nodes.iter().find(|node| map.member(**node).is_none()) {
+        return Err(Error::missing(format!("node {unknown}"), "nomad node ls"));
+    }
+    let shards = rule::check(&reports.snapshot, &nodes);
+    let summary = match shards.len() {
+        0 => format!("{named} can stop"),
+        count => {
+            format!("{named} cannot stop: {} could become unavailable", counted(count, "shard", "shards"))
+        }
+    };
+    let warning = (!reports.released.is_empty()).then(|| {
+        format!(
+            "the check uses the ordinary reports of {} (release 0.3.0 or earlier), which can miss a hung disk, a \
+             migration, or a link that has just failed",
+            names(&reports.released)
+        )
+    });
+    Ok(Outcome::new(summary, Verdict { nodes, can_stop: shards.is_empty(), shards }).warn(warning))
+}
+
+fn names(nodes: &[NodeId]) -> String {
+    nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")
+}

@@ -1,0 +1,188 @@
+//! Collects the members' reports for the rule of [`nodenomad_model::can_stop`], and words its result.
+//!
+//! Every member is asked directly, and sends new heartbeats before it responds. The reports therefore show a failure
+//! that is too recent for `status`, and need no quorum. A node of release 0.3.0 returns only its status, whose round
+//! trips stand in for the heartbeats.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use nodenomad_client::{Cause, Client, Error};
+use nodenomad_model::can_stop::{
+    BlockingShard, Intent, NodeReport, ReplicaReport, ShardReport, Snapshot, Voter,
+};
+use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
+use nodenomad_model::state::NodeCondition;
+use nodenomad_model::wire::{Member, Membership, VoterSet};
+use nodenomad_net::trailer::{StopEvidence, StopEvidenceRequest, request_trailer};
+use nodenomad_net::wire::{NodeStatus, ReplicaStatus};
+
+use super::links::{NO_RESPONSE_US, REFRESH_TIMEOUT};
+use super::probe::{self, Probe};
+
+/// How long a member has to respond.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause before a check is repeated.
+pub const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// At most this many shards are named for one cause.
+const NAMED_MAX: usize = 6;
+
+/// The input of the rule, and its limits.
+pub struct Reports {
+    pub snapshot: Snapshot,
+    /// The members whose release sends no heartbeats on demand.
+    pub released: Vec<NodeId>,
+}
+
+/// Asks every member for its report.
+///
+/// # Errors
+/// Fails if no member returns its status.
+pub async fn fetch(client: &Client) -> Result<Reports, Error> {
+    // The cached map is good enough if no newer one arrives in time, because the leaders report their voters.
+    let _ = tokio::time::timeout(REFRESH_TIMEOUT, client.refresh()).await;
+    let request = request_trailer::Body::StopEvidence(StopEvidenceRequest {});
+    let probe = probe::ask_members(client, TIMEOUT, &request).await;
+    if probe.statuses.is_empty() {
+        return Err(probe.refusal.or(probe.silence).unwrap_or(Error::Unreachable(Cause::NoRoute)));
+    }
+    let mut mapped = BTreeMap::new();
+    for route in client.map().shards() {
+        let voters = route.replicas.iter().filter(|replica| replica.voter);
+        let voters = voters.map(|voter| Voter { replica: voter.replica, node: voter.node }).collect();
+        mapped.insert(route.shard, ShardReport { leader_index: None, voter_sets: vec![voters] });
+    }
+    Ok(reports(&probe, mapped))
+}
+
+/// `shards` has the voters according to the shard map. The membership of a shard's leader replaces them.
+fn reports(probe: &Probe, mut shards: BTreeMap<ShardId, ShardReport>) -> Reports {
+    let replicas = probe.statuses.values().flat_map(|status| &status.replicas);
+    // A leader that has noticed the loss of its quorum keeps its state, but names no leader.
+    let mut leaders: Vec<&ReplicaStatus> =
+        replicas.filter(|replica| replica.is_leader() && replica.leader_replica == replica.replica).collect();
+    leaders.sort_by_key(|leader| leader.term);
+    for leader in leaders {
+        let Some(membership) = &leader.membership else { continue };
+        let report =
+            ShardReport { leader_index: Some(leader.applied_index), voter_sets: voter_sets(membership) };
+        shards.insert(ShardId(leader.shard), report);
+    }
+    let newest = probe.stop_evidence.values().max_by_key(|evidence| evidence.map_version);
+    for target in newest.into_iter().flat_map(|evidence| &evidence.targets) {
+        if let Some(shard) = shards.get_mut(&ShardId(target.shard)) {
+            shard.voter_sets.push(target.voters.iter().map(voter).collect());
+        }
+    }
+    let nodes =
+        probe.statuses.iter().map(|(id, status)| (*id, node_report(status, probe.stop_evidence.get(id))));
+    let released = probe.statuses.keys().copied().filter(|node| !probe.stop_evidence.contains_key(node));
+    Reports { snapshot: Snapshot { nodes: nodes.collect(), shards }, released: released.collect() }
+}
+
+fn voter(member: &Member) -> Voter {
+    Voter { replica: ReplicaId(member.replica), node: NodeId(member.node) }
+}
+
+fn voter_sets(membership: &Membership) -> Vec<Vec<Voter>> {
+    let voters = |set: &VoterSet| -> Vec<Voter> {
+        membership.members.iter().filter(|member| set.replicas.contains(&member.replica)).map(voter).collect()
+    };
+    membership.configs.iter().map(voters).collect()
+}
+
+fn node_report(status: &NodeStatus, evidence: Option<&StopEvidence>) -> NodeReport {
+    let responsive = status.links.iter().filter(|link| link.round_trip_us < NO_RESPONSE_US);
+    let released =
+        StopEvidence { reached: responsive.map(|link| link.node).collect(), ..StopEvidence::default() };
+    let evidence = evidence.unwrap_or(&released);
+    let intent = if evidence.is_stopping || status.condition() == NodeCondition::Leaving {
+        Intent::Stopping
+    } else if evidence.is_waiting {
+        Intent::Waiting
+    } else {
+        Intent::Running
+    };
+    let replicas = status.replicas.iter().map(|replica| {
+        let report = ReplicaReport { state: replica.condition(), applied_index: replica.applied_index };
+        (ReplicaId(replica.replica), report)
+    });
+    NodeReport {
+        intent,
+        is_hung: evidence.is_hung,
+        is_full: status.free_bytes < status.reserve_bytes,
+        has_lost_files: evidence.has_lost_files,
+        reached: evidence.reached.iter().copied().map(NodeId).collect(),
+        replicas: replicas.collect(),
+    }
+}
+
+/// Returns one line for each cause, such as `s0, s1: n3 does not respond`.
+pub fn causes(blocking: &[BlockingShard]) -> Vec<String> {
+    let mut by_cause: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    for BlockingShard { shard, cause } in blocking {
+        by_cause.entry(cause.as_str()).or_default().push(shard.to_string());
+    }
+    let line = |(cause, shards): (&str, Vec<String>)| match shards.len().saturating_sub(NAMED_MAX) {
+        0 => format!("{}: {cause}", shards.join(", ")),
+        more => format!("{} and {more} more: {cause}", shards[..NAMED_MAX].join(", ")),
+    };
+    by_cause.into_iter().map(line).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use nodenomad_model::can_stop::check;
+    use nodenomad_net::wire::Link;
+
+    /// The status of a voter of s1, which n1 leads. Only the link between n1 and n3 is down.
+    fn status(node: u64) -> NodeStatus {
+        let membership = Membership {
+            log_id: None,
+            configs: vec![VoterSet { replicas: vec![1, 2, 3] }],
+            members: (1..=3).map(|id| Member { replica: id, node: id }).collect(),
+        };
+        let replica = ReplicaStatus {
+            shard: 1,
+            replica: node,
+            leader_replica: 1,
+            state: if node == 1 { "leader" } else { "follower" }.to_owned(),
+            membership: Some(membership),
+            ..ReplicaStatus::default()
+        };
+        let link =
+            |to: u64| Link { node: to, round_trip_us: if node * to == 3 { NO_RESPONSE_US } else { 300 } };
+        NodeStatus {
+            node,
+            replicas: vec![replica],
+            links: (1..=3).map(link).collect(),
+            ..NodeStatus::default()
+        }
+    }
+
+    #[test]
+    fn round_trips_stand_in_for_the_heartbeats_of_a_released_node() {
+        let statuses = (1..=3).map(|node| (NodeId(node), status(node))).collect();
+        let mut probe = Probe { statuses, ..Probe::default() };
+        let old = reports(&probe, BTreeMap::new());
+        assert_eq!(old.released, [1, 2, 3].map(NodeId));
+        assert!(check(&old.snapshot, &[NodeId(1)]).is_empty());
+        assert_eq!(causes(&check(&old.snapshot, &[NodeId(2)])), ["s1: the link between n1 and n3 is down"]);
+
+        probe
+            .stop_evidence
+            .insert(NodeId(3), StopEvidence { reached: vec![1, 2], ..StopEvidence::default() });
+        let mixed = reports(&probe, BTreeMap::new());
+        assert_eq!(mixed.released, [1, 2].map(NodeId));
+        assert!(check(&mixed.snapshot, &[NodeId(2)]).is_empty(), "new heartbeats outweigh round trips");
+    }
+
+    #[test]
+    fn shards_are_grouped_by_cause() {
+        let shard =
+            |id: u64| BlockingShard { shard: ShardId(id), cause: if id == 2 { "b" } else { "a" }.to_owned() };
+        let blocking: Vec<BlockingShard> = (0..10).map(shard).collect();
+        assert_eq!(causes(&blocking), ["s0, s1, s3, s4, s5, s6 and 3 more: a", "s2: b"]);
+    }
+}

@@ -14,6 +14,8 @@
 //! | `page_gc` | removal of the pages of deleted collections | every node |
 //! | `class_upkeep` | renewal of TTLs; one task per shard with a size limit | every node; the shard's leader |
 //! | [`nodenomad_outbox`] | recovery of the outbox, which then runs by itself | every node |
+//!
+//! [`shutdown_wait`] is no worker. It runs once, between a stop signal and the shutdown.
 
 #![forbid(unsafe_code)]
 // The future of a request nests deeply, and the compiler recurses to compute its layout.
@@ -28,6 +30,7 @@ mod backups;
 mod health;
 mod page_gc;
 mod class_upkeep;
+pub mod shutdown_wait;
 
 pub use backups::OpenRepository;
 

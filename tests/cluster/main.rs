@@ -9,6 +9,7 @@ mod addresses;
 mod audit;
 mod backup;
 mod balance;
+mod can_stop;
 mod checks;
 mod classes;
 mod client_cache;

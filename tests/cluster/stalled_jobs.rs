@@ -24,7 +24,7 @@ const LEADER: usize = 1;
 /// The machines without user shards.
 const SPARES: [usize; 2] = [3, 4];
 
-async fn start_founders(world: &World) -> Client {
+pub async fn start_founders(world: &World) -> Client {
     let client = world.start_cluster(3).await;
     world.configure(&client, "rebalance", "0").await;
     world.transfer_all_leaders(&client, 0).await;
@@ -32,7 +32,7 @@ async fn start_founders(world: &World) -> Client {
 }
 
 /// Starts five nodes, and a migration of [`SHARD`] whose leader reaches no spare. Returns the migration's ID.
-async fn start_stuck_migration(world: &World) -> (Client, u64) {
+pub async fn start_stuck_migration(world: &World) -> (Client, u64) {
     let client = start_founders(world).await;
     let token = world.token().await;
     for _ in SPARES {

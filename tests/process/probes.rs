@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use nodenomad::node::replica::LEADER_TRANSFER_TIMEOUT;
 
-use crate::support::commands::{eventually, succeeds};
+use crate::support::commands::{eventually, fails, run, succeeds};
 use crate::support::{Cluster, NOMAD};
 
 /// Runs `nomad health` without a context, and returns its exit code and output.
@@ -97,4 +97,35 @@ async fn whole_cluster_stops_at_once_and_starts_one_node_at_a_time() {
     cluster.restart_all();
     eventually(|| cluster.nodes.iter().all(|node| health(&node.dir, &[]).0 == 0));
     assert_eq!(succeeds(&cluster, "kv get k").text(), "kept");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn signaled_node_waits_while_its_shards_need_it() {
+    let mut cluster = Cluster::new(3);
+    cluster.nodes[1].env.push(("NODENOMAD_SHUTDOWN_WAIT", "1h".to_owned()));
+    cluster.start_all("m");
+    let id = cluster.nodes[1].id();
+    let cause = format!("s0, s1, s2: n{} does not respond", cluster.nodes[2].id());
+    cluster.wait_until_replicated(&cluster.client().await, 3).await;
+    assert_eq!(
+        succeeds(&cluster, &format!("node can-stop n{id} --wait")).text().trim(),
+        format!("n{id} can stop")
+    );
+    fails(&cluster, "node can-stop n9", 1);
+
+    cluster.nodes[2].kill();
+    let refused = run(&cluster, &format!("node can-stop n{id}"));
+    assert!(refused.code == 1 && refused.text().contains(&cause), "{refused:?}");
+    cluster.nodes[1].request_stop();
+    eventually(|| cluster.nodes[1].log().contains(&cause));
+    eventually(|| run(&cluster, "kv put a 1").code == 0);
+    cluster.restart_all();
+    assert_eq!(cluster.nodes[1].wait_for_exit(), Some(0), "{}", cluster.logs());
+
+    cluster.restart_all();
+    cluster.nodes[2].kill();
+    cluster.nodes[1].request_stop();
+    eventually(|| cluster.nodes[1].log().matches("received a stop signal").count() == 2);
+    assert_eq!(cluster.nodes[1].terminate(), Some(0), "a second signal ends the wait, but not the shutdown");
+    assert!(cluster.nodes[1].log().contains("ending the wait"), "{}", cluster.logs());
 }

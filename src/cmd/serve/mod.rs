@@ -4,9 +4,9 @@
 //! ready, the node writes `DIR/node.json` with its addresses. The node that creates the cluster also writes
 //! `DIR/admin.toml`, the administrator's context, and keeps its endpoints up to date as members change.
 //!
-//! After the first SIGTERM or SIGINT, the node fails `/readyz`, serves for `--shutdown-delay`, transfers leadership,
-//! drains requests and exits with 0. A second signal exits immediately with 130. [`systemd`] reports the node's state
-//! to a service manager.
+//! After the first SIGTERM or SIGINT, the node fails `/readyz`, serves for `--shutdown-delay` and then for up to
+//! `--shutdown-wait`, transfers leadership, drains requests and exits with 0. A further signal ends the wait, or else
+//! exits immediately with 130. [`systemd`] reports the node's state to a service manager.
 //!
 //! Does not daemonize, restart itself, or switch to another user.
 

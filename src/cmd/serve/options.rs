@@ -49,7 +49,7 @@ pub const ZONE_MAX_BYTES: usize = locality::NAME_MAX_BYTES;
 /// --bootstrap keeps the file's `exec:` command.
 ///
 /// When the node is ready, it writes DIR/node.json and prints one line. On SIGTERM it transfers leadership,
-/// drains requests and exits with code 0. A second signal stops it immediately.
+/// drains requests and exits with code 0. A second signal stops it immediately, or ends --shutdown-wait.
 #[derive(Clone, Debug, Default, clap::Args, Deserialize)]
 #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
 #[command(next_help_heading = "Node options")]
@@ -218,6 +218,11 @@ pub struct Serve {
     #[arg(long, value_name = "DURATION", env = "NODENOMAD_SHUTDOWN_DELAY", hide_env_values = true)]
     pub shutdown_delay: Option<String>,
 
+    /// After SIGTERM and --shutdown-delay, keep serving for up to this long, until no shard would become unavailable
+    /// without this node; a second signal ends the wait [default: 0s]
+    #[arg(long, value_name = "DURATION", env = "NODENOMAD_SHUTDOWN_WAIT", hide_env_values = true)]
+    pub shutdown_wait: Option<String>,
+
     /// Do not create or update contexts in the user's configuration directory
     #[arg(long, env = "NODENOMAD_NO_CONTEXT", hide_env_values = true, value_parser = FalseyValueParser::new())]
     pub no_context: bool,
@@ -317,6 +322,7 @@ pub struct ServeConfig {
     pub split_at: Vec<Vec<u8>>,
     pub insecure: bool,
     pub shutdown_delay: Duration,
+    pub shutdown_wait: Duration,
     pub no_context: bool,
     /// Confirms a new cluster at an address that a context has for another cluster, or after the secret's deadline.
     pub new_cluster: bool,
@@ -440,7 +446,8 @@ impl Serve {
                 })?,
             split_at: split_at.into_iter().map(String::into_bytes).collect(),
             insecure: self.insecure || file.insecure,
-            shutdown_delay: shutdown_delay(self.shutdown_delay.or(file.shutdown_delay))?,
+            shutdown_delay: shutdown_time("delay", self.shutdown_delay.or(file.shutdown_delay))?,
+            shutdown_wait: shutdown_time("wait", self.shutdown_wait.or(file.shutdown_wait))?,
             no_context: self.no_context || file.no_context,
             new_cluster,
             log_format: self.log_format.or(file.log_format).unwrap_or_default(),
@@ -540,12 +547,13 @@ fn memory_limit(text: &str) -> Result<u64, Failure> {
     }
 }
 
-fn shutdown_delay(text: Option<String>) -> Result<Duration, Failure> {
+/// Parses the value of `--shutdown-KIND`.
+fn shutdown_time(kind: &str, text: Option<String>) -> Result<Duration, Failure> {
     let Some(text) = text else { return Ok(Duration::ZERO) };
     humantime::parse_duration(&text).map_err(|error| {
-        Failure::usage(format!("`{text}` is not a valid shutdown delay"))
+        Failure::usage(format!("`{text}` is not a valid shutdown {kind}"))
             .caused_by(&error)
-            .hint("--shutdown-delay 5s")
+            .hint(format!("--shutdown-{kind} 5s"))
     })
 }
 

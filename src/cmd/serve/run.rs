@@ -46,7 +46,7 @@ use nodenomad_node::server::{
 };
 use nodenomad_node::storage::{self, StorageOptions};
 use nodenomad_node::wal::WalError;
-use nodenomad_services::Services;
+use nodenomad_services::{Services, shutdown_wait};
 
 /// How often context files are compared with the current membership.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -84,32 +84,55 @@ impl Serve {
         let contexts = announce(&ui, &config, ready, redis)?;
         serve_until_signal(&server, &contexts, &mut signals).await?;
         let _stopping = readiness.hold("the node is stopping");
-        tokio::select! {
-            biased;
-            _ = signals.next() => {
-                tracing::warn!("received a second signal; stopping immediately");
-                Ok(Exit::Interrupted)
-            }
-            stopped = stop(&server, notifier, config.shutdown_delay) => stopped,
-        }
+        stop(&server, &config, notifier, &mut signals).await
     }
 }
 
-/// Keeps serving for `delay`, and then shuts the node down.
-async fn stop(server: &Server, notifier: Option<Notifier>, delay: Duration) -> CommandResult {
-    if let Some(notifier) = notifier {
-        notifier.stopping().await;
-    }
-    if !delay.is_zero() {
-        tracing::info!("serving for another {}", humantime::format_duration(delay));
-        match tokio::time::timeout(delay, server.stopped()).await {
+/// Keeps serving for the configured delay and wait, and then shuts the node down.
+async fn stop(
+    server: &Server,
+    config: &ServeConfig,
+    notifier: Option<Notifier>,
+    signals: &mut Signals,
+) -> CommandResult {
+    let node = server.handle();
+    shutdown_wait::announce(&node, config.shutdown_wait);
+    let keep_serving = async {
+        if let Some(notifier) = notifier {
+            notifier.stopping().await;
+        }
+        if !config.shutdown_delay.is_zero() {
+            tracing::info!("serving for another {}", humantime::format_duration(config.shutdown_delay));
+            tokio::time::sleep(config.shutdown_delay).await;
+        }
+        shutdown_wait::wait(&node, config.shutdown_wait, &Rng::system()).await;
+    };
+    tokio::select! {
+        biased;
+        _ = signals.next() => {
+            if config.shutdown_wait.is_zero() {
+                return Ok(interrupted());
+            }
+            tracing::warn!("received a second signal; ending the wait");
+        }
+        () = keep_serving => {}
+        stopped = server.stopped() => {
             // A removed node is intact, and may still have to respond to the request for its removal.
-            Ok(StopReason::Removed) | Err(_) => {}
-            Ok(stopped) => return Err(stop_failure(&stopped)),
+            if !matches!(stopped, StopReason::Removed) {
+                return Err(stop_failure(&stopped));
+            }
         }
     }
-    server.shutdown().await;
-    Ok(Exit::Done)
+    tokio::select! {
+        biased;
+        _ = signals.next() => Ok(interrupted()),
+        () = server.shutdown() => Ok(Exit::Done),
+    }
+}
+
+fn interrupted() -> Exit {
+    tracing::warn!("received another signal; stopping immediately");
+    Exit::Interrupted
 }
 
 /// Disables transparent huge pages. Each replica reserves several MiB for queues that are almost always

@@ -166,6 +166,15 @@ fn shutdown_delay_is_a_duration_that_may_be_zero() {
     assert_eq!(delay("--data /d --shutdown-delay 5", "").unwrap_err().exit, Exit::Usage);
 }
 
+#[test]
+fn shutdown_wait_is_a_duration_that_defaults_to_zero() {
+    let wait = |args, file| resolve(args, file).map(|config| config.shutdown_wait.as_secs());
+    assert_eq!(wait("--data /d --shutdown-delay 5s", "").unwrap(), 0);
+    assert_eq!(wait("--data /d", "shutdown-wait = '4m'").unwrap(), 240);
+    assert_eq!(wait("--data /d --shutdown-wait 0", "shutdown-wait = '4m'").unwrap(), 0);
+    assert_eq!(wait("--data /d --shutdown-wait 5", "").unwrap_err().hint, "--shutdown-wait 5s");
+}
+
 /// A container is configured through its environment.
 #[test]
 fn every_setting_has_a_variable_named_after_it() {

@@ -125,7 +125,7 @@ spec:
       automountServiceAccountToken: false
       # A Service named `nodenomad` would otherwise add NODENOMAD_* variables, which configure the node.
       enableServiceLinks: false
-      # The node transfers its leaderships and finishes its requests before it exits.
+      # After its wait, the node transfers its leaderships and finishes its requests.
       terminationGracePeriodSeconds: 300
       securityContext:
         runAsNonRoot: true
@@ -185,6 +185,9 @@ spec:
             # The gateways stay open until the Service has stopped sending clients to this pod.
             - name: NODENOMAD_SHUTDOWN_DELAY
               value: 5s
+            # An update ignores the disruption budget, so the node itself waits until its shards can spare it.
+            - name: NODENOMAD_SHUTDOWN_WAIT
+              value: 240s
             - name: NODENOMAD_LOG_FORMAT
               value: json
             - name: NODENOMAD_NO_CONTEXT

@@ -185,6 +185,24 @@ def test_encrypted_pods_with_a_log_volume_survive_an_update_and_a_full_restart(
     assert [path for path in files if b"marker-" in path.read_bytes()] == []
 
 
+def test_a_terminating_pod_waits_for_a_pod_that_is_down(
+    hosts: Network, tmp_path: Path, cluster_secret: dict[str, dict[str, str]]
+) -> None:
+    release = Release(hosts, tmp_path, cluster_secret)
+    start(release, 0, 1, 2)
+    application = Application(hosts, release)
+    application.wait_until_healthy()
+
+    release.remove(0)
+    updated = release.pods[2].process
+    updated.terminate()
+    updated.wait_until(lambda: "waiting to stop" in updated.output(), "the node waits")
+    updated.wait_until(lambda: application.put(release.pods[1]), "the shards keep their quorum")
+    start(release, 0)
+    assert updated.wait() == 0
+    application.check_writes()
+
+
 def test_the_recovery_job_saves_an_encrypted_survivor(
     hosts: Network, tmp_path: Path, cluster_secret: dict[str, dict[str, str]]
 ) -> None:

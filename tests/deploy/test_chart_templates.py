@@ -57,6 +57,8 @@ def test_no_secret_is_generated_without_a_cluster() -> None:
         "encryption.key=abc",
         "gateways.hosts[0]=https://db.example",
         "readinessPath=/healthz",
+        "shutdownWaitSeconds=-1",
+        "shutdownWaitSeconds=4m",
         "recovery.survivors[0]=first",
         "merge.deployment.spec.replicas=1",
     ],
@@ -65,6 +67,21 @@ def test_the_schema_rejects(setting: str) -> None:
     result = attempt("helm", "template", "db", CHART, "--set=existingSecret=s", f"--set={setting}")
     assert result.returncode != 0
     assert "don't meet the specifications of the schema" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("values", "wait", "grace"),
+    [
+        ({}, "240s", 300),
+        ({"shutdownWaitSeconds": None}, "240s", 300),
+        ({"shutdownWaitSeconds": 0}, "0s", 300),
+        ({"shutdownWaitSeconds": 900}, "900s", 960),
+    ],
+)
+def test_the_grace_period_outlasts_the_shutdown_wait(values: dict[str, Any], wait: str, grace: int) -> None:
+    pod = pod_of(render(**values))
+    assert {"name": "NODENOMAD_SHUTDOWN_WAIT", "value": wait} in pod["containers"][0]["env"]
+    assert pod["terminationGracePeriodSeconds"] == grace
 
 
 def test_only_a_single_replica_may_found_a_cluster_alone() -> None:

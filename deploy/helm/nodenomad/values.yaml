@@ -54,6 +54,10 @@ clusterDomain: cluster.local
 # the loss of the quorum, which also ends stale reads, available writes and the console.
 readinessPath: /readyz
 
+# How long a terminating pod keeps serving while a shard would lose its quorum without it. 0 disables the wait. The
+# termination grace period is 60 s longer, and at least 300 s.
+shutdownWaitSeconds: 240
+
 # Saves the surviving data after a majority of the volumes is lost. Follow the steps in the manual.
 recovery:
   # Stops all nodes.

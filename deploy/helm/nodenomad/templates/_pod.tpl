@@ -6,8 +6,8 @@ spec:
   automountServiceAccountToken: false
   # A Service named `nodenomad` would otherwise add NODENOMAD_* variables, which configure the node.
   enableServiceLinks: false
-  # The node transfers its leaderships and finishes its requests before it exits.
-  terminationGracePeriodSeconds: 300
+  # After its wait, the node transfers its leaderships and finishes its requests.
+  terminationGracePeriodSeconds: {{ include "nodenomad.shutdownWait" . | int | add 60 | max 300 }}
   securityContext:
     runAsNonRoot: true
     runAsUser: 65532
@@ -45,6 +45,11 @@ spec:
         secretName: {{ $secret | quote }}
         defaultMode: 288 # 0440
     {{- end }}
+{{- end -}}
+
+{{/* In seconds. `helm upgrade --reuse-values` does not add a new value's default, and `default` would replace 0. */}}
+{{- define "nodenomad.shutdownWait" -}}
+{{- if hasKey .Values "shutdownWaitSeconds" }}{{ int .Values.shutdownWaitSeconds }}{{ else }}240{{ end -}}
 {{- end -}}
 
 {{/* Maps each folder in /etc/nodenomad to the Secret that is mounted there. */}}
@@ -113,6 +118,9 @@ env:
   # The gateways stay open until the Service has stopped sending clients to this pod.
   - name: NODENOMAD_SHUTDOWN_DELAY
     value: 5s
+  # An update ignores the disruption budget, so the node itself waits until its shards can spare it.
+  - name: NODENOMAD_SHUTDOWN_WAIT
+    value: {{ include "nodenomad.shutdownWait" . }}s
   - name: NODENOMAD_LOG_FORMAT
     value: json
   - name: NODENOMAD_NO_CONTEXT

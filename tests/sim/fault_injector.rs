@@ -37,6 +37,11 @@ const SLOW_MS: u64 = 120;
 /// Upper and lower bounds for the maximum latency of a slow disk's operations, in milliseconds.
 const SLOW_DISK_MS: u64 = 100;
 const SLOW_DISK_FROM_MS: u64 = 5;
+/// The same for a very slow disk, whose maximum latency is up to twice this. The median is half of the maximum.
+const VERY_SLOW_DISK_FROM_MS: u64 = 400;
+/// A mistyped address at which nothing listens, and one whose name does not resolve.
+const SILENT_ADDRESS: &str = "10.0.9.9:7300";
+const UNKNOWN_NAME: &str = "typo:7300";
 /// Maximum clock jump, and maximum total drift, in milliseconds. This is less than the skew that the cluster
 /// tolerates.
 const CLOCK_JUMP_MS: u64 = 200;
@@ -71,6 +76,7 @@ pub struct FaultInjector {
     client: Client,
     fired: RefCell<BTreeMap<FaultKind, u64>>,
     stops: Cell<u64>,
+    scrub_findings: Cell<u64>,
     /// The machine whose log has been corrupted.
     corrupted: Cell<Option<usize>>,
     /// The faults that are currently active.
@@ -84,6 +90,7 @@ impl FaultInjector {
             client: client.clone(),
             fired: RefCell::default(),
             stops: Cell::new(0),
+            scrub_findings: Cell::new(0),
             corrupted: Cell::default(),
             active: RefCell::default(),
         })
@@ -97,6 +104,11 @@ impl FaultInjector {
     /// Returns how often a node stopped by itself.
     pub fn stops(&self) -> u64 {
         self.stops.get()
+    }
+
+    /// Returns how many corrupt replicas the scrubs of the cluster have reported.
+    pub fn scrub_findings(&self) -> u64 {
+        self.scrub_findings.get()
     }
 
     /// Restarts every node that stops by itself, as a service manager does. Never returns.
@@ -164,6 +176,9 @@ impl FaultInjector {
             self.world.machine(fault.machine).cut_power();
             self.start(fault.machine).await;
         }
+        if fault.kind == FaultKind::Typo {
+            self.start(fault.machine).await;
+        }
         sleep(Duration::from_millis(fault.lasts_ms)).await;
         self.end(fault).await;
     }
@@ -214,11 +229,15 @@ impl FaultInjector {
     /// faulty machine gets no further faults. After a machine is lost, no other machine is damaged or lost,
     /// because a shard could then lack two replicas.
     fn should_skip(&self, fault: Fault) -> bool {
-        let clock = |kind| if kind == FaultKind::Drift { FaultKind::Clock } else { kind };
+        let family = |kind: FaultKind| match kind {
+            FaultKind::Drift => FaultKind::Clock,
+            FaultKind::VerySlowDisk => FaultKind::SlowDisk,
+            kind => kind,
+        };
         let same = |other: &Fault| {
-            clock(other.kind) == clock(fault.kind)
+            family(other.kind) == family(fault.kind)
                 && (is_cluster_wide(fault.kind)
-                    || fault.kind == FaultKind::Counter
+                    || matches!(fault.kind, FaultKind::Counter | FaultKind::Typo)
                     || other.machine == fault.machine)
         };
         let is_faulty = self.permanently_faulty() == Some(fault.machine) && !is_cluster_wide(fault.kind);
@@ -258,6 +277,7 @@ impl FaultInjector {
             | FaultKind::Power
             | FaultKind::Crash
             | FaultKind::Pause
+            | FaultKind::Typo
             | FaultKind::Eio
             | FaultKind::Rot
                 if !machine.is_running() =>
@@ -304,7 +324,16 @@ impl FaultInjector {
             }
             FaultKind::Slow => world.net.set_latency(Duration::ZERO, Duration::from_millis(SLOW_MS)),
             FaultKind::Reset => world.net.reset(&machine.address),
+            FaultKind::Typo => {
+                world.net.set_name(UNKNOWN_NAME, &[]);
+                let address = if detail.is_multiple_of(2) { SILENT_ADDRESS } else { UNKNOWN_NAME };
+                machine.wrong_address.replace(Some(address.to_owned()));
+                machine.crash();
+            }
             FaultKind::Hang => machine.gate.close(),
+            FaultKind::VerySlowDisk => {
+                machine.slow_down(VERY_SLOW_DISK_FROM_MS + detail % VERY_SLOW_DISK_FROM_MS)
+            }
             FaultKind::SlowDisk => {
                 machine.slow_down(SLOW_DISK_FROM_MS + detail % (SLOW_DISK_MS - SLOW_DISK_FROM_MS))
             }
@@ -342,11 +371,16 @@ impl FaultInjector {
             self.start(fault.machine).await;
         }
         if fault.kind == FaultKind::RotRun {
+            let found = storage::scrub_cluster(&self.client).await;
+            self.scrub_findings.set(self.scrub_findings.get() + found);
             self.scrub_until_intact(fault.machine).await;
+        }
+        if fault.kind == FaultKind::Typo {
+            self.correct_address(fault.machine).await;
         }
         self.active.borrow_mut().retain(|other| *other != fault);
         match fault.kind {
-            FaultKind::Rot | FaultKind::RotRun => {}
+            FaultKind::Rot | FaultKind::RotRun | FaultKind::Typo => {}
             FaultKind::Kill | FaultKind::Power | FaultKind::Crash => self.start(fault.machine).await,
             FaultKind::Blackout => {
                 for n in 0..world.count() {
@@ -371,7 +405,7 @@ impl FaultInjector {
             | FaultKind::Fuse
             | FaultKind::Lead => {}
             FaultKind::Hang => machine.gate.open(),
-            FaultKind::SlowDisk => machine.slow_down(0),
+            FaultKind::SlowDisk | FaultKind::VerySlowDisk => machine.slow_down(0),
             FaultKind::Eio => machine.disk.borrow().fail(failing_op(fault), 0),
             FaultKind::Full => machine.disk.borrow().set_capacity(u64::MAX),
             FaultKind::Clock | FaultKind::Drift | FaultKind::Counter | FaultKind::Leap => {
@@ -380,8 +414,21 @@ impl FaultInjector {
         }
     }
 
-    /// Scrubs a machine until no corrupt run is left. A start verifies only the footers of runs, so corruption in a
-    /// block that nothing reads would stay hidden, and a later fault could destroy a second replica.
+    /// Restarts a machine with its right address. A machine that is down waits for the end of its other fault.
+    async fn correct_address(&self, n: usize) {
+        let machine = self.world.machine(n);
+        machine.wrong_address.take();
+        while !machine.is_running() && !machine.is_down() {
+            sleep(WAIT_POLL_INTERVAL).await;
+        }
+        if machine.is_running() {
+            machine.crash();
+            self.start(n).await;
+        }
+    }
+
+    /// Scrubs a machine until no corrupt run is left. Other faults can defeat the scrub of the cluster. Corruption in a
+    /// block that nothing reads would then stay hidden, and a later fault could destroy a second replica.
     async fn scrub_until_intact(&self, n: usize) {
         let machine = self.world.machine(n);
         let is_intact =

@@ -5,6 +5,7 @@
 //! are checked and discarded, all keys are deleted, and memory usage is recorded. A run can therefore be
 //! arbitrarily long.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use crate::admin_ops;
 use crate::durability::DurabilityChecker;
 use crate::fault_injector::FaultInjector;
 use crate::faults::{Fault, FaultKind};
+use crate::health::{self, HealthChecker};
 use crate::invariants::InvariantChecker;
 use crate::list_workload::ListWorkload;
 use crate::liveness;
@@ -55,6 +57,8 @@ struct Runner {
     lists: Rc<ListWorkload>,
     has_transactions: bool,
     has_redis: bool,
+    /// False with a planted bug, which these checks could only mask.
+    checks_health: bool,
 }
 
 /// Executes the run. Panics on any violation.
@@ -78,8 +82,19 @@ pub async fn execute_run(world: Rc<World>, spec: RunSpec) -> RunStats {
     world.configure(&client, "undo_window_ms", admin_ops::UNDO_WINDOW).await;
     let (registers, times, lists) = (RegisterWorkload::new(&world), TimeWorkload::new(), ListWorkload::new());
     let RunSpec { has_transactions, has_redis, .. } = spec;
-    let runner =
-        Runner { world, client, invariants, disks, registers, times, lists, has_transactions, has_redis };
+    let checks_health = spec.plan.is_none();
+    let runner = Runner {
+        world,
+        client,
+        invariants,
+        disks,
+        registers,
+        times,
+        lists,
+        has_transactions,
+        has_redis,
+        checks_health,
+    };
     let (mut stats, mut memory, begin) = (RunStats::default(), MemorySamples::default(), Instant::now());
     for (round, faults) in spec.rounds.iter().enumerate() {
         stats.add(&runner.round(faults).await);
@@ -120,6 +135,11 @@ impl Runner {
             true => Some(RedisWorkload::start(world).await),
             false => None,
         };
+        let health_checker = match self.checks_health {
+            true => Some(HealthChecker::new(world, world.client("health").await)),
+            false => None,
+        };
+        let health_task = health_checker.clone().map(|checker| tokio::task::spawn_local(checker.watch()));
         injector.inject_all(faults).await;
         injector.heal().await;
         let liveness = match injector.permanently_faulty() {
@@ -141,9 +161,15 @@ impl Runner {
             Some((redis, clients)) => redis.stop(clients).await,
             None => RunStats::default(),
         };
+        health_task.into_iter().for_each(stop_checker);
         self.check_recovery(healed_at).await;
-        stop_checker(supervisor);
         let (operations, undecided) = registers.check();
+        let mut work = BTreeMap::from([("corrupt replicas found by scrubs", injector.scrub_findings())]);
+        if let Some(checker) = health_checker {
+            health::wait_until_green(world, healed_at).await;
+            work.extend(checker.counts());
+        }
+        stop_checker(supervisor);
         RunStats {
             fired: injector.fired(),
             stops: injector.stops(),
@@ -154,6 +180,7 @@ impl Runner {
             unknown: registers.unknown.take() + lists.unknown.take() + redis_stats.unknown,
             undecided: undecided + redis_stats.undecided,
             liveness,
+            work,
             ..RunStats::default()
         }
     }

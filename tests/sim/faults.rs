@@ -18,6 +18,14 @@ pub const FAULT_MAX_MS: u64 = 12_000;
 /// The same two bounds for runs in which each kind of fault occurs once.
 const SHORT_FAULT_WINDOW_MS: u64 = 8_000;
 const SHORT_FAULT_MAX_MS: u64 = 3_000;
+/// One run in this many has two long faults.
+const LONG_FAULTS_EVERY: u64 = 3;
+/// Long faults start early and end with the other faults, so that they overlap, but do not lengthen the run.
+const LONG_FAULT_WINDOW_MS: u64 = 8_000;
+const LONG_FAULT_MIN_MS: u64 = 28_000;
+const LONG_FAULT_MAX_MS: u64 = 36_000;
+/// A very slow disk lasts longer, because the cluster tolerates one for half a minute before it reacts.
+const VERY_SLOW_DISK_MAX_MS: u64 = 60_000;
 /// The duration of a fault that is never repaired.
 pub const PERMANENT: u64 = u64::MAX;
 /// The text form of that duration.
@@ -56,10 +64,15 @@ pub enum FaultKind {
     Slow,
     /// All connections of a machine are reset, interrupting data in transit
     Reset,
+    /// A node is restarted with a wrong advertised address, and later with the right one; affects one machine at a
+    /// time, because the members might otherwise not find each other again
+    Typo,
     /// Disk operations neither complete nor fail
     Hang,
     /// Every disk operation is slow
     SlowDisk,
+    /// Every disk operation, including a sync of the log, takes hundreds of milliseconds
+    VerySlowDisk,
     /// A few disk reads, writes or syncs fail
     Eio,
     /// A disk is full
@@ -84,8 +97,8 @@ pub enum FaultKind {
     /// A log is corrupted while its machine is off; affects only one machine, because another must still have
     /// the lost data
     Rot,
-    /// A run file is corrupted, in half of the cases just before a restart; the fault ends with a scrub of its
-    /// machine
+    /// A run file is corrupted, in half of the cases just before a restart; the fault ends with a scrub of the
+    /// cluster
     RotRun,
     /// Not a failure: leadership of a shard is transferred; used in brief runs
     Lead,
@@ -129,6 +142,20 @@ impl FaultKind {
         FaultKind::Mute,
         FaultKind::Hang,
         FaultKind::SlowDisk,
+        FaultKind::Full,
+    ];
+
+    /// The kinds that may last long. A cluster tolerates each of them on one machine.
+    const LONG_KINDS: [FaultKind; 10] = [
+        FaultKind::Kill,
+        FaultKind::Pause,
+        FaultKind::Isolate,
+        FaultKind::OneWay,
+        FaultKind::Deaf,
+        FaultKind::Mute,
+        FaultKind::Typo,
+        FaultKind::Hang,
+        FaultKind::VerySlowDisk,
         FaultKind::Full,
     ];
 
@@ -224,6 +251,25 @@ pub fn generate(
         fault
     };
     (0..rng.between(4, 14)).map(one).collect()
+}
+
+/// Generates no fault, or long faults of these kinds on two machines. Ordinary faults rarely stop writes for long enough
+/// to test what health reports meanwhile.
+pub fn generate_long(rng: &Rng, nodes: usize, kinds: &[FaultKind]) -> Vec<Fault> {
+    let kinds: Vec<FaultKind> =
+        FaultKind::LONG_KINDS.into_iter().filter(|kind| kinds.contains(kind)).collect();
+    if kinds.is_empty() || rng.between(0, LONG_FAULTS_EVERY) > 0 {
+        return Vec::new();
+    }
+    let first = rng.between(0, nodes as u64) as usize;
+    let second = (first + rng.between(1, nodes as u64) as usize) % nodes;
+    let on = |machine: usize| {
+        let fault = Fault::generate(rng, nodes, &kinds, (LONG_FAULT_WINDOW_MS, FAULT_MAX_MS));
+        let max_ms =
+            if fault.kind == FaultKind::VerySlowDisk { VERY_SLOW_DISK_MAX_MS } else { LONG_FAULT_MAX_MS };
+        Fault { machine, lasts_ms: rng.between(LONG_FAULT_MIN_MS, max_ms), ..fault }
+    };
+    vec![on(first), on(second)]
 }
 
 /// Generates one fault of each kind in quick succession, for a short run that covers everything. The loss of

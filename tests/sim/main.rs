@@ -15,6 +15,7 @@ mod durability;
 mod epochs;
 mod faults;
 mod handover_scenarios;
+mod health;
 mod invariants;
 mod list_workload;
 mod memory;
@@ -209,6 +210,7 @@ fn main() -> ExitCode {
         || if is_fixed { run_other_workloads().and_then(|()| check_determinism()) } else { Ok(()) };
     if is_fixed {
         faults::check_text_format();
+        health::check_detection();
     }
     match run_seeds(seeds, &options).and_then(|()| repeated()) {
         Err(failed) => failed,

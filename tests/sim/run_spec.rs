@@ -208,5 +208,8 @@ fn generate_round(rng: &Rng, nodes: usize, options: &Options, plan: Option<&'sta
     if is_liveness {
         generated.push(faults::generate_permanent(rng, nodes));
     }
+    if options.mode == Mode::Safety && !options.each && plan.is_none() {
+        generated.extend(faults::generate_long(rng, nodes, &kinds));
+    }
     faults::sorted(nodes, generated)
 }

@@ -1,19 +1,22 @@
 //! Chooses the storage engines of a run's machines, and checks their run files.
 //!
 //! *unused runs*: after the faults, a replica's directory has no run files but those that its manifest lists.
+//!
+//! *scrub*: no fault makes a scrub report that replicas differ.
 
 use std::rc::Rc;
 use std::time::Duration;
 
+use nodenomad_client::Client;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::trailer::scrub_step::Action;
-use nodenomad_net::trailer::{ScrubPosition, ScrubStep};
+use nodenomad_net::trailer::{Integrity, ScrubPosition, ScrubStep};
 use nodenomad_node::replica::Replica;
 use nodenomad_node::running::Node;
 use nodenomad_node::store::StoreError;
 use nodenomad_simulation::machine::Machine;
 use nodenomad_simulation::{World, run_layout};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 /// Separates the random numbers of engines and cache misses from all others.
 const ENGINES_SALT: u64 = 0x454E_4749_4E45;
@@ -23,6 +26,8 @@ const POSTPONING_STARTS: [u64; 8] = [0, 0, 0, 0, 1, 1, 2, u64::MAX];
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(700);
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// How long the operator waits for a scrub, which continues without its client.
+const SCRUB_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The storage engines with which the machines of a run start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,8 +66,22 @@ pub fn corrupt_run(machine: &Machine, count: u64, rng: &Rng) -> bool {
     !files.is_empty()
 }
 
-/// Verifies all run files of a node, as a scrub would do much later. Returns true if they are intact and no damaged
-/// replica awaits its replacement.
+/// Scrubs all shards, as `nomad shard scrub` does. Returns the number of corrupt replicas that the scrub reports.
+pub async fn scrub_cluster(client: &Client) -> u64 {
+    let Ok(Ok(scrubs)) = timeout(SCRUB_TIMEOUT, client.scrub(&[], |_| {})).await else { return 0 };
+    let count = |integrity: Integrity| {
+        let replicas = scrubs.iter().flat_map(|scrub| &scrub.replicas);
+        replicas.filter(|replica| replica.integrity() == integrity).count() as u64
+    };
+    assert!(
+        count(Integrity::Diverged) + count(Integrity::Disputed) == 0,
+        "scrub: replicas differ: {scrubs:?}"
+    );
+    count(Integrity::Corrupt)
+}
+
+/// Verifies all run files of a node, without the meta leader. Returns true if they are intact and no damaged replica
+/// awaits its replacement.
 pub async fn scrub(node: Rc<Node>) -> bool {
     for replica in node.shards.all().iter() {
         let mut next = Some(ScrubPosition { offset: 0, runs_below: Some(u64::MAX) });

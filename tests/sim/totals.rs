@@ -25,7 +25,7 @@ pub struct RunStats {
     pub compared: u64,
     pub disk_checks: u64,
     pub simulated: Duration,
-    /// How much work of the background services was checked, by kind.
+    /// What the checks have covered, by kind: outages, scrubs, and the work of the background services.
     pub work: BTreeMap<&'static str, u64>,
     /// If a machine stayed faulty, how long writes took on the other machines.
     pub liveness: Option<LivenessStats>,

@@ -48,6 +48,8 @@ thread_local! {
 
 pub struct Machine {
     pub address: String,
+    /// The address that the node advertises instead of `address`. A change takes effect at the next start.
+    pub wrong_address: RefCell<Option<String>>,
     pub wall: Arc<SimWallClock>,
     pub disk: RefCell<SimDisk>,
     /// The disk hangs while this gate is closed.
@@ -115,6 +117,7 @@ impl Machine {
     pub fn new(net: &SimNet, rng: Rng, n: usize, now_ms: u64) -> Machine {
         Machine {
             address: format!("10.0.0.{}:7300", n + 1),
+            wrong_address: RefCell::default(),
             wall: Arc::new(SimWallClock::new(now_ms)),
             disk: RefCell::default(),
             gate: Gate::new(),
@@ -142,6 +145,7 @@ impl Machine {
         assert!(self.is_down(), "a running machine cannot change its address");
         Machine {
             address,
+            wrong_address: RefCell::default(),
             wall: self.wall.clone(),
             disk: RefCell::new(self.disk.borrow().clone()),
             gate: self.gate,
@@ -200,7 +204,7 @@ impl Machine {
             wall_clock: self.wall.clone(),
             rng: self.rng.fork(),
             member,
-            advertise: self.address.clone(),
+            advertise: self.wrong_address.borrow().clone().unwrap_or_else(|| self.address.clone()),
             zone: self.zone.borrow().clone(),
             weight: 100,
             labels: self.labels.borrow().clone(),

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nodenomad_client::{Client, Options};
+use nodenomad_client::{Client, Error, Options};
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::version::{SUPPORTED, VersionRange};
 use nodenomad_net::identity::JoinToken;
@@ -245,16 +245,27 @@ impl World {
 
     /// Returns the address of a new client, and the client, whose endpoints are only the given machines.
     pub async fn client_of(&self, name: &str, machines: &[usize]) -> (String, Client) {
+        let (address, options) = self.client_options(name, machines);
+        let mut patient = options.clone();
+        patient.timeout = SETTLE_LIMIT;
+        drop(Client::connect(patient).await.expect("a member responds"));
+        (address, Client::connect(options).await.expect("a member responds"))
+    }
+
+    /// Like [`World::client`], but fails if no member responds within the client's timeout.
+    pub async fn try_client(&self, name: &str) -> Result<Client, Error> {
+        let all: Vec<usize> = (0..self.count()).collect();
+        Client::connect(self.client_options(name, &all).1).await
+    }
+
+    fn client_options(&self, name: &str, machines: &[usize]) -> (String, Options) {
         self.clients.set(self.clients.get() + 1);
         let address = format!("10.0.1.{}:9000", self.clients.get());
         let transport = Arc::new(self.net.transport(&address, Peer::Client(name.to_owned())));
         let endpoints = machines.iter().map(|n| Address(self.machine(*n).address.clone())).collect();
         let mut options = Options::new(transport, endpoints, EXEC, self.rng.fork());
-        options.timeout = SETTLE_LIMIT;
-        let client = Client::connect(options.clone()).await.expect("a member responds");
-        drop(client);
         options.timeout = Duration::from_secs(10);
-        (address, Client::connect(options).await.expect("a member responds"))
+        (address, options)
     }
 
     pub async fn configure(&self, client: &Client, name: &str, value: &str) {

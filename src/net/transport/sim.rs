@@ -208,6 +208,12 @@ impl SimNet {
         self.0.lock().written
     }
 
+    /// Returns the number of bytes that have been written to the network.
+    #[doc(hidden)]
+    pub fn written_bytes(&self) -> u64 {
+        self.0.lock().written_bytes
+    }
+
     /// Returns the number of connections that at least one end still holds, so that tests can detect leaks.
     pub fn connections(&self) -> usize {
         self.0.lock().links.len()

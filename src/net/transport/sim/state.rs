@@ -29,6 +29,7 @@ pub(super) struct NetworkState {
     pub(super) links: BTreeMap<u64, Link>,
     /// A digest of all data that has been written.
     pub(super) written: IoDigest,
+    pub(super) written_bytes: u64,
     /// The addresses of each host name.
     pub(super) names: BTreeMap<String, Vec<String>>,
     /// The trust domain of each address that has one.
@@ -68,6 +69,7 @@ impl NetworkState {
             topology: Topology::default(),
             links: BTreeMap::new(),
             written: IoDigest::default(),
+            written_bytes: 0,
             names: BTreeMap::new(),
             domains: BTreeMap::new(),
             begin: Instant::now(),
@@ -301,6 +303,7 @@ impl NetworkState {
             self.topology.occupy(&ends[1 - handle.end].address, count);
             let time = arrives.saturating_duration_since(self.begin).as_nanos() as u64;
             self.written.record(&[handle.link, handle.end as u64, stream, time], &bytes[..count]);
+            self.written_bytes += count as u64;
         }
         written
     }

@@ -164,6 +164,7 @@ impl TxnCoordinator {
                 .await
                 .map_err(|error| error.to_string())?;
             was_sent = true;
+            let limit = Duration::from_millis(request.timeout_ms.into());
             let response = path.call(&caller, kind::TRANSACTION, request.encode_to_vec().into(), limit).await;
             StepReply::decode(response.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
         };

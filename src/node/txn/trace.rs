@@ -7,7 +7,7 @@
 //! sentences ([`nodenomad_model::why::transaction`]).
 //!
 //! Guarantees: memory use is bounded, queries have no side effects, and members that do not respond are
-//! omitted. The data decides no outcome and does not survive a restart.
+//! omitted. The data does not survive a restart. It can end a writer's wait for a lock, but decides no outcome.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

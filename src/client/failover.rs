@@ -64,6 +64,9 @@ impl Cluster {
         let is_sent = AtomicBool::new(false);
         let mut exchange = pin!(self.exchange_tracked(node, body, within, Some(&is_sent)));
         let successor = async {
+            if self.local_member() == Some(node) || self.map().cluster_version < FAILOVER_SINCE.0 {
+                return pending().await;
+            }
             if retry.failed_attempts == 0 || !self.is_suspect(node) {
                 sleep(SILENCE).await;
             }
@@ -86,9 +89,6 @@ impl Cluster {
 
     /// Waits until `node` has failed and another node leads `shard`, and returns that leader.
     async fn successor(&self, node: NodeId, shard: ShardId) -> NodeId {
-        if self.map().cluster_version < FAILOVER_SINCE.0 || self.local_member() == Some(node) {
-            return pending().await;
-        }
         let shared = self.pool.successor(node, shard);
         *shared.get_or_init(|| self.find_successor(node, shard)).await
     }

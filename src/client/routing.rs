@@ -151,9 +151,11 @@ impl Cluster {
     }
 
     /// The member to try on this turn: first the leader of the shard that holds `near`, then the others in
-    /// round-robin order.
+    /// round-robin order. An operation does not start with a suspect leader, because these requests get no redirect
+    /// that would correct the hint.
     pub(super) fn nearest(&self, near: Option<&Key>, turn: usize) -> Option<NodeId> {
         let leader = near.and_then(|key| self.leader(self.map().route(key)?.shard));
+        let leader = leader.filter(|leader| turn > 0 || !self.is_suspect(*leader));
         pick(&self.preferred_members(leader), turn)
     }
 

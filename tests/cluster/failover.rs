@@ -158,6 +158,34 @@ fn transactions_resume_soon_after_their_coordinator_fails() {
     }
 }
 
+/// A transaction without reads gets no redirect, so its client still takes the stopped node for the leader.
+#[test]
+fn commits_avoid_a_stopped_coordinator() {
+    for highest in [ClusterVersion(3), SUPPORTED.highest] {
+        for_seeds("commits_avoid_a_stopped_coordinator", [1], |world| async move {
+            world.supports.set(VersionRange { highest, ..SUPPORTED });
+            let client = start(&world, "0").await;
+            Fault::Stop.inject(&world, 0).await;
+            for number in 0..3 {
+                let begin = Instant::now();
+                let txn = client.begin();
+                for key in ["a", "z"] {
+                    txn.put(key.as_bytes(), "new").unwrap();
+                }
+                txn.commit().await.unwrap();
+                // Below version 4, the first commit waits for its connection attempt.
+                let may_wait = number == 0 && highest == ClusterVersion(3);
+                let waited = begin.elapsed();
+                assert!(
+                    may_wait || waited <= Fault::Stop.limit() + TRANSACTION_ALLOWANCE,
+                    "commit {number} at {highest:?}: {waited:?}\n{}",
+                    world.describe()
+                );
+            }
+        });
+    }
+}
+
 /// The client has failed with the coordinator, as that of a gateway does, so it does not abort the transaction.
 #[test]
 fn writer_does_not_wait_for_the_locks_of_a_failed_coordinator() {

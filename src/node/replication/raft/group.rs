@@ -477,8 +477,8 @@ impl Group {
         pre_vote: bool,
         leader_alive: bool,
     ) -> Result<openraft::raft::VoteResponse<Types>, String> {
-        self.record_candidate(&request);
-        if self.wake_on_vote_request(leader_alive).await && pre_vote {
+        let is_admitted = self.admit_candidate(&request, pre_vote);
+        if !is_admitted || self.wake_on_vote_request(leader_alive).await && pre_vote {
             let vote = self.core.with_metrics(|metrics| metrics.vote);
             return Ok(openraft::raft::VoteResponse { vote, vote_granted: false, last_log_id: None });
         }

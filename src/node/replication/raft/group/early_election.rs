@@ -11,15 +11,19 @@
 //! 3. With a majority of every voter set, the candidate starts a real election. Suspecting voters skip their lease for
 //!    its vote request, and apply all other rules of Raft.
 //!
-//! The promises keep two candidates from splitting the votes. Ordinary vote requests get a promise too, because the
-//! election timeouts keep running, and take over if an early election fails. No read depends on the lease, so a false
-//! suspicion of a majority costs an election, and that of a minority costs nothing.
+//! The promises keep two candidates from splitting the votes. The election timeouts keep running, and expire at about
+//! the time when a silent leader becomes suspect. An ordinary candidate therefore gets a promise too, and its pre-vote is
+//! refused if an early candidate came first. Those refusals end after [`CAMPAIGN_MAX`] without a leader, so that ordinary
+//! elections take over if an early candidate cannot win. No read depends on the lease, so a false suspicion of a majority
+//! costs an election, and that of a minority costs nothing.
 //!
 //! ## Invariants and what guards each
 //!
 //! - The candidate has a log that its supporters accept, and voters support one candidate at a time: guarded by
 //!   `tests::longer_log_wins_and_rank_breaks_ties`, `tests::voter_supports_one_candidate_at_a_time`,
 //!   `cluster::failover::follower_with_the_longer_log_wins_the_only_election`.
+//! - An early candidate delays ordinary elections only for a limited time: guarded by
+//!   `tests::first_of_an_early_and_an_ordinary_candidate_gets_the_support`.
 //! - A minority cannot start an election: guarded by `tests::quorum_needs_a_majority_of_both_voter_sets`,
 //!   `cluster::failover::false_evidence_at_one_voter_does_not_wake_a_hibernating_group`.
 
@@ -47,11 +51,19 @@ const CAMPAIGN_MAX: Duration = Duration::from_secs(2);
 pub(super) struct EarlyElection {
     /// When the last message of a leader arrived, or when the replica started.
     heard_at: Instant,
-    /// The candidate that this replica supports, and until when.
-    promise: Option<(u64, Instant)>,
+    promise: Option<Promise>,
     /// The last term that this replica has ended with an early election. Raft's metrics show the next term with a delay.
     ended_term: Option<u64>,
     is_campaigning: bool,
+}
+
+/// A replica's support for one candidate.
+#[derive(Clone, Copy, Debug)]
+struct Promise {
+    candidate: u64,
+    until: Instant,
+    /// Whether the candidate holds an early election.
+    is_early: bool,
 }
 
 /// Orders candidates by their logs, and then by their rank.
@@ -69,16 +81,27 @@ impl EarlyElection {
     }
 
     fn can_support(&self, candidate: u64, now: Instant) -> bool {
-        self.promise.is_none_or(|(promised, until)| promised == candidate || until <= now)
+        self.promise.is_none_or(|promise| promise.candidate == candidate || promise.until <= now)
     }
 
     /// Promises support to `candidate`, unless another candidate has it.
     fn support(&mut self, candidate: u64, now: Instant) -> bool {
         let can_support = self.can_support(candidate, now);
         if can_support {
-            self.promise = Some((candidate, now + PROMISE));
+            self.promise = Some(Promise { candidate, until: now + PROMISE, is_early: true });
         }
         can_support
+    }
+
+    /// Promises support to an ordinary candidate. Returns false for a pre-vote that would compete with an early election.
+    fn support_ordinary(&mut self, candidate: u64, pre_vote: bool, now: Instant) -> bool {
+        let is_taken =
+            self.promise.is_some_and(|promise| promise.is_early) && !self.can_support(candidate, now);
+        if pre_vote && is_taken && now < self.heard_at + CAMPAIGN_MAX {
+            return false;
+        }
+        self.promise = Some(Promise { candidate, until: now + PROMISE, is_early: false });
+        true
     }
 
     /// Returns true if this replica, `own`, may start the election that ends `term`. It may do so once.
@@ -105,12 +128,12 @@ impl Group {
         self.early_election.lock().heard_at = Instant::now();
     }
 
-    /// Keeps early elections out of the way of an ordinary candidate that can get this replica's vote.
-    pub(super) fn record_candidate(&self, request: &VoteRequest<Types>) {
-        if log_of(request) >= self.last_entry() {
-            let candidate = request.vote.leader_id.voted_for;
-            self.early_election.lock().promise = Some((candidate, Instant::now() + PROMISE));
-        }
+    /// Keeps early and ordinary candidates from competing. Returns false if the request must be refused.
+    pub(super) fn admit_candidate(&self, request: &VoteRequest<Types>, pre_vote: bool) -> bool {
+        let candidate = request.vote.leader_id.voted_for;
+        // A candidate with a shorter log gets no promise. Raft refuses it, and tells it to wait longer.
+        log_of(request) < self.last_entry()
+            || self.early_election.lock().support_ordinary(candidate, pre_vote, Instant::now())
     }
 
     /// Handles an early ballot. A replica that `wants_to_lead` prefers itself to a candidate that stands worse.
@@ -236,6 +259,21 @@ mod tests {
         let later = start + ROUND_INTERVAL + PROMISE;
         assert!(voter.stand(1, 7, later) && !voter.support(2, later));
         assert!(!voter.stand(1, 7, later) && voter.stand(1, 8, later), "one election per term");
+    }
+
+    #[test]
+    fn first_of_an_early_and_an_ordinary_candidate_gets_the_support() {
+        let start = Instant::now();
+        let mut voter = EarlyElection::new(start);
+        assert!(voter.support(2, start) && !voter.support_ordinary(3, true, start));
+        assert!(voter.support_ordinary(3, false, start), "only Raft decides a real vote");
+        assert!(!voter.support(2, start) && !voter.stand(1, 7, start));
+        assert!(voter.support_ordinary(4, true, start), "ordinary candidates compete as Raft prescribes");
+        let later = start + CAMPAIGN_MAX;
+        assert!(
+            voter.support(2, later) && voter.support_ordinary(3, true, later),
+            "the early election has failed"
+        );
     }
 
     #[test]

@@ -59,8 +59,8 @@ pub const WAITERS_MAX: usize = 512;
 const WAIT_MAX: Duration = Duration::from_secs(2);
 /// How often a waiting voter checks the evidence and the leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How long a coordinator waits for a response before it probes the node.
-const PATIENCE: Duration = Duration::from_millis(100);
+/// How long a coordinator or a gateway waits for a response before it probes the node.
+pub(crate) const PATIENCE: Duration = Duration::from_millis(100);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
 /// Maximum number of unprocessed reports of closed ports.
 const CLOSED_PORTS_MAX: usize = 64;
@@ -146,6 +146,17 @@ impl Failover {
     /// Probes `node` until it has failed, given that it was alive `alive_ago`.
     pub async fn wait_until_failed(&self, node: NodeId, alive_ago: Duration) {
         while !self.suspicions().has_failed(node, alive_ago) {
+            self.probe(node);
+            sleep(PROBE_INTERVAL).await;
+        }
+    }
+
+    /// Probes `node` until it is down. A node that has restarted and responds is not down.
+    pub async fn wait_until_down(&self, node: NodeId) {
+        if !self.is_enabled() {
+            return pending().await;
+        }
+        while !self.suspicions().is_down(node) {
             self.probe(node);
             sleep(PROBE_INTERVAL).await;
         }

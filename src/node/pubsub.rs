@@ -56,19 +56,15 @@ use tokio::time::Instant;
 
 use nodenomad_model::id::NodeId;
 use nodenomad_model::key::VALUE_MAX_BYTES;
-use nodenomad_net::exec::Exec;
-use nodenomad_net::peers::Peers;
 use nodenomad_net::wire::{
     GatewayCall, KeyNotice, KeyTurn, ListenersReply, MessageReply, MessageRequest, MissedMessage, Publish,
     message_request::Body,
 };
 
-use super::meta::view::ClusterView;
-use super::relay::Relays;
 use dedup::{SeenMessages, SequenceAllocator};
 use peers::{NoResponse, PubSubPeers};
 
-pub use peers::CONTROL_MAX_BYTES;
+pub use peers::{CONTROL_MAX_BYTES, PubSubDeps};
 pub use subscribers::{
     BACKLOG_MAX, BACKLOG_MAX_BYTES, CHANNELS_MAX, Delivery, PATTERNS_MAX, Subscriber, SubscriptionLimit,
 };
@@ -112,18 +108,10 @@ pub struct Turn {
 impl PubSub {
     /// `incarnation` is unique across all incarnations of all nodes. `budget_bytes` bounds the messages that
     /// subscribers have not read.
-    pub fn new(
-        node: NodeId,
-        incarnation: u64,
-        view: ClusterView,
-        peers: Peers,
-        relays: Relays,
-        exec: Exec,
-        budget_bytes: usize,
-    ) -> PubSub {
+    pub fn new(deps: PubSubDeps, incarnation: u64, budget_bytes: usize) -> PubSub {
         PubSub {
-            node,
-            remote: PubSubPeers::new(node, view, peers, relays, exec),
+            node: deps.node,
+            remote: PubSubPeers::new(deps),
             subscribers: subscribers::Subscribers::new(budget_bytes),
             sequence: SequenceAllocator::new(incarnation),
             seen: Mutex::default(),

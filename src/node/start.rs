@@ -63,7 +63,7 @@ use super::meta::trusted_keys::TrustedKeys;
 use super::meta::view::ClusterView;
 use super::metrics::{MetricSources, Metrics};
 use super::node_heartbeat::{HeartbeatDeps, NodeHeartbeats};
-use super::pubsub::PubSub;
+use super::pubsub::{PubSub, PubSubDeps};
 use super::quorum;
 use super::raft::heartbeat::HeartbeatInterval;
 use super::raft::rate_limit::RateLimiter;
@@ -327,6 +327,14 @@ fn prepare_requests(
         exec: deps.exec,
         disk_space: disk_space.clone(),
     });
+    let pubsub = PubSubDeps {
+        node: deps.member.node,
+        view: view.clone(),
+        peers: peers.clone(),
+        relays: relays.clone(),
+        failover: failover.clone(),
+        exec: deps.exec,
+    };
     let keys = TrustedKeys::new(view.clone(), clock.clone());
     deps.transport.believe_only(keys.watch());
     deps.exec.spawn(keys.clone().follow());
@@ -382,7 +390,7 @@ fn prepare_requests(
         heartbeats,
         handshake: handshake.clone(),
         recent_clients: Arc::default(),
-        messages: Arc::new(build_pubsub(deps, opened, view, relays.clone())),
+        messages: Arc::new(PubSub::new(pubsub, handshake.incarnation(), deps.budgets.messages as usize)),
         relays,
         transactions,
         failover,
@@ -390,20 +398,6 @@ fn prepare_requests(
         audit: AuditLog::new(deps.member.node, clock.clone(), deps.disk.clone(), deps.exec),
         history: Arc::new(HistoryReader::new(deps.disk.clone(), deps.exec)),
     })
-}
-
-fn build_pubsub(deps: &NodeDeps, opened: &OpenedNode, view: &ClusterView, relays: Relays) -> PubSub {
-    let incarnation = opened.handshake.incarnation();
-    let budget_bytes = deps.budgets.messages as usize;
-    PubSub::new(
-        deps.member.node,
-        incarnation,
-        view.clone(),
-        opened.peers.clone(),
-        relays,
-        deps.exec,
-        budget_bytes,
-    )
 }
 
 fn admission(deps: &NodeDeps, opened: &OpenedNode, view: &ClusterView) -> JoinHandler {

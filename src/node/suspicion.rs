@@ -166,6 +166,13 @@ impl Suspicions {
         self.nodes.lock().get(&node).is_some_and(|evidence| evidence.has_failed(alive_ago, Instant::now()))
     }
 
+    /// Whether the node's latest process has failed. Unlike [`Suspicions::has_failed`], this ignores restarts.
+    pub fn is_down(&self, node: NodeId) -> bool {
+        let now = Instant::now();
+        let is_down = |evidence: &Evidence| evidence.has_failed(now - evidence.seen_at, now);
+        self.nodes.lock().get(&node).is_some_and(is_down)
+    }
+
     /// Whether any node that may have been running `ago` seems to have failed since.
     pub fn may_any_have_failed(&self, ago: Duration) -> bool {
         self.nodes.lock().values().any(|evidence| {
@@ -212,7 +219,7 @@ mod tests {
         assert!(suspicions.begin_probe(NODE) && !suspicions.begin_probe(NODE));
         assert!(!suspicions.has_failed(NODE, LONG_AGO), "the node has had no time to respond");
         advance(PROBE_INTERVAL).await;
-        assert!(suspicions.has_failed(NODE, LONG_AGO));
+        assert!(suspicions.has_failed(NODE, LONG_AGO) && suspicions.is_down(NODE));
         assert!(
             !suspicions.has_failed(NODE, PROBE_INTERVAL),
             "the leader's last message followed the report"
@@ -248,7 +255,7 @@ mod tests {
         suspicions.restarted().await;
         advance(2 * PROBE_INTERVAL).await;
         suspicions.record_message(NODE, 2);
-        assert!(suspicions.has_failed(NODE, LONG_AGO));
+        assert!(suspicions.has_failed(NODE, LONG_AGO) && !suspicions.is_down(NODE));
         assert!(!suspicions.has_failed(NODE, PROBE_INTERVAL), "the new process was elected again");
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use nodenomad_client::Client;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
+use nodenomad_net::wire::GatewayCall;
 use tokio::time::{Instant, sleep, timeout};
 
 use nodenomad_simulation::wire_client::{WireClient, prepare};
@@ -228,6 +229,22 @@ fn locks_of_a_slow_coordinator_outlast_the_failure_of_another_node() {
         let node = world.machine(0).node();
         let aborts: Vec<_> = node.requests.transactions.counts().1.filter(|(_, count)| *count > 0).collect();
         assert!(aborts.is_empty(), "{aborts:?}");
+    });
+}
+
+/// The probes of publish/subscribe alone would take 650 ms.
+#[test]
+fn call_to_the_gateway_of_a_killed_node_ends_early() {
+    for_seeds("call_to_the_gateway_of_a_killed_node_ends_early", [1], |world| async move {
+        start(&world, "0").await;
+        let victim = world.machine(0).id();
+        world.machine(0).crash();
+        let begin = Instant::now();
+        let call = world.machine(1).spawn(|node| async move {
+            node.requests.messages.call_gateway(victim, GatewayCall::default()).await
+        });
+        assert_eq!(call.await.unwrap(), None);
+        assert!(begin.elapsed() <= ms(300), "{:?}\n{}", begin.elapsed(), world.describe());
     });
 }
 

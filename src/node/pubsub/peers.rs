@@ -3,12 +3,14 @@
 //!
 //! If a member is slow to respond, it is sent liveness probes, and the call waits as long as the probes
 //! succeed. A member that fails a probe is marked *silent*. It gets no requests until a periodic retry
-//! succeeds.
+//! succeeds. A call for a contended key also ends as soon as [`crate::failover`] finds the member down, because the writes
+//! to that key wait for it. Other calls wait for the probe, because a missed message disconnects subscribers.
 //!
 //! A member that has missed a message is notified of the gap, as long as both it and this node keep running.
 //! The message itself is not resent.
 
 use std::collections::BTreeMap;
+use std::future::pending;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -17,6 +19,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::failover::{Failover, PATIENCE};
 use crate::meta::view::ClusterView;
 use crate::relay::Relays;
 use nodenomad_model::id::NodeId;
@@ -49,12 +52,23 @@ pub enum NoResponse {
     Silent,
 }
 
+/// What publish/subscribe needs to reach the other members.
+pub struct PubSubDeps {
+    pub node: NodeId,
+    pub view: ClusterView,
+    pub peers: Peers,
+    pub relays: Relays,
+    pub failover: Failover,
+    pub exec: Exec,
+}
+
 /// Sends publish/subscribe requests to the other members.
 pub struct PubSubPeers {
     node: NodeId,
     view: ClusterView,
     peers: Peers,
     relays: Relays,
+    failover: Failover,
     exec: Exec,
     retrying: Mutex<BTreeMap<NodeId, RetryState>>,
 }
@@ -68,14 +82,9 @@ struct RetryState {
 }
 
 impl PubSubPeers {
-    pub fn new(
-        node: NodeId,
-        view: ClusterView,
-        peers: Peers,
-        relays: Relays,
-        exec: Exec,
-    ) -> Arc<PubSubPeers> {
-        Arc::new(PubSubPeers { node, view, peers, relays, exec, retrying: Mutex::default() })
+    pub fn new(deps: PubSubDeps) -> Arc<PubSubPeers> {
+        let PubSubDeps { node, view, peers, relays, failover, exec } = deps;
+        Arc::new(PubSubPeers { node, view, peers, relays, failover, exec, retrying: Mutex::default() })
     }
 
     pub fn all(&self) -> Vec<NodeId> {
@@ -92,21 +101,40 @@ impl PubSubPeers {
         if self.is_silent(node) {
             return Err(NoResponse::Silent);
         }
-        let mut response = std::pin::pin!(self.call(node, Some(body)));
-        loop {
-            if let Ok(response) = timeout(PROBE_AFTER, &mut response).await {
-                return response;
+        let is_urgent = matches!(body, Body::Gateway(_) | Body::Turn(_));
+        let give_up = async {
+            sleep(PATIENCE).await;
+            // Boxed, so that requests that are answered in time don't each carry this future.
+            Box::pin(self.wait_until_silent(node, is_urgent)).await;
+        };
+        tokio::select! {
+            biased;
+            response = self.call(node, Some(body)) => return response,
+            () = give_up => {}
+        }
+        self.start_retrying(node, |retrying| retrying.is_silent = true);
+        Err(NoResponse::Silent)
+    }
+
+    /// Checks a member that has not responded for [`PATIENCE`]. It may be busy, or waiting for other members itself.
+    async fn wait_until_silent(&self, node: NodeId, is_urgent: bool) {
+        let fails_probe = async {
+            sleep(PROBE_AFTER.saturating_sub(PATIENCE)).await;
+            while matches!(timeout(PROBE_TIMEOUT, self.call(node, None)).await, Ok(Ok(_))) {
+                sleep(PROBE_AFTER).await;
             }
-            // The member may be busy, or waiting for other members itself.
-            let is_alive = tokio::select! {
-                biased;
-                response = &mut response => return response,
-                probe = timeout(PROBE_TIMEOUT, self.call(node, None)) => matches!(probe, Ok(Ok(_))),
-            };
-            if !is_alive {
-                self.start_retrying(node, |retrying| retrying.is_silent = true);
-                return Err(NoResponse::Silent);
+        };
+        let is_down = async {
+            // A member behind a broken link seems down, although its relay reaches it.
+            match is_urgent && self.relays.path(node).relay.is_none() {
+                true => self.failover.wait_until_down(node).await,
+                false => pending().await,
             }
+        };
+        tokio::select! {
+            biased;
+            () = fails_probe => {}
+            () = is_down => {}
         }
     }
 

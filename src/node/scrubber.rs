@@ -158,7 +158,7 @@ impl Scrubber {
         let created_ms = cluster.map.nodes().map(|node| node.joined_at_ms).min().unwrap_or(now_ms);
         let scrubbed_ms = |shard: ShardId| cluster.scrubbed.get(&shard).map_or(created_ms, |at| at.ms());
         let is_settled = schedule.started_at.elapsed() >= SETTLE_TIME.min(interval / 10);
-        let marked = self.0.reports.marked_shards();
+        let marked = self.0.reports.marked_shards(&cluster.map);
         let is_due = |shard: ShardId| {
             (marked.contains(&shard) || (is_settled && scrubbed_ms(shard) + interval_ms <= now_ms))
                 && cluster.map.job(shard).is_none()

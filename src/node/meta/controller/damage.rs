@@ -49,7 +49,7 @@ impl Controller {
             return;
         }
         let marked: Vec<&Shard> =
-            self.reports.marked_shards().into_iter().filter_map(|shard| map.shard(shard)).collect();
+            self.reports.marked_shards(map).into_iter().filter_map(|shard| map.shard(shard)).collect();
         for shards in marked.chunks(PARALLEL_SHARDS) {
             let mut steps = Vec::new();
             for shard in shards {

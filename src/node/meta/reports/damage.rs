@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use nodenomad_model::id::ShardId;
-use nodenomad_net::trailer::DamageRecords;
+use nodenomad_model::id::{ReplicaId, ShardId};
+use nodenomad_model::map::ShardMap;
+use nodenomad_net::trailer::{DamageMark, DamageRecords};
 
 use super::NodeReports;
 
@@ -15,13 +16,18 @@ impl NodeReports {
         (records != DamageRecords::default()).then_some(records)
     }
 
-    /// Returns the shards with a marked replica that is not set aside, according to the last reports.
-    pub fn marked_shards(&self) -> BTreeSet<ShardId> {
+    /// Returns the shards with a marked replica that is not set aside, according to the last reports. The last
+    /// report of a lost node still has its marks, so only the replicas in `map` count.
+    pub fn marked_shards(&self, map: &ShardMap) -> BTreeSet<ShardId> {
         let mut marks = self.own.sources.shards.damage().marks();
         let received = self.received.lock();
         for damage in received.evidence.values().filter_map(|evidence| evidence.damage.as_ref()) {
             marks.extend(&damage.marks);
         }
-        marks.iter().filter(|mark| !mark.is_set_aside).map(|mark| ShardId(mark.shard)).collect()
+        let serving_shard = |mark: DamageMark| {
+            let shard = map.shard(ShardId(mark.shard))?;
+            (!mark.is_set_aside && shard.replica(ReplicaId(mark.replica)).is_some()).then_some(shard.id)
+        };
+        marks.into_iter().filter_map(serving_shard).collect()
     }
 }

@@ -371,7 +371,9 @@ impl Store {
             let mut changed = std::pin::pin!(options.memory.changed());
             changed.as_mut().enable();
             let depth = self.shared.view.read().snapshot.runs().map_or(0, |runs| runs.stats().depth);
-            let must_wait = options.memory.is_full() || options.memory.is_stack_full(depth);
+            // No compaction shortens the stacks of a damaged store, whose shard may still need its vote.
+            let must_wait =
+                options.memory.is_full() || (options.memory.is_stack_full(depth) && !self.is_damaged());
             if *shard == ShardId::META || !must_wait || self.shared.check_usable().is_err() {
                 return;
             }

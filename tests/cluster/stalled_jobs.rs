@@ -55,6 +55,18 @@ pub async fn start_stuck_migration(world: &World) -> (Client, u64) {
     (client, id)
 }
 
+/// Adds a fourth node, which reaches no founder.
+async fn join_isolated(world: &World) {
+    let net = world.net.clone();
+    let founders = [0, 1, 2].map(|n| world.machine(n).address.clone());
+    world.on_new_machine(move |machine| {
+        for founder in &founders {
+            net.partition(founder, &machine.address, true);
+        }
+    });
+    world.join(&world.token().await).await;
+}
+
 fn heal(world: &World) {
     for spare in SPARES {
         world.partition(LEADER, spare, false);
@@ -165,14 +177,7 @@ fn disk_lost_during_a_stalled_job_is_repaired_on_a_reachable_node() {
 fn stalled_join_yields_to_the_removal_of_a_lost_node() {
     for_seeds("stalled_join_yields_to_the_removal_of_a_lost_node", [1], |world| async move {
         let client = start_founders(&world).await;
-        let net = world.net.clone();
-        let founders = [0, 1, 2].map(|n| world.machine(n).address.clone());
-        world.on_new_machine(move |machine| {
-            for founder in &founders {
-                net.partition(founder, &machine.address, true);
-            }
-        });
-        world.join(&world.token().await).await;
+        join_isolated(&world).await;
         let text = wait_for_stall(&world, &client).await;
         assert!(text.starts_with("s0: ") && text.ends_with(": n4 is not responding"), "{text}");
 
@@ -191,5 +196,27 @@ fn stalled_join_yields_to_the_removal_of_a_lost_node() {
         let is_complete =
             || async { (0..=3).all(|id| voters(&world, ShardId(id)) == ids(&world, [0, 1, 3])) };
         world.until("the new node votes in every shard", LIMIT, is_complete).await;
+    });
+}
+
+#[test]
+fn node_whose_join_was_abandoned_joins_when_it_returns() {
+    for_seeds("node_whose_join_was_abandoned_joins_when_it_returns", [1], |world| async move {
+        let client = start_founders(&world).await;
+        world.configure(&client, "silent_after_ms", "15000").await;
+        join_isolated(&world).await;
+        let reserved = world.replica(3, ShardId::META).unwrap().id;
+        let is_retired = || async { world.machine(0).node().view.current().map.is_retired(reserved) };
+        world.until("the reserved replica is retired", LIMIT, is_retired).await;
+
+        for founder in 0..3 {
+            world.partition(founder, 3, false);
+        }
+        let has_metadata = || async { world.machine(3).node().view.current().map.is_retired(reserved) };
+        world.until("the new node has the cluster metadata", LIMIT, has_metadata).await;
+        world.wait_until_replicated(&client).await;
+        world.machine(3).cut_power();
+        assert!(world.machine(3).start().await);
+        assert_ne!(world.replica(3, ShardId::META).unwrap().id, reserved);
     });
 }

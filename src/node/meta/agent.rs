@@ -11,8 +11,10 @@
 //!
 //! - The agent opens only replicas that have never voted: guarded by
 //!   `tests::only_replicas_that_never_voted_are_opened`.
-//! - A replica is removed only after its retirement is durable in this node's copy of the map: guarded by
-//!   `cluster::node::a_replica_is_removed_only_once_its_retirement_is_on_this_disk`.
+//! - A replica of a user shard is removed only after its retirement is durable in this node's copy of the map: guarded
+//!   by `cluster::node::a_replica_is_removed_only_once_its_retirement_is_on_this_disk`.
+//! - A member whose replica of the meta shard was retired gets a new one: guarded by
+//!   `cluster::stalled_jobs::node_whose_join_was_abandoned_joins_when_it_returns`.
 //! - When a replica stops, either it is set aside or its node stops: guarded by
 //!   `cluster::node::read_errors_cause_no_wrong_result`.
 
@@ -145,8 +147,8 @@ async fn remove(shards: &Shards, shard: ShardId, id: ReplicaId) -> Result<(), Re
     shards.destroy(shard, id).await
 }
 
-/// Opens the replacement for this node's lost replica of the meta shard, once the meta leader has assigned
-/// one.
+/// Opens the replacement for this node's damaged or retired replica of the meta shard, once the meta leader has
+/// assigned one.
 pub async fn follow_meta_replacement(
     mut replacement: watch::Receiver<Option<ReplicaId>>,
     shards: Shards,
@@ -154,6 +156,12 @@ pub async fn follow_meta_replacement(
 ) {
     loop {
         let assigned = *replacement.borrow_and_update();
+        // An open replica gets a successor only if it is retired, which it cannot learn from its own log. It is removed
+        // first, because a node does not start with another meta replica than the one in `member.json`.
+        let open = shards.get(ShardId::META).map(|open| open.id);
+        if let Some(retired) = open.filter(|open| Some(*open) < assigned) {
+            log_failure(shards.destroy(ShardId::META, retired).await, ShardId::META);
+        }
         if let Some(replica) = assigned
             && shards.get(ShardId::META).is_none()
             && shards.damaged().iter().all(|damaged| damaged.id != replica)

@@ -300,15 +300,20 @@ impl NodeRequestHandler {
         }
     }
 
-    /// Returns the replica of the meta shard that a node should open after reporting that it lost its own. A
+    /// Returns the replica of the meta shard that a node should open because its own is damaged or retired. A
     /// voter is never returned, because a voter that lost its data must not come back empty.
     fn meta_replacement(&self, status: &NodeStatus) -> Option<ReplicaId> {
-        let mut own = status.replicas.iter().filter(|replica| replica.shard == ShardId::META.0);
-        let lost: Vec<u64> = own.clone().filter(|own| own.is_damaged()).map(|own| own.replica).collect();
-        if lost.is_empty() || own.any(|own| !own.is_damaged()) {
+        let cluster = self.view.current();
+        let mut lost = Vec::new();
+        for own in status.replicas.iter().filter(|replica| replica.shard == ShardId::META.0) {
+            if !own.is_damaged() && !cluster.map.is_retired(ReplicaId(own.replica)) {
+                return None;
+            }
+            lost.push(own.replica);
+        }
+        if lost.is_empty() {
             return None;
         }
-        let cluster = self.view.current();
         let job = cluster.map.job(ShardId::META).filter(|job| job.phase() == JobPhase::JobLearn);
         let from_job = job.and_then(|job| job.add.as_ref());
         let from_job = from_job.filter(|add| add.node == status.node).map(|add| ReplicaId(add.replica));

@@ -4,7 +4,7 @@
 use crate::meta::metadata::MetaError;
 use nodenomad_model::formation::lifecycle::{self, Step};
 use nodenomad_model::formation::secret;
-use nodenomad_model::id::NodeId;
+use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::version::FORMATION_SINCE;
 use nodenomad_model::wire::FormationRecord;
@@ -28,7 +28,14 @@ impl Controller {
         let reported = silence
             .map(|(node, silence)| (node, now_ms.saturating_sub(silence.as_millis() as u64)))
             .collect();
-        let step = lifecycle::next_step(&record, &cluster.map, &cluster.settings, round.liveness, &reported);
+        // A stalled job can leave a learner that has received nothing. Like a damaged one, it replaces no member.
+        let mut liveness = round.liveness.clone();
+        for replica in round.statuses.iter().flat_map(|status| &status.replicas) {
+            if replica.shard == ShardId::META.0 && replica.applied_index == 0 {
+                liveness.damaged.insert(ReplicaId(replica.replica));
+            }
+        }
+        let step = lifecycle::next_step(&record, &cluster.map, &cluster.settings, &liveness, &reported);
         let event = match step {
             None => return Ok(true),
             Some(Step::Remove(old)) => {

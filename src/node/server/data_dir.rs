@@ -10,6 +10,7 @@
 //! node.json      the addresses of the running (or last) process
 //! http-address   the local address of the HTTP port; written before the node is ready
 //! storage.json   only with encryption or a separate log directory: see `storage`
+//! damage         only after damage was found: the marked replicas, and the recent findings
 //! wal/           the write-ahead log
 //! replicas/      one directory per replica
 //! sole/          one marker file per replica that is its shard's only voter, and so holds the only copy

@@ -62,7 +62,7 @@ fn problem(node: NodeId, prospect: Prospect, shards: &BTreeSet<u64>) -> Problem 
             "lost",
             "no replica is sound",
             format!(
-                "nomad shard scrub {first}; if it finds damage again, restore a backup into a new cluster"
+                "nomad shard scrub {first}; if it finds damage again, restore a backup or use nomad recover"
             ),
         ),
         Prospect::NoMajority => (

@@ -15,7 +15,6 @@
 //! | `_/lost_nodes/<node>` | empty: a recovery has declared the node destroyed | 4 |
 //! | `_/cluster/last_recovery` | empty: its timestamp is the start of the newest recovery | 4 |
 
-use crate::id::ShardId;
 use crate::id::{NodeId, ShardId};
 use crate::key::Key;
 use crate::system::{SystemKey, is_name};

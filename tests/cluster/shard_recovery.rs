@@ -235,6 +235,8 @@ fn recovery_survives_a_power_cut_at_each_step() {
         }
         finish(&world, &client, &plan).await;
         assert_recovered(&world, &client).await;
+        let events = world.machine(SURVIVOR).node().shards.damage().recent_events();
+        assert!(events.is_empty(), "a recovery is not reported as damage: {events:?}");
     });
 }
 

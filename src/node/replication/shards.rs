@@ -335,7 +335,8 @@ impl Shards {
     fn list_as_damaged(&self, shard: ShardId, id: ReplicaId, why: &str) {
         self.damaged.write().insert(id, DamagedReplica { shard, id, why: why.to_owned() });
         let integrity = Integrity::Corrupt;
-        if self.damage.add(Finding { shard, replica: id, integrity, cause: why, is_set_aside: true }) {
+        let finding = Finding { shard, replica: id, integrity, cause: why, is_set_aside: true };
+        if why != recovery::REASON && self.damage.add(finding) {
             self.damage.save();
         }
     }

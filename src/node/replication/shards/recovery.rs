@@ -14,7 +14,8 @@ use nodenomad_wal::{GroupId, LogPoint, WalError};
 use super::{DAMAGED_FILE, DamagedReplica, Shards, damage_reason};
 use crate::replica::{ReplicaError, ReplicaParts, directory};
 
-const REASON: &str = "its shard is being recovered";
+/// The contents of the marker. It says nothing about the condition of the data.
+pub(super) const REASON: &str = "its shard is being recovered";
 
 impl Shards {
     /// The disk, the log and the other dependencies of this node's replicas.

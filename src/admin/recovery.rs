@@ -30,7 +30,7 @@ pub struct Plan {
     pub other_shards: Vec<ShardId>,
     pub follow_ups: Vec<FollowUp>,
     #[serde(skip)]
-    missing: Vec<Span>,
+    records: Vec<ShardRecovery>,
 }
 
 #[derive(Debug, Serialize)]
@@ -43,6 +43,10 @@ pub struct ShardPlan {
     pub newest_write_ms: Option<u64>,
     /// The ranges that lose some or all of their keys.
     pub missing: Vec<Bounds>,
+    /// The source is damaged and still runs, so `missing` lacks its gaps.
+    pub has_unread_damage: bool,
+    /// Keys that a split has given to other shards. A survivor still has their rows, which are deleted with it.
+    pub discarded: Vec<Bounds>,
     /// The number of transactions that were in progress on the source, and the names of the first ones.
     pub transactions: u64,
     pub transaction_names: Vec<String>,
@@ -66,13 +70,25 @@ pub struct FollowUp {
 }
 
 impl Plan {
-    /// Fails if the plan has missing ranges, unless they are accepted.
+    /// Fails if the plan has missing or discarded ranges, unless they are accepted.
     pub fn check_missing(&self, accept_missing: bool) -> Result<(), Error> {
+        if accept_missing {
+            return Ok(());
+        }
+        let refusal = Error::new(ErrorKind::Refused, self.failure());
+        if let Some(parent) = self.shards.iter().find(|shard| !shard.discarded.is_empty()) {
+            return Err(refusal
+                .because(format!(
+                    "{} may have the only copy of keys that were split off from it",
+                    parent.shard
+                ))
+                .hint("save them with nomad recover, and then rerun with --accept-missing"));
+        }
         match self.shards.iter().find(|shard| !shard.missing.is_empty()) {
-            Some(shard) if !accept_missing => Err(Error::new(ErrorKind::Refused, self.failure())
+            Some(shard) => Err(refusal
                 .because(format!("no surviving replica has all keys of {}", shard.shard))
                 .hint("rerun with --accept-missing, and then restore these keys from a backup")),
-            _ => Ok(()),
+            None => Ok(()),
         }
     }
 
@@ -90,7 +106,7 @@ impl Plan {
             action: action.into(),
             shards: self.shards.iter().map(|shard| shard.shard.0).collect(),
             lost: self.lost.iter().map(|node| node.0).collect(),
-            accepted: if action == RecoverAction::Start { self.missing.clone() } else { Vec::new() },
+            accepted: if action == RecoverAction::Start { self.records.clone() } else { Vec::new() },
         }
     }
 }
@@ -116,7 +132,7 @@ pub async fn plan(client: &Client, shards: &[ShardId], lost: &[NodeId]) -> Resul
             .into_iter()
             .map(|it| FollowUp { subject: it.subject, command: it.command })
             .collect(),
-        missing: reply.shards.into_iter().flat_map(|record| record.missing).collect(),
+        records: reply.shards,
     })
 }
 
@@ -159,6 +175,8 @@ fn shard_plan(record: &ShardRecovery) -> ShardPlan {
         source: source.map(|source| NodeId(source.node)),
         newest_write_ms: source.map(|source| Timestamp(source.newest).ms()),
         missing: record.missing.iter().map(bounds).collect(),
+        has_unread_damage: source.is_some_and(|source| source.is_running && source.is_marked),
+        discarded: record.discarded.iter().map(bounds).collect(),
         transactions: source.map_or(0, |source| source.transactions),
         transaction_names: source.map(|source| source.transaction_names.clone()).unwrap_or_default(),
         is_running: record.phase() != RecoveryPhase::Planned,

@@ -7,9 +7,12 @@
 //! | step | effect | after a crash |
 //! |---|---|---|
 //! | start | One write removes the lost nodes and stores the records. Members now refuse those nodes, and no job runs on the shards. | All or nothing is stored. |
-//! | set aside | Every other replica that may exist is closed and durably marked, so the old group has no member left. The leader then chooses the source, and stops if more is missing than the operator has accepted. | The nodes are asked again. |
+//! | set aside | Every other replica that may exist is closed and durably marked, so the old group has no member left. The leader then chooses the source, and stops if it would lose more than the operator has accepted. | The nodes are asked again. |
 //! | rebuild | The source's node applies its whole log, and copies the newest rows into a sole voter with a new replica ID. | The new replica is marked as set aside until it is complete, and is built again. |
 //! | publish | Once the new replica leads, one write puts it into the map, retires the old replicas, and deletes the record. | The next round repeats it. |
+//!
+//! A shard whose running voters are all marked as damaged is recovered too, because it cannot repair itself. Their gaps
+//! are known only once they are set aside, so its first plan usually stops there.
 //!
 //! Placement then adds replicas. A second plan for the same shard replaces the record, and treats the unpublished replica
 //! as one more survivor, because that replica may have accepted writes.
@@ -23,7 +26,7 @@
 //!
 //! ## Invariants and what guards each
 //!
-//! - A shard that has a quorum, or whose lost nodes respond, is not recovered: guarded by
+//! - A shard that has a quorum with a sound voter, or whose lost nodes respond, is not recovered: guarded by
 //!   `cluster::shard_recovery::each_refusal_changes_nothing`.
 //! - The new replica runs only after all survivors have stopped, whenever the power fails: guarded by
 //!   `cluster::shard_recovery::recovery_survives_a_power_cut_at_each_step`.
@@ -33,7 +36,12 @@
 //!   `tests::restarted_state_refuses_everything_from_before`.
 //! - A range is left empty only if the operator has accepted it: guarded by
 //!   `tests::missing_ranges_cover_all_that_the_source_lacks`,
-//!   `cluster::shard_recovery::damage_after_the_plan_needs_a_new_plan`.
+//!   `cluster::shard_recovery::damage_after_the_plan_needs_a_new_plan`,
+//!   `cluster::shard_recovery::a_block_that_is_corrupt_in_every_replica_costs_only_its_keys`.
+//! - The source is never older than the accepted one: guarded by
+//!   `node::meta::controller::recoveries::tests::a_plan_must_not_lose_more_than_the_accepted_one`.
+//! - The rows that a survivor holds for the child of a split are deleted only if the operator has accepted it: guarded by
+//!   `cluster::shard_recovery::rows_of_a_missed_split_are_not_deleted_silently`.
 
 use std::collections::BTreeSet;
 
@@ -44,7 +52,7 @@ use super::key::KeyRange;
 use super::map::{Replica, Shard, ShardMap};
 use super::time::Timestamp;
 use super::version::SHARD_RECOVERY_SINCE;
-use super::wire::{Member, VoterSet};
+use super::wire::{LogId, Member, VoterSet};
 
 /// Maximum number of shards in one request. They start in one write to the cluster metadata.
 pub const SHARDS_MAX: usize = 128;
@@ -91,9 +99,9 @@ pub enum RecoveryRefusal {
     /// A survivor cannot be read for another reason than damage.
     #[error("{0} cannot read its replica: {1}")]
     Unreadable(NodeId, String),
-    /// More is missing than the operator has accepted.
-    #[error("keys of {0} are missing that the plan did not show")]
-    Missing(ShardId),
+    /// More keys are missing, or the source is older, than the operator has accepted.
+    #[error("{0} would lose more than the plan showed")]
+    LosesMore(ShardId),
 }
 
 /// What the new replica's state takes from the cluster instead of from the source.
@@ -126,7 +134,7 @@ impl RecoveryRefusal {
                 format!("nomad why shard {shard}; if it cannot finish, see nomad recover --help")
             }
             RecoveryRefusal::Unreadable(node, _) => format!("nomad why node {node}"),
-            RecoveryRefusal::Missing(_) => "run the command again to see the new plan".to_owned(),
+            RecoveryRefusal::LosesMore(_) => "run the command again to see the new plan".to_owned(),
         }
     }
 }
@@ -191,6 +199,30 @@ pub fn missing_ranges(shard: &KeyRange, held: Option<&KeyRange>, unknown: &[KeyR
 /// Returns true if each missing range lies within an accepted one.
 pub fn is_accepted(missing: &[KeyRange], accepted: &[KeyRange]) -> bool {
     missing.iter().all(|range| accepted.iter().any(|known| known.intersection(range) == *range))
+}
+
+/// Orders logs by their last entries, as an election does.
+pub fn log_position(last: Option<LogId>) -> Option<(u64, u64)> {
+    last.map(|last| (last.term, last.index))
+}
+
+/// Returns the keys whose rows a replica stores: its own, and those of the child of a split that is not finalized.
+pub fn stored_range(state: &ShardState) -> Option<KeyRange> {
+    let own = state.range.as_ref()?;
+    let highest = state.birth.as_ref().and_then(|split| split.child.range.as_ref()).unwrap_or(own);
+    Some(KeyRange::new(own.start.clone(), highest.end.clone()))
+}
+
+/// Returns the part of `stored` that splits have taken from `shard`, unless each new owner `has_copy` of its own.
+pub fn surplus(
+    map: &ShardMap,
+    shard: ShardId,
+    stored: &KeyRange,
+    has_copy: impl Fn(&Shard) -> bool,
+) -> Option<KeyRange> {
+    let above = KeyRange::new(map.shard(shard)?.range.end.clone()?, None).intersection(stored);
+    let lacks_copy = |owner: &Shard| !owner.range.intersection(&above).is_empty() && !has_copy(owner);
+    map.shards().any(lacks_copy).then_some(above)
 }
 
 /// Returns the state of the new replica. It keeps the locks and the transaction records of `source`.

@@ -194,6 +194,10 @@ impl ClosedReplica<'_> {
             if records.first().is_none_or(|first| first.point.index != next) {
                 return Err(SalvageError::LogMismatch);
             }
+            // A snapshot has superseded these entries, and the node stopped before it truncated them.
+            if store.applied().is_some_and(|applied| records[0].point.term < applied.term) {
+                break;
+            }
             for record in records.into_iter().take_while(|record| record.point.index < end) {
                 let entry = to_committed(decode_entry(record.bytes)?);
                 splits.extend(split_at(&entry.payload).map(|at| (at, next)));

@@ -14,18 +14,21 @@ use nodenomad_model::recovery::RecoveryRefusal;
 use nodenomad_model::txn::{TransactionName, TxnId};
 use nodenomad_model::wire::{Refusal, Write, outcome};
 use nodenomad_net::trailer::RecoveryPhase;
+use nodenomad_net::wire::{ShardSplit, admin_request};
 use nodenomad_node::replica::directory;
 use nodenomad_node::running::StopReason;
-use nodenomad_node::store::FILE_NAME;
+use nodenomad_node::store::{FILE_NAME, RUN_SUFFIX};
 use nodenomad_simulation::indexes::{Comparison, compare_indexes};
 use nodenomad_simulation::machine::EXEC;
 use nodenomad_simulation::wire_client::{WireClient, decide, key, prepare, put};
 use nodenomad_simulation::{World, for_seeds};
+use nodenomad_view::cluster::problems::Problem;
 use nodenomad_view::{advice, observation, probe};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::backup::{repository, restored};
 use crate::query::restricted_client;
+use crate::storage::write_and_flush;
 
 const LIMIT: Duration = Duration::from_secs(120);
 /// Long enough for every follower to receive a write.
@@ -323,6 +326,7 @@ fn damage_after_the_plan_needs_a_new_plan() {
     for_seeds("damage_after_the_plan_needs_a_new_plan", [1], |world| async move {
         let client = start(&world).await;
         let file = directory(FIRST, world.replica(SURVIVOR, FIRST).unwrap().id).join(FILE_NAME);
+        purge_log(&world, SURVIVOR).await;
         lose_nodes(&world);
         let complete = recovery::plan(&client, &[], &LOST).await.unwrap();
         recovery::start(&client, &complete, true).await.unwrap();
@@ -343,6 +347,116 @@ fn damage_after_the_plan_needs_a_new_plan() {
         }
         assert_recovered(&world, &client).await;
     });
+}
+
+#[test]
+fn a_block_that_is_corrupt_in_every_replica_costs_only_its_keys() {
+    for nodes in [1, 3] {
+        for_seeds("a_block_that_is_corrupt_in_every_replica_costs_only_its_keys", [1], |world| async move {
+            let client = match nodes {
+                1 => world.start_single_node().await,
+                _ => world.start_cluster(nodes).await,
+            };
+            let client = client.with_timeout(Duration::from_secs(30));
+            let rows = write_and_flush(&world, &client, &["a"]).await;
+            let (corrupt_key, corrupt_value) = &rows[5];
+            for n in 0..nodes {
+                purge_log(&world, n).await;
+            }
+            client.put(b"b", "only in the log").await.unwrap();
+            sleep(REPLICATION).await;
+            (0..nodes).for_each(|n| corrupt_run(&world, n, corrupt_value));
+            client.scrub(&[FIRST], |_| {}).await.unwrap();
+            let has_hint = || async {
+                let problems = observation::health(&client).await.unwrap().problems;
+                problems
+                    .iter()
+                    .filter_map(Problem::message)
+                    .any(|it| it.hint.ends_with("nomad shard recover s1"))
+            };
+            world.until("the hint names the recovery", LIMIT, has_hint).await;
+
+            // The first plan cannot name the gaps, so it must not accept them.
+            let first = recovery::plan(&client, &[FIRST], &[]).await.unwrap();
+            assert!(first.shards[0].has_unread_damage, "{first:?}");
+            recovery::start(&client, &first, true).await.unwrap();
+            let stopped = timeout(LIMIT, recovery::wait(&client, &first, |_| ())).await.unwrap().unwrap_err();
+            assert_eq!(stopped.because, Some(RecoveryRefusal::LosesMore(FIRST).to_string()));
+
+            let plan = recovery::plan(&client, &[FIRST], &[]).await.unwrap();
+            let [gap] = &plan.shards[0].missing[..] else { panic!("one range is missing: {plan:?}") };
+            let is_missing = |key: &String| gap.start <= *key && gap.end.as_ref().is_none_or(|end| key < end);
+            let missing_rows = rows.iter().filter(|(key, _)| is_missing(key)).count();
+            assert!(is_missing(corrupt_key) && missing_rows <= 3, "{gap:?}");
+            apply(&world, &client, &plan, true).await;
+            for (key, written) in &rows {
+                let found = client.get(key.as_bytes()).await.unwrap().map(|found| found.value.to_vec());
+                assert!(
+                    found.as_ref() == (!is_missing(key)).then_some(written),
+                    "{key} with the gap {gap:?}"
+                );
+            }
+            assert_eq!(value(&client, "b").await.as_deref(), Some("only in the log"));
+            client.put(corrupt_key.as_bytes(), "restored").await.unwrap();
+            let is_healthy =
+                || async { observation::health(&client).await.is_ok_and(|health| health.healthy) };
+            world.until("the cluster is healthy", LIMIT, is_healthy).await;
+        });
+    }
+}
+
+#[test]
+fn rows_of_a_missed_split_are_not_deleted_silently() {
+    for_seeds("rows_of_a_missed_split_are_not_deleted_silently", [1], |world| async move {
+        let client = start(&world).await;
+        world.transfer_leader(ShardId::META, LIVING_MACHINES[1]).await;
+        world.transfer_leader(FIRST, LOST_MACHINES[0]).await;
+        sleep(Duration::from_secs(3)).await; // the new meta leader receives all reports
+        LOST_MACHINES.into_iter().for_each(|n| world.partition(SURVIVOR, n, true));
+        let split = ShardSplit { shard: FIRST.0, at: key("a15").to_bytes() };
+        let reply = client.admin(admin_request::Body::ShardSplit(split)).await.unwrap();
+        let child = ShardId(reply.split.unwrap().child);
+        let is_split = || async { world.machine(SURVIVOR).node().view.current().map.shard(child).is_some() };
+        world.until("the map has the child", LIMIT, is_split).await;
+        lose_nodes(&world);
+
+        let plan = recovery::plan(&client, &[FIRST], &LOST).await.unwrap();
+        let parent = &plan.shards[0];
+        let discarded: Vec<_> =
+            parent.discarded.iter().map(|it| (it.start.as_str(), it.end.as_deref())).collect();
+        assert!(parent.missing.is_empty() && discarded == [("a15", Some("h"))], "{plan:?}");
+        let refused = recovery::start(&client, &plan, false).await.unwrap_err();
+        assert!(refused.hint.as_ref().is_some_and(|hint| hint.contains("nomad recover")), "{refused:?}");
+
+        let plan = recovery::plan(&client, &[FIRST, child], &LOST).await.unwrap();
+        apply(&world, &client, &plan, true).await;
+        assert_eq!(
+            (value(&client, "a12").await.as_deref(), value(&client, "a15").await),
+            (Some("a12"), None)
+        );
+    });
+}
+
+/// Purges the flushed entries of the first shard, which could otherwise replace its damaged files.
+async fn purge_log(world: &World, n: usize) {
+    let replica = world.replica(n, FIRST).unwrap();
+    let flushed = replica.store.flushed().unwrap().index;
+    let is_purged = || async {
+        replica.group.notify_flushed(Some(flushed)).await;
+        world.log_bounds(n, FIRST).0 > 0
+    };
+    world.until("the log is purged", LIMIT, is_purged).await;
+}
+
+/// Flips a bit of `value` in a machine's run of the first shard.
+fn corrupt_run(world: &World, n: usize, value: &[u8]) {
+    let machine = world.machine(n);
+    let part = &value[100..164];
+    let files = machine.files(directory(FIRST, world.replica(n, FIRST).unwrap().id).to_str().unwrap());
+    let find = |file: &Path| machine.content(file).windows(part.len()).position(|bytes| bytes == part);
+    let mut runs = files.iter().filter(|file| file.to_str().unwrap().ends_with(RUN_SUFFIX));
+    let (file, at) = runs.find_map(|file| Some((file, find(file)?))).expect("a run has the value");
+    machine.disk.borrow().flip_bit(file, at as u64, 0);
 }
 
 fn overwrite_start(world: &World, path: &Path) {

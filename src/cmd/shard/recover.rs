@@ -12,7 +12,7 @@ use nodenomad_model::id::{NodeId, ShardId, format_nodes};
 use nodenomad_model::wording::counted;
 use nodenomad_view::escape;
 
-/// Rebuild shards that have permanently lost their quorum
+/// Rebuild shards that have lost their quorum or have no sound replica
 ///
 /// First try to start one of the lost machines with its disk, because only that is certain to lose no data.
 /// Without --apply, this command shows what would be kept and lost, and changes nothing. With --apply, it
@@ -31,7 +31,7 @@ pub struct Recover {
     /// Recover the shards, after a confirmation
     #[arg(long)]
     apply: bool,
-    /// Proceed although the plan has key ranges that no survivor can supply
+    /// Proceed although the plan has missing or discarded key ranges
     #[arg(long)]
     accept_missing: bool,
 }
@@ -85,6 +85,18 @@ fn page(plan: &Plan, ui: &Ui) -> String {
         effects
             .push(format!("Removed permanently, with any undelivered writes: {}.", format_nodes(&plan.lost)));
     }
+    if plan.shards.iter().any(|shard| shard.has_unread_damage) {
+        effects.push(
+            "A damaged shard is stopped first. If keys are missing, it stays unavailable until you accept a second plan that names them."
+                .to_owned(),
+        );
+    }
+    if plan.shards.iter().any(|shard| !shard.discarded.is_empty()) {
+        effects.push(
+            "A survivor has missed a split, and may have the only copy of the discarded keys. Save them first with nomad recover."
+                .to_owned(),
+        );
+    }
     let mut parts: Vec<String> = plan.shards.iter().map(shard_page).collect();
     parts.push(table::paragraphs(ui.columns(), &effects) + &remaining_work(plan).join("\n"));
     parts.join("\n").trim_end().to_owned()
@@ -101,6 +113,10 @@ fn shard_page(shard: &ShardPlan) -> String {
         None => rows.push(("source", "none; the shard starts empty".to_owned())),
     }
     rows.extend(shard.missing.iter().map(|missing| ("missing", range(missing))));
+    if shard.has_unread_damage {
+        rows.push(("missing", "not known yet, because the source is damaged".to_owned()));
+    }
+    rows.extend(shard.discarded.iter().map(|discarded| ("discarded", range(discarded))));
     if shard.transactions > 0 {
         rows.push(("in doubt", counted(shard.transactions, "transaction", "transactions")));
         rows.extend(shard.transaction_names.iter().map(|name| ("", name.clone())));

@@ -16,18 +16,19 @@ use tokio::time::timeout;
 use crate::disk_space::DiskSpace;
 use crate::replica::{Replica, ReplicaParts, directory, newest_timestamp};
 use crate::shards::Shards;
-use crate::store::{DurableState, write_recovered_file};
+use crate::store::{DurableState, FILE_NAME, write_recovered_file};
 use crate::wal::{GroupId, LogPoint};
 use nodenomad_model::evaluate::ShardState;
 use nodenomad_model::id::{ReplicaId, ShardId};
 use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::recovery::{self, RecoveryRefusal, Restart};
+use nodenomad_model::map::Shard;
+use nodenomad_model::recovery::{self, RecoveryRefusal, Restart, log_position};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::{TransactionName, range_of, span_of};
 use nodenomad_model::wire::{LogId, Member, Membership, Span, VoterSet};
 use nodenomad_net::error_chain::one_line;
 use nodenomad_net::trailer::{
-    RecoveryCall, RecoveryCallReply, RecoveryPhase, RecoverySurvivor, ShardRecovery,
+    Integrity, RecoveryCall, RecoveryCallReply, RecoveryPhase, RecoverySurvivor, ShardRecovery,
 };
 
 use super::survivor::SurvivingReplica;
@@ -146,16 +147,35 @@ impl RecoveryAgent {
         if !self.shards.is_set_aside(id).await {
             return Ok(None);
         }
-        let parts = self.shards.parts().clone();
-        let read = move || -> TaskResult {
-            let found = SurvivingReplica::read(&parts, shard, id).map_err(|error| one_line(&error))?;
-            Ok(found.map(|found| RecoverySurvivor {
-                unknown: found.unknown.iter().map(span_of).collect(),
-                bytes: found.bytes,
-                ..describe(&parts, id, &found.state, found.last)
-            }))
+        let agent = self.clone();
+        self.shards.parts().exec.blocking(move || agent.describe_closed(shard, id)).await
+    }
+
+    /// Reads a replica that was set aside. Blocks.
+    fn describe_closed(&self, shard: ShardId, id: ReplicaId) -> TaskResult {
+        let parts = self.shards.parts();
+        let found = SurvivingReplica::read(parts, shard, id).map_err(|error| one_line(&error))?;
+        let Some(found) = found else { return Ok(None) };
+        Ok(Some(RecoverySurvivor {
+            unknown: found.unknown.iter().map(span_of).collect(),
+            bytes: found.bytes().map_err(|error| one_line(&error))?,
+            is_marked: self.shards.damage().integrity(id) == Integrity::Diverged,
+            surplus: self.surplus(shard, recovery::stored_range(&found.state)),
+            ..describe(parts, id, &found.state, found.last)
+        }))
+    }
+
+    /// Returns the keys of other shards that this node has only among the `stored` keys of its replica of `shard`.
+    fn surplus(&self, shard: ShardId, stored: Option<KeyRange>) -> Option<Span> {
+        let parts = self.shards.parts();
+        let has_copy = |owner: &Shard| {
+            let mut own = owner.replicas.iter().filter(|replica| replica.node == parts.node);
+            own.any(|replica| {
+                parts.disk.exists(&directory(owner.id, replica.id).join(FILE_NAME)).unwrap_or(false)
+            })
         };
-        self.shards.parts().exec.blocking(read).await
+        let cluster = self.view.current();
+        recovery::surplus(&cluster.map, shard, &stored?, has_copy).map(|range| span_of(&range))
     }
 
     /// Describes a running replica without stopping it. Its state may lack the last entries of its log.
@@ -175,6 +195,11 @@ impl RecoveryAgent {
             voters: replica.group.status().membership.configs,
             has_leader: matches!(confirmed, Ok(Some(_))),
             is_splitting: self.has_unfinished_child(replica),
+            is_marked: matches!(
+                self.shards.damage().integrity(replica.id),
+                Integrity::Corrupt | Integrity::Diverged
+            ),
+            surplus: self.surplus(replica.shard, replica.store.state(recovery::stored_range)),
             ..applied
         }
     }
@@ -264,8 +289,10 @@ fn write_file(
     let state = source.as_ref().map_or_else(|| ShardState::new(shard), |source| source.state.clone());
     let unknown = source.as_ref().map(|source| source.unknown.as_slice()).unwrap_or_default();
     let missing = recovery::missing_ranges(&range, state.range.as_ref(), unknown);
-    if !recovery::is_accepted(&missing, &ranges_of(&record.missing)) {
-        return Err(RecoveryRefusal::Missing(shard).to_string());
+    let is_older = log_position(source.as_ref().and_then(|source| source.last))
+        < log_position(record.source.as_ref().and_then(|source| source.last));
+    if is_older || !recovery::is_accepted(&missing, &ranges_of(&record.missing)) {
+        return Err(RecoveryRefusal::LosesMore(shard).to_string());
     }
     let applied = Some(LogId { term: origin.term, index: origin.index });
     let membership = Membership {

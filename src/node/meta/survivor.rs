@@ -1,22 +1,21 @@
-//! Reads a replica that was set aside, for the recovery of its shard.
+//! Reads a replica that was set aside, for the recovery of its shard, by partial salvage ([`crate::salvage`]).
 //!
-//! Only a quorum could tell which of the last log entries were committed, so all readable entries are applied in memory.
-//! The stored rows and the log stay as they are. All calls block.
+//! A damaged block costs only its keys, and a collection is returned whole or not at all. If the log is damaged, the
+//! flushed rows remain. The stored rows and the log stay as they are. All calls block.
 
-use crate::raft::state_machine::to_committed;
-use crate::raft::types::decode_entry;
-use crate::replica::{ReplicaError, ReplicaParts, directory};
-use crate::store::{MemoryBudget, ScanOptions, Store, StoreError, StoreOptions};
-use crate::wal::{GroupId, GroupLog, WalError};
+use std::sync::Arc;
+
+use crate::replica::{ReplicaParts, directory};
+use crate::salvage::{ClosedReplica, SalvageError};
+use crate::store::StoreError;
+use crate::store::salvage::{Combination, SalvagedStore};
+use crate::wal::{GroupId, WalError};
 use nodenomad_model::evaluate::ShardState;
 use nodenomad_model::id::{ReplicaId, ShardId};
 use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::recovery::missing_ranges;
 use nodenomad_model::row::Version;
 use nodenomad_model::wire::LogId;
-
-/// Maximum bytes of log entries in one batch, and of rows in one page.
-const BATCH_BYTES: usize = 4 << 20;
-const PAGE_ROWS: usize = 4096;
 
 /// The readable contents of a replica.
 pub struct SurvivingReplica {
@@ -24,86 +23,75 @@ pub struct SurvivingReplica {
     pub last: Option<LogId>,
     /// The complete replicated state.
     pub state: ShardState,
-    /// The ascending ranges in which damage hides rows.
+    /// A bounded list of ascending ranges that contain all rows that damage hides.
     pub unknown: Vec<KeyRange>,
-    /// The size of the readable keys and values.
-    pub bytes: u64,
-    store: Store,
+    rows: Combination,
 }
 
 impl SurvivingReplica {
-    /// Applies the replica's log, and reads all its rows once. Returns `None` if it has no usable data.
+    /// Finds the damage in the replica's files, and applies its whole log. Returns `None` if it has no usable data.
     pub fn read(
         parts: &ReplicaParts,
         shard: ShardId,
         id: ReplicaId,
-    ) -> Result<Option<SurvivingReplica>, ReplicaError> {
-        // With the node's budget, writes would wait for a flush that never comes.
-        let options = StoreOptions {
-            cache: parts.store.cache.clone(),
-            runs: parts.store.runs.clone(),
-            ..StoreOptions::new(MemoryBudget::new(u64::MAX / 4))
-        };
-        let dir = directory(shard, id);
-        let store = match Store::create_or_open(parts.disk.clone(), &dir, shard, parts.exec, options) {
-            Err(StoreError::Damaged { .. }) => return Ok(None),
-            opened => opened?,
-        };
-        match replay(&store, &parts.wal.group(GroupId(id.0))) {
-            Err(_) if store.is_damaged() => return Ok(None),
-            replayed => replayed?,
-        }
-        let state = store.with_full_state(ShardState::clone);
-        let mut remaining = state.range.clone();
-        let mut unknown = Vec::new();
-        let mut bytes = 0;
-        while let Some(range) = remaining.take() {
-            match store.range(&range, &ScanOptions::newest(PAGE_ROWS, BATCH_BYTES)) {
-                Ok(page) => {
-                    bytes += page.rows.iter().map(row_bytes).sum::<u64>();
-                    remaining = page.next.map(|next| KeyRange::new(next, range.end));
-                }
-                Err(StoreError::Damaged { .. }) => unknown.push(range),
-                Err(error) => return Err(error.into()),
-            }
-        }
-        let has_data = state.range.is_some();
-        Ok(has_data.then(|| SurvivingReplica { last: store.applied().0, state, unknown, bytes, store }))
+    ) -> Result<Option<SurvivingReplica>, SalvageError> {
+        let Some(store) = salvage(parts, shard, id)? else { return Ok(None) };
+        let Some(range) = &store.state().range else { return Ok(None) };
+        let rows = Combination::new(range, vec![store.clone()])?;
+        let gaps: Vec<KeyRange> = rows.missing().cloned().collect();
+        let unknown = missing_ranges(range, Some(range), &gaps);
+        Ok(Some(SurvivingReplica { last: store.applied(), state: store.state().clone(), unknown, rows }))
     }
 
     /// Returns the newest versions of the known keys in `range`, in key order.
     pub fn pages(&self, range: &KeyRange) -> impl Iterator<Item = Result<Vec<(Key, Version)>, StoreError>> {
-        let known = KeyRange::new(Key::FIRST, self.unknown.first().map(|unknown| unknown.start.clone()));
-        let mut remaining = Some(known.intersection(range));
+        let mut remaining = Some(range.clone());
         std::iter::from_fn(move || {
             let range = remaining.take()?;
-            let page = self.store.range(&range, &ScanOptions::newest(PAGE_ROWS, BATCH_BYTES));
-            Some(page.map(|page| {
+            Some(self.rows.rows(&range).map(|page| {
                 remaining = page.next.map(|next| KeyRange::new(next, range.end));
                 page.rows
             }))
         })
     }
+
+    /// Returns the size of the known keys and their values.
+    pub fn bytes(&self) -> Result<u64, StoreError> {
+        let mut bytes = 0;
+        for page in self.pages(&KeyRange::new(Key::FIRST, None)) {
+            bytes += page?.iter().map(row_bytes).sum::<u64>();
+        }
+        Ok(bytes)
+    }
 }
 
-/// Applies the entries that continue the store's file, up to the end of the log or its first damaged entry.
-fn replay(store: &Store, log: &GroupLog) -> Result<(), ReplicaError> {
-    loop {
-        let applied = store.applied().0;
-        let next = applied.map_or(0, |applied| applied.index + 1);
-        let records = match log.read(next..u64::MAX, BATCH_BYTES) {
-            Err(WalError::Damaged { .. } | WalError::NoSuchEntry { .. }) => return Ok(()),
-            records => records?,
-        };
-        // A snapshot may have superseded the entries of an earlier term.
-        if records.first().is_none_or(|first| first.point.term < applied.map_or(0, |applied| applied.term)) {
-            return Ok(());
-        }
-        let mut entries = Vec::with_capacity(records.len());
-        for record in records {
-            entries.push(to_committed(decode_entry(record.bytes).map_err(WalError::from)?));
-        }
-        store.apply(entries)?;
+fn salvage(
+    parts: &ReplicaParts,
+    shard: ShardId,
+    id: ReplicaId,
+) -> Result<Option<Arc<SalvagedStore>>, SalvageError> {
+    let log = parts.wal.group(GroupId(id.0));
+    let read_log = |from: u64, max_bytes: usize| log.read(from..u64::MAX, max_bytes);
+    let closed = ClosedReplica {
+        node: parts.node,
+        shard,
+        replica: id,
+        disk: &parts.disk,
+        runs: &parts.store.runs,
+        log: log.state(),
+        read_log: &read_log,
+    };
+    match closed.salvage(None) {
+        Ok(salvaged) => Ok(Some(salvaged.store)),
+        Err(SalvageError::DamagedManifest(_) | SalvageError::DamagedFile(_)) => Ok(None),
+        Err(
+            SalvageError::LogMismatch
+            | SalvageError::Wal(WalError::Damaged { .. } | WalError::NoSuchEntry { .. }),
+        ) => match SalvagedStore::open(&parts.disk, &directory(shard, id), shard, &parts.store.runs) {
+            Err(StoreError::Damaged { .. }) => Ok(None),
+            flushed => Ok(Some(Arc::new(flushed?))),
+        },
+        Err(error) => Err(error),
     }
 }
 

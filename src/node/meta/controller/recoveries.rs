@@ -14,11 +14,11 @@ use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::map::NodeState;
 use nodenomad_model::meta_key::MetaKey;
-use nodenomad_model::recovery::{self, RecoveryRefusal, UNOBSERVED_CHANGES_MAX};
+use nodenomad_model::recovery::{self, RecoveryRefusal, UNOBSERVED_CHANGES_MAX, log_position};
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::{range_of, span_of};
-use nodenomad_model::wire::{Member, ReplicaRecord, ReplicaRole, ShardRecord};
+use nodenomad_model::wire::{Member, ReplicaRecord, ReplicaRole, ShardRecord, Span};
 use nodenomad_net::kind;
 use nodenomad_net::trailer::{
     RecoveryCall, RecoveryCallReply, RecoveryPhase, RecoverySurvivor, ShardRecovery,
@@ -35,7 +35,7 @@ pub(super) fn remaining_replicas(record: &ShardRecovery) -> Vec<Member> {
     record.replicas.iter().filter(|member| !record.lost.contains(&member.node)).copied().collect()
 }
 
-/// Returns `record` with its source and the ranges that this source lacks. A complete replica is preferred to a more
+/// Returns `record` with its source and the ranges that are lost. A complete, sound replica is preferred to a more
 /// recent one with gaps.
 pub(super) fn with_source(
     record: &ShardRecovery,
@@ -47,14 +47,28 @@ pub(super) fn with_source(
         recovery::missing_ranges(range, held.as_ref(), &ranges_of(&survivor.unknown))
     };
     let source = survivors.iter().filter(|survivor| survivor.range.is_some()).max_by_key(|survivor| {
-        (missing_in(survivor).is_empty(), survivor.last.map(|last| (last.term, last.index)))
+        (missing_in(survivor).is_empty() && !survivor.is_marked, log_position(survivor.last), survivor.bytes)
     });
     let missing = source.map_or_else(|| vec![range.clone()], missing_in);
+    let mut discarded: Vec<Span> = survivors.iter().filter_map(|survivor| survivor.surplus.clone()).collect();
+    discarded.dedup();
     ShardRecovery {
+        discarded,
         source: source.cloned(),
         missing: missing.iter().map(span_of).collect(),
         ..record.clone()
     }
+}
+
+/// Returns true if `plan` has an older source than `accepted`, or gives up other keys.
+pub(super) fn loses_more(plan: &ShardRecovery, accepted: &ShardRecovery) -> bool {
+    let position =
+        |record: &ShardRecovery| log_position(record.source.as_ref().and_then(|source| source.last));
+    let is_within =
+        |spans: &[Span], known: &[Span]| recovery::is_accepted(&ranges_of(spans), &ranges_of(known));
+    position(plan) < position(accepted)
+        || !is_within(&plan.missing, &accepted.missing)
+        || !is_within(&plan.discarded, &accepted.discarded)
 }
 
 /// Adds the write of a record. Users who cannot read the keys of transactions can read the record.
@@ -154,8 +168,8 @@ impl Controller {
         }
         let shard = round.cluster.map.shard(ShardId(record.shard))?;
         let next = with_source(record, &shard.range, &survivors);
-        if !recovery::is_accepted(&ranges_of(&next.missing), &ranges_of(&record.missing)) {
-            return Some(stopped(record, RecoveryRefusal::Missing(shard.id).to_string()));
+        if loses_more(&next, record) {
+            return Some(stopped(record, RecoveryRefusal::LosesMore(shard.id).to_string()));
         }
         // The last reports of the lost nodes are among these.
         let reports = round.statuses.iter().flat_map(|status| &status.replicas);
@@ -222,4 +236,33 @@ fn stopped_by(record: &ShardRecovery, reply: &RecoveryCallReply) -> Option<Shard
 
 fn stopped(record: &ShardRecovery, because: String) -> ShardRecovery {
     ShardRecovery { phase: RecoveryPhase::Stopped.into(), because, ..record.clone() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use nodenomad_model::key::Key;
+    use nodenomad_model::wire::LogId;
+
+    #[test]
+    fn a_plan_must_not_lose_more_than_the_accepted_one() {
+        let all = KeyRange::new(Key::FIRST_USER, None);
+        let one_key = span_of(&KeyRange::of(&Key::from_name(b"k").unwrap()));
+        let plan = |survivors: &[RecoverySurvivor]| with_source(&ShardRecovery::default(), &all, survivors);
+        let survivor = |index| RecoverySurvivor {
+            last: Some(LogId { term: 1, index }),
+            range: Some(span_of(&all)),
+            ..RecoverySurvivor::default()
+        };
+        let accepted = plan(&[survivor(5), survivor(9)]);
+        assert!(!loses_more(&accepted, &accepted) && !loses_more(&plan(&[survivor(10)]), &accepted));
+
+        let damaged = RecoverySurvivor { unknown: vec![one_key.clone()], ..survivor(9) };
+        let complete_but_older = plan(&[survivor(5), damaged.clone()]);
+        assert!(complete_but_older.missing.is_empty(), "{complete_but_older:?}");
+        let with_surplus = plan(&[RecoverySurvivor { surplus: Some(one_key), ..survivor(5) }, survivor(9)]);
+        for worse in [complete_but_older, plan(&[damaged]), with_surplus, plan(&[])] {
+            assert!(loses_more(&worse, &accepted), "{worse:?}");
+        }
+    }
 }

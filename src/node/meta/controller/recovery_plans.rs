@@ -7,7 +7,6 @@ use futures_util::future::{join, join_all};
 use prost::Message;
 
 use crate::meta::metadata::{MetaError, MetadataBatch};
-use crate::meta::recovery_agent::ranges_of;
 use crate::meta::reports::SILENT_AFTER;
 use crate::meta::view::ClusterMetadata;
 use nodenomad_model::fence::prefix_range;
@@ -16,7 +15,7 @@ use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::map::{NodeState, Shard};
 use nodenomad_model::meta_key::MetaKey;
 use nodenomad_model::placement::Liveness;
-use nodenomad_model::recovery::{self, LOST_MAX, RecoveryRefusal, SHARDS_MAX};
+use nodenomad_model::recovery::{self, LOST_MAX, RecoveryRefusal, SHARDS_MAX, log_position};
 use nodenomad_model::system::{Counter, SystemKey};
 use nodenomad_model::txn::span_of;
 use nodenomad_model::wire::{Member, Owner, ShardRecord, VoterSet};
@@ -27,7 +26,7 @@ use nodenomad_net::trailer::{
 
 use super::Controller;
 use super::admin::AdminError;
-use super::recoveries::{put_record, remaining_replicas, with_source};
+use super::recoveries::{loses_more, put_record, remaining_replicas, with_source};
 
 /// Why there is no plan.
 enum PlanError {
@@ -186,7 +185,7 @@ impl Controller {
             }
         }
         // An earlier attempt may already have set replicas aside, so only a new one can end it.
-        if stored.is_none() && has_quorum(shard, &survivors) {
+        if stored.is_none() && can_repair_itself(shard, &survivors) {
             return Err(RecoveryRefusal::HasQuorum(shard.id).into());
         }
         if survivors.iter().any(|survivor| survivor.is_splitting) {
@@ -203,14 +202,14 @@ impl Controller {
         plans: &[ShardRecovery],
         user: &str,
     ) -> Result<MetadataBatch, AdminError> {
-        let accepted = ranges_of(&request.accepted);
         let count = plans.len() as u64;
         let (first, mut change) =
             self.metadata.allocate_ids(MetadataBatch::default(), Counter::Replica, count)?;
         for (plan, new_replica) in plans.iter().zip(first..) {
             let shard = ShardId(plan.shard);
-            if !recovery::is_accepted(&ranges_of(&plan.missing), &accepted) {
-                return Err(AdminError::Conflict(RecoveryRefusal::Missing(shard).to_string()));
+            let accepted = request.accepted.iter().find(|accepted| accepted.shard == plan.shard);
+            if accepted.is_none_or(|accepted| loses_more(plan, accepted)) {
+                return Err(AdminError::Conflict(RecoveryRefusal::LosesMore(shard).to_string()));
             }
             if plan.phase() != RecoveryPhase::Planned {
                 continue;
@@ -310,16 +309,20 @@ fn draft(cluster: &ClusterMetadata, shard: &Shard, lost: &BTreeSet<NodeId>) -> S
     }
 }
 
-/// Whether the running survivors can elect a leader. The map may lag, so the newest log names the voters.
-fn has_quorum(shard: &Shard, survivors: &[RecoverySurvivor]) -> bool {
+/// Whether the shard has a quorum with a sound voter. The map may lag, so the newest log names the voters.
+fn can_repair_itself(shard: &Shard, survivors: &[RecoverySurvivor]) -> bool {
     let running = || survivors.iter().filter(|survivor| survivor.is_running);
-    let newest = running().max_by_key(|survivor| survivor.last.map(|last| (last.term, last.index)));
+    let newest = running().max_by_key(|survivor| log_position(survivor.last));
     let voters = match newest.filter(|survivor| !survivor.voters.is_empty()) {
         Some(survivor) => survivor.voters.clone(),
         None => vec![VoterSet { replicas: shard.voters().map(|voter| voter.id.0).collect() }],
     };
     let ids: BTreeSet<u64> = running().map(|survivor| survivor.replica).collect();
-    running().any(|survivor| survivor.has_leader) || recovery::has_quorum(&voters, &ids)
+    let votes = |replica: u64| voters.iter().any(|set| set.replicas.contains(&replica));
+    match recovery::has_quorum(&voters, &ids) {
+        true => running().any(|survivor| votes(survivor.replica) && !survivor.is_marked),
+        false => running().any(|survivor| survivor.has_leader),
+    }
 }
 
 fn is_silent(liveness: &Liveness, node: NodeId) -> bool {

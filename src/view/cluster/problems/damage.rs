@@ -61,9 +61,10 @@ fn problem(node: NodeId, prospect: Prospect, shards: &BTreeSet<u64>) -> Problem 
         Prospect::NoSoundReplica => (
             "lost",
             "no replica is sound",
-            format!(
-                "nomad shard scrub {first}; if it finds damage again, restore a backup or use nomad recover"
-            ),
+            match first == ShardId::META {
+                true => format!("nomad shard scrub {first}; if damage remains: nomad recover --help"),
+                false => format!("nomad shard scrub {first}; if damage remains: nomad shard recover {first}"),
+            },
         ),
         Prospect::NoMajority => (
             "disputed",

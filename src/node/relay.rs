@@ -4,9 +4,10 @@
 //! origin --RELAY--> relay --RELAYED--> target
 //! ```
 //!
-//! While a member does not respond to node heartbeats, a background task probes it through other members, and
-//! remembers the first one that delivers the probe. Requests only look up that choice. A dead member has no relay, so
-//! requests to it take the direct path and fail as quickly as they would without this module.
+//! While a member does not respond to node heartbeats, a background task probes it through the members that do not
+//! report it as down, and remembers the first one that delivers the probe. Requests only look up that choice. A dead
+//! member has no relay, so requests to it take the direct path and fail as quickly as they would without this module.
+//! The reports alone would not ensure that, because they lag by up to a second.
 //!
 //! The relay passes the body on unchanged, so the request keeps its timeout, its write identity and its gateway's
 //! caller. The relay adds the origin's identity, under which the target authorizes and audits the call
@@ -51,8 +52,7 @@ use super::node_heartbeat::NodeHeartbeats;
 const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
 /// The timeout of a probe: that of a node heartbeat for each hop.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(800);
-/// How many members one search tries for each target, so that a dead member costs each node the same few probes in a
-/// cluster of any size.
+/// How many members one search tries for each target, which bounds the probes until all peers report it as down.
 const CANDIDATES_MAX: usize = 4;
 
 /// The relays through which this node reaches members behind a broken link. Clones share their state.
@@ -92,26 +92,30 @@ impl Relays {
                 .filter(|node| *node != self.node)
                 .partition(|node| self.heartbeats.is_alive(*node));
             let searches: Vec<_> =
-                silent.iter().map(|target| choose_relay(&peers, *target, &alive)).collect();
+                silent.iter().map(|target| self.choose_relay(&peers, *target, &alive)).collect();
             let relays = join_all(searches).await;
             *self.chosen.lock() =
                 silent.into_iter().zip(relays).filter_map(|(target, relay)| Some((target, relay?))).collect();
         }
     }
-}
 
-/// Returns the first of the `alive` members that reaches `target`.
-async fn choose_relay(peers: &Peers, target: NodeId, alive: &[NodeId]) -> Option<NodeId> {
-    for &relay in alive.iter().take(CANDIDATES_MAX) {
-        let probe = async {
-            let caller = peers.caller(relay, Class::Control).await.ok()?;
-            // An empty message is the liveness probe of publish/subscribe.
-            let path = CallPath { target, relay: Some(relay) };
-            path.call(&caller, kind::MESSAGE, Bytes::new(), PROBE_TIMEOUT).await.ok()
+    /// Returns the first of the `alive` members that reaches `target`.
+    async fn choose_relay(&self, peers: &Peers, target: NodeId, alive: &[NodeId]) -> Option<NodeId> {
+        let may_reach = |relay: &NodeId| {
+            self.heartbeats.links_reported_by(*relay).is_none_or(|links| !links.down.contains(&target))
         };
-        if matches!(timeout(PROBE_TIMEOUT, probe).await, Ok(Some(_))) {
-            return Some(relay);
+        let candidates: Vec<NodeId> = alive.iter().copied().filter(may_reach).take(CANDIDATES_MAX).collect();
+        for relay in candidates {
+            let probe = async {
+                let caller = peers.caller(relay, Class::Control).await.ok()?;
+                // An empty message is the liveness probe of publish/subscribe.
+                let path = CallPath { target, relay: Some(relay) };
+                path.call(&caller, kind::MESSAGE, Bytes::new(), PROBE_TIMEOUT).await.ok()
+            };
+            if matches!(timeout(PROBE_TIMEOUT, probe).await, Ok(Some(_))) {
+                return Some(relay);
+            }
         }
+        None
     }
-    None
 }

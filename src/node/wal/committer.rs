@@ -295,6 +295,7 @@ impl Committer {
         self.filled.bytes += bytes.len() as u64;
         let metrics = &self.shared.metrics;
         metrics.sync_seconds.observe_time(elapsed);
+        metrics.recent_syncs.record(self.shared.backlog.stalled_for());
         metrics.batch_bytes.observe(bytes.len() as u64);
         metrics.batch_jobs.observe(jobs);
         metrics

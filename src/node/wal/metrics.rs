@@ -6,6 +6,8 @@ use prometheus_client::metrics::counter::Counter;
 
 use nodenomad_machine::histogram::Histogram;
 
+use super::recent_syncs::RecentSyncs;
+
 /// The metrics of one log, updated by the committer and by callers that request admission for entries.
 #[derive(Debug)]
 pub struct WalMetrics {
@@ -19,6 +21,8 @@ pub struct WalMetrics {
     pub batch_jobs: Histogram,
     /// Duration of each sync.
     pub sync_seconds: Histogram,
+    /// How long the latest batches took to become durable, including the write before the sync.
+    pub recent_syncs: RecentSyncs,
     /// Bytes of entries copied out of old segments so that those segments could be reclaimed.
     pub rewritten_bytes: Counter,
     /// Number of appends rejected for lack of disk space.
@@ -34,6 +38,7 @@ impl Default for WalMetrics {
             batch_bytes: Histogram::for_bytes(),
             batch_jobs: Histogram::for_counts(),
             sync_seconds: Histogram::for_seconds(),
+            recent_syncs: RecentSyncs::default(),
             rewritten_bytes: Counter::default(),
             rejected: Counter::default(),
         }

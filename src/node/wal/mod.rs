@@ -106,6 +106,7 @@
 
 pub mod frame;
 mod backlog;
+mod recent_syncs;
 mod metrics;
 mod terms;
 mod checkpoint;

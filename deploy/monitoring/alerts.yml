@@ -274,6 +274,15 @@ groups:
           runbook: nomad top --once --screen nodes
 
       # The threshold must be the bound of a bucket.
+      - alert: NodeNomadDiskSlow
+        expr: max by (job) (nodenomad_cluster_problems{job=~"nodenomad.*", kind="disk_slow"}) > 0
+        for: 2m
+        labels: {severity: warn}
+        annotations:
+          summary: "{{ $value }} nodes of {{ $labels.job }} sync their logs ten times as slowly as another node"
+          description: Leaders avoid such a node. Stop other programs that write to its disk, or replace the disk.
+          runbook: nomad doctor
+
       - alert: NodeNomadSlowFsync
         expr: |-
           sum by (job, instance) (rate(nodenomad_wal_sync_seconds_bucket{job=~"nodenomad.*", le="0.1024"}[5m]))

@@ -50,7 +50,7 @@ pub enum Shard {
     ///
     /// The leader serves the shard's writes and linearizable reads. No data is copied, and writes pause for a
     /// few milliseconds. The cluster balances leaders automatically, but leaves this one in place for a
-    /// minute. To keep it there permanently, run `nomad config set balance_leaders 0`.
+    /// minute. To keep it there while the node is healthy, run `nomad config set balance_leaders 0`.
     Lead {
         /// Shard ID, as shown by `shard ls`
         id: ShardId,

@@ -13,7 +13,7 @@
 //! | cluster metadata | [`system`] and [`meta_key`] define its keys, [`map`] is its in-memory form; [`config`] has settings, [`version`] the cluster version, [`token`] join tokens, [`access`] permissions |
 //! | options of key prefixes | [`class`]; [`tier`] is a shard's storage tier |
 //! | target placement of replicas | [`ring`] and [`assign`]; [`voters`] is their number; [`locality`] names regions and zones, and [`label`] the kinds of nodes |
-//! | scheduling decisions | [`placement`] for replicas, [`leadership`] and [`workload`] for leaders, [`sizing`] for splits and merges, [`tiering`] for idle shards; [`membership`] decides which nodes can be removed, [`forecast`] predicts the effects, [`migration_target`] proposes where to move a replica |
+//! | scheduling decisions | [`placement`] for replicas, [`leadership`], [`fitness`] and [`workload`] for leaders, [`sizing`] for splits and merges, [`tiering`] for idle shards; [`membership`] decides which nodes can be removed, [`forecast`] predicts the effects, [`migration_target`] proposes where to move a replica |
 //! | founding and joining a cluster with a shared secret | [`formation`] |
 //! | crash-safe execution of those decisions | [`job`]; [`stall`] detects jobs without progress; [`recovery`] rebuilds a shard without a quorum |
 //! | finding and replacing damaged replicas | [`scrub`] |
@@ -79,6 +79,7 @@ pub mod ring;
 pub mod assign;
 pub mod voters;
 pub mod placement;
+pub mod fitness;
 pub mod leadership;
 pub mod workload;
 pub mod sizing;

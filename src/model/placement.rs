@@ -99,8 +99,8 @@ pub struct Liveness {
     pub room_bytes: BTreeMap<NodeId, u64>,
     /// The approximate size of one replica of each shard, in bytes.
     pub stored_bytes: BTreeMap<ShardId, u64>,
-    /// The nodes that must not receive leadership, because their disks are full or nearly full, or because
-    /// they are stopping.
+    /// The nodes that must not receive leadership, for example because their disks are nearly full or slow,
+    /// their links are broken, or they are stopping.
     pub unfit: BTreeSet<NodeId>,
     /// For each node, the peers from which it receives responses. This is unknown for a node that is not
     /// listed.

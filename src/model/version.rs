@@ -153,6 +153,11 @@ pub const SCRUB_SINCE: ClusterVersion = ClusterVersion(4);
 #[doc(hidden)]
 pub const SHARD_RECOVERY_SINCE: ClusterVersion = ClusterVersion(4);
 
+/// From this version on, leadership leaves a node with worse links or a slow disk ([`super::fitness`]). The balancer of an
+/// older release would move it back.
+#[doc(hidden)]
+pub const DEGRADED_LEADERS_SINCE: ClusterVersion = ClusterVersion(4);
+
 /// A cluster version, which determines the behavior and the formats that all members use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterVersion(pub u32);

@@ -1,18 +1,14 @@
 //! # Leadership transfer
 //!
-//! Transfers Raft leadership away from a node that is stopping or cannot serve.
+//! Transfers Raft leadership away from a node that is stopping, cannot serve, or serves much worse than another voter
+//! would. [`nodenomad_model::fitness`] decides when and to which voter, from what the node heartbeats report.
 //!
-//! | reason | when | to which replica |
-//! |---|---|---|
-//! | the node is stopping | immediately, several shards in parallel | the most up-to-date voter that is responding |
-//! | the disk is full, so growing writes are rejected ([`super::disk_space`]) | after 2 s, one shard at a time | an up-to-date voter with spare disk space |
-//! | files of the node are gone ([`super::file_check`]) | after 2 s, one shard at a time | an up-to-date voter with its files and spare disk space |
-//! | the node's timestamps are so far ahead that other nodes reject them ([`super::clock`]) | after 2 s, one shard at a time | an up-to-date voter that is responding |
+//! A stopping node transfers its leaderships immediately, several in parallel. Other transfers are separated by a pause,
+//! because each is an election and clients must find the new leader. If no voter qualifies, leadership stays. The rule
+//! reads only local state, so a hibernating group wakes only if its leadership moves.
 //!
-//! Nodes report spare disk space in their heartbeat responses. A node reports it only well above its reserve,
-//! and a full node transfers only after a delay, so leadership does not flap. Transfers are separated by a
-//! pause, because each is an election and clients must find the new leader. If no replica qualifies,
-//! leadership stays. Only a stopping node hands over the tables of the memory tier.
+//! The table of a memory shard moves with the leadership, unless the node's disk is full, its files are gone or its clock
+//! is ahead. A leader that is merely degraded keeps a shard whose table it cannot copy.
 //!
 //! ## Invariants and what guards each
 //!
@@ -25,186 +21,175 @@
 //!   `cluster::handover::last_node_does_not_wait_for_transfers`.
 //! - A node whose timestamps other nodes reject leads no shard: guarded by the assertions in
 //!   `sim::txn_scenarios::leader_ahead_of_time`.
-//! - Leadership goes only to a voter that has the log and has disk space: guarded by
-//!   `tests::next_leader_is_the_most_up_to_date_eligible_voter`.
+//! - The best-connected voter leads, and other groups stay asleep: guarded by
+//!   `cluster::leadership::leadership_moves_to_the_node_that_reaches_both`.
+//! - A shard moves at most once a minute for intermittent defects, whichever node leads it: guarded by
+//!   `cluster::leadership::meta_shard_follows_the_members_at_most_once_a_minute`.
+//! - A transfer for a degradation loses no row of the memory tier: guarded by
+//!   `cluster::leadership::memory_table_moves_with_the_leadership`.
 //!
-//! The new leader must be up to date, because a lagging one would stall its shard. This module does not
-//! migrate replicas away from a full disk.
+//! This module does not migrate replicas away from a full or slow disk.
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::iter;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
 
+use nodenomad_model::config::added::MOVE_DEGRADED_LEADERS;
+use nodenomad_model::fitness::{Defect, FitnessTracker, LedShard, Observation, Transfer, Voter};
 use nodenomad_model::id::{NodeId, ReplicaId};
-use nodenomad_net::fault::{Bug, planted};
+use nodenomad_model::version::DEGRADED_LEADERS_SINCE;
+use nodenomad_model::wire::Member;
+use nodenomad_net::trailer::SlowDisk;
 
-use super::clock::{AHEAD_MAX_MS, Clock};
-use super::disk_space::DiskSpace;
+use super::meta::view::ClusterView;
 use super::node_heartbeat::NodeHeartbeats;
-use super::raft::group::GroupStatus;
 use super::replica::{LEADER_TRANSFER_TIMEOUT, Replica};
 use super::shards::Shards;
 
 /// How often a node checks whether it is fit to lead.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A problem that lasts this long is not considered transient.
-const UNFIT_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// The pause between two transfers from an unfit node.
 const TRANSFER_PAUSE: Duration = Duration::from_millis(100);
-/// Maximum number of entries by which a replica can lag and still take over from an unfit node.
-const LAG_MAX: u64 = 256;
 /// Number of parallel transfers when the node stops.
 const PARALLEL_TRANSFERS: usize = 64;
 /// How often a stopping node checks whether a transfer can still succeed.
 const LIVENESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Why a node is unfit to lead.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum UnfitReason {
-    DiskFull,
-    FilesLost,
-    ClockAhead,
-}
-
-/// Transfers the leadership of every shard that this node leads to the most up-to-date other voter. Skips the shards
-/// in which no other voter could win an election.
+/// Transfers the leadership of every shard that this node leads to the best other voter. Skips the shards in which no
+/// other voter could win an election.
 pub async fn transfer_all(shards: &Shards, heartbeats: &NodeHeartbeats) {
+    heartbeats.set_stopping();
     let replicas = shards.all();
+    let lagging: BTreeSet<u64> = heartbeats.lagging_replicas().into_iter().collect();
     iter(replicas.iter())
-        .for_each_concurrent(PARALLEL_TRANSFERS, |replica| transfer(replica, heartbeats))
+        .for_each_concurrent(PARALLEL_TRANSFERS, |replica| {
+            transfer_before_stop(replica, heartbeats, &lagging)
+        })
         .await;
 }
 
-async fn transfer(replica: &Replica, heartbeats: &NodeHeartbeats) {
-    let status = replica.group.status();
-    let is_alive = |voter: &Voter| heartbeats.is_alive(voter.node);
-    let next = status.leadership.here.then(|| next_leader(&status, replica.id, is_alive));
-    let Some(to) = next.flatten() else { return };
+async fn transfer_before_stop(replica: &Replica, heartbeats: &NodeHeartbeats, lagging: &BTreeSet<u64>) {
+    let Some(shard) = led_shard(replica, lagging) else { return };
+    let peers = heartbeats.peer_health(shard.voters.iter().map(|voter| voter.node));
+    let observation = Observation { peers, ..Observation::default() };
+    let Some(to) = observation.successor(&shard, Defect::Stopping) else { return };
     let can_succeed = || {
-        let alive: Vec<ReplicaId> = voters(&status).filter(is_alive).map(|voter| voter.replica).collect();
-        alive.contains(&to) && 2 * alive.len() > voters(&status).count()
+        let alive = shard.voters.iter().filter(|voter| heartbeats.is_alive(voter.node)).count();
+        heartbeats.is_alive(to.node) && 2 * alive > shard.voters.len()
     };
     let cannot_succeed = async {
         while can_succeed() {
             sleep(LIVENESS_POLL_INTERVAL).await;
         }
     };
-    let transferred = async {
-        match replica.memory.is_active() {
-            true => replica.memory.hand_over(to, LEADER_TRANSFER_TIMEOUT, true).await,
-            false => replica.group.transfer_leadership(to, LEADER_TRANSFER_TIMEOUT).await,
-        }
-    };
+    let transfer = Transfer { shard: shard.id, to, defect: Defect::Stopping };
     tokio::select! {
         biased;
         () = cannot_succeed => {}
-        is_done = transferred => if !is_done {
+        is_done = execute(replica, heartbeats, transfer) => if !is_done {
             tracing::warn!(shard = %replica.shard, "leadership transfer timed out; an election will follow");
         },
     }
 }
 
-/// Transfers leadership to suitable nodes whenever this node is unfit to lead. Runs forever.
-pub async fn transfer_while_unfit(
-    clock: Clock,
-    disk_space: Arc<DiskSpace>,
-    shards: Shards,
-    heartbeats: NodeHeartbeats,
-) {
-    let mut unfit_since = None;
+/// Transfers leadership to better voters whenever this node is unfit to lead. Runs forever.
+pub async fn transfer_while_unfit(view: ClusterView, shards: Shards, heartbeats: NodeHeartbeats) {
+    let mut tracker = FitnessTracker::default();
+    let mut ticks = interval_at(Instant::now() + CHECK_INTERVAL, CHECK_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        sleep(CHECK_INTERVAL).await;
-        let unfit = match disk_space.check() {
-            _ if clock.ahead_ms() > AHEAD_MAX_MS && !planted(Bug::LeadsAheadOfTime) => {
-                UnfitReason::ClockAhead
+        ticks.tick().await;
+        let checked_at = Instant::now();
+        for transfer in check(&mut tracker, &view, &shards, &heartbeats) {
+            // The next check decides the remaining transfers again, because the defect may have ended.
+            if checked_at.elapsed() >= CHECK_INTERVAL {
+                break;
             }
-            _ if disk_space.has_lost_files() => UnfitReason::FilesLost,
-            Err(_) => UnfitReason::DiskFull,
-            Ok(()) => {
-                unfit_since = None;
-                continue;
+            let Transfer { shard, to, defect } = transfer;
+            let Some(replica) = shards.get(shard).filter(|it| it.group.leadership().here) else { continue };
+            tracker.record_attempt(transfer);
+            if defect.is_intermittent() {
+                heartbeats.record_move(shard);
             }
-        };
-        if unfit_since.get_or_insert_with(Instant::now).elapsed() < UNFIT_GRACE_PERIOD {
-            continue;
-        }
-        for replica in shards.all().iter().filter(|replica| replica.group.leadership().here) {
-            let status = replica.group.status();
-            let is_caught_up =
-                |voter| status.matched.get(&voter).copied().unwrap_or(0) + LAG_MAX >= status.last_index;
-            let can_lead = |node| match unfit {
-                UnfitReason::DiskFull | UnfitReason::FilesLost => heartbeats.has_spare_space(node),
-                UnfitReason::ClockAhead => heartbeats.is_alive(node),
-            };
-            let is_eligible = |member: &Voter| is_caught_up(member.replica.0) && can_lead(member.node);
-            let Some(to) = next_leader(&status, replica.id, is_eligible) else { continue };
-            let given = replica.group.transfer_leadership(to, LEADER_TRANSFER_TIMEOUT).await;
-            let why = match unfit {
-                UnfitReason::DiskFull => "the disk is full",
-                UnfitReason::FilesLost => "files of this node are gone",
-                UnfitReason::ClockAhead => "this node's timestamps are ahead of the other nodes' clocks",
-            };
-            tracing::info!(shard = %replica.shard, %to, given, "{why}; transferring leadership to another node");
+            let given = execute(&replica, &heartbeats, transfer).await;
+            tracing::info!(%shard, to = %to.node, given, "{}; transferring leadership to another node", why(defect));
             sleep(TRANSFER_PAUSE).await;
         }
     }
 }
 
-/// A voter that could take over leadership.
-struct Voter {
-    replica: ReplicaId,
-    node: NodeId,
+/// Applies the rule to the current state, publishes its verdict, and returns the transfers that are due.
+fn check(
+    tracker: &mut FitnessTracker,
+    view: &ClusterView,
+    shards: &Shards,
+    heartbeats: &NodeHeartbeats,
+) -> Vec<Transfer> {
+    let cluster = view.current();
+    let members: Vec<NodeId> = cluster.map.members().map(|member| member.id).collect();
+    let observation = Observation {
+        now: heartbeats.active_time(),
+        own: heartbeats.own_health(),
+        peers: heartbeats.peer_health(members.iter().copied()),
+        members,
+        recently_moved: heartbeats.recently_moved(),
+        moves_degraded: cluster.map.cluster_version() >= DEGRADED_LEADERS_SINCE
+            && cluster.map.setting(&MOVE_DEGRADED_LEADERS) == 1,
+    };
+    let mut led: Vec<LedShard> = Vec::new();
+    if !observation.defects().is_empty() {
+        let lagging: BTreeSet<u64> = heartbeats.lagging_replicas().into_iter().collect();
+        led.extend(shards.all().iter().filter_map(|replica| led_shard(replica, &lagging)));
+    }
+    let due = tracker.observe(&observation, &led);
+    let faster = observation.much_faster_peer().filter(|_| tracker.has(Defect::SlowDisk));
+    let slow_disk = faster.zip(observation.own.sync_time).map(|((peer, peer_time), own_time)| SlowDisk {
+        sync_us: own_time.as_micros() as u64,
+        peer: peer.0,
+        peer_sync_us: peer_time.as_micros() as u64,
+    });
+    heartbeats.set_verdict(tracker.is_on_probation(), slow_disk);
+    due
 }
 
-fn voters(status: &GroupStatus) -> impl Iterator<Item = Voter> {
-    let voters = status.membership.members.iter().filter(|member| status.membership.votes(member.replica));
-    voters.map(|member| Voter { replica: ReplicaId(member.replica), node: NodeId(member.node) })
+/// Describes the shard of `replica`, if that replica leads. `lagging` has the IDs of the voters without progress.
+fn led_shard(replica: &Replica, lagging: &BTreeSet<u64>) -> Option<LedShard> {
+    let status = replica.group.leadership().here.then(|| replica.group.status())?;
+    let voter = |member: &Member| {
+        let id = ReplicaId(member.replica);
+        let lag = status.last_index.saturating_sub(status.matched.get(&id.0).copied().unwrap_or(0));
+        let can_lead = replica.group.is_voter(id) && !lagging.contains(&id.0);
+        Voter { replica: id, node: NodeId(member.node), lag: can_lead.then_some(lag) }
+    };
+    let members = status.membership.members.iter().filter(|member| status.membership.votes(member.replica));
+    Some(LedShard { id: replica.shard, voters: members.map(voter).collect() })
 }
 
-/// The eligible other voter with the longest replicated log.
-fn next_leader(
-    status: &GroupStatus,
-    own: ReplicaId,
-    is_eligible: impl Fn(&Voter) -> bool,
-) -> Option<ReplicaId> {
-    voters(status)
-        .filter(|voter| voter.replica != own && is_eligible(voter))
-        .max_by_key(|voter| status.matched.get(&voter.replica.0).copied().unwrap_or(0))
-        .map(|voter| voter.replica)
+/// Returns true if this replica is no longer the leader.
+async fn execute(replica: &Replica, heartbeats: &NodeHeartbeats, transfer: Transfer) -> bool {
+    let Transfer { to, defect, .. } = transfer;
+    let moves_table = replica.memory.is_active() && (defect == Defect::Stopping || defect.is_intermittent());
+    let is_done = match moves_table {
+        true => replica.memory.hand_over(to.replica, LEADER_TRANSFER_TIMEOUT, !defect.is_degradation()).await,
+        false => replica.group.transfer_leadership(to.replica, LEADER_TRANSFER_TIMEOUT).await,
+    };
+    if is_done {
+        heartbeats.count_handover(defect);
+    }
+    is_done
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::raft::group::Leadership;
-    use nodenomad_model::state::ReplicaState;
-    use nodenomad_model::wire::{Member, Membership, VoterSet};
-
-    #[test]
-    fn next_leader_is_the_most_up_to_date_eligible_voter() {
-        let member = |replica| Member { replica, node: replica * 10 };
-        let status = GroupStatus {
-            state: ReplicaState::Leader,
-            leadership: Leadership::default(),
-            applied: Default::default(),
-            last_index: 1000,
-            membership: Membership {
-                log_id: None,
-                configs: vec![VoterSet { replicas: vec![1, 2, 3] }],
-                members: [1, 2, 3, 4].map(member).to_vec(),
-            },
-            failure: None,
-            matched: [(1, 1000), (2, 990), (3, 995), (4, 1000)].into(),
-        };
-        let chosen = |is_eligible: &dyn Fn(&Voter) -> bool| {
-            next_leader(&status, ReplicaId(1), is_eligible).map(|to| to.0)
-        };
-        assert_eq!(chosen(&|_| true), Some(3), "the voter with the longer log is chosen");
-        assert_eq!(chosen(&|voter| voter.node != NodeId(30)), Some(2));
-        assert_eq!(chosen(&|voter| voter.node == NodeId(40)), None, "a learner is not chosen");
-        assert_eq!(chosen(&|voter| voter.node == NodeId(10)), None, "the current leader is not chosen");
+fn why(defect: Defect) -> &'static str {
+    match defect {
+        Defect::Stopping => "this node is stopping",
+        Defect::ClockAhead => "this node's timestamps are ahead of the other nodes' clocks",
+        Defect::AddressUnreachable => "no peer reaches this node at its advertised address",
+        Defect::FilesLost => "files of this node are gone",
+        Defect::DiskFull => "the disk is full",
+        Defect::WorseLinks => "another voter reaches more nodes",
+        Defect::SlowDisk => "the disk is much slower than another voter's",
     }
 }

@@ -8,6 +8,7 @@
 //!
 //! Node heartbeats are also the evidence of partial failures. The submodules `links`, `address` and `lag` derive which
 //! links are down, which addresses are unreachable and which voters make no progress. `evidence` has their interface.
+//! `fitness` carries what the nodes need to choose a better leader.
 //!
 //! ## Falling asleep
 //!
@@ -52,7 +53,7 @@
 //! - A node stops sending and answering node heartbeats: it is considered silent, as above. No group falls
 //!   asleep, so the cluster behaves as it does without hibernation.
 //! - Two nodes cannot reach each other, but a third reaches both: the third rejects the first pre-vote and
-//!   wakes the leader, whose heartbeats renew its lease. The leader stays.
+//!   wakes the leader, whose heartbeats renew its lease. The leader stays until it hands over ([`crate::handover`]).
 //!
 //! ## Invariants and what guards each
 //!
@@ -77,6 +78,7 @@
 mod links;
 mod address;
 mod lag;
+mod fitness;
 mod evidence;
 mod extra_round;
 
@@ -110,6 +112,7 @@ use super::shards::Shards;
 use super::stall;
 use super::wal::Wal;
 use address::AddressTester;
+use fitness::HandoverState;
 use lag::VoterLag;
 use links::{Links, Loss};
 
@@ -164,6 +167,7 @@ struct Shared {
     own_address: OwnAddress,
     address_tester: AddressTester,
     lag: Mutex<VoterLag>,
+    handover: Mutex<HandoverState>,
     isolation: Mutex<Isolation>,
 }
 
@@ -242,6 +246,7 @@ impl NodeHeartbeats {
             own_address: OwnAddress::new(advertise),
             address_tester: AddressTester::new(peers, exec),
             lag: Mutex::default(),
+            handover: Mutex::default(),
             isolation: Mutex::default(),
         }))
     }

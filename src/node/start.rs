@@ -486,9 +486,7 @@ fn watch_health(opened: &OpenedNode, requests: &NodeRequestHandler) {
     exec.spawn(stall::watch(wal.clone(), shards.clone()));
     exec.spawn(quorum::watch(shards.clone()));
     exec.spawn(file_space::watch(clock.clone(), disk_space.clone(), shards.clone()));
-    let unfit =
-        handover::transfer_while_unfit(clock.clone(), disk_space.clone(), shards.clone(), heartbeats.clone());
-    exec.spawn(unfit);
+    exec.spawn(handover::transfer_while_unfit(requests.view.clone(), shards.clone(), heartbeats.clone()));
     let addresses = requests.addresses.clone();
     exec.spawn(heartbeats.clone().run(peers.clone(), *exec, settings.clone(), move || addresses.members()));
 }

@@ -23,6 +23,7 @@ pub enum Topic {
     Quorum,
     Down(NodeId),
     Disk(NodeId),
+    SlowDisk(NodeId),
     Clock(NodeId),
     Certificate(NodeId),
     RoundTrip(NodeId),

@@ -278,6 +278,7 @@ fn power_cuts_and_partitions_during_hibernation_lose_no_write() {
 fn link_failure_during_hibernation_causes_no_election() {
     for_seeds("link_failure_during_hibernation_causes_no_election", 1..=3, |world| async move {
         let client = world.start_cluster(3).await;
+        world.pin_leaders(&client).await;
         wait_until_all_hibernate(&world).await;
         let leader = world.leader_of(USER_SHARDS[0]).expect("the shard has a leader");
         let terms = world.terms(&USER_SHARDS);

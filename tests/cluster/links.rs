@@ -21,12 +21,12 @@ use nodenomad_simulation::machine::Machine;
 use nodenomad_simulation::{World, for_seeds};
 
 const LIMIT: Duration = Duration::from_secs(90);
-const TYPO: &str = "typo:7300";
+pub(crate) const TYPO: &str = "typo:7300";
 
 /// Starts a cluster whose first node leads the meta shard.
 async fn healthy_cluster(world: &World, nodes: usize) -> Client {
     let client = world.start_cluster(nodes).await;
-    world.configure(&client, "balance_leaders", "0").await;
+    world.pin_leaders(&client).await;
     world.transfer_leader(ShardId::META, 0).await;
     wait_for(&client, "the new cluster is healthy", |health| health.healthy).await;
     client
@@ -65,7 +65,7 @@ async fn assert_explains(client: &Client, subject: Subject, expected: &str) {
     assert!(text.contains(expected), "{text}");
 }
 
-fn drop_packets(world: &World, from: usize, to: usize) {
+pub(crate) fn drop_packets(world: &World, from: usize, to: usize) {
     world.net.partition_one_way(&world.machine(from).address, &world.machine(to).address, true);
 }
 
@@ -177,7 +177,7 @@ fn paused_or_restarted_node_raises_no_link_problem() {
 }
 
 /// Starts a node that advertises `advertise`, with the readiness rules of a production node.
-async fn start_at(machine: &Machine, advertise: &str) -> Readiness {
+pub(crate) async fn start_at(machine: &Machine, advertise: &str) -> Readiness {
     let member = Member::load(&machine.disk()).unwrap().unwrap();
     let deps = NodeDeps { advertise: advertise.to_owned(), ..machine.node_deps(member) };
     assert!(machine.launch(Node::start(deps)).await.unwrap());

@@ -35,6 +35,7 @@ mod job_commands;
 mod jobs;
 mod key_counts;
 mod large_collections;
+mod leadership;
 mod links;
 mod logs;
 mod many_shards;

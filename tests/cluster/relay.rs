@@ -43,6 +43,7 @@ fn relay_between(world: &World, from: usize, to: usize) -> Option<NodeId> {
 
 async fn start_three(world: &World) -> Client {
     let client = world.start_cluster(3).await;
+    world.pin_leaders(&client).await;
     world.transfer_all_leaders(&client, LEADER).await;
     client
 }
@@ -120,7 +121,7 @@ impl Increments {
 /// Cuts the link between the leader of `a` and each other node, in each direction and in both.
 async fn cut_each_link(world: &Rc<World>, nodes: usize) {
     let client = world.start_cluster(nodes).await;
-    world.configure(&client, "balance_leaders", "0").await;
+    world.pin_leaders(&client).await;
     let gateways = RedisGateways::new(world);
     for offset in 1..nodes {
         for (cuts_requests, cuts_responses) in [(true, false), (false, true), (true, true)] {
@@ -303,7 +304,8 @@ fn only_members_can_relay_and_only_for_one_hop() {
 #[test]
 fn a_dead_relay_is_replaced_and_a_dead_target_has_none() {
     for_seeds("a_dead_relay_is_replaced_and_a_dead_target_has_none", [1], |world| async move {
-        world.start_cluster(5).await;
+        let client = world.start_cluster(5).await;
+        world.pin_leaders(&client).await;
         let gateway = gateway_client(&world).await;
         cut_link(&world).await;
         let relay = relay_between(&world, GATEWAY, LEADER).unwrap();
@@ -321,7 +323,7 @@ fn a_dead_relay_is_replaced_and_a_dead_target_has_none() {
 fn nothing_is_relayed_below_version_4() {
     for_seeds("nothing_is_relayed_below_version_4", [1], |world| async move {
         world.supports.set(VersionRange { highest: ClusterVersion(3), ..SUPPORTED });
-        start_three(&world).await;
+        world.start_cluster(3).await;
         world.partition(GATEWAY, LEADER, true);
         sleep(LIMIT).await;
         assert_eq!(relay_between(&world, GATEWAY, LEADER), None);

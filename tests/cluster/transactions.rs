@@ -342,7 +342,7 @@ fn a_resolve_by_an_old_map_does_not_count_for_the_other_half_of_a_split() {
         [1],
         |world| async move {
             let client = world.start_cluster(4).await;
-            world.configure(&client, "balance_leaders", "0").await;
+            world.pin_leaders(&client).await;
             let has = |n: &usize, shard| world.replica(*n, shard).is_some();
             let meta = world.wait_for_leader(ShardId::META).await;
             let shards = [(ShardId(1), "c"), (ShardId(2), "m"), (ShardId(3), "x")];

@@ -217,6 +217,12 @@ CASES = [
     ),
     Case("DiskFilling", 30, disk("25000-100x30"), disk("29000-100x30")),
     Case("DiskFilling", 30, disk("25000-100x30", "wal_disk"), disk("29000-100x30", "wal_disk")),
+    Case(
+        "DiskSlow",
+        3,
+        series("nodenomad_cluster_problems", "1x9", kind="disk_slow"),
+        series("nodenomad_cluster_problems", "1 0x8", kind="disk_slow") | leaderless("1x9"),
+    ),
     Case("SlowFsync", 12, latency(FSYNC, 0.11, 2), latency(FSYNC, 0.11, 0.5)),
     Case("SlowFsync", 12, latency(FSYNC, 0.11, 100), latency(FSYNC, 0.052, 100)),
     Case(

@@ -481,6 +481,12 @@ impl World {
         }
     }
 
+    /// Disables leader balancing, and keeps leaders behind broken links and on slow disks. Needs cluster version 4.
+    pub async fn pin_leaders(&self, client: &Client) {
+        self.configure(client, "balance_leaders", "0").await;
+        self.configure(client, "move_degraded_leaders", "0").await;
+    }
+
     /// Makes machine `n` the leader of a shard.
     pub async fn transfer_leader(&self, shard: ShardId, n: usize) {
         self.until("the target node is leader", Duration::from_secs(60), || async {

@@ -120,6 +120,7 @@ impl Outlook {
                 ..of_node(id, "down", &|node| rebuild_forecast(model, node, rebuild_ms?))
             },
             Topic::Disk(id) => of_node(id, "disk", &|node| self.disk_forecast(node, model.now_ms)),
+            Topic::SlowDisk(id) => of_node(id, "slow-disk", &|_| None),
             Topic::Outbox(id) => of_node(id, "outbox", &|_| None),
             Topic::Check(id, name) => of_node(id, name, &|_| None),
             Topic::SecondCluster => plain("second-cluster".to_owned()),

@@ -35,7 +35,17 @@ pub static SCRUB_INTERVAL_MS: Setting = Setting {
     field: None,
 };
 
-static ADDED: [&Setting; 3] = [&DATA_UNDO_WINDOW_MS, &STRICT_READS, &SCRUB_INTERVAL_MS];
+/// Whether leadership leaves a node that serves, but has worse links or a much slower disk than another voter.
+pub static MOVE_DEGRADED_LEADERS: Setting = Setting {
+    name: "move_degraded_leaders",
+    default: 1,
+    unit: Unit::Count,
+    allowed: Allowed::OneOf(&[0, 1]),
+    doc: "1: move leaders away from nodes with broken links or a slow disk; 0: disabled",
+    field: None,
+};
+
+static ADDED: [&Setting; 4] = [&DATA_UNDO_WINDOW_MS, &STRICT_READS, &SCRUB_INTERVAL_MS, &MOVE_DEGRADED_LEADERS];
 
 /// Returns the settings of both tables, ordered by name.
 pub fn all() -> Vec<&'static Setting> {

@@ -1,6 +1,9 @@
 //! Raft metrics, summed over the node's groups: entries, appends, elections, read rounds and snapshot
 //! transfers.
 
+use std::sync::atomic::Ordering;
+
+use nodenomad_model::fitness::Defect;
 use nodenomad_model::time::Timestamp;
 
 use super::metric::MetricKind::{Counter, Gauge, Histogram};
@@ -51,6 +54,18 @@ pub(super) const METRICS: &[Metric] = &[
         "Leader changes observed by replicas on this node",
         "if no node has stopped, check for CPU starvation, a slow disk or packet loss",
         |scrape, out| out.value(scrape.shards.raft_metrics().leader_changes.get()),
+    ),
+    labeled(
+        Counter,
+        ("nodenomad_leader_handovers_total", "reason"),
+        "Leaderships that this node has given up because another voter was fitter, by reason",
+        "any reason but `stopping`: `nomad doctor` names the cause while it lasts",
+        |scrape, out| {
+            let heartbeats = &scrape.requests.heartbeats;
+            Defect::LABELS
+                .into_iter()
+                .try_for_each(|(defect, name)| out.with_label(name, heartbeats.handovers(defect)))
+        },
     ),
     labeled(
         Gauge,

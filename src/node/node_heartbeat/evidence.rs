@@ -63,7 +63,9 @@ impl NodeHeartbeats {
         let incarnation = self.0.peer_states.lock().get(node).map_or(0, |peer| peer.incarnation);
         let address = Some(self.0.address_tester.request(*node, incarnation, Address(address)));
         let down_links = self.0.links.lock().down().to_vec();
-        trailer::encode(reply, &HeartbeatReplyTrailer { down_links, address })
+        let fitness = Some(self.own_fitness());
+        let recent_moves = self.own_moves();
+        trailer::encode(reply, &HeartbeatReplyTrailer { down_links, address, fitness, recent_moves })
     }
 
     /// Draws the conclusions from a round of heartbeats.

@@ -11,14 +11,14 @@
 //! - A broken link is reported, and is up again after a response: guarded by
 //!   `tests::link_goes_down_with_its_cause_and_recovers`, `cluster::links::every_cut_link_of_five_nodes_is_named`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use nodenomad_model::id::NodeId;
+use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_net::error_chain::one_line;
-use nodenomad_net::trailer::{HeartbeatReplyTrailer, LinkEvidence};
+use nodenomad_net::trailer::{Fitness, HeartbeatReplyTrailer, LinkEvidence};
 use nodenomad_net::transport::ConnectError;
 
 use super::{HEARTBEAT_INTERVAL, RESPONSE_TIMEOUT, SILENT_AFTER};
@@ -27,6 +27,8 @@ use super::{HEARTBEAT_INTERVAL, RESPONSE_TIMEOUT, SILENT_AFTER};
 const LOSS_WINDOW: u32 = 100;
 /// A response lists at most this many down links.
 const DOWN_LINKS_MAX: usize = 128;
+/// A response lists at most this many recent moves. The pause between two transfers allows no more in a minute.
+pub(super) const RECENT_MOVES_MAX: usize = 600;
 /// The cause of a failure is cut to this many characters.
 const CAUSE_MAX_CHARS: usize = 200;
 
@@ -148,6 +150,7 @@ impl Links {
         let now = self.now();
         let Some(link) = self.links.get_mut(&node) else { return };
         trailer.down_links.truncate(DOWN_LINKS_MAX);
+        trailer.recent_moves.truncate(RECENT_MOVES_MAX);
         link.record(false);
         link.responded_at = now;
         link.last_response = Some((Instant::now(), trailer));
@@ -177,6 +180,21 @@ impl Links {
         let (received_at, trailer) = self.links.get(&node)?.last_response.as_ref()?;
         let down = trailer.down_links.iter().copied().map(NodeId).collect();
         trailer.address.is_some().then_some(PeerLinks { down, age: received_at.elapsed() })
+    }
+
+    pub fn fitness_of(&self, node: NodeId) -> Option<Fitness> {
+        self.links.get(&node)?.last_response.as_ref()?.1.fitness
+    }
+
+    /// The shards that must still stay with their leaders, according to the last response of each peer.
+    pub fn moved_by_peers(&self) -> BTreeSet<ShardId> {
+        let mut shards = BTreeSet::new();
+        for (received_at, trailer) in self.links.values().filter_map(|link| link.last_response.as_ref()) {
+            let age_ms = received_at.elapsed().as_millis();
+            let recent = trailer.recent_moves.iter().filter(|moved| u128::from(moved.remaining_ms) > age_ms);
+            shards.extend(recent.map(|moved| ShardId(moved.shard)));
+        }
+        shards
     }
 
     /// The last response on each link that is not down. It is `None` for a new link.
@@ -256,7 +274,9 @@ mod tests {
         round(&mut links, None).await;
         assert_eq!(links.reported_by(PEER), None, "release 0.3.0 sends no trailer");
         let address = Some(AddressTest::default());
-        links.record_response(PEER, HeartbeatReplyTrailer { down_links: vec![3], address });
+        let trailer =
+            HeartbeatReplyTrailer { down_links: vec![3], address, ..HeartbeatReplyTrailer::default() };
+        links.record_response(PEER, trailer);
         advance(SILENT_AFTER).await;
         assert_eq!(links.reported_by(PEER), Some(PeerLinks { down: vec![NodeId(3)], age: SILENT_AFTER }));
     }

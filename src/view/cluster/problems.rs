@@ -8,6 +8,8 @@ pub mod checks;
 
 mod stalled_jobs;
 
+mod slow_disks;
+
 pub(crate) mod links;
 
 pub(crate) mod damage;
@@ -51,6 +53,7 @@ pub enum ProblemKind {
     LinkDown,
     AddressUnreachable,
     DiskFull,
+    DiskSlow,
     FilesMissing,
     UnlockKeyMissing,
     SecondCluster,
@@ -78,6 +81,7 @@ impl ProblemKind {
         (ProblemKind::LinkDown, "link_down"),
         (ProblemKind::AddressUnreachable, "address_unreachable"),
         (ProblemKind::DiskFull, "disk_full"),
+        (ProblemKind::DiskSlow, "disk_slow"),
         (ProblemKind::FilesMissing, "files_missing"),
         (ProblemKind::UnlockKeyMissing, "unlock_key_missing"),
         (ProblemKind::SecondCluster, "second_cluster"),
@@ -124,6 +128,7 @@ pub fn find(evidence: Evidence<'_>) -> Vec<Problem> {
         problems.extend(node_down(node));
         problems.extend(disk_full(node));
     }
+    problems.extend(slow_disks::find(evidence));
     problems.extend(checks::problems(evidence.observed.values().copied()));
     problems.extend(stalled_jobs::find(evidence));
     problems.extend(damage::unrepaired(evidence));

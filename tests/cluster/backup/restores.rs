@@ -178,6 +178,7 @@ fn a_restore_through_a_lagging_leader_gets_no_default_ttl() {
         put_all(&client, (0..5).map(|n| format!("a/{n}"))).await;
         client.set_class(b"b/", "persistent", &["ttl=1h"]).await.unwrap();
         let saved = save(&client).await;
+        world.pin_leaders(&client).await;
         world.transfer_all_leaders(&client, 2).await;
         world.transfer_leader(ShardId::META, 0).await;
         let no_changes = overlay(SORT_BUFFER_BYTES);

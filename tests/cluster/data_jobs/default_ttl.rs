@@ -49,6 +49,7 @@ fn no_default_ttl_appears_whenever_the_job_record_arrives() {
     for_seeds("no_default_ttl_appears_whenever_the_job_record_arrives", [1], |world| async move {
         let client = start(&world, 3).await;
         client.set_class(b"p", "persistent", &["ttl=1h"]).await.unwrap();
+        world.pin_leaders(&client).await;
         world.transfer_all_leaders(&client, DATA_LEADER).await;
         world.transfer_leader(ShardId::META, META_LEADER).await;
         let wire = WireClient::new(&world, "worker");

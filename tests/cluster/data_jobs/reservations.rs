@@ -74,6 +74,7 @@ fn a_schema_that_its_rows_refuse_leaves_no_reservation() {
 fn a_freeze_binds_a_lagging_node() {
     for_seeds("a_freeze_binds_a_lagging_node", [1, 2], |world| async move {
         let client = start(&world, 3).await;
+        world.pin_leaders(&client).await;
         world.transfer_all_leaders(&client, 1).await;
         world.transfer_leader(ShardId::META, 0).await;
         world.partition(2, 0, true);

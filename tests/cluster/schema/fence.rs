@@ -31,7 +31,7 @@ fn assert_needs_rule(test: &'static str, bug: Bug, sequence: impl AsyncFn(Rc<Wor
                 .into_iter()
                 .fold(Armed::generate(world.rng.fork()).without_points(), Armed::with_bug));
             let client = world.start_cluster_split_at(3, vec![b"m".to_vec()]).await;
-            world.configure(&client, "balance_leaders", "0").await;
+            world.pin_leaders(&client).await;
             for (shard, leader) in
                 [(ShardId::META, META_LEADER), (ShardId(1), DATA_LEADER), (ShardId(2), DATA_LEADER)]
             {

@@ -89,7 +89,7 @@ pub fn rows() -> Vec<Row> {
             "how far a node's timestamps may be ahead of the other members' time",
             ms(clock::AHEAD_MAX_MS),
             "the node gives up all leaderships",
-            "node::meta::reports::stopping_full_or_clock_skewed_node_is_unfit_to_lead",
+            "node::meta::reports::fitness::stopping_full_or_clock_skewed_node_is_unfit_to_lead",
         ),
     ]
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use prost::Message;
 
 use crate::meta::metadata::{MetaError, MetadataBatch};
+use nodenomad_model::fitness::LAG_MAX;
 use nodenomad_model::id::{MigrationId, NodeId, ReplicaId, ShardId};
 use nodenomad_model::job::membership_change::{self, Observation, Step};
 use nodenomad_model::job::migration;
@@ -86,7 +87,7 @@ impl Controller {
             Some(reply) => Some(self.observation(round, job, reply)?),
             None => None,
         };
-        let step = membership_change::next(job, observation.as_ref());
+        let step = next_step(round, job, observation.as_ref());
         self.state.progress.observe(job, reply.as_ref(), &step);
         let sample = Sample::of_membership_change(job, observation.as_ref(), &step, |replica| {
             stalls::transfer(reply.as_ref(), replica)
@@ -237,6 +238,24 @@ impl Controller {
         let is_paused = migration.direction() == Direction::Paused && migration.cut_over_at_ms == 0;
         let bytes_per_s = if is_paused { Some(0) } else { paced };
         bytes_per_s.map(|bytes_per_s| Throttle { replica, bytes_per_s })
+    }
+}
+
+/// Returns the job's next step. A leadership transfer skips the unfit nodes, if another voter is caught up.
+fn next_step(round: &ControllerRound<'_>, job: &JobRecord, observation: Option<&Observation>) -> Step {
+    let step = membership_change::next(job, observation);
+    let Some(observation) = observation.filter(|_| matches!(step, Step::HandOver(_))) else { return step };
+    let mut among_fit = observation.clone();
+    for member in observation.membership.members.iter().filter(|it| it.replica != observation.leader.0) {
+        let node = NodeId(member.node);
+        let matched = observation.matched.get(&ReplicaId(member.replica)).copied().unwrap_or(0);
+        if round.liveness.unfit.contains(&node) || matched + LAG_MAX < observation.last_index {
+            among_fit.alive.remove(&node);
+        }
+    }
+    match membership_change::next(job, Some(&among_fit)) {
+        better @ Step::HandOver(_) => better,
+        _ => step,
     }
 }
 

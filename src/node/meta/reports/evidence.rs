@@ -16,6 +16,8 @@ impl NodeReports {
             running_ms: heartbeats.running_for().as_millis() as u64,
             lagging_replicas: heartbeats.lagging_replicas(),
             address: heartbeats.own_address().evidence(),
+            is_on_probation: heartbeats.is_on_probation(),
+            slow_disk: heartbeats.slow_disk(),
             findings: self.findings(),
             stalled_jobs: self.stalled_jobs(),
             damage: self.own_damage(),

@@ -33,15 +33,13 @@ impl NodeReports {
     }
 
     /// Counts a node whose address is unreachable as silent. It then receives no replica and no leadership, and after
-    /// `silent_after_ms`, jobs stop waiting for it and its replicas are rebuilt. A node whose address is still being tested
-    /// receives no leadership from the balancer.
+    /// `silent_after_ms`, jobs stop waiting for it and its replicas are rebuilt.
     pub(super) fn without_unreachable(&self, mut liveness: Liveness) -> Liveness {
         let own = self.own.sources.heartbeats.own_address().evidence();
         let received = self.received.lock();
         let others = received.evidence.iter().map(|(node, evidence)| (*node, &evidence.address));
         for (node, address) in others.chain([(self.node(), &own)]) {
             let Some(address) = address else { continue };
-            liveness.unfit.insert(node);
             if !address.failure.is_empty() {
                 let silent_ms = liveness.silent_ms(node).max(address.for_ms).max(TARGET_SILENT_MAX_MS + 1);
                 liveness.silence_ms.insert(node, silent_ms);

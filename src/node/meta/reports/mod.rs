@@ -13,6 +13,7 @@ pub mod traffic;
 pub mod history;
 mod findings;
 mod damage;
+mod fitness;
 mod evidence;
 mod stalled_jobs;
 mod links;
@@ -31,8 +32,8 @@ use prost::Message;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout_at};
 
-use crate::clock::{AHEAD_MAX_MS, Clock, TimeReport};
-use crate::disk_space::{self, DiskSpace};
+use crate::clock::{Clock, TimeReport};
+use crate::disk_space::DiskSpace;
 use crate::node_heartbeat::{NodeHeartbeats, RESPONSE_TIMEOUT};
 use crate::process::UsageSample;
 use crate::request_metrics::RequestMetrics;
@@ -362,12 +363,7 @@ impl NodeReports {
             (NodeId(status.node), responsive.map(|link| NodeId(link.node)).collect())
         };
         self.without_unreachable(Liveness {
-            unfit: statuses
-                .iter()
-                .filter(|status| is_unfit(status))
-                .map(|status| NodeId(status.node))
-                .chain(self.nodes_without_files())
-                .collect(),
+            unfit: self.unfit_nodes(statuses),
             hears: statuses.iter().map(reachable_peers).collect(),
             silence_ms: silence_ms.collect(),
             damaged: damaged.map(|replica| ReplicaId(replica.replica)).collect(),
@@ -497,13 +493,6 @@ fn report_interval(before_ms: Option<u64>, now_ms: u64) -> Duration {
     elapsed_ms.map_or(REPORT_INTERVAL, Duration::from_millis).max(REPORT_INTERVAL / 2)
 }
 
-/// Returns true if a node must not become the leader of any more shards.
-fn is_unfit(status: &NodeStatus) -> bool {
-    status.condition() == NodeCondition::Leaving
-        || !disk_space::has_spare_space(status.free_bytes, status.reserve_bytes)
-        || status.stamps_ahead_ms > AHEAD_MAX_MS
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -514,19 +503,5 @@ mod tests {
         assert_eq!(report_interval(Some(5000), 5002), REPORT_INTERVAL / 2);
         assert_eq!(report_interval(Some(5000), 40), REPORT_INTERVAL, "the node restarted");
         assert_eq!(report_interval(None, 5000), REPORT_INTERVAL);
-    }
-
-    #[test]
-    fn stopping_full_or_clock_skewed_node_is_unfit_to_lead() {
-        let status = |state: NodeCondition, free_bytes| NodeStatus {
-            state: state.to_string(),
-            free_bytes,
-            ..Default::default()
-        };
-        assert!(!is_unfit(&NodeStatus { reserve_bytes: 100, ..status(NodeCondition::Up, 200) }));
-        assert!(is_unfit(&NodeStatus { reserve_bytes: 100, ..status(NodeCondition::Up, 100) }));
-        let ahead = NodeStatus { stamps_ahead_ms: AHEAD_MAX_MS + 1, ..status(NodeCondition::Up, 200) };
-        assert!(is_unfit(&ahead));
-        assert!(is_unfit(&NodeStatus { reserve_bytes: 100, ..status(NodeCondition::Leaving, 200) }));
     }
 }

@@ -1,0 +1,26 @@
+//! Disks that are much slower than another node's. Each node judges its own disk, so uniform slowness is no problem.
+
+use nodenomad_model::id::NodeId;
+use nodenomad_net::trailer::NodeEvidence;
+
+use super::{Evidence, Problem, ProblemKind, Subject};
+use crate::message::{HealthMessage, Topic};
+use crate::severity::Severity;
+
+pub(super) fn find(evidence: Evidence<'_>) -> Vec<Problem> {
+    evidence.observed.values().copied().filter_map(problem).collect()
+}
+
+fn problem(observed: &NodeEvidence) -> Option<Problem> {
+    let disk = observed.slow_disk?;
+    let id = NodeId(observed.node);
+    let text = format!(
+        "{id}: slow disk, a log sync takes {} ms, but {} ms on {}",
+        disk.sync_us.div_ceil(1000),
+        disk.peer_sync_us.div_ceil(1000),
+        NodeId(disk.peer)
+    );
+    let hint = format!("stop other programs that write to the disk of {id}, or replace the disk");
+    let message = HealthMessage::new(Topic::SlowDisk(id), Severity::Warning, text, hint);
+    Some(Problem { kind: ProblemKind::DiskSlow, subject: Subject::Node(id, message) })
+}

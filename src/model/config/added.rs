@@ -45,7 +45,8 @@ pub static MOVE_DEGRADED_LEADERS: Setting = Setting {
     field: None,
 };
 
-static ADDED: [&Setting; 4] = [&DATA_UNDO_WINDOW_MS, &STRICT_READS, &SCRUB_INTERVAL_MS, &MOVE_DEGRADED_LEADERS];
+static ADDED: [&Setting; 4] =
+    [&DATA_UNDO_WINDOW_MS, &STRICT_READS, &SCRUB_INTERVAL_MS, &MOVE_DEGRADED_LEADERS];
 
 /// Returns the settings of both tables, ordered by name.
 pub fn all() -> Vec<&'static Setting> {

@@ -51,7 +51,8 @@ func WithTimeout(timeout time.Duration) Option {
 }
 
 // WithAttemptTimeout sets how long the client waits for one gateway before it tries another. A write gets one more
-// second for each MiB. The default is 5 s, and the maximum 60 s.
+// second for each MiB. The default is 5 s, and the maximum 60 s. A call leaves a gateway sooner if the gateway does not
+// answer a liveness probe.
 func WithAttemptTimeout(timeout time.Duration) Option {
 	return func(s *settings) { s.attemptTimeout = timeout }
 }

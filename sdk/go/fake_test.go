@@ -14,6 +14,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/test/bufconn"
 
@@ -32,6 +33,8 @@ type fakeCluster struct {
 	rows    func(*pb.RangeRequest, grpc.ServerStreamingServer[pb.RangeResponse]) error
 	query   func(*pb.QueryRequest, grpc.ServerStreamingServer[pb.QueryResponse]) error
 	changes func(*pb.ChangesRequest, grpc.ServerStreamingServer[pb.ChangesResponse]) error
+	// ping can delay the response to a liveness probe.
+	ping func(ctx context.Context, address string)
 
 	mu        sync.Mutex
 	servers   map[string]fakeServer
@@ -68,6 +71,7 @@ func (f *fakeCluster) locked(action func()) {
 func (f *fakeCluster) start(address string) {
 	server := fakeServer{grpc.NewServer(grpc.WaitForHandlers(true)), bufconn.Listen(1 << 16)}
 	pb.RegisterKvServer(server, fakeNode{cluster: f, address: address})
+	healthpb.RegisterHealthServer(server, fakeHealth{node: fakeNode{cluster: f, address: address}})
 	go server.Serve(server.listener)
 	f.locked(func() { f.servers[address] = server })
 	f.t.Cleanup(server.Stop)
@@ -200,6 +204,18 @@ func (n fakeNode) Query(request *pb.QueryRequest, out grpc.ServerStreamingServer
 
 func (n fakeNode) Changes(request *pb.ChangesRequest, out grpc.ServerStreamingServer[pb.ChangesResponse]) error {
 	return n.cluster.changes(request, out)
+}
+
+type fakeHealth struct {
+	healthpb.UnimplementedHealthServer
+	node fakeNode
+}
+
+func (h fakeHealth) Check(ctx context.Context, _ *healthpb.HealthCheckRequest) (*healthpb.HealthCheckResponse, error) {
+	if ping := h.node.cluster.ping; ping != nil {
+		ping(ctx, h.node.address)
+	}
+	return &healthpb.HealthCheckResponse{}, h.node.hangIfTold(ctx)
 }
 
 func nodeError(code codes.Code, detail *pb.Error) error {

@@ -107,7 +107,7 @@ func (g Graph) write(ctx context.Context, request *pb.GraphWriteRequest) (_ *pb.
 	ctx, cancel := c.withDeadline(ctx)
 	defer cancel()
 	request.Graph = g.prefix
-	a := attempts{client: c, method: "GraphWrite", isWrite: true}
+	a := attempts{client: c, method: "GraphWrite", isWrite: true, patient: true}
 	for {
 		if failure := a.begin(ctx); failure != nil {
 			return nil, failure

@@ -32,12 +32,19 @@ type gateway struct {
 	conn    *grpc.ClientConn
 	kv      pb.KvClient
 	breaker *breaker
+	liveness
+}
+
+func (g *gateway) recordResponse() {
+	g.responses.Add(1)
+	g.breaker.recordResponse()
 }
 
 // pool holds the configured gateways, which it never drops, and the discovered ones.
 type pool struct {
 	config   Config
 	settings *settings
+	done     chan struct{}
 
 	mu       sync.Mutex
 	gateways []*gateway
@@ -49,7 +56,7 @@ func newPool(config Config, settings *settings) (*pool, error) {
 	if len(config.Gateways) == 0 {
 		return nil, invalid("the configuration has no gateways")
 	}
-	p := &pool{config: config, settings: settings}
+	p := &pool{config: config, settings: settings, done: make(chan struct{})}
 	for _, address := range config.Gateways {
 		if err := p.add(address); err != nil {
 			p.close()
@@ -70,7 +77,7 @@ func (p *pool) add(address string) error {
 	if err != nil {
 		return invalid("cannot create a connection to %s: %v", address, err)
 	}
-	p.gateways = append(p.gateways, &gateway{address, conn, pb.NewKvClient(conn), &breaker{
+	p.gateways = append(p.gateways, &gateway{address: address, conn: conn, kv: pb.NewKvClient(conn), breaker: &breaker{
 		threshold: p.settings.breakerThreshold,
 		cooldown:  p.settings.breakerCooldown,
 		changed:   func(open bool) { p.settings.hooks.breaker(address, open) },
@@ -176,7 +183,7 @@ func penalty(h health, justFailed, connected bool) int {
 func (p *pool) record(g *gateway, failure *Error, timedOut bool) {
 	switch {
 	case failure == nil || failure.fromNode:
-		g.breaker.recordResponse()
+		g.recordResponse()
 	case g.conn.GetState() == connectivity.Shutdown:
 		// The client itself has closed the connection.
 	case timedOut:
@@ -212,6 +219,9 @@ func (p *pool) startProbe(g *gateway) {
 
 func (p *pool) close() {
 	p.mu.Lock()
+	if !p.closed {
+		close(p.done)
+	}
 	gateways := p.gateways
 	p.gateways, p.closed = nil, true
 	p.mu.Unlock()

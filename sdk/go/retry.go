@@ -36,6 +36,8 @@ type attempts struct {
 	client  *Client
 	method  string
 	isWrite bool
+	// patient makes each attempt wait for its timeout, even at a silent gateway.
+	patient bool
 
 	gateway  *gateway
 	began    time.Time
@@ -111,9 +113,15 @@ func send[Request, Response any](
 ) (Response, *Error) {
 	attemptCtx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
+	if !a.patient {
+		a.client.pool.track(a, cancel)
+	}
 	// gRPC sets the peer if and only if it has opened a stream. Without one, the request never left this process.
 	var to peer.Peer
 	response, err := call(a.gateway.kv, attemptCtx, request, grpc.Peer(&to))
+	if !a.patient && a.client.pool.untrack(a) && status.Code(err) == codes.Canceled {
+		a.patient, err = true, errSilent
+	}
 	return response, a.end(ctx, err, to.Addr != nil)
 }
 

@@ -88,7 +88,7 @@ func (s stream[Message]) receive(ctx context.Context, c *Client, g *gateway) (re
 		}
 		// The time that the application spends on a message is not the gateway's fault.
 		watchdog.Stop()
-		g.breaker.recordResponse()
+		g.recordResponse()
 		responded = true
 		if !s.handle(message) {
 			return responded, nil

@@ -30,6 +30,8 @@ class Node:
         self.script: deque[Any] = deque()
         self.requests: list[Any] = []
         self.listing: kv_pb2.GatewaysResponse | Failure = kv_pb2.GatewaysResponse(cluster_id="c", seen=100)
+        # Runs before a liveness probe is answered.
+        self.on_probe: Callable[[grpc.ServicerContext], None] = lambda _: None
         handlers: dict[str, Any] = {}
         for method in kv_pb2.DESCRIPTOR.services_by_name["Kv"].methods:
             parse = message_factory.GetMessageClass(method.input_type).FromString
@@ -37,8 +39,10 @@ class Node:
                 handlers[method.name] = grpc.unary_stream_rpc_method_handler(self._stream, parse, _serialize)
             else:
                 handlers[method.name] = grpc.unary_unary_rpc_method_handler(self._unary, parse, _serialize)
+        health: dict[str, Any] = {"Check": grpc.unary_unary_rpc_method_handler(self._check)}
+        services = {"nomad.v1.Kv": handlers, "grpc.health.v1.Health": health}
         self.server = grpc.server(
-            ThreadPoolExecutor(4), [grpc.method_handlers_generic_handler("nomad.v1.Kv", handlers)]
+            ThreadPoolExecutor(8), [grpc.method_handlers_generic_handler(*service) for service in services.items()]
         )
         self.address = f"127.0.0.1:{self.server.add_insecure_port('127.0.0.1:0')}"
         self.server.start()
@@ -52,6 +56,10 @@ class Node:
 
     def _unary(self, request: Any, context: grpc.ServicerContext) -> Any:
         return _deliver(self.listing if isinstance(request, kv_pb2.GatewaysRequest) else self._next(request), context)
+
+    def _check(self, request: bytes, context: grpc.ServicerContext) -> bytes:
+        self.on_probe(context)
+        return request
 
     def _stream(self, request: Any, context: grpc.ServicerContext) -> Iterator[Any]:
         for response in self._next(request):

@@ -14,6 +14,7 @@ import { type Failure, Interruption, NodeFailure, TransportFailure } from "./fai
 import { Error as ErrorReport } from "./generated/nomad/v1/error.js";
 import { KvService } from "./generated/nomad/v1/kv.js";
 import type { Method } from "./hooks.js";
+import type { Liveness, Ping } from "./liveness.js";
 
 export type Request<M extends Method> = Parameters<(typeof KvService)[M]["requestSerialize"]>[0];
 export type Response<M extends Method> = ReturnType<(typeof KvService)[M]["responseDeserialize"]>;
@@ -22,6 +23,8 @@ export interface Limits {
   /** The time until the response, or until the first message of a stream. */
   timeoutMs: number;
   signal?: AbortSignal | undefined;
+  /** Ends a unary request like a timeout if it finds the gateway silent. */
+  liveness?: Liveness | undefined;
 }
 
 /** Its methods throw a `Failure` or an `Interruption`. Any other exception means that nothing was sent. */
@@ -29,12 +32,15 @@ export interface Connection {
   unary<M extends Method>(method: M, request: Request<M>, limits: Limits): Promise<Response<M>>;
   /** `stepMs` limits the wait for each message after the first. */
   stream<M extends Method>(method: M, request: Request<M>, limits: Limits, stepMs: number): AsyncIterable<Response<M>>;
+  /** Sends a liveness probe. It never throws. */
+  ping: Ping;
   /** Makes the next request use a new TCP connection. Requests in progress continue. */
   reconnect(): void;
   /** Ends all requests in progress with `reason`, or with a transport failure if there is none. */
   close(reason?: ClosedError): void;
 }
 
+const HEALTH_CHECK = "/grpc.health.v1.Health/Check";
 const MESSAGE_MAX_BYTES = 80 * 1024 * 1024;
 /** A younger channel is not replaced, so that a slow handshake can finish. */
 const CHANNEL_MIN_AGE_MS = 5000;
@@ -57,6 +63,7 @@ export class GrpcConnection implements Connection {
     if (method !== "gateways") await this.#connect(limits);
     const client = this.#client(limits.signal);
     let untrack = (): void => undefined;
+    let unmonitor: (() => void) | undefined;
     try {
       return await new Promise((resolve, reject) => {
         const call = client.makeUnaryRequest(
@@ -72,9 +79,14 @@ export class GrpcConnection implements Connection {
           },
         );
         untrack = this.#track(call, limits.signal);
+        unmonitor = limits.liveness?.track(() => {
+          reject(new TransportFailure(`${this.#address} did not answer a liveness probe`, true, true));
+          call.cancel();
+        });
       });
     } finally {
       untrack();
+      unmonitor?.();
     }
   }
 
@@ -112,6 +124,18 @@ export class GrpcConnection implements Connection {
       untrack();
       call.cancel();
     }
+  }
+
+  async ping(signal: AbortSignal): Promise<boolean> {
+    if (this.#closed) return false;
+    const client = this.#client(undefined);
+    return new Promise((resolve) => {
+      const call = client.makeUnaryRequest(HEALTH_CHECK, identity, identity, Buffer.alloc(0), (error) => {
+        untrack();
+        resolve(error === null);
+      });
+      const untrack = this.#track(call, signal);
+    });
   }
 
   reconnect(): void {

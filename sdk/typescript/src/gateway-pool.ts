@@ -1,7 +1,7 @@
 // Discovery, failover and circuit breaking: the known gateways, and which one gets the next attempt.
 //
-// Attempts rotate over the gateways whose breaker is closed. Calls trigger probes and refreshes in the background, so an
-// idle client has no timers and does not keep the process alive.
+// Attempts rotate over the gateways whose breaker is closed and that are not silent. Calls trigger probes and refreshes
+// in the background, so an idle client has no timers and does not keep the process alive.
 
 import { Breaker } from "./breaker.js";
 import type { Connection } from "./connection.js";
@@ -11,6 +11,7 @@ import { ClosedError } from "./errors.js";
 import { NodeFailure, TransportFailure } from "./failure.js";
 import type { GatewaysResponse } from "./generated/nomad/v1/kv.js";
 import type { Hooks, Method } from "./hooks.js";
+import { Liveness } from "./liveness.js";
 import type { Settings } from "./options.js";
 
 /** The maximum age of the list of gateways, and of the timestamp in a new write ID. */
@@ -29,6 +30,7 @@ export interface Gateway {
   readonly address: string;
   readonly connection: Connection;
   readonly breaker: Breaker;
+  readonly liveness: Liveness;
   probing: boolean;
 }
 
@@ -83,14 +85,15 @@ export class GatewayPool {
     }
   }
 
-  /** Chooses a gateway that the call has not `tried` yet, if possible. If all breakers are open, it ignores them. */
+  /** Chooses a gateway that the call has not `tried` yet, if possible. If none is healthy, it considers all. */
   pick(tried: Set<Gateway>): Gateway {
     if (this.#closed) throw new ClosedError();
     const now = this.#env.clock.now();
     for (const gateway of this.#gateways) {
-      if (gateway.breaker.needsProbe(now)) void this.#probe(gateway);
+      const { breaker, liveness } = gateway;
+      if (breaker.open ? breaker.needsProbe(now) : liveness.silent) void this.#probe(gateway);
     }
-    const healthy = this.#gateways.filter((gateway) => !gateway.breaker.open);
+    const healthy = this.#gateways.filter(isHealthy);
     const usable = healthy.length > 0 ? healthy : this.#gateways;
     if (usable.every((gateway) => tried.has(gateway))) tried.clear();
     const candidates = usable.filter((gateway) => !tried.has(gateway));
@@ -112,7 +115,7 @@ export class GatewayPool {
     if (error instanceof NodeFailure) {
       code = error.report.code;
       this.observe(error.report.seen);
-      gateway.breaker.recordAnswer();
+      this.recordAnswer(gateway);
     } else if (error instanceof TransportFailure) {
       code = error.timedOut ? "timeout" : "transport";
       // A healthy gateway also times out when a shard has no quorum. `Gateways` needs no quorum, so it decides.
@@ -123,11 +126,16 @@ export class GatewayPool {
         if (error.timedOut) gateway.connection.reconnect();
       }
     } else if (!failed) {
-      gateway.breaker.recordAnswer();
+      this.recordAnswer(gateway);
     }
     const event = { method, gateway: gateway.address, durationMs: now - startedAt, ok: !failed };
     const message = error instanceof Error ? error.message : String(error);
     this.#env.hooks.onAttempt(failed ? { ...event, code, message } : event);
+  }
+
+  recordAnswer(gateway: Gateway): void {
+    gateway.breaker.recordAnswer();
+    gateway.liveness.recordResponse();
   }
 
   close(): void {
@@ -154,6 +162,21 @@ export class GatewayPool {
     const { settings, hooks } = this.#env;
     const onChange = (open: boolean): void => hooks.onBreaker({ gateway: address, open });
     const breaker = new Breaker(settings.breakerThreshold, settings.breakerCooldownMs, onChange);
-    return { address, connection: this.#env.connect(address), breaker, probing: false };
+    const connection = this.#env.connect(address);
+    const liveness = new Liveness(
+      (signal) => connection.ping(signal),
+      (signal) => this.#pingOther(address, signal),
+    );
+    return { address, connection, breaker, liveness, probing: false };
   }
+
+  async #pingOther(address: string, signal: AbortSignal): Promise<boolean> {
+    const others = this.#gateways.filter((gateway) => gateway.address !== address && isHealthy(gateway));
+    const other = others[Math.floor(this.#env.clock.random() * others.length)];
+    return other !== undefined && (await other.connection.ping(signal));
+  }
+}
+
+function isHealthy(gateway: Gateway): boolean {
+  return !gateway.breaker.open && !gateway.liveness.silent;
 }

@@ -10,7 +10,10 @@ export interface Timeouts {
    * resume. The default is 10 s, and `Infinity` retries forever.
    */
   timeoutMs?: number | undefined;
-  /** How long to wait for one gateway before trying another. The default is 5 s, and the maximum is 60 s. */
+  /**
+   * How long to wait for one gateway before trying another. The default is 5 s, and the maximum is 60 s. A call leaves
+   * a gateway sooner if the gateway does not answer a liveness probe.
+   */
   attemptTimeoutMs?: number | undefined;
 }
 

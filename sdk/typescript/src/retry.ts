@@ -39,6 +39,8 @@ interface Call<M extends Method> {
   readonly startedAt: number;
   readonly tried: Set<Gateway>;
   attempts: number;
+  /** Whether each attempt waits for its timeout, even at a silent gateway. */
+  patient: boolean;
   failed?: { error: unknown };
 }
 
@@ -170,7 +172,7 @@ export class Retrier {
             deadline.stepMs + plan.quietMs,
           )) {
             progressed = true;
-            gateway.breaker.recordAnswer();
+            this.pool.recordAnswer(gateway);
             yield message;
           }
           if (progressed && !plan.endless) return;
@@ -195,11 +197,13 @@ export class Retrier {
     const gateway = this.#pick(call, deadline);
     const startedAt = this.#env.clock.now();
     try {
-      const limits = { timeoutMs: deadline.attemptMs, signal: deadline.signal };
+      const liveness = call.patient ? undefined : gateway.liveness;
+      const limits = { timeoutMs: deadline.attemptMs, signal: deadline.signal, liveness };
       const response = await gateway.connection.unary(call.method, request, limits);
       this.pool.record(gateway, call.method, startedAt);
       return response;
     } catch (error) {
+      call.patient ||= gateway.liveness.silent;
       this.pool.record(gateway, call.method, startedAt, { error });
       throw error;
     }
@@ -214,7 +218,7 @@ export class Retrier {
   }
 
   #begin<M extends Method>(method: M): Call<M> {
-    return { method, startedAt: this.#env.clock.now(), tried: new Set(), attempts: 0 };
+    return { method, startedAt: this.#env.clock.now(), tried: new Set(), attempts: 0, patient: method === "graphWrite" };
   }
 
   #end({ method, startedAt, attempts, failed }: Call<Method>): void {

@@ -98,6 +98,7 @@ export class ScriptedCluster implements Clock {
           yield message as Response<M>;
         }
       },
+      ping: () => Promise.resolve(!this.broken.has(gateway)),
       reconnect: () => undefined,
       close: () => undefined,
     };

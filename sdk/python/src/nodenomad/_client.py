@@ -46,6 +46,7 @@ class Client:
         context: The cluster's addresses and the user's token.
         timeout: The time limit of a call, including its retries.
         attempt_timeout: The time after which a call is retried at another gateway. The default is half its timeout.
+            A call leaves a gateway sooner if the gateway does not answer a liveness probe.
         discovery: Whether to use all of the cluster's nodes, and not only the context's gateways.
         breaker_threshold: The number of consecutive transport failures that opens a gateway's circuit breaker.
         breaker_cooldown: The time between probes of a gateway whose breaker is open, while another gateway works.

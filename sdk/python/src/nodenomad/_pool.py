@@ -17,6 +17,7 @@ from ._breaker import Breaker
 from ._context import Context
 from ._errors import AttemptError, ClosedError, Error, UnavailableError
 from ._hooks import Attempt, Hooks, notify
+from ._liveness import Liveness
 from ._proto import kv_pb2, kv_pb2_grpc
 
 MAX_MESSAGE_BYTES = 80 << 20
@@ -24,40 +25,53 @@ _REFRESH_INTERVAL = 15.0
 _REJECTED_PROBE_INTERVAL = 0.5
 
 
+def _open_channel(address: str, context: Context) -> grpc.Channel:
+    options = [
+        ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
+        ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
+        # An error object can contain a 4 KiB key several times.
+        ("grpc.max_metadata_size", 128 << 10),
+        ("grpc.enable_retries", 0),
+        ("grpc.initial_reconnect_backoff_ms", 100),
+        ("grpc.max_reconnect_backoff_ms", 1000),
+        ("grpc.keepalive_time_ms", 20_000),
+        ("grpc.keepalive_timeout_ms", 10_000),
+        ("grpc.http2.max_pings_without_data", 0),
+        ("grpc.use_local_subchannel_pool", 1),
+        # A proxy from the environment could read a plaintext token.
+        ("grpc.enable_http_proxy", int(context.encrypted)),
+    ]
+    # With an explicit scheme, gRPC cannot mistake a host name such as `unix` for one.
+    target = f"dns:///{address}"
+    if context.encrypted:
+        roots = context.gateway_ca.encode() if context.gateway_ca else None
+        return grpc.secure_channel(target, grpc.ssl_channel_credentials(roots), options)
+    return grpc.insecure_channel(target, options)
+
+
 class Gateway:
     """The connection to one address. The pool's lock guards the mutable fields."""
 
-    def __init__(self, address: str, context: Context, breaker: Breaker) -> None:
-        options = [
-            ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
-            ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
-            # An error object can contain a 4 KiB key several times.
-            ("grpc.max_metadata_size", 128 << 10),
-            ("grpc.enable_retries", 0),
-            ("grpc.initial_reconnect_backoff_ms", 100),
-            ("grpc.max_reconnect_backoff_ms", 1000),
-            ("grpc.keepalive_time_ms", 20_000),
-            ("grpc.keepalive_timeout_ms", 10_000),
-            ("grpc.http2.max_pings_without_data", 0),
-            ("grpc.use_local_subchannel_pool", 1),
-            # A proxy from the environment could read a plaintext token.
-            ("grpc.enable_http_proxy", int(context.encrypted)),
-        ]
-        # With an explicit scheme, gRPC cannot mistake a host name such as `unix` for one.
-        target = f"dns:///{address}"
-        if context.encrypted:
-            roots = context.gateway_ca.encode() if context.gateway_ca else None
-            self.channel = grpc.secure_channel(target, grpc.ssl_channel_credentials(roots), options)
-        else:
-            self.channel = grpc.insecure_channel(target, options)
+    def __init__(self, address: str, context: Context, breaker: Breaker, pool: "Pool") -> None:
+        self._context = context
+        self.channel = _open_channel(address, context)
         self.stub = kv_pb2_grpc.KvStub(self.channel)
         self.address = address
         self.breaker = breaker
+        self.liveness = Liveness(self, lambda: pool.other_than(self), lambda: pool.withdraw(self))
         self.ready = False
         self.probing = False
         self.closed = False
         self.probed_at = float("-inf")
         self.probe_error: AttemptError | None = None
+
+    def reconnect(self) -> None:
+        """Ends all requests in progress, by replacing the channel."""
+        old, self.channel = self.channel, _open_channel(self.address, self._context)
+        self.stub = kv_pb2_grpc.KvStub(self.channel)
+        old.close()
+        if self.closed:
+            self.channel.close()
 
     def close(self) -> None:
         self.closed = True
@@ -87,7 +101,7 @@ class Pool:
         self._hooks = hooks
         self._process = os.getpid()
         self._changed = threading.Condition()
-        self._gateways = {address: Gateway(address, context, new_breaker()) for address in context.gateways}
+        self._gateways = {address: Gateway(address, context, new_breaker(), self) for address in context.gateways}
         self._turn = random.randrange(1 << 16)
         self._cluster_id: str | None = None
 
@@ -119,13 +133,25 @@ class Pool:
         """Reports the end of a call's attempt."""
         self._report_attempt(gateway, method, began, error)
         if error is None or error.report is not None:
+            gateway.liveness.record_response()
             return
-        with self._changed:
-            # Calls that fail together on one broken connection count once.
-            was_ready, gateway.ready = gateway.ready, False
+        # Calls that fail together on one broken connection count once.
+        was_ready = self.withdraw(gateway)
         # A timeout can be caused by a shard without a quorum. The next probe shows whether the gateway is at fault.
         if was_ready and error.status != grpc.StatusCode.DEADLINE_EXCEEDED:
             self._update_breaker(gateway, responded=False)
+
+    def withdraw(self, gateway: Gateway) -> bool:
+        """Gives the gateway no calls until it has answered a probe. Returns whether it was ready."""
+        with self._changed:
+            was_ready, gateway.ready = gateway.ready, False
+        return was_ready
+
+    def other_than(self, gateway: Gateway) -> Gateway | None:
+        """Returns another gateway whose last probe, if any, has not failed."""
+        with self._changed:
+            others = [g for g in self._gateways.values() if g is not gateway and not g.probe_error]
+        return random.choice(others) if others else None
 
     def close(self) -> None:
         if os.getpid() != self._process:
@@ -173,16 +199,18 @@ class Pool:
     def _probe(self, gateway: Gateway) -> None:
         began = time.monotonic()
         error = None
+        stub = gateway.stub
         try:
             request = kv_pb2.GatewaysRequest()
-            self._adopt(gateway, gateway.stub.Gateways(request, timeout=self._probe_timeout, metadata=self.metadata))
+            self._adopt(gateway, stub.Gateways(request, timeout=self._probe_timeout, metadata=self.metadata))
         except grpc.RpcError as cause:
             error = AttemptError.from_grpc(gateway.address, cause)
         except AttemptError as cause:
             error = cause
         except ValueError:
-            if not gateway.closed:
+            if not gateway.closed and gateway.stub is stub:
                 raise
+            error = AttemptError(gateway.address, grpc.StatusCode.CANCELLED, "the connection is closed")
         if gateway.closed:
             return
         self._report_attempt(gateway, "Gateways", began, error)
@@ -207,7 +235,7 @@ class Pool:
             listed = {g.address for g in response.gateways if self._context.allows(g.address)}
             listed.update(self._context.gateways)
             for address in listed - self._gateways.keys():
-                self._gateways[address] = Gateway(address, self._context, self._new_breaker())
+                self._gateways[address] = Gateway(address, self._context, self._new_breaker(), self)
             # A lagging node may not list a new one, so an unlisted gateway stays for as long as it works.
             failed = [a for a, g in self._gateways.items() if a not in listed and g.probe_error]
             removed = [self._gateways.pop(address) for address in failed]

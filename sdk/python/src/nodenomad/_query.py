@@ -29,7 +29,7 @@ def run_query(
             raise UnavailableError("the query was interrupted after some of its rows; run it again")
         return gateway.stub.Query(request, metadata=retrier.pool.metadata)
 
-    stream = Stream(retrier, "Query", start)
+    stream = Stream(retrier, "Query", start, resumable=False)
     try:
         while (batch := stream.receive(timeout)) is not None:
             columns = list(batch.columns) or columns

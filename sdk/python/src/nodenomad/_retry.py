@@ -49,6 +49,8 @@ class _Attempts:
 
     def __init__(self, pool: Pool, method: str, deadline: Deadline) -> None:
         self.count = 0
+        # Whether each attempt waits for its timeout, even at a silent gateway.
+        self.patient = False
         self._pool = pool
         self._method = method
         self._deadline = deadline
@@ -61,19 +63,26 @@ class _Attempts:
     def make(self, gateway: Gateway, send: Send[T]) -> T:
         self.count += 1
         began = time.monotonic()
+        stub = gateway.stub
         try:
+            gateway.liveness.track(self, patient=self.patient)
             response = send(gateway, max(0.001, min(self._deadline.per_attempt, self._deadline.remaining)))
         except grpc.RpcError as cause:
             error = AttemptError.from_grpc(gateway.address, cause)
         except AttemptError as cause:
             error = cause
         except ValueError:
-            if not gateway.closed:
+            if not gateway.closed and gateway.stub is stub:
                 raise
             error = AttemptError(gateway.address, grpc.StatusCode.CANCELLED, "the connection is closed")
         else:
             self._pool.record(gateway, self._method, began, None)
             return response
+        finally:
+            gateway.liveness.untrack(self)
+        if gateway.stub is not stub and error.status == grpc.StatusCode.CANCELLED and error.report is None:
+            self.patient = True
+            error = AttemptError(gateway.address, grpc.StatusCode.DEADLINE_EXCEEDED, "no response to a liveness probe")
         self._pool.record(gateway, self._method, began, error)
         raise error
 
@@ -152,6 +161,7 @@ class Retrier:
     def write_without_id(self, method: str, send: Send[T], deadline: Deadline) -> T:
         """Repeats a write only after a node has reported that nothing changed."""
         with self._call(method, deadline) as attempts:
+            attempts.patient = True
             while True:
                 try:
                     return attempts.make(attempts.select_gateway(), send)

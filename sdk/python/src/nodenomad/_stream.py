@@ -59,6 +59,7 @@ class _Connection(Generic[T]):
 
     def close(self) -> None:
         self._rpc.cancel()
+        self.gateway.liveness.untrack(self)
         self._demand.put(False)
 
 
@@ -67,6 +68,7 @@ class Stream(Generic[T]):
 
     `start` must begin the RPC after the last response that `receive` has returned. `heartbeat` is the longest time for
     which a healthy stream is silent. If the stream is `endless`, its regular end counts as a broken connection.
+    A stream that is not `resumable` keeps the connection of a silent gateway open.
     """
 
     def __init__(
@@ -77,6 +79,7 @@ class Stream(Generic[T]):
         *,
         heartbeat: float = 0,
         endless: bool = False,
+        resumable: bool = True,
     ) -> None:
         self.closed = False
         self._retrier = retrier
@@ -84,6 +87,7 @@ class Stream(Generic[T]):
         self._start = start
         self._heartbeat = heartbeat
         self._endless = endless
+        self._resumable = resumable
         self._connection: _Connection[T] | None = None
 
     def receive(self, timeout: float | None) -> T | None:
@@ -106,6 +110,8 @@ class Stream(Generic[T]):
 
     def _connect(self, gateway: Gateway, timeout: float) -> T | None:
         connection = self._connection = _Connection(gateway, self._start(gateway))
+        if not self._resumable:
+            gateway.liveness.track(connection, patient=True)
         return self._next(connection, timeout)
 
     def _next(self, connection: _Connection[T], timeout: float) -> T | None:

@@ -1,5 +1,6 @@
 # shellcheck shell=bash
-# The setup that `.ci/packages`, `.ci/kubernetes` and `.ci/monitoring` share. Source it from the repository root.
+# The setup that `.ci/packages`, `.ci/kubernetes`, `.ci/monitoring` and `.ci/repairs` share. Source it from the
+# repository root.
 
 # shellcheck source=/dev/null
 source .ci/steps.sh

@@ -218,7 +218,8 @@ export class Retrier {
   }
 
   #begin<M extends Method>(method: M): Call<M> {
-    return { method, startedAt: this.#env.clock.now(), tried: new Set(), attempts: 0, patient: method === "graphWrite" };
+    const patient = method === "graphWrite";
+    return { method, startedAt: this.#env.clock.now(), tried: new Set(), attempts: 0, patient };
   }
 
   #end({ method, startedAt, attempts, failed }: Call<Method>): void {

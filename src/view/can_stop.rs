@@ -12,7 +12,7 @@ use nodenomad_model::can_stop::{
     BlockingShard, Intent, NodeReport, ReplicaReport, ShardReport, Snapshot, Voter,
 };
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
-use nodenomad_model::state::NodeCondition;
+use nodenomad_model::state::{NodeCondition, ReplicaState};
 use nodenomad_model::wire::{Member, Membership, VoterSet};
 use nodenomad_net::trailer::{StopEvidence, StopEvidenceRequest, request_trailer};
 use nodenomad_net::wire::{NodeStatus, ReplicaStatus};
@@ -104,7 +104,9 @@ fn node_report(status: &NodeStatus, evidence: Option<&StopEvidence>) -> NodeRepo
         Intent::Running
     };
     let replicas = status.replicas.iter().map(|replica| {
-        let report = ReplicaReport { state: replica.condition(), applied_index: replica.applied_index };
+        let is_marked = evidence.marked_replicas.contains(&replica.replica);
+        let state = if is_marked { ReplicaState::Damaged } else { replica.condition() };
+        let report = ReplicaReport { state, applied_index: replica.applied_index };
         (ReplicaId(replica.replica), report)
     });
     NodeReport {
@@ -176,6 +178,10 @@ mod tests {
         let mixed = reports(&probe, BTreeMap::new());
         assert_eq!(mixed.released, [1, 2].map(NodeId));
         assert!(check(&mixed.snapshot, &[NodeId(2)]).is_empty(), "new heartbeats outweigh round trips");
+
+        probe.stop_evidence.get_mut(&NodeId(3)).unwrap().marked_replicas.push(3);
+        let marked = reports(&probe, BTreeMap::new());
+        assert_eq!(causes(&check(&marked.snapshot, &[NodeId(2)])), ["s1: n3 has no working replica"]);
     }
 
     #[test]

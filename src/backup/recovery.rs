@@ -43,7 +43,6 @@ use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::TxnId;
 use nodenomad_net::error_chain;
-use nodenomad_net::exec::Exec;
 use nodenomad_node::salvage::{OfflineNode, SalvageError, SalvagedReplica};
 use nodenomad_node::serve::catalog::recovered_value;
 use nodenomad_node::serve::function_rows::{catalog_key, source_ranges};
@@ -136,11 +135,11 @@ impl RecoveryPlan {
     ///
     /// # Errors
     /// `Failed` if a disk fails after its replicas have been read once.
-    pub fn from_nodes(nodes: &[OfflineNode], exec: Exec) -> Result<RecoveryPlan, StoreError> {
+    pub fn from_nodes(nodes: &[OfflineNode]) -> Result<RecoveryPlan, StoreError> {
         let mut all = Vec::new();
         let mut unusable = Vec::new();
         for node in nodes {
-            for (shard, replica, found) in node.salvage_all(exec) {
+            for (shard, replica, found) in node.salvage_all() {
                 match found {
                     Ok(survivor) => all.push(survivor),
                     Err(error) => unusable.push((node.member.node, shard, replica, error)),
@@ -158,7 +157,7 @@ impl RecoveryPlan {
             let parent = candidates.iter().find_map(|Candidate { found, replica, .. }| {
                 let (_, entry) = replica.splits.iter().rev().find(|(at, _)| *at <= range.start)?;
                 let node = nodes.iter().find(|node| node.member.node == replica.node)?;
-                let before = node.salvage_before(replica, *entry, exec).ok()?;
+                let before = node.salvage_before(replica, *entry).ok()?;
                 let is_superseded = replica.store.state().birth.is_none();
                 covers(&before, range).then(|| (found.clone(), before, is_superseded))
             });

@@ -20,7 +20,6 @@ use crate::output::progress::{Progress, Unit};
 use nodenomad_backup::recovery::{RangeCondition, RecoveredRange, RecoveryPlan};
 use nodenomad_model::key::Key;
 use nodenomad_model::wording::counted;
-use nodenomad_net::exec::Exec;
 use nodenomad_net::transport::quic::now_ms;
 use nodenomad_node::incarnation::is_log_outdated;
 use nodenomad_node::salvage::{OfflineNode, SalvageError};
@@ -155,7 +154,7 @@ _ => data_dir::not_a_node(dir).caused_by(&error),
             return Err(Failure::usage("these nodes belong to different clusters")
                 .because(format!("{one} and {other}")));
         }
-        RecoveryPlan::from_nodes(&nodes, Exec::Threads).map_err(|error| {
+        RecoveryPlan::from_nodes(&nodes).map_err(|error| {
             Failure::new(Exit::No, "cannot read the replicas")
                 .caused_by(&error)
                 .hint("copy the data directories to another disk, and pass the copies to --data")

@@ -23,7 +23,6 @@ use nodenomad_model::row::PendingVersion;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::{TxnId, TxnOutcome};
 use nodenomad_model::wire::{self, entry::Kind};
-use nodenomad_net::exec::Exec;
 
 use super::disk::Disk;
 use super::disk::real::is_in_use;
@@ -134,10 +133,7 @@ impl OfflineNode {
     }
 
     /// Reconstructs each of the node's replicas.
-    pub fn salvage_all(
-        &self,
-        _exec: Exec,
-    ) -> Vec<(ShardId, ReplicaId, Result<SalvagedReplica, SalvageError>)> {
+    pub fn salvage_all(&self) -> Vec<(ShardId, ReplicaId, Result<SalvagedReplica, SalvageError>)> {
         let complete = self.replicas.iter().filter(|(shard, id)| {
             !is_incomplete_child(&*self.disk, &directory(*shard, *id)).is_ok_and(|is_half_made| is_half_made)
         });
@@ -149,7 +145,6 @@ impl OfflineNode {
         &self,
         salvaged: &SalvagedReplica,
         entry: u64,
-        _exec: Exec,
     ) -> Result<SalvagedReplica, SalvageError> {
         self.salvage(salvaged.shard, salvaged.replica, Some(entry))
     }

@@ -1,8 +1,6 @@
 //! Raft metrics, summed over the node's groups: entries, appends, elections, read rounds and snapshot
 //! transfers.
 
-use std::sync::atomic::Ordering;
-
 use nodenomad_model::fitness::Defect;
 use nodenomad_model::time::Timestamp;
 

@@ -45,6 +45,7 @@ use nodenomad_net::peers::Peers;
 use nodenomad_net::trailer::{AwaitLeader, AwaitLeaderReply};
 use nodenomad_net::transport::{Class, Transport};
 use nodenomad_net::wire::NodeHeartbeatReply;
+use nodenomad_replication::damage::is_damage;
 
 use super::handshake::NodeHandshake;
 use super::meta::view::ClusterView;
@@ -107,7 +108,8 @@ impl Failover {
         leader_alive: bool,
     ) -> Result<VoteResponse<Types>, String> {
         if pre_vote && request.leadership_transfer {
-            let response = group.handle_early_ballot(&request, self.probe_leader(group), !self.is_stopping());
+            let response =
+                group.handle_early_ballot(&request, self.probe_leader(group), self.wants_to_lead(group));
             if !response.vote_granted {
                 self.campaign(group);
             }
@@ -251,9 +253,9 @@ impl Failover {
 
     /// Starts a campaign if the replica suspects its leader.
     fn campaign(&self, group: &Group) {
-        if !self.is_stopping() && self.suspects_leader(group) {
+        if self.suspects_leader(group) && self.wants_to_lead(group) {
             let failover = self.clone();
-            group.campaign(move |group| !failover.is_stopping() && failover.probe_leader(group));
+            group.campaign(move |group| failover.wants_to_lead(group) && failover.probe_leader(group));
         }
     }
 
@@ -293,7 +295,9 @@ impl Failover {
         self.deps.shards.versions().cluster() >= FAILOVER_SINCE
     }
 
-    fn is_stopping(&self) -> bool {
-        *self.deps.stop.borrow()
+    /// A marked replica would serve reads from its damaged data. If only it can win, an ordinary election follows.
+    fn wants_to_lead(&self, group: &Group) -> bool {
+        let is_stopping = *self.deps.stop.borrow();
+        !is_stopping && !is_damage(self.deps.shards.damage().integrity(group.replica()))
     }
 }

@@ -25,6 +25,8 @@
 //!   `cluster::leadership::leadership_moves_to_the_node_that_reaches_both`.
 //! - A shard moves at most once a minute for intermittent defects, whichever node leads it: guarded by
 //!   `cluster::leadership::meta_shard_follows_the_members_at_most_once_a_minute`.
+//! - No transfer goes to a marked replica, from which the meta leader would move the leadership back: guarded by
+//!   `cluster::scrub::a_marked_replica_gets_no_leadership_for_its_better_links`.
 //! - A transfer for a degradation loses no row of the memory tier: guarded by
 //!   `cluster::leadership::memory_table_moves_with_the_leadership`.
 //!
@@ -63,16 +65,14 @@ const LIVENESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub async fn transfer_all(shards: &Shards, heartbeats: &NodeHeartbeats) {
     heartbeats.set_stopping();
     let replicas = shards.all();
-    let lagging: BTreeSet<u64> = heartbeats.lagging_replicas().into_iter().collect();
+    let unfit = heartbeats.unfit_voters();
     iter(replicas.iter())
-        .for_each_concurrent(PARALLEL_TRANSFERS, |replica| {
-            transfer_before_stop(replica, heartbeats, &lagging)
-        })
+        .for_each_concurrent(PARALLEL_TRANSFERS, |replica| transfer_before_stop(replica, heartbeats, &unfit))
         .await;
 }
 
-async fn transfer_before_stop(replica: &Replica, heartbeats: &NodeHeartbeats, lagging: &BTreeSet<u64>) {
-    let Some(shard) = led_shard(replica, lagging) else { return };
+async fn transfer_before_stop(replica: &Replica, heartbeats: &NodeHeartbeats, unfit: &BTreeSet<u64>) {
+    let Some(shard) = led_shard(replica, unfit) else { return };
     let peers = heartbeats.peer_health(shard.voters.iter().map(|voter| voter.node));
     let observation = Observation { peers, ..Observation::default() };
     let Some(to) = observation.successor(&shard, Defect::Stopping) else { return };
@@ -141,8 +141,8 @@ fn check(
     };
     let mut led: Vec<LedShard> = Vec::new();
     if !observation.defects().is_empty() {
-        let lagging: BTreeSet<u64> = heartbeats.lagging_replicas().into_iter().collect();
-        led.extend(shards.all().iter().filter_map(|replica| led_shard(replica, &lagging)));
+        let unfit = heartbeats.unfit_voters();
+        led.extend(shards.all().iter().filter_map(|replica| led_shard(replica, &unfit)));
     }
     let due = tracker.observe(&observation, &led);
     let faster = observation.much_faster_peer().filter(|_| tracker.has(Defect::SlowDisk));
@@ -155,13 +155,13 @@ fn check(
     due
 }
 
-/// Describes the shard of `replica`, if that replica leads. `lagging` has the IDs of the voters without progress.
-fn led_shard(replica: &Replica, lagging: &BTreeSet<u64>) -> Option<LedShard> {
+/// Describes the shard of `replica`, if that replica leads. `unfit` has the IDs of the voters that must not lead.
+fn led_shard(replica: &Replica, unfit: &BTreeSet<u64>) -> Option<LedShard> {
     let status = replica.group.leadership().here.then(|| replica.group.status())?;
     let voter = |member: &Member| {
         let id = ReplicaId(member.replica);
         let lag = status.last_index.saturating_sub(status.matched.get(&id.0).copied().unwrap_or(0));
-        let can_lead = replica.group.is_voter(id) && !lagging.contains(&id.0);
+        let can_lead = replica.group.is_voter(id) && !unfit.contains(&id.0);
         Voter { replica: id, node: NodeId(member.node), lag: can_lead.then_some(lag) }
     };
     let members = status.membership.members.iter().filter(|member| status.membership.votes(member.replica));

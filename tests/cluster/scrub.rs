@@ -169,6 +169,30 @@ fn a_voter_whose_read_fails_stays_until_the_others_form_a_quorum() {
 }
 
 #[test]
+fn a_marked_replica_gets_no_leadership_for_its_better_links() {
+    for_seeds("a_marked_replica_gets_no_leadership_for_its_better_links", [1], |world| async move {
+        let (client, rows) = start(&world).await;
+        world.pin_leaders(&client).await;
+        // The leader now needs the second replica for its quorum, so that replica is not set aside.
+        world.partition(0, 2, true);
+        sleep(Duration::from_secs(5)).await;
+        flip_bit(&world, 1, &rows);
+        assert!(world.replica(1, SHARD).unwrap().store.digest().await.is_err());
+        let is_marked = || async { !world.machine(1).node().shards.damage().marked_replicas().is_empty() };
+        world.until("the replica is marked", LIMIT, is_marked).await;
+
+        world.configure(&client, "move_degraded_leaders", "1").await;
+        let has_moved = || async { world.leader_of(ShardId(2)) == Some(1) };
+        world.until("a sound replica on the second node leads", LIMIT, has_moved).await;
+        sleep(Duration::from_secs(10)).await;
+        assert_eq!(world.leader_of(SHARD), Some(0), "{}", world.describe());
+        assert!(world.replica(1, SHARD).is_some(), "the marked replica still votes\n{}", world.describe());
+        let moved = world.machine(0).node().requests.heartbeats.recently_moved();
+        assert!(moved.contains(&ShardId(2)) && !moved.contains(&SHARD), "{moved:?}");
+    });
+}
+
+#[test]
 fn a_diverged_replica_is_replaced() {
     // A follower diverges with the first seed, and the leader with the second.
     for_seeds("a_diverged_replica_is_replaced", 1..=2, |world| async move {

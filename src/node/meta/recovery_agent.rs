@@ -195,10 +195,7 @@ impl RecoveryAgent {
             voters: replica.group.status().membership.configs,
             has_leader: matches!(confirmed, Ok(Some(_))),
             is_splitting: self.has_unfinished_child(replica),
-            is_marked: matches!(
-                self.shards.damage().integrity(replica.id),
-                Integrity::Corrupt | Integrity::Diverged
-            ),
+            is_marked: self.shards.damage().marked_replicas().contains(&replica.id.0),
             surplus: self.surplus(replica.shard, replica.store.state(recovery::stored_range)),
             ..applied
         }

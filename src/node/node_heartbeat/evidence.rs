@@ -65,7 +65,11 @@ impl NodeHeartbeats {
         let down_links = self.0.links.lock().down().to_vec();
         let fitness = Some(self.own_fitness());
         let recent_moves = self.own_moves();
-        trailer::encode(reply, &HeartbeatReplyTrailer { down_links, address, fitness, recent_moves })
+        let marked_replicas = self.0.shards.damage().marked_replicas();
+        trailer::encode(
+            reply,
+            &HeartbeatReplyTrailer { down_links, address, fitness, recent_moves, marked_replicas },
+        )
     }
 
     /// Draws the conclusions from a round of heartbeats.

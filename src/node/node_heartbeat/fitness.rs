@@ -75,6 +75,13 @@ impl NodeHeartbeats {
         }
     }
 
+    /// The IDs of the voters that must not take over a leadership, because they make no progress or are marked.
+    pub fn unfit_voters(&self) -> BTreeSet<u64> {
+        let mut replicas = self.0.links.lock().marked_by_peers();
+        replicas.extend(self.lagging_replicas());
+        replicas
+    }
+
     pub(super) fn own_fitness(&self) -> Fitness {
         let health = self.own_health();
         Fitness {

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::shards::REPLICAS_MAX;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_net::error_chain::one_line;
 use nodenomad_net::trailer::{Fitness, HeartbeatReplyTrailer, LinkEvidence};
@@ -151,6 +152,7 @@ impl Links {
         let Some(link) = self.links.get_mut(&node) else { return };
         trailer.down_links.truncate(DOWN_LINKS_MAX);
         trailer.recent_moves.truncate(RECENT_MOVES_MAX);
+        trailer.marked_replicas.truncate(REPLICAS_MAX);
         link.record(false);
         link.responded_at = now;
         link.last_response = Some((Instant::now(), trailer));
@@ -195,6 +197,12 @@ impl Links {
             shards.extend(recent.map(|moved| ShardId(moved.shard)));
         }
         shards
+    }
+
+    /// The IDs of the corrupt and diverged replicas, according to the last response of each peer.
+    pub fn marked_by_peers(&self) -> BTreeSet<u64> {
+        let responses = self.links.values().filter_map(|link| link.last_response.as_ref());
+        responses.flat_map(|(_, trailer)| trailer.marked_replicas.iter().copied()).collect()
     }
 
     /// The last response on each link that is not down. It is `None` for a new link.

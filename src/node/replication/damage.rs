@@ -33,6 +33,11 @@ pub struct Finding<'a> {
     pub is_set_aside: bool,
 }
 
+/// Whether a replica's own data is known to be wrong. A disputed replica may be right, and serves as usual.
+pub fn is_damage(integrity: Integrity) -> bool {
+    matches!(integrity, Integrity::Corrupt | Integrity::Diverged)
+}
+
 /// The records of one node. A change is durable after [`DamageLog::save`].
 pub struct DamageLog {
     disk: Arc<dyn Disk>,
@@ -115,6 +120,12 @@ impl DamageLog {
         self.records.lock().marks.clone()
     }
 
+    /// The IDs of the corrupt and diverged replicas, including those that are set aside.
+    pub fn marked_replicas(&self) -> Vec<u64> {
+        let records = self.records.lock();
+        records.marks.iter().filter(|mark| is_damage(mark.integrity())).map(|mark| mark.replica).collect()
+    }
+
     /// The findings of the last day.
     pub fn recent_events(&self) -> Vec<DamageEvent> {
         let since_ms = self.clock.wall_ms().saturating_sub(RECENT_MS);
@@ -153,6 +164,8 @@ mod tests {
         assert!((0..100).all(|replica| log.add(corrupt(replica))));
         assert!(!log.add(corrupt(7)) && log.add(Finding { is_set_aside: true, ..corrupt(7) }));
         log.save();
+        assert!(log.add(Finding { integrity: Integrity::Disputed, ..corrupt(100) }));
+        assert_eq!(log.marked_replicas(), (0..100).collect::<Vec<u64>>(), "a dispute is no damage");
 
         let log = start();
         let events = log.recent_events();

@@ -39,7 +39,7 @@ use nodenomad_model::id::{ReplicaId, ShardId};
 use nodenomad_net::error_chain;
 use nodenomad_net::trailer::Integrity;
 
-use super::damage::{DamageLog, Finding};
+use super::damage::{DamageLog, Finding, is_damage};
 use super::raft::group::WakeSignal;
 use super::raft::heartbeat::HeartbeatInterval;
 use super::raft::metrics::RaftMetricSet;
@@ -364,8 +364,7 @@ impl Shards {
 
     /// Copies a replica's mark to the flag that its reads check.
     fn copy_mark(&self, replica: &Replica) {
-        let is_marked = matches!(self.damage.integrity(replica.id), Integrity::Corrupt | Integrity::Diverged);
-        replica.is_marked.store(is_marked, Ordering::Release);
+        replica.is_marked.store(is_damage(self.damage.integrity(replica.id)), Ordering::Release);
     }
 
     /// The marks of the damaged replicas, and the recent findings.

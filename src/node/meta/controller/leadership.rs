@@ -39,7 +39,8 @@ impl Controller {
     /// Transfers the leadership of a shard to a node. Idempotent.
     pub(super) async fn lead_set(&self, request: wire::LeadSet) -> Result<AdminReply, AdminError> {
         let (shard, node) = (ShardId(request.shard), NodeId(request.node));
-        let (cluster, liveness) = self.cluster_and_liveness()?;
+        let (cluster, mut liveness) = self.cluster_and_liveness()?;
+        liveness.damaged.extend(self.reports.marked_replicas());
         let target = leadership::transfer_target(&cluster.map, &liveness, shard, node)?;
         let leader = self.leader_of(&cluster.map, shard).await?;
         let mut leader =

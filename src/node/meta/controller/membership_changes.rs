@@ -87,7 +87,7 @@ impl Controller {
             Some(reply) => Some(self.observation(round, job, reply)?),
             None => None,
         };
-        let step = next_step(round, job, observation.as_ref());
+        let step = next_step(round, job, observation.as_ref(), &self.reports.marked_replicas());
         self.state.progress.observe(job, reply.as_ref(), &step);
         let sample = Sample::of_membership_change(job, observation.as_ref(), &step, |replica| {
             stalls::transfer(reply.as_ref(), replica)
@@ -241,15 +241,22 @@ impl Controller {
     }
 }
 
-/// Returns the job's next step. A leadership transfer skips the unfit nodes, if another voter is caught up.
-fn next_step(round: &ControllerRound<'_>, job: &JobRecord, observation: Option<&Observation>) -> Step {
+/// Returns the job's next step. A leadership transfer skips the unfit nodes and the `marked` replicas, if another voter is
+/// caught up.
+fn next_step(
+    round: &ControllerRound<'_>,
+    job: &JobRecord,
+    observation: Option<&Observation>,
+    marked: &BTreeSet<ReplicaId>,
+) -> Step {
     let step = membership_change::next(job, observation);
     let Some(observation) = observation.filter(|_| matches!(step, Step::HandOver(_))) else { return step };
     let mut among_fit = observation.clone();
     for member in observation.membership.members.iter().filter(|it| it.replica != observation.leader.0) {
         let node = NodeId(member.node);
         let matched = observation.matched.get(&ReplicaId(member.replica)).copied().unwrap_or(0);
-        if round.liveness.unfit.contains(&node) || matched + LAG_MAX < observation.last_index {
+        let is_unfit = round.liveness.unfit.contains(&node) || marked.contains(&ReplicaId(member.replica));
+        if is_unfit || matched + LAG_MAX < observation.last_index {
             among_fit.alive.remove(&node);
         }
     }

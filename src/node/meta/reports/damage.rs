@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use nodenomad_model::id::{ReplicaId, ShardId};
 use nodenomad_model::map::ShardMap;
 use nodenomad_net::trailer::{DamageMark, DamageRecords};
+use nodenomad_replication::damage::is_damage;
 
 use super::NodeReports;
 
@@ -19,15 +20,25 @@ impl NodeReports {
     /// Returns the shards with a marked replica that is not set aside, according to the last reports. The last
     /// report of a lost node still has its marks, so only the replicas in `map` count.
     pub fn marked_shards(&self, map: &ShardMap) -> BTreeSet<ShardId> {
+        let serving_shard = |mark: DamageMark| {
+            let shard = map.shard(ShardId(mark.shard))?;
+            (!mark.is_set_aside && shard.replica(ReplicaId(mark.replica)).is_some()).then_some(shard.id)
+        };
+        self.marks().into_iter().filter_map(serving_shard).collect()
+    }
+
+    /// Returns the corrupt and diverged replicas, according to the last reports.
+    pub fn marked_replicas(&self) -> BTreeSet<ReplicaId> {
+        let marks = self.marks().into_iter().filter(|mark| is_damage(mark.integrity()));
+        marks.map(|mark| ReplicaId(mark.replica)).collect()
+    }
+
+    fn marks(&self) -> Vec<DamageMark> {
         let mut marks = self.own.sources.shards.damage().marks();
         let received = self.received.lock();
         for damage in received.evidence.values().filter_map(|evidence| evidence.damage.as_ref()) {
             marks.extend(&damage.marks);
         }
-        let serving_shard = |mark: DamageMark| {
-            let shard = map.shard(ShardId(mark.shard))?;
-            (!mark.is_set_aside && shard.replica(ReplicaId(mark.replica)).is_some()).then_some(shard.id)
-        };
-        marks.into_iter().filter_map(serving_shard).collect()
+        marks
     }
 }

@@ -28,7 +28,7 @@ impl NodeRequestHandler {
             has_lost_files: self.disk_space.has_lost_files(),
             targets: cluster.map.jobs().filter_map(|job| target_voters(&cluster.map, job)).collect(),
             map_version: cluster.map.version().0,
-            marked_replicas: self.shards.damage().marks().iter().map(|mark| mark.replica).collect(),
+            marked_replicas: self.shards.damage().marked_replicas(),
         }
     }
 }

@@ -145,7 +145,9 @@ fn check(
         led.extend(shards.all().iter().filter_map(|replica| led_shard(replica, &unfit)));
     }
     let due = tracker.observe(&observation, &led);
-    let faster = observation.much_faster_peer().filter(|_| tracker.has(Defect::SlowDisk));
+    // A saturated log can stall writes, so health names it long before the grace period ends.
+    let is_lasting = tracker.has(Defect::SlowDisk) || heartbeats.is_log_saturated();
+    let faster = observation.much_faster_peer().filter(|_| is_lasting);
     let slow_disk = faster.zip(observation.own.sync_time).map(|((peer, peer_time), own_time)| SlowDisk {
         sync_us: own_time.as_micros() as u64,
         peer: peer.0,

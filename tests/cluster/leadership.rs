@@ -151,7 +151,10 @@ fn slow_disk_is_named_and_leads_nothing() {
         let client = start(&world).await;
         let scenario = async {
             world.machine(0).slow_down(600);
-            assert_leaders_stay(&world, 25).await;
+            assert_leaders_stay(&world, 14).await;
+            let early = problems(&client, ProblemKind::DiskSlow).await;
+            assert_eq!(early.len(), 1, "the disk is named before its leaderships move: {early:?}");
+            assert_leaders_stay(&world, 10).await;
             let leads_nothing = || async { SHARDS.iter().all(|shard| has_left(&world, *shard, 0)) };
             world.until("the slow node leads no shard", LIMIT, leads_nothing).await;
             world.configure(&client, "balance_leaders", "1").await;

@@ -54,6 +54,11 @@ impl NodeHeartbeats {
         }
     }
 
+    /// Whether the log has recently spent most of its time in a few syncs.
+    pub fn is_log_saturated(&self) -> bool {
+        self.0.wal.metrics().recent_syncs.is_saturated()
+    }
+
     /// The health of those of `nodes` that are alive, except for this node.
     pub fn peer_health(&self, nodes: impl Iterator<Item = NodeId>) -> BTreeMap<NodeId, NodeHealth> {
         let alive = nodes.filter(|node| *node != self.0.node && self.is_alive(*node));

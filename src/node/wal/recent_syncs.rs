@@ -9,6 +9,9 @@ use tokio::time::Instant;
 /// Older syncs are ignored, so that a brief delay before an idle period does not look permanent.
 const WINDOW: Duration = Duration::from_secs(10);
 const SAMPLES_MAX: usize = 64;
+/// The log is saturated if its syncs have taken this much of the window. Syncs before those are ignored, because many
+/// fast ones would otherwise outnumber a few very slow ones.
+const SATURATION: Duration = Duration::from_secs(5);
 
 /// The end and the duration of each of the latest syncs.
 #[derive(Debug, Default)]
@@ -23,11 +26,28 @@ impl RecentSyncs {
 
     /// Returns `None` if the log has been idle.
     pub fn median(&self) -> Option<Duration> {
-        let now = Instant::now();
-        let mut times: Vec<Duration> =
-            self.0.lock().iter().filter(|(at, _)| now < *at + WINDOW).map(|(_, took)| *took).collect();
+        let mut times = self.latest();
         times.sort_unstable();
         times.get(times.len() / 2).copied()
+    }
+
+    /// Whether the latest syncs have taken half of the window, so that a long median is no occasional delay.
+    pub fn is_saturated(&self) -> bool {
+        self.latest().into_iter().sum::<Duration>() >= SATURATION
+    }
+
+    fn latest(&self) -> Vec<Duration> {
+        let now = Instant::now();
+        let mut times = Vec::new();
+        let mut total = Duration::ZERO;
+        for &(at, took) in self.0.lock().iter() {
+            if now >= at + WINDOW || total >= SATURATION {
+                break;
+            }
+            times.push(took);
+            total += took;
+        }
+        times
     }
 }
 
@@ -48,5 +68,18 @@ mod tests {
         assert_eq!(syncs.median(), Some(Duration::from_millis(300)));
         tokio::time::advance(WINDOW).await;
         assert_eq!(syncs.median(), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn two_very_slow_syncs_outweigh_many_fast_ones() {
+        let syncs = RecentSyncs::default();
+        let fast = Duration::from_millis(1);
+        let slow = Duration::from_secs(3);
+        (0..SAMPLES_MAX).for_each(|_| syncs.record(fast));
+        for expected in [(Some(fast), false), (Some(slow), true)] {
+            tokio::time::advance(slow).await;
+            syncs.record(slow);
+            assert_eq!((syncs.median(), syncs.is_saturated()), expected);
+        }
     }
 }

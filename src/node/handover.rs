@@ -45,6 +45,7 @@ use nodenomad_model::id::{NodeId, ReplicaId};
 use nodenomad_model::version::DEGRADED_LEADERS_SINCE;
 use nodenomad_model::wire::Member;
 use nodenomad_net::trailer::SlowDisk;
+use nodenomad_net::transport::IDLE_TIMEOUT_MS;
 
 use super::meta::view::ClusterView;
 use super::node_heartbeat::NodeHeartbeats;
@@ -53,6 +54,9 @@ use super::shards::Shards;
 
 /// How often a node checks whether it is fit to lead.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a link to a restarted peer is not held against this node. The connection to the peer's earlier process may
+/// end only with the idle timeout, while another voter has reconnected at once.
+const RECONNECT_TIME: Duration = Duration::from_millis(IDLE_TIMEOUT_MS);
 /// The pause between two transfers from an unfit node.
 const TRANSFER_PAUSE: Duration = Duration::from_millis(100);
 /// Number of parallel transfers when the node stops.
@@ -130,9 +134,13 @@ fn check(
 ) -> Vec<Transfer> {
     let cluster = view.current();
     let members: Vec<NodeId> = cluster.map.members().map(|member| member.id).collect();
+    let mut own = heartbeats.own_health();
+    if let Some(down) = &mut own.down_links {
+        down.retain(|node| !heartbeats.handshake().suspicions().has_restarted(*node, RECONNECT_TIME));
+    }
     let observation = Observation {
         now: heartbeats.active_time(),
-        own: heartbeats.own_health(),
+        own,
         peers: heartbeats.peer_health(members.iter().copied()),
         members,
         recently_moved: heartbeats.recently_moved(),

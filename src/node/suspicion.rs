@@ -161,6 +161,11 @@ impl Suspicions {
             .is_some_and(|evidence| evidence.incarnation != 0 && evidence.seen_at > since)
     }
 
+    /// Whether the first message of a restarted node arrived less than `ago` ago.
+    pub fn has_restarted(&self, node: NodeId, ago: Duration) -> bool {
+        self.nodes.lock().get(&node).is_some_and(|evidence| evidence.has_restarted(ago, Instant::now()))
+    }
+
     /// Whether a node that was alive `alive_ago` has failed since.
     pub fn has_failed(&self, node: NodeId, alive_ago: Duration) -> bool {
         self.nodes.lock().get(&node).is_some_and(|evidence| evidence.has_failed(alive_ago, Instant::now()))
@@ -257,5 +262,6 @@ mod tests {
         suspicions.record_message(NODE, 2);
         assert!(suspicions.has_failed(NODE, LONG_AGO) && !suspicions.is_down(NODE));
         assert!(!suspicions.has_failed(NODE, PROBE_INTERVAL), "the new process was elected again");
+        assert!(suspicions.has_restarted(NODE, LONG_AGO) && !suspicions.has_restarted(NODE, PROBE_INTERVAL));
     }
 }

@@ -195,7 +195,12 @@ pub(super) async fn dial(
         (peer, _) => Some(format!("the peer is {peer}, not a member")),
     };
     if let Some(reason) = rejection {
-        tracing::warn!(%to, reason, "rejected the peer of an outgoing connection");
+        // A member at another member's address is found again by every retry, and health reports that address.
+        if matches!((&peer, expect), (Peer::Node(node), Some(expect)) if *node != expect) {
+            tracing::debug!(%to, reason, "reached another member than the expected one");
+        } else {
+            tracing::warn!(%to, reason, "rejected the peer of an outgoing connection");
+        }
         connection.close(CODE_REFUSED.into(), reason.as_bytes());
         return Err(refuse(reason));
     }

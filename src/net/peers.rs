@@ -105,6 +105,12 @@ struct SlotState {
     failed: Option<FailedAttempt>,
 }
 
+/// The source of the error that the pool returns during its backoff. It describes the last attempt completely.
+#[doc(hidden)]
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct LastFailure(String);
+
 struct FailedAttempt {
     reason: String,
     retry_at: Instant,
@@ -197,7 +203,7 @@ impl Peers {
             }
             if let Some(failed) = slot_state.failed.as_ref().filter(|failed| Instant::now() < failed.retry_at)
             {
-                let source = io::Error::other(failed.reason.clone()).into();
+                let source = LastFailure(failed.reason.clone()).into();
                 return Err(ConnectError::Unreachable { address: slot.address.to_string(), source });
             }
             // The attempt runs in its own task, so that a cancelled request does not abort it for the other

@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use crate::shards::REPLICAS_MAX;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_net::error_chain::one_line;
+use nodenomad_net::peers::LastFailure;
 use nodenomad_net::trailer::{Fitness, HeartbeatReplyTrailer, LinkEvidence};
 use nodenomad_net::transport::ConnectError;
 
@@ -88,15 +89,11 @@ impl Loss {
 
 /// Describes a failed attempt to connect, in a bounded and non-empty text.
 pub(super) fn describe(error: &ConnectError) -> String {
-    let text = one_line(error);
-    // During its backoff, the pool wraps the text of the last error, which names the address already.
-    let wrapped = match error {
-        ConnectError::Unreachable { address, source } => {
-            Some(source.to_string()).filter(|text| text.contains(address.as_str()))
-        }
-        _ => None,
+    let text = match error {
+        ConnectError::Unreachable { source, .. } if source.is::<LastFailure>() => source.to_string(),
+        _ => one_line(error),
     };
-    wrapped.unwrap_or(text).chars().take(CAUSE_MAX_CHARS).collect()
+    text.chars().take(CAUSE_MAX_CHARS).collect()
 }
 
 impl Link {

@@ -63,6 +63,8 @@ pub struct RecoveryPlan {
     pub undecided: BTreeSet<TxnId>,
     /// Replicas that were read although their nodes had set them aside, and why they had.
     pub set_aside: Vec<(NodeId, ShardId, ReplicaId, String)>,
+    /// Replicas that were read although a scrub had found that their rows differ, and that finding.
+    pub diverged: Vec<(NodeId, ShardId, ReplicaId, &'static str)>,
     /// Whether damage may have cost definitions, users, settings or functions, or made them stale.
     pub has_catalog_gaps: bool,
     /// Adjacent ranges that cover all keys, each with its rows if a replica survived.
@@ -146,8 +148,8 @@ impl RecoveryPlan {
                 }
             }
         }
-        // A replica can also be set aside because its rows differ from those of the others.
-        all.sort_by_key(|survivor| (Reverse(survivor.last), survivor.set_aside.is_some()));
+        // Among equal logs, rows that no scrub has doubted come first.
+        all.sort_by_key(|one| (Reverse(one.last), one.divergence.is_some(), one.set_aside.is_some()));
         let survivors = Survivors(all);
         let mut candidates = survivors.most_up_to_date();
         let mut assigned = assign_ranges(&candidates);
@@ -188,12 +190,15 @@ impl RecoveryPlan {
             .0
             .iter()
             .filter_map(|one| Some((one.node, one.shard, one.replica, one.set_aside.clone()?)));
+        let diverged =
+            survivors.0.iter().filter_map(|one| Some((one.node, one.shard, one.replica, one.divergence?)));
         let mut plan = RecoveryPlan {
             cluster: nodes.first().map_or(String::new(), |node| node.member.cluster_id.clone()),
             ranges,
             unusable,
             undecided,
             set_aside: set_aside.collect(),
+            diverged: diverged.collect(),
             has_catalog_gaps: false,
             contents,
             schemas: Vec::new(),

@@ -221,6 +221,11 @@ fn warn(global: &Global, remains: &RecoveryPlan) {
             "{replica} of {shard} on {node} was set aside, and is read as far as possible: {why}"
         ));
     }
+    for (node, shard, replica, finding) in &remains.diverged {
+        ui.warn(&format!(
+            "{replica} of {shard} on {node} has failed a scrub, so the keys that come from it may be wrong: {finding}"
+        ));
+    }
     if remains.has_catalog_gaps {
         ui.warn("definitions, users or functions are damaged; check them after the restore");
     }

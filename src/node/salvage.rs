@@ -23,6 +23,9 @@ use nodenomad_model::row::PendingVersion;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::{TxnId, TxnOutcome};
 use nodenomad_model::wire::{self, entry::Kind};
+use nodenomad_net::trailer::Integrity;
+use nodenomad_replication::damage::stored_integrity;
+use nodenomad_replication::scrub::describe;
 
 use super::disk::Disk;
 use super::disk::real::is_in_use;
@@ -88,6 +91,8 @@ pub struct SalvagedReplica {
     pub unknown: Vec<KeyRange>,
     /// Why its node had set the replica aside, if it had.
     pub set_aside: Option<String>,
+    /// What a scrub has found, if its rows differ from those of other replicas. No checksum shows such damage.
+    pub divergence: Option<&'static str>,
     pub store: Arc<SalvagedStore>,
     /// `None` if the replica has no range.
     rows: Option<Combination>,
@@ -205,6 +210,7 @@ impl ClosedReplica<'_> {
         let set = |set: &wire::VoterSet| set.replicas.iter().copied().map(ReplicaId).collect();
         let rows =
             state.range.as_ref().map(|range| Combination::new(range, vec![store.clone()])).transpose()?;
+        let mark = stored_integrity(&**self.disk, self.replica);
         Ok(SalvagedReplica {
             node: self.node,
             shard: self.shard,
@@ -217,6 +223,7 @@ impl ClosedReplica<'_> {
             splits,
             unknown: rows.iter().flat_map(|rows| rows.missing()).cloned().collect(),
             set_aside: damage_reason(&**self.disk, self.shard, self.replica)?,
+            divergence: matches!(mark, Integrity::Diverged | Integrity::Disputed).then_some(describe(mark)),
             store: store.clone(),
             rows,
         })

@@ -54,11 +54,7 @@ impl DamageLog {
 
     /// Reads the file, and drops the marks of all replicas but the `present` ones. Blocks.
     pub(crate) fn load(&self, present: &[(ShardId, ReplicaId)]) {
-        let Some(read) = read_file(&*self.disk, Path::new(FILE)).transpose() else { return };
-        let Some(mut records) = read.ok().and_then(|bytes| decode(&bytes)) else {
-            tracing::warn!(file = FILE, "cannot read the record of earlier damage; starting a new one");
-            return;
-        };
+        let Some(mut records) = read(&*self.disk) else { return };
         records.marks.retain(|mark| present.contains(&(ShardId(mark.shard), ReplicaId(mark.replica))));
         *self.records.lock() = records;
     }
@@ -110,9 +106,7 @@ impl DamageLog {
 
     /// A replica's mark, or `Sound` if it has none.
     pub fn integrity(&self, replica: ReplicaId) -> Integrity {
-        let records = self.records.lock();
-        let mark = records.marks.iter().find(|mark| mark.replica == replica.0);
-        mark.map_or(Integrity::Sound, DamageMark::integrity)
+        integrity_in(&self.records.lock(), replica)
     }
 
     /// The marks of all damaged replicas, including those that are set aside.
@@ -131,6 +125,24 @@ impl DamageLog {
         let since_ms = self.clock.wall_ms().saturating_sub(RECENT_MS);
         self.records.lock().events.iter().filter(|event| event.at_ms >= since_ms).cloned().collect()
     }
+}
+
+/// A replica's mark in the data directory `disk`, or `Sound` if it has none. Blocks.
+pub fn stored_integrity(disk: &dyn Disk, replica: ReplicaId) -> Integrity {
+    integrity_in(&read(disk).unwrap_or_default(), replica)
+}
+
+fn integrity_in(records: &DamageRecords, replica: ReplicaId) -> Integrity {
+    let mark = records.marks.iter().find(|mark| mark.replica == replica.0);
+    mark.map_or(Integrity::Sound, DamageMark::integrity)
+}
+
+fn read(disk: &dyn Disk) -> Option<DamageRecords> {
+    let records = read_file(disk, Path::new(FILE)).transpose()?.ok().and_then(|bytes| decode(&bytes));
+    if records.is_none() {
+        tracing::warn!(file = FILE, "cannot read the record of earlier damage; ignoring it");
+    }
+    records
 }
 
 fn decode(bytes: &[u8]) -> Option<DamageRecords> {
@@ -166,6 +178,8 @@ mod tests {
         log.save();
         assert!(log.add(Finding { integrity: Integrity::Disputed, ..corrupt(100) }));
         assert_eq!(log.marked_replicas(), (0..100).collect::<Vec<u64>>(), "a dispute is no damage");
+        let stored = [7, 100].map(|replica| stored_integrity(&disk, ReplicaId(replica)));
+        assert_eq!(stored, [Integrity::Corrupt, Integrity::Sound], "the second mark is not saved");
 
         let log = start();
         let events = log.recent_events();

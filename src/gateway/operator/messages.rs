@@ -94,7 +94,8 @@ messages! {
     Node => Node {
         id, addr, http, zone, state, severity, leaders, replicas, bytes, weight, version, uptime_ms, silent_ms,
         wal_bytes, memtable_bytes, free_bytes, reserve_bytes, disk_used_percent, cpu_permille, processors,
-        memory_bytes, clock_ahead_ms, certificate_left_ms, share_permille, target_permille, redis, region, labels
+        memory_bytes, clock_ahead_ms, certificate_left_ms, share_permille, target_permille, redis, region, labels,
+        address_failure
     }
     Replica => Replica { node, replica, role, state, term, applied_index, last_index, flushed_index }
     Migration => Migration {

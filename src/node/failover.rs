@@ -43,11 +43,12 @@ use nodenomad_net::happy_eyeballs::first_of;
 use nodenomad_net::kind;
 use nodenomad_net::peers::Peers;
 use nodenomad_net::trailer::{AwaitLeader, AwaitLeaderReply};
-use nodenomad_net::transport::{Class, Transport};
+use nodenomad_net::transport::Transport;
 use nodenomad_net::wire::NodeHeartbeatReply;
 use nodenomad_replication::damage::is_damage;
 
 use super::handshake::NodeHandshake;
+use super::member_call::call_member;
 use super::meta::view::ClusterView;
 use super::raft::group::Group;
 use super::raft::types::Types;
@@ -212,9 +213,9 @@ impl Failover {
     }
 
     async fn ask_voter(&self, voter: NodeId, request: AwaitLeader) -> Option<AwaitLeaderReply> {
-        let caller = self.deps.peers.caller(voter, Class::Control).await.ok()?;
-        let response = caller.call(kind::AWAIT_LEADER, request.encode_to_vec().into()).await.ok()?;
-        AwaitLeaderReply::decode(response).ok().filter(|reply| !reply.refused)
+        let reply: AwaitLeaderReply =
+            call_member(&self.deps.peers, voter, kind::AWAIT_LEADER, &request).await?;
+        (!reply.refused).then_some(reply)
     }
 
     async fn follow_evidence(self, mut closed_ports: mpsc::Receiver<SocketAddr>) {
@@ -280,13 +281,10 @@ impl Failover {
         }
         let deps = self.deps.clone();
         self.deps.exec.spawn(async move {
-            let reply = timeout(PROBE_TIMEOUT, async {
-                let caller = deps.peers.caller(node, Class::Control).await.ok()?;
-                let heartbeat = deps.handshake.heartbeat_for(node).encode_to_vec();
-                NodeHeartbeatReply::decode(caller.call(kind::PULSE, heartbeat.into()).await.ok()?).ok()
-            });
-            if let Ok(Some(reply)) = reply.await {
-                deps.handshake.suspicions().record_message(node, reply.incarnation);
+            let heartbeat = deps.handshake.heartbeat_for(node);
+            let reply = timeout(PROBE_TIMEOUT, call_member(&deps.peers, node, kind::PULSE, &heartbeat)).await;
+            if let Ok(Some(NodeHeartbeatReply { incarnation, .. })) = reply {
+                deps.handshake.suspicions().record_message(node, incarnation);
             }
         });
     }

@@ -61,6 +61,7 @@ pub mod slow_log;
 pub mod disk_space;
 pub mod file_space;
 pub mod incarnation;
+mod member_call;
 pub mod suspicion;
 pub mod handshake;
 pub mod stall;

@@ -20,13 +20,13 @@ use futures_util::future::join_all;
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use crate::member_call::call_member;
 use crate::meta::reports::SILENT_AFTER;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::ACKNOWLEDGED_CHANGES_SINCE;
 use nodenomad_net::kind;
 use nodenomad_net::trailer::{AwaitMetadata, AwaitMetadataReply};
-use nodenomad_net::transport::Class;
 use nodenomad_net::wire::admin_request::Body;
 
 use super::NodeRequestHandler;
@@ -94,12 +94,9 @@ impl NodeRequestHandler {
         if node == self.reports.node() {
             return self.await_metadata(stamp).await;
         }
-        let ask = || async move {
-            let caller = self.addresses.peers().caller(node, Class::Control).await.ok()?;
-            let request = AwaitMetadata { stamp: stamp.0 }.encode_to_vec();
-            AwaitMetadataReply::decode(caller.call(kind::AWAIT_METADATA, request.into()).await.ok()?).ok()
-        };
-        while !ask().await.is_some_and(|reply| reply.reached) {
+        let request = AwaitMetadata { stamp: stamp.0 };
+        let ask = || call_member(self.addresses.peers(), node, kind::AWAIT_METADATA, &request);
+        while !ask().await.is_some_and(|reply: AwaitMetadataReply| reply.reached) {
             sleep(RETRY_DELAY).await;
         }
     }

@@ -15,9 +15,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use prost::Message;
 use tokio::time::{sleep, timeout};
 
+use crate::member_call::call_member;
 use crate::meta::reports::{REPORT_INTERVAL, SILENT_AFTER};
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::map::{Replica, Shard};
@@ -26,7 +26,6 @@ use nodenomad_model::version::SCRUB_SINCE;
 use nodenomad_net::kind;
 use nodenomad_net::trailer::scrub_step::Action;
 use nodenomad_net::trailer::{Integrity, ScrubStep, ScrubStepReply};
-use nodenomad_net::transport::Class;
 use nodenomad_net::wire::placement_step::Step;
 
 use super::{Controller, ControllerRound};
@@ -114,10 +113,10 @@ impl Controller {
         if node == self.reports.node() {
             return Some(self.placement_client.shards.scrub_step(step).await);
         }
-        let caller = self.placement_client.peers.caller(node, Class::Control).await.ok()?;
-        let response = caller.call(kind::SCRUB, step.encode_to_vec().into()).await.ok()?;
+        let reply: ScrubStepReply =
+            call_member(&self.placement_client.peers, node, kind::SCRUB, &step).await?;
         // A node that refuses the call sends an empty response.
-        ScrubStepReply::decode(response).ok().filter(|reply| *reply != ScrubStepReply::default())
+        (reply != ScrubStepReply::default()).then_some(reply)
     }
 
     /// Returns false if the node is silent, or if this node no longer leads the meta shard.

@@ -7,14 +7,13 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use prost::Message;
 
+use crate::member_call::call_member;
 use crate::shards::Shards;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::map::Shard;
 use nodenomad_net::kind;
 use nodenomad_net::peers::Peers;
-use nodenomad_net::transport::Class;
 use nodenomad_net::wire::placement_step::Step;
 use nodenomad_net::wire::{PlacementReply, PlacementStep};
 
@@ -72,9 +71,7 @@ impl PlacementClient {
     }
 
     async fn call(&self, node: NodeId, step: &PlacementStep) -> Option<PlacementReply> {
-        let caller = self.peers.caller(node, Class::Control).await.ok()?;
-        let response = caller.call(kind::PLACEMENT, step.encode_to_vec().into()).await.ok()?;
-        PlacementReply::decode(response).ok()
+        call_member(&self.peers, node, kind::PLACEMENT, step).await
     }
 
     /// Asks a shard's voters which node leads it now. The status reports are slightly stale: right after a

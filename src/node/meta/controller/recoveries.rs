@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use prost::Message;
 use tokio::time::timeout;
 
+use crate::member_call::call_member;
 use crate::meta::metadata::{MetaError, MetadataBatch};
 use crate::meta::recovery_agent::ranges_of;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
@@ -23,7 +24,6 @@ use nodenomad_net::kind;
 use nodenomad_net::trailer::{
     RecoveryCall, RecoveryCallReply, RecoveryPhase, RecoverySurvivor, ShardRecovery,
 };
-use nodenomad_net::transport::Class;
 
 use super::{Controller, ControllerRound};
 
@@ -103,13 +103,10 @@ impl Controller {
         if node == self.reports.node() {
             return Some(self.recovery_agent.serve(call).await);
         }
-        let response = timeout(CALL_TIMEOUT, async {
-            let caller = self.placement_client.peers.caller(node, Class::Control).await.ok()?;
-            RecoveryCallReply::decode(caller.call(kind::RECOVERY, call.encode_to_vec().into()).await.ok()?)
-                .ok()
-        });
+        let response = call_member(&self.placement_client.peers, node, kind::RECOVERY, &call);
+        let reply: RecoveryCallReply = timeout(CALL_TIMEOUT, response).await.ok()??;
         // A node that refuses the call returns no bytes.
-        response.await.ok()?.filter(|reply| reply.node == node.0)
+        (reply.node == node.0).then_some(reply)
     }
 
     /// Calls the nodes of the remaining replicas, in the order of [`remaining_replicas`]. Attempt 0 changes nothing.

@@ -306,12 +306,17 @@ def overload(load: Load, nomad: str, stack: contextlib.ExitStack) -> Figures:
         started = time.monotonic()
         result = report(load.timed(cluster, "put", keys, OVERLOAD_VALUE_BYTES, *flags))
     gaps = (later - earlier for earlier, later in itertools.pairwise([started, *times, started + load.seconds]))
+    busy_responses = cluster.metric(busy) - busy_before
+    # The sustained rate drifts with the state of the compactions, so the overload is compared with both of its neighbors.
+    later_rate = report(load.timed(cluster, "put", keys, OVERLOAD_VALUE_BYTES, "--clients", 256))["ops_per_s"]
     return {
-        "sustained puts/s": sustained_rate,
+        "sustained puts/s, before": sustained_rate,
+        "sustained puts/s, after": later_rate,
         "timeout, ms": timeout_ms,
         "puts/s under overload": result["ops_per_s"],
-        "share of the sustained rate": result["ops_per_s"] / sustained_rate,
-        "`busy` responses": cluster.metric(busy) - busy_before,
+        "share of the rate before": result["ops_per_s"] / sustained_rate,
+        "share of the mean of both rates": 2 * result["ops_per_s"] / (sustained_rate + later_rate),
+        "`busy` responses": busy_responses,
         "failed puts": result["errors"],
         "of those, with the reason `overloaded`": result["overloaded"],
         "puts with an unknown outcome": result["unknown"],

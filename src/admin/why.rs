@@ -43,6 +43,9 @@ async fn faults(client: &Client, subject: Subject) -> Option<Vec<String>> {
         Subject::Migration(_) => return None,
     };
     let model = observation::from_leader(client).await.ok()?;
-    let sentence = |fault: &HealthMessage| format!("Problem: {}. Try: {}.", fault.text, fault.hint);
+    let sentence = |fault: &HealthMessage| match fault.hint.starts_with("nomad why ") {
+        true => format!("Problem: {}.", fault.text),
+        false => format!("Problem: {}. Try: {}.", fault.text, fault.hint),
+    };
     Some(model.faults_of(&nodes).into_iter().map(sentence).collect())
 }

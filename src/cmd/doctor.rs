@@ -128,7 +128,9 @@ async fn cluster(client: &Client) -> Vec<Finding> {
         let finding = match &answer {
             Err(error) => {
                 let hint = format!("check that the node is running; nomad why node {node}");
-                Finding::new(Severity::Bad, format!("{node} cannot be reached at {address}: {error}"), hint)
+                // The error's own text is about the whole cluster.
+                let cause = error.cause();
+                Finding::new(Severity::Bad, format!("{node} cannot be reached at {address}: {cause}"), hint)
             }
             Ok((status, trailer)) => {
                 // A node of release 0.3.0 has no evidence, and reports only these texts.

@@ -33,7 +33,7 @@ pub type HistoryScan<'a> =
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
     /// The file is corrupt.
-    #[error("the file is damaged: {0}")]
+    #[error("{0}")]
     Damaged(String),
     /// A disk operation failed, and the file's contents are unknown.
     #[error("the disk failed")]

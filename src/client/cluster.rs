@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -20,6 +20,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::cert_renewal::RenewingTransport;
 use super::congestion::{self, CongestionControl, Flow};
 use super::error::{Cause, Error};
+use super::failover::Progress;
 use super::local_node::{CallerWriteId, Delegation, LocalNode};
 use super::map::{ClusterMap, Route};
 use super::pool::Pool;
@@ -367,14 +368,13 @@ impl Cluster {
         self.exchange_tracked(node, body, within, None)
     }
 
-    /// Like [`Cluster::exchange`], for a caller that may stop waiting. Sets `is_sent` before the request can reach a
-    /// remote member.
+    /// Like [`Cluster::exchange`], for a caller that may stop waiting.
     pub(super) async fn exchange_tracked(
         &self,
         node: NodeId,
         body: request::Body,
         within: Duration,
-        is_sent: Option<&AtomicBool>,
+        progress: Option<&Progress>,
     ) -> Result<(reply::Body, ReplyTrailer), AttemptError> {
         if let Some(Delegation { authorizer, .. }) = self.delegation.as_deref() {
             authorizer.authorize(&body).map_err(|refusal| AttemptError::Failure(node, refusal))?;
@@ -387,8 +387,11 @@ impl Cluster {
             let acquired = Box::pin(congestion::acquire(permits, end, full_attempt / 2)).await;
             (permit, sent_at) = (Some(acquired.ok_or_else(|| self.held_back(node, within))?), Instant::now());
         }
+        if let Some(progress) = progress {
+            progress.has_passed_window.store(true, Ordering::Relaxed);
+        }
         let left = end.saturating_duration_since(sent_at);
-        let response = self.send_now(node, body, left, end, is_sent).await;
+        let response = self.send_now(node, body, left, end, progress).await;
         let was_late = left < full_attempt / 2;
         match (flow, &response) {
             (Some(flow), Ok(_)) => self.congestion.record_success(flow),
@@ -417,7 +420,7 @@ impl Cluster {
         body: request::Body,
         within: Duration,
         end: Instant,
-        is_sent: Option<&AtomicBool>,
+        progress: Option<&Progress>,
     ) -> Result<(reply::Body, ReplyTrailer), AttemptError> {
         let relay = self.local_node.as_ref().and_then(|local_node| local_node.member.relay_to(node));
         let path = CallPath { target: node, relay };
@@ -461,8 +464,8 @@ impl Cluster {
         };
         let left = end.saturating_duration_since(Instant::now());
         let request = self.encode(self.build_request(body, left));
-        if let Some(is_sent) = is_sent {
-            is_sent.store(true, Ordering::Relaxed);
+        if let Some(progress) = progress {
+            progress.is_sent.store(true, Ordering::Relaxed);
         }
         match timeout_at(end, path.call(&caller, kind::CLIENT_REQUEST, request, left)).await {
             Err(_) => Err(self.mark_suspect(node, AttemptError::Lost(no_response(within)))),

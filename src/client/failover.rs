@@ -3,16 +3,18 @@
 //! A shorter timeout would repeat requests to a slow member, and would only be redirected to a dead one. Instead, a
 //! client that has had no response from a member for [`SILENCE`] and two round trips sends `AwaitLeader` to another
 //! voter of the shard. That voter probes the member, starts an election if necessary, and names the successor. The
-//! requests for one member and shard share one wait.
+//! requests for one member and shard share one wait. A request that a congestion window holds back does not join it,
+//! because an overloaded client has thousands of them.
 //!
 //! ## Invariants and what guards each
 //!
 //! - A request that may have been delivered stays in doubt, and a failed coordinator commits a transaction at most once:
 //!   guarded by `cluster::failover::transactions_resume_soon_after_their_coordinator_fails`.
 
-use std::future::pending;
+use std::future::{pending, poll_fn};
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Poll;
 use std::time::Duration;
 
 use prost::Message;
@@ -45,6 +47,14 @@ pub(super) struct Attempt {
     pub(super) within: Duration,
 }
 
+/// How far an attempt has come.
+#[derive(Default)]
+pub(super) struct Progress {
+    pub(super) has_passed_window: AtomicBool,
+    /// Set before the request can reach a remote member.
+    pub(super) is_sent: AtomicBool,
+}
+
 impl Cluster {
     /// The shard that holds `near`, or else the meta shard.
     pub(super) fn shard_near(&self, near: Option<&Key>) -> ShardId {
@@ -61,13 +71,19 @@ impl Cluster {
     ) -> Result<(reply::Body, ReplyTrailer), AttemptError> {
         let Attempt { node, shard, within } = attempt;
         let begin = Instant::now();
-        let is_sent = AtomicBool::new(false);
-        let mut exchange = pin!(self.exchange_tracked(node, body, within, Some(&is_sent)));
+        let progress = Progress::default();
+        let mut exchange = pin!(self.exchange_tracked(node, body, within, Some(&progress)));
         let successor = async {
             if self.local_member() == Some(node) || self.map().cluster_version < FAILOVER_SINCE.0 {
                 return pending().await;
             }
+            // This needs no waker, because `exchange` sets the flag, and is polled first in the same task.
+            let has_passed = || progress.has_passed_window.load(Ordering::Relaxed);
+            poll_fn(|_| if has_passed() { Poll::Ready(()) } else { Poll::Pending }).await;
             if retry.failed_attempts == 0 || !self.is_suspect(node) {
+                sleep(SILENCE).await;
+            }
+            while self.has_responded(node, SILENCE) {
                 sleep(SILENCE).await;
             }
             // Boxed, so that requests that are answered in time don't each carry this future.
@@ -81,7 +97,7 @@ impl Cluster {
         self.set_leader(shard, leader);
         self.pool.record_response(node, false);
         let cause = Cause::NoAnswer { who: node.to_string(), waited_ms: begin.elapsed().as_millis() as u64 };
-        if !is_sent.load(Ordering::Relaxed) {
+        if !progress.is_sent.load(Ordering::Relaxed) {
             return Err(AttemptError::Unsent(cause));
         }
         if retry.is_idempotent() { Err(AttemptError::Lost(cause)) } else { exchange.await }

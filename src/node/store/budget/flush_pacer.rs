@@ -1,7 +1,7 @@
 //! Spreads a flush over time, so that it takes no burst of CPU time from the requests that run beside it.
 //!
 //! A flush pauses only while writes keep arriving and fit into the budget. It therefore runs at full speed at
-//! shutdown, and while writes are throttled.
+//! shutdown, and well before writes would be throttled.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -46,7 +46,7 @@ impl FlushPacer<'_> {
         if std::mem::replace(&mut self.used_bytes, used_bytes) != used_bytes {
             self.written_at = Some(now);
         }
-        self.written_at.is_some_and(|at| now - at < QUIET_AFTER) && used_bytes < self.budget.limit_bytes()
+        self.written_at.is_some_and(|at| now - at < QUIET_AFTER) && !self.budget.is_flush_due()
     }
 }
 
@@ -64,6 +64,6 @@ mod tests {
         };
         assert!(!pauses_at(0, 0));
         assert!(pauses_at(1, 500) && pauses_at(100, 500) && !pauses_at(101, 500));
-        assert!(pauses_at(102, 999) && !pauses_at(103, 1000));
+        assert!(pauses_at(102, 750) && !pauses_at(103, 751));
     }
 }

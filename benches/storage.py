@@ -292,7 +292,12 @@ def commit_times(cluster: Cluster, keys: int) -> Iterator[list[float]]:
 
 def overload(load: Load, nomad: str, stack: contextlib.ExitStack) -> Figures:
     keys = load.scaled(1536 * MIB // OVERLOAD_VALUE_BYTES)
+    # On shared processors, generating twice the load would take CPU time from the node. Children inherit the affinity.
+    processors = sorted(os.sched_getaffinity(0))
+    stack.callback(os.sched_setaffinity, 0, processors)
+    os.sched_setaffinity(0, processors[len(processors) // 2 :])
     cluster = start_fixed(stack, nomad, 1, *split_at(3, keys), memory="1GiB")
+    os.sched_setaffinity(0, processors[: max(1, len(processors) // 2)])
     load.fill(cluster, keys, OVERLOAD_VALUE_BYTES)
     # A node is faster at first, until its stacks of runs are deep enough to throttle writes.
     flags = ["--clients", 256, "--warm-up", load.seconds / 4, "--seconds", load.seconds]

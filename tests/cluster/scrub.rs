@@ -42,7 +42,7 @@ fn replica_id(world: &World, n: usize) -> ReplicaId {
 }
 
 /// Flips the first bit of the first row's value in a machine's files. A second call restores it.
-fn flip_bit(world: &World, n: usize, rows: &[(String, Vec<u8>)]) {
+fn flip_bit(world: &World, n: usize, rows: &Rows) {
     let machine = world.machine(n);
     let rest = &rows[0].1[1..65];
     let dir = directory(SHARD, replica_id(world, n));
@@ -246,8 +246,9 @@ fn the_periodic_scrub_survives_restarts_and_finds_a_flipped_bit() {
         world.until("every shard is scrubbed", 2 * LIMIT, || async { scrubbed().len() == 4 }).await;
         let first = scrubbed();
         let damaged = replica_id(&world, 1);
-        // A new leader reads the first block.
-        flip_bit(&world, 1, &rows[rows.len() / 2..]);
+        // Otherwise a restart would replay the scrub's verification entry, which reads all rows.
+        world.replica(1, SHARD).unwrap().flush().await.unwrap();
+        flip_bit(&world, 1, &rows);
         let events = || world.machine(1).node().shards.damage().recent_events();
         for restart in 0..4 {
             if restart <= 2 {

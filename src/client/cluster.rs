@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -20,7 +20,6 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::cert_renewal::RenewingTransport;
 use super::congestion::{self, CongestionControl, Flow};
 use super::error::{Cause, Error};
-use super::failover::Progress;
 use super::local_node::{CallerWriteId, Delegation, LocalNode};
 use super::map::{ClusterMap, Route};
 use super::pool::Pool;
@@ -174,6 +173,14 @@ impl RoutingHints {
             }
         }
     }
+}
+
+/// How far an attempt has come.
+#[derive(Default)]
+pub(super) struct Progress {
+    pub(super) has_passed_window: AtomicBool,
+    /// Set before the request can reach a remote member.
+    pub(super) is_sent: AtomicBool,
 }
 
 impl Cluster {

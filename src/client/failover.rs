@@ -13,14 +13,14 @@
 
 use std::future::{pending, poll_fn};
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
 use prost::Message;
 use tokio::time::{Instant, sleep};
 
-use super::cluster::Cluster;
+use super::cluster::{Cluster, Progress};
 use super::error::Cause;
 use super::retry::{AttemptError, Retry};
 use nodenomad_model::id::{NodeId, ShardId};
@@ -45,14 +45,6 @@ pub(super) struct Attempt {
     /// The shard whose voters are asked about `node`.
     pub(super) shard: ShardId,
     pub(super) within: Duration,
-}
-
-/// How far an attempt has come.
-#[derive(Default)]
-pub(super) struct Progress {
-    pub(super) has_passed_window: AtomicBool,
-    /// Set before the request can reach a remote member.
-    pub(super) is_sent: AtomicBool,
 }
 
 impl Cluster {

@@ -279,8 +279,8 @@ groups:
         for: 2m
         labels: {severity: warn}
         annotations:
-          summary: "{{ $value }} nodes of {{ $labels.job }} sync their logs ten times as slowly as another node"
-          description: Leaders avoid such a node. Stop other programs that write to its disk, or replace the disk.
+          summary: "{{ $value }} nodes of {{ $labels.job }} sync their logs slowly"
+          description: Writes can time out. Stop other programs that write to the disk, or replace the disk.
           runbook: nomad doctor
 
       - alert: NodeNomadSlowFsync

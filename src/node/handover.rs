@@ -156,10 +156,11 @@ fn check(
     // A saturated log can stall writes, so health names it long before the grace period ends.
     let is_lasting = tracker.has(Defect::SlowDisk) || heartbeats.is_log_saturated();
     let faster = observation.much_faster_peer().filter(|_| is_lasting);
-    let slow_disk = faster.zip(observation.own.sync_time).map(|((peer, peer_time), own_time)| SlowDisk {
+    let is_slow = faster.is_some() || heartbeats.is_log_very_slow();
+    let slow_disk = observation.own.sync_time.filter(|_| is_slow).map(|own_time| SlowDisk {
         sync_us: own_time.as_micros() as u64,
-        peer: peer.0,
-        peer_sync_us: peer_time.as_micros() as u64,
+        peer: faster.map_or(0, |(peer, _)| peer.0),
+        peer_sync_us: faster.map_or(0, |(_, time)| time.as_micros() as u64),
     });
     heartbeats.set_verdict(tracker.is_on_probation(), slow_disk);
     due

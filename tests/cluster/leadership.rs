@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use nodenomad_client::Client;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_simulation::wire_client::key;
@@ -62,6 +63,14 @@ async fn while_writing(client: &Client, scenario: impl Future<Output = ()>) {
         biased;
         () = scenario => {}
         () = write => panic!("a write has failed"),
+    }
+}
+
+/// Writes `key` forever, even if writes time out.
+async fn keep_writing(client: &Client, key: &str) {
+    loop {
+        let _ = client.put(key.as_bytes(), "1").await;
+        sleep(Duration::from_millis(200)).await;
     }
 }
 
@@ -176,13 +185,40 @@ fn slow_disk_is_named_and_leads_nothing() {
 }
 
 #[test]
+fn very_slow_disk_of_a_single_node_is_named() {
+    for_seeds("very_slow_disk_of_a_single_node_is_named", [1], |world| async move {
+        let client = world.start_single_node().await;
+        let is_named = || async {
+            let health = observation::health(&client).await;
+            let is_slow = |problem: &Problem| problem.kind == ProblemKind::DiskSlow;
+            health.is_ok_and(|health| !health.healthy && health.problems.iter().any(is_slow))
+        };
+        let scenario = async {
+            world.machine(0).slow_down(100);
+            sleep(Duration::from_secs(10)).await;
+            assert_eq!(problems(&client, ProblemKind::DiskSlow).await, []);
+            world.machine(0).slow_down(1500);
+            world.until("health names the disk", LIMIT, is_named).await;
+            world.machine(0).slow_down(0);
+            sleep(Duration::from_secs(15)).await;
+            assert_eq!(problems(&client, ProblemKind::DiskSlow).await, []);
+        };
+        tokio::select! {
+            biased;
+            () = scenario => {}
+            _ = join_all(["a", "k", "z"].map(|key| keep_writing(&client, key))) => {}
+        }
+        assert_eq!(handovers(&world, 0, ""), 0);
+    });
+}
+
+#[test]
 fn uniform_slowness_and_a_dead_node_move_nothing() {
     for_seeds("uniform_slowness_and_a_dead_node_move_nothing", [1], |world| async move {
         let client = start(&world).await;
         let scenario = async {
             (0..3).for_each(|n| world.machine(n).slow_down(400));
             assert_leaders_stay(&world, 50).await;
-            assert_eq!(problems(&client, ProblemKind::DiskSlow).await, []);
             (0..3).for_each(|n| world.machine(n).slow_down(0));
 
             world.machine(2).crash();

@@ -59,6 +59,11 @@ impl NodeHeartbeats {
         self.0.wal.metrics().recent_syncs.is_saturated()
     }
 
+    /// Whether the log's syncs are slow enough to endanger writes, even if no other node is faster.
+    pub fn is_log_very_slow(&self) -> bool {
+        self.0.wal.metrics().recent_syncs.is_very_slow()
+    }
+
     /// The health of those of `nodes` that are alive, except for this node.
     pub fn peer_health(&self, nodes: impl Iterator<Item = NodeId>) -> BTreeMap<NodeId, NodeHealth> {
         let alive = nodes.filter(|node| *node != self.0.node && self.is_alive(*node));

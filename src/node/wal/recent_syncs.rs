@@ -1,4 +1,4 @@
-//! A sliding window over the durations of the latest syncs, whose median tells a slow disk from an occasional delay.
+//! A sliding window over the durations of the latest syncs, whose median distinguishes a slow disk from an occasional delay.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,6 +12,8 @@ const SAMPLES_MAX: usize = 64;
 /// The log is saturated if its syncs have taken this much of the window. Syncs before those are ignored, because many
 /// fast ones would otherwise outnumber a few very slow ones.
 const SATURATION: Duration = Duration::from_secs(5);
+/// A sync that takes longer is slow on any disk. The margin covers the scheduling delays of saturated cores.
+const VERY_SLOW_SYNC: Duration = Duration::from_millis(200);
 
 /// The end and the duration of each of the latest syncs.
 #[derive(Debug, Default)]
@@ -34,6 +36,14 @@ impl RecentSyncs {
     /// Whether the latest syncs have taken half of the window, so that a long median is no occasional delay.
     pub fn is_saturated(&self) -> bool {
         self.latest().into_iter().sum::<Duration>() >= SATURATION
+    }
+
+    /// Whether the disk is slow, whatever the other nodes' disks do: at least half of the latest syncs are very slow, and
+    /// those have taken a quarter of the window. A single one does not count, because a pause of the process explains it.
+    pub fn is_very_slow(&self) -> bool {
+        let latest = self.latest();
+        let slow: Vec<Duration> = latest.iter().copied().filter(|took| *took > VERY_SLOW_SYNC).collect();
+        slow.len() > 1 && 2 * slow.len() >= latest.len() && slow.iter().sum::<Duration>() >= WINDOW / 4
     }
 
     fn latest(&self) -> Vec<Duration> {
@@ -68,6 +78,20 @@ mod tests {
         assert_eq!(syncs.median(), Some(Duration::from_millis(300)));
         tokio::time::advance(WINDOW).await;
         assert_eq!(syncs.median(), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_lasting_slowness_is_very_slow() {
+        let is_very_slow = |times_ms: &[u64]| {
+            let syncs = RecentSyncs::default();
+            times_ms.iter().for_each(|ms| syncs.record(Duration::from_millis(*ms)));
+            syncs.is_very_slow()
+        };
+        assert!(is_very_slow(&[250; 10]) && is_very_slow(&[1, 3000, 3000]));
+        assert!(!is_very_slow(&[]) && !is_very_slow(&[200; SAMPLES_MAX]));
+        assert!(!is_very_slow(&[250; 9]), "the log is mostly idle");
+        assert!(!is_very_slow(&[8000, 1]), "the process was paused");
+        assert!(!is_very_slow(&[1, 1, 1500, 1, 1500]), "most syncs are fast");
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,4 +1,4 @@
-//! Disks that are much slower than another node's. Each node judges its own disk, so uniform slowness is no problem.
+//! Disks that are very slow, or much slower than another node's. Each node checks its own disk.
 
 use nodenomad_model::id::NodeId;
 use nodenomad_net::trailer::NodeEvidence;
@@ -14,12 +14,11 @@ pub(super) fn find(evidence: Evidence<'_>) -> Vec<Problem> {
 fn problem(observed: &NodeEvidence) -> Option<Problem> {
     let disk = observed.slow_disk?;
     let id = NodeId(observed.node);
-    let text = format!(
-        "{id}: slow disk, a log sync takes {} ms, but {} ms on {}",
-        disk.sync_us.div_ceil(1000),
-        disk.peer_sync_us.div_ceil(1000),
-        NodeId(disk.peer)
-    );
+    let comparison = match disk.peer {
+        0 => String::new(),
+        peer => format!(", but {} ms on {}", disk.peer_sync_us.div_ceil(1000), NodeId(peer)),
+    };
+    let text = format!("{id}: slow disk, a log sync takes {} ms{comparison}", disk.sync_us.div_ceil(1000));
     let hint = format!("stop other programs that write to the disk of {id}, or replace the disk");
     let message = HealthMessage::new(Topic::SlowDisk(id), Severity::Warning, text, hint);
     Some(Problem { kind: ProblemKind::DiskSlow, subject: Subject::Node(id, message) })

@@ -59,8 +59,6 @@ use super::suspicion::{PROBE_INTERVAL, Suspicions};
 pub const WAITERS_MAX: usize = 512;
 /// How long a voter waits before it answers `AwaitLeader`. A failure within this time concerns the caller's request.
 const WAIT_MAX: Duration = Duration::from_secs(2);
-/// How often a waiting voter checks the evidence and the leader.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a coordinator or a gateway waits for a response before it probes the node.
 pub(crate) const PATIENCE: Duration = Duration::from_millis(100);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
@@ -187,16 +185,25 @@ impl Failover {
     async fn await_leader(&self, group: &Group, node: NodeId) -> Option<NodeId> {
         let begin = Instant::now();
         while begin.elapsed() < WAIT_MAX {
-            if self.suspicions().has_failed(node, WAIT_MAX) {
-                match group.leadership().node {
-                    Some(leader) if leader != node => return Some(leader),
-                    _ => self.campaign(group),
+            let evidence_changed = self.suspicions().changed();
+            let has_failed = self.suspicions().has_failed(node, WAIT_MAX);
+            if has_failed {
+                match other_leader(group, node) {
+                    Some(leader) => return Some(leader),
+                    None => self.campaign(group),
                 }
             } else if self.suspicions().has_responded(node, begin) {
                 break;
             }
             self.probe(node);
-            sleep(POLL_INTERVAL).await;
+            let check_at = self.suspicions().next_check(node, group.leader_silence());
+            tokio::select! {
+                biased;
+                () = evidence_changed => {}
+                // This restarts a parked core, which a merely slow leader does not justify.
+                () = wait_for_other_leader(group, node), if has_failed => {}
+                () = sleep_until(check_at.min(begin + WAIT_MAX)) => {}
+            }
         }
         None
     }
@@ -297,5 +304,17 @@ impl Failover {
     fn wants_to_lead(&self, group: &Group) -> bool {
         let is_stopping = *self.deps.stop.borrow();
         !is_stopping && !is_damage(self.deps.shards.damage().integrity(group.replica()))
+    }
+}
+
+fn other_leader(group: &Group, node: NodeId) -> Option<NodeId> {
+    group.leadership().node.filter(|leader| *leader != node)
+}
+
+/// Waits until a node other than `node` leads. Never returns if the group has stopped.
+async fn wait_for_other_leader(group: &Group, node: NodeId) {
+    group.wait_until(|| other_leader(group, node).is_some()).await;
+    if other_leader(group, node).is_none() {
+        pending::<()>().await;
     }
 }

@@ -1,6 +1,6 @@
 //! A failure detector for other members, which combines closed ports, restarts and silence.
 //!
-//! A question about a node states how long ago the caller last knew it to be alive, such as the age of a leader's last
+//! A query about a node states how long ago the caller last knew it to be alive, such as the age of a leader's last
 //! message. The node has *failed* since then in these cases:
 //!
 //! | evidence | further condition |
@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio::sync::futures::Notified;
 use tokio::time::Instant;
 
 use nodenomad_model::id::NodeId;
@@ -43,6 +44,7 @@ const NODES_MAX: usize = 10_000;
 pub struct Suspicions {
     nodes: Mutex<BTreeMap<NodeId, Evidence>>,
     restarts: Notify,
+    changes: Notify,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -125,9 +127,19 @@ impl Suspicions {
 
     /// Records a heartbeat or a response. A node that cannot serve responds without an incarnation, which does not count.
     pub fn record_message(&self, node: NodeId, incarnation: u64) {
-        let record = |evidence: &mut Evidence| evidence.record_message(incarnation, Instant::now());
-        if incarnation != 0 && self.update(node, record) == Some(true) {
+        if incarnation == 0 {
+            return;
+        }
+        let record = |evidence: &mut Evidence| {
+            let was_probed = evidence.unanswered_since.is_some();
+            (was_probed, evidence.record_message(incarnation, Instant::now()))
+        };
+        let Some((was_probed, has_restarted)) = self.update(node, record) else { return };
+        if has_restarted {
             self.restarts.notify_one();
+        }
+        if was_probed || has_restarted {
+            self.changes.notify_waiters();
         }
     }
 
@@ -151,6 +163,23 @@ impl Suspicions {
     /// Waits until some node has restarted.
     pub async fn restarted(&self) {
         self.restarts.notified().await;
+    }
+
+    /// Completes when, after this call, some node responds to a probe or restarts.
+    pub fn changed(&self) -> Notified<'_> {
+        self.changes.notified()
+    }
+
+    /// When the next probe of a node that was alive `alive_ago` is due, or its silence becomes suspect if that is sooner.
+    pub fn next_check(&self, node: NodeId, alive_ago: Duration) -> Instant {
+        let now = Instant::now();
+        let evidence = self.nodes.lock().get(&node).copied().unwrap_or(Evidence::new(now));
+        let times = [
+            evidence.probed_at.unwrap_or(now) + PROBE_INTERVAL,
+            evidence.seen_at + SILENCE,
+            now + SILENCE.saturating_sub(alive_ago),
+        ];
+        times.into_iter().filter(|at| *at > now).fold(now + PROBE_INTERVAL, Instant::min)
     }
 
     /// Whether a message of the node has arrived after `since`.
@@ -196,6 +225,7 @@ impl Suspicions {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
     use tokio::time::advance;
 
     use super::*;
@@ -250,6 +280,27 @@ mod tests {
         );
         advance(LONG_AGO).await;
         assert!(!suspicions.may_any_have_failed(SILENCE), "the node was gone long before");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn waiter_wakes_for_a_response_a_probe_or_the_end_of_the_silence() {
+        let suspicions = connected();
+        let changed = suspicions.changed();
+        suspicions.record_message(NODE, 1);
+        assert!(changed.now_or_never().is_none(), "an ordinary heartbeat wakes no waiter");
+        let changed = suspicions.changed();
+        assert!(suspicions.begin_probe(NODE));
+        suspicions.record_message(NODE, 1);
+        assert!(changed.now_or_never().is_some());
+
+        let step = Duration::from_millis(10);
+        let wait = |alive_ago| suspicions.next_check(NODE, alive_ago) - Instant::now();
+        advance(step).await;
+        assert_eq!([wait(LONG_AGO), wait(SILENCE - step)], [PROBE_INTERVAL - step, step]);
+        advance(SILENCE - 2 * step).await;
+        assert_eq!(wait(LONG_AGO), step);
+        advance(step).await;
+        assert_eq!(wait(LONG_AGO), PROBE_INTERVAL);
     }
 
     #[tokio::test(start_paused = true)]

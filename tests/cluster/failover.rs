@@ -3,10 +3,15 @@
 use std::cell::Cell;
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures_util::future::join_all;
 use nodenomad_client::Client;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
+use nodenomad_net::trailer::AwaitLeader;
 use nodenomad_net::wire::GatewayCall;
+use nodenomad_node::failover::WAITERS_MAX;
+use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
 
 use nodenomad_simulation::wire_client::{WireClient, prepare};
@@ -83,7 +88,7 @@ fn calls(world: &World, n: usize, kind: &str) -> u64 {
     world.machine(n).node().requests.counts.calls().find(|(name, _)| name == kind).unwrap().1
 }
 
-/// Tells these machines for `duration` that the port of machine `victim` is closed.
+/// Reports to these machines for `duration` that the port of machine `victim` is closed.
 async fn forge_closed_port(world: &World, victim: usize, to: &[usize], duration: Duration) {
     let end = Instant::now() + duration;
     while Instant::now() < end {
@@ -394,5 +399,28 @@ fn earlier_cluster_version_uses_only_timeouts() {
         };
         tokio::join!(biased; timed_put(&client, "a"), check);
         assert_eq!(calls(&world, 1, "await_leader") + calls(&world, 2, "await_leader"), 0);
+    });
+}
+
+#[test]
+fn requests_for_a_successor_are_bounded() {
+    for_seeds("requests_for_a_successor_are_bounded", [1], |world| async move {
+        start(&world, "1000").await;
+        let request = AwaitLeader { shard: SHARD.0, node: world.machine(0).id().0 };
+        let body = Bytes::from(request.encode_to_vec());
+        // The second round shows that the first has returned its permits.
+        for excess in [10, 0] {
+            let body = body.clone();
+            let replies = world.machine(1).spawn(move |node| async move {
+                let mut requests = Vec::new();
+                for _ in 0..WAITERS_MAX + excess {
+                    requests.push(node.requests.failover.handle_await_leader(body.clone()));
+                }
+                join_all(requests).await
+            });
+            let replies = replies.await.unwrap();
+            assert_eq!(replies.iter().filter(|reply| reply.refused).count(), excess);
+            assert!(replies.iter().all(|reply| reply.leader == 0), "the leader is healthy");
+        }
     });
 }

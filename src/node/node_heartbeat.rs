@@ -89,7 +89,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use nodenomad_model::config::Settings;
@@ -169,6 +169,7 @@ struct Shared {
     lag: Mutex<VoterLag>,
     handover: Mutex<HandoverState>,
     isolation: Mutex<Isolation>,
+    silent_peer: Notify,
 }
 
 #[derive(Clone, Copy)]
@@ -248,6 +249,7 @@ impl NodeHeartbeats {
             lag: Mutex::default(),
             handover: Mutex::default(),
             isolation: Mutex::default(),
+            silent_peer: Notify::new(),
         }))
     }
 
@@ -264,6 +266,11 @@ impl NodeHeartbeats {
                 .lock()
                 .get(&node)
                 .is_none_or(|peer| peer.responded_at.elapsed() < SILENT_AFTER)
+    }
+
+    /// Waits until a round of heartbeats has ended with a peer that is not alive. Only one task may wait.
+    pub async fn wait_for_silent_peer(&self) {
+        self.0.silent_peer.notified().await;
     }
 
     /// Whether a majority of the meta shard's voters, possibly including this node, has responded recently.
@@ -556,6 +563,9 @@ impl NodeHeartbeats {
         self.synchronize_clock();
         self.evaluate_round();
         for (node, peer) in self.0.peer_states.lock().iter_mut() {
+            if peer.responded_at.elapsed() >= SILENT_AFTER {
+                self.0.silent_peer.notify_one();
+            }
             if peer.should_log_outage() {
                 tracing::warn!(%node, "peer node has not responded for {} s", LOG_OUTAGE_AFTER.as_secs());
             }

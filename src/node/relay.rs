@@ -46,9 +46,9 @@ use nodenomad_net::relay::CallPath;
 use nodenomad_net::transport::Class;
 
 use super::meta::view::ClusterView;
-use super::node_heartbeat::NodeHeartbeats;
+use super::node_heartbeat::{NodeHeartbeats, PeerLinks};
 
-/// The pause between two searches for relays.
+/// The pause between two searches for relays, while a member is silent.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
 /// The timeout of a probe: that of a node heartbeat for each hop.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(800);
@@ -79,8 +79,13 @@ impl Relays {
 
     /// Searches for relays forever.
     pub async fn run(self, view: ClusterView, peers: Peers) {
+        let mut are_all_alive = true;
         loop {
-            sleep(SEARCH_INTERVAL).await;
+            if are_all_alive {
+                self.heartbeats.wait_for_silent_peer().await;
+            } else {
+                sleep(SEARCH_INTERVAL).await;
+            }
             let cluster = view.current();
             if cluster.map.cluster_version() < RELAY_SINCE {
                 continue;
@@ -91,6 +96,7 @@ impl Relays {
                 .map(|member| member.id)
                 .filter(|node| *node != self.node)
                 .partition(|node| self.heartbeats.is_alive(*node));
+            are_all_alive = silent.is_empty();
             let searches: Vec<_> =
                 silent.iter().map(|target| self.choose_relay(&peers, *target, &alive)).collect();
             let relays = join_all(searches).await;
@@ -101,11 +107,8 @@ impl Relays {
 
     /// Returns the first of the `alive` members that reaches `target`.
     async fn choose_relay(&self, peers: &Peers, target: NodeId, alive: &[NodeId]) -> Option<NodeId> {
-        let may_reach = |relay: &NodeId| {
-            self.heartbeats.links_reported_by(*relay).is_none_or(|links| !links.down.contains(&target))
-        };
-        let candidates: Vec<NodeId> = alive.iter().copied().filter(may_reach).take(CANDIDATES_MAX).collect();
-        for relay in candidates {
+        let relays = candidates(target, alive, |relay| self.heartbeats.links_reported_by(relay));
+        for relay in relays {
             let probe = async {
                 let caller = peers.caller(relay, Class::Control).await.ok()?;
                 // An empty message is the liveness probe of publish/subscribe.
@@ -117,5 +120,32 @@ impl Relays {
             }
         }
         None
+    }
+}
+
+/// The first of the `alive` members that do not report their link to `target` as down.
+fn candidates(
+    target: NodeId,
+    alive: &[NodeId],
+    links_of: impl Fn(NodeId) -> Option<PeerLinks>,
+) -> Vec<NodeId> {
+    let may_reach = |relay: &NodeId| links_of(*relay).is_none_or(|links| !links.down.contains(&target));
+    alive.iter().copied().filter(may_reach).take(CANDIDATES_MAX).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn members_that_report_the_target_as_down_do_not_count_toward_the_limit() {
+        let target = NodeId(99);
+        let alive: Vec<NodeId> = (1..=20).map(NodeId).collect();
+        assert_eq!(candidates(target, &alive, |_| None), alive[..CANDIDATES_MAX]);
+        let links_of = |relay: NodeId| {
+            let down = if relay.0 <= 10 { vec![target] } else { Vec::new() };
+            Some(PeerLinks { down, age: Duration::ZERO })
+        };
+        assert_eq!(candidates(target, &alive, links_of), alive[10..10 + CANDIDATES_MAX]);
     }
 }

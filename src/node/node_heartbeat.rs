@@ -539,6 +539,7 @@ impl NodeHeartbeats {
             outgoing.messages.entry(node).or_insert_with(|| self.0.handshake.heartbeat_for(node));
         }
         self.0.links.lock().start_round(outgoing.messages.keys().copied());
+        self.0.handshake.suspicions().prune(|node| outgoing.messages.contains_key(&node));
         let mut states = self.0.peer_states.lock();
         states.retain(|node, _| outgoing.messages.contains_key(node));
         for node in outgoing.messages.keys() {

@@ -36,6 +36,8 @@ pub const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 const SILENCE: Duration = Duration::from_millis(1500);
 /// A running node sends a heartbeat within this time.
 const HEARTBEAT_GAP_MAX: Duration = Duration::from_secs(1);
+/// How long the evidence about a silent non-member is kept. A new member can connect before this node knows it.
+const NON_MEMBER_RETENTION: Duration = Duration::from_secs(60);
 /// Maximum number of tracked nodes.
 const NODES_MAX: usize = 10_000;
 
@@ -153,6 +155,13 @@ impl Suspicions {
             }
         }
         fresh
+    }
+
+    /// Drops the evidence about the nodes that have left the cluster.
+    pub fn prune(&self, is_member: impl Fn(NodeId) -> bool) {
+        self.nodes
+            .lock()
+            .retain(|node, evidence| is_member(*node) || evidence.seen_at.elapsed() < NON_MEMBER_RETENTION);
     }
 
     /// Returns true if the caller must probe the node now.
@@ -301,6 +310,18 @@ mod tests {
         assert_eq!(wait(LONG_AGO), step);
         advance(step).await;
         assert_eq!(wait(LONG_AGO), PROBE_INTERVAL);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_silent_non_members_are_pruned() {
+        let suspicions = connected();
+        let remaining = |is_member: bool| {
+            suspicions.prune(|_| is_member);
+            suspicions.nodes.lock().len()
+        };
+        assert_eq!(remaining(false), 1, "the node may just have joined");
+        advance(NON_MEMBER_RETENTION).await;
+        assert_eq!([remaining(true), remaining(false)], [1, 0]);
     }
 
     #[tokio::test(start_paused = true)]

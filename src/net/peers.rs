@@ -332,8 +332,12 @@ impl Pool {
             let connection = self.transport.connect(address, slot.class, Some(slot.node)).await?;
             let caller = Caller::open(connection, self.exec).await.map_err(unreachable)?;
             self.run_handshake(slot, &caller).await.map_err(|reason| {
+                let was_lost = caller.is_closed();
                 caller.connection().close(&reason);
-                ConnectError::Refused { address: address.to_string(), reason }
+                match was_lost {
+                    true => unreachable(io::Error::other(reason)),
+                    false => ConnectError::Refused { address: address.to_string(), reason },
+                }
             })?;
             Ok(caller)
         };

@@ -43,7 +43,8 @@ async fn faults(client: &Client, subject: Subject) -> Option<Vec<String>> {
         Subject::Migration(_) => return None,
     };
     let model = observation::from_leader(client).await.ok()?;
-    let sentence = |fault: &HealthMessage| match fault.hint.starts_with("nomad why ") {
+    // The hint of a repair in progress is this command.
+    let sentence = |fault: &HealthMessage| match fault.is_being_repaired() {
         true => format!("Problem: {}.", fault.text),
         false => format!("Problem: {}. Try: {}.", fault.text, fault.hint),
     };

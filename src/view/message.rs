@@ -4,6 +4,9 @@ use nodenomad_model::id::{NodeId, ShardId};
 
 use super::severity::Severity;
 
+/// The state in [`Topic::Damage`] of replicas that the cluster is repairing.
+pub(crate) const REPAIRING: &str = "repairing";
+
 /// A message about the cluster's health.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HealthMessage {
@@ -60,6 +63,11 @@ pub enum Topic {
 }
 
 impl HealthMessage {
+    /// Whether the cluster is already repairing the cause, so that the hint only shows the progress.
+    pub fn is_being_repaired(&self) -> bool {
+        matches!(self.topic, Topic::Damage(_, REPAIRING))
+    }
+
     pub(crate) fn new(topic: Topic, state: Severity, text: String, hint: impl Into<String>) -> HealthMessage {
         HealthMessage { state, text, hint: hint.into(), topic }
     }

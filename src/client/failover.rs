@@ -10,13 +10,15 @@
 //!
 //! - A request that may have been delivered stays in doubt, and a failed coordinator commits a transaction at most once:
 //!   guarded by `cluster::failover::transactions_resume_soon_after_their_coordinator_fails`.
+//! - A request that a window holds back starts no timer: guarded by `tests::wait_for_a_successor_starts_after_the_window`.
 
 use std::future::{pending, poll_fn};
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::future::Either;
 use prost::Message;
 use tokio::time::{Instant, sleep};
 
@@ -65,13 +67,10 @@ impl Cluster {
         let begin = Instant::now();
         let progress = Progress::default();
         let mut exchange = pin!(self.exchange_tracked(node, body, within, Some(&progress)));
-        let successor = async {
+        let successor = pin!(async {
             if self.local_member() == Some(node) || self.map().cluster_version < FAILOVER_SINCE.0 {
                 return pending().await;
             }
-            // This needs no waker, because `exchange` sets the flag, and is polled first in the same task.
-            let has_passed = || progress.has_passed_window.load(Ordering::Relaxed);
-            poll_fn(|_| if has_passed() { Poll::Ready(()) } else { Poll::Pending }).await;
             if retry.failed_attempts == 0 || !self.is_suspect(node) {
                 sleep(SILENCE).await;
             }
@@ -80,11 +79,10 @@ impl Cluster {
             }
             // Boxed, so that requests that are answered in time don't each carry this future.
             Box::pin(self.successor(node, shard)).await
-        };
-        let leader = tokio::select! {
-            biased;
-            response = &mut exchange => return response,
-            leader = successor => leader,
+        });
+        let leader = match race_after_window(exchange.as_mut(), successor, &progress).await {
+            Either::Left(response) => return response,
+            Either::Right(leader) => leader,
         };
         self.set_leader(shard, leader);
         self.pool.record_response(node, false);
@@ -136,5 +134,43 @@ impl Cluster {
         let caller = self.pool.caller(voter, &address).await.ok()?;
         let response = caller.call(kind::AWAIT_LEADER, request.encode_to_vec().into()).await.ok()?;
         AwaitLeaderReply::decode(response).ok().filter(|reply| !reply.refused)
+    }
+}
+
+/// Returns the first result, but starts `successor` only once `exchange` has passed its congestion window. That can
+/// happen only while `exchange` is polled, so the flag needs no waker of its own.
+fn race_after_window<E: Future, S: Future>(
+    mut exchange: Pin<&mut E>,
+    mut successor: Pin<&mut S>,
+    progress: &Progress,
+) -> impl Future<Output = Either<E::Output, S::Output>> {
+    poll_fn(move |context| match exchange.as_mut().poll(context) {
+        Poll::Ready(response) => Poll::Ready(Either::Left(response)),
+        Poll::Pending if progress.has_passed_window.load(Ordering::Relaxed) => {
+            successor.as_mut().poll(context).map(Either::Right)
+        }
+        Poll::Pending => Poll::Pending,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn wait_for_a_successor_starts_after_the_window() {
+        let held_back = 10 * SILENCE;
+        let begin = Instant::now();
+        let progress = Progress::default();
+        let exchange = pin!(async {
+            sleep(held_back).await;
+            progress.has_passed_window.store(true, Ordering::Relaxed);
+            sleep(held_back).await;
+        });
+        let successor = pin!(async { begin.elapsed() });
+        match race_after_window(exchange, successor, &progress).await {
+            Either::Left(()) => panic!("the wait for a successor never started"),
+            Either::Right(started_after) => assert_eq!(started_after, held_back),
+        }
     }
 }

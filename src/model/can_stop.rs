@@ -19,11 +19,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
+use super::fitness::LAG_MAX;
 use super::id::{NodeId, ReplicaId, ShardId};
 use super::state::ReplicaState;
 
-/// A voter counts while it has applied all but this many of the entries that its leader has applied.
-pub const LAG_MAX: u64 = 256;
 /// With fewer voters, a shard loses its quorum with any of them, so waiting does not help.
 const REDUNDANT_VOTERS_MIN: usize = 3;
 

@@ -15,13 +15,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::fitness::LAG_MAX;
 use super::id::ReplicaId;
 use super::job::verify::Verdict;
 use super::map::Shard;
 use super::wire::{Membership, VoterSet};
-
-/// A replica that is more entries than this behind its leader does not count toward a quorum.
-const LAG_MAX: u64 = 256;
 
 /// The state of a replica's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -152,7 +152,7 @@ type fakeNode struct {
 	address string
 }
 
-func (n fakeNode) hangIfTold(ctx context.Context) error {
+func (n fakeNode) blockIfHanging(ctx context.Context) error {
 	var hanging bool
 	n.cluster.locked(func() { hanging = n.cluster.hanging == n.address })
 	if hanging {
@@ -168,7 +168,7 @@ func (n fakeNode) Gateways(ctx context.Context, _ *pb.GatewaysRequest) (*pb.Gate
 			response.Gateways = append(response.Gateways, &pb.Gateway{Address: address})
 		}
 	})
-	return response, n.hangIfTold(ctx)
+	return response, n.blockIfHanging(ctx)
 }
 
 func (n fakeNode) Snapshot(context.Context, *pb.SnapshotRequest) (response *pb.SnapshotResponse, _ error) {
@@ -180,7 +180,7 @@ func (n fakeNode) Snapshot(context.Context, *pb.SnapshotRequest) (response *pb.S
 }
 
 func (n fakeNode) Get(ctx context.Context, request *pb.GetRequest) (*pb.GetResponse, error) {
-	if err := n.hangIfTold(ctx); err != nil {
+	if err := n.blockIfHanging(ctx); err != nil {
 		return nil, err
 	}
 	return n.cluster.get(ctx, request)
@@ -215,7 +215,7 @@ func (h fakeHealth) Check(ctx context.Context, _ *healthpb.HealthCheckRequest) (
 	if ping := h.node.cluster.ping; ping != nil {
 		ping(ctx, h.node.address)
 	}
-	return &healthpb.HealthCheckResponse{}, h.node.hangIfTold(ctx)
+	return &healthpb.HealthCheckResponse{}, h.node.blockIfHanging(ctx)
 }
 
 func nodeError(code codes.Code, detail *pb.Error) error {

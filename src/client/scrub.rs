@@ -33,21 +33,21 @@ impl Client {
         mut progress: impl FnMut(u64),
     ) -> Result<Vec<ShardScrub>, Error> {
         let mut all = BTreeMap::new();
-        let mut news = self.start_scrubs(shards).await?;
+        let mut updates = self.start_scrubs(shards).await?;
         loop {
-            all.extend(news.into_iter().map(|scrub| (scrub.shard, scrub)));
+            all.extend(updates.into_iter().map(|scrub| (scrub.shard, scrub)));
             progress(all.values().map(|scrub| scrub.bytes).sum());
             let running: Vec<u64> = all.values().filter(|it| !it.is_done).map(|it| it.shard).collect();
             if running.is_empty() {
                 return Ok(all.into_values().collect());
             }
             sleep(POLL_INTERVAL).await;
-            news = self.scrub_request(ScrubRequest { shards: running.clone(), start: false }).await?;
+            updates = self.scrub_request(ScrubRequest { shards: running.clone(), start: false }).await?;
             // A new meta leader does not know the request.
-            let known: BTreeSet<u64> = news.iter().map(|scrub| scrub.shard).collect();
+            let known: BTreeSet<u64> = updates.iter().map(|scrub| scrub.shard).collect();
             let lost: Vec<u64> = running.into_iter().filter(|shard| !known.contains(shard)).collect();
             if !lost.is_empty() {
-                news.extend(self.scrub_request(ScrubRequest { shards: lost, start: true }).await?);
+                updates.extend(self.scrub_request(ScrubRequest { shards: lost, start: true }).await?);
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Failover: replaces a failed leader before Raft's timeouts expire, and tells waiting callers its successor.
+//! Failover: replaces a failed leader before Raft's timeouts expire, and reports its successor to waiting callers.
 //!
 //! [`crate::suspicion`] decides whether a node has failed, and `raft::group` holds the early election. This module
 //! probes nodes, and starts the campaign of a replica whose leader has failed:
@@ -9,9 +9,9 @@
 //! | A client or a coordinator waits for a node that does not respond (`AwaitLeader`). | The group of the request. |
 //! | The early ballot of a worse candidate arrives. | The group of the ballot. |
 //!
-//! A voter answers `AwaitLeader` as soon as the node responds to a probe, or has failed and another node leads. Only
-//! the second answer makes the caller abandon its request, so a slow node gets no additional requests. Nothing is
-//! probed while all requests are answered. Below cluster version 4, only Raft's timeouts apply.
+//! A voter responds to `AwaitLeader` as soon as the node responds to a probe, or has failed and another node leads. Only
+//! the second response makes the caller abandon its request, so a slow node gets no additional requests. Nothing is
+//! probed while all responses arrive in time. Below cluster version 4, only Raft's timeouts apply.
 //!
 //! ## Invariants and what guards each
 //!
@@ -57,10 +57,10 @@ use super::suspicion::{PROBE_INTERVAL, Suspicions};
 
 /// Maximum number of `AwaitLeader` requests that wait on one node. They must not fill a connection.
 pub const WAITERS_MAX: usize = 512;
-/// How long a voter waits before it answers `AwaitLeader`. A failure within this time concerns the caller's request.
+/// How long a voter waits before it responds to `AwaitLeader`. A failure within this time concerns the caller's request.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 /// How long a coordinator or a gateway waits for a response before it probes the node.
-pub(crate) const PATIENCE: Duration = Duration::from_millis(100);
+pub(crate) const PROBE_DELAY: Duration = Duration::from_millis(100);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
 /// Maximum number of unprocessed reports of closed ports.
 const CLOSED_PORTS_MAX: usize = 64;
@@ -139,7 +139,7 @@ impl Failover {
         if node == self.deps.node {
             return pending().await;
         }
-        sleep(PATIENCE).await;
+        sleep(PROBE_DELAY).await;
         // Boxed, so that requests that are answered in time don't each carry this future.
         Box::pin(self.find_successor(shard, node)).await
     }
@@ -176,7 +176,7 @@ impl Failover {
                 };
             match leader {
                 Some(leader) => return leader,
-                None => sleep(PATIENCE).await,
+                None => sleep(PROBE_DELAY).await,
             }
         }
     }

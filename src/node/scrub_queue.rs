@@ -72,7 +72,7 @@ impl ScrubQueue {
         });
     }
 
-    /// Forgets everything, when this node's leadership has ended.
+    /// Discards all state, when this node's leadership has ended.
     pub fn clear(&self) {
         self.entries.lock().clear();
         *self.age.lock() = None;

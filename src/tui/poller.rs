@@ -13,7 +13,7 @@ use nodenomad_client::Client;
 use nodenomad_model::version::DATA_JOBS_SINCE;
 use nodenomad_net::wire::{MapReply, MonitorRequest};
 use nodenomad_view::jobs::JobView;
-use nodenomad_view::observation::{self, Observed, Patience};
+use nodenomad_view::observation::{self, LeaderWait, Observed};
 
 use super::app::Event;
 
@@ -42,7 +42,7 @@ impl Poller {
             tokio::time::sleep_until(self.due).await;
             self.due = Instant::now() + self.interval;
             self.in_flight =
-                Some(Box::pin(poll(self.client.clone(), request, Patience::Brief, self.has_jobs)));
+                Some(Box::pin(poll(self.client.clone(), request, LeaderWait::Brief, self.has_jobs)));
         }
         let event = self.in_flight.as_mut().expect("the request was started above").await;
         self.in_flight = None;
@@ -55,12 +55,12 @@ impl Poller {
 
 /// Polls once, and waits for the meta leader as long as `status` does.
 pub async fn poll_once(client: Client, request: MonitorRequest) -> Event {
-    poll(client, request, Patience::UntilTimeout, false).await
+    poll(client, request, LeaderWait::UntilTimeout, false).await
 }
 
-async fn poll(client: Client, request: MonitorRequest, patience: Patience, had_jobs: bool) -> Event {
+async fn poll(client: Client, request: MonitorRequest, wait: LeaderWait, had_jobs: bool) -> Event {
     let leader = Box::pin(client.monitor_with_trailer(request));
-    let (response, trailer) = match observation::observe(&client, patience, leader).await {
+    let (response, trailer) = match observation::observe(&client, wait, leader).await {
         Ok(Observed::Leader(polled)) => polled,
         Ok(Observed::Members(probe)) => {
             return match observation::from_members(&client, probe, None) {

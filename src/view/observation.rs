@@ -2,7 +2,7 @@
 //!
 //! The meta leader normally supplies everything, after a quorum has confirmed its leadership. Otherwise the members' own
 //! reports are the result, together with the client's shard map. [`observe`] makes that choice for every interface,
-//! and [`Patience`] says how long it waits for the leader.
+//! and [`LeaderWait`] says how long it waits for the leader.
 //!
 //! A node of release 0.3.0 reports without a confirmation, but confirms its leadership before it returns the newest map.
 //! Fetching that map first therefore directs the client to the leader of the majority.
@@ -22,7 +22,7 @@ use super::probe::{self, Probe};
 use super::view_model::ViewModel;
 use super::{settings, workers};
 
-/// With [`Patience::Brief`], how long the meta leader has before the members are asked too.
+/// With [`LeaderWait::Brief`], how long the meta leader has before the members are asked too.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(400);
 /// How long each member then has to respond.
 const MEMBER_TIMEOUT: Duration = Duration::from_millis(700);
@@ -31,7 +31,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long to wait for the meta leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Patience {
+pub enum LeaderWait {
     /// Until the client's timeout, so that a command does not report load or a restart as an outage.
     UntilTimeout,
     /// Only while the members' reports show a leader with a majority. For displays that poll every second.
@@ -47,18 +47,18 @@ pub enum Observed<T> {
 /// Returns the result of `leader`, a request to the meta leader, or the members' own reports if no leader responds.
 pub async fn observe<T>(
     client: &Client,
-    patience: Patience,
+    wait: LeaderWait,
     leader: impl Future<Output = Result<T, Error>>,
 ) -> Result<Observed<T>, Error> {
     let from_leader = tokio::select! {
         biased;
         observed = leader => observed,
-        probe = wait_for_outage(client), if patience == Patience::Brief => return Ok(Observed::Members(probe)),
+        probe = wait_for_outage(client), if wait == LeaderWait::Brief => return Ok(Observed::Members(probe)),
     };
     match from_leader {
-        Err(Error::Unreachable(_) | Error::TimedOut(_)) => Ok(Observed::Members(match patience {
-            Patience::UntilTimeout => probe::members(client).await,
-            Patience::Brief => probe_briefly(client).await,
+        Err(Error::Unreachable(_) | Error::TimedOut(_)) => Ok(Observed::Members(match wait {
+            LeaderWait::UntilTimeout => probe::members(client).await,
+            LeaderWait::Brief => probe_briefly(client).await,
         })),
         observed => observed.map(Observed::Leader),
     }
@@ -85,7 +85,7 @@ async fn probe_briefly(client: &Client) -> Probe {
 
 /// The health that `status` shows.
 pub async fn health(client: &Client) -> Result<Health, Error> {
-    match observe(client, Patience::UntilTimeout, Box::pin(health_from_leader(client))).await? {
+    match observe(client, LeaderWait::UntilTimeout, Box::pin(health_from_leader(client))).await? {
         Observed::Leader(health) => Ok(health),
         Observed::Members(probe) => Ok(from_members(client, probe, None)?.health),
     }

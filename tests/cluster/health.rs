@@ -10,7 +10,7 @@ use nodenomad_node::isolation::ISOLATED_AFTER;
 use nodenomad_node::readiness::Readiness;
 use nodenomad_services::Services;
 use nodenomad_view::cluster::SILENT_AFTER_MS;
-use nodenomad_view::observation::{self, Observed, Patience};
+use nodenomad_view::observation::{self, LeaderWait, Observed};
 use nodenomad_view::probe;
 use tokio::time::{Instant, sleep};
 
@@ -132,7 +132,8 @@ fn displays_show_the_reports_of_members_that_cannot_reach_each_other() {
         for pause_ms in (500..3000).step_by(500) {
             sleep(Duration::from_millis(pause_ms)).await;
             let begin = Instant::now();
-            let observed = observation::observe(&client, Patience::Brief, observation::from_leader(&client));
+            let observed =
+                observation::observe(&client, LeaderWait::Brief, observation::from_leader(&client));
             let Observed::Members(probe) = observed.await.unwrap() else { panic!("no leader has a quorum") };
             assert!(begin.elapsed() < Duration::from_secs(6), "{:?}", begin.elapsed());
             let health = observation::from_members(&client, probe, None).unwrap().health;

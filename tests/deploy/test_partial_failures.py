@@ -20,8 +20,7 @@ NODES = ["n1", "n2", "n3", "n4", "n5"]
 SPLIT_AT = "m"
 # The replicas and leaders stay where the tests put them, unless a failure moves them.
 SETTINGS = {"rebalance": "0", "balance_leaders": "0", "undo_window_ms": "0"}
-# Seconds.
-PATIENCE = 60
+TIMEOUT_S = 60
 EXIT_DAMAGED = 7
 
 Result = subprocess.CompletedProcess[str]
@@ -43,7 +42,7 @@ class Cluster:
         host = self.network.host(name)
         settings = [f"--data={self.directory / name}", f"--listen={host.address}:7300", "--memory=512MiB"]
         node = self.nodes[name] = host.start([self._nomad, "serve", "--no-context", *settings, *options])
-        node.wait_until(lambda: "ready: node " in node.output(), f"{name} is ready", PATIENCE)
+        node.wait_until(lambda: "ready: node " in node.output(), f"{name} is ready", TIMEOUT_S)
 
     def join(self, name: str) -> None:
         self.start(name, "--join=n1:7300", f"--token={self.run('nomad token new -o raw').stdout.strip()}")
@@ -70,7 +69,7 @@ class Cluster:
             return bool(pattern.search(results[-1].stdout))
 
         try:
-            wait_until(is_reported, f"doctor reports: {cause}", PATIENCE)
+            wait_until(is_reported, f"doctor reports: {cause}", TIMEOUT_S)
         finally:
             for result in results[-1:]:
                 print_command("nomad doctor", result)
@@ -93,7 +92,7 @@ class Cluster:
             return expected == {it["id"]: [one["role"] for one in it["replicas"]].count("voter") for it in shards}
 
         try:
-            wait_until(is_healthy, f"the cluster is healthy; see {self.directory}", PATIENCE)
+            wait_until(is_healthy, f"the cluster is healthy; see {self.directory}", TIMEOUT_S)
         except AssertionError:
             for line in ("nomad doctor", "nomad shard ls"):
                 self.show(line, code=None)

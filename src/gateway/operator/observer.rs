@@ -13,7 +13,7 @@ use nodenomad_client::{Client, Error};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_net::wire::{MapReply, MonitorRequest};
 use nodenomad_view::history::MetricsHistory;
-use nodenomad_view::observation::{self, Observed, Patience};
+use nodenomad_view::observation::{self, LeaderWait, Observed};
 use nodenomad_view::view_model::ViewModel;
 
 /// What this gateway remembers between requests.
@@ -44,7 +44,7 @@ impl Observer {
 
     async fn race(&self, client: &Client, now_ms: u64, node: NodeId) -> Result<Observation, Error> {
         let model =
-            match observation::observe(client, Patience::Brief, Box::pin(self.ask_leader(client))).await? {
+            match observation::observe(client, LeaderWait::Brief, Box::pin(self.ask_leader(client))).await? {
                 Observed::Leader(model) => model,
                 Observed::Members(probe) => {
                     let replicas = *self.replicas.lock();

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::failover::{Failover, PATIENCE};
+use crate::failover::{Failover, PROBE_DELAY};
 use crate::meta::view::ClusterView;
 use crate::relay::Relays;
 use nodenomad_model::id::NodeId;
@@ -31,7 +31,7 @@ use nodenomad_net::transport::Class;
 use nodenomad_net::wire::{MessageReply, MessageRequest, MissedMessage, message_request::Body};
 
 /// How long to wait for a response before sending a liveness probe.
-const PROBE_AFTER: Duration = Duration::from_millis(250);
+const LIVENESS_PROBE_AFTER: Duration = Duration::from_millis(250);
 /// The timeout of a liveness probe.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
 /// The interval between attempts to reach a silent member.
@@ -103,7 +103,7 @@ impl PubSubPeers {
         }
         let is_urgent = matches!(body, Body::Gateway(_) | Body::Turn(_));
         let give_up = async {
-            sleep(PATIENCE).await;
+            sleep(PROBE_DELAY).await;
             // Boxed, so that requests that are answered in time don't each carry this future.
             Box::pin(self.wait_until_silent(node, is_urgent)).await;
         };
@@ -116,12 +116,12 @@ impl PubSubPeers {
         Err(NoResponse::Silent)
     }
 
-    /// Checks a member that has not responded for [`PATIENCE`]. It may be busy, or waiting for other members itself.
+    /// Checks a member that has not responded for [`PROBE_DELAY`]. It may be busy, or waiting for other members itself.
     async fn wait_until_silent(&self, node: NodeId, is_urgent: bool) {
         let fails_probe = async {
-            sleep(PROBE_AFTER.saturating_sub(PATIENCE)).await;
+            sleep(LIVENESS_PROBE_AFTER.saturating_sub(PROBE_DELAY)).await;
             while matches!(timeout(PROBE_TIMEOUT, self.call(node, None)).await, Ok(Ok(_))) {
-                sleep(PROBE_AFTER).await;
+                sleep(LIVENESS_PROBE_AFTER).await;
             }
         };
         let is_down = async {

@@ -105,8 +105,8 @@ impl TxnCoordinator {
             return false;
         }
         let members: Vec<NodeId> = self.deps.view.current().map.members().map(|node| node.id).collect();
-        let answers = join_all(members.into_iter().map(|node| self.may_coordinate(node, holder.id))).await;
-        !answers.contains(&true)
+        let responses = join_all(members.into_iter().map(|node| self.may_coordinate(node, holder.id))).await;
+        !responses.contains(&true)
     }
 
     /// Returns false if `node` has failed, or says that it does not coordinate the transaction.

@@ -333,7 +333,7 @@ fn not_silent_yet(node: NodeId) -> PlanError {
     AdminError::Busy(format!("{node} has only just stopped responding")).into()
 }
 
-/// Returns a node that a recovery waits for in vain.
+/// Returns a silent node that the recovery's current phase needs.
 fn silent_node(record: &ShardRecovery, liveness: &Liveness) -> Option<NodeId> {
     let needed = match record.phase() {
         RecoveryPhase::SetAside => remaining_replicas(record).iter().map(|member| member.node).collect(),

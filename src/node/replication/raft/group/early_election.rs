@@ -131,7 +131,7 @@ impl Group {
     /// Keeps early and ordinary candidates from competing. Returns false if the request must be refused.
     pub(super) fn admit_candidate(&self, request: &VoteRequest<Types>, pre_vote: bool) -> bool {
         let candidate = request.vote.leader_id.voted_for;
-        // A candidate with a shorter log gets no promise. Raft refuses it, and tells it to wait longer.
+        // A candidate with a shorter log gets no promise. Raft refuses it, and makes it wait longer.
         log_of(request) < self.last_entry()
             || self.early_election.lock().support_ordinary(candidate, pre_vote, Instant::now())
     }

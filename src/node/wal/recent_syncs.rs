@@ -1,4 +1,4 @@
-//! A sliding window over the durations of the latest syncs, whose median distinguishes a slow disk from an occasional delay.
+//! A sliding window over the durations of the latest syncs, whose median ignores an occasional delay.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -63,7 +63,7 @@ impl Client {
         self.classes().covering(range).map_or(Consistency::Linearizable, |owner| owner.class.reads.into())
     }
 
-    /// Returns a clone of this client whose reads do not count as use, so that they renew no TTL on disk.
+    /// Returns a clone of this client whose reads do not count as use, so that they renew no TTL.
     pub fn peeking(&self) -> Client {
         Client(Arc::new(self.0.with_context(RequestContext { peek: true, ..self.0.context })), self.1)
     }

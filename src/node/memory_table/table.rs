@@ -113,6 +113,11 @@ impl Table {
         self.rows.find(key).map(|position| self.rows.row(position)).filter(|row| !self.is_dead(row))
     }
 
+    /// Reads a key without renewing it or protecting it from eviction.
+    pub fn get_without_use(&self, key: &Bytes) -> Option<wire::Row> {
+        self.peek(key).map(|row| to_wire(key.clone(), row, true))
+    }
+
     /// Reads a key, and renews it if the class asks for that.
     pub fn get(&mut self, key: &Bytes, class: &Class) -> Option<wire::Row> {
         let Some(position) = self.find_live(key) else {

@@ -100,8 +100,10 @@ impl NodeRequestHandler {
         }
         let (summary, gate) = (Summary::of(id, shard, bytes, &body), self.gate(&body));
         let (result, timeline) = {
-            let (caller, serve) =
-                (|| caller_of(from, &context), move || self.serve(from, id, deadline, body, trailers));
+            let (caller, serve) = (
+                || caller_of(from, &context),
+                move || self.serve(from, id, deadline, body, trailers, context.peek),
+            );
             let recorded = pin!(stages::record(
                 Timeline::new(start),
                 self.serve_in_turn(gate, caller, deadline, serve).instrument(span.clone())
@@ -212,10 +214,11 @@ impl NodeRequestHandler {
         deadline: Instant,
         body: request::Body,
         trailers: &mut Trailers,
+        peek: bool,
     ) -> HandlerResult {
         // Rare and expensive handlers are boxed, to keep the futures of single-key requests small.
         match body {
-            request::Body::Get(get) => self.get(get).await,
+            request::Body::Get(get) => self.get(get, peek).await,
             request::Body::Range(range) => Box::pin(self.range(range)).await,
             request::Body::Write(write) => self.write(write, deadline).await,
             request::Body::Memory(req) => Box::pin(self.memory_request(req)).await,

@@ -109,6 +109,7 @@ impl NodeRequestHandler {
         &self,
         replica: &Replica,
         get: &wire::Get,
+        peek: bool,
     ) -> Result<Option<wire::GetReply>, Failure> {
         if get.options.is_some_and(|options| options.at != 0) {
             return self.check_not_in_memory("transactions and snapshot reads", &get.key).map(|()| None);
@@ -118,7 +119,8 @@ impl NodeRequestHandler {
             let (mut rows, mut bytes) = (Vec::new(), 0);
             let keys = std::iter::once(&get.key).chain(&get.more).take(OPERATIONS_MAX);
             for key in keys.take_while(|key| range.contains_stored(key)) {
-                let row = table.get(key, classes.of_stored(key));
+                let row =
+                    if peek { table.get_without_use(key) } else { table.get(key, classes.of_stored(key)) };
                 bytes += row.as_ref().map_or(0, |row| row.value.len());
                 rows.push(wire::GetReply { row, more: Vec::new() });
                 if bytes >= knob(Knob::ReplyBytes, REPLY_MAX_BYTES) {

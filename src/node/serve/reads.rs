@@ -67,9 +67,9 @@ impl NodeRequestHandler {
     }
 
     /// Reads the first key, and as many of the additional keys as fit in a page.
-    pub(super) async fn get(&self, get: wire::Get) -> HandlerResult {
+    pub(super) async fn get(&self, get: wire::Get, peek: bool) -> HandlerResult {
         if let Some(replica) = self.memory_replica(get.shard)
-            && let Some(found) = Box::pin(self.get_from_memory(&replica, &get)).await?
+            && let Some(found) = Box::pin(self.get_from_memory(&replica, &get, peek)).await?
         {
             return Ok(reply::Body::Get(found));
         }

@@ -71,6 +71,26 @@ impl Client {
         Ok((map.cluster_version > 0).then_some(ClusterVersion(map.cluster_version)))
     }
 
+    /// Whether the cluster has reached a version.
+    #[doc(hidden)]
+    pub async fn has_version(&self, since: ClusterVersion) -> Result<bool, Error> {
+        // The cluster version never decreases, so only an older one needs a request.
+        Ok(self.map().cluster_version >= since.0
+            || self.cluster_version().await?.is_some_and(|version| version >= since))
+    }
+
+    /// Refuses a feature that the nodes would ignore below a cluster version.
+    pub(super) async fn require_version(&self, feature: &str, since: ClusterVersion) -> Result<(), Error> {
+        if self.has_version(since).await? {
+            return Ok(());
+        }
+        Err(Error::Invalid(Cause::Failure {
+            node: self.0.nearest_member().unwrap_or_default(),
+            code: FailureCode::FailureNotYet,
+            message: format!("{feature} needs cluster version {}; see nomad upgrade", since.0),
+        }))
+    }
+
     /// Returns all members and their addresses, ordered by node ID.
     pub fn members(&self) -> Vec<(NodeId, Address)> {
         self.map().members().map(|(node, member)| (node, member.address.clone())).collect()

@@ -91,7 +91,7 @@ impl Client {
     }
 
     /// Returns whether the first operation needs an outbox, and the operations up to the first that differs.
-    fn leading_run<'a>(&self, operations: &'a [Operation]) -> (bool, &'a [Operation]) {
+    pub(super) fn leading_run<'a>(&self, operations: &'a [Operation]) -> (bool, &'a [Operation]) {
         let classes = self.classes();
         // A conditional write takes the ordinary path, on which the node refuses it with the reason.
         let needs_outbox = |operation: &Operation| {
@@ -122,14 +122,7 @@ impl Client {
                         _ => wire::Result { existed: number != 0, ..Default::default() },
                     });
                 }
-                Ok(WriteState::Accepted { copies }) => {
-                    let message = ACCEPTED[usize::from(copies > 1)].to_owned();
-                    return Err(Error::Unknown(Cause::Failure {
-                        node,
-                        code: FailureCode::FailureUnknown,
-                        message,
-                    }));
-                }
+                Ok(WriteState::Accepted { copies }) => return Err(accepted_error(node, copies)),
                 // The other writes may have taken effect.
                 Err(error) if results.len() > 1 => return Err(Error::Unknown(error.cause().clone())),
                 Err(error) => return Err(error),
@@ -140,11 +133,17 @@ impl Client {
     }
 }
 
-fn to_available(operation: &Operation) -> Option<AvailableWrite> {
+/// The error with which a method that returns the result of a commit reports an accepted write.
+pub(super) fn accepted_error(node: NodeId, copies: u32) -> Error {
+    let message = ACCEPTED[usize::from(copies > 1)].to_owned();
+    Error::Unknown(Cause::Failure { node, code: FailureCode::FailureUnknown, message })
+}
+
+pub(super) fn to_available(operation: &Operation) -> Option<AvailableWrite> {
     let (change, ttl_ms) = match operation.change.as_ref().filter(|_| operation.condition.is_none())? {
         operation::Change::Put(put) => (Change::Put(put.value.clone()), put.ttl_ms),
         operation::Change::Delete(_) => (Change::Delete(true), 0),
-        operation::Change::Increment(increment) => (Change::Increment(increment.by), 0),
+        operation::Change::Increment(increment) => (Change::Increment(increment.by), increment.ttl_ms),
         _ => return None,
     };
     Some(AvailableWrite { key: operation.key.clone(), seen: 0, ttl_ms, change: Some(change) })

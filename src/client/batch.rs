@@ -99,7 +99,7 @@ struct PartResult {
 
 impl Client {
     /// Applies all operations, in writes of bounded size. Each write is atomic, but the batch as a whole is
-    /// not.
+    /// not. [`Client::batch_each`] also reports which operations were written.
     ///
     /// # Errors
     /// The error that stopped the batch, or [`Error::Unknown`] if some operations may have been applied.
@@ -302,7 +302,7 @@ impl Client {
 }
 
 impl BatchOperation {
-    fn into_wire(self, database: Database) -> Result<Operation, Error> {
+    pub(super) fn into_wire(self, database: Database) -> Result<Operation, Error> {
         match self {
             BatchOperation::Put { key, value, ttl } => kv::put(database, &key, value, ttl),
             BatchOperation::Delete { key } => kv::delete(database, &key),
@@ -319,7 +319,10 @@ fn size_of_operation(operation: &Operation) -> usize {
 }
 
 /// Groups consecutive operations of the same shard into parts that stay within the limits of one write.
-fn split_into_parts(client: &Client, buffer: BTreeMap<Key, Operation>) -> Vec<Vec<(Key, Operation)>> {
+pub(super) fn split_into_parts(
+    client: &Client,
+    buffer: BTreeMap<Key, Operation>,
+) -> Vec<Vec<(Key, Operation)>> {
     let map = client.map();
     let mut parts: Vec<Vec<(Key, Operation)>> = Vec::new();
     let mut current: Option<(Option<ShardId>, usize)> = None; // Shard and size in bytes of the last part.

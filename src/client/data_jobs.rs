@@ -51,9 +51,7 @@ pub type OnJobStatus<'a> = &'a (dyn Fn(&JobStatus) + Send + Sync);
 impl Client {
     /// Whether the cluster runs data jobs. Otherwise, a bulk operation runs in its own process.
     pub async fn has_jobs(&self) -> Result<bool, Error> {
-        // The cluster version never decreases, so only an older one needs a request.
-        Ok(self.map().cluster_version >= DATA_JOBS_SINCE.0
-            || self.cluster_version().await?.is_some_and(|version| version >= DATA_JOBS_SINCE))
+        self.has_version(DATA_JOBS_SINCE).await
     }
 
     /// Checks the permissions and spans of a job. Changes nothing.

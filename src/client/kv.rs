@@ -288,7 +288,7 @@ impl Client {
         self.increment(key, wire::Increment { by, canonical: true, ttl_ms: 0 }).await
     }
 
-    async fn increment(&self, key: &[u8], increment: wire::Increment) -> Result<i64, Error> {
+    pub(super) async fn increment(&self, key: &[u8], increment: wire::Increment) -> Result<i64, Error> {
         Ok(self.apply_one(operation(self.1, key, operation::Change::Increment(increment))?).await?.number)
     }
 
@@ -362,12 +362,16 @@ pub(super) fn put(
         let (bytes, max) = (value.len(), VALUE_MAX_BYTES);
         return Err(Error::Invalid(Cause::ValueTooLong { bytes, max }));
     }
-    let ttl_ms = match ttl {
-        None => 0,
-        Some(Duration::ZERO) => return Err(Error::Invalid(Cause::NoTimeToLive)),
-        Some(ttl) => u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX),
-    };
+    let ttl_ms = ttl.map_or(Ok(0), ttl_to_ms)?;
     operation(database, key, operation::Change::Put(wire::Put { value, ttl_ms, ..Default::default() }))
+}
+
+/// Rounds a time to live up to milliseconds. On the wire, 0 means none.
+pub(super) fn ttl_to_ms(ttl: Duration) -> Result<u64, Error> {
+    match ttl {
+        Duration::ZERO => Err(Error::Invalid(Cause::NoTimeToLive)),
+        ttl => Ok(u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)),
+    }
 }
 
 pub(super) fn delete(database: Database, key: &[u8]) -> Result<Operation, Error> {

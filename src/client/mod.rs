@@ -167,6 +167,7 @@ mod kv;
 mod claim;
 mod batch;
 mod range;
+mod count;
 mod memory_tier;
 mod tier_change;
 mod scan;
@@ -178,10 +179,13 @@ mod watch;
 mod cache;
 mod outbox;
 mod available;
+mod batch_report;
+mod multi_get;
 pub mod types;
 mod versions;
 mod checksum;
 mod admin;
+mod expiry;
 pub mod schema;
 mod class;
 mod bulk;
@@ -197,13 +201,17 @@ pub mod login;
 
 pub use available::WriteState;
 pub use batch::{BatchOperation, BatchSummary, Batcher};
+pub use batch_report::{BatchReport, BatchState};
 pub use cache::{CACHE_STALENESS_DEFAULT, Cache, CacheStats};
 #[doc(hidden)]
 pub use class::UnfitKeys;
 pub use cluster::{IDLE_MS, Options, PENDING_WATCHES_MAX};
 pub use context::{Context, ContextError};
 #[doc(hidden)]
+pub use count::name_between;
+#[doc(hidden)]
 pub use data_jobs::{OnJobStatus, StartedJob, job_error};
+pub use deletion::PrefixDeletion;
 #[doc(hidden)]
 pub use effects::Effects;
 pub use error::{Cause, Error, ErrorOutcome, Reason, Trouble};

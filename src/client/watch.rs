@@ -124,6 +124,11 @@ impl Client {
         Ok(state.into_watch())
     }
 
+    /// Like [`Client::watch`], for one key, which need not exist.
+    pub async fn watch_key(&self, key: &[u8], after: Option<Timestamp>) -> Result<Watch, Error> {
+        self.watch(KeyRange::of(&self.1.key(key)?), after).await
+    }
+
     /// Like [`Client::watch`], but the stream ends after the changes at `upto`, a timestamp that the cluster has
     /// returned. Its [`Watch::progress`] is meaningless after the end.
     #[doc(hidden)]

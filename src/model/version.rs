@@ -120,6 +120,14 @@ pub const ACKNOWLEDGED_CHANGES_SINCE: ClusterVersion = ClusterVersion(4);
 #[doc(hidden)]
 pub const USER_INCARNATIONS_SINCE: ClusterVersion = ClusterVersion(4);
 
+/// From this version on, all nodes let a put decline the default TTL of its class.
+#[doc(hidden)]
+pub const PERMANENT_PUTS_SINCE: ClusterVersion = ClusterVersion(4);
+
+/// From this version on, the record of an `Idempotency-Key` can hold the refusal of a schema.
+#[doc(hidden)]
+pub const RECORDED_REFUSALS_SINCE: ClusterVersion = ClusterVersion(4);
+
 /// From this version on, the meta leader proposes the target of a migration.
 #[doc(hidden)]
 pub const PROPOSED_TARGETS_SINCE: ClusterVersion = ClusterVersion(4);

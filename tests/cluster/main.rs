@@ -18,6 +18,7 @@ mod combinations;
 mod data_jobs;
 mod data_types;
 mod disk;
+mod everyday_calls;
 mod expelled;
 mod failover;
 mod faults;

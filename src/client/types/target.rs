@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::available::WriteState;
 use crate::error::{Cause, Error};
-use crate::kv::{Client, FoundRow, Value};
+use crate::kv::{Client, FoundRow, Value, ttl_to_ms};
 use crate::outbox::Overlay;
 use nodenomad_model::collection::{CollectionError, Kind, PageNumber, Pages};
 use nodenomad_model::key::{Key, KeyRange};
@@ -56,11 +56,7 @@ impl Target {
     }
 
     pub async fn write(&self, change: Change) -> Result<WriteState, Error> {
-        let ttl_ms = match self.ttl {
-            None => 0,
-            Some(Duration::ZERO) => return Err(Error::Invalid(Cause::NoTimeToLive)),
-            Some(ttl) => u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX),
-        };
+        let ttl_ms = self.ttl.map_or(Ok(0), ttl_to_ms)?;
         let key = self.client.1.key(&self.name)?.to_bytes();
         let write = AvailableWrite { key, seen: self.seen.0, ttl_ms, change: Some(change) };
         let (node, results) = self.client.accept_at(vec![write]).await?;

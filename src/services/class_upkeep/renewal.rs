@@ -16,13 +16,10 @@ use std::time::Duration;
 use futures_util::stream::{self, StreamExt};
 use tokio::time::sleep;
 
-use super::{CONCURRENT_WRITES, RETRY, apply_all, if_unchanged};
+use super::{CONCURRENT_WRITES, RETRY};
 use crate::context::{Context, request_failed};
-use nodenomad_client::forward::WriteOutcome;
-use nodenomad_client::{Client, Error, FoundRow, ReadOptions};
+use nodenomad_client::{Client, Error, ReadOptions};
 use nodenomad_model::key::Key;
-use nodenomad_model::row::RowKind;
-use nodenomad_model::wire::{Put, operation};
 use nodenomad_net::backoff::Backoff;
 use nodenomad_node::meta::view::ClusterMetadata;
 use nodenomad_node::worker::{Step, Task, Worker, WorkerError};
@@ -62,18 +59,11 @@ impl Renewal {
         let Some(owner) = classes.find(key) else { return Ok(()) };
         // The read that queued the key may have been stale, and the key may have been written since.
         let found = client.get_many(std::slice::from_ref(key), &ReadOptions::default()).await?;
-        let Some(FoundRow { value: row, kind }) = found.into_values().flatten().next() else { return Ok(()) };
+        let Some(row) = found.into_values().flatten().next() else { return Ok(()) };
         let is_due =
-            owner.class.is_renewal_due(row.expires_at_ms.unwrap_or(0), self.0.node.clock.peek().ms());
+            owner.class.is_renewal_due(row.value.expires_at_ms.unwrap_or(0), self.0.node.clock.peek().ms());
         let Some(ttl_ms) = owner.class.ttl_ms.filter(|_| is_due) else { return Ok(()) };
-        let put = Put { value: row.value, ttl_ms, kind: kind.number(), ..Put::default() };
-        let renewal = if_unchanged(key, row.stamp, operation::Change::Put(put));
-        let is_renewed = match kind {
-            RowKind::Value => matches!(client.forward_write(renewal).await?, WriteOutcome::Applied { .. }),
-            // Only a transaction can write the head of a collection.
-            RowKind::Collection | RowKind::Page => apply_all(client, vec![renewal]).await?,
-        };
-        if is_renewed {
+        if client.rewrite_with_ttl(key, row, ttl_ms).await? {
             self.0.activity().count(&owner.prefix, |counts| counts.renewed += 1);
         }
         Ok(())

@@ -13,7 +13,6 @@ pub mod strings;
 pub mod keys;
 pub mod fast_path;
 mod random_key;
-mod key_count;
 pub mod scan;
 pub mod flush;
 pub mod scan_in_transaction;

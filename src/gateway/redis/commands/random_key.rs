@@ -6,7 +6,7 @@
 use futures_util::TryStreamExt;
 use futures_util::stream::BoxStream;
 
-use nodenomad_client::{Error, ListedKey, RangeQuery};
+use nodenomad_client::{Error, ListedKey, RangeQuery, name_between};
 use nodenomad_model::key::KeyRange;
 use nodenomad_net::rng::Rng;
 
@@ -33,18 +33,11 @@ pub async fn candidates(
         }
         let last = list(RangeQuery { limit: Some(1), reverse: true, ..query }).try_next().await?;
         let Some(last) = last.map(|listed| listed.key).filter(|last| *last > first) else { break };
-        let middle = range.start.sibling(&between(&first, &last));
+        let middle = range.start.sibling(&name_between(&first, &last));
         match rng.between(0, 2) {
             0 => range.end = Some(middle),
             _ => range.start = middle,
         }
     }
     Ok(found)
-}
-
-/// A name about halfway between two names: above `first`, and at most `last`. `first` must be below `last`.
-pub fn between(first: &[u8], last: &[u8]) -> Vec<u8> {
-    let shared = first.iter().zip(last).take_while(|(a, b)| a == b).count();
-    let byte = first.get(shared).map_or(last[shared], |low| low + (last[shared] - low).div_ceil(2));
-    [&last[..shared], &[byte]].concat()
 }

@@ -10,7 +10,7 @@ use futures_util::{StreamExt, TryStreamExt};
 
 use crate::collections::arguments::{ScanOptions, parse_cursor};
 use crate::command_table::Command;
-use crate::commands::{key_count, random_key};
+use crate::commands::random_key;
 use crate::error_replies::INVALID_CURSOR;
 use crate::memory_usage::{KEY_OVERHEAD_BYTES, ReadLimit, WRITE_COPIES};
 use crate::reply::Reply;
@@ -19,7 +19,6 @@ use nodenomad_gateway::memory::Reservation;
 use nodenomad_model::collection::Kind;
 use nodenomad_model::glob;
 use nodenomad_model::key::{Database, Key, KeyRange};
-use nodenomad_net::exec::Exec;
 use nodenomad_net::rng::Rng;
 
 pub use crate::commands::cursors::{CURSORS_MAX, CURSORS_MAX_BYTES, Cursors};
@@ -116,8 +115,8 @@ pub async fn keys(
 }
 
 /// `DBSIZE`: the number of keys in a range.
-pub async fn count(client: &Client, range: KeyRange, exec: &Exec) -> Result<Reply, Error> {
-    Ok(Reply::Integer(key_count::count(client, range, exec).await? as i64))
+pub async fn count(client: &Client, range: KeyRange) -> Result<Reply, Error> {
+    Ok(Reply::Integer(client.count(range).await? as i64))
 }
 
 /// `RANDOMKEY`: one of the keys in a range.

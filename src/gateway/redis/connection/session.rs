@@ -479,7 +479,7 @@ impl Session {
                 memory.retry(|| scan.run(client, range.clone(), &self.gateway.cursors, memory)).await
             }
             (Command::Keys, _) => memory.retry(|| scan::keys(client, range.clone(), &args[1], memory)).await,
-            (Command::Dbsize, _) => scan::count(client, range, &self.gateway.host.exec()).await,
+            (Command::Dbsize, _) => scan::count(client, range).await,
             (Command::Randomkey, _) => scan::random(client, range, &self.gateway.host.rng().fork()).await,
             _ => flush::flush(client, range, &self.caller.catalog(), memory).await,
         }

@@ -1,4 +1,4 @@
-//! Counts the keys of a range exactly, with parallel scans, for `DBSIZE`.
+//! Counts the keys of a range exactly, with parallel scans.
 //!
 //! The range is first divided by shard. Each task counts a bounded number of keys and returns the rest of its part.
 //! While fewer tasks are left than may run, a task also bisects that rest, so that one large shard is read in parallel
@@ -8,46 +8,47 @@
 use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt, TryStreamExt, future};
 
-use crate::commands::random_key;
-use nodenomad_client::{Cause, Client, Error, RangeQuery, ReadOptions};
-use nodenomad_model::class::{PrefixClass, Storage};
+use super::error::{Cause, Error};
+use super::kv::{Client, ReadOptions};
+use super::range::RangeQuery;
 use nodenomad_model::key::KeyRange;
-use nodenomad_net::exec::Exec;
 
 /// The number of scans that run at once.
 const TASKS_MAX: usize = 4;
 /// The number of keys that one task counts.
 const TASK_KEYS: u64 = 8192;
 
-pub async fn count(client: &Client, range: KeyRange, exec: &Exec) -> Result<u64, Error> {
-    let is_in_memory = |owner: &PrefixClass| {
-        owner.class.storage == Storage::Memory && !owner.range.intersection(&range).is_empty()
-    };
-    if !client.classes().iter().any(|owner| is_in_memory(owner)) {
-        let at = client.fresh_snapshot_of(std::slice::from_ref(&range)).await?.at();
-        match count_with(client, range.clone(), ReadOptions { at: Some(at), ..ReadOptions::default() }, exec)
-            .await
-        {
-            Err(Error::TooOld(_)) => {}
-            result => return result,
+impl Client {
+    /// Returns the exact number of keys in a range, including collections and the keys of the memory tier. It scans the
+    /// keys without their values, and the client's timeout applies to each page.
+    ///
+    /// The count is that of one snapshot, unless the range has a memory prefix or the snapshot expires meanwhile.
+    pub async fn count(&self, range: KeyRange) -> Result<u64, Error> {
+        let range = range.within_keyspace();
+        if range.is_empty() {
+            return Ok(0);
         }
+        let is_on_disk = || self.memory_prefixes(&range).is_empty();
+        if is_on_disk() {
+            let at = Some(self.fresh_snapshot_of(std::slice::from_ref(&range)).await?.at());
+            let counted = count_with(self, range.clone(), ReadOptions { at, ..ReadOptions::default() }).await;
+            // During the scan, the client may have learned of a memory prefix, which the snapshot has skipped.
+            if is_on_disk() && !matches!(counted, Err(Error::TooOld(_))) {
+                return counted;
+            }
+        }
+        count_with(self, range, ReadOptions::default()).await
     }
-    count_with(client, range, ReadOptions::default(), exec).await
 }
 
-async fn count_with(
-    client: &Client,
-    range: KeyRange,
-    options: ReadOptions,
-    exec: &Exec,
-) -> Result<u64, Error> {
+async fn count_with(client: &Client, range: KeyRange, options: ReadOptions) -> Result<u64, Error> {
     let (mut parts, mut tasks, mut total) = (by_shard(client, range), FuturesUnordered::new(), 0);
     loop {
         let bisects = parts.len() + tasks.len() < TASKS_MAX;
         while tasks.len() < TASKS_MAX
             && let Some(part) = parts.pop()
         {
-            tasks.push(exec.spawn(count_some(client.clone(), part, options, bisects)));
+            tasks.push(client.0.exec.spawn(count_some(client.clone(), part, options, bisects)));
         }
         let Some(joined) = tasks.next().await else { return Ok(total) };
         let (count, rest) = joined.map_err(|_| Error::Internal(Cause::Abandoned))??;
@@ -85,7 +86,15 @@ async fn count_some(
     }
     let query = RangeQuery { limit: Some(1), reverse: true, options, ..RangeQuery::new(range.clone()) };
     let Some(last) = client.keys(query).try_next().await? else { return Ok((count, Vec::new())) };
-    let middle = range.start.sibling(&random_key::between(&reached, &last.key));
+    let middle = range.start.sibling(&name_between(&reached, &last.key));
     let end = range.start.sibling(&last.key).successor();
     Ok((count, vec![KeyRange::new(middle.clone(), Some(end)), KeyRange::new(range.start, Some(middle))]))
+}
+
+/// A name about halfway between two names: above `first`, and at most `last`. `first` must be below `last`.
+#[doc(hidden)]
+pub fn name_between(first: &[u8], last: &[u8]) -> Vec<u8> {
+    let shared = first.iter().zip(last).take_while(|(a, b)| a == b).count();
+    let byte = first.get(shared).map_or(last[shared], |low| low + (last[shared] - low).div_ceil(2));
+    [&last[..shared], &[byte]].concat()
 }

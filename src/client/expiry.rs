@@ -1,0 +1,131 @@
+//! Changes a key's time to live without the caller's knowing its value, and creates counters that expire.
+//!
+//! The expiry time is part of a row, so a change is a compare-and-set: it reads the row, and writes the same value on
+//! the condition that the timestamp is unchanged. Under a prefix with `writes=available`, the outbox does that instead.
+//!
+//! ## Invariants and what guards each
+//!
+//! - A change of the TTL never undoes a concurrent write: guarded by
+//!   `cluster::everyday_calls::a_change_of_the_ttl_loses_no_increment`.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::available::{WriteState, accepted_error};
+use super::error::{Cause, Error};
+use super::kv::{Client, Expected, FoundRow, ReadOptions, ttl_to_ms};
+use super::retry::{Retry, RetryKind};
+use super::write::WriteOutcome;
+use nodenomad_model::key::Key;
+use nodenomad_model::reason;
+use nodenomad_model::row::RowKind;
+use nodenomad_model::version::{CLASSES_SINCE, PERMANENT_PUTS_SINCE};
+use nodenomad_model::wire::{Check, Increment, Operation, Put, Transaction, operation};
+use nodenomad_net::wire::{AvailableWrite, available_write};
+
+impl Client {
+    /// Sets the time to live of a value or a collection, counted from now. Returns whether the key exists.
+    ///
+    /// This rewrites the key, so it needs permission to read and write it, changes its timestamp, and is seen by watches.
+    ///
+    /// # Errors
+    /// [`Error::Conflict`] if other clients kept changing the key until the timeout.
+    pub async fn expire(&self, key: &[u8], ttl: Duration) -> Result<bool, Error> {
+        self.change_ttl(key, ttl_to_ms(ttl)?).await
+    }
+
+    /// Like [`Client::expire`], but the key no longer expires, even if its class has a TTL.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if the class has both a TTL and `writes=available`.
+    pub async fn persist(&self, key: &[u8]) -> Result<bool, Error> {
+        self.change_ttl(key, 0).await
+    }
+
+    /// Like [`Client::incr`], but a counter that this call creates expires after `ttl`. An existing counter keeps its
+    /// expiry time, as a rate limiter with a fixed window requires.
+    pub async fn incr_for(&self, key: &[u8], by: i64, ttl: Duration) -> Result<i64, Error> {
+        let ttl_ms = ttl_to_ms(ttl)?;
+        self.require_expiring_counters().await?;
+        self.increment(key, Increment { by, canonical: false, ttl_ms }).await
+    }
+
+    /// Fails if the shards would ignore the TTL of an increment.
+    #[doc(hidden)]
+    pub async fn require_expiring_counters(&self) -> Result<(), Error> {
+        self.require_version("an increment with a TTL", CLASSES_SINCE).await
+    }
+
+    /// Writes `row` again with a TTL, or with none if `ttl_ms` is 0. Returns `false` if the key has changed since then.
+    #[doc(hidden)]
+    pub async fn rewrite_with_ttl(&self, key: &Key, row: FoundRow, ttl_ms: u64) -> Result<bool, Error> {
+        let put = Put { value: row.value.value, ttl_ms, kind: row.kind.number(), ..Put::default() };
+        let rewrite = Operation {
+            key: key.to_bytes(),
+            condition: Some(Expected::Stamp(row.value.stamp).into_wire()),
+            change: Some(operation::Change::Put(if ttl_ms == 0 { put.stay_permanent() } else { put })),
+        };
+        if row.kind == RowKind::Value {
+            return Ok(matches!(self.write(&[rewrite]).await?, WriteOutcome::Applied { .. }));
+        }
+        // Only a transaction can write the head of a collection, and only its `if` clause reports a false condition.
+        let check = Operation { change: Some(operation::Change::Check(Check {})), ..rewrite.clone() };
+        let transaction =
+            Transaction { conditions: vec![check], then: vec![rewrite], ..Transaction::default() };
+        Ok(!self.forward_commit(transaction).await?.otherwise)
+    }
+
+    async fn change_ttl(&self, name: &[u8], ttl_ms: u64) -> Result<bool, Error> {
+        let key = self.1.key(name)?;
+        let reader = self.peeking();
+        let mut retry = Retry::new(RetryKind::Write, self.0.timeout);
+        while !self.has_available_writes(name) {
+            let found = reader.get_many(std::slice::from_ref(&key), &ReadOptions::default()).await?;
+            // During the read, the client may have learned of a new class.
+            if self.has_available_writes(name) {
+                break;
+            }
+            let found = found.into_values().flatten().find(|row| row.kind != RowKind::Page);
+            let Some(row) = found else { return Ok(false) };
+            if ttl_ms == 0 && row.value.expires_at_ms.is_none() {
+                return Ok(true);
+            }
+            let has_default_ttl = self.classes().of(&key).ttl_ms.is_some();
+            if ttl_ms == 0 && has_default_ttl {
+                self.require_version("removing the TTL of a class from a key", PERMANENT_PUTS_SINCE).await?;
+            }
+            match self.rewrite_with_ttl(&key, row, ttl_ms).await {
+                Ok(true) => return Ok(true),
+                Ok(false) | Err(Error::Conflict(Cause::Changed { .. } | Cause::Held { .. })) => {}
+                Err(error) => return Err(error),
+            }
+            retry.back_off(&self.0.rng).await;
+            if Instant::now() >= retry.deadline() {
+                return Err(Error::Conflict(Cause::Changed { key: key.to_name() }));
+            }
+        }
+        self.change_ttl_in_outbox(&key, ttl_ms).await
+    }
+
+    async fn change_ttl_in_outbox(&self, key: &Key, ttl_ms: u64) -> Result<bool, Error> {
+        // An outbox reads 0 as the TTL of the class.
+        let classes = self.classes();
+        if let Some(owner) = classes.find(key).filter(|owner| ttl_ms == 0 && owner.class.ttl_ms.is_some()) {
+            let prefix = owner.prefix.escape_ascii();
+            return Err(
+                self.refusal(reason::fill(reason::CLASS_FORBIDS, &[&prefix, &"writes=available and a ttl"]))
+            );
+        }
+        let change = Some(available_write::Change::Expire(true));
+        let write = AvailableWrite { key: key.to_bytes(), seen: 0, ttl_ms, change };
+        let (node, results) = self.accept_at(vec![write]).await?;
+        match WriteState::from_result(node, &results[0])? {
+            WriteState::Committed { stamp, number } => {
+                self.observe(stamp);
+                Ok(number != 0)
+            }
+            WriteState::Accepted { copies } => Err(accepted_error(node, copies)),
+        }
+    }
+}

@@ -117,7 +117,7 @@ async fn a_new_user_does_not_inherit_the_write_ids_of_its_name() {
                 first_seen: gateways.seen,
                 retry,
             };
-            let incr = proto::IncrRequest { key: "count".into(), by: 1, id: Some(id) };
+            let incr = proto::IncrRequest { key: "count".into(), by: 1, id: Some(id), ..Default::default() };
             let response: proto::IncrResponse = bob.call("Kv/Incr", &incr).await.unwrap();
             assert_eq!(response.value, expected);
         }
@@ -137,9 +137,10 @@ async fn a_write_whose_response_was_lost_is_applied_once_at_any_node() {
     };
     let add = |key: &'static str| proto::Operation {
         key: key.into(),
-        kind: Some(Kind::Incr(proto::IncrOperation { by: 1 })),
+        kind: Some(Kind::Incr(proto::IncrOperation { by: 1, ttl_ms: 0 })),
     };
-    let incr = |retry| proto::IncrRequest { key: "incr".into(), by: 1, id: id(1, retry) };
+    let incr =
+        |retry| proto::IncrRequest { key: "incr".into(), by: 1, id: id(1, retry), ..Default::default() };
     let txn =
         |retry| proto::TxnRequest { then: vec![add("a"), add("z")], id: id(2, retry), ..Default::default() };
     let body = json!({ "then": [{ "incr": { "key": "b" } }, { "incr": { "key": "y" } }] }).to_string();

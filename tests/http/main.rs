@@ -9,6 +9,7 @@ mod admin_parity;
 mod available_writes;
 mod changes;
 mod classes;
+mod everyday_calls;
 mod graph;
 mod graphql;
 mod grpc;

@@ -92,7 +92,7 @@ impl Run {
                 Kind::Put(proto::PutOperation { value: self.value(), ttl_ms: self.pick(&[0, 0, HOUR_MS]) })
             }
             5 | 6 => Kind::Delete(proto::DeleteOperation {}),
-            7 => Kind::Incr(proto::IncrOperation { by: self.pick(&[1, -9, 0, i64::MAX]) }),
+            7 => Kind::Incr(proto::IncrOperation { by: self.pick(&[1, -9, 0, i64::MAX]), ttl_ms: 0 }),
             _ => Kind::Get(proto::GetOperation {}),
         };
         proto::Operation { key, kind: Some(kind) }

@@ -82,6 +82,12 @@ def test_every_kv_method(cluster: Cluster) -> None:
     assert [row for batch in batches for row in batch["rowsJson"]] == ['["/kv/count"]']
     changes = kv.stream("Changes", range=everything, after=at, once=True)
     assert [change["key"] for message in changes for change in message["changes"]] == [count, b, a]
+    (result,) = kv.call("Batch", operations=[{"key": a, "put": {"value": b64("again")}}])["results"]
+    assert result["state"] == "BATCH_STATE_COMMITTED"
+    assert kv.call("Expire", key=a, ttl_ms=3_600_000)["existed"]
+    assert [found["row"]["value"] for found in kv.call("GetMany", keys=[b, a])["results"]] == [b64("two"), b64("again")]
+    assert kv.call("Count", range=everything)["count"] == "3"
+    assert kv.call("DeletePrefix", prefix=b64("/kv/"))["deleted"] == "3"
     assert cluster.http.request("PUT", "/v1/graph?graph=/kv-graph/").status < 300
     kv.call("GraphWrite", graph="/kv-graph/", put_vertex={"id": "ann"})
     assert kv.call("GraphWrite", graph="/kv-graph/", delete_vertex="ann")["deleted"]

@@ -9,4 +9,5 @@ pub mod read;
 pub mod query;
 pub mod write;
 pub mod idempotent;
+pub mod batch;
 pub mod changes;

@@ -156,6 +156,8 @@ pub struct Details {
     pub conclusive: bool,
     /// A part of the request was applied, whatever the code says about the rest.
     pub is_partial: bool,
+    /// A retry cannot help, whatever the code says.
+    pub is_final: bool,
     pub retry_after_ms: Option<u64>,
     /// The key that caused a conflict.
     pub key: Option<Bytes>,
@@ -190,6 +192,7 @@ impl Problem {
             hint: code.info().hint.to_owned(),
             conclusive: false,
             is_partial: false,
+            is_final: false,
             retry_after_ms: matches!(code, Code::Unavailable | Code::Overloaded).then_some(1000),
             key: None,
             transaction: None,
@@ -284,10 +287,11 @@ impl Problem {
     /// Whether the same request may succeed later or at another node.
     pub fn is_retryable(&self) -> bool {
         use Code::*;
-        matches!(
-            self.code,
-            Unavailable | Overloaded | RateLimited | RequestTimeout | Conflict | UnknownOutcome
-        )
+        !self.is_final
+            && matches!(
+                self.code,
+                Unavailable | Overloaded | RateLimited | RequestTimeout | Conflict | UnknownOutcome
+            )
     }
 
     /// The error object of the REST API (RFC 9457).
@@ -347,6 +351,7 @@ impl Problem {
                 .filter(|name| name.len() <= TEXT_MAX_BYTES)
                 .unwrap_or_default(),
             seen,
+            operation: self.members.get("operation").and_then(serde_json::Value::as_u64),
         }
     }
 }

@@ -17,7 +17,7 @@ use tower_service::Service;
 use nodenomad_api::data::query::{QueryRun, parameters};
 use nodenomad_api::data::read::{self, Scan};
 use nodenomad_api::data::write::{self, Written};
-use nodenomad_api::data::{changes, convert};
+use nodenomad_api::data::{batch, changes, convert};
 use nodenomad_api::grpc::{Messages, streaming, unary, unary_with_limit};
 use nodenomad_api::proto::{self, operation::Kind};
 use nodenomad_api::{Call, OrProblem, Problem};
@@ -31,6 +31,18 @@ const STANDARD_REQUEST_MAX_BYTES: usize = 4096;
 /// How often a health watch checks the node.
 const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 const SERVICES: [&str; 3] = ["", "nomad.v1.Kv", "nomad.v1.Cluster"];
+/// See `GatewaysResponse.features` in kv.proto. Add a name for each new method, and for each new field of a request.
+const FEATURES: &[&str] = &[
+    "allow_accepted",
+    "batch",
+    "count",
+    "delete_prefix",
+    "expire",
+    "get_many",
+    "gzip",
+    "incr_ttl",
+    "skip_renewal",
+];
 
 /// Reports the result of `/readyz` for every service.
 #[derive(Clone)]
@@ -48,6 +60,11 @@ pub fn router(host: &Host) -> Router {
         .route("/nomad.v1.Kv/Put", unary_with_limit(2 * BODY_MAX_BYTES, put))
         .route("/nomad.v1.Kv/Delete", unary_with_limit(BODY_MAX_BYTES, delete))
         .route("/nomad.v1.Kv/Incr", unary(incr))
+        .route("/nomad.v1.Kv/GetMany", unary(get_many))
+        .route("/nomad.v1.Kv/Expire", unary(expire))
+        .route("/nomad.v1.Kv/Batch", unary_with_limit(BODY_MAX_BYTES, write_batch))
+        .route("/nomad.v1.Kv/Count", unary(count))
+        .route("/nomad.v1.Kv/DeletePrefix", unary(delete_prefix))
         .route("/nomad.v1.Kv/Txn", unary_with_limit(TXN_BODY_MAX_BYTES, txn))
         .route("/nomad.v1.Kv/Snapshot", unary(snapshot))
         .route("/nomad.v1.Kv/Range", streaming(range))
@@ -80,10 +97,24 @@ async fn get(call: Call, request: proto::GetRequest) -> Result<proto::GetRespons
     Ok(proto::GetResponse { row, pending_writes: pending.unwrap_or(0) })
 }
 
+async fn get_many(call: Call, request: proto::GetManyRequest) -> Result<proto::GetManyResponse, Problem> {
+    read::get_many(&call, request, |value| 2 * value.len()).await
+}
+
+/// The SDKs of release 0.3.0 send an ID, and would read the response to an accepted write as that to a committed one.
+fn for_client(
+    written: Written,
+    id: Option<proto::WriteId>,
+    allow_accepted: bool,
+) -> Result<Written, Problem> {
+    if id.is_none() || allow_accepted { Ok(written) } else { written.refuse_accepted() }
+}
+
 async fn put(call: Call, request: proto::PutRequest) -> Result<proto::PutResponse, Problem> {
-    let proto::PutRequest { key, value, ttl_ms, condition, id } = request;
+    let proto::PutRequest { key, value, ttl_ms, condition, id, allow_accepted } = request;
     let operation = proto::Operation { key, kind: Some(Kind::Put(proto::PutOperation { value, ttl_ms })) };
-    Ok(match write::write(&call, operation, condition, id).await? {
+    let written = write::write(&call, operation, condition, id).await?;
+    Ok(match for_client(written, id, allow_accepted)? {
         Written::Applied { ts, .. } => proto::PutResponse { done: true, ts, ..Default::default() },
         Written::Accepted { copies } => {
             proto::PutResponse { done: true, accepted_copies: copies, ..Default::default() }
@@ -95,7 +126,8 @@ async fn put(call: Call, request: proto::PutRequest) -> Result<proto::PutRespons
 async fn delete(call: Call, request: proto::DeleteRequest) -> Result<proto::DeleteResponse, Problem> {
     let operation =
         proto::Operation { key: request.key, kind: Some(Kind::Delete(proto::DeleteOperation {})) };
-    Ok(match write::write(&call, operation, request.condition, request.id).await? {
+    let written = write::write(&call, operation, request.condition, request.id).await?;
+    Ok(match for_client(written, request.id, request.allow_accepted)? {
         Written::Applied { ts, result } => {
             proto::DeleteResponse { done: true, ts, existed: result.existed, ..Default::default() }
         }
@@ -109,15 +141,40 @@ async fn delete(call: Call, request: proto::DeleteRequest) -> Result<proto::Dele
 async fn incr(call: Call, request: proto::IncrRequest) -> Result<proto::IncrResponse, Problem> {
     let operation = proto::Operation {
         key: request.key,
-        kind: Some(Kind::Incr(proto::IncrOperation { by: request.by })),
+        kind: Some(Kind::Incr(proto::IncrOperation { by: request.by, ttl_ms: request.ttl_ms })),
     };
-    let (ts, result) = match write::write(&call, operation, None, request.id).await? {
+    let written = write::write(&call, operation, None, request.id).await?;
+    let (ts, result) = match for_client(written, request.id, request.allow_accepted)? {
         Written::Accepted { copies } => {
             return Ok(proto::IncrResponse { accepted_copies: copies, ..Default::default() });
         }
         written => written.unconditional()?,
     };
     Ok(proto::IncrResponse { value: result.value, ts, accepted_copies: 0 })
+}
+
+async fn expire(call: Call, request: proto::ExpireRequest) -> Result<proto::ExpireResponse, Problem> {
+    write::expire(&call, request).await
+}
+
+async fn write_batch(call: Call, request: proto::BatchRequest) -> Result<proto::BatchResponse, Problem> {
+    batch::write(&call, request).await
+}
+
+async fn count(call: Call, request: proto::CountRequest) -> Result<proto::CountResponse, Problem> {
+    Ok(proto::CountResponse { count: read::count(&call, request.range.as_ref()).await? })
+}
+
+async fn delete_prefix(
+    call: Call,
+    request: proto::DeletePrefixRequest,
+) -> Result<proto::DeletePrefixResponse, Problem> {
+    let deletion = write::delete_prefix(&call, &request.prefix).await?;
+    Ok(proto::DeletePrefixResponse {
+        deleted: deletion.deleted,
+        job: deletion.job.unwrap_or(0),
+        skipped_prefixes: deletion.skipped,
+    })
 }
 
 async fn txn(call: Call, request: proto::TxnRequest) -> Result<proto::TxnResponse, Problem> {
@@ -133,10 +190,15 @@ async fn snapshot(call: Call, request: proto::SnapshotRequest) -> Result<proto::
 async fn range(call: Call, request: proto::RangeRequest) -> Result<Messages<proto::RangeResponse>, Problem> {
     let scan = Scan::begin(&call, &request).await?;
     let (at, limit) = (scan.at.0, if request.limit == 0 { u64::MAX } else { request.limit });
+    let mut skipped = if at == 0 { Vec::new() } else { call.client().memory_prefixes(&scan.range) };
     Ok(scan
         .pages(call, limit)
         .await?
-        .map_ok(move |page| proto::RangeResponse { rows: page.rows, at })
+        .map_ok(move |page| proto::RangeResponse {
+            rows: page.rows,
+            at,
+            skipped_prefixes: std::mem::take(&mut skipped),
+        })
         .boxed())
 }
 
@@ -184,7 +246,8 @@ async fn gateways(call: Call, _request: proto::GatewaysRequest) -> Result<proto:
         })
     });
     let (cluster_id, seen) = (call.host().cluster_id().to_owned(), call.client().seen().0);
-    Ok(proto::GatewaysResponse { cluster_id, gateways: gateways.collect(), seen })
+    let features = FEATURES.iter().map(|name| (*name).to_owned()).collect();
+    Ok(proto::GatewaysResponse { cluster_id, gateways: gateways.collect(), seen, features })
 }
 
 impl Readiness {

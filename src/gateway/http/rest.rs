@@ -6,6 +6,7 @@
 mod row;
 mod headers;
 mod kv;
+mod keys;
 mod txn;
 mod range;
 mod query;
@@ -31,6 +32,7 @@ pub(super) fn router() -> OpenApiRouter {
     OpenApiRouter::new()
         .routes(routes!(kv::get, kv::put, kv::delete))
         .routes(routes!(kv::incr))
+        .merge(keys::router())
         .routes(routes!(txn::txn))
         .routes(routes!(txn::snapshot))
         .routes(routes!(range::range))

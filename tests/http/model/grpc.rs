@@ -30,17 +30,17 @@ pub async fn write(
 ) -> Outcome {
     let (done, ts, row, existed, value) = match kind.unwrap() {
         Kind::Put(proto::PutOperation { value, ttl_ms }) => {
-            let request = proto::PutRequest { key, value, ttl_ms, condition, id };
+            let request = proto::PutRequest { key, value, ttl_ms, condition, id, allow_accepted: true };
             let it: proto::PutResponse = http.call("Kv/Put", &request).await.map_err(code)?;
             (it.done, it.ts, it.current, false, 0)
         }
         Kind::Delete(_) => {
-            let request = proto::DeleteRequest { key, condition, id };
+            let request = proto::DeleteRequest { key, condition, id, allow_accepted: true };
             let it: proto::DeleteResponse = http.call("Kv/Delete", &request).await.map_err(code)?;
             (it.done, it.ts, it.current, it.existed, 0)
         }
-        Kind::Incr(proto::IncrOperation { by }) => {
-            let request = proto::IncrRequest { key, by, id };
+        Kind::Incr(proto::IncrOperation { by, ttl_ms }) => {
+            let request = proto::IncrRequest { key, by, id, ttl_ms, allow_accepted: true };
             let it: proto::IncrResponse = http.call("Kv/Incr", &request).await.map_err(code)?;
             (true, it.ts, None, false, it.value)
         }

@@ -17,7 +17,13 @@ use super::Outcome;
 use super::reference::{Listing, Scan};
 
 fn row(key: &Bytes, Value { value, stamp, expires_at_ms }: Value) -> proto::Row {
-    proto::Row { key: key.clone(), value, ts: stamp.0, expires_at_ms: expires_at_ms.unwrap_or(0) }
+    proto::Row {
+        key: key.clone(),
+        value,
+        ts: stamp.0,
+        expires_at_ms: expires_at_ms.unwrap_or(0),
+        collection: false,
+    }
 }
 
 fn options(at: u64) -> ReadOptions {
@@ -50,7 +56,7 @@ pub async fn txn(client: &Client, request: &proto::TxnRequest) -> Outcome {
             BranchOperation::Put { key, value, ttl: (ttl_ms != 0).then_some(Duration::from_millis(ttl_ms)) }
         }
         Kind::Delete(_) => BranchOperation::Delete { key },
-        Kind::Incr(proto::IncrOperation { by }) => BranchOperation::Incr { key, by },
+        Kind::Incr(proto::IncrOperation { by, .. }) => BranchOperation::Incr { key, by },
     };
     let branches = Branches {
         conditions: request.conditions.iter().map(condition).collect(),

@@ -151,8 +151,9 @@ impl Reference {
         ts: u64,
     ) -> Result<(proto::OperationResult, Option<Option<Row>>), &'static str> {
         let (old, mut result) = (self.get(&operation.key, u64::MAX), proto::OperationResult::default());
-        let row =
-            |value, expires_at_ms| Some(Some(Row { key: operation.key.clone(), value, ts, expires_at_ms }));
+        let row = |value, expires_at_ms| {
+            Some(Some(Row { key: operation.key.clone(), value, ts, expires_at_ms, collection: false }))
+        };
         let version = match operation.kind.clone().unwrap() {
             Kind::Get(_) => {
                 result.row = old;

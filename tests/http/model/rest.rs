@@ -52,6 +52,7 @@ fn row(object: &Value) -> Option<proto::Row> {
         value: member(object, "value").unwrap_or_default(),
         ts: ts(&object["ts"]),
         expires_at_ms: object["expires_at_ms"].as_u64().unwrap_or(0),
+        collection: object["collection"] == true,
     })
 }
 
@@ -87,7 +88,7 @@ pub async fn get_raw(http: &Http, key: &Bytes, at: u64) -> Option<proto::Row> {
     let reply = get(http, key, at).await?;
     let number = |name| reply.headers.get(name).map_or(0, |value| value.to_str().unwrap().parse().unwrap());
     let (ts, expires_at_ms) = (number("nomad-ts"), number("nomad-expires-at-ms"));
-    Some(proto::Row { key: key.clone(), value: reply.body, ts, expires_at_ms })
+    Some(proto::Row { key: key.clone(), value: reply.body, ts, expires_at_ms, collection: false })
 }
 
 pub async fn get_json(http: &Http, key: &Bytes, at: u64) -> Option<proto::Row> {

@@ -2,7 +2,7 @@
 
 use nodenomad::gateway::changes;
 use nodenomad::gateway::ticket::TICKET_LIFETIME;
-use nodenomad_api::data::{idempotent, read};
+use nodenomad_api::data::{batch, idempotent, read};
 use nodenomad_api::{call, extract};
 use nodenomad_http::{ANONYMOUS_REQUESTS_MAX, connection, respond, rest, sending};
 
@@ -75,6 +75,18 @@ fn requests() -> Vec<Row> {
             format!("{}; {}; {}", rest::LIMIT_DEFAULT, read::PAGE_ROWS_MAX, bytes(read::PAGE_MAX_BYTES)),
             "the rest follows in the next page",
             "http::model::ranges_of_many_pages_match_the_model",
+        ),
+        (
+            "keys that one request reads by name; size of their values",
+            format!("{}; {}", read::GET_MANY_KEYS_MAX, bytes(read::GET_MANY_MAX_BYTES)),
+            "status 413",
+            "http::everyday_calls::keys_are_read_counted_expired_watched_and_deleted_together",
+        ),
+        (
+            "operations in a gRPC batch",
+            batch::BATCH_OPERATIONS_MAX.to_string(),
+            "the error `too_large`",
+            "http::everyday_calls::a_batch_writes_every_kind_of_key_and_an_accepted_write_is_definite",
         ),
         (
             "length of an `Idempotency-Key`; time for which it is kept; results that are kept with it",

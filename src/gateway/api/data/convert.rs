@@ -4,8 +4,10 @@ use bytes::Bytes;
 
 use crate::problem::{Code, Problem};
 use crate::proto::{self, condition::Test, operation::Kind};
+use nodenomad_client::{FoundRow, Value};
 use nodenomad_model::key::{KEY_MAX_BYTES, Key, KeyError, KeyRange, VALUE_MAX_BYTES};
 use nodenomad_model::reason::Reason;
+use nodenomad_model::row::RowKind;
 use nodenomad_model::wire::{self, operation::Change};
 
 /// Converts the name of a user key.
@@ -67,7 +69,9 @@ pub fn operation(operation: &proto::Operation) -> Result<wire::Operation, Proble
             Change::Put(wire::Put { value, ttl_ms, ..Default::default() })
         }
         Kind::Delete(_) => Change::Delete(wire::Delete {}),
-        Kind::Incr(incr) => Change::Increment(wire::Increment { by: incr.by, canonical: false, ttl_ms: 0 }),
+        Kind::Incr(incr) => {
+            Change::Increment(wire::Increment { by: incr.by, canonical: false, ttl_ms: incr.ttl_ms })
+        }
     };
     Ok(wire::Operation { key: key(&operation.key)?.to_bytes(), condition: None, change: Some(change) })
 }
@@ -101,8 +105,20 @@ pub fn transaction(request: &proto::TxnRequest) -> Result<wire::Transaction, Pro
 }
 
 /// Builds a row. An absent expiry time becomes 0.
-pub fn row(key: Bytes, value: nodenomad_client::Value) -> proto::Row {
-    proto::Row { key, value: value.value, ts: value.stamp.0, expires_at_ms: value.expires_at_ms.unwrap_or(0) }
+pub fn row(key: Bytes, value: Value) -> proto::Row {
+    let expires_at_ms = value.expires_at_ms.unwrap_or(0);
+    proto::Row { key, value: value.value, ts: value.stamp.0, expires_at_ms, collection: false }
+}
+
+/// Builds the row of a key that may hold a collection, whose encoding is internal. A page of a collection is no key.
+pub fn found_row(key: Bytes, found: FoundRow) -> Option<proto::Row> {
+    match found.kind {
+        RowKind::Value => Some(row(key, found.value)),
+        RowKind::Collection => {
+            Some(proto::Row { value: Bytes::new(), collection: true, ..row(key, found.value) })
+        }
+        RowKind::Page => None,
+    }
 }
 
 #[cfg(test)]

@@ -5,13 +5,14 @@
 //! optimistic transaction whose read set includes the absent record. Only the commit timestamp is not known; it is the
 //! timestamp of the record.
 //!
-//! A failed condition and a failed increment are recorded too. Otherwise a delayed duplicate could succeed after the
-//! client has seen the failure.
+//! A failed condition, a failed increment and the refusal of a schema are recorded too. Otherwise a delayed duplicate
+//! could succeed after the client has seen the failure. Only the commit reveals a refusal, so a second commit records it.
 //!
 //! ## Invariants and what guards each
 //!
 //! - Requests with one key take effect at most once, and all get the first response: guarded by
-//!   `idempotency::duplicates_take_effect_once_and_get_the_first_response`.
+//!   `idempotency::duplicates_take_effect_once_and_get_the_first_response`,
+//!   `everyday_calls::a_schema_refuses_writes_with_a_reason_that_a_repeat_gets_too`.
 //! - A response is returned only to the user who obtained it, and only while that user is allowed to make the request:
 //!   guarded by `idempotency::duplicates_take_effect_once_and_get_the_first_response`.
 
@@ -20,17 +21,20 @@ use std::time::Duration;
 
 use prost::Message;
 
-use super::write::{CANNOT_COMMIT, ConflictRetry, Written, key_dependency, read_set};
+use super::write::{CANNOT_COMMIT, ConflictRetry, Written, check_increments, key_dependency, read_set};
 use super::{convert, read};
 use crate::call::Call;
 use crate::json::memory_for;
 use crate::problem::{Code, OrProblem, Problem};
 use crate::proto::{self, condition::Test, operation::Kind};
 use nodenomad_client::{Cause, Client, Error, FoundRow, ReadOptions};
+use nodenomad_model::id::NodeId;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::{CLOCK_BOUND_MS, Timestamp};
+use nodenomad_model::version::RECORDED_REFUSALS_SINCE;
 use nodenomad_model::wire::{self, operation::Change};
+use nodenomad_net::wire::FailureCode;
 
 /// How long a record is kept.
 pub const RECORD_TTL: Duration = Duration::from_secs(24 * 3600);
@@ -44,7 +48,7 @@ pub const RESULTS_KEPT_MAX_BYTES: usize = 16 << 10;
 struct Record {
     #[prost(bytes = "vec", tag = "1")]
     request_hash: Vec<u8>,
-    /// Absent if an increment failed.
+    /// Absent if an increment failed, or a schema refused the request.
     #[prost(message, optional, tag = "2")]
     response: Option<proto::TxnResponse>,
     /// The key of the increment that failed.
@@ -56,6 +60,12 @@ struct Record {
     /// When the user was created. Absent in the records of release 0.3.0.
     #[prost(uint64, optional, tag = "5")]
     user_created_at_ms: Option<u64>,
+    /// The message with which a schema refused the request. It carries the reason. Since cluster version 4.
+    #[prost(string, tag = "6")]
+    refusal: String,
+    /// The node that sent that message.
+    #[prost(uint64, tag = "7")]
+    refused_by: u64,
 }
 
 /// Applies one operation if its condition holds, at most once for `key`.
@@ -95,6 +105,8 @@ pub async fn txn(call: &Call, key: &[u8], request: proto::TxnRequest) -> Result<
     call.host()
         .authorize_commit(call.caller(), wire::Transaction { relies_on, ..transaction.clone() })
         .map_err(|refusal| Problem::new(Code::Forbidden, CANNOT_COMMIT).because(refusal.message))?;
+    check_increments(call, &request.then).await?;
+    check_increments(call, &request.otherwise).await?;
     let user_created_at_ms = call.host().user_created_at_ms(call.caller());
     let record_key = Key::idempotency(call.caller().name().unwrap_or_default(), blake3::hash(key).as_bytes());
     let request_hash = blake3::hash(&request.encode_to_vec()).as_bytes().to_vec();
@@ -133,11 +145,13 @@ pub async fn txn(call: &Call, key: &[u8], request: proto::TxnRequest) -> Result<
                 .map(|(key, row)| key_dependency(key, row.as_ref().and_then(|row| row.value.expires_at_ms))),
         );
         relies_on.push(key_dependency(&record_key, None));
-        match client
-            .forward_commit(wire::Transaction { snapshot: at.0, relies_on, then, ..Default::default() })
-            .await
-        {
-            Ok(committed) => return record.into_response(committed.stamp),
+        let attempt = wire::Transaction { snapshot: at.0, relies_on, then, ..Default::default() };
+        let committed = match client.forward_commit(attempt).await {
+            Ok(committed) => Ok((record, committed.stamp)),
+            Err(error) => Box::pin(record_refusal(&client, &record_key, now, record, error)).await,
+        };
+        match committed {
+            Ok((record, committed_at)) => return record.into_response(committed_at),
             Err(conflict @ Error::Conflict(_)) => {
                 let may_retry = backoff.wait(call).await && request.at == 0;
                 last_conflict = (!may_retry).then_some(conflict);
@@ -145,6 +159,36 @@ pub async fn txn(call: &Call, key: &[u8], request: proto::TxnRequest) -> Result<
             Err(error) => return Err(error).or_problem(CANNOT_COMMIT),
         }
     }
+}
+
+/// If a schema has refused the commit of `record`, commits a record of that refusal instead, provided that there has
+/// been no record since `absent_at`. Returns any other error as it is.
+async fn record_refusal(
+    client: &Client,
+    key: &Key,
+    absent_at: Timestamp,
+    record: Record,
+    error: Error,
+) -> Result<(Record, Timestamp), Error> {
+    let is_schema = error.reason().is_some_and(|reason| reason.schema().is_some());
+    let record = match &error {
+        Error::Invalid(Cause::Failure { node, message, .. }) if is_schema => {
+            Record { response: None, refusal: message.clone(), refused_by: node.0, ..record }
+        }
+        _ => return Err(error),
+    };
+    // A node of release 0.3.0 would take this record for a failed increment.
+    if !client.has_version(RECORDED_REFUSALS_SINCE).await? {
+        return Err(error);
+    }
+    let transaction = wire::Transaction {
+        snapshot: absent_at.0,
+        relies_on: vec![key_dependency(key, None)],
+        then: vec![record.to_operation(key)],
+        ..Default::default()
+    };
+    let committed = client.forward_commit(transaction).await?;
+    Ok((record, committed.stamp))
 }
 
 /// Unconditional puts and deletes need no permission to read, although a delete reports whether its key existed.
@@ -216,7 +260,7 @@ fn evaluate(request: &proto::TxnRequest, rows: &BTreeMap<Key, Option<FoundRow>>)
         let mut result = proto::OperationResult::default();
         match kind {
             Some(Kind::Get(_)) => {
-                result.row = plain(key).map(|value| convert::row(key.clone(), value.clone()))
+                result.row = row(key).and_then(|found| convert::found_row(key.clone(), found.clone()))
             }
             Some(Kind::Delete(_)) => result.existed = row(key).is_some(),
             Some(Kind::Incr(incr)) => {
@@ -265,6 +309,11 @@ impl Record {
         let key = self.failed_key;
         match self.response {
             Some(response) => Ok(proto::TxnResponse { ts: committed_at.0, ..response }),
+            None if !self.refusal.is_empty() => {
+                let node = NodeId(self.refused_by);
+                let cause = Cause::Failure { node, code: FailureCode::FailureInvalid, message: self.refusal };
+                Err(Error::Invalid(cause)).or_problem(CANNOT_COMMIT)
+            }
             None if self.overflow => {
                 Err(Error::Invalid(Cause::SumTooLarge { key })).or_problem("cannot increment the key")
             }

@@ -1,4 +1,4 @@
-//! Reads: single keys, snapshots, and range scans in pages that all read at one timestamp.
+//! Reads: keys by name, counts, snapshots, and range scans in pages that all read at one timestamp.
 
 use std::collections::BTreeMap;
 
@@ -11,16 +11,21 @@ use crate::call::Call;
 use crate::json::memory_for;
 use crate::problem::{Code, OrProblem, Problem};
 use crate::proto;
-use nodenomad_client::{Client, Consistency, Error, FoundRow, RangeQuery, ReadOptions};
+use nodenomad_client::{Cause, Client, Consistency, Error, FoundRow, RangeQuery, ReadOptions};
 use nodenomad_model::class::Reads;
-use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::key::{Key, KeyRange, VALUE_MAX_BYTES};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
+use nodenomad_net::wire::FailureCode;
 
 /// The maximum number of rows and folders in one page.
 pub const PAGE_ROWS_MAX: u64 = 4096;
 /// A page ends after the row with which its keys and values reach this size.
 pub const PAGE_MAX_BYTES: usize = 1 << 20;
+/// The maximum number of keys that one request reads by name.
+pub const GET_MANY_KEYS_MAX: usize = 1024;
+/// The maximum total size of their values.
+pub const GET_MANY_MAX_BYTES: usize = VALUE_MAX_BYTES;
 /// How many rows of one folder a scan passes over before it restarts behind the folder.
 const FOLDER_ROWS_SKIPPED_MAX: usize = 32;
 
@@ -68,7 +73,7 @@ pub async fn get_with_pending(
     let consistency = consistency(call, &request)?;
     if consistency != Consistency::Stale || at.is_some() || !call.client().has_available_writes(&request.key)
     {
-        return Ok((get(call, request.key, &ReadOptions { consistency, at }, memory_for).await?, None));
+        return Ok((get(call, request, &ReadOptions { consistency, at }, memory_for).await?, None));
     }
     let read = call.client().register(&request.key).local().get().await.or_problem("cannot read the key")?;
     call.reserve(read.value.as_ref().map_or(0, |found| memory_for(&found.value))).await?;
@@ -95,20 +100,99 @@ fn consistency(call: &Call, request: &proto::GetRequest) -> Result<Consistency, 
 
 async fn get(
     call: &Call,
-    name: Bytes,
+    request: proto::GetRequest,
     options: &ReadOptions,
     memory_for: MemoryFor,
 ) -> Result<Option<proto::Row>, Problem> {
-    let keys = [convert::key(&name)?];
+    let keys = [convert::key(&request.key)?];
+    let client = reader(call, request.skip_renewal);
     let found =
-        get_rows(call, call.client(), &keys, options, memory_for).await.or_problem("cannot read the key")?;
+        get_rows(call, &client, &keys, options, memory_for).await.or_problem("cannot read the key")?;
     match found.into_values().next().flatten() {
-        Some(FoundRow { kind: RowKind::Value, value }) => Ok(Some(convert::row(name, value))),
+        Some(FoundRow { kind: RowKind::Value, value }) => Ok(Some(convert::row(request.key, value))),
         Some(FoundRow { kind: RowKind::Collection, .. }) => {
             Err(Problem::new(Code::Collection, "the key holds a Redis collection"))
         }
         _ => Ok(None),
     }
+}
+
+fn reader(call: &Call, skip_renewal: bool) -> Client {
+    if skip_renewal { call.client().peeking() } else { call.client().clone() }
+}
+
+/// Reads several keys: those on disk at one timestamp, and those in the memory tier as they are now.
+pub async fn get_many(
+    call: &Call,
+    request: proto::GetManyRequest,
+    memory_for: MemoryFor,
+) -> Result<proto::GetManyResponse, Problem> {
+    const FAILED: &str = "cannot read the keys";
+    if request.keys.len() > GET_MANY_KEYS_MAX {
+        return Err(Problem::new(Code::TooLarge, FAILED)
+            .because(format!("a request can have at most {GET_MANY_KEYS_MAX} keys")));
+    }
+    let keys = request.keys.iter().map(|name| convert::key(name)).collect::<Result<Vec<Key>, _>>()?;
+    let client = reader(call, request.skip_renewal);
+    let at = Timestamp(request.at);
+    let attempt = || async {
+        let size = Mutex::new(ValuesSize::default());
+        let meter = |rows: &[Option<FoundRow>]| -> Result<(), Error> {
+            let mut size = size.lock();
+            for row in rows.iter().flatten() {
+                size.add(call, &row.value.value, memory_for)?;
+            }
+            Ok(call.memory().try_grow(size.memory)?)
+        };
+        if at == Timestamp::ZERO {
+            return client.get_latest_rows(&keys, &meter).await;
+        }
+        let options = ReadOptions { at: Some(at), ..ReadOptions::default() };
+        client.get_rows(&keys, &options, &meter).await.map(|rows| (at, rows))
+    };
+    let (read_at, rows) = call.memory().retry(attempt).await.or_problem(FAILED)?;
+    // A repeated key is read once, but appears in the response each time.
+    let mut size = ValuesSize::default();
+    let mut results = Vec::with_capacity(keys.len());
+    for key in &keys {
+        let row = rows.get(key).cloned().flatten().and_then(|found| convert::found_row(key.to_name(), found));
+        if let Some(row) = &row {
+            size.add(call, &row.value, memory_for).or_problem(FAILED)?;
+            size.memory += memory_for(&row.key);
+        }
+        results.push(proto::GetResponse { row, pending_writes: 0 });
+    }
+    call.reserve(size.memory).await?;
+    Ok(proto::GetManyResponse { results, at: read_at.0 })
+}
+
+/// The total size of the values of [`get_many`], and the memory that they need.
+#[derive(Default)]
+struct ValuesSize {
+    bytes: usize,
+    memory: usize,
+}
+
+impl ValuesSize {
+    fn add(&mut self, call: &Call, value: &[u8], memory_for: MemoryFor) -> Result<(), Error> {
+        self.bytes += value.len();
+        self.memory += memory_for(value);
+        if self.bytes <= GET_MANY_MAX_BYTES {
+            return Ok(());
+        }
+        let message = format!("the values have more than {GET_MANY_MAX_BYTES} bytes in total");
+        Err(Error::Invalid(Cause::Failure {
+            node: call.host().node(),
+            code: FailureCode::FailureTooLarge,
+            message,
+        }))
+    }
+}
+
+/// Counts the keys of a range.
+pub async fn count(call: &Call, range: Option<&proto::KeyRange>) -> Result<u64, Problem> {
+    let range = convert::range(range)?;
+    call.client().count(range).await.or_problem("cannot count the keys")
 }
 
 /// Reads keys, and reserves memory for their values.
@@ -232,6 +316,7 @@ impl Scan {
                             value: row.value,
                             ts: row.stamp.0,
                             expires_at_ms,
+                            collection: false,
                         });
                         KeyRange::of(&key)
                     }

@@ -4,6 +4,8 @@
 //! through any node. The client number is hashed with the user's name, so that no user can read or displace the
 //! outcomes of another.
 
+use std::time::Duration;
+
 use futures_util::TryStreamExt;
 use tokio::time::{Instant, sleep};
 
@@ -11,14 +13,19 @@ use super::{convert, read};
 use crate::call::Call;
 use crate::json::memory_for;
 use crate::problem::{Code, OrProblem, Problem};
-use crate::proto::{self, operation::Kind, read::What};
+use crate::proto::{self, expire_request, operation::Kind, read::What};
 use nodenomad_client::forward::{Committed, WriteOutcome};
 use nodenomad_client::local_node::CallerWriteId;
 use nodenomad_client::{
-    Cause, Client, Error, ErrorOutcome, RangeQuery, ReadOptions, TRANSACTION_KEYS_MAX, TRIES_MAX,
+    Cause, Client, Error, ErrorOutcome, FoundRow, PrefixDeletion, RangeQuery, ReadOptions,
+    TRANSACTION_KEYS_MAX, TRIES_MAX, Value,
 };
+use nodenomad_gateway::RequiredPermission;
+use nodenomad_model::access::Verb;
+use nodenomad_model::collection;
 use nodenomad_model::dedup::WINDOW_MAX;
 use nodenomad_model::key::Key;
+use nodenomad_model::reason::{ACCEPTED, Reason};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::span_of;
@@ -27,6 +34,7 @@ use nodenomad_net::backoff::Backoff;
 
 /// How many keys of a read set are read again at a time.
 const READ_SET_CHUNK: usize = 256;
+const CANNOT_WRITE: &str = "cannot write the key";
 pub(super) const CANNOT_COMMIT: &str = "cannot commit the transaction";
 
 /// The result of a write of one key.
@@ -54,6 +62,16 @@ impl Written {
         }
     }
 
+    /// Turns an accepted write into an error, for a client that would mistake it for a committed one.
+    pub fn refuse_accepted(self) -> Result<Written, Problem> {
+        let Written::Accepted { copies } = self else { return Ok(self) };
+        let mut problem = Problem::new(Code::UnknownOutcome, CANNOT_WRITE)
+            .with_reason(Some(Reason::Accepted { copies }))
+            .because(ACCEPTED[usize::from(copies > 1)]);
+        problem.is_final = true;
+        Err(problem)
+    }
+
     /// The timestamp and the result of a write that had no condition.
     pub fn unconditional(self) -> Result<(u64, proto::OperationResult), Problem> {
         match self {
@@ -72,22 +90,109 @@ pub async fn write(
 ) -> Result<Written, Problem> {
     let condition = condition.as_ref().map(convert::condition).transpose()?;
     let forwarded = wire::Operation { condition, ..convert::operation(&operation)? };
+    check_increments(call, std::slice::from_ref(&operation)).await?;
     let outcome = client_for(call, id)?.forward_write(forwarded).await;
-    // A caller with an ID is an SDK, whose methods cannot return a write without its result.
-    if let Some(copies) = outcome.as_ref().err().and_then(Error::accepted_copies).filter(|_| id.is_none()) {
+    if let Some(copies) = outcome.as_ref().err().and_then(Error::accepted_copies) {
         return Ok(Written::Accepted { copies });
     }
-    match outcome.map_err(|error| write_problem("cannot write the key", &error, id))? {
+    let outcome = outcome.map_err(|error| {
+        let mut problem = write_problem(CANNOT_WRITE, &error, id);
+        // An outbox cannot recognize a retry, so none can end the doubt.
+        problem.is_final = problem.is_outcome_unknown() && call.client().has_available_writes(&operation.key);
+        problem
+    });
+    match outcome? {
         WriteOutcome::Applied { stamp, results } => {
             let result = results.into_iter().next().unwrap_or_default();
             Ok(Written::Applied { ts: stamp.0, result: operation_result(&operation, result) })
         }
-        WriteOutcome::ConditionFailed(wire::ConditionFailed { present, value, stamp, .. }) => {
-            call.reserve(memory_for(&value)).await?;
-            let current = proto::Row { key: operation.key, value, ts: stamp, expires_at_ms: 0 };
-            Ok(Written::ConditionFailed(present.then_some(current)))
+        WriteOutcome::ConditionFailed(failed) if !failed.present => Ok(Written::ConditionFailed(None)),
+        WriteOutcome::ConditionFailed(failed) => {
+            call.reserve(memory_for(&failed.value)).await?;
+            let key = convert::key(&operation.key)?;
+            let value = Value { value: failed.value, stamp: Timestamp(failed.stamp), expires_at_ms: None };
+            let kind = Box::pin(kind_of(call, &key, &value)).await;
+            let kind = kind.map_err(|error| write_problem(CANNOT_WRITE, &error, id))?;
+            Ok(Written::ConditionFailed(convert::found_row(operation.key, FoundRow { value, kind })))
         }
     }
+}
+
+/// Determines whether a failed condition has found a value or a collection, which the shard does not report. Only a
+/// value that starts like the head of a collection is read again.
+async fn kind_of(call: &Call, key: &Key, found: &Value) -> Result<RowKind, Error> {
+    if collection::Kind::from_head(&found.value).is_none() || call.client().is_in_memory(key) {
+        return Ok(RowKind::Value);
+    }
+    let client = call.client().peeking();
+    // The latest version is tried first, because it can be older than the retained history.
+    for at in [None, Some(found.stamp)] {
+        let options = ReadOptions { at, ..ReadOptions::default() };
+        let rows = match read::get_rows(call, &client, std::slice::from_ref(key), &options, memory_for).await
+        {
+            Err(Error::TooOld(_)) => break,
+            rows => rows?,
+        };
+        if let Some(row) = rows.into_values().flatten().find(|row| row.value.stamp == found.stamp) {
+            return Ok(row.kind);
+        }
+    }
+    Err(Error::Conflict(Cause::Changed { key: key.to_name() }))
+}
+
+/// Refuses an increment with a TTL while the cluster would ignore the TTL.
+pub(super) async fn check_increments(call: &Call, operations: &[proto::Operation]) -> Result<(), Problem> {
+    if !operations
+        .iter()
+        .any(|it| matches!(it.kind, Some(Kind::Incr(proto::IncrOperation { ttl_ms: 1.., .. }))))
+    {
+        return Ok(());
+    }
+    Box::pin(call.client().require_expiring_counters()).await.or_problem("cannot increment the key")
+}
+
+/// Checks the permission for a write that has several steps.
+pub(super) fn authorize(call: &Call, key: &Key) -> Result<(), Problem> {
+    if call.caller().is_allowed(RequiredPermission::Key(Verb::Write, key.as_bytes())) {
+        return Ok(());
+    }
+    call.caller().deny("write keys");
+    Err(Problem::new(Code::Forbidden, "the user is not allowed to write this key"))
+}
+
+/// Changes or removes the TTL of a key.
+pub async fn expire(call: &Call, request: proto::ExpireRequest) -> Result<proto::ExpireResponse, Problem> {
+    let key = convert::key(&request.key)?;
+    authorize(call, &key)?;
+    let client = call.client_for_update();
+    let existed = match request.change {
+        Some(expire_request::Change::TtlMs(ms)) => {
+            client.expire(&request.key, Duration::from_millis(ms)).await
+        }
+        Some(expire_request::Change::Persist(true)) => client.persist(&request.key).await,
+        _ => return Err(Problem::invalid("the request needs either `ttl_ms` or `persist` set to true")),
+    };
+    if let Some(accepted_copies) = existed.as_ref().err().and_then(Error::accepted_copies) {
+        return Ok(proto::ExpireResponse { existed: false, accepted_copies });
+    }
+    Ok(proto::ExpireResponse { existed: existed.or_problem("cannot change the TTL")?, accepted_copies: 0 })
+}
+
+/// Deletes all keys with a prefix, and waits until they are gone.
+pub async fn delete_prefix(call: &Call, prefix: &[u8]) -> Result<PrefixDeletion, Problem> {
+    const FAILED: &str = "cannot delete the keys";
+    if prefix.is_empty() {
+        return Err(Problem::invalid("the prefix is empty, so all keys would be deleted")
+            .hint("send a prefix; nomad kv del --prefix '' --all deletes all keys"));
+    }
+    convert::key(prefix)?;
+    let client = call.client_for_update();
+    Box::pin(client.delete_prefix(prefix)).await.map_err(|error| match error.partial() {
+        Some(_) => {
+            Problem::from_error(FAILED, &error).hint("nomad job ls shows whether the deletion continues")
+        }
+        None => Problem::from_error(FAILED, &error),
+    })
 }
 
 /// Commits a transaction.
@@ -98,6 +203,8 @@ pub async fn txn(call: &Call, request: proto::TxnRequest) -> Result<proto::TxnRe
         let ts = if request.at == 0 { read::snapshot(call, &[]).await?.0 } else { request.at };
         return Ok(proto::TxnResponse { done: true, ts, ..Default::default() });
     }
+    check_increments(call, &request.then).await?;
+    check_increments(call, &request.otherwise).await?;
     let client = client_for(call, request.id)?;
     // A retry only looks the outcome up, which must work after the snapshot has expired.
     transaction.relies_on = read_set(call, &request, !request.id.is_some_and(|id| id.retry)).await?;
@@ -197,8 +304,10 @@ async fn branch_results(
             matches!(operation.kind, Some(Kind::Get(_))) && result.existed && result.found.is_none();
         let mut result = operation_result(operation, result);
         if is_left_out {
-            let found = call.client().snapshot(stamp).get(&operation.key).await.ok()?;
-            result.row = found.map(|value| convert::row(operation.key.clone(), value));
+            let keys = [convert::key(&operation.key).ok()?];
+            let found = call.client().snapshot(stamp).get_many(&keys).await.ok()?;
+            let found = found.into_values().flatten().next();
+            result.row = found.and_then(|found| convert::found_row(operation.key.clone(), found));
         }
         memory += result.row.as_ref().map_or(0, |row| memory_for(&row.key) + memory_for(&row.value));
         call.reserve(memory).await.ok()?;
@@ -208,12 +317,11 @@ async fn branch_results(
 }
 
 fn operation_result(operation: &proto::Operation, result: wire::Result) -> proto::OperationResult {
-    let found = result.found.filter(|found| !found.deleted && found.kind == RowKind::Value.number());
-    let row = found.map(|found| proto::Row {
-        key: operation.key.clone(),
-        value: found.value,
-        ts: found.stamp,
-        expires_at_ms: Timestamp(found.expires_at).ms(),
+    let row = result.found.filter(|found| !found.deleted).and_then(|found| {
+        let kind = RowKind::from_number(found.kind);
+        let expires_at_ms = Some(Timestamp(found.expires_at).ms());
+        let value = Value { stamp: Timestamp(found.stamp), expires_at_ms, value: found.value };
+        convert::found_row(operation.key.clone(), FoundRow { value, kind })
     });
     let existed = result.existed && matches!(operation.kind, Some(Kind::Delete(_)));
     proto::OperationResult { row, existed, value: result.number }

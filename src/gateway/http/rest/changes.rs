@@ -12,7 +12,7 @@ use utoipa::IntoParams;
 
 use super::row::{Entry, key_range, with_fresh_timestamp};
 use nodenomad_api::data::{changes as feed, convert};
-use nodenomad_api::json::{Base64, Text};
+use nodenomad_api::json::{Base64, Text, either};
 use nodenomad_api::proto::{self, ChangeKind};
 use nodenomad_api::{Call, Problem, Query, Ts};
 
@@ -20,6 +20,10 @@ use nodenomad_api::{Call, Problem, Query, Ts};
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct ChangesParameters {
+    /// Selects exactly this key, which need not exist. It cannot be combined with a prefix or bounds.
+    key: Option<Text>,
+    /// The key, in base64.
+    key_b64: Option<Base64>,
     /// Selects the keys that start with this prefix. Without a prefix or bounds, all keys are selected.
     #[param(example = "/")]
     prefix: Option<Text>,
@@ -53,7 +57,7 @@ struct Change {
     entry: Entry,
 }
 
-/// Watch a range of keys
+/// Watch a key or a range of keys
 ///
 /// Streams server-sent events in timestamp order, without gaps or duplicates. A `changes` event holds one whole write or
 /// transaction: `{"ts":TS,"changes":[{"change":"put","key":K,"value":V}]}`. The other kinds of change are `deleted`,
@@ -79,6 +83,14 @@ pub async fn changes(
         (query.start, query.start_b64),
         (query.end, query.end_b64),
     ])?;
+    let range = match either("key", query.key, query.key_b64)? {
+        None => range,
+        Some(key) if range == proto::KeyRange::default() => {
+            let end = convert::key(&key)?.successor().to_name();
+            proto::KeyRange { start: key, end, ..range }
+        }
+        Some(_) => return Err(Problem::invalid("`key` cannot be combined with `prefix`, `start` or `end`")),
+    };
     let resumed = headers.get("last-event-id").map(|id| {
         id.to_str()
             .ok()

@@ -41,7 +41,7 @@ fn add_to_bodies(schemas: &mut Value) {
         "type": "string", "minLength": 2, "pattern": schemas["Base64"]["pattern"],
         "description": format!("A key of 1 to {KEY_MAX_BYTES} bytes, in base64."),
     });
-    for name in ["NamedKey", "Increment", "Put", "Condition", "Read"] {
+    for name in ["NamedKey", "Increment", "Put", "Condition", "Read", "TtlChange"] {
         for (member, schema) in KEY.into_iter().zip(["Key", "KeyBase64"]) {
             schemas[name]["properties"][member] = json!({ "oneOf": [reference(schema), { "type": "null" }] });
         }
@@ -50,6 +50,12 @@ fn add_to_bodies(schemas: &mut Value) {
     schemas["Increment"]["oneOf"] = exactly_one(&KEY);
     schemas["Increment"]["properties"]["by"]["minimum"] = i64::MIN.into();
     schemas["Increment"]["properties"]["by"]["maximum"] = i64::MAX.into();
+    make_unsigned(&mut schemas["Increment"]["properties"]["ttl_ms"]);
+    schemas["KeySelection"]["oneOf"] = exactly_one(&["keys", "keys_b64"]);
+    schemas["PrefixDeletion"]["oneOf"] = exactly_one(&PREFIX);
+    let ttl_changes = exactly_one(&["ttl_ms", "persist"]);
+    schemas["TtlChange"]["allOf"] = json!([{ "oneOf": exactly_one(&KEY) }, { "oneOf": ttl_changes }]);
+    make_unsigned(&mut schemas["TtlChange"]["properties"]["ttl_ms"]);
     schemas["Put"]["allOf"] = json!([{ "oneOf": exactly_one(&KEY) }, { "oneOf": exactly_one(&VALUE) }]);
     make_unsigned(&mut schemas["Put"]["properties"]["ttl_ms"]);
     make_unsigned(&mut schemas["QueryRequest"]["properties"]["max_rows_read"]);

@@ -37,6 +37,8 @@ pub struct GetParameters {
     /// the key's data class has `reads=stale`.
     #[param(inline)]
     consistency: Option<Consistency>,
+    /// With `false`, the read does not extend the life of a key whose class has `renew=yes`, such as a session.
+    renew: Option<bool>,
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -81,6 +83,11 @@ pub struct Increment {
     /// The amount to add, which may be negative. The default is 1.
     #[serde(default, deserialize_with = "integer")]
     by: Option<i64>,
+    /// The time to live of a counter that this request creates, in milliseconds. An existing counter keeps its expiry
+    /// time.
+    #[serde(default, deserialize_with = "integer")]
+    #[schema(value_type = Option<u64>, minimum = 1)]
+    ttl_ms: Option<NonZeroU64>,
 }
 
 /// The stored bytes.
@@ -113,7 +120,7 @@ pub struct IncrementResult {
 
 /// A write to a prefix with `writes=available` that is durable, but not committed yet. Do not repeat it.
 #[derive(Serialize, ToSchema)]
-struct AcceptedResult {
+pub struct AcceptedResult {
     /// Always `accepted`.
     state: &'static str,
     /// The number of nodes that store the write, 1 or 2.
@@ -158,7 +165,8 @@ pub async fn get(
         Some(Consistency::Linearizable) => proto::Consistency::Linearizable,
         Some(Consistency::Stale) => proto::Consistency::Stale,
     };
-    let request = proto::GetRequest { key, at, consistency: consistency.into() };
+    let skip_renewal = query.renew == Some(false);
+    let request = proto::GetRequest { key, at, consistency: consistency.into(), skip_renewal };
     let (row, pending) = read::get_with_pending(&call, request, memory_for).await?;
     let row = row.ok_or_else(|| {
         Problem::new(Code::NotFound, "the key does not exist")
@@ -294,9 +302,16 @@ pub async fn incr(
     apply(&call, increment.into_operation()?, &headers, respond).await
 }
 
+impl AcceptedResult {
+    pub fn response(copies: u32) -> Response {
+        (StatusCode::ACCEPTED, Json(AcceptedResult { state: "accepted", copies })).into_response()
+    }
+}
+
 impl Increment {
     pub fn into_operation(self) -> Result<proto::Operation, Problem> {
-        let kind = Some(Kind::Incr(proto::IncrOperation { by: self.by.unwrap_or(1) }));
+        let ttl_ms = self.ttl_ms.map_or(0, NonZeroU64::get);
+        let kind = Some(Kind::Incr(proto::IncrOperation { by: self.by.unwrap_or(1), ttl_ms }));
         Ok(proto::Operation { key: required("key", self.key, self.key_b64)?, kind })
     }
 }
@@ -316,9 +331,7 @@ async fn apply(
     };
     match written {
         Written::Applied { ts, result } => Ok(respond(ts, result)),
-        Written::Accepted { copies } => {
-            Ok((StatusCode::ACCEPTED, Json(AcceptedResult { state: "accepted", copies })).into_response())
-        }
+        Written::Accepted { copies } => Ok(AcceptedResult::response(copies)),
         Written::ConditionFailed(current) => {
             Err(Problem::new(Code::ConditionFailed, "the condition does not hold")
                 .with("current", current.map(Row::from)))

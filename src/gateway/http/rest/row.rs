@@ -20,6 +20,10 @@ pub struct Row {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     class: Option<&'static str>,
+    /// True if the key holds a collection, such as a set, a map or a list. The row then has no value.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    collection: Option<bool>,
 }
 
 /// A key, with its value and expiry time if it has them.
@@ -54,9 +58,14 @@ impl Entry {
 impl Row {
     pub fn new(row: proto::Row, with_value: bool) -> Row {
         Row {
-            entry: Entry::new(row.key, with_value.then_some(row.value), row.expires_at_ms),
+            entry: Entry::new(
+                row.key,
+                (with_value && !row.collection).then_some(row.value),
+                row.expires_at_ms,
+            ),
             ts: Ts(row.ts),
             class: None,
+            collection: row.collection.then_some(true),
         }
     }
 

@@ -102,6 +102,14 @@ async fn a_login_lasts_until_its_credential_changes() {
     );
 
     let (by_password, header) = log_in(&http, password("ann", "the first password")).await;
+    let audit = Http::admin(&cluster, 0).await.get("/v1/audit?user=ann").await.ok();
+    let entries = audit["entries"].as_array().unwrap().iter();
+    let logins: Vec<&Value> =
+        entries.filter(|entry| entry["what"] == "log in as ann with a password").collect();
+    assert!(
+        logins.len() == 1 && logins[0]["result"] == "done" && logins[0]["credential"].is_string(),
+        "{audit}"
+    );
     let (by_token, _) = log_in(&http, json!({ "token": secret })).await;
     let (_, secure) = log_in(&http.with_tls(&cluster, None), password("ann", "the first password")).await;
     assert!(secure.starts_with("__Host-") && secure.contains("; Secure"), "{secure}");

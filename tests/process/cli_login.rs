@@ -235,10 +235,10 @@ fn assert_audited(lines: &str, token: &UserToken) {
     };
     has("client admin", "add the user ann with the role writer", "done");
     has("client admin", "set the password of ann", "done");
-    has("a stranger", "log in as ann with a password", "done");
+    has("client ann", "log in as ann with a password", "done");
     has("a stranger", "log in as ann with a password", "forbidden");
     has("a stranger", "log in with a password as an unknown user", "forbidden");
-    has("a stranger", &format!("log in as ann with the token {}", token.id), "done");
+    has("client ann", &format!("log in as ann with the token {}", token.id), "done");
     has("a stranger", "log in with an unknown token", "forbidden");
     has("client ann", "read the cluster metadata", "forbidden");
     has("client admin", &format!("revoke {}", token.id), "done");

@@ -275,6 +275,13 @@ impl AuditCaller {
         AuditCaller { who, credential, address: address.to_owned(), is_unauthenticated: false }
     }
 
+    /// This caller, after it has logged in. Logins keep a rate limit of their own, so that a client that often
+    /// reconnects does not suppress the other entries of its user.
+    pub fn logged_in(&self, name: &str, credential: &str) -> AuditCaller {
+        let user = AuditCaller::user(name, Some(credential), &self.address);
+        AuditCaller { is_unauthenticated: self.is_unauthenticated, ..user }
+    }
+
     /// The key for rate limiting: the caller's identity, plus the host if the caller is unauthenticated.
     fn rate_limit_key(&self) -> String {
         match self.is_unauthenticated {

@@ -106,8 +106,11 @@ impl NodeRequestHandler {
     ) -> Result<CredentialRecord, AuthError> {
         let description = describe_login(&proof, &self.view.current().access);
         let known = self.sign_in.authenticate(proof).await;
-        match known {
-            Ok(_) => self.audit.record_limited(from, &description, &AuditOutcome::Done, None),
+        match &known {
+            Ok(credential) => {
+                let user = from.logged_in(&credential.user, &credential.id);
+                self.audit.record_limited(&user, &description, &AuditOutcome::Done, None);
+            }
             Err(AuthError::Invalid) => {
                 self.counts.forbidden.inc();
                 let refused = AuditOutcome::Refused(code_name(FailureCode::FailureForbidden));

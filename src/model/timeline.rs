@@ -8,9 +8,11 @@
 use std::collections::BTreeMap;
 
 use super::id::{MigrationId, NodeId, ShardId};
+use super::key::Key;
 use super::map::{Node, NodeState, ShardMap};
 use super::wire::{
-    Alert, Attribution, Direction, JobRecord, Migration, MigrationEnd, MigrationRecord, TimelineEvent,
+    Alert, Attribution, Direction, JobRecord, Migration, MigrationEnd, MigrationRecord, SplitJob,
+    TimelineEvent,
 };
 
 /// Maximum number of events in one page.
@@ -111,30 +113,50 @@ fn resize_event(job: &JobRecord, before: &ShardMap, after: &ShardMap) -> Option<
     let is_only_in =
         |one: &ShardMap, other: &ShardMap, id| one.shard(id).is_some() && other.shard(id).is_none();
     let (kind, text, other, reason) = match (&job.split, &job.merge) {
-        (Some(split), _) if is_only_in(after, before, ShardId(split.child)) => {
-            let reason = if split.by_itself { "the shard was too large or too busy" } else { REQUESTED };
-            (
-                "shard.split",
-                format!("{} was split off from {shard}", ShardId(split.child)),
-                split.child,
-                reason,
-            )
-        }
+        (Some(split), _) if is_only_in(after, before, ShardId(split.child)) => (
+            "shard.split",
+            format!("{} was split off from {shard}", ShardId(split.child)),
+            split.child,
+            split_reason(split, after),
+        ),
         (_, Some(merge)) if merge.left == job.shard && is_only_in(before, after, ShardId(merge.right)) => {
             let reason = if job.requested_by.is_empty() { "" } else { REQUESTED };
-            ("shard.merged", format!("{} was merged into {shard}", ShardId(merge.right)), merge.right, reason)
+            (
+                "shard.merged",
+                format!("{} was merged into {shard}", ShardId(merge.right)),
+                merge.right,
+                reason.to_owned(),
+            )
         }
         _ => return None,
     };
     Some(TimelineEvent {
         shards: vec![job.shard, other],
         user: job.requested_by.clone(),
-        reason: reason.to_owned(),
+        reason,
         ..event(job.started_at_ms, kind, text)
     })
 }
 
 const REQUESTED: &str = "requested by an operator";
+
+/// The job does not record why the cluster has split a shard, but a split for a class is at an end of its prefix.
+fn split_reason(split: &SplitJob, map: &ShardMap) -> String {
+    if !split.by_itself {
+        return REQUESTED.to_owned();
+    }
+    let at = Key::from_internal(split.at.clone()).ok();
+    match at.and_then(|at| map.classes().boundary_owner(&at)) {
+        Some(owner) => {
+            format!(
+                "the class {} of `{}` needs its own shards",
+                owner.class.preset.name(),
+                owner.prefix.escape_ascii()
+            )
+        }
+        None => "the shard was too large or too busy".to_owned(),
+    }
+}
 
 /// Describes a job's `reason`, which is the name of a [`super::placement::Reason`].
 fn job_reason(job: &JobRecord) -> String {
@@ -148,6 +170,7 @@ fn job_reason(job: &JobRecord) -> String {
         "grow" => "the shard has too few replicas",
         "shrink" => "the shard has too many replicas",
         "rebalance" => "the cluster is rebalancing",
+        "class" => "the shard's data class requires other replicas",
         other => other,
     };
     text.to_owned()

@@ -1,10 +1,10 @@
 use prost::Message;
 
 use super::*;
-use crate::key::Key;
+use crate::class::{Class, Classes, PrefixClass, Preset};
 use crate::system::SystemKey;
 use crate::time::Timestamp;
-use crate::wire::{MergeJob, ReplicaRecord, ShardRecord, SplitJob};
+use crate::wire::{MergeJob, ReplicaRecord, ShardRecord};
 
 struct Ended(Option<MigrationRecord>);
 
@@ -111,6 +111,26 @@ fn splits_and_merges_are_events_only_if_they_take_effect() {
         map(&[1], None),
     ];
     assert_eq!(lines(&maps, None), ["10 s2 was split off from s1 [ann]", "10 s2 was merged into s1 [ann]"]);
+}
+
+#[test]
+fn a_split_names_its_cause() {
+    let mut classes = Classes::default();
+    classes.insert(PrefixClass::new(b"/cache/", Class::preset(Preset::Ephemeral)).unwrap());
+    let for_class = "the class ephemeral of `/cache/` needs its own shards";
+    for (at, by_itself, reason) in [
+        ("/cache/", true, for_class),
+        ("/cache0", true, for_class),
+        ("/cache/m", true, "the shard was too large or too busy"),
+        ("/cache/", false, REQUESTED),
+    ] {
+        let key = Key::from_name(at.as_bytes()).unwrap();
+        let split = SplitJob { child: 2, at: key.to_bytes(), by_itself, ..SplitJob::default() };
+        let job = JobRecord { split: Some(split.into()), ..job() };
+        let after = map(&[1, 2], Some(&job)).with_classes(classes.clone());
+        let events = events_between(&map(&[1], Some(&job)), &after, &Ended(None));
+        assert_eq!(events[0].reason, reason, "{at}");
+    }
 }
 
 #[test]

@@ -76,7 +76,7 @@ pub const STARTING: &str = "the node is starting";
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// The response to other paths while the gateway is starting or has no free connection.
-const GATEWAY_UNAVAILABLE: &str = r#"{"type":"about:blank","status":503,"code":"overloaded","error":"the node cannot accept this connection","because":["the node is starting, or has too many connections"],"try":"retry, preferably at another node","exit_code":3,"outcome":"nothing_changed","request_id":""}"#;
+const GATEWAY_UNAVAILABLE: &str = r#"{"type":"about:blank","title":"Service Unavailable","detail":"the node cannot accept this connection: the node is starting, or has too many connections","status":503,"code":"overloaded","error":"the node cannot accept this connection","because":["the node is starting, or has too many connections"],"try":"retry, preferably at another node","exit_code":3,"outcome":"nothing_changed","request_id":""}"#;
 
 /// Takes over a connection, or returns it if there is no capacity for it.
 pub type ConnectionHandler = Box<dyn Fn(TcpStream) -> Option<TcpStream> + Send + Sync>;

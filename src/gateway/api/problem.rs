@@ -300,6 +300,9 @@ impl Problem {
         let mut object = self.members.clone();
         let mut set = |name: &str, value: serde_json::Value| object.insert(name.to_owned(), value);
         set("type", "about:blank".into());
+        // With this type, the title is the phrase of the status (RFC 9457, 4.2.1).
+        set("title", info.status.canonical_reason().into());
+        set("detail", [std::slice::from_ref(&self.error), &self.because[..]].concat().join(": ").into());
         set("status", info.status.as_u16().into());
         set("code", self.code.name().into());
         set("error", self.error.clone().into());

@@ -91,6 +91,8 @@ fn problem_schema() -> Value {
         "required": ["type", "status", "code", "error", "because", "try", "exit_code", "outcome", "request_id"],
         "properties": {
             "type": { "type": "string" },
+            "title": text("The phrase of the status, such as `Conflict`."),
+            "detail": text("`error` and `because` in one line."),
             "status": { "type": "integer" },
             "code": { "$ref": "#/components/schemas/Code" },
             "reason": text("A stable name for the cause, such as `duplicate_value`. Later releases add names."),

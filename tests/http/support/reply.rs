@@ -70,6 +70,12 @@ impl Reply {
         );
         let is_text = |name: &str| problem[name].as_str().is_some_and(|text| !text.is_empty());
         assert!(["type", "error", "try"].into_iter().all(is_text), "{self:?}");
+        let title = hyper::StatusCode::from_u16(status).unwrap().canonical_reason().unwrap();
+        let detail = problem["detail"].as_str().unwrap_or_default();
+        assert!(
+            problem["title"] == title && detail.starts_with(problem["error"].as_str().unwrap()),
+            "{self:?}"
+        );
         assert!(problem["because"].is_array() && problem["exit_code"].is_u64(), "{self:?}");
         assert_eq!(problem["request_id"], self.header("x-request-id"), "{self:?}");
         problem

@@ -62,6 +62,13 @@ async fn duplicates_take_effect_once_and_get_the_first_response() {
     }
     keyed(&"k".repeat(256)).put("/v1/kv?key=c").await.problem(400, "invalid");
     keyed("batch").post("/v1/batch").body(r#"{"key":"c","value":"1"}"#).await.problem(400, "invalid");
+    // An operation that cannot record its response refuses the key, unless repeating it is harmless.
+    let tokens = http.get("/v1/tokens").await.ok()["tokens"].as_array().unwrap().len();
+    let refusal =
+        keyed("token").post("/v1/tokens").json(json!({ "user": "admin" })).await.problem(400, "invalid");
+    assert_eq!(refusal["error"], "this request cannot have the header Idempotency-Key");
+    assert_eq!(http.get("/v1/tokens").await.ok()["tokens"].as_array().unwrap().len(), tokens);
+    keyed("setting").put("/v1/config/undo_window_ms").json(json!({ "value": "7m" })).await.ok();
 
     // A row that is too large to record must not be reported as absent.
     http.put("/v1/kv?key=large").body(vec![b'v'; 100_000]).await.ok();

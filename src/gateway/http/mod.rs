@@ -8,6 +8,7 @@
 //! | `origin` | finds the client behind a proxy, and refuses plaintext, foreign hosts and foreign origins |
 //! | `authenticate` | identifies the caller by token, certificate, cookie or guest user |
 //! | `rate_limit` | applies the rate limit of the caller's roles |
+//! | `preconditions` | refuses a precondition, `Content-Range` or `Idempotency-Key` that the route does not declare |
 //! | `routes` | runs the endpoint: [`rest`], `grpc`, `console`, or one of `nodenomad-operator` |
 //! | `respond` | renders an error, adds the common headers and compresses |
 //! | [`sending`] | keeps the request's memory reserved until the client has read the response |
@@ -33,6 +34,7 @@ pub mod rest;
 mod grpc;
 mod console;
 mod openapi;
+mod preconditions;
 mod routes;
 mod pipeline;
 pub mod connection;

@@ -16,9 +16,10 @@ use tower_service::Service;
 use super::authenticate::{Peer, authenticate};
 use super::options::HttpOptions;
 use super::origin::Origin;
+use super::preconditions::Preconditions;
 use super::rate_limit::RateLimiter;
 use super::sending::{Exchange, TrackedBody};
-use super::{respond, rest, routes};
+use super::{respond, routes};
 use nodenomad_api::call::{Authentication, TIMEOUT_DEFAULT, TIMEOUT_MAX, Via};
 use nodenomad_api::grpc::CONTENT_TYPE_GRPC;
 use nodenomad_api::{Call, Code, Problem};
@@ -39,6 +40,7 @@ pub struct Gateway {
     pub host: Host,
     options: HttpOptions,
     router: Router,
+    preconditions: Preconditions,
     probes: Router,
     rate_limiter: RateLimiter,
     /// One HTTP/2 connection carries many requests, so the connection limit does not bound them.
@@ -49,10 +51,12 @@ pub struct Gateway {
 impl Gateway {
     pub fn new(host: &Host, mut options: HttpOptions) -> Gateway {
         options.hosts.extend(host.address().rsplit_once(':').map(|(name, _)| name.to_owned()));
+        let (router, preconditions) = routes::router(host);
         Gateway {
             host: host.clone(),
             options,
-            router: routes::router(host),
+            router,
+            preconditions,
             probes: host.probes(),
             rate_limiter: RateLimiter::default(),
             requests: Arc::new(Semaphore::new(host.budgets().gateway_connections)),
@@ -161,7 +165,7 @@ impl Gateway {
         exchange.permit =
             Some(permit.map_err(|_| Problem::new(Code::Overloaded, "the node has too many open requests"))?);
         if !is_grpc {
-            rest::refuse_unsupported(&request.method, request.uri.path(), &request.headers)?;
+            self.preconditions.check(&request.method, request.uri.path(), &request.headers)?;
             request.extensions.insert(origin);
         }
         Ok(())

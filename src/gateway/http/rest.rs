@@ -22,7 +22,6 @@ use utoipa_axum::routes;
 
 pub use graph::GRAPH_READ_MAX_BYTES;
 pub(super) use graph::{query_graph, write_graph};
-pub(super) use headers::refuse_unsupported;
 pub use kv::BODY_MAX_BYTES;
 pub use query::QUERY_RESULT_MAX_BYTES;
 pub use range::LIMIT_DEFAULT;

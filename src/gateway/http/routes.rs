@@ -5,19 +5,25 @@ use axum::routing::get;
 use axum::{Extension, Router};
 use bytes::Bytes;
 
+use super::preconditions::Preconditions;
 use super::{console, grpc, openapi};
 use nodenomad_gateway::Host;
 
-pub fn router(host: &Host) -> Router {
+/// Returns the routes, and the headers that they declare.
+pub fn router(host: &Host) -> (Router, Preconditions) {
     let (rest, generated) = openapi::endpoints().split_for_parts();
-    let description = Bytes::from(openapi::complete(&generated).to_string());
+    let description = openapi::complete(&generated);
+    let preconditions = Preconditions::new(&description);
+    let description = Bytes::from(description.to_string());
     let serve_description =
         move || std::future::ready(([(CONTENT_TYPE, "application/json")], description.clone()));
-    rest.route("/openapi.json", get(serve_description))
+    let router = rest
+        .route("/openapi.json", get(serve_description))
         .merge(console::router())
         .route_layer(Extension(host.clone()))
         .merge(grpc::router(host))
         .merge(nodenomad_operator::grpc())
         // Otherwise axum would convert each handler to a service again for every request.
-        .with_state(())
+        .with_state(());
+    (router, preconditions)
 }

@@ -76,11 +76,28 @@ pub async fn get_all(call: Call, _: NoQuery) -> Result<Json<Settings>, Problem> 
 
 /// Get a setting
 ///
-/// Needs the `monitor` permission.
+/// The status is 412 if it has changed since the version in `If-Match`. Needs the `monitor` permission.
 #[utoipa::path(get, path = "/v1/config/{name}", operation_id = "getSetting", tag = "Settings",
-    params(("name" = inline(Name), Path, example = "undo_window_ms")), responses(Tagged))]
-pub async fn get(call: Call, _: NoQuery, Path(name): Path<Name>) -> Result<Setting, Problem> {
-    read(&call, &name.0).await
+    params(("name" = inline(Name), Path, example = "undo_window_ms"),
+        ("If-Match" = Option<String>, Header, nullable = false, pattern = r#"^(\*|(W/)?"[0-9]{1,19}")$"#,
+            description = "The setting's current ETag")),
+    responses(Tagged))]
+pub async fn get(
+    call: Call,
+    _: NoQuery,
+    Path(name): Path<Name>,
+    headers: HeaderMap,
+) -> Result<Setting, Problem> {
+    let expected = expected_version(&headers)?;
+    let setting = read(&call, &name.0).await?;
+    if expected.is_some_and(|version| version != setting.version) {
+        return Err(Problem::new(
+            Code::ConditionFailed,
+            "the setting is not the version that If-Match names",
+        )
+        .hint("read the setting without If-Match"));
+    }
+    Ok(setting)
 }
 
 /// Change a setting

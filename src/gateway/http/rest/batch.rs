@@ -6,7 +6,6 @@ use serde::Serialize;
 use tokio::time::Instant;
 use utoipa::ToSchema;
 
-use super::headers::IDEMPOTENCY_KEY;
 use super::kv::BODY_MAX_BYTES;
 use nodenomad_api::data::batch::{BATCH_OPERATIONS_MAX, CANNOT_WRITE_BATCH, Validator};
 use nodenomad_api::extract::{NoParameters, read_body};
@@ -51,10 +50,6 @@ pub async fn batch(
     _: Query<NoParameters>,
     request: Request,
 ) -> Result<(StatusCode, Json<BatchResult>), Problem> {
-    if request.headers().contains_key(IDEMPOTENCY_KEY) {
-        return Err(Problem::invalid("a batch cannot have an Idempotency-Key, because it is not atomic")
-            .hint("repeat a failed batch without the header, or use /v1/txn"));
-    }
     let (body, began) = (read_body(request, BODY_MAX_BYTES).await?, Instant::now());
     // The text may be decoded, and the requests to the shards are a copy of the operations.
     call.reserve(3 * body.len()).await?;

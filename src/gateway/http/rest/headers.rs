@@ -2,10 +2,8 @@
 
 use std::ops::Range;
 
-use axum::http::header::{
-    ACCEPT, CONTENT_RANGE, IF_MATCH, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, RANGE,
-};
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Method};
+use axum::http::header::{ACCEPT, IF_MATCH, IF_NONE_MATCH, IF_RANGE, RANGE};
+use axum::http::{HeaderMap, HeaderName, HeaderValue};
 
 use nodenomad_api::proto::{Condition, condition::Test};
 use nodenomad_api::{Call, Problem, Ts};
@@ -73,41 +71,6 @@ fn names_version(headers: &HeaderMap, name: HeaderName, version: Option<u64>) ->
         .any(|tag| tag.trim() == "*" || version.is_some_and(|ts| parse_entity_tag(tag) == Some(Ts(ts))))
 }
 
-/// Refuses a header that restricts a request, unless the route evaluates it. Every REST request passes through here,
-/// so that a new route cannot ignore a precondition. A read may ignore `If-None-Match`, which only saves a transfer.
-pub fn refuse_unsupported(method: &Method, path: &str, headers: &HeaderMap) -> Result<(), Problem> {
-    // These methods select no representation, so their preconditions are ignored (RFC 9110, 13.2.1).
-    if matches!(*method, Method::CONNECT | Method::OPTIONS | Method::TRACE) {
-        return Ok(());
-    }
-    let is_read = method.is_safe();
-    let is_key = matches!(path, "/v1/kv" | "/v1/kv/incr");
-    let is_setting_change = !matches!(*method, Method::GET | Method::HEAD) && path.starts_with("/v1/config/");
-    if !is_read && headers.contains_key(CONTENT_RANGE) {
-        return Err(Problem::invalid("Content-Range is not supported")
-            .because("a request replaces the whole value, so an upload cannot be resumed")
-            .hint("send the whole body, without Content-Range"));
-    }
-    let unsupported = if headers.contains_key(IF_MATCH) && !is_key && !is_setting_change {
-        "If-Match"
-    } else if headers.contains_key(IF_NONE_MATCH) && !is_key && !is_read {
-        "If-None-Match"
-    } else if headers.contains_key(IF_UNMODIFIED_SINCE) && !headers.contains_key(IF_MATCH) {
-        // The standard gives `If-Match` precedence over the date.
-        "If-Unmodified-Since"
-    } else {
-        return Ok(());
-    };
-    let hint = match path {
-        "/v1/txn" | "/v1/batch" => "put the conditions into the `if` of /v1/txn",
-        _ if is_key || is_setting_change => "send the ETag in If-Match instead",
-        _ => "send the request without the header",
-    };
-    Err(Problem::invalid(format!("this request cannot have the header {unsupported}"))
-        .because("the endpoint cannot evaluate that condition")
-        .hint(hint))
-}
-
 /// The condition of a write. A condition that cannot be evaluated is refused, never ignored.
 pub fn write_condition(headers: &HeaderMap) -> Result<Option<Condition>, Problem> {
     let values =
@@ -171,28 +134,6 @@ mod tests {
             assert!(test(&[wrong]).is_err(), "{wrong:?}");
         }
         assert!(test(&[("if-match", "*"), ("if-none-match", "*")]).is_err());
-    }
-
-    #[test]
-    fn a_route_that_cannot_evaluate_a_precondition_refuses_it() {
-        for (method, path, name, is_accepted) in [
-            (Method::PUT, "/v1/kv", "content-range", false),
-            (Method::POST, "/v1/batch", "content-range", false),
-            (Method::PUT, "/v1/kv", "if-unmodified-since", false),
-            (Method::PUT, "/v1/classes", "if-none-match", false),
-            (Method::PUT, "/v1/config/retention_ms", "if-none-match", false),
-            (Method::DELETE, "/v1/users/ann", "if-match", false),
-            (Method::GET, "/v1/range", "if-match", false),
-            (Method::GET, "/v1/config/retention_ms", "if-match", false),
-            (Method::GET, "/v1/config/retention_ms", "if-none-match", true),
-            (Method::DELETE, "/v1/config/retention_ms", "if-match", true),
-            (Method::HEAD, "/v1/kv", "if-match", true),
-            (Method::TRACE, "/v1/config/retention_ms", "if-match", true),
-            (Method::POST, "/v1/kv/incr", "if-none-match", true),
-        ] {
-            let result = refuse_unsupported(&method, path, &headers(&[(name, "*")]));
-            assert_eq!(result.is_ok(), is_accepted, "{method} {path} {name}");
-        }
     }
 
     #[test]

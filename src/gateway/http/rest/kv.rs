@@ -259,6 +259,7 @@ pub async fn put(
     params(
         DeleteParameters,
         ("If-Match" = Option<String>, Header, nullable = false, pattern = r#"^(\*|(W/)?("[1-9][0-9]{0,18}"|[1-9][0-9]{0,18}))$"#, description = "Requires that the key was last written at this timestamp, or with `*`, that it exists."),
+        ("If-None-Match" = Option<String>, Header, nullable = false, pattern = r"^\*$", description = "`*` requires that the key does not exist."),
         ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~]{1,255}$", description = "Makes a retry safe for 24 hours: it gets the first response, and changes nothing."),
     ),
     responses(
@@ -283,7 +284,11 @@ pub async fn delete(
 /// Adds to the decimal integer that the key holds. A missing key counts as 0.
 #[utoipa::path(
     post, path = "/v1/kv/incr", tag = "Keys", operation_id = "increment_key",
-    params(("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~]{1,255}$", description = "Makes a retry safe for 24 hours: it gets the first response, and changes nothing."),),
+    params(
+        ("If-Match" = Option<String>, Header, nullable = false, pattern = r#"^(\*|(W/)?("[1-9][0-9]{0,18}"|[1-9][0-9]{0,18}))$"#, description = "Requires that the key was last written at this timestamp, or with `*`, that it exists."),
+        ("If-None-Match" = Option<String>, Header, nullable = false, pattern = r"^\*$", description = "`*` requires that the key does not exist."),
+        ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~]{1,255}$", description = "Makes a retry safe for 24 hours: it gets the first response, and changes nothing."),
+    ),
     request_body = Increment,
     responses(
         (status = 200, description = "The sum is stored.", body = IncrementResult),

@@ -5,13 +5,11 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 use axum::extract::Request;
-use axum::http::HeaderMap;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
 use super::model::{EdgeName, GraphName, GraphVertex, VertexName, open, problem};
-use crate::rest::headers::IDEMPOTENCY_KEY;
 use nodenomad_api::extract::{BODY_DEFAULT_MAX_BYTES, read_body};
 use nodenomad_api::{Call, Json, Problem, Query};
 use nodenomad_graph::{
@@ -65,14 +63,6 @@ pub struct GraphWrites {
     edges: usize,
 }
 
-fn refuse_write_headers(headers: &HeaderMap) -> Result<(), Problem> {
-    if headers.contains_key(IDEMPOTENCY_KEY) {
-        return Err(Problem::invalid("a graph write cannot have an Idempotency-Key")
-            .hint("repeat the request without the header; writing a vertex or an edge twice is harmless"));
-    }
-    Ok(())
-}
-
 pub async fn properties(call: &Call, text: Option<&str>) -> Result<Properties, Problem> {
     let Some(text) = text else { return Ok(Properties::new()) };
     call.reserve(JSON_EXPANSION * text.len()).await?;
@@ -93,10 +83,8 @@ pub async fn properties(call: &Call, text: Option<&str>) -> Result<Properties, P
 pub async fn create(
     call: Call,
     Query(name): Query<GraphName>,
-    headers: HeaderMap,
     Json(settings): Json<GraphSettings>,
 ) -> Result<Warned<Json<GraphSettings>>, Problem> {
-    refuse_write_headers(&headers)?;
     let options = GraphOptions { order: settings.order.clone() };
     let (client, warnings) = call.client().collecting_warnings();
     if !Graph::open(&client, &name.graph).await.is_ok_and(|graph| graph.options() == options) {
@@ -117,10 +105,8 @@ pub async fn create(
 pub async fn put_vertex(
     call: Call,
     Query(name): Query<VertexName>,
-    headers: HeaderMap,
     Json(content): Json<VertexContent>,
 ) -> Result<Json<GraphVertex>, Problem> {
-    refuse_write_headers(&headers)?;
     let properties = properties(&call, content.properties.as_deref().map(RawValue::get)).await?;
     let vertex = Vertex { id: name.id, label: content.label, properties };
     store_vertex(&call, &name.graph, &vertex).await?;
@@ -143,9 +129,7 @@ pub async fn store_vertex(call: &Call, prefix: &str, vertex: &Vertex) -> Result<
 pub async fn delete_vertex(
     call: Call,
     Query(name): Query<VertexName>,
-    headers: HeaderMap,
 ) -> Result<Json<GraphDeletion>, Problem> {
-    refuse_write_headers(&headers)?;
     remove_vertex(&call, &name.graph, &name.id).await.map(Json)
 }
 
@@ -178,10 +162,8 @@ const DELETION_BYTES: usize = 1024 * nodenomad_graph::DELETION_ROWS;
 pub async fn put_edge(
     call: Call,
     Query(name): Query<EdgeName>,
-    headers: HeaderMap,
     Json(content): Json<EdgeContent>,
 ) -> Result<Json<GraphWrites>, Problem> {
-    refuse_write_headers(&headers)?;
     let properties = properties(&call, content.properties.as_deref().map(RawValue::get)).await?;
     let edge = Edge { id: name.id(), properties, expires_at_ms: None };
     store_edge(&call, &name.graph, &edge, content.ttl_ms).await?;
@@ -208,12 +190,7 @@ pub async fn store_edge(
     params(EdgeName),
     responses((status = 200, description = "The edge does not exist any more.", body = GraphDeletion)),
 )]
-pub async fn delete_edge(
-    call: Call,
-    Query(name): Query<EdgeName>,
-    headers: HeaderMap,
-) -> Result<Json<GraphDeletion>, Problem> {
-    refuse_write_headers(&headers)?;
+pub async fn delete_edge(call: Call, Query(name): Query<EdgeName>) -> Result<Json<GraphDeletion>, Problem> {
     remove_edge(&call, &name.graph, &name.id()).await.map(Json)
 }
 
@@ -238,7 +215,6 @@ pub async fn batch(
     Query(name): Query<GraphName>,
     request: Request,
 ) -> Result<Json<GraphWrites>, Problem> {
-    refuse_write_headers(request.headers())?;
     let body = read_body(request, BODY_DEFAULT_MAX_BYTES).await?;
     call.reserve(JSON_EXPANSION * body.len()).await?;
     let graph = open(&call, &name.graph).await?;

@@ -116,6 +116,11 @@ pub const CONSUMER_GROUPS_SINCE: ClusterVersion = ClusterVersion(3);
 #[doc(hidden)]
 pub const ACKNOWLEDGED_CHANGES_SINCE: ClusterVersion = ClusterVersion(4);
 
+/// From this version on, each representation of a value in REST has its own ETag. A node of an older release would refuse
+/// such a tag in a condition.
+#[doc(hidden)]
+pub const REPRESENTATION_TAGS_SINCE: ClusterVersion = ClusterVersion(4);
+
 /// From this version on, a new user gets a record that distinguishes it from earlier users of the same name.
 #[doc(hidden)]
 pub const USER_INCARNATIONS_SINCE: ClusterVersion = ClusterVersion(4);

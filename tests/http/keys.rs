@@ -74,6 +74,39 @@ async fn a_value_has_validators_ranges_and_conditions() {
     assert!(
         inflated == text && compressed.body.len() < 1000 && compressed.header("content-encoding") == "gzip"
     );
+
+    // Each representation has its own tag, and each tag names the version in a condition.
+    for (accept, encoding, suffix) in [
+        ("*/*", "identity", ""),
+        ("*/*", "gzip", "-gzip"),
+        ("application/json", "identity", "-json"),
+        ("application/json", "gzip", "-json-gzip"),
+    ] {
+        let read = http.get(path).header("accept", accept).header("accept-encoding", encoding);
+        let reply = read.clone().await.expect(200);
+        let (tag, version) = (reply.header("etag"), reply.header("nomad-ts"));
+        assert_eq!(tag, format!("\"{version}{suffix}\""));
+        assert_eq!(read.clone().header("if-none-match", tag).await.expect(304).header("etag"), tag);
+        read.header("if-none-match", &format!("\"{version}\"")).await.expect(304);
+        let resumed = http.get(path).header("range", "bytes=1-").header("if-range", tag);
+        resumed.await.expect(if suffix.is_empty() { 206 } else { 200 });
+        let write = http.put(path).header("if-match", tag).body(text.clone());
+        write.clone().await.ok();
+        write.await.problem(412, "condition_failed");
+    }
+
+    // The matching tag of a list is neither its first nor its newest.
+    let list =
+        async || format!(r#""1", "other", {}, "9999999999999999999""#, http.get(path).await.header("etag"));
+    let listed = http.put(path).header("if-match", &list().await).body("listed");
+    listed.clone().await.ok();
+    assert_eq!(listed.await.problem(412, "condition_failed")["current"]["value"], "listed");
+    let keyed = http.put(path).header("if-match", &list().await).header("idempotency-key", "list");
+    let first = keyed.clone().body("keyed").await.ok();
+    assert_eq!(keyed.clone().body("keyed").await.ok(), first);
+    keyed.body("another").await.problem(422, "idempotency_mismatch");
+    http.delete(path).header("if-match", r#""other""#).await.problem(412, "condition_failed");
+    assert_eq!(http.get(path).await.text(), "keyed");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -49,6 +49,9 @@ fn breaking_changes(path: &str, old: &Value, new: &Value, in_requests: &dyn Fn(&
             );
         }
         _ if old == new => {}
+        // A pattern that gains an alternative accepts more.
+        (Value::String(old), Value::String(new))
+            if path.ends_with("/pattern") && new.starts_with(&format!("{old}|")) => {}
         _ => found.push(format!("{path} has changed or is gone")),
     }
     found

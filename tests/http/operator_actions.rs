@@ -173,6 +173,11 @@ async fn settings_change_only_at_the_expected_version() {
     http.delete(path).header("if-match", first.header("etag")).await.problem(412, "condition_failed");
     assert_eq!(cli(&cluster, "config get undo_window_ms")["value"], 300_000);
     assert_eq!(put(&format!("W/{}", second.header("etag")), json!(2000)).await.ok()["value"], 2000);
+    http.get(path).header("if-match", second.header("etag")).await.problem(412, "condition_failed");
+    let list = format!(r#""9999999999999999999", {}, "other""#, http.get(path).await.header("etag"));
+    http.get(path).header("if-match", &list).await.ok();
+    assert_eq!(put(&list, json!(3000)).await.ok()["value"], 3000);
+    put(&list, json!(4000)).await.problem(412, "condition_failed");
     assert_eq!(http.delete(path).await.ok(), first.json());
     // The value is the default again, but it is another version.
     put(first.header("etag"), json!(1000)).await.problem(412, "condition_failed");

@@ -10,6 +10,7 @@
 //! | [`call`] | the context of one request: its caller, time limit and memory |
 //! | [`extract`] | strict extractors for query strings, paths and bodies |
 //! | [`json`] | timestamps and binary data in JSON |
+//! | [`etag`] | entity tags, and the lists of them in conditions |
 //! | [`grpc`] | gRPC's framing, as adapters from functions to routes |
 //! | [`data`] | reads, writes and transactions, with one implementation for both protocols |
 
@@ -20,6 +21,7 @@ pub mod problem;
 pub mod call;
 pub mod extract;
 pub mod json;
+pub mod etag;
 pub mod grpc;
 pub mod data;
 

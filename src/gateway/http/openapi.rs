@@ -7,7 +7,7 @@ use utoipa_axum::router::OpenApiRouter;
 use super::rest;
 use nodenomad_api::call::TIMEOUT_MAX;
 use nodenomad_api::json::{Base64, Text};
-use nodenomad_api::{Code, Ts};
+use nodenomad_api::{Code, Ts, etag};
 
 #[derive(OpenApi)]
 #[openapi(info(title = "NodeNomad"), components(schemas(Ts, Base64, Text, Code)))]
@@ -56,6 +56,12 @@ pub(super) fn complete(generated: &utoipa::openapi::OpenApi) -> Value {
             body["required"] = (!can_be_empty(body, &schemas)).into();
         }
         let mut parameters = operation["parameters"].as_array().cloned().unwrap_or_default();
+        // The routes state the pattern of a single tag, which is the released one.
+        for parameter in parameters.iter_mut().filter(|parameter| parameter["name"] == "If-Match") {
+            if let Some(Value::String(pattern)) = parameter.pointer_mut("/schema/pattern") {
+                *pattern = format!("{pattern}|{}", etag::list_pattern());
+            }
+        }
         parameters.push(json!({ "$ref": "#/components/parameters/Timeout" }));
         operation["parameters"] = parameters.into();
     }

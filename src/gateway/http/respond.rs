@@ -5,7 +5,7 @@ use std::io::Write as _;
 use axum::body::Body;
 use axum::http::header::{
     ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_SECURITY_POLICY, CONTENT_TYPE,
-    REFERRER_POLICY, RETRY_AFTER, VARY, WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS,
+    ETAG, REFERRER_POLICY, RETRY_AFTER, VARY, WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS,
 };
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::Response;
@@ -13,7 +13,10 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use hyper::body::Body as _;
 
+use nodenomad_api::etag::EntityTag;
 use nodenomad_api::{Code, Problem, grpc};
+use nodenomad_gateway::Host;
+use nodenomad_model::version::REPRESENTATION_TAGS_SINCE;
 
 /// Smaller bodies are not compressed.
 const COMPRESSED_MIN_BYTES: u64 = 1024;
@@ -78,7 +81,7 @@ pub(super) fn accepts_gzip(headers: &HeaderMap) -> bool {
 }
 
 /// Compresses a complete response. Streams are not compressed, because each would need its own compressor.
-pub(super) async fn compress(mut response: Response, accepts_gzip: bool) -> Response {
+pub(super) async fn compress(host: &Host, mut response: Response, accepts_gzip: bool) -> Response {
     let length = response.body().size_hint().exact().unwrap_or(0);
     if response.status() != StatusCode::OK || !(COMPRESSED_MIN_BYTES..=COMPRESSED_MAX_BYTES).contains(&length)
     {
@@ -94,6 +97,11 @@ pub(super) async fn compress(mut response: Response, accepts_gzip: bool) -> Resp
     let compressed =
         encoder.write_all(&body).and_then(|()| encoder.finish()).expect("a vector accepts all writes");
     parts.headers.remove(CONTENT_LENGTH);
+    if let Some(tag) = parts.headers.get(ETAG).and_then(|tag| EntityTag::parse(tag.to_str().ok()?))
+        && host.cluster_version() >= REPRESENTATION_TAGS_SINCE
+    {
+        parts.headers.insert(ETAG, EntityTag { is_gzip: true, ..tag }.to_header());
+    }
     parts.headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     Response::from_parts(parts, Body::from(compressed))
 }

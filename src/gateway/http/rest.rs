@@ -5,6 +5,7 @@
 
 mod row;
 mod headers;
+mod conditional;
 mod kv;
 mod keys;
 mod txn;

@@ -1,12 +1,13 @@
 //! `/v1/config`: reads and changes cluster-wide settings. A setting's ETag is the timestamp of its last change.
 
 use axum::http::HeaderMap;
-use axum::http::header::{ETAG, IF_MATCH};
+use axum::http::header::ETAG;
 use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoResponses, ToSchema};
 
 use nodenomad_admin::config::Change;
+use nodenomad_api::etag::{self, EntityTag};
 use nodenomad_api::{Call, Code, Json, OrProblem, Path, Problem};
 use nodenomad_model::config::{self, added};
 use nodenomad_view::settings::{self, SettingView};
@@ -88,9 +89,9 @@ pub async fn get(
     Path(name): Path<Name>,
     headers: HeaderMap,
 ) -> Result<Setting, Problem> {
-    let expected = expected_version(&headers)?;
+    let expected = etag::expected_versions(&headers)?;
     let setting = read(&call, &name.0).await?;
-    if expected.is_some_and(|version| version != setting.version) {
+    if expected.is_some_and(|versions| !versions.contains(&setting.version)) {
         return Err(Problem::new(
             Code::ConditionFailed,
             "the setting is not the version that If-Match names",
@@ -120,7 +121,7 @@ pub async fn put(
         SettingValue::Number(number) => number.0.to_string(),
         SettingValue::Text(text) => text,
     };
-    change(&call, &name.0, Some(value), expected_version(&headers)?).await
+    change_if_match(&call, &name.0, Some(value), &headers).await
 }
 
 /// Reset a setting
@@ -139,7 +140,7 @@ pub async fn delete(
     headers: HeaderMap,
     _: NoBody,
 ) -> Result<Warned<Setting>, Problem> {
-    change(&call, &name.0, None, expected_version(&headers)?).await
+    change_if_match(&call, &name.0, None, &headers).await
 }
 
 pub async fn list(call: &Call) -> Result<Vec<Setting>, Problem> {
@@ -196,17 +197,20 @@ fn definition(name: &str) -> Result<&'static config::Setting, Problem> {
     config::setting(name).map_err(|error| Problem::new(Code::NotFound, error.to_string()).hint(HINT))
 }
 
-/// Parses `If-Match`. A weak tag is accepted, because proxies weaken tags when they compress a response.
-fn expected_version(headers: &HeaderMap) -> Result<Option<u64>, Problem> {
-    let Some(tag) = headers.get(IF_MATCH).filter(|tag| *tag != "*") else { return Ok(None) };
-    let text = tag.to_str().unwrap_or_default();
-    let digits =
-        text.strip_prefix("W/").unwrap_or(text).strip_prefix('"').and_then(|it| it.strip_suffix('"'));
-    let digits = digits.filter(|it| it.len() <= 19 && it.bytes().all(|byte| byte.is_ascii_digit()));
-    digits.and_then(|digits| digits.parse().ok()).map(Some).ok_or_else(|| {
-        Problem::invalid("If-Match is not the ETag of a setting")
-            .hint("read the setting, and send its ETag with the quotes")
-    })
+/// Like [`change`], under the condition `If-Match`. The meta leader tests one version at a time.
+async fn change_if_match(
+    call: &Call,
+    name: &str,
+    value: Option<String>,
+    headers: &HeaderMap,
+) -> Result<Warned<Setting>, Problem> {
+    let mut versions = etag::expected_versions(headers)?.unwrap_or_default().into_iter();
+    loop {
+        match change(call, name, value.clone(), versions.next()).await {
+            Err(problem) if problem.code == Code::ConditionFailed && !versions.as_slice().is_empty() => {}
+            result => return result,
+        }
+    }
 }
 
 impl Setting {
@@ -218,6 +222,6 @@ impl Setting {
 
 impl IntoResponse for Setting {
     fn into_response(self) -> Response {
-        ([(ETAG, format!("\"{}\"", self.version))], Json(self)).into_response()
+        ([(ETAG, EntityTag::plain(self.version).to_header())], Json(self)).into_response()
     }
 }

@@ -3,7 +3,7 @@
 use nodenomad::gateway::changes;
 use nodenomad::gateway::ticket::TICKET_LIFETIME;
 use nodenomad_api::data::{batch, idempotent, read};
-use nodenomad_api::{call, extract};
+use nodenomad_api::{call, etag, extract};
 use nodenomad_http::{ANONYMOUS_REQUESTS_MAX, connection, respond, rest, sending};
 
 use super::{NO_TEST, Row, bytes, duration};
@@ -98,6 +98,12 @@ fn requests() -> Vec<Row> {
             ),
             "status 400; the write is applied again; a retry gets no `results` or `current`",
             "http::idempotency::duplicates_take_effect_once_and_get_the_first_response",
+        ),
+        (
+            "ETags in the `If-Match` of a write",
+            etag::TAGS_MAX.to_string(),
+            "status 400",
+            "gateway::api::etag::if_match_names_versions_in_any_representation",
         ),
         (
             "size of a compressed response",

@@ -5,9 +5,11 @@ use std::ops::Range;
 use axum::http::header::{ACCEPT, IF_MATCH, IF_NONE_MATCH, IF_RANGE, RANGE};
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 
-use nodenomad_api::proto::{Condition, condition::Test};
-use nodenomad_api::{Call, Problem, Ts};
+use crate::respond::accepts_gzip;
+use nodenomad_api::Call;
+use nodenomad_api::etag::{EntityTag, elements};
 use nodenomad_model::key::KeyRange;
+use nodenomad_model::version::REPRESENTATION_TAGS_SINCE;
 
 pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// Maximum number of prefixes in `Nomad-Skipped`. Proxies limit the size of headers.
@@ -44,49 +46,39 @@ pub fn accepts(headers: &HeaderMap, media_type: &str) -> bool {
         .is_some_and(|name| name.trim().eq_ignore_ascii_case(media_type))
 }
 
+/// The tag of a raw value.
 pub fn entity_tag(ts: u64) -> HeaderValue {
-    format!("\"{ts}\"").parse().expect("digits and quotes are a valid header value")
+    EntityTag::plain(ts).to_header()
 }
 
-/// Accepts a weak tag, because proxies weaken tags when they compress, and a tag whose quotes a shell has removed.
-fn parse_entity_tag(text: &str) -> Option<Ts> {
-    let text = text.trim().strip_prefix("W/").unwrap_or(text.trim());
-    Ts::parse(text.strip_prefix('"').and_then(|text| text.strip_suffix('"')).unwrap_or(text))
+/// The tag of the representation that a read returns, before it is compressed.
+pub fn selected_tag(call: &Call, ts: u64, as_json: bool) -> EntityTag {
+    let is_json = as_json && call.host().cluster_version() >= REPRESENTATION_TAGS_SINCE;
+    EntityTag { is_json, ..EntityTag::plain(ts) }
 }
 
-/// Whether `If-None-Match` names the version that a read has found. A value with uncommitted writes has no version.
-pub fn is_unmodified(headers: &HeaderMap, version: Option<u64>) -> bool {
-    version.is_some() && names_version(headers, IF_NONE_MATCH, version)
-}
-
-/// Whether `If-Match` names only other versions than the one that a read has found.
-pub fn expects_other_version(headers: &HeaderMap, version: Option<u64>) -> bool {
-    headers.contains_key(IF_MATCH) && !names_version(headers, IF_MATCH, version)
-}
-
-fn names_version(headers: &HeaderMap, name: HeaderName, version: Option<u64>) -> bool {
-    let lines = headers.get_all(name).iter().filter_map(|line| line.to_str().ok());
-    lines
-        .flat_map(|line| line.split(','))
-        .any(|tag| tag.trim() == "*" || version.is_some_and(|ts| parse_entity_tag(tag) == Some(Ts(ts))))
-}
-
-/// The condition of a write. A condition that cannot be evaluated is refused, never ignored.
-pub fn write_condition(headers: &HeaderMap) -> Result<Option<Condition>, Problem> {
-    let values =
-        |name| headers.get_all(name).iter().map(|value| value.to_str().unwrap_or_default().trim()).collect();
-    let (matching, not_matching): (Vec<&str>, Vec<&str>) = (values(IF_MATCH), values(IF_NONE_MATCH));
-    let test = match (matching.as_slice(), not_matching.as_slice()) {
-        ([], []) => return Ok(None),
-        (["*"], []) => Some(Test::Exists(true)),
-        ([], ["*"]) => Some(Test::Exists(false)),
-        ([tag], []) => parse_entity_tag(tag).map(|ts| Test::Ts(ts.0)),
-        _ => None,
-    };
-    test.map(|test| Some(Condition { test: Some(test) })).ok_or_else(|| {
-        Problem::invalid("unsupported condition")
-            .hint("send one of `If-Match: \"TS\"`, `If-Match: *` and `If-None-Match: *`")
+/// The tag for status 304, if `If-None-Match` names a representation that can stand for the selected one.
+pub fn unmodified_tag(headers: &HeaderMap, selected: EntityTag) -> Option<EntityTag> {
+    // Programs send the plain tag for a row too. A browser does so when it has cached the raw value, which it would
+    // then return instead of the row.
+    let is_browser = headers.contains_key("sec-fetch-site");
+    elements(headers, IF_NONE_MATCH).find_map(|element| {
+        let tag = if element == "*" { selected } else { EntityTag::parse(element)? };
+        if tag == EntityTag::plain(selected.version) && !is_browser {
+            return Some(selected);
+        }
+        let is_acceptable = !tag.is_gzip || accepts_gzip(headers);
+        (is_acceptable && selected == EntityTag { is_gzip: false, ..tag }).then_some(tag)
     })
+}
+
+/// Whether `If-Match` names only other versions than the one that a read has found. A value with uncommitted writes
+/// has no version.
+pub fn expects_other_version(headers: &HeaderMap, version: Option<u64>) -> bool {
+    let matches = |element: &str| {
+        element == "*" || EntityTag::parse(element).is_some_and(|tag| Some(tag.version) == version)
+    };
+    headers.contains_key(IF_MATCH) && !elements(headers, IF_MATCH).any(matches)
 }
 
 /// Evaluates `Range` for a value. As the standard allows, a header with several ranges or another unit is ignored.
@@ -123,24 +115,29 @@ mod tests {
     }
 
     #[test]
-    fn a_condition_is_evaluated_or_refused() {
-        let test =
-            |all: &[_]| write_condition(&headers(all)).map(|condition| condition.and_then(|it| it.test));
-        for tag in ["\"7\"", "W/\"7\"", "7"] {
-            assert_eq!(test(&[("if-match", tag)]).unwrap(), Some(Test::Ts(7)));
+    fn only_a_tag_of_the_selected_representation_is_unmodified() {
+        let browser = ("sec-fetch-site", "same-origin");
+        let gzip = ("accept-encoding", "gzip");
+        let curl = ("user-agent", "curl");
+        for (known, other, is_json, expected) in [
+            (r#""7""#, curl, true, Some(r#""7-json""#)),
+            (r#""7""#, browser, true, None),
+            (r#""7""#, browser, false, Some(r#""7""#)),
+            ("*", curl, true, Some(r#""7-json""#)),
+            (r#""7-json""#, curl, false, None),
+            (r#""7-gzip""#, curl, false, None),
+            (r#""6-json", "7-gzip", W/"7-json-gzip""#, gzip, true, Some(r#""7-json-gzip""#)),
+        ] {
+            let selected = EntityTag { is_json, ..EntityTag::plain(7) };
+            let tag = unmodified_tag(&headers(&[("if-none-match", known), other]), selected);
+            assert_eq!(tag.map(|tag| tag.to_string()).as_deref(), expected, "{known} {other:?}");
         }
-        assert_eq!(test(&[("if-none-match", "*")]).unwrap(), Some(Test::Exists(false)));
-        for wrong in [("if-match", ""), ("if-match", "\"7\", \"8\""), ("if-none-match", "\"7\"")] {
-            assert!(test(&[wrong]).is_err(), "{wrong:?}");
-        }
-        assert!(test(&[("if-match", "*"), ("if-none-match", "*")]).is_err());
     }
 
     #[test]
     fn a_value_with_uncommitted_writes_matches_no_tag() {
         let tagged = |name| headers(&[(name, "\"7\""), ("range", "bytes=2-3")]);
         assert!(expects_other_version(&tagged("if-match"), None));
-        assert!(!is_unmodified(&tagged("if-none-match"), None));
         assert_eq!(byte_range(&tagged("if-range"), 10, None), ByteRange::All);
     }
 

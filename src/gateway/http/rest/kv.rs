@@ -9,10 +9,11 @@ use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::headers::{self, ByteRange, IDEMPOTENCY_KEY, entity_tag};
+use super::conditional;
+use super::headers::{self, ByteRange, entity_tag};
 use super::row::Row;
-use nodenomad_api::data::write::{self, Written};
-use nodenomad_api::data::{idempotent, read};
+use nodenomad_api::data::read;
+use nodenomad_api::data::write::Written;
 use nodenomad_api::extract::{NoParameters, read_body};
 use nodenomad_api::json::{Base64, Text, integer, memory_for, required};
 use nodenomad_api::proto::{self, operation::Kind};
@@ -129,9 +130,9 @@ pub struct AcceptedResult {
 
 /// Read a key
 ///
-/// Returns the raw value, or the whole row with `Accept: application/json`. The headers `ETag` and `Nomad-Ts` hold the
-/// timestamp of the value, and `Nomad-Expires-At-Ms` its expiry time. `Nomad-Class` names the key's data class, if it
-/// has one. `HEAD` returns only the headers.
+/// Returns the raw value, or the whole row with `Accept: application/json`. `ETag` names the version and its representation.
+/// `Nomad-Ts` holds the timestamp of the value, and `Nomad-Expires-At-Ms` its expiry time. `Nomad-Class` names the key's
+/// data class, if it has one. `HEAD` returns only the headers.
 ///
 /// A stale read of a prefix with `writes=available` includes the node's undelivered writes, and `Nomad-Pending-Writes`
 /// holds their number.
@@ -178,13 +179,15 @@ pub async fn get(
         return Err(Problem::new(Code::ConditionFailed, "the value is not the version that If-Match names")
             .hint("read the whole value again, without If-Match"));
     }
-    let mut response = match (headers::is_unmodified(&headers, version), as_json) {
+    let tag = headers::selected_tag(&call, ts, as_json);
+    let unmodified = version.and_then(|_| headers::unmodified_tag(&headers, tag));
+    let mut response = match (unmodified.is_some(), as_json) {
         (true, _) => StatusCode::NOT_MODIFIED.into_response(),
         (false, true) => Json(Row::from(row).with_class(class)).into_response(),
         (false, false) => raw_value(row, version, &headers),
     };
     let headers = response.headers_mut();
-    headers.insert(ETAG, entity_tag(ts));
+    headers.insert(ETAG, unmodified.unwrap_or(tag).to_header());
     headers.insert("nomad-ts", ts.into());
     headers.insert(VARY, axum::http::header::ACCEPT.into());
     if let Some(pending) = pending {
@@ -229,7 +232,7 @@ fn raw_value(row: proto::Row, version: Option<u64>, request: &HeaderMap) -> Resp
     put, path = "/v1/kv", tag = "Keys", operation_id = "put_key",
     params(
         PutParameters,
-        ("If-Match" = Option<String>, Header, nullable = false, pattern = r#"^(\*|(W/)?("[1-9][0-9]{0,18}"|[1-9][0-9]{0,18}))$"#, description = "Requires that the key was last written at this timestamp, or with `*`, that it exists."),
+        ("If-Match" = Option<String>, Header, nullable = false, pattern = r#"^(\*|(W/)?("[1-9][0-9]{0,18}"|[1-9][0-9]{0,18}))$"#, description = "Requires that the key has one of these ETags or timestamps, or with `*`, that it exists."),
         ("If-None-Match" = Option<String>, Header, nullable = false, pattern = r"^\*$", description = "`*` requires that the key does not exist."),
         ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~]{1,255}$", description = "Makes a retry safe for 24 hours: it gets the first response, and changes nothing."),
     ),
@@ -258,7 +261,7 @@ pub async fn put(
     delete, path = "/v1/kv", tag = "Keys", operation_id = "delete_key",
     params(
         DeleteParameters,
-        ("If-Match" = Option<String>, Header, nullable = false, pattern = r#"^(\*|(W/)?("[1-9][0-9]{0,18}"|[1-9][0-9]{0,18}))$"#, description = "Requires that the key was last written at this timestamp, or with `*`, that it exists."),
+        ("If-Match" = Option<String>, Header, nullable = false, pattern = r#"^(\*|(W/)?("[1-9][0-9]{0,18}"|[1-9][0-9]{0,18}))$"#, description = "Requires that the key has one of these ETags or timestamps, or with `*`, that it exists."),
         ("If-None-Match" = Option<String>, Header, nullable = false, pattern = r"^\*$", description = "`*` requires that the key does not exist."),
         ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~]{1,255}$", description = "Makes a retry safe for 24 hours: it gets the first response, and changes nothing."),
     ),
@@ -285,7 +288,7 @@ pub async fn delete(
 #[utoipa::path(
     post, path = "/v1/kv/incr", tag = "Keys", operation_id = "increment_key",
     params(
-        ("If-Match" = Option<String>, Header, nullable = false, pattern = r#"^(\*|(W/)?("[1-9][0-9]{0,18}"|[1-9][0-9]{0,18}))$"#, description = "Requires that the key was last written at this timestamp, or with `*`, that it exists."),
+        ("If-Match" = Option<String>, Header, nullable = false, pattern = r#"^(\*|(W/)?("[1-9][0-9]{0,18}"|[1-9][0-9]{0,18}))$"#, description = "Requires that the key has one of these ETags or timestamps, or with `*`, that it exists."),
         ("If-None-Match" = Option<String>, Header, nullable = false, pattern = r"^\*$", description = "`*` requires that the key does not exist."),
         ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~]{1,255}$", description = "Makes a retry safe for 24 hours: it gets the first response, and changes nothing."),
     ),
@@ -329,12 +332,7 @@ async fn apply(
     headers: &HeaderMap,
     respond: impl FnOnce(u64, proto::OperationResult) -> Response,
 ) -> Result<Response, Problem> {
-    let condition = headers::write_condition(headers)?;
-    let written = match headers.get(IDEMPOTENCY_KEY) {
-        Some(key) => Box::pin(idempotent::write(call, key.as_bytes(), operation, condition)).await?,
-        None => write::write(call, operation, condition, None).await?,
-    };
-    match written {
+    match conditional::apply(call, operation, headers).await? {
         Written::Applied { ts, result } => Ok(respond(ts, result)),
         Written::Accepted { copies } => Ok(AcceptedResult::response(copies)),
         Written::ConditionFailed(current) => {

@@ -36,14 +36,25 @@ pub fn skipped(call: &Call, range: &KeyRange) -> HeaderMap {
     value.map(|value| (HeaderName::from_static("nomad-skipped"), value)).into_iter().collect()
 }
 
-/// Whether the client's first choice is this media type. Many libraries list JSON before `*/*` by default, so a
-/// header with several types is no choice.
+/// Whether the client prefers this media type to the endpoint's default, which is JSON, or the raw value if `media_type`
+/// is JSON. Many libraries list JSON before `*/*` on their own, so a list with a wildcard is no choice.
 pub fn accepts(headers: &HeaderMap, media_type: &str) -> bool {
-    let header =
-        headers.get(ACCEPT).and_then(|header| header.to_str().ok()).filter(|header| !header.contains(','));
-    header
-        .and_then(|header| header.split(';').next())
-        .is_some_and(|name| name.trim().eq_ignore_ascii_case(media_type))
+    const JSON: &str = "application/json";
+    let default = if media_type == JSON { "application/octet-stream" } else { JSON };
+    let (mut is_preferred, mut best_weight) = (false, 0.0);
+    for element in elements(headers, ACCEPT) {
+        let mut parts = element.split(';').map(str::trim);
+        let name = parts.next().unwrap_or_default();
+        if name.ends_with("/*") {
+            return false;
+        }
+        let weight = parts.find_map(|part| part.strip_prefix("q=")?.parse::<f32>().ok()).unwrap_or(1.0);
+        let is_named = name.eq_ignore_ascii_case(media_type);
+        if weight > best_weight && (is_named || name.eq_ignore_ascii_case(default)) {
+            (is_preferred, best_weight) = (is_named, weight);
+        }
+    }
+    is_preferred
 }
 
 /// The tag of a raw value.
@@ -112,6 +123,23 @@ mod tests {
         all.iter()
             .map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)))
             .collect()
+    }
+
+    #[test]
+    fn a_list_of_media_types_is_a_choice_unless_it_has_a_wildcard() {
+        let (json, lines) = ("application/json", "application/x-ndjson");
+        for (accept, media_type, is_chosen) in [
+            ("application/x-ndjson, application/problem+json", lines, true),
+            ("application/problem+json, Application/X-NDJSON; charset=utf-8", lines, true),
+            ("application/json, application/x-ndjson", lines, false),
+            ("application/json;q=0.5, application/x-ndjson", lines, true),
+            ("application/x-ndjson;q=0", lines, false),
+            ("application/json, application/problem+json", json, true),
+            ("application/octet-stream, application/json", json, false),
+            ("application/json, text/plain, */*", json, false),
+        ] {
+            assert_eq!(accepts(&headers(&[("accept", accept)]), media_type), is_chosen, "{accept}");
+        }
     }
 
     #[test]

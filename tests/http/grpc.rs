@@ -1,6 +1,9 @@
 //! gRPC's standard services, and its errors.
 
+use std::io::{Read, Write};
+
 use nodenomad_api::proto;
+use prost::Message;
 
 use crate::support::grpc::{Status, frame};
 use crate::support::{Cluster, Http, single_with, ts};
@@ -109,4 +112,61 @@ async fn a_new_node_lists_its_own_gateway_at_once() {
         http.call("Kv/Gateways", &proto::GatewaysRequest {}).await.unwrap();
     let addresses: Vec<String> = response.gateways.into_iter().map(|gateway| gateway.address).collect();
     assert_eq!(addresses, [http.address.to_string()]);
+}
+
+/// Like [`frame`], with gzip.
+fn compressed_frame(message: &impl Message) -> Vec<u8> {
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    encoder.write_all(&message.encode_to_vec()).unwrap();
+    let compressed = encoder.finish().unwrap();
+    [&[1][..], &u32::try_from(compressed.len()).unwrap().to_be_bytes()[..], &compressed[..]].concat()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn gzip_is_announced_bounded_and_used_for_large_responses_on_request() {
+    let cluster = Cluster::single();
+    let http = Http::admin(&cluster, 0).await.with_header("grpc-accept-encoding", "identity, gzip");
+    let gzip = http.with_header("grpc-encoding", "gzip");
+    let value = "compressible ".repeat(10_000);
+    let put = proto::PutRequest { key: "a".into(), value: value.clone().into(), ..Default::default() };
+    let list = ReflectionRequest { list_services: Some(String::new()), ..Default::default() };
+    for (method, body) in [
+        ("Kv/Put", compressed_frame(&put)),
+        ("Kv/Snapshot", frame(&proto::SnapshotRequest::default())),
+        ("Cluster/Nodes", compressed_frame(&proto::NodesRequest::default())),
+        ("/grpc.health.v1.Health/Check", compressed_frame(&HealthRequest::default())),
+        ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", compressed_frame(&list)),
+    ] {
+        let reply = gzip.grpc(method).body(body).await;
+        assert_eq!(
+            (reply.header("grpc-status"), reply.header("grpc-accept-encoding")),
+            ("0", "gzip"),
+            "{reply:?}"
+        );
+        assert_eq!(reply.body[0], 0, "a small response is not compressed: {reply:?}");
+    }
+
+    let get = proto::GetRequest { key: "a".into(), ..Default::default() };
+    let plain: proto::GetResponse = http.call("Kv/Get", &get).await.unwrap();
+    assert!(plain.row.as_ref().unwrap().value == value);
+    let reply = gzip.grpc("Kv/Get").body(compressed_frame(&get)).await;
+    assert_eq!((reply.body[0], reply.header("grpc-encoding")), (1, "gzip"), "{reply:?}");
+    let mut message = Vec::new();
+    flate2::read::GzDecoder::new(&reply.body[5..]).read_to_end(&mut message).unwrap();
+    assert!(message == plain.encode_to_vec());
+    let range = gzip.grpc("Kv/Range").body(frame(&proto::RangeRequest::default())).await;
+    assert!(range.body[0] == 1 && range.body.len() < value.len() / 10, "{range:?}");
+
+    let large =
+        compressed_frame(&proto::GetRequest { key: vec![b'k'; 1 << 20].into(), ..Default::default() });
+    let understated = [&large[..large.len() - 4], &100_u32.to_le_bytes()[..]].concat();
+    for (encoding, body, grpc, code) in [
+        ("gzip", large, 8, "too_large"),
+        ("gzip", understated, 3, "invalid"),
+        ("deflate", compressed_frame(&get), 12, "unsupported_media_type"),
+    ] {
+        let reply = http.grpc("Kv/Get").header("grpc-encoding", encoding).body(body).await;
+        Status::of(&reply).expect(grpc, code);
+        assert_eq!(reply.header("grpc-accept-encoding"), "gzip");
+    }
 }

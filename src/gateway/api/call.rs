@@ -1,6 +1,6 @@
 //! The context of one authenticated request.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::extract::FromRequestParts;
@@ -43,6 +43,7 @@ struct CallState {
     request_id: String,
     trace: Option<TraceParent>,
     body_memory: Reservation,
+    decompression_memory: OnceLock<Reservation>,
     memory: Reservation,
 }
 
@@ -58,6 +59,7 @@ impl Call {
         Call(Arc::new(CallState {
             client: traced(caller.client(ReadPurpose::ForCaller).with_timeout(timeout), trace),
             body_memory: host.request_memory().reservation(),
+            decompression_memory: OnceLock::new(),
             memory: host.execution_memory().reservation(),
             host: host.clone(),
             caller,
@@ -103,6 +105,12 @@ impl Call {
     /// The reservation for the request's body.
     pub fn body_memory(&self) -> &Reservation {
         &self.0.body_memory
+    }
+
+    /// The reservation for decompressing the request's body. It is part of the budget for execution, because requests
+    /// that hold a part of the budget for bodies would deadlock if they waited for more of it.
+    pub(super) fn decompression_memory(&self) -> &Reservation {
+        self.0.decompression_memory.get_or_init(|| self.0.host.execution_memory().reservation())
     }
 
     /// The reservation for what the request reads, and for its response.

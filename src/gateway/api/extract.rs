@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::call::Authentication;
 use super::problem::{Code, Problem};
-use nodenomad_gateway::memory::{FREE_BYTES, Reservation, WAIT_MAX};
+use nodenomad_gateway::memory::{Exhausted, FREE_BYTES, Reservation, WAIT_MAX};
 
 /// The maximum size of a body, unless the endpoint has a higher limit.
 pub const BODY_DEFAULT_MAX_BYTES: usize = 1 << 20;
@@ -149,17 +149,10 @@ pub(super) async fn receive(
         let start: &[u8] = if received.is_empty() { &data } else { &received };
         let bytes = declared(start).unwrap_or(0).max(received.len() + data.len());
         if bytes > max_bytes {
-            return Err(Problem::new(Code::TooLarge, "the request is too large")
-                .because(format!("this endpoint accepts at most {max_bytes} bytes")));
+            return Err(too_large(max_bytes));
         }
         if let Some(memory) = memory {
-            memory.grow(bytes, Instant::now() + WAIT_MAX).await.map_err(|exhausted| {
-                let mut problem = Problem::from(exhausted);
-                if bytes > exhausted.budget_bytes {
-                    (problem.code, problem.retry_after_ms) = (Code::TooLarge, None);
-                }
-                problem
-            })?;
+            reserve(memory, bytes).await?;
         }
         received.reserve(bytes - received.len());
         received.extend_from_slice(&data);
@@ -176,6 +169,24 @@ pub(super) async fn receive(
             }
         };
     }
+}
+
+pub(super) fn too_large(max_bytes: usize) -> Problem {
+    Problem::new(Code::TooLarge, "the request is too large")
+        .because(format!("this endpoint accepts at most {max_bytes} bytes"))
+}
+
+/// Waits until `memory` covers a body of `bytes`.
+pub(super) async fn reserve(memory: &Reservation, bytes: usize) -> Result<(), Problem> {
+    memory.grow(bytes, Instant::now() + WAIT_MAX).await.map_err(|exhausted| no_memory(bytes, exhausted))
+}
+
+fn no_memory(bytes: usize, exhausted: Exhausted) -> Problem {
+    let mut problem = Problem::from(exhausted);
+    if bytes > exhausted.budget_bytes {
+        (problem.code, problem.retry_after_ms) = (Code::TooLarge, None);
+    }
+    problem
 }
 
 #[cfg(test)]

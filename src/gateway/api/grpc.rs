@@ -2,13 +2,17 @@
 //!
 //! The adapters frame messages themselves instead of using tonic's generated servers. A request is then charged to the
 //! memory budget before it is buffered, and a stream keeps no buffer of the size of its largest message.
+//!
+//! A request can be compressed with gzip; the limits and the budget then apply to its decompressed size. Responses are
+//! compressed only in a call that itself has `grpc-encoding: gzip`. Most libraries send `grpc-accept-encoding: gzip` on
+//! their own, and on a fast network compression would only slow their reads.
 
 use std::convert::Infallible;
 
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::header::CONTENT_TYPE;
-use axum::http::{HeaderMap, HeaderValue};
+use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use axum::response::Response;
 use axum::routing::{MethodRouter, post};
 use bytes::{BufMut, Bytes};
@@ -20,11 +24,17 @@ use prost::encoding::{DecodeContext, decode_key, skip_field};
 use tonic::metadata::{MetadataMap, MetadataValue};
 
 use super::call::Call;
-use super::extract::{BODY_DEFAULT_MAX_BYTES, receive};
+use super::etag::elements;
+use super::extract::{BODY_DEFAULT_MAX_BYTES, receive, reserve, too_large};
+use super::gzip;
 use super::problem::{Code, Problem};
+use nodenomad_gateway::memory::FREE_BYTES;
 
 /// The content type of gRPC requests and responses.
 pub const CONTENT_TYPE_GRPC: &str = "application/grpc";
+/// The header in which a client or server lists the compression formats that it can read.
+pub const GRPC_ACCEPT_ENCODING: HeaderName = HeaderName::from_static("grpc-accept-encoding");
+const GRPC_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 /// A message starts with a compression flag and its length.
 const PREFIX_BYTES: usize = 5;
 /// The maximum number of top-level fields in a request. An empty element takes two bytes on the wire, but about a
@@ -45,6 +55,55 @@ struct RichStatus {
     details: Vec<prost_types::Any>,
 }
 
+/// The compression of a call's messages in one direction.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Encoding {
+    Identity,
+    Gzip,
+}
+
+impl Encoding {
+    fn of_request(headers: &HeaderMap) -> Encoding {
+        if headers.get(GRPC_ENCODING).is_some_and(|name| name == "gzip") {
+            Encoding::Gzip
+        } else {
+            Encoding::Identity
+        }
+    }
+
+    fn of_responses(headers: &HeaderMap) -> Encoding {
+        let excludes_gzip = || {
+            headers.contains_key(GRPC_ACCEPT_ENCODING)
+                && elements(headers, GRPC_ACCEPT_ENCODING).all(|name| name != "gzip")
+        };
+        match Encoding::of_request(headers) {
+            Encoding::Gzip if excludes_gzip() => Encoding::Identity,
+            encoding => encoding,
+        }
+    }
+
+    /// Compresses a framed message, if that is worth the time and makes it smaller.
+    fn apply(self, framed: Bytes) -> Bytes {
+        let message = &framed[PREFIX_BYTES..];
+        if self == Encoding::Identity || !gzip::is_worthwhile(message.len()) {
+            return framed;
+        }
+        let compressed = gzip::compress(message);
+        if compressed.len() >= message.len() {
+            return framed;
+        }
+        [&[1][..], &(compressed.len() as u32).to_be_bytes()[..], &compressed[..]].concat().into()
+    }
+
+    fn response(self, body: Body) -> Response {
+        let mut response = response(body);
+        if self == Encoding::Gzip {
+            response.headers_mut().insert(GRPC_ENCODING, HeaderValue::from_static("gzip"));
+        }
+        response
+    }
+}
+
 /// The route of a unary method. Mount it at `/nomad.v1.SERVICE/METHOD`.
 pub fn unary<Q, R, F>(method: fn(Call, Q) -> F) -> MethodRouter
 where
@@ -63,9 +122,13 @@ where
     F: Future<Output = Result<R, Problem>> + Send + 'static,
 {
     post(move |call: Call, request: Request| async move {
+        let encoding = Encoding::of_responses(request.headers());
         let message = read_message(&call, request, max_bytes).await?;
-        let frames = [Frame::data(encode(&method(call, message).await?)), Frame::trailers(success())];
-        Ok::<_, Problem>(response(Body::new(StreamBody::new(stream::iter(frames.map(Ok::<_, Infallible>))))))
+        let framed = encode(&method(call, message).await?);
+        let frames = [Frame::data(encoding.apply(framed)), Frame::trailers(success())];
+        Ok::<_, Problem>(
+            encoding.response(Body::new(StreamBody::new(stream::iter(frames.map(Ok::<_, Infallible>))))),
+        )
     })
 }
 
@@ -77,18 +140,21 @@ where
     F: Future<Output = Result<Messages<R>, Problem>> + Send + 'static,
 {
     post(move |call: Call, request: Request| async move {
+        let encoding = Encoding::of_responses(request.headers());
         let message = read_message(&call, request, BODY_DEFAULT_MAX_BYTES).await?;
         let messages = method(call.clone(), message).await?;
-        let frames = stream::unfold(Some((messages, call)), |state| async move {
+        let frames = stream::unfold(Some((messages, call)), move |state| async move {
             let (mut messages, call) = state?;
             let trailers = match messages.next().await {
-                Some(Ok(message)) => return Some((Frame::data(encode(&message)), Some((messages, call)))),
+                Some(Ok(message)) => {
+                    return Some((Frame::data(encoding.apply(encode(&message))), Some((messages, call))));
+                }
                 Some(Err(problem)) => failure(&problem, call.request_id(), call.client().seen().0),
                 None => success(),
             };
             Some((Frame::trailers(trailers), None))
         });
-        Ok::<_, Problem>(response(Body::new(StreamBody::new(frames.map(Ok::<_, Infallible>)))))
+        Ok::<_, Problem>(encoding.response(Body::new(StreamBody::new(frames.map(Ok::<_, Infallible>)))))
     })
 }
 
@@ -137,7 +203,31 @@ async fn read_message<Q: Message + Default>(
     if content_type.is_none_or(|name| name != CONTENT_TYPE_GRPC && name != "application/grpc+proto") {
         return Err(Problem::new(Code::UnsupportedMediaType, "this endpoint serves only gRPC with protobuf"));
     }
-    decode(receive(request.into_body(), max_bytes, Some(call.body_memory()), &framed_length).await?)
+    let encoding = Encoding::of_request(request.headers());
+    let body = receive(request.into_body(), max_bytes, Some(call.body_memory()), &framed_length).await?;
+    let (message, is_compressed) = unframe(body, encoding)?;
+    decode(if is_compressed { Box::pin(decompress(call, message, max_bytes)).await? } else { message })
+}
+
+async fn decompress(call: &Call, compressed: Bytes, max_bytes: usize) -> Result<Bytes, Problem> {
+    let length = gzip::stated_length(&compressed);
+    if length > max_bytes - PREFIX_BYTES {
+        return Err(too_large(max_bytes));
+    }
+    reserve(call.decompression_memory(), length).await?;
+    let is_small = length.max(compressed.len()) <= FREE_BYTES;
+    // The work keeps its memory reserved, even if the client cancels the call meanwhile.
+    let owner = call.clone();
+    let work = move || {
+        let message = gzip::decompress(&compressed);
+        drop(compressed);
+        if owner.body_memory().try_grow(length).is_ok() {
+            owner.decompression_memory().shrink(0);
+        }
+        message
+    };
+    let message = if is_small { work() } else { call.host().exec().blocking(work).await };
+    message.map(Bytes::from).map_err(malformed)
 }
 
 /// The length of the first message with its prefix.
@@ -146,20 +236,29 @@ fn framed_length(body: &[u8]) -> Option<usize> {
     Some(PREFIX_BYTES + u32::from_be_bytes(length) as usize)
 }
 
-fn decode<Q: Message + Default>(body: Bytes) -> Result<Q, Problem> {
-    let malformed = |cause: &dyn std::fmt::Display| Problem::invalid("malformed gRPC request").because(cause);
+/// Returns the only message of a body, and whether it is compressed.
+fn unframe(mut body: Bytes, encoding: Encoding) -> Result<(Bytes, bool), Problem> {
     if framed_length(&body) != Some(body.len()) {
-        return Err(malformed(&"the body is not exactly one message"));
+        return Err(malformed("the body is not exactly one message"));
     }
-    if body[0] != 0 {
-        return Err(Problem::new(Code::UnsupportedMediaType, "a gRPC request cannot be compressed")
-            .hint("turn compression off in the client"));
+    match (body[0], encoding) {
+        (0, _) => Ok((body.split_off(PREFIX_BYTES), false)),
+        (1, Encoding::Gzip) => Ok((body.split_off(PREFIX_BYTES), true)),
+        _ => Err(Problem::new(Code::UnsupportedMediaType, "a gRPC request can be compressed only with gzip")
+            .hint("choose gzip in the client, or turn compression off")),
     }
-    let (mut rest, mut fields) = (&body[PREFIX_BYTES..], 0);
+}
+
+fn malformed(cause: impl std::fmt::Display) -> Problem {
+    Problem::invalid("malformed gRPC request").because(cause)
+}
+
+fn decode<Q: Message + Default>(body: Bytes) -> Result<Q, Problem> {
+    let (mut rest, mut fields) = (&body[..], 0);
     while body.len() > FIELDS_MAX && !rest.is_empty() {
         let skipped = decode_key(&mut rest)
             .and_then(|(tag, kind)| skip_field(kind, tag, &mut rest, DecodeContext::default()));
-        skipped.map_err(|error| malformed(&error))?;
+        skipped.map_err(malformed)?;
         fields += 1;
         if fields > FIELDS_MAX {
             return Err(Problem::new(
@@ -168,7 +267,7 @@ fn decode<Q: Message + Default>(body: Bytes) -> Result<Q, Problem> {
             ));
         }
     }
-    Q::decode(body.slice(PREFIX_BYTES..)).map_err(|error| malformed(&error))
+    Q::decode(body).map_err(malformed)
 }
 
 #[cfg(test)]
@@ -181,8 +280,10 @@ mod tests {
         let request =
             |operations| TxnRequest { then: vec![Operation::default(); operations], ..Default::default() };
         let framed = encode(&request(FIELDS_MAX));
-        assert_eq!(decode::<TxnRequest>(framed.clone()).unwrap(), request(FIELDS_MAX));
-        let code = |body: &[u8]| decode::<TxnRequest>(Bytes::copy_from_slice(body)).unwrap_err().code;
+        let read =
+            |body: &[u8]| decode::<TxnRequest>(unframe(Bytes::copy_from_slice(body), Encoding::Identity)?.0);
+        assert_eq!(read(&framed).unwrap(), request(FIELDS_MAX));
+        let code = |body: &[u8]| read(body).unwrap_err().code;
         assert_eq!(code(&encode(&request(FIELDS_MAX + 1))), Code::TooLarge);
         assert_eq!(code(&framed[..framed.len() - 1]), Code::Invalid);
         assert_eq!(code(&[0; 10]), Code::Invalid);

@@ -11,6 +11,7 @@
 //! | [`extract`] | strict extractors for query strings, paths and bodies |
 //! | [`json`] | timestamps and binary data in JSON |
 //! | [`etag`] | entity tags, and the lists of them in conditions |
+//! | [`gzip`] | compression, and decompression of a known length |
 //! | [`grpc`] | gRPC's framing, as adapters from functions to routes |
 //! | [`data`] | reads, writes and transactions, with one implementation for both protocols |
 
@@ -22,6 +23,7 @@ pub mod call;
 pub mod extract;
 pub mod json;
 pub mod etag;
+pub mod gzip;
 pub mod grpc;
 pub mod data;
 

@@ -8,6 +8,7 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::response::IntoResponse;
 use futures_util::stream::{self, BoxStream, StreamExt, TryStreamExt};
+use tonic::codec::CompressionEncoding::Gzip;
 use tonic::server::NamedService;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server::{Health, HealthServer};
@@ -73,14 +74,24 @@ pub fn router(host: &Host) -> Router {
         .route("/nomad.v1.Kv/Changes", streaming(changes::open))
         .route("/nomad.v1.Kv/Gateways", unary(gateways))
         .merge(mount(
-            HealthServer::new(Readiness(host.probes())).max_decoding_message_size(STANDARD_REQUEST_MAX_BYTES),
+            HealthServer::new(Readiness(host.probes()))
+                .accept_compressed(Gzip)
+                .max_decoding_message_size(STANDARD_REQUEST_MAX_BYTES),
         ))
         .merge(mount(
-            reflection().build_v1().expect(VALID).max_decoding_message_size(STANDARD_REQUEST_MAX_BYTES),
+            reflection()
+                .build_v1()
+                .expect(VALID)
+                .accept_compressed(Gzip)
+                .max_decoding_message_size(STANDARD_REQUEST_MAX_BYTES),
         ))
         // Some clients know only the earlier version.
         .merge(mount(
-            reflection().build_v1alpha().expect(VALID).max_decoding_message_size(STANDARD_REQUEST_MAX_BYTES),
+            reflection()
+                .build_v1alpha()
+                .expect(VALID)
+                .accept_compressed(Gzip)
+                .max_decoding_message_size(STANDARD_REQUEST_MAX_BYTES),
         ))
 }
 

@@ -21,7 +21,7 @@ use super::rate_limit::RateLimiter;
 use super::sending::{Exchange, TrackedBody};
 use super::{respond, routes};
 use nodenomad_api::call::{Authentication, TIMEOUT_DEFAULT, TIMEOUT_MAX, Via};
-use nodenomad_api::grpc::CONTENT_TYPE_GRPC;
+use nodenomad_api::grpc::{CONTENT_TYPE_GRPC, GRPC_ACCEPT_ENCODING};
 use nodenomad_api::{Call, Code, Problem};
 use nodenomad_client::TraceParent;
 use nodenomad_gateway::Host;
@@ -107,7 +107,9 @@ impl Gateway {
             }
             (Some(problem), false) => respond::rest_problem(response, &problem, &request_id),
         };
-        if !is_grpc {
+        if is_grpc {
+            response.headers_mut().insert(GRPC_ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
+        } else {
             respond::add_common_headers(response.headers_mut());
         }
         // A new ID in every successful gRPC response would defeat HTTP/2's header compression.

@@ -1,7 +1,5 @@
 //! The last step of every response: renders a problem, adds the common headers, and compresses on request.
 
-use std::io::Write as _;
-
 use axum::body::Body;
 use axum::http::header::{
     ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_SECURITY_POLICY, CONTENT_TYPE,
@@ -9,19 +7,13 @@ use axum::http::header::{
 };
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::Response;
-use flate2::Compression;
-use flate2::write::GzEncoder;
 use hyper::body::Body as _;
 
 use nodenomad_api::etag::EntityTag;
-use nodenomad_api::{Code, Problem, grpc};
+use nodenomad_api::{Code, Problem, grpc, gzip};
 use nodenomad_gateway::Host;
 use nodenomad_model::version::REPRESENTATION_TAGS_SINCE;
 
-/// Smaller bodies are not compressed.
-const COMPRESSED_MIN_BYTES: u64 = 1024;
-/// Larger bodies are not compressed, because that would occupy a worker thread for too long.
-pub const COMPRESSED_MAX_BYTES: u64 = 4 << 20;
 /// The policy of everything but the console's pages. A browser runs nothing in such a response.
 const SANDBOX: &str = "sandbox; default-src 'none'; frame-ancestors 'none'";
 
@@ -82,9 +74,8 @@ pub(super) fn accepts_gzip(headers: &HeaderMap) -> bool {
 
 /// Compresses a complete response. Streams are not compressed, because each would need its own compressor.
 pub(super) async fn compress(host: &Host, mut response: Response, accepts_gzip: bool) -> Response {
-    let length = response.body().size_hint().exact().unwrap_or(0);
-    if response.status() != StatusCode::OK || !(COMPRESSED_MIN_BYTES..=COMPRESSED_MAX_BYTES).contains(&length)
-    {
+    let length = response.body().size_hint().exact().and_then(|length| usize::try_from(length).ok());
+    if response.status() != StatusCode::OK || !length.is_some_and(gzip::is_worthwhile) {
         return response;
     }
     response.headers_mut().append(VARY, HeaderValue::from_static("accept-encoding"));
@@ -93,9 +84,6 @@ pub(super) async fn compress(host: &Host, mut response: Response, accepts_gzip: 
     }
     let (mut parts, body) = response.into_parts();
     let body = axum::body::to_bytes(body, usize::MAX).await.expect("a body of known length is in memory");
-    let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
-    let compressed =
-        encoder.write_all(&body).and_then(|()| encoder.finish()).expect("a vector accepts all writes");
     parts.headers.remove(CONTENT_LENGTH);
     if let Some(tag) = parts.headers.get(ETAG).and_then(|tag| EntityTag::parse(tag.to_str().ok()?))
         && host.cluster_version() >= REPRESENTATION_TAGS_SINCE
@@ -103,5 +91,5 @@ pub(super) async fn compress(host: &Host, mut response: Response, accepts_gzip: 
         parts.headers.insert(ETAG, EntityTag { is_gzip: true, ..tag }.to_header());
     }
     parts.headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
-    Response::from_parts(parts, Body::from(compressed))
+    Response::from_parts(parts, Body::from(gzip::compress(&body)))
 }

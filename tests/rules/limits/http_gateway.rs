@@ -3,8 +3,8 @@
 use nodenomad::gateway::changes;
 use nodenomad::gateway::ticket::TICKET_LIFETIME;
 use nodenomad_api::data::{batch, idempotent, read};
-use nodenomad_api::{call, etag, extract};
-use nodenomad_http::{ANONYMOUS_REQUESTS_MAX, connection, respond, rest, sending};
+use nodenomad_api::{call, etag, extract, gzip};
+use nodenomad_http::{ANONYMOUS_REQUESTS_MAX, connection, rest, sending};
 
 use super::{NO_TEST, Row, bytes, duration};
 
@@ -106,8 +106,8 @@ fn requests() -> Vec<Row> {
             "gateway::api::etag::if_match_names_versions_in_any_representation",
         ),
         (
-            "size of a compressed response",
-            bytes(respond::COMPRESSED_MAX_BYTES),
+            "size of a compressed response or gRPC message from the node",
+            bytes(gzip::COMPRESSED_MAX_BYTES),
             "it is sent uncompressed",
             NO_TEST,
         ),

@@ -328,7 +328,7 @@ impl Host {
     }
 
     /// After a restart, the metadata is that of the last flush until the meta shard has a leader and has applied its log.
-    fn may_lack_credentials(&self) -> bool {
+    pub fn may_lack_credentials(&self) -> bool {
         self.0.node.requests.metadata_caught_up.get().is_none()
     }
 

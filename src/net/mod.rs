@@ -110,6 +110,7 @@ pub mod renewal;
 pub mod listener;
 #[doc(hidden)]
 pub mod http;
+pub mod event_stream;
 
 /// The name of [`fault`] in release 0.1.0.
 #[doc(hidden)]

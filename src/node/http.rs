@@ -29,8 +29,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::Router;
-use axum::http::StatusCode;
 use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
+use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use prometheus_client::metrics::counter::Counter;
@@ -38,6 +38,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 
 use nodenomad_model::id::ShardId;
+use nodenomad_net::event_stream::EventSource;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::http::{self, HttpLimits};
 use nodenomad_net::listener::{ConnectionLimits, Listener};
@@ -148,6 +149,14 @@ fn unavailable(reason: &str) -> (StatusCode, String) {
     (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n"))
 }
 
+fn gateway_unavailable(method: &Method, request: &HeaderMap) -> Response {
+    if let Some(source) = EventSource::of(method, request) {
+        return source.retry_later(1000, GATEWAY_UNAVAILABLE);
+    }
+    let headers = [(CONTENT_TYPE, "application/problem+json"), (RETRY_AFTER, "1")];
+    (StatusCode::SERVICE_UNAVAILABLE, headers, GATEWAY_UNAVAILABLE).into_response()
+}
+
 /// The state of the endpoints.
 struct Probes {
     holds: Readiness,
@@ -173,10 +182,9 @@ impl ProbeServer {
         let probes = Arc::new(Probes { holds, exec, node: OnceLock::new() });
         let (port, refused) = (Arc::<OnceLock<Arc<HttpPort>>>::default(), Counter::default());
         let (shared_port, overloaded, over_limit) = (port.clone(), refused.clone(), refused.clone());
-        let router = probes.router().fallback(move || {
+        let router = probes.router().fallback(move |method: Method, headers: HeaderMap| {
             overloaded.inc();
-            let headers = [(CONTENT_TYPE, "application/problem+json"), (RETRY_AFTER, "1")];
-            std::future::ready((StatusCode::SERVICE_UNAVAILABLE, headers, GATEWAY_UNAVAILABLE))
+            std::future::ready(gateway_unavailable(&method, &headers))
         });
         let task = exec.spawn(async move {
             let divert = |stream| match shared_port.get() {

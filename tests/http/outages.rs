@@ -100,10 +100,25 @@ async fn a_node_that_restarts_without_a_quorum_does_not_call_a_token_invalid() {
     let whoami =
         |cluster: &Cluster, token: &str| Http::anonymous(cluster, 0).with_token(token).get("/v1/whoami");
     whoami(&cluster, &foreign).await.problem(503, "unavailable");
+    // A browser would never reconnect to an event stream after another status than 200.
+    let watch = |cluster: &Cluster| {
+        Http::anonymous(cluster, 0).get("/v1/changes").header("accept", "text/event-stream")
+    };
+    let with_token = watch(&cluster).header("authorization", &format!("Bearer {foreign}"));
+    for (request, code) in [(with_token, "unavailable"), (watch(&cluster), "unauthenticated")] {
+        let reply = request.header("last-event-id", "7").await.expect(200);
+        assert_eq!(reply.header("content-type"), "text/event-stream");
+        let events = reply.text();
+        assert!(
+            events.starts_with("retry: 1000\nevent: error\nid: 7\n") && events.contains(code),
+            "{reply:?}"
+        );
+    }
     cluster.nodes[1].restart();
     eventually("the node knows that the token is foreign", async || {
         whoami(&cluster, &foreign).await.status == 401
     })
     .await;
     whoami(&cluster, &valid).await.ok();
+    watch(&cluster).await.problem(401, "unauthenticated");
 }

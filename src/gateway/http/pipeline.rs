@@ -25,6 +25,7 @@ use nodenomad_api::grpc::{CONTENT_TYPE_GRPC, GRPC_ACCEPT_ENCODING};
 use nodenomad_api::{Call, Code, Problem};
 use nodenomad_client::TraceParent;
 use nodenomad_gateway::Host;
+use nodenomad_net::event_stream::EventSource;
 
 /// The maximum length of a request ID that the gateway adopts from a client.
 pub const REQUEST_ID_MAX_BYTES: usize = 64;
@@ -34,6 +35,8 @@ const PROBES: [&str; 4] = ["/healthz", "/readyz", "/servingz", "/metrics"];
 const REQUEST_ID: &str = "x-request-id";
 /// How much earlier than a gRPC deadline an operation ends, so that its error still reaches the client.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
+/// When an event stream that was refused reconnects, unless the refusal has its own delay.
+const RECONNECT_DELAY_MS: u64 = 1000;
 
 /// The state that all connections share.
 pub struct Gateway {
@@ -85,6 +88,7 @@ impl Gateway {
             content_type.starts_with(CONTENT_TYPE_GRPC.as_bytes()) && !parts.uri.path().starts_with("/v1/");
         let (request_id, accepts_gzip) =
             (self.request_id(&parts.headers), respond::accepts_gzip(&parts.headers));
+        let event_source = EventSource::of(&parts.method, &parts.headers);
         let mut response = match self.admit(peer, &mut exchange, &mut parts, &request_id, is_grpc).await {
             Ok(()) => call(&self.router, Request::from_parts(parts, body)).await,
             Err(problem) => problem.into_response(),
@@ -105,7 +109,13 @@ impl Gateway {
                 let seen = exchange.call.as_ref().map_or(0, |call| call.client().seen().0);
                 respond::grpc_problem(&problem, &request_id, seen)
             }
-            (Some(problem), false) => respond::rest_problem(response, &problem, &request_id),
+            (Some(problem), false) => match event_source.filter(|_| self.is_temporary(&problem)) {
+                Some(source) => source.retry_later(
+                    problem.retry_after_ms.unwrap_or(RECONNECT_DELAY_MS),
+                    &problem.to_json(&request_id).to_string(),
+                ),
+                None => respond::rest_problem(response, &problem, &request_id),
+            },
         };
         if is_grpc {
             response.headers_mut().insert(GRPC_ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
@@ -171,6 +181,13 @@ impl Gateway {
             request.extensions.insert(origin);
         }
         Ok(())
+    }
+
+    /// A node that has just restarted may not know a valid cookie or a user's permissions yet.
+    fn is_temporary(&self, problem: &Problem) -> bool {
+        problem.is_retryable()
+            || matches!(problem.code, Code::Unauthenticated | Code::Forbidden)
+                && self.host.may_lack_credentials()
     }
 
     fn request_id(&self, headers: &HeaderMap) -> String {

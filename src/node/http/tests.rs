@@ -62,6 +62,19 @@ async fn probes_answer_before_the_node_has_started() {
 }
 
 #[tokio::test]
+async fn an_event_source_is_told_to_reconnect_while_the_node_starts() {
+    let server =
+        ProbeServer::bind("127.0.0.1:0".parse().unwrap(), Exec::Threads, Readiness::default()).await.unwrap();
+    let refused = request(server.address(), b"GET /v1/changes HTTP/1.1\r\n\r\n").await;
+    assert!(refused.starts_with("HTTP/1.1 503 ") && refused.ends_with(GATEWAY_UNAVAILABLE), "{refused}");
+    let head = b"GET /v1/changes HTTP/1.1\r\naccept: text/event-stream\r\nlast-event-id: 7\r\n\r\n";
+    let stream = request(server.address(), head).await;
+    let events = format!("\r\n\r\nretry: 1000\nevent: error\nid: 7\ndata: {GATEWAY_UNAVAILABLE}\n\n");
+    assert!(stream.starts_with("HTTP/1.1 200 ") && stream.ends_with(&events), "{stream}");
+    assert!(stream.contains("content-type: text/event-stream\r\n"), "{stream}");
+}
+
+#[tokio::test]
 async fn serves_one_request_per_connection() {
     let address = start_server().await;
     let twice = b"GET /healthz HTTP/1.1\r\nhost: x\r\n\r\n".repeat(2);

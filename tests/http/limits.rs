@@ -1,8 +1,11 @@
 //! Large, malformed and slow requests: each gets a clear answer, at bounded memory, while the probes still answer.
 
 use futures_util::future::join_all;
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use nodenomad::net::rng::Rng;
 use nodenomad_api::proto;
+use nodenomad_api::upload_queue::WAITING_UPLOADS_MAX;
+use nodenomad_http::connection::LINGER_MAX_BYTES;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -130,7 +133,7 @@ async fn malformed_oversized_and_slow_requests_are_refused_at_bounded_memory() {
         let (chunk, mut sent_mib) = ([&b"100000\r\n"[..], &vec![0; MIB], b"\r\n"].concat(), 0);
         while socket.write_all(&chunk).await.is_ok() {
             sent_mib += 1;
-            assert!(sent_mib < 100, "the node still accepts the body");
+            assert!(sent_mib < 100 + LINGER_MAX_BYTES / MIB, "the node still accepts the body");
         }
     };
     while_healthy(&http, endless).await;
@@ -139,6 +142,50 @@ async fn malformed_oversized_and_slow_requests_are_refused_at_bounded_memory() {
     assert!(growth < 200, "{growth} MiB");
     http.get("/v1/kv?key=a").await.problem(404, "not_found");
     http.put("/v1/kv?key=a").body(vec![0; MIB]).await.ok();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refused_or_waiting_upload_harms_neither_its_response_nor_other_requests() {
+    let cluster = single_with("--memory 512MiB");
+    let http = Http::admin(&cluster, 0).await;
+    let head = |http: &Http, mib: usize| {
+        format!("{}content-length: {}\r\n", http.head_text("PUT", "/v1/kv?key=a"), mib * MIB)
+    };
+
+    // Like Python's `http.client`, this client reads only after it has sent the whole body.
+    for (client, status) in [(http.clone(), "413"), (http.with_token("wrong"), "401")] {
+        let (mut socket, mut response) = (client.connect("http/1.1").await.unwrap(), String::new());
+        socket.write_all(format!("{}\r\n", head(&client, 18)).as_bytes()).await.unwrap();
+        socket.write_all(&vec![0; 18 * MIB]).await.unwrap();
+        socket.read_to_string(&mut response).await.unwrap();
+        assert!(response.get(9..12) == Some(status) && response.contains("connection: close"), "{response}");
+    }
+
+    // These uploads take the whole budget of 40 MiB. The node asks for a body once it has reserved the memory.
+    let mut holders = Vec::new();
+    for mib in [17, 17, 6] {
+        let (mut socket, mut status) = (http.connect("http/1.1").await.unwrap(), [0; 12]);
+        socket
+            .write_all(format!("{}expect: 100-continue\r\n\r\n", head(&http, mib)).as_bytes())
+            .await
+            .unwrap();
+        socket.read_exact(&mut status).await.unwrap();
+        assert_eq!(&status, b"HTTP/1.1 100");
+        holders.push(socket);
+    }
+    let put = proto::PutRequest { key: "b".into(), value: vec![0; MIB].into(), ..Default::default() };
+    let mut puts: FuturesUnordered<_> =
+        (0..=WAITING_UPLOADS_MAX).map(|_| http.call::<proto::PutResponse>("Kv/Put", &put)).collect();
+    puts.next().await.unwrap().unwrap_err().expect(14, "overloaded");
+    // The small requests share the connection of the puts, and exceed the window of one stream together.
+    let small = proto::GetRequest { key: vec![b'k'; 32 << 10].into(), ..Default::default() };
+    for _ in 0..10 {
+        http.call::<proto::GetResponse>("Kv/Get", &small).await.unwrap_err().expect(3, "invalid");
+    }
+    drop(holders);
+    while let Some(response) = puts.next().await {
+        assert!(response.unwrap().done);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

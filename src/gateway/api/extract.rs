@@ -1,8 +1,8 @@
 //! Extractors that refuse ambiguous input, bound what they buffer, and fail with a [`Problem`].
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Body;
 use axum::extract::{FromRequest, FromRequestParts, Request};
 use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use axum::http::request::Parts;
@@ -16,6 +16,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::call::Authentication;
 use super::problem::{Code, Problem};
+use super::upload_queue::UploadQueue;
 use nodenomad_gateway::memory::{Exhausted, FREE_BYTES, Reservation, WAIT_MAX};
 
 /// The maximum size of a body, unless the endpoint has a higher limit.
@@ -130,19 +131,21 @@ pub async fn read_body(request: Request, max_bytes: usize) -> Result<Bytes, Prob
     }
     let call = Authentication::of(request.extensions()).ok();
     let max_bytes = if call.is_some() { max_bytes } else { max_bytes.min(FREE_BYTES) };
-    let body = request.into_body();
-    let declared = body.size_hint().exact().map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
-    receive(body, max_bytes, call.as_ref().map(|call| call.body_memory()), &|_| declared).await
+    let declared =
+        request.body().size_hint().exact().map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
+    receive(request, max_bytes, call.as_ref().map(|call| call.body_memory()), &|_| declared).await
 }
 
 /// Receives a body. `declared` returns its length from its first bytes, if they state it. The whole length is reserved
 /// at once, so that concurrent uploads do not each hold a part of the budget and wait for the rest.
 pub(super) async fn receive(
-    mut body: Body,
+    request: Request,
     max_bytes: usize,
     memory: Option<&Reservation>,
     declared: &(dyn Fn(&[u8]) -> Option<usize> + Sync),
 ) -> Result<Bytes, Problem> {
+    let queue = request.extensions().get::<Arc<UploadQueue>>().cloned();
+    let mut body = request.into_body();
     let (mut received, began) = (BytesMut::new(), Instant::now());
     let mut data = Bytes::new();
     loop {
@@ -151,7 +154,13 @@ pub(super) async fn receive(
         if bytes > max_bytes {
             return Err(too_large(max_bytes));
         }
-        if let Some(memory) = memory {
+        if let Some(memory) = memory
+            && let Err(exhausted) = memory.try_grow(bytes)
+        {
+            let _permits = match &queue {
+                Some(queue) => Some(queue.enter().ok_or_else(|| no_memory(bytes, exhausted))?),
+                None => None,
+            };
             reserve(memory, bytes).await?;
         }
         received.reserve(bytes - received.len());
@@ -191,6 +200,7 @@ fn no_memory(bytes: usize, exhausted: Exhausted) -> Problem {
 
 #[cfg(test)]
 mod tests {
+    use axum::body::Body;
     use futures_util::StreamExt;
     use serde::Deserialize;
 
@@ -227,7 +237,7 @@ mod tests {
         let chunks = |count: usize| {
             futures_util::stream::repeat(Ok::<_, std::fmt::Error>(vec![0_u8; 100])).take(count)
         };
-        let receive = async |body| receive(body, 1000, None, &|_| None).await;
+        let receive = async |body: Body| receive(Request::new(body), 1000, None, &|_| None).await;
         assert_eq!(receive(Body::from_stream(chunks(10))).await.unwrap().len(), 1000);
         assert_eq!(receive(Body::from_stream(chunks(11))).await.unwrap_err().code, Code::TooLarge);
         let stalled = chunks(1).chain(futures_util::stream::pending());

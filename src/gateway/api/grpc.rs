@@ -204,7 +204,7 @@ async fn read_message<Q: Message + Default>(
         return Err(Problem::new(Code::UnsupportedMediaType, "this endpoint serves only gRPC with protobuf"));
     }
     let encoding = Encoding::of_request(request.headers());
-    let body = receive(request.into_body(), max_bytes, Some(call.body_memory()), &framed_length).await?;
+    let body = receive(request, max_bytes, Some(call.body_memory()), &framed_length).await?;
     let (message, is_compressed) = unframe(body, encoding)?;
     decode(if is_compressed { Box::pin(decompress(call, message, max_bytes)).await? } else { message })
 }

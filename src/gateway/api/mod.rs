@@ -8,6 +8,7 @@
 //! | [`proto`] | the public gRPC messages, which are also the arguments and results of [`data`] |
 //! | [`problem`] | errors, and their statuses in both protocols |
 //! | [`call`] | the context of one request: its caller, time limit and memory |
+//! | [`upload_queue`] | the bound on the uploads of a connection that wait for memory |
 //! | [`extract`] | strict extractors for query strings, paths and bodies |
 //! | [`json`] | timestamps and binary data in JSON |
 //! | [`etag`] | entity tags, and the lists of them in conditions |
@@ -20,6 +21,7 @@
 pub mod proto;
 pub mod problem;
 pub mod call;
+pub mod upload_queue;
 pub mod extract;
 pub mod json;
 pub mod etag;

@@ -10,6 +10,7 @@ use axum::http::header::{CONNECTION, CONTENT_TYPE, ORIGIN};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Version};
 use axum::response::{IntoResponse, Response};
+use hyper::body::Body as _;
 use tokio::sync::Semaphore;
 use tower_service::Service;
 
@@ -22,9 +23,11 @@ use super::sending::{Exchange, TrackedBody};
 use super::{respond, routes};
 use nodenomad_api::call::{Authentication, TIMEOUT_DEFAULT, TIMEOUT_MAX, Via};
 use nodenomad_api::grpc::{CONTENT_TYPE_GRPC, GRPC_ACCEPT_ENCODING};
+use nodenomad_api::upload_queue::NODE_WAITING_UPLOADS_MAX;
 use nodenomad_api::{Call, Code, Problem};
 use nodenomad_client::TraceParent;
 use nodenomad_gateway::Host;
+use nodenomad_gateway::memory::FREE_BYTES;
 use nodenomad_net::event_stream::EventSource;
 
 /// The maximum length of a request ID that the gateway adopts from a client.
@@ -49,6 +52,7 @@ pub struct Gateway {
     /// One HTTP/2 connection carries many requests, so the connection limit does not bound them.
     requests: Arc<Semaphore>,
     anonymous_requests: Arc<Semaphore>,
+    pub waiting_uploads: Arc<Semaphore>,
 }
 
 impl Gateway {
@@ -64,6 +68,7 @@ impl Gateway {
             rate_limiter: RateLimiter::default(),
             requests: Arc::new(Semaphore::new(host.budgets().gateway_connections)),
             anonymous_requests: Arc::new(Semaphore::new(ANONYMOUS_REQUESTS_MAX)),
+            waiting_uploads: Arc::new(Semaphore::new(NODE_WAITING_UPLOADS_MAX)),
         }
     }
 
@@ -88,6 +93,8 @@ impl Gateway {
             content_type.starts_with(CONTENT_TYPE_GRPC.as_bytes()) && !parts.uri.path().starts_with("/v1/");
         let (request_id, accepts_gzip) =
             (self.request_id(&parts.headers), respond::accepts_gzip(&parts.headers));
+        let is_http1_upload = parts.version < Version::HTTP_2
+            && body.size_hint().exact().is_none_or(|bytes| bytes > FREE_BYTES as u64);
         let event_source = EventSource::of(&parts.method, &parts.headers);
         let mut response = match self.admit(peer, &mut exchange, &mut parts, &request_id, is_grpc).await {
             Ok(()) => call(&self.router, Request::from_parts(parts, body)).await,
@@ -101,6 +108,10 @@ impl Gateway {
                 Code::Internal => tracing::warn!(request_id, code, ?error, ?because, "request failed"),
                 _ => tracing::debug!(request_id, code, ?error, ?because, "request failed"),
             }
+        }
+        // The rest of the body may be unread, in which case the connection cannot carry another request.
+        if is_http1_upload && problem.is_some() {
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
         let mut response = match (problem, is_grpc) {
             (None, true) => response,

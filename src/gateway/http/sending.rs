@@ -1,8 +1,11 @@
 //! Accounts for response data that a client has not read yet.
 //!
 //! hyper takes a chunk from a body before the client can receive it. The chunk therefore owns a reference to its
-//! request, whose memory stays reserved until hyper drops the chunk. Each chunk also has a deadline, after which the
-//! connection is closed. This bounds a client that stops reading, whether TCP or HTTP/2's flow control holds the data.
+//! request, whose memory stays reserved until hyper drops the chunk. Each chunk also has a deadline, which bounds a
+//! client that stops reading.
+//!
+//! After the deadline, an HTTP/2 stream is reset, and the other streams of its connection continue. The connection is
+//! closed if it is HTTP/1, or if the reset does not release the chunk, for example because TCP itself is blocked.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -13,9 +16,10 @@ use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
+use futures_util::future::{AbortHandle, FutureExt as _, abortable};
 use hyper::body::{Frame, SizeHint};
 use parking_lot::Mutex;
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 
 use nodenomad_api::Call;
@@ -23,6 +27,15 @@ use nodenomad_api::extract::BODY_MIN_BYTES_PER_S;
 
 /// The time for reading a chunk of a response, in addition to the time that it takes at [`BODY_MIN_BYTES_PER_S`].
 pub const SEND_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time within which the reset of a stream must release its chunks.
+const RESET_TIMEOUT: Duration = Duration::from_secs(5);
+/// How much of an HTTP/2 stream's data hyper buffers before it stops taking chunks.
+pub(super) const HTTP2_SEND_BUFFER_BYTES: usize = 16 << 10;
+
+tokio::task_local! {
+    /// Ends the task of the current HTTP/2 stream, which makes hyper reset the stream.
+    static STREAM: AbortHandle;
+}
 
 /// The requests and unsent chunks of one connection.
 #[derive(Default)]
@@ -31,7 +44,13 @@ pub(super) struct Activity {
     begun: AtomicU64,
     open: AtomicUsize,
     /// The deadlines of unsent chunks, by a number that increases.
-    deadlines: Mutex<BTreeMap<u64, Instant>>,
+    deadlines: Mutex<BTreeMap<u64, Deadline>>,
+}
+
+struct Deadline {
+    at: Instant,
+    /// The chunk's HTTP/2 stream, until it is reset.
+    stream: Option<AbortHandle>,
 }
 
 /// One request, from its arrival until its response has been sent.
@@ -45,12 +64,26 @@ pub(super) struct Exchange {
 pub(super) struct TrackedBody {
     body: Body,
     exchange: Arc<Exchange>,
+    /// Completes when the latest large chunk of an HTTP/2 stream is dropped. The end of the body waits for that, because
+    /// a stream cannot be reset once hyper has taken its end.
+    large_chunk: Option<oneshot::Receiver<()>>,
+    /// `body` has ended, with `last_frame` if it has trailers or has failed.
+    has_ended: bool,
+    last_frame: Option<Result<Frame<Bytes>, axum::Error>>,
 }
 
 struct UnsentChunk {
     bytes: Bytes,
     number: u64,
     exchange: Arc<Exchange>,
+    /// Dropping it completes [`TrackedBody::large_chunk`].
+    _sent: Option<oneshot::Sender<()>>,
+}
+
+/// Wraps the task of an HTTP/2 stream, so that [`Activity::reset_stalled_streams`] can end it.
+pub(super) fn resettable(task: impl Future<Output = ()>) -> impl Future<Output = ()> {
+    let (task, stream) = abortable(task);
+    STREAM.scope(stream, task).map(drop)
 }
 
 impl Activity {
@@ -68,15 +101,45 @@ impl Activity {
         self.open.load(Ordering::Relaxed) == 0
     }
 
+    /// Resets the HTTP/2 streams that have missed the deadline of a chunk, and extends those deadlines once.
+    pub fn reset_stalled_streams(&self) {
+        let now = Instant::now();
+        for deadline in self.deadlines.lock().values_mut().filter(|deadline| deadline.at < now) {
+            if let Some(stream) = deadline.stream.take() {
+                stream.abort();
+                deadline.at = now + RESET_TIMEOUT;
+            }
+        }
+    }
+
     /// Whether the client has missed the deadline of a chunk.
     pub fn is_stalled(&self) -> bool {
-        self.deadlines.lock().values().any(|deadline| *deadline < Instant::now())
+        self.deadlines.lock().values().any(|deadline| deadline.at < Instant::now())
     }
 }
 
 impl Exchange {
     pub fn track(self, body: Body) -> TrackedBody {
-        TrackedBody { body, exchange: Arc::new(self) }
+        TrackedBody { body, exchange: Arc::new(self), large_chunk: None, has_ended: false, last_frame: None }
+    }
+}
+
+impl TrackedBody {
+    fn track_chunk(&mut self, bytes: Bytes) -> Bytes {
+        let stream = STREAM.try_with(AbortHandle::clone).ok();
+        let mut sent = None;
+        if stream.is_some() && bytes.len() > HTTP2_SEND_BUFFER_BYTES {
+            let (sender, receiver) = oneshot::channel();
+            sent = Some(sender);
+            self.large_chunk = Some(receiver);
+        }
+        let at =
+            Instant::now() + SEND_TIMEOUT + Duration::from_secs((bytes.len() / BODY_MIN_BYTES_PER_S) as u64);
+        let mut deadlines = self.exchange.activity.deadlines.lock();
+        let number = deadlines.last_key_value().map_or(0, |(last, _)| last + 1);
+        deadlines.insert(number, Deadline { at, stream });
+        drop(deadlines);
+        Bytes::from_owner(UnsentChunk { bytes, number, exchange: Arc::clone(&self.exchange), _sent: sent })
     }
 }
 
@@ -94,29 +157,29 @@ impl hyper::body::Body for TrackedBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
-        let track = |bytes| Bytes::from_owner(UnsentChunk::new(bytes, Arc::clone(&self.exchange)));
-        Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(track))))
+        if !self.has_ended {
+            let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
+            match frame {
+                Some(Ok(frame)) if frame.is_data() => {
+                    return Poll::Ready(Some(Ok(frame.map_data(|bytes| self.track_chunk(bytes)))));
+                }
+                last_frame => self.last_frame = last_frame,
+            }
+            self.has_ended = true;
+        }
+        if let Some(sent) = &mut self.large_chunk {
+            let _ = ready!(sent.poll_unpin(context));
+            self.large_chunk = None;
+        }
+        Poll::Ready(self.last_frame.take())
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
+        self.large_chunk.is_none() && self.last_frame.is_none() && self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
-    }
-}
-
-impl UnsentChunk {
-    fn new(bytes: Bytes, exchange: Arc<Exchange>) -> UnsentChunk {
-        let deadline =
-            Instant::now() + SEND_TIMEOUT + Duration::from_secs((bytes.len() / BODY_MIN_BYTES_PER_S) as u64);
-        let mut deadlines = exchange.activity.deadlines.lock();
-        let number = deadlines.last_key_value().map_or(0, |(last, _)| last + 1);
-        deadlines.insert(number, deadline);
-        drop(deadlines);
-        UnsentChunk { bytes, number, exchange }
     }
 }
 
@@ -147,7 +210,8 @@ mod tests {
         tokio::time::advance(SEND_TIMEOUT + Duration::from_secs(9)).await;
         assert!(!activity.is_idle() && !activity.is_stalled());
         tokio::time::advance(Duration::from_secs(2)).await;
-        assert!(activity.is_stalled());
+        activity.reset_stalled_streams();
+        assert!(activity.is_stalled(), "only closing the connection releases a chunk of HTTP/1");
         drop(chunk);
         assert!(activity.is_idle() && !activity.is_stalled());
     }

@@ -3,13 +3,15 @@
 use nodenomad::gateway::changes;
 use nodenomad::gateway::ticket::TICKET_LIFETIME;
 use nodenomad_api::data::{batch, idempotent, read};
-use nodenomad_api::{call, etag, extract, gzip};
+use nodenomad_api::{call, etag, extract, gzip, upload_queue};
 use nodenomad_http::{ANONYMOUS_REQUESTS_MAX, connection, rest, sending};
 
 use super::{NO_TEST, Row, bytes, duration};
 
 const REFUSALS: &str = "http::limits::malformed_oversized_and_slow_requests_are_refused_at_bounded_memory";
 const FULL: &str = "http::streams::a_full_gateway_refuses_requests_and_connections_but_answers_probes";
+const UPLOADS: &str =
+    "http::limits::a_refused_or_waiting_upload_harms_neither_its_response_nor_other_requests";
 
 pub fn rows() -> Vec<Row> {
     [connections(), requests(), streams()].concat()
@@ -48,8 +50,25 @@ fn connections() -> Vec<Row> {
                 duration(sending::SEND_TIMEOUT),
                 bytes(extract::BODY_MIN_BYTES_PER_S)
             ),
-            "status 408; the connection is closed",
-            "gateway::http::sending::an_unsent_chunk_keeps_its_request_open_until_its_deadline",
+            "status 408; the HTTP/2 stream is reset, or else the connection is closed",
+            "gateway::http::connection::a_stalled_stream_is_reset_and_its_connection_stays_open",
+        ),
+        (
+            "HTTP/2 uploads that wait for memory: per connection; per node, besides the first of each connection",
+            format!("{}; {}", upload_queue::WAITING_UPLOADS_MAX, upload_queue::NODE_WAITING_UPLOADS_MAX),
+            "status 503",
+            UPLOADS,
+        ),
+        (
+            "rest of a refused HTTP/1 request that is read and discarded: size; time; longest pause",
+            format!(
+                "{}; {}; {}",
+                bytes(connection::LINGER_MAX_BYTES),
+                duration(connection::LINGER_TIMEOUT),
+                duration(connection::LINGER_IDLE_TIMEOUT)
+            ),
+            "the connection is reset, and the client may miss the response",
+            UPLOADS,
         ),
     ]
 }

@@ -130,9 +130,9 @@ pub struct AcceptedResult {
 
 /// Read a key
 ///
-/// Returns the raw value, or the whole row with `Accept: application/json`. `ETag` names the version and its representation.
-/// `Nomad-Ts` holds the timestamp of the value, and `Nomad-Expires-At-Ms` its expiry time. `Nomad-Class` names the key's
-/// data class, if it has one. `HEAD` returns only the headers.
+/// Returns the raw value, or the whole row with `Accept: application/json`. `ETag` names the version and its
+/// representation. `Nomad-Ts` holds the timestamp of the value, and `Nomad-Expires-At-Ms` its expiry time. `Nomad-Class`
+/// names the key's data class, if it has one. `HEAD` returns only the headers.
 ///
 /// A stale read of a prefix with `writes=available` includes the node's undelivered writes, and `Nomad-Pending-Writes`
 /// holds their number.

@@ -188,6 +188,9 @@ mod admin;
 mod expiry;
 pub mod schema;
 mod class;
+mod lease;
+mod lock;
+mod registration;
 mod bulk;
 mod data_jobs;
 mod deletion;
@@ -218,6 +221,10 @@ pub use error::{Cause, Error, ErrorOutcome, Reason, Trouble};
 #[doc(hidden)]
 pub use kv::Meter;
 pub use kv::{Cas, Client, Consistency, Expected, FoundRow, PutOptions, ReadOptions, Value};
+pub use lease::LeaseLost;
+#[doc(hidden)]
+pub use lock::{AcquireStep, Contender, StepOutcome, StoredLock};
+pub use lock::{Lock, LockGrant, LockOptions};
 pub use map::ClusterMap;
 #[doc(hidden)]
 pub use memory_tier::MemoryOutcome;
@@ -225,6 +232,9 @@ pub use nodenomad_model::trace_parent::TraceParent;
 pub use nodenomad_model::txn::{ParseTransactionNameError, TransactionName};
 pub use outbox::Overlay;
 pub use range::{ListedKey, RangeQuery, RangeStream, Row, StoredRow};
+#[doc(hidden)]
+pub use registration::RegisteredKey;
+pub use registration::Registration;
 pub use scan::{Scan, ScanPage, ScanRange};
 pub use session::IN_FLIGHT_MAX;
 #[doc(hidden)]

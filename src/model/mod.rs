@@ -27,6 +27,7 @@
 //! | encoding of text files | [`text`] |
 //! | numbers in messages | [`wording`] |
 //! | ordered change feeds | [`feed`] |
+//! | distributed locks and their queues | [`lock`] |
 //! | consistency checks of client histories | [`history`] |
 //!
 //! Guarantees: every function here is pure. Two replicas that call a function with the same arguments get the
@@ -105,6 +106,7 @@ pub mod timeline;
 pub mod text;
 pub mod script;
 pub mod glob;
+pub mod lock;
 pub mod history;
 
 // Re-exported at the paths that programs written for version 1 use.

@@ -38,7 +38,8 @@ pub enum Reason {
     ValueTooLarge,
     /// The prefix has reached the `max` of its class, which does not evict keys.
     ClassFull,
-    /// The class of a prefix does not allow a restore, a migration, the deletion of a range or the removal of a TTL.
+    /// The class of a prefix does not allow a restore, a migration, the deletion of a range, the removal of a TTL, a lock
+    /// or a registration.
     ClassConflict,
     /// The keys are in the memory tier, which does not support the operation.
     MemoryTier,

@@ -38,6 +38,7 @@ mod key_counts;
 mod large_collections;
 mod leadership;
 mod links;
+mod locks;
 mod logs;
 mod many_shards;
 mod memory_tier;

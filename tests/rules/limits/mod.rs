@@ -7,6 +7,7 @@
 mod data;
 mod classes;
 mod client;
+mod locks;
 mod node;
 mod requests;
 mod memory;
@@ -77,6 +78,7 @@ fn table() -> Vec<(&'static str, Vec<Row>)> {
         ("Data", data::rows()),
         ("Data classes", classes::rows()),
         ("Client library", client::rows()),
+        ("Locks and registrations", locks::rows()),
         ("Node", node::rows()),
         ("Admission control and diagnostics", requests::rows()),
         ("Node memory, at memory limits of 1, 4 and 32 GiB (`nomad serve --memory`)", memory::rows()),

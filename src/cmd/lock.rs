@@ -1,8 +1,8 @@
 //! `nomad lock`: runs a command while holding a distributed lock, implemented as a lease with a fencing
 //! token.
 //!
-//! The lock is the key `PREFIX` + name, which exists while the lock is held. Its value identifies the holder.
-//! The key expires after a time to live (TTL), and the holder renews it after every third of the TTL.
+//! The client library queues for the lock and renews it; [`nodenomad_model::lock`] describes how. This module ties the
+//! life of the command to the lock.
 //!
 //! Guarantees: by the cluster's clock, the lock never has two holders at once. If renewal fails or another
 //! holder has taken the lock, the command is stopped before the lease expires: it gets SIGTERM after two
@@ -15,13 +15,14 @@
 
 use std::ffi::OsString;
 use std::io::IsTerminal;
+use std::pin::pin;
 use std::process::ExitStatus;
 use std::time::Duration;
 
-use bytes::Bytes;
 use rustix::process::{Pid, Signal, kill_current_process_group, kill_process, kill_process_group};
 use tokio::process::{Child, Command};
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::cluster::global::{Global, is_path};
 use crate::cluster::local_node::{child_pid, die_with_parent, exit_like};
@@ -31,19 +32,16 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::Ui;
 use crate::output::{format, log};
-use nodenomad_client::{self as client, BranchOperation, BranchResult, Branches, Client, Expected, Value};
-use nodenomad_model::time::Timestamp;
-use nodenomad_net::rng::Rng;
+use nodenomad_client::{Client, Lock as HeldLock, LockGrant, LockOptions};
+use nodenomad_model::lock::PREFIX;
 use nodenomad_tui::escape;
 
-/// The prefix of lock keys.
-const PREFIX: &[u8] = b"/locks/";
 /// The default for `--ttl`: how long a lock remains after its holder dies.
 const TTL_DEFAULT: &str = "15s";
 /// A shorter lease could expire while a shard elects a leader.
 const TTL_MIN: Duration = Duration::from_secs(5);
-/// How often a waiter retries, in milliseconds. Each delay is random, between half of this and all of it.
-const RETRY_INTERVAL_MS: u64 = 1_000;
+/// How long an interrupted waiter tries to leave the queue. After that, its place expires with the TTL.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The environment variables that are passed to the command.
 const NAME_VARIABLE: &str = nodenomad_model::script::VARIABLES[0];
 const HOLDER_VARIABLE: &str = nodenomad_model::script::VARIABLES[1];
@@ -54,9 +52,10 @@ const FENCE_VARIABLE: &str = nodenomad_model::script::VARIABLES[2];
 ///   nomad lock nightly -- ./backup.sh
 ///   nomad lock nightly --wait 1s -- ./backup.sh || echo "running on another machine"
 ///
-/// Only one process across all machines holds the lock at a time; the others wait. When the command
-/// exits, the lock is released and nomad exits with the command's code. If the lock is lost because
-/// the cluster is unreachable for too long, the command is terminated first (exit code 6).
+/// Only one process across all machines holds the lock at a time; the others wait, and get it in the
+/// order of their arrival. When the command exits, the lock is released and nomad exits with the
+/// command's code. If the lock is lost because the cluster is unreachable for too long, the command
+/// is terminated first (exit code 6).
 ///
 /// The command receives a fencing token in NODENOMAD_LOCK_FENCE: a number that increases each time
 /// the lock is acquired. Pass it to the systems that you write to, and have them reject a token lower
@@ -97,17 +96,6 @@ fn parse_ttl(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// A lock that this process holds.
-struct HeldLock {
-    client: Client,
-    key: Bytes,
-    holder: Bytes,
-    ttl: Duration,
-    fence: Timestamp,
-    /// When the last successful acquire or renew request was sent. The lease lasts at least `ttl` from then.
-    since: Instant,
-}
-
 /// A command that runs while the lock is held.
 struct RunningCommand {
     child: Child,
@@ -135,19 +123,41 @@ impl Lock {
             return Err(Failure::usage("the name of the lock is empty").hint("nomad lock NAME -- COMMAND"));
         }
         let key = format::validate_user_key(&[PREFIX, self.name.as_encoded_bytes()].concat())?;
-        let mut held = tokio::select! {
+        let connected = tokio::select! {
             biased;
             _ = signals.next() => return Ok(Exit::Interrupted),
-            held = self.acquire(&ui, global, key) => held?,
+            connected = session::connect(global) => connected,
+        };
+        let client = connected?;
+        let (interrupt, interrupted) = oneshot::channel();
+        let mut acquiring = pin!(self.acquire(&ui, &client, &key, interrupted));
+        let acquired = tokio::select! {
+            biased;
+            _ = signals.next() => None,
+            held = &mut acquiring => Some(held?),
+        };
+        let Some(held) = acquired else {
+            drop(interrupt);
+            let leave = async {
+                if let Ok(held) = acquiring.await {
+                    let _ = held.release().await;
+                }
+            };
+            let _ = timeout(LEAVE_TIMEOUT, leave).await;
+            return Ok(Exit::Interrupted);
         };
         // Intercept SIGTSTP only now, because it is safe to suspend this process while it waits for the lock.
         let ended = async {
             let mut signals = signals.and(&[Signal::TSTP])?;
-            let running = self.start(global, &held)?;
-            held.supervise(running, &mut signals).await
+            let running = self.start(global, held.grant())?;
+            self.supervise(&held, running, &mut signals).await
         };
         let ended = ended.await;
-        let released = held.release().await;
+        // After the TTL, the key expires anyway.
+        let released = match timeout_at(held.expires_at(), held.release()).await {
+            Ok(result) => result.map_err(|error| error.to_string()),
+            Err(_) => Err("the cluster did not respond".to_owned()),
+        };
         match ended? {
             CommandOutcome::LockLost(failure) => Err(failure),
             CommandOutcome::Exited(status) => {
@@ -160,51 +170,48 @@ impl Lock {
         }
     }
 
-    /// Waits until the lock is free, and acquires it.
-    async fn acquire(&self, ui: &Ui, global: &Global, key: Bytes) -> Result<HeldLock, Failure> {
-        let client = session::connect(global).await?;
-        let rng = Rng::system();
-        let deadline = self.wait.map(|wait| Instant::now() + wait);
-        let holder: Bytes =
-            format!("{}, process {}, {:016x}", hostname(), std::process::id(), rng.number()).into();
-        let mut is_waiting = false;
-        loop {
-            let since = Instant::now();
-            let current_holder = match try_acquire(&client, &key, &holder, Expected::Absent, self.ttl).await {
-                Ok(AcquireResult::Acquired(fence)) => {
-                    return Ok(HeldLock { client, key, holder, ttl: self.ttl, fence, since });
-                }
-                Ok(AcquireResult::Refused(other)) => {
-                    other.map_or("another holder".to_owned(), |other| escape::short(&other.value, 60))
-                }
-                // Once waiting has begun, a transient error does not end it.
-                Err(error) if is_waiting && error.retryable() => "another holder".to_owned(),
-                Err(error) => {
-                    return Err(error).or_fail(|| format!("cannot lock {}", escape::short(&key, 60)));
-                }
-            };
-            let pause = Duration::from_millis(rng.between(RETRY_INTERVAL_MS / 2, RETRY_INTERVAL_MS));
-            if deadline.is_some_and(|deadline| Instant::now() + pause > deadline) {
-                return Err(Failure::new(Exit::Conflict, format!("{} is locked", escape::short(&key, 60)))
-                    .because(format!("it is held by {current_holder}"))
-                    .hint("retry with a longer --wait, or without --wait"));
-            }
-            if !is_waiting {
-                ui.note(&format!("waiting for the lock, held by {current_holder}"));
-                is_waiting = true;
-            }
-            tokio::time::sleep(pause).await;
+    /// Acquires the lock, or leaves its queue when the sender of `interrupted` is dropped.
+    async fn acquire(
+        &self,
+        ui: &Ui,
+        client: &Client,
+        key: &[u8],
+        interrupted: oneshot::Receiver<()>,
+    ) -> Result<HeldLock, Failure> {
+        let name = self.name.as_encoded_bytes();
+        let what = || format!("cannot lock {}", escape::short(key, 60));
+        let description = format!("{}, process {}", hostname(), std::process::id());
+        let options = LockOptions::default().ttl(self.ttl).description(description);
+        // The first attempt reports an unavailable cluster. Once waiting has begun, a transient error does not end it.
+        if let Some(held) =
+            client.lock_with(name, options.clone().wait(Duration::ZERO)).await.or_fail(what)?
+        {
+            return Ok(held);
         }
+        if self.wait != Some(Duration::ZERO) {
+            ui.note(&format!("waiting for the lock, held by {}", describe_holder(client, name).await));
+            let options = options.wait(self.wait.unwrap_or(Duration::MAX));
+            let cancel = async {
+                let _ = interrupted.await;
+            };
+            if let Some(held) = client.lock_until(name, options, cancel).await.or_fail(what)? {
+                return Ok(held);
+            }
+        }
+        let holder = describe_holder(client, name).await;
+        Err(Failure::new(Exit::Conflict, format!("{} is locked", escape::short(key, 60)))
+            .because(format!("it is held by {holder}"))
+            .hint("retry with a longer --wait, or without --wait"))
     }
 
-    fn start(&self, global: &Global, held: &HeldLock) -> Result<RunningCommand, Failure> {
+    fn start(&self, global: &Global, grant: &LockGrant) -> Result<RunningCommand, Failure> {
         let (program, args) = self.command.split_first().expect("clap requires a command");
         let mut command = Command::new(program);
         command
             .args(args)
-            .env(NAME_VARIABLE, os_string(&held.key))
-            .env(HOLDER_VARIABLE, os_string(&held.holder))
-            .env(FENCE_VARIABLE, held.fence.to_string())
+            .env(NAME_VARIABLE, os_string(&grant.fence_key))
+            .env(HOLDER_VARIABLE, os_string(&grant.fence_value))
+            .env(FENCE_VARIABLE, grant.token.to_string())
             .kill_on_drop(true);
         // A `nomad` in the command uses the cluster that holds the lock.
         match &global.context {
@@ -228,129 +235,49 @@ impl Lock {
         let process = child_pid(&child).expect("the child has not been reaped");
         Ok(RunningCommand { child, process, has_group, was_signalled: false })
     }
-}
 
-impl HeldLock {
-    /// Renews the lock until the command exits. Terminates the command if the lock is lost.
+    /// Waits until the command exits. Terminates the command if the lock is lost.
     async fn supervise(
-        &mut self,
+        &self,
+        held: &HeldLock,
         mut running: RunningCommand,
         signals: &mut Signals,
     ) -> Result<CommandOutcome, Failure> {
         let what = || "cannot get the command's exit status".to_owned();
-        loop {
-            let renew_at = self.since + self.ttl / 3;
+        let mut lost = held.lost();
+        let loss = loop {
             tokio::select! {
                 biased;
                 status = running.child.wait() => return Ok(CommandOutcome::Exited(status.or_fail(what)?)),
-                signal = signals.next() => {
-                    match signal {
-                        // A suspended holder cannot renew the lock, and its command would resume without it.
-                        Signal::TSTP => running.resume(),
-                        // The terminal has sent these to the command already.
-                        Signal::INT if !running.has_group => {}
-                        _ => running.signal(signal),
-                    }
-                    continue;
-                }
-                () = sleep_until(renew_at) => {}
+                loss = &mut lost => break loss,
+                signal = signals.next() => match signal {
+                    // A suspended holder cannot renew the lock, and its command would resume without it.
+                    Signal::TSTP => running.resume(),
+                    // The terminal has sent these to the command already.
+                    Signal::INT if !running.has_group => {}
+                    _ => running.signal(signal),
+                },
             }
-            let lost = tokio::select! {
-                biased;
-                status = running.child.wait() => return Ok(CommandOutcome::Exited(status.or_fail(what)?)),
-                lost = self.renew() => lost,
-            };
-            let Some(why) = lost else { continue };
-            running.signal(Signal::TERM);
-            // There is no time left for a graceful exit if this process was stopped.
-            if timeout_at(
-                (self.since + self.ttl / 6 * 5).min(Instant::now() + self.ttl / 6),
-                running.child.wait(),
-            )
-            .await
-            .is_err()
-            {
-                running.signal(Signal::KILL);
-                running.child.wait().await.or_fail(what)?;
-            }
-            let failure =
-                Failure::new(Exit::Unknown, "the lock was lost, and the command was terminated").because(why);
-            return Ok(CommandOutcome::LockLost(
-                failure.hint("nomad status; then check how far the command got"),
-            ));
-        }
-    }
-
-    /// Retries until the lock is renewed or lost. Returns the reason if it was lost.
-    async fn renew(&mut self) -> Option<String> {
-        let until = self.since + self.ttl / 3 * 2;
-        let mut why = "the cluster did not respond in time".to_owned();
-        while Instant::now() < until {
-            let since = Instant::now();
-            let own = Expected::Value(self.holder.clone());
-            match timeout_at(until, try_acquire(&self.client, &self.key, &self.holder, own, self.ttl)).await {
-                Ok(Ok(AcquireResult::Acquired(_))) => {
-                    self.since = since;
-                    return None;
-                }
-                Ok(Ok(AcquireResult::Refused(other))) => {
-                    let other = other.map(|other| escape::short(&other.value, 60));
-                    return Some(other.map_or("the lock's key was deleted".to_owned(), |other| {
-                        format!("the lock is now held by {other}")
-                    }));
-                }
-                Ok(Err(error)) => {
-                    why = error.to_string();
-                    tokio::time::sleep(Duration::from_millis(RETRY_INTERVAL_MS / 4)).await;
-                }
-                Err(_) => {}
-            }
-        }
-        Some(why)
-    }
-
-    /// Deletes the lock's key if this process still holds it.
-    async fn release(&self) -> Result<(), String> {
-        let branches = Branches {
-            conditions: vec![(self.key.clone(), Expected::Value(self.holder.clone()))],
-            then: vec![BranchOperation::Delete { key: self.key.clone() }],
-            otherwise: Vec::new(),
         };
-        // After the TTL, the key expires anyway.
-        match timeout_at(self.since + self.ttl, self.client.if_then_else(branches)).await {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err("the cluster did not respond".to_owned()),
+        running.signal(Signal::TERM);
+        // There is no time left for a graceful exit if this process was stopped.
+        let kill_at = (held.expires_at() - self.ttl / 6).min(Instant::now() + self.ttl / 6);
+        if timeout_at(kill_at, running.child.wait()).await.is_err() {
+            running.signal(Signal::KILL);
+            running.child.wait().await.or_fail(what)?;
         }
+        let failure = Failure::new(Exit::Unknown, "the lock was lost, and the command was terminated");
+        let failure =
+            failure.because(loss.to_string()).hint("nomad status; then check how far the command got");
+        Ok(CommandOutcome::LockLost(failure))
     }
 }
 
-/// The result of an attempt to acquire or renew a lock.
-enum AcquireResult {
-    Acquired(Timestamp),
-    /// Contains the current holder, if known.
-    Refused(Option<Value>),
-}
-
-async fn try_acquire(
-    client: &Client,
-    key: &Bytes,
-    holder: &Bytes,
-    expected: Expected,
-    ttl: Duration,
-) -> Result<AcquireResult, client::Error> {
-    let put = BranchOperation::Put { key: key.clone(), value: holder.clone(), ttl: Some(ttl) };
-    let branches = Branches {
-        conditions: vec![(key.clone(), expected)],
-        then: vec![put],
-        otherwise: vec![BranchOperation::Get { key: key.clone() }],
-    };
-    let done = client.if_then_else(branches).await?;
-    Ok(match (done.held, done.results.and_then(|mut results| results.pop())) {
-        (true, _) => AcquireResult::Acquired(done.stamp),
-        (false, Some(BranchResult::Found(other))) => AcquireResult::Refused(other),
-        (false, _) => AcquireResult::Refused(None),
-    })
+async fn describe_holder(client: &Client, name: &[u8]) -> String {
+    match client.lock_holder(name).await {
+        Ok(Some(grant)) => escape::short(grant.holder.as_bytes(), 60),
+        Ok(None) | Err(_) => "another holder".to_owned(),
+    }
 }
 
 impl RunningCommand {

@@ -17,6 +17,7 @@ mod cli_console;
 mod cli_demo;
 mod cli_export;
 mod cli_jobs;
+mod cli_lock;
 mod cli_login;
 mod cli_mistakes;
 mod cli_migrate;

@@ -375,7 +375,16 @@ $ cert rotate-ca --now
 "#;
 
 /// The paths under which requests other than GET are not admin operations.
-const DATA_PATHS: [&str; 6] = ["/v1/kv", "/v1/txn", "/v1/batch", "/v1/query", "/v1/graph", "/v1/session"];
+const DATA_PATHS: [&str; 8] = [
+    "/v1/kv",
+    "/v1/txn",
+    "/v1/batch",
+    "/v1/query",
+    "/v1/graph",
+    "/v1/session",
+    "/v1/lock",
+    "/v1/registration",
+];
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Interface {

@@ -18,6 +18,7 @@ mod jobs;
 mod keys;
 #[cfg(target_os = "linux")]
 mod limits;
+mod locks;
 mod model;
 mod openapi;
 mod outages;

@@ -9,6 +9,7 @@ import schemathesis
 TIMEOUT = "Nomad-Timeout-Ms"
 TIMEOUT_MIN_MS = 30_000
 OWN_NAMES = os.environ["SCHEMA_OWN_NAMES"].split()
+STREAMS = ("/v1/changes", "/v1/lock/observe")
 SERIAL = itertools.count()
 GRAPH_ELEMENTS = {"id": "alice", "from": "alice", "type": "knows", "to": "bob"}
 GRAPH_QUERIES = {
@@ -41,8 +42,13 @@ def before_call(_context: schemathesis.HookContext, case: schemathesis.Case[Any]
     if timeout.isascii() and timeout.isdigit() and 0 < int(timeout) < TIMEOUT_MIN_MS:
         case.headers[TIMEOUT] = str(TIMEOUT_MIN_MS)
     # A stream that follows the changes never ends.
-    if case.path == "/v1/changes" and case.query.get("follow") in (None, True, "true", [], ["true"], [True]):
+    if case.path in STREAMS and case.query.get("follow") in (None, True, "true", [], ["true"], [True]):
         case.query["follow"] = "false"
+    # schemathesis repeats its names, and would wait for the locks that it holds itself.
+    if case.path == "/v1/lock/acquire" and isinstance(case.body, dict):
+        wait = case.body.get("wait_ms")
+        if isinstance(wait, int | float) and 1 < wait < 2**64 and wait == int(wait):
+            case.body["wait_ms"] = 1
     # schemathesis reuses the names in responses, so it would remove its own user, roles or token.
     if case.method != "GET":
         for parameter, value in case.path_parameters.items():

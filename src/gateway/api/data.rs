@@ -11,3 +11,4 @@ pub mod write;
 pub mod idempotent;
 pub mod batch;
 pub mod changes;
+pub mod coordination;

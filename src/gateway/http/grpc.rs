@@ -1,4 +1,4 @@
-//! The gRPC service `nomad.v1.Kv`, and the standard services for health checks and reflection.
+//! The gRPC services `nomad.v1.Kv` and `nomad.v1.Coordination`, and the standard services for health checks and reflection.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use tower_service::Service;
 use nodenomad_api::data::query::{QueryRun, parameters};
 use nodenomad_api::data::read::{self, Scan};
 use nodenomad_api::data::write::{self, Written};
-use nodenomad_api::data::{batch, changes, convert};
+use nodenomad_api::data::{batch, changes, convert, coordination};
 use nodenomad_api::grpc::{Messages, streaming, unary, unary_with_limit};
 use nodenomad_api::proto::{self, operation::Kind};
 use nodenomad_api::{Call, OrProblem, Problem};
@@ -31,7 +31,7 @@ use super::rest::{BODY_MAX_BYTES, TXN_BODY_MAX_BYTES, query_graph, write_graph};
 const STANDARD_REQUEST_MAX_BYTES: usize = 4096;
 /// How often a health watch checks the node.
 const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
-const SERVICES: [&str; 3] = ["", "nomad.v1.Kv", "nomad.v1.Cluster"];
+const SERVICES: [&str; 4] = ["", "nomad.v1.Kv", "nomad.v1.Cluster", "nomad.v1.Coordination"];
 /// See `GatewaysResponse.features` in kv.proto. Add a name for each new method, and for each new field of a request.
 const FEATURES: &[&str] = &[
     "allow_accepted",
@@ -73,6 +73,13 @@ pub fn router(host: &Host) -> Router {
         .route("/nomad.v1.Kv/GraphWrite", unary(write_graph))
         .route("/nomad.v1.Kv/Changes", streaming(changes::open))
         .route("/nomad.v1.Kv/Gateways", unary(gateways))
+        .route("/nomad.v1.Coordination/AcquireLock", unary(coordination::acquire))
+        .route("/nomad.v1.Coordination/RenewLock", unary(coordination::renew))
+        .route("/nomad.v1.Coordination/ReleaseLock", unary(coordination::release))
+        .route("/nomad.v1.Coordination/GetLock", unary(coordination::get))
+        .route("/nomad.v1.Coordination/ObserveLock", streaming(observe_lock))
+        .route("/nomad.v1.Coordination/Register", unary(coordination::register))
+        .route("/nomad.v1.Coordination/Deregister", unary(coordination::deregister))
         .merge(mount(
             HealthServer::new(Readiness(host.probes()))
                 .accept_compressed(Gzip)
@@ -259,6 +266,13 @@ async fn gateways(call: Call, _request: proto::GatewaysRequest) -> Result<proto:
     let (cluster_id, seen) = (call.host().cluster_id().to_owned(), call.client().seen().0);
     let features = FEATURES.iter().map(|name| (*name).to_owned()).collect();
     Ok(proto::GatewaysResponse { cluster_id, gateways: gateways.collect(), seen, features })
+}
+
+async fn observe_lock(
+    call: Call,
+    request: proto::GetLockRequest,
+) -> Result<Messages<proto::LockResponse>, Problem> {
+    coordination::observe(call, request.name, false).await
 }
 
 impl Readiness {

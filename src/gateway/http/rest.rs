@@ -12,6 +12,7 @@ mod txn;
 mod range;
 mod query;
 mod changes;
+mod coordination;
 mod batch;
 mod graph;
 mod graphql;
@@ -42,5 +43,6 @@ pub(super) fn router() -> OpenApiRouter {
         .routes(routes!(session::whoami))
         .routes(routes!(session::log_in, session::log_out))
         .merge(graph::router())
+        .merge(coordination::router())
         .routes(routes!(graphql::graphql))
 }

@@ -136,7 +136,7 @@ fn message_event(message: proto::ChangesResponse) -> Vec<u8> {
 }
 
 /// JSON escapes line breaks, so a value cannot end the event or forge another.
-fn event(name: &str, id: Option<Ts>, data: &impl Serialize) -> Vec<u8> {
+pub(super) fn event(name: &str, id: Option<Ts>, data: &impl Serialize) -> Vec<u8> {
     let id = id.map(|id| format!("id: {}\n", id.0)).unwrap_or_default();
     let mut text = format!("event: {name}\n{id}data: ").into_bytes();
     serde_json::to_writer(&mut text, data).expect("events are serializable");

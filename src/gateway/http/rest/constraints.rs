@@ -7,6 +7,7 @@ use serde_json::{Map, Value, json};
 
 use nodenomad_client::TRANSACTION_KEYS_MAX;
 use nodenomad_model::key::KEY_MAX_BYTES;
+use nodenomad_model::lock;
 
 const KEY: [&str; 2] = ["key", "key_b64"];
 const VALUE: [&str; 2] = ["value", "value_b64"];
@@ -17,6 +18,7 @@ const END: [&str; 2] = ["end", "end_b64"];
 /// Adds the rules to a generated description.
 pub fn add(description: &mut Value) {
     add_to_bodies(&mut description["components"]["schemas"]);
+    add_to_leases(description);
     let paths = &mut description["paths"];
     let methods =
         ["/v1/kv", "/v1/graph/edge"].map(|path| ["get", "put", "delete"].map(|method| (path, method)));
@@ -85,6 +87,38 @@ fn add_to_bodies(schemas: &mut Value) {
             "properties": { "at": { "type": "string" }, "if": empty, "else": empty },
         },
     ]);
+}
+
+/// The rules of locks and registrations.
+fn add_to_leases(description: &mut Value) {
+    let restrict_name = |schema: &mut Value| {
+        schema["pattern"] = r"^[^\x00]+$".into();
+        schema["maxLength"] = lock::NAME_MAX_BYTES.into();
+    };
+    for path in ["/v1/lock", "/v1/lock/observe"] {
+        restrict_name(&mut description["paths"][path]["get"]["parameters"][0]["schema"]);
+    }
+    let schemas = &mut description["components"]["schemas"];
+    for name in ["LockAcquisition", "LockRenewal", "LockRelease"] {
+        let members = &mut schemas[name]["properties"];
+        restrict_name(&mut members["name"]);
+        members["holder"]["pattern"] = format!("^[ -~]{{1,{}}}$", lock::HOLDER_MAX_BYTES).into();
+    }
+    for name in ["LockAcquisition", "LockRenewal"] {
+        schemas[name]["not"] = variant(&VALUE, &[]);
+    }
+    make_unsigned(&mut schemas["LockAcquisition"]["properties"]["wait_ms"]);
+    for name in ["LockAcquisition", "LockRenewal", "KeyRegistration"] {
+        let ttl = &mut schemas[name]["properties"]["ttl_ms"];
+        ttl["minimum"] = (lock::TTL_MIN.as_millis() as u64).into();
+        ttl["maximum"] = (lock::TTL_MAX.as_millis() as u64).into();
+    }
+    for name in ["KeyRegistration", "KeyDeregistration"] {
+        for (member, schema) in KEY.into_iter().zip(["Key", "KeyBase64"]) {
+            schemas[name]["properties"][member] = json!({ "oneOf": [reference(schema), { "type": "null" }] });
+        }
+        schemas[name]["allOf"] = json!([{ "oneOf": exactly_one(&KEY) }, { "oneOf": exactly_one(&VALUE) }]);
+    }
 }
 
 /// A key, a prefix, or one or both bounds. An empty prefix or bound restricts nothing, so it can accompany any range.

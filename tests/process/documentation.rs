@@ -30,7 +30,7 @@ macro_rules! planned_pages {
 }
 
 planned_pages! {
-    access available_writes backup classes consistency console data_types encryption files graphs health jobs
+    access available_writes backup classes consistency console data_types encryption files graphs health jobs locks
     memory_tier placement queries redis schemas scrubbing slow_requests testing troubleshooting tuning tutorial upgrading
     views watching
 }

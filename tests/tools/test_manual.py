@@ -81,6 +81,8 @@ def test_the_examples_write_what_the_text_says(transcript: Transcript, cluster: 
     rows = cluster.rows("/")
     # The lock may have expired.
     assert rows.pop(b"/lock", b"ann") == b"ann"
+    # A released lock leaves a key that expires.
+    rows.pop(b"/locks/leader\0", None)
     # The graph has two vertices, and both halves of an edge, which may have expired too.
     assert len([rows.pop(key) for key in list(rows) if key.startswith(b"/social/")]) in (2, 4)
     assert rows == {

@@ -32,8 +32,8 @@ pub(super) fn name_for_permissions(channel: &[u8]) -> Option<&[u8]> {
     channel.strip_prefix(SHARD_PREFIX).or((!is_reserved(channel)).then_some(channel))
 }
 
-/// Receives the messages that gateways send with [`crate::Host::relay`].
-pub struct RelayReceiver(Subscriber);
+/// Receives the messages that gateways publish on [`RELAY_CHANNEL`].
+pub(super) struct RelayReceiver(Subscriber);
 
 impl RelayReceiver {
     pub(super) fn new(messages: &PubSub) -> RelayReceiver {
@@ -43,7 +43,7 @@ impl RelayReceiver {
     }
 
     /// The next message. `None` means that messages were lost, and that this receiver gets no more.
-    pub async fn next(&mut self) -> Option<Bytes> {
+    pub(super) async fn next(&mut self) -> Option<Bytes> {
         Some(self.0.next().await?.message)
     }
 }

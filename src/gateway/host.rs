@@ -1,8 +1,8 @@
 //! The interface that a node offers to its gateways. Only this module can create a [`Caller`].
 //!
 //! A few services use the node's own privileges, because they work for many callers at once. None of them changes data
-//! or returns a value: [`Host::versions`], [`Host::estimated_keys`], [`Host::watch_keys`], and the notices and
-//! relayed messages between gateways. The shared change feeds ([`Host::changes`]) check each subscriber's permission
+//! or returns a value: [`Host::versions`], [`Host::estimated_keys`], [`Host::watch_keys`], [`Host::keyspace_events`] and
+//! the notices between gateways. The shared change feeds ([`Host::changes`]) check each subscriber's permission
 //! themselves, and [`FunctionStore`] checks the permission to change functions.
 
 mod other_gateways;
@@ -23,6 +23,7 @@ use super::caller::Caller;
 use super::changes::{ChangeHub, ChangeStream};
 use super::function_store::FunctionStore;
 use super::key_watch::KeyWatch;
+use super::keyspace_events::subscribers::EventSubscribers;
 use super::local_client;
 use super::memory::Budget;
 use super::operator_certificate::OperatorCertificate;
@@ -66,6 +67,7 @@ struct HostState {
     request_memory: Budget,
     execution_memory: Budget,
     changes: Arc<ChangeHub>,
+    events: Arc<EventSubscribers>,
 }
 
 /// Why a TLS connection was not accepted. The refusal is in the audit log.
@@ -91,7 +93,7 @@ impl Host {
     /// Creates the host of a node.
     pub fn start(node: NodeHandle, certificate: Option<Arc<OperatorCertificate>>, rng: Rng) -> Host {
         let Budgets { gateway_connections: all, gateway_requests, gateway_execution, .. } = node.budgets;
-        Host(Arc::new(HostState {
+        let host = Host(Arc::new(HostState {
             rng,
             client: OnceCell::new(),
             tls: TlsAcceptor::new(&node, certificate),
@@ -99,8 +101,15 @@ impl Host {
             request_memory: Budget::new(gateway_requests as usize),
             execution_memory: Budget::new(gateway_execution as usize),
             changes: ChangeHub::new(node.node, node.exec, gateway_execution as usize / 2),
+            events: EventSubscribers::new(Arc::clone(&node.requests)),
             node,
-        }))
+        }));
+        let running = host.clone();
+        host.until_stopped(async move {
+            let client = async { running.client().await.clone() };
+            running.0.events.run(client.boxed()).await;
+        });
+        host
     }
 
     pub fn node(&self) -> NodeId {
@@ -239,6 +248,11 @@ impl Host {
     ) -> Result<ChangeStream, Error> {
         let feed_client = if follow { Some(self.client().await) } else { None };
         self.0.changes.subscribe(feed_client, caller, self.access_changes(), range, after).await
+    }
+
+    /// The node's keyspace notifications.
+    pub fn keyspace_events(&self) -> &Arc<EventSubscribers> {
+        &self.0.events
     }
 
     /// The storage of the Redis gateway's function libraries.

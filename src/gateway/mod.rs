@@ -25,6 +25,8 @@
 //! | `shared_writes` | which writes can share a commit under a schema |
 //! | [`channels`] | shard channels, and the relay between gateways |
 //! | [`key_watch`] | the names of the keys that change |
+//! | [`keyspace_events`] | relays and delivers keyspace notifications |
+//! | [`mailbox`] | a bounded queue of messages for one subscriber |
 //! | [`changes`] | change streams that share watches |
 //! | [`ticket`] | signed proofs of a login, for cookies |
 //! | [`memory`] | the budgets for requests and replies |
@@ -47,6 +49,8 @@ pub mod tls;
 pub mod page_gc;
 pub mod channels;
 pub mod key_watch;
+pub mod mailbox;
+pub mod keyspace_events;
 mod caller;
 pub mod function_store;
 mod shared_writes;

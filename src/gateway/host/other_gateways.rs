@@ -1,4 +1,4 @@
-//! Communication between the gateways of different nodes: notices, relayed messages, turns and calls.
+//! Communication between the gateways of different nodes: notices, turns and calls.
 
 use std::sync::Arc;
 
@@ -8,7 +8,6 @@ use tokio::sync::broadcast;
 
 use super::Host;
 use crate::caller::Caller;
-use crate::channels::{RELAY_CHANNEL, RelayReceiver};
 use nodenomad_model::id::NodeId;
 use nodenomad_model::key::Key;
 use nodenomad_model::time::Timestamp;
@@ -38,16 +37,6 @@ impl Host {
         let mut turn = messages.take_turn(key.to_bytes(), self.leader_of(key), committed_at.0).await;
         turn.committed_at = work(Timestamp(turn.committed_at)).await.0;
         self.exec().spawn(async move { messages.end_turn(turn).await });
-    }
-
-    /// Sends a message to the gateways of all nodes, including this one, with the guarantees of pub/sub.
-    pub async fn relay(&self, message: Bytes) {
-        self.0.node.requests.messages.publish(RELAY_CHANNEL, message).await;
-    }
-
-    /// The messages that are relayed from now on.
-    pub fn relayed(&self) -> RelayReceiver {
-        RelayReceiver::new(&self.0.node.requests.messages)
     }
 
     /// The leader of a key's shard, as far as this node knows it.

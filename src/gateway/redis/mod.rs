@@ -19,7 +19,7 @@
 //! | one connection | [`connection::session`]; TCP and TLS: `handshake`, `transport`; I/O: `request_loop`, `output`; authentication: `auth` |
 //! | connection state | `MULTI` and `WATCH`: [`connection::multi`]; subscriptions: `pubsub` |
 //! | out-of-band messages | [`connection::mailbox`] queues them, `mail_delivery` sends them |
-//! | keyspace notifications | [`notifications`] produces them, `event_subscribers` delivers them |
+//! | keyspace notifications | [`notifications`] produces them, `nodenomad_gateway::keyspace_events` delivers them |
 //! | client-side caching | `client_tracking`, [`connection::tracking_table`] |
 //! | diagnostics | `diagnostics` with [`connection::monitors`], [`connection::slow_log`] and `command_stats` |
 //! | introspection | `client_command`, `info`, `server_commands`; `command_docs` with [`commands::syntax`] |
@@ -70,6 +70,7 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 use nodenomad_gateway::Host;
+use nodenomad_gateway::keyspace_events::subscribers::EventSubscribers;
 use nodenomad_net::listener::{AcceptOutcome, ConnectionPermit, Listener};
 use nodenomad_net::rng::Rng;
 
@@ -77,7 +78,6 @@ use commands::scan::Cursors;
 pub use connection::client_command::NAME_MAX_BYTES as CLIENT_NAME_MAX_BYTES;
 use connection::command_stats::CommandStats;
 use connection::connections::Connections;
-use connection::event_subscribers::EventSubscribers;
 use connection::info::Statistics;
 use connection::monitors::Monitors;
 use connection::peer::Peer;
@@ -174,7 +174,7 @@ impl RedisGateway {
             command_stats: CommandStats::default(),
             slow_log: SlowLog::default(),
             monitors: Arc::default(),
-            events: EventSubscribers::new(host.clone()),
+            events: Arc::clone(host.keyspace_events()),
             tracking: TrackingTable::new(host.clone()),
             started_at: Instant::now(),
             address,
@@ -206,7 +206,6 @@ impl RedisGateway {
         tokio::join!(
             close_revoked_connections(self),
             self.contention_queues.serve_other_nodes(),
-            self.events.run(),
             self.waiters.receive_notices(),
             self.waiters.poll_periodically()
         );

@@ -1,15 +1,15 @@
 //! Limits on the Redis gateway.
 
 use nodenomad::client::TRANSACTION_KEYS_MAX;
+use nodenomad::gateway::keyspace_events::publisher;
 use nodenomad::gateway::redis::collections::{arguments, range_removal, streams};
 use nodenomad::gateway::redis::commands::{keyspace, scan};
 use nodenomad::gateway::redis::connection::multi;
-use nodenomad::gateway::redis::connection::{mailbox, monitors, slow_log, tracking_table};
-use nodenomad::gateway::redis::notifications::publisher;
+use nodenomad::gateway::redis::connection::{monitors, slow_log, tracking_table};
 use nodenomad::gateway::redis::txn::{forwarding, remote_waiters, round};
 use nodenomad::gateway::redis::values::{budget, lcs};
 use nodenomad::gateway::redis::{self, memory_usage, request};
-use nodenomad::gateway::{OPERATION_TIMEOUT, memory, tls};
+use nodenomad::gateway::{OPERATION_TIMEOUT, mailbox, memory, tls};
 use nodenomad::model::memory::{BYTES_PER_CONNECTION, GATEWAY_CONNECTIONS_MAX};
 use nodenomad::node::pubsub;
 
@@ -226,7 +226,7 @@ pub fn rows() -> Vec<Row> {
             "unread notifications, invalidations and `MONITOR` lines of a connection",
             bytes(mailbox::MAILBOX_MAX_BYTES),
             "the connection is closed",
-            "gateway::redis::connection::mailbox::an_overflow_closes_the_connection_and_nothing_follows_the_gap",
+            "gateway::mailbox::an_overflow_closes_the_connection_and_nothing_follows_the_gap",
         ),
         (
             "keyspace events that a node has not relayed yet",

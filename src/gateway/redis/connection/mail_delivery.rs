@@ -6,6 +6,7 @@ use crate::connection::connections::{Connection, ConnectionState, Redirect};
 use crate::connection::mailbox::Mail;
 use crate::reply::{Protocol, Reply};
 use nodenomad_gateway::channels::shard_channel_name;
+use nodenomad_gateway::keyspace_events::subscribers::EventSink;
 use nodenomad_gateway::{Caller, Delivery, RequiredPermission};
 use nodenomad_model::access::Verb;
 use nodenomad_model::key::{Key, KeyRange};
@@ -29,6 +30,16 @@ pub fn message_reply(Delivery { pattern, channel, message }: Delivery) -> Reply 
         (None, Some(name)) => vec![Reply::bulk("smessage"), Reply::Bulk(name), message],
         (None, None) => vec![Reply::bulk("message"), Reply::Bulk(channel), message],
     })
+}
+
+impl EventSink for Connection {
+    fn send_event(&self, key: Key, event: Delivery) {
+        self.mailbox.send(Mail::Event(key, event));
+    }
+
+    fn report_gap(&self) {
+        self.close();
+    }
 }
 
 impl Connection {

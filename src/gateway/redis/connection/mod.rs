@@ -5,7 +5,6 @@ pub mod mailbox;
 pub(crate) mod unblock;
 pub mod connections;
 pub(crate) mod mail_delivery;
-pub(crate) mod event_subscribers;
 pub mod tracking_table;
 pub mod monitors;
 pub mod slow_log;

@@ -107,8 +107,8 @@ impl Session {
             }
             if subscription.count() > before {
                 self.subscribed_bytes += node_name.len() + ARG_OVERHEAD_BYTES;
-                if let Some(events) = self.gateway.events.subscribe(&self.connection, &node_name, is_pattern)
-                {
+                let sink = self.connection.clone();
+                if let Some(events) = self.gateway.events.subscribe(sink, &node_name, is_pattern) {
                     self.event_subscriptions.insert((events.name(), is_pattern), events);
                 }
             }

@@ -5,10 +5,11 @@
 
 use bytes::Bytes;
 
-use super::flags::EventFlags;
 use crate::collections::arguments::{is_keyword, is_zadd_increment};
 use crate::number::parse_integer;
 use crate::reply::Reply;
+use nodenomad_gateway::keyspace_events::encoding::Event;
+use nodenomad_gateway::keyspace_events::flags::EventFlags;
 use nodenomad_model::key::Database;
 
 const GENERIC: EventFlags = EventFlags::GENERIC;
@@ -26,14 +27,6 @@ pub struct RowWrite {
     /// The key is known to have been absent.
     pub was_absent: bool,
     pub is_deletion: bool,
-}
-
-/// A keyspace event.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Event<'a> {
-    pub database: Database,
-    pub name: &'a str,
-    pub key: &'a [u8],
 }
 
 /// The class and name of an event.

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::encoding::encode;
 use super::events::{RowWrite, derive};
-use super::flags::EventFlags;
-use super::publisher::{EventPublisher, QUEUED_MAX_BYTES};
 use crate::command_table::Command;
 use crate::reply::Reply;
+use nodenomad_gateway::keyspace_events::encoding::encode;
+use nodenomad_gateway::keyspace_events::flags::EventFlags;
+use nodenomad_gateway::keyspace_events::publisher::{EventPublisher, QUEUED_MAX_BYTES};
 use nodenomad_model::key::Database;
 
 /// Collects the events of commands as they run.

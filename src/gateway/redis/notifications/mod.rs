@@ -6,14 +6,8 @@
 //!
 //! The change feed does not know which command wrote a key, so the gateway that executes a command derives its
 //! [`events`]. A transaction collects them in a [`journal`], which is discarded if the transaction aborts. After the
-//! commit, the [`publisher`] relays them to all gateways, many per message. `connection::event_subscribers` delivers
-//! them, and adds the `expired` events from the change feed.
-//!
-//! An event is delivered at most once. It is lost if its gateway fails between the commit and the relay. While
-//! notifications are off ([`flags`]), no transaction has a journal.
+//! commit, [`nodenomad_gateway::keyspace_events`] relays them to all gateways, many per message, delivers them, and adds
+//! the `expired` events from the change feed. While notifications are off, no transaction has a journal.
 
-pub mod flags;
 pub mod events;
-pub mod encoding;
-pub mod publisher;
 pub mod journal;

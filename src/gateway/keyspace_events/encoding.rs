@@ -9,12 +9,19 @@
 
 use bytes::{Buf, BufMut};
 
-use super::events::Event;
 use super::flags::EventFlags;
 use nodenomad_model::key::Database;
 
 /// The record that reports lost events.
 pub const GAP: [u8; 2] = [0; 2];
+
+/// A keyspace event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Event<'a> {
+    pub database: Database,
+    pub name: &'a str,
+    pub key: &'a [u8],
+}
 
 /// Appends the record of an event. `flags` must not be empty.
 pub fn encode(flags: EventFlags, Event { database, name, key }: Event<'_>, out: &mut Vec<u8>) {

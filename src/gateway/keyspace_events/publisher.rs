@@ -10,7 +10,8 @@ use tokio::sync::Notify;
 
 use super::encoding::GAP;
 use super::flags::EventFlags;
-use nodenomad_gateway::Host;
+use crate::channels::RELAY_CHANNEL;
+use nodenomad_node::pubsub::PubSub;
 
 /// The maximum size of the encoded events that wait to be relayed.
 pub const QUEUED_MAX_BYTES: usize = 8 << 20;
@@ -35,7 +36,7 @@ impl EventPublisher {
         EventFlags::from_bits(self.flags.load(Ordering::Relaxed))
     }
 
-    pub fn set_flags(&self, flags: EventFlags) {
+    pub(super) fn set_flags(&self, flags: EventFlags) {
         self.flags.store(flags.bits(), Ordering::Relaxed);
     }
 
@@ -52,12 +53,12 @@ impl EventPublisher {
     }
 
     /// Relays the queued events. Never returns.
-    pub async fn run(&self, host: &Host) {
+    pub(super) async fn run(&self, messages: &PubSub) {
         loop {
             self.queued.notified().await;
             let Queue { records, .. } = std::mem::take(&mut *self.queue.lock());
             if !records.is_empty() {
-                host.relay(records.into()).await;
+                messages.publish(RELAY_CHANNEL, records.into()).await;
             }
         }
     }

@@ -1,10 +1,10 @@
-//! Delivers [keyspace notifications](crate::notifications) to the subscribers on this node.
+//! Delivers keyspace notifications to the subscribers on this node.
 //!
 //! The events of commands arrive through the relay. Nothing is written when a key expires, so `expired` events come from
 //! the change feed. Each node reads the feed for its own subscribers, which needs no election and yields no duplicates.
 //! A node without such subscribers does not read the feed.
 //!
-//! If events are known to be lost, the subscribers' connections are closed, as for any other pub/sub message.
+//! If events are known to be lost, the subscriptions end, as for any other pub/sub message.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -12,21 +12,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::task::yield_now;
 
-use crate::connection::connections::Connection;
-use crate::connection::mailbox::Mail;
-use crate::notifications::encoding::decode;
-use crate::notifications::events::Event;
-use crate::notifications::flags::{EVENTS_SINCE, EventFlags};
-use crate::notifications::publisher::EventPublisher;
-use nodenomad_client::Error;
-use nodenomad_gateway::channels::RelayReceiver;
-use nodenomad_gateway::{Delivery, Host};
+use super::encoding::{Event, decode};
+use super::flags::{EVENTS_SINCE, EventFlags};
+use super::publisher::EventPublisher;
+use crate::channels::RelayReceiver;
+use crate::key_watch::KeyWatch;
+use nodenomad_client::{Client, Error};
 use nodenomad_model::glob;
+use nodenomad_model::key::Key;
 use nodenomad_model::time::Timestamp;
+use nodenomad_node::pubsub::Delivery;
+use nodenomad_node::serve::NodeRequestHandler;
 
 const KEYSPACE_PREFIX: &str = "__keyspace@";
 const KEYEVENT_PREFIX: &str = "__keyevent@";
@@ -35,12 +36,21 @@ const EVENTS_PER_TURN: usize = 256;
 /// The pause before a change feed that has failed is started again.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
-/// Connections by ID, for each channel or pattern.
-type Subscriptions = BTreeMap<Bytes, BTreeMap<u64, Arc<Connection>>>;
+/// Sinks by the ID of their subscription, for each channel or pattern.
+type Subscriptions = BTreeMap<Bytes, BTreeMap<u64, Arc<dyn EventSink>>>;
 
-/// The keyspace notifications of one gateway.
+/// Receives the notifications of a subscriber.
+pub trait EventSink: Send + Sync {
+    /// Queues a notification, which the subscriber must get only if it is allowed to read `key`.
+    fn send_event(&self, key: Key, event: Delivery);
+
+    /// Ends the subscription, because notifications were lost.
+    fn report_gap(&self);
+}
+
+/// The keyspace notifications of one node.
 pub struct EventSubscribers {
-    host: Host,
+    requests: Arc<NodeRequestHandler>,
     pub publisher: Arc<EventPublisher>,
     registry: Mutex<Registry>,
     /// Notified when the first subscription begins or the last one ends.
@@ -52,6 +62,7 @@ pub struct EventSubscribers {
 /// The subscriptions that can match a notification's channel.
 #[derive(Default)]
 struct Registry {
+    last_id: u64,
     channels: Subscriptions,
     patterns: Subscriptions,
     /// Created with the first subscription, which must not miss an event while the background task is woken.
@@ -61,25 +72,25 @@ struct Registry {
 /// One subscription to notifications. Dropping it ends the subscription.
 pub struct EventSubscription {
     subscribers: Arc<EventSubscribers>,
-    connection: u64,
+    id: u64,
     name: Bytes,
     is_pattern: bool,
 }
 
 impl EventSubscribers {
-    pub fn new(host: Host) -> Arc<EventSubscribers> {
+    pub(crate) fn new(requests: Arc<NodeRequestHandler>) -> Arc<EventSubscribers> {
         let (publisher, registry, relay_demand, expirations_since) = Default::default();
         let subscribers =
-            Arc::new(EventSubscribers { host, publisher, registry, relay_demand, expirations_since });
+            Arc::new(EventSubscribers { requests, publisher, registry, relay_demand, expirations_since });
         subscribers.load_flags();
         subscribers
     }
 
-    /// Subscribes a connection, unless the channel or pattern cannot match a notification's channel. The connection must
-    /// not have this subscription yet.
+    /// Subscribes a sink, unless the channel or pattern cannot match a notification's channel. The sink must not
+    /// have this subscription yet.
     pub fn subscribe(
         self: &Arc<EventSubscribers>,
-        connection: &Arc<Connection>,
+        sink: Arc<dyn EventSink>,
         name: &[u8],
         is_pattern: bool,
     ) -> Option<EventSubscription> {
@@ -92,23 +103,22 @@ impl EventSubscribers {
         }
         let (name, mut registry) = (Bytes::copy_from_slice(name), self.registry.lock());
         if registry.is_empty() {
-            registry.new_relay = Some(self.host.relayed());
+            registry.new_relay = Some(RelayReceiver::new(&self.requests.messages));
             self.relay_demand.notify_one();
         }
-        registry
-            .of_kind(is_pattern)
-            .entry(name.clone())
-            .or_default()
-            .insert(connection.id, Arc::clone(connection));
+        registry.last_id += 1;
+        let id = registry.last_id;
+        registry.of_kind(is_pattern).entry(name.clone()).or_default().insert(id, sink);
         self.update_demand(&registry);
-        Some(EventSubscription { subscribers: Arc::clone(self), connection: connection.id, name, is_pattern })
+        Some(EventSubscription { subscribers: Arc::clone(self), id, name, is_pattern })
     }
 
     /// Applies the flags in this node's copy of the cluster settings, and returns them.
     pub fn load_flags(&self) -> EventFlags {
         let registry = self.registry.lock();
-        let flags = match self.host.cluster_version() >= EVENTS_SINCE {
-            true => EventFlags::from_bits(self.host.settings().redis_keyspace_events as u16),
+        let cluster = self.requests.view.current();
+        let flags = match cluster.map.cluster_version() >= EVENTS_SINCE {
+            true => EventFlags::from_bits(cluster.settings.redis_keyspace_events as u16),
             false => EventFlags::default(),
         };
         self.publisher.set_flags(flags);
@@ -120,24 +130,26 @@ impl EventSubscribers {
         let flags = self.publisher.flags();
         let is_wanted = flags.is_on() && flags.contains(EventFlags::EXPIRED) && !registry.is_empty();
         if self.expirations_since.borrow().is_some() != is_wanted {
-            self.expirations_since.send_replace(is_wanted.then(|| Timestamp::from_ms(self.host.now_ms())));
+            self.expirations_since
+                .send_replace(is_wanted.then(|| Timestamp::from_ms(self.requests.clock.wall_ms())));
         }
     }
 
-    /// Publishes and delivers events, and follows the setting. Never returns.
-    pub async fn run(&self) {
+    /// Publishes and delivers events, and follows the setting. Never returns. `client` has the node's privileges, and
+    /// is awaited only when `expired` events are wanted.
+    pub(crate) async fn run(&self, client: BoxFuture<'_, Client>) {
         let follow_setting = async {
-            let mut metadata = self.host.metadata_changes();
-            loop {
+            let mut metadata = self.requests.view.watch();
+            self.load_flags();
+            while metadata.changed().await.is_ok() {
                 self.load_flags();
-                metadata.changed().await;
             }
         };
         tokio::join!(
             follow_setting,
             self.follow_relay(),
-            self.publisher.run(&self.host),
-            self.follow_expirations()
+            self.publisher.run(&self.requests.messages),
+            self.follow_expirations(client)
         );
     }
 
@@ -159,7 +171,7 @@ impl EventSubscribers {
         let Some(relayed) = relayed else { return std::future::pending().await };
         loop {
             let Some(message) = relayed.next().await else {
-                *relayed = self.host.relayed();
+                *relayed = RelayReceiver::new(&self.requests.messages);
                 self.close_all();
                 continue;
             };
@@ -179,30 +191,33 @@ impl EventSubscribers {
     }
 
     /// Delivers `expired` events whenever subscribers want them.
-    async fn follow_expirations(&self) {
+    async fn follow_expirations(&self, client: BoxFuture<'_, Client>) {
         let mut demand = self.expirations_since.subscribe();
+        // This cannot fail, because `self` owns the sender.
+        let _ = demand.wait_for(Option::is_some).await;
+        let client = client.await;
         loop {
             let since = *demand.borrow_and_update();
             tokio::select! {
                 biased;
                 _ = demand.changed() => {}
-                () = self.deliver_expirations(since.unwrap_or_default()), if since.is_some() => {}
+                () = self.deliver_expirations(&client, since.unwrap_or_default()), if since.is_some() => {}
             }
         }
     }
 
-    async fn deliver_expirations(&self, mut since: Timestamp) {
+    async fn deliver_expirations(&self, client: &Client, mut since: Timestamp) {
         loop {
-            let Err(error) = self.watch_expirations(since).await;
+            let Err(error) = self.watch_expirations(client, since).await;
             tracing::warn!(%error, "cannot watch for expired keys; closing the subscribers of keyspace notifications");
-            since = Timestamp::from_ms(self.host.now_ms());
+            since = Timestamp::from_ms(self.requests.clock.wall_ms());
             self.close_all();
             tokio::time::sleep(RESTART_DELAY).await;
         }
     }
 
-    async fn watch_expirations(&self, since: Timestamp) -> Result<Infallible, Error> {
-        let mut watch = self.host.watch_keys(Some(since)).await?;
+    async fn watch_expirations(&self, client: &Client, since: Timestamp) -> Result<Infallible, Error> {
+        let mut watch = KeyWatch::start(client, Some(since)).await?;
         loop {
             let changes = match watch.next().await {
                 // The watch resumes when the shard has a leader again.
@@ -235,9 +250,9 @@ impl EventSubscribers {
             let channel =
                 Bytes::from([format!("{prefix}{}__:", database.number()).as_bytes(), subject].concat());
             let message = Bytes::copy_from_slice(message);
-            let direct = registry.channels.get(&channel).map(|connections| (None, connections));
+            let direct = registry.channels.get(&channel).map(|sinks| (None, sinks));
             let matching = registry.patterns.iter().filter(|(pattern, _)| glob::matches(pattern, &channel));
-            for (pattern, connections) in
+            for (pattern, sinks) in
                 direct.into_iter().chain(matching.map(|(pattern, all)| (Some(pattern), all)))
             {
                 let event = Delivery {
@@ -245,8 +260,8 @@ impl EventSubscribers {
                     channel: channel.clone(),
                     message: message.clone(),
                 };
-                for connection in connections.values() {
-                    connection.mailbox.send(Mail::Event(key.clone(), event.clone()));
+                for sink in sinks.values() {
+                    sink.send_event(key.clone(), event.clone());
                 }
             }
         }
@@ -255,7 +270,7 @@ impl EventSubscribers {
     fn close_all(&self) {
         let registry = self.registry.lock();
         let all = registry.channels.values().chain(registry.patterns.values()).flat_map(BTreeMap::values);
-        all.for_each(|connection| connection.close());
+        all.for_each(|sink| sink.report_gap());
     }
 }
 
@@ -279,9 +294,9 @@ impl Drop for EventSubscription {
     fn drop(&mut self) {
         let mut registry = self.subscribers.registry.lock();
         let all = registry.of_kind(self.is_pattern);
-        if let Some(connections) = all.get_mut(&self.name) {
-            connections.remove(&self.connection);
-            if connections.is_empty() {
+        if let Some(sinks) = all.get_mut(&self.name) {
+            sinks.remove(&self.id);
+            if sinks.is_empty() {
                 all.remove(&self.name);
             }
         }

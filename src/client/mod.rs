@@ -176,6 +176,7 @@ mod indexed_write;
 #[doc(hidden)]
 pub mod forward;
 mod watch;
+pub mod pubsub;
 mod cache;
 mod outbox;
 mod available;

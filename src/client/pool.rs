@@ -19,7 +19,7 @@ use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::fair_semaphore::FairSemaphore;
 use nodenomad_net::rpc::{Caller, ServeLimits};
-use nodenomad_net::transport::{Address, Class, Peer, Transport};
+use nodenomad_net::transport::{Address, Class, Connection, Peer, Transport};
 
 /// The connections of one client.
 pub(super) struct Pool {
@@ -110,6 +110,16 @@ impl Pool {
         Ok(node)
     }
 
+    /// Opens a connection that the pool does not keep.
+    pub(super) async fn connect(
+        &self,
+        address: &Address,
+        expect: Option<NodeId>,
+    ) -> Result<Arc<dyn Connection>, Cause> {
+        let connected = self.transport.connect(address, Class::Client, expect).await;
+        connected.map_err(|source| Cause::Connect { address: address.clone(), source: Arc::new(source) })
+    }
+
     /// Records whether a member responded to its last request.
     pub(super) fn record_response(&self, node: NodeId, responded: bool) {
         let slot = self.slot(node);
@@ -161,10 +171,7 @@ impl Pool {
 
     async fn open(&self, address: &Address, expect: Option<NodeId>) -> Result<(Peer, Caller), Cause> {
         let begin = Instant::now();
-        let connect = self.transport.connect(address, Class::Client, expect);
-        let connection = connect
-            .await
-            .map_err(|source| Cause::Connect { address: address.clone(), source: Arc::new(source) })?;
+        let connection = self.connect(address, expect).await?;
         let peer = connection.peer().clone();
         let caller = Caller::open(connection, self.exec)
             .await

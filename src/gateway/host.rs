@@ -6,6 +6,8 @@
 //! themselves, and [`FunctionStore`] checks the permission to change functions.
 
 mod other_gateways;
+mod pubsub;
+mod native_pubsub;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -53,6 +55,8 @@ use nodenomad_node::meta::view::ClusterMetadata;
 use nodenomad_node::redis_metrics::RedisMetrics;
 use nodenomad_node::serve::{GatewayCaller, GatewayCredential, ReadPurpose};
 use nodenomad_node::server::NodeHandle;
+
+pub use native_pubsub::FRAME_TIMEOUT;
 
 /// Shared by all gateways of one node. Cheap to clone.
 #[derive(Clone)]
@@ -104,6 +108,8 @@ impl Host {
             events: EventSubscribers::new(Arc::clone(&node.requests)),
             node,
         }));
+        let service = Arc::downgrade(&host.0);
+        *host.0.node.requests.channel_service.lock() = Some(service);
         let running = host.clone();
         host.until_stopped(async move {
             let client = async { running.client().await.clone() };

@@ -22,6 +22,7 @@
 //! | [`Host`] | listens, terminates TLS ([`tls`]) and authenticates; all gateways of a node share its limits |
 //! | [`Caller`] | one authenticated client; the node authorizes and audits every request that is made through it |
 //! | [`Subscription`] | a caller's channels, which end when its permission does |
+//! | [`MessageStream`] | a subscription of gRPC, REST or a native client, with its keyspace notifications |
 //! | `shared_writes` | which writes can share a commit under a schema |
 //! | [`channels`] | shard channels, and the relay between gateways |
 //! | [`key_watch`] | the names of the keys that change |
@@ -55,12 +56,14 @@ mod caller;
 pub mod function_store;
 mod shared_writes;
 mod subscription;
+mod message_stream;
 pub mod changes;
 pub mod ticket;
 mod host;
 
 pub use caller::{Caller, Denied, OPERATION_TIMEOUT};
-pub use host::{Host, MetadataChanges, TlsRefusal};
+pub use host::{FRAME_TIMEOUT, Host, MetadataChanges, TlsRefusal};
+pub use message_stream::{ChannelNames, MessageStream, PubSubError};
 #[doc(hidden)]
 pub use shared_writes::SharedWrites;
 pub use subscription::{SubscribeError, Subscription};

@@ -62,6 +62,10 @@ pub enum Reason {
     NeedsTransaction,
     /// The write must be sent to the memory tier. The client library does so by itself.
     NeedsMemoryWrite,
+    /// A subscription has ended, because the subscriber has fallen too far behind.
+    SubscriberTooSlow,
+    /// A subscription has ended, because messages did not reach the subscriber's node.
+    MessagesLost,
     /// An unfinished job reserves the keys against other jobs and changes of definitions.
     Reserved {
         /// The ID of that job.
@@ -88,6 +92,8 @@ impl Reason {
             Reason::CertificateRevoked => "certificate_revoked",
             Reason::NeedsTransaction => "needs_transaction",
             Reason::NeedsMemoryWrite => "needs_memory_write",
+            Reason::SubscriberTooSlow => "subscriber_too_slow",
+            Reason::MessagesLost => "messages_lost",
             Reason::Reserved { .. } => "reserved",
         }
     }

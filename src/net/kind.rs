@@ -60,6 +60,12 @@ pub const SCRUB: u16 = 48;
 /// A step of a shard's recovery: `RecoveryCall`, answered with `RecoveryCallReply`.
 #[doc(hidden)]
 pub const RECOVERY: u16 = 51;
+/// Publishes a client's message: `ChannelPublish`, answered with `ChannelPublishReply`.
+#[doc(hidden)]
+pub const PUBLISH: u16 = 60;
+/// A client's subscription: a stream with the header `ChannelSubscribe`, answered with `ChannelFrame`s.
+#[doc(hidden)]
+pub const SUBSCRIBE: u16 = 61;
 
 /// The kinds that the first release does not support. A node sends them only to peers that have advertised
 /// them.
@@ -148,6 +154,8 @@ pub const RULES: &[Rule] = &[
     ),
     rule(SCRUB, "SCRUB", RpcShape::Call, AllowedCallers::Members, BETWEEN_MEMBERS),
     rule(RECOVERY, "RECOVERY", RpcShape::Call, AllowedCallers::Members, BETWEEN_MEMBERS),
+    rule(PUBLISH, "PUBLISH", RpcShape::Call, AllowedCallers::Known, &[Class::Client]),
+    rule(SUBSCRIBE, "SUBSCRIBE", RpcShape::Stream, AllowedCallers::Known, &[Class::Client]),
 ];
 
 const fn rule(
@@ -267,6 +275,10 @@ mod tests {
             "Call SCRUB on Append by node n1",
             "Call RECOVERY on Control by node n1",
             "Call RECOVERY on Append by node n1",
+            "Call PUBLISH on Client by node n1",
+            "Call PUBLISH on Client by client ann",
+            "Stream SUBSCRIBE on Client by node n1",
+            "Stream SUBSCRIBE on Client by client ann",
         ];
         assert_eq!(allowed, expected);
     }

@@ -11,7 +11,7 @@ const ERROR_STATUSES: [u16; 14] = [400, 401, 403, 404, 408, 409, 410, 412, 413, 
 pub struct HttpMetrics {
     /// Open connections.
     pub connections: Gauge,
-    /// Open change streams.
+    /// Open change streams and subscriptions.
     pub streams: Gauge,
     successes: Counter,
     /// Indexed like [`ERROR_STATUSES`].

@@ -391,6 +391,7 @@ fn prepare_requests(
         handshake: handshake.clone(),
         recent_clients: Arc::default(),
         messages: Arc::new(PubSub::new(pubsub, handshake.incarnation(), deps.budgets.messages as usize)),
+        channel_service: Default::default(),
         relays,
         transactions,
         failover,

@@ -10,6 +10,7 @@ mod audit;
 mod backup;
 mod balance;
 mod can_stop;
+mod channels;
 mod checks;
 mod classes;
 mod client_cache;

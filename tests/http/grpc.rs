@@ -61,6 +61,7 @@ async fn health_checks_and_reflection_need_no_credential() {
         for (service, message) in [
             ("nomad.v1.Kv", "TxnRequest"),
             ("nomad.v1.Cluster", "Monitor"),
+            ("nomad.v1.PubSub", "SubscribeRequest"),
             ("grpc.health.v1.Health", "Check"),
         ] {
             assert!(String::from_utf8_lossy(&listed.services).contains(service), "{version} {service}");

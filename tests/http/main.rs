@@ -22,6 +22,7 @@ mod locks;
 mod model;
 mod openapi;
 mod outages;
+mod pubsub;
 mod query;
 mod schemas;
 #[cfg(target_os = "linux")]

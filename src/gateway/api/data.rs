@@ -12,3 +12,4 @@ pub mod idempotent;
 pub mod batch;
 pub mod changes;
 pub mod coordination;
+pub mod pubsub;

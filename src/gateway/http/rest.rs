@@ -13,6 +13,7 @@ mod range;
 mod query;
 mod changes;
 mod coordination;
+mod pubsub;
 mod batch;
 mod graph;
 mod graphql;
@@ -39,6 +40,8 @@ pub(super) fn router() -> OpenApiRouter {
         .routes(routes!(range::range))
         .routes(routes!(query::query))
         .routes(routes!(changes::changes))
+        .routes(routes!(pubsub::publish))
+        .routes(routes!(pubsub::subscribe))
         .routes(routes!(batch::batch))
         .routes(routes!(session::whoami))
         .routes(routes!(session::log_in, session::log_out))

@@ -254,7 +254,7 @@ pub(super) const METRICS: &[Metric] = &[
     unlabeled(
         Gauge,
         "nodenomad_http_change_streams",
-        "Open change streams of the HTTP gateway, REST and gRPC",
+        "Open change streams and subscriptions of the HTTP gateway, REST and gRPC",
         "a steady rise means that a client leaks streams",
         |scrape, out| out.value(scrape.requests.counts.http.streams.get().unsigned_abs()),
     ),

@@ -7,6 +7,7 @@
 //! | Class | Peers | Requests |
 //! |---|---|---|
 //! | client | clients and members | the requests of `proto/client.proto` |
+//! | client | clients | publications and subscriptions |
 //! | control, append | members | Raft messages, status reports, placement steps |
 //! | client, control, append | members | calls that are relayed around a broken link |
 //! | bulk | members | snapshots, memory tables |
@@ -45,6 +46,7 @@ mod clients;
 mod acknowledgment;
 mod auditing;
 mod gateway_auth;
+mod channels;
 mod refused_connections;
 mod certificates;
 mod login;
@@ -55,6 +57,7 @@ mod in_process;
 mod relay;
 
 pub use admission::Admission;
+pub use channels::ChannelService;
 pub use clients::TIMEOUT_MAX;
 pub use diagnostics::PROFILE_MAX;
 pub use feed::WATCHERS_MAX;
@@ -150,6 +153,8 @@ pub struct NodeRequestHandler {
     pub relays: Relays,
     pub recent_clients: Arc<RecentClients>,
     pub messages: Arc<PubSub>,
+    /// Set when the gateways start. They hold this handler, so a strong reference would form a cycle.
+    pub channel_service: parking_lot::Mutex<Option<std::sync::Weak<dyn ChannelService>>>,
     pub transactions: TxnCoordinator,
     pub failover: Failover,
     pub sign_in: Authenticator,
@@ -183,7 +188,7 @@ impl Service for NodeService {
         let handler = self.0.clone();
         let is_blocked = handler.is_blocked(from.peer(), kind);
         let allowed = !is_blocked && kind::allows(RpcShape::Stream, kind, from.class(), from.peer());
-        let from = AuditCaller::from_connection(&**from);
+        let from = Arc::clone(from);
         Box::pin(async move {
             match kind {
                 kind::SNAPSHOT if allowed => {
@@ -194,7 +199,11 @@ impl Service for NodeService {
                     handler.counts.record_call(kind);
                     handler.receive_table(head, frames).await;
                 }
-                _ => handler.refuse(&from, kind),
+                kind::SUBSCRIBE if allowed => {
+                    handler.counts.record_call(kind);
+                    handler.serve_subscribe(&*from, head, frames).await;
+                }
+                _ => handler.refuse(&AuditCaller::from_connection(&*from), kind),
             }
         })
     }
@@ -252,6 +261,7 @@ impl NodeRequestHandler {
             kind::AWAIT_LEADER => encode(&Box::pin(self.failover.handle_await_leader(body)).await),
             kind::SCRUB => encode(&Box::pin(self.serve_scrub_step(body)).await),
             kind::RECOVERY => encode(&Box::pin(self.serve_recovery_call(body)).await),
+            kind::PUBLISH => encode(&Box::pin(self.serve_publish(from, body)).await),
             _ => unreachable!("call kind {kind} is allowed but has no handler"),
         }
     }

@@ -4,7 +4,7 @@ use nodenomad::net::rpc::{self, ServeLimits};
 use nodenomad::net::transport::Class;
 use nodenomad::net::transport::quic::{UNKNOWN, windows};
 
-use super::{Row, bytes, ms};
+use super::{NO_TEST, Row, bytes, duration, ms};
 
 pub fn rows() -> Vec<Row> {
     let of = |show: fn(&ServeLimits) -> usize| {
@@ -79,6 +79,12 @@ pub fn rows() -> Vec<Row> {
             ms(client_limits.stall_ms),
             "the connection is closed",
             "net::rpc::peer_that_reads_no_responses_is_disconnected",
+        ),
+        (
+            "time within which a native subscriber must read a batch of messages, besides 1 s per 64 KiB",
+            duration(nodenomad::gateway::FRAME_TIMEOUT),
+            "the subscription reports a gap",
+            NO_TEST,
         ),
         (
             "lifetime of a joining node's connection",

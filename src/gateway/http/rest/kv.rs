@@ -94,7 +94,7 @@ pub struct Increment {
 /// The stored bytes.
 #[derive(ToSchema)]
 #[schema(value_type = String, format = Binary)]
-struct RawValue(#[allow(dead_code, reason = "the type exists only for the description")] Vec<u8>);
+pub(super) struct RawValue(#[allow(dead_code, reason = "the type exists only for the description")] Vec<u8>);
 
 #[derive(Serialize, ToSchema)]
 struct PutResult {

@@ -11,7 +11,7 @@ const TO: &[u8] = b"/example/accounts/bob";
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let path = std::env::var("NODENOMAD_CONTEXT").map_err(|_| "set NODENOMAD_CONTEXT to a context file")?;
-    let client = Client::open(&std::fs::read_to_string(path)?).await?;
+    let client = Client::open_file(path).await?;
     run(&client).await
 }
 

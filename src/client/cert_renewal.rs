@@ -37,6 +37,8 @@ struct RenewalState {
     quic: QuicTransport,
     exec: Exec,
     current: ArcSwap<(Identity, Validity)>,
+    /// Held while the identity changes.
+    installing: parking_lot::Mutex<()>,
     /// Held during an early renewal. Contains the time of the last renewal attempt if that attempt failed.
     early_renewal: tokio::sync::Mutex<Option<Instant>>,
 }
@@ -52,7 +54,8 @@ impl RenewingTransport {
         let quic = QuicTransport::bind(None, security, exec)?;
         let (current, early_renewal) =
             (ArcSwap::from_pointee((identity, validity)), tokio::sync::Mutex::default());
-        Ok(RenewingTransport(Arc::new(RenewalState { quic, exec, current, early_renewal })))
+        let installing = parking_lot::Mutex::default();
+        Ok(RenewingTransport(Arc::new(RenewalState { quic, exec, current, installing, early_renewal })))
     }
 
     /// The identity that the transport currently presents.
@@ -84,8 +87,18 @@ impl RenewingTransport {
 
     async fn renew(&self, at: &Address) -> Result<(), RenewalError> {
         let identity = renewal::renew(&self.0.quic, self.0.exec, at, &self.identity()).await?;
-        self.install_identity(identity)?;
+        let _installing = self.0.installing.lock();
+        // The key may have been replaced during the renewal.
+        if identity.key_der == self.identity().key_der {
+            self.install_identity(identity)?;
+        }
         Ok(())
+    }
+
+    /// Presents another identity of the same cluster on new connections. After an error, the old one stays.
+    pub(super) fn replace_identity(&self, identity: Identity) -> Result<(), IdentityError> {
+        let _installing = self.0.installing.lock();
+        self.install_identity(identity)
     }
 
     fn install_identity(&self, identity: Identity) -> Result<(), IdentityError> {

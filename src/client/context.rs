@@ -116,7 +116,7 @@ pub enum FileError {
 }
 
 impl Client {
-    /// Connects to the cluster that the text of a context describes:
+    /// Connects to the cluster that the text of a context describes. [`Client::open_file`] also follows a file.
     ///
     /// ```no_run
     /// # mod nodenomad { pub use {nodenomad_client as client, nodenomad_model as model}; }
@@ -283,7 +283,7 @@ impl Context {
     }
 
     /// Like [`Context::options`], but also returns the transport that renews the certificate.
-    fn options_and_transport(&self) -> Result<(Options, Option<RenewingTransport>), ContextError> {
+    pub(super) fn options_and_transport(&self) -> Result<(Options, Option<RenewingTransport>), ContextError> {
         let renewing = match self.identity()? {
             Some(identity) => {
                 let cluster_id = self.cluster_id_of(&identity)?;

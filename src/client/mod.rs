@@ -201,6 +201,7 @@ mod diagnostics;
 #[doc(hidden)]
 pub mod private_file;
 pub mod context;
+mod context_file;
 pub mod login;
 
 pub use available::WriteState;
@@ -211,6 +212,7 @@ pub use cache::{CACHE_STALENESS_DEFAULT, Cache, CacheStats};
 pub use class::UnfitKeys;
 pub use cluster::{IDLE_MS, Options, PENDING_WATCHES_MAX};
 pub use context::{Context, ContextError};
+pub use context_file::OpenError;
 #[doc(hidden)]
 pub use count::name_between;
 #[doc(hidden)]

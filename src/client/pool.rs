@@ -25,7 +25,7 @@ use nodenomad_net::transport::{Address, Class, Connection, Peer, Transport};
 pub(super) struct Pool {
     transport: Arc<dyn Transport>,
     exec: Exec,
-    slots: Mutex<BTreeMap<NodeId, Arc<Slot>>>,
+    slots: Arc<Mutex<BTreeMap<NodeId, Arc<Slot>>>>,
 }
 
 /// The turns for calls to one member. The member stops reading a connection that has this many calls in progress.
@@ -57,7 +57,7 @@ struct Slot {
 
 impl Pool {
     pub(super) fn new(transport: Arc<dyn Transport>, exec: Exec) -> Pool {
-        Pool { transport, exec, slots: Mutex::default() }
+        Pool { transport, exec, slots: Arc::default() }
     }
 
     /// Returns the connection to a member, and opens one if necessary. After an error, no request has been
@@ -163,6 +163,16 @@ impl Pool {
     /// Drops the connections to all members for which `wanted` returns `false`.
     pub(super) fn retain(&self, wanted: impl Fn(NodeId) -> bool) {
         self.slots.lock().retain(|node, _| wanted(*node));
+    }
+
+    /// Returns a function that makes later calls use new connections, while calls in progress finish on the old ones.
+    /// It does not keep the pool alive.
+    pub(super) fn reconnector(&self) -> Box<dyn Fn() + Send> {
+        let slots = Arc::downgrade(&self.slots);
+        Box::new(move || {
+            let Some(slots) = slots.upgrade() else { return };
+            slots.lock().values().for_each(|slot| *slot.ready.lock() = None);
+        })
     }
 
     fn slot(&self, node: NodeId) -> Arc<Slot> {

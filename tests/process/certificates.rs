@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use crate::support::writers::{Writers, verify};
 use crate::support::{Cluster, NOMAD};
+use nodenomad::client::pubsub::Channels;
 use nodenomad::client::{Client, Context};
 use nodenomad::net::exec::Exec;
 use nodenomad::net::identity::{Identity, NodeKey, Validity};
@@ -186,6 +187,46 @@ async fn a_time_limited_certificate_is_not_renewed_beyond_its_limit() {
     );
     let (code, errors) = nomad(&file, &["kv", "get", "/a"]);
     assert!(code == Some(4) && errors.contains("the client certificate has expired"), "{errors}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_running_client_follows_its_context_file() {
+    let cluster = Cluster::single();
+    let admin = cluster.client().await;
+    let revoke = async |user: &str| {
+        let whose = Some(Whose::User(user.to_owned()));
+        access(&admin, access_request::Body::CredentialRevoke(CredentialRevoke { whose })).await;
+    };
+    let (_, file) = add_user(&cluster, &admin, "first", Duration::ZERO).await;
+    let (_, second) = add_user(&cluster, &admin, "second", Duration::from_secs(3600)).await;
+    let (_, third) = add_user(&cluster, &admin, "third", Duration::from_secs(7200)).await;
+    let client = Client::open_file(&file).await.unwrap();
+    let writers = Writers::start(&client, 2);
+    writers.wait_for(20, GAP_MAX).await;
+
+    // A subscription opens a new connection, for which the client reads the file.
+    std::fs::write(&file, "half a context").unwrap();
+    client.subscribe(Channels::new().channel(b"news")).await.unwrap();
+
+    // The periodic check finds this replacement.
+    let until_ms = expiry_ms(&second);
+    std::fs::rename(&second, &file).unwrap();
+    while client.certificate().unwrap().until_ms != until_ms {
+        assert!(now_ms() + 3_500_000 < until_ms, "the client has not switched within 100 s");
+        writers.wait_for(1, GAP_MAX).await;
+    }
+    revoke("first").await;
+    writers.wait_for(20, GAP_MAX).await;
+
+    // This revocation normally precedes the next check.
+    std::fs::rename(&third, &file).unwrap();
+    revoke("second").await;
+    writers.wait_for(20, GAP_MAX).await;
+    let records = writers.stop().await;
+    for record in &records {
+        assert_eq!((record.failed, record.unknown), (0, 0));
+    }
+    assert!(verify(&client, &records).await > 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -228,8 +228,8 @@ impl QuicTransport {
         })
     }
 
-    /// Presents `identity`, a renewed certificate for the same key and cluster, in future handshakes. The
-    /// transport then trusts the CA of `identity` and the CAs in `trust`. Open connections are not affected.
+    /// Presents `identity` in future handshakes. It is for the same cluster and, if the transport listens, the same key.
+    /// The transport then trusts the CA of `identity` and the CAs in `trust`. Open connections are not affected.
     pub fn set_identity(&self, identity: &Identity, trust: &Trust) -> Result<(), BindError> {
         let known = self.dialer.load().cluster_id.clone();
         let cluster_id = known.map_or_else(|| identity.peer().map(|(cluster_id, _)| cluster_id), Ok)?;

@@ -345,6 +345,15 @@ groups:
           description: Automatic renewal has failed. The node's log has the reason.
           runbook: nomad doctor
 
+      - alert: NodeNomadTokenExpiring
+        expr: max by (job) (nodenomad_tokens_expiring{job=~"nodenomad.*"}) > 0
+        for: 5m
+        labels: {severity: warn}
+        annotations:
+          summary: A token that is in use at {{ $labels.job }} expires soon
+          description: The programs that use the token will be refused. Give them a new one, and revoke the old one.
+          runbook: nomad doctor
+
   - name: nodenomad-workers
     rules:
       # Summed over the nodes, because tasks move with the leaders.

@@ -18,6 +18,7 @@ use nodenomad_model::key::{Database, Key, KeyRange};
 use nodenomad_model::wire::Operation;
 use nodenomad_net::wire::{Failure, ListenersReply, OnBehalfOf, request};
 use nodenomad_node::audit::AuditOutcome;
+use nodenomad_node::meta::token_use::TokenHold;
 use nodenomad_node::serve::{GatewayCaller, NodeRequestHandler, ReadPurpose, RequiredPermission};
 
 /// The time limit of one read or write. Clients such as redis-py give up after 5 s and send the request again, which
@@ -35,6 +36,7 @@ struct CallerState {
     identity: GatewayCaller,
     for_caller: Client,
     for_update: Client,
+    _token: Option<TokenHold>,
 }
 
 /// The caller lacks a permission. The refusal is in the audit log.
@@ -72,7 +74,9 @@ impl Caller {
                 timeout_per_mib: TIMEOUT_PER_MIB,
             })
         });
-        Caller(Arc::new(CallerState { requests: Arc::clone(requests), identity, for_caller, for_update }))
+        let token = identity.credential_id().and_then(|id| requests.reports.tokens().hold(id));
+        let requests = Arc::clone(requests);
+        Caller(Arc::new(CallerState { requests, identity, for_caller, for_update, _token: token }))
     }
 
     /// The user's name, or `None` before authentication.

@@ -59,6 +59,7 @@ use super::meta::metadata::MetadataStore;
 use super::meta::recovery_agent::RecoveryAgent;
 use super::meta::reports::{NodeReports, ReportSources};
 use super::meta::split_children;
+use super::meta::token_use::TokensInUse;
 use super::meta::trusted_keys::TrustedKeys;
 use super::meta::view::ClusterView;
 use super::metrics::{MetricSources, Metrics};
@@ -301,6 +302,7 @@ fn prepare_requests(
         disk_space: disk_space.clone(),
         requests: counts.clone(),
         heartbeats: heartbeats.clone(),
+        tokens: TokensInUse::new(view.clone(), clock.clone()),
         processors: deps.exec.processors(),
         used: deps.resource_usage,
     });
@@ -471,10 +473,12 @@ async fn accept(
         let Some(connection) = connection else { return };
         let limits = ServeLimits::for_class(connection.class());
         let connection_guard = front.0.recent_clients.track(&*connection);
+        let token_hold = front.0.reports.tokens().hold_for(&*connection);
         let served = serve(connection, Arc::new(front.clone()), exec, limits, counts.clone());
         exec.spawn(async move {
             served.await;
             drop(connection_guard);
+            drop(token_hold);
         });
     }
 }

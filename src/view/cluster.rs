@@ -130,7 +130,7 @@ pub struct Health {
     /// Why the cluster is not healthy.
     #[serde(skip)]
     pub problems: Vec<Problem>,
-    /// The findings of the nodes' own checks that do not affect `healthy`.
+    /// The findings of the nodes' own checks that do not affect `healthy`, and the tokens that expire soon.
     #[serde(skip)]
     pub check_warnings: Vec<HealthMessage>,
     pub nodes: u64,
@@ -262,6 +262,8 @@ impl<'a> Cluster<'a> {
         let problems = problems::find(evidence);
         let full_disks = problems.iter().filter(|problem| problem.kind == ProblemKind::DiskFull);
         let full_disks = full_disks.filter_map(Problem::node).map(|node| node.0).collect();
+        let mut check_warnings = problems::checks::warnings(evidence.observed.values().copied());
+        check_warnings.extend(problems::tokens::warnings(evidence.observed.values().copied()));
         Health {
             cluster_id: self.map.cluster_id.clone(),
             healthy: !nodes.is_empty() && problems.is_empty(),
@@ -272,7 +274,7 @@ impl<'a> Cluster<'a> {
             leaderless: ProblemKind::ShardWithoutLeader.count_in(&problems),
             under_replicated: ProblemKind::ShardUnderReplicated.count_in(&problems),
             problems,
-            check_warnings: problems::checks::warnings(evidence.observed.values().copied()),
+            check_warnings,
             map_epoch: self.map.version,
             regions: regions(nodes, shards),
             classes: classes::views(self.map, &self.nodes_up()),

@@ -29,6 +29,8 @@ pub enum Topic {
     SlowDisk(NodeId),
     Clock(NodeId),
     Certificate(NodeId),
+    /// The user token with this ID.
+    Token(String),
     RoundTrip(NodeId),
     /// The down links that start at this node.
     Links(NodeId),

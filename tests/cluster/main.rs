@@ -69,6 +69,7 @@ mod split;
 mod stalled_jobs;
 mod storage;
 mod strict_reads;
+mod token_expiry;
 mod transactions;
 mod undo;
 mod upgrade;

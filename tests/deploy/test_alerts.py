@@ -256,6 +256,12 @@ CASES = [
         nodes("nodenomad_certificate_end_time_seconds", f"{30 * DAY}x61", "0x61"),
     ),
     Case(
+        "TokenExpiring",
+        6,
+        nodes("nodenomad_tokens_expiring", "1x6", "2x6", "0x6"),
+        nodes("nodenomad_tokens_expiring", "1x3 0x3", "0x6"),
+    ),
+    Case(
         "BackgroundWorkStalled",
         11,
         # The meta shard's leader changes.

@@ -126,6 +126,7 @@ impl Outlook {
             Topic::SecondCluster => plain("second-cluster".to_owned()),
             Topic::Damage(id, state) => of_node(id, &format!("damage/{state}"), &|_| None),
             Topic::Scrubs => plain("scrubs".to_owned()),
+            Topic::Token(id) => plain(format!("tokens/{id}")),
             Topic::Clock(id) => of_node(id, "clock", &|_| None),
             Topic::RoundTrip(id) => of_node(id, "round-trip", &|_| None),
             Topic::Links(id) => of_node(id, "links", &|_| None),

@@ -20,6 +20,7 @@ pub mod metadata;
 pub mod authority;
 pub mod bootstrap;
 pub mod trusted_keys;
+pub mod token_use;
 pub mod addresses;
 pub mod reports;
 pub mod join;

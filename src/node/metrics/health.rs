@@ -1,4 +1,4 @@
-//! Metrics of the whole cluster's health and capacity, and of this node's contact with the majority.
+//! Metrics of the whole cluster's health and capacity, of this node's contact with the majority, and of its tokens.
 
 use super::metric::MetricKind::Gauge;
 use super::metric::{Metric, Scrape, labeled, unlabeled};
@@ -28,6 +28,13 @@ pub(super) const METRICS: &[Metric] = &[
         "1 if a majority of the meta shard's voters responds to this node, otherwise 0",
         "0 on some nodes: they are cut off from the others; 0 on all nodes: the cluster has no quorum",
         |scrape, out| out.value(u64::from(scrape.requests.heartbeats.reaches_quorum())),
+    ),
+    unlabeled(
+        Gauge,
+        "nodenomad_tokens_expiring",
+        "User tokens that are in use at this node and expire soon",
+        "above 0: a program will soon be refused; `nomad doctor` names the token",
+        |scrape, out| out.value(scrape.requests.reports.tokens().expiring().len() as u64),
     ),
 ];
 

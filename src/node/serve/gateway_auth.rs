@@ -62,21 +62,23 @@ impl GatewayCaller {
         self.user.as_ref().map(|(name, _)| name.as_str())
     }
 
+    /// The ID of the token, password or certificate with which the caller has authenticated.
+    pub fn credential_id(&self) -> Option<&str> {
+        match &self.user.as_ref()?.1 {
+            GatewayCredential::Guest => None,
+            GatewayCredential::Secret { id, .. } | GatewayCredential::Certificate(id) => Some(id),
+        }
+    }
+
     pub fn audit_actor(&self) -> AuditCaller {
         AuditCaller::from(&self.on_behalf_of())
     }
 
     /// Names this caller in an admin request that the node sends to the meta leader.
     pub fn on_behalf_of(&self) -> OnBehalfOf {
-        let credential = match &self.user {
-            None | Some((_, GatewayCredential::Guest)) => String::new(),
-            Some((_, GatewayCredential::Secret { id, .. } | GatewayCredential::Certificate(id))) => {
-                id.clone()
-            }
-        };
         OnBehalfOf {
             user: self.name().unwrap_or_default().to_owned(),
-            credential,
+            credential: self.credential_id().unwrap_or_default().to_owned(),
             address: self.address.to_string(),
         }
     }

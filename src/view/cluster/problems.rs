@@ -14,6 +14,8 @@ pub(crate) mod links;
 
 pub(crate) mod damage;
 
+pub(crate) mod tokens;
+
 use std::collections::BTreeMap;
 
 use nodenomad_model::id::{NodeId, ShardId};

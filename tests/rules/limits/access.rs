@@ -3,6 +3,7 @@
 use nodenomad::model::access;
 use nodenomad::net::identity;
 use nodenomad::node::meta::controller::{credentials, logins};
+use nodenomad::node::meta::token_use;
 use nodenomad::node::{audit, authentication};
 
 use super::{NO_TEST, Row, bytes, ms};
@@ -16,6 +17,12 @@ pub fn rows() -> Vec<Row> {
             format!("{}; {}", access::USERS_MAX, access::ROLES_MAX),
             "rejected",
             ACCESS,
+        ),
+        (
+            "expiring tokens that a node reports",
+            token_use::REPORTED_MAX.to_string(),
+            "those that expire first are reported",
+            NO_TEST,
         ),
         (
             "credentials (certificates, tokens and passwords) per user",

@@ -1,5 +1,6 @@
 //! The observations of each node, which travel in the trailer of its status report.
 
+use crate::meta::token_use::{REPORTED_MAX, TokensInUse};
 use nodenomad_model::id::NodeId;
 use nodenomad_net::trailer::NodeEvidence;
 use nodenomad_net::wire::NodeStatus;
@@ -22,7 +23,12 @@ impl NodeReports {
             stalled_jobs: self.stalled_jobs(),
             damage: self.own_damage(),
             scrub_age: *self.own.sources.requests.scrubs.age.lock(),
+            expiring_tokens: self.tokens().expiring().into_iter().take(REPORTED_MAX).collect(),
         }
+    }
+
+    pub fn tokens(&self) -> &TokensInUse {
+        &self.own.sources.tokens
     }
 
     /// Records the observations of a node whose report has just been recorded.

@@ -51,6 +51,7 @@ use nodenomad_net::transport::Class;
 use nodenomad_net::wire::{self, Link, NodeStatus};
 
 use super::addresses::AddressBook;
+use super::token_use::TokensInUse;
 use history::ActivityHistory;
 use traffic::TrafficStats;
 
@@ -87,6 +88,7 @@ pub struct ReportSources {
     pub disk_space: Arc<DiskSpace>,
     pub requests: Arc<RequestMetrics>,
     pub heartbeats: NodeHeartbeats,
+    pub tokens: TokensInUse,
     pub processors: usize,
     pub used: fn() -> UsageSample,
 }
@@ -420,6 +422,7 @@ impl NodeReports {
                 _ = ticks.tick() => {}
                 () = self.own.urgent.notified() => ticks.reset(),
             }
+            self.tokens().prune();
             let meta = self.own.sources.shards.get(ShardId::META);
             let leadership = meta.map(|meta| meta.group.leadership()).unwrap_or_default();
             if leadership.here {

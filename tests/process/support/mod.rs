@@ -127,7 +127,7 @@ pub fn read_uninterrupted(stream: &mut impl Read, buffer: &mut [u8]) -> std::io:
 }
 
 impl Node {
-    fn start(&mut self, args: &[&str]) {
+    pub fn start(&mut self, args: &[&str]) {
         let lines = self.spawn(args);
         self.wait_until_ready(lines);
     }

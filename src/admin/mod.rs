@@ -43,6 +43,7 @@ pub mod schemas;
 pub mod views;
 pub mod graphs;
 pub mod backups;
+pub mod slow_requests;
 
 pub use error::{Error, ErrorKind};
 pub use outcome::Outcome;

@@ -8,6 +8,7 @@ use super::kv::{self, Client};
 use super::retry::{Retry, RetryKind};
 use nodenomad_model::id::NodeId;
 use nodenomad_model::trace_parent::TraceParent;
+use nodenomad_net::trailer::{RequestTrailer, request_trailer};
 use nodenomad_net::wire::{
     DebugReply, DebugRequest, Profile, ProfileQuery, RequestContext, SlowQuery, SlowRequest, debug_request,
     reply, request,
@@ -29,7 +30,9 @@ impl Client {
     /// Returns the newest records of one member's slow-request log, oldest first.
     pub async fn slow_requests(&self, node: NodeId, query: SlowQuery) -> Result<Vec<SlowRequest>, Error> {
         let retry = Retry::new(RetryKind::Read, self.0.timeout);
-        Ok(self.debug(retry, node, debug_request::Query::Slow(query)).await?.slow)
+        let body = self.0.on_behalf_of().map(|caller| request_trailer::Body::SlowLogReader(caller.user));
+        let client = Client(Arc::new(self.0.with_trailer(RequestTrailer { body })), self.1);
+        Ok(client.debug(retry, node, debug_request::Query::Slow(query)).await?.slow)
     }
 
     /// Samples the call stacks of one member for `duration`.

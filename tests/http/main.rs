@@ -25,6 +25,7 @@ mod outages;
 mod pubsub;
 mod query;
 mod schemas;
+mod slow_requests;
 #[cfg(target_os = "linux")]
 mod streams;
 mod workers;

@@ -1,18 +1,17 @@
 //! `nomad debug slow`: shows the slow-request logs of all nodes, merged by time.
 
-use bytes::Bytes;
-use futures_util::future::join_all;
 use serde::Serialize;
 
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::output::exit::Exit;
-use crate::output::failure::{CommandResult, OrFail};
+use crate::output::failure::CommandResult;
 use crate::output::format;
+use nodenomad_admin::slow_requests::{self, Selection};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::{Database, Key};
 use nodenomad_model::trace_parent::parse_trace_id;
-use nodenomad_net::wire::{SlowQuery, SlowRequest};
+use nodenomad_net::wire::SlowRequest;
 use nodenomad_node::slow_log::RECORDS_MAX;
 use nodenomad_view::escape::{self, JsonKey};
 
@@ -73,27 +72,9 @@ struct StageView {
 impl Slow {
     pub async fn run(self, global: &Global) -> CommandResult {
         let (ui, client) = (global.ui(), &session::connect(global).await?);
-        let trace_id = self.trace_id.map(|id| Bytes::copy_from_slice(&id.to_be_bytes())).unwrap_or_default();
-        let query = &SlowQuery { limit: self.lines, trace_id };
-        let all = || client.members().into_iter().map(|(node, _)| node).collect();
-        let nodes: Vec<NodeId> = self.node.map_or_else(all, |node| vec![node]);
-        let fetch = |node: NodeId| async move { (node, client.slow_requests(node, query.clone()).await) };
-        let (mut records, mut failures) = (Vec::new(), Vec::new());
-        for (node, response) in join_all(nodes.iter().copied().map(fetch)).await {
-            match response.or_fail(|| format!("cannot read the slow-request log of {node}")) {
-                Ok(found) => records.extend(found.into_iter().map(|record| (node, record))),
-                Err(failure) => failures.push(failure),
-            }
-        }
-        if !failures.is_empty() && failures.len() == nodes.len() {
-            return Err(failures.swap_remove(0));
-        }
-        for failure in failures {
-            ui.warn(&failure.one_line());
-        }
-        records.sort_by_key(|(_, record)| record.received_us);
-        let older = records.len().saturating_sub(self.lines as usize);
-        let views: Vec<RequestView> = records.into_iter().skip(older).map(view).collect();
+        let selection = Selection { node: self.node, limit: self.lines, trace_id: self.trace_id };
+        let records = ui.warned(slow_requests::list(client, selection).await?);
+        let views: Vec<RequestView> = records.into_iter().map(view).collect();
         let header = ["TIME", "NODE", "OPERATION", "SHARD", "CALLER", "KEY", "RESULT", ">MS", "STAGES (MS)"];
         ui.list(&views, &header, row, |view| format!("{} {} {}", view.id, view.total_us, view.slowest))?;
         Ok(Exit::Done)

@@ -56,6 +56,7 @@ mod certs;
 mod access;
 mod audit;
 mod backups;
+mod slow_requests;
 mod history;
 mod messages;
 mod service;
@@ -141,6 +142,7 @@ fn cluster_routes() -> OpenApiRouter {
         .routes(routes!(upgrade::post_finish))
         .routes(routes!(backups::get))
         .routes(routes!(backups::get_schedule))
+        .routes(routes!(slow_requests::get))
 }
 
 fn access_routes() -> OpenApiRouter {

@@ -166,6 +166,7 @@ bounded!(JoinTtlMs, u64, 1..=30 * DAY_MS, "A lifetime in milliseconds, at most 3
 bounded!(JoinUses, u32, 1..=nodenomad_model::token::USES_MAX, "How many nodes can join.");
 bounded!(RequestRate, u32, 1..=u32::MAX, "Requests per second.");
 bounded!(AuditLimit, u32, 1..=AUDIT_LINES_MAX, "A number of audit log entries.");
+bounded!(SlowRequestLimit, u32, 1..=1000, "A number of slow requests.");
 
 /// A flag whose only valid value is `true`.
 #[derive(Clone, Copy, Debug)]

@@ -242,7 +242,9 @@ impl NodeRequestHandler {
             request::Body::Versions(req) => Box::pin(self.versions(req)).await,
             request::Body::Scan(req) => Box::pin(self.scan(req)).await,
             request::Body::Checksum(req) => Box::pin(self.checksum(req)).await,
-            request::Body::Debug(req) => Box::pin(self.debug(from, id, req)).await,
+            request::Body::Debug(req) => {
+                Box::pin(self.debug(from, id, req, trailers.slow_log_reader())).await
+            }
             request::Body::Audit(req) => {
                 let lines = Box::pin(self.audit.last(req.limit as usize)).await;
                 Ok(reply::Body::Audit(wire::AuditReply { lines }))

@@ -7,6 +7,8 @@
 //!
 //! - A reader of the log sees only the keys that it is allowed to read: guarded by
 //!   `diagnostics::the_log_shows_only_the_keys_that_its_reader_may_read`.
+//! - So does a reader behind another node's gateway: guarded by
+//!   `slow_requests::every_gateway_shows_only_the_keys_that_its_caller_may_read`.
 
 use std::time::Duration;
 
@@ -124,10 +126,22 @@ impl NodeRequestHandler {
         }
     }
 
-    pub(super) async fn debug(&self, from: &dyn Connection, id: u64, request: DebugRequest) -> HandlerResult {
+    /// `gateway_user` counts only if the caller is a member.
+    pub(super) async fn debug(
+        &self,
+        from: &dyn Connection,
+        id: u64,
+        request: DebugRequest,
+        gateway_user: Option<&str>,
+    ) -> HandlerResult {
         let reply = match request.query.ok_or_else(|| invalid("the debug request has no query"))? {
             debug_request::Query::Slow(query) => {
-                DebugReply { slow: self.slow_requests(from.peer(), &query), profile: None }
+                let reader = match from.peer() {
+                    Peer::Client(name) => Some(name.as_str()),
+                    Peer::Node(_) => gateway_user,
+                    Peer::Stranger => None,
+                };
+                DebugReply { slow: self.slow_requests(reader, &query), profile: None }
             }
             debug_request::Query::Profile(query) => {
                 let duration = Duration::from_millis(query.duration_ms.into());
@@ -137,13 +151,11 @@ impl NodeRequestHandler {
         Ok(reply::Body::Debug(reply))
     }
 
-    fn slow_requests(&self, reader: &Peer, query: &SlowQuery) -> Vec<SlowRequest> {
+    fn slow_requests(&self, reader: Option<&str>, query: &SlowQuery) -> Vec<SlowRequest> {
         let cluster = self.view.current();
-        // A member gets no keys, because it may be asking for a gateway's caller.
-        let user = if let Peer::Client(name) = reader { Some(name.as_str()) } else { None };
         let mut records = self.slow_log.newest(query);
         for record in &mut records {
-            if !is_permitted(&cluster.access, user, RequiredPermission::Key(Verb::Read, &record.key)) {
+            if !is_permitted(&cluster.access, reader, RequiredPermission::Key(Verb::Read, &record.key)) {
                 record.key = Bytes::new();
             }
         }

@@ -40,6 +40,12 @@ impl Trailers {
         matches!(self.request.body, Some(request_trailer::Body::StopEvidence(_)))
     }
 
+    /// The user for whom a member's gateway reads the slow-request log.
+    pub fn slow_log_reader(&self) -> Option<&str> {
+        let Some(request_trailer::Body::SlowLogReader(user)) = &self.request.body else { return None };
+        Some(user.as_str())
+    }
+
     /// The job for which an admin request changes a definition.
     pub fn claim(&self) -> Option<JobClaim> {
         if let Some(request_trailer::Body::Claim(claim)) = &self.request.body { Some(**claim) } else { None }

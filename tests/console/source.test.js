@@ -97,7 +97,7 @@ test('every form of a key or value preserves its bytes', () => {
 
 test('a shell passes a copied key on as one argument', () => {
   const keys = [...samples(200)];
-  const script = ['nomad() { printf "%s\\n" "${@: -1}"; }', ...keys.map((key) => bytes.kvCommand('get', key))];
+  const script = ['nomad() { printf "%s\\n" "${@: -1}"; }', ...keys.map((key) => bytes.keyCommand('kv get', key))];
   const printed = execFileSync('bash', ['-c', script.join('\n')], { encoding: 'utf8' });
   assert.equal(printed, keys.map((key) => `${bytes.escape(key)}\n`).join(''));
 });

@@ -14,6 +14,9 @@ import { signal } from './vendor/preact.js';
 /** Longer than the server's default timeout, so that its more exact error arrives first. */
 const TIMEOUT_MS = 15_000;
 
+/** The options of a request that may read or delete every key of a prefix. They ask for the server's longest timeout. */
+export const LONG_REQUEST = { headers: { 'Nomad-Timeout-Ms': '60000' }, timeoutMs: 65_000 };
+
 /** Whether a request has found that the login is no longer valid. */
 export const loginExpired = signal(false);
 
@@ -21,13 +24,13 @@ export const loginExpired = signal(false);
 export class ApiError extends Error {
   /**
    * @param {number} status 0 if no response arrived.
-   * @param {{ error: string, because?: string[], try?: string, code?: string, outcome?: string,
-   *   request_id?: string }} problem
+   * @param {{ error: string, because?: string[], examples?: string[], try?: string, code?: string,
+   *   outcome?: string, request_id?: string }} problem
    */
   constructor(status, problem) {
     super(problem.error);
     this.status = status;
-    this.because = problem.because ?? [];
+    this.because = [...(problem.because ?? []), ...(problem.examples ?? [])];
     this.hint = problem.try;
     this.code = problem.code;
     this.outcomeUnknown = problem.outcome === 'unknown';
@@ -96,6 +99,12 @@ export const get = (path, query, cancelled) => call('GET', path, { query, signal
  * @param {unknown} json
  */
 export const post = (path, json = {}) => call('POST', path, { json });
+
+/**
+ * The consequences of an action that the user might not expect. The browser joins several with commas.
+ * @param {Response} response
+ */
+export const warningsOf = (response) => response.headers.get('Nomad-Warning') ?? undefined;
 
 /**
  * Turns a 404 into null. Pass it to `catch`.

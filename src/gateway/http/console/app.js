@@ -3,26 +3,15 @@ import { html, render, useEffect, useErrorBoundary, useRef } from './vendor/prea
 import { call, loginExpired } from './api.js';
 import { cluster, pollError, stale, startPolling } from './cluster.js';
 import { closeDialog, dialog, openDialog } from './dialog.js';
-import { capital, moment } from './format.js';
-import { handleKey, Preferences, SCREENS, toggleFrozen } from './keyboard.js';
+import { moment } from './format.js';
+import { handleKey, Preferences, toggleFrozen } from './keyboard.js';
 import { clearNotices, Notices, notify } from './notices.js';
 import { frozen } from './resource.js';
 import { link, route } from './route.js';
-import { Access } from './screens/access.js';
-import { Jobs } from './screens/jobs.js';
-import { Keys } from './screens/keys.js';
-import { Links } from './screens/links.js';
-import { Load } from './screens/load.js';
+import { imported, importScreen, MORE, SCREENS, TABS } from './screens.js';
 import { Login } from './screens/login.js';
-import { Migrations } from './screens/migrations.js';
-import { Overview } from './screens/overview.js';
-import { Query } from './screens/query.js';
-import { Shards } from './screens/shards.js';
 import { can, firstData, Missing, whoami } from './session.js';
 import { Failure, Heading, loaded, prose, status, symbol } from './widgets.js';
-
-/** The screens that show the cluster's state, and therefore need the `monitor` permission. */
-const MONITORS = { overview: Overview, load: Load, migrations: Migrations, shards: Shards };
 
 async function logOut() {
   try {
@@ -33,6 +22,13 @@ async function logOut() {
     notify({ text: '', error: /** @type {Error} */ (error) });
   }
 }
+
+/**
+ * @param {string} name
+ * @param {string} title
+ * @param {boolean} isCurrent
+ */
+const tab = (name, title, isCurrent) => html`<a href=${link(name)} aria-current=${isCurrent && 'page'}>${title}</a>`;
 
 /** @param {{ screen: string }} props */
 function Header({ screen }) {
@@ -47,8 +43,8 @@ function Header({ screen }) {
       <button type="button" class="skip" onClick=${focusHeading}>Skip to the content</button>
       <a class="brand" href=${link('overview')}>NodeNomad</a>
       <nav class="tabs" aria-label="Screens">
-        ${SCREENS.map(
-          (name) => html`<a href=${link(name)} aria-current=${name === screen && 'page'}>${capital(name)}</a>`,
+        ${TABS.map((name) =>
+          name === MORE[0] ? tab(name, 'More', MORE.includes(screen)) : tab(name, SCREENS[name].title, name === screen),
         )}
       </nav>
       <div class="tools">
@@ -58,11 +54,16 @@ function Header({ screen }) {
             ${state}</button>`
         }
         <a class="wide" href="docs">API</a>
-        <button type="button" class="quiet" onClick=${() => openDialog(Preferences, {})}>Settings</button>
+        <button type="button" class="quiet" onClick=${() => openDialog(Preferences, {})}>Preferences</button>
         <span class="account wide">${prose(user ? `${user} on ${firstData.node}` : firstData.node)}</span>
         ${via === 'cookie' && html`<button type="button" class="quiet" onClick=${logOut}>Log out</button>`}
       </div>
     </div>
+    ${
+      MORE.includes(screen) &&
+      html`<div class="more-screens"><nav aria-label="More screens">
+        ${MORE.map((name) => tab(name, SCREENS[name].title, name === screen))}</nav></div>`
+    }
   </header>`;
 }
 
@@ -94,34 +95,42 @@ function Banner({ screen }) {
   return text && html`<section class="banner" aria-label="Connection"><p>${text}</p></section>`;
 }
 
-/** @param {{ screen: string }} props */
-function Screen({ screen }) {
+/** @param {{ name: string }} props */
+function Screen({ name }) {
   const [error] = useErrorBoundary();
-  const heading = html`<${Heading} title=${capital(screen)} />`;
+  const { title, monitors, component } = SCREENS[name];
+  const heading = html`<${Heading} title=${title} />`;
   if (error)
     return html`${heading}<div class="crash">
       <${Failure} error=${new Error(`cannot show this screen: ${error}`)} /></div>`;
-  if (screen === 'keys') return html`<${Keys} />`;
-  if (screen === 'query') return html`<${Query} />`;
-  if (screen === 'jobs') return html`<${Jobs} />`;
-  if (screen === 'access') return html`<${Access} />`;
-  if (!can('monitor')) {
+  if (monitors && !can('monitor')) {
     return html`${heading}<${Missing} permission="monitor" consequence="This screen is unavailable." />
       <p class="muted">You can still <a href=${link('keys')}>browse the keys</a> that your roles allow.</p>`;
   }
-  if (screen === 'overview' && route.value.id === 'links') return html`<${Links} />`;
-  if (!cluster.value) return html`${heading}${loaded({ error: pollError.value, loading: true }, () => null)}`;
-  return html`<${MONITORS[/** @type {keyof typeof MONITORS} */ (screen)]} cluster=${cluster.value} />`;
+  if (component) {
+    if (!cluster.value) return html`${heading}${loaded({ error: pollError.value, loading: true }, () => null)}`;
+    return html`<${component} cluster=${cluster.value} />`;
+  }
+  const found = imported.value[name];
+  if (!(found instanceof Error)) return found ? html`<${found} />` : loaded({ loading: true }, () => null);
+  // An automatic reload would lose the page's last data if the node is down.
+  return html`${heading}<${Failure} error=${found} />
+    <p class="muted">The node is not responding, or has been upgraded since you opened this page.</p>
+    <div><button type="button" onClick=${() => location.reload()}>Reload the page</button></div>`;
 }
 
 const focusHeading = () => document.querySelector('h1')?.focus({ preventScroll: true });
 
 function Console() {
   const { id } = route.value;
-  const screen = SCREENS.includes(route.value.screen) ? route.value.screen : 'overview';
+  const screen = Object.hasOwn(SCREENS, route.value.screen) ? route.value.screen : 'overview';
+  const name = Object.hasOwn(SCREENS, `${screen}/${id}`) ? `${screen}/${id}` : screen;
+  const isLoading = SCREENS[name].load !== undefined && !imported.value[name];
+  const selected = route.value.query.get('name');
   const arrived = useRef(false);
   useEffect(() => {
-    document.title = `${id || capital(screen)} · NodeNomad`;
+    document.title = `${(name === screen && id) || SCREENS[name].title} · NodeNomad`;
+    if (isLoading) return void importScreen(name);
     // A screen reader learns of the new screen through the focus.
     if (arrived.current) {
       closeDialog();
@@ -129,7 +138,7 @@ function Console() {
       focusHeading();
     }
     arrived.current = true;
-  }, [screen, id]);
+  }, [screen, id, selected, isLoading]);
   useEffect(() => {
     addEventListener('keydown', handleKey);
     const stopPolling = can('monitor') ? startPolling() : undefined;
@@ -142,7 +151,7 @@ function Console() {
   }, []);
   return html`<${Header} screen=${screen} />
     <${Banner} screen=${screen} />
-    <main class=${stale.value ? 'stale' : ''}><${Screen} key=${screen} screen=${screen} /></main>
+    <main class=${stale.value ? 'stale' : ''}><${Screen} key=${name} name=${name} /></main>
     <${Notices} />
     ${dialog.value}`;
 }

@@ -10,6 +10,8 @@ const encoder = new TextEncoder();
 const decoder = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true });
 
 const SPECIAL = /([\p{Cc}\\\u00ad\u061c\u200b-\u200f\u2028-\u202e\u2060-\u2069\ufeff\u{e0000}-\u{e007f}])/u;
+/** In a name, these count as special too: spaces at either end or in a row, and characters that look like a space. */
+const SPECIAL_IN_NAMES = new RegExp(`(${SPECIAL.source.slice(1, -1)}|^ | $| (?= )|(?<= ) |(?! )\\p{Zs})`, 'u');
 /** @type {Record<string, string>} */
 const SHORT = { '\n': '\\n', '\t': '\\t', '\r': '\\r', '\\': '\\\\' };
 
@@ -54,6 +56,12 @@ export function field(object, name) {
   return encoded == null ? fromText(object[name] ?? '') : fromBase64(encoded);
 }
 
+/**
+ * @param {Bytes} key
+ * @param {Bytes} prefix
+ */
+export const startsWith = (key, prefix) => prefix.every((byte, at) => key[at] === byte);
+
 /** @param {number} byte */
 export const hex = (byte) => byte.toString(16).padStart(2, '0');
 
@@ -92,8 +100,9 @@ function utf8Chunks(bytes) {
  * Splits data into plain text and escape sequences.
  * @param {Bytes | string} data
  * @param {string} keep Special characters to leave as they are.
+ * @param {boolean} isName Whether to escape the spaces that a reader would miss.
  */
-export function runs(data, keep = '') {
+export function runs(data, keep = '', isName = false) {
   /** @type {Run[]} */
   const all = [];
   /** @type {(text: string, escaped: boolean) => void} */
@@ -107,7 +116,7 @@ export function runs(data, keep = '') {
       add(`\\x${hex(chunk)}`, true);
       continue;
     }
-    chunk.split(SPECIAL).forEach((piece, at) => {
+    chunk.split(isName ? SPECIAL_IN_NAMES : SPECIAL).forEach((piece, at) => {
       if (at % 2 === 0 || keep.includes(piece)) return add(piece, false);
       const code = piece.codePointAt(0) ?? 0;
       add(SHORT[piece] ?? (code < 0x80 ? `\\x${hex(code)}` : `\\u{${code.toString(16)}}`), true);
@@ -122,8 +131,11 @@ export function runs(data, keep = '') {
  */
 export const escape = (data, keep) => runs(data, keep).reduce((text, run) => text + run.text, '');
 
+/** @param {Bytes} bytes */
+export const escapeName = (bytes) => runs(bytes, '', true).reduce((text, run) => text + run.text, '');
+
 /**
- * The inverse of `escape`. Returns null for an invalid escape sequence.
+ * The inverse of `escape` and `escapeName`. Returns null for an invalid escape sequence.
  * @param {string} text
  */
 export function unescape(text) {
@@ -163,15 +175,15 @@ export const quote = (text) =>
   /^[\w@%+:,./-][\w@%+=:,./-]*$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;
 
 /**
- * A `nomad kv` command for exactly this key.
- * @param {string} verb
+ * A `nomad` command for exactly this key.
+ * @param {string} verb Such as `kv get`.
  * @param {Bytes} key
  * @param {string[]} options
  * @param {string[]} values Arguments that follow the key.
  */
-export function kvCommand(verb, key, options = [], values = []) {
+export function keyCommand(verb, key, options = [], values = []) {
   const escaped = runs(key).some((run) => run.escaped) ? ['--escaped'] : [];
   const operands = [escape(key), ...values];
   const separator = operands.some((operand) => operand.startsWith('-')) ? ['--'] : [];
-  return ['nomad', 'kv', verb, ...escaped, ...options, ...separator, ...operands].map(quote).join(' ');
+  return ['nomad', ...verb.split(' '), ...escaped, ...options, ...separator, ...operands].map(quote).join(' ');
 }

@@ -71,6 +71,22 @@ export function duration(ms) {
   return shown.filter(Boolean).join(' ');
 }
 
+/** @type {Record<string, Record<string, number> | undefined>} */
+const SUFFIXES = {
+  ms: { d: 86_400_000, h: 3_600_000, m: 60_000, s: 1000, ms: 1 },
+  bytes: { GiB: 2 ** 30, MiB: 2 ** 20, KiB: 2 ** 10 },
+};
+
+/**
+ * Formats a setting without rounding, as `nomad config set` accepts it: `90s`, `64MiB`.
+ * @param {number} value
+ * @param {string} unit
+ */
+export function settingText(value, unit) {
+  const exact = Object.entries(SUFFIXES[unit] ?? {}).find(([, factor]) => value > 0 && value % factor === 0);
+  return exact ? `${value / exact[1]}${exact[0]}` : String(value);
+}
+
 /**
  * `14:02:11`.
  * @param {number} ms

@@ -5,14 +5,12 @@ import { closeDialog, Dialog, dialog, openDialog } from './dialog.js';
 import { shortcuts, theme } from './preferences.js';
 import { frozen } from './resource.js';
 import { link, replaceQuery, route } from './route.js';
+import { TABS } from './screens.js';
 import { Choice } from './widgets.js';
-
-/** The screens, in the order of their number keys. */
-export const SCREENS = ['overview', 'load', 'migrations', 'shards', 'keys', 'access', 'query', 'jobs'];
 
 /** @type {[string[], string][]} */
 const KEYS = [
-  [['1', '8'], 'Choose a screen'],
+  [['1', '9'], 'Choose a screen'],
   [['j', 'k', '↓', '↑'], 'Select a row'],
   [['Enter'], 'Open the selected row'],
   [['Esc'], 'Leave a field, or go back'],
@@ -24,7 +22,7 @@ const KEYS = [
 
 export function Preferences() {
   const toggle = () => (shortcuts.value = shortcuts.value === 'on' ? 'off' : 'on');
-  return html`<${Dialog} title="Settings and shortcuts">
+  return html`<${Dialog} title="Preferences and shortcuts">
     <div class="stack">
       <section>
         <h3>Theme</h3>
@@ -39,7 +37,7 @@ export function Preferences() {
         <table aria-label="Shortcuts">
           <tbody>
             ${KEYS.map(([keys, effect]) => {
-              const caps = keys.map((key) => html`${key === '8' && '– '}<kbd>${key}</kbd>`);
+              const caps = keys.map((key) => html`${key === '9' && '– '}<kbd>${key}</kbd>`);
               return html`<tr><td>${caps}</td><td class="wrap">${effect}</td></tr>`;
             })}
           </tbody>
@@ -66,10 +64,17 @@ function step(by) {
   rows[Math.max(0, Math.min(rows.length - 1, at < 0 ? 0 : at + by))]?.focus();
 }
 
+/** @param {HTMLElement} row */
+function open(row) {
+  /** @type {HTMLElement | null} */
+  const control = row.querySelector('[data-open]') ?? row.querySelector('a');
+  control?.click();
+}
+
 function back() {
   const { screen, id, query } = route.value;
   if (id) location.hash = link(screen);
-  else if (query.has('key')) replaceQuery({ key: null });
+  else if (query.has('key') || query.has('name')) replaceQuery({ key: null, name: null });
 }
 
 /**
@@ -87,13 +92,13 @@ function actionFor(key, target) {
   const inRow = target.closest('[data-row]');
   if (key === 'j' || (key === 'ArrowDown' && inRow)) return () => step(1);
   if (key === 'k' || (key === 'ArrowUp' && inRow)) return () => step(-1);
-  if (key === 'Enter' && target.matches('tr')) return () => target.querySelector('a')?.click();
+  if (key === 'Enter' && target.matches('tr')) return () => open(target);
   if (key === ' ' && !target.matches('button, summary, [tabindex="0"]')) return toggleFrozen;
   if (key === '/') return () => find('[data-filter]')[0]?.focus();
   if (key === 'u') return () => find('[data-undo]').at(-1)?.click();
   if (key === '?') return () => openDialog(Preferences, {});
   if (key === 'Escape') return back;
-  const screen = SCREENS[Number(key) - 1];
+  const screen = TABS[Number(key) - 1];
   return screen ? () => (location.hash = link(screen)) : undefined;
 }
 

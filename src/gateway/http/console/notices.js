@@ -3,15 +3,16 @@ import { html, signal, useEffect, useRef, useState } from './vendor/preact.js';
 import { announce } from './announce.js';
 import { duration } from './format.js';
 import { revision } from './resource.js';
-import { Failure, prose } from './widgets.js';
+import { Failure, prose, symbol } from './widgets.js';
 
 /**
  * @typedef {object} Outcome
  * @property {string} text
+ * @property {string} [warnings]
  * @property {() => Promise<Outcome>} [undo]
  * @property {number} [lifeMs]
  */
-/** @typedef {{ id: number, text: string, undo?: Outcome['undo'], lifeMs: number, error?: Error }} Notice */
+/** @typedef {Outcome & { id: number, lifeMs: number, error?: Error }} Notice */
 
 const NOTICES_MAX = 3;
 const PLAIN_MS = 6000;
@@ -23,9 +24,10 @@ let lastId = 0;
 
 /** @param {Outcome & { error?: Error }} outcome */
 export function notify(outcome) {
-  const lifeMs = outcome.lifeMs ?? (outcome.error ? Infinity : outcome.undo ? UNDO_MS : PLAIN_MS);
+  const lifeMs = outcome.lifeMs ?? (outcome.error ? Infinity : outcome.undo || outcome.warnings ? UNDO_MS : PLAIN_MS);
   notices.value = [...notices.value, { ...outcome, lifeMs, id: ++lastId }].slice(-NOTICES_MAX);
-  if (!outcome.error) announce(outcome.undo ? `${outcome.text} You can undo this.` : outcome.text);
+  const sentences = [outcome.text, outcome.warnings, outcome.undo && 'You can undo this.'];
+  if (!outcome.error) announce(sentences.filter(Boolean).join(' '));
 }
 
 /**
@@ -41,7 +43,7 @@ export const clearNotices = () => (notices.value = []);
 
 /** @param {{ notice: Notice }} props */
 function NoticeView({ notice }) {
-  const { text, undo, error, lifeMs } = notice;
+  const { text, warnings, undo, error, lifeMs } = notice;
   const [leftMs, setLeft] = useState(lifeMs);
   const element = useRef(/** @type {HTMLElement | null} */ (null));
   const dismiss = () => (notices.value = notices.value.filter((other) => other !== notice));
@@ -59,8 +61,9 @@ function NoticeView({ notice }) {
     dismiss();
     if (undo) perform(undo);
   };
+  const warning = warnings && html`<br />${symbol('warn')}${prose(warnings)}`;
   return html`<div class="notice" ref=${element}>
-    ${error ? html`<${Failure} error=${error} />` : html`<p>${prose(text)}</p>`}
+    ${error ? html`<${Failure} error=${error} />` : html`<p>${prose(text)}${warning}</p>`}
     ${
       undo &&
       html`<button type="button" class="primary" data-undo onClick=${revert}>

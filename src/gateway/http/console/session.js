@@ -30,8 +30,8 @@ const ROLES = { monitor: 'monitor', operate: 'operator', config: 'operator', acc
 /** @param {Permission} permission */
 export const can = (permission) => whoami.value?.permissions.includes(permission) ?? false;
 
-/** @param {Permission} permission */
-const denial = (permission) =>
+/** @param {Permission | 'write'} permission */
+export const denial = (permission) =>
   `User ${whoami.value?.user} lacks the ${permission} permission. A user with the access permission can grant it.`;
 
 /**
@@ -47,14 +47,24 @@ export function Missing({ permission, consequence }) {
 }
 
 /**
- * A button that is disabled without a permission. It stays focusable, so that it can give the reason.
- * @param {{ needs: Permission, run: () => unknown, subject?: string, kind?: string,
- *   children: import('./widgets.js').Children }} props `subject` completes the label for screen readers.
+ * @typedef {{ run: () => unknown, subject?: import('./widgets.js').Children, kind?: string,
+ *   children: import('./widgets.js').Children }} Control `subject` completes the label for screen readers.
  */
-export function Guarded({ needs, run, subject, kind, children }) {
-  const reason = can(needs) ? undefined : denial(needs);
+
+/**
+ * A button that is disabled if there is a `reason`. It stays focusable, so that it can give the reason.
+ * @param {Control & { reason?: string }} props
+ */
+export function Refusable({ reason, run, subject, kind, children }) {
   const press = () => (reason ? notify({ text: reason }) : run());
   return html`<button type="button" class=${kind} aria-disabled=${reason && 'true'} title=${reason} onClick=${press}>
     ${children}${subject && html`<span class="unseen"> ${subject}</span>`}
   </button>`;
 }
+
+/**
+ * A button that is disabled without a permission.
+ * @param {Control & { needs: Permission }} props
+ */
+export const Guarded = ({ needs, ...control }) =>
+  html`<${Refusable} ...${control} reason=${can(needs) ? undefined : denial(needs)} />`;

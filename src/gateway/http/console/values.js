@@ -1,60 +1,113 @@
-// Reads and writes single keys. Every write is conditional on the version that the user saw, and can be undone.
-import { absent, ApiError, call, get, send } from './api.js';
-import { escape, toBase64 } from './bytes.js';
+// Reads and writes single keys. No read renews a key. A write applies only to the version that the user saw, and that of
+// a plain value can be undone.
+import { absent, ApiError, get, send } from './api.js';
+import { escapeName, field, startsWith, toBase64 } from './bytes.js';
 import { timestampToMs } from './format.js';
 
 /** @typedef {import('./bytes.js').Bytes} Bytes */
 /** @typedef {import('./notices.js').Outcome} Outcome */
 /** @typedef {{ bytes: Bytes, expiresAtMs: number | null }} Content */
-/** @typedef {Content & { size: number, ts: string }} Version `bytes` may be only the start of the value. */
+/**
+ * `bytes` may be only the start of a value. A collection has `length`, and one page of `elements`.
+ * @typedef {Content & { type: string, class: string, storage: string, ts: string, nowMs: number, size: number,
+ *   length?: number, elements?: Record<string, any>[], next?: string }} Version
+ */
+/** @typedef {{ prefix: Bytes, class: string, options: Record<string, string | undefined> }} DataClass */
 
 /** How much of a value the page shows. */
 export const SHOWN_BYTES = 65_536;
 /** Enough for the largest value on a slow connection. */
 const TRANSFER_MS = 120_000;
 
+const changed = () =>
+  new ApiError(0, { error: 'the key has changed since you opened it; nothing was changed', try: 'Press Refresh.' });
+
 /**
- * Returns null if the key does not exist.
+ * Reads a key of any type. Returns null if it does not exist.
  * @param {Bytes} key
- * @param {{ at?: string | null, whole?: boolean, signal?: AbortSignal }} options
+ * @param {{ db?: number, at?: string | null, page?: string, signal?: AbortSignal }} [options]
  * @returns {Promise<Version | null>}
  */
-export async function read(key, { at, whole, signal }) {
-  const headers = whole ? undefined : { Range: `bytes=0-${SHOWN_BYTES - 1}` };
-  const query = { key_b64: toBase64(key), at };
-  const response = await send('GET', 'kv', { query, headers, signal, timeoutMs: TRANSFER_MS }).catch(absent);
-  if (!response) return null;
-  const bytes = new Uint8Array(await response.arrayBuffer());
-  return {
-    // A proxy may have ignored the range.
-    bytes: whole ? bytes : bytes.slice(0, SHOWN_BYTES),
-    size: Number(response.headers.get('Content-Range')?.split('/')[1] ?? bytes.length),
-    ts: response.headers.get('Nomad-Ts') ?? '',
-    expiresAtMs: Number(response.headers.get('Nomad-Expires-At-Ms')) || null,
-  };
+export async function read(key, { db, at, page, signal } = {}) {
+  const row = await get('browse/key', { key_b64: toBase64(key), db, at, page }, signal).catch(absent);
+  if (!row) return null;
+  const { expires_at_ms: expiresAtMs = null, now_ms: nowMs, value_bytes: size = 0 } = row;
+  return { ...row, bytes: field(row, 'value'), size, expiresAtMs, nowMs };
 }
 
 /**
- * Writes or deletes a key if its current version is `expected`, and returns the timestamp of the new version.
+ * The parameters of `/v1/kv` that read all of a value. A class could otherwise make it a stale read.
+ * @param {Bytes} key
+ * @param {string | null} at
+ */
+export const wholeValue = (key, at) => ({
+  key_b64: toBase64(key),
+  renew: false,
+  ...(at ? { at } : { consistency: 'linearizable' }),
+});
+
+/**
+ * Returns a version of a plain value with all of its bytes.
+ * @param {Bytes} key
+ * @param {Version} version
+ * @param {string | null} at
+ * @returns {Promise<Content>}
+ */
+export async function complete(key, version, at) {
+  if (version.bytes.length === version.size) return version;
+  const response = await send('GET', 'kv', { query: wholeValue(key, at), timeoutMs: TRANSFER_MS });
+  if (response.headers.get('Nomad-Ts') !== version.ts) throw changed();
+  return { bytes: new Uint8Array(await response.arrayBuffer()), expiresAtMs: version.expiresAtMs };
+}
+
+/**
+ * Returns the classes in the order of their prefixes.
+ * @param {AbortSignal} [signal]
+ * @returns {Promise<DataClass[]>}
+ */
+export const dataClasses = async (signal) =>
+  (await get('classes', {}, signal)).classes.map((/** @type {object} */ one) => ({ ...one, prefix: field(one, 'prefix') }));
+
+/**
+ * The class with the longest prefix of a key, if there is one.
+ * @param {DataClass[]} classes
+ * @param {Bytes} key
+ */
+export const classOf = (classes, key) => classes.findLast(({ prefix }) => startsWith(key, prefix));
+
+/**
+ * Whether a class accepts writes without a quorum. It then refuses their conditions.
+ * @param {DataClass | undefined} owner
+ */
+export const isAvailable = (owner) => owner?.options.writes === 'available';
+
+/**
+ * Writes or deletes a key if its current version is `expected`. Returns the timestamp of the new version, null after a
+ * deletion, and undefined if the write is accepted but not committed.
  * @param {Bytes} key
  * @param {Content | null} content Null deletes the key.
  * @param {string | null} expected Null expects that the key is absent.
- * @returns {Promise<string | null>}
+ * @returns {Promise<string | null | undefined>}
  */
 async function write(key, content, expected) {
-  /** @type {Record<string, string>} */
-  const headers = expected ? { 'If-Match': `"${expected}"` } : { 'If-None-Match': '*' };
-  const key_b64 = toBase64(key);
-  if (!content) return call('DELETE', 'kv', { query: { key_b64 }, headers }).then(() => null);
   // The browser's clock may differ from the cluster's.
-  const ttl_ms = content.expiresAtMs && content.expiresAtMs - timestampToMs((await get('snapshot')).at);
+  const ttl_ms = content?.expiresAtMs ? content.expiresAtMs - timestampToMs((await get('snapshot')).at) : null;
   if (ttl_ms !== null && ttl_ms <= 0) throw new ApiError(0, { error: 'this version has expired; nothing was changed' });
-  const options = { query: { key_b64, ttl_ms }, headers, body: content.bytes, timeoutMs: TRANSFER_MS };
-  return (await call('PUT', 'kv', options)).ts;
+  /** @type {Record<string, string>} */
+  let headers = expected ? { 'If-Match': `"${expected}"` } : { 'If-None-Match': '*' };
+  if (isAvailable(classOf(await dataClasses(), key))) {
+    // This check misses a write that arrives just after it, which the class then merges by its own rules.
+    if (((await read(key))?.ts ?? null) !== expected) throw changed();
+    headers = {};
+  }
+  const options = { query: { key_b64: toBase64(key), ttl_ms }, headers, body: content?.bytes, timeoutMs: TRANSFER_MS };
+  const response = await send(content ? 'PUT' : 'DELETE', 'kv', options);
+  if (response.status === 202) return undefined;
+  return content ? (await response.json()).ts : null;
 }
 
 /**
- * Replaces the version `expected`, and keeps all of its bytes for the undo.
+ * Replaces the version `expected`, and keeps all of its bytes for the undo, unless it is a collection.
  * @param {Bytes} key
  * @param {Content | null} content
  * @param {Version | null} expected
@@ -62,11 +115,13 @@ async function write(key, content, expected) {
  * @returns {Promise<Outcome>}
  */
 export async function replace(key, content, expected, verb) {
-  const truncated = expected && expected.bytes.length < expected.size;
-  // If this read finds a newer version, the condition of the write fails.
-  const before = truncated ? await read(key, { whole: true }) : expected;
+  const isCollection = expected !== null && expected.type !== 'value';
+  const before = expected && !isCollection ? await complete(key, expected, null) : null;
   const written = await write(key, content, expected?.ts ?? null);
-  const name = escape(key.slice(0, 60)) + (key.length > 60 ? '…' : '');
-  const undo = () => write(key, before, written).then(() => ({ text: `Undid the change to ${name}.` }));
-  return { text: `${verb} ${name}.`, undo };
+  const name = escapeName(key.slice(0, 60)) + (key.length > 60 ? '…' : '');
+  const accepted = { text: `The change to ${name} is accepted, but not committed yet.` };
+  if (written === undefined) return accepted;
+  const undo = async () =>
+    (await write(key, before, written)) === undefined ? accepted : { text: `Undid the change to ${name}.` };
+  return { text: `${verb} ${name}.`, undo: isCollection ? undefined : undo };
 }

@@ -18,10 +18,10 @@ const SYMBOLS = { good: '●', busy: '▶\ufe0e', warn: '▲', bad: '✖\ufe0e',
 
 /**
  * Untrusted text or bytes, with special characters escaped, and isolated from the direction of the text around it.
- * @param {{ data: import('./bytes.js').Bytes | string, max?: number, keep?: string }} props
+ * @param {{ data: import('./bytes.js').Bytes | string, max?: number, keep?: string, isName?: boolean }} props
  */
-export function Escaped({ data, max = Infinity, keep }) {
-  const pieces = runs(data.slice(0, max), keep);
+export function Escaped({ data, max = Infinity, keep, isName }) {
+  const pieces = runs(data.slice(0, max), keep, isName);
   const content =
     pieces.length > RUNS_MAX
       ? pieces.map((run) => run.text).join('')
@@ -34,6 +34,21 @@ export function Escaped({ data, max = Infinity, keep }) {
  * @param {string} text
  */
 export const prose = (text) => html`<${Escaped} data=${text} keep=${'\\'} max=${600} />`;
+
+/**
+ * A key, a prefix or an element, in which every byte can be told from the display.
+ * @param {import('./bytes.js').Bytes | string} data
+ */
+export const name = (data, max = 200) => html`<span class="mono"><${Escaped} data=${data} max=${max} isName /></span>`;
+
+/**
+ * Text of several lines, in a box that scrolls.
+ * @param {string} label
+ * @param {string} text
+ */
+export const source = (label, text) =>
+  html`<pre class="value-text" tabindex="0" role="group" aria-label=${label}>
+    <${Escaped} data=${text} keep=${'\r\n\t\\'} /></pre>`;
 
 /** @param {Level} level */
 export const symbol = (level) => html`<span class="symbol ${level}" aria-hidden="true">${SYMBOLS[level]}</span>`;
@@ -179,6 +194,15 @@ export const typed = (set) => (/** @type {{ currentTarget: HTMLInputElement }} *
 export const Filter = ({ label, value, set }) =>
   html`<input type="search" data-filter aria-label=${label} placeholder=${label} value=${value}
     onInput=${typed(set)} />`;
+
+/**
+ * The input for the name of a new user, role or view.
+ * @param {string} text
+ * @param {(text: string) => void} set
+ */
+export const nameField = (text, set) =>
+  html`<label>Name<input required pattern=${'[a-z0-9._\\-]+'} title="Lowercase letters, digits, and . _ -"
+    autocapitalize="none" value=${text} onInput=${typed(set)} /></label>`;
 
 /**
  * Whether any of the texts contains the filter, ignoring case, as in `nomad top`.

@@ -5,7 +5,7 @@ import { ApiError, call, get, post } from '../api.js';
 import { quote } from '../bytes.js';
 import { actionDialog, closeDialog, Dialog, openDialog } from '../dialog.js';
 import { plural } from '../format.js';
-import { Command, facts, prose, time, typed } from '../widgets.js';
+import { Command, facts, nameField, prose, time, typed } from '../widgets.js';
 
 /** @typedef {{ name: string, roles: string[], credentials: number }} User */
 /** @typedef {{ name: string, rules: string[], built_in: boolean }} Role */
@@ -18,7 +18,6 @@ import { Command, facts, prose, time, typed } from '../widgets.js';
  * @property {number | null} expires_at_ms
  */
 
-const NAME_PATTERN = '[a-z0-9._\\-]+';
 const DAY_MS = 86_400_000;
 
 /**
@@ -29,14 +28,6 @@ const pathOf = (collection, name) => `${collection}/${encodeURIComponent(name)}`
 
 /** @param {string[]} names */
 export const list = (names) => (names.length ? prose(names.join(', ')) : 'None');
-
-/**
- * @param {string} name
- * @param {(name: string) => void} set
- */
-const nameField = (name, set) =>
-  html`<label>Name<input required pattern=${NAME_PATTERN} title="Lowercase letters, digits, and . _ -"
-    autocapitalize="none" value=${name} onInput=${typed(set)} /></label>`;
 
 /**
  * @param {string} collection

@@ -2,14 +2,15 @@
 // its escaped form.
 import { html, useState } from '../vendor/preact.js';
 import { ApiError } from '../api.js';
-import { editableText, fromHex, fromText, hex, kvCommand, toBase64 } from '../bytes.js';
+import { editableText, fromHex, fromText, hex, keyCommand, toBase64 } from '../bytes.js';
 import { actionDialog } from '../dialog.js';
-import { duration, moment, size } from '../format.js';
+import { capital, duration, moment, size } from '../format.js';
 import { replaceQuery } from '../route.js';
-import { read, replace } from '../values.js';
-import { Choice, Escaped, facts, typed } from '../widgets.js';
+import { classOf, dataClasses, isAvailable, read, replace } from '../values.js';
+import { Choice, facts, name, typed } from '../widgets.js';
 
 /** @typedef {import('../bytes.js').Bytes} Bytes */
+/** @typedef {import('../values.js').Version} Version */
 
 const VALUE_MAX = 16 << 20;
 /** A longer value appears in the command as a file. */
@@ -24,18 +25,39 @@ const hexText = (bytes) => Array.from(bytes, hex).join(' ');
  * @param {string[]} options
  */
 function putCommand(key, value, options) {
-  if (!value || value.length > INLINE_MAX) return kvCommand('put', key, [...options, '--file', 'value.bin']);
+  if (!value || value.length > INLINE_MAX) return keyCommand('kv put', key, [...options, '--file', 'value.bin']);
   const text = editableText(value);
-  if (text !== null && !/^-$|[\n\t\\]/.test(text)) return kvCommand('put', key, options, [text]);
+  if (text !== null && !/^-$|[\n\t\\]/.test(text)) return keyCommand('kv put', key, options, [text]);
   const octal = Array.from(value, (byte) => `\\${byte.toString(8).padStart(3, '0')}`).join('');
-  return `printf '${octal}' | ${kvCommand('put', key, options, ['-'])}`;
+  return `printf '${octal}' | ${keyCommand('kv put', key, options, ['-'])}`;
+}
+
+/**
+ * Throws unless the key still has this version, or is absent if there is none.
+ * @param {Bytes} key
+ * @param {Version | null} version
+ * @param {AbortSignal} signal
+ */
+export async function assertUnchanged(key, version, signal) {
+  if ((await read(key, { signal }))?.ts === version?.ts) return true;
+  const error = version ? 'the key has changed since you opened it' : 'this key already exists';
+  throw new ApiError(0, { error, try: 'Close this dialog to see the current value.' });
+}
+
+/**
+ * When a key expires that is written without a TTL.
+ * @param {import('../values.js').DataClass | undefined} owner
+ */
+function classExpiry(owner) {
+  const { ttl = 'none', renew } = owner?.options ?? {};
+  return ttl === 'none' ? 'Never' : `${ttl} after ${renew === 'yes' ? 'its last use' : 'this write'}, by its class`;
 }
 
 /**
  * Without a version, the dialog creates a key that starts with `stem`. Otherwise `stem` is the key.
- * @param {{ stem: Bytes, version: import('../values.js').Version | null }} props
+ * @param {{ stem: Bytes, version: Version | null, refusal?: (key: Bytes) => string | undefined }} props
  */
-export function KeyEditor({ stem, version }) {
+export function KeyEditor({ stem, version, refusal }) {
   const [draft, setDraft] = useState(() => {
     if (version && version.bytes.length < version.size) return { format: 'File', text: '' };
     const text = version ? editableText(version.bytes) : '';
@@ -72,11 +94,7 @@ export function KeyEditor({ stem, version }) {
 
   const problem = complaint || (draft.format === 'Hex' && !value ? 'Enter pairs of hexadecimal digits.' : '');
   const fields = html`
-    ${
-      (version || stem.length > 0) &&
-      html`<p class="mono"><${Escaped} data=${stem} max=${200} />
-      ${!version && '…'}</p>`
-    }
+    ${(version || stem.length > 0) && html`<p>${name(stem)}${!version && '…'}</p>`}
     ${
       !version &&
       html`<label>
@@ -96,21 +114,23 @@ export function KeyEditor({ stem, version }) {
     }
     ${problem && html`<p class="bad" role="alert">${problem}</p>`}`;
 
+  const condition = version ? 'The key is unchanged' : 'The key is absent';
   return actionDialog({
     title: version ? 'Edit value' : 'New key',
     fields,
     inputs: [toBase64(key)],
     async dryRun(signal) {
-      const current = key.length ? await read(key, { signal }) : null;
-      if (current?.ts === version?.ts) return true;
-      const error = version ? 'the key has changed since you opened it' : 'this key already exists';
-      throw new ApiError(0, { error, try: 'Close this dialog to see the current value.' });
+      const error = key.length && refusal?.(key);
+      if (error) throw new ApiError(0, { error });
+      const [classes] = await Promise.all([dataClasses(signal), key.length && assertUnchanged(key, version, signal)]);
+      return { owner: classOf(classes, key) };
     },
-    effects: () =>
+    effects: ({ owner }) =>
       facts([
         ['Size', `${version ? `${size(version.size)} → ` : ''}${size(value?.length)}`],
-        ['Condition', version ? 'The key is unchanged' : 'The key is absent'],
-        ['Expires', expiresAtMs ? `${moment(expiresAtMs)}, as before` : 'Never'],
+        ['Class', capital(owner?.class ?? 'persistent')],
+        ['Expires', expiresAtMs ? `${moment(expiresAtMs)}, as before` : classExpiry(owner)],
+        ['Condition', isAvailable(owner) ? 'None, because its class merges concurrent writes' : condition],
       ]),
     command: putCommand(key, value, expiresAtMs ? ['--ttl', duration(expiresAtMs - Date.now()).replace(' ', '')] : []),
     verb: 'Save',

@@ -1,21 +1,26 @@
-// One key's value as text, JSON or hexadecimal digits, with the actions on it. Only the first 64 KiB are shown.
+// One key with the actions on it: a value as text, JSON or hexadecimal digits, or the elements of a collection. Only the
+// first 64 KiB of a value are shown.
 import { html, useMemo, useState } from '../vendor/preact.js';
 import { url } from '../api.js';
-import { hex, kvCommand, toBase64, toText } from '../bytes.js';
-import { openDialog } from '../dialog.js';
-import { size, timestampToMs } from '../format.js';
+import { hex, keyCommand, toBase64, toText } from '../bytes.js';
+import { actionDialog, openDialog } from '../dialog.js';
+import { capital, count, duration, size, timestampToMs } from '../format.js';
 import { perform } from '../notices.js';
 import { useResource } from '../resource.js';
 import { linkWith, replaceQuery } from '../route.js';
-import { read, replace, SHOWN_BYTES } from '../values.js';
-import { Choice, Command, Escaped, facts, loaded, time } from '../widgets.js';
-import { KeyEditor } from './key-editor.js';
+import { Refusable } from '../session.js';
+import { complete, read, replace, SHOWN_BYTES, wholeValue } from '../values.js';
+import { Choice, Command, Escaped, facts, loaded, name, time } from '../widgets.js';
+import { assertUnchanged, KeyEditor } from './key-editor.js';
+import { Elements } from './key-elements.js';
 
 /** @typedef {import('../bytes.js').Bytes} Bytes */
 /** @typedef {import('../values.js').Version} Version */
 
 /** Deeper levels are not indented further, because the indentation would grow quadratically. */
 const INDENT_MAX = 20;
+/** @type {Record<string, string | undefined>} */
+const READ_COMMANDS = { value: 'kv get', set: 'set ls', map: 'map ls', list: 'list ls' };
 
 /**
  * Indents JSON token by token, because parsing would round large numbers and drop duplicate names. Returns null for
@@ -80,8 +85,7 @@ function Views({ version, children }) {
     </pre>
     ${
       truncated &&
-      html`<p class="muted">These are the first ${size(SHOWN_BYTES)} of ${size(version.size)}.
-        Download the value to see the rest.</p>`
+      html`<p class="muted">These are the first ${size(SHOWN_BYTES)} of ${size(version.size)}.</p>`
     }`;
 }
 
@@ -91,19 +95,63 @@ function Views({ version, children }) {
  * @param {string} at
  */
 async function restore(key, at) {
-  const [old, current] = await Promise.all([read(key, { at, whole: true }), read(key, {})]);
+  const [old, current] = await Promise.all([read(key, { at }), read(key)]);
   // Replacing the key with nothing would delete it.
   if (!old) throw new Error('this version is no longer available; nothing was changed');
-  const outcome = await replace(key, old, current, 'Restored');
+  if (current && current.type !== 'value') throw new Error('the key holds a collection now; nothing was changed');
+  const outcome = await replace(key, await complete(key, old, at), current, 'Restored');
   replaceQuery({ at: null });
   return outcome;
 }
 
-/** @param {{ name: Bytes, at: string | null }} props */
-export function KeyValue({ name: key, at }) {
-  const key_b64 = toBase64(key);
+/**
+ * A collection is too large to keep for an undo, so its deletion asks first.
+ * @param {{ name: Bytes, version: Version }} props
+ */
+const DeleteDialog = ({ name: key, version }) =>
+  actionDialog({
+    title: `Delete the ${version.type.replace('_', ' ')}`,
+    fields: html`<p>${name(key)}</p>`,
+    dryRun: (signal) => assertUnchanged(key, version, signal),
+    effects: () =>
+      facts([
+        ['Deleted elements', count(version.length)],
+        ['Undo', 'Not offered'],
+      ]),
+    command: keyCommand('kv del', key),
+    verb: 'Delete',
+    danger: true,
+    run: () => replace(key, null, version, 'Deleted'),
+  });
+
+/**
+ * @param {Version} version
+ * @param {string | null} at
+ */
+function properties(version, at) {
+  const { type, storage, expiresAtMs, nowMs, ts } = version;
+  const onDisk = storage === 'disk';
+  return facts([
+    ['Type', capital(type)],
+    type === 'value' ? ['Size', size(version.size)] : ['Elements', count(version.length)],
+    ['Class', capital(version.class) + (onDisk ? '' : ', in memory')],
+    ['Written', onDisk && time(timestampToMs(ts))],
+    ['Expires', expiresAtMs ? time(expiresAtMs) : 'Never'],
+    ['TTL', expiresAtMs && !at && duration(expiresAtMs - nowMs)],
+    ['Timestamp', ts],
+  ]);
+}
+
+/** @param {{ name: Bytes, db: number, at: string | null, refusal?: string }} props `refusal` disables the changes. */
+export function KeyValue({ name: key, db, at, refusal }) {
   // The time travels with the version, so that the buttons always act on what is shown.
-  const resource = useResource(async (signal) => ({ at, version: await read(key, { at, signal }) }), [key_b64, at]);
+  const resource = useResource(
+    async (signal) => ({ at, version: await read(key, { db, at, signal }) }),
+    [toBase64(key), db, at],
+  );
+
+  /** @type {(label: string, run: () => unknown, kind?: string) => unknown} */
+  const action = (label, run, kind) => html`<${Refusable} reason=${refusal} kind=${kind} run=${run}>${label}<//>`;
 
   /** @param {{ at: string | null, version: Version | null }} shown */
   function show({ at, version }) {
@@ -111,28 +159,38 @@ export function KeyValue({ name: key, at }) {
       if (at) return html`<p class="empty">The key did not exist at this time.</p>`;
       return html`<p class="empty">The key does not exist. Move the time slider to look for an earlier version.</p>`;
     }
-    const actions = at
-      ? html`<button type="button" class="primary" onClick=${() => perform(() => restore(key, at))}>
-        Restore this version</button>`
-      : html`<button type="button" onClick=${() => openDialog(KeyEditor, { stem: key, version })}>Edit</button>
-          <button type="button" onClick=${() => perform(() => replace(key, null, version, 'Deleted'))}>Delete</button>`;
-    return html`${facts([
-      ['Size', size(version.size)],
-      ['Written', time(timestampToMs(version.ts))],
-      ['Expires', version.expiresAtMs ? time(version.expiresAtMs) : 'Never'],
-      ['Timestamp', version.ts],
-    ])}
+    const previous =
+      version.storage === 'disk' &&
+      html`<a class="button" href=${linkWith({ at: String(BigInt(version.ts) - 1n) })}>Previous version</a>`;
+    const verb = db === 0 && (!at || version.type === 'value') && READ_COMMANDS[version.type];
+    const command = verb && html`<${Command} text=${keyCommand(verb, key, at ? ['--at', at] : [])} />`;
+    if (version.type !== 'value') {
+      return html`<div class="toolbar">
+          ${properties(version, at)}
+          <div class="tools">
+            ${previous}${!at && action('Delete', () => openDialog(DeleteDialog, { name: key, version }))}</div>
+        </div>
+        <${Elements} key="${version.ts} ${at}" name=${key} db=${db} at=${at} first=${version} />
+        ${command}`;
+    }
+    const changes = at
+      ? action('Restore this version', () => perform(() => restore(key, at)), 'primary')
+      : [
+          action('Edit', () => openDialog(KeyEditor, { stem: key, version })),
+          action('Delete', () => perform(() => replace(key, null, version, 'Deleted'))),
+        ];
+    return html`${properties(version, at)}
       <${Views} version=${version}>
-        <a class="button" href=${linkWith({ at: String(BigInt(version.ts) - 1n) })}>Previous version</a>
-        <a class="button" href=${url('kv', { key_b64, at })} download="value.bin">Download</a>
-        ${actions}
+        ${previous}
+        ${db === 0 && html`<a class="button" href=${url('kv', wholeValue(key, at))} download="value.bin">Download</a>`}
+        ${changes}
       <//>
-      <${Command} text=${kvCommand('get', key, at ? ['--at', at] : [])} />`;
+      ${command}`;
   }
 
   return html`<section class="key-value" aria-label="Selected key">
     <a class="back" href=${linkWith({ key: null })}>← All keys</a>
-    <h2 class="mono"><${Escaped} data=${key} max=${300} /></h2>
+    <h2>${name(key, 300)}</h2>
     ${loaded(resource, show)}
   </section>`;
 }

@@ -1,41 +1,27 @@
 // The Keys screen: a tree of prefixes that loads one level at a time, and a slider over the retained history.
 //
-// The fragment holds `prefix` and `key` in base64, and `at` as a timestamp, so every view can be shared as a link.
+// The fragment holds `db`, `prefix` and `key` in base64, and `at` as a timestamp, so every view can be shared as a link.
 import { html, useEffect, useRef, useState } from '../vendor/preact.js';
-import { ApiError, get } from '../api.js';
-import { escape, field, fromBase64, quote, runs, toBase64, unescape } from '../bytes.js';
+import { get } from '../api.js';
+import { escape, escapeName, field, fromBase64, quote, runs, startsWith, toBase64, unescape } from '../bytes.js';
 import { openDialog } from '../dialog.js';
 import { duration, moment, msToTimestamp, timestampToMs } from '../format.js';
 import { revision, useResource } from '../resource.js';
 import { linkWith, replaceQuery, route } from '../route.js';
-import { can } from '../session.js';
-import { Command, Escaped, Heading, loaded, typed } from '../widgets.js';
+import { can, denial, Refusable } from '../session.js';
+import { Command, Heading, loaded, typed } from '../widgets.js';
 import { KeyEditor } from './key-editor.js';
+import { Tree } from './key-tree.js';
 import { KeyValue } from './key-value.js';
 
 /** @typedef {import('../bytes.js').Bytes} Bytes */
-/** @typedef {{ at: string | null, delimiter: string, selected: Bytes | null }} View */
+/** @typedef {{ databases: number[], readable: Bytes[], writable: Bytes[] }} Scope */
 
-const PAGE_KEYS = 200;
+const DATABASES = 16;
 /** The default of `retention_ms`, for users who cannot read the settings. */
 const DEFAULT_RETENTION_MS = 300_000;
 /** Typing and dragging send a request only after this pause. */
 const PAUSE_MS = 150;
-
-/**
- * @param {Bytes | null} key
- * @param {Bytes} prefix
- */
-const startsWith = (key, prefix) => key !== null && prefix.every((byte, at) => key[at] === byte);
-
-/**
- * @param {Bytes} a
- * @param {Bytes} b
- */
-function compare(a, b) {
-  const at = a.findIndex((byte, index) => byte !== b[index]);
-  return at < 0 ? a.length - b.length : a[at] - (b[at] ?? -1);
-}
 
 /** @param {string} name */
 function bytesInQuery(name) {
@@ -57,64 +43,6 @@ function useDelayedQuery() {
   };
 }
 
-/** @param {{ prefix: Bytes, skip: number, view: View, alone: boolean }} props */
-function Folder({ prefix, skip, view, alone }) {
-  const [choice, setOpen] = useState(/** @type {boolean | null} */ (null));
-  const leadsToKey = startsWith(view.selected, prefix);
-  useEffect(() => void (leadsToKey && setOpen(true)), [leadsToKey]);
-  const open = choice ?? (alone || leadsToKey);
-  return html`<li>
-    <button type="button" data-row aria-expanded=${open} onClick=${() => setOpen(!open)}>
-      <${Escaped} data=${prefix.subarray(skip)} max=${120} />
-    </button>
-    ${open && html`<ul><${Entries} prefix=${prefix} skip=${prefix.length} view=${view} /></ul>`}
-  </li>`;
-}
-
-/**
- * One page of the keys and folders directly under a prefix, followed by the next page on request.
- * @param {{ prefix: Bytes, skip: number, view: View, page?: string }} props `skip` bytes of each name are hidden.
- */
-function Entries({ prefix, skip, view, page }) {
-  const { at, delimiter, selected } = view;
-  const query = { prefix_b64: toBase64(prefix), delimiter, keys_only: true, limit: PAGE_KEYS, at, page };
-  const resource = useResource((signal) => get('range', query, signal), [query]);
-  const [more, setMore] = useState(false);
-  if (!resource.data || resource.error) {
-    const denied = resource.error instanceof ApiError && resource.error.status === 403;
-    return html`<li>
-      ${loaded(resource, () => null)}
-      ${denied && html`<p class="empty">If your roles allow only some keys, enter their prefix above.</p>`}
-    </li>`;
-  }
-  /** @type {{ rows: object[], folders?: object[], next: string | null }} */
-  const { rows, folders = [], next } = resource.data;
-  const entries = [
-    ...folders.map((folder) => ({ folder: true, name: field(folder, 'prefix') })),
-    ...rows.map((row) => ({ folder: false, name: field(row, 'key') })),
-  ].sort((a, b) => compare(a.name, b.name));
-  if (!entries.length && !page && !next) {
-    return html`<li class="empty">
-      ${prefix.length ? 'No key has this prefix' : 'There are no keys'}${at && ' at this time'}.</li>`;
-  }
-  const items = entries.map(({ folder, name }) => {
-    const id = toBase64(name);
-    // A single folder opens by itself, but only near the root, because each level is a request.
-    const alone = entries.length === 1 && name.length < 32;
-    if (folder) return html`<${Folder} key="${id}/" prefix=${name} skip=${skip} view=${view} alone=${alone} />`;
-    const current = selected !== null && compare(selected, name) === 0;
-    return html`<li key=${id}>
-      <a data-row href=${linkWith({ key: id })} aria-current=${current}>
-        <${Escaped} data=${name.length > skip ? name.subarray(skip) : name} max=${120} />
-      </a>
-    </li>`;
-  });
-  const rest = more
-    ? html`<${Entries} key=${next} prefix=${prefix} skip=${skip} view=${view} page=${next} />`
-    : html`<li><button type="button" class="more" data-row onClick=${() => setMore(true)}>Show more</button></li>`;
-  return html`${items}${next && rest}`;
-}
-
 /** @param {{ prefix: Bytes }} props */
 function PrefixSearch({ prefix }) {
   const [draft, setDraft] = useState(/** @type {string | null} */ (null));
@@ -129,7 +57,7 @@ function PrefixSearch({ prefix }) {
   return html`<input type="search" class="mono" data-filter aria-label="Key prefix" placeholder="Prefix"
     title=${'Write a byte as \\xff, and a backslash as \\\\'} autocapitalize="none" spellcheck=${false}
       aria-invalid=${invalid}
-    value=${draft ?? escape(prefix)} onInput=${typed(search)} onBlur=${() => setDraft(null)} />`;
+    value=${draft ?? escapeName(prefix)} onInput=${typed(search)} onBlur=${() => setDraft(null)} />`;
 }
 
 /** @param {{ at: string | null }} props */
@@ -159,31 +87,68 @@ function TimeSlider({ at }) {
   </div>`;
 }
 
-/** @param {{ prefix: Bytes, at: string }} props */
-function PastNotice({ prefix, at }) {
+/** @param {{ prefix: Bytes, db: number, at: string }} props */
+function PastNotice({ prefix, db, at }) {
   const ms = timestampToMs(at);
   const escaped = runs(prefix).some((run) => run.escaped) ? ' --escaped' : '';
   const options = `--prefix=${quote(escape(prefix))}${escaped} --at ${new Date(ms).toJSON()}`;
   return html`<div class="past">
     <p><span class="strong">These are the keys as of ${moment(ms)}.</span> <a href=${linkWith({ at: null })}>
       Return to now</a></p>
-    <details>
+    <details hidden=${db > 0}>
       <summary>Restore ${prefix.length ? 'the whole prefix' : 'all keys'}</summary>
       <${Command} text="nomad restore --from history ${options} --overwrite --dry-run" />
     </details>
   </div>`;
 }
 
+/**
+ * @param {AbortSignal} signal
+ * @returns {Promise<Scope>}
+ */
+async function readScope(signal) {
+  const { databases, readable, writable } = await get('browse', {}, signal);
+  const prefixes = (/** @type {object[]} */ list) => list.map((entry) => field(entry, 'prefix'));
+  return { databases, readable: prefixes(readable), writable: prefixes(writable) };
+}
+
+/** @param {{ db: number, databases: number[] }} props */
+function DatabaseChoice({ db, databases }) {
+  const all = [...new Set([...databases, db])].sort((a, b) => a - b);
+  if (all.length === 1) return null;
+  const choose = (/** @type {string} */ text) => replaceQuery({ db: Number(text) ? text : null, key: null });
+  return html`<select aria-label="Database" value=${db} onChange=${typed(choose)}>
+    ${all.map((number) => html`<option key=${number} value=${number}>Database ${number}</option>`)}</select>`;
+}
+
 export function Keys() {
   const { query } = route.value;
   const prefix = bytesInQuery('prefix') ?? new Uint8Array();
   const selected = bytesInQuery('key');
+  const number = Number(query.get('db')?.match(/^\d+$/)?.[0] ?? 0);
+  const db = number < DATABASES ? number : 0;
   const at = query.get('at')?.match(/^\d{1,19}$/)?.[0] ?? null;
   const delimiter = query.get('delimiter') === ':' ? ':' : '/';
+  const scope = useResource(readScope, []);
+  const { databases = [0], writable } = scope.data ?? {};
+
+  /**
+   * Why the user cannot write, unless `allows` accepts one of the writable prefixes.
+   * @param {(allowed: Bytes) => boolean} allows
+   */
+  function refusal(allows) {
+    if (db > 0) return 'Only Redis clients can change the keys outside database 0.';
+    return !writable || writable.some(allows) ? undefined : denial('write');
+  }
+
+  const keyRefusal = (/** @type {Bytes} */ key) => refusal((allowed) => startsWith(key, allowed));
+  const create = () => openDialog(KeyEditor, { stem: prefix, version: null, refusal: keyRefusal });
+  const view = { db, at, delimiter, selected };
   return html`<${Heading} title="Keys" note="Browse by prefix, now or at any time in the retained history.">
+      <${DatabaseChoice} db=${db} databases=${databases} />
       <button type="button" onClick=${() => revision.value++}>Refresh</button>
-      <button type="button" class="primary" onClick=${() => openDialog(KeyEditor, { stem: prefix, version: null })}>
-        New key</button>
+      <${Refusable} kind="primary" run=${create}
+        reason=${refusal((allowed) => startsWith(prefix, allowed) || startsWith(allowed, prefix))}>New key<//>
     <//>
     <div class="panel browser ${selected ? 'has-key' : ''}">
       <div class="search">
@@ -194,14 +159,19 @@ export function Keys() {
         </select>
       </div>
       <${TimeSlider} at=${at} />
-      ${at && html`<${PastNotice} prefix=${prefix} at=${at} />`}
+      ${at && html`<${PastNotice} prefix=${prefix} db=${db} at=${at} />`}
       <nav class="tree" aria-label="Keys">
-        <ul><${Entries} key=${toBase64(prefix) + delimiter} prefix=${prefix} skip=${0}
-          view=${{ at, delimiter, selected }} /></ul>
+        ${loaded(
+          scope,
+          ({ readable }) =>
+            html`<${Tree} key="${db} ${toBase64(prefix)} ${delimiter}" prefix=${prefix} readable=${readable}
+              view=${view} />`,
+        )}
       </nav>
       ${
         selected
-          ? html`<${KeyValue} key=${toBase64(selected)} name=${selected} at=${at} />`
+          ? html`<${KeyValue} key="${db} ${toBase64(selected)}" name=${selected} db=${db} at=${at}
+            refusal=${keyRefusal(selected)} />`
           : html`<p class="key-value empty">Select a key to see its value.</p>`
       }
     </div>`;

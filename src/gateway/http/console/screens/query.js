@@ -2,9 +2,12 @@
 // own, because it can read the whole cluster.
 import { html, useEffect, useRef, useState } from '../vendor/preact.js';
 import { announce } from '../announce.js';
-import { ApiError, send } from '../api.js';
+import { ApiError, get, send } from '../api.js';
+import { editableText, field, startsWith, toBase64 } from '../bytes.js';
 import { count, moment, plural, timestampToMs } from '../format.js';
 import { Drawing } from '../graph-drawing.js';
+import { useResource } from '../resource.js';
+import { dataClasses } from '../values.js';
 import { Choice, Escaped, Failure, Heading, Panel, table, typed } from '../widgets.js';
 
 /** @typedef {{ columns: string[], rows: unknown[][], read_rows?: number, not_json?: number, at: string }} Result */
@@ -16,17 +19,44 @@ const NOTES = {
 };
 const TIMEOUT_MS = 600_000;
 const CELL_MAX = 300;
+/** The search for the prefix of the first statement lists at most this many folders. */
+const FOLDERS_MAX = 8;
 
 /**
  * The form, with a statement for each language. It survives a visit to another screen, but it is not stored anywhere.
+ * Until the user edits the SQL statement, `firstStatement` provides it.
  * @type {Record<string, string>}
  */
 let lastForm = {
   language: 'SQL',
   graph: '/graph/',
-  SQL: "SELECT * FROM '' LIMIT 100",
   Cypher: 'MATCH p = ()-->() RETURN p LIMIT 20',
 };
+
+/**
+ * Returns a statement that works: its prefix is one that the user can read, and has no keys in the memory tier.
+ * @param {AbortSignal} signal
+ */
+async function firstStatement(signal) {
+  const [{ readable }, classes] = await Promise.all([get('browse', {}, signal), dataClasses(signal)]);
+  const inMemory = classes.filter(({ options }) => options.storage === 'memory').map(({ prefix }) => prefix);
+  /** @type {(entries: object[], name: string) => import('../bytes.js').Bytes[]} */
+  const names = (entries, name) => entries.map((entry) => field(entry, name));
+  const candidates = names(readable, 'prefix');
+  let listed = 0;
+  for (const prefix of candidates) {
+    const text = editableText(prefix);
+    if (text === null || inMemory.some((memory) => startsWith(prefix, memory))) continue;
+    if (!inMemory.some((memory) => startsWith(memory, prefix))) return select(text);
+    if (listed++ >= FOLDERS_MAX) continue;
+    const { folders, rows } = await get('browse/keys', { prefix_b64: toBase64(prefix), delimiter: '/' }, signal);
+    candidates.push(...names(folders, 'prefix'), ...names(rows, 'key'));
+  }
+  return select('PREFIX');
+}
+
+/** @param {string} prefix */
+const select = (prefix) => `SELECT * FROM '${prefix.replaceAll("'", "''")}' LIMIT 100`;
 
 /**
  * Keeps the digits of an integer that a JavaScript number would round, in browsers that reveal them.
@@ -43,7 +73,7 @@ function exact(_name, value, context) {
 function cell(value) {
   if (value === null) return html`<span class="muted">NULL</span>`;
   const text = typeof value === 'string' ? value : JSON.stringify(value);
-  return html`<span class="mono"><${Escaped} data=${text} keep=${'\\'} max=${CELL_MAX} /></span>`;
+  return html`<span class="mono"><${Escaped} data=${text} keep=${'\\'} max=${CELL_MAX} isName /></span>`;
 }
 
 /** @param {Result} result */
@@ -70,7 +100,8 @@ function Rows({ result }) {
 
 export function Query() {
   const [form, setForm] = useState(lastForm);
-  const { language, graph, [form.language]: text } = form;
+  const first = useResource((signal) => firstStatement(signal).catch(() => select('')), []);
+  const { language, graph, [form.language]: text = first.data ?? '' } = form;
   const isCypher = language === 'Cypher';
   const [outcome, setOutcome] = useState(/** @type {{ result?: Result, error?: Error, running?: true }} */ ({}));
   const request = useRef(new AbortController());
@@ -135,6 +166,7 @@ export function Query() {
         <button type="button" class="primary" title="Ctrl+Enter" onClick=${() => run(text)}>Run</button>
         ${!isCypher && html`<button type="button" onClick=${explain}>Explain</button>`}
         ${outcome.running && html`<button type="button" onClick=${cancel}>Cancel</button>`}
+        ${first.loading && html`<span class="muted late">Loading…</span>`}
         <span class="muted" role="status">${outcome.running && 'Running…'}</span>
       </div>
       ${outcome.error && html`<${Failure} error=${outcome.error} />`}

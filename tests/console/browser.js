@@ -47,6 +47,12 @@ export async function open(browser, url, options) {
 }
 
 /**
+ * @param {Page | import('playwright-core').Locator} within
+ * @param {string | RegExp} name
+ */
+export const button = (within, name) => within.getByRole('button', { name, exact: true });
+
+/**
  * Waits until the page has rendered, and no part of it is loading.
  * @param {Page} page
  */

@@ -27,7 +27,8 @@ export async function until(what, check) {
 
 export class Cluster {
   directory = mkdtempSync(join(tmpdir(), 'nomad-console-'));
-  /** @type {Map<string, { process: import('node:child_process').ChildProcess, url: string, address: string }>} */
+  /** @type {Map<string, { process: import('node:child_process').ChildProcess, url: string, address: string,
+   *   redis?: string }>} */
   nodes = new Map();
   /** A token of the user `admin`. */
   token = '';
@@ -68,8 +69,8 @@ export class Cluster {
       assert.equal(child.exitCode, null, `${name} has exited: ${log}`);
       return existsSync(join(data, 'node.json'));
     });
-    const { http, quic } = JSON.parse(readFileSync(join(data, 'node.json'), 'utf8'));
-    Object.assign(node, { url: `http://${http}/`, address: quic });
+    const { http, quic, redis } = JSON.parse(readFileSync(join(data, 'node.json'), 'utf8'));
+    Object.assign(node, { url: `http://${http}/`, address: quic, redis });
   }
 
   /** @param {string} name */

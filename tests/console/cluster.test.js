@@ -3,12 +3,10 @@ import assert from 'node:assert/strict';
 import { createHash } from 'node:crypto';
 import { after, before, test } from 'node:test';
 import { timestampToMs } from '../../src/gateway/http/console/format.js';
-import { assertAccessible, assertSound, launch, open, settled, visit } from './browser.js';
+import { assertAccessible, assertSound, button, launch, open, settled, visit } from './browser.js';
 import { Cluster, until } from './cluster.js';
 import { CSP } from './mock.js';
 import { keyPath, SCREENS } from './scenarios.js';
-
-/** @typedef {import('playwright-core').Page} Page */
 
 const PASSWORD = 'correct horse battery';
 const cluster = new Cluster();
@@ -36,12 +34,6 @@ before(async () => {
   });
 });
 after(() => Promise.all([browser.close(), cluster.stop()]));
-
-/**
- * @param {Page | import('playwright-core').Locator} within
- * @param {string | RegExp} name
- */
-const button = (within, name) => within.getByRole('button', { name, exact: true });
 
 /**
  * Logs in as `admin` with a token, or as `ann` with a password.
@@ -206,6 +198,7 @@ test('an HTML value does not run as a page, and an empty value is shown', async 
 test('run a query, explain it, and see the position of a mistake', async (t) => {
   await cluster.nomad(['kv', 'put', 'person/1', '{"name": "<b>Ada</b>", "id": 9007199254740993}']);
   const page = await logIn(t, 'ann', 'query');
+  await settled(page);
   await page.getByLabel('Statement').fill("SELECT name, id, age FROM 'person/'");
   await button(page, 'Run').click();
   await page
@@ -263,8 +256,9 @@ test('a denied action names the permission, and appears in the audit log', async
   await assertAccessible(page, 'overview');
 
   await visit(page, keyPath('guarded'));
-  await button(page, 'Delete').click();
-  await page.locator('.notice .failure').getByText(/write/).first().waitFor();
+  await button(page, 'Delete').click({ force: true });
+  await page.locator('.notice').getByText('ann lacks the write permission').waitFor();
+  assert.equal(await page.evaluate(async () => (await fetch('v1/kv?key=guarded', { method: 'DELETE' })).status), 403);
   assert.equal(await cluster.nomad(['kv', 'get', 'guarded', '-o', 'raw']), 'original');
   await button(page, 'Log out').click();
   await button(page, 'Log in').waitFor();

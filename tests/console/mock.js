@@ -11,6 +11,10 @@ export const CSP =
   "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; " +
   "base-uri 'none'; frame-ancestors 'none'";
 
+/** The clock of the key browser's responses. */
+export const NOW_MS = 1_798_290_000_000;
+const PERSISTENT = { class: 'persistent', storage: 'disk' };
+
 /** Every URL has this prefix, as behind a proxy, so an absolute URL in the console fails the tests. */
 const PREFIX = '/db/';
 const ASSETS = 'assets/0123abcd';
@@ -19,9 +23,13 @@ const TYPES = { '.html': 'text/html', '.js': 'text/javascript', '.css': 'text/cs
 
 /** @typedef {{ status: number, body: any, headers?: Record<string, string> }} Reply */
 /**
+ * A key with a value, or with the `elements` of a collection. `traits` override the fields of a plain persistent value.
+ * @typedef {{ key: Buffer, value: Buffer, db?: number, elements?: object[], traits?: object }} Row
+ */
+/**
  * @typedef {object} Scenario
  * @property {Record<string, Reply>} replies By path, without the query.
- * @property {{ key: Buffer, value: Buffer }[]} rows In key order.
+ * @property {Row[]} rows In key order.
  */
 
 /**
@@ -32,6 +40,16 @@ const encoded = (name, bytes) =>
   Buffer.from(bytes.toString()).equals(bytes)
     ? { [name]: bytes.toString() }
     : { [`${name}_b64`]: bytes.toString('base64') };
+
+/**
+ * @param {object[]} all
+ * @param {URLSearchParams} query
+ */
+function paged(all, query) {
+  const start = Number(query.get('page'));
+  const end = start + Number(query.get('limit') ?? 100);
+  return { page: all.slice(start, end), next: end < all.length ? String(end) : undefined };
+}
 
 export class Mock {
   /** While this returns true for a path, the server drops the connection. */
@@ -48,9 +66,7 @@ export class Mock {
       const path = pathname.slice(PREFIX.length);
       this.requests.push(`${request.method} ${path}${search}`);
       if (this.drops(path)) return void request.socket.destroy();
-      const reply = pathname.startsWith(PREFIX)
-        ? await this.#reply(path, searchParams, request.headers.range)
-        : undefined;
+      const reply = pathname.startsWith(PREFIX) ? await this.#reply(path, searchParams) : undefined;
       const { status, body, headers } = reply ?? {
         status: 404,
         body: { error: `no response is recorded for ${path}` },
@@ -75,10 +91,9 @@ export class Mock {
   /**
    * @param {string} path
    * @param {URLSearchParams} query
-   * @param {string} [range]
    * @returns {Promise<Reply | undefined>}
    */
-  async #reply(path, query, range) {
+  async #reply(path, query) {
     const { replies } = this.scenario;
     if (path === '' || path === 'docs') return this.#page(path ? 'docs.html' : 'index.html');
     if (path.startsWith(`${ASSETS}/`)) {
@@ -87,8 +102,8 @@ export class Mock {
     }
     const recorded = (query.has('shard') && replies[`${path}?shard`]) || replies[path];
     if (recorded) return recorded;
-    if (path === 'v1/range') return this.#range(query);
-    return path === 'v1/kv' ? this.#value(query, range) : undefined;
+    if (path === 'v1/browse/keys') return this.#keys(query);
+    return path === 'v1/browse/key' ? this.#key(query) : undefined;
   }
 
   /** @param {string} name */
@@ -104,36 +119,39 @@ export class Mock {
   }
 
   /** @param {URLSearchParams} query */
-  #range(query) {
-    const prefix = Buffer.from(query.get('prefix_b64') ?? '', 'base64');
-    const { at } = this.scenario.replies['v1/snapshot'].body;
-    /** @type {Map<string, object>} */
-    const entries = new Map();
-    for (const { key } of this.scenario.rows.filter(({ key }) => key.subarray(0, prefix.length).equals(prefix))) {
-      const end = key.indexOf(query.get('delimiter') ?? '/', prefix.length) + 1;
-      const name = end ? key.subarray(0, end) : key;
-      entries.set(name.toString('hex'), end ? encoded('prefix', name) : { ...encoded('key', name), ts: at });
-    }
-    const start = Number(query.get('page'));
-    const end = start + Number(query.get('limit'));
-    const page = [...entries.values()].slice(start, end);
-    const [rows, folders] = [page.filter((entry) => 'ts' in entry), page.filter((entry) => !('ts' in entry))];
-    return { status: 200, body: { rows, folders, at, next: end < entries.size ? String(end) : null } };
+  #database(query) {
+    return this.scenario.rows.filter(({ db = 0 }) => db === Number(query.get('db')));
   }
 
-  /**
-   * @param {URLSearchParams} query
-   * @param {string} [range]
-   */
-  #value(query, range) {
-    const row = this.scenario.rows.find(({ key }) => key.equals(Buffer.from(query.get('key_b64') ?? '', 'base64')));
+  /** @param {Row} row */
+  #describe({ key, traits }) {
+    const ts = this.scenario.replies['v1/snapshot'].body.at;
+    return { ...encoded('key', key), type: 'value', ts, ...PERSISTENT, ...traits };
+  }
+
+  /** @param {URLSearchParams} query */
+  #keys(query) {
+    const prefix = Buffer.from(query.get('prefix_b64') ?? '', 'base64');
+    /** @type {Map<string, object>} */
+    const entries = new Map();
+    for (const row of this.#database(query).filter(({ key }) => key.subarray(0, prefix.length).equals(prefix))) {
+      const end = row.key.indexOf(query.get('delimiter') ?? '/', prefix.length) + 1;
+      const name = end ? row.key.subarray(0, end) : row.key;
+      entries.set(name.toString('hex'), end ? { ...encoded('prefix', name), ...PERSISTENT } : this.#describe(row));
+    }
+    const { page, next } = paged([...entries.values()], query);
+    const [rows, folders] = [page.filter((entry) => 'ts' in entry), page.filter((entry) => !('ts' in entry))];
+    return { status: 200, body: { rows, folders, now_ms: NOW_MS, next: next ?? null } };
+  }
+
+  /** @param {URLSearchParams} query */
+  #key(query) {
+    const row = this.#database(query).find(({ key }) => key.equals(Buffer.from(query.get('key_b64') ?? '', 'base64')));
     if (!row) return undefined;
-    const body = range ? row.value.subarray(0, Number(range.split('-')[1]) + 1) : row.value;
-    const part = range && { 'Content-Range': `bytes 0-${body.length - 1}/${row.value.length}` };
-    return {
-      status: range ? 206 : 200,
-      body,
-      headers: { 'Nomad-Ts': this.scenario.replies['v1/snapshot'].body.at, ...part },
-    };
+    const { page, next } = paged(row.elements ?? [], query);
+    const content = row.elements
+      ? { length: row.elements.length, elements: page, next }
+      : { ...encoded('value', row.value.subarray(0, 65_536)), value_bytes: row.value.length };
+    return { status: 200, body: { ...this.#describe(row), now_ms: NOW_MS, ...content } };
   }
 }

@@ -125,7 +125,7 @@ try {
       await cluster.fetch(`v1/kv?key=${prefix}${at}`, { method: 'PUT', body: randomBytes(1 << 19) });
     }
   }
-  await record('no-permissions', ['v1/whoami', 'v1/monitor', 'v1/range', `v1/kv?key=visits`], limited);
+  await record('no-permissions', ['v1/whoami', 'v1/monitor'], limited);
   await record('anonymous', ['v1/whoami', 'v1/monitor'], '');
 
   const clients = Array.from({ length: 6 }, (_, client) => load(client));

@@ -1,7 +1,10 @@
 // The data that the mock server serves. `record.js` records it from a real cluster; the scenarios that a small cluster
-// cannot produce are derived from those recordings.
+// cannot produce are derived from those recordings, or come from `fixtures.js`.
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
+import { open } from './browser.js';
+import { adminReplies, collections } from './fixtures.js';
+import { Mock } from './mock.js';
 
 /** @typedef {import('./mock.js').Scenario} Scenario */
 
@@ -44,17 +47,38 @@ export const SCREENS = [
   'shards',
   'shards/s2',
   keyPath(SAMPLE_KEY),
+  keyPath('kinds/map'),
   'access',
+  'schemas',
+  'schemas?name=person',
+  'views',
+  'backups',
+  'slow',
+  'settings',
 ];
 
 /** @param {string} name */
 const read = (name) => JSON.parse(readFileSync(join(import.meta.dirname, `recorded/${name}.json`), 'utf8'));
 
-/** @param {[string | Buffer, string | Buffer][]} pairs */
-const rows = (pairs) =>
-  pairs
-    .map(([key, value]) => ({ key: Buffer.from(key), value: Buffer.from(value) }))
-    .sort((a, b) => a.key.compare(b.key));
+/**
+ * @param {[string | Buffer, string | Buffer][]} pairs
+ * @param {import('./mock.js').Row[]} others
+ */
+const rows = (pairs, others = []) =>
+  [...others, ...pairs.map(([key, value]) => ({ key: Buffer.from(key), value: Buffer.from(value) }))].sort((a, b) =>
+    a.key.compare(b.key),
+  );
+
+/**
+ * A response of `/v1/browse`.
+ * @param {string[]} readable
+ * @param {string[]} writable
+ */
+export function scope(readable, writable) {
+  const prefixes = (/** @type {string[]} */ all) => all.map((prefix) => ({ prefix }));
+  const databases = readable.includes('') ? [0, 3] : [0];
+  return { status: 200, body: { databases, readable: prefixes(readable), writable: prefixes(writable) } };
+}
 
 /**
  * A response of `/v1/links`. With `broken`, n3 is down, the last node cannot reach n2, and n1 loses heartbeats to n2.
@@ -82,8 +106,14 @@ export function links(count, broken) {
  * @returns {Scenario}
  */
 const recorded = (name) => ({
-  replies: { 'v1/links': links(5, name === 'broken'), ...read('healthy'), ...read(name) },
-  rows: name === 'empty' ? [] : rows(ROWS),
+  replies: {
+    'v1/links': links(5, name === 'broken'),
+    'v1/browse': name === 'no-permissions' ? scope(['shop/'], ['shop/orders/']) : scope([''], ['']),
+    ...adminReplies('', name),
+    ...read('healthy'),
+    ...read(name),
+  },
+  rows: name === 'empty' ? [] : rows(ROWS, collections('')),
 });
 
 /** 3,000 shards, of which the last has no leader; 5,000 keys in one folder; and a value of 16 MiB. */
@@ -133,11 +163,14 @@ function hostile() {
   );
   const value = Buffer.from(long);
   return {
-    replies: { ...poisoned, 'openapi.json': description },
-    rows: rows([
-      [HOSTILE_KEY, value],
-      [SAMPLE_KEY, value],
-    ]),
+    replies: { ...poisoned, ...adminReplies(long, 'broken'), 'openapi.json': description },
+    rows: rows(
+      [
+        [HOSTILE_KEY, value],
+        [SAMPLE_KEY, value],
+      ],
+      collections(long),
+    ),
   };
 }
 
@@ -151,3 +184,24 @@ export const SCENARIOS = {
   large,
   hostile,
 };
+
+/**
+ * Returns a function that opens a page on a new mock server, until the end of a test.
+ * @param {import('playwright-core').Browser} browser
+ */
+export function starter(browser) {
+  /**
+   * @param {import('node:test').TestContext} t
+   * @param {keyof typeof SCENARIOS} scenario
+   * @param {string} [path]
+   * @param {(mock: Mock) => void} [prepare]
+   */
+  return async (t, scenario, path = '', prepare = undefined) => {
+    const mock = await new Mock(SCENARIOS[scenario]()).start();
+    t.after(() => mock.stop());
+    prepare?.(mock);
+    const page = await open(browser, mock.url + path);
+    t.after(() => page.close());
+    return { mock, page };
+  };
+}

@@ -1,27 +1,13 @@
 // Tests of the console against recorded data: every screen in every state, and the behavior that needs no cluster.
 import assert from 'node:assert/strict';
 import { after, test } from 'node:test';
-import { assertAccessible, assertSound, launch, open, settled, THEMES, visit, WIDTHS } from './browser.js';
-import { Mock } from './mock.js';
-import { HOSTILE, HOSTILE_KEY, keyPath, links, SAMPLE_KEY, SCENARIOS, SCREENS } from './scenarios.js';
+import { assertAccessible, assertSound, launch, settled, THEMES, visit, WIDTHS } from './browser.js';
+import { HOSTILE, HOSTILE_KEY, keyPath, links, SAMPLE_KEY, SCENARIOS, SCREENS, starter } from './scenarios.js';
 
 const browser = await launch();
 after(() => browser.close());
 
-/**
- * @param {import('node:test').TestContext} t
- * @param {keyof typeof SCENARIOS} scenario
- * @param {string} [path]
- * @param {(mock: Mock) => void} [prepare]
- */
-async function start(t, scenario, path = '', prepare) {
-  const mock = await new Mock(SCENARIOS[scenario]()).start();
-  t.after(() => mock.stop());
-  prepare?.(mock);
-  const page = await open(browser, mock.url + path);
-  t.after(() => page.close());
-  return { mock, page };
-}
+const start = starter(browser);
 
 // Each page gets one combination of theme and width from axe-core, and the combinations rotate. `screenshots.js` checks
 // all of them.
@@ -112,14 +98,13 @@ test('a user without permissions learns what is missing and who can grant it', a
   const { page, mock } = await start(t, 'no-permissions');
   for (const screen of SCREENS) {
     await visit(page, screen);
-    const expected = screen.startsWith('keys')
-      ? /enter their prefix/
-      : /lacks the (monitor|access) permission.*can grant it/;
-    assert.match(await page.locator('main').innerText(), expected);
+    const isOpen = /^(keys|schemas|views)/.test(screen);
+    const expected = isOpen ? /Your roles allow these|person|by-city/ : /lacks the (monitor|access) .*can grant it/;
+    assert.match(await page.locator('main').innerText(), expected, screen);
   }
-  await assertAccessible(page, 'access');
+  await assertAccessible(page, 'no permissions');
   assert.deepEqual(
-    mock.requests.filter((request) => /v1\/(monitor|links|users|audit)/.test(request)),
+    mock.requests.filter((request) => /v1\/(monitor|links|users|audit|backups|slow-requests|config)/.test(request)),
     [],
   );
 });
@@ -265,7 +250,7 @@ test('charts share a crosshair, leave gaps empty, and have a table', async (t) =
 
 test('a narrow screen keeps every action, with 44 px targets', async (t) => {
   const { page } = await start(t, 'healthy');
-  for (const screen of ['overview', 'migrations', 'shards/s2', 'access']) {
+  for (const screen of ['overview', 'migrations', 'shards/s2', 'access', 'schemas?name=person', 'views', 'slow', 'settings']) {
     await visit(page, screen);
     const buttons = page.locator('main button:visible');
     await page.setViewportSize({ width: 1280, height: 800 });

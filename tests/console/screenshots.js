@@ -12,7 +12,7 @@ for (const [scenario, data] of Object.entries(SCENARIOS)) {
   const mock = await new Mock(data()).start();
   const paths = scenario === 'anonymous' ? [''] : SCREENS.map((screen) => `#/${screen}`);
   for (const path of scenario === 'healthy' ? [...paths, 'docs'] : paths) {
-    const screen = path.replace(/^#\/|\?.*/g, '').replace('/', '-') || 'login';
+    const screen = path.replace('#/', '').replace(/\W+/g, '-') || 'login';
     const shots = THEMES.flatMap((theme) =>
       WIDTHS.map((width) => ({ theme, width, name: `${scenario}-${screen}-${theme}-${width}` })),
     );

@@ -13,7 +13,7 @@ import { SOURCE } from './mock.js';
 const read = (/** @type {string} */ path) => readFileSync(join(SOURCE, path), 'utf8');
 const scripts = readdirSync(SOURCE, { recursive: true, encoding: 'utf8' }).filter((path) => path.endsWith('.js'));
 
-/** The modules that `app.js` imports, directly or not. */
+/** The modules that the first page loads: those that `app.js` imports statically, directly or not. */
 function modules() {
   const found = new Set(['app.js']);
   for (const path of found) {
@@ -56,15 +56,15 @@ test('no module turns text into markup', () => {
   for (const path of scripts.filter((path) => !path.startsWith('vendor'))) assert.doesNotMatch(read(path), sinks, path);
 });
 
-test('the page preloads exactly the modules that it imports', () => {
+test('the page preloads exactly the modules that it needs at first', () => {
   const preloaded = [...read('index.html').matchAll(/rel="modulepreload" href="\{\{assets\}\}\/(.*?)"/g)];
   assert.deepEqual(preloaded.map(([, path]) => path).sort(), modules());
 });
 
-test('the scripts take less than 85 KB, compressed one by one', (t) => {
+test('the scripts of the first page take less than 65 KB, compressed one by one', (t) => {
   const total = ['boot.js', ...modules()].reduce((sum, path) => sum + gzipSync(read(path)).length, 0);
   t.diagnostic(`${total} bytes`);
-  assert.ok(total < 85_000, `${total} bytes`);
+  assert.ok(total < 65_000, `${total} bytes`);
 });
 
 test('the vendored file has the documented hash and versions', () => {
@@ -84,10 +84,16 @@ test('escaping matches the CLI', () => {
     assert.equal(bytes.unescape(invalid), null);
 });
 
+test('names that differ only in their spaces look different', () => {
+  const shown = ['a', 'a ', ' a', 'a b', 'a  b', 'a\u00a0b'].map((name) => bytes.escapeName(bytes.fromText(name)));
+  assert.deepEqual(shown, ['a', 'a\\x20', '\\x20a', 'a b', 'a\\x20\\x20b', 'a\\u{a0}b']);
+});
+
 test('every form of a key or value preserves its bytes', () => {
   for (const sample of samples()) {
     assert.doesNotMatch(bytes.escape(sample), /[\p{Cc}\u202e\ufeff]/u);
     assert.deepEqual(bytes.unescape(bytes.escape(sample)), sample);
+    assert.deepEqual(bytes.unescape(bytes.escapeName(sample)), sample);
     assert.deepEqual(bytes.fromBase64(bytes.toBase64(sample)), sample);
     assert.deepEqual(bytes.fromHex(Array.from(sample, bytes.hex).join(' ')), sample);
     const text = bytes.editableText(sample);
@@ -105,6 +111,12 @@ test('a shell passes a copied key on as one argument', () => {
 test('timestamps above 2^53 are not rounded', () => {
   assert.equal(format.msToTimestamp(1_798_290_000_001), '117852733440131071');
   assert.equal(format.timestampToMs('117852733440131071'), 1_798_290_000_001);
+});
+
+test('settings are not rounded', () => {
+  const times = [0, 300, 90_000, 86_400_000].map((ms) => format.settingText(ms, 'ms'));
+  assert.deepEqual(times, ['0', '300ms', '90s', '1d']);
+  assert.deepEqual([format.settingText(1536 << 10, 'bytes'), format.settingText(1024, 'count')], ['1536KiB', '1024']);
 });
 
 test('numbers are rounded for display', () => {

@@ -28,7 +28,7 @@ export async function until(what, check) {
 export class Cluster {
   directory = mkdtempSync(join(tmpdir(), 'nomad-console-'));
   /** @type {Map<string, { process: import('node:child_process').ChildProcess, url: string, address: string,
-   *   redis?: string }>} */
+   *   output: string }>} */
   nodes = new Map();
   /** A token of the user `admin`. */
   token = '';
@@ -59,9 +59,10 @@ export class Cluster {
     const child = spawn(this.executable, ['serve', ...fixed, ...options], {
       // An earlier release ignores the variable, but would refuse the option.
       env: { ...process.env, NODENOMAD_MEMORY: '1GiB' },
-      stdio: ['ignore', 'ignore', 'pipe'],
+      stdio: ['ignore', 'pipe', 'pipe'],
     });
-    const node = { process: child, url: '', address: '' };
+    const node = { process: child, url: '', address: '', output: '' };
+    child.stdout.on('data', (chunk) => (node.output += chunk));
     this.nodes.set(name, node);
     let log = '';
     child.stderr.on('data', (chunk) => (log = (log + chunk).slice(-4000)));
@@ -69,8 +70,8 @@ export class Cluster {
       assert.equal(child.exitCode, null, `${name} has exited: ${log}`);
       return existsSync(join(data, 'node.json'));
     });
-    const { http, quic, redis } = JSON.parse(readFileSync(join(data, 'node.json'), 'utf8'));
-    Object.assign(node, { url: `http://${http}/`, address: quic, redis });
+    const { http, quic } = JSON.parse(readFileSync(join(data, 'node.json'), 'utf8'));
+    Object.assign(node, { url: `http://${http}/`, address: quic });
   }
 
   /** @param {string} name */

@@ -21,8 +21,8 @@ const nomad = (line) => cluster.nomad([...line.split(' '), '--yes']);
  * @param {string[][]} commands
  */
 async function redis(commands) {
-  const [host, port] = (cluster.node('n1').redis ?? '').split(':');
-  const socket = connect(Number(port), host);
+  const port = await until('the Redis port is known', () => / redis=\S+:(\d+)\n/.exec(cluster.node('n1').output)?.[1]);
+  const socket = connect(Number(port), '127.0.0.1');
   const bulk = (/** @type {string} */ word) => `$${Buffer.byteLength(word)}\r\n${word}\r\n`;
   socket.write([...commands, ['QUIT']].map((words) => `*${words.length}\r\n${words.map(bulk).join('')}`).join(''));
   assert.doesNotMatch((await socket.toArray()).join(''), /^-/m);
@@ -30,7 +30,7 @@ async function redis(commands) {
 
 before(async () => {
   await cluster.bootstrap([], ['--redis', '127.0.0.1:0', '--redis-user', 'admin']);
-  await until('the node accepts classes', () => nomad('class set /cache/ ephemeral').then(Boolean, () => false));
+  await nomad('class set /cache/ ephemeral');
   await nomad('class set /login/ session');
   await nomad('class set /cart/ persistent writes=available');
   await nomad('role add shop read:shop/ write:shop/');
@@ -99,6 +99,7 @@ test('the tree has collections, memory keys, significant spaces and other databa
 
 test('the pages of a set hold each member once, and its deletion asks first', async (t) => {
   const page = await start(t, keyPath('big'));
+  /** @type {string[]} */
   const members = [];
   for (let more = true; more;) {
     await page.getByText(new RegExp(`^${members.length + 1} to \\d+ of 450$`)).waitFor();
@@ -185,7 +186,7 @@ test('change a setting, undo the change, and see both in the history', async (t)
   await button(page, 'Change undo_window_ms').click();
   await input.fill(MARKUP);
   await button(page, 'Save').click();
-  await page.locator('dialog .failure').getByText(MARKUP).waitFor();
+  await page.locator('dialog .failure').getByText(MARKUP).first().waitFor();
   await input.fill('90s');
   const command = await page.locator('dialog section code').innerText();
   await button(page, 'Save').click();
@@ -193,6 +194,7 @@ test('change a setting, undo the change, and see both in the history', async (t)
   await page.locator('[data-undo]').click();
   await page.getByText('undo_window_ms: 90s → default').waitFor();
   assert.equal(await value(), original);
+  await page.getByRole('cell', { name: '90s (changed)' }).waitFor({ state: 'detached' });
 
   await button(page, 'Change undo_window_ms').click();
   await input.fill('2m');

@@ -196,12 +196,13 @@ export function starter(browser) {
    * @param {string} [path]
    * @param {(mock: Mock) => void} [prepare]
    */
-  return async (t, scenario, path = '', prepare = undefined) => {
+  async function start(t, scenario, path = '', prepare) {
     const mock = await new Mock(SCENARIOS[scenario]()).start();
     t.after(() => mock.stop());
     prepare?.(mock);
     const page = await open(browser, mock.url + path);
     t.after(() => page.close());
     return { mock, page };
-  };
+  }
+  return start;
 }

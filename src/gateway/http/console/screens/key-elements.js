@@ -46,7 +46,7 @@ const COLUMNS = {
     ['Value', cell('value'), 'wrap'],
   ],
   list: [POSITION, ['Item', cell('value'), 'wrap']],
-  sorted_set: [POSITION, ['Member', cell('member'), 'wrap'], ['Score', ({ score }) => score, 'number wrap']],
+  sorted_set: [POSITION, ['Member', cell('member'), 'wrap'], ['Score', ({ score }) => score, 'number']],
   stream: [
     ['ID', ({ id }) => name(id), 'wrap half'],
     ['Fields', entryFields, 'wrap'],

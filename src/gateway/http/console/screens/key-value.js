@@ -130,7 +130,7 @@ const DeleteDialog = ({ name: key, version }) =>
  */
 function properties(version, at) {
   const { type, storage, expiresAtMs, nowMs, ts } = version;
-  const onDisk = storage === 'disk';
+  const onDisk = storage !== 'memory';
   return facts([
     ['Type', capital(type)],
     type === 'value' ? ['Size', size(version.size)] : ['Elements', count(version.length)],
@@ -160,7 +160,7 @@ export function KeyValue({ name: key, db, at, refusal }) {
       return html`<p class="empty">The key does not exist. Move the time slider to look for an earlier version.</p>`;
     }
     const previous =
-      version.storage === 'disk' &&
+      version.storage !== 'memory' &&
       html`<a class="button" href=${linkWith({ at: String(BigInt(version.ts) - 1n) })}>Previous version</a>`;
     const verb = db === 0 && (!at || version.type === 'value') && READ_COMMANDS[version.type];
     const command = verb && html`<${Command} text=${keyCommand(verb, key, at ? ['--at', at] : [])} />`;

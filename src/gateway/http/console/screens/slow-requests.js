@@ -6,8 +6,21 @@ import { closeDialog, Dialog, openDialog } from '../dialog.js';
 import { capital, latency, NONE, plural, size } from '../format.js';
 import { useResource } from '../resource.js';
 import { link } from '../route.js';
-import { Choice, facts, Filter, Heading, loaded, matches, meter, name, Panel, prose, symbol } from '../widgets.js';
-import { table, time } from '../widgets.js';
+import {
+  Choice,
+  facts,
+  Filter,
+  Heading,
+  loaded,
+  matches,
+  meter,
+  name,
+  Panel,
+  prose,
+  symbol,
+  table,
+  time,
+} from '../widgets.js';
 
 /**
  * @typedef {{ name: string, duration_us: number }} Stage

@@ -5,8 +5,8 @@
 
 use bytes::Bytes;
 
-use super::entry::{Entry, TreeLayout, Value, total_stored_bytes};
-use super::name_index::NameIndex;
+use super::entry::{Entry, TreeLayout, Value, count_within, total_stored_bytes};
+use super::name_index::{NameIndex, cursor_of};
 use super::pager::Pager;
 use super::rng::Rng;
 use super::tree::Tree;
@@ -175,6 +175,33 @@ impl<const HAS_VALUES: bool> Dict<'_, HAS_VALUES> {
             false => self.index.scan(from, count, &mut self.pager)?,
         };
         Ok((next, self.with_values(found)?))
+    }
+
+    /// Like [`Dict::scan`], but returns no entry twice, and ends after `count` entries or once they reach `max_bytes`.
+    /// Only entries that share the last one's cursor exceed these limits.
+    pub(super) fn page(
+        &mut self,
+        from: u64,
+        count: u64,
+        max_bytes: u64,
+    ) -> Result<(u64, Vec<(Bytes, Bytes)>), CollectionError> {
+        let cursor = |entry: &Entry| cursor_of(&entry.key);
+        let (mut next, mut entries) = match self.is_inline() {
+            true => {
+                let mut rest = self.inline.clone();
+                rest.retain(|entry| cursor(entry) >= from);
+                rest.sort_by_cached_key(cursor);
+                (0, rest)
+            }
+            false => self.index.scan(from, count, &mut self.pager)?,
+        };
+        let fitting = count.min(count_within(&entries, max_bytes) as u64) as usize;
+        let last = entries[..fitting].last().map(cursor);
+        if let Some(end) = (fitting..entries.len()).find(|at| Some(cursor(&entries[*at])) != last) {
+            next = cursor(&entries[end]);
+            entries.truncate(end);
+        }
+        Ok((next, self.with_values(entries)?))
     }
 
     /// Samples `times` entries uniformly at random, with replacement.

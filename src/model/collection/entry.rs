@@ -50,6 +50,16 @@ impl Value {
     }
 }
 
+/// The number of leading entries up to the one with which the keys and values reach `max_bytes`.
+pub(super) fn count_within(entries: &[Entry], max_bytes: u64) -> usize {
+    let mut bytes = 0u64;
+    let last = entries.iter().position(|entry| {
+        bytes = bytes.saturating_add(entry.key.len() as u64).saturating_add(entry.value.len());
+        bytes >= max_bytes
+    });
+    last.map_or(entries.len(), |last| last + 1)
+}
+
 impl Entry {
     pub fn write(&self, layout: TreeLayout, out: &mut Vec<u8>) {
         if layout.has_keys {

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::entry::{Entry, TreeLayout, Value};
+use super::entry::{Entry, TreeLayout, Value, count_within};
 use super::pager::Pager;
 use super::sequence::Sequence;
 use super::{Changes, Collection, CollectionError, End, Kind, Pages, decode_head, encode_head};
@@ -54,7 +54,17 @@ impl List<'_> {
 
     /// Returns the items at these positions. Positions past the end are ignored.
     pub fn range(&mut self, range: Range<u64>) -> Result<Vec<Bytes>, CollectionError> {
-        let entries = self.items.range(range, &mut self.pager)?;
+        self.range_within(range, u64::MAX)
+    }
+
+    /// Like [`Self::range`], but ends with the element at which the result reaches `max_bytes`.
+    pub(super) fn range_within(
+        &mut self,
+        range: Range<u64>,
+        max_bytes: u64,
+    ) -> Result<Vec<Bytes>, CollectionError> {
+        let mut entries = self.items.range(range, &mut self.pager)?;
+        entries.truncate(count_within(&entries, max_bytes));
         self.pager.values(entries.iter().map(|entry| &entry.value))
     }
 

@@ -12,6 +12,7 @@
 //! | orderings | `name_index` (by name), `sequence` (by position, with both ends in the head), `record_map` (by key) |
 //! | types | [`dict`] (hashes and sets), [`list`], [`sorted_set`], [`stream`] with its [`consumer_groups`] |
 //! | random sampling | [`rng`] |
+//! | paged reads of any type | `elements` |
 //!
 //! **Usage.** Pass the head to [`Collection::open`], call methods to read and modify the collection, and call
 //! [`Collection::finish`] to get the rows to write. A method that needs a page that is not in memory fails
@@ -74,6 +75,8 @@ pub mod list;
 pub mod sorted_set;
 pub mod stream;
 pub mod consumer_groups;
+#[doc(hidden)]
+pub mod elements;
 
 // Aliases for the names in earlier releases.
 #[doc(hidden)]

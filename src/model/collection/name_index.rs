@@ -26,6 +26,11 @@ fn position(key: &[u8]) -> u64 {
     key[..DIGEST_BYTES].iter().fold(0, |number, byte| number << 8 | u64::from(*byte))
 }
 
+/// Returns the scan cursor of a name.
+pub(super) fn cursor_of(name: &[u8]) -> u64 {
+    position(blake3::hash(name).as_bytes())
+}
+
 fn key_of(name: &[u8]) -> Bytes {
     [&blake3::hash(name).as_bytes()[..DIGEST_BYTES], name].concat().into()
 }

@@ -8,7 +8,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::dict::INLINE_ENTRIES_MAX;
-use super::entry::{Entry, TreeLayout, Value};
+use super::entry::{Entry, TreeLayout, Value, count_within};
 use super::name_index::NameIndex;
 use super::pager::Pager;
 use super::rng::Rng;
@@ -256,7 +256,18 @@ impl SortedSet<'_> {
 
     /// Returns the members at these positions, with their scores.
     pub fn range(&mut self, range: Range<u64>) -> Result<Vec<(Bytes, f64)>, CollectionError> {
-        self.by_score.range(range, &mut self.pager)?.iter().map(scored).collect()
+        self.range_within(range, u64::MAX)
+    }
+
+    /// Like [`Self::range`], but ends with the element at which the result reaches `max_bytes`.
+    pub(super) fn range_within(
+        &mut self,
+        range: Range<u64>,
+        max_bytes: u64,
+    ) -> Result<Vec<(Bytes, f64)>, CollectionError> {
+        let mut entries = self.by_score.range(range, &mut self.pager)?;
+        entries.truncate(count_within(&entries, max_bytes));
+        entries.iter().map(scored).collect()
     }
 
     /// Removes the members at these positions.

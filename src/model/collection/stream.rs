@@ -13,7 +13,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::encoding::{Reader, put_number, put_sortable, put_string};
-use super::entry::{Entry, TreeLayout, Value};
+use super::entry::{Entry, TreeLayout, Value, count_within};
 use super::pager::Pager;
 use super::record_map::RecordMap;
 use super::sequence::Sequence;
@@ -172,7 +172,17 @@ impl Stream<'_> {
 
     /// Returns the entries at these positions, each with its fields and values.
     pub fn range(&mut self, range: Range<u64>) -> Result<Vec<(Id, Vec<Bytes>)>, CollectionError> {
-        let entries = self.entries.range(range, &mut self.pager)?;
+        self.range_within(range, u64::MAX)
+    }
+
+    /// Like [`Self::range`], but ends with the element at which the result reaches `max_bytes`.
+    pub(super) fn range_within(
+        &mut self,
+        range: Range<u64>,
+        max_bytes: u64,
+    ) -> Result<Vec<(Id, Vec<Bytes>)>, CollectionError> {
+        let mut entries = self.entries.range(range, &mut self.pager)?;
+        entries.truncate(count_within(&entries, max_bytes));
         let values = self.pager.values(entries.iter().map(|entry| &entry.value))?;
         let read = |(entry, value): (&Entry, &Bytes)| Ok((Id::read(&entry.key)?, read_fields(value)?));
         entries.iter().zip(&values).map(read).collect()

@@ -5,6 +5,7 @@ mod costs;
 mod groups;
 mod golden;
 mod models;
+mod paging;
 mod partial_pages;
 mod walk;
 

@@ -169,6 +169,12 @@ impl Client {
         RangeStream(rows.map_ok(|row| Row::from(StoredRow { value: None, ..row })).boxed())
     }
 
+    /// Like [`Client::range_without_values`], but also returns collections, each with the first byte of its head.
+    #[doc(hidden)]
+    pub fn range_with_types(&self, query: RangeQuery) -> RangeStream {
+        RangeStream(self.scan(query, Projection::keys(net::Rows::Keys)).map_ok(Row::from).boxed())
+    }
+
     /// Scans the keys of a range without transferring their values.
     pub fn keys(&self, query: RangeQuery) -> BoxStream<'static, Result<ListedKey, Error>> {
         self.scan(query, Projection::keys(net::Rows::Keys)).map_ok(ListedKey::from_row).boxed()

@@ -20,6 +20,7 @@
 //! # }
 //! ```
 
+mod loaded_key;
 mod target;
 
 use std::collections::BTreeMap;
@@ -31,6 +32,8 @@ use bytes::Bytes;
 use super::available::WriteState;
 use super::error::{Cause, Error};
 use super::kv::{Client, Value};
+#[doc(hidden)]
+pub use loaded_key::{LoadedKey, ReadSource};
 use nodenomad_model::collection::{self, Collection, Kind, dict};
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::wire::available_write::Change;

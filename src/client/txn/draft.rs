@@ -212,7 +212,8 @@ impl Draft {
     }
 
     /// Encodes the transaction for a commit request.
-    pub(super) fn to_wire(&self) -> Transaction {
+    #[doc(hidden)]
+    pub fn to_wire(&self) -> Transaction {
         let keys = self.read_keys.iter().map(|(key, dependency)| ReadSetEntry {
             what: Some(read_set_entry::What::Key(key.to_bytes())),
             there: dependency.exists_only,

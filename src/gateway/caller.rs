@@ -7,16 +7,20 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::channels::name_for_permissions;
-use nodenomad_client::Client;
 use nodenomad_client::local_node::{Authorizer, Delegation};
 use nodenomad_client::schema::Schemas;
+use nodenomad_client::{Cause, Client, Error};
 use nodenomad_model::access::Verb;
 use nodenomad_model::admission::{CallerId, TrafficClass, address_id, user_id};
 use nodenomad_model::bulk::Catalog;
 use nodenomad_model::glob;
 use nodenomad_model::key::{Database, Key, KeyRange};
-use nodenomad_model::wire::Operation;
-use nodenomad_net::wire::{Failure, ListenersReply, OnBehalfOf, request};
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::{Operation, Transaction};
+use nodenomad_net::wire::{
+    AcceptRequest, AcceptResult, AvailableWrite, Failure, FailureCode, ListenersReply, OnBehalfOf,
+    OutboxRequest, outbox_request, request,
+};
 use nodenomad_node::audit::AuditOutcome;
 use nodenomad_node::meta::token_use::TokenHold;
 use nodenomad_node::serve::{GatewayCaller, NodeRequestHandler, ReadPurpose, RequiredPermission};
@@ -142,6 +146,43 @@ impl Caller {
         self.0.requests.check_ahead(operation).await
     }
 
+    /// Authorizes a write as the outbox would, for a gateway that may answer without sending it. A refusal is audited.
+    pub fn authorize_write(&self, write: AvailableWrite) -> Result<(), Error> {
+        let accept = outbox_request::Body::Accept(AcceptRequest { writes: vec![write], wait_ms: 0 });
+        let body = request::Body::Outbox(Box::new(OutboxRequest { on_behalf_of: None, body: Some(accept) }));
+        let authorized = self.0.requests.authorize(&self.0.identity, ReadPurpose::ForCaller, &body);
+        authorized.map_err(|refusal| self.error_of(refusal))
+    }
+
+    /// See [`nodenomad_node::outbox::OutboxService::prepare`]. The transaction contains stored data, so the caller must
+    /// not see it.
+    pub async fn prepare_write(
+        &self,
+        write: AvailableWrite,
+        at: Timestamp,
+        timeout: Duration,
+    ) -> Result<(Transaction, AcceptResult), Error> {
+        self.authorize_write(write.clone())?;
+        let Some(outbox) = self.0.requests.counts.outbox.service() else {
+            let message = "the outbox of this node is not running".to_owned();
+            let code = FailureCode::FailureBusy.into();
+            return Err(self.error_of(Failure { code, message, ..Failure::default() }));
+        };
+        outbox.prepare(write, at, timeout).await.map_err(|failure| self.error_of(failure))
+    }
+
+    /// Converts the failure of a request that cannot have changed anything.
+    fn error_of(&self, failure: Failure) -> Error {
+        let code = failure.code();
+        let cause = Cause::Failure { node: self.0.requests.reports.node(), code, message: failure.message };
+        match code {
+            FailureCode::FailureInvalid => Error::Invalid(cause),
+            FailureCode::FailureForbidden => Error::Forbidden(cause),
+            FailureCode::FailureInternal => Error::Damaged(cause),
+            _ => Error::TimedOut(cause),
+        }
+    }
+
     /// A channel needs the permission for the key of the same name, or for all keys if no key can have that name.
     pub fn is_allowed_on_channel(&self, verb: Verb, channel: &[u8]) -> bool {
         let Some(channel) = name_for_permissions(channel) else { return false };
@@ -202,6 +243,20 @@ impl Caller {
             .and_then(|name| access.user(name))
             .map(|user| user.record.roles.clone())
             .unwrap_or_default()
+    }
+
+    /// The prefixes on which the caller has a permission for keys, in order, without those inside another.
+    pub fn prefixes(&self, verb: Verb) -> Vec<Bytes> {
+        if self.is_allowed_on_range(verb, &KeyRange::user()) {
+            return vec![Bytes::new()];
+        }
+        let access = &self.0.requests.view.current().access;
+        let rules = self.roles().into_iter().filter_map(|role| access.rules(&role)).flatten();
+        let mut prefixes: Vec<Bytes> =
+            rules.filter(|rule| rule.verb == verb).map(|rule| rule.prefix.into()).collect();
+        prefixes.sort_unstable();
+        prefixes.dedup_by(|longer, shorter| longer.starts_with(&shorter[..]));
+        prefixes
     }
 
     /// How many requests per second the caller's roles allow, if they set a limit.

@@ -5,12 +5,17 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 
-use nodenomad_net::wire::{ClassChange, Failure, OutboxReply, OutboxStatus, outbox_request};
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::Transaction;
+use nodenomad_net::wire::{
+    AcceptResult, AvailableWrite, ClassChange, Failure, OutboxReply, OutboxStatus, outbox_request,
+};
 
 /// What the node needs from its outbox.
 pub trait OutboxService: Send + Sync + 'static {
@@ -20,6 +25,15 @@ pub trait OutboxService: Send + Sync + 'static {
         user: Option<String>,
         request: outbox_request::Body,
     ) -> BoxFuture<'static, Result<OutboxReply, Failure>>;
+
+    /// Evaluates a write to a key without `writes=available` in the snapshot at `at`, and changes nothing. Returns the
+    /// transaction that applies the write, and the result that holds if the transaction commits.
+    fn prepare(
+        self: Arc<Self>,
+        write: AvailableWrite,
+        at: Timestamp,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<(Transaction, AcceptResult), Failure>>;
 
     /// Whether a change would give `writes=available` to a stream with consumer groups. False if the keys cannot be read.
     fn cuts_off_consumers(self: Arc<Self>, change: ClassChange) -> BoxFuture<'static, bool>;

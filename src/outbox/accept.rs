@@ -22,13 +22,17 @@ use crate::rules::{self, Execution};
 use crate::state::{Job, Outbox};
 use crate::transaction::{evaluate, failure, failure_of, result_of};
 use crate::write::{self, WRITE_MAX_BYTES, WRITES_MAX};
-use nodenomad_client::{Client, Error, Txn};
+use nodenomad_client::{Client, Draft, Error, Txn};
 use nodenomad_model::class::{Class, Conflict, Writes};
 use nodenomad_model::key::Key;
 use nodenomad_model::map::NodeState;
 use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::Transaction;
 use nodenomad_net::wire::available_write::Change;
-use nodenomad_net::wire::{AcceptRequest, AcceptResult, AcceptState, Failure, FailureCode, LaneOperation};
+use nodenomad_net::wire::{
+    AcceptRequest, AcceptResult, AcceptState, AvailableWrite, Failure, FailureCode, LaneOperation,
+};
+use nodenomad_node::meta::view::ClusterMetadata;
 
 /// How long a response waits for the second copy.
 const COPY_TIME: Duration = Duration::from_millis(500);
@@ -38,6 +42,27 @@ const FIRST_CONTACT_POLL: Duration = Duration::from_millis(50);
 
 fn invalid(message: impl ToString) -> Failure {
     failure(FailureCode::FailureInvalid, message)
+}
+
+/// Validates a write, and gives it the TTL of its class unless it has its own.
+fn operation_of(
+    cluster: &ClusterMetadata,
+    mut write: AvailableWrite,
+    user: Option<String>,
+) -> Result<(Key, LaneOperation), Failure> {
+    let key = write::validate(&write, cluster.settings.value_max_bytes).map_err(invalid)?;
+    if write.ttl_ms == 0 {
+        write.ttl_ms = cluster.map.classes().of(&key).ttl_ms.unwrap_or(0);
+    }
+    Ok((key, LaneOperation { write: Some(write), user, ..LaneOperation::default() }))
+}
+
+/// An ordinary transaction supersedes all earlier writes, whatever its client has seen.
+fn refuse_seen(writes: &[(Key, LaneOperation)]) -> Result<(), Failure> {
+    match writes.iter().any(|(_, operation)| operation.write.as_ref().is_some_and(|write| write.seen != 0)) {
+        true => Err(invalid("`seen` has no effect on a key without writes=available")),
+        false => Ok(()),
+    }
 }
 
 impl Outbox {
@@ -52,15 +77,8 @@ impl Outbox {
         }
         let cluster = self.node.view.current();
         let (classes, mut writes) = (cluster.map.classes(), Vec::new());
-        for mut write in request.writes {
-            let key = write::validate(&write, cluster.settings.value_max_bytes).map_err(invalid)?;
-            if write.ttl_ms == 0 {
-                write.ttl_ms = classes.of(&key).ttl_ms.unwrap_or(0);
-            }
-            writes.push((
-                key,
-                LaneOperation { write: Some(write), user: user.clone(), ..LaneOperation::default() },
-            ));
+        for write in request.writes {
+            writes.push(operation_of(&cluster, write, user.clone())?);
         }
         let available = writes.iter().filter(|(key, _)| classes.of(key).writes == Writes::Available).count();
         if available == 0 {
@@ -234,9 +252,7 @@ impl Outbox {
         client: &Client,
         writes: &[(Key, LaneOperation)],
     ) -> Result<Vec<AcceptResult>, Failure> {
-        if writes.iter().any(|(_, operation)| operation.write.as_ref().is_some_and(|write| write.seen != 0)) {
-            return Err(invalid("`seen` has no effect on a key without writes=available"));
-        }
+        refuse_seen(writes)?;
         if writes.is_empty() {
             return Ok(Vec::new());
         }
@@ -244,6 +260,21 @@ impl Outbox {
             client.txn(|txn| self.execute_directly(txn, writes)).await.map_err(failure_of)?;
         let stamp = txn.committed_at().unwrap_or_default();
         Ok(outcomes.into_iter().map(|outcome| result_of(outcome, stamp)).collect())
+    }
+
+    /// Like [`Outbox::commit_directly`] for one write, but leaves the commit to a gateway.
+    pub async fn prepare_transaction(
+        &self,
+        write: AvailableWrite,
+        at: Timestamp,
+        timeout: Duration,
+    ) -> Result<(Transaction, AcceptResult), Failure> {
+        let writes = [operation_of(&self.node.view.current(), write, None)?];
+        refuse_seen(&writes)?;
+        let txn = self.client().await.with_timeout(timeout).resume(Draft::at(at));
+        let (txn, mut outcomes) = self.execute_directly(txn, &writes).await.map_err(failure_of)?;
+        let outcome = outcomes.pop().expect("the first write is always executed");
+        Ok((txn.draft().map_err(failure_of)?.to_wire(), result_of(outcome, Timestamp::ZERO)))
     }
 
     async fn execute_directly(

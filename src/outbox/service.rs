@@ -19,11 +19,14 @@ use crate::writer::{JOBS_MAX, Writer};
 use nodenomad_model::class::Writes;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::Key;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::Transaction;
 use nodenomad_net::backoff::Backoff;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::outbox_request::Body;
 use nodenomad_net::wire::{
-    ClassChange, Failure, FailureCode, LaneHeader, LaneLength, OutboxReply, OutboxStatus,
+    AcceptResult, AvailableWrite, ClassChange, Failure, FailureCode, LaneHeader, LaneLength, OutboxReply,
+    OutboxStatus,
 };
 use nodenomad_node::disk::Disk;
 use nodenomad_node::meta::view::ClusterMetadata;
@@ -207,6 +210,15 @@ impl OutboxService for Outbox {
         request: Body,
     ) -> BoxFuture<'static, Result<OutboxReply, Failure>> {
         Box::pin(self.dispatch(user, request))
+    }
+
+    fn prepare(
+        self: Arc<Self>,
+        write: AvailableWrite,
+        at: Timestamp,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<(Transaction, AcceptResult), Failure>> {
+        Box::pin(async move { self.prepare_transaction(write, at, timeout).await })
     }
 
     fn cuts_off_consumers(self: Arc<Self>, change: ClassChange) -> BoxFuture<'static, bool> {

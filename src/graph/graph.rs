@@ -337,7 +337,14 @@ impl Definition {
     }
 
     async fn load(client: &Client, prefix: &str) -> Result<Definition, GraphError> {
-        Definition::find(client, prefix).await?.ok_or_else(|| GraphError::NoGraph(prefix.to_owned()))
+        if let Some(definition) = Definition::find(client, prefix).await? {
+            return Ok(definition);
+        }
+        // The cluster hides a schema from a user who is not allowed to use its keys.
+        match Box::pin(client.peeking().get(prefix.as_bytes())).await {
+            Err(denied @ Error::Forbidden(_)) => Err(denied.into()),
+            _ => Err(GraphError::NoGraph(prefix.to_owned())),
+        }
     }
 
     async fn find(client: &Client, prefix: &str) -> Result<Option<Definition>, Error> {

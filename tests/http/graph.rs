@@ -37,7 +37,7 @@ async fn a_graph_is_written_and_read_with_the_callers_permissions() {
     let (ann, eve) = (Http::user(&cluster, 0, "ann").await, Http::user(&cluster, 0, "eve").await);
     let query = json!({ "query": "MATCH (a {name: $name})-[*]->(b) RETURN b.id ORDER BY b.id", "parameters": { "name": "=Alice" } });
     assert_eq!(ann.post(&path("/query", "")).json(query.clone()).await.ok()["rows"], json!([["b"], ["c"]]));
-    eve.post(&path("/query", "")).json(query).await.problem(404, "not_found");
+    eve.post(&path("/query", "")).json(query).await.problem(403, "forbidden");
     ann.put(&path("/vertex", "&id=d")).await.problem(403, "forbidden");
     ann.delete(&edge).await.problem(403, "forbidden");
     ann.put("/v1/graph?graph=/g2/").await.problem(403, "forbidden");

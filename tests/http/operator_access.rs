@@ -142,7 +142,7 @@ async fn every_endpoint_needs_its_permission_and_is_audited() {
     succeeds(&cluster, "user add bob --role monitor");
     let (reader, monitor) = (Http::user(&cluster, 1, "ann").await, Http::user(&cluster, 2, "bob").await);
     let reads = "cluster monitor nodes nodes/n1 shards shards/s1 migrations migrations/limit plans why?node=n1 ring meta \
-                 config config/replicas classes upgrade backups backups/schedule tokens?kind=join";
+                 config config/replicas upgrade backups backups/schedule tokens?kind=join";
     for path in reads.split(' ').map(|path| format!("/v1/{path}")) {
         // The monitor goes first, so that the gateway has cached data when the reader asks.
         monitor.at(&cluster, 1).accepted().await.get(&path).await.ok();

@@ -8,6 +8,8 @@ use utoipa::{IntoParams, ToSchema};
 use nodenomad_admin::classes::{self, Change, IdleView, Options};
 use nodenomad_api::json::{Base64, Text, either};
 use nodenomad_api::{Call, Json, Problem, Query};
+use nodenomad_gateway::RequiredPermission;
+use nodenomad_model::access::Verb;
 use nodenomad_view::classes::ClassView;
 
 use super::admin::{ForCaller, Warned};
@@ -27,7 +29,7 @@ pub struct DataClass {
     options: BTreeMap<String, String>,
     /// The options that differ from those of the class, each as `option=value`.
     overrides: Vec<String>,
-    /// Null in the response to a change.
+    /// Null in the response to a change, and for a caller without the `monitor` permission.
     usage: Option<DataClassUsage>,
 }
 
@@ -132,10 +134,15 @@ pub struct IdleShard {
 
 /// List data classes
 ///
-/// Keys that match no prefix are persistent. Needs the `monitor` permission.
+/// Keys that match no prefix are persistent. Only the usage needs a permission, which is `monitor`.
 #[utoipa::path(get, path = "/v1/classes", operation_id = "listClasses", tag = "Settings",
     responses((status = 200, description = "The prefixes that have a class", body = DataClasses)))]
 pub async fn get_all(call: Call, _: NoQuery, state: SharedState) -> Result<Json<DataClasses>, Problem> {
+    if !call.caller().is_allowed(RequiredPermission::Cluster(Verb::Monitor)) {
+        let all = call.host().classes();
+        let classes = all.iter().map(|owner| DataClass::from(&ClassView::new(Some(owner)))).collect();
+        return Ok(Json(DataClasses { classes }));
+    }
     let seen = state.observer.observe(&call).await?;
     Ok(Json(DataClasses { classes: seen.model.health.classes.iter().map(DataClass::from).collect() }))
 }

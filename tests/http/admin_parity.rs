@@ -375,7 +375,7 @@ $ cert rotate-ca --now
 "#;
 
 /// The paths under which requests other than GET are not admin operations.
-const DATA_PATHS: [&str; 9] = [
+const DATA_PATHS: [&str; 10] = [
     "/v1/kv",
     "/v1/txn",
     "/v1/batch",
@@ -384,6 +384,7 @@ const DATA_PATHS: [&str; 9] = [
     "/v1/session",
     "/v1/lock",
     "/v1/registration",
+    "/v1/collections",
     "/v1/publish",
 ];
 

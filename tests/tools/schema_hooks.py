@@ -10,6 +10,7 @@ TIMEOUT = "Nomad-Timeout-Ms"
 TIMEOUT_MIN_MS = 30_000
 OWN_NAMES = os.environ["SCHEMA_OWN_NAMES"].split()
 STREAMS = ("/v1/changes", "/v1/lock/observe")
+KEY_PATHS = ("/v1/kv", "/v1/collections", "/v1/browse/key")
 SERIAL = itertools.count()
 GRAPH_ELEMENTS = {"id": "alice", "from": "alice", "type": "knows", "to": "bob"}
 GRAPH_QUERIES = {
@@ -61,7 +62,7 @@ def choose_parameters(case: schemathesis.Case[Any]) -> None:
     for pair in EXCLUSIVE:
         if all(name in case.query for name in pair):
             del case.query[pair[len(str(case.query)) % 2]]
-    if case.path == "/v1/kv" and not {"key", "key_b64"} & case.query.keys():
+    if case.path in KEY_PATHS and case.method != "POST" and not {"key", "key_b64"} & case.query.keys():
         case.query["key"] = "/greeting"
 
 

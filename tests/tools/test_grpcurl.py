@@ -95,6 +95,14 @@ def test_every_kv_method(cluster: Cluster) -> None:
     assert not kv.uncalled
 
 
+def test_every_collections_method(cluster: Cluster) -> None:
+    service = Service(cluster, "nomad.v1.Collections")
+    key, elements = b64("/collections/set"), [{"name": b64("a")}]
+    assert service.call("Update", key=key, operation="COLLECTION_OPERATION_SET_ADD", elements=elements)["result"] == "1"
+    assert service.call("Read", key=key, type="COLLECTION_TYPE_SET")["elements"][0]["name"] == b64("a")
+    assert not service.uncalled
+
+
 def test_every_cluster_method(cluster: Cluster) -> None:
     service = Service(cluster, "nomad.v1.Cluster")
     # With these settings, the second node gets a replica of a data shard only through the migration below.

@@ -10,6 +10,7 @@ pub mod query;
 pub mod write;
 pub mod idempotent;
 pub mod batch;
+pub mod collections;
 pub mod changes;
 pub mod coordination;
 pub mod pubsub;

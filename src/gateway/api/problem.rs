@@ -38,6 +38,7 @@ pub enum Code {
     Conflict,
     Refused,
     Collection,
+    WrongType,
     NotANumber,
     Overflow,
     ClusterVersion,
@@ -90,7 +91,12 @@ impl Code {
             Code::RequestTimeout => (408, Grpc::Unavailable, 3, "send the whole request without pauses"),
             Code::Conflict => (409, Grpc::Aborted, 5, "read the current state, then retry"),
             Code::Refused => (409, Grpc::FailedPrecondition, 2, "nomad status"),
-            Code::Collection => (409, Grpc::FailedPrecondition, 2, "read the key with a Redis client"),
+            Code::Collection => {
+                (409, Grpc::FailedPrecondition, 2, "read it with GET /v1/collections or Collections.Read")
+            }
+            Code::WrongType => {
+                (409, Grpc::FailedPrecondition, 2, "use the operations of the key's type, or delete the key")
+            }
             Code::NotANumber => {
                 (409, Grpc::FailedPrecondition, 2, "write a decimal integer to the key, or delete it")
             }

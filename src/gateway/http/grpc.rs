@@ -18,7 +18,7 @@ use tower_service::Service;
 use nodenomad_api::data::query::{QueryRun, parameters};
 use nodenomad_api::data::read::{self, Scan};
 use nodenomad_api::data::write::{self, Written};
-use nodenomad_api::data::{batch, changes, convert, coordination, pubsub};
+use nodenomad_api::data::{batch, changes, collections, convert, coordination, pubsub};
 use nodenomad_api::grpc::{Messages, streaming, unary, unary_with_limit};
 use nodenomad_api::proto::{self, operation::Kind};
 use nodenomad_api::{Call, OrProblem, Problem};
@@ -31,7 +31,7 @@ use super::rest::{BODY_MAX_BYTES, TXN_BODY_MAX_BYTES, query_graph, write_graph};
 const STANDARD_REQUEST_MAX_BYTES: usize = 4096;
 /// How often a health watch checks the node.
 const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
-const SERVICES: [&str; 5] = ["", "nomad.v1.Kv", "nomad.v1.Cluster", "nomad.v1.Coordination", "nomad.v1.PubSub"];
+const SERVICES: [&str; 6] = ["", "nomad.v1.Kv", "nomad.v1.Cluster", "nomad.v1.Collections", "nomad.v1.Coordination", "nomad.v1.PubSub"];
 /// See `GatewaysResponse.features` in kv.proto. Add a name for each new method, and for each new field of a request.
 const FEATURES: &[&str] = &[
     "allow_accepted",
@@ -82,6 +82,8 @@ pub fn router(host: &Host) -> Router {
         .route("/nomad.v1.Coordination/Deregister", unary(coordination::deregister))
         .route("/nomad.v1.PubSub/Publish", unary_with_limit(BODY_MAX_BYTES, pubsub::publish))
         .route("/nomad.v1.PubSub/Subscribe", streaming(pubsub::subscribe))
+        .route("/nomad.v1.Collections/Update", unary_with_limit(BODY_MAX_BYTES, update_collection))
+        .route("/nomad.v1.Collections/Read", unary_with_limit(BODY_MAX_BYTES, collections::read_elements))
         .merge(mount(
             HealthServer::new(Readiness(host.probes()))
                 .accept_compressed(Gzip)
@@ -199,6 +201,13 @@ async fn delete_prefix(
 
 async fn txn(call: Call, request: proto::TxnRequest) -> Result<proto::TxnResponse, Problem> {
     write::txn(&call, request).await
+}
+
+async fn update_collection(
+    call: Call,
+    request: proto::CollectionUpdateRequest,
+) -> Result<proto::CollectionUpdateResponse, Problem> {
+    collections::update(&call, request, None).await
 }
 
 async fn snapshot(call: Call, request: proto::SnapshotRequest) -> Result<proto::SnapshotResponse, Problem> {

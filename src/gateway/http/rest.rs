@@ -10,6 +10,8 @@ mod kv;
 mod keys;
 mod txn;
 mod range;
+mod collections;
+mod browse;
 mod query;
 mod changes;
 mod coordination;
@@ -23,6 +25,7 @@ pub(super) mod constraints;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+pub use browse::PREVIEW_MAX_BYTES;
 pub use graph::GRAPH_READ_MAX_BYTES;
 pub(super) use graph::{query_graph, write_graph};
 pub use kv::BODY_MAX_BYTES;
@@ -38,6 +41,10 @@ pub(super) fn router() -> OpenApiRouter {
         .routes(routes!(txn::txn))
         .routes(routes!(txn::snapshot))
         .routes(routes!(range::range))
+        .routes(routes!(collections::read, collections::update))
+        .routes(routes!(browse::overview))
+        .routes(routes!(browse::keys))
+        .routes(routes!(browse::key))
         .routes(routes!(query::query))
         .routes(routes!(changes::changes))
         .routes(routes!(pubsub::publish))

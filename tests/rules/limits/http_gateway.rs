@@ -2,7 +2,7 @@
 
 use nodenomad::gateway::changes;
 use nodenomad::gateway::ticket::TICKET_LIFETIME;
-use nodenomad_api::data::{batch, idempotent, read};
+use nodenomad_api::data::{batch, collections, idempotent, read};
 use nodenomad_api::{call, etag, extract, gzip, upload_queue};
 use nodenomad_http::{ANONYMOUS_REQUESTS_MAX, connection, rest, sending};
 
@@ -106,6 +106,24 @@ fn requests() -> Vec<Row> {
             batch::BATCH_OPERATIONS_MAX.to_string(),
             "the error `too_large`",
             "http::everyday_calls::a_batch_writes_every_kind_of_key_and_an_accepted_write_is_definite",
+        ),
+        (
+            "elements in a page of a collection; size of a page",
+            format!("{}; {}", collections::PAGE_ELEMENTS_MAX, bytes(read::PAGE_MAX_BYTES)),
+            "the rest follows in the next page",
+            "http::collections::pages_are_bounded_and_read_one_snapshot",
+        ),
+        (
+            "age of the `first_seen` of a `WriteId` in an update of a collection",
+            duration(idempotent::collection::WRITE_ID_LIFETIME),
+            "the update is not executed; the outcome of a retry can be unknown",
+            "http::collections::refusals_change_nothing_and_name_their_cause",
+        ),
+        (
+            "part of a plain value that `/v1/browse/key` returns",
+            bytes(rest::PREVIEW_MAX_BYTES),
+            "the rest is omitted",
+            "http::browse::every_kind_of_key_is_listed_and_paged_without_renewal",
         ),
         (
             "length of an `Idempotency-Key`; time for which it is kept; results that are kept with it",

@@ -16,6 +16,8 @@
 //! - A response is returned only to the user who obtained it, and only while that user is allowed to make the request:
 //!   guarded by `idempotency::duplicates_take_effect_once_and_get_the_first_response`.
 
+pub mod collection;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -66,6 +68,9 @@ struct Record {
     /// The node that sent that message.
     #[prost(uint64, tag = "7")]
     refused_by: u64,
+    /// The result of an update of a collection, which has no `response`.
+    #[prost(message, optional, tag = "90")]
+    update: Option<nodenomad_net::wire::AcceptResult>,
 }
 
 /// Applies one operation if its condition holds, at most once for `key`.
@@ -94,11 +99,7 @@ pub async fn write(
 
 /// Commits a transaction, at most once for `key`.
 pub async fn txn(call: &Call, key: &[u8], request: proto::TxnRequest) -> Result<proto::TxnResponse, Problem> {
-    if !(1..=IDEMPOTENCY_KEY_MAX_BYTES).contains(&key.len()) {
-        return Err(Problem::invalid(format!(
-            "an Idempotency-Key has 1 to {IDEMPOTENCY_KEY_MAX_BYTES} bytes"
-        )));
-    }
+    check_key_length(key)?;
     let transaction = convert::transaction(&request)?;
     // Every user can read its own records, so the lookup does not check the permissions that the request needs.
     let relies_on = read_set(call, &request, false).await?;
@@ -116,8 +117,9 @@ pub async fn txn(call: &Call, key: &[u8], request: proto::TxnRequest) -> Result<
     let (mut backoff, mut last_conflict) = (ConflictRetry::new(call), None);
     loop {
         let now = read::snapshot(call, &ranges).await?;
-        if let Some(recorded) = lookup(&client, &record_key, now, &request_hash, user_created_at_ms).await? {
-            return recorded;
+        let found = find_record(&client, &record_key, now, &request_hash, user_created_at_ms).await?;
+        if let Some((record, committed_at)) = found {
+            return record.into_response(committed_at);
         }
         // A duplicate may have caused the conflict, so the record is checked once more before it is reported.
         if let Some(conflict) = last_conflict {
@@ -191,6 +193,15 @@ async fn record_refusal(
     Ok((record, committed.stamp))
 }
 
+fn check_key_length(key: &[u8]) -> Result<(), Problem> {
+    if !(1..=IDEMPOTENCY_KEY_MAX_BYTES).contains(&key.len()) {
+        return Err(Problem::invalid(format!(
+            "an Idempotency-Key has 1 to {IDEMPOTENCY_KEY_MAX_BYTES} bytes"
+        )));
+    }
+    Ok(())
+}
+
 /// Unconditional puts and deletes need no permission to read, although a delete reports whether its key existed.
 fn client_for(call: &Call, request: &proto::TxnRequest) -> Client {
     let is_blind =
@@ -216,14 +227,14 @@ fn keys_to_read(request: &proto::TxnRequest) -> Result<Vec<Key>, Problem> {
         .collect()
 }
 
-/// Returns the recorded result for the request, if the user has a record.
-async fn lookup(
+/// Returns the user's record of the request and its commit timestamp, if there is one.
+async fn find_record(
     client: &Client,
     key: &Key,
     at: Timestamp,
     request_hash: &[u8],
     user_created_at_ms: u64,
-) -> Result<Option<Result<proto::TxnResponse, Problem>>, Problem> {
+) -> Result<Option<(Record, Timestamp)>, Problem> {
     let found = client.snapshot(at).get_many(std::slice::from_ref(key)).await;
     let Some(row) = found.or_problem("cannot look up the Idempotency-Key")?.into_values().next().flatten()
     else {
@@ -236,7 +247,7 @@ async fn lookup(
         return Ok(None);
     }
     match record.request_hash == request_hash {
-        true => Ok(Some(record.into_response(row.value.stamp))),
+        true => Ok(Some((record, row.value.stamp))),
         false => Err(Problem::new(
             Code::IdempotencyMismatch,
             "the Idempotency-Key was used for a different request",

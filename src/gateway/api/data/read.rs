@@ -12,6 +12,7 @@ use crate::json::memory_for;
 use crate::problem::{Code, OrProblem, Problem};
 use crate::proto;
 use nodenomad_client::{Cause, Client, Consistency, Error, FoundRow, RangeQuery, ReadOptions};
+use nodenomad_model::access::Verb;
 use nodenomad_model::class::Reads;
 use nodenomad_model::key::{Key, KeyRange, VALUE_MAX_BYTES};
 use nodenomad_model::row::RowKind;
@@ -28,6 +29,9 @@ pub const GET_MANY_KEYS_MAX: usize = 1024;
 pub const GET_MANY_MAX_BYTES: usize = VALUE_MAX_BYTES;
 /// How many rows of one folder a scan passes over before it restarts behind the folder.
 const FOLDER_ROWS_SKIPPED_MAX: usize = 32;
+/// The fewest rows that a scan of all kinds of keys requests. A node counts the pages of collections toward the limit, so
+/// a lower one would take many requests to pass a large collection.
+const ALL_KINDS_ROWS_MIN: u64 = 256;
 
 /// How much memory a response needs for a value.
 pub type MemoryFor = fn(&[u8]) -> usize;
@@ -235,9 +239,23 @@ impl Scan {
 
     /// Reads the next page, of at most `limit` rows and folders.
     pub async fn page(&self, call: &Call, limit: u64) -> Result<Page, Problem> {
+        self.read_page(call, limit, false).await
+    }
+
+    /// Like [`Scan::page`], but includes collections. The value of a row is the first byte of its collection's head, or
+    /// empty for a plain value.
+    pub async fn page_of_all_kinds(&self, call: &Call, limit: u64) -> Result<Page, Problem> {
+        self.read_page(call, limit, true).await
+    }
+
+    async fn read_page(&self, call: &Call, limit: u64, all_kinds: bool) -> Result<Page, Problem> {
         call.memory().shrink(0);
-        let page = call.memory().retry(|| self.try_page(call, limit.min(PAGE_ROWS_MAX))).await;
-        page.or_problem("cannot read the range")
+        match call.memory().retry(|| self.try_page(call, limit.min(PAGE_ROWS_MAX), all_kinds)).await {
+            Err(Error::Forbidden(_)) if !call.caller().is_allowed_on_range(Verb::Read, &self.range) => {
+                Err(denial(call, &self.range))
+            }
+            page => page.or_problem("cannot read the range"),
+        }
     }
 
     /// Streams the pages of at most `limit` rows and folders in total. There is at least one page. The first page is
@@ -265,19 +283,22 @@ impl Scan {
         Ok(pages.boxed())
     }
 
-    async fn try_page(&self, call: &Call, limit: u64) -> Result<Page, Error> {
+    async fn try_page(&self, call: &Call, limit: u64, all_kinds: bool) -> Result<Page, Error> {
         let (mut page, mut rest) = (Page::default(), self.range.clone());
         let (mut bytes, mut memory) = (0, 0);
         loop {
             // One more row shows whether another page follows.
             let wanted = limit + 1 - (page.rows.len() + page.folders.len()) as u64;
+            let wanted = if all_kinds { wanted.max(ALL_KINDS_ROWS_MIN) } else { wanted };
             let options = ReadOptions {
                 at: Some(self.at).filter(|at| *at != Timestamp::ZERO),
                 ..ReadOptions::default()
             };
             let query =
                 RangeQuery { range: rest.clone(), limit: Some(wanted), reverse: self.reverse, options };
-            let mut rows = if self.keys_only {
+            let mut rows = if all_kinds {
+                call.client().range_with_types(query)
+            } else if self.keys_only {
                 call.client().range_without_values(query)
             } else {
                 call.client().range(query)
@@ -291,7 +312,7 @@ impl Scan {
                     break;
                 };
                 received += 1;
-                let key = Key::FIRST_USER.sibling(&row.key);
+                let key = self.range.start.sibling(&row.key);
                 if !rest.contains(&key) {
                     skipped += 1;
                     continue;
@@ -305,7 +326,7 @@ impl Scan {
                     Some(folder) => {
                         (bytes, memory) = (bytes + folder.len(), memory + memory_for(folder));
                         page.folders.push(Bytes::copy_from_slice(folder));
-                        KeyRange::with_prefix(folder)?
+                        key.database().unwrap_or_default().with_prefix(folder)?
                     }
                     None => {
                         bytes += row.key.len() + row.value.len();
@@ -329,6 +350,22 @@ impl Scan {
             }
         }
     }
+}
+
+/// The node's refusal quotes the part of the range in one shard, whose bounds can be the keys of other users.
+fn denial(call: &Call, range: &KeyRange) -> Problem {
+    let mut keys = "all keys".to_owned();
+    if let Some(database) = range.start.database().filter(|database| database.number() != 0) {
+        keys += &format!(" of database {}", database.number());
+    }
+    for (word, bound) in [("from", Some(&range.start)), ("to", range.end.as_ref())] {
+        if let Some(name) = bound.map(Key::name).filter(|name| !name.is_empty()) {
+            keys += &format!(" {word} `{}`", name.escape_ascii());
+        }
+    }
+    Problem::new(Code::Forbidden, "cannot read the range")
+        .because(format!("{} may not read {keys}", call.caller().name().unwrap_or("nobody")))
+        .hint("use a prefix that your roles allow; GET /v1/browse lists them")
 }
 
 impl Folders {

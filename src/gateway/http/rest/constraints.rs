@@ -22,12 +22,15 @@ pub fn add(description: &mut Value) {
     let paths = &mut description["paths"];
     let methods =
         ["/v1/kv", "/v1/graph/edge"].map(|path| ["get", "put", "delete"].map(|method| (path, method)));
-    for (path, method) in methods.into_iter().flatten().chain([("/v1/range", "get")]) {
+    let reads =
+        ["/v1/range", "/v1/collections", "/v1/browse/keys", "/v1/browse/key"].map(|path| (path, "get"));
+    for (path, method) in methods.into_iter().flatten().chain(reads) {
         for parameter in paths[path][method]["parameters"].as_array_mut().into_iter().flatten() {
             match parameter["name"].as_str() {
                 Some("key") => parameter["schema"] = reference("Key"),
                 Some("key_b64") => parameter["schema"] = reference("KeyBase64"),
                 Some("ttl_ms" | "limit" | "rank") => make_unsigned(&mut parameter["schema"]),
+                Some("start") if path == "/v1/collections" => make_unsigned(&mut parameter["schema"]),
                 _ => {}
             }
         }
@@ -43,7 +46,7 @@ fn add_to_bodies(schemas: &mut Value) {
         "type": "string", "minLength": 2, "pattern": schemas["Base64"]["pattern"],
         "description": format!("A key of 1 to {KEY_MAX_BYTES} bytes, in base64."),
     });
-    for name in ["NamedKey", "Increment", "Put", "Condition", "Read", "TtlChange"] {
+    for name in ["NamedKey", "Increment", "Put", "Condition", "Read", "TtlChange", "CollectionUpdate"] {
         for (member, schema) in KEY.into_iter().zip(["Key", "KeyBase64"]) {
             schemas[name]["properties"][member] = json!({ "oneOf": [reference(schema), { "type": "null" }] });
         }
@@ -58,6 +61,10 @@ fn add_to_bodies(schemas: &mut Value) {
     let ttl_changes = exactly_one(&["ttl_ms", "persist"]);
     schemas["TtlChange"]["allOf"] = json!([{ "oneOf": exactly_one(&KEY) }, { "oneOf": ttl_changes }]);
     make_unsigned(&mut schemas["TtlChange"]["properties"]["ttl_ms"]);
+    schemas["CollectionUpdate"]["oneOf"] = exactly_one(&KEY);
+    schemas["CollectionUpdate"]["properties"]["by"]["minimum"] = i64::MIN.into();
+    schemas["CollectionUpdate"]["properties"]["by"]["maximum"] = i64::MAX.into();
+    make_unsigned(&mut schemas["CollectionUpdate"]["properties"]["ttl_ms"]);
     schemas["Put"]["allOf"] = json!([{ "oneOf": exactly_one(&KEY) }, { "oneOf": exactly_one(&VALUE) }]);
     make_unsigned(&mut schemas["Put"]["properties"]["ttl_ms"]);
     make_unsigned(&mut schemas["QueryRequest"]["properties"]["max_rows_read"]);

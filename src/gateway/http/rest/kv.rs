@@ -123,9 +123,9 @@ pub struct IncrementResult {
 #[derive(Serialize, ToSchema)]
 pub struct AcceptedResult {
     /// Always `accepted`.
-    state: &'static str,
+    pub state: &'static str,
     /// The number of nodes that store the write, 1 or 2.
-    copies: u32,
+    pub copies: u32,
 }
 
 /// Read a key

@@ -71,7 +71,7 @@ struct RangePage {
 
 /// A group of keys with a common prefix, which ends with the delimiter.
 #[derive(Serialize, ToSchema)]
-struct Folder {
+pub struct Folder {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     prefix: Option<Text>,
@@ -164,10 +164,15 @@ fn write_line(chunk: &mut Vec<u8>, line: &impl Serialize) {
 }
 
 impl Folder {
-    fn new(prefix: Bytes) -> Folder {
+    pub fn new(prefix: Bytes) -> Folder {
         let (prefix, prefix_b64) = text_or_base64(prefix);
         Folder { prefix, prefix_b64 }
     }
+}
+
+pub fn invalid_page() -> Problem {
+    Problem::invalid("`page` does not belong to this request")
+        .hint("pass the `next` of the previous page, and repeat the other parameters unchanged")
 }
 
 /// Where a scan continues. A token only narrows the request's range, so it need not be signed.
@@ -193,10 +198,7 @@ impl PageToken {
             let ts = Some(Ts(u64::from_be_bytes(*ts))).filter(|ts| at.is_none_or(|at| at == *ts))?;
             Some(PageToken { at: ts, reverse, bound })
         };
-        parse().ok_or_else(|| {
-            Problem::invalid("`page` does not belong to this request")
-                .hint("pass the `next` of the previous page, and repeat the other parameters unchanged")
-        })
+        parse().ok_or_else(invalid_page)
     }
 
     fn rest(self) -> KeyRange {

@@ -251,7 +251,7 @@ impl Read {
 }
 
 /// Deserializes a list that fits into a transaction. A parsed element is far larger than its text can be.
-fn bounded<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Vec<T>, D::Error> {
+pub fn bounded<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Vec<T>, D::Error> {
     struct List<T>(PhantomData<T>);
 
     impl<'de, T: Deserialize<'de>> Visitor<'de> for List<T> {
@@ -266,7 +266,7 @@ fn bounded<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> R
             while let Some(Object(element)) = elements.next_element()? {
                 if list.len() == TRANSACTION_KEYS_MAX {
                     return Err(A::Error::custom(format!(
-                        "a transaction can have at most {TRANSACTION_KEYS_MAX} keys"
+                        "an array can have at most {TRANSACTION_KEYS_MAX} elements"
                     )));
                 }
                 list.push(element);

@@ -1,0 +1,137 @@
+//! Updates of collections that take effect at most once, by the records of the parent module.
+//!
+//! An update reads pages and then writes them, and is evaluated again after each conflict. The shards' deduplication
+//! tables allow one attempt for each `WriteId`, and keep no result that a gateway has computed. A `WriteId` therefore
+//! names a record too, which is kept for a shorter time. The node's outbox evaluates the update, as it does for every
+//! other client; the gateway adds the record and commits with the caller's permissions.
+//!
+//! ## Invariants and what guards each
+//!
+//! - An update takes effect at most once, and each retry gets the first result or refusal, at any node: guarded by
+//!   `http::collections::a_retry_at_another_node_gets_the_first_response`.
+//! - A `WriteId` is not executed once its record could have expired: guarded by
+//!   `http::collections::refusals_change_nothing_and_name_their_cause`.
+
+use std::time::Duration;
+
+use prost::Message;
+
+use super::{RECORD_TTL, Record, check_key_length, find_record};
+use crate::call::Call;
+use crate::data::read;
+use crate::data::write::{ConflictRetry, key_dependency};
+use crate::problem::{Code, OrProblem, Problem};
+use crate::proto;
+use nodenomad_client::Error;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::{self, operation::Change};
+use nodenomad_net::wire::{AcceptResult, AvailableWrite};
+
+/// How long after its `first_seen` a `WriteId` can be executed. Its record is kept for twice as long.
+pub const WRITE_ID_LIFETIME: Duration = Duration::from_secs(300);
+pub(crate) const CANNOT_UPDATE: &str = "cannot update the collection";
+
+/// Identifies an update across its retries.
+pub(crate) struct UpdateIdentity {
+    record_key: Key,
+    request_hash: Vec<u8>,
+    write_id: Option<proto::WriteId>,
+}
+
+impl UpdateIdentity {
+    /// Returns `None` for a request with neither an idempotency key nor a `WriteId`.
+    pub fn of(
+        call: &Call,
+        request: &proto::CollectionUpdateRequest,
+        idempotency_key: Option<&[u8]>,
+    ) -> Result<Option<UpdateIdentity>, Problem> {
+        let digest = match (idempotency_key, request.id) {
+            (None, None) => return Ok(None),
+            (Some(key), _) => {
+                check_key_length(key)?;
+                *blake3::hash(key).as_bytes()
+            }
+            (None, Some(id)) if id.client == 0 || id.sequence == 0 => {
+                return Err(
+                    Problem::invalid("invalid write ID").because("`client` and `sequence` must not be 0")
+                );
+            }
+            (None, Some(id)) => {
+                let name = [id.client.to_be_bytes(), id.sequence.to_be_bytes()].concat();
+                blake3::derive_key("nodenomad collection write ID", &name)
+            }
+        };
+        let content = proto::CollectionUpdateRequest { id: None, ..request.clone() }.encode_to_vec();
+        Ok(Some(UpdateIdentity {
+            record_key: Key::idempotency(call.caller().name().unwrap_or_default(), &digest),
+            request_hash: blake3::derive_key("nodenomad collection update", &content).to_vec(),
+            write_id: request.id,
+        }))
+    }
+
+    /// Commits a write to a key without `writes=available`, unless a record has its result already.
+    pub async fn commit(
+        &self,
+        call: &Call,
+        key: &Key,
+        write: AvailableWrite,
+    ) -> Result<AcceptResult, Problem> {
+        // Every user can read its own records, so the lookup does not check the permissions that the write needs.
+        call.caller().authorize_write(write.clone()).or_problem(CANNOT_UPDATE)?;
+        let created_at_ms = call.host().user_created_at_ms(call.caller());
+        let client = call.client_for_update();
+        let ranges = [KeyRange::of(key), KeyRange::of(&self.record_key)];
+        let mut backoff = ConflictRetry::new(call);
+        let mut last_conflict = None;
+        loop {
+            let at = read::snapshot(call, &ranges).await?;
+            let found = find_record(&client, &self.record_key, at, &self.request_hash, created_at_ms).await?;
+            if let Some((record, committed_at)) = found {
+                return Ok(AcceptResult { stamp: committed_at.0, ..record.update.unwrap_or_default() });
+            }
+            // A duplicate may have caused the conflict, so the record is checked once more before it is reported.
+            if let Some(conflict) = last_conflict {
+                return Err(conflict).or_problem(CANNOT_UPDATE);
+            }
+            self.check_age(at)?;
+            let prepared = call.caller().prepare_write(write.clone(), at, call.timeout()).await;
+            let (mut transaction, result) = prepared.or_problem(CANNOT_UPDATE)?;
+            transaction.relies_on.push(key_dependency(&self.record_key, None));
+            transaction.then.push(self.record_of(result.clone(), created_at_ms));
+            match client.forward_commit(transaction).await {
+                Ok(committed) => return Ok(AcceptResult { stamp: committed.stamp.0, ..result }),
+                Err(conflict @ Error::Conflict(_)) => {
+                    last_conflict = (!backoff.wait(call).await).then_some(conflict);
+                }
+                Err(error) => return Err(error).or_problem(CANNOT_UPDATE),
+            }
+        }
+    }
+
+    /// The absence of a record proves nothing about a `WriteId` whose record could have expired by `at`.
+    fn check_age(&self, at: Timestamp) -> Result<(), Problem> {
+        let Some(id) = self.write_id else { return Ok(()) };
+        if at.ms() <= Timestamp(id.first_seen).ms() + WRITE_ID_LIFETIME.as_millis() as u64 {
+            return Ok(());
+        }
+        let code = if id.retry { Code::UnknownOutcome } else { Code::Unavailable };
+        let mut problem =
+            Problem::new(code, CANNOT_UPDATE).because("the `first_seen` of its write ID is too old");
+        problem.is_final = id.retry;
+        Err(problem)
+    }
+
+    fn record_of(&self, result: AcceptResult, user_created_at_ms: u64) -> wire::Operation {
+        let record = Record {
+            request_hash: self.request_hash.clone(),
+            user_created_at_ms: Some(user_created_at_ms),
+            update: Some(result),
+            ..Record::default()
+        };
+        let ttl = if self.write_id.is_some() { 2 * WRITE_ID_LIFETIME } else { RECORD_TTL };
+        let value = record.encode_to_vec().into();
+        let put = wire::Put { value, ttl_ms: ttl.as_millis() as u64, ..Default::default() };
+        wire::Operation { key: self.record_key.to_bytes(), condition: None, change: Some(Change::Put(put)) }
+    }
+}

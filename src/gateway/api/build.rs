@@ -4,7 +4,14 @@
 use std::io::{Error, Result};
 use std::path::PathBuf;
 
-const FILES: [&str; 6] = ["nomad/v1/error.proto", "nomad/v1/kv.proto", "nomad/v1/cluster.proto", "nomad/v1/collections.proto", "nomad/v1/coordination.proto", "nomad/v1/pubsub.proto"];
+const FILES: [&str; 6] = [
+    "nomad/v1/error.proto",
+    "nomad/v1/kv.proto",
+    "nomad/v1/cluster.proto",
+    "nomad/v1/collections.proto",
+    "nomad/v1/coordination.proto",
+    "nomad/v1/pubsub.proto",
+];
 
 fn main() -> Result<()> {
     println!("cargo::rerun-if-changed=proto/nomad");

@@ -31,7 +31,14 @@ use super::rest::{BODY_MAX_BYTES, TXN_BODY_MAX_BYTES, query_graph, write_graph};
 const STANDARD_REQUEST_MAX_BYTES: usize = 4096;
 /// How often a health watch checks the node.
 const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
-const SERVICES: [&str; 6] = ["", "nomad.v1.Kv", "nomad.v1.Cluster", "nomad.v1.Collections", "nomad.v1.Coordination", "nomad.v1.PubSub"];
+const SERVICES: [&str; 6] = [
+    "",
+    "nomad.v1.Kv",
+    "nomad.v1.Cluster",
+    "nomad.v1.Collections",
+    "nomad.v1.Coordination",
+    "nomad.v1.PubSub",
+];
 /// See `GatewaysResponse.features` in kv.proto. Add a name for each new method, and for each new field of a request.
 const FEATURES: &[&str] = &[
     "allow_accepted",

@@ -24,9 +24,10 @@ const IF_NONE_MATCH: &str = "If-None-Match";
 const IF_UNMODIFIED_SINCE: &str = "If-Unmodified-Since";
 const GUARDED: [&str; 5] = [CONTENT_RANGE, IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE, IDEMPOTENCY_KEY];
 
-/// The operations that need no `Idempotency-Key`, and ignore it as they did in release 0.3.0.
+/// The operations that need no `Idempotency-Key`, and therefore ignore it.
 const REPEATABLE: &[&str] = &[
     // These only read.
+    "get_keys",
     "query",
     "query_graph",
     "query_graphql",
@@ -55,6 +56,12 @@ const REPEATABLE: &[&str] = &[
     "leadShard",
     "pauseMigration",
     "resumeMigration",
+    // The holder ID or the registered value identifies the request, so a repetition never affects another owner.
+    "acquire_lock",
+    "renew_lock",
+    "release_lock",
+    "register_key",
+    "deregister_key",
 ];
 
 /// The described operations, by path template and then by method in upper case.
@@ -193,6 +200,19 @@ mod tests {
             ("DELETE /v1/kv if-none-match=*", true),
             ("POST /v1/kv/incr if-match=7", true),
             ("POST /v1/kv/incr if-none-match=*", true),
+            ("POST /v1/kv/get idempotency-key=k", true),
+            ("POST /v1/kv/expire idempotency-key=k", false),
+            ("POST /v1/kv/expire if-match=7", false),
+            ("POST /v1/kv/delete-prefix idempotency-key=k", false),
+            ("POST /v1/collections idempotency-key=k", true),
+            ("POST /v1/collections if-match=7", false),
+            ("GET /v1/collections if-match=7", false),
+            ("GET /v1/browse/key if-none-match=7 idempotency-key=k", true),
+            ("POST /v1/lock/acquire idempotency-key=k", true),
+            ("POST /v1/lock/release if-match=7", false),
+            ("POST /v1/registration/register idempotency-key=k", true),
+            ("POST /v1/registration/register if-none-match=*", false),
+            ("POST /v1/publish idempotency-key=k", false),
             ("POST /v1/txn idempotency-key=k", true),
             ("POST /v1/txn if-match=*", false),
             ("POST /v1/batch idempotency-key=k", false),

@@ -51,7 +51,7 @@ use nodenomad_net::trailer::{
     ChannelFrame, ChannelMessage, ChannelPublish, ChannelPublishReply, ChannelRefusal, ChannelSubscribe,
 };
 use nodenomad_net::transport::{Address, Connection};
-use nodenomad_net::wire::{Failure, FailureCode};
+use nodenomad_net::wire::Failure;
 
 /// How long a publication waits for a connection before it tries another member.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -151,7 +151,7 @@ impl Client {
     pub async fn publish(&self, channel: &[u8], message: impl Into<Bytes>) -> Result<u64, Error> {
         let request = ChannelPublish { channel: Bytes::copy_from_slice(channel), message: message.into() };
         let request = Bytes::from(request.encode_to_vec());
-        self.require_pubsub().await?;
+        self.require_version("publishing", NATIVE_PUBSUB_SINCE).await?;
         self.0.on_any_member(RetryKind::Once, |target| self.0.publish_at(target, request.clone())).await
     }
 
@@ -161,7 +161,7 @@ impl Client {
     ///
     /// Fails without subscribing to any name if one of them is empty or forbidden.
     pub async fn subscribe(&self, channels: Channels) -> Result<Subscription, Error> {
-        self.require_pubsub().await?;
+        self.require_version("subscribing", NATIVE_PUBSUB_SINCE).await?;
         let request = Bytes::from(channels.0.encode_to_vec());
         let link = Ok(self.0.subscribe(&request).await?);
         let subscriber =
@@ -173,25 +173,6 @@ impl Client {
             Some((event, continues.then_some(subscriber)))
         });
         Ok(Subscription(events.fuse().boxed()))
-    }
-
-    /// A member of an earlier release would log the calls as forbidden.
-    async fn require_pubsub(&self) -> Result<(), Error> {
-        let since = NATIVE_PUBSUB_SINCE.0;
-        if self.map().cluster_version >= since {
-            return Ok(());
-        }
-        let version = self.refresh().await?.cluster_version;
-        if version >= since {
-            return Ok(());
-        }
-        Err(Error::Invalid(Cause::Failure {
-            node: self.0.nearest_member().unwrap_or(NodeId(0)),
-            code: FailureCode::FailureNotYet,
-            message: format!(
-                "publishing and subscribing require cluster version {since}, but the cluster is at version {version}"
-            ),
-        }))
     }
 }
 

@@ -95,10 +95,11 @@ def test_a_weakened_etag_is_a_valid_condition(name: str, admin: Client, cluster:
     key = f"/{name}/etag"
     url = key_url(key.encode())
     admin.request("PUT", url, b"first " * 1000).json()
-    etag = admin.with_headers({"Accept-Encoding": "gzip"}).request("GET", url).headers["ETag"]
+    gzip = {"Accept-Encoding": "gzip"}
+    etag = admin.with_headers(gzip).request("GET", url).headers["ETag"]
     # A proxy that compresses a response marks its tag as weak.
     weak = "W/" + etag.removeprefix("W/")
-    assert admin.with_headers({"If-None-Match": weak}).request("GET", url).status == 304
+    assert admin.with_headers({**gzip, "If-None-Match": weak}).request("GET", url).status == 304
     conditional = admin.with_headers({"If-Match": weak})
     conditional.request("PUT", url, b"second").json()
     assert conditional.request("PUT", url, b"third").json(412)["current"]["value"] == "second"

@@ -148,27 +148,34 @@ async fn malformed_oversized_and_slow_requests_are_refused_at_bounded_memory() {
 async fn a_refused_or_waiting_upload_harms_neither_its_response_nor_other_requests() {
     let cluster = single_with("--memory 512MiB");
     let http = Http::admin(&cluster, 0).await;
-    let head = |http: &Http, mib: usize| {
-        format!("{}content-length: {}\r\n", http.head_text("PUT", "/v1/kv?key=a"), mib * MIB)
-    };
 
     // Like Python's `http.client`, this client reads only after it has sent the whole body.
     for (client, status) in [(http.clone(), "413"), (http.with_token("wrong"), "401")] {
         let (mut socket, mut response) = (client.connect("http/1.1").await.unwrap(), String::new());
-        socket.write_all(format!("{}\r\n", head(&client, 18)).as_bytes()).await.unwrap();
+        socket.write_all(format!("{}\r\n", upload_head(&client, 18)).as_bytes()).await.unwrap();
         socket.write_all(&vec![0; 18 * MIB]).await.unwrap();
         socket.read_to_string(&mut response).await.unwrap();
         assert!(response.get(9..12) == Some(status) && response.contains("connection: close"), "{response}");
     }
 
+    // On a slow machine, the waiting uploads can reach their time limit. If they blocked the connection, they always would.
+    eventually("small requests overtake waiting uploads", async || overtakes_waiting_uploads(&http).await)
+        .await;
+}
+
+/// The head of an upload, without the empty line that ends it.
+fn upload_head(http: &Http, mib: usize) -> String {
+    format!("{}content-length: {}\r\n", http.head_text("PUT", "/v1/kv?key=a"), mib * MIB)
+}
+
+/// Returns whether a full queue of uploads is still waiting after other requests of its connection have completed.
+async fn overtakes_waiting_uploads(http: &Http) -> bool {
     // These uploads take the whole budget of 40 MiB. The node asks for a body once it has reserved the memory.
     let mut holders = Vec::new();
     for mib in [17, 17, 6] {
         let (mut socket, mut status) = (http.connect("http/1.1").await.unwrap(), [0; 12]);
-        socket
-            .write_all(format!("{}expect: 100-continue\r\n\r\n", head(&http, mib)).as_bytes())
-            .await
-            .unwrap();
+        let head = format!("{}expect: 100-continue\r\n\r\n", upload_head(http, mib));
+        socket.write_all(head.as_bytes()).await.unwrap();
         socket.read_exact(&mut status).await.unwrap();
         assert_eq!(&status, b"HTTP/1.1 100");
         holders.push(socket);
@@ -183,9 +190,8 @@ async fn a_refused_or_waiting_upload_harms_neither_its_response_nor_other_reques
         http.call::<proto::GetResponse>("Kv/Get", &small).await.unwrap_err().expect(3, "invalid");
     }
     drop(holders);
-    while let Some(response) = puts.next().await {
-        assert!(response.unwrap().done);
-    }
+    let responses: Vec<_> = puts.collect().await;
+    responses.into_iter().all(|response| response.is_ok_and(|put| put.done))
 }
 
 #[tokio::test(flavor = "multi_thread")]

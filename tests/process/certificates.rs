@@ -67,6 +67,18 @@ async fn add_user(cluster: &Cluster, admin: &Client, name: &str, ttl: Duration) 
     (identity, file)
 }
 
+/// Renames `new` over the context file of `client`, and waits until the client presents its certificate.
+async fn replace_and_wait(file: &Path, new: &Path, client: &Client) {
+    let until_ms = expiry_ms(new);
+    std::fs::rename(new, file).unwrap();
+    let switched = async {
+        while client.certificate().unwrap().until_ms != until_ms {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), switched).await.expect("the client follows its file");
+}
+
 /// Runs a command with this context file, and returns its exit code and stderr.
 fn nomad(file: &Path, args: &[&str]) -> (Option<i32>, String) {
     let output = Command::new(NOMAD).args(args).arg("-c").arg(file).stdin(Stdio::null()).output().unwrap();
@@ -209,12 +221,7 @@ async fn a_running_client_follows_its_context_file() {
     client.subscribe(Channels::new().channel(b"news")).await.unwrap();
 
     // The periodic check finds this replacement.
-    let until_ms = expiry_ms(&second);
-    std::fs::rename(&second, &file).unwrap();
-    while client.certificate().unwrap().until_ms != until_ms {
-        assert!(now_ms() + 3_500_000 < until_ms, "the client has not switched within 100 s");
-        writers.wait_for(1, GAP_MAX).await;
-    }
+    replace_and_wait(&file, &second, &client).await;
     revoke("first").await;
     writers.wait_for(20, GAP_MAX).await;
 
@@ -235,6 +242,8 @@ async fn writes_continue_during_ca_rotation() {
     let (_, file) = add_user(&cluster, &admin, "app", Duration::ZERO).await;
     let (_, idle_user) = add_user(&cluster, &admin, "sleeper", Duration::ZERO).await;
     let client = Client::open(&std::fs::read_to_string(&file).unwrap()).await.unwrap();
+    let (_, followed) = add_user(&cluster, &admin, "predecessor", Duration::ZERO).await;
+    let follower = Client::open_file(&followed).await.unwrap();
     let writers = Writers::start(&client, 4);
     let authority = |file: &Path| Context::read(file).unwrap_or_else(|failure| panic!("{failure:?}")).ca;
     let first = authority(&file);
@@ -253,6 +262,16 @@ async fn writes_continue_during_ca_rotation() {
         succeeds(file, &["kv", "put", "/command", "x"]);
         assert_ne!(authority(file), first, "a client that connects later gets a certificate from the new CA");
     }
+
+    // A client takes the new CA from its replaced file. It cannot renew its old certificate, which is revoked.
+    let admin = cluster.client().await;
+    let (_, successor) = add_user(&cluster, &admin, "successor", Duration::from_secs(3600)).await;
+    assert_ne!(authority(&successor), first);
+    replace_and_wait(&followed, &successor, &follower).await;
+    let whose = Some(Whose::User("predecessor".to_owned()));
+    access(&admin, access_request::Body::CredentialRevoke(CredentialRevoke { whose })).await;
+    follower.put(b"/follower", "x").await.unwrap();
+
     writers.wait_for(100, GAP_MAX).await;
     let records = writers.stop().await;
     for record in &records {

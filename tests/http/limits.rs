@@ -158,7 +158,7 @@ async fn a_refused_or_waiting_upload_harms_neither_its_response_nor_other_reques
         assert!(response.get(9..12) == Some(status) && response.contains("connection: close"), "{response}");
     }
 
-    // On a slow machine, the waiting uploads can reach their time limit. If they blocked the connection, they always would.
+    // On a slow machine, the waiting uploads can time out. If they blocked the connection, they always would.
     eventually("small requests overtake waiting uploads", async || overtakes_waiting_uploads(&http).await)
         .await;
 }

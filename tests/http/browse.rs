@@ -161,6 +161,15 @@ async fn a_restricted_user_learns_the_own_prefixes_and_no_other_keys() {
     ] {
         assert_eq!(ann.get(path).await.problem(403, "forbidden")["because"], json!([cause]), "{path}");
     }
+    let at = ann.put("/v1/kv?key=shop/1").await.ok()["ts"].take();
+    let txn = json!({ "at": at, "reads": [{ "prefix": "s" }], "then": [{ "get": { "key": "shop/1" } }] });
+    let query = json!({ "query": "SELECT key FROM 's'" });
+    for request in
+        [ann.get("/v1/kv/count?prefix=s"), ann.post("/v1/txn").json(txn), ann.post("/v1/query").json(query)]
+    {
+        let refused = request.await.problem(403, "forbidden");
+        assert!(!refused.to_string().contains("boundary"), "{refused}");
+    }
     ann.get("/v1/browse/key?key=secret/1").await.problem(403, "forbidden");
     ann.get("/v1/graph/vertex?graph=shop/graph/&id=a").await.problem(404, "not_found");
 }

@@ -352,7 +352,7 @@ impl Scan {
     }
 }
 
-/// The node's refusal quotes the part of the range in one shard, whose bounds can be the keys of other users.
+/// Names the requested range, which the node's refusal does not.
 fn denial(call: &Call, range: &KeyRange) -> Problem {
     let mut keys = "all keys".to_owned();
     if let Some(database) = range.start.database().filter(|database| database.number() != 0) {

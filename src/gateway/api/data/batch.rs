@@ -20,7 +20,7 @@ use nodenomad_model::reason::Reason;
 use nodenomad_model::wire::{Delete, Operation, Put, operation};
 use nodenomad_net::wire::FailureCode;
 
-/// The maximum number of operations in a gRPC batch. REST writes its lines in groups of this size.
+/// The maximum number of operations in a gRPC batch. REST sends available writes in groups of this size.
 pub const BATCH_OPERATIONS_MAX: usize = 4096;
 /// What has failed if a batch stops after its checks.
 pub const CANNOT_WRITE_BATCH: &str = "cannot write the batch";

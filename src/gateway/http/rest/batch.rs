@@ -55,30 +55,51 @@ pub async fn batch(
     call.reserve(3 * body.len()).await?;
     let body =
         text::decode(&body).map_err(|error| Problem::invalid("the body is not text").because(error))?;
-    let lines = || text::lines(&body).zip(1..);
     let mut validator = Validator::new(&call, "line");
-    let mut progress = Progress::default();
-    for (line, number) in lines() {
-        let operation = validator.check(number, parse_line(&call, line)).await?;
-        progress.total += u64::from(operation.is_some());
+    let mut total = 0;
+    let mut may_be_accepted = false;
+    for (line, number) in text::lines(&body).zip(1..) {
+        let Some(operation) = validator.check(number, parse_line(&call, line)).await? else { continue };
+        let (BatchOperation::Put { key, .. } | BatchOperation::Delete { key }) = &operation;
+        may_be_accepted = may_be_accepted || call.client().has_available_writes(key);
+        total += 1;
     }
     validator.finish().await?;
     // The lines are parsed again, because their operations would take far more memory than their text.
-    let mut group = Vec::new();
-    for (line, _) in lines() {
-        group.extend(parse_line(&call, line).ok().flatten());
-        if group.len() == BATCH_OPERATIONS_MAX {
-            progress.write(&call, std::mem::take(&mut group)).await?;
+    let (operations, accepted) = match may_be_accepted {
+        true => write_in_groups(&call, &body, total).await?,
+        false => (write_pipelined(&call, &body).await?, 0),
+    };
+    let result = BatchResult { operations, accepted, duration_ms: began.elapsed().as_millis() as u64 };
+    Ok((if accepted == 0 { StatusCode::OK } else { StatusCode::ACCEPTED }, Json(result)))
+}
+
+/// Parses the next lines while earlier writes are in progress, but stops at an accepted write. Returns the number of
+/// operations.
+async fn write_pipelined(call: &Call, body: &[u8]) -> Result<u64, Problem> {
+    let failed = |error: Error| Problem::from_batch_error(CANNOT_WRITE_BATCH, &error);
+    let mut batcher = call.client().batcher();
+    for line in text::lines(body) {
+        let Ok(Some(operation)) = parse_line(call, line) else { continue };
+        if let Err(error) = batcher.push(operation).await {
+            return Err(failed(batcher.abort(error).await));
         }
     }
-    progress.write(&call, group).await?;
-    let accepted = progress.accepted;
-    let result = BatchResult {
-        operations: progress.effects.committed() + accepted,
-        accepted,
-        duration_ms: began.elapsed().as_millis() as u64,
-    };
-    Ok((if accepted == 0 { StatusCode::OK } else { StatusCode::ACCEPTED }, Json(result)))
+    Ok(batcher.finish().await.map_err(failed)?.operations)
+}
+
+/// Waits for the report on each group. Returns the number of operations, and how many of them are only accepted.
+async fn write_in_groups(call: &Call, body: &[u8], total: u64) -> Result<(u64, u64), Problem> {
+    let mut progress = Progress { total, ..Progress::default() };
+    let mut group = Vec::new();
+    for line in text::lines(body) {
+        group.extend(parse_line(call, line).ok().flatten());
+        if group.len() == BATCH_OPERATIONS_MAX {
+            progress.write(call, std::mem::take(&mut group)).await?;
+        }
+    }
+    progress.write(call, group).await?;
+    Ok((progress.effects.committed() + progress.accepted, progress.accepted))
 }
 
 /// Returns the operation of a line, unless the line writes nothing.

@@ -107,7 +107,8 @@ pub enum Cas {
     },
     /// The condition did not hold, and nothing was changed.
     Failed {
-        /// The key's current value, or `None` if the key does not exist. Its `expires_at_ms` is never set.
+        /// The key's current value, or `None` if the key does not exist. Its `expires_at_ms` is never set. If the key
+        /// holds a collection, the bytes are internal, and only `stamp` is meaningful.
         found: Option<Value>,
     },
 }

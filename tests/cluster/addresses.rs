@@ -7,7 +7,7 @@ use nodenomad_model::id::ShardId;
 use nodenomad_net::transport::Address;
 
 use nodenomad_simulation::log_capture::LogCapture;
-use nodenomad_simulation::{World, for_seeds};
+use nodenomad_simulation::{World, for_first};
 
 const KEY: &[u8] = b"a";
 /// Time allowed for the members to find each other.
@@ -42,7 +42,7 @@ async fn assert_serves_again(world: &World) {
 
 #[test]
 fn two_moved_nodes_are_found_through_the_third() {
-    for_seeds("two_moved_nodes_are_found_through_the_third", 1..=2, |world| async move {
+    for_first("two_moved_nodes_are_found_through_the_third", 1..=2, |world| async move {
         world.start_cluster(3).await.put(KEY, "1").await.unwrap();
         let logged = LogCapture::start("info");
         restart_at_new_addresses(&world, &[0, 1]).await;
@@ -58,7 +58,7 @@ fn two_moved_nodes_are_found_through_the_third() {
 
 #[test]
 fn three_moved_nodes_are_found_at_addresses_from_the_operator() {
-    for_seeds("three_moved_nodes_are_found_at_addresses_from_the_operator", 1..=2, |world| async move {
+    for_first("three_moved_nodes_are_found_at_addresses_from_the_operator", 1..=2, |world| async move {
         world.start_cluster(3).await.put(KEY, "1").await.unwrap();
         restart_at_new_addresses(&world, &[0, 1, 2]).await;
         // The other two nodes are given the first node's address. One of them is also given an unused

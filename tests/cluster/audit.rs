@@ -8,7 +8,7 @@ use nodenomad_model::key::KeyRange;
 use serde_json::Value;
 
 use crate::query::restricted_client;
-use nodenomad_simulation::{World, for_seeds};
+use nodenomad_simulation::{World, for_first, for_seeds};
 
 /// Returns the audit log entries of machine `n`.
 async fn audit_entries(world: &World, n: usize) -> Vec<Value> {
@@ -20,7 +20,7 @@ async fn audit_entries(world: &World, n: usize) -> Vec<Value> {
 /// Every node logs the requests that it received itself, and the log survives a power cut.
 #[test]
 fn receiving_node_logs_the_request_durably() {
-    for_seeds("receiving_node_logs_the_request_durably", [1, 2], |world| async move {
+    for_first("receiving_node_logs_the_request_durably", [1, 2], |world| async move {
         let client = world.start_cluster(3).await;
         world.configure(&client, "balance_leaders", "0").await;
         let is_setting_change =

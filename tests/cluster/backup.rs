@@ -36,7 +36,7 @@ use tokio::time::{Instant, sleep};
 
 use nodenomad_simulation::machine::EXEC;
 use nodenomad_simulation::resharder::Resharder;
-use nodenomad_simulation::{World, for_seeds};
+use nodenomad_simulation::{World, for_first, for_seeds};
 
 /// Number of keys that each writer owns exclusively.
 const KEYS: u64 = 20;
@@ -183,7 +183,7 @@ impl Workload {
 
 #[test]
 fn restores_match_the_recorded_history() {
-    for_seeds("restores_match_the_recorded_history", 1..=2, |world| async move {
+    for_first("restores_match_the_recorded_history", 1..=2, |world| async move {
         let client = world.start_cluster(3).await;
         // The retention period is shorter than a backup takes.
         world.configure(&client, "retention_ms", "1s").await;

@@ -16,7 +16,7 @@ use nodenomad_net::wire::{
 };
 use tokio::time::{Instant, sleep};
 
-use nodenomad_simulation::{Ledger, World, for_seeds};
+use nodenomad_simulation::{Ledger, World, for_first, for_seeds};
 
 /// Time allowed for all migrations to finish. The shards are small.
 const LIMIT: Duration = Duration::from_secs(180);
@@ -73,7 +73,7 @@ impl Operator {
 
 #[test]
 fn joining_node_receives_replicas_without_client_errors() {
-    for_seeds("joining_node_receives_replicas_without_client_errors", 1..=2, |world| async move {
+    for_first("joining_node_receives_replicas_without_client_errors", 1..=2, |world| async move {
         let client = world.start_cluster(3).await;
         let operator = Operator::new(&world).await;
         let ledger = Ledger::new(world.now_ms());
@@ -99,7 +99,7 @@ fn joining_node_receives_replicas_without_client_errors() {
 
 #[test]
 fn drained_node_is_empty_and_can_be_removed() {
-    for_seeds("drained_node_is_empty_and_can_be_removed", 1..=2, |world| async move {
+    for_first("drained_node_is_empty_and_can_be_removed", 1..=2, |world| async move {
         let client = world.start_cluster(4).await;
         let operator = Operator::new(&world).await;
         world.until("the cluster is balanced", LIMIT, || operator.migrations_finished()).await;
@@ -136,7 +136,7 @@ fn drained_node_is_empty_and_can_be_removed() {
 /// yet.
 #[test]
 fn client_sees_the_effect_of_its_admin_request() {
-    for_seeds("client_sees_the_effect_of_its_admin_request", 1..=2, |world| async move {
+    for_first("client_sees_the_effect_of_its_admin_request", 1..=2, |world| async move {
         world.start_cluster(4).await;
         let leader = world.wait_for_leader(ShardId::META).await;
         let deaf = (leader + 1) % 4;
@@ -388,7 +388,7 @@ fn idle_shards_are_led_by_all_nodes() {
 #[test]
 fn outgoing_leader_redirects_requests_to_its_successor() {
     const WRITERS: usize = 20;
-    for_seeds("outgoing_leader_redirects_requests_to_its_successor", 1..=2, |world| async move {
+    for_first("outgoing_leader_redirects_requests_to_its_successor", 1..=2, |world| async move {
         let client = world.start_cluster(3).await;
         let operator = Operator::new(&world).await;
         world.configure(&client, "balance_leaders", "0").await;

@@ -12,7 +12,7 @@ use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_net::wire::{ShardMerge, ViewRecord, ViewRequest, admin_request, view_request};
 use nodenomad_simulation::resp::{RedisGateways, RespConnection, RespReply, split_args};
-use nodenomad_simulation::{World, for_seeds};
+use nodenomad_simulation::{World, for_first, for_seeds};
 use tokio::time::sleep;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -109,7 +109,7 @@ fn a_class_cannot_take_rows_from_a_view() {
 
 #[test]
 fn boundaries_survive_merges_and_a_failover() {
-    for_seeds("boundaries_survive_merges_and_a_failover", [1, 2], |world| async move {
+    for_first("boundaries_survive_merges_and_a_failover", [1, 2], |world| async move {
         let client = world.start_cluster(3).await;
         world.configure(&client, "merge_after_ms", "2s").await;
         client.put(b"/q/1", "kept").await.unwrap();

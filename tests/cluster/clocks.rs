@@ -7,7 +7,7 @@ use nodenomad_client::{Client, PutOptions};
 use nodenomad_model::id::ShardId;
 use tokio::time::{Instant, sleep};
 
-use nodenomad_simulation::{World, for_seeds};
+use nodenomad_simulation::{World, for_first, for_seeds};
 
 const HOUR_MS: i64 = 3_600_000;
 /// One key in each user shard.
@@ -42,7 +42,7 @@ async fn assert_time_advances(client: &Client) {
 /// The clock of one shard's leader falls behind the clocks of the other leaders.
 #[test]
 fn leader_with_a_slow_clock_refuses_no_write() {
-    for_seeds("leader_with_a_slow_clock_refuses_no_write", 1..=2, |world| async move {
+    for_first("leader_with_a_slow_clock_refuses_no_write", 1..=2, |world| async move {
         let client = world.start_cluster(3).await;
         world.transfer_all_leaders(&client, 0).await;
         world.transfer_leader(ShardId(1), 1).await;
@@ -60,7 +60,7 @@ fn leader_with_a_slow_clock_refuses_no_write() {
 /// All clocks are set back at once, and the nodes later restart with those clocks.
 #[test]
 fn setting_all_clocks_back_an_hour_has_no_effect() {
-    for_seeds("setting_all_clocks_back_an_hour_has_no_effect", 1..=2, |world: Rc<World>| async move {
+    for_first("setting_all_clocks_back_an_hour_has_no_effect", 1..=2, |world: Rc<World>| async move {
         let client = world.start_cluster(3).await;
         write_for(&world, &client, Duration::from_secs(1)).await;
         (0..3).for_each(|n| world.machine(n).wall.set_offset_ms(-HOUR_MS));
@@ -82,7 +82,7 @@ fn setting_all_clocks_back_an_hour_has_no_effect() {
 /// One clock that is far ahead does not advance the time of any node, including its own.
 #[test]
 fn one_clock_an_hour_ahead_has_no_effect() {
-    for_seeds("one_clock_an_hour_ahead_has_no_effect", 1..=2, |world: Rc<World>| async move {
+    for_first("one_clock_an_hour_ahead_has_no_effect", 1..=2, |world: Rc<World>| async move {
         let client = world.start_cluster(3).await;
         world.transfer_all_leaders(&client, 0).await;
         world.machine(0).wall.set_offset_ms(HOUR_MS);

@@ -21,7 +21,7 @@ use nodenomad_node::raft::types;
 use nodenomad_node::wal::GroupId;
 use tokio::time::{Instant, sleep, timeout};
 
-use nodenomad_simulation::{Ledger, World, for_seeds};
+use nodenomad_simulation::{Ledger, World, for_first, for_seeds};
 
 const HANG: Duration = Duration::from_secs(60);
 /// The documented guarantee: within this time, other nodes lead and serve the shards.
@@ -92,7 +92,7 @@ fn a_power_cut_while_a_disk_hangs_loses_nothing() {
 /// Raft ticks are off in hibernating groups, so no replica misses a heartbeat.
 #[test]
 fn hung_disk_is_detected_while_groups_hibernate() {
-    for_seeds("hung_disk_is_detected_while_groups_hibernate", 1..=2, |world| async move {
+    for_first("hung_disk_is_detected_while_groups_hibernate", 1..=2, |world| async move {
         let client = world.start_cluster(3).await;
         let hung = world.rng.between(0, 3) as usize;
         for key in ["a", "k", "z"] {
@@ -192,7 +192,7 @@ fn hung_follower_disk_blocks_no_write() {
 
 #[test]
 fn node_starts_on_a_full_disk_and_serves_reads_and_deletes() {
-    for_seeds("node_starts_on_a_full_disk_and_serves_reads_and_deletes", 1..=3, |world| async move {
+    for_first("node_starts_on_a_full_disk_and_serves_reads_and_deletes", 1..=3, |world| async move {
         let client = world.start_single_node().await;
         let machine = world.machine(0);
         for key in ["kept", "gone/0", "gone/1"] {
@@ -278,7 +278,7 @@ fn a_full_follower_that_was_left_behind_gets_a_snapshot() {
 /// refused afterwards, whichever node leads. No process exits.
 #[test]
 fn reads_and_some_deletes_succeed_when_all_disks_are_full() {
-    for_seeds("reads_and_some_deletes_succeed_when_all_disks_are_full", 1..=2, |world| async move {
+    for_first("reads_and_some_deletes_succeed_when_all_disks_are_full", 1..=2, |world| async move {
         let client = world.start_cluster(3).await;
         client.put(b"kept", "1").await.unwrap();
         let disks = || (0..3).map(|n| world.machine(n).disk.borrow().clone());
@@ -308,7 +308,7 @@ fn reads_and_some_deletes_succeed_when_all_disks_are_full() {
 /// disk yet. The leader will take the response to mean that everything up to the snapshot is durable.
 #[test]
 fn redundant_snapshot_is_acknowledged_only_when_the_log_is_durable() {
-    for_seeds("redundant_snapshot_is_acknowledged_only_when_the_log_is_durable", 1..=2, |world| async move {
+    for_first("redundant_snapshot_is_acknowledged_only_when_the_log_is_durable", 1..=2, |world| async move {
         let client = world.start_cluster(3).await;
         client.put(b"a", "before").await.unwrap();
         let shard = ShardId(1);

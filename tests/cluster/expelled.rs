@@ -11,7 +11,7 @@ use nodenomad_node::incarnation::IncarnationError;
 use nodenomad_node::running::{NodeError, StopReason};
 use tokio::time::{sleep, timeout};
 
-use nodenomad_simulation::{World, for_seeds};
+use nodenomad_simulation::{World, for_first, for_seeds};
 
 const KEY: &[u8] = b"a";
 /// Time allowed for a node to find out that it must stop.
@@ -35,7 +35,7 @@ async fn wait_until_stopped(world: &World, n: usize, limit: Duration) -> StopRea
 
 #[test]
 fn a_removed_node_is_refused_and_stops() {
-    for_seeds("a_removed_node_is_refused_and_stops", 1..=2, |world| async move {
+    for_first("a_removed_node_is_refused_and_stops", 1..=2, |world| async move {
         let client = world.start_cluster(5).await;
         let (running, is_down) = (4, 3);
         remove(&world, &client, running).await;
@@ -88,7 +88,7 @@ fn rolled_back_disk_loses_no_write() {
 
 #[test]
 fn one_of_two_clones_of_a_node_stops() {
-    for_seeds("one_of_two_clones_of_a_node_stops", 1..=3, |world| async move {
+    for_first("one_of_two_clones_of_a_node_stops", 1..=3, |world| async move {
         let client = world.start_cluster(3).await;
         let machine = world.machine(2);
         machine.cut_power();

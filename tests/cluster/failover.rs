@@ -15,7 +15,7 @@ use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
 
 use nodenomad_simulation::wire_client::{WireClient, prepare};
-use nodenomad_simulation::{Ledger, World, for_seeds};
+use nodenomad_simulation::{Ledger, World, for_first, for_seeds};
 
 const ALL: [ShardId; 4] = [ShardId::META, ShardId(1), ShardId(2), ShardId(3)];
 /// The shard of the key `a`. The keys `k` and `z` are in the next two.
@@ -132,7 +132,7 @@ async fn longest_wait(world: &World, fault: Fault, increment: impl AsyncFn() -> 
 #[test]
 fn writer_resumes_soon_after_its_leader_fails() {
     for fault in [Fault::Kill, Fault::Restart, Fault::Pause, Fault::PowerCut, Fault::Stop] {
-        for_seeds("writer_resumes_soon_after_its_leader_fails", 1..=2, |world| async move {
+        for_first("writer_resumes_soon_after_its_leader_fails", 1..=2, |world| async move {
             let client = start(&world, "0").await;
             let waited = longest_wait(&world, fault, async || client.incr(b"a", 1).await.unwrap()).await;
             assert!(waited <= fault.limit(), "{fault:?}: {waited:?}\n{}", world.describe());
@@ -144,7 +144,7 @@ fn writer_resumes_soon_after_its_leader_fails() {
 #[test]
 fn transactions_resume_soon_after_their_coordinator_fails() {
     for fault in [Fault::Kill, Fault::Pause] {
-        for_seeds("transactions_resume_soon_after_their_coordinator_fails", 1..=3, |world| async move {
+        for_first("transactions_resume_soon_after_their_coordinator_fails", 1..=3, |world| async move {
             let client = start(&world, "0").await;
             let increment_both = async || {
                 let committed = client.txn(|txn| async move {
@@ -297,7 +297,7 @@ fn follower_with_the_longer_log_wins_the_only_election() {
 /// The meta shard of five nodes has five voters.
 #[test]
 fn five_voters_hold_one_election() {
-    for_seeds("five_voters_hold_one_election", 1..=2, |world| async move {
+    for_first("five_voters_hold_one_election", 1..=2, |world| async move {
         let client = world.start_cluster(5).await;
         world.configure(&client, "balance_leaders", "0").await;
         let leader = world.wait_for_leader(ShardId::META).await;
@@ -312,7 +312,7 @@ fn five_voters_hold_one_election() {
 
 #[test]
 fn packet_loss_and_short_pauses_cause_no_election() {
-    for_seeds("packet_loss_and_short_pauses_cause_no_election", 1..=2, |world| async move {
+    for_first("packet_loss_and_short_pauses_cause_no_election", 1..=2, |world| async move {
         let client = start(&world, "0").await;
         let terms = world.terms(&ALL);
         let ledger = Ledger::new(world.now_ms());
@@ -362,7 +362,7 @@ fn false_evidence_at_one_voter_does_not_wake_a_hibernating_group() {
 
 #[test]
 fn false_evidence_at_all_voters_keeps_histories_linearizable() {
-    for_seeds("false_evidence_at_all_voters_keeps_histories_linearizable", 1..=2, |world| async move {
+    for_first("false_evidence_at_all_voters_keeps_histories_linearizable", 1..=2, |world| async move {
         let client = start(&world, "0").await;
         let terms = world.terms(&ALL);
         let ledger = Ledger::new(world.now_ms());

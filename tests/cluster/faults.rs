@@ -14,7 +14,7 @@ use nodenomad_node::store::FILE_NAME;
 use tokio::time::{Instant, sleep};
 
 use nodenomad_simulation::trace::first_difference;
-use nodenomad_simulation::{Ledger, SEEDED, UNSEEDED, World, for_seeds, run};
+use nodenomad_simulation::{Ledger, SEEDED, UNSEEDED, World, for_first, for_seeds, run};
 
 /// All nodes lose power at once, during writes. No acknowledged write may be lost.
 #[test]
@@ -416,7 +416,7 @@ fn same_seed_gives_the_same_run() {
 
 #[test]
 fn writes_resume_within_four_seconds_after_the_leader_crashes() {
-    for_seeds("writes_resume_within_four_seconds_after_the_leader_crashes", 1..=4, |world| async move {
+    for_first("writes_resume_within_four_seconds_after_the_leader_crashes", 1..=4, |world| async move {
         let client = world.start_cluster(3).await;
         client.put(b"a", "1").await.unwrap();
         let key = nodenomad_model::key::Key::from_name(b"a").unwrap();

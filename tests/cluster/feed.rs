@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use nodenomad_simulation::resharder::Resharder;
 use nodenomad_simulation::txn_workload::TxnWorkload;
-use nodenomad_simulation::{World, for_seeds};
+use nodenomad_simulation::{World, for_first, for_seeds};
 
 /// The last key that is written. A watcher that receives it has received every change.
 const LAST: &[u8] = b"~last";
@@ -229,7 +229,7 @@ fn watches_of_quiet_keys_keep_up_with_a_busy_shard() {
 
 #[test]
 fn watch_continues_after_its_node_crashes() {
-    for_seeds("watch_continues_after_its_node_crashes", 1..=3, |world| async move {
+    for_first("watch_continues_after_its_node_crashes", 1..=3, |world| async move {
         world.start_cluster(3).await;
         let (client, other) = (world.client("one").await, world.client("other").await);
         let mut watch = client.watch(KeyRange::user(), None).await.unwrap();

@@ -10,7 +10,7 @@ mod star;
 use nodenomad_client::Client;
 use nodenomad_graph::cypher::Query;
 use nodenomad_graph::{Graph, GraphOptions, GraphSnapshot, Properties};
-use nodenomad_simulation::{World, for_seeds};
+use nodenomad_simulation::{World, for_first};
 
 const PREFIX: &str = "/g/";
 
@@ -40,7 +40,7 @@ async fn assert_consistent(graph: &Graph) {
 
 #[test]
 fn shared_and_skipped_requests_change_no_result() {
-    for_seeds("shared_and_skipped_requests_change_no_result", 0..2, |world| async move {
+    for_first("shared_and_skipped_requests_change_no_result", 0..2, |world| async move {
         let (client, graph) = start(&world, 3).await;
         shortcuts::concurrent_snapshots_are_fresh(&graph, &Graph::open(&client, PREFIX).await.unwrap()).await;
         shortcuts::many_short_lists_are_complete(&graph).await;

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use nodenomad_client::ReadOptions;
 use nodenomad_model::key::Key;
 use nodenomad_simulation::resp::{RedisGateways, RespConnection, RespReply, split_args};
-use nodenomad_simulation::{World, for_seeds};
+use nodenomad_simulation::{World, for_first, for_seeds};
 use tokio::time::{Instant, sleep};
 
 async fn execute(connection: &mut RespConnection, command: &str) -> RespReply {
@@ -76,7 +76,7 @@ fn a_queue_stays_fast_when_several_nodes_use_it() {
 
 #[test]
 fn a_contended_queue_reports_no_error_when_the_leader_crashes() {
-    for_seeds("a_contended_queue_reports_no_error_when_the_leader_crashes", [1, 2], |world| async move {
+    for_first("a_contended_queue_reports_no_error_when_the_leader_crashes", [1, 2], |world| async move {
         let (_, gateways) = start(&world).await;
         // The gateways must exist before the crash.
         connect(&gateways, &[1, 2], 2).await;

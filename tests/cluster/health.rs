@@ -14,7 +14,7 @@ use nodenomad_view::observation::{self, LeaderWait, Observed};
 use nodenomad_view::probe;
 use tokio::time::{Instant, sleep};
 
-use nodenomad_simulation::{World, for_seeds};
+use nodenomad_simulation::{World, for_first, for_seeds};
 
 const LIMIT: Duration = Duration::from_secs(60);
 const NODES_DOWN: &str = r#"nodenomad_cluster_problems{kind="node_down"}"#;
@@ -62,7 +62,7 @@ fn isolate(world: &World, is_cut: bool) {
 
 #[test]
 fn isolated_meta_leader_stops_serving_and_status_shows_the_majority() {
-    for_seeds(
+    for_first(
         "isolated_meta_leader_stops_serving_and_status_shows_the_majority",
         1..=2,
         |world| async move {

@@ -30,7 +30,7 @@ use tokio::time::sleep;
 use nodenomad_simulation::machine::EXEC;
 use nodenomad_simulation::resharder::{LIMIT, Resharder};
 use nodenomad_simulation::wire_client::WireClient;
-use nodenomad_simulation::{World, for_seeds};
+use nodenomad_simulation::{World, for_first, for_seeds};
 
 const TTL: Duration = Duration::from_secs(600);
 const ROWS: u8 = 8;
@@ -142,7 +142,7 @@ async fn assert_only_user_keys_are_visible(world: &Rc<World>, client: &Client, s
 
 #[test]
 fn hidden_rows_survive_splits_and_merges_and_expire() {
-    for_seeds("hidden_rows_survive_splits_and_merges_and_expire", 1..=2, |world| async move {
+    for_first("hidden_rows_survive_splits_and_merges_and_expire", 1..=2, |world| async move {
         let client = world.start_cluster(3).await;
         let (resharder, ann) = (Resharder::new(&world).await, gateway_client(&world, "ann", 9000).await);
         let all: Vec<u8> = (0..ROWS).collect();

@@ -20,7 +20,7 @@ use nodenomad_node::replica::Replica;
 use tokio::time::{Instant, sleep};
 
 use nodenomad_simulation::resp::{RedisGateways, RespConnection, RespReply, split_args};
-use nodenomad_simulation::{Ledger, World, for_seeds};
+use nodenomad_simulation::{Ledger, World, for_first, for_seeds};
 
 const USER_SHARDS: [ShardId; 3] = [ShardId(1), ShardId(2), ShardId(3)];
 /// One key in each user shard.
@@ -63,7 +63,7 @@ async fn timed_put(client: &Client, key: &str, value: &str) -> Duration {
 
 #[test]
 fn groups_hibernate_and_the_first_write_wakes_one() {
-    for_seeds("groups_hibernate_and_the_first_write_wakes_one", 1..=3, |world| async move {
+    for_first("groups_hibernate_and_the_first_write_wakes_one", 1..=3, |world| async move {
         let client = world.start_cluster(3).await;
         for key in KEYS {
             timed_put(&client, key, "1").await;
@@ -99,7 +99,7 @@ fn hibernating_groups_purge_their_logs() {
     const ENTRY_BYTES: u64 = 512;
     /// Long enough for memtables to reach their maximum age and for the node to check every replica.
     const FLUSH_LIMIT: Duration = Duration::from_secs(400);
-    for_seeds("hibernating_groups_purge_their_logs", 1..=3, |world| async move {
+    for_first("hibernating_groups_purge_their_logs", 1..=3, |world| async move {
         let client = world.start_cluster(3).await;
         for n in 0..100 {
             timed_put(&client, KEYS[n % KEYS.len()], "1").await;
@@ -128,7 +128,7 @@ fn hibernating_groups_purge_their_logs() {
 fn hibernating_groups_are_parked_and_serve_immediately() {
     /// Long enough for memtables to reach their maximum age and for the node to check every replica.
     const PARK_LIMIT: Duration = Duration::from_secs(500);
-    for_seeds("hibernating_groups_are_parked_and_serve_immediately", 1..=3, |world| async move {
+    for_first("hibernating_groups_are_parked_and_serve_immediately", 1..=3, |world| async move {
         let client = world.start_cluster(3).await;
         for n in 0..100 {
             timed_put(&client, KEYS[n % KEYS.len()], "1").await;
@@ -163,7 +163,7 @@ fn hibernating_groups_are_parked_and_serve_immediately() {
 #[test]
 fn crashed_leader_of_hibernating_groups_is_replaced() {
     for with_write in [false, true] {
-        for_seeds("crashed_leader_of_hibernating_groups_is_replaced", 1..=3, |world| async move {
+        for_first("crashed_leader_of_hibernating_groups_is_replaced", 1..=3, |world| async move {
             let client = world.start_cluster(3).await;
             for key in KEYS {
                 timed_put(&client, key, "1").await;
@@ -198,7 +198,7 @@ fn crashed_leader_of_hibernating_groups_is_replaced() {
 /// new incarnation number.
 #[test]
 fn hibernating_groups_detect_a_quick_leader_restart() {
-    for_seeds("hibernating_groups_detect_a_quick_leader_restart", 1..=3, |world| async move {
+    for_first("hibernating_groups_detect_a_quick_leader_restart", 1..=3, |world| async move {
         let client = world.start_cluster(3).await;
         wait_until_all_hibernate(&world).await;
         let leader = world.leader_of(USER_SHARDS[1]).expect("the shard has a leader");
@@ -276,7 +276,7 @@ fn power_cuts_and_partitions_during_hibernation_lose_no_write() {
 /// Two machines cannot reach each other, while a third reaches both. The leader does not change.
 #[test]
 fn link_failure_during_hibernation_causes_no_election() {
-    for_seeds("link_failure_during_hibernation_causes_no_election", 1..=3, |world| async move {
+    for_first("link_failure_during_hibernation_causes_no_election", 1..=3, |world| async move {
         let client = world.start_cluster(3).await;
         world.pin_leaders(&client).await;
         wait_until_all_hibernate(&world).await;
@@ -295,7 +295,7 @@ fn link_failure_during_hibernation_causes_no_election() {
 /// The leader's machine can send but not receive: its heartbeats arrive, but it responds to nothing.
 #[test]
 fn hibernating_leader_that_cannot_receive_is_replaced() {
-    for_seeds("hibernating_leader_that_cannot_receive_is_replaced", 1..=4, |world| async move {
+    for_first("hibernating_leader_that_cannot_receive_is_replaced", 1..=4, |world| async move {
         let client = world.start_cluster(3).await;
         for key in KEYS {
             timed_put(&client, key, "1").await;

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use nodenomad_client::Client;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_simulation::wire_client::key;
-use nodenomad_simulation::{World, for_seeds};
+use nodenomad_simulation::{World, for_first, for_seeds};
 use nodenomad_view::cluster::problems::{Problem, ProblemKind};
 use nodenomad_view::observation;
 use tokio::time::sleep;
@@ -76,7 +76,7 @@ async fn keep_writing(client: &Client, key: &str) {
 
 #[test]
 fn leadership_moves_to_the_node_that_reaches_both() {
-    for_seeds("leadership_moves_to_the_node_that_reaches_both", 1..=2, |world| async move {
+    for_first("leadership_moves_to_the_node_that_reaches_both", 1..=2, |world| async move {
         let client = start(&world).await;
         world.transfer_leader(ShardId(1), 1).await;
         world.transfer_leader(ShardId(2), 2).await;

@@ -14,7 +14,7 @@ use nodenomad_net::wire::{MigrationBegin, MigrationList, ShardMerge, WhyGet};
 use tokio::time::{Instant, sleep};
 
 use nodenomad_simulation::resharder::{LIMIT, Resharder, ScanWorkload};
-use nodenomad_simulation::{Ledger, World, for_seeds};
+use nodenomad_simulation::{Ledger, World, for_first, for_seeds};
 
 /// Performs `count` random splits.
 async fn split_randomly(resharder: &Resharder, count: usize) {
@@ -35,7 +35,7 @@ async fn user_shard_count(resharder: &Resharder) -> usize {
 
 #[test]
 fn merges_cause_no_client_errors() {
-    for_seeds("merges_cause_no_client_errors", 1..=2, |world| async move {
+    for_first("merges_cause_no_client_errors", 1..=2, |world| async move {
         let client = world.start_cluster(4).await;
         let resharder = Resharder::new(&world).await;
         let ledger = Ledger::new(world.now_ms());
@@ -73,7 +73,7 @@ fn merges_cause_no_client_errors() {
 /// Every scan sees all keys while shards are split and merged.
 #[test]
 fn scans_miss_nothing_while_shards_are_merged() {
-    for_seeds("scans_miss_nothing_while_shards_are_merged", 1..=2, |world| async move {
+    for_first("scans_miss_nothing_while_shards_are_merged", 1..=2, |world| async move {
         let client = world.start_cluster(3).await;
         let resharder = Resharder::new(&world).await;
         let scans = ScanWorkload::start(&world, &client).await;
@@ -132,7 +132,7 @@ fn merge_survives_any_power_cut() {
 /// given away in an earlier split.
 #[test]
 fn shard_migrates_after_a_split_and_a_merge() {
-    for_seeds("shard_migrates_after_a_split_and_a_merge", 1..=2, |world| async move {
+    for_first("shard_migrates_after_a_split_and_a_merge", 1..=2, |world| async move {
         let client = world.start_cluster(4).await;
         let resharder = Resharder::new(&world).await;
         world.configure(&client, "rebalance", "0").await;
@@ -201,7 +201,7 @@ fn single_node_recovers_from_a_power_cut_during_a_merge() {
 /// not undone.
 #[test]
 fn shards_are_split_by_size_and_merged_again() {
-    for_seeds("shards_are_split_by_size_and_merged_again", 1..=2, |world| async move {
+    for_first("shards_are_split_by_size_and_merged_again", 1..=2, |world| async move {
         let client = world.start_cluster(3).await;
         let resharder = Resharder::new(&world).await;
         for (name, value) in [("split_bytes", "128KiB"), ("merge_after_ms", "20s"), ("retention_ms", "1s")] {

@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use nodenomad_simulation::resp::{RedisGateways, RespReply, split_args};
-use nodenomad_simulation::{World, for_seeds};
+use nodenomad_simulation::{World, for_first, for_seeds};
 
 const CHANNELS: [&str; 6] = ["art", "film", "news", "sport", "tech", "world"];
 /// The machine that has no faults.
@@ -129,7 +129,7 @@ async fn assert_delivery_during<F: Future<Output = ()>>(world: &Rc<World>, undis
 /// The sequencer of each channel crashes and restarts several times, at random points.
 #[test]
 fn messages_are_delivered_when_the_sequencer_crashes() {
-    for_seeds("messages_are_delivered_when_the_sequencer_crashes", 1..=2, |world| async move {
+    for_first("messages_are_delivered_when_the_sequencer_crashes", 1..=2, |world| async move {
         world.start_cluster(4).await;
         let dying = world.clone();
         let faults = async move {
@@ -148,7 +148,7 @@ fn messages_are_delivered_when_the_sequencer_crashes() {
 /// published meanwhile.
 #[test]
 fn subscriber_is_notified_of_missed_messages() {
-    for_seeds("subscriber_is_notified_of_missed_messages", 1..=2, |world| async move {
+    for_first("subscriber_is_notified_of_missed_messages", 1..=2, |world| async move {
         world.start_cluster(4).await;
         let faulty = world.clone();
         let faults = async move {
@@ -173,7 +173,7 @@ fn subscriber_is_notified_of_missed_messages() {
 /// Several nodes publish on one channel concurrently.
 #[test]
 fn all_subscribers_see_the_same_order() {
-    for_seeds("all_subscribers_see_the_same_order", 1..=2, |world| async move {
+    for_first("all_subscribers_see_the_same_order", 1..=2, |world| async move {
         world.start_cluster(4).await;
         let channel = Rc::new(Channel { name: CHANNELS[0], ..Channel::default() });
         let mut inboxes = Vec::new();

@@ -15,7 +15,7 @@ use nodenomad_net::wire::{
 use nodenomad_node::replica::directory;
 use tokio::time::{Instant, sleep};
 
-use nodenomad_simulation::{Ledger, World, for_seeds};
+use nodenomad_simulation::{Ledger, World, for_first, for_seeds};
 
 /// The undo window for migrations in these tests.
 const UNDO_WINDOW: Duration = Duration::from_secs(3);
@@ -138,7 +138,7 @@ impl Migrator {
 /// Without faults, writers are served throughout and receive no error.
 #[test]
 fn migrations_under_load_cause_no_client_errors() {
-    for_seeds("migrations_under_load_cause_no_client_errors", 1..=2, |world| async move {
+    for_first("migrations_under_load_cause_no_client_errors", 1..=2, |world| async move {
         let client = world.start_cluster(5).await;
         let migrator = Migrator::new(&world).await;
         let ledger = Ledger::new(world.now_ms());
@@ -253,7 +253,7 @@ fn source_of_a_migration_cannot_become_leader() {
 /// A migration can be paused, resumed and canceled, and a finished one can be undone immediately.
 #[test]
 fn migration_can_be_paused_resumed_canceled_and_undone() {
-    for_seeds("migration_can_be_paused_resumed_canceled_and_undone", 1..=2, |world| async move {
+    for_first("migration_can_be_paused_resumed_canceled_and_undone", 1..=2, |world| async move {
         let client = world.start_cluster(5).await;
         let migrator = Migrator::new(&world).await;
         let ledger = Ledger::new(world.now_ms());
@@ -397,7 +397,7 @@ fn snapshot_is_sent_once_despite_concurrent_writes() {
 /// For the meta shard, only the vote moves. That works for the leader too, and can be undone.
 #[test]
 fn meta_shard_migrates_like_any_other() {
-    for_seeds("meta_shard_migrates_like_any_other", 1..=2, |world| async move {
+    for_first("meta_shard_migrates_like_any_other", 1..=2, |world| async move {
         let client = world.start_cluster(4).await;
         let migrator = Migrator::new(&world).await;
         let ledger = Ledger::new(world.now_ms());
@@ -469,7 +469,7 @@ fn migration_survives_any_power_cut() {
 /// With a single replica, the source is the leader, and the target becomes the only replica.
 #[test]
 fn only_replica_migrates_and_can_be_moved_back() {
-    for_seeds("only_replica_migrates_and_can_be_moved_back", 1..=2, |world| async move {
+    for_first("only_replica_migrates_and_can_be_moved_back", 1..=2, |world| async move {
         let client = world.start_single_node().await;
         world.configure(&client, "replicas", "1").await;
         let token = world.token().await;

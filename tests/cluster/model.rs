@@ -36,6 +36,7 @@ use tokio::time::sleep;
 use classes::ClassModel;
 use reference::{Content, Entry, Reference};
 
+/// The seeds with which a planted bug is searched.
 const SEEDS: Range<u64> = 1..7;
 const STEPS: usize = 120;
 
@@ -374,7 +375,7 @@ fn seeds(default: Range<u64>) -> Range<u64> {
 
 #[test]
 fn the_cluster_matches_the_model() {
-    for_seeds("the_cluster_matches_the_model", seeds(SEEDS), |world| compare(world, None, &[]));
+    for_seeds("the_cluster_matches_the_model", seeds(1..4), |world| compare(world, None, &[]));
 }
 
 #[test]

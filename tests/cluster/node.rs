@@ -35,7 +35,7 @@ use prost::Message;
 use tokio::time::{sleep, timeout};
 
 use nodenomad_simulation::machine::{EXEC, MEMORY_RELEASES};
-use nodenomad_simulation::{Ledger, World, for_seeds};
+use nodenomad_simulation::{Ledger, World, for_first, for_seeds};
 
 const SHARD: ShardId = ShardId(1);
 /// A key in [`SHARD`].
@@ -148,7 +148,7 @@ fn cluster_becomes_fully_replicated_despite_power_cuts() {
 /// After a failed write or sync, the contents of the disk are unknown.
 #[test]
 fn a_disk_that_fails_stops_its_node_and_loses_nothing() {
-    for_seeds("a_disk_that_fails_stops_its_node_and_loses_nothing", 1..=2, |world| async move {
+    for_first("a_disk_that_fails_stops_its_node_and_loses_nothing", 1..=2, |world| async move {
         let client = world.start_cluster(3).await;
         let ledger = Ledger::new(world.now_ms());
         let workers = ledger.start(&client, &world.rng, 3, 40);
@@ -172,7 +172,7 @@ fn a_disk_that_fails_stops_its_node_and_loses_nothing() {
 /// rebuilt.
 #[test]
 fn read_errors_cause_no_wrong_result() {
-    for_seeds("read_errors_cause_no_wrong_result", 1..=2, |world| async move {
+    for_first("read_errors_cause_no_wrong_result", 1..=2, |world| async move {
         let client = world.start_cluster(3).await;
         let (keys, value) = (0..20, |n: u32| n.to_string().repeat(10_000));
         for n in keys.clone() {
@@ -216,7 +216,7 @@ fn leave_free_space(world: &World, free_bytes: u64) {
 /// A full disk must still allow deletes, and a node must be able to start on it.
 #[test]
 fn full_disk_allows_deletes_and_restarts() {
-    for_seeds("full_disk_allows_deletes_and_restarts", 1..=2, |world| async move {
+    for_first("full_disk_allows_deletes_and_restarts", 1..=2, |world| async move {
         let client = world.start_cluster(3).await;
         client.put(b"kept", "1").await.unwrap();
         client.put(b"gone", "1").await.unwrap();
@@ -344,7 +344,7 @@ fn a_new_meta_leader_counts_silence_from_its_election() {
 /// it reopen the replica, empty, under the same ID.
 #[test]
 fn a_replica_is_removed_only_once_its_retirement_is_on_this_disk() {
-    for_seeds("a_replica_is_removed_only_once_its_retirement_is_on_this_disk", 1..=3, |world| async move {
+    for_first("a_replica_is_removed_only_once_its_retirement_is_on_this_disk", 1..=3, |world| async move {
         world.bootstrap().await;
         let (shard, id) = (ShardId(9), ReplicaId(77));
         let node = world.machine(0).node();
@@ -524,7 +524,7 @@ fn no_faults() -> Vec<(Point, u64)> {
 #[test]
 fn read_at_a_timestamp_is_repeatable_after_a_leader_change() {
     for (ahead_ms, ignores) in READS_AHEAD {
-        for_seeds("read_at_a_timestamp_is_repeatable_after_a_leader_change", 1..=3, |world| async move {
+        for_first("read_at_a_timestamp_is_repeatable_after_a_leader_change", 1..=3, |world| async move {
             let (leader, isolated) = isolate_follower(&world).await;
             let at = read_ahead(&world, leader, ahead_ms).await;
             let next = depose(&world, leader, isolated).await;
@@ -538,7 +538,7 @@ fn read_at_a_timestamp_is_repeatable_after_a_leader_change() {
 #[test]
 fn read_at_a_timestamp_is_repeatable_after_a_restart() {
     for (ahead_ms, ignores) in READS_AHEAD {
-        for_seeds("read_at_a_timestamp_is_repeatable_after_a_restart", 1..=2, |world| async move {
+        for_first("read_at_a_timestamp_is_repeatable_after_a_restart", 1..=2, |world| async move {
             world.bootstrap().await;
             world.replica(0, SHARD).unwrap().write(write_of("old", 0, None)).await.unwrap();
             let at = read_ahead(&world, 0, ahead_ms).await;
@@ -555,7 +555,7 @@ fn read_at_a_timestamp_is_repeatable_after_a_restart() {
 /// A key that a client saw as expired does not reappear under a leader whose clock is behind.
 #[test]
 fn expired_key_stays_expired_after_a_leader_change() {
-    for_seeds("expired_key_stays_expired_after_a_leader_change", 1..=6, |world| async move {
+    for_first("expired_key_stays_expired_after_a_leader_change", 1..=6, |world| async move {
         let (leader, isolated) = isolate_follower(&world).await;
         let request =
             ReadRequest { consistency: wire::Consistency::Linearizable, at: None, seen: Timestamp::ZERO };
@@ -575,7 +575,7 @@ fn expired_key_stays_expired_after_a_leader_change() {
 /// A leadership confirmation that started before a read arrived is not valid for that read.
 #[test]
 fn a_reader_waits_for_a_round_of_its_own() {
-    for_seeds("a_reader_waits_for_a_round_of_its_own", 1..=3, |world| async move {
+    for_first("a_reader_waits_for_a_round_of_its_own", 1..=3, |world| async move {
         world.start_cluster(3).await;
         let leader = world.wait_for_leader(SHARD).await;
         let one_way = Duration::from_millis(10);
@@ -603,7 +603,7 @@ fn a_reader_waits_for_a_round_of_its_own() {
 /// Session reads are weaker than linearizable reads, but still see everything that their own client has seen.
 #[test]
 fn a_session_read_sees_what_its_client_has_seen() {
-    for_seeds("a_session_read_sees_what_its_client_has_seen", 1..=2, |world| async move {
+    for_first("a_session_read_sees_what_its_client_has_seen", 1..=2, |world| async move {
         world.start_cluster(3).await;
         let leader = world.wait_for_leader(SHARD).await;
         let follower = (leader + 1) % 3;

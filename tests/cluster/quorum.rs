@@ -13,7 +13,7 @@ use nodenomad_node::wal::GroupId;
 use openraft::raft::VoteRequest;
 use tokio::time::{Instant, sleep};
 
-use nodenomad_simulation::{Ledger, World, for_seeds};
+use nodenomad_simulation::{Ledger, World, for_first, for_seeds};
 
 const ALL: [ShardId; 4] = [ShardId(0), ShardId(1), ShardId(2), ShardId(3)];
 /// How often the replicas are checked.
@@ -61,7 +61,7 @@ fn a_node_that_knows_of_no_leader_is_ready() {
 
 #[test]
 fn a_leader_with_one_slow_follower_never_falls_silent() {
-    for_seeds("a_leader_with_one_slow_follower_never_falls_silent", 1..=2, |world| async move {
+    for_first("a_leader_with_one_slow_follower_never_falls_silent", 1..=2, |world| async move {
         let client = world.start_cluster(3).await;
         let leader = world.rng.between(0, 3) as usize;
         world.transfer_all_leaders(&client, leader).await;
@@ -88,7 +88,7 @@ fn a_leader_with_one_slow_follower_never_falls_silent() {
 /// return.
 #[test]
 fn a_leader_whose_followers_were_dead_serves_soon() {
-    for_seeds("a_leader_whose_followers_were_dead_serves_soon", 1..=4, |world| async move {
+    for_first("a_leader_whose_followers_were_dead_serves_soon", 1..=4, |world| async move {
         let client = world.start_cluster(3).await;
         let leader = world.rng.between(0, 3) as usize;
         world.transfer_all_leaders(&client, leader).await;
@@ -156,7 +156,7 @@ fn hibernating_leader_does_not_fall_silent() {
 /// failed.
 #[test]
 fn leader_continues_after_all_nodes_were_paused() {
-    for_seeds("leader_continues_after_all_nodes_were_paused", 1..=2, |world| async move {
+    for_first("leader_continues_after_all_nodes_were_paused", 1..=2, |world| async move {
         let client = world.start_cluster(3).await;
         let leader = world.rng.between(0, 3) as usize;
         world.transfer_all_leaders(&client, leader).await;

@@ -7,7 +7,7 @@ use nodenomad_node::catch_up::STALL_TIMEOUT;
 use nodenomad_node::readiness::{Readiness, Reason};
 use tokio::time::{Instant, sleep, timeout};
 
-use nodenomad_simulation::{World, for_seeds};
+use nodenomad_simulation::{World, for_first, for_seeds};
 
 const USER_SHARDS: [ShardId; 3] = [ShardId(1), ShardId(2), ShardId(3)];
 /// Long enough for elections, and shorter than the time after which a shard is no longer waited for.
@@ -42,7 +42,7 @@ fn blocked(text: &str) -> Option<Reason> {
 
 #[test]
 fn restarted_node_is_ready_only_after_it_has_caught_up() {
-    for_seeds("restarted_node_is_ready_only_after_it_has_caught_up", 1..=3, |world| async move {
+    for_first("restarted_node_is_ready_only_after_it_has_caught_up", 1..=3, |world| async move {
         let client = world.start_cluster(3).await;
         world.transfer_all_leaders(&client, 0).await;
         world.machine(2).cut_power();
@@ -126,7 +126,7 @@ fn idle_shards_do_not_delay_readiness() {
 
 #[test]
 fn third_node_is_ready_only_after_the_shards_are_replicated() {
-    for_seeds("third_node_is_ready_only_after_the_shards_are_replicated", 1..=2, |world| async move {
+    for_first("third_node_is_ready_only_after_the_shards_are_replicated", 1..=2, |world| async move {
         world.bootstrap().await;
         let token = world.token().await;
         for (n, voters) in [(1, 1), (2, 3)] {

@@ -19,7 +19,7 @@ use nodenomad_view::observation;
 use nodenomad_view::severity::Severity;
 use tokio::time::sleep;
 
-use nodenomad_simulation::{Ledger, World, for_seeds};
+use nodenomad_simulation::{Ledger, World, for_first, for_seeds};
 
 use crate::query::restricted_client;
 use crate::storage::{assert_rows, metric, write_and_flush};
@@ -105,7 +105,7 @@ async fn wait_until_replaced(world: &World, client: &Client, damaged: &[ReplicaI
 
 #[test]
 fn a_scrub_under_writes_finds_nothing() {
-    for_seeds("a_scrub_under_writes_finds_nothing", 1..=2, |world| async move {
+    for_first("a_scrub_under_writes_finds_nothing", 1..=2, |world| async move {
         let (client, _) = start(&world).await;
         let oldest = || async { observation::from_leader(&client).await.unwrap().oldest_scrub.unwrap().text };
         sleep(Duration::from_secs(1)).await;
@@ -126,7 +126,7 @@ fn a_scrub_under_writes_finds_nothing() {
 
 #[test]
 fn two_corrupt_followers_are_replaced_without_losing_the_quorum() {
-    for_seeds("two_corrupt_followers_are_replaced_without_losing_the_quorum", 1..=2, |world| async move {
+    for_first("two_corrupt_followers_are_replaced_without_losing_the_quorum", 1..=2, |world| async move {
         let (client, rows) = start(&world).await;
         let damaged = [1, 2].map(|n| replica_id(&world, n));
         (1..3).for_each(|n| flip_bit(&world, n, &rows));

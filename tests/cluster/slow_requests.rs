@@ -8,7 +8,7 @@ use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::{SlowQuery, SlowRequest};
 use nodenomad_node::slow_log::{LINES_PER_SECOND_MAX, RECORDS_MAX};
 use nodenomad_simulation::log_capture::LogCapture;
-use nodenomad_simulation::{World, for_seeds};
+use nodenomad_simulation::{World, for_first, for_seeds};
 use tokio::time::sleep;
 
 const DELAY: Duration = Duration::from_millis(150);
@@ -51,7 +51,7 @@ async fn with_hung_disks<T>(world: &World, machines: &[usize], request: impl Fut
 
 #[test]
 fn the_log_names_the_stage_that_is_delayed() {
-    for_seeds("the_log_names_the_stage_that_is_delayed", [1, 2], |world| async move {
+    for_first("the_log_names_the_stage_that_is_delayed", [1, 2], |world| async move {
         let client = start(&world, 50).await;
         let lines = LogCapture::start("nodenomad_node::slow_log=info");
         let put = || client.put(b"/secret-key", "secret-value");

@@ -18,7 +18,7 @@ use nodenomad_node::wal::WalError;
 use tokio::time::{Instant, sleep};
 
 use nodenomad_simulation::machine::Machine;
-use nodenomad_simulation::{Ledger, World, for_seeds};
+use nodenomad_simulation::{Ledger, World, for_first, for_seeds};
 
 const ALL: [ShardId; 4] = [ShardId(0), ShardId(1), ShardId(2), ShardId(3)];
 
@@ -143,7 +143,7 @@ fn sole_voter_refuses_to_start_with_damage_even_with_other_nodes() {
 
 #[test]
 fn marker_follows_the_voter_set() {
-    for_seeds("marker_follows_the_voter_set", 1..=2, |world| async move {
+    for_first("marker_follows_the_voter_set", 1..=2, |world| async move {
         world.bootstrap().await;
         let machine = world.machine(0);
         assert!(
@@ -240,7 +240,7 @@ fn power_cut_just_after_marker_removal_loses_nothing() {
 /// remaining data is kept.
 #[test]
 fn replica_damaged_just_after_marker_removal_serves_nothing_and_is_kept() {
-    for_seeds(
+    for_first(
         "replica_damaged_just_after_marker_removal_serves_nothing_and_is_kept",
         1..=2,
         |world| async move {
@@ -279,7 +279,7 @@ fn replica_damaged_just_after_marker_removal_serves_nothing_and_is_kept() {
 /// marker.
 #[test]
 fn membership_change_known_only_to_peers_does_not_restore_the_marker() {
-    for_seeds(
+    for_first(
         "membership_change_known_only_to_peers_does_not_restore_the_marker",
         1..=4,
         |world| async move {

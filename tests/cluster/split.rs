@@ -30,7 +30,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use nodenomad_simulation::machine::{EXEC, Machine};
 use nodenomad_simulation::resharder::{LIMIT, Resharder, ScanWorkload};
-use nodenomad_simulation::{Ledger, World, for_seeds};
+use nodenomad_simulation::{Ledger, World, for_first, for_seeds};
 
 /// The longest wait for keys that are moving to another shard, if no node fails.
 const WAIT_MAX: Duration = Duration::from_secs(4);
@@ -85,7 +85,7 @@ fn delay_child_files(world: &World) {
 
 #[test]
 fn splits_cause_no_client_errors() {
-    for_seeds("splits_cause_no_client_errors", 1..=2, |world| async move {
+    for_first("splits_cause_no_client_errors", 1..=2, |world| async move {
         let client = world.start_cluster(3).await;
         let resharder = Resharder::new(&world).await;
         let ledger = Ledger::new(world.now_ms());
@@ -119,7 +119,7 @@ fn splits_cause_no_client_errors() {
 /// Every scan sees all keys while shards are split, even a scan that starts just before a split.
 #[test]
 fn scans_miss_nothing_while_shards_are_split() {
-    for_seeds("scans_miss_nothing_while_shards_are_split", 1..=2, |world| async move {
+    for_first("scans_miss_nothing_while_shards_are_split", 1..=2, |world| async move {
         let client = world.start_cluster(3).await;
         let resharder = Resharder::new(&world).await;
         let scans = ScanWorkload::start(&world, &client).await;
@@ -135,7 +135,7 @@ fn scans_miss_nothing_while_shards_are_split() {
 /// creating the replica.
 #[test]
 fn requests_wait_for_a_child_replica_that_is_being_created() {
-    for_seeds("requests_wait_for_a_child_replica_that_is_being_created", 1..=2, |world| async move {
+    for_first("requests_wait_for_a_child_replica_that_is_being_created", 1..=2, |world| async move {
         world.start_cluster(3).await;
         let resharder = Resharder::new(&world).await;
         let machine = world.machine(0);
@@ -177,7 +177,7 @@ fn requests_wait_for_a_child_replica_that_is_being_created() {
 /// split.
 #[test]
 fn requests_wait_for_a_split_that_is_not_yet_applied() {
-    for_seeds("requests_wait_for_a_split_that_is_not_yet_applied", 1..=2, |world| async move {
+    for_first("requests_wait_for_a_split_that_is_not_yet_applied", 1..=2, |world| async move {
         world.start_cluster(3).await;
         let resharder = Resharder::new(&world).await;
         let (parent, started) = resharder.split().await;
@@ -238,7 +238,7 @@ fn every_replica_is_prepared_at_the_first_announcement_of_a_split() {
 /// lost power may have lost entries that others hold, so it can lead again only after an election.
 #[test]
 fn new_shard_has_a_leader_without_an_election() {
-    for_seeds("new_shard_has_a_leader_without_an_election", 1..=4, |world| async move {
+    for_first("new_shard_has_a_leader_without_an_election", 1..=4, |world| async move {
         let client = world.start_cluster(3).await;
         world.configure(&client, "rebalance", "0").await;
         let resharder = Resharder::new(&world).await;
@@ -268,7 +268,7 @@ fn new_shard_has_a_leader_without_an_election() {
 /// acknowledged since the split.
 #[test]
 fn writes_acknowledged_before_the_child_file_is_complete_survive() {
-    for_seeds("writes_acknowledged_before_the_child_file_is_complete_survive", 1..=4, |world| async move {
+    for_first("writes_acknowledged_before_the_child_file_is_complete_survive", 1..=4, |world| async move {
         let client = world.start_cluster(3).await;
         let resharder = Resharder::new(&world).await;
         let ledger = Ledger::new(world.now_ms());
@@ -380,7 +380,7 @@ fn child_without_a_file_is_closed_with_its_parent() {
 /// much later, and the replica's clients would be told meanwhile that there is no leader.
 #[test]
 fn replica_being_created_learns_its_leader_immediately() {
-    for_seeds("replica_being_created_learns_its_leader_immediately", 1..=4, |world| async move {
+    for_first("replica_being_created_learns_its_leader_immediately", 1..=4, |world| async move {
         world.start_cluster(3).await;
         let resharder = Resharder::new(&world).await;
         let refused =
@@ -459,7 +459,7 @@ fn single_node_recovers_from_a_power_cut_during_a_split() {
 /// A machine is lost permanently before it creates its child replica. Other nodes replace it in both halves.
 #[test]
 fn split_is_finalized_without_a_lost_node() {
-    for_seeds("split_is_finalized_without_a_lost_node", 1..=2, |world| async move {
+    for_first("split_is_finalized_without_a_lost_node", 1..=2, |world| async move {
         let client = world.start_cluster(4).await;
         let resharder = Resharder::new(&world).await;
         world.configure(&client, "silent_after_ms", "10000").await;
@@ -491,7 +491,7 @@ fn split_is_finalized_without_a_lost_node() {
 /// The halves migrate separately, and each trims the rows that belong to the other.
 #[test]
 fn halves_migrate_and_are_trimmed() {
-    for_seeds("halves_migrate_and_are_trimmed", 1..=2, |world| async move {
+    for_first("halves_migrate_and_are_trimmed", 1..=2, |world| async move {
         let client = world.start_cluster(4).await;
         let resharder = Resharder::new(&world).await;
         world.configure(&client, "rebalance", "0").await;

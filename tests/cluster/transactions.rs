@@ -19,14 +19,14 @@ use nodenomad_simulation::txn_workload::TxnWorkload;
 use nodenomad_simulation::wire_client::{
     WireClient, check, decide, execute_step, is_applied, key, prepare, put, unchanged,
 };
-use nodenomad_simulation::{World, for_seeds};
+use nodenomad_simulation::{World, for_first, for_seeds};
 
 /// Time within which the locks of a crashed coordinator are released.
 const LOCK_RELEASE_LIMIT: Duration = Duration::from_secs(5);
 
 #[test]
 fn transactions_are_serializable_despite_crashes() {
-    for_seeds("transactions_are_serializable_despite_crashes", 1..=2, |world| async move {
+    for_first("transactions_are_serializable_despite_crashes", 1..=2, |world| async move {
         let client = world.start_cluster(3).await;
         let (work, workers) = TxnWorkload::start(&world, 4).await;
         let (resharder, end) = (Resharder::new(&world).await, Instant::now() + Duration::from_secs(20));
@@ -54,7 +54,7 @@ fn transactions_are_serializable_despite_crashes() {
 
 #[test]
 fn a_snapshot_sees_all_that_was_acknowledged() {
-    for_seeds("a_snapshot_sees_all_that_was_acknowledged", 1..=2, |world| async move {
+    for_first("a_snapshot_sees_all_that_was_acknowledged", 1..=2, |world| async move {
         world.start_cluster(3).await;
         let (one, other) = (WireClient::new(&world, "one"), WireClient::new(&world, "other"));
         for n in 0..30u32 {
@@ -229,7 +229,7 @@ fn has_locks(world: &World) -> bool {
 
 #[test]
 fn locks_of_a_crashed_coordinator_are_resolved_soon_and_consistently() {
-    for_seeds(
+    for_first(
         "locks_of_a_crashed_coordinator_are_resolved_soon_and_consistently",
         1..=2,
         |world| async move {

@@ -14,7 +14,7 @@ use nodenomad_net::rng::Rng;
 use tokio::time::sleep;
 
 use nodenomad_simulation::resharder::Resharder;
-use nodenomad_simulation::{World, for_seeds};
+use nodenomad_simulation::{World, for_first, for_seeds};
 
 fn prefix() -> KeyRange {
     KeyRange::with_prefix(b"p/").unwrap()
@@ -51,7 +51,7 @@ async fn write_some(client: &Client, rng: &Rng, writes: usize) {
 
 #[test]
 fn undo_restores_earlier_values() {
-    for_seeds("undo_restores_earlier_values", 1..=3, |world| async move {
+    for_first("undo_restores_earlier_values", 1..=3, |world| async move {
         let client = world.start_cluster(3).await;
         write_some(&client, &world.rng, 100).await;
         let at = client.fresh_snapshot().await.unwrap().at();
@@ -75,7 +75,7 @@ fn undo_restores_earlier_values() {
 
 #[test]
 fn undo_succeeds_with_concurrent_writers() {
-    for_seeds("undo_succeeds_with_concurrent_writers", 1..=2, |world| async move {
+    for_first("undo_succeeds_with_concurrent_writers", 1..=2, |world| async move {
         let client = world.start_cluster(3).await;
         for n in 0..40 {
             client.put(format!("p/{n}").as_bytes(), "old").await.unwrap();

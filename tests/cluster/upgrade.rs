@@ -16,7 +16,7 @@ use nodenomad_node::wal::WalError;
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
 
-use nodenomad_simulation::{Ledger, World, for_seeds};
+use nodenomad_simulation::{Ledger, World, for_first, for_seeds};
 
 const FIRST: ClusterVersion = ClusterVersion::FIRST;
 const SECOND: ClusterVersion = ClusterVersion(2);
@@ -139,7 +139,7 @@ async fn request_join(world: &World, client: &Client, supports: VersionRange) ->
 
 #[test]
 fn node_without_support_for_the_version_is_rejected() {
-    for_seeds("node_without_support_for_the_version_is_rejected", 1..=2, |world| async move {
+    for_first("node_without_support_for_the_version_is_rejected", 1..=2, |world| async move {
         world.supports.set(VersionRange::FIRST);
         let client = world.start_cluster(3).await;
         world.configure(&client, "upgrade_settle_ms", "0").await;

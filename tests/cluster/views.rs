@@ -25,7 +25,7 @@ use nodenomad_services::Services;
 use nodenomad_simulation::machine::EXEC;
 use nodenomad_simulation::resharder::Resharder;
 use nodenomad_simulation::resp::{RedisGateways, RespReply, split_args};
-use nodenomad_simulation::{World, for_seeds};
+use nodenomad_simulation::{World, for_first, for_seeds};
 use nodenomad_sql::views::{Maintainer, View, ViewQuery, ViewStatus};
 use nodenomad_sql::{QueryError, QueryOptions};
 
@@ -154,7 +154,7 @@ async fn check_during(
 
 #[test]
 fn a_view_equals_its_query_during_crashes_and_splits() {
-    for_seeds("a_view_equals_its_query_during_crashes_and_splits", 1..=2, |world| async move {
+    for_first("a_view_equals_its_query_during_crashes_and_splits", 1..=2, |world| async move {
         let client = start_cluster(&world, 3).await;
         (0..3).for_each(|n| serve(&world, n));
         write_randomly(&client, &world.rng).await;

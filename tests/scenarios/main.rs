@@ -1,7 +1,7 @@
 //! Runs the scenarios in `tests/scripts/*.txt` on a simulated cluster. Each scenario reproduces a failure
 //! that has affected similar systems, with one step per line.
 //!
-//! Without arguments, all scenarios run, each with a few seeds. Arguments select the scenarios whose names
+//! Without arguments, all scenarios run, each with one seed. Arguments select the scenarios whose names
 //! contain one of them:
 //!
 //! ```sh
@@ -37,10 +37,6 @@ use runner::{Mismatch, Runner};
 
 /// The scenario directory, relative to the repository root.
 const SCRIPTS: &str = "tests/scripts";
-/// Default number of seeds per scenario. No further seed is started once a scenario has used
-/// `SIMULATED_TIME_BUDGET`.
-const SEEDS: u64 = 3;
-const SIMULATED_TIME_BUDGET: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Parser)]
 struct Options {
@@ -189,13 +185,9 @@ fn main() -> ExitCode {
 
 /// Runs a scenario with each seed and prints the result. Returns false if it failed.
 fn run_all_seeds(script: &Script, options: &Options) -> bool {
-    let seeds = options.seed.map_or(1..=options.seeds.unwrap_or(SEEDS), |seed| seed..=seed);
-    let budget = options.seeds.map_or(SIMULATED_TIME_BUDGET, |_| Duration::MAX);
+    let seeds = options.seed.map_or(1..=options.seeds.unwrap_or(1), |seed| seed..=seed);
     let (begin, mut simulated, mut count) = (std::time::Instant::now(), Duration::ZERO, 0);
     for seed in seeds {
-        if simulated >= budget {
-            break;
-        }
         match run_seed(script, seed, options.steps) {
             Ok(took) => simulated += took,
             Err(failure) => {

@@ -92,6 +92,17 @@ pub fn for_seeds<F: Future<Output = ()>>(
     }
 }
 
+/// Like [`for_seeds`], but runs only the first seed unless `NODENOMAD_TEST_ALL` is set, as in `.ci/search`. Use it if
+/// the other seeds only vary the timing, and not if a seed selects a case.
+pub fn for_first<F: Future<Output = ()>>(
+    test: &'static str,
+    seeds: impl IntoIterator<Item = u64>,
+    body: impl Fn(Rc<World>) -> F,
+) {
+    let count = if std::env::var_os("NODENOMAD_TEST_ALL").is_some() { usize::MAX } else { 1 };
+    for_seeds(test, seeds.into_iter().take(count), body);
+}
+
 /// Runs one simulation to completion.
 pub fn run<F: Future>(test: &'static str, seed: u64, body: impl Fn(Rc<World>) -> F) -> F::Output {
     let _hint = ReplayHint { test, seed };

@@ -5,8 +5,8 @@ use std::cell::Cell;
 use futures_util::future::join;
 use nodenomad_client::Error;
 use nodenomad_model::data_job::{JobState, RECORDS_PER_USER_MAX, UNDOABLE_PER_USER_MAX};
-use nodenomad_simulation::for_seeds;
 use nodenomad_simulation::wire_client::{WireClient, decide, prepare};
+use nodenomad_simulation::{for_first, for_seeds};
 
 use super::*;
 
@@ -27,7 +27,7 @@ fn a_second_deletion_queues_and_deletes_what_the_first_has_passed() {
 
 #[test]
 fn an_abandoned_deletion_spares_new_data() {
-    for_seeds("an_abandoned_deletion_spares_new_data", [1, 2], |world| async move {
+    for_first("an_abandoned_deletion_spares_new_data", [1, 2], |world| async move {
         let client = start(&world, 3).await;
         let gateways = RedisGateways::new(&world);
         fill(&client).await;
@@ -75,7 +75,7 @@ fn a_caller_that_gives_up_can_load_its_keys_again() {
 
 #[test]
 fn a_flush_resets_a_counter_that_is_written_all_the_time() {
-    for_seeds("a_flush_resets_a_counter_that_is_written_all_the_time", [1, 2], |world| async move {
+    for_first("a_flush_resets_a_counter_that_is_written_all_the_time", [1, 2], |world| async move {
         let client = start(&world, 3).await;
         fill(&client).await;
         client.put(b"p45-counter", "1000000").await.unwrap();

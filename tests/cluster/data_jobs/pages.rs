@@ -5,8 +5,8 @@ use nodenomad_client::schema::{Migration, Phase};
 use nodenomad_model::data_job::JobState;
 use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
 use nodenomad_net::wire::{ShardSplit, UpgradeRequest, UpgradeRequestKind, admin_request};
-use nodenomad_simulation::for_seeds;
 use nodenomad_simulation::indexes::{Comparison, compare_indexes};
+use nodenomad_simulation::{for_first, for_seeds};
 use tokio::sync::Notify;
 
 use super::*;
@@ -18,7 +18,7 @@ async fn assert_indexed(client: &Client) {
 
 #[test]
 fn a_migration_changes_each_row_once_despite_faults() {
-    for_seeds("a_migration_changes_each_row_once_despite_faults", 1..=4, |world| async move {
+    for_first("a_migration_changes_each_row_once_despite_faults", 1..=4, |world| async move {
         let client = start(&world, 3).await.with_timeout(LIMIT);
         fill_with_schema(&client).await;
         // The fault points lose the replies of commits.

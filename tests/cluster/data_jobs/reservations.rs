@@ -5,8 +5,8 @@ use nodenomad_model::data_job::JobState;
 use nodenomad_model::data_job::wire::{ApplySchema, RestoreBackup, RestoreHistory};
 use nodenomad_model::wire::Transaction;
 use nodenomad_net::wire::{CommitRequest, FailureCode, reply, request as client_request};
-use nodenomad_simulation::for_seeds;
 use nodenomad_simulation::wire_client::{WireClient, put};
+use nodenomad_simulation::{for_first, for_seeds};
 use nodenomad_sql::views::{View, ViewQuery};
 
 use super::*;
@@ -72,7 +72,7 @@ fn a_schema_that_its_rows_refuse_leaves_no_reservation() {
 
 #[test]
 fn a_freeze_binds_a_lagging_node() {
-    for_seeds("a_freeze_binds_a_lagging_node", [1, 2], |world| async move {
+    for_first("a_freeze_binds_a_lagging_node", [1, 2], |world| async move {
         let client = start(&world, 3).await;
         world.pin_leaders(&client).await;
         world.transfer_all_leaders(&client, 1).await;

@@ -9,9 +9,9 @@ use nodenomad_model::data_job::wire::{ApplySchema, RestoreHistory};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{Resolve, step};
 use nodenomad_services::Services;
-use nodenomad_simulation::for_seeds;
 use nodenomad_simulation::resharder::Resharder;
 use nodenomad_simulation::wire_client::{WireClient, execute_step, prepare};
+use nodenomad_simulation::{for_first, for_seeds};
 use nodenomad_sql::views::{View, ViewQuery};
 
 use super::*;
@@ -42,7 +42,7 @@ async fn assert_refused(client: &Client, job: u64, reason: &str) {
 
 #[test]
 fn undo_keeps_later_writes() {
-    for_seeds("undo_keeps_later_writes", [1, 2], |world| async move {
+    for_first("undo_keeps_later_writes", [1, 2], |world| async move {
         let client = start(&world, 3).await;
         fill_with_schema(&client).await;
         let first = run(&client, migration("n = n * 100")).await.unwrap().id;

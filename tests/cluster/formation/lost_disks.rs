@@ -10,7 +10,7 @@ use nodenomad_model::id::NodeId;
 use nodenomad_net::wire::{NodeRequest, NodeRequestKind, admin_request};
 use tokio::time::sleep;
 
-use nodenomad_simulation::for_seeds;
+use nodenomad_simulation::{for_first, for_seeds};
 
 use super::fleet::{A, B, C, D, FOUNDERS, Fleet, QUIET_TIME, name};
 
@@ -30,7 +30,7 @@ async fn order(client: &Client, node: NodeId, kind: NodeRequestKind) {
 
 #[test]
 fn rolling_replacement_of_all_disks_loses_no_write() {
-    for_seeds("rolling_replacement_of_all_disks_loses_no_write", 1..=2, |world| async move {
+    for_first("rolling_replacement_of_all_disks_loses_no_write", 1..=2, |world| async move {
         let fleet = Fleet::new(&world, 3, 3);
         let writer = fleet.start_writer(&fleet.form(&FOUNDERS).await);
         for n in FOUNDERS {

@@ -17,7 +17,7 @@ use nodenomad_model::id::ShardId;
 use nodenomad_net::identity::Secrets;
 use nodenomad_net::rng::Rng;
 use nodenomad_node::disk::sim::SimDisk;
-use nodenomad_simulation::for_seeds;
+use nodenomad_simulation::for_first;
 use nodenomad_simulation::machine::EXEC;
 use nodenomad_simulation::resharder::Resharder;
 use tokio::time::sleep;
@@ -80,7 +80,7 @@ async fn verify(snapshot: &GraphSnapshot) -> Result<Vec<Element>, GraphError> {
 
 #[test]
 fn edges_stay_whole_under_faults_and_restores() {
-    for_seeds("edges_stay_whole_under_faults_and_restores", 0..2, |world| async move {
+    for_first("edges_stay_whole_under_faults_and_restores", 0..2, |world| async move {
         let (client, graph) = start(&world, 4).await;
         graph.put_vertices(&STABLE.map(Vertex::new)).await.unwrap();
         let (stop, checks, acknowledged) = (&Cell::new(false), &Cell::new(0), &RefCell::new(BTreeSet::new()));

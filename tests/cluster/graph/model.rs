@@ -9,7 +9,7 @@ use nodenomad_graph::{
     Properties, Vertex,
 };
 use nodenomad_net::rng::Rng;
-use nodenomad_simulation::for_seeds;
+use nodenomad_simulation::for_first;
 use serde_json::json;
 use tokio::time::sleep;
 
@@ -341,7 +341,7 @@ impl Model {
 
 #[test]
 fn a_graph_matches_the_model() {
-    for_seeds("a_graph_matches_the_model", 0..2, |world| async move {
+    for_first("a_graph_matches_the_model", 0..2, |world| async move {
         let (_, graph) = start(&world, 3).await;
         let mut model = Model { rng: world.rng.fork(), vertices: BTreeMap::new(), edges: BTreeMap::new() };
         for _ in 0..12 {

@@ -9,7 +9,7 @@ use nodenomad_net::fault::{Armed, Point, arm, disarm};
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{LeadSet, NodeRequest, NodeRequestKind};
 use nodenomad_node::replica::TABLE_COPY_TIME;
-use nodenomad_simulation::{World, for_seeds};
+use nodenomad_simulation::{World, for_first, for_seeds};
 use tokio::time::sleep;
 
 use super::{LIMIT, await_followers, fill, names_in, prefix, shard_of, start};
@@ -38,7 +38,7 @@ async fn assert_warm(world: &Rc<World>, client: &Client, planned: impl Future<Ou
 
 #[test]
 fn drain_keeps_all_keys() {
-    for_seeds("drain_keeps_all_keys", 1..=2, |world| async move {
+    for_first("drain_keeps_all_keys", 1..=2, |world| async move {
         let client = start(&world, 4, &["ttl=none"]).await;
         world.configure(&client, "undo_window_ms", "1000").await;
         let shard = shard_of(&client, "/cache/").await;

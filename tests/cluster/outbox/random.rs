@@ -108,13 +108,13 @@ async fn run_random(world: Rc<World>) {
 
 #[test]
 fn counters_and_lists_are_exact_under_partitions_and_crashes() {
-    for_seeds("counters_and_lists_are_exact_under_partitions_and_crashes", 1..=2, run_random);
+    for_seeds("counters_and_lists_are_exact_under_partitions_and_crashes", [1], run_random);
 }
 
 #[test]
 #[ignore = "takes minutes; .ci/search runs it"]
 fn many_random_runs() {
-    for_seeds("many_random_runs", 3..200, run_random);
+    for_seeds("many_random_runs", 2..200, run_random);
 }
 
 #[test]

@@ -11,7 +11,7 @@ use nodenomad_model::key::KeyRange;
 use nodenomad_net::fault::{Armed, Knob, Point, arm};
 use nodenomad_net::wire::ClassChange;
 use nodenomad_net::wire::admin_request::Body;
-use nodenomad_simulation::for_seeds;
+use nodenomad_simulation::{for_first, for_seeds};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
@@ -158,7 +158,7 @@ fn a_duplicate_that_arrives_during_the_change_rolls_it_back() {
 
 #[test]
 fn interrupted_migration_changes_each_row_once() {
-    for_seeds("interrupted_migration_changes_each_row_once", 1..3, |world| async move {
+    for_first("interrupted_migration_changes_each_row_once", 1..3, |world| async move {
         let (client, text) = (world.start_cluster_split_at(3, vec![b"p3".to_vec()]).await, person(&[AGE]));
         let plan = client.plan_schema(&text).await.unwrap();
         client.apply_schema(&text).await.unwrap();

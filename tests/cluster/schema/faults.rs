@@ -32,13 +32,13 @@ const MAILS: u64 = 40;
 
 #[test]
 fn indexes_equal_the_data_despite_faults() {
-    simulate("indexes_equal_the_data_despite_faults", 1..3);
+    simulate("indexes_equal_the_data_despite_faults", 1..2);
 }
 
 #[test]
 #[ignore = "takes minutes; .ci/search runs it"]
 fn indexes_equal_the_data_for_many_seeds() {
-    simulate("indexes_equal_the_data_for_many_seeds", 3..19);
+    simulate("indexes_equal_the_data_for_many_seeds", 2..19);
 }
 
 fn simulate(test: &'static str, seeds: Range<u64>) {

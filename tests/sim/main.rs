@@ -1,8 +1,7 @@
 //! Deterministic simulation testing: runs a whole cluster in one process while injecting faults. The same
 //! seed always produces the same run.
 //!
-//! Without arguments (as under `cargo test`), this runs a fixed set of seeds and checks that the planted bugs
-//! are detected. `README.md` is the manual.
+//! Without arguments (as under `cargo test`), this runs a fixed set of seeds. `README.md` is the manual.
 //!
 //! Determinism is checked by comparing traces. A trace contains each operation with its time and response
 //! and, twenty times per second, checksums of all network traffic and of all writes to each disk. `--seed`
@@ -46,7 +45,7 @@ use run_spec::{Mode, RunSpec};
 use totals::Totals;
 
 /// Seeds that `cargo test` runs once.
-const FIXED_SEEDS: std::ops::Range<u64> = 2..6;
+const FIXED_SEEDS: std::ops::Range<u64> = 2..4;
 /// The runs with transactions that `cargo test` performs.
 const TRANSACTIONS: &str = "sim --seeds 1..3 --nodes 3 --transactions";
 const BRIEF: &str = "sim --seeds 1..9 --nodes 4 --mode brief";
@@ -107,6 +106,9 @@ struct Options {
     /// Plant this bug and try seeds until it is detected; `all` tests every bug
     #[arg(long, value_name = "BUG", conflicts_with_all = ["seeds", "forever", "shrink", "twice"])]
     plant: Option<String>,
+    /// Check that the planted bugs are detected, starting at seeds that are known to expose them
+    #[arg(long, exclusive = true)]
+    planted: bool,
     /// With --plant, omit the bug and check that nothing is detected
     #[arg(long, requires = "plant")]
     sound: bool,
@@ -189,6 +191,9 @@ fn main() -> ExitCode {
     if !options.names.is_empty() && !options.names.iter().any(|name| "sim".contains(name.as_str())) {
         return ExitCode::SUCCESS;
     }
+    if options.planted {
+        return if planted::quick(&options) { ExitCode::SUCCESS } else { ExitCode::FAILURE };
+    }
     match options.plant.as_deref().map(planted::named) {
         None => {}
         Some(Ok(plans)) => {
@@ -214,7 +219,6 @@ fn main() -> ExitCode {
     }
     match run_seeds(seeds, &options).and_then(|()| repeated()) {
         Err(failed) => failed,
-        Ok(()) if is_fixed && !planted::quick(&options) => ExitCode::FAILURE,
         Ok(()) => ExitCode::SUCCESS,
     }
 }

@@ -2,7 +2,7 @@
 //! that the checks work.
 //!
 //! A run with a planted bug uses the fault kinds and fault points that expose the bug, and ends at the first
-//! violation. `README.md` has the table of results, and [`quick`] is part of `cargo test`. A bug counts as
+//! violation. `README.md` has the table of results, and [`quick`] is part of `.ci/run`. A bug counts as
 //! caught only if one of the checks named in its plan detects it, because any other failure could be a bug in
 //! the simulation itself.
 
@@ -24,7 +24,7 @@ use crate::{Options, RunSpec};
 
 /// Seeds to try before a bug counts as not caught.
 const SEEDS_MAX: u64 = 200;
-/// The same limit for `cargo test`, which starts with a seed that is known to expose the bug.
+/// The same limit for `--planted`, which starts with a seed that is known to expose the bug.
 const SEEDS_MAX_QUICK: u64 = 20;
 /// Seeds to run with the same faults but without the bug. None of them may fail.
 const SEEDS_WITHOUT_BUG: u64 = 20;
@@ -419,7 +419,7 @@ pub static PLANS: [BugPlan;
     ),
 ];
 
-/// Plans that `--plant` runs and `cargo test` omits to save time.
+/// Plans that `--plant` runs and `--planted` omits to save time.
 static SEARCH_PLANS: [BugPlan; 3] = [
     BugPlan {
         bug: Some(Bug::AppliedApart),
@@ -485,7 +485,7 @@ impl BugPlan {
         BugPlan { bug: Some(bug), name, checks, scenario: Some(scenario), ..BugPlan::BASE }
     }
 
-    /// The seeds from which `cargo test` searches. Each search must detect the bug.
+    /// The seeds from which `--planted` searches. Each search must detect the bug.
     fn quick_seeds(&self) -> std::ops::Range<u64> {
         let count = match self.bug {
             // These scenarios depend on timing, which varies with the seed.

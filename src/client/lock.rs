@@ -263,7 +263,7 @@ impl Observer {
     async fn next_holder(&mut self) -> Result<Option<LockGrant>, Error> {
         loop {
             if let Some(at) = self.read_at.take() {
-                self.lock.wait_for(self.lock.key(), at).await?;
+                self.lock.next_change(self.lock.key(), at, |_| false).await?;
             }
             let (holder, at) = self.lock.current().await?;
             self.read_at = Some(at);

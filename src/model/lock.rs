@@ -13,12 +13,17 @@
 //! decides only who is next. The fencing token is the timestamp of the write that granted the lock.
 //!
 //! **Order.** A ticket number is a fresh timestamp, so joining needs no counter and conflicts with no other contender.
-//! Each waiter watches the entry before its own, or the lock's key if there is none.
+//! A waiter watches the entry before its own until that entry is *granted*, and then the lock's key. A hand-over thus
+//! wakes two waiters, however long the queue is.
 //!
-//! **Hand-over.** One transaction deletes the holder's entry and writes the first waiter's ticket into the lock's key. The
-//! key expires with that waiter's entry, so a dead waiter blocks no longer than its TTL. The transaction's read set
-//! covers the queue up to that entry. The key that the new holder watches has therefore changed by the time of the
-//! commit. If the lock's key disappears in another way, the first waiter takes the lock itself.
+//! **Hand-over.** One transaction deletes the holder's entry, marks the first waiter's entry as granted, and writes its
+//! ticket into the lock's key. The new holder learns this from its watch, without a read. The key expires with the entry,
+//! so a dead waiter blocks no longer than its TTL. The transaction's read set covers the queue up to that entry, so no
+//! waiter is left watching an entry before it.
+//!
+//! **Broken locks.** If the lock's key disappears in another way, the first waiter takes the lock itself. A granted entry
+//! that the lock's key does not name belongs to a former holder. It has no place in the queue, and is never granted
+//! again, so the lock's key never returns to an earlier value.
 //!
 //! **The floor.** Each hand-over leaves a tombstone at the front of the queue, and a scan would slow down with every one
 //! of them. Hand-overs therefore raise the floor ([`raised_floor`]), but never past an entry, and never to within
@@ -32,6 +37,8 @@
 //!   `cluster::locks::a_slow_contender_is_not_hidden_by_the_floor`.
 //! - Waiters get the lock in the order of their arrival, and tokens increase: guarded by
 //!   `cluster::locks::a_hundred_waiters_are_served_in_order_with_one_commit_each`.
+//! - Deleting the lock's key frees the lock, and ends the acquisition permanently: guarded by
+//!   `cluster::locks::deleting_the_key_frees_the_lock_at_once`.
 //! - A holder learns of its loss before the next one starts, and its writes then fail: guarded by
 //!   `cluster::locks::an_isolated_holder_is_told_first_and_its_token_is_refused`.
 
@@ -101,6 +108,8 @@ pub struct Ticket {
 /// The value of a contender's entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Entry {
+    /// Whether the contender has got the lock.
+    pub is_granted: bool,
     /// The fencing token. The first renewal records it; until then it is the timestamp of the lock's key.
     pub token: Option<Timestamp>,
     /// What the contender publishes while it holds the lock.
@@ -173,15 +182,23 @@ impl Ticket {
 }
 
 impl Entry {
-    /// Returns the stored form: the token, or zero, followed by the value.
+    /// Returns the stored form: `G` if granted and otherwise `W`, the token or zero, and the value.
     pub fn to_value(&self) -> Bytes {
-        [format_number(self.token.unwrap_or_default()).as_bytes(), &self.value[..]].concat().into()
+        let state = if self.is_granted { 'G' } else { 'W' };
+        let head = format!("{state}{}", format_number(self.token.unwrap_or_default()));
+        [head.as_bytes(), &self.value[..]].concat().into()
     }
 
-    /// The inverse of [`Entry::to_value`]. A malformed entry has no token and no value.
+    /// The inverse of [`Entry::to_value`]. A malformed entry is a waiter without a value.
     pub fn from_value(stored: &Bytes) -> Entry {
-        let Some(token) = stored.get(..NUMBER_DIGITS).and_then(parse_number) else { return Entry::default() };
-        Entry { token: (token != Timestamp::ZERO).then_some(token), value: stored.slice(NUMBER_DIGITS..) }
+        let Some(token) = stored.get(1..=NUMBER_DIGITS).and_then(parse_number) else {
+            return Entry::default();
+        };
+        Entry {
+            is_granted: stored[0] == b'G',
+            token: (token != Timestamp::ZERO).then_some(token),
+            value: stored.slice(1 + NUMBER_DIGITS..),
+        }
     }
 }
 
@@ -278,8 +295,8 @@ mod tests {
         assert!(keys.queue(Timestamp(7)).contains(&key) && !keys.queue(Timestamp(8)).contains(&key));
         assert_eq!(holder_of(&ticket.to_value()), ticket.holder);
         assert_eq!(Ticket::from_value(b"host, process 7, 00000000000000ab"), None, "the form of 0.3.0");
-        for token in [None, Some(Timestamp(9))] {
-            let entry = Entry { token, value: vec![0xff; PROCLAIMED_MAX_BYTES].into() };
+        for (is_granted, token) in [(false, None), (true, None), (true, Some(Timestamp(9)))] {
+            let entry = Entry { is_granted, token, value: vec![0xff; PROCLAIMED_MAX_BYTES].into() };
             assert_eq!(check_proclaimed(&entry.value), Ok(()));
             assert_eq!(check_proclaimed(&entry.to_value()), Err(ArgumentError::Value));
             assert_eq!(Entry::from_value(&entry.to_value()), entry);

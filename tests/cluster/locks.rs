@@ -211,6 +211,28 @@ fn waiters_that_give_up_or_die_do_not_block_the_queue() {
 }
 
 #[test]
+fn deleting_the_key_frees_the_lock_at_once() {
+    for_seeds("deleting_the_key_frees_the_lock_at_once", 0..1, |world| async move {
+        let client = world.start_single_node().await;
+        let first = try_lock(&client, NAME, LONG_TTL).await.unwrap();
+        let second = enqueue(&client, options(LONG_TTL)).await;
+        let third = enqueue(&client, options(LONG_TTL)).await;
+        first.release().await.unwrap();
+        let second = granted(second, PROMPTLY).await;
+        client.delete(b"/locks/job").await.unwrap();
+        let third = granted(third, PROMPTLY).await;
+        assert!(third.grant().token > second.grant().token && !can_write(&client, second.grant()).await);
+
+        // The same holder ID gets a new acquisition, and the old one stays over.
+        client.delete(b"/locks/job").await.unwrap();
+        let again = enqueue_once(&client, &third.grant().holder).await.unwrap();
+        let StepOutcome::Held(again) = again else { panic!("the lock is free") };
+        assert!(can_write(&client, &again).await && !can_write(&client, third.grant()).await);
+        assert_eq!(queue_length(&client).await, 1, "the entries of the former holders are gone");
+    });
+}
+
+#[test]
 fn a_contender_of_release_0_3_0_is_excluded_and_excludes() {
     for_seeds("a_contender_of_release_0_3_0_is_excluded_and_excludes", 0..1, |world| async move {
         const OLD: &str = "host, process 7, 00000000000000ab";

@@ -10,13 +10,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep_until};
 
-use super::stored::{LockGrant, QueueView, Queued, StoredLock, entry_of_holder};
+use super::stored::{LockGrant, QueueView, Queued, StoredLock, entry_of_holder, ticket_in};
 use crate::effects::Effects;
 use crate::error::{Cause, Error};
 use crate::kv::{Client, Expected, Value};
 use crate::lease::renewal_interval;
 use crate::range::RangeQuery;
 use crate::txn::{BranchOperation, Branches, Txn};
+use nodenomad_model::feed::{Change, ChangeKind};
 use nodenomad_model::id::NodeId;
 use nodenomad_model::key::Key;
 use nodenomad_model::lock::{self, CONTENDERS_MAX, Entry, FLOOR_TTL, Ticket};
@@ -80,7 +81,13 @@ impl Contender {
     pub async fn release(&self) -> Result<(), Error> {
         match self.release_promptly().await {
             Ok(true) => return Ok(()),
-            Ok(false) | Err(Error::Conflict(_) | Error::TooOld(_)) => {}
+            // A waiter has joined or renewed its entry, so this contender probably still holds the lock.
+            Err(Error::Conflict(_)) => {
+                if self.client().txn(|txn| self.release_in(txn)).await? {
+                    return Ok(());
+                }
+            }
+            Ok(false) | Err(Error::TooOld(_)) => {}
             Err(error) => return Err(error),
         }
         let effects = Effects::default();
@@ -96,7 +103,7 @@ impl Contender {
             effects.record(1, self.client().if_then_else(branches).await)?;
         }
         let released = self.client().txn(|txn| self.release_in(txn)).await;
-        released.map_err(|error| effects.error(error))
+        released.map(drop).map_err(|error| effects.error(error))
     }
 
     pub(super) fn client(&self) -> &Client {
@@ -133,7 +140,7 @@ impl Contender {
                 None => Ticket { number: view.at, holder: self.holder.clone() },
             };
             if view.lock.is_none() && ahead.is_empty() {
-                match self.take(step, &ticket, own.is_some()).await? {
+                match self.take(step, &ticket, own.is_some(), &view.former).await? {
                     Some(grant) => return Ok(StepOutcome::Held(grant)),
                     None if step.wait.is_zero() => return Ok(not_held),
                     None => continue,
@@ -151,26 +158,49 @@ impl Contender {
                     return Ok(not_held);
                 }
             }
-            let blocker = match ahead.last() {
-                Some(previous) => self.lock.keys.entry(&previous.ticket),
-                None => self.lock.key().clone(),
-            };
-            tokio::select! {
+            let holding = ticket_in(view.lock.as_ref());
+            let previous = ahead.last().map(|queued| &queued.ticket);
+            let previous = previous.filter(|previous| holding.as_ref() != Some(*previous));
+            let lock = tokio::select! {
                 biased;
                 () = &mut interrupt => return Ok(not_held),
                 () = sleep_until(deadline) => return Ok(not_held),
-                changed = self.lock.wait_for(&blocker, view.at) => changed?,
-            }
-            // Usually the lock was handed over, which one read confirms.
-            let lock = self.lock.read(self.lock.key()).await?;
+                lock = self.wait_for_turn(previous, view.at) => lock?,
+            };
             if let Some(grant) = self.handed_over(lock.as_ref(), step, written_at) {
                 return Ok(StepOutcome::Held(grant));
             }
         }
     }
 
+    /// Waits until the waiter `previous` has got the lock, and then until the lock's key names this contender. Returns
+    /// that version of the key, or `None` if the queue must be read again.
+    async fn wait_for_turn(
+        &self,
+        previous: Option<&Ticket>,
+        mut after: Timestamp,
+    ) -> Result<Option<Value>, Error> {
+        if let Some(previous) = previous {
+            let key = self.lock.keys.entry(previous);
+            let is_waiting = |value: &Bytes| !Entry::from_value(value).is_granted;
+            let change = self.lock.next_change(&key, after, is_waiting).await?;
+            let Some(Change { stamp, kind: ChangeKind::Put { .. }, .. }) = change else { return Ok(None) };
+            after = stamp;
+        }
+        // Contenders that joined at the same time as this one can still be ahead of it.
+        let is_other =
+            |value: &Bytes| Ticket::from_value(value).is_none_or(|ticket| ticket.holder != self.holder);
+        let change = self.lock.next_change(self.lock.key(), after, is_other).await?;
+        let Some(Change { stamp, kind: ChangeKind::Put { value, expires_at_ms }, .. }) = change else {
+            return Ok(None);
+        };
+        // The release reads at the client's last timestamp.
+        self.client().observe(stamp);
+        Ok(Some(Value { value, stamp, expires_at_ms }))
+    }
+
     fn own_ticket(&self, lock: Option<&Value>) -> Option<Ticket> {
-        Ticket::from_value(&lock?.value).filter(|ticket| ticket.holder == self.holder)
+        ticket_in(lock).filter(|ticket| ticket.holder == self.holder)
     }
 
     /// Returns the grant if a hand-over gave the lock the expiry time of the entry that this step has written. The lock
@@ -184,9 +214,8 @@ impl Contender {
         self.own_ticket(lock)?;
         let expires_at_ms = written_at?.ms() + step.ttl.as_nanos().div_ceil(1_000_000) as u64;
         let lock = lock.filter(|lock| lock.expires_at_ms == Some(expires_at_ms))?;
-        Some(
-            self.lock.grant(lock.value.clone(), Entry { token: Some(lock.stamp), value: step.value.clone() }),
-        )
+        let entry = Entry { is_granted: true, token: Some(lock.stamp), value: step.value.clone() };
+        Some(self.lock.grant(lock.value.clone(), entry))
     }
 
     /// Takes a lock that is free. Returns `None` if another contender was faster, or the entry is gone.
@@ -195,17 +224,19 @@ impl Contender {
         step: &AcquireStep,
         ticket: &Ticket,
         is_queued: bool,
+        former: &[Queued],
     ) -> Result<Option<LockGrant>, Error> {
         let entry_key = self.lock.keys.entry(ticket);
         let mut conditions = vec![(self.lock.key().to_name(), Expected::Absent)];
         if is_queued {
             conditions.push((entry_key.to_name(), Expected::Present));
         }
-        let entry = Entry { token: None, value: step.value.clone() };
-        let then = vec![
+        let entry = Entry { is_granted: true, token: None, value: step.value.clone() };
+        let mut then = vec![
             put(self.lock.key(), ticket.to_value(), step.ttl),
             put(&entry_key, entry.to_value(), step.ttl),
         ];
+        then.extend(former.iter().map(|queued| self.deletion(queued)));
         let outcome =
             self.client().if_then_else(Branches { conditions, then, otherwise: Vec::new() }).await?;
         let entry = Entry { token: Some(outcome.stamp), ..entry };
@@ -223,7 +254,8 @@ impl Contender {
         let key = self.lock.keys.entry(ticket);
         let mut branches = Branches::default();
         branches.conditions.extend(own.map(|own| (key.to_name(), Expected::Stamp(own.stamp))));
-        branches.then.push(put(&key, Entry { token: None, value: step.value.clone() }.to_value(), step.ttl));
+        let entry = Entry { is_granted: false, token: None, value: step.value.clone() };
+        branches.then.push(put(&key, entry.to_value(), step.ttl));
         let outcome = self.client().if_then_else(branches).await?;
         if !outcome.held {
             return Ok(None);
@@ -252,8 +284,8 @@ impl Contender {
             return Ok(not_held(lock.as_ref()));
         };
         let key = self.lock.keys.entry(&ticket);
-        let entry = entry_of_holder(held, txn.get(key.name()).await?);
-        let entry = Entry { token: entry.token, value: value.unwrap_or(entry.value) };
+        let mut entry = entry_of_holder(held, txn.get(key.name()).await?);
+        entry.value = value.unwrap_or(entry.value);
         txn.put_for(self.lock.key().name(), held.value.clone(), ttl)?;
         txn.put_for(key.name(), entry.to_value(), ttl)?;
         Ok(StepOutcome::Held(self.lock.grant(held.value.clone(), entry)))
@@ -272,10 +304,9 @@ impl Contender {
         Ok(true)
     }
 
-    async fn release_in(&self, txn: Txn) -> Result<(), Error> {
+    async fn release_in(&self, txn: Txn) -> Result<bool, Error> {
         txn.snapshot_of(&[self.lock.keys.all()]).await?;
-        self.hand_over(&txn).await?;
-        Ok(())
+        self.hand_over(&txn).await
     }
 
     /// Adds the writes of a hand-over to `txn`. Returns `false` if this contender does not hold the lock.
@@ -289,7 +320,14 @@ impl Contender {
         txn.remove(keys.entry(&ticket))?;
         let next = queue.iter().find(|queued| queued.ticket != ticket);
         match next {
+            Some(former) if former.entry.is_granted => {
+                txn.remove(keys.entry(&former.ticket))?;
+                txn.remove(keys.lock().clone())?;
+            }
             Some(next) => {
+                let granted = Entry { is_granted: true, ..next.entry.clone() }.to_value();
+                txn.write_until(keys.entry(&next.ticket), granted, RowKind::Value, next.expires_at_ms)
+                    .await?;
                 let value = next.ticket.to_value();
                 txn.write_until(keys.lock().clone(), value, RowKind::Value, next.expires_at_ms).await?;
             }
@@ -306,9 +344,12 @@ impl Contender {
 
     /// A contender has two entries if a join that it gave up on was applied late.
     fn deletions_of_own_entries(&self, view: &QueueView) -> Vec<BranchOperation> {
-        let own = view.queue.iter().filter(|queued| queued.ticket.holder == self.holder);
-        own.map(|queued| BranchOperation::Delete { key: self.lock.keys.entry(&queued.ticket).to_name() })
-            .collect()
+        let own = view.queue.iter().chain(&view.former).filter(|queued| queued.ticket.holder == self.holder);
+        own.map(|queued| self.deletion(queued)).collect()
+    }
+
+    fn deletion(&self, queued: &Queued) -> BranchOperation {
+        BranchOperation::Delete { key: self.lock.keys.entry(&queued.ticket).to_name() }
     }
 }
 

@@ -8,7 +8,7 @@ use futures_util::{StreamExt, TryStreamExt};
 use crate::error::Error;
 use crate::kv::{Client, Expected, FoundRow, ReadOptions, Value};
 use crate::range::{RangeQuery, Row};
-use nodenomad_model::feed::ChangeKind;
+use nodenomad_model::feed::{Change, ChangeKind};
 use nodenomad_model::key::{Database, Key, KeyRange};
 use nodenomad_model::lock::{self, CONTENDERS_MAX, Entry, LockKeys, Ticket};
 use nodenomad_model::time::Timestamp;
@@ -45,13 +45,17 @@ pub(super) struct QueueView {
     pub(super) at: Timestamp,
     pub(super) lock: Option<Value>,
     pub(super) queue: Vec<Queued>,
+    /// The entries of holders whose lock another client has deleted or overwritten.
+    pub(super) former: Vec<Queued>,
 }
 
-/// An entry of the queue, without its value.
+/// An entry of the queue.
 pub(super) struct Queued {
     pub(super) ticket: Ticket,
     pub(super) stamp: Timestamp,
     pub(super) expires_at_ms: u64,
+    /// Empty if the scan has omitted the values.
+    pub(super) entry: Entry,
 }
 
 impl LockGrant {
@@ -114,8 +118,14 @@ impl StoredLock {
             options: ReadOptions { at: Some(snapshot.at()), ..ReadOptions::default() },
             ..RangeQuery::new(self.keys.queue(floor))
         };
-        let rows: Vec<Row> = self.client.range_without_values(query).try_collect().await?;
-        Ok(QueueView { at: snapshot.at(), lock, queue: self.parse_queue(&rows) })
+        // Values can be large. They only identify former holders, whose entries the next holder removes.
+        let rows = match ticket_in(lock.as_ref()) {
+            Some(_) => self.client.range_without_values(query),
+            None => self.client.range(query),
+        };
+        let rows: Vec<Row> = rows.try_collect().await?;
+        let (former, queue) = self.parse_queue(&rows).into_iter().partition(|queued| queued.entry.is_granted);
+        Ok(QueueView { at: snapshot.at(), lock, queue, former })
     }
 
     /// The keys whose rows [`StoredLock::lock_and_floor`] takes.
@@ -136,32 +146,42 @@ impl StoredLock {
     pub(super) fn parse_queue(&self, rows: &[Row]) -> Vec<Queued> {
         let parse = |row: &Row| {
             let ticket = self.keys.ticket_of(&row.key)?;
-            Some(Queued { ticket, stamp: row.stamp, expires_at_ms: row.expires_at_ms? })
+            let entry = Entry::from_value(&row.value);
+            Some(Queued { ticket, stamp: row.stamp, expires_at_ms: row.expires_at_ms?, entry })
         };
         rows.iter().filter_map(parse).collect()
     }
 
-    /// Waits until, later than `after`, an entry is gone or the lock's key has changed in any way.
-    pub(super) async fn wait_for(&self, key: &Key, after: Timestamp) -> Result<(), Error> {
+    /// Waits for the first change of `key` after `after`, except for writes of values that `is_ignored` accepts. Returns
+    /// `None` if the history is gone, so that the caller must read the current state.
+    pub(super) async fn next_change(
+        &self,
+        key: &Key,
+        after: Timestamp,
+        is_ignored: impl Fn(&Bytes) -> bool,
+    ) -> Result<Option<Change>, Error> {
         let mut watch = self.client.watch(KeyRange::of(key), Some(after)).await?;
         loop {
-            let is_renewal = match watch.next().await {
-                Some(Ok(set)) => {
-                    set.changes.iter().all(|change| matches!(change.kind, ChangeKind::Put { .. }))
-                }
-                // The caller reads the current state next, so it does not need the missing history.
-                Some(Err(Error::TooOld(_))) | None => false,
+            let change = match watch.next().await {
+                Some(Ok(mut set)) => set.changes.pop(),
+                Some(Err(Error::TooOld(_))) | None => None,
                 Some(Err(error)) => return Err(error),
             };
-            if !is_renewal || key == self.key() {
-                return Ok(());
+            match &change {
+                Some(Change { kind: ChangeKind::Put { value, .. }, .. }) if is_ignored(value) => {}
+                _ => return Ok(change),
             }
         }
     }
 }
 
+/// Returns the ticket that a lock's key names.
+pub(super) fn ticket_in(lock: Option<&Value>) -> Option<Ticket> {
+    Ticket::from_value(&lock?.value)
+}
+
 /// Returns the holder's entry, with the token filled in.
 pub(super) fn entry_of_holder(lock: &Value, stored: Option<Value>) -> Entry {
     let entry = stored.map(|stored| Entry::from_value(&stored.value)).unwrap_or_default();
-    Entry { token: entry.token.or(Some(lock.stamp)), ..entry }
+    Entry { is_granted: true, token: entry.token.or(Some(lock.stamp)), ..entry }
 }

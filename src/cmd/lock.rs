@@ -194,7 +194,9 @@ impl Lock {
             let cancel = async {
                 let _ = interrupted.await;
             };
-            if let Some(held) = client.lock_until(name, options, cancel).await.or_fail(what)? {
+            let acquired = client.lock_until(name, options, cancel).await;
+            let acquired = acquired.or_else(|error| if error.retryable() { Ok(None) } else { Err(error) });
+            if let Some(held) = acquired.or_fail(what)? {
                 return Ok(held);
             }
         }

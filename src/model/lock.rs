@@ -7,7 +7,8 @@
 //! | `/locks/NAME` `\0` | the *floor*: a ticket number below which the queue is not read | after [`FLOOR_TTL`] |
 //!
 //! All keys start with the lock's key, so every permission for that key covers them. A name has no zero byte, so the
-//! keys of two locks never mix.
+//! keys of two locks never mix. The exception is a name above [`SHORT_NAME_MAX_BYTES`], which leaves no room for a
+//! suffix: in the keys of its queue, a hash replaces the end of the name.
 //!
 //! **Mutual exclusion** rests on the lock's key alone: it is written only if it is absent or names the writer. The queue
 //! decides only who is next. The fencing token is the timestamp of the write that granted the lock.
@@ -53,8 +54,10 @@ use super::time::Timestamp;
 pub const PREFIX: &[u8] = b"/locks/";
 /// Maximum length of a holder ID, in bytes.
 pub const HOLDER_MAX_BYTES: usize = 128;
-/// Maximum length of a lock's name, in bytes. The key of every entry must fit.
-pub const NAME_MAX_BYTES: usize = KEY_MAX_BYTES - PREFIX.len() - 1 - NUMBER_DIGITS - HOLDER_MAX_BYTES;
+/// Maximum length of a lock's name, in bytes.
+pub const NAME_MAX_BYTES: usize = KEY_MAX_BYTES - PREFIX.len();
+/// Maximum length of a name that fits into the key of every entry, in bytes. REST and gRPC accept no longer name.
+pub const SHORT_NAME_MAX_BYTES: usize = NAME_MAX_BYTES - 1 - NUMBER_DIGITS - HOLDER_MAX_BYTES;
 /// Maximum size of the value that a holder publishes, in bytes.
 pub const PROCLAIMED_MAX_BYTES: usize = 16 << 10;
 /// The number of entries from which a queue admits no further contender.
@@ -94,7 +97,11 @@ pub enum ArgumentError {
 
 /// The keys of one lock.
 #[derive(Clone, Debug)]
-pub struct LockKeys(Key);
+pub struct LockKeys {
+    lock: Key,
+    /// What the floor and the entries start with.
+    stem: Key,
+}
 
 /// A contender's position in the queue. No two acquisitions have the same ticket.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -122,17 +129,24 @@ impl LockKeys {
         if !(1..=NAME_MAX_BYTES).contains(&name.len()) || name.contains(&0) {
             return Err(ArgumentError::Name);
         }
-        Ok(LockKeys(Key::FIRST_USER.sibling(&[PREFIX, name].concat())))
+        let lock = Key::FIRST_USER.sibling(&[PREFIX, name].concat());
+        if name.len() <= SHORT_NAME_MAX_BYTES {
+            return Ok(LockKeys { stem: lock.clone(), lock });
+        }
+        let hash = blake3::hash(name).to_hex();
+        let stem =
+            lock.sibling(&[PREFIX, &name[..SHORT_NAME_MAX_BYTES - hash.len()], hash.as_bytes()].concat());
+        Ok(LockKeys { lock, stem })
     }
 
     /// Returns the key that exists while the lock is held.
     pub fn lock(&self) -> &Key {
-        &self.0
+        &self.lock
     }
 
     /// Returns the key of the floor.
     pub fn floor(&self) -> Key {
-        self.0.successor()
+        self.stem.successor()
     }
 
     /// Returns the key of a contender's entry.
@@ -140,24 +154,27 @@ impl LockKeys {
         self.with_suffix(&format!("\0{}{}", format_number(ticket.number), ticket.holder))
     }
 
-    /// Returns the range of all keys of the lock.
-    pub fn all(&self) -> KeyRange {
-        KeyRange::new(self.0.clone(), Some(self.with_suffix("\x01")))
+    /// Returns the ranges of all keys of the lock.
+    pub fn ranges(&self) -> [KeyRange; 2] {
+        [KeyRange::of(&self.lock), KeyRange::new(self.floor(), Some(self.with_suffix("\x01")))]
     }
 
     /// Returns the range of the entries whose ticket numbers are at least `floor`.
     pub fn queue(&self, floor: Timestamp) -> KeyRange {
-        KeyRange::new(self.with_suffix(&format!("\0{}", format_number(floor))), self.all().end)
+        KeyRange::new(
+            self.with_suffix(&format!("\0{}", format_number(floor))),
+            Some(self.with_suffix("\x01")),
+        )
     }
 
     /// The inverse of [`LockKeys::entry`], for the name of a key in the queue.
     pub fn ticket_of(&self, name: &[u8]) -> Option<Ticket> {
-        let (number, holder) = name.get(self.0.name().len() + 1..)?.split_at_checked(NUMBER_DIGITS)?;
+        let (number, holder) = name.get(self.stem.name().len() + 1..)?.split_at_checked(NUMBER_DIGITS)?;
         Ticket::parse(number, holder)
     }
 
     fn with_suffix(&self, suffix: &str) -> Key {
-        self.0.sibling(&[self.0.name(), suffix.as_bytes()].concat())
+        self.stem.sibling(&[self.stem.name(), suffix.as_bytes()].concat())
     }
 }
 
@@ -273,12 +290,16 @@ mod tests {
         for name in names {
             let keys = LockKeys::new(name).unwrap();
             for key in [keys.lock().clone(), keys.floor(), keys.entry(&ticket(u64::MAX, "~"))] {
-                let owns = |other: &&[u8]| LockKeys::new(other).unwrap().all().contains(&key);
+                let owns =
+                    |other: &&[u8]| LockKeys::new(other).unwrap().ranges().iter().any(|it| it.contains(&key));
                 assert_eq!(names.into_iter().filter(owns).collect::<Vec<_>>(), [name], "{key:?}");
                 assert!(key.name().starts_with(keys.lock().name()), "one permission covers {key:?}");
             }
             assert!(!keys.queue(Timestamp::ZERO).contains(&keys.floor()));
         }
+        let long = |length: usize| LockKeys::new(&vec![b'a'; length]).unwrap().floor();
+        assert_ne!(long(NAME_MAX_BYTES), long(NAME_MAX_BYTES - 1));
+        assert_ne!(long(SHORT_NAME_MAX_BYTES), long(SHORT_NAME_MAX_BYTES + 1));
         for name in [&b""[..], b"a\0", &[b'a'; NAME_MAX_BYTES + 1]] {
             assert_eq!(LockKeys::new(name).unwrap_err(), ArgumentError::Name);
         }

@@ -13,7 +13,8 @@ use nodenomad_client::{
     LockGrant, LockOptions, RangeQuery, Row, StepOutcome,
 };
 use nodenomad_model::id::ShardId;
-use nodenomad_model::lock::{CONTENDERS_MAX, LockKeys, Ticket, format_number};
+use nodenomad_model::key::KeyRange;
+use nodenomad_model::lock::{CONTENDERS_MAX, LockKeys, NAME_MAX_BYTES, Ticket, format_number};
 use nodenomad_model::time::Timestamp;
 use nodenomad_simulation::{World, for_seeds};
 use tokio::task::{JoinHandle, spawn_local};
@@ -110,7 +111,7 @@ fn a_hundred_waiters_are_served_in_order_with_one_commit_each() {
                 lock.release().await.unwrap();
             }));
         }
-        let mut changes = client.watch(keys().all(), None).await.unwrap();
+        let mut changes = client.watch(KeyRange::with_prefix(b"/locks/").unwrap(), None).await.unwrap();
         let begin = Instant::now();
         first.release().await.unwrap();
         join_all(tasks).await.into_iter().for_each(Result::unwrap);
@@ -170,7 +171,8 @@ fn waiters_that_give_up_or_die_do_not_block_the_queue() {
     for_seeds("waiters_that_give_up_or_die_do_not_block_the_queue", 0..2, |world| async move {
         let client = world.start_single_node().await;
         let holder = try_lock(&client, NAME, LONG_TTL).await.unwrap();
-        for other in ["jo", "job/", "job/1", "jobs"] {
+        let longest = "j".repeat(NAME_MAX_BYTES);
+        for other in ["jo", "job/", "job/1", "jobs", longest.as_str()] {
             let lock = try_lock(&client, other.as_bytes(), TTL).await.expect(other);
             lock.release().await.unwrap();
         }

@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use nodenomad_api::proto::{self, condition::Test};
+use nodenomad_model::lock::SHORT_NAME_MAX_BYTES;
 use prost::Message;
 use serde_json::{Value, json};
 
@@ -144,6 +145,7 @@ async fn rest_locks_and_registrations_obey_permissions_and_classes() {
     for (body, status, code) in [
         (json!({ "name": "other", "holder": "ann" }), 403, "forbidden"),
         (json!({ "name": "", "holder": "ann" }), 400, "invalid"),
+        (json!({ "name": "j".repeat(SHORT_NAME_MAX_BYTES + 1), "holder": "ann" }), 400, "invalid"),
         (json!({ "name": "job", "holder": "" }), 400, "invalid"),
         (json!({ "name": "job", "holder": "ann", "ttl_ms": u64::MAX }), 400, "invalid"),
     ] {

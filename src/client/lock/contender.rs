@@ -278,7 +278,7 @@ impl Contender {
     }
 
     async fn renew_in(&self, txn: Txn, ttl: Duration, value: Option<Bytes>) -> Result<StepOutcome, Error> {
-        txn.snapshot_of(&[self.lock.keys.all()]).await?;
+        txn.snapshot_of(&self.lock.keys.ranges()).await?;
         let lock = txn.get(self.lock.key().name()).await?;
         let (Some(ticket), Some(held)) = (self.own_ticket(lock.as_ref()), &lock) else {
             return Ok(not_held(lock.as_ref()));
@@ -305,7 +305,7 @@ impl Contender {
     }
 
     async fn release_in(&self, txn: Txn) -> Result<bool, Error> {
-        txn.snapshot_of(&[self.lock.keys.all()]).await?;
+        txn.snapshot_of(&self.lock.keys.ranges()).await?;
         self.hand_over(&txn).await
     }
 

@@ -80,13 +80,13 @@ impl StoredLock {
 
     /// Refuses a lock whose class cannot guarantee mutual exclusion.
     pub fn check_class(&self) -> Result<(), Error> {
-        self.client.check_lease_class(&self.keys.all())
+        self.keys.ranges().iter().try_for_each(|range| self.client.check_lease_class(range))
     }
 
     /// Returns the current acquisition, and the timestamp at which it was read.
     pub async fn current(&self) -> Result<(Option<LockGrant>, Timestamp), Error> {
         self.check_class()?;
-        let snapshot = self.client.fresh_snapshot_of(&[self.keys.all()]).await?;
+        let snapshot = self.client.fresh_snapshot_of(&self.keys.ranges()).await?;
         let Some(lock) = snapshot.get(self.key().name()).await? else { return Ok((None, snapshot.at())) };
         let entry = match Ticket::from_value(&lock.value) {
             Some(ticket) => entry_of_holder(&lock, snapshot.get(self.keys.entry(&ticket).name()).await?),
@@ -111,7 +111,7 @@ impl StoredLock {
     }
 
     pub(super) async fn view(&self) -> Result<QueueView, Error> {
-        let snapshot = self.client.fresh_snapshot_of(&[self.keys.all()]).await?;
+        let snapshot = self.client.fresh_snapshot_of(&self.keys.ranges()).await?;
         let (lock, floor) = self.lock_and_floor(snapshot.get_many(&self.head_keys()).await?);
         let query = RangeQuery {
             limit: Some(SCANNED_MAX),

@@ -1,7 +1,8 @@
 //! Limits on locks and registrations.
 
 use nodenomad_model::lock::{
-    CONTENDERS_MAX, HOLDER_MAX_BYTES, NAME_MAX_BYTES, PROCLAIMED_MAX_BYTES, TTL_MAX, TTL_MIN,
+    CONTENDERS_MAX, HOLDER_MAX_BYTES, NAME_MAX_BYTES, PROCLAIMED_MAX_BYTES, SHORT_NAME_MAX_BYTES, TTL_MAX,
+    TTL_MIN,
 };
 
 use super::{Row, bytes, duration};
@@ -9,8 +10,8 @@ use super::{Row, bytes, duration};
 pub fn rows() -> Vec<Row> {
     vec![
         (
-            "name of a lock",
-            bytes(NAME_MAX_BYTES),
+            "name of a lock; in REST and gRPC",
+            format!("{}; {}", bytes(NAME_MAX_BYTES), bytes(SHORT_NAME_MAX_BYTES)),
             "rejected",
             "model::lock::locks_with_similar_names_share_no_key",
         ),

@@ -15,6 +15,7 @@ use crate::grpc::Messages;
 use crate::problem::{Code, OrProblem, Problem};
 use crate::proto;
 use nodenomad_client::{AcquireStep, Contender, LockGrant, RegisteredKey, StepOutcome, StoredLock};
+use nodenomad_model::lock::SHORT_NAME_MAX_BYTES;
 
 const CANNOT_READ: &str = "cannot read the lock";
 /// The maximum number of changes to a lock that one read of its holder answers.
@@ -22,7 +23,8 @@ const COALESCED_MAX: usize = 1024;
 
 pub async fn acquire(call: Call, request: proto::AcquireLockRequest) -> Result<proto::LockResponse, Problem> {
     const WHAT: &str = "cannot acquire the lock";
-    let contender = Contender::new(call.client(), &request.name, request.holder).or_problem(WHAT)?;
+    let contender =
+        Contender::new(call.client(), checked_name(&request.name)?, request.holder).or_problem(WHAT)?;
     let step = AcquireStep {
         ttl: Duration::from_millis(request.ttl_ms),
         // The other half is for the requests before and after the wait.
@@ -38,7 +40,8 @@ pub async fn acquire(call: Call, request: proto::AcquireLockRequest) -> Result<p
 
 pub async fn renew(call: Call, request: proto::RenewLockRequest) -> Result<proto::LockResponse, Problem> {
     const WHAT: &str = "cannot renew the lock";
-    let contender = Contender::new(call.client(), &request.name, request.holder).or_problem(WHAT)?;
+    let contender =
+        Contender::new(call.client(), checked_name(&request.name)?, request.holder).or_problem(WHAT)?;
     let outcome = Box::pin(contender.renew(Duration::from_millis(request.ttl_ms), request.value)).await;
     outcome.map(to_response).or_problem(WHAT)
 }
@@ -48,13 +51,14 @@ pub async fn release(
     request: proto::ReleaseLockRequest,
 ) -> Result<proto::ReleaseLockResponse, Problem> {
     const WHAT: &str = "cannot release the lock";
-    let contender = Contender::new(call.client(), &request.name, request.holder).or_problem(WHAT)?;
+    let contender =
+        Contender::new(call.client(), checked_name(&request.name)?, request.holder).or_problem(WHAT)?;
     Box::pin(contender.release()).await.or_problem(WHAT)?;
     Ok(proto::ReleaseLockResponse {})
 }
 
 pub async fn get(call: Call, request: proto::GetLockRequest) -> Result<proto::LockResponse, Problem> {
-    let lock = StoredLock::new(call.client(), &request.name).or_problem(CANNOT_READ)?;
+    let lock = StoredLock::new(call.client(), checked_name(&request.name)?).or_problem(CANNOT_READ)?;
     current(&lock).await
 }
 
@@ -62,7 +66,7 @@ pub async fn get(call: Call, request: proto::GetLockRequest) -> Result<proto::Lo
 ///
 /// It builds on a change stream, because those share the node's watches, and end when a permission is revoked.
 pub async fn observe(call: Call, name: Bytes, once: bool) -> Result<Messages<proto::LockResponse>, Problem> {
-    let lock = StoredLock::new(call.client(), &name).or_problem(CANNOT_READ)?;
+    let lock = StoredLock::new(call.client(), checked_name(&name)?).or_problem(CANNOT_READ)?;
     lock.check_class().or_problem(CANNOT_READ)?;
     if once {
         let state = current(&lock).await?;
@@ -115,6 +119,13 @@ pub async fn deregister(
     let key = RegisteredKey::new(call.client(), &request.key, request.value).or_problem(WHAT)?;
     Box::pin(key.deregister()).await.or_problem(WHAT)?;
     Ok(proto::DeregisterResponse {})
+}
+
+fn checked_name(name: &[u8]) -> Result<&[u8], Problem> {
+    match name.len() {
+        1..=SHORT_NAME_MAX_BYTES => Ok(name),
+        _ => Err(Problem::invalid(format!("the name of a lock must have 1 to {SHORT_NAME_MAX_BYTES} bytes"))),
+    }
 }
 
 async fn current(lock: &StoredLock) -> Result<proto::LockResponse, Problem> {

@@ -3,6 +3,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::future::ready;
 use std::ops::Bound;
 use std::rc::Rc;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use futures_util::TryStreamExt;
 use nodenomad_backup::log::point::RestorePoint;
 use nodenomad_backup::repository::Repository;
 use nodenomad_backup::restore::KeyMapping;
-use nodenomad_client::{BatchOperation, Client, Error, RangeQuery, StoredRow};
+use nodenomad_client::{AcquireStep, BatchOperation, Client, Contender, Error, RangeQuery, StoredRow};
 use nodenomad_graph::{Edge, Graph, GraphOptions, Vertex};
 use nodenomad_model::access::{Permissions, Rule, Verb};
 use nodenomad_model::class::Storage;
@@ -45,6 +46,8 @@ const SETTLE_TIME: Duration = Duration::from_millis(300);
 const SETTLE_ATTEMPTS: u32 = 8;
 const TOKEN_LIFETIME_MS: u64 = 10 * 86_400_000;
 const VERTICES: u64 = 4;
+/// Nothing renews the lock, and it must outlast every case.
+const LOCK_TTL: Duration = Duration::from_secs(7200);
 
 /// The key of a collection, and the timestamps of its rows.
 type CollectionVersion = (Key, Vec<Timestamp>);
@@ -140,6 +143,11 @@ impl Cluster {
                     view.wait_for(admin, None).await.unwrap();
                 }
                 Step::Graph(time) => self.write_ring(prefix, time).await,
+                Step::Contend(holder) => {
+                    let step = AcquireStep { ttl: LOCK_TTL, wait: LOCK_TTL, value: holder.into() };
+                    let contender = Contender::new(admin, b"job", holder.to_owned()).unwrap();
+                    Box::pin(contender.acquire(&step, ready(()))).await.unwrap();
+                }
             }
         }
     }

@@ -35,6 +35,8 @@ pub enum Step {
     View(&'static str),
     /// Creates a graph unless it exists, and writes a ring whose edges are ordered by this time.
     Graph(u64),
+    /// Takes or renews a lock as this holder, or joins its queue.
+    Contend(&'static str),
 }
 
 use Step::*;
@@ -83,6 +85,10 @@ pub const KINDS: &[Kind] = &[
     rows("available writes", "/j/", &[Rows, Schema(UNINDEXED), Class("persistent writes=available")]),
     rows("keys from before a default TTL", "/k/", &[Rows, Class("persistent ttl=10h")]),
     rows("an indexed schema", "/l/", &[Split("06"), Rows, Redis("EXPIRE {}05 7200"), Schema(INDEXED)]),
+    Kind {
+        changes: &[Contend("ann"), Contend("cat")],
+        ..rows("a lock with a queue", "/locks/", &[Contend("ann"), Contend("bob")])
+    },
     rows("a view's source", "/m/", &[Rows]),
     Kind { changes: &[], ..rows("a view", "/n/", &[View("/m/")]) },
     Kind { changes: &[Graph(2)], ..rows("a graph", "/o/", &[Split("Vv2"), Graph(1)]) },

@@ -140,7 +140,7 @@ impl Contender {
                 None => Ticket { number: view.at, holder: self.holder.clone() },
             };
             if view.lock.is_none() && ahead.is_empty() {
-                match self.take(step, &ticket, own.is_some(), &view.former).await? {
+                match self.take(step, &ticket, own, &view.former).await? {
                     Some(grant) => return Ok(StepOutcome::Held(grant)),
                     None if step.wait.is_zero() => return Ok(not_held),
                     None => continue,
@@ -218,19 +218,17 @@ impl Contender {
         Some(self.lock.grant(lock.value.clone(), entry))
     }
 
-    /// Takes a lock that is free. Returns `None` if another contender was faster, or the entry is gone.
+    /// Takes a lock that is free. Returns `None` if another contender was faster, or `own` has changed.
     async fn take(
         &self,
         step: &AcquireStep,
         ticket: &Ticket,
-        is_queued: bool,
+        own: Option<&Queued>,
         former: &[Queued],
     ) -> Result<Option<LockGrant>, Error> {
         let entry_key = self.lock.keys.entry(ticket);
         let mut conditions = vec![(self.lock.key().to_name(), Expected::Absent)];
-        if is_queued {
-            conditions.push((entry_key.to_name(), Expected::Present));
-        }
+        conditions.extend(own.map(|own| (entry_key.to_name(), Expected::Stamp(own.stamp))));
         let entry = Entry { is_granted: true, token: None, value: step.value.clone() };
         let mut then = vec![
             put(self.lock.key(), ticket.to_value(), step.ttl),

@@ -33,7 +33,7 @@ use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::Ui;
 use crate::output::{format, log};
 use nodenomad_client::{Client, Lock as HeldLock, LockGrant, LockOptions};
-use nodenomad_model::lock::PREFIX;
+use nodenomad_model::lock::{PREFIX, TTL_MAX};
 use nodenomad_tui::escape;
 
 /// The default for `--ttl`: how long a lock remains after its holder dies.
@@ -92,7 +92,7 @@ fn parse_wait(text: &str) -> Result<Duration, String> {
 fn parse_ttl(text: &str) -> Result<Duration, String> {
     match format::parse_duration(text)? {
         ttl if ttl < TTL_MIN => Err(format!("it must be at least {}", humantime::format_duration(TTL_MIN))),
-        ttl => Ok(ttl),
+        ttl => Ok(ttl.min(TTL_MAX)),
     }
 }
 

@@ -35,7 +35,7 @@ impl Client {
     /// # Errors
     /// The same as for [`Client::put_with`]. [`Error::Invalid`] if the key's class has `storage=memory` or
     /// `writes=available`.
-    pub async fn register(
+    pub async fn register_key(
         &self,
         key: &[u8],
         value: Bytes,

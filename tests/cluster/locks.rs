@@ -135,8 +135,8 @@ fn an_isolated_holder_is_told_first_and_its_token_is_refused() {
         let client = world.start_single_node().await;
         let (address, isolated) = world.client_of("isolated", &[0]).await;
         let old = try_lock(&isolated, NAME, TTL).await.unwrap();
-        let registration = isolated.register(b"/up/1", "a".into(), TTL).await.unwrap().unwrap();
-        assert!(client.register(b"/up/1", "b".into(), TTL).await.unwrap().is_none());
+        let registration = isolated.register_key(b"/up/1", "a".into(), TTL).await.unwrap().unwrap();
+        assert!(client.register_key(b"/up/1", "b".into(), TTL).await.unwrap().is_none());
         let waiter = enqueue(&client, options(TTL)).await;
         sleep(2 * TTL).await;
         assert_eq!(client.lock_holder(NAME).await.unwrap().as_ref(), Some(old.grant()), "after renewals");
@@ -155,7 +155,7 @@ fn an_isolated_holder_is_told_first_and_its_token_is_refused() {
         assert_eq!(client.get(b"/up/1").await.unwrap(), None);
 
         // The former owner must not remove what belongs to its successor.
-        let successor = client.register(b"/up/1", "b".into(), TTL).await.unwrap().unwrap();
+        let successor = client.register_key(b"/up/1", "b".into(), TTL).await.unwrap().unwrap();
         isolate(&world, &address, false);
         old.release().await.unwrap();
         registration.deregister().await.unwrap();

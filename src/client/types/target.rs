@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::loaded_key::{LoadedKey, ReadSource};
 use crate::available::WriteState;
-use crate::error::{Cause, Error};
+use crate::error::Error;
 use crate::kv::{Client, Value, ttl_to_ms};
 use nodenomad_model::collection::{CollectionError, Kind, Pages};
 use nodenomad_model::row::RowKind;

@@ -87,6 +87,10 @@ func (Outcome) EnumDescriptor() ([]byte, []int) {
 // | ABORTED | nothing changed: a conflict with another write |
 // | UNKNOWN | the write may or may not have been applied |
 // | OUT_OF_RANGE | the timestamp is older than the retained history |
+//
+// A write that a schema refuses has the code `invalid`, like a malformed request. Tell them apart by `reason`, never by
+// the text: `duplicate_value` if another key has the same value in a unique field, and `schema_violation` for every
+// other rule. Both set `schema` and `field`, and neither is `retryable`.
 type Error struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A stable name for the kind of error, such as `conflict`. docs/http.md lists all codes.
@@ -104,7 +108,8 @@ type Error struct {
 	// No attempt with this request's `WriteId` has been applied, and none will be. Without this flag, `outcome` says
 	// nothing about earlier attempts.
 	Conclusive bool `protobuf:"varint,7,opt,name=conclusive,proto3" json:"conclusive,omitempty"`
-	// The same request may succeed later or at another node.
+	// The same request may succeed later or at another node. If it is false although the outcome is unknown, no retry can
+	// determine the outcome.
 	Retryable bool `protobuf:"varint,8,opt,name=retryable,proto3" json:"retryable,omitempty"`
 	// How long to wait before a retry, in milliseconds. 0 if the node has no advice.
 	RetryAfterMs uint64 `protobuf:"varint,9,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
@@ -119,7 +124,9 @@ type Error struct {
 	// For `schema_violation` and `duplicate_value`: the name of the schema.
 	Schema string `protobuf:"bytes,14,opt,name=schema,proto3" json:"schema,omitempty"`
 	// For `schema_violation` and `duplicate_value`: the path of the field. Empty for the value as a whole.
-	Field         string `protobuf:"bytes,15,opt,name=field,proto3" json:"field,omitempty"`
+	Field string `protobuf:"bytes,15,opt,name=field,proto3" json:"field,omitempty"`
+	// If `Kv.Batch` has refused one operation before it wrote any: the index of that operation, from 0.
+	Operation     *uint64 `protobuf:"varint,16,opt,name=operation,proto3,oneof" json:"operation,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -259,11 +266,18 @@ func (x *Error) GetField() string {
 	return ""
 }
 
+func (x *Error) GetOperation() uint64 {
+	if x != nil && x.Operation != nil {
+		return *x.Operation
+	}
+	return 0
+}
+
 var File_nomad_v1_error_proto protoreflect.FileDescriptor
 
 const file_nomad_v1_error_proto_rawDesc = "" +
 	"\n" +
-	"\x14nomad/v1/error.proto\x12\bnomad.v1\"\x9d\x03\n" +
+	"\x14nomad/v1/error.proto\x12\bnomad.v1\"\xce\x03\n" +
 	"\x05Error\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\tR\x04code\x12\x14\n" +
 	"\x05error\x18\x02 \x01(\tR\x05error\x12\x18\n" +
@@ -283,7 +297,10 @@ const file_nomad_v1_error_proto_rawDesc = "" +
 	"\x04seen\x18\f \x01(\x04R\x04seen\x12\x16\n" +
 	"\x06reason\x18\r \x01(\tR\x06reason\x12\x16\n" +
 	"\x06schema\x18\x0e \x01(\tR\x06schema\x12\x14\n" +
-	"\x05field\x18\x0f \x01(\tR\x05field*T\n" +
+	"\x05field\x18\x0f \x01(\tR\x05field\x12!\n" +
+	"\toperation\x18\x10 \x01(\x04H\x00R\toperation\x88\x01\x01B\f\n" +
+	"\n" +
+	"_operation*T\n" +
 	"\aOutcome\x12\x17\n" +
 	"\x13OUTCOME_UNSPECIFIED\x10\x00\x12\x1b\n" +
 	"\x17OUTCOME_NOTHING_CHANGED\x10\x01\x12\x13\n" +
@@ -321,6 +338,7 @@ func file_nomad_v1_error_proto_init() {
 	if File_nomad_v1_error_proto != nil {
 		return
 	}
+	file_nomad_v1_error_proto_msgTypes[0].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -37,6 +37,7 @@ type settings struct {
 	breakerThreshold int
 	breakerCooldown  time.Duration
 	discovery        bool
+	compression      bool
 	hooks            hookList
 	dialOptions      []grpc.DialOption
 }
@@ -72,6 +73,12 @@ func WithoutDiscovery() Option {
 	return func(s *settings) { s.discovery = false }
 }
 
+// WithoutCompression never compresses requests, which saves CPU time on a fast network. By default, the client uses gzip
+// for requests of at least 64 KiB, if the node supports it.
+func WithoutCompression() Option {
+	return func(s *settings) { s.compression = false }
+}
+
 // WithHooks adds hooks. It can be given more than once.
 func WithHooks(hooks Hooks) Option {
 	return func(s *settings) { s.hooks = append(s.hooks, hooks) }
@@ -85,6 +92,8 @@ func WithDialOptions(options ...grpc.DialOption) Option {
 
 // Connect returns a client once a gateway has accepted its credentials. The cluster needs no quorum for that. The
 // context applies only to this call. The caller must close the client.
+//
+// If the configuration comes from [LoadConfig], the client follows later changes to its file.
 func Connect(ctx context.Context, config Config, options ...Option) (*Client, error) {
 	s := settings{
 		timeout:          30 * time.Second,
@@ -92,6 +101,7 @@ func Connect(ctx context.Context, config Config, options ...Option) (*Client, er
 		breakerThreshold: 3,
 		breakerCooldown:  2 * time.Second,
 		discovery:        true,
+		compression:      true,
 	}
 	for _, option := range options {
 		option(&s)
@@ -116,11 +126,14 @@ func Connect(ctx context.Context, config Config, options ...Option) (*Client, er
 	if s.discovery {
 		c.background.Go(func() { c.discover(lifetime) })
 	}
+	if config.file != nil {
+		c.background.Go(func() { c.followFile(lifetime) })
+	}
 	return c, nil
 }
 
-// Close releases the connections. Calls in progress fail with [ErrClosed] or [ErrUnknownOutcome]. The result is
-// always nil.
+// Close releases the connections. Calls in progress fail with [ErrClosed] or [ErrUnknownOutcome]. Locks and
+// registrations are lost, and expire after their TTL unless they were released before. The result is always nil.
 func (c *Client) Close() error {
 	c.stop()
 	c.pool.close()
@@ -137,11 +150,11 @@ func (c *Client) discover(ctx context.Context) {
 
 // refresh fetches a recent timestamp and the list of gateways.
 func (c *Client) refresh(ctx context.Context) error {
-	response, err := read(ctx, c, "Gateways", pb.KvClient.Gateways, &pb.GatewaysRequest{})
+	response, err := read(ctx, c, "Gateways", services.Gateways, &pb.GatewaysRequest{})
 	if err != nil {
 		return err
 	}
-	if expected := c.pool.config.ClusterID; expected != "" && response.ClusterId != expected {
+	if expected := c.pool.config.Load().ClusterID; expected != "" && response.ClusterId != expected {
 		return invalid("the gateway belongs to cluster %s, not to %s; %s", response.ClusterId, expected, exportHint)
 	}
 	c.session.observe(Timestamp(response.Seen))

@@ -3,9 +3,11 @@
 package nodenomad
 
 import (
+	"bytes"
 	"cmp"
 	"crypto/tls"
 	"crypto/x509"
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -15,6 +17,7 @@ import (
 	"path/filepath"
 	"strconv"
 	"strings"
+	"unicode/utf16"
 
 	"github.com/BurntSushi/toml"
 )
@@ -31,6 +34,9 @@ type Config struct {
 	TLS *tls.Config
 	// ClusterID, if not empty, makes Connect fail if it reaches another cluster.
 	ClusterID string
+
+	// file is nil unless LoadConfig has returned the configuration.
+	file *contextFile
 }
 
 // String describes the configuration without its token.
@@ -42,8 +48,14 @@ func (c Config) String() string {
 //
 // As in the CLI, the argument is a path if it contains a slash or ends in .toml, and otherwise the name of a stored
 // context. An empty argument selects $NODENOMAD_CONTEXT, or else the CLI's current context.
+//
+// A client with this configuration picks up a new token, CA and gateways when the file is replaced. A field that the
+// program has changed keeps its value.
 func LoadConfig(nameOrPath string) (Config, error) {
 	path, err := contextPath(cmp.Or(nameOrPath, os.Getenv("NODENOMAD_CONTEXT")))
+	if err == nil {
+		path, err = filepath.Abs(path)
+	}
 	if err != nil {
 		return Config{}, fmt.Errorf("nodenomad: cannot find a context: %w; %s", err, exportHint)
 	}
@@ -55,6 +67,7 @@ func LoadConfig(nameOrPath string) (Config, error) {
 	if err != nil {
 		return Config{}, fmt.Errorf("%w (in %s)", err, path)
 	}
+	config.file = &contextFile{path, text}
 	return config, nil
 }
 
@@ -68,7 +81,7 @@ func ParseConfig(text []byte) (Config, error) {
 		TLS       bool     `toml:"tls"`
 		Insecure  bool     `toml:"insecure"`
 	}
-	if err := toml.Unmarshal(text, &file); err != nil {
+	if err := toml.Unmarshal(toUTF8(text), &file); err != nil {
 		if syntax, ok := errors.AsType[toml.ParseError](err); ok {
 			return Config{}, invalid("line %d of the context is not valid TOML", syntax.Position.Line)
 		}
@@ -89,6 +102,31 @@ func ParseConfig(text []byte) (Config, error) {
 		config.TLS = &tls.Config{}
 	}
 	return config, nil
+}
+
+// toUTF8 decodes the encodings that the CLI accepts, which Windows editors and shells produce.
+func toUTF8(text []byte) []byte {
+	for _, order := range []binary.ByteOrder{binary.LittleEndian, binary.BigEndian} {
+		const byteOrderMark = 0xfeff
+		isASCII := func(unit []byte) bool { return order.Uint16(unit) > 0 && order.Uint16(unit) < 0x80 }
+		switch {
+		case len(text) < 4:
+		case order.Uint32(text) == byteOrderMark:
+			var runes []rune
+			for ; len(text) >= 4; text = text[4:] {
+				runes = append(runes, rune(order.Uint32(text)))
+			}
+			text = append([]byte(string(runes)), text...)
+		case order.Uint16(text) == byteOrderMark || isASCII(text) && isASCII(text[2:]):
+			var units []uint16
+			for ; len(text) >= 2; text = text[2:] {
+				units = append(units, order.Uint16(text))
+			}
+			text = append([]byte(string(utf16.Decode(units))), text...)
+		}
+	}
+	text = bytes.TrimPrefix(text, []byte("\ufeff"))
+	return []byte(strings.NewReplacer("\r\n", "\n", "\r", "\n").Replace(string(text)))
 }
 
 func contextPath(name string) (string, error) {

@@ -15,8 +15,17 @@ import (
 )
 
 // ErrUnknownOutcome means that a write may have been applied, or may still be applied. An error that matches it matches
-// no other error of this package.
+// no other error of this package, except [ErrAccepted] or [ErrIncompleteBatch].
 var ErrUnknownOutcome = errors.New("nodenomad: the outcome of the write is unknown")
+
+// These errors say more about a write that has had an effect. They also match [ErrUnknownOutcome], so that a program
+// that does not expect them never assumes that nothing has changed.
+var (
+	// ErrAccepted is matched by an [*AcceptedError].
+	ErrAccepted = errors.New("nodenomad: the write is accepted, but not committed yet")
+	// ErrIncompleteBatch means that a batch has failed after some of its operations were, or may have been, applied.
+	ErrIncompleteBatch = errors.New("nodenomad: the batch is incomplete")
+)
 
 // An error that matches one of these has changed nothing. Test for them with [errors.Is].
 var (
@@ -30,6 +39,9 @@ var (
 	ErrExhausted       = errors.New("nodenomad: a rate limit, a size limit or the disk's capacity is exceeded")
 	ErrUnavailable     = errors.New("nodenomad: the cluster is unavailable")
 	ErrClosed          = errors.New("nodenomad: the client is closed")
+	ErrUnsupported     = errors.New("nodenomad: the request needs a later release of the server")
+	ErrTaken           = errors.New("nodenomad: another process has the lock or the key")
+	ErrLeaseLost       = errors.New("nodenomad: the lock or registration is lost")
 )
 
 var kinds = map[codes.Code]error{
@@ -40,6 +52,7 @@ var kinds = map[codes.Code]error{
 	codes.Unauthenticated:    ErrUnauthenticated,
 	codes.PermissionDenied:   ErrForbidden,
 	codes.ResourceExhausted:  ErrExhausted,
+	codes.Unimplemented:      ErrUnsupported,
 	codes.Unavailable:        ErrUnavailable,
 	codes.DeadlineExceeded:   ErrUnavailable,
 }
@@ -74,8 +87,11 @@ type Error struct {
 	fromNode   bool
 	retryable  bool
 	conclusive bool
-	retryAfter time.Duration
-	seen       Timestamp
+	incomplete bool
+	// tokenReplaced reports that the node has refused a token that the client no longer uses.
+	tokenReplaced bool
+	retryAfter    time.Duration
+	seen          Timestamp
 }
 
 func (e *Error) Error() string {
@@ -96,9 +112,26 @@ func (e *Error) Error() string {
 // Is matches the errors that this package declares.
 func (e *Error) Is(target error) bool {
 	if e.OutcomeUnknown {
-		return target == ErrUnknownOutcome
+		return target == ErrUnknownOutcome || e.incomplete && target == ErrIncompleteBatch
 	}
 	return target == e.kind
+}
+
+// As provides a [*SchemaViolationError] or a [*DuplicateError] to [errors.As], if nothing has changed.
+func (e *Error) As(target any) bool {
+	switch target := target.(type) {
+	case **SchemaViolationError:
+		if e.Reason == "schema_violation" && !e.OutcomeUnknown {
+			*target = &SchemaViolationError{e.Schema, e.Field, e}
+			return true
+		}
+	case **DuplicateError:
+		if e.Reason == "duplicate_value" && !e.OutcomeUnknown {
+			*target = &DuplicateError{e.Schema, e.Field, e}
+			return true
+		}
+	}
+	return false
 }
 
 // Unwrap returns the error of the context that ended the call, if any.
@@ -115,6 +148,53 @@ func (e *ConditionError) Error() string { return ErrConditionFailed.Error() }
 // Unwrap returns [ErrConditionFailed].
 func (e *ConditionError) Unwrap() error { return ErrConditionFailed }
 
+// SchemaViolationError reports that a value does not match the schema of its key. It matches [ErrInvalid].
+type SchemaViolationError struct {
+	Schema string
+	// Field is the path of the field. It is empty for the value as a whole.
+	Field  string
+	source error
+}
+
+func (e *SchemaViolationError) Error() string { return fmt.Sprint(e.source) }
+
+// Unwrap returns the node's [*Error].
+func (e *SchemaViolationError) Unwrap() error { return e.source }
+
+// DuplicateError reports that another key has the same value in a unique field. It matches [ErrInvalid].
+type DuplicateError struct {
+	Schema, Field string
+	source        error
+}
+
+func (e *DuplicateError) Error() string { return fmt.Sprint(e.source) }
+
+// Unwrap returns the node's [*Error].
+func (e *DuplicateError) Unwrap() error { return e.source }
+
+// AcceptedError reports that a write under a class with writes=available is durable, but not committed yet. The cluster
+// will deliver it once, or move it to the dead-letter queue, so do not repeat it. It is an error because the write's
+// timestamp and result are unknown. It matches [ErrAccepted] and [ErrUnknownOutcome].
+type AcceptedError struct {
+	// Copies is the number of nodes that store the write, 1 or 2.
+	Copies int
+}
+
+func (e *AcceptedError) Error() string { return ErrAccepted.Error() }
+
+// Is matches [ErrAccepted] and [ErrUnknownOutcome].
+func (e *AcceptedError) Is(target error) bool {
+	return target == ErrAccepted || target == ErrUnknownOutcome
+}
+
+// checkCommitted returns an error if a response says that its write is only accepted.
+func checkCommitted(response any) error {
+	if r, ok := response.(interface{ GetAcceptedCopies() uint32 }); ok && r.GetAcceptedCopies() > 0 {
+		return &AcceptedError{int(r.GetAcceptedCopies())}
+	}
+	return nil
+}
+
 func invalid(format string, args ...any) *Error {
 	return &Error{Message: fmt.Sprintf(format, args...), kind: ErrInvalid}
 }
@@ -122,29 +202,16 @@ func invalid(format string, args ...any) *Error {
 // attemptError converts the error of one attempt. Only a node's error object proves that a write was not applied: gRPC
 // and proxies use the same status codes for connections that break after the request was sent.
 func attemptError(err error, address string, writeSent bool) *Error {
+	if failure, ok := err.(*Error); ok {
+		return failure
+	}
 	grpcStatus := status.Convert(err)
 	for _, detail := range grpcStatus.Details() {
 		if e, ok := detail.(*pb.Error); ok {
-			return &Error{
-				Code:           e.Code,
-				Reason:         e.Reason,
-				Schema:         e.Schema,
-				Field:          e.Field,
-				Message:        e.Error,
-				Because:        e.Because,
-				Hint:           e.Hint,
-				OutcomeUnknown: writeSent && e.Outcome != pb.Outcome_OUTCOME_NOTHING_CHANGED,
-				Gateway:        address,
-				RequestID:      e.RequestId,
-				Key:            string(e.Key),
-				Transaction:    e.Transaction,
-				kind:           kinds[grpcStatus.Code()],
-				fromNode:       true,
-				retryable:      e.Retryable,
-				conclusive:     e.Conclusive,
-				retryAfter:     time.Duration(e.RetryAfterMs) * time.Millisecond,
-				seen:           Timestamp(e.Seen),
-			}
+			failure := errorFrom(e, address)
+			failure.kind = kinds[grpcStatus.Code()]
+			failure.OutcomeUnknown = writeSent && e.Outcome != pb.Outcome_OUTCOME_NOTHING_CHANGED
+			return failure
 		}
 	}
 	return &Error{
@@ -154,5 +221,27 @@ func attemptError(err error, address string, writeSent bool) *Error {
 		Gateway:        address,
 		kind:           ErrUnavailable,
 		retryable:      true,
+	}
+}
+
+// errorFrom converts a node's error object. The caller sets the kind and the outcome.
+func errorFrom(e *pb.Error, address string) *Error {
+	return &Error{
+		Code:        e.GetCode(),
+		Reason:      e.GetReason(),
+		Schema:      e.GetSchema(),
+		Field:       e.GetField(),
+		Message:     e.GetError(),
+		Because:     e.GetBecause(),
+		Hint:        e.GetHint(),
+		Gateway:     address,
+		RequestID:   e.GetRequestId(),
+		Key:         string(e.GetKey()),
+		Transaction: e.GetTransaction(),
+		fromNode:    true,
+		retryable:   e.GetRetryable(),
+		conclusive:  e.GetConclusive(),
+		retryAfter:  time.Duration(e.GetRetryAfterMs()) * time.Millisecond,
+		seen:        Timestamp(e.GetSeen()),
 	}
 }

@@ -104,22 +104,8 @@ func (g Graph) write(ctx context.Context, request *pb.GraphWriteRequest) (_ *pb.
 	c := g.client
 	ctx, end := c.settings.hooks.call(ctx, "GraphWrite")
 	defer func() { end(err) }()
-	ctx, cancel := c.withDeadline(ctx)
-	defer cancel()
 	request.Graph = g.prefix
-	a := attempts{client: c, method: "GraphWrite", isWrite: true, patient: true}
-	for {
-		if failure := a.begin(ctx); failure != nil {
-			return nil, failure
-		}
-		response, failure := send(ctx, &a, c.settings.attemptTimeout, pb.KvClient.GraphWrite, request)
-		if failure == nil {
-			return response, nil
-		}
-		if failure.OutcomeUnknown || !failure.retryable {
-			return nil, failure
-		}
-	}
+	return writeOnce(ctx, c, "GraphWrite", 0, services.GraphWrite, request)
 }
 
 func (id EdgeID) encode() *pb.GraphEdgeId {

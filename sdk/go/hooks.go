@@ -18,11 +18,13 @@ type Hooks struct {
 	Attempt func(ctx context.Context, attempt Attempt)
 	// Breaker runs when a gateway's circuit breaker opens or closes.
 	Breaker func(gateway string, open bool)
+	// Reload runs when the context file has changed. The error says why the client ignores the new contents, or is nil.
+	Reload func(err error)
 }
 
 // Attempt describes one finished RPC.
 type Attempt struct {
-	// Method is the RPC's name in the service nomad.v1.Kv, such as "Put".
+	// Method is the RPC's name without its service, such as "Put" or "AcquireLock".
 	Method string
 	// Gateway is the address that the client called.
 	Gateway string
@@ -65,6 +67,14 @@ func (l hookList) breaker(gateway string, open bool) {
 	for _, hooks := range l {
 		if hooks.Breaker != nil {
 			hooks.Breaker(gateway, open)
+		}
+	}
+}
+
+func (l hookList) reload(err error) {
+	for _, hooks := range l {
+		if hooks.Reload != nil {
+			hooks.Reload(err)
 		}
 	}
 }

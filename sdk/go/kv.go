@@ -24,13 +24,15 @@ type Row struct {
 	Timestamp Timestamp
 	// ExpiresAt is the zero time if the key does not expire.
 	ExpiresAt time.Time
+	// Collection reports that the key holds a collection, such as a set, instead of a value.
+	Collection bool
 }
 
 func rowFrom(row *pb.Row) *Row {
 	if row == nil {
 		return nil
 	}
-	return &Row{string(row.Key), row.Value, Timestamp(row.Ts), expiryFrom(row.ExpiresAtMs)}
+	return &Row{string(row.Key), row.Value, Timestamp(row.Ts), expiryFrom(row.ExpiresAtMs), row.Collection}
 }
 
 func expiryFrom(ms uint64) time.Time {
@@ -40,14 +42,15 @@ func expiryFrom(ms uint64) time.Time {
 	return time.UnixMilli(int64(ms))
 }
 
-// GetOption configures [Client.Get]. See [At], [Stale] and [Linearizable].
+// GetOption configures [Client.Get] and [Client.GetMany]. See [At], [Stale], [Linearizable] and [SkipRenewal].
 type GetOption interface{ applyToGet(*pb.GetRequest) }
 
-// ReadOption configures [Client.Get], [Client.Range] and [Client.Query].
+// ReadOption configures [Client.Get], [Client.Range], [Client.Query] and the reads of a collection.
 type ReadOption interface {
 	GetOption
 	RangeOption
 	QueryOption
+	CollectionOption
 }
 
 // At reads the state at a timestamp. The read fails with [ErrTooOld] if the cluster no longer retains that state.
@@ -69,10 +72,18 @@ type consistencyOption pb.Consistency
 
 func (o consistencyOption) applyToGet(r *pb.GetRequest) { r.Consistency = pb.Consistency(o) }
 
+// SkipRenewal reads a key without extending its life, although its data class has renew=yes.
+func SkipRenewal() GetOption { return skipRenewalOption{} }
+
+type skipRenewalOption struct{}
+
+func (skipRenewalOption) applyToGet(r *pb.GetRequest) { r.SkipRenewal = true }
+
 // PutOption configures [Client.Put]. It is a [TTL] or a [Condition].
 type PutOption interface{ applyToPut(*pb.PutRequest) error }
 
-// TTL makes a key expire after a duration, which is rounded up to milliseconds. 0 means never.
+// TTL makes a key expire after a duration, which is rounded up to milliseconds. 0 means the TTL of the key's data
+// class, or else never.
 //
 //	client.Put(ctx, "session/7", value, nodenomad.TTL(time.Hour))
 type TTL time.Duration
@@ -136,7 +147,7 @@ func (c *Client) Get(ctx context.Context, key string, options ...GetOption) (_ R
 	for _, option := range options {
 		option.applyToGet(request)
 	}
-	response, err := read(ctx, c, "Get", pb.KvClient.Get, request)
+	response, err := read(ctx, c, "Get", services.Get, request)
 	if err != nil {
 		return Row{}, err
 	}
@@ -150,14 +161,14 @@ func (c *Client) Get(ctx context.Context, key string, options ...GetOption) (_ R
 func (c *Client) Put(ctx context.Context, key string, value []byte, options ...PutOption) (_ Timestamp, err error) {
 	ctx, end := c.settings.hooks.call(ctx, "Put")
 	defer func() { end(err) }()
-	request := &pb.PutRequest{Key: []byte(key), Value: value}
+	request := &pb.PutRequest{Key: []byte(key), Value: value, AllowAccepted: true}
 	for _, option := range options {
 		if err := option.applyToPut(request); err != nil {
 			return 0, err
 		}
 	}
 	response, err := write[*pb.PutRequest, *pb.PutResponse]{
-		method: "Put", call: pb.KvClient.Put, request: request, id: &request.Id,
+		method: "Put", call: services.Put, request: request, id: &request.Id,
 	}.run(ctx, c)
 	if err != nil {
 		return 0, err
@@ -179,14 +190,14 @@ type DeleteResult struct {
 func (c *Client) Delete(ctx context.Context, key string, condition ...Condition) (_ DeleteResult, err error) {
 	ctx, end := c.settings.hooks.call(ctx, "Delete")
 	defer func() { end(err) }()
-	request := &pb.DeleteRequest{Key: []byte(key)}
+	request := &pb.DeleteRequest{Key: []byte(key), AllowAccepted: true}
 	for _, condition := range condition {
 		if err := condition.storeIn(&request.Condition); err != nil {
 			return DeleteResult{}, err
 		}
 	}
 	response, err := write[*pb.DeleteRequest, *pb.DeleteResponse]{
-		method: "Delete", call: pb.KvClient.Delete, request: request, id: &request.Id,
+		method: "Delete", call: services.Delete, request: request, id: &request.Id,
 	}.run(ctx, c)
 	if err != nil {
 		return DeleteResult{}, err
@@ -204,17 +215,48 @@ type IncrResult struct {
 }
 
 // Incr adds to the decimal integer that a key holds. A missing key counts as 0.
-func (c *Client) Incr(ctx context.Context, key string, by int64) (_ IncrResult, err error) {
+func (c *Client) Incr(ctx context.Context, key string, by int64) (IncrResult, error) {
+	return c.IncrWithTTL(ctx, key, by, 0)
+}
+
+// IncrWithTTL is like [Client.Incr]. The TTL applies if the call creates the key; an existing key keeps its expiry time.
+func (c *Client) IncrWithTTL(ctx context.Context, key string, by int64, ttl TTL) (_ IncrResult, err error) {
 	ctx, end := c.settings.hooks.call(ctx, "Incr")
 	defer func() { end(err) }()
-	request := &pb.IncrRequest{Key: []byte(key), By: by}
+	request := &pb.IncrRequest{Key: []byte(key), By: by, AllowAccepted: true}
+	if request.TtlMs, err = ttl.milliseconds(); err != nil {
+		return IncrResult{}, err
+	}
 	response, err := write[*pb.IncrRequest, *pb.IncrResponse]{
-		method: "Incr", call: pb.KvClient.Incr, request: request, id: &request.Id,
+		method: "Incr", call: services.Incr, request: request, id: &request.Id,
 	}.run(ctx, c)
 	if err != nil {
 		return IncrResult{}, err
 	}
 	return IncrResult{response.Value, Timestamp(response.Ts)}, nil
+}
+
+// Expire sets a key's time to live, and returns whether the key exists. It keeps the value, but counts as a write. The
+// call has no write ID, so it fails with [ErrUnknownOutcome] if the response is lost.
+func (c *Client) Expire(ctx context.Context, key string, ttl TTL) (_ bool, err error) {
+	ctx, end := c.settings.hooks.call(ctx, "Expire")
+	defer func() { end(err) }()
+	ms, err := ttl.milliseconds()
+	if err != nil || ms == 0 {
+		return false, invalid("the time to live must be positive; Persist removes it")
+	}
+	request := &pb.ExpireRequest{Key: []byte(key), Change: &pb.ExpireRequest_TtlMs{TtlMs: ms}}
+	response, err := writeOnce(ctx, c, "Expire", 0, services.Expire, request)
+	return response.GetExisted(), err
+}
+
+// Persist is like [Client.Expire], but makes the key permanent, even if its data class has a TTL.
+func (c *Client) Persist(ctx context.Context, key string) (_ bool, err error) {
+	ctx, end := c.settings.hooks.call(ctx, "Persist")
+	defer func() { end(err) }()
+	request := &pb.ExpireRequest{Key: []byte(key), Change: &pb.ExpireRequest_Persist{Persist: true}}
+	response, err := writeOnce(ctx, c, "Expire", 0, services.Expire, request)
+	return response.GetExisted(), err
 }
 
 // Snapshot returns a timestamp at or above every write that was acknowledged before the call, for use with [At] and
@@ -226,7 +268,7 @@ func (c *Client) Snapshot(ctx context.Context, ranges ...KeyRange) (_ Timestamp,
 	for _, keys := range ranges {
 		request.Ranges = append(request.Ranges, keys.proto())
 	}
-	response, err := read(ctx, c, "Snapshot", pb.KvClient.Snapshot, request)
+	response, err := read(ctx, c, "Snapshot", services.Snapshot, request)
 	if err != nil {
 		return 0, err
 	}

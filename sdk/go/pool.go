@@ -8,13 +8,12 @@ import (
 	"math/rand/v2"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/connectivity"
-	"google.golang.org/grpc/credentials"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/keepalive"
 
 	pb "nodenomad.invalid/sdk/go/internal/nomadv1"
@@ -27,12 +26,30 @@ const (
 	probeTimeout = 2 * time.Second
 )
 
+// services has the methods of all services that the client calls.
+type services interface {
+	pb.KvClient
+	pb.CollectionsClient
+	pb.CoordinationClient
+	pb.PubSubClient
+}
+
+type stubs struct {
+	pb.KvClient
+	pb.CollectionsClient
+	pb.CoordinationClient
+	pb.PubSubClient
+}
+
 type gateway struct {
 	address string
 	conn    *grpc.ClientConn
-	kv      pb.KvClient
+	kv      services
 	breaker *breaker
 	liveness
+	// connections counts the handshakes, and so identifies the latest connection.
+	connections atomic.Uint64
+	features    atomic.Pointer[features]
 }
 
 func (g *gateway) recordResponse() {
@@ -40,23 +57,29 @@ func (g *gateway) recordResponse() {
 	g.breaker.recordResponse()
 }
 
-// pool holds the configured gateways, which it never drops, and the discovered ones.
+// pool holds the configured gateways and the discovered ones.
 type pool struct {
-	config   Config
+	config   atomic.Pointer[Config]
 	settings *settings
 	done     chan struct{}
+	reloader
 
-	mu       sync.Mutex
-	gateways []*gateway
-	closed   bool
-	probes   sync.WaitGroup
+	mu         sync.Mutex
+	gateways   []*gateway
+	discovered []string
+	closed     bool
+	probes     sync.WaitGroup
 }
 
 func newPool(config Config, settings *settings) (*pool, error) {
 	if len(config.Gateways) == 0 {
 		return nil, invalid("the configuration has no gateways")
 	}
-	p := &pool{config: config, settings: settings, done: make(chan struct{})}
+	p := &pool{settings: settings, done: make(chan struct{}), reloader: reloader{initial: config}}
+	if config.file != nil {
+		p.checked = config.file.text
+	}
+	p.config.Store(&config)
 	for _, address := range config.Gateways {
 		if err := p.add(address); err != nil {
 			p.close()
@@ -70,28 +93,29 @@ func (p *pool) add(address string) error {
 	if slices.ContainsFunc(p.gateways, func(g *gateway) bool { return g.address == address }) {
 		return nil
 	}
-	if err := p.config.checkAddress(address); err != nil {
+	if err := p.config.Load().checkAddress(address); err != nil {
 		return err
 	}
-	conn, err := grpc.NewClient("passthrough:///"+address, p.dialOptions()...)
-	if err != nil {
-		return invalid("cannot create a connection to %s: %v", address, err)
-	}
-	p.gateways = append(p.gateways, &gateway{address: address, conn: conn, kv: pb.NewKvClient(conn), breaker: &breaker{
+	g := &gateway{address: address, breaker: &breaker{
 		threshold: p.settings.breakerThreshold,
 		cooldown:  p.settings.breakerCooldown,
 		changed:   func(open bool) { p.settings.hooks.breaker(address, open) },
-	}})
+	}}
+	// Unlike gRPC's DNS resolver, the dialer resolves a name for every connection, and so follows a node that has moved.
+	conn, err := grpc.NewClient("passthrough:///"+address, p.dialOptions(g)...)
+	if err != nil {
+		return invalid("cannot create a connection to %s: %v", address, err)
+	}
+	g.conn = conn
+	g.kv = stubs{pb.NewKvClient(conn), pb.NewCollectionsClient(conn), pb.NewCoordinationClient(conn), pb.NewPubSubClient(conn)}
+	p.gateways = append(p.gateways, g)
 	return nil
 }
 
-func (p *pool) dialOptions() []grpc.DialOption {
-	transport := insecure.NewCredentials()
-	if p.config.TLS != nil {
-		transport = credentials.NewTLS(p.config.TLS)
-	}
+func (p *pool) dialOptions(g *gateway) []grpc.DialOption {
 	options := []grpc.DialOption{
-		grpc.WithTransportCredentials(transport),
+		grpc.WithTransportCredentials(handshaker{transportFor(p.config.Load()), p, g}),
+		grpc.WithPerRPCCredentials(bearer{p, g}),
 		grpc.WithUserAgent("nodenomad-go"),
 		grpc.WithDisableRetry(),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(messageMaxBytes), grpc.MaxCallSendMsgSize(messageMaxBytes)),
@@ -102,46 +126,53 @@ func (p *pool) dialOptions() []grpc.DialOption {
 		}),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 20 * time.Second, Timeout: 10 * time.Second}),
 	}
-	if p.config.Token != "" {
-		options = append(options, grpc.WithPerRPCCredentials(bearer{"authorization": "Bearer " + p.config.Token}))
-	}
 	return append(options, p.settings.dialOptions...)
 }
 
-type bearer map[string]string
-
-func (b bearer) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
-	return b, nil
-}
-
-// RequireTransportSecurity leaves that check to Config.checkAddress, which exempts loopback addresses.
-func (bearer) RequireTransportSecurity() bool { return false }
-
-// update replaces the discovered gateways. Calls to a dropped gateway fail over like those to a failed one.
+// update replaces the discovered gateways.
 func (p *pool) update(addresses []string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	p.discovered = addresses
+	p.reconcile()
+}
+
+// reconcile makes the gateways match the configured and discovered addresses. The caller holds the lock.
+func (p *pool) reconcile() {
 	if p.closed {
 		return
 	}
+	configured := p.config.Load().Gateways
 	p.gateways = slices.DeleteFunc(p.gateways, func(g *gateway) bool {
-		removed := !slices.Contains(addresses, g.address) && !slices.Contains(p.config.Gateways, g.address)
+		removed := !slices.Contains(p.discovered, g.address) && !slices.Contains(configured, g.address)
 		if removed {
-			g.conn.Close()
+			p.probes.Go(func() { p.retire(g) })
 		}
 		return removed
 	})
-	for _, i := range rand.Perm(len(addresses)) {
+	// Only a discovered address can be rejected. It is skipped, and the configured gateways remain usable.
+	for _, address := range configured {
+		_ = p.add(address)
+	}
+	for _, i := range rand.Perm(len(p.discovered)) {
 		if len(p.gateways) < gatewaysMax {
-			// An address that checkAddress rejects is skipped; the configured gateways remain usable.
-			_ = p.add(addresses[i])
+			_ = p.add(p.discovered[i])
 		}
 	}
+}
+
+// retire closes a dropped gateway once its unary calls have ended. Its streams then resume at another gateway.
+func (p *pool) retire(g *gateway) {
+	select {
+	case <-time.After(attemptTimeoutMax):
+	case <-p.done:
+	}
+	g.conn.Close()
 }
 
 // pick returns a random one of the best gateways, or nil if the pool is closed. It also starts the probes that are
 // due. A gateway whose breaker is open is chosen only if all breakers are open.
-func (p *pool) pick(previous *gateway) *gateway {
+func (p *pool) pick(previous *gateway, outdated ...*gateway) *gateway {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	var best *gateway
@@ -154,7 +185,8 @@ func (p *pool) pick(previous *gateway) *gateway {
 		if state == connectivity.Idle {
 			g.conn.Connect()
 		}
-		switch penalty := penalty(g.breaker.health(), g == previous, state == connectivity.Ready); {
+		penalty := penalty(g.breaker.health(), slices.Contains(outdated, g), g == previous, state == connectivity.Ready)
+		switch {
 		case penalty < lowest:
 			best, lowest, ties = g, penalty, 1
 		case penalty == lowest:
@@ -167,9 +199,9 @@ func (p *pool) pick(previous *gateway) *gateway {
 }
 
 // penalty ranks a gateway. Each defect outweighs all later ones together.
-func penalty(h health, justFailed, connected bool) int {
+func penalty(h health, outdated, justFailed, connected bool) int {
 	sum := 0
-	for _, defect := range [...]bool{h == broken, justFailed, !connected, h == suspect} {
+	for _, defect := range [...]bool{h == broken, outdated, justFailed, !connected, h == suspect} {
 		sum *= 2
 		if defect {
 			sum++

@@ -45,14 +45,14 @@ type QueryRow struct {
 	Values []json.RawMessage
 }
 
-// Scan decodes the columns into the destinations with [json.Unmarshal]. A null leaves a destination unchanged, unless
-// it points to a pointer, a slice, a map or an interface.
+// Scan replaces the destinations with the columns, which it decodes like [json.Unmarshal]. A null stores the zero value.
+// In an interface, a number is a float64, except that an integer beyond ±2^53 is an int64, or else a [json.Number].
 func (r QueryRow) Scan(destinations ...any) error {
 	if len(destinations) != len(r.Values) {
 		return fmt.Errorf("the row has %d columns, but Scan got %d destinations", len(r.Values), len(destinations))
 	}
 	for i, value := range r.Values {
-		if err := json.Unmarshal(value, destinations[i]); err != nil {
+		if err := decodeColumn(value, destinations[i]); err != nil {
 			return fmt.Errorf("column %s: %w", r.Columns[i], err)
 		}
 	}
@@ -92,7 +92,7 @@ func (q query) run(ctx context.Context, c *Client, sql string, visit func(QueryR
 		method:   "Query",
 		position: func() uint64 { return count },
 		once:     true,
-		open: func(ctx context.Context, kv pb.KvClient) (grpc.ServerStreamingClient[pb.QueryResponse], error) {
+		open: func(ctx context.Context, kv services) (grpc.ServerStreamingClient[pb.QueryResponse], error) {
 			return kv.Query(ctx, request)
 		},
 		handle: func(batch *pb.QueryResponse) bool {

@@ -28,6 +28,9 @@ func Prefix(prefix string) KeyRange {
 	return KeyRange{prefix, string(end)}
 }
 
+// SingleKey selects exactly one key, for example to watch it.
+func SingleKey(key string) KeyRange { return KeyRange{key, successor(key)} }
+
 // successor returns the lowest key above a key.
 func successor(key string) string { return key + "\x00" }
 
@@ -87,6 +90,9 @@ func (s scan) compare(a, b string) int {
 
 // Range iterates over the rows of a key range, all read at one timestamp. If a stream breaks, the iterator resumes at
 // that timestamp. It fails with [ErrTooOld] if the loop outlasts the cluster's history. An error ends the iteration.
+//
+// The iterator skips collections. It also skips memory keys, unless the range has no other keys; those are read without a
+// snapshot.
 func (c *Client) Range(ctx context.Context, keys KeyRange, options ...RangeOption) iter.Seq2[Row, error] {
 	return func(yield func(Row, error) bool) {
 		ctx, end := c.settings.hooks.call(ctx, "Range")
@@ -107,7 +113,7 @@ func (s scan) run(ctx context.Context, c *Client, visit func(Row) bool) error {
 	return stream[pb.RangeResponse]{
 		method:   "Range",
 		position: func() uint64 { return uint64(count) },
-		open: func(ctx context.Context, kv pb.KvClient) (grpc.ServerStreamingClient[pb.RangeResponse], error) {
+		open: func(ctx context.Context, kv services) (grpc.ServerStreamingClient[pb.RangeResponse], error) {
 			keys, limit := s.keys, max(s.limit-count, 0)
 			if count > 0 && s.reverse {
 				keys.End = last

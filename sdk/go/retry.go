@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"context"
 	"math/rand/v2"
+	"slices"
 	"time"
 
 	"google.golang.org/grpc"
@@ -28,8 +29,8 @@ func backoffDelay(failures int) time.Duration {
 	return limit/2 + rand.N(limit/2)
 }
 
-// rpc is a method expression of pb.KvClient.
-type rpc[Request, Response any] func(pb.KvClient, context.Context, Request, ...grpc.CallOption) (Response, error)
+// rpc is a method expression of services.
+type rpc[Request, Response any] func(services, context.Context, Request, ...grpc.CallOption) (Response, error)
 
 // attempts is the retry state of one request.
 type attempts struct {
@@ -38,7 +39,14 @@ type attempts struct {
 	isWrite bool
 	// patient makes each attempt wait for its timeout, even at a silent gateway.
 	patient bool
+	// detached lets an attempt run to its end after the call's context has ended.
+	detached bool
+	// keepToken makes the next attempt use the token of the previous one.
+	keepToken bool
 
+	token string
+	// outdated lists the gateways that do not support the request.
+	outdated []*gateway
 	gateway  *gateway
 	began    time.Time
 	count    int
@@ -50,11 +58,18 @@ type attempts struct {
 // begin waits for the backoff and picks a gateway. It returns an error if the call must end instead.
 func (a *attempts) begin(ctx context.Context) *Error {
 	c := a.client
-	if ctx.Err() != nil || a.last != nil && !c.sleep(ctx, max(backoffDelay(a.failures), a.last.retryAfter)) {
+	waits := a.last != nil && a.last.kind != ErrUnsupported
+	if ctx.Err() != nil || waits && !c.sleep(ctx, max(backoffDelay(a.failures), a.last.retryAfter)) {
 		return c.interrupted(ctx, a.last)
 	}
-	if a.gateway = c.pool.pick(a.gateway); a.gateway == nil {
+	if a.gateway = c.pool.pick(a.gateway, a.outdated...); a.gateway == nil {
 		return c.interrupted(ctx, a.last)
+	}
+	if slices.Contains(a.outdated, a.gateway) {
+		return unsupported(a.method, a.gateway)
+	}
+	if !a.keepToken {
+		a.token = c.pool.config.Load().Token
 	}
 	a.began = time.Now()
 	a.count++
@@ -71,6 +86,7 @@ func (a *attempts) end(ctx context.Context, err error, sent bool) *Error {
 		if !failure.fromNode && ctx.Err() == context.Canceled {
 			failure = c.interrupted(ctx, nil).withOutcome(failure.OutcomeUnknown)
 		}
+		a.reconsider(failure)
 		attempt.Err = failure
 		c.session.observe(failure.seen)
 		a.failures++
@@ -86,6 +102,23 @@ func (a *attempts) end(ctx context.Context, err error, sent bool) *Error {
 	}
 	c.settings.hooks.attempt(ctx, attempt)
 	return failure
+}
+
+// reconsider makes a failure retryable if another gateway or a new context file can cure it.
+func (a *attempts) reconsider(failure *Error) {
+	pool := a.client.pool
+	switch {
+	case failure.kind == ErrUnsupported:
+		a.outdated = append(a.outdated, a.gateway)
+		failure.retryable = true
+	case failure.kind == ErrUnauthenticated || failure.kind == ErrForbidden:
+		// A node reports a token that is revoked during a call or a stream as a missing permission.
+		pool.reload()
+		failure.tokenReplaced = a.token != pool.config.Load().Token
+		failure.retryable = failure.retryable || failure.tokenReplaced
+	case !failure.fromNode && failure.cause == nil:
+		pool.reload()
+	}
 }
 
 // interrupted returns the error of a call whose context has ended or whose client is closed.
@@ -108,42 +141,91 @@ func (c *Client) withDeadline(ctx context.Context) (context.Context, context.Can
 }
 
 // send makes one attempt at the gateway that begin has picked.
-func send[Request, Response any](
+func send[Request proto.Message, Response any](
 	ctx context.Context, a *attempts, timeout time.Duration, call rpc[Request, Response], request Request,
-) (Response, *Error) {
-	attemptCtx, cancel := context.WithTimeout(ctx, timeout)
+) (response Response, _ *Error) {
+	attemptCtx := ctx
+	if a.detached {
+		attemptCtx = context.WithoutCancel(ctx)
+	}
+	attemptCtx, cancel := context.WithTimeout(attemptCtx, timeout)
 	defer cancel()
 	if !a.patient {
 		a.client.pool.track(a, cancel)
 	}
 	// gRPC sets the peer if and only if it has opened a stream. Without one, the request never left this process.
 	var to peer.Peer
-	response, err := call(a.gateway.kv, attemptCtx, request, grpc.Peer(&to))
+	attemptCtx, options, err := a.negotiate(attemptCtx, request)
+	if err == nil {
+		response, err = call(a.gateway.kv, attemptCtx, request, append(options, grpc.Peer(&to))...)
+	}
 	if !a.patient && a.client.pool.untrack(a) && status.Code(err) == codes.Canceled {
 		a.patient, err = true, errSilent
 	}
 	return response, a.end(ctx, err, to.Addr != nil)
 }
 
+// attemptTimeoutFor returns the time that one gateway gets for a request of a size.
+func (c *Client) attemptTimeoutFor(bytes int) time.Duration {
+	return min(c.settings.attemptTimeout+time.Duration(bytes>>20)*time.Second, attemptTimeoutMax)
+}
+
 // read retries a request that changes nothing.
-func read[Request, Response any](
+func read[Request proto.Message, Response any](
 	ctx context.Context, c *Client, method string, call rpc[Request, Response], request Request,
+) (Response, error) {
+	return repeat(ctx, &attempts{client: c, method: method}, c.settings.attemptTimeout, call, request)
+}
+
+// repeat retries a request that is idempotent. The outcome of its error covers all attempts.
+func repeat[Request proto.Message, Response any](
+	ctx context.Context, a *attempts, timeout time.Duration, call rpc[Request, Response], request Request,
 ) (none Response, _ error) {
+	ctx, cancel := a.client.withDeadline(ctx)
+	defer cancel()
+	inDoubt := false
+	for {
+		if failure := a.begin(ctx); failure != nil {
+			return none, failure.withOutcome(inDoubt)
+		}
+		response, failure := send(ctx, a, timeout, call, request)
+		if failure == nil {
+			return response, nil
+		}
+		if inDoubt = inDoubt || failure.OutcomeUnknown; !failure.retryable {
+			return none, failure.withOutcome(inDoubt)
+		}
+	}
+}
+
+// writeOnce retries a write that has no ID, but only while no attempt can have been applied. A timeout of 0 selects the
+// usual one.
+func writeOnce[Request proto.Message, Response any](
+	ctx context.Context, c *Client, method string, timeout time.Duration, call rpc[Request, Response], request Request,
+) (none Response, _ error) {
+	size := proto.Size(request)
+	if size > messageMaxBytes {
+		return none, tooLarge()
+	}
 	ctx, cancel := c.withDeadline(ctx)
 	defer cancel()
-	a := attempts{client: c, method: method}
+	a := attempts{client: c, method: method, isWrite: true, patient: true}
 	for {
 		if failure := a.begin(ctx); failure != nil {
 			return none, failure
 		}
-		response, failure := send(ctx, &a, c.settings.attemptTimeout, call, request)
+		response, failure := send(ctx, &a, cmp.Or(timeout, c.attemptTimeoutFor(size)), call, request)
 		if failure == nil {
-			return response, nil
+			return response, checkCommitted(response)
 		}
-		if !failure.retryable {
+		if failure.OutcomeUnknown || !failure.retryable {
 			return none, failure
 		}
 	}
+}
+
+func tooLarge() *Error {
+	return &Error{Message: "the request is larger than 80 MiB", kind: ErrExhausted}
 }
 
 type writeResponse interface{ GetTs() uint64 }
@@ -164,9 +246,9 @@ func (w write[Request, Response]) run(ctx context.Context, c *Client) (none Resp
 	const idMaxBytes = 64
 	size := proto.Size(w.request) + idMaxBytes
 	if size > messageMaxBytes {
-		return none, &Error{Message: "the request is larger than 80 MiB", kind: ErrExhausted}
+		return none, tooLarge()
 	}
-	timeout := min(c.settings.attemptTimeout+time.Duration(size>>20)*time.Second, attemptTimeoutMax)
+	timeout := c.attemptTimeoutFor(size)
 	ctx, cancel := c.withDeadline(ctx)
 	defer cancel()
 	a := attempts{client: c, method: w.method, isWrite: true}
@@ -180,7 +262,7 @@ func (w write[Request, Response]) run(ctx context.Context, c *Client) (none Resp
 		response, failure := w.resolve(ctx, &a, timeout)
 		if failure == nil {
 			c.session.observe(Timestamp(response.GetTs()))
-			return response, nil
+			return response, checkCommitted(response)
 		}
 		again := failure.retryable
 		if failure.kind == ErrConflict {
@@ -199,6 +281,7 @@ func (w write[Request, Response]) resolve(
 ) (none Response, _ *Error) {
 	ticket := a.client.session.begin()
 	defer a.client.session.finish(ticket)
+	defer func() { a.keepToken = false }()
 	inDoubt, transaction := false, ""
 	for {
 		*w.id = ticket.id(inDoubt)
@@ -206,12 +289,20 @@ func (w write[Request, Response]) resolve(
 		if failure == nil {
 			return response, nil
 		}
+		// The cluster cannot recognize the retry of some writes, and says so.
+		undecidable := inDoubt && failure.OutcomeUnknown && !failure.retryable
 		if inDoubt = (inDoubt || failure.OutcomeUnknown) && !failure.conclusive; !inDoubt {
 			return none, failure.withOutcome(false)
 		}
 		transaction = cmp.Or(failure.Transaction, transaction)
-		if failure := a.begin(ctx); failure != nil {
-			failure.OutcomeUnknown, failure.Transaction = true, transaction
+		// An ID is private to its user. A new token may be another user's, for whom the write would be applied again.
+		a.keepToken = true
+		if !undecidable && !failure.tokenReplaced {
+			failure = a.begin(ctx)
+		}
+		if failure != nil {
+			failure = failure.withOutcome(true)
+			failure.Transaction = transaction
 			return none, failure
 		}
 	}

@@ -11,8 +11,6 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
-
-	pb "nodenomad.invalid/sdk/go/internal/nomadv1"
 )
 
 var (
@@ -24,7 +22,7 @@ var (
 type stream[Message any] struct {
 	method string
 	// open starts an RPC after the last message that handle has seen.
-	open func(context.Context, pb.KvClient) (grpc.ServerStreamingClient[Message], error)
+	open func(context.Context, services) (grpc.ServerStreamingClient[Message], error)
 	// handle consumes a message, and returns false to end the stream.
 	handle func(*Message) bool
 	// position returns a number that increases when handle receives something new.
@@ -46,7 +44,7 @@ func (s stream[Message]) run(ctx context.Context, c *Client) error {
 			return failure
 		}
 		position := s.position()
-		responded, err := s.receive(ctx, c, a.gateway)
+		responded, err := s.receive(withBinding(ctx, &binding{token: a.token}), c, a.gateway)
 		if err != nil && responded && ctx.Err() != nil {
 			// The application has ended a working stream.
 			a.end(ctx, nil, true)

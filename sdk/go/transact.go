@@ -111,7 +111,7 @@ func (tx *Tx) Get(ctx context.Context, key string) (Row, error) {
 	case own != nil:
 		return Row{}, ErrNotFound
 	}
-	at, err := tx.snapshot(ctx, KeyRange{key, successor(key)})
+	at, err := tx.snapshot(ctx, SingleKey(key))
 	if err != nil {
 		return Row{}, tx.fail(err)
 	}

@@ -11,7 +11,8 @@ import (
 	pb "nodenomad.invalid/sdk/go/internal/nomadv1"
 )
 
-// Op is an operation of a [Txn] or a batch. Create it with [GetOp], [PutOp], [DeleteOp] or [IncrOp].
+// Op is an operation of a [Txn] or a batch. Create it with [GetOp], [PutOp], [DeleteOp], [IncrOp] or
+// [IncrWithTTLOp].
 type Op struct {
 	operation *pb.Operation
 	err       error
@@ -40,8 +41,13 @@ func DeleteOp(key string) Op {
 }
 
 // IncrOp adds to the decimal integer that a key holds.
-func IncrOp(key string, by int64) Op {
-	return Op{operation: &pb.Operation{Key: []byte(key), Kind: &pb.Operation_Incr{Incr: &pb.IncrOperation{By: by}}}}
+func IncrOp(key string, by int64) Op { return IncrWithTTLOp(key, by, 0) }
+
+// IncrWithTTLOp is like [IncrOp]. The TTL applies if the operation creates the key.
+func IncrWithTTLOp(key string, by int64, ttl TTL) Op {
+	ms, err := ttl.milliseconds()
+	incr := &pb.IncrOperation{By: by, TtlMs: ms}
+	return Op{&pb.Operation{Key: []byte(key), Kind: &pb.Operation_Incr{Incr: incr}}, err}
 }
 
 func (o Op) check() error {
@@ -125,6 +131,6 @@ func (c *Client) Txn(ctx context.Context, txn Txn) (_ TxnResult, err error) {
 
 func (c *Client) commit(ctx context.Context, request *pb.TxnRequest) (*pb.TxnResponse, error) {
 	return write[*pb.TxnRequest, *pb.TxnResponse]{
-		method: "Txn", call: pb.KvClient.Txn, request: request, id: &request.Id, optimistic: request.At != 0,
+		method: "Txn", call: services.Txn, request: request, id: &request.Id, optimistic: request.At != 0,
 	}.run(ctx, c)
 }

@@ -41,7 +41,7 @@ const (
 	ChangePut     = ChangeKind(pb.ChangeKind_CHANGE_KIND_PUT)
 	ChangeDeleted = ChangeKind(pb.ChangeKind_CHANGE_KIND_DELETED)
 	ChangeExpired = ChangeKind(pb.ChangeKind_CHANGE_KIND_EXPIRED)
-	// ChangeCollection means that the key holds a Redis collection that has changed.
+	// ChangeCollection means that the key holds a collection that has changed.
 	ChangeCollection = ChangeKind(pb.ChangeKind_CHANGE_KIND_COLLECTION)
 )
 
@@ -97,7 +97,7 @@ func (c *Client) Watch(ctx context.Context, keys KeyRange, options ...WatchOptio
 			position:  func() uint64 { return uint64(w.after) },
 			heartbeat: progressInterval,
 			endless:   !w.once,
-			open: func(ctx context.Context, kv pb.KvClient) (grpc.ServerStreamingClient[pb.ChangesResponse], error) {
+			open: func(ctx context.Context, kv services) (grpc.ServerStreamingClient[pb.ChangesResponse], error) {
 				return kv.Changes(ctx, &pb.ChangesRequest{Range: keys.proto(), After: uint64(w.after), Once: w.once})
 			},
 			handle: func(message *pb.ChangesResponse) bool {

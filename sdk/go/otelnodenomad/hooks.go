@@ -14,6 +14,7 @@ package otelnodenomad
 import (
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	"go.opentelemetry.io/otel/attribute"
@@ -25,6 +26,11 @@ import (
 )
 
 const scope = "nodenomad.invalid/sdk/go/otelnodenomad"
+
+// ordinaryResults are errors that do not count as failures.
+var ordinaryResults = []error{
+	nodenomad.ErrNotFound, nodenomad.ErrConditionFailed, nodenomad.ErrAccepted, nodenomad.ErrTaken,
+}
 
 // Hooks returns hooks for [nodenomad.WithHooks]. It fails if an instrument cannot be created.
 func Hooks(tracers trace.TracerProvider, meters metric.MeterProvider) (nodenomad.Hooks, error) {
@@ -59,8 +65,7 @@ func (r recorder) call(ctx context.Context, operation string) (context.Context, 
 	began := time.Now()
 	ctx, span := r.tracer.Start(ctx, operation, trace.WithSpanKind(trace.SpanKindClient), trace.WithAttributes(attributes...))
 	return ctx, func(err error) {
-		// A missing key and a failed condition are ordinary results.
-		if err != nil && !errors.Is(err, nodenomad.ErrNotFound) && !errors.Is(err, nodenomad.ErrConditionFailed) {
+		if err != nil && !slices.ContainsFunc(ordinaryResults, func(result error) bool { return errors.Is(err, result) }) {
 			kind := errorType(err)
 			attributes = append(attributes, kind)
 			span.SetAttributes(kind)

@@ -5,6 +5,7 @@ package main
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"log"
@@ -28,6 +29,9 @@ func main() {
 		}
 		go func() {
 			response, err := r.execute(context.Background(), q)
+			if accepted, ok := errors.AsType[*nodenomad.AcceptedError](err); ok {
+				response, err = object{"done": true, "accepted": accepted.Copies}, nil
+			}
 			if response == nil {
 				response = object{}
 			}
@@ -43,12 +47,13 @@ func main() {
 	}
 }
 
-// runner holds the clients and watches by name.
-type runner struct{ clients, watches sync.Map }
+// runner holds the clients, watches and leases by name.
+type runner struct{ clients, watches, leases sync.Map }
 
 // client is an SDK client with the events that its hooks have reported.
 type client struct {
 	*nodenomad.Client
+	runner             *runner
 	mu                 sync.Mutex
 	attempts, breakers []object
 }
@@ -56,7 +61,7 @@ type client struct {
 func (r *runner) execute(ctx context.Context, q request) (object, error) {
 	switch q.Op {
 	case "connect":
-		c, err := connect(ctx, q)
+		c, err := r.connect(ctx, q)
 		if err == nil {
 			if old, ok := r.clients.Swap(q.Client, c); ok {
 				err = old.(*client).Close()
@@ -70,7 +75,7 @@ func (r *runner) execute(ctx context.Context, q request) (object, error) {
 		return nil, nil
 	case "next":
 		if w, ok := r.watches.Load(q.Watch); ok {
-			return w.(*watch).next(q.Count)
+			return w.(*watch).next(q.Count, q.WaitMs)
 		}
 		return nil, fmt.Errorf("there is no watch %q", q.Watch)
 	case "unwatch":
@@ -78,24 +83,22 @@ func (r *runner) execute(ctx context.Context, q request) (object, error) {
 			w.(*watch).cancel()
 		}
 		return nil, nil
+	case "release", "lost", "proclaim":
+		return r.useLease(ctx, q)
 	}
 	c, ok := r.clients.Load(q.Client)
 	if !ok {
 		return nil, fmt.Errorf("there is no client %q", q.Client)
 	}
-	if q.Op == "watch" {
-		r.watches.Store(q.Watch, startWatch(ctx, c.(*client), q))
-		return nil, nil
-	}
 	return c.(*client).execute(ctx, q)
 }
 
-func connect(ctx context.Context, q request) (*client, error) {
+func (r *runner) connect(ctx context.Context, q request) (*client, error) {
 	config, err := nodenomad.LoadConfig(q.Context)
 	if err != nil {
 		return nil, err
 	}
-	c := &client{}
+	c := &client{runner: r}
 	record := func(list *[]object, event object) {
 		c.mu.Lock()
 		defer c.mu.Unlock()
@@ -127,46 +130,4 @@ func (c *client) takeEvents() object {
 	events := object{"attempts": append([]object{}, c.attempts...), "breakers": append([]object{}, c.breakers...)}
 	c.attempts, c.breakers = nil, nil
 	return events
-}
-
-// watch hands the events of a watch loop to the requests that read them.
-type watch struct {
-	events chan nodenomad.Event
-	// err is valid once events is closed.
-	err    error
-	cancel context.CancelFunc
-}
-
-func startWatch(ctx context.Context, c *client, q request) *watch {
-	ctx, cancel := context.WithCancel(ctx)
-	w := &watch{events: make(chan nodenomad.Event), cancel: cancel}
-	go func() {
-		defer close(w.events)
-		for event, err := range c.Watch(ctx, q.keys(), nodenomad.After(q.After)) {
-			if w.err = err; err != nil {
-				return
-			}
-			select {
-			case w.events <- event:
-			case <-ctx.Done():
-			}
-		}
-	}()
-	return w
-}
-
-func (w *watch) next(count int) (object, error) {
-	changes := []object{}
-	for len(changes) < count {
-		event, ok := <-w.events
-		if !ok {
-			return nil, w.err
-		}
-		for _, c := range event.Changes {
-			changes = append(changes, object{
-				"key": latin1(c.Key), "kind": c.Kind.String(), "value": latin1(c.Value), "ts": decimal(event.Timestamp),
-			})
-		}
-	}
-	return object{"changes": changes}, nil
 }

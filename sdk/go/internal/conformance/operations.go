@@ -20,6 +20,9 @@ func (c *client) execute(ctx context.Context, q request) (object, error) {
 		if q.Stale {
 			options = append(options, nodenomad.Stale())
 		}
+		if q.SkipRenewal {
+			options = append(options, nodenomad.SkipRenewal())
+		}
 		row, err := c.Get(ctx, key, options...)
 		if errors.Is(err, nodenomad.ErrNotFound) {
 			return object{"row": nil}, nil
@@ -30,7 +33,7 @@ func (c *client) execute(ctx context.Context, q request) (object, error) {
 		for _, condition := range q.If {
 			options = append(options, condition.convert())
 		}
-		ts, err := c.Put(ctx, key, []byte(q.Value), options...)
+		ts, err := c.Put(ctx, key, q.value(), options...)
 		return conditional(object{"ts": decimal(ts)}, err)
 	case "delete":
 		var conditions []nodenomad.Condition
@@ -40,7 +43,7 @@ func (c *client) execute(ctx context.Context, q request) (object, error) {
 		result, err := c.Delete(ctx, key, conditions...)
 		return conditional(object{"ts": decimal(result.Timestamp), "existed": result.Existed}, err)
 	case "incr":
-		result, err := c.Incr(ctx, key, q.By)
+		result, err := c.IncrWithTTL(ctx, key, q.By, q.ttl())
 		return object{"value": decimal(result.Sum), "ts": decimal(result.Timestamp)}, err
 	case "snapshot":
 		at, err := c.Snapshot(ctx)
@@ -57,6 +60,49 @@ func (c *client) execute(ctx context.Context, q request) (object, error) {
 		return nil, c.Batch(ctx, slices.Values(convertOps(q.Operations)), options...)
 	case "range":
 		return collect(c.Range(ctx, q.keys(), q.rangeOptions()...))
+	case "get_many":
+		rows, err := c.GetMany(ctx, texts(q.Keys), nodenomad.At(q.At))
+		encoded := []object{}
+		for _, row := range rows {
+			encoded = append(encoded, encodeRow(row))
+		}
+		return object{"rows": encoded}, err
+	case "count":
+		count, err := c.Count(ctx, q.keys())
+		return object{"count": count}, err
+	case "delete_prefix":
+		deletion, err := c.DeletePrefix(ctx, string(q.Prefix))
+		return object{"deleted": deletion.Deleted}, err
+	case "expire":
+		if q.Persist {
+			existed, err := c.Persist(ctx, key)
+			return object{"existed": existed}, err
+		}
+		existed, err := c.Expire(ctx, key, q.ttl())
+		return object{"existed": existed}, err
+	case "query":
+		return c.query(ctx, q.Query)
+	case "update":
+		result, err := c.update(ctx, q)
+		return object{"result": decimal(result)}, err
+	case "read":
+		elements, err := c.read(ctx, q)
+		return object{"elements": elements}, err
+	case "length":
+		length, err := c.length(ctx, q)
+		return object{"length": length}, err
+	case "lock":
+		return c.lock(ctx, q)
+	case "register":
+		return c.register(ctx, q)
+	case "holder":
+		holder, err := c.LockHolder(ctx, q.name())
+		return encodeHolder(holder), err
+	case "publish":
+		receivers, err := c.Publish(ctx, string(q.Channel), []byte(q.Message))
+		return object{"receivers": receivers}, err
+	case "watch", "observe", "subscribe":
+		return nil, c.startWatch(ctx, q)
 	case "events":
 		return c.takeEvents(), nil
 	}
@@ -82,8 +128,44 @@ func collect(rows iter.Seq2[nodenomad.Row, error]) (object, error) {
 	return object{"rows": encoded}, nil
 }
 
+// query scans all rows into the same variables.
+func (c *client) query(ctx context.Context, sql string) (object, error) {
+	rows := [][]any{}
+	var destinations []any
+	for row, err := range c.Query(ctx, sql) {
+		for len(destinations) < len(row.Columns) {
+			destinations = append(destinations, new(any))
+		}
+		if err == nil {
+			err = row.Scan(destinations...)
+		}
+		if err != nil {
+			return nil, err
+		}
+		columns := make([]any, len(destinations))
+		for i, destination := range destinations {
+			switch value := (*destination.(*any)).(type) {
+			case nil:
+			case float64:
+				columns[i] = strconv.FormatFloat(value, 'f', -1, 64)
+			default:
+				columns[i] = fmt.Sprint(value)
+			}
+		}
+		rows = append(rows, columns)
+	}
+	return object{"rows": rows}, nil
+}
+
 func (c *client) txn(ctx context.Context, q request) (object, error) {
 	txn := nodenomad.Txn{If: map[string]nodenomad.Condition{}, Then: convertOps(q.Then), Else: convertOps(q.Else)}
+	if q.Fence != "" {
+		lock, err := c.runner.lockOf(q.Fence)
+		if err != nil {
+			return nil, err
+		}
+		txn.If = lock.Fence()
+	}
 	for _, condition := range q.If {
 		txn.If[string(condition.Key)] = condition.convert()
 	}
@@ -120,14 +202,19 @@ func (c *client) step(ctx context.Context, tx *nodenomad.Tx, q request, run int)
 	case "range":
 		return collect(tx.Range(ctx, q.keys(), q.rangeOptions()...))
 	case "put":
-		err = tx.Put(key, []byte(q.Value), q.ttl())
+		err = tx.Put(key, q.value(), q.ttl())
 	case "delete":
 		err = tx.Delete(key)
 	case "add":
 		err = add(ctx, tx, key, q.By)
+	case "fence":
+		var lock *nodenomad.Lock
+		if lock, err = c.runner.lockOf(q.Lease); err == nil {
+			err = tx.Require(ctx, lock)
+		}
 	case "interfere":
 		if run == 1 {
-			_, err = c.Put(ctx, key, []byte(q.Value))
+			_, err = c.Put(ctx, key, q.value())
 		}
 	case "fail":
 		err = errors.New("the closure failed")

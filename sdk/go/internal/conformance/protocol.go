@@ -44,22 +44,38 @@ type request struct {
 	BreakerThreshold  int `json:"breaker_threshold"`
 	BreakerCooldownMs int `json:"breaker_cooldown_ms"`
 
-	Key, Value latin1
-	TTLMs      int                 `json:"ttl_ms"`
-	By         int64               `json:",string"`
-	At, After  nodenomad.Timestamp `json:",string"`
-	Stale      bool
-	If         conditions
+	Key         latin1
+	Value       *latin1
+	TTLMs       int                 `json:"ttl_ms"`
+	By          int64               `json:",string"`
+	At, After   nodenomad.Timestamp `json:",string"`
+	Stale       bool
+	SkipRenewal bool `json:"skip_renewal"`
+	Persist     bool
+	If          conditions
 
 	Then, Else, Body, Operations []request
 	GroupSize                    int `json:"group_size"`
 
-	Range    struct{ Prefix, Start, End latin1 }
+	Range    *struct{ Prefix, Start, End latin1 }
 	Limit    int
 	Reverse  bool
 	KeysOnly bool `json:"keys_only"`
 	Watch    string
 	Count    int
+	WaitMs   *int `json:"wait_ms"`
+
+	Keys   []latin1
+	Prefix latin1
+	Query  string
+
+	Operation, Type string
+	Elements        []struct{ Name, Value latin1 }
+	Name            *latin1
+
+	Lease, Fence       string
+	Channel, Message   latin1
+	Channels, Patterns []latin1
 }
 
 type condition struct {
@@ -97,6 +113,12 @@ func milliseconds(ms int) time.Duration { return time.Duration(ms) * time.Millis
 func (r request) ttl() nodenomad.TTL { return nodenomad.TTL(milliseconds(r.TTLMs)) }
 
 func (r request) keys() nodenomad.KeyRange {
+	if r.Range == nil && r.Key != "" {
+		return nodenomad.SingleKey(string(r.Key))
+	}
+	if r.Range == nil {
+		return nodenomad.KeyRange{}
+	}
 	if r.Range.Prefix != "" {
 		return nodenomad.Prefix(string(r.Range.Prefix))
 	}
@@ -114,6 +136,27 @@ func (r request) rangeOptions() []nodenomad.RangeOption {
 	return options
 }
 
+func (r request) value() []byte {
+	if r.Value == nil {
+		return nil
+	}
+	return []byte(*r.Value)
+}
+
+func (r request) name() string {
+	if r.Name == nil {
+		return ""
+	}
+	return string(*r.Name)
+}
+
+func texts(list []latin1) (converted []string) {
+	for _, text := range list {
+		converted = append(converted, string(text))
+	}
+	return converted
+}
+
 func convertOps(requests []request) []nodenomad.Op {
 	ops := make([]nodenomad.Op, len(requests))
 	for i, r := range requests {
@@ -121,11 +164,11 @@ func convertOps(requests []request) []nodenomad.Op {
 		case "get":
 			ops[i] = nodenomad.GetOp(key)
 		case "put":
-			ops[i] = nodenomad.PutOp(key, []byte(r.Value), r.ttl())
+			ops[i] = nodenomad.PutOp(key, r.value(), r.ttl())
 		case "delete":
 			ops[i] = nodenomad.DeleteOp(key)
 		case "incr":
-			ops[i] = nodenomad.IncrOp(key, r.By)
+			ops[i] = nodenomad.IncrWithTTLOp(key, r.By, r.ttl())
 		}
 	}
 	return ops
@@ -133,7 +176,9 @@ func convertOps(requests []request) []nodenomad.Op {
 
 type object = map[string]any
 
-func decimal[T int64 | nodenomad.Timestamp](n T) string { return strconv.FormatInt(int64(n), 10) }
+func decimal[T int64 | uint64 | nodenomad.Timestamp](n T) string {
+	return strconv.FormatInt(int64(n), 10)
+}
 
 func encodeRow(row *nodenomad.Row) object {
 	if row == nil {
@@ -145,7 +190,7 @@ func encodeRow(row *nodenomad.Row) object {
 	}
 	return object{
 		"key": latin1(row.Key), "value": latin1(row.Value),
-		"ts": decimal(row.Timestamp), "expires_at_ms": decimal(expiresAtMs),
+		"ts": decimal(row.Timestamp), "expires_at_ms": decimal(expiresAtMs), "collection": row.Collection,
 	}
 }
 
@@ -156,6 +201,20 @@ func encodeError(err error) object {
 	}
 	if failure, ok := errors.AsType[*nodenomad.Error](err); ok && failure.Code != "" {
 		encoded["code"], encoded["request_id"] = failure.Code, failure.RequestID
+		for name, value := range map[string]string{"reason": failure.Reason, "schema": failure.Schema, "field": failure.Field} {
+			if value != "" {
+				encoded[name] = value
+			}
+		}
+	}
+	if _, ok := errors.AsType[*nodenomad.SchemaViolationError](err); ok {
+		encoded["type"] = "schema_violation"
+	} else if _, ok := errors.AsType[*nodenomad.DuplicateError](err); ok {
+		encoded["type"] = "duplicate"
+	} else if errors.Is(err, nodenomad.ErrIncompleteBatch) {
+		encoded["type"] = "incomplete_batch"
+	} else if errors.Is(err, nodenomad.ErrLeaseLost) {
+		encoded["type"] = "lock_lost"
 	}
 	return encoded
 }

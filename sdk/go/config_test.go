@@ -1,6 +1,7 @@
 package nodenomad
 
 import (
+	"encoding/binary"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -70,4 +71,22 @@ func TestConnectRejectsAnotherCluster(t *testing.T) {
 		_, err := f.tryConnect(Config{Gateways: []string{nodeA}, ClusterID: "other"})
 		failsWith(t, err, ErrInvalid)
 	})
+}
+
+func TestContextCanHaveEachEncodingThatTheCLIAccepts(t *testing.T) {
+	const text = "gateways = ['a:1']\r\ntoken = 'sé'\r"
+	encodings := [][]byte{[]byte("\ufeff" + text)}
+	for _, order := range []binary.AppendByteOrder{binary.LittleEndian, binary.BigEndian} {
+		var utf16, utf32 []byte
+		for _, r := range "\ufeff" + text {
+			utf16 = order.AppendUint16(utf16, uint16(r))
+			utf32 = order.AppendUint32(utf32, uint32(r))
+		}
+		encodings = append(encodings, utf16, utf16[2:], utf32)
+	}
+	for _, encoded := range encodings {
+		config, err := ParseConfig(encoded)
+		succeeds(t, err)
+		equal(t, config.Token, "sé")
+	}
 }

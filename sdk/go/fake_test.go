@@ -7,6 +7,7 @@ import (
 	"errors"
 	"net"
 	"reflect"
+	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -15,8 +16,10 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/test/bufconn"
+	"google.golang.org/protobuf/proto"
 
 	pb "nodenomad.invalid/sdk/go/internal/nomadv1"
 )
@@ -33,13 +36,19 @@ type fakeCluster struct {
 	rows    func(*pb.RangeRequest, grpc.ServerStreamingServer[pb.RangeResponse]) error
 	query   func(*pb.QueryRequest, grpc.ServerStreamingServer[pb.QueryResponse]) error
 	changes func(*pb.ChangesRequest, grpc.ServerStreamingServer[pb.ChangesResponse]) error
+	// These take effect when a node starts.
+	serverOptions []grpc.ServerOption
+	register      func(grpc.ServiceRegistrar)
 	// ping can delay the response to a liveness probe.
 	ping func(ctx context.Context, address string)
 
-	mu        sync.Mutex
-	servers   map[string]fakeServer
-	members   []string
-	hanging   string
+	mu       sync.Mutex
+	servers  map[string]fakeServer
+	members  []string
+	hanging  string
+	features map[string][]string
+	// token, if not empty, is the only token that Gateways and Get accept.
+	token     string
 	snapshots uint64
 	attempts  []Attempt
 	breakers  []bool
@@ -69,9 +78,13 @@ func (f *fakeCluster) locked(action func()) {
 }
 
 func (f *fakeCluster) start(address string) {
-	server := fakeServer{grpc.NewServer(grpc.WaitForHandlers(true)), bufconn.Listen(1 << 16)}
+	options := append([]grpc.ServerOption{grpc.WaitForHandlers(true)}, f.serverOptions...)
+	server := fakeServer{grpc.NewServer(options...), bufconn.Listen(1 << 16)}
 	pb.RegisterKvServer(server, fakeNode{cluster: f, address: address})
 	healthpb.RegisterHealthServer(server, fakeHealth{node: fakeNode{cluster: f, address: address}})
+	if f.register != nil {
+		f.register(server)
+	}
 	go server.Serve(server.listener)
 	f.locked(func() { f.servers[address] = server })
 	f.t.Cleanup(server.Stop)
@@ -82,6 +95,51 @@ func (f *fakeCluster) stop(address string) {
 	f.locked(func() { server = f.servers[address]; delete(f.servers, address) })
 	server.Stop()
 	synctest.Wait()
+}
+
+func (f *fakeCluster) restart(addresses ...string) {
+	for _, address := range addresses {
+		f.stop(address)
+		f.start(address)
+	}
+}
+
+// serve restarts the nodes with a handler for all unary methods except Gateways, Snapshot and the health check, and one
+// for all streams.
+func (f *fakeCluster) serve(
+	unary func(ctx context.Context, request any) (proto.Message, error), stream func(grpc.ServerStream) error,
+) {
+	f.register = func(server grpc.ServiceRegistrar) {
+		pb.RegisterCollectionsServer(server, pb.UnimplementedCollectionsServer{})
+		pb.RegisterCoordinationServer(server, pb.UnimplementedCoordinationServer{})
+		pb.RegisterPubSubServer(server, pb.UnimplementedPubSubServer{})
+	}
+	f.serverOptions = []grpc.ServerOption{
+		grpc.UnaryInterceptor(func(ctx context.Context, request any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+			switch request.(type) {
+			case *pb.GatewaysRequest, *pb.SnapshotRequest, *healthpb.HealthCheckRequest:
+				return next(ctx, request)
+			}
+			return unary(ctx, request)
+		}),
+		grpc.StreamInterceptor(func(_ any, out grpc.ServerStream, _ *grpc.StreamServerInfo, _ grpc.StreamHandler) error {
+			return stream(out)
+		}),
+	}
+	f.restart(nodeA, nodeB)
+}
+
+func (f *fakeCluster) authenticate(ctx context.Context) (err error) {
+	f.locked(func() {
+		if f.token != "" && tokenOf(ctx) != f.token {
+			err = errRevoked
+		}
+	})
+	return err
+}
+
+func tokenOf(ctx context.Context) string {
+	return strings.TrimPrefix(strings.Join(metadata.ValueFromIncomingContext(ctx, "authorization"), ""), "Bearer ")
 }
 
 func (f *fakeCluster) dial(ctx context.Context, address string) (net.Conn, error) {
@@ -162,8 +220,12 @@ func (n fakeNode) blockIfHanging(ctx context.Context) error {
 }
 
 func (n fakeNode) Gateways(ctx context.Context, _ *pb.GatewaysRequest) (*pb.GatewaysResponse, error) {
+	if err := n.cluster.authenticate(ctx); err != nil {
+		return nil, err
+	}
 	response := &pb.GatewaysResponse{ClusterId: "fake", Seen: uint64(time.Now().UnixMilli()) << 16}
 	n.cluster.locked(func() {
+		response.Features = n.cluster.features[n.address]
 		for _, address := range n.cluster.members {
 			response.Gateways = append(response.Gateways, &pb.Gateway{Address: address})
 		}
@@ -181,6 +243,9 @@ func (n fakeNode) Snapshot(context.Context, *pb.SnapshotRequest) (response *pb.S
 
 func (n fakeNode) Get(ctx context.Context, request *pb.GetRequest) (*pb.GetResponse, error) {
 	if err := n.blockIfHanging(ctx); err != nil {
+		return nil, err
+	}
+	if err := n.cluster.authenticate(ctx); err != nil {
 		return nil, err
 	}
 	return n.cluster.get(ctx, request)
@@ -235,6 +300,8 @@ var (
 	errDenied    = nodeError(codes.PermissionDenied, &pb.Error{Code: "forbidden", Outcome: unchanged})
 	errExpired   = nodeError(codes.OutOfRange, &pb.Error{Code: "too_old", Outcome: unchanged})
 	errContended = nodeError(codes.Aborted, &pb.Error{Code: "conflict", Outcome: unchanged})
+	errRevoked   = nodeError(codes.Unauthenticated, &pb.Error{Code: "unauthenticated", Outcome: unchanged})
+	errNoMethod  = nodeError(codes.Unimplemented, &pb.Error{Code: "no_endpoint", Outcome: unchanged})
 	errUndecided = nodeError(codes.Unknown, &pb.Error{Outcome: pb.Outcome_OUTCOME_UNKNOWN, Transaction: "t1"})
 )
 

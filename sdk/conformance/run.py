@@ -1,89 +1,91 @@
 """Runs the conformance scenarios with the SDKs against a real cluster. README.md describes both."""
 
 import argparse
-import contextlib
 import functools
 import json
-import shutil
-import signal
 import sys
-import tempfile
 import time
+from dataclasses import dataclass
 from pathlib import Path
 
-from harness.cluster import NODES, Cluster, ClusterError
+from harness.command import Fixture, parse_arguments, run_test
 from harness.contexts import Contexts
+from harness.keyspaces import Keyspace
 from harness.patterns import ConformanceError, Json, expand
 from harness.proxy import Proxies
-from harness.runner import Runner
-from harness.scenario import Scenario
+from harness.scenario import Scenario, Stage, disturbs_nodes
 
-HERE = Path(__file__).resolve().parent
-LANGUAGES = ("python", "go", "typescript")
+DEFINITIONS = json.loads((Path(__file__).resolve().parent / "scenarios.json").read_text())
+KEYSPACES = {name: Keyspace(name, definition) for name, definition in DEFINITIONS["keyspaces"].items()}
+DEFAULT_KEYSPACE = KEYSPACES["persistent"]
 
 
-def run(nomad: Path, directory: Path, languages: list[str], split_at: list[str], scenarios: list[Json]) -> int:
-    """Returns the number of failures."""
-    failures = 0
-    prefixes = [f"{language}/" for language in languages]
-    cluster = Cluster(nomad, directory)
-    with contextlib.ExitStack() as cleanup:
-        cleanup.callback(cluster.stop)
-        began = time.monotonic()
-        cluster.start(sorted(key for prefix in prefixes for key in expand(split_at, prefix, {})))
-        contexts = Contexts(cluster, directory, prefixes)
-        proxies = Proxies({node.replace("n", "p"): functools.partial(cluster.gateway, node) for node in NODES})
-        print(f"started the cluster in {time.monotonic() - began:.1f} s", flush=True)
-        for language, prefix in zip(languages, prefixes, strict=True):
-            with contextlib.closing(Runner(HERE.parent / language)) as runner:
-                for definition in scenarios:
-                    began = time.monotonic()
-                    scenario = Scenario(cluster, proxies, contexts, runner, prefix)
-                    try:
-                        scenario.run(definition["steps"])
-                        verdict, details = "ok", scenario.summary
-                    except ConformanceError as error:
-                        failures += 1
-                        verdict, details = "FAILED", str(error)
-                    print(f"{verdict:6} {time.monotonic() - began:5.1f} s  {language}: {definition['name']}")
-                    print("".join(f"{'':16}{line}\n" for line in details.splitlines()), end="", flush=True)
-    return failures
+@dataclass(frozen=True)
+class Case:
+    """One scenario over one keyspace."""
+
+    name: str
+    keyspace: Keyspace
+    steps: list[Json]
+
+
+def all_cases() -> list[Case]:
+    return [
+        Case(f"{scenario['name']} [{name}]", KEYSPACES[name], scenario["steps"])
+        for scenario in DEFINITIONS["scenarios"]
+        for name in scenario.get("over", [DEFAULT_KEYSPACE.name])
+    ]
+
+
+def passes(stage: Stage, case: Case) -> bool:
+    began = time.monotonic()
+    scenario = Scenario(stage, case.keyspace)
+    try:
+        scenario.run(case.steps)
+        verdict, details = "ok", scenario.summary
+    except ConformanceError as error:
+        verdict, details = "FAILED", str(error)
+    lines = [f"{verdict:6} {time.monotonic() - began:5.1f} s  {stage.runner.language}: {case.name}"]
+    lines += [f"{'':16}{line}" for line in details.splitlines()]
+    print("".join(f"{line}\n" for line in lines), end="", flush=True)
+    return verdict == "ok"
+
+
+def set_up(fixture: Fixture) -> list[Stage]:
+    def for_each_language(templates: list[str]) -> list[str]:
+        prefixes = [DEFAULT_KEYSPACE.prefix(language) for language in fixture.languages]
+        return list(dict.fromkeys(key for prefix in prefixes for key in expand(templates, prefix, {})))
+
+    cluster = fixture.cluster(4, for_each_language(DEFINITIONS["split_at"]))
+    for keyspace in KEYSPACES.values():
+        keyspace.create(cluster)
+    cluster.settle()
+    contexts = Contexts(cluster, for_each_language(DEFINITIONS["allowed"]))
+    gateways = {node.replace("n", "p"): functools.partial(cluster.gateway, node) for node in cluster.nodes}
+    default_context = contexts.write([cluster.gateway(node) for node in cluster.nodes], "admin", True, None)
+    runners = [fixture.runner(language, default_context) for language in fixture.languages]
+    return [Stage(cluster, contexts, Proxies(gateways), runner) for runner in runners]
+
+
+def run(cases: list[Case], fixture: Fixture) -> None:
+    stages = set_up(fixture)
+    shared = [case for case in cases if not disturbs_nodes(case.steps)]
+    exclusive = [case for case in cases if disturbs_nodes(case.steps)]
+    by_language = fixture.threads.map(lambda stage: [passes(stage, case) for case in shared], stages)
+    results = [result for results in by_language for result in results]
+    results += [passes(stage, case) for stage in stages for case in exclusive]
+    if not all(results):
+        raise ConformanceError(f"{results.count(False)} of {len(results)} scenarios failed")
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--nomad", type=Path, required=True, help="the executable to test against")
     parser.add_argument("--only", action="append", metavar="TEXT", help="run the scenarios with TEXT in their name")
-    parser.add_argument("languages", nargs="*", metavar="LANGUAGE", help=f"{', '.join(LANGUAGES)}; all by default")
-    arguments = parser.parse_intermixed_args()
-    languages = list(dict.fromkeys(arguments.languages or LANGUAGES))
-    definitions = json.loads((HERE / "scenarios.json").read_text())
-    scenarios = [s for s in definitions["scenarios"] if any(text in s["name"] for text in arguments.only or [""])]
-    if not set(languages) <= set(LANGUAGES):
-        parser.error(f"the languages are {', '.join(LANGUAGES)}")
-    if not scenarios:
+    arguments = parse_arguments(parser)
+    cases = [case for case in all_cases() if any(text in case.name for text in arguments.only or [""])]
+    if not cases:
         parser.error("no scenario matches --only")
-    if not arguments.nomad.is_file():
-        parser.error(f"{arguments.nomad} does not exist; build it with `cargo build`")
-
-    # Stops the nodes when a CI job is cancelled.
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    directory = Path(tempfile.mkdtemp(prefix="nomad-conformance-"))
-    began = time.monotonic()
-    try:
-        failures = run(arguments.nomad.resolve(), directory, languages, definitions["split_at"], scenarios)
-    except ClusterError as error:
-        print(f"error: {error}\nthe nodes' logs are in {directory}")
-        return 1
-    finally:
-        for node in NODES:
-            shutil.rmtree(directory / node, ignore_errors=True)
-    print(f"{len(languages) * len(scenarios) - failures} passed, {failures} failed in {time.monotonic() - began:.0f} s")
-    if failures:
-        print(f"the nodes' logs are in {directory}")
-        return 1
-    shutil.rmtree(directory)
-    return 0
+    return run_test(arguments, functools.partial(run, cases))
 
 
 if __name__ == "__main__":

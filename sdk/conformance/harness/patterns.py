@@ -28,7 +28,7 @@ def expand(value: Any, prefix: str, saved: Json, index: int | None = None) -> An
             return found
         case str():
             text = value if index is None else value.replace("{i}", f"{index:05}")
-            return prefix + text[2:] if text.startswith("~/") else text
+            return text.replace("~/", prefix)
     return value
 
 
@@ -37,6 +37,12 @@ def mismatch(pattern: Any, actual: Any, path: str = "response") -> str | None:
     match pattern:
         case {"$above": bound}:
             matches = type(actual) is type(bound) and int(actual) > int(bound)
+        case {"$any": alternatives}:
+            matches = any(mismatch(alternative, actual) is None for alternative in alternatives)
+        case {"$not": excluded}:
+            matches = mismatch(excluded, actual) is not None
+        case {"$sorted": elements, "by": field} if isinstance(actual, list):
+            return mismatch(elements, sorted(actual, key=lambda item: item[field]), path)
         case {"$contains": text}:
             matches = isinstance(actual, str) and actual != "" and text in actual
         case {"$count": [least, most], "of": element} if isinstance(actual, list):

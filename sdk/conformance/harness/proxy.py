@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import socket
 import threading
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -133,7 +133,7 @@ class _Proxy:
 class Proxies:
     """One proxy for each target. They run until the process exits."""
 
-    def __init__(self, targets: dict[str, Callable[[], str]]) -> None:
+    def __init__(self, targets: Mapping[str, Callable[[], str]]) -> None:
         self._loop = asyncio.new_event_loop()
         threading.Thread(target=self._loop.run_forever, daemon=True).start()
         self._proxies = {name: _Proxy(target) for name, target in targets.items()}

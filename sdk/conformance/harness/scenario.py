@@ -1,47 +1,74 @@
 """The interpreter of a scenario's steps."""
 
 import time
+from concurrent.futures import Future
+from dataclasses import dataclass
 
 from .bank import Bank
-from .cluster import NODES, Cluster
+from .cluster import Cluster
 from .contexts import Contexts
+from .keyspaces import Keyspace
 from .patterns import ConformanceError, Json, brief, expand, mismatch
 from .proxy import Loss, Proxies
 from .runner import Runner
 
 _MODIFIERS = ("expect", "save", "times", "eventually")
 _EVENTUALLY_TIMEOUT = 30
+# For each request that opens something: the field with its name, and the request that closes it.
+_CLOSED_BY = {
+    "connect": ("client", "close"),
+    "watch": ("watch", "unwatch"),
+    "observe": ("watch", "unwatch"),
+    "subscribe": ("watch", "unwatch"),
+    "lock": ("lease", "release"),
+    "register": ("lease", "release"),
+}
+
+
+@dataclass(frozen=True)
+class Stage:
+    """What the scenarios of one language run on. Only the cluster and its users are shared with other languages."""
+
+    cluster: Cluster
+    contexts: Contexts
+    proxies: Proxies
+    runner: Runner
+
+
+def disturbs_nodes(steps: list[Json]) -> bool:
+    """Whether a scenario must have the cluster to itself."""
+    return any(step["op"] in ("kill", "move") or disturbs_nodes(step.get("during", [])) for step in steps)
 
 
 class Scenario:
-    """One run of one scenario with one runner."""
+    """One run of one scenario with one runner, over one keyspace."""
 
-    def __init__(self, cluster: Cluster, proxies: Proxies, contexts: Contexts, runner: Runner, prefix: str) -> None:
+    def __init__(self, stage: Stage, keyspace: Keyspace) -> None:
         self.summary = ""
-        self._cluster = cluster
-        self._proxies = proxies
-        self._contexts = contexts
-        self._runner = runner
-        self._prefix = prefix
-        self._addresses = proxies.addresses | {node: cluster.gateway(node) for node in NODES}
-        self._saved: Json = {"address": self._addresses}
-        self._clients: set[str] = set()
-        self._watches: set[str] = set()
+        self._cluster = stage.cluster
+        self._contexts = stage.contexts
+        self._proxies = stage.proxies
+        self._runner = stage.runner
+        self._keyspace = keyspace
+        self._addresses = stage.proxies.addresses | {node: stage.cluster.gateway(node) for node in stage.cluster.nodes}
+        self._saved: Json = {"address": self._addresses, "keyspace": keyspace.definition}
+        self._background: dict[str, tuple[Json, Future[Json]]] = {}
+        # The requests that will close what is open, in the order of opening.
+        self._closers: list[Json] = []
 
     def run(self, steps: list[Json]) -> None:
+        prefix = self._keyspace.prefix(self._runner.language)
         try:
             for number, step in enumerate(steps, 1):
                 try:
-                    self._check(expand(step, self._prefix, self._saved))
+                    self._check(expand(step, prefix, self._saved))
                 except ConformanceError as error:
                     raise ConformanceError(f"step {number}, {brief(step)}:\n{error}") from None
         finally:
             self._proxies.heal()
             self._cluster.restart()
-            for watch in self._watches:
-                self._runner.call({"op": "unwatch", "watch": watch})
-            for client in self._clients:
-                self._runner.call({"op": "close", "client": client})
+            for request in reversed(self._closers):
+                self._runner.call(request)
 
     def _check(self, step: Json) -> None:
         request = {name: value for name, value in step.items() if name not in _MODIFIERS}
@@ -59,6 +86,13 @@ class Scenario:
         match step["op"]:
             case "connect":
                 return self._connect(step)
+            case "start":
+                self._background[step["name"]] = self._send(step["request"])
+            case "await":
+                return self._receive(*self._background.pop(step["name"]))
+            case "crash":
+                self._runner.crash()
+                self._closers.clear()
             case "proxy":
                 self._proxies.set_mode(step["proxies"], step["mode"])
             case "lose":
@@ -81,21 +115,29 @@ class Scenario:
         return {}
 
     def _call(self, step: Json) -> Json:
+        return self._receive(*self._send(step))
+
+    def _send(self, step: Json) -> tuple[Json, Future[Json]]:
         request = {"client": "main", **step}
-        if request["client"] not in self._clients:
+        if step["op"] != "connect" and {"op": "close", "client": request["client"]} not in self._closers:
             self._check({"op": "connect", "client": request["client"]})
-        response = self._runner.call(request)
-        if step["op"] == "watch" and not response.get("error"):
-            self._watches.add(step["watch"])
+        return request, self._runner.send(self._keyspace.wrap(request))
+
+    def _receive(self, request: Json, pending: Future[Json]) -> Json:
+        response: Json = self._keyspace.unwrap(self._runner.receive(pending))
+        if request["op"] in _CLOSED_BY and not response.get("error") and response.get("held", True):
+            field, closer = _CLOSED_BY[request["op"]]
+            self._closers.append({"op": closer, field: request[field]})
+        else:
+            self._closers = [closer for closer in self._closers if not closer.items() <= request.items()]
         return response
 
     def _connect(self, step: Json) -> Json:
         request = {"client": "main", **step}
-        via, then = request.pop("via", NODES), request.pop("then", None)
-        gateways = None if via == "cli" else [self._addresses[name] for name in via]
-        context = self._contexts.write(gateways, request.pop("user", "admin"), request.pop("tls", False))
-        response = self._runner.call({**request, "context": str(context)})
-        if response.get("error"):
-            return response
-        self._clients.add(request["client"])
-        return self._call({**then, "client": request["client"]}) if then else response
+        via, then = request.pop("via", self._cluster.nodes), request.pop("then", None)
+        if via != "environment":
+            gateways = None if via == "cli" else [self._addresses[name] for name in via]
+            user, tls = request.pop("user", self._keyspace.user), request.pop("tls", False)
+            request["context"] = str(self._contexts.write(gateways, user, tls, request.pop("encoding", None)))
+        response = self._call(request)
+        return self._call({**then, "client": request["client"]}) if then and not response.get("error") else response

@@ -18,6 +18,8 @@ _TIMEOUT = 90
 
 
 class Runner:
+    _timeout: int
+
     def __init__(self, language: str, context: Path) -> None:
         self.language = language
         self._environment = {**os.environ, "NODENOMAD_CONTEXT": str(context)}
@@ -89,7 +91,7 @@ class Runner:
         assert self._process.stdout
         self._input, self._output = self._process.stdin, self._process.stdout
         self._pending: dict[int, Future[Json]] = {}
-        self._timeout: int = _FIRST_TIMEOUT
+        self._timeout = _FIRST_TIMEOUT
         self._failure: ConformanceError | None = None
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()

@@ -33,6 +33,10 @@ export enum Outcome {
  * | ABORTED | nothing changed: a conflict with another write |
  * | UNKNOWN | the write may or may not have been applied |
  * | OUT_OF_RANGE | the timestamp is older than the retained history |
+ *
+ * A write that a schema refuses has the code `invalid`, like a malformed request. Tell them apart by `reason`, never by
+ * the text: `duplicate_value` if another key has the same value in a unique field, and `schema_violation` for every
+ * other rule. Both set `schema` and `field`, and neither is `retryable`.
  */
 export interface Error {
   /** A stable name for the kind of error, such as `conflict`. docs/http.md lists all codes. */
@@ -52,7 +56,10 @@ export interface Error {
    * nothing about earlier attempts.
    */
   conclusive: boolean;
-  /** The same request may succeed later or at another node. */
+  /**
+   * The same request may succeed later or at another node. If it is false although the outcome is unknown, no retry can
+   * determine the outcome.
+   */
   retryable: boolean;
   /** How long to wait before a retry, in milliseconds. 0 if the node has no advice. */
   retryAfterMs: bigint;
@@ -68,6 +75,8 @@ export interface Error {
   schema: string;
   /** For `schema_violation` and `duplicate_value`: the path of the field. Empty for the value as a whole. */
   field: string;
+  /** If `Kv.Batch` has refused one operation before it wrote any: the index of that operation, from 0. */
+  operation?: bigint | undefined;
 }
 
 function createBaseError(): Error {
@@ -87,6 +96,7 @@ function createBaseError(): Error {
     reason: "",
     schema: "",
     field: "",
+    operation: undefined,
   };
 }
 
@@ -142,6 +152,12 @@ export const Error: MessageFns<Error> = {
     }
     if (message.field !== "") {
       writer.uint32(122).string(message.field);
+    }
+    if (message.operation !== undefined) {
+      if (BigInt.asUintN(64, message.operation) !== message.operation) {
+        throw new globalThis.Error("value provided for field message.operation of type uint64 too large");
+      }
+      writer.uint32(128).uint64(message.operation);
     }
     return writer;
   },
@@ -279,6 +295,14 @@ export const Error: MessageFns<Error> = {
             message.field = reader.string();
             continue;
           }
+          case 16: {
+            if (tag !== 128) {
+              break;
+            }
+
+            message.operation = reader.uint64() as bigint;
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -313,6 +337,9 @@ export const Error: MessageFns<Error> = {
     message.reason = object.reason ?? "";
     message.schema = object.schema ?? "";
     message.field = object.field ?? "";
+    message.operation = (object.operation !== undefined && object.operation !== null)
+      ? BigInt(object.operation)
+      : undefined;
     return message;
   },
 };

@@ -4,6 +4,7 @@
 /* eslint-disable */
 import { BinaryReader, BinaryWriter } from "@bufbuild/protobuf/wire";
 import type { handleServerStreamingCall, handleUnaryCall, UntypedServiceImplementation } from "@grpc/grpc-js";
+import { Error } from "./error.js";
 
 export const protobufPackage = "nomad.v1";
 
@@ -16,6 +17,27 @@ export const protobufFileName = "nomad/v1/kv.proto";
  * be at most 60 s, and is 10 s by default; for a stream, that limit applies to each step. error.proto describes errors.
  *
  * A timestamp is a hybrid logical clock value: milliseconds since 1970, times 65536, plus a counter.
+ *
+ * Every call takes every kind of key, and either works or fails with an error that says why:
+ *
+ * | call | memory key (`storage=memory`) | `writes=available` | key with a schema | collection |
+ * |---|---|---|---|---|
+ * | Get | works, without `at` | works | works | code `collection` |
+ * | GetMany | works, without `at` | works | works | `Row.collection` |
+ * | Put, Delete, Batch | works | may be accepted; no conditions | checked | replaces or deletes it |
+ * | Incr | works | may be accepted | reason `schema_violation` | an error |
+ * | Expire | works | may be accepted | works | works |
+ * | Txn | reason `memory_tier` | only reads | checked | `Row.collection` |
+ * | Range | see `RangeResponse` | works | works | skipped |
+ * | Count | counted | counted | counted | counted |
+ * | DeletePrefix | deleted, without an undo | reason `class_conflict` | deleted | deleted |
+ * | Changes | see `ChangesRequest` | once committed | works | `CHANGE_KIND_COLLECTION` |
+ *
+ * A memory key can vanish at any time. Its timestamps can be compared only for equality.
+ *
+ * A node ignores a request field that it does not know. A field whose comment names a *feature* must therefore be sent
+ * only to a node that lists that feature in `GatewaysResponse.features`. An unknown method is harmless: it fails with
+ * the code `no_endpoint`, and changes nothing.
  */
 
 /** How recent the data of a read must be. */
@@ -26,6 +48,19 @@ export enum Consistency {
   CONSISTENCY_STALE = 1,
   /** CONSISTENCY_LINEARIZABLE - The read sees every write that was acknowledged before it began. */
   CONSISTENCY_LINEARIZABLE = 2,
+  UNRECOGNIZED = -1,
+}
+
+/** What became of one operation of a batch. Treat a value that is not listed here as unknown. */
+export enum BatchState {
+  /** BATCH_STATE_UNKNOWN - The operation may have been applied, or may still be applied. */
+  BATCH_STATE_UNKNOWN = 0,
+  /** BATCH_STATE_COMMITTED - The operation was applied. */
+  BATCH_STATE_COMMITTED = 1,
+  /** BATCH_STATE_ACCEPTED - The operation is durable, but not committed yet. Do not repeat it. */
+  BATCH_STATE_ACCEPTED = 2,
+  /** BATCH_STATE_NOT_WRITTEN - The operation was not applied, and never will be. */
+  BATCH_STATE_NOT_WRITTEN = 3,
   UNRECOGNIZED = -1,
 }
 
@@ -47,6 +82,10 @@ export enum ChangeKind {
  * send the identical request with the same ID and `retry` set, until it succeeds or an error is `conclusive`. After a
  * conclusive error, and after `OUTCOME_NOTHING_CHANGED` for a write that is not in doubt, the write has failed. To try
  * it again, take a new sequence number.
+ *
+ * Two kinds of key can leave a write in doubt permanently. Under a prefix with `writes=available`, a retry is never
+ * executed, and gets `OUTCOME_UNKNOWN` without `retryable`: stop, and report an unknown outcome. For a memory key, a
+ * retry finds the outcome only if the shard's current leader has executed the write.
  */
 export interface WriteId {
   /** A random number that the client chooses once. It must not be 0. */
@@ -76,9 +115,17 @@ export interface Row {
   ts: bigint;
   /** When the key expires, in milliseconds since 1970. 0 means never. */
   expiresAtMs: bigint;
+  /**
+   * The key holds a collection, such as a set, a map or a list. `value` is then empty, and must not be returned as the
+   * key's value. It can be set in `GetMany`, in the results of `Txn`, and in `current`.
+   */
+  collection: boolean;
 }
 
-/** Selects keys by a prefix, or by bounds. An empty message selects all keys. */
+/**
+ * Selects keys by a prefix, or by bounds. An empty message selects all keys. To select exactly one key, set `start` to
+ * the key, and `end` to the key followed by a zero byte.
+ */
 export interface KeyRange {
   /** Cannot be combined with `start` or `end`. */
   prefix: Buffer;
@@ -107,6 +154,8 @@ export interface GetRequest {
   /** Reads the state at this timestamp. 0 means the latest state. */
   at: bigint;
   consistency: Consistency;
+  /** The read does not extend the life of a key whose class has `renew=yes`, such as a session. Feature `skip_renewal`. */
+  skipRenewal: boolean;
 }
 
 export interface GetResponse {
@@ -118,17 +167,46 @@ export interface GetResponse {
   pendingWrites: bigint;
 }
 
+/**
+ * The read is linearizable, whatever the classes of the keys. The keys on disk are read from one snapshot, and each
+ * memory key on its own. The call fails as a whole if the user is not allowed to read one of the keys, and with
+ * `too_large` if the values add up to more than 16 MiB. It is always safe to retry.
+ */
+export interface GetManyRequest {
+  /** At most 1,024 keys, in a request of at most 1 MiB. A key can appear more than once. */
+  keys: Buffer[];
+  /** Reads the state at this timestamp. 0 takes a fresh snapshot. */
+  at: bigint;
+  /** As in `GetRequest`. */
+  skipRenewal: boolean;
+}
+
+export interface GetManyResponse {
+  /** One result for each key of the request, in order. `pending_writes` is always 0. */
+  results: GetResponse[];
+  /** The timestamp of the snapshot. 0 if none was needed, because no key is on disk. */
+  at: bigint;
+}
+
 export interface PutRequest {
   key: Buffer;
   value: Buffer;
-  /** The time to live, in milliseconds. 0 means that the key does not expire. */
+  /** The time to live, in milliseconds. With 0, the key has the TTL of its class, or does not expire. */
   ttlMs: bigint;
   /** If present, the write is applied only if the condition holds. */
   condition:
     | Condition
     | undefined;
   /** Without an ID, a retry can apply the write twice. */
-  id: WriteId | undefined;
+  id:
+    | WriteId
+    | undefined;
+  /**
+   * The client understands `accepted_copies`. Without this flag, an accepted write that has an `id` gets the error
+   * `unknown_outcome` with the reason `accepted`. A node without the feature `allow_accepted` does the same, so the
+   * flag is safe to send to every node.
+   */
+  allowAccepted: boolean;
 }
 
 export interface PutResponse {
@@ -141,8 +219,9 @@ export interface PutResponse {
     | Row
     | undefined;
   /**
-   * Not 0 if the key's class has `writes=available` and the write is not committed yet: the number of nodes that store
-   * it. `ts` is then 0. Do not repeat the write. A request with an `id` gets the error `unknown_outcome` instead.
+   * Not 0 if the write was *accepted*: the number of nodes that store it, 1 or 2. That happens only if the key's class
+   * has `writes=available`. An accepted write is durable and will be delivered once, or moved to the dead-letter queue,
+   * but it is not committed yet. It is a definite result: do not repeat the write. `done` is then true, and `ts` is 0.
    */
   acceptedCopies: number;
 }
@@ -151,7 +230,11 @@ export interface DeleteRequest {
   key: Buffer;
   /** If present, the key is deleted only if the condition holds. */
   condition: Condition | undefined;
-  id: WriteId | undefined;
+  id:
+    | WriteId
+    | undefined;
+  /** As in `PutRequest`. */
+  allowAccepted: boolean;
 }
 
 export interface DeleteResponse {
@@ -173,7 +256,16 @@ export interface IncrRequest {
   key: Buffer;
   /** The amount to add, which may be negative. */
   by: bigint;
-  id: WriteId | undefined;
+  id:
+    | WriteId
+    | undefined;
+  /** As in `PutRequest`. */
+  allowAccepted: boolean;
+  /**
+   * The time to live of a counter that this call creates, in milliseconds. An existing counter keeps its expiry time.
+   * With 0, a new counter has the TTL of its class, or does not expire. Feature `incr_ttl`.
+   */
+  ttlMs: bigint;
 }
 
 export interface IncrResponse {
@@ -182,6 +274,107 @@ export interface IncrResponse {
   ts: bigint;
   /** As in `PutResponse`. `value` is then unknown. */
   acceptedCopies: number;
+}
+
+/**
+ * The node rewrites the key with the same value, so its timestamp changes and watches report a put. A concurrent write
+ * is never undone; if other clients keep changing the key, the call fails with `conflict`. It needs only permission
+ * to write the key.
+ *
+ * The call has no `WriteId`. A repeated call counts the time from the repetition, and can apply to a value that was
+ * written in between. Retry it after `OUTCOME_NOTHING_CHANGED`, and otherwise report an unknown outcome.
+ */
+export interface ExpireRequest {
+  key: Buffer;
+  /**
+   * The key expires this many milliseconds from now. It must not be 0. If the key's class has `renew=yes`, a later
+   * read extends a shorter time to that of the class.
+   */
+  ttlMs?:
+    | bigint
+    | undefined;
+  /**
+   * The key no longer expires, even if its class has a TTL. It must be true. If the class has both a TTL and
+   * `writes=available`, the call fails with the reason `class_conflict`.
+   */
+  persist?: boolean | undefined;
+}
+
+export interface ExpireResponse {
+  /** Whether the key exists. A missing key is not an error, and is not created. */
+  existed: boolean;
+  /** As in `PutResponse`. `existed` is then unknown. */
+  acceptedCopies: number;
+}
+
+/**
+ * The node first checks all operations against permissions, size limits, schemas and unique fields. If one is refused,
+ * the call fails with an error that has its `operation`, and nothing is written. Every error that a node reports for
+ * this call has `OUTCOME_NOTHING_CHANGED`; a failure after the checks is in the response.
+ *
+ * The call has no `WriteId`. If it ends without a response or a node's error, the state of every operation is unknown.
+ * Repeating an operation is then harmless, except that it can undo a write that came in between. Send a larger batch
+ * as several requests; to keep the order of the writes to one key, wait for each response.
+ */
+export interface BatchRequest {
+  /**
+   * At most 4,096 puts and deletes, in a request of at most 17 MiB. They are applied in any order, but of several
+   * operations on one key, the last one wins.
+   */
+  operations: Operation[];
+}
+
+export interface BatchResponse {
+  /** One result for each operation, in order. All operations on one key have the result of the last of them. */
+  results: BatchResult[];
+  /**
+   * Why the batch stopped. Present exactly if an operation is neither committed nor accepted. Its `outcome` describes
+   * only the write that failed, so never report it as the outcome of the batch. If it is `retryable`, the operations
+   * that were not written can be sent again.
+   */
+  error: Error | undefined;
+}
+
+export interface BatchResult {
+  state: BatchState;
+  /** For `BATCH_STATE_ACCEPTED`: as in `PutResponse`. */
+  acceptedCopies: number;
+}
+
+/** The node scans the keys without their values, so a large range needs a long deadline. It is always safe to retry. */
+export interface CountRequest {
+  range: KeyRange | undefined;
+}
+
+export interface CountResponse {
+  /**
+   * The exact number of keys. Unlike `Range`, it includes collections and all memory keys. It is that of one snapshot,
+   * unless the range has a memory prefix or the snapshot expired during the scan.
+   */
+  count: bigint;
+}
+
+/**
+ * The cluster deletes the keys on disk with a job, and the call returns when all keys are gone. Other clients see them
+ * disappear gradually, and a key that is written during the call may or may not survive. The call needs permission to
+ * write the whole prefix. It fails with `conflict` and the reason `reserved` while another job reserves the keys.
+ *
+ * The call has no `WriteId`. After `OUTCOME_UNKNOWN` or an expired deadline, the job may continue, but the memory keys
+ * may remain. Repeating the call then waits for that job; if the job has ended, it starts a new deletion, which also
+ * removes the keys that were written since. So retry automatically only after `OUTCOME_NOTHING_CHANGED`.
+ */
+export interface DeletePrefixRequest {
+  /** It must not be empty: this call never deletes all keys. */
+  prefix: Buffer;
+}
+
+export interface DeletePrefixResponse {
+  /** The number of deleted keys. */
+  deleted: bigint;
+  /** The ID of the job, for `nomad job undo`. 0 if there was none. */
+  job: bigint;
+  /** The prefixes of the graphs and views whose rows were left as they are. */
+  skippedPrefixes: Buffer[];
 }
 
 /**
@@ -241,6 +434,8 @@ export interface DeleteOperation {
 
 export interface IncrOperation {
   by: bigint;
+  /** As in `IncrRequest`. Feature `incr_ttl`. */
+  ttlMs: bigint;
 }
 
 export interface TxnResponse {
@@ -294,8 +489,13 @@ export interface RangeRequest {
  */
 export interface RangeResponse {
   rows: Row[];
-  /** The timestamp of the snapshot. */
+  /**
+   * The timestamp of the snapshot. The memory tier has no snapshots: if all keys of the range are in it, this is 0, and
+   * each page has the latest rows.
+   */
   at: bigint;
+  /** In the first page of a snapshot: the memory prefixes in the range, whose keys the stream omits. */
+  skippedPrefixes: Buffer[];
 }
 
 export interface QueryRequest {
@@ -387,6 +587,10 @@ export interface GraphWriteResponse {
 }
 
 export interface ChangesRequest {
+  /**
+   * The keys to watch; `KeyRange` shows how to select one key. Memory keys are skipped, and a range that has no other
+   * keys fails with the reason `memory_tier`.
+   */
   range:
     | KeyRange
     | undefined;
@@ -423,6 +627,17 @@ export interface GatewaysResponse {
   gateways: Gateway[];
   /** The highest timestamp that the node has seen. See `WriteId.first_seen`. */
   seen: bigint;
+  /**
+   * What the responding node supports. Nodes differ during an upgrade, so ask each node, and ask again after its
+   * connection was lost. Release 0.3.0 lists nothing. Ignore names that you do not know.
+   *
+   * | feature | meaning |
+   * |---|---|
+   * | `gzip` | requests and responses can have `grpc-encoding: gzip` |
+   * | `allow_accepted`, `incr_ttl`, `skip_renewal` | the node obeys the fields whose comments name the feature |
+   * | `batch`, `count`, `delete_prefix`, `expire`, `get_many` | the node has that method |
+   */
+  features: string[];
 }
 
 export interface Gateway {
@@ -551,7 +766,7 @@ export const WriteId: MessageFns<WriteId> = {
 };
 
 function createBaseRow(): Row {
-  return { key: Buffer.alloc(0), value: Buffer.alloc(0), ts: 0n, expiresAtMs: 0n };
+  return { key: Buffer.alloc(0), value: Buffer.alloc(0), ts: 0n, expiresAtMs: 0n, collection: false };
 }
 
 export const Row: MessageFns<Row> = {
@@ -573,6 +788,9 @@ export const Row: MessageFns<Row> = {
         throw new globalThis.Error("value provided for field message.expiresAtMs of type uint64 too large");
       }
       writer.uint32(32).uint64(message.expiresAtMs);
+    }
+    if (message.collection !== false) {
+      writer.uint32(40).bool(message.collection);
     }
     return writer;
   },
@@ -622,6 +840,14 @@ export const Row: MessageFns<Row> = {
             message.expiresAtMs = reader.uint64() as bigint;
             continue;
           }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.collection = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -645,6 +871,7 @@ export const Row: MessageFns<Row> = {
     message.expiresAtMs = (object.expiresAtMs !== undefined && object.expiresAtMs !== null)
       ? BigInt(object.expiresAtMs)
       : 0n;
+    message.collection = object.collection ?? false;
     return message;
   },
 };
@@ -811,7 +1038,7 @@ export const Condition: MessageFns<Condition> = {
 };
 
 function createBaseGetRequest(): GetRequest {
-  return { key: Buffer.alloc(0), at: 0n, consistency: 0 };
+  return { key: Buffer.alloc(0), at: 0n, consistency: 0, skipRenewal: false };
 }
 
 export const GetRequest: MessageFns<GetRequest> = {
@@ -827,6 +1054,9 @@ export const GetRequest: MessageFns<GetRequest> = {
     }
     if (message.consistency !== 0) {
       writer.uint32(24).int32(message.consistency);
+    }
+    if (message.skipRenewal !== false) {
+      writer.uint32(32).bool(message.skipRenewal);
     }
     return writer;
   },
@@ -868,6 +1098,14 @@ export const GetRequest: MessageFns<GetRequest> = {
             message.consistency = reader.int32() as any;
             continue;
           }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.skipRenewal = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -888,6 +1126,7 @@ export const GetRequest: MessageFns<GetRequest> = {
     message.key = object.key ?? Buffer.alloc(0);
     message.at = (object.at !== undefined && object.at !== null) ? BigInt(object.at) : 0n;
     message.consistency = object.consistency ?? 0;
+    message.skipRenewal = object.skipRenewal ?? false;
     return message;
   },
 };
@@ -964,8 +1203,167 @@ export const GetResponse: MessageFns<GetResponse> = {
   },
 };
 
+function createBaseGetManyRequest(): GetManyRequest {
+  return { keys: [], at: 0n, skipRenewal: false };
+}
+
+export const GetManyRequest: MessageFns<GetManyRequest> = {
+  encode(message: GetManyRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    for (const v of message.keys) {
+      writer.uint32(10).bytes(v!);
+    }
+    if (message.at !== 0n) {
+      if (BigInt.asUintN(64, message.at) !== message.at) {
+        throw new globalThis.Error("value provided for field message.at of type uint64 too large");
+      }
+      writer.uint32(16).uint64(message.at);
+    }
+    if (message.skipRenewal !== false) {
+      writer.uint32(24).bool(message.skipRenewal);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): GetManyRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseGetManyRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.keys.push(Buffer.from(reader.bytes()));
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.at = reader.uint64() as bigint;
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.skipRenewal = reader.bool();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<GetManyRequest>): GetManyRequest {
+    return GetManyRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<GetManyRequest>): GetManyRequest {
+    const message = createBaseGetManyRequest();
+    message.keys = object.keys?.map((e) => e) || [];
+    message.at = (object.at !== undefined && object.at !== null) ? BigInt(object.at) : 0n;
+    message.skipRenewal = object.skipRenewal ?? false;
+    return message;
+  },
+};
+
+function createBaseGetManyResponse(): GetManyResponse {
+  return { results: [], at: 0n };
+}
+
+export const GetManyResponse: MessageFns<GetManyResponse> = {
+  encode(message: GetManyResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    for (const v of message.results) {
+      GetResponse.encode(v!, writer.uint32(10).fork()).join();
+    }
+    if (message.at !== 0n) {
+      if (BigInt.asUintN(64, message.at) !== message.at) {
+        throw new globalThis.Error("value provided for field message.at of type uint64 too large");
+      }
+      writer.uint32(16).uint64(message.at);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): GetManyResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseGetManyResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.results.push(GetResponse.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.at = reader.uint64() as bigint;
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<GetManyResponse>): GetManyResponse {
+    return GetManyResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<GetManyResponse>): GetManyResponse {
+    const message = createBaseGetManyResponse();
+    message.results = object.results?.map((e) => GetResponse.fromPartial(e)) || [];
+    message.at = (object.at !== undefined && object.at !== null) ? BigInt(object.at) : 0n;
+    return message;
+  },
+};
+
 function createBasePutRequest(): PutRequest {
-  return { key: Buffer.alloc(0), value: Buffer.alloc(0), ttlMs: 0n, condition: undefined, id: undefined };
+  return {
+    key: Buffer.alloc(0),
+    value: Buffer.alloc(0),
+    ttlMs: 0n,
+    condition: undefined,
+    id: undefined,
+    allowAccepted: false,
+  };
 }
 
 export const PutRequest: MessageFns<PutRequest> = {
@@ -987,6 +1385,9 @@ export const PutRequest: MessageFns<PutRequest> = {
     }
     if (message.id !== undefined) {
       WriteId.encode(message.id, writer.uint32(42).fork()).join();
+    }
+    if (message.allowAccepted !== false) {
+      writer.uint32(48).bool(message.allowAccepted);
     }
     return writer;
   },
@@ -1044,6 +1445,14 @@ export const PutRequest: MessageFns<PutRequest> = {
             message.id = WriteId.decode(reader, reader.uint32());
             continue;
           }
+          case 6: {
+            if (tag !== 48) {
+              break;
+            }
+
+            message.allowAccepted = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1068,6 +1477,7 @@ export const PutRequest: MessageFns<PutRequest> = {
       ? Condition.fromPartial(object.condition)
       : undefined;
     message.id = (object.id !== undefined && object.id !== null) ? WriteId.fromPartial(object.id) : undefined;
+    message.allowAccepted = object.allowAccepted ?? false;
     return message;
   },
 };
@@ -1169,7 +1579,7 @@ export const PutResponse: MessageFns<PutResponse> = {
 };
 
 function createBaseDeleteRequest(): DeleteRequest {
-  return { key: Buffer.alloc(0), condition: undefined, id: undefined };
+  return { key: Buffer.alloc(0), condition: undefined, id: undefined, allowAccepted: false };
 }
 
 export const DeleteRequest: MessageFns<DeleteRequest> = {
@@ -1182,6 +1592,9 @@ export const DeleteRequest: MessageFns<DeleteRequest> = {
     }
     if (message.id !== undefined) {
       WriteId.encode(message.id, writer.uint32(26).fork()).join();
+    }
+    if (message.allowAccepted !== false) {
+      writer.uint32(32).bool(message.allowAccepted);
     }
     return writer;
   },
@@ -1223,6 +1636,14 @@ export const DeleteRequest: MessageFns<DeleteRequest> = {
             message.id = WriteId.decode(reader, reader.uint32());
             continue;
           }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.allowAccepted = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1245,6 +1666,7 @@ export const DeleteRequest: MessageFns<DeleteRequest> = {
       ? Condition.fromPartial(object.condition)
       : undefined;
     message.id = (object.id !== undefined && object.id !== null) ? WriteId.fromPartial(object.id) : undefined;
+    message.allowAccepted = object.allowAccepted ?? false;
     return message;
   },
 };
@@ -1358,7 +1780,7 @@ export const DeleteResponse: MessageFns<DeleteResponse> = {
 };
 
 function createBaseIncrRequest(): IncrRequest {
-  return { key: Buffer.alloc(0), by: 0n, id: undefined };
+  return { key: Buffer.alloc(0), by: 0n, id: undefined, allowAccepted: false, ttlMs: 0n };
 }
 
 export const IncrRequest: MessageFns<IncrRequest> = {
@@ -1374,6 +1796,15 @@ export const IncrRequest: MessageFns<IncrRequest> = {
     }
     if (message.id !== undefined) {
       WriteId.encode(message.id, writer.uint32(26).fork()).join();
+    }
+    if (message.allowAccepted !== false) {
+      writer.uint32(32).bool(message.allowAccepted);
+    }
+    if (message.ttlMs !== 0n) {
+      if (BigInt.asUintN(64, message.ttlMs) !== message.ttlMs) {
+        throw new globalThis.Error("value provided for field message.ttlMs of type uint64 too large");
+      }
+      writer.uint32(40).uint64(message.ttlMs);
     }
     return writer;
   },
@@ -1415,6 +1846,22 @@ export const IncrRequest: MessageFns<IncrRequest> = {
             message.id = WriteId.decode(reader, reader.uint32());
             continue;
           }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.allowAccepted = reader.bool();
+            continue;
+          }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.ttlMs = reader.uint64() as bigint;
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1435,6 +1882,8 @@ export const IncrRequest: MessageFns<IncrRequest> = {
     message.key = object.key ?? Buffer.alloc(0);
     message.by = (object.by !== undefined && object.by !== null) ? BigInt(object.by) : 0n;
     message.id = (object.id !== undefined && object.id !== null) ? WriteId.fromPartial(object.id) : undefined;
+    message.allowAccepted = object.allowAccepted ?? false;
+    message.ttlMs = (object.ttlMs !== undefined && object.ttlMs !== null) ? BigInt(object.ttlMs) : 0n;
     return message;
   },
 };
@@ -1520,6 +1969,599 @@ export const IncrResponse: MessageFns<IncrResponse> = {
     message.value = (object.value !== undefined && object.value !== null) ? BigInt(object.value) : 0n;
     message.ts = (object.ts !== undefined && object.ts !== null) ? BigInt(object.ts) : 0n;
     message.acceptedCopies = object.acceptedCopies ?? 0;
+    return message;
+  },
+};
+
+function createBaseExpireRequest(): ExpireRequest {
+  return { key: Buffer.alloc(0), ttlMs: undefined, persist: undefined };
+}
+
+export const ExpireRequest: MessageFns<ExpireRequest> = {
+  encode(message: ExpireRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.key.length !== 0) {
+      writer.uint32(10).bytes(message.key);
+    }
+    if (message.ttlMs !== undefined) {
+      if (BigInt.asUintN(64, message.ttlMs) !== message.ttlMs) {
+        throw new globalThis.Error("value provided for field message.ttlMs of type uint64 too large");
+      }
+      writer.uint32(16).uint64(message.ttlMs);
+    }
+    if (message.persist !== undefined) {
+      writer.uint32(24).bool(message.persist);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): ExpireRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseExpireRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.key = Buffer.from(reader.bytes());
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.ttlMs = reader.uint64() as bigint;
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.persist = reader.bool();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<ExpireRequest>): ExpireRequest {
+    return ExpireRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<ExpireRequest>): ExpireRequest {
+    const message = createBaseExpireRequest();
+    message.key = object.key ?? Buffer.alloc(0);
+    message.ttlMs = (object.ttlMs !== undefined && object.ttlMs !== null) ? BigInt(object.ttlMs) : undefined;
+    message.persist = object.persist ?? undefined;
+    return message;
+  },
+};
+
+function createBaseExpireResponse(): ExpireResponse {
+  return { existed: false, acceptedCopies: 0 };
+}
+
+export const ExpireResponse: MessageFns<ExpireResponse> = {
+  encode(message: ExpireResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.existed !== false) {
+      writer.uint32(8).bool(message.existed);
+    }
+    if (message.acceptedCopies !== 0) {
+      writer.uint32(16).uint32(message.acceptedCopies);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): ExpireResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseExpireResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.existed = reader.bool();
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.acceptedCopies = reader.uint32();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<ExpireResponse>): ExpireResponse {
+    return ExpireResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<ExpireResponse>): ExpireResponse {
+    const message = createBaseExpireResponse();
+    message.existed = object.existed ?? false;
+    message.acceptedCopies = object.acceptedCopies ?? 0;
+    return message;
+  },
+};
+
+function createBaseBatchRequest(): BatchRequest {
+  return { operations: [] };
+}
+
+export const BatchRequest: MessageFns<BatchRequest> = {
+  encode(message: BatchRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    for (const v of message.operations) {
+      Operation.encode(v!, writer.uint32(10).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): BatchRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseBatchRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.operations.push(Operation.decode(reader, reader.uint32()));
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<BatchRequest>): BatchRequest {
+    return BatchRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<BatchRequest>): BatchRequest {
+    const message = createBaseBatchRequest();
+    message.operations = object.operations?.map((e) => Operation.fromPartial(e)) || [];
+    return message;
+  },
+};
+
+function createBaseBatchResponse(): BatchResponse {
+  return { results: [], error: undefined };
+}
+
+export const BatchResponse: MessageFns<BatchResponse> = {
+  encode(message: BatchResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    for (const v of message.results) {
+      BatchResult.encode(v!, writer.uint32(10).fork()).join();
+    }
+    if (message.error !== undefined) {
+      Error.encode(message.error, writer.uint32(18).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): BatchResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseBatchResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.results.push(BatchResult.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.error = Error.decode(reader, reader.uint32());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<BatchResponse>): BatchResponse {
+    return BatchResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<BatchResponse>): BatchResponse {
+    const message = createBaseBatchResponse();
+    message.results = object.results?.map((e) => BatchResult.fromPartial(e)) || [];
+    message.error = (object.error !== undefined && object.error !== null) ? Error.fromPartial(object.error) : undefined;
+    return message;
+  },
+};
+
+function createBaseBatchResult(): BatchResult {
+  return { state: 0, acceptedCopies: 0 };
+}
+
+export const BatchResult: MessageFns<BatchResult> = {
+  encode(message: BatchResult, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.state !== 0) {
+      writer.uint32(8).int32(message.state);
+    }
+    if (message.acceptedCopies !== 0) {
+      writer.uint32(16).uint32(message.acceptedCopies);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): BatchResult {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseBatchResult();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.state = reader.int32() as any;
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.acceptedCopies = reader.uint32();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<BatchResult>): BatchResult {
+    return BatchResult.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<BatchResult>): BatchResult {
+    const message = createBaseBatchResult();
+    message.state = object.state ?? 0;
+    message.acceptedCopies = object.acceptedCopies ?? 0;
+    return message;
+  },
+};
+
+function createBaseCountRequest(): CountRequest {
+  return { range: undefined };
+}
+
+export const CountRequest: MessageFns<CountRequest> = {
+  encode(message: CountRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.range !== undefined) {
+      KeyRange.encode(message.range, writer.uint32(10).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): CountRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseCountRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.range = KeyRange.decode(reader, reader.uint32());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<CountRequest>): CountRequest {
+    return CountRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<CountRequest>): CountRequest {
+    const message = createBaseCountRequest();
+    message.range = (object.range !== undefined && object.range !== null)
+      ? KeyRange.fromPartial(object.range)
+      : undefined;
+    return message;
+  },
+};
+
+function createBaseCountResponse(): CountResponse {
+  return { count: 0n };
+}
+
+export const CountResponse: MessageFns<CountResponse> = {
+  encode(message: CountResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.count !== 0n) {
+      if (BigInt.asUintN(64, message.count) !== message.count) {
+        throw new globalThis.Error("value provided for field message.count of type uint64 too large");
+      }
+      writer.uint32(8).uint64(message.count);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): CountResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseCountResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.count = reader.uint64() as bigint;
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<CountResponse>): CountResponse {
+    return CountResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<CountResponse>): CountResponse {
+    const message = createBaseCountResponse();
+    message.count = (object.count !== undefined && object.count !== null) ? BigInt(object.count) : 0n;
+    return message;
+  },
+};
+
+function createBaseDeletePrefixRequest(): DeletePrefixRequest {
+  return { prefix: Buffer.alloc(0) };
+}
+
+export const DeletePrefixRequest: MessageFns<DeletePrefixRequest> = {
+  encode(message: DeletePrefixRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.prefix.length !== 0) {
+      writer.uint32(10).bytes(message.prefix);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): DeletePrefixRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseDeletePrefixRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.prefix = Buffer.from(reader.bytes());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<DeletePrefixRequest>): DeletePrefixRequest {
+    return DeletePrefixRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<DeletePrefixRequest>): DeletePrefixRequest {
+    const message = createBaseDeletePrefixRequest();
+    message.prefix = object.prefix ?? Buffer.alloc(0);
+    return message;
+  },
+};
+
+function createBaseDeletePrefixResponse(): DeletePrefixResponse {
+  return { deleted: 0n, job: 0n, skippedPrefixes: [] };
+}
+
+export const DeletePrefixResponse: MessageFns<DeletePrefixResponse> = {
+  encode(message: DeletePrefixResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.deleted !== 0n) {
+      if (BigInt.asUintN(64, message.deleted) !== message.deleted) {
+        throw new globalThis.Error("value provided for field message.deleted of type uint64 too large");
+      }
+      writer.uint32(8).uint64(message.deleted);
+    }
+    if (message.job !== 0n) {
+      if (BigInt.asUintN(64, message.job) !== message.job) {
+        throw new globalThis.Error("value provided for field message.job of type uint64 too large");
+      }
+      writer.uint32(16).uint64(message.job);
+    }
+    for (const v of message.skippedPrefixes) {
+      writer.uint32(26).bytes(v!);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): DeletePrefixResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseDeletePrefixResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.deleted = reader.uint64() as bigint;
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.job = reader.uint64() as bigint;
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.skippedPrefixes.push(Buffer.from(reader.bytes()));
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<DeletePrefixResponse>): DeletePrefixResponse {
+    return DeletePrefixResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<DeletePrefixResponse>): DeletePrefixResponse {
+    const message = createBaseDeletePrefixResponse();
+    message.deleted = (object.deleted !== undefined && object.deleted !== null) ? BigInt(object.deleted) : 0n;
+    message.job = (object.job !== undefined && object.job !== null) ? BigInt(object.job) : 0n;
+    message.skippedPrefixes = object.skippedPrefixes?.map((e) => e) || [];
     return message;
   },
 };
@@ -2044,7 +3086,7 @@ export const DeleteOperation: MessageFns<DeleteOperation> = {
 };
 
 function createBaseIncrOperation(): IncrOperation {
-  return { by: 0n };
+  return { by: 0n, ttlMs: 0n };
 }
 
 export const IncrOperation: MessageFns<IncrOperation> = {
@@ -2054,6 +3096,12 @@ export const IncrOperation: MessageFns<IncrOperation> = {
         throw new globalThis.Error("value provided for field message.by of type sint64 too large");
       }
       writer.uint32(8).sint64(message.by);
+    }
+    if (message.ttlMs !== 0n) {
+      if (BigInt.asUintN(64, message.ttlMs) !== message.ttlMs) {
+        throw new globalThis.Error("value provided for field message.ttlMs of type uint64 too large");
+      }
+      writer.uint32(16).uint64(message.ttlMs);
     }
     return writer;
   },
@@ -2079,6 +3127,14 @@ export const IncrOperation: MessageFns<IncrOperation> = {
             message.by = reader.sint64() as bigint;
             continue;
           }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.ttlMs = reader.uint64() as bigint;
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2097,6 +3153,7 @@ export const IncrOperation: MessageFns<IncrOperation> = {
   fromPartial(object: DeepPartial<IncrOperation>): IncrOperation {
     const message = createBaseIncrOperation();
     message.by = (object.by !== undefined && object.by !== null) ? BigInt(object.by) : 0n;
+    message.ttlMs = (object.ttlMs !== undefined && object.ttlMs !== null) ? BigInt(object.ttlMs) : 0n;
     return message;
   },
 };
@@ -2502,7 +3559,7 @@ export const RangeRequest: MessageFns<RangeRequest> = {
 };
 
 function createBaseRangeResponse(): RangeResponse {
-  return { rows: [], at: 0n };
+  return { rows: [], at: 0n, skippedPrefixes: [] };
 }
 
 export const RangeResponse: MessageFns<RangeResponse> = {
@@ -2515,6 +3572,9 @@ export const RangeResponse: MessageFns<RangeResponse> = {
         throw new globalThis.Error("value provided for field message.at of type uint64 too large");
       }
       writer.uint32(16).uint64(message.at);
+    }
+    for (const v of message.skippedPrefixes) {
+      writer.uint32(26).bytes(v!);
     }
     return writer;
   },
@@ -2548,6 +3608,14 @@ export const RangeResponse: MessageFns<RangeResponse> = {
             message.at = reader.uint64() as bigint;
             continue;
           }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.skippedPrefixes.push(Buffer.from(reader.bytes()));
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2567,6 +3635,7 @@ export const RangeResponse: MessageFns<RangeResponse> = {
     const message = createBaseRangeResponse();
     message.rows = object.rows?.map((e) => Row.fromPartial(e)) || [];
     message.at = (object.at !== undefined && object.at !== null) ? BigInt(object.at) : 0n;
+    message.skippedPrefixes = object.skippedPrefixes?.map((e) => e) || [];
     return message;
   },
 };
@@ -3534,7 +4603,7 @@ export const GatewaysRequest: MessageFns<GatewaysRequest> = {
 };
 
 function createBaseGatewaysResponse(): GatewaysResponse {
-  return { clusterId: "", gateways: [], seen: 0n };
+  return { clusterId: "", gateways: [], seen: 0n, features: [] };
 }
 
 export const GatewaysResponse: MessageFns<GatewaysResponse> = {
@@ -3550,6 +4619,9 @@ export const GatewaysResponse: MessageFns<GatewaysResponse> = {
         throw new globalThis.Error("value provided for field message.seen of type uint64 too large");
       }
       writer.uint32(24).uint64(message.seen);
+    }
+    for (const v of message.features) {
+      writer.uint32(34).string(v!);
     }
     return writer;
   },
@@ -3591,6 +4663,14 @@ export const GatewaysResponse: MessageFns<GatewaysResponse> = {
             message.seen = reader.uint64() as bigint;
             continue;
           }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.features.push(reader.string());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3611,6 +4691,7 @@ export const GatewaysResponse: MessageFns<GatewaysResponse> = {
     message.clusterId = object.clusterId ?? "";
     message.gateways = object.gateways?.map((e) => Gateway.fromPartial(e)) || [];
     message.seen = (object.seen !== undefined && object.seen !== null) ? BigInt(object.seen) : 0n;
+    message.features = object.features?.map((e) => e) || [];
     return message;
   },
 };
@@ -3707,6 +4788,16 @@ export const KvService = {
     responseSerialize: (value: GetResponse): Buffer => Buffer.from(GetResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): GetResponse => GetResponse.decode(value),
   },
+  /** Reads several keys. Feature `get_many`. */
+  getMany: {
+    path: "/nomad.v1.Kv/GetMany" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: GetManyRequest): Buffer => Buffer.from(GetManyRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): GetManyRequest => GetManyRequest.decode(value),
+    responseSerialize: (value: GetManyResponse): Buffer => Buffer.from(GetManyResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): GetManyResponse => GetManyResponse.decode(value),
+  },
   /** Writes one key. */
   put: {
     path: "/nomad.v1.Kv/Put" as const,
@@ -3736,6 +4827,47 @@ export const KvService = {
     requestDeserialize: (value: Buffer): IncrRequest => IncrRequest.decode(value),
     responseSerialize: (value: IncrResponse): Buffer => Buffer.from(IncrResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): IncrResponse => IncrResponse.decode(value),
+  },
+  /** Changes or removes the time to live of one key, and keeps its value. Feature `expire`. */
+  expire: {
+    path: "/nomad.v1.Kv/Expire" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: ExpireRequest): Buffer => Buffer.from(ExpireRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): ExpireRequest => ExpireRequest.decode(value),
+    responseSerialize: (value: ExpireResponse): Buffer => Buffer.from(ExpireResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): ExpireResponse => ExpireResponse.decode(value),
+  },
+  /** Writes and deletes many keys of any kind, not atomically. Feature `batch`. */
+  batch: {
+    path: "/nomad.v1.Kv/Batch" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: BatchRequest): Buffer => Buffer.from(BatchRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): BatchRequest => BatchRequest.decode(value),
+    responseSerialize: (value: BatchResponse): Buffer => Buffer.from(BatchResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): BatchResponse => BatchResponse.decode(value),
+  },
+  /** Counts the keys of a range. Feature `count`. */
+  count: {
+    path: "/nomad.v1.Kv/Count" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: CountRequest): Buffer => Buffer.from(CountRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): CountRequest => CountRequest.decode(value),
+    responseSerialize: (value: CountResponse): Buffer => Buffer.from(CountResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): CountResponse => CountResponse.decode(value),
+  },
+  /** Deletes all keys with a prefix, not atomically. Feature `delete_prefix`. */
+  deletePrefix: {
+    path: "/nomad.v1.Kv/DeletePrefix" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: DeletePrefixRequest): Buffer => Buffer.from(DeletePrefixRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): DeletePrefixRequest => DeletePrefixRequest.decode(value),
+    responseSerialize: (value: DeletePrefixResponse): Buffer =>
+      Buffer.from(DeletePrefixResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): DeletePrefixResponse => DeletePrefixResponse.decode(value),
   },
   /** Commits a transaction over any keys. */
   txn: {
@@ -3812,12 +4944,22 @@ export const KvService = {
 export interface KvServer extends UntypedServiceImplementation {
   /** Reads one key. */
   get: handleUnaryCall<GetRequest, GetResponse>;
+  /** Reads several keys. Feature `get_many`. */
+  getMany: handleUnaryCall<GetManyRequest, GetManyResponse>;
   /** Writes one key. */
   put: handleUnaryCall<PutRequest, PutResponse>;
   /** Deletes one key. */
   delete: handleUnaryCall<DeleteRequest, DeleteResponse>;
   /** Adds to the decimal integer that a key holds. A missing key counts as 0. */
   incr: handleUnaryCall<IncrRequest, IncrResponse>;
+  /** Changes or removes the time to live of one key, and keeps its value. Feature `expire`. */
+  expire: handleUnaryCall<ExpireRequest, ExpireResponse>;
+  /** Writes and deletes many keys of any kind, not atomically. Feature `batch`. */
+  batch: handleUnaryCall<BatchRequest, BatchResponse>;
+  /** Counts the keys of a range. Feature `count`. */
+  count: handleUnaryCall<CountRequest, CountResponse>;
+  /** Deletes all keys with a prefix, not atomically. Feature `delete_prefix`. */
+  deletePrefix: handleUnaryCall<DeletePrefixRequest, DeletePrefixResponse>;
   /** Commits a transaction over any keys. */
   txn: handleUnaryCall<TxnRequest, TxnResponse>;
   /** Returns a timestamp at or above every write that was acknowledged before the call. */

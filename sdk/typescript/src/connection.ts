@@ -1,23 +1,20 @@
-// The gRPC channel to one gateway. It makes single attempts, and reports whether a failed request was sent.
+// The connection to one gateway. It makes single attempts, and reports whether a failed request was sent.
 //
 // gRPC reports UNAVAILABLE both for a refused connection and for one that broke after the request. To tell them apart,
-// a request is handed only to a connected channel. Any other channel is first connected with a call of `Gateways`.
-
-import { isIP } from "node:net";
-import { checkServerIdentity } from "node:tls";
+// a request is handed only to a connected channel. Any other channel is first connected with a call of `Gateways`, whose
+// response also lists the node's features.
 
 import * as grpc from "@grpc/grpc-js";
 
-import { type Context, hostOf, isLoopback, usesTls } from "./context.js";
+import { Channel, type Encoding, isWorthCompressing, MESSAGE_MAX_BYTES } from "./channel.js";
+import { type Context, usesTls } from "./context.js";
 import { ClosedError, NomadError } from "./errors.js";
-import { type Failure, Interruption, NodeFailure, TransportFailure } from "./failure.js";
+import { type Failure, Interruption, missingFeature, NodeFailure, TransportFailure } from "./failure.js";
 import { Error as ErrorReport } from "./generated/nomad/v1/error.js";
-import { KvService } from "./generated/nomad/v1/kv.js";
-import type { Method } from "./hooks.js";
 import type { Liveness, Ping } from "./liveness.js";
+import { type Method, type Request, requiredFeature, type Response, RPCS } from "./rpc.js";
 
-export type Request<M extends Method> = Parameters<(typeof KvService)[M]["requestSerialize"]>[0];
-export type Response<M extends Method> = ReturnType<(typeof KvService)[M]["responseDeserialize"]>;
+export type { Request, Response };
 
 export interface Limits {
   /** The time until the response, or until the first message of a stream. */
@@ -25,7 +22,14 @@ export interface Limits {
   signal?: AbortSignal | undefined;
   /** Ends a unary request like a timeout if it finds the gateway silent. */
   liveness?: Liveness | undefined;
+  /** Replaces the token of the current context. */
+  token?: string | undefined;
 }
+
+/** The limits of the requests of one attempt, which share a deadline in the form that gRPC takes. */
+type Attempt = Limits & { deadline: number };
+
+type Encoded<M extends Method> = ReturnType<typeof encode<M>>;
 
 /** Its methods throw a `Failure` or an `Interruption`. Any other exception means that nothing was sent. */
 export interface Connection {
@@ -36,58 +40,43 @@ export interface Connection {
   ping: Ping;
   /** Makes the next request use a new TCP connection. Requests in progress continue. */
   reconnect(): void;
-  /** Ends all requests in progress with `reason`, or with a transport failure if there is none. */
+  /** Makes later requests use another token and CA. Requests in progress continue. */
+  setContext(context: Context): void;
+  /** Ends all requests with `reason`. Without one, streams end with a transport failure, and other requests finish. */
   close(reason?: ClosedError): void;
 }
 
 const HEALTH_CHECK = "/grpc.health.v1.Health/Check";
-const MESSAGE_MAX_BYTES = 80 * 1024 * 1024;
 /** A younger channel is not replaced, so that a slow handshake can finish. */
 const CHANNEL_MIN_AGE_MS = 5000;
 
 export class GrpcConnection implements Connection {
   readonly #address: string;
-  readonly #context: Context;
-  readonly #calls = new Set<grpc.Call>();
-  #channel: { client: grpc.Client; createdAt: number } | undefined;
+  readonly #gzip: boolean;
+  /** The calls in progress, each with whether it is a stream. */
+  readonly #calls = new Map<grpc.Call, boolean>();
+  readonly #channels = new Map<Encoding, Channel>();
+  #context: Context;
   #closed: { reason: ClosedError | undefined } | undefined;
 
-  constructor(address: string, context: Context) {
+  constructor(address: string, context: Context, { gzip = true }: { gzip?: boolean | undefined } = {}) {
     this.#address = address;
     this.#context = context;
+    this.#gzip = gzip;
   }
 
   async unary<M extends Method>(method: M, request: Request<M>, limits: Limits): Promise<Response<M>> {
-    const { path, bytes, decode } = encode(method, request);
-    const deadline = Date.now() + limits.timeoutMs;
-    if (method !== "gateways") await this.#connect(limits);
-    const client = this.#client(limits.signal);
-    let untrack = (): void => undefined;
-    let unmonitor: (() => void) | undefined;
-    try {
-      return await new Promise((resolve, reject) => {
-        const call = client.makeUnaryRequest(
-          path,
-          identity,
-          decode,
-          bytes,
-          this.#metadata(),
-          { deadline },
-          (error, response) => {
-            if (error === null && response !== undefined) resolve(response);
-            else reject(this.#classify(error, limits.signal));
-          },
-        );
-        untrack = this.#track(call, limits.signal);
-        unmonitor = limits.liveness?.track(() => {
-          reject(new TransportFailure(`${this.#address} did not answer a liveness probe`, true, true));
-          call.cancel();
-        });
-      });
-    } finally {
-      untrack();
-      unmonitor?.();
-    }
+    const attempt = { ...limits, deadline: Date.now() + limits.timeoutMs };
+    if (method === "gateways") return (await this.#gateways(this.#channel("identity", limits), attempt)) as Response<M>;
+    const encoded = encode(method, request);
+    const feature = requiredFeature(method, request);
+    const compress = this.#gzip && isWorthCompressing(encoded.bytes);
+    const plain = await this.#connect("identity", attempt, compress || feature !== undefined);
+    const compressing = compress && plain.features?.includes("gzip") && (await this.#connect("gzip", attempt, true));
+    // Behind a load balancer, the two channels can reach different releases.
+    const channel = compressing && compressing.features?.includes("gzip") ? compressing : plain;
+    if (feature !== undefined) await this.#require(channel, feature, attempt);
+    return this.#call(channel, encoded, attempt);
   }
 
   async *stream<M extends Method>(
@@ -98,10 +87,10 @@ export class GrpcConnection implements Connection {
   ): AsyncGenerator<Response<M>> {
     const { path, bytes, decode } = encode(method, request);
     const deadline = Date.now() + limits.timeoutMs;
-    await this.#connect(limits);
+    const client = this.#client(await this.#connect("identity", { ...limits, deadline }, false), limits);
     // A gRPC deadline would limit the whole stream, so a timer limits each wait instead.
-    const call = this.#client(limits.signal).makeServerStreamRequest(path, identity, decode, bytes, this.#metadata());
-    const untrack = this.#track(call, limits.signal);
+    const call = client.makeServerStreamRequest(path, identity, decode, bytes, this.#metadata(limits));
+    const untrack = this.#track(call, limits.signal, true);
     // Cancelling emits an error, possibly after the iteration has ended.
     call.on("error", () => undefined);
     const wait = { expired: false };
@@ -128,7 +117,7 @@ export class GrpcConnection implements Connection {
 
   async ping(signal: AbortSignal): Promise<boolean> {
     if (this.#closed) return false;
-    const client = this.#client(undefined);
+    const { client } = this.#channel("identity", {});
     return new Promise((resolve) => {
       const call = client.makeUnaryRequest(HEALTH_CHECK, identity, identity, Buffer.alloc(0), (error) => {
         untrack();
@@ -139,48 +128,121 @@ export class GrpcConnection implements Connection {
   }
 
   reconnect(): void {
-    if (this.#channel === undefined || performance.now() - this.#channel.createdAt < CHANNEL_MIN_AGE_MS) return;
-    this.#channel.client.close();
-    this.#channel = undefined;
+    this.#closeChannels((channel) => performance.now() - channel.createdAt >= CHANNEL_MIN_AGE_MS);
+  }
+
+  setContext(context: Context): void {
+    const hasSameTrust = context.gatewayCa === this.#context.gatewayCa && usesTls(context) === usesTls(this.#context);
+    this.#context = context;
+    this.#closeChannels(() => !hasSameTrust);
   }
 
   close(reason?: ClosedError): void {
     this.#closed = { reason };
-    for (const call of this.#calls) call.cancel();
-    this.#channel?.client.close();
-    this.#channel = undefined;
+    for (const [call, isStream] of this.#calls) if (reason || isStream) call.cancel();
+    this.#closeChannels(() => true);
   }
 
-  async #connect(limits: Limits): Promise<void> {
-    const state = this.#client(limits.signal).getChannel().getConnectivityState(false);
-    if (state === grpc.connectivityState.READY) return;
-    try {
-      await this.unary("gateways", {}, limits);
-    } catch (error) {
-      if (error instanceof NodeFailure) return;
-      if (error instanceof TransportFailure) throw new TransportFailure(error.message, false, error.timedOut);
-      throw error instanceof Interruption ? error.reason : error;
+  #closeChannels(isOutdated: (channel: Channel) => boolean): void {
+    for (const [encoding, channel] of this.#channels) {
+      if (!isOutdated(channel)) continue;
+      channel.client.close();
+      this.#channels.delete(encoding);
     }
   }
 
-  /** Returns the channel, or throws if no request is allowed to start. */
-  #client(signal: AbortSignal | undefined): grpc.Client {
-    signal?.throwIfAborted();
-    if (this.#closed) throw this.#closed.reason ?? new TransportFailure(`${this.#address} left the cluster`, false);
-    this.#channel ??= { client: openChannel(this.#address, this.#context), createdAt: performance.now() };
-    return this.#channel.client;
+  /** Returns a connected channel. Its features can be unknown, because the node is allowed to refuse `Gateways`. */
+  async #connect(encoding: Encoding, attempt: Attempt, wantsFeatures: boolean): Promise<Channel> {
+    for (;;) {
+      const channel = this.#channel(encoding, attempt);
+      if (channel.ready && (channel.features || !wantsFeatures)) return channel;
+      await this.#gateways(channel, attempt).catch((error: unknown) => {
+        if (!(error instanceof NodeFailure)) throw notSent(error);
+      });
+      // A new context may have closed the channel meanwhile.
+      if (this.#channels.get(encoding) === channel) return channel;
+    }
   }
 
-  #metadata(): grpc.Metadata {
+  /** Throws unless the channel's node has the feature. If the node refuses to list its features, that is the error. */
+  async #require(channel: Channel, feature: string, attempt: Attempt): Promise<void> {
+    try {
+      const features = channel.features ?? (await this.#gateways(channel, attempt)).features;
+      if (!features.includes(feature)) throw missingFeature(this.#address, feature);
+      if (!channel.features) throw new TransportFailure(`${this.#address} has closed the connection`, false);
+    } catch (error) {
+      throw notSent(error);
+    }
+  }
+
+  async #gateways(channel: Channel, attempt: Attempt): Promise<Response<"gateways">> {
+    const response = await this.#call<"gateways">(channel, encode("gateways", {}), attempt);
+    channel.learn(response.features);
+    return response;
+  }
+
+  async #call<M extends Method>(channel: Channel, encoded: Encoded<M>, attempt: Attempt): Promise<Response<M>> {
+    const { path, bytes, decode } = encoded;
+    const { deadline, signal, liveness } = attempt;
+    const client = this.#client(channel, attempt);
+    let untrack = (): void => undefined;
+    let unmonitor: (() => void) | undefined;
+    try {
+      return await new Promise((resolve, reject) => {
+        const call = client.makeUnaryRequest(
+          path,
+          identity,
+          decode,
+          bytes,
+          this.#metadata(attempt),
+          { deadline },
+          (error, response) => {
+            if (error === null && response !== undefined) resolve(response);
+            else reject(this.#classify(error, signal));
+          },
+        );
+        untrack = this.#track(call, signal);
+        unmonitor = liveness?.track(() => {
+          reject(new TransportFailure(`${this.#address} did not answer a liveness probe`, true, true));
+          call.cancel();
+        });
+      });
+    } finally {
+      untrack();
+      unmonitor?.();
+    }
+  }
+
+  #channel(encoding: Encoding, limits: Partial<Limits>): Channel {
+    this.#checkOpen(limits);
+    const channel = this.#channels.get(encoding) ?? new Channel(this.#address, this.#context, encoding);
+    this.#channels.set(encoding, channel);
+    return channel;
+  }
+
+  /** Throws unless a channel that was chosen earlier can still take a request. */
+  #client(channel: Channel, limits: Limits): grpc.Client {
+    this.#checkOpen(limits);
+    if ([...this.#channels.values()].includes(channel)) return channel.client;
+    throw new TransportFailure(`the connection to ${this.#address} was replaced`, false);
+  }
+
+  /** Throws if no request is allowed to start. */
+  #checkOpen({ signal }: Partial<Limits>): void {
+    signal?.throwIfAborted();
+    if (this.#closed) throw this.#closed.reason ?? new TransportFailure(`${this.#address} left the cluster`, false);
+  }
+
+  #metadata({ token = this.#context.token }: Limits): grpc.Metadata {
     const metadata = new grpc.Metadata();
-    if (this.#context.token !== undefined) metadata.set("authorization", `Bearer ${this.#context.token}`);
+    if (token !== undefined) metadata.set("authorization", `Bearer ${token}`);
     return metadata;
   }
 
   /** Lets the signal and `close` cancel the call, until the returned function is called. */
-  #track(call: grpc.Call, signal: AbortSignal | undefined): () => void {
+  #track(call: grpc.Call, signal: AbortSignal | undefined, isStream = false): () => void {
     const cancel = (): void => call.cancel();
-    this.#calls.add(call);
+    this.#calls.set(call, isStream);
     signal?.addEventListener("abort", cancel);
     return () => {
       this.#calls.delete(call);
@@ -202,12 +264,18 @@ export class GrpcConnection implements Connection {
 
 /** Encodes outside gRPC, which would report an invalid request like a failure of the connection. */
 function encode<M extends Method>(method: M, request: Request<M>) {
-  const rpc = KvService[method] as unknown as grpc.MethodDefinition<Request<M>, Response<M>>;
+  const rpc = RPCS[method] as unknown as grpc.MethodDefinition<Request<M>, Response<M>>;
   const bytes = rpc.requestSerialize(request);
   if (bytes.length > MESSAGE_MAX_BYTES) {
     throw new NomadError(`the request has ${bytes.length} bytes, and the maximum is ${MESSAGE_MAX_BYTES}`);
   }
   return { path: rpc.path, bytes, decode: rpc.responseDeserialize };
+}
+
+/** Converts the failure of a call of `Gateways` to that of the request which was waiting for it. */
+function notSent(error: unknown): unknown {
+  if (error instanceof TransportFailure) return new TransportFailure(error.message, false, error.timedOut);
+  return error instanceof Interruption ? error.reason : error;
 }
 
 function identity(bytes: Buffer): Buffer {
@@ -222,30 +290,4 @@ function decodeReport(trailers: grpc.Metadata | undefined): ErrorReport | undefi
     // A damaged report proves nothing about the outcome.
     return undefined;
   }
-}
-
-function openChannel(address: string, context: Context): grpc.Client {
-  const host = hostOf(address) ?? address;
-  const options: grpc.ChannelOptions = {
-    "grpc.max_receive_message_length": MESSAGE_MAX_BYTES,
-    "grpc.max_send_message_length": MESSAGE_MAX_BYTES,
-    "grpc-node.flow_control_window": 1024 * 1024,
-    "grpc.initial_reconnect_backoff_ms": 100,
-    "grpc.max_reconnect_backoff_ms": 1000,
-    "grpc.enable_retries": 0,
-    "grpc.service_config_disable_resolution": 1,
-    "grpc.use_local_subchannel_pool": 1,
-    "grpc.default_authority": address,
-    // A proxy from the environment would carry a plaintext token off the machine.
-    "grpc.enable_http_proxy": isLoopback(host) ? 0 : 1,
-  };
-  if (!usesTls(context)) return new grpc.Client(`dns:${address}`, grpc.credentials.createInsecure(), options);
-  // grpc-js sends the host as the TLS server name, where Node.js deprecates IP addresses. The certificate is still
-  // verified against the real host.
-  if (isIP(host) !== 0) options["grpc.ssl_target_name_override"] = "gateway.invalid";
-  const ca = context.gatewayCa === undefined ? null : Buffer.from(context.gatewayCa);
-  const credentials = grpc.credentials.createSsl(ca, null, null, {
-    checkServerIdentity: (_name, certificate) => checkServerIdentity(host, certificate),
-  });
-  return new grpc.Client(`dns:${address}`, credentials, options);
 }

@@ -2,6 +2,8 @@
 
 import { readFile } from "node:fs/promises";
 import { BlockList, isIP } from "node:net";
+import { homedir } from "node:os";
+import { basename, isAbsolute, join } from "node:path";
 
 import { parse, TomlError } from "smol-toml";
 
@@ -26,22 +28,49 @@ const LOOPBACK = new BlockList();
 LOOPBACK.addSubnet("127.0.0.0", 8);
 LOOPBACK.addAddress("::1", "ipv6");
 
+/** The file that `NODENOMAD_CONTEXT` selects. As for `nomad`, it has a path or the name of a stored context. */
+export function defaultContextPath(): string {
+  const { NODENOMAD_CONTEXT: name, XDG_CONFIG_HOME: configHome = "" } = process.env;
+  if (!name) throw new ContextError("no context was given, and NODENOMAD_CONTEXT is not set", { hint: EXPORT });
+  if (basename(name) !== name || name.endsWith(".toml")) return name;
+  return join(
+    isAbsolute(configHome) ? configHome : join(homedir(), ".config"),
+    "nodenomad",
+    "contexts",
+    `${name}.toml`,
+  );
+}
+
 /** Reads and validates a context file. */
 export async function readContext(path: string | URL): Promise<Context> {
   let text: string;
   try {
-    text = await readFile(path, "utf8");
+    text = decodeText(await readFile(path));
   } catch (cause) {
     throw new ContextError(`cannot read the context file ${path.toString()}`, { cause, hint: EXPORT });
   }
   return parseContext(text);
 }
 
+/** Decodes UTF-8, UTF-16 or UTF-32, as docs/files.md describes. */
+function decodeText(bytes: Buffer): string {
+  const start = bytes.toString("hex", 0, 4);
+  if (start === "fffe0000" || start === "0000feff") {
+    const little = start === "fffe0000" ? bytes : bytes.swap32();
+    return Array.from({ length: bytes.length / 4 }, (_, at) => String.fromCodePoint(little.readUInt32LE(4 * at))).join(
+      "",
+    );
+  }
+  if (/^(fffe|..00..00)/.test(start)) return bytes.toString("utf16le");
+  return /^(feff|00..00..)/.test(start) ? bytes.swap16().toString("utf16le") : bytes.toString();
+}
+
 /** Parses and validates the text of a context file. */
 export function parseContext(text: string): Context {
   let table: Record<string, unknown>;
   try {
-    table = parse(text);
+    const fields = Object.entries(parse(text.replace(/^\uFEFF/, "")));
+    table = Object.fromEntries(fields.map(([name, value]) => [name.toLowerCase(), value]));
   } catch (error) {
     // The parser's message quotes the file, which contains the token.
     throw invalid(`is not valid TOML${error instanceof TomlError ? ` in line ${error.line}` : ""}`);

@@ -13,13 +13,15 @@ export interface Row {
   ts: bigint;
   /** When the key expires, in milliseconds since 1970. It is `undefined` if the key does not expire. */
   expiresAtMs: bigint | undefined;
+  /** Present if the key holds a set, a map or another collection. `value` is then empty, and has no meaning. */
+  collection?: true;
 }
 
 /** A test of a key: whether it exists, has exactly this value, or was last written at this timestamp. */
 export type Condition = { exists: boolean } | { value: Bytes } | { ts: bigint };
 
 export interface Expiry {
-  /** The time to live. Without it, the key does not expire. */
+  /** The time to live. Without it, the key has the TTL of its class, or does not expire. */
   ttlMs?: number | undefined;
 }
 
@@ -28,7 +30,7 @@ export type Operation =
   | { op: "get"; key: Bytes }
   | ({ op: "put"; key: Bytes; value: Bytes } & Expiry)
   | { op: "delete"; key: Bytes }
-  | { op: "incr"; key: Bytes; by: bigint };
+  | ({ op: "incr"; key: Bytes; by: bigint | number } & Expiry);
 
 export type OperationResult =
   | { op: "get"; row: Row | undefined }
@@ -37,7 +39,24 @@ export type OperationResult =
   | { op: "incr"; value: bigint };
 
 export function fromRow(row: wire.Row): Row {
-  return { key: row.key, value: row.value, ts: row.ts, expiresAtMs: row.expiresAtMs || undefined };
+  const converted = { key: row.key, value: row.value, ts: row.ts, expiresAtMs: row.expiresAtMs || undefined };
+  return row.collection ? { ...converted, collection: true } : converted;
+}
+
+/** Accepts a `number` only if it is exact. */
+export function toInteger(name: string, value: bigint | number): bigint {
+  if (typeof value !== "bigint" && typeof value !== "number") throw new TypeError(`${name} must be an integer`);
+  if (typeof value === "bigint" ? BigInt.asIntN(64, value) === value : Number.isSafeInteger(value))
+    return BigInt(value);
+  throw new RangeError(`${name} must be a safe integer or a bigint of at most 64 bits, but is ${String(value)}`);
+}
+
+/** An absent timestamp is 0 on the wire. A `number` is refused, because it would have rounded the timestamp. */
+export function toTimestamp(name: string, value: bigint | undefined): bigint {
+  const ts = value ?? 0n;
+  if (typeof ts !== "bigint") throw new TypeError(`${name} must be a bigint`);
+  if (BigInt.asUintN(64, ts) !== ts) throw new RangeError(`${name} is not a timestamp`);
+  return ts;
 }
 
 export function toCondition(condition: Condition): wire.Condition {
@@ -48,7 +67,7 @@ export function toCondition(condition: Condition): wire.Condition {
   if ([exists, value, ts].filter((test) => test !== undefined).length !== 1) {
     throw new TypeError("a condition must have exactly one of exists, value and ts");
   }
-  return { exists, value: value === undefined ? undefined : toBuffer(value), ts };
+  return { exists, value: value === undefined ? undefined : toBuffer(value), ts: ts && toTimestamp("ts", ts) };
 }
 
 /** Rejects 0, which on the wire means that the key never expires. */
@@ -73,8 +92,8 @@ export function toOperation(operation: Operation): wire.Operation {
       checkProperties("a delete operation", operation, ["op", "key"]);
       return { key, delete: {} };
     case "incr":
-      checkProperties("an incr operation", operation, ["op", "key", "by"]);
-      return { key, incr: { by: operation.by } };
+      checkProperties("an incr operation", operation, ["op", "key", "by", "ttlMs"]);
+      return { key, incr: { by: toInteger("by", operation.by), ttlMs: toTtl(operation) } };
     default:
       throw new TypeError("an operation must be get, put, delete or incr");
   }

@@ -75,6 +75,31 @@ export class UnavailableError extends NomadError {
   override readonly name = "UnavailableError";
 }
 
+/** A value does not match the schema of its key. `schema` and `field` say where. */
+export class SchemaViolationError extends NomadError {
+  override readonly name = "SchemaViolationError";
+}
+
+/** Another key has the same value in a unique field, which `schema` and `field` name. */
+export class DuplicateValueError extends NomadError {
+  override readonly name = "DuplicateValueError";
+}
+
+/** A lock or a registration is no longer held. */
+export class LeaseLostError extends NomadError {
+  override readonly name = "LeaseLostError";
+}
+
+/** A key cannot be registered, because it has another value. */
+export class AlreadyRegisteredError extends NomadError {
+  override readonly name = "AlreadyRegisteredError";
+}
+
+/** The cluster's release lacks the call, or one of its options. */
+export class UnsupportedError extends NomadError {
+  override readonly name = "UnsupportedError";
+}
+
 /** The client has been closed. */
 export class ClosedError extends NomadError {
   override readonly name = "ClosedError";
@@ -86,6 +111,21 @@ export class ClosedError extends NomadError {
 
 /** The write may have been applied, or may still be applied. Calling again can apply it twice. */
 export class UnknownOutcomeError extends NomadError {
-  override readonly name = "UnknownOutcomeError";
+  override readonly name: string = "UnknownOutcomeError";
   override readonly outcome = "unknown";
+}
+
+/** A batch has failed after it had applied some writes. The `cause` is the error of the writes that have failed. */
+export class IncompleteBatchError extends UnknownOutcomeError {
+  override readonly name = "IncompleteBatchError";
+
+  /** @param written The number of writes that are known to be committed or accepted. */
+  constructor(
+    readonly written: number,
+    cause: unknown,
+  ) {
+    const message = `the batch has failed after ${written} of its writes`;
+    const details: ErrorDetails = cause instanceof NomadError ? cause : {};
+    super(`${message}: ${cause instanceof Error ? cause.message : String(cause)}`, { ...details, cause });
+  }
 }

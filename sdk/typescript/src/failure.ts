@@ -5,13 +5,16 @@ import { status as Status } from "@grpc/grpc-js";
 import {
   AccessError,
   ConflictError,
+  DuplicateValueError,
   type ErrorDetails,
   HistoryExpiredError,
   NomadError,
+  SchemaViolationError,
   UnavailableError,
   UnknownOutcomeError,
+  UnsupportedError,
 } from "./errors.js";
-import type { Error as ErrorReport } from "./generated/nomad/v1/error.js";
+import { Error as ErrorReport, Outcome } from "./generated/nomad/v1/error.js";
 
 /** A node answered with its error object. */
 export class NodeFailure extends Error {
@@ -27,6 +30,27 @@ export class NodeFailure extends Error {
   get isConflict(): boolean {
     return this.report.code === "conflict";
   }
+
+  get isAccessDenied(): boolean {
+    return this.status === Status.UNAUTHENTICATED || this.status === Status.PERMISSION_DENIED;
+  }
+
+  /** Whether the node's release lacks the method or a feature. During an upgrade, another node can have it. */
+  get isUnsupported(): boolean {
+    return this.report.code === "no_endpoint";
+  }
+
+  /** Whether the outcome is unknown, and no retry can determine it. */
+  get isFinallyUnknown(): boolean {
+    return this.report.outcome === Outcome.OUTCOME_UNKNOWN && !this.report.retryable;
+  }
+}
+
+/** The failure of a request that was not sent, because the node would ignore one of its fields. */
+export function missingFeature(address: string, feature: string): NodeFailure {
+  const error = `${address} does not have the feature ${feature}`;
+  const report = { code: "no_endpoint", error, outcome: Outcome.OUTCOME_NOTHING_CHANGED };
+  return new NodeFailure(Status.UNIMPLEMENTED, ErrorReport.create(report));
 }
 
 /** No node answered. If the request was `sent`, a node may have executed it. */
@@ -77,10 +101,11 @@ export function unknownOutcome(error: unknown, report: NodeFailure | undefined):
 
 function errorClass(failure: NodeFailure): typeof NomadError {
   if (failure.isConflict) return ConflictError;
+  if (failure.isAccessDenied) return AccessError;
+  if (failure.isUnsupported || failure.report.code === "cluster_version") return UnsupportedError;
+  if (failure.report.reason === "schema_violation") return SchemaViolationError;
+  if (failure.report.reason === "duplicate_value") return DuplicateValueError;
   switch (failure.status) {
-    case Status.UNAUTHENTICATED:
-    case Status.PERMISSION_DENIED:
-      return AccessError;
     case Status.OUT_OF_RANGE:
       return HistoryExpiredError;
     case Status.UNAVAILABLE:
@@ -91,10 +116,17 @@ function errorClass(failure: NodeFailure): typeof NomadError {
   }
 }
 
-function details({ report }: NodeFailure): ErrorDetails {
+/** The node's own hint in these cases is meant for the authors of a client. */
+function hint({ report, isUnsupported }: NodeFailure): string | undefined {
+  if (report.reason === "accepted") return "do not repeat the write; pass `allowAccepted: true` to get it as a result";
+  return isUnsupported ? "upgrade the nodes; `nomad upgrade` shows their releases" : report.hint || undefined;
+}
+
+function details(failure: NodeFailure): ErrorDetails {
+  const { report } = failure;
   return {
     code: report.code,
-    hint: report.hint || undefined,
+    hint: hint(failure),
     reason: report.reason || undefined,
     schema: report.schema || undefined,
     field: report.field || undefined,

@@ -3,9 +3,12 @@
 // Attempts rotate over the gateways whose breaker is closed and that are not silent. Calls trigger probes and refreshes
 // in the background, so an idle client has no timers and does not keep the process alive.
 
+import { setMaxListeners } from "node:events";
+
 import { Breaker } from "./breaker.js";
 import type { Connection } from "./connection.js";
 import { allows, type Context } from "./context.js";
+import type { ContextSource } from "./context-source.js";
 import { ATTEMPT_MAX_MS, type Clock } from "./deadline.js";
 import { ClosedError } from "./errors.js";
 import { NodeFailure, TransportFailure } from "./failure.js";
@@ -19,7 +22,7 @@ export const REFRESH_MS = 30_000;
 
 /** What the layers of a client share. */
 export interface Environment {
-  context: Context;
+  context: ContextSource;
   settings: Settings;
   hooks: Required<Hooks>;
   clock: Clock;
@@ -36,18 +39,27 @@ export interface Gateway {
 
 export class GatewayPool {
   readonly #env: Environment;
-  #gateways: Gateway[];
+  readonly #closing = new AbortController();
+  #gateways: Gateway[] = [];
+  /** The addresses from the last response of `Gateways`. */
+  #members: string[] = [];
   #turn: number;
   #refreshedAt: number;
   #seen = 0n;
   #seenAt = -Infinity;
-  #closed = false;
 
   constructor(env: Environment) {
     this.#env = env;
-    this.#gateways = [...new Set(env.context.gateways)].map((address) => this.#create(address));
+    this.#updateGateways();
     this.#turn = Math.floor(env.clock.random() * this.#gateways.length);
     this.#refreshedAt = env.clock.now();
+    env.context.onChange = (previous) => this.#adopt(previous);
+    setMaxListeners(0, this.closed);
+  }
+
+  /** Aborts when the client is closed. */
+  get closed(): AbortSignal {
+    return this.#closing.signal;
   }
 
   get addresses(): string[] {
@@ -70,24 +82,20 @@ export class GatewayPool {
     this.#seenAt = this.#env.clock.now();
   }
 
-  /** Applies a response of `Gateways`. The context's gateways always stay, because they may be load balancers. */
+  /** Applies a response of `Gateways`. */
   learn(response: GatewaysResponse): void {
     this.observe(response.seen);
-    const { context, settings, clock } = this.#env;
-    if (!settings.discovery || this.#closed || response.gateways.length === 0) return;
+    const { settings, clock } = this.#env;
+    if (!settings.discovery || this.closed.aborted || response.gateways.length === 0) return;
     this.#refreshedAt = clock.now();
-    const discovered = response.gateways.map(({ address }) => address).filter((address) => allows(context, address));
-    const wanted = new Set([...context.gateways, ...discovered]);
-    const known = new Map(this.#gateways.map((gateway) => [gateway.address, gateway]));
-    this.#gateways = [...wanted].map((address) => known.get(address) ?? this.#create(address));
-    for (const gateway of known.values()) {
-      if (!wanted.has(gateway.address)) gateway.connection.close();
-    }
+    this.#members = response.gateways.map(({ address }) => address);
+    this.#updateGateways();
   }
 
   /** Chooses a gateway that the call has not `tried` yet, if possible. If none is healthy, it considers all. */
   pick(tried: Set<Gateway>): Gateway {
-    if (this.#closed) throw new ClosedError();
+    if (this.closed.aborted) throw new ClosedError();
+    this.#env.context.poll();
     const now = this.#env.clock.now();
     for (const gateway of this.#gateways) {
       const { breaker, liveness } = gateway;
@@ -124,6 +132,8 @@ export class GatewayPool {
       } else {
         gateway.breaker.recordFailure(now);
         if (error.timedOut) gateway.connection.reconnect();
+        // The handshake may have failed because of a new CA.
+        if (!error.sent) void this.#env.context.reload();
       }
     } else if (!failed) {
       this.recordAnswer(gateway);
@@ -139,8 +149,32 @@ export class GatewayPool {
   }
 
   close(): void {
-    this.#closed = true;
+    this.#closing.abort();
     for (const gateway of this.#gateways) gateway.connection.close(new ClosedError());
+  }
+
+  /** The context's gateways always stay, because they may be load balancers. */
+  #updateGateways(): void {
+    const context = this.#env.context.current;
+    const wanted = new Set([...context.gateways, ...this.#members.filter((address) => allows(context, address))]);
+    const known = new Map(this.#gateways.map((gateway) => [gateway.address, gateway]));
+    this.#gateways = [...wanted].map((address) => known.get(address) ?? this.#create(address));
+    for (const gateway of known.values()) {
+      if (!wanted.has(gateway.address)) gateway.connection.close();
+    }
+  }
+
+  /** Applies a replaced context. */
+  #adopt(previous: Context): void {
+    if (this.closed.aborted) return;
+    const context = this.#env.context.current;
+    // The old members must not get the new token if the context now points somewhere else.
+    if (!context.gateways.some((address) => previous.gateways.includes(address) || this.#members.includes(address))) {
+      this.#members = [];
+    }
+    this.#refreshedAt = -Infinity;
+    this.#updateGateways();
+    for (const { connection } of this.#gateways) connection.setContext(context);
   }
 
   async #probe(gateway: Gateway): Promise<void> {
@@ -149,7 +183,8 @@ export class GatewayPool {
     const startedAt = this.#env.clock.now();
     const timeoutMs = Math.min(this.#env.settings.attemptTimeoutMs, ATTEMPT_MAX_MS);
     try {
-      this.learn(await gateway.connection.unary("gateways", {}, { timeoutMs }));
+      const response = await gateway.connection.unary("gateways", {}, { timeoutMs });
+      if (this.#gateways.includes(gateway)) this.learn(response);
       this.record(gateway, "gateways", startedAt);
     } catch (error) {
       this.record(gateway, "gateways", startedAt, { error });

@@ -80,12 +80,15 @@ export class Graph {
   }
 
   #write(change: Omit<wire.GraphWriteRequest, "graph">, options: CallOptions): Promise<wire.GraphWriteResponse> {
-    return this.#retrier.writeGraph({ graph: this.#prefix, ...change }, this.#retrier.deadline(options));
+    return this.#retrier.writeOnce("graphWrite", { graph: this.#prefix, ...change }, this.#retrier.deadline(options));
   }
 }
 
 function toEdgeId(edge: Edge): wire.GraphEdgeId {
   checkProperties("an edge", edge, ["from", "type", "to", "rank", "properties"]);
   const { from, type, to, rank = 0 } = edge;
+  if (typeof rank === "number" && !Number.isSafeInteger(rank)) {
+    throw new RangeError(`rank must be a safe integer or a bigint, but is ${rank}`);
+  }
   return { source: from, edgeType: type, target: to, rank: BigInt(rank) };
 }

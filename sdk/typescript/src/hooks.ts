@@ -1,20 +1,10 @@
 // Events for metrics, traces and logs.
 
-/** The name of an RPC of `nomad.v1.Kv`, with its first letter in lower case. */
-export type Method =
-  | "get"
-  | "put"
-  | "delete"
-  | "incr"
-  | "txn"
-  | "snapshot"
-  | "range"
-  | "query"
-  | "graphWrite"
-  | "changes"
-  | "gateways";
+import type { Method } from "./rpc.js";
 
-/** An RPC has ended, after all its retries. A range or a watch ends with its iteration. */
+export type { Method };
+
+/** An RPC has ended, after all its retries. A stream ends with its iteration. */
 export interface CallEvent {
   method: Method;
   attempts: number;

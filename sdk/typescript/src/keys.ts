@@ -26,6 +26,11 @@ export function toBuffer(bytes: Bytes): Buffer {
   throw new TypeError("a key or a value must be a string or a Uint8Array");
 }
 
+/** Takes one name or several. A string is one name, although it is iterable. */
+export function toBuffers(names: Bytes | Iterable<Bytes>): Buffer[] {
+  return typeof names === "string" || names instanceof Uint8Array ? [toBuffer(names)] : [...names].map(toBuffer);
+}
+
 /** A string that identifies the key in a `Map`. */
 export function mapKey(key: Buffer): string {
   return key.toString("latin1");
@@ -41,6 +46,10 @@ export function toBounds(range: KeyRange): Bounds {
   if (start !== undefined || end !== undefined) throw new TypeError("a range has a prefix or bounds, but not both");
   const first = toBuffer(prefix);
   return { start: first, end: prefixEnd(first) };
+}
+
+export function boundsOfKey(key: Buffer): Bounds {
+  return { start: key, end: Buffer.concat([key, Buffer.of(0)]) };
 }
 
 export function contains({ start, end }: Bounds, key: Buffer): boolean {

@@ -4,6 +4,7 @@ import { type Attributes, type Meter, metrics, SpanKind, SpanStatusCode, trace, 
 
 import { NomadError } from "./errors.js";
 import type { Hooks } from "./hooks.js";
+import { checkProperties } from "./properties.js";
 
 export interface OpenTelemetryOptions {
   /** The default comes from the global tracer provider. */
@@ -14,6 +15,7 @@ export interface OpenTelemetryOptions {
 
 /** Returns hooks that record a span per call, and metrics of calls, attempts and breakers. They record no keys. */
 export function openTelemetryHooks(options: OpenTelemetryOptions = {}): Hooks {
+  checkProperties("the options of openTelemetryHooks", options, ["tracer", "meter"]);
   const { tracer = trace.getTracer("nodenomad"), meter = metrics.getMeter("nodenomad") } = options;
   const durations = meter.createHistogram("db.client.operation.duration", {
     description: "Duration of calls, including retries",

@@ -6,8 +6,8 @@ import { checkProperties } from "./properties.js";
 /** Time limits, which a client sets for all calls and a call can override. */
 export interface Timeouts {
   /**
-   * The limit for a whole call, including its retries. For a range or a watch, it limits each attempt to connect or
-   * resume. The default is 10 s, and `Infinity` retries forever.
+   * The limit for a whole call, including its retries. For a stream or a wait for a lock, it limits each attempt to
+   * connect or resume. The default is 10 s, and `Infinity` retries forever.
    */
   timeoutMs?: number | undefined;
   /**
@@ -32,6 +32,8 @@ export interface ClientOptions extends Timeouts {
   breakerThreshold?: number | undefined;
   /** How long a gateway is skipped before it is probed. The default is 2 s. */
   breakerCooldownMs?: number | undefined;
+  /** Whether to compress large requests to nodes that support it. The default is true. */
+  gzip?: boolean | undefined;
   hooks?: Hooks | readonly Hooks[] | undefined;
 }
 

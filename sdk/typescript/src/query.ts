@@ -2,6 +2,7 @@
 
 import { randomUUID } from "node:crypto";
 
+import { toTimestamp } from "./data.js";
 import { UnavailableError } from "./errors.js";
 import { type CallOptions, checkOptions } from "./options.js";
 import type { Retrier } from "./retry.js";
@@ -51,7 +52,8 @@ export async function* runQuery(
   graph = "",
 ): AsyncGenerator<Record<string, Json>, void> {
   checkOptions("query", options, "parameters", "at", "maxRowsRead");
-  const { parameters = {}, at = 0n, maxRowsRead } = options;
+  const { parameters = {}, maxRowsRead } = options;
+  const at = toTimestamp("at", options.at);
   if (maxRowsRead !== undefined && !(Number.isSafeInteger(maxRowsRead) && maxRowsRead > 0)) {
     throw new RangeError(`maxRowsRead must be an integer of at least 1, but is ${maxRowsRead}`);
   }

@@ -1,6 +1,6 @@
 // The range iterator. After a broken stream, it requests the remaining keys at the same timestamp.
 
-import { fromRow, type Row, toKeyRange } from "./data.js";
+import { fromRow, type Row, toKeyRange, toTimestamp } from "./data.js";
 import { type Bounds, splitAfter } from "./keys.js";
 import type { CallOptions } from "./options.js";
 import type { Retrier } from "./retry.js";
@@ -17,6 +17,8 @@ export interface RangeOptions extends ScanOptions, CallOptions {
   keysOnly?: boolean | undefined;
   /** Reads the state at this timestamp. The default is a fresh snapshot. */
   at?: bigint | undefined;
+  /** Called with each memory prefix whose keys the iteration omits, because the range also has keys on disk. */
+  onSkipped?: ((prefix: Buffer) => void) | undefined;
 }
 
 export function toLimit({ limit = Infinity }: ScanOptions): number {
@@ -26,14 +28,17 @@ export function toLimit({ limit = Infinity }: ScanOptions): number {
 
 export async function* scan(retrier: Retrier, bounds: Bounds, options: RangeOptions): AsyncGenerator<Row, void> {
   const { reverse = false, keysOnly = false } = options;
-  let at = options.at ?? 0n;
+  let at = toTimestamp("at", options.at);
   let remaining = toLimit(options);
   let rest: Bounds | undefined = bounds;
   const request = () => {
     if (rest === undefined || remaining === 0) return undefined;
     return { range: toKeyRange(rest), limit: remaining === Infinity ? 0n : BigInt(remaining), reverse, keysOnly, at };
   };
+  let isFirst = true;
   for await (const page of retrier.stream("range", { request, quietMs: 0, endless: false }, options)) {
+    if (isFirst) for (const prefix of page.skippedPrefixes) options.onSkipped?.(prefix);
+    isFirst = false;
     at = page.at;
     remaining -= page.rows.length;
     const last = page.rows.at(-1);

@@ -3,25 +3,20 @@
 // A write is never applied twice. It is *in doubt* from the first attempt that may have been executed, and it then keeps
 // its ID until it succeeds or a node's error is conclusive. Only a write that has certainly failed gets a new ID.
 
-import type { Request, Response } from "./connection.js";
-import { Deadline } from "./deadline.js";
+import type { Context } from "./context.js";
+import { type Clock, Deadline } from "./deadline.js";
 import { UnavailableError } from "./errors.js";
-import {
-  type Failure,
-  Interruption,
-  isFailure,
-  NodeFailure,
-  publicError,
-  TransportFailure,
-  unknownOutcome,
-} from "./failure.js";
+import { Interruption, isFailure, NodeFailure, publicError, TransportFailure, unknownOutcome } from "./failure.js";
 import { type Environment, type Gateway, GatewayPool } from "./gateway-pool.js";
 import { Outcome } from "./generated/nomad/v1/error.js";
-import type { Method } from "./hooks.js";
 import type { CallOptions } from "./options.js";
+import type { Method, Request, Response } from "./rpc.js";
 import { WriteWindow } from "./write-window.js";
 
-type WriteMethod = "put" | "delete" | "incr" | "txn";
+type WriteMethod = "put" | "delete" | "incr" | "txn" | "update";
+
+/** What a repetition of a request without an ID does: nothing that matters, the same again, or something else. */
+type Effect = "none" | "idempotent" | "once";
 
 /** How a stream is started and resumed. */
 export interface StreamPlan<M extends Method> {
@@ -38,7 +33,13 @@ interface Call<M extends Method> {
   readonly method: M;
   readonly startedAt: number;
   readonly tried: Set<Gateway>;
+  /** The gateways whose release lacks what the call needs. */
+  readonly outdated: Set<Gateway>;
   attempts: number;
+  /** The gateway and the context of the latest attempt. */
+  last?: { gateway: Gateway; context: Context };
+  /** The context that all further attempts use, even if a new one arrives. */
+  pinned?: Context | undefined;
   /** Whether each attempt waits for its timeout, even at a silent gateway. */
   patient: boolean;
   failed?: { error: unknown };
@@ -46,11 +47,13 @@ interface Call<M extends Method> {
 
 export class Retrier {
   readonly pool: GatewayPool;
+  readonly clock: Clock;
   readonly #env: Environment;
   readonly #window = new WriteWindow();
 
   constructor(env: Environment) {
     this.#env = env;
+    this.clock = env.clock;
     this.pool = new GatewayPool(env);
   }
 
@@ -63,25 +66,23 @@ export class Retrier {
     this.pool.learn(await this.read("gateways", {}, deadline));
   }
 
-  async read<M extends "get" | "snapshot" | "gateways">(
+  /** For a request whose outcome does not matter after a failure. A function builds the request of each attempt. */
+  read<M extends Method>(
     method: M,
-    request: Request<M>,
+    request: Request<M> | (() => Request<M>),
     deadline: Deadline,
   ): Promise<Response<M>> {
-    const call = this.#begin(method);
-    try {
-      for (;;) {
-        try {
-          return await this.#attempt(call, request, deadline);
-        } catch (error) {
-          if (!isRetryable(error) || !(await deadline.backOff(advisedMs(error)))) throw error;
-        }
-      }
-    } catch (error) {
-      throw fail(call, publicError(error));
-    } finally {
-      this.#end(call);
-    }
+    return this.#send(method, request, deadline, "none");
+  }
+
+  /** For a write that is safe to repeat. */
+  writeIdempotent<M extends Method>(method: M, request: Request<M>, deadline: Deadline): Promise<Response<M>> {
+    return this.#send(method, request, deadline, "idempotent");
+  }
+
+  /** For a write without an ID, which is repeated only if it has certainly changed nothing. */
+  writeOnce<M extends Method>(method: M, request: Request<M>, deadline: Deadline): Promise<Response<M>> {
+    return this.#send(method, request, deadline, "once");
   }
 
   /** A conflict is retried unless the request is `optimistic`, because its reads must then be repeated. */
@@ -106,13 +107,14 @@ export class Retrier {
         } catch (error) {
           inDoubt = isInDoubt(error, inDoubt);
           if (!isFailure(error)) throw error;
-          if (inDoubt) {
-            if (error instanceof NodeFailure && !report?.report.transaction) report = error;
-          } else {
-            const conflict = error instanceof NodeFailure && error.isConflict;
-            if (conflict ? optimistic : !isRetryable(error)) throw error;
-          }
-          if (!(await deadline.backOff(advisedMs(error)))) throw error;
+          // An ID is private to its user, so another user's token could apply the write a second time.
+          call.pinned = inDoubt ? call.last?.context : undefined;
+          const failure = error instanceof NodeFailure ? error : undefined;
+          if (inDoubt && failure && !report?.report.transaction) report = failure;
+          if (inDoubt ? failure?.isFinallyUnknown : optimistic && failure?.isConflict) throw error;
+          const repeats = inDoubt || failure?.isConflict;
+          if (!(await (repeats ? deadline.backOff(advisedMs(error)) : this.#recover(call, error, deadline))))
+            throw error;
           if (!inDoubt) {
             ticket.release();
             ticket = this.#window.begin(this.pool.seen);
@@ -128,29 +130,8 @@ export class Retrier {
     }
   }
 
-  /** A graph write has no ID, so it is repeated only if it has certainly changed nothing. */
-  async writeGraph(request: Request<"graphWrite">, deadline: Deadline): Promise<Response<"graphWrite">> {
-    const call = this.#begin("graphWrite");
-    let inDoubt = false as boolean;
-    try {
-      for (;;) {
-        try {
-          return await this.#attempt(call, request, deadline);
-        } catch (error) {
-          inDoubt = isInDoubt(error, false);
-          if (inDoubt || !isRetryable(error) || !(await deadline.backOff(advisedMs(error)))) throw error;
-        }
-      }
-    } catch (error) {
-      const report = error instanceof NodeFailure ? error : undefined;
-      throw fail(call, inDoubt ? unknownOutcome(error, report) : publicError(error));
-    } finally {
-      this.#end(call);
-    }
-  }
-
   /** Yields the messages of a stream, and resumes it after failures. Each outage gets the whole timeout. */
-  async *stream<M extends "range" | "query" | "changes">(
+  async *stream<M extends "range" | "query" | "changes" | "observeLock" | "subscribe">(
     method: M,
     plan: StreamPlan<M>,
     options: CallOptions,
@@ -182,9 +163,11 @@ export class Retrier {
         } finally {
           this.pool.record(gateway, method, startedAt, failed);
         }
-        if (progressed) deadline = this.deadline(options);
-        const { error } = failed;
-        if (!isRetryable(error) || !(await deadline.backOff(advisedMs(error)))) throw error;
+        if (progressed) {
+          deadline = this.deadline(options);
+          call.outdated.clear();
+        }
+        if (!(await this.#recover(call, failed.error, deadline))) throw failed.error;
       }
     } catch (error) {
       throw fail(call, publicError(error));
@@ -193,12 +176,61 @@ export class Retrier {
     }
   }
 
+  async #send<M extends Method>(
+    method: M,
+    request: Request<M> | (() => Request<M>),
+    deadline: Deadline,
+    effect: Effect,
+  ): Promise<Response<M>> {
+    const call = this.#begin(method, effect === "once");
+    let inDoubt = false as boolean;
+    try {
+      for (;;) {
+        try {
+          const attempt = typeof request === "function" ? (request as () => Request<M>)() : request;
+          return await this.#attempt(call, attempt, deadline);
+        } catch (error) {
+          inDoubt = effect !== "none" && isInDoubt(error, inDoubt);
+          if ((inDoubt && effect === "once") || !(await this.#recover(call, error, deadline))) throw error;
+        }
+      }
+    } catch (error) {
+      const report = error instanceof NodeFailure ? error : undefined;
+      throw fail(call, inDoubt ? unknownOutcome(error, report) : publicError(error));
+    } finally {
+      this.#end(call);
+    }
+  }
+
+  /** Prepares another attempt after a failed one. Returns false if none could succeed in time. */
+  async #recover(call: Call<Method>, error: unknown, deadline: Deadline): Promise<boolean> {
+    if (error instanceof TransportFailure) return deadline.backOff();
+    if (!(error instanceof NodeFailure) || call.last === undefined) return false;
+    if (error.isAccessDenied) {
+      // An open stream whose token is revoked ends as `forbidden`, so both kinds of denial count.
+      await this.#env.context.reload();
+      return this.#env.context.current.token !== call.last.context.token;
+    }
+    if (error.isUnsupported) {
+      // The pool returns to a gateway only when the call has tried all that are healthy.
+      if (call.outdated.has(call.last.gateway)) return false;
+      call.outdated.add(call.last.gateway);
+      return true;
+    }
+    return error.report.retryable && deadline.backOff(advisedMs(error));
+  }
+
   async #attempt<M extends Method>(call: Call<M>, request: Request<M>, deadline: Deadline): Promise<Response<M>> {
     const gateway = this.#pick(call, deadline);
     const startedAt = this.#env.clock.now();
     try {
       const liveness = call.patient ? undefined : gateway.liveness;
-      const limits = { timeoutMs: deadline.attemptMs, signal: deadline.signal, liveness };
+      const limits = {
+        timeoutMs: deadline.attemptMs,
+        signal: deadline.signal,
+        liveness,
+        token: call.last?.context.token,
+      };
       const response = await gateway.connection.unary(call.method, request, limits);
       this.pool.record(gateway, call.method, startedAt);
       return response;
@@ -214,12 +246,12 @@ export class Retrier {
     if (deadline.remainingMs <= 0) throw new UnavailableError(`the timeout passed before ${call.method} could be sent`);
     const gateway = this.pool.pick(call.tried);
     call.attempts += 1;
+    call.last = { gateway, context: call.pinned ?? this.#env.context.current };
     return gateway;
   }
 
-  #begin<M extends Method>(method: M): Call<M> {
-    const patient = method === "graphWrite";
-    return { method, startedAt: this.#env.clock.now(), tried: new Set(), attempts: 0, patient };
+  #begin<M extends Method>(method: M, patient = false): Call<M> {
+    return { method, startedAt: this.#env.clock.now(), tried: new Set(), outdated: new Set(), attempts: 0, patient };
   }
 
   #end({ method, startedAt, attempts, failed }: Call<Method>): void {
@@ -236,12 +268,8 @@ function isInDoubt(error: unknown, before: boolean): boolean {
   return before || error instanceof Interruption || (error instanceof TransportFailure && error.sent);
 }
 
-function isRetryable(error: unknown): error is Failure {
-  return error instanceof TransportFailure || (error instanceof NodeFailure && error.report.retryable);
-}
-
-function advisedMs(failure: Failure): number {
-  return failure instanceof NodeFailure ? Number(failure.report.retryAfterMs) : 0;
+function advisedMs(error: unknown): number {
+  return error instanceof NodeFailure ? Number(error.report.retryAfterMs) : 0;
 }
 
 function fail(call: Call<Method>, error: unknown): unknown {

@@ -2,9 +2,10 @@
 
 import { type Expiry, toKeyRange, toOperation } from "./data.js";
 import type { Deadline } from "./deadline.js";
-import { ConflictError, HistoryExpiredError, NomadError, UnavailableError } from "./errors.js";
+import { ConflictError, HistoryExpiredError, LeaseLostError, NomadError, UnavailableError } from "./errors.js";
 import * as wire from "./generated/nomad/v1/kv.js";
 import { type Bounds, type Bytes, contains, type KeyRange, mapKey, splitAfter, toBounds, toBuffer } from "./keys.js";
+import type { Lock } from "./lock.js";
 import { type CallOptions, checkOptions } from "./options.js";
 import { checkProperties } from "./properties.js";
 import { scan, type ScanOptions, toLimit } from "./range.js";
@@ -31,6 +32,8 @@ export interface Transaction {
   put(key: Bytes, value: Bytes, options?: Expiry): void;
   /** Buffers a deletion until the commit. */
   delete(key: Bytes): void;
+  /** Lets the transaction commit only while the lock is held. Throws a `LeaseLostError` if it is not held. */
+  requireLock(lock: Pick<Lock, "condition">): Promise<void>;
 }
 
 export async function runTransaction<T>(
@@ -118,6 +121,11 @@ class Run implements Transaction {
 
   delete(key: Bytes): void {
     this.#buffer(toOperation({ op: "delete", key }));
+  }
+
+  async requireLock({ condition: { key, value } }: Pick<Lock, "condition">): Promise<void> {
+    if ((await this.get(key))?.equals(value)) return;
+    throw new LeaseLostError(`the transaction requires the lock at \`${key.toString()}\`, which is no longer held`);
   }
 
   finish(): void {

@@ -1,6 +1,6 @@
 // The resumable watch. After a broken stream, it requests the changes after the last timestamp that it received.
 
-import { toKeyRange } from "./data.js";
+import { toKeyRange, toTimestamp } from "./data.js";
 import { NomadError } from "./errors.js";
 import * as wire from "./generated/nomad/v1/kv.js";
 import type { Bounds } from "./keys.js";
@@ -16,7 +16,7 @@ export interface WatchOptions extends CallOptions {
   progress?: boolean | undefined;
 }
 
-/** A change of one key. `collection` means that the key holds a Redis collection, which has changed. */
+/** A change of one key. `collection` means that the key holds a collection, such as a set, which has changed. */
 export type Change =
   | { kind: "put"; key: Buffer; value: Buffer; expiresAtMs: bigint | undefined }
   | { kind: "deleted" | "expired" | "collection"; key: Buffer };
@@ -37,7 +37,7 @@ export async function* follow(
   options: WatchOptions,
 ): AsyncGenerator<WatchEvent, void> {
   const once = options.once ?? false;
-  let after = options.after ?? 0n;
+  let after = toTimestamp("after", options.after);
   const request = () => ({ range: toKeyRange(bounds), after, once });
   const plan = { request, quietMs: PROGRESS_INTERVAL_MS, endless: !once };
   for await (const { ts, changes } of retrier.stream("changes", plan, options)) {

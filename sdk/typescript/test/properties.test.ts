@@ -27,7 +27,28 @@ test("unknown properties and an undefined prefix are refused", async () => {
     [/`condition`/, () => client.put("k", "v", untyped({ condition: { exists: false } }))],
     [/`condition`/, () => client.delete("k", untyped({ condition: { value: "v" } }))],
     [/`version`/, () => client.delete("k", { if: untyped({ exists: true, version: 1n }) })],
-    [/`ttlMs`/, () => client.incr("k", 1n, untyped({ ttlMs: 60 }))],
+    [/`ttl`/, () => client.incr("k", 1n, untyped({ ttl: 60 }))],
+    [/`stale`/, () => client.getMany(["k"], untyped({ stale: true }))],
+    [/`key`/, () => client.count(untyped({ key: "k" }))],
+    [/must be a string/, () => client.deletePrefix(untyped(undefined))],
+    [/`from`/, () => client.watchKey("k", untyped({ from: 1n }))],
+    [/`waitMs`/, () => client.lock("l", untyped({ waitMs: 1 }))],
+    [/`wait`/, () => client.tryLock("l", untyped({ wait: 1 }))],
+    [/`ttl`/, () => client.register("k", "v", untyped({ ttl: 5 }))],
+    [/`channel`/, () => client.subscribe(untyped({ channel: "c" }))],
+    [/`ttl`/, () => client.set("s").add("a", untyped({ ttl: 60 }))],
+    [
+      /`limit`/,
+      () =>
+        client
+          .list("l")
+          .items(untyped({ limit: 1 }))
+          .next(),
+    ],
+    [/pair/, () => client.map("m").put(untyped(["field", "value"]))],
+    [/must be an object/, () => client.map("m").put(untyped("field"), untyped("value"))],
+    [/use `put`/, () => client.set(...(untyped(["k", "v"]) as [string]))],
+    [/at must be a bigint/, () => client.get("k", { at: untyped(2 ** 57) })],
     [/`conditions`/, () => client.txn(untyped({ conditions: [], then: [put] }))],
     [/`if`/, () => client.txn({ then: [untyped({ ...put, if: { exists: false } })] })],
     [/`timeout`/, () => client.transaction(() => undefined, untyped({ timeout: 1 }))],

@@ -7,10 +7,13 @@ import { status as Status } from "@grpc/grpc-js";
 
 import { Client } from "../src/client.js";
 import type { Connection, Response } from "../src/connection.js";
+import { ContextSource } from "../src/context-source.js";
 import type { Clock } from "../src/deadline.js";
 import { NodeFailure, TransportFailure } from "../src/failure.js";
+import type { CollectionReadRequest, CollectionUpdateRequest } from "../src/generated/nomad/v1/collections.js";
 import { Error as ErrorReport, Outcome } from "../src/generated/nomad/v1/error.js";
-import type * as wire from "../src/generated/nomad/v1/kv.js";
+import * as wire from "../src/generated/nomad/v1/kv.js";
+import type { AcquireLockRequest, RegisterRequest } from "../src/generated/nomad/v1/coordination.js";
 import { type BreakerEvent, combineHooks, type Method } from "../src/hooks.js";
 import { type ClientOptions, toSettings } from "../src/options.js";
 import { Retrier } from "../src/retry.js";
@@ -18,10 +21,21 @@ import { Retrier } from "../src/retry.js";
 export interface Sent {
   gateway: string;
   method: Method;
-  request: Partial<wire.TxnRequest & wire.RangeRequest & wire.ChangesRequest>;
+  time: number;
+  request: Partial<
+    wire.TxnRequest &
+      wire.RangeRequest &
+      wire.ChangesRequest &
+      wire.BatchRequest &
+      wire.IncrRequest &
+      AcquireLockRequest &
+      RegisterRequest &
+      CollectionUpdateRequest &
+      CollectionReadRequest
+  >;
 }
 
-/** A response, a failure, or the messages of a stream, of which the last can be a failure. */
+/** A response, a failure, a promise of either, or the messages of a stream, of which the last can be a failure. */
 type Reply = object | object[] | (() => object);
 
 export const lost = new TransportFailure("connection reset", true);
@@ -29,6 +43,7 @@ export const refused = new TransportFailure("connection refused", false);
 export const timedOut = new TransportFailure("deadline exceeded", true, true);
 export const unavailable = nodeError(Status.UNAVAILABLE, { code: "unavailable", retryable: true });
 export const conflict = nodeError(Status.ABORTED, { code: "conflict", conclusive: true });
+export const noEndpoint = nodeError(Status.UNIMPLEMENTED, { code: "no_endpoint" });
 
 export function nodeError(status: Status, report: Partial<ErrorReport>): NodeFailure {
   return new NodeFailure(status, ErrorReport.create({ outcome: Outcome.OUTCOME_NOTHING_CHANGED, ...report }));
@@ -52,7 +67,7 @@ export class ScriptedCluster implements Clock {
   constructor(replies: Reply[], options: ClientOptions = {}) {
     this.#replies = replies;
     const retrier = new Retrier({
-      context: { gateways: ["127.0.0.1:1", "127.0.0.1:2"], token: "secret" },
+      context: new ContextSource({ gateways: ["127.0.0.1:1", "127.0.0.1:2"], token: "secret" }, this),
       settings: toSettings(options),
       hooks: combineHooks(
         [{ onBreaker: (event: BreakerEvent) => this.breakers.push(event) }, options.hooks ?? []].flat(),
@@ -66,6 +81,10 @@ export class ScriptedCluster implements Clock {
   /** The sequence number and the `retry` flag of each attempt to write. */
   get ids(): [bigint, boolean][] {
     return this.sent.flatMap(({ request: { id } }) => (id ? [[id.sequence, id.retry]] : []));
+  }
+
+  get methods(): Method[] {
+    return this.sent.map(({ method }) => method);
   }
 
   now(): number {
@@ -84,9 +103,9 @@ export class ScriptedCluster implements Clock {
 
   #connect(gateway: string): Connection {
     const answer = async (method: Method, request: object): Promise<object> => {
-      if (method !== "gateways") this.sent.push({ gateway, method, request });
+      if (method !== "gateways") this.sent.push({ gateway, method, time: this.time, request });
       await Promise.resolve();
-      const reply = this.broken.get(gateway) ?? this.#reply(method);
+      const reply = await Promise.resolve(this.broken.get(gateway) ?? this.#reply(method));
       if (reply instanceof Error) throw reply;
       return reply;
     };
@@ -100,6 +119,7 @@ export class ScriptedCluster implements Clock {
       },
       ping: () => Promise.resolve(!this.broken.has(gateway)),
       reconnect: () => undefined,
+      setContext: () => undefined,
       close: () => undefined,
     };
   }
@@ -114,16 +134,20 @@ export class ScriptedCluster implements Clock {
 
 /** A page of a range, in which each key has the value `stored`. */
 export function page(at: bigint, ...keys: string[]): wire.RangeResponse {
-  return {
-    at,
-    rows: keys.map((key) => ({ key: Buffer.from(key), value: Buffer.from("stored"), ts: 1n, expiresAtMs: 0n })),
-  };
+  const rows = keys.map((key) => ({ key: Buffer.from(key), value: Buffer.from("stored"), ts: 1n }));
+  return wire.RangeResponse.create({ at, rows });
 }
 
 export async function keysOf(rows: AsyncIterable<{ key: Buffer }>): Promise<string[]> {
   const keys = [];
   for await (const { key } of rows) keys.push(key.toString());
   return keys;
+}
+
+export async function collect<T>(items: AsyncIterable<T>): Promise<T[]> {
+  const all = [];
+  for await (const item of items) all.push(item);
+  return all;
 }
 
 export function boundsOf(range: wire.KeyRange | undefined): string[] {

@@ -1,106 +1,70 @@
-// A durable job queue with competing workers. Each job is the path of a file, and its result is the file's SHA-256.
+// A job queue with competing workers, which checks its own result. Each job is a word, and its result is its SHA-256.
 //
-//   node dist/examples/job-queue.js CONTEXT add FILE...
-//   node dist/examples/job-queue.js CONTEXT work       (start any number; each exits when the queue is empty)
-//   node dist/examples/job-queue.js CONTEXT results
+//   nomad up --temporary -- node dist/examples/job-queue.js
 //
-// A worker claims a job with a lease that expires, so the job of a crashed worker goes to another one. A transaction
-// records the result only while the worker holds the lease, so each job is completed exactly once.
+// A worker locks a job, so the job of a crashed worker becomes free again. The lock is also a condition of the
+// transaction that records the result, so each job is completed once, even if a worker was frozen and has lost its lock.
 
+import assert from "node:assert/strict";
 import { createHash, randomUUID } from "node:crypto";
-import { readFile } from "node:fs/promises";
-import { resolve } from "node:path";
 
 import { Client } from "nodenomad";
 
-const JOBS = "queue/job/";
-const LEASES = "queue/lease/";
-const RESULTS = "queue/result/";
-const COMPLETED = "queue/completed";
-const LEASE_MS = 10_000;
+const ROOT = `example/${randomUUID()}/`;
+const JOBS = ["alpha", "bravo", "charlie", "delta", "echo", "foxtrot"];
 
-async function add(client: Client, files: string[]): Promise<void> {
-  const batch = client.batch();
-  for (const file of files) await batch.put(JOBS + resolve(file), "");
-  await batch.flush();
-  console.log(`added ${files.length} jobs`);
-}
+const digest = (job: string): string => createHash("sha256").update(job).digest("hex");
 
-async function work(client: Client): Promise<void> {
-  const worker = randomUUID();
-  for (;;) {
-    const at = await client.snapshot();
-    let jobs = 0;
-    let claimed = 0;
-    for await (const { key } of client.range({ prefix: JOBS }, { at, limit: 100, keysOnly: true })) {
-      const file = key.toString().slice(JOBS.length);
-      jobs += 1;
-      const claim = await client.txn({
-        if: [
-          { key, exists: true },
-          { key: LEASES + file, exists: false },
-        ],
-        then: [{ op: "put", key: LEASES + file, value: worker, ttlMs: LEASE_MS }],
-      });
-      if (!claim.done) continue;
-      claimed += 1;
-      if (await complete(client, worker, file, await digest(file))) console.log(`completed ${file}`);
-    }
-    if (jobs === 0) return;
-    if (claimed === 0) await waitForRelease(client, at);
-  }
-}
-
-async function digest(file: string): Promise<string> {
+async function work(client: Client, name: string): Promise<void> {
+  // Other programs can list the live workers under this prefix.
+  const registration = await client.register(`${ROOT}workers/${name}`, String(process.pid));
   try {
-    return createHash("sha256")
-      .update(await readFile(file))
-      .digest("hex");
-  } catch (error) {
-    return `failed: ${String(error)}`;
+    for await (const job of client.set(`${ROOT}jobs`).members({ signal: registration.signal })) {
+      await complete(client, job.toString());
+    }
+  } finally {
+    await registration.release();
   }
 }
 
-function complete(client: Client, worker: string, file: string, result: string): Promise<boolean> {
-  return client.transaction(async (tx) => {
-    if ((await tx.get(LEASES + file))?.toString() !== worker) return false;
-    const completed = BigInt((await tx.get(COMPLETED))?.toString() ?? 0);
-    tx.put(COMPLETED, String(completed + 1n));
-    tx.put(RESULTS + file, result);
-    tx.delete(JOBS + file);
-    tx.delete(LEASES + file);
-    return true;
-  });
-}
-
-/** Waits until a lease ends. Starting at the snapshot's timestamp means that no release can be missed. */
-async function waitForRelease(client: Client, after: bigint): Promise<void> {
-  for await (const { changes } of client.watch({ prefix: LEASES }, { after })) {
-    if (changes.some((change) => change.kind !== "put")) return;
+async function complete(client: Client, job: string): Promise<void> {
+  const lock = await client.tryLock(ROOT + job);
+  if (lock === undefined) return;
+  try {
+    const key = `${ROOT}results/${job}`;
+    const { done } = await client.txn({
+      if: [lock.condition, { key, exists: false }],
+      then: [
+        { op: "put", key, value: digest(job) },
+        { op: "incr", key: `${ROOT}completed`, by: 1, ttlMs: 3_600_000 },
+      ],
+    });
+    if (done) await client.publish(`${ROOT}progress`, job);
+  } finally {
+    await lock.release();
   }
 }
 
-async function results(client: Client): Promise<void> {
-  const at = await client.snapshot();
-  for await (const { key, value } of client.range({ prefix: RESULTS }, { at })) {
-    console.log(`${value.toString()}  ${key.toString().slice(RESULTS.length)}`);
-  }
-  console.log(`${(await client.get(COMPLETED, { at }))?.value.toString() ?? 0} jobs completed`);
-}
-
-const [context, name = "", ...files] = process.argv.slice(2);
-const command = new Map([
-  ["add", add],
-  ["work", work],
-  ["results", results],
-]).get(name);
-if (context === undefined || command === undefined) {
-  console.error("usage: job-queue CONTEXT (add FILE... | work | results)");
-  process.exit(2);
-}
-const client = await Client.connect(context);
+const client = await Client.connect();
 try {
-  await command(client, files);
+  await client.set(`${ROOT}jobs`).add(JOBS);
+  const progress = await client.subscribe({ channels: `${ROOT}progress` }, { signal: AbortSignal.timeout(60_000) });
+  await Promise.all(["ann", "bob", "eve"].map((name) => work(client, name)));
+
+  let reported = 0;
+  for await (const event of progress) {
+    // After a gap, only the stored results are reliable.
+    if (event.kind === "gap") break;
+    console.log(`completed ${event.message.toString()}`);
+    if (++reported === JOBS.length) break;
+  }
+
+  const rows = await client.getMany([`${ROOT}completed`, ...JOBS.map((job) => `${ROOT}results/${job}`)]);
+  const values = rows.map((row) => row?.value.toString());
+  assert.deepEqual(values, [String(JOBS.length), ...JOBS.map(digest)]);
+  assert.equal(await client.count({ prefix: `${ROOT}workers/` }), 0);
+  await client.deletePrefix(ROOT, { timeoutMs: 60_000 });
+  console.log(`all ${JOBS.length} jobs were completed once`);
 } finally {
   client.close();
 }

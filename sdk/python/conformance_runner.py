@@ -1,14 +1,25 @@
-"""Translates the requests of the conformance harness into SDK calls. ../conformance/README.md has the protocol."""
+"""Translates the requests of the conformance harness into SDK calls. ../conformance/README.md has the protocol.
 
+With the argument `aio`, the runner uses the asyncio client. The same coroutines drive the synchronous client, in
+threads and without ever suspending.
+"""
+
+import asyncio
+import inspect
 import json
 import sys
 import threading
+from collections.abc import AsyncIterator, Awaitable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from typing import Any, TypeVar
 
 import nodenomad as nn
+from nodenomad import aio
+from nodenomad._threads import run
 
 Json = dict[str, Any]
+Client = nn.Client | aio.Client
+T = TypeVar("T")
 
 
 class Recorder(nn.Hooks):
@@ -29,6 +40,10 @@ class Recorder(nn.Hooks):
         with self._lock:
             events, self._events = self._events, {"attempts": [], "breakers": []}
         return events
+
+
+async def done(result: Awaitable[T] | T) -> T:
+    return await result if inspect.isawaitable(result) else result
 
 
 def raw(text: str) -> bytes:
@@ -84,24 +99,24 @@ def error_json(error: Exception) -> Json:
     return {"message": repr(error)}
 
 
-def transaction_step(client: nn.Client, txn: nn.Transaction, step: Json, first_run: bool) -> Json:
+async def transaction_step(client: Client, txn: nn.Transaction | aio.Transaction, step: Json, first_run: bool) -> Json:
     key = raw(step.get("key", ""))
     match step["op"]:
         case "get":
-            row = txn.get(key)
+            row = await done(txn.get(key))
             return {"value": text(row.value) if row else None}
         case "range":
-            return {"rows": [row_json(row) for row in txn.range(**bounds(step))]}
+            return {"rows": [row_json(row) for row in await done(txn.range(**bounds(step)))]}
         case "put":
             txn.put(key, raw(step["value"]))
         case "delete":
             txn.delete(key)
         case "add":
-            row = txn.get(key)
+            row = await done(txn.get(key))
             txn.put(key, str((int(row.value) if row else 0) + int(step["by"])))
         case "interfere":
             if first_run:
-                client.put(key, raw(step["value"]))
+                await done(client.put(key, raw(step["value"])))
         case "fail":
             raise RuntimeError("closure failed")
         case other:
@@ -109,79 +124,88 @@ def transaction_step(client: nn.Client, txn: nn.Transaction, step: Json, first_r
     return {}
 
 
-def transaction(client: nn.Client, body: list[Json]) -> Json:
+async def transaction(client: Client, body: list[Json]) -> Json:
     runs = 0
 
-    def closure(txn: nn.Transaction) -> list[Json]:
+    async def closure(txn: nn.Transaction | aio.Transaction) -> list[Json]:
         nonlocal runs
         runs += 1
-        return [transaction_step(client, txn, step, runs == 1) for step in body]
+        return [await transaction_step(client, txn, step, runs == 1) for step in body]
 
     try:
-        return {"results": client.transaction(closure), "runs": runs}
+        if isinstance(client, aio.Client):
+            return {"results": await client.transaction(closure), "runs": runs}
+        return {"results": client.transaction(lambda txn: run(closure(txn))), "runs": runs}
     except (nn.Error, RuntimeError) as error:
         return {"error": error_json(error), "runs": runs}
 
 
-def call(client: nn.Client, request: Json) -> Json:
+async def call(client: Client, request: Json) -> Json:
     key = raw(request.get("key", ""))
     at = int(request.get("at", 0))
     test = condition(request["if"]) if isinstance(request.get("if"), dict) else None
     match request["op"]:
         case "get":
-            return {"row": row_json(client.get(key, at=at, stale=request.get("stale", False)))}
+            return {"row": row_json(await done(client.get(key, at=at, stale=request.get("stale", False))))}
         case "put":
-            put = client.put(key, raw(request["value"]), ttl=seconds(request, "ttl_ms"), condition=test)
+            put = await done(client.put(key, raw(request["value"]), ttl=seconds(request, "ttl_ms"), condition=test))
             return {"done": put.done, "ts": str(put.ts), "current": row_json(put.current)}
         case "delete":
-            gone = client.delete(key, condition=test)
+            gone = await done(client.delete(key, condition=test))
             return {"done": gone.done, "ts": str(gone.ts), "existed": gone.existed, "current": row_json(gone.current)}
         case "incr":
-            total = client.incr(key, int(request["by"]))
+            total = await done(client.incr(key, int(request["by"])))
             return {"value": str(total.value), "ts": str(total.ts)}
         case "snapshot":
-            return {"at": str(client.snapshot())}
+            return {"at": str(await done(client.snapshot()))}
         case "txn":
-            txn = client.txn(
-                conditions={raw(each["key"]): condition(each) for each in request.get("if", [])},
-                then=map(operation, request.get("then", [])),
-                otherwise=map(operation, request.get("else", [])),
+            txn = await done(
+                client.txn(
+                    conditions={raw(each["key"]): condition(each) for each in request.get("if", [])},
+                    then=map(operation, request.get("then", [])),
+                    otherwise=map(operation, request.get("else", [])),
+                )
             )
             results = [{"row": row_json(r.row), "existed": r.existed, "value": str(r.value)} for r in txn.results or ()]
             return {"done": txn.done, "ts": str(txn.ts), "results": results}
         case "transaction":
-            return transaction(client, request["body"])
+            return await transaction(client, request["body"])
         case "batch":
-            with client.batch(**{name: request[name] for name in ["group_size"] if name in request}) as batch:
-                for step in request["operations"]:
-                    if step["op"] == "put":
-                        batch.put(raw(step["key"]), raw(step["value"]), ttl=seconds(step, "ttl_ms"))
-                    else:
-                        batch.delete(raw(step["key"]))
+            batch = client.batch(**{name: request[name] for name in ["group_size"] if name in request})
+            for step in request["operations"]:
+                if step["op"] == "put":
+                    await done(batch.put(raw(step["key"]), raw(step["value"]), ttl=seconds(step, "ttl_ms")))
+                else:
+                    await done(batch.delete(raw(step["key"])))
+            await done(batch.flush())
             return {}
         case "range":
             options = {name: request[name] for name in ["limit", "reverse", "keys_only"] if name in request}
-            return {"rows": [row_json(row) for row in client.range(**bounds(request), **options, at=at)]}
+            rows = client.range(**bounds(request), **options, at=at)
+            if isinstance(rows, AsyncIterator):
+                return {"rows": [row_json(row) async for row in rows]}
+            return {"rows": [row_json(row) for row in rows]}
         case other:
             raise ValueError(f"unknown op {other}")
 
 
 class Runner:
-    def __init__(self) -> None:
-        self._clients: dict[str, nn.Client] = {}
+    def __init__(self, kind: type[Client]) -> None:
+        self._kind = kind
+        self._clients: dict[str, Client] = {}
         self._recorders: dict[str, Recorder] = {}
-        self._watches: dict[str, nn.Watch] = {}
+        self._watches: dict[str, nn.Watch | aio.Watch] = {}
         self._output = threading.Lock()
 
-    def respond(self, request: Json) -> None:
+    async def respond(self, request: Json) -> None:
         try:
-            response = self._execute(request)
+            response = await self._execute(request)
         except Exception as error:
             response = {"error": error_json(error)}
         with self._output:
             print(json.dumps({"id": request["id"], **response}), flush=True)
 
-    def _execute(self, request: Json) -> Json:
+    async def _execute(self, request: Json) -> Json:
         name = request.get("client", "")
         match request["op"]:
             case "connect":
@@ -190,32 +214,48 @@ class Runner:
                     if duration := seconds(request, f"{key}_ms"):
                         options[key] = duration
                 self._recorders[name] = Recorder()
-                self._clients[name] = nn.connect(request["context"], hooks=[self._recorders[name]], **options)
+                self._clients[name] = self._kind(request["context"], hooks=[self._recorders[name]], **options)
             case "close":
-                self._clients.pop(name).close()
+                await done(self._clients.pop(name).close())
             case "events":
                 return self._recorders[name].take()
             case "watch":
                 after = int(request.get("after", 0))
-                self._watches[request["watch"]] = self._clients[name].watch(**bounds(request), after=after)
+                watch = self._clients[name].watch(**bounds(request), after=after)
+                self._watches[request["watch"]] = await watch if isinstance(watch, aio.Watch) else watch
             case "next":
+                watch = self._watches[request["watch"]]
                 changes: list[Json] = []
                 while len(changes) < request["count"]:
-                    event = next(self._watches[request["watch"]])
+                    event = await anext(watch) if isinstance(watch, aio.Watch) else next(watch)
                     changes += [
                         {"key": text(c.key), "kind": c.kind, "value": text(c.value), "ts": str(event.ts)}
                         for c in event.changes
                     ]
                 return {"changes": changes}
             case "unwatch":
-                self._watches.pop(request["watch"]).close()
+                await done(self._watches.pop(request["watch"]).close())
             case _:
-                return call(self._clients[name], request)
+                return await call(self._clients[name], request)
         return {}
 
 
-if __name__ == "__main__":
-    runner = Runner()
+def serve_with_threads() -> None:
+    runner = Runner(nn.Client)
     with ThreadPoolExecutor(16) as threads:
         for line in sys.stdin:
-            threads.submit(runner.respond, json.loads(line))
+            threads.submit(run, runner.respond(json.loads(line)))
+
+
+async def serve_with_tasks() -> None:
+    runner = Runner(aio.Client)
+    async with asyncio.TaskGroup() as tasks:
+        while line := await asyncio.to_thread(sys.stdin.readline):
+            tasks.create_task(runner.respond(json.loads(line)))
+
+
+if __name__ == "__main__":
+    if sys.argv[1:] == ["aio"]:
+        asyncio.run(serve_with_tasks())
+    else:
+        serve_with_threads()

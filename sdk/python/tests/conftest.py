@@ -1,5 +1,6 @@
 """A scripted gRPC server in place of a node, for responses that a real cluster cannot be made to give on demand."""
 
+import asyncio
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -9,9 +10,11 @@ from typing import Any
 
 import grpc
 import pytest
+from blocking import Blocking
 from google.protobuf import message_factory
 
 import nodenomad as nn
+from nodenomad import aio
 from nodenomad._proto import error_pb2, kv_pb2
 
 
@@ -26,9 +29,13 @@ class Failure:
 class Node:
     """Answers `Gateways`, and every other call with the next entry of `script`. The last entry repeats."""
 
-    def __init__(self) -> None:
+    def __init__(self, key: str = "", certificate: str = "") -> None:
+        self.certificate = certificate
         self.script: deque[Any] = deque()
         self.requests: list[Any] = []
+        # The token of each request, and the valid tokens if the node checks them.
+        self.tokens: list[str] = []
+        self.accepted: set[str] | None = None
         self.listing: kv_pb2.GatewaysResponse | Failure = kv_pb2.GatewaysResponse(cluster_id="c", seen=100)
         # Runs before a liveness probe is answered.
         self.on_probe: Callable[[grpc.ServicerContext], None] = lambda _: None
@@ -44,25 +51,37 @@ class Node:
         self.server = grpc.server(
             ThreadPoolExecutor(8), [grpc.method_handlers_generic_handler(*service) for service in services.items()]
         )
-        self.address = f"127.0.0.1:{self.server.add_insecure_port('127.0.0.1:0')}"
+        if certificate:
+            credentials = grpc.ssl_server_credentials([(key.encode(), certificate.encode())])
+            port = self.server.add_secure_port("127.0.0.1:0", credentials)
+        else:
+            port = self.server.add_insecure_port("127.0.0.1:0")
+        self.address = f"127.0.0.1:{port}"
         self.server.start()
 
     def will(self, *script: Any) -> None:
         self.script = deque(script)
 
-    def _next(self, request: Any) -> Any:
+    def _next(self, request: Any, context: grpc.ServicerContext) -> Any:
+        metadata: Any = context.invocation_metadata()
+        token = dict(metadata).get("authorization", "").removeprefix("Bearer ")
+        if self.accepted is not None and token not in self.accepted:
+            _deliver(UNAUTHENTICATED, context)
+        if isinstance(request, kv_pb2.GatewaysRequest):
+            return self.listing
+        self.tokens.append(token)
         self.requests.append(request)
         return self.script.popleft() if len(self.script) > 1 else self.script[0]
 
     def _unary(self, request: Any, context: grpc.ServicerContext) -> Any:
-        return _deliver(self.listing if isinstance(request, kv_pb2.GatewaysRequest) else self._next(request), context)
+        return _deliver(self._next(request, context), context)
 
     def _check(self, request: bytes, context: grpc.ServicerContext) -> bytes:
         self.on_probe(context)
         return request
 
     def _stream(self, request: Any, context: grpc.ServicerContext) -> Iterator[Any]:
-        for response in self._next(request):
+        for response in self._next(request, context):
             yield _deliver(response, context)
 
 
@@ -85,6 +104,16 @@ def reported(status: grpc.StatusCode, code: str, **fields: Any) -> Failure:
 BROKEN = Failure(grpc.StatusCode.UNAVAILABLE)
 BUSY = reported(grpc.StatusCode.UNAVAILABLE, "unavailable", retryable=True)
 CONFLICT = reported(grpc.StatusCode.ABORTED, "conflict", conclusive=True, retryable=True)
+FORBIDDEN = reported(grpc.StatusCode.PERMISSION_DENIED, "forbidden")
+UNAUTHENTICATED = reported(grpc.StatusCode.UNAUTHENTICATED, "unauthenticated")
+
+
+def page(*keys: bytes) -> kv_pb2.RangeResponse:
+    return kv_pb2.RangeResponse(at=7, rows=[kv_pb2.Row(key=key) for key in keys])
+
+
+def event(ts: int, *keys: bytes) -> kv_pb2.ChangesResponse:
+    return kv_pb2.ChangesResponse(ts=ts, changes=[kv_pb2.Change(key=key, kind=kv_pb2.CHANGE_KIND_PUT) for key in keys])
 
 
 def hang(context: grpc.ServicerContext) -> None:
@@ -95,12 +124,32 @@ def hang(context: grpc.ServicerContext) -> None:
     context.abort(grpc.StatusCode.CANCELLED, "the client gave up")
 
 
+@pytest.fixture(scope="session")
+def loop() -> Iterator[asyncio.AbstractEventLoop]:
+    loop = asyncio.new_event_loop()
+    thread = threading.Thread(target=loop.run_forever, daemon=True)
+    thread.start()
+    yield loop
+    loop.call_soon_threadsafe(loop.stop)
+    thread.join()
+    loop.close()
+
+
+@pytest.fixture(params=["sync", "aio"])
+def both_clients(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Runs a test a second time, with `nn.Client` and `nn.connect` creating asyncio clients."""
+    if request.param == "aio":
+        loop = request.getfixturevalue("loop")
+        monkeypatch.setattr(nn, "Client", lambda *args, **options: Blocking(loop, aio.Client(*args, **options)))
+        monkeypatch.setattr(nn, "connect", lambda *args, **options: Blocking(loop, aio.connect(*args, **options)))
+
+
 @pytest.fixture
-def new_node() -> Iterator[Callable[[], Node]]:
+def new_node() -> Iterator[Callable[..., Node]]:
     nodes: list[Node] = []
 
-    def create() -> Node:
-        nodes.append(Node())
+    def create(*tls: str) -> Node:
+        nodes.append(Node(*tls))
         return nodes[-1]
 
     yield create

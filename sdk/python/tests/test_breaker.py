@@ -10,6 +10,8 @@ import nodenomad as nn
 from nodenomad._breaker import Breaker
 from nodenomad._proto import kv_pb2
 
+pytestmark = pytest.mark.usefixtures("both_clients")
+
 
 class Transitions(nn.Hooks):
     def __init__(self) -> None:

@@ -39,3 +39,17 @@ def test_usable_contexts_load_and_hide_their_token(tmp_path: Path, text: str, en
     context = nn.Context.load(tmp_path / "c.toml")
     assert context.encrypted == encrypted
     assert "secret" not in repr(context)
+
+
+@pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
+@pytest.mark.parametrize(
+    ("mark", "encoding"),
+    [
+        *(("\ufeff", name) for name in ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"]),
+        *(("", name) for name in ["utf-16-le", "utf-16-be"]),
+    ],
+)
+def test_a_context_can_have_any_encoding_of_the_cli(tmp_path: Path, mark: str, encoding: str, newline: str) -> None:
+    text = f'{mark}name = "ø"\ngateways = ["db:1"]\ntoken = "t"\ngateway-ca = """\nP\nEM"""\n'
+    (tmp_path / "c.toml").write_bytes(text.replace("\n", newline).encode(encoding))
+    assert nn.Context.load(tmp_path / "c.toml") == nn.Context(("db:1",), "t", "P\nEM")

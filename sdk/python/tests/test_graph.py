@@ -6,6 +6,8 @@ from conftest import BROKEN, BUSY, Node
 import nodenomad as nn
 from nodenomad._proto import kv_pb2
 
+pytestmark = pytest.mark.usefixtures("both_clients")
+
 
 def test_a_write_is_repeated_only_if_nothing_changed(node: Node, client: nn.Client) -> None:
     graph = client.graph("/g/")

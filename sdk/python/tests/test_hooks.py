@@ -1,5 +1,6 @@
 """Hooks observe calls and cannot change their results."""
 
+import pytest
 from conftest import BUSY, Node
 from opentelemetry.sdk.metrics import MeterProvider
 from opentelemetry.sdk.metrics.export import InMemoryMetricReader
@@ -10,6 +11,8 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 import nodenomad as nn
 from nodenomad._proto import kv_pb2
 from nodenomad.otel import OpenTelemetryHooks
+
+pytestmark = pytest.mark.usefixtures("both_clients")
 
 
 def test_a_failing_hook_does_not_fail_a_write(node: Node) -> None:

@@ -14,6 +14,7 @@ import nodenomad as nn
 from nodenomad import _liveness
 from nodenomad._proto import kv_pb2
 
+pytestmark = pytest.mark.usefixtures("both_clients")
 DONE = kv_pb2.IncrResponse(value=1, ts=200)
 Handler = Callable[[grpc.ServicerContext], Any]
 

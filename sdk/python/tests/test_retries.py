@@ -2,17 +2,17 @@
 
 import grpc
 import pytest
-from conftest import BROKEN, BUSY, CONFLICT, Node, hang, reported
+from conftest import BROKEN, BUSY, CONFLICT, FORBIDDEN, Node, hang, reported
 
 import nodenomad as nn
 from nodenomad._proto import error_pb2, kv_pb2
 from nodenomad._write_ids import WINDOW, WriteIds
 
+pytestmark = pytest.mark.usefixtures("both_clients")
 DONE = kv_pb2.IncrResponse(value=1, ts=200)
 COMMITTED = kv_pb2.TxnResponse(done=True, ts=200)
 SNAPSHOT = kv_pb2.SnapshotResponse(at=150)
 UNKNOWN = reported(grpc.StatusCode.UNKNOWN, "unknown", outcome=error_pb2.OUTCOME_UNKNOWN, transaction="t7", seen=180)
-FORBIDDEN = reported(grpc.StatusCode.PERMISSION_DENIED, "forbidden")
 
 
 @pytest.mark.parametrize(
@@ -103,6 +103,18 @@ def test_a_failed_batch_sends_nothing_more(node: Node, client: nn.Client) -> Non
             batch.flush()
     assert batch.applied == 1
     assert [[op.WhichOneof("kind") for op in r.then] for r in node.requests] == [["put"], ["incr"]]
+
+
+@pytest.mark.parametrize(("applied", "outcome"), [(0, nn.Outcome.NOTHING_CHANGED), (1, nn.Outcome.UNKNOWN)])
+def test_an_incomplete_batch_says_what_it_applied(node: Node, client: nn.Client, applied: int, outcome: str) -> None:
+    node.will(*applied * [COMMITTED], reported(grpc.StatusCode.INVALID_ARGUMENT, "invalid", reason="schema_violation"))
+    batch = client.batch(group_size=1)
+    for _ in range(applied):
+        batch.put("a", "valid")
+    with pytest.raises(nn.InvalidRequestError) as caught:
+        batch.put("b", "invalid")
+    assert (caught.value.outcome, caught.value.applied, caught.value.reason) == (outcome, applied, "schema_violation")
+    assert ("incomplete" in str(caught.value)) == bool(applied)
 
 
 def test_a_slow_write_makes_later_writes_use_a_new_identity() -> None:

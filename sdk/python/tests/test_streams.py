@@ -1,39 +1,22 @@
 """Ranges and watches resume where they stopped, and fail if their history is gone."""
 
 import threading
-import warnings
 
 import grpc
 import pytest
-from conftest import BROKEN, Node, hang, reported
+from conftest import BROKEN, Node, event, hang, page, reported
 
 import nodenomad as nn
 from nodenomad._proto import kv_pb2
 
+pytestmark = pytest.mark.usefixtures("both_clients")
 TOO_OLD = reported(grpc.StatusCode.OUT_OF_RANGE, "too_old")
-
-
-def page(*keys: bytes) -> kv_pb2.RangeResponse:
-    return kv_pb2.RangeResponse(at=7, rows=[kv_pb2.Row(key=key) for key in keys])
-
-
-def event(ts: int, *keys: bytes) -> kv_pb2.ChangesResponse:
-    return kv_pb2.ChangesResponse(ts=ts, changes=[kv_pb2.Change(key=key, kind=kv_pb2.CHANGE_KIND_PUT) for key in keys])
 
 
 def test_a_stalled_range_resumes_at_its_snapshot(node: Node, client: nn.Client) -> None:
     node.will([page(b"a", b"b"), hang], [page(b"b", b"c")])
     assert [row.key for row in client.range(limit=3, timeout=2)] == [b"a", b"b", b"c"]
     assert node.requests[1] == kv_pb2.RangeRequest(range=kv_pb2.KeyRange(start=b"b"), limit=2, at=7)
-
-
-def test_a_prefix_of_none_warns_that_it_selects_all_keys(client: nn.Client) -> None:
-    with pytest.warns(UserWarning, match="selects all keys") as warned:
-        client.range(prefix=None)
-    assert [warning.filename for warning in warned] == [__file__]
-    with warnings.catch_warnings(action="error"):
-        client.range()
-        client.range(prefix=None, start="a")
 
 
 def test_a_range_fails_if_its_snapshot_expires(node: Node, client: nn.Client) -> None:

@@ -1,4 +1,7 @@
-"""The Python client for NodeNomad, a distributed key-value database. Start with `connect`."""
+"""The Python client for NodeNomad, a distributed key-value database. Start with `connect`.
+
+`nodenomad.aio` has the same client for asyncio.
+"""
 
 from ._batch import Batch
 from ._client import Client, connect

@@ -1,15 +1,26 @@
 """Context files: a cluster's gateway addresses and a user's token."""
 
+import codecs
 import ipaddress
 import os
+import re
 import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Self, TypeVar
 
 from ._errors import ContextError
+from ._runtime import log
 
 _EXPORT = "nomad context export --sdk"
+# The patterns that select an encoding, as in the CLI. UTF-32 comes first, because its mark begins with that of UTF-16.
+_ENCODINGS = (
+    (codecs.BOM_UTF32_LE + b"|" + codecs.BOM_UTF32_BE, "utf-32"),
+    (codecs.BOM_UTF16_LE + b"|" + codecs.BOM_UTF16_BE, "utf-16"),
+    (rb"([\x01-\x7f]\0){2}", "utf-16-le"),
+    (rb"(\0[\x01-\x7f]){2}", "utf-16-be"),
+)
 T = TypeVar("T")
 
 
@@ -42,12 +53,16 @@ class Context:
 
     @classmethod
     def load(cls, path: str | os.PathLike[str]) -> Self:
-        """Reads a file that `nomad context export --sdk` has printed."""
+        """Reads a file that `nomad context export --sdk` has printed, in UTF-8, UTF-16 or UTF-32."""
+        return cls._parse(_read(path), path)
+
+    @classmethod
+    def _parse(cls, data: bytes, path: str | os.PathLike[str]) -> Self:
+        encoding = next((name for pattern, name in _ENCODINGS if re.match(pattern, data)), "utf-8-sig")
         try:
-            with open(path, "rb") as file:
-                table = tomllib.load(file)
-        except (OSError, ValueError) as error:
-            raise ContextError(f"cannot read the context {path}", because=[str(error)], hint=_EXPORT) from error
+            table = tomllib.loads(re.sub("\r\n?", "\n", data.decode(encoding)))
+        except ValueError as error:
+            raise _unreadable(path, error) from error
 
         def read(name: str, kind: type[T]) -> T | None:
             value = table.get(name)
@@ -72,15 +87,69 @@ class Context:
 
     def allows(self, address: str) -> bool:
         """Whether the client can call this address without sending its token over a network in plaintext."""
-        host = _host(address)
-        if host is None:
-            return False
-        if self.encrypted or not self.token or host == "localhost":
-            return True
+        return _host(address) is not None and (self.encrypted or not self.token or is_loopback(address))
+
+
+class ContextFile:
+    """A context file that can be replaced while a client uses it. Not thread-safe."""
+
+    def __init__(self, path: str | os.PathLike[str]) -> None:
+        # Symbolic links are followed at each read, because Kubernetes updates a secret by changing one.
+        self._path = Path(path).absolute()
+        self._data = _read(path)
+        self.context = Context._parse(self._data, path)
+
+    def reload(self) -> Context:
+        """Returns the last usable context that the file has held."""
         try:
-            return ipaddress.ip_address(host).is_loopback
-        except ValueError:
-            return False
+            # Opening a pipe again could block forever.
+            data = self._path.read_bytes() if self._path.is_file() else b""
+        except OSError:
+            data = b""
+        if data and data != self._data:
+            self._data = data
+            try:
+                context = Context._parse(data, self._path)
+                # The CA comes last, so a half-written file can be a valid context without TLS.
+                if self.context.encrypted and not context.encrypted:
+                    raise ContextError(f"the context {self._path} no longer enables TLS")
+                self.context = context
+            except ContextError as error:
+                log.warning("the client keeps its previous context: %s", error)
+        return self.context
+
+
+def locate(path: str | os.PathLike[str] | None) -> str | os.PathLike[str]:
+    """Returns the given path, or the file that `NODENOMAD_CONTEXT` selects: a path, or the name of a CLI context."""
+    if path:
+        return path
+    name = os.environ.get("NODENOMAD_CONTEXT")
+    if not name:
+        raise ContextError("no context file was given, and NODENOMAD_CONTEXT is not set", hint=_EXPORT)
+    if os.path.dirname(name) or name.endswith(".toml") or os.path.isfile(name):
+        return name
+    config = os.environ.get("XDG_CONFIG_HOME", "")
+    return Path(config if os.path.isabs(config) else os.path.expanduser("~/.config"), f"nodenomad/contexts/{name}.toml")
+
+
+def is_loopback(address: str) -> bool:
+    host = _host(address) or ""
+    try:
+        return host == "localhost" or ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return False
+
+
+def _read(path: str | os.PathLike[str]) -> bytes:
+    try:
+        with open(path, "rb") as file:
+            return file.read()
+    except (OSError, ValueError) as error:
+        raise _unreadable(path, error) from error
+
+
+def _unreadable(path: str | os.PathLike[str], error: Exception) -> ContextError:
+    return ContextError(f"cannot read the context {path}", because=[str(error)], hint=_EXPORT)
 
 
 def _host(address: str) -> str | None:

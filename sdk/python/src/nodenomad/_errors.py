@@ -17,9 +17,13 @@ class Outcome(enum.StrEnum):
 
 
 class Error(Exception):
-    """The base class of all errors. Every error except `UnknownOutcomeError` means that the call changed nothing.
+    """The base class of all errors.
+
+    An error means that the call changed nothing, unless it is an `UnknownOutcomeError` or ends an incomplete batch.
 
     Attributes:
+        outcome: `UNKNOWN` in those two cases, and otherwise `NOTHING_CHANGED`.
+        applied: For a batch: the number of its writes that are known to have taken effect.
         code: A stable name for the kind of error, such as `conflict`.
         reason: Tells apart errors with the same code, such as `duplicate_value`. Empty for most errors.
         schema: For `schema_violation` and `duplicate_value`: the name of the schema.
@@ -33,6 +37,7 @@ class Error(Exception):
 
     code = "internal"
     outcome = Outcome.NOTHING_CHANGED
+    applied = 0
 
     def __init__(
         self,
@@ -150,6 +155,15 @@ class AttemptError(Exception):
         super().__init__(f"{gateway}: {text}")
         self.status = status
         self.report = report
+        self.retryable = report is None or report.retryable
+
+    @classmethod
+    def closed(cls, gateway: str) -> "AttemptError":
+        return cls(gateway, grpc.StatusCode.CANCELLED, "the connection is closed")
+
+    @classmethod
+    def stalled(cls, gateway: str) -> "AttemptError":
+        return cls(gateway, grpc.StatusCode.DEADLINE_EXCEEDED, "the stream stalled")
 
     @classmethod
     def from_grpc(cls, gateway: str, error: grpc.RpcError) -> "AttemptError":
@@ -163,10 +177,6 @@ class AttemptError(Exception):
                 except DecodeError:
                     report = None
         return cls(gateway, error.code(), error.details() or error.code().name, report)
-
-    @property
-    def retryable(self) -> bool:
-        return self.report is None or self.report.retryable
 
     @property
     def retry_after(self) -> float:

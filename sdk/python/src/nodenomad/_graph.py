@@ -5,10 +5,12 @@ from collections.abc import Generator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from ._methods import GRAPH_WRITE
 from ._operations import Ttl, ttl_ms
 from ._proto import kv_pb2
-from ._query import query_request, run_query
+from ._query import QueryCursor
 from ._retry import Retrier
+from ._threads import iterate, run
 
 Properties = Mapping[str, Any]
 
@@ -21,6 +23,58 @@ class VertexDeletion:
     pending: bool
 
 
+class GraphCalls:
+    """The calls on one graph. `Graph` documents them."""
+
+    def __init__(self, retrier: Retrier, prefix: str) -> None:
+        if not prefix:
+            raise ValueError("the prefix of a graph cannot be empty")
+        self._retrier = retrier
+        self._prefix = prefix
+
+    def query(
+        self,
+        cypher: str,
+        parameters: Properties | None,
+        at: int | None,
+        max_rows_read: int | None,
+        timeout: float | None,
+    ) -> QueryCursor:
+        return QueryCursor(
+            self._retrier, cypher, parameters, graph=self._prefix, at=at, max_rows_read=max_rows_read, timeout=timeout
+        )
+
+    async def put_vertex(self, vertex: str, properties: Properties | None, label: str, timeout: float | None) -> None:
+        put = kv_pb2.GraphVertex(id=vertex, label=label, properties_json=_encode(properties))
+        await self._write(kv_pb2.GraphWriteRequest(put_vertex=put), timeout)
+
+    async def put_edge(
+        self,
+        source: str,
+        edge_type: str,
+        target: str,
+        properties: Properties | None,
+        rank: int,
+        ttl: Ttl | None,
+        timeout: float | None,
+    ) -> None:
+        edge = kv_pb2.GraphEdgeId(source=source, edge_type=edge_type, target=target, rank=rank)
+        put = kv_pb2.GraphEdge(id=edge, properties_json=_encode(properties), ttl_ms=ttl_ms(ttl))
+        await self._write(kv_pb2.GraphWriteRequest(put_edge=put), timeout)
+
+    async def delete_vertex(self, vertex: str, timeout: float | None) -> VertexDeletion:
+        response = await self._write(kv_pb2.GraphWriteRequest(delete_vertex=vertex), timeout)
+        return VertexDeletion(response.deleted, response.pending)
+
+    async def delete_edge(self, source: str, edge_type: str, target: str, rank: int, timeout: float | None) -> bool:
+        edge = kv_pb2.GraphEdgeId(source=source, edge_type=edge_type, target=target, rank=rank)
+        return (await self._write(kv_pb2.GraphWriteRequest(delete_edge=edge), timeout)).deleted
+
+    async def _write(self, request: kv_pb2.GraphWriteRequest, timeout: float | None) -> kv_pb2.GraphWriteResponse:
+        request.graph = self._prefix
+        return await self._retrier.write_without_id(GRAPH_WRITE, request, self._retrier.deadline(timeout))
+
+
 class Graph:
     """An existing graph, as returned by `Client.graph`. Thread-safe.
 
@@ -28,11 +82,8 @@ class Graph:
     Repeating the write is harmless, unless another client has changed the same vertex or edge meanwhile.
     """
 
-    def __init__(self, retrier: Retrier, prefix: str) -> None:
-        if not prefix:
-            raise ValueError("the prefix of a graph cannot be empty")
-        self._retrier = retrier
-        self._prefix = prefix
+    def __init__(self, calls: GraphCalls) -> None:
+        self._calls = calls
 
     def query(
         self,
@@ -44,16 +95,13 @@ class Graph:
         timeout: float | None = None,
     ) -> Generator[dict[str, Any], None, None]:
         """Like `Client.query`, for the Cypher subset. `max_rows_read` limits the edges read."""
-        request = query_request(cypher, parameters or {}, at or 0, max_rows_read)
-        request.graph = self._prefix
-        return run_query(self._retrier, request, timeout)
+        return iterate(self._calls.query(cypher, parameters, at, max_rows_read, timeout))
 
     def put_vertex(
         self, vertex: str, properties: Properties | None = None, *, label: str = "", timeout: float | None = None
     ) -> None:
         """Creates the vertex with this ID, or replaces its label and properties. The vertex keeps its edges."""
-        put = kv_pb2.GraphVertex(id=vertex, label=label, properties_json=_encode(properties))
-        self._write(kv_pb2.GraphWriteRequest(put_vertex=put), timeout)
+        run(self._calls.put_vertex(vertex, properties, label, timeout))
 
     def put_edge(
         self,
@@ -67,30 +115,17 @@ class Graph:
         timeout: float | None = None,
     ) -> None:
         """Creates an edge between existing vertices, or replaces its properties and expiry time."""
-        edge = kv_pb2.GraphEdgeId(source=source, edge_type=edge_type, target=target, rank=rank)
-        put = kv_pb2.GraphEdge(id=edge, properties_json=_encode(properties), ttl_ms=ttl_ms(ttl))
-        self._write(kv_pb2.GraphWriteRequest(put_edge=put), timeout)
+        run(self._calls.put_edge(source, edge_type, target, properties, rank, ttl, timeout))
 
     def delete_vertex(self, vertex: str, *, timeout: float | None = None) -> VertexDeletion:
         """Deletes a vertex and its edges."""
-        response = self._write(kv_pb2.GraphWriteRequest(delete_vertex=vertex), timeout)
-        return VertexDeletion(response.deleted, response.pending)
+        return run(self._calls.delete_vertex(vertex, timeout))
 
     def delete_edge(
         self, source: str, edge_type: str, target: str, *, rank: int = 0, timeout: float | None = None
     ) -> bool:
         """Deletes an edge. Returns whether it existed."""
-        edge = kv_pb2.GraphEdgeId(source=source, edge_type=edge_type, target=target, rank=rank)
-        return self._write(kv_pb2.GraphWriteRequest(delete_edge=edge), timeout).deleted
-
-    def _write(self, request: kv_pb2.GraphWriteRequest, timeout: float | None) -> kv_pb2.GraphWriteResponse:
-        request.graph = self._prefix
-        metadata = self._retrier.pool.metadata
-        return self._retrier.write_without_id(
-            "GraphWrite",
-            lambda gateway, limit: gateway.stub.GraphWrite(request, timeout=limit, metadata=metadata),
-            self._retrier.deadline(timeout),
-        )
+        return run(self._calls.delete_edge(source, edge_type, target, rank, timeout))
 
 
 def _encode(properties: Properties | None) -> str:

@@ -1,10 +1,10 @@
 """Callbacks for metrics and tracing."""
 
-import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from ._errors import Error
+from ._runtime import log
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +31,7 @@ class Hooks:
     """Override the methods that you need. They must be thread-safe and fast. Their exceptions are only logged."""
 
     def on_call(self, call: Call) -> None:
-        """Runs in the caller's thread when a call has ended."""
+        """Runs in the caller's thread or context when a call has ended."""
 
     def on_attempt(self, attempt: Attempt) -> None:
         """Runs when an attempt has ended, including the `Gateways` probes that the client sends in the background."""
@@ -46,4 +46,4 @@ def notify(hooks: Sequence[Hooks], event: Callable[[Hooks], None]) -> None:
             event(hook)
         except Exception:
             # An exception from a hook must not make an applied write look failed.
-            logging.getLogger("nodenomad").exception("a hook failed")
+            log.exception("a hook failed")

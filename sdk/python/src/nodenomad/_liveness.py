@@ -13,21 +13,23 @@ are therefore abandoned together, and only while no *patient* request, which mus
 
 import contextlib
 import threading
-import time
 from collections.abc import Callable
 from typing import Protocol
 
-import grpc
+from google.protobuf.empty_pb2 import Empty
+
+from ._errors import AttemptError
+from ._methods import HEALTH_CHECK
+from ._runtime import Channel, Runtime
 
 # A verdict takes at most two intervals and one limit. That is less than the 1.5 s after which the cluster replaces a
 # silent leader.
 INTERVAL = 0.2
 SILENCE_LIMIT = 1.0
-_HEALTH_CHECK = "/grpc.health.v1.Health/Check"
 
 
 class Connection(Protocol):
-    channel: grpc.Channel
+    channel: Channel
 
     def reconnect(self) -> None: ...
 
@@ -39,22 +41,33 @@ class Liveness:
     """
 
     def __init__(
-        self, gateway: Connection, other: Callable[[], Connection | None], on_silence: Callable[[], object]
+        self,
+        runtime: Runtime,
+        gateway: Connection,
+        other: Callable[[], Connection | None],
+        on_silence: Callable[[], object],
     ) -> None:
+        self._runtime = runtime
         self._gateway = gateway
         self._other = other
         self._on_silence = on_silence
-        self._lock = threading.Lock()
+        # Reentrant, because the garbage collector can close a stream at any point.
+        self._lock = threading.RLock()
         # Whether each request in progress is patient.
         self._pending: dict[object, bool] = {}
         self._responses = 0
         self._monitoring = False
+        self._suspect = False
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._pending
 
     def track(self, request: object, *, patient: bool) -> None:
         """Registers a request that uses the channel. The caller must call `untrack`."""
         with self._lock:
             if not patient and not self._monitoring:
-                threading.Thread(target=self._monitor, name="nodenomad-liveness", daemon=True).start()
+                self._runtime.spawn("liveness", self._monitor)
                 self._monitoring = True
             self._pending[request] = patient
 
@@ -65,34 +78,41 @@ class Liveness:
     def record_response(self) -> None:
         with self._lock:
             self._responses += 1
+            self._suspect = False
 
-    def _monitor(self) -> None:
+    def record_cancellation(self) -> None:
+        """Makes the monitor probe once more, so that callers with short time limits also stop using a frozen node."""
+        self._suspect = True
+
+    async def _monitor(self) -> None:
         """Runs until it finds no attempt to abandon."""
         while True:
             responses = self._responses
-            time.sleep(INTERVAL)
+            if await self._runtime.closed.wait(INTERVAL):
+                return
             with self._lock:
-                if all(self._pending.values()):
+                if all(self._pending.values()) and not self._suspect:
                     self._monitoring = False
                     return
-            if self._responses == responses and self._misses_probe() and self._responses == responses:
+                self._suspect = False
+            if self._responses == responses and await self._misses_probe() and self._responses == responses:
                 self._on_silence()
                 with self._lock:
                     if not any(self._pending.values()):
                         self._gateway.reconnect()
 
-    def _misses_probe(self) -> bool:
-        # A closed channel raises `ValueError`.
-        with contextlib.suppress(ValueError, grpc.RpcError), contextlib.ExitStack() as cleanup:
-            ended = threading.Event()
-            probe = _health_check(self._gateway).future(b"")
-            cleanup.callback(probe.cancel)
-            probe.add_done_callback(lambda _: ended.set())
-            if not ended.wait(SILENCE_LIMIT) and (other := self._other()):
-                _health_check(other)(b"", timeout=SILENCE_LIMIT)
+    async def _misses_probe(self) -> bool:
+        ended = self._runtime.signal()
+
+        async def probe() -> None:
+            # The timeout outlasts both waits below.
+            with contextlib.suppress(AttemptError):
+                await self._gateway.channel.call(HEALTH_CHECK, Empty(), 3 * SILENCE_LIMIT, ())
+            ended.set()
+
+        self._runtime.spawn("liveness-probe", probe)
+        if not await ended.wait(SILENCE_LIMIT) and (other := self._other()):
+            with contextlib.suppress(AttemptError):
+                await other.channel.call(HEALTH_CHECK, Empty(), SILENCE_LIMIT, ())
                 return not ended.is_set()
         return False
-
-
-def _health_check(gateway: Connection) -> "grpc.UnaryUnaryMultiCallable[bytes, bytes]":
-    return gateway.channel.unary_unary(_HEALTH_CHECK)

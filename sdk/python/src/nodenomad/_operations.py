@@ -131,15 +131,26 @@ def encode_condition(condition: Condition) -> kv_pb2.Condition:
     assert_never(condition)
 
 
+def encode_put(key: Data, value: Data, ttl: Ttl | None) -> kv_pb2.Operation:
+    return kv_pb2.Operation(key=to_bytes(key), put=kv_pb2.PutOperation(value=to_bytes(value), ttl_ms=ttl_ms(ttl)))
+
+
+def encode_delete(key: Data) -> kv_pb2.Operation:
+    return kv_pb2.Operation(key=to_bytes(key), delete=kv_pb2.DeleteOperation())
+
+
+def encode_incr(key: Data, by: int) -> kv_pb2.Operation:
+    return kv_pb2.Operation(key=to_bytes(key), incr=kv_pb2.IncrOperation(by=by))
+
+
 def encode_operation(operation: Operation) -> kv_pb2.Operation:
-    key = to_bytes(operation.key)
     match operation:
         case Get():
-            return kv_pb2.Operation(key=key, get=kv_pb2.GetOperation())
-        case Put(_, value, ttl):
-            return kv_pb2.Operation(key=key, put=kv_pb2.PutOperation(value=to_bytes(value), ttl_ms=ttl_ms(ttl)))
+            return kv_pb2.Operation(key=to_bytes(operation.key), get=kv_pb2.GetOperation())
+        case Put():
+            return encode_put(operation.key, operation.value, operation.ttl)
         case Delete():
-            return kv_pb2.Operation(key=key, delete=kv_pb2.DeleteOperation())
-        case Incr(_, by):
-            return kv_pb2.Operation(key=key, incr=kv_pb2.IncrOperation(by=by))
+            return encode_delete(operation.key)
+        case Incr():
+            return encode_incr(operation.key, operation.by)
     assert_never(operation)

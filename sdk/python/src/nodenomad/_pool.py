@@ -1,81 +1,42 @@
-"""Discovery, health probes and round-robin selection of gateways.
+"""Discovery, health probes and round-robin selection of gateways, and the switch to a replaced context file.
 
 A gateway receives calls only while it is *ready*: it has answered a `Gateways` probe, and no transport failure or
 timeout has occurred since. Probes run in the background, so a broken gateway delays no call while another is ready.
 Because a write is never used to test a connection, a write that finds no ready gateway has certainly changed nothing.
+
+Calls check the context file at most once per `RELOAD_INTERVAL`, and whenever a node refuses a request. A new context
+gets its own connections, the *candidates*. They replace the gateways in use once one of them has answered a probe, so a
+wrong token, CA or cluster cannot break a working client. The old gateways are then *retired*: they finish their calls,
+and closing them makes their streams resume with the new context.
 """
 
+import functools
+import math
 import os
 import random
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import grpc
 
 from ._breaker import Breaker
-from ._context import Context
+from ._context import Context, ContextFile
 from ._errors import AttemptError, ClosedError, Error, UnavailableError
+from ._gateway import Gateway
 from ._hooks import Attempt, Hooks, notify
-from ._liveness import Liveness
-from ._proto import kv_pb2, kv_pb2_grpc
+from ._methods import GATEWAYS
+from ._proto import kv_pb2
+from ._runtime import Runtime, log
 
-MAX_MESSAGE_BYTES = 80 << 20
+RELOAD_INTERVAL = 1.0
+DRAIN_INTERVAL = 1.0
 _REFRESH_INTERVAL = 15.0
 _REJECTED_PROBE_INTERVAL = 0.5
-
-
-def _open_channel(address: str, context: Context) -> grpc.Channel:
-    options = [
-        ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
-        ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
-        # An error object can contain a 4 KiB key several times.
-        ("grpc.max_metadata_size", 128 << 10),
-        ("grpc.enable_retries", 0),
-        ("grpc.initial_reconnect_backoff_ms", 100),
-        ("grpc.max_reconnect_backoff_ms", 1000),
-        ("grpc.keepalive_time_ms", 20_000),
-        ("grpc.keepalive_timeout_ms", 10_000),
-        ("grpc.http2.max_pings_without_data", 0),
-        ("grpc.use_local_subchannel_pool", 1),
-        # A proxy from the environment could read a plaintext token.
-        ("grpc.enable_http_proxy", int(context.encrypted)),
-    ]
-    # With an explicit scheme, gRPC cannot mistake a host name such as `unix` for one.
-    target = f"dns:///{address}"
-    if context.encrypted:
-        roots = context.gateway_ca.encode() if context.gateway_ca else None
-        return grpc.secure_channel(target, grpc.ssl_channel_credentials(roots), options)
-    return grpc.insecure_channel(target, options)
-
-
-class Gateway:
-    """The connection to one address. The pool's lock guards the mutable fields."""
-
-    def __init__(self, address: str, context: Context, breaker: Breaker, pool: "Pool") -> None:
-        self._context = context
-        self.channel = _open_channel(address, context)
-        self.stub = kv_pb2_grpc.KvStub(self.channel)
-        self.address = address
-        self.breaker = breaker
-        self.liveness = Liveness(self, lambda: pool.other_than(self), lambda: pool.withdraw(self))
-        self.ready = False
-        self.probing = False
-        self.closed = False
-        self.probed_at = float("-inf")
-        self.probe_error: AttemptError | None = None
-
-    def reconnect(self) -> None:
-        """Ends all requests in progress, by replacing the channel."""
-        old, self.channel = self.channel, _open_channel(self.address, self._context)
-        self.stub = kv_pb2_grpc.KvStub(self.channel)
-        old.close()
-        if self.closed:
-            self.channel.close()
-
-    def close(self) -> None:
-        self.closed = True
-        self.channel.close()
+# Calls wait this long for the first probes of a new context, because the old one may have stopped working unnoticed.
+_SWITCH_WAIT = 1.0
+# A request that is in progress when its token is revoked fails with the second status.
+_REFUSALS = (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED)
 
 
 class Pool:
@@ -83,7 +44,8 @@ class Pool:
 
     def __init__(
         self,
-        context: Context,
+        runtime: Runtime,
+        source: Context | ContextFile,
         *,
         discovery: bool,
         probe_timeout: float,
@@ -91,49 +53,64 @@ class Pool:
         observe: Callable[[int], None],
         hooks: Sequence[Hooks],
     ) -> None:
-        self.metadata = (("authorization", f"Bearer {context.token}"),) if context.token else ()
-        self.closed = threading.Event()
-        self._context = context
+        self._runtime = runtime
         self._discovery = discovery
         self._probe_timeout = probe_timeout
         self._new_breaker = new_breaker
         self._observe = observe
         self._hooks = hooks
         self._process = os.getpid()
-        self._changed = threading.Condition()
-        self._gateways = {address: Gateway(address, context, new_breaker(), self) for address in context.gateways}
+        self._lock = threading.Lock()
+        self._changed = runtime.signal()
+        self._file = source if isinstance(source, ContextFile) else None
+        self._context = source.context if isinstance(source, ContextFile) else source
+        # The context of the candidates, if there are any, and otherwise the context in use.
+        self._latest = self._context
+        self._reload_at = time.monotonic() + RELOAD_INTERVAL
+        self._switch_by = 0.0
+        self._discovered: list[str] = []
+        self._gateways = self._connect(self._context, self._context.gateways)
+        self._candidates: dict[str, Gateway] = {}
+        self._retired: set[Gateway] = set()
         self._turn = random.randrange(1 << 16)
         self._cluster_id: str | None = None
 
-    def acquire(self, deadline: float, avoid: Gateway | None) -> Gateway:
+    async def acquire(self, deadline: float, avoid: Gateway | None) -> Gateway:
         """Waits for a ready gateway. Returns `avoid` only if no other gateway is ready."""
         if os.getpid() != self._process:
             # Both processes would allocate the same write IDs, and the cluster would drop writes as duplicates.
             raise ClosedError("the client was created before a fork", hint="create a client in each process")
-        began = time.monotonic()
-        with self._changed:
-            while True:
-                if self.closed.is_set():
+        self._runtime.check_caller()
+        began = now = time.monotonic()
+        while True:
+            with self._lock:
+                if self._runtime.closed.is_set():
                     raise ClosedError("the client is closed")
-                now = time.monotonic()
-                gateways = self._gateways.values()
-                ready = [gateway for gateway in gateways if gateway.ready]
+                if now >= self._reload_at:
+                    self._reload()
+                ready = [gateway for gateway in self._gateways.values() if gateway.ready]
                 if now >= deadline:
                     raise self._rejection(began) or self._unavailable(bool(ready))
-                if not ready and not any(g.probing for g in gateways) and (rejection := self._rejection(began)):
+                if not ready and (rejection := self._final_rejection(began)):
                     raise rejection
                 wake = self._start_probes(now, urgent=not ready)
-                if ready:
-                    choices = [gateway for gateway in ready if gateway is not avoid] or ready
+                if ready and self._candidates and (switch_by := self._expected_switch(began, deadline)) > now:
+                    wake = min(wake, switch_by)
+                elif ready:
+                    choices = ready if avoid is None else [g for g in ready if g is not avoid] or ready
                     self._turn += 1
                     return choices[self._turn % len(choices)]
-                self._changed.wait(min(wake, deadline) - now)
+                changed = self._changed
+            await changed.wait(min(wake, deadline, self._reload_at) - now)
+            now = time.monotonic()
 
     def record(self, gateway: Gateway, method: str, began: float, error: AttemptError | None) -> None:
-        """Reports the end of a call's attempt."""
+        """Reports the end of a call's attempt. Makes the error retryable if a new context may resolve it."""
         self._report_attempt(gateway, method, began, error)
         if error is None or error.report is not None:
             gateway.liveness.record_response()
+            if error and error.status in _REFUSALS and self._can_switch(gateway, error):
+                error.retryable = True
             return
         # Calls that fail together on one broken connection count once.
         was_ready = self.withdraw(gateway)
@@ -143,44 +120,113 @@ class Pool:
 
     def withdraw(self, gateway: Gateway) -> bool:
         """Gives the gateway no calls until it has answered a probe. Returns whether it was ready."""
-        with self._changed:
+        with self._lock:
             was_ready, gateway.ready = gateway.ready, False
         return was_ready
 
     def other_than(self, gateway: Gateway) -> Gateway | None:
-        """Returns another gateway whose last probe, if any, has not failed."""
-        with self._changed:
-            others = [g for g in self._gateways.values() if g is not gateway and not g.probe_error]
+        """Returns a gateway at another address whose last probe, if any, has not failed."""
+        with self._lock:
+            others = [g for g in self._gateways.values() if g.address != gateway.address and not g.probe_error]
         return random.choice(others) if others else None
 
     def close(self) -> None:
         if os.getpid() != self._process:
             return
-        with self._changed:
-            self.closed.set()
-            gateways, self._gateways = self._gateways, {}
-            self._changed.notify_all()
-        for gateway in gateways.values():
+        with self._lock:
+            self._runtime.closed.set()
+            gateways = [*self._probed(), *self._retired]
+            for gateway in gateways:
+                gateway.retired = True
+            self._gateways = {}
+            self._candidates = {}
+            self._changed.set()
+        for gateway in gateways:
             gateway.close()
+
+    def _connect(self, context: Context, addresses: Iterable[str]) -> dict[str, Gateway]:
+        return {
+            address: Gateway(
+                self._runtime,
+                address,
+                context,
+                self._new_breaker(),
+                other_than=lambda gateway: self.other_than(gateway),
+                withdraw=self.withdraw,
+            )
+            for address in dict.fromkeys(addresses)
+        }
+
+    def _probed(self) -> Iterable[Gateway]:
+        return [*self._gateways.values(), *self._candidates.values()] if self._candidates else self._gateways.values()
+
+    def _reload(self) -> bool:
+        """Reads the context file, and returns whether it has changed. The caller holds the lock."""
+        now = time.monotonic()
+        self._reload_at = now + RELOAD_INTERVAL
+        if self._file is None or self._runtime.closed.is_set() or (context := self._file.reload()) == self._latest:
+            return False
+        self._retire(self._candidates.values())
+        if context == self._context:
+            self._latest = self._context
+            self._candidates = {}
+        else:
+            self._latest = context
+            self._candidates = self._connect(context, self._addresses(context))
+            self._switch_by = now + _SWITCH_WAIT
+        self._wake_callers()
+        return True
+
+    def _can_switch(self, gateway: Gateway, refusal: AttemptError) -> bool:
+        """Returns whether a retry can use a newer context than the one that a node has refused."""
+        with self._lock:
+            self._reload()
+            if gateway.context is self._latest:
+                return False
+            if refusal.status == grpc.StatusCode.UNAUTHENTICATED:
+                gateway.ready = False
+                return True
+            # The old token may still be valid, so the call would be refused until its deadline if no candidate works.
+            return gateway.retired or not all(candidate.probe_error for candidate in self._candidates.values())
+
+    def _expected_switch(self, began: float, deadline: float) -> float:
+        """Returns the time until which a call waits for the candidates. It keeps half its time for the old gateways."""
+        is_undecided = any(gateway.probed_at == -math.inf for gateway in self._candidates.values())
+        return min(self._switch_by, (began + deadline) / 2) if is_undecided else 0
+
+    def _addresses(self, context: Context) -> list[str]:
+        # The context's addresses always stay, because they may be the only ones that the client can reach.
+        return [*context.gateways, *filter(context.allows, self._discovered)]
+
+    def _wake_callers(self) -> None:
+        self._changed.set()
+        self._changed = self._runtime.signal()
 
     def _rejection(self, since: float) -> Error | None:
         """Returns a permanent error, such as an invalid token, with which a node has recently answered a probe."""
-        for gateway in self._gateways.values():
+        # A new token can reach a node just after a probe, so only a probe during the call counts against it.
+        recent = since if self._candidates else since - _REJECTED_PROBE_INTERVAL
+        for gateway in (self._candidates or self._gateways).values():
             error = gateway.probe_error
-            if error and not error.retryable and gateway.probed_at >= since - _REJECTED_PROBE_INTERVAL:
+            if error and not error.retryable and gateway.probed_at >= recent:
                 return error.public()
         return None
+
+    def _final_rejection(self, since: float) -> Error | None:
+        """Returns a rejection that neither a pending probe nor a new context can overturn."""
+        rejection = None if any(gateway.probing for gateway in self._probed()) else self._rejection(since)
+        return None if rejection and self._reload() else rejection
 
     def _unavailable(self, any_ready: bool) -> Error:
         if any_ready:
             return UnavailableError("the deadline passed before the request was sent")
-        causes = (str(g.probe_error or f"{g.address}: no response") for g in self._gateways.values())
+        causes = (str(g.probe_error or f"{g.address}: no response") for g in self._probed())
         return UnavailableError("no gateway is reachable", because=["; ".join(causes)], hint="nomad status")
 
     def _start_probes(self, now: float, *, urgent: bool) -> float:
         """Starts the probes that are due, and returns when the next one is due."""
-        wake = float("inf")
-        for gateway in self._gateways.values():
+        wake = math.inf
+        for gateway in self._probed():
             if gateway.probing:
                 continue
             if gateway.ready:
@@ -190,65 +236,77 @@ class Pool:
             else:
                 due = gateway.breaker.next_probe(urgent=urgent)
             if due <= now:
-                threading.Thread(target=self._probe, args=[gateway], name="nodenomad-probe", daemon=True).start()
+                self._runtime.spawn("probe", functools.partial(self._probe, gateway))
                 gateway.probing = True
-            else:
-                wake = min(wake, due)
+            elif due < wake:
+                wake = due
         return wake
 
-    def _probe(self, gateway: Gateway) -> None:
+    async def _probe(self, gateway: Gateway) -> None:
         began = time.monotonic()
         error = None
-        stub = gateway.stub
         try:
             request = kv_pb2.GatewaysRequest()
-            self._adopt(gateway, stub.Gateways(request, timeout=self._probe_timeout, metadata=self.metadata))
-        except grpc.RpcError as cause:
-            error = AttemptError.from_grpc(gateway.address, cause)
+            self._adopt(gateway, await gateway.channel.call(GATEWAYS, request, self._probe_timeout, gateway.metadata))
         except AttemptError as cause:
             error = cause
-        except ValueError:
-            if not gateway.closed and gateway.stub is stub:
-                raise
-            error = AttemptError(gateway.address, grpc.StatusCode.CANCELLED, "the connection is closed")
-        if gateway.closed:
+        if gateway.retired:
             return
-        self._report_attempt(gateway, "Gateways", began, error)
+        self._report_attempt(gateway, GATEWAYS.name, began, error)
         self._update_breaker(gateway, responded=error is None or error.report is not None)
-        with self._changed:
-            gateway.ready = error is None
+        with self._lock:
+            if error and not gateway.probe_error and gateway.context is not self._context:
+                log.warning("the new context does not work yet: %s", error)
+            gateway.ready = error is None and not gateway.retired
             gateway.probe_error = error
             gateway.probed_at = time.monotonic()
             gateway.probing = False
-            self._changed.notify_all()
+            self._wake_callers()
 
     def _adopt(self, source: Gateway, response: kv_pb2.GatewaysResponse) -> None:
-        """Checks that a probe reached the right cluster, and updates the list of gateways."""
-        with self._changed:
+        """Checks that a probe reached the right cluster, and updates the context in use and the list of gateways."""
+        with self._lock:
             self._cluster_id = self._cluster_id or response.cluster_id
             if response.cluster_id != self._cluster_id:
                 raise AttemptError(source.address, grpc.StatusCode.UNAVAILABLE, "the node belongs to another cluster")
             self._observe(response.seen)
-            if not self._discovery or not response.gateways or self.closed.is_set():
+            if source.retired:
                 return
-            # The context's addresses always stay, because they may be the only ones that the client can reach.
-            listed = {g.address for g in response.gateways if self._context.allows(g.address)}
-            listed.update(self._context.gateways)
-            for address in listed - self._gateways.keys():
-                self._gateways[address] = Gateway(address, self._context, self._new_breaker(), self)
+            if source.context is not self._context:
+                self._retire(self._gateways.values())
+                self._context = source.context
+                self._gateways, self._candidates = self._candidates, {}
+            if not self._discovery or not response.gateways:
+                return
+            self._discovered = [gateway.address for gateway in response.gateways]
+            listed = set(self._addresses(self._context))
+            self._gateways |= self._connect(self._context, listed - self._gateways.keys())
             # A lagging node may not list a new one, so an unlisted gateway stays for as long as it works.
-            failed = [a for a, g in self._gateways.items() if a not in listed and g.probe_error]
-            removed = [self._gateways.pop(address) for address in failed]
-        for gateway in removed:
-            gateway.close()
-            self._update_breaker(gateway, responded=True)
+            failed = [a for a, g in self._gateways.items() if a not in listed and g.probe_error and g is not source]
+            self._retire([self._gateways.pop(address) for address in failed])
+
+    def _retire(self, gateways: Iterable[Gateway]) -> None:
+        for gateway in gateways:
+            gateway.retired = True
+            gateway.ready = False
+            self._retired.add(gateway)
+            self._runtime.spawn("drain", functools.partial(self._drain, gateway))
+
+    async def _drain(self, gateway: Gateway) -> None:
+        self._update_breaker(gateway, responded=True)
+        # The first wait covers a call that has acquired the gateway and is about to use it.
+        while not await self._runtime.closed.wait(DRAIN_INTERVAL) and not gateway.liveness.is_idle:
+            pass
+        gateway.close()
+        with self._lock:
+            self._retired.discard(gateway)
 
     def _update_breaker(self, gateway: Gateway, *, responded: bool) -> None:
-        with self._changed:
+        with self._lock:
             was_open = gateway.breaker.is_open
             if responded:
                 gateway.breaker.record_response()
-            else:
+            elif not gateway.retired:
                 gateway.breaker.record_failure(time.monotonic())
             is_open = gateway.breaker.is_open
         if is_open != was_open:

@@ -1,40 +1,55 @@
 """SQL queries. The order of the rows can differ between runs, so a stream is retried only before its first row."""
 
 import json
-from collections.abc import Generator, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from ._errors import UnavailableError
-from ._pool import Gateway
+from ._methods import QUERY
 from ._proto import kv_pb2
 from ._retry import Retrier
-from ._stream import Rpc, Stream
+from ._stream import Stream
 
 
-def query_request(sql: str, parameters: Mapping[str, Any], at: int, max_rows_read: int | None) -> kv_pb2.QueryRequest:
-    if max_rows_read is not None and max_rows_read < 1:
-        raise ValueError("max_rows_read must be at least 1")
-    encoded = json.dumps(dict(parameters), allow_nan=False)
-    return kv_pb2.QueryRequest(query=sql, parameters_json=encoded, at=at, max_rows_read=max_rows_read or 0)
+class QueryCursor:
+    """The rows of a SQL statement or, if `graph` is not empty, of a Cypher query."""
 
+    def __init__(
+        self,
+        retrier: Retrier,
+        query: str,
+        parameters: Mapping[str, Any] | None,
+        *,
+        graph: str = "",
+        at: int | None,
+        max_rows_read: int | None,
+        timeout: float | None,
+    ) -> None:
+        if max_rows_read is not None and max_rows_read < 1:
+            raise ValueError("max_rows_read must be at least 1")
+        self._query = kv_pb2.QueryRequest(
+            query=query,
+            parameters_json=json.dumps(dict(parameters or {}), allow_nan=False),
+            graph=graph,
+            at=at or 0,
+            max_rows_read=max_rows_read or 0,
+        )
+        self._columns: list[str] = []
+        self._has_rows = False
+        self._stream = Stream(retrier, QUERY, self._request, timeout, resumable=False)
 
-def run_query(
-    retrier: Retrier, request: kv_pb2.QueryRequest, timeout: float | None
-) -> Generator[dict[str, Any], None, None]:
-    columns: list[str] = []
-    has_rows = False
+    async def next_page(self) -> Iterable[dict[str, Any]] | None:
+        batch = await self._stream.receive()
+        if batch is None:
+            return None
+        columns = self._columns = list(batch.columns) or self._columns
+        self._has_rows |= bool(batch.rows_json)
+        return (dict(zip(columns, json.loads(row), strict=True)) for row in batch.rows_json)
 
-    def start(gateway: Gateway) -> Rpc[kv_pb2.QueryResponse]:
-        if has_rows:
+    def close(self) -> None:
+        self._stream.close()
+
+    def _request(self) -> kv_pb2.QueryRequest:
+        if self._has_rows:
             raise UnavailableError("the query was interrupted after some of its rows; run it again")
-        return gateway.stub.Query(request, metadata=retrier.pool.metadata)
-
-    stream = Stream(retrier, "Query", start, resumable=False)
-    try:
-        while (batch := stream.receive(timeout)) is not None:
-            columns = list(batch.columns) or columns
-            for row in batch.rows_json:
-                has_rows = True
-                yield dict(zip(columns, json.loads(row), strict=True))
-    finally:
-        stream.close()
+        return self._query

@@ -3,31 +3,44 @@
 A read can always be repeated. A write is *in doubt* once an attempt has ended without proof that it changed nothing.
 From then on, the write is repeated only with the same `WriteId`, until it succeeds or a node reports a conclusive
 error. If the deadline passes first, the caller gets `UnknownOutcomeError`.
+
+An ID is private to its user, and a new context can belong to another user. A write in doubt therefore keeps its token.
+A cancelled write is never sent again, so it is applied at most once, and it releases its ID like any other.
 """
 
-import contextlib
+import asyncio
 import time
-from collections.abc import Callable, Iterator, Sequence
-from typing import TypeVar
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Protocol, Self, TypeVar
 
 import grpc
 
 from ._breaker import backoff
 from ._errors import AttemptError, ConflictError, Error, ResourceExhaustedError, UnknownOutcomeError
+from ._gateway import MAX_MESSAGE_BYTES, Gateway
 from ._hooks import Call, Hooks, notify
-from ._pool import MAX_MESSAGE_BYTES, Gateway, Pool
+from ._methods import GATEWAYS, SNAPSHOT
+from ._pool import Pool
 from ._proto import error_pb2, kv_pb2
+from ._runtime import Method, Request, Response, Runtime, Serializable
 from ._write_ids import WriteIds
 
 # The longest deadline that a node accepts is 60 s, and gRPC rounds deadlines up.
 _MAX_ATTEMPT_TIMEOUT = 59.0
 _WRITE_ID_BYTES = 64
 
+
+class _HasWriteId(Serializable, Protocol):
+    @property
+    def id(self) -> kv_pb2.WriteId: ...
+
+    def ByteSize(self) -> int: ...  # noqa: N802
+
+
 T = TypeVar("T")
-WriteRequest = kv_pb2.PutRequest | kv_pb2.DeleteRequest | kv_pb2.IncrRequest | kv_pb2.TxnRequest
-Written = TypeVar("Written", kv_pb2.PutResponse, kv_pb2.DeleteResponse, kv_pb2.IncrResponse, kv_pb2.TxnResponse)
+Write = TypeVar("Write", bound=_HasWriteId)
 # Makes one attempt at a gateway, with a timeout in seconds.
-Send = Callable[[Gateway, float], T]
+Send = Callable[[Gateway, float], Awaitable[T]]
 
 
 class Deadline:
@@ -45,139 +58,163 @@ class Deadline:
 
 
 class _Attempts:
-    """The attempts of one call."""
+    """The attempts of one call. The end of its `with` block reports the call to the hooks."""
 
-    def __init__(self, pool: Pool, method: str, deadline: Deadline) -> None:
-        self.count = 0
+    def __init__(self, retrier: "Retrier", method: str, deadline: Deadline) -> None:
         # Whether each attempt waits for its timeout, even at a silent gateway.
         self.patient = False
-        self._pool = pool
+        self._count = 0
+        self._began = time.monotonic()
+        self._retrier = retrier
         self._method = method
         self._deadline = deadline
         self._gateway: Gateway | None = None
 
-    def select_gateway(self) -> Gateway:
-        self._gateway = self._pool.acquire(self._deadline.at, avoid=self._gateway)
-        return self._gateway
+    def __enter__(self) -> Self:
+        return self
 
-    def make(self, gateway: Gateway, send: Send[T]) -> T:
-        self.count += 1
+    def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
+        if self._retrier.hooks and (error is None or isinstance(error, Error)):
+            call = Call(self._method, time.monotonic() - self._began, self._count, error)
+            notify(self._retrier.hooks, lambda hook: hook.on_call(call))
+
+    def select_gateway(self) -> Awaitable[Gateway]:
+        return self._retrier.pool.acquire(self._deadline.at, self._gateway)
+
+    async def make(self, gateway: Gateway, send: Send[T]) -> T:
+        self._count += 1
+        self._gateway = gateway
         began = time.monotonic()
-        stub = gateway.stub
+        channel = gateway.channel
         try:
             gateway.liveness.track(self, patient=self.patient)
-            response = send(gateway, max(0.001, min(self._deadline.per_attempt, self._deadline.remaining)))
-        except grpc.RpcError as cause:
-            error = AttemptError.from_grpc(gateway.address, cause)
+            response = await send(gateway, max(0.001, min(self._deadline.per_attempt, self._deadline.at - began)))
         except AttemptError as cause:
             error = cause
-        except ValueError:
-            if not gateway.closed and gateway.stub is stub:
-                raise
-            error = AttemptError(gateway.address, grpc.StatusCode.CANCELLED, "the connection is closed")
+        except asyncio.CancelledError:
+            gateway.liveness.record_cancellation()
+            raise
         else:
-            self._pool.record(gateway, self._method, began, None)
+            self._retrier.pool.record(gateway, self._method, began, None)
             return response
         finally:
             gateway.liveness.untrack(self)
-        if gateway.stub is not stub and error.status == grpc.StatusCode.CANCELLED and error.report is None:
+        if gateway.channel is not channel and error.status == grpc.StatusCode.CANCELLED and error.report is None:
             self.patient = True
             error = AttemptError(gateway.address, grpc.StatusCode.DEADLINE_EXCEEDED, "no response to a liveness probe")
-        self._pool.record(gateway, self._method, began, error)
+        self._retrier.pool.record(gateway, self._method, began, error)
         raise error
 
-    def back_off(self, error: AttemptError) -> bool:
+    async def back_off(self, error: AttemptError) -> bool:
         """Waits before the next attempt. Returns false if there is no time for one."""
-        delay = max(backoff(self.count), error.retry_after)
-        if delay >= self._deadline.remaining:
-            return False
-        self._pool.closed.wait(delay)
-        return True
+        return await self._retrier.pause(max(backoff(self._count), error.retry_after), self._deadline)
 
 
 class Retrier:
-    """Executes calls. Thread-safe."""
+    """Executes the calls of any service. Thread-safe."""
 
     def __init__(
-        self, pool: Pool, ids: WriteIds, hooks: Sequence[Hooks], timeout: float, attempt_timeout: float | None
+        self,
+        runtime: Runtime,
+        pool: Pool,
+        ids: WriteIds,
+        hooks: Sequence[Hooks],
+        timeout: float,
+        attempt_timeout: float | None,
     ) -> None:
+        self.runtime = runtime
         self.pool = pool
+        self.hooks = hooks
         self._ids = ids
-        self._hooks = hooks
         self._timeout = timeout
         self._attempt_timeout = attempt_timeout
 
     def deadline(self, timeout: float | None) -> Deadline:
         return Deadline(self._timeout if timeout is None else timeout, self._attempt_timeout)
 
-    def read(self, method: str, send: Send[T], deadline: Deadline) -> T:
-        with self._call(method, deadline) as attempts:
+    async def pause(self, delay: float, deadline: Deadline) -> bool:
+        """Waits before a retry. Returns false at once if the deadline would pass."""
+        if delay >= deadline.remaining:
+            return False
+        await self.runtime.closed.wait(delay)
+        return True
+
+    def read(self, method: Method[Request, Response], request: Request, deadline: Deadline) -> Awaitable[Response]:
+        """Sends a request that is always safe to repeat."""
+        return self.repeat(method.name, lambda g, limit: g.channel.call(method, request, limit, g.metadata), deadline)
+
+    async def repeat(self, method: str, send: Send[T], deadline: Deadline) -> T:
+        with _Attempts(self, method, deadline) as attempts:
             while True:
                 try:
-                    return attempts.make(attempts.select_gateway(), send)
+                    return await attempts.make(await attempts.select_gateway(), send)
                 except AttemptError as error:
-                    if not error.retryable or not attempts.back_off(error):
+                    if not error.retryable or not await attempts.back_off(error):
                         raise error.public() from None
 
-    def get(self, request: kv_pb2.GetRequest, deadline: Deadline) -> kv_pb2.GetResponse:
-        return self.read("Get", lambda g, t: g.stub.Get(request, timeout=t, metadata=self.pool.metadata), deadline)
-
-    def snapshot(self, deadline: Deadline) -> int:
-        request, metadata = kv_pb2.SnapshotRequest(), self.pool.metadata
-        at = self.read("Snapshot", lambda g, t: g.stub.Snapshot(request, timeout=t, metadata=metadata), deadline).at
+    async def snapshot(self, deadline: Deadline) -> int:
+        at = (await self.read(SNAPSHOT, kv_pb2.SnapshotRequest(), deadline)).at
         self._ids.observe(at)
         return at
 
-    def txn(self, request: kv_pb2.TxnRequest, deadline: Deadline) -> kv_pb2.TxnResponse:
-        metadata = self.pool.metadata
-        return self.write("Txn", request, lambda g, t: g.stub.Txn(request, timeout=t, metadata=metadata), deadline)
+    async def write(
+        self, method: Method[Write, Response], request: Write, deadline: Deadline, *, retry_conflicts: bool = True
+    ) -> Response:
+        """Sends `request`, whose ID this method sets, until its outcome is known or the deadline has passed.
 
-    def write(self, method: str, request: WriteRequest, send: Send[Written], deadline: Deadline) -> Written:
-        """Sends `request`, whose ID this method sets, until its outcome is known or the deadline has passed."""
+        If the response has a field `ts`, it must be 0 or the timestamp of the write.
+        """
         if request.ByteSize() + _WRITE_ID_BYTES > MAX_MESSAGE_BYTES:
             raise ResourceExhaustedError(f"the request is larger than {MAX_MESSAGE_BYTES >> 20} MiB", code="too_large")
-        # After a conflict, a transaction with a read set must read again. Any other write can be sent again as it is.
-        has_read_set = isinstance(request, kv_pb2.TxnRequest) and request.at != 0
-        with self._call(method, deadline) as attempts:
+        with _Attempts(self, method.name, deadline) as attempts:
             while True:
-                gateway = attempts.select_gateway()
-                self._refresh_timestamp(deadline)
+                gateway = await attempts.select_gateway()
+                if not self._ids.fresh:
+                    self._ids.observe((await self.read(GATEWAYS, kv_pb2.GatewaysRequest(), deadline)).seen)
+                    # The gateway may have failed or been retired meanwhile.
+                    gateway = await attempts.select_gateway()
                 request.id.CopyFrom(self._ids.allocate())
                 try:
-                    response = self._resolve(attempts, gateway, request, send)
+                    response = await self._resolve(attempts, gateway, method, request)
                 except AttemptError as error:
                     failure = error
                 else:
-                    if response.ts:
-                        self._ids.observe(response.ts)
+                    if ts := getattr(response, "ts", 0):
+                        self._ids.observe(ts)
                     return response
                 finally:
                     self._ids.release(request.id)
                 public = failure.public()
-                retry = not has_read_set if isinstance(public, ConflictError) else failure.retryable
-                if not retry or not attempts.back_off(failure):
+                retry = retry_conflicts if isinstance(public, ConflictError) else failure.retryable
+                if not retry or not await attempts.back_off(failure):
                     raise public
 
-    def write_without_id(self, method: str, send: Send[T], deadline: Deadline) -> T:
+    async def write_without_id(
+        self, method: Method[Request, Response], request: Request, deadline: Deadline
+    ) -> Response:
         """Repeats a write only after a node has reported that nothing changed."""
-        with self._call(method, deadline) as attempts:
+        with _Attempts(self, method.name, deadline) as attempts:
             attempts.patient = True
             while True:
+                gateway = await attempts.select_gateway()
                 try:
-                    return attempts.make(attempts.select_gateway(), send)
+                    return await attempts.make(gateway, lambda g, t: g.channel.call(method, request, t, g.metadata))
                 except AttemptError as error:
                     report = error.report
                     if report is None or report.outcome != error_pb2.OUTCOME_NOTHING_CHANGED:
                         raise _unknown_outcome(error, report.transaction if report else "") from None
-                    if not error.retryable or not attempts.back_off(error):
+                    if not error.retryable or not await attempts.back_off(error):
                         raise error.public() from None
 
-    def _resolve(self, attempts: _Attempts, gateway: Gateway, request: WriteRequest, send: Send[T]) -> T:
+    async def _resolve(
+        self, attempts: _Attempts, gateway: Gateway, method: Method[Write, Response], request: Write
+    ) -> Response:
         """Sends one write ID. Raises `AttemptError` only if that ID has not been applied and never will be."""
         transaction = ""
+        metadata = gateway.metadata
         while True:
             try:
-                return attempts.make(gateway, send)
+                return await attempts.make(gateway, lambda g, limit: g.channel.call(method, request, limit, metadata))
             except AttemptError as error:
                 failure = error
             if report := failure.report:
@@ -187,37 +224,12 @@ class Retrier:
                     raise failure
                 transaction = report.transaction or transaction
             request.id.retry = True
-            if not attempts.back_off(failure):
+            if not await attempts.back_off(failure):
                 raise _unknown_outcome(failure, transaction)
             try:
-                gateway = attempts.select_gateway()
+                gateway = await attempts.select_gateway()
             except Error as cause:
                 raise _unknown_outcome(failure, transaction) from cause
-
-    def _refresh_timestamp(self, deadline: Deadline) -> None:
-        if not self._ids.fresh:
-            request, metadata = kv_pb2.GatewaysRequest(), self.pool.metadata
-            listed = self.read(
-                "Gateways", lambda g, t: g.stub.Gateways(request, timeout=t, metadata=metadata), deadline
-            )
-            self._ids.observe(listed.seen)
-
-    @contextlib.contextmanager
-    def _call(self, method: str, deadline: Deadline) -> Iterator[_Attempts]:
-        attempts = _Attempts(self.pool, method, deadline)
-        began = time.monotonic()
-
-        def report(error: Error | None) -> None:
-            notify(
-                self._hooks, lambda hook: hook.on_call(Call(method, time.monotonic() - began, attempts.count, error))
-            )
-
-        try:
-            yield attempts
-        except Error as error:
-            report(error)
-            raise
-        report(None)
 
 
 def _unknown_outcome(last: AttemptError, transaction: str) -> UnknownOutcomeError:

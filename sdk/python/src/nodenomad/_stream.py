@@ -1,81 +1,53 @@
-"""Server streams that reconnect, with a timeout for each response.
+"""Server streams that reconnect, with a timeout for each response."""
 
-A gRPC deadline covers a whole stream, and the library's iterator has no timeout. A thread therefore waits for each
-response. It reads only on demand, so HTTP/2 flow control holds back a node that is faster than the application.
-"""
-
-import queue
-import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Generic, Protocol, TypeVar
 
 import grpc
 
 from ._errors import AttemptError, ClosedError
-from ._pool import Gateway
+from ._gateway import Gateway
 from ._retry import Retrier
+from ._runtime import Method, Reader, Request, Response
 
-T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
 
-class Rpc(Protocol[T_co]):
-    def __next__(self) -> T_co: ...
+class Cursor(Protocol[T_co]):
+    """The items of a stream. `_threads.iterate` makes an iterator of it, and `aio.Stream` an asynchronous one."""
 
-    def cancel(self) -> bool: ...
+    async def next_page(self) -> Iterable[T_co] | None:
+        """Returns more items, or `None` at the end. To lose none, it must not await between a response and a return."""
+
+    def close(self) -> None: ...
 
 
-class _Connection(Generic[T]):
-    """One RPC and the thread that reads it. Each queue holds at most one item, and `close` adds one more."""
-
-    def __init__(self, gateway: Gateway, rpc: Rpc[T]) -> None:
+class _Connection(Generic[Response]):
+    def __init__(self, gateway: Gateway, reader: Reader[Response]) -> None:
         self.gateway = gateway
+        self.reader = reader
         self.began = time.monotonic()
-        self._rpc = rpc
-        self._demand: queue.SimpleQueue[bool] = queue.SimpleQueue()
-        self._responses: queue.SimpleQueue[T | AttemptError | None] = queue.SimpleQueue()
-        threading.Thread(target=self._read, name="nodenomad-stream", daemon=True).start()
-
-    def _read(self) -> None:
-        try:
-            while self._demand.get():
-                self._responses.put(next(self._rpc))
-            self._responses.put(AttemptError(self.gateway.address, grpc.StatusCode.CANCELLED, "the stream is closed"))
-        except StopIteration:
-            self._responses.put(None)
-        except grpc.RpcError as error:
-            self._responses.put(AttemptError.from_grpc(self.gateway.address, error))
-
-    def receive(self, timeout: float) -> T | None:
-        self._demand.put(True)
-        try:
-            response = self._responses.get(timeout=timeout)
-        except queue.Empty:
-            raise AttemptError(self.gateway.address, grpc.StatusCode.DEADLINE_EXCEEDED, "the stream stalled") from None
-        if isinstance(response, AttemptError):
-            raise response
-        return response
 
     def close(self) -> None:
-        self._rpc.cancel()
+        self.reader.cancel()
         self.gateway.liveness.untrack(self)
-        self._demand.put(False)
 
 
-class Stream(Generic[T]):
+class Stream(Generic[Request, Response]):
     """A stream for one reader. Any thread can close it.
 
-    `start` must begin the RPC after the last response that `receive` has returned. `heartbeat` is the longest time for
-    which a healthy stream is silent. If the stream is `endless`, its regular end counts as a broken connection.
-    A stream that is not `resumable` keeps the connection of a silent gateway open.
+    `request` must return the request that continues after the last response that `receive` has returned. `heartbeat` is
+    the longest time for which a healthy stream is silent. If the stream is `endless`, its regular end counts as a
+    broken connection. A stream that is not `resumable` keeps the connection of a silent or retired gateway open.
     """
 
     def __init__(
         self,
         retrier: Retrier,
-        method: str,
-        start: Callable[[Gateway], Rpc[T]],
+        method: Method[Request, Response],
+        request: Callable[[], Request],
+        timeout: float | None,
         *,
         heartbeat: float = 0,
         endless: bool = False,
@@ -84,41 +56,60 @@ class Stream(Generic[T]):
         self.closed = False
         self._retrier = retrier
         self._method = method
-        self._start = start
+        self._request = request
+        self._timeout = timeout
         self._heartbeat = heartbeat
         self._endless = endless
         self._resumable = resumable
-        self._connection: _Connection[T] | None = None
+        self._connection: _Connection[Response] | None = None
+        self._shield = retrier.runtime.shield(self._receive)
 
-    def receive(self, timeout: float | None) -> T | None:
-        """Returns the next response, or `None` at the end."""
-        if connection := self._connection:
-            try:
-                return self._next(connection, self._heartbeat + self._retrier.deadline(timeout).per_attempt)
-            except AttemptError as error:
-                self._retrier.pool.record(connection.gateway, self._method, connection.began, error)
-                if not error.retryable:
-                    raise error.public() from None
-                # A node that fails every stream after its first response must not cause a busy loop.
-                self._retrier.pool.closed.wait(max(error.retry_after, connection.began + 0.25 - time.monotonic()))
-        return self._retrier.read(self._method, self._connect, self._retrier.deadline(timeout))
+    async def receive(self) -> Response | None:
+        """Returns the next response, or `None` at the end and after `close`.
+
+        A cancellation leaves the connection open, and the next call returns the response that was pending.
+        """
+        try:
+            response = None if self.closed else await self._shield.run()
+        except ClosedError:
+            if not self.closed:
+                raise
+            return None
+        if response is None:
+            self.close()
+        return response
 
     def close(self) -> None:
         self.closed = True
+        self._shield.abandon()
         if connection := self._connection:
             connection.close()
 
-    def _connect(self, gateway: Gateway, timeout: float) -> T | None:
-        connection = self._connection = _Connection(gateway, self._start(gateway))
+    async def _receive(self) -> Response | None:
+        retrier = self._retrier
+        if connection := self._connection:
+            try:
+                return await self._next(connection, self._heartbeat + retrier.deadline(self._timeout).per_attempt)
+            except AttemptError as error:
+                retrier.pool.record(connection.gateway, self._method.name, connection.began, error)
+                if not error.retryable:
+                    raise error.public() from None
+                # A node that fails every stream after its first response must not cause a busy loop.
+                await retrier.runtime.closed.wait(max(error.retry_after, connection.began + 0.25 - time.monotonic()))
+        return await retrier.repeat(self._method.name, self._connect, retrier.deadline(self._timeout))
+
+    async def _connect(self, gateway: Gateway, timeout: float) -> Response | None:
+        reader = gateway.channel.stream(self._method, self._request(), gateway.metadata)
+        connection = self._connection = _Connection(gateway, reader)
         if not self._resumable:
             gateway.liveness.track(connection, patient=True)
-        return self._next(connection, timeout)
+        return await self._next(connection, timeout)
 
-    def _next(self, connection: _Connection[T], timeout: float) -> T | None:
+    async def _next(self, connection: _Connection[Response], timeout: float) -> Response | None:
         try:
             if self.closed:
                 raise ClosedError("the stream is closed")
-            response = connection.receive(timeout)
+            response = await connection.reader.read(timeout)
             if response is None and self._endless:
                 raise AttemptError(connection.gateway.address, grpc.StatusCode.UNAVAILABLE, "the stream ended")
         except BaseException as error:

@@ -1,16 +1,16 @@
 """Watches that resume from their last timestamp, without gaps or duplicates."""
 
 import enum
-import weakref
 from dataclasses import dataclass
 from typing import Self
 
-from ._errors import ClosedError
+from ._methods import CHANGES
 from ._operations import Bounds
-from ._pool import Gateway
 from ._proto import kv_pb2
 from ._retry import Retrier
-from ._stream import Rpc, Stream
+from ._runtime import Runtime
+from ._stream import Stream
+from ._threads import run
 
 # A node sends a progress report at least this often, in seconds.
 _HEARTBEAT = 15.0
@@ -54,6 +54,47 @@ class Event:
     changes: tuple[Change, ...]
 
 
+class WatchCursor:
+    """Each page is one event. The position advances only when `next_page` returns, so a cancellation loses nothing."""
+
+    def __init__(
+        self, retrier: Retrier, bounds: Bounds, *, after: int | None, once: bool, progress: bool, timeout: float | None
+    ) -> None:
+        request = self._request = kv_pb2.ChangesRequest(range=bounds.encode(), after=after or 0, once=once)
+        self._progress = progress
+        self._stream = Stream(retrier, CHANGES, lambda: request, timeout, heartbeat=_HEARTBEAT, endless=not once)
+        self._opened = False
+        self._first: kv_pb2.ChangesResponse | None = None
+
+    @property
+    def after(self) -> int:
+        return self._request.after
+
+    async def open(self) -> None:
+        """Waits for the first response, which fixes the meaning of "from now on" before the caller writes anything."""
+        if not self._opened:
+            self._first = await self._stream.receive()
+            self._opened = True
+            if self._first is not None and not self._first.changes:
+                self._request.after = max(self.after, self._first.ts)
+
+    async def next_page(self) -> tuple[Event] | None:
+        self._opened = True
+        while not self._stream.closed and (response := self._first or await self._stream.receive()) is not None:
+            self._first = None
+            self._request.after = max(self.after, response.ts)
+            if response.changes or self._progress:
+                changes = (
+                    Change(c.key, _KINDS.get(c.kind, ChangeKind.UNKNOWN), c.value, c.expires_at_ms or None)
+                    for c in response.changes
+                )
+                return (Event(self.after, tuple(changes)),)
+        return None
+
+    def close(self) -> None:
+        self._stream.close()
+
+
 class Watch:
     """An iterator over events, in timestamp order. `Client.watch` creates it.
 
@@ -61,57 +102,28 @@ class Watch:
     iterating again continues without a gap. After `HistoryExpiredError`, read the range again and start a new watch.
     """
 
-    def __init__(
-        self, retrier: Retrier, bounds: Bounds, *, after: int, once: bool, progress: bool, timeout: float | None
-    ) -> None:
-        request = self._request = kv_pb2.ChangesRequest(range=bounds.encode(), after=after, once=once)
-
-        def start(gateway: Gateway) -> Rpc[kv_pb2.ChangesResponse]:
-            return gateway.stub.Changes(request, metadata=retrier.pool.metadata)
-
-        self._progress = progress
-        self._timeout = timeout
-        self._stream = Stream(retrier, "Changes", start, heartbeat=_HEARTBEAT, endless=not once)
-        weakref.finalize(self, self._stream.close).atexit = False
-        # The first response fixes the meaning of "from now on" before the caller writes anything.
-        self._first = self._stream.receive(timeout)
-        if self._first is not None and not self._first.changes:
-            request.after = max(after, self._first.ts)
+    def __init__(self, runtime: Runtime, cursor: WatchCursor) -> None:
+        self._cursor = cursor
+        runtime.finalize(self, cursor.close)
+        run(cursor.open())
 
     @property
     def after(self) -> int:
         """The timestamp up to which all changes have been delivered. Pass it to a new watch to resume."""
-        return self._request.after
+        return self._cursor.after
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Event:
-        while (response := self._receive()) is not None:
-            self._request.after = max(self.after, response.ts)
-            if response.changes or self._progress:
-                changes = (
-                    Change(c.key, _KINDS.get(c.kind, ChangeKind.UNKNOWN), c.value, c.expires_at_ms or None)
-                    for c in response.changes
-                )
-                return Event(self.after, tuple(changes))
-        self.close()
-        raise StopIteration
-
-    def _receive(self) -> kv_pb2.ChangesResponse | None:
-        if self._stream.closed:
-            return None
-        first, self._first = self._first, None
-        try:
-            return first or self._stream.receive(self._timeout)
-        except ClosedError:
-            if self._stream.closed:
-                return None
-            raise
+        page = run(self._cursor.next_page())
+        if page is None:
+            raise StopIteration
+        return page[0]
 
     def close(self) -> None:
         """Ends the watch."""
-        self._stream.close()
+        self._cursor.close()
 
     def __enter__(self) -> Self:
         return self

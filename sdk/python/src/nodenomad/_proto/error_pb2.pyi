@@ -56,6 +56,10 @@ class Error(google.protobuf.message.Message):
     | ABORTED | nothing changed: a conflict with another write |
     | UNKNOWN | the write may or may not have been applied |
     | OUT_OF_RANGE | the timestamp is older than the retained history |
+
+    A write that a schema refuses has the code `invalid`, like a malformed request. Tell them apart by `reason`, never by
+    the text: `duplicate_value` if another key has the same value in a unique field, and `schema_violation` for every
+    other rule. Both set `schema` and `field`, and neither is `retryable`.
     """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
@@ -75,6 +79,7 @@ class Error(google.protobuf.message.Message):
     REASON_FIELD_NUMBER: builtins.int
     SCHEMA_FIELD_NUMBER: builtins.int
     FIELD_FIELD_NUMBER: builtins.int
+    OPERATION_FIELD_NUMBER: builtins.int
     code: builtins.str
     """A stable name for the kind of error, such as `conflict`. docs/http.md lists all codes."""
     error: builtins.str
@@ -90,7 +95,9 @@ class Error(google.protobuf.message.Message):
     nothing about earlier attempts.
     """
     retryable: builtins.bool
-    """The same request may succeed later or at another node."""
+    """The same request may succeed later or at another node. If it is false although the outcome is unknown, no retry can
+    determine the outcome.
+    """
     retry_after_ms: builtins.int
     """How long to wait before a retry, in milliseconds. 0 if the node has no advice."""
     key: builtins.bytes
@@ -105,6 +112,8 @@ class Error(google.protobuf.message.Message):
     """For `schema_violation` and `duplicate_value`: the name of the schema."""
     field: builtins.str
     """For `schema_violation` and `duplicate_value`: the path of the field. Empty for the value as a whole."""
+    operation: builtins.int
+    """If `Kv.Batch` has refused one operation before it wrote any: the index of that operation, from 0."""
     @property
     def because(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """The causes, outermost first."""
@@ -127,7 +136,10 @@ class Error(google.protobuf.message.Message):
         reason: builtins.str = ...,
         schema: builtins.str = ...,
         field: builtins.str = ...,
+        operation: builtins.int | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["because", b"because", "code", b"code", "conclusive", b"conclusive", "error", b"error", "field", b"field", "hint", b"hint", "key", b"key", "outcome", b"outcome", "reason", b"reason", "request_id", b"request_id", "retry_after_ms", b"retry_after_ms", "retryable", b"retryable", "schema", b"schema", "seen", b"seen", "transaction", b"transaction"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_operation", b"_operation", "operation", b"operation"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_operation", b"_operation", "because", b"because", "code", b"code", "conclusive", b"conclusive", "error", b"error", "field", b"field", "hint", b"hint", "key", b"key", "operation", b"operation", "outcome", b"outcome", "reason", b"reason", "request_id", b"request_id", "retry_after_ms", b"retry_after_ms", "retryable", b"retryable", "schema", b"schema", "seen", b"seen", "transaction", b"transaction"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_operation", b"_operation"]) -> typing.Literal["operation"] | None: ...
 
 global___Error = Error

@@ -7,6 +7,27 @@ A call authenticates with the metadata `authorization: Bearer TOKEN`, or with a 
 be at most 60 s, and is 10 s by default; for a stream, that limit applies to each step. error.proto describes errors.
 
 A timestamp is a hybrid logical clock value: milliseconds since 1970, times 65536, plus a counter.
+
+Every call takes every kind of key, and either works or fails with an error that says why:
+
+| call | memory key (`storage=memory`) | `writes=available` | key with a schema | collection |
+|---|---|---|---|---|
+| Get | works, without `at` | works | works | code `collection` |
+| GetMany | works, without `at` | works | works | `Row.collection` |
+| Put, Delete, Batch | works | may be accepted; no conditions | checked | replaces or deletes it |
+| Incr | works | may be accepted | reason `schema_violation` | an error |
+| Expire | works | may be accepted | works | works |
+| Txn | reason `memory_tier` | only reads | checked | `Row.collection` |
+| Range | see `RangeResponse` | works | works | skipped |
+| Count | counted | counted | counted | counted |
+| DeletePrefix | deleted, without an undo | reason `class_conflict` | deleted | deleted |
+| Changes | see `ChangesRequest` | once committed | works | `CHANGE_KIND_COLLECTION` |
+
+A memory key can vanish at any time. Its timestamps can be compared only for equality.
+
+A node ignores a request field that it does not know. A field whose comment names a *feature* must therefore be sent
+only to a node that lists that feature in `GatewaysResponse.features`. An unknown method is harmless: it fails with
+the code `no_endpoint`, and changes nothing.
 """
 
 import builtins
@@ -15,6 +36,7 @@ import google.protobuf.descriptor
 import google.protobuf.internal.containers
 import google.protobuf.internal.enum_type_wrapper
 import google.protobuf.message
+import nodenomad._proto.error_pb2
 import sys
 import typing
 
@@ -49,6 +71,34 @@ CONSISTENCY_LINEARIZABLE: Consistency.ValueType  # 2
 """The read sees every write that was acknowledged before it began."""
 global___Consistency = Consistency
 
+class _BatchState:
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
+
+class _BatchStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_BatchState.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    BATCH_STATE_UNKNOWN: _BatchState.ValueType  # 0
+    """The operation may have been applied, or may still be applied."""
+    BATCH_STATE_COMMITTED: _BatchState.ValueType  # 1
+    """The operation was applied."""
+    BATCH_STATE_ACCEPTED: _BatchState.ValueType  # 2
+    """The operation is durable, but not committed yet. Do not repeat it."""
+    BATCH_STATE_NOT_WRITTEN: _BatchState.ValueType  # 3
+    """The operation was not applied, and never will be."""
+
+class BatchState(_BatchState, metaclass=_BatchStateEnumTypeWrapper):
+    """What became of one operation of a batch. Treat a value that is not listed here as unknown."""
+
+BATCH_STATE_UNKNOWN: BatchState.ValueType  # 0
+"""The operation may have been applied, or may still be applied."""
+BATCH_STATE_COMMITTED: BatchState.ValueType  # 1
+"""The operation was applied."""
+BATCH_STATE_ACCEPTED: BatchState.ValueType  # 2
+"""The operation is durable, but not committed yet. Do not repeat it."""
+BATCH_STATE_NOT_WRITTEN: BatchState.ValueType  # 3
+"""The operation was not applied, and never will be."""
+global___BatchState = BatchState
+
 class _ChangeKind:
     ValueType = typing.NewType("ValueType", builtins.int)
     V: typing_extensions.TypeAlias = ValueType
@@ -81,6 +131,10 @@ class WriteId(google.protobuf.message.Message):
     send the identical request with the same ID and `retry` set, until it succeeds or an error is `conclusive`. After a
     conclusive error, and after `OUTCOME_NOTHING_CHANGED` for a write that is not in doubt, the write has failed. To try
     it again, take a new sequence number.
+
+    Two kinds of key can leave a write in doubt permanently. Under a prefix with `writes=available`, a retry is never
+    executed, and gets `OUTCOME_UNKNOWN` without `retryable`: stop, and report an unknown outcome. For a memory key, a
+    retry finds the outcome only if the shard's current leader has executed the write.
     """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
@@ -127,6 +181,7 @@ class Row(google.protobuf.message.Message):
     VALUE_FIELD_NUMBER: builtins.int
     TS_FIELD_NUMBER: builtins.int
     EXPIRES_AT_MS_FIELD_NUMBER: builtins.int
+    COLLECTION_FIELD_NUMBER: builtins.int
     key: builtins.bytes
     value: builtins.bytes
     """Empty if the request set `keys_only`."""
@@ -134,6 +189,10 @@ class Row(google.protobuf.message.Message):
     """The timestamp of the write that stored the value."""
     expires_at_ms: builtins.int
     """When the key expires, in milliseconds since 1970. 0 means never."""
+    collection: builtins.bool
+    """The key holds a collection, such as a set, a map or a list. `value` is then empty, and must not be returned as the
+    key's value. It can be set in `GetMany`, in the results of `Txn`, and in `current`.
+    """
     def __init__(
         self,
         *,
@@ -141,14 +200,17 @@ class Row(google.protobuf.message.Message):
         value: builtins.bytes = ...,
         ts: builtins.int = ...,
         expires_at_ms: builtins.int = ...,
+        collection: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["expires_at_ms", b"expires_at_ms", "key", b"key", "ts", b"ts", "value", b"value"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["collection", b"collection", "expires_at_ms", b"expires_at_ms", "key", b"key", "ts", b"ts", "value", b"value"]) -> None: ...
 
 global___Row = Row
 
 @typing.final
 class KeyRange(google.protobuf.message.Message):
-    """Selects keys by a prefix, or by bounds. An empty message selects all keys."""
+    """Selects keys by a prefix, or by bounds. An empty message selects all keys. To select exactly one key, set `start` to
+    the key, and `end` to the key followed by a zero byte.
+    """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -207,18 +269,22 @@ class GetRequest(google.protobuf.message.Message):
     KEY_FIELD_NUMBER: builtins.int
     AT_FIELD_NUMBER: builtins.int
     CONSISTENCY_FIELD_NUMBER: builtins.int
+    SKIP_RENEWAL_FIELD_NUMBER: builtins.int
     key: builtins.bytes
     at: builtins.int
     """Reads the state at this timestamp. 0 means the latest state."""
     consistency: global___Consistency.ValueType
+    skip_renewal: builtins.bool
+    """The read does not extend the life of a key whose class has `renew=yes`, such as a session. Feature `skip_renewal`."""
     def __init__(
         self,
         *,
         key: builtins.bytes = ...,
         at: builtins.int = ...,
         consistency: global___Consistency.ValueType = ...,
+        skip_renewal: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["at", b"at", "consistency", b"consistency", "key", b"key"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["at", b"at", "consistency", b"consistency", "key", b"key", "skip_renewal", b"skip_renewal"]) -> None: ...
 
 global___GetRequest = GetRequest
 
@@ -246,6 +312,59 @@ class GetResponse(google.protobuf.message.Message):
 global___GetResponse = GetResponse
 
 @typing.final
+class GetManyRequest(google.protobuf.message.Message):
+    """The read is linearizable, whatever the classes of the keys. The keys on disk are read from one snapshot, and each
+    memory key on its own. The call fails as a whole if the user is not allowed to read one of the keys, and with
+    `too_large` if the values add up to more than 16 MiB. It is always safe to retry.
+    """
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    KEYS_FIELD_NUMBER: builtins.int
+    AT_FIELD_NUMBER: builtins.int
+    SKIP_RENEWAL_FIELD_NUMBER: builtins.int
+    at: builtins.int
+    """Reads the state at this timestamp. 0 takes a fresh snapshot."""
+    skip_renewal: builtins.bool
+    """As in `GetRequest`."""
+    @property
+    def keys(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]:
+        """At most 1,024 keys, in a request of at most 1 MiB. A key can appear more than once."""
+
+    def __init__(
+        self,
+        *,
+        keys: collections.abc.Iterable[builtins.bytes] | None = ...,
+        at: builtins.int = ...,
+        skip_renewal: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["at", b"at", "keys", b"keys", "skip_renewal", b"skip_renewal"]) -> None: ...
+
+global___GetManyRequest = GetManyRequest
+
+@typing.final
+class GetManyResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RESULTS_FIELD_NUMBER: builtins.int
+    AT_FIELD_NUMBER: builtins.int
+    at: builtins.int
+    """The timestamp of the snapshot. 0 if none was needed, because no key is on disk."""
+    @property
+    def results(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___GetResponse]:
+        """One result for each key of the request, in order. `pending_writes` is always 0."""
+
+    def __init__(
+        self,
+        *,
+        results: collections.abc.Iterable[global___GetResponse] | None = ...,
+        at: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["at", b"at", "results", b"results"]) -> None: ...
+
+global___GetManyResponse = GetManyResponse
+
+@typing.final
 class PutRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -254,10 +373,16 @@ class PutRequest(google.protobuf.message.Message):
     TTL_MS_FIELD_NUMBER: builtins.int
     CONDITION_FIELD_NUMBER: builtins.int
     ID_FIELD_NUMBER: builtins.int
+    ALLOW_ACCEPTED_FIELD_NUMBER: builtins.int
     key: builtins.bytes
     value: builtins.bytes
     ttl_ms: builtins.int
-    """The time to live, in milliseconds. 0 means that the key does not expire."""
+    """The time to live, in milliseconds. With 0, the key has the TTL of its class, or does not expire."""
+    allow_accepted: builtins.bool
+    """The client understands `accepted_copies`. Without this flag, an accepted write that has an `id` gets the error
+    `unknown_outcome` with the reason `accepted`. A node without the feature `allow_accepted` does the same, so the
+    flag is safe to send to every node.
+    """
     @property
     def condition(self) -> global___Condition:
         """If present, the write is applied only if the condition holds."""
@@ -274,9 +399,10 @@ class PutRequest(google.protobuf.message.Message):
         ttl_ms: builtins.int = ...,
         condition: global___Condition | None = ...,
         id: global___WriteId | None = ...,
+        allow_accepted: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["condition", b"condition", "id", b"id"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["condition", b"condition", "id", b"id", "key", b"key", "ttl_ms", b"ttl_ms", "value", b"value"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["allow_accepted", b"allow_accepted", "condition", b"condition", "id", b"id", "key", b"key", "ttl_ms", b"ttl_ms", "value", b"value"]) -> None: ...
 
 global___PutRequest = PutRequest
 
@@ -293,8 +419,9 @@ class PutResponse(google.protobuf.message.Message):
     ts: builtins.int
     """The timestamp of the write, if `done`."""
     accepted_copies: builtins.int
-    """Not 0 if the key's class has `writes=available` and the write is not committed yet: the number of nodes that store
-    it. `ts` is then 0. Do not repeat the write. A request with an `id` gets the error `unknown_outcome` instead.
+    """Not 0 if the write was *accepted*: the number of nodes that store it, 1 or 2. That happens only if the key's class
+    has `writes=available`. An accepted write is durable and will be delivered once, or moved to the dead-letter queue,
+    but it is not committed yet. It is a definite result: do not repeat the write. `done` is then true, and `ts` is 0.
     """
     @property
     def current(self) -> global___Row:
@@ -320,7 +447,10 @@ class DeleteRequest(google.protobuf.message.Message):
     KEY_FIELD_NUMBER: builtins.int
     CONDITION_FIELD_NUMBER: builtins.int
     ID_FIELD_NUMBER: builtins.int
+    ALLOW_ACCEPTED_FIELD_NUMBER: builtins.int
     key: builtins.bytes
+    allow_accepted: builtins.bool
+    """As in `PutRequest`."""
     @property
     def condition(self) -> global___Condition:
         """If present, the key is deleted only if the condition holds."""
@@ -333,9 +463,10 @@ class DeleteRequest(google.protobuf.message.Message):
         key: builtins.bytes = ...,
         condition: global___Condition | None = ...,
         id: global___WriteId | None = ...,
+        allow_accepted: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["condition", b"condition", "id", b"id"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["condition", b"condition", "id", b"id", "key", b"key"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["allow_accepted", b"allow_accepted", "condition", b"condition", "id", b"id", "key", b"key"]) -> None: ...
 
 global___DeleteRequest = DeleteRequest
 
@@ -381,9 +512,17 @@ class IncrRequest(google.protobuf.message.Message):
     KEY_FIELD_NUMBER: builtins.int
     BY_FIELD_NUMBER: builtins.int
     ID_FIELD_NUMBER: builtins.int
+    ALLOW_ACCEPTED_FIELD_NUMBER: builtins.int
+    TTL_MS_FIELD_NUMBER: builtins.int
     key: builtins.bytes
     by: builtins.int
     """The amount to add, which may be negative."""
+    allow_accepted: builtins.bool
+    """As in `PutRequest`."""
+    ttl_ms: builtins.int
+    """The time to live of a counter that this call creates, in milliseconds. An existing counter keeps its expiry time.
+    With 0, a new counter has the TTL of its class, or does not expire. Feature `incr_ttl`.
+    """
     @property
     def id(self) -> global___WriteId: ...
     def __init__(
@@ -392,9 +531,11 @@ class IncrRequest(google.protobuf.message.Message):
         key: builtins.bytes = ...,
         by: builtins.int = ...,
         id: global___WriteId | None = ...,
+        allow_accepted: builtins.bool = ...,
+        ttl_ms: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["id", b"id"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["by", b"by", "id", b"id", "key", b"key"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["allow_accepted", b"allow_accepted", "by", b"by", "id", b"id", "key", b"key", "ttl_ms", b"ttl_ms"]) -> None: ...
 
 global___IncrRequest = IncrRequest
 
@@ -420,6 +561,227 @@ class IncrResponse(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["accepted_copies", b"accepted_copies", "ts", b"ts", "value", b"value"]) -> None: ...
 
 global___IncrResponse = IncrResponse
+
+@typing.final
+class ExpireRequest(google.protobuf.message.Message):
+    """The node rewrites the key with the same value, so its timestamp changes and watches report a put. A concurrent write
+    is never undone; if other clients keep changing the key, the call fails with `conflict`. It needs only permission
+    to write the key.
+
+    The call has no `WriteId`. A repeated call counts the time from the repetition, and can apply to a value that was
+    written in between. Retry it after `OUTCOME_NOTHING_CHANGED`, and otherwise report an unknown outcome.
+    """
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: builtins.int
+    TTL_MS_FIELD_NUMBER: builtins.int
+    PERSIST_FIELD_NUMBER: builtins.int
+    key: builtins.bytes
+    ttl_ms: builtins.int
+    """The key expires this many milliseconds from now. It must not be 0. If the key's class has `renew=yes`, a later
+    read extends a shorter time to that of the class.
+    """
+    persist: builtins.bool
+    """The key no longer expires, even if its class has a TTL. It must be true. If the class has both a TTL and
+    `writes=available`, the call fails with the reason `class_conflict`.
+    """
+    def __init__(
+        self,
+        *,
+        key: builtins.bytes = ...,
+        ttl_ms: builtins.int = ...,
+        persist: builtins.bool = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["change", b"change", "persist", b"persist", "ttl_ms", b"ttl_ms"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["change", b"change", "key", b"key", "persist", b"persist", "ttl_ms", b"ttl_ms"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["change", b"change"]) -> typing.Literal["ttl_ms", "persist"] | None: ...
+
+global___ExpireRequest = ExpireRequest
+
+@typing.final
+class ExpireResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    EXISTED_FIELD_NUMBER: builtins.int
+    ACCEPTED_COPIES_FIELD_NUMBER: builtins.int
+    existed: builtins.bool
+    """Whether the key exists. A missing key is not an error, and is not created."""
+    accepted_copies: builtins.int
+    """As in `PutResponse`. `existed` is then unknown."""
+    def __init__(
+        self,
+        *,
+        existed: builtins.bool = ...,
+        accepted_copies: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accepted_copies", b"accepted_copies", "existed", b"existed"]) -> None: ...
+
+global___ExpireResponse = ExpireResponse
+
+@typing.final
+class BatchRequest(google.protobuf.message.Message):
+    """The node first checks all operations against permissions, size limits, schemas and unique fields. If one is refused,
+    the call fails with an error that has its `operation`, and nothing is written. Every error that a node reports for
+    this call has `OUTCOME_NOTHING_CHANGED`; a failure after the checks is in the response.
+
+    The call has no `WriteId`. If it ends without a response or a node's error, the state of every operation is unknown.
+    Repeating an operation is then harmless, except that it can undo a write that came in between. Send a larger batch
+    as several requests; to keep the order of the writes to one key, wait for each response.
+    """
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    OPERATIONS_FIELD_NUMBER: builtins.int
+    @property
+    def operations(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Operation]:
+        """At most 4,096 puts and deletes, in a request of at most 17 MiB. They are applied in any order, but of several
+        operations on one key, the last one wins.
+        """
+
+    def __init__(
+        self,
+        *,
+        operations: collections.abc.Iterable[global___Operation] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["operations", b"operations"]) -> None: ...
+
+global___BatchRequest = BatchRequest
+
+@typing.final
+class BatchResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RESULTS_FIELD_NUMBER: builtins.int
+    ERROR_FIELD_NUMBER: builtins.int
+    @property
+    def results(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___BatchResult]:
+        """One result for each operation, in order. All operations on one key have the result of the last of them."""
+
+    @property
+    def error(self) -> nodenomad._proto.error_pb2.Error:
+        """Why the batch stopped. Present exactly if an operation is neither committed nor accepted. Its `outcome` describes
+        only the write that failed, so never report it as the outcome of the batch. If it is `retryable`, the operations
+        that were not written can be sent again.
+        """
+
+    def __init__(
+        self,
+        *,
+        results: collections.abc.Iterable[global___BatchResult] | None = ...,
+        error: nodenomad._proto.error_pb2.Error | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["error", b"error"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["error", b"error", "results", b"results"]) -> None: ...
+
+global___BatchResponse = BatchResponse
+
+@typing.final
+class BatchResult(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    STATE_FIELD_NUMBER: builtins.int
+    ACCEPTED_COPIES_FIELD_NUMBER: builtins.int
+    state: global___BatchState.ValueType
+    accepted_copies: builtins.int
+    """For `BATCH_STATE_ACCEPTED`: as in `PutResponse`."""
+    def __init__(
+        self,
+        *,
+        state: global___BatchState.ValueType = ...,
+        accepted_copies: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accepted_copies", b"accepted_copies", "state", b"state"]) -> None: ...
+
+global___BatchResult = BatchResult
+
+@typing.final
+class CountRequest(google.protobuf.message.Message):
+    """The node scans the keys without their values, so a large range needs a long deadline. It is always safe to retry."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RANGE_FIELD_NUMBER: builtins.int
+    @property
+    def range(self) -> global___KeyRange: ...
+    def __init__(
+        self,
+        *,
+        range: global___KeyRange | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["range", b"range"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["range", b"range"]) -> None: ...
+
+global___CountRequest = CountRequest
+
+@typing.final
+class CountResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    COUNT_FIELD_NUMBER: builtins.int
+    count: builtins.int
+    """The exact number of keys. Unlike `Range`, it includes collections and all memory keys. It is that of one snapshot,
+    unless the range has a memory prefix or the snapshot expired during the scan.
+    """
+    def __init__(
+        self,
+        *,
+        count: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["count", b"count"]) -> None: ...
+
+global___CountResponse = CountResponse
+
+@typing.final
+class DeletePrefixRequest(google.protobuf.message.Message):
+    """The cluster deletes the keys on disk with a job, and the call returns when all keys are gone. Other clients see them
+    disappear gradually, and a key that is written during the call may or may not survive. The call needs permission to
+    write the whole prefix. It fails with `conflict` and the reason `reserved` while another job reserves the keys.
+
+    The call has no `WriteId`. After `OUTCOME_UNKNOWN` or an expired deadline, the job may continue, but the memory keys
+    may remain. Repeating the call then waits for that job; if the job has ended, it starts a new deletion, which also
+    removes the keys that were written since. So retry automatically only after `OUTCOME_NOTHING_CHANGED`.
+    """
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PREFIX_FIELD_NUMBER: builtins.int
+    prefix: builtins.bytes
+    """It must not be empty: this call never deletes all keys."""
+    def __init__(
+        self,
+        *,
+        prefix: builtins.bytes = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["prefix", b"prefix"]) -> None: ...
+
+global___DeletePrefixRequest = DeletePrefixRequest
+
+@typing.final
+class DeletePrefixResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    DELETED_FIELD_NUMBER: builtins.int
+    JOB_FIELD_NUMBER: builtins.int
+    SKIPPED_PREFIXES_FIELD_NUMBER: builtins.int
+    deleted: builtins.int
+    """The number of deleted keys."""
+    job: builtins.int
+    """The ID of the job, for `nomad job undo`. 0 if there was none."""
+    @property
+    def skipped_prefixes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]:
+        """The prefixes of the graphs and views whose rows were left as they are."""
+
+    def __init__(
+        self,
+        *,
+        deleted: builtins.int = ...,
+        job: builtins.int = ...,
+        skipped_prefixes: collections.abc.Iterable[builtins.bytes] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["deleted", b"deleted", "job", b"job", "skipped_prefixes", b"skipped_prefixes"]) -> None: ...
+
+global___DeletePrefixResponse = DeletePrefixResponse
 
 @typing.final
 class TxnRequest(google.protobuf.message.Message):
@@ -594,13 +956,17 @@ class IncrOperation(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     BY_FIELD_NUMBER: builtins.int
+    TTL_MS_FIELD_NUMBER: builtins.int
     by: builtins.int
+    ttl_ms: builtins.int
+    """As in `IncrRequest`. Feature `incr_ttl`."""
     def __init__(
         self,
         *,
         by: builtins.int = ...,
+        ttl_ms: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["by", b"by"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["by", b"by", "ttl_ms", b"ttl_ms"]) -> None: ...
 
 global___IncrOperation = IncrOperation
 
@@ -737,17 +1103,25 @@ class RangeResponse(google.protobuf.message.Message):
 
     ROWS_FIELD_NUMBER: builtins.int
     AT_FIELD_NUMBER: builtins.int
+    SKIPPED_PREFIXES_FIELD_NUMBER: builtins.int
     at: builtins.int
-    """The timestamp of the snapshot."""
+    """The timestamp of the snapshot. The memory tier has no snapshots: if all keys of the range are in it, this is 0, and
+    each page has the latest rows.
+    """
     @property
     def rows(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Row]: ...
+    @property
+    def skipped_prefixes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]:
+        """In the first page of a snapshot: the memory prefixes in the range, whose keys the stream omits."""
+
     def __init__(
         self,
         *,
         rows: collections.abc.Iterable[global___Row] | None = ...,
         at: builtins.int = ...,
+        skipped_prefixes: collections.abc.Iterable[builtins.bytes] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["at", b"at", "rows", b"rows"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["at", b"at", "rows", b"rows", "skipped_prefixes", b"skipped_prefixes"]) -> None: ...
 
 global___RangeResponse = RangeResponse
 
@@ -978,7 +1352,11 @@ class ChangesRequest(google.protobuf.message.Message):
     once: builtins.bool
     """Ends the stream once it has delivered all changes that were acknowledged before the call."""
     @property
-    def range(self) -> global___KeyRange: ...
+    def range(self) -> global___KeyRange:
+        """The keys to watch; `KeyRange` shows how to select one key. Memory keys are skipped, and a range that has no other
+        keys fails with the reason `memory_tier`.
+        """
+
     def __init__(
         self,
         *,
@@ -1058,19 +1436,33 @@ class GatewaysResponse(google.protobuf.message.Message):
     CLUSTER_ID_FIELD_NUMBER: builtins.int
     GATEWAYS_FIELD_NUMBER: builtins.int
     SEEN_FIELD_NUMBER: builtins.int
+    FEATURES_FIELD_NUMBER: builtins.int
     cluster_id: builtins.str
     seen: builtins.int
     """The highest timestamp that the node has seen. See `WriteId.first_seen`."""
     @property
     def gateways(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Gateway]: ...
+    @property
+    def features(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """What the responding node supports. Nodes differ during an upgrade, so ask each node, and ask again after its
+        connection was lost. Release 0.3.0 lists nothing. Ignore names that you do not know.
+
+        | feature | meaning |
+        |---|---|
+        | `gzip` | requests and responses can have `grpc-encoding: gzip` |
+        | `allow_accepted`, `incr_ttl`, `skip_renewal` | the node obeys the fields whose comments name the feature |
+        | `batch`, `count`, `delete_prefix`, `expire`, `get_many` | the node has that method |
+        """
+
     def __init__(
         self,
         *,
         cluster_id: builtins.str = ...,
         gateways: collections.abc.Iterable[global___Gateway] | None = ...,
         seen: builtins.int = ...,
+        features: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cluster_id", b"cluster_id", "gateways", b"gateways", "seen", b"seen"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cluster_id", b"cluster_id", "features", b"features", "gateways", b"gateways", "seen", b"seen"]) -> None: ...
 
 global___GatewaysResponse = GatewaysResponse
 

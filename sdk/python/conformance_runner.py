@@ -5,12 +5,14 @@ threads and without ever suspending.
 """
 
 import asyncio
+import contextlib
 import inspect
 import json
 import sys
 import threading
-from collections.abc import AsyncIterator, Awaitable
-from concurrent.futures import ThreadPoolExecutor
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, TypeVar
 
 import nodenomad as nn
@@ -19,7 +21,15 @@ from nodenomad._threads import run
 
 Json = dict[str, Any]
 Client = nn.Client | aio.Client
+Leases = dict[str, nn.Lease | aio.Lease]
 T = TypeVar("T")
+# An incomplete batch also has the type of its cause, so it comes first.
+ERROR_TYPES = {
+    nn.IncompleteBatchError: "incomplete_batch",
+    nn.SchemaViolationError: "schema_violation",
+    nn.DuplicateValueError: "duplicate",
+    nn.LeaseLostError: "lock_lost",
+}
 
 
 class Recorder(nn.Hooks):
@@ -40,6 +50,39 @@ class Recorder(nn.Hooks):
         with self._lock:
             events, self._events = self._events, {"attempts": [], "breakers": []}
         return events
+
+
+class Feed:
+    """A stream whose reads can time out. A synchronous read cannot be cancelled, so it stays pending in a thread."""
+
+    def __init__(self, stream: nn.Stream[Any] | aio.Stream[Any]) -> None:
+        self._stream = stream
+        self._thread = ThreadPoolExecutor(1)
+        self._pending: Future[Any] | None = None
+
+    async def read(self, count: int, wait: float | None) -> list[Json]:
+        began = time.monotonic()
+        changes: list[Json] = []
+        with contextlib.suppress(TimeoutError):
+            while len(changes) < count:
+                changes += changes_json(await self._next(None if wait is None else began + wait - time.monotonic()))
+        return changes
+
+    async def _next(self, timeout: float | None) -> Any:
+        if isinstance(self._stream, aio.Stream):
+            return await asyncio.wait_for(anext(self._stream), timeout)
+        pending = self._pending = self._pending or self._thread.submit(next, self._stream)
+        pending.exception(timeout)
+        self._pending = None
+        return pending.result()
+
+    async def close(self) -> None:
+        await done(self._stream.close())
+        self._thread.shutdown(wait=False)
+
+
+async def collect(items: Iterator[T] | AsyncIterator[T]) -> list[T]:
+    return [item async for item in items] if isinstance(items, AsyncIterator) else list(items)
 
 
 async def done(result: Awaitable[T] | T) -> T:
@@ -78,14 +121,42 @@ def operation(step: Json) -> nn.Operation:
         case "delete":
             return nn.Delete(key)
         case _:
-            return nn.Incr(key, int(step["by"]))
+            return nn.Incr(key, int(step["by"]), seconds(step, "ttl_ms"))
 
 
 def row_json(row: nn.Row | None) -> Json | None:
     if row is None:
         return None
     expiry = str(row.expires_at_ms or 0)
-    return {"key": text(row.key), "value": text(row.value), "ts": str(row.ts), "expires_at_ms": expiry}
+    return {
+        "key": text(row.key),
+        "value": text(row.value),
+        "ts": str(row.ts),
+        "expires_at_ms": expiry,
+        "collection": row.collection,
+    }
+
+
+def holder_json(holder: nn.Holder | None) -> Json:
+    return {"holder": holder and {"id": holder.id, "token": str(holder.token), "value": text(holder.value)}}
+
+
+def changes_json(item: nn.Event | nn.Message | nn.Gap | nn.Holder | None) -> list[Json]:
+    match item:
+        case nn.Event(ts, changes):
+            return [{"key": text(c.key), "kind": c.kind, "value": text(c.value), "ts": str(ts)} for c in changes]
+        case nn.Message(channel, data, pattern):
+            return [{"channel": text(channel), "message": text(data), "pattern": text(pattern or b"")}]
+        case nn.Gap():
+            return [{"gap": True}]
+        case _:
+            return [holder_json(item)]
+
+
+def lock_of(leases: Leases, name: str) -> nn.Lock | aio.Lock:
+    lock = leases[name]
+    assert isinstance(lock, nn.Lock | aio.Lock), f"{name} is not a lock"
+    return lock
 
 
 def error_json(error: Exception) -> Json:
@@ -94,12 +165,15 @@ def error_json(error: Exception) -> Json:
             "code": error.code,
             "outcome": error.outcome,
             "message": str(error),
-            "request_id": error.request_id or None,
+            "type": next((name for kind, name in ERROR_TYPES.items() if isinstance(error, kind)), None),
+            **{name: getattr(error, name) or None for name in ["request_id", "reason", "schema", "field"]},
         }
     return {"message": repr(error)}
 
 
-async def transaction_step(client: Client, txn: nn.Transaction | aio.Transaction, step: Json, first_run: bool) -> Json:
+async def transaction_step(
+    client: Client, leases: Leases, txn: nn.Transaction | aio.Transaction, step: Json, first_run: bool
+) -> Json:
     key = raw(step.get("key", ""))
     match step["op"]:
         case "get":
@@ -117,6 +191,8 @@ async def transaction_step(client: Client, txn: nn.Transaction | aio.Transaction
         case "interfere":
             if first_run:
                 await done(client.put(key, raw(step["value"])))
+        case "fence":
+            await done(txn.require_lock(lock_of(leases, step["lease"])))
         case "fail":
             raise RuntimeError("closure failed")
         case other:
@@ -124,13 +200,13 @@ async def transaction_step(client: Client, txn: nn.Transaction | aio.Transaction
     return {}
 
 
-async def transaction(client: Client, body: list[Json]) -> Json:
+async def transaction(client: Client, leases: Leases, body: list[Json]) -> Json:
     runs = 0
 
     async def closure(txn: nn.Transaction | aio.Transaction) -> list[Json]:
         nonlocal runs
         runs += 1
-        return [await transaction_step(client, txn, step, runs == 1) for step in body]
+        return [await transaction_step(client, leases, txn, step, runs == 1) for step in body]
 
     try:
         if isinstance(client, aio.Client):
@@ -140,28 +216,134 @@ async def transaction(client: Client, body: list[Json]) -> Json:
         return {"error": error_json(error), "runs": runs}
 
 
-async def call(client: Client, request: Json) -> Json:
+async def update(client: Client, key: bytes, request: Json) -> nn.UpdateResult:
+    names = [raw(element.get("name", "")) for element in request["elements"]]
+    values = [raw(element.get("value", "")) for element in request["elements"]]
+    ttl = seconds(request, "ttl_ms")
+    match request["operation"]:
+        case "set_add":
+            return await done(client.set(key).add(*names, ttl=ttl))
+        case "set_remove":
+            return await done(client.set(key).remove(*names, ttl=ttl))
+        case "map_put":
+            return await done(client.map(key).put(dict(zip(names, values, strict=True)), ttl=ttl))
+        case "map_remove":
+            return await done(client.map(key).remove(*names, ttl=ttl))
+        case "map_incr":
+            return await done(client.map(key).incr(names[0], int(request["by"]), ttl=ttl))
+        case "list_push":
+            return await done(client.list(key).push(*values, ttl=ttl))
+        case "list_push_front":
+            return await done(client.list(key).push_front(*values, ttl=ttl))
+        case other:
+            raise ValueError(f"unknown operation {other}")
+
+
+async def read(client: Client, key: bytes, request: Json) -> list[Json]:
+    name = request.get("name", "")
+    match request["type"], "name" in request:
+        case "set", False:
+            return [{"name": text(member)} for member in await collect(client.set(key).members())]
+        case "set", True:
+            return [{"name": name}] if await done(client.set(key).contains(raw(name))) else []
+        case "map", False:
+            return [{"name": text(n), "value": text(v)} for n, v in await collect(client.map(key).items())]
+        case "map", True:
+            value = await done(client.map(key).get(raw(name)))
+            return [] if value is None else [{"name": name, "value": text(value)}]
+        case _:
+            return [{"value": text(item)} for item in await collect(client.list(key).items())]
+
+
+async def obtain(client: Client, leases: Leases, request: Json) -> Json:
+    options: Json = {"ttl": seconds(request, "ttl_ms")} if "ttl_ms" in request else {}
+    name = raw(request.get("name", ""))
+    value = raw(request.get("value", ""))
+    pending: Any
+    if request["op"] == "register":
+        pending = client.register(raw(request["key"]), value, **options)
+    elif "wait_ms" in request:
+        pending = client.try_lock(name, wait=request["wait_ms"] / 1000, value=value, **options)
+    else:
+        pending = client.campaign(name, value, **options) if "value" in request else client.lock(name, **options)
+    if (lease := await done(pending)) is None:
+        return {"held": False}
+    leases[request["lease"]] = lease
+    return {"held": True, "token": str(lease.token) if request["op"] == "lock" else None}
+
+
+async def is_lost(lease: nn.Lease | aio.Lease, wait: float) -> bool:
+    if isinstance(lease, nn.Lease):
+        return lease.lost.wait(wait)
+    with contextlib.suppress(TimeoutError):
+        await asyncio.wait_for(lease.lost.wait(), wait)
+    return lease.lost.is_set()
+
+
+async def call(client: Client, leases: Leases, request: Json) -> Json:
+    ttl = seconds(request, "ttl_ms")
     key = raw(request.get("key", ""))
     at = int(request.get("at", 0))
     test = condition(request["if"]) if isinstance(request.get("if"), dict) else None
     match request["op"]:
         case "get":
-            return {"row": row_json(await done(client.get(key, at=at, stale=request.get("stale", False))))}
+            options = {name: request[name] for name in ["stale", "skip_renewal"] if name in request}
+            return {"row": row_json(await done(client.get(key, at=at, **options)))}
+        case "get_many":
+            return {"rows": [row_json(row) for row in await done(client.get_many(map(raw, request["keys"]), at=at))]}
+        case "count":
+            return {"count": await done(client.count(**bounds(request)))}
+        case "delete_prefix":
+            return {"deleted": (await done(client.delete_prefix(raw(request["prefix"])))).deleted}
+        case "expire":
+            changed = await done(client.persist(key) if request.get("persist") else client.expire(key, ttl or 0))
+            return {"existed": changed.existed, "accepted": changed.accepted_copies}
+        case "query":
+            table = await collect(client.query(request["query"]))
+            return {"rows": [[str(cell) if type(cell) is int else cell for cell in row.values()] for row in table]}
+        case "update":
+            updated = await update(client, key, request)
+            return {"result": str(updated.value or 0), "accepted": updated.accepted_copies}
+        case "read":
+            return {"elements": await read(client, key, request)}
+        case "length":
+            return {"length": await done(getattr(client, request["type"])(key).size())}
+        case "lock" | "register":
+            try:
+                return await obtain(client, leases, request)
+            except nn.AlreadyRegisteredError:
+                return {"held": False}
+        case "holder":
+            return holder_json(await done(client.lock_holder(raw(request["name"]))))
+        case "publish":
+            return {"receivers": await done(client.publish(raw(request["channel"]), raw(request["message"])))}
         case "put":
-            put = await done(client.put(key, raw(request["value"]), ttl=seconds(request, "ttl_ms"), condition=test))
-            return {"done": put.done, "ts": str(put.ts), "current": row_json(put.current)}
+            put = await done(client.put(key, raw(request["value"]), ttl=ttl, condition=test, allow_accepted=True))
+            return {
+                "done": put.done,
+                "ts": str(put.ts),
+                "current": row_json(put.current),
+                "accepted": put.accepted_copies,
+            }
         case "delete":
-            gone = await done(client.delete(key, condition=test))
-            return {"done": gone.done, "ts": str(gone.ts), "existed": gone.existed, "current": row_json(gone.current)}
+            gone = await done(client.delete(key, condition=test, allow_accepted=True))
+            return {
+                "done": gone.done,
+                "ts": str(gone.ts),
+                "existed": gone.existed,
+                "current": row_json(gone.current),
+                "accepted": gone.accepted_copies,
+            }
         case "incr":
-            total = await done(client.incr(key, int(request["by"])))
-            return {"value": str(total.value), "ts": str(total.ts)}
+            total = await done(client.incr(key, int(request["by"]), ttl=ttl, allow_accepted=True))
+            return {"value": str(total.value), "ts": str(total.ts), "accepted": total.accepted_copies}
         case "snapshot":
             return {"at": str(await done(client.snapshot()))}
         case "txn":
+            fence = lock_of(leases, request["fence"]).condition if "fence" in request else {}
             txn = await done(
                 client.txn(
-                    conditions={raw(each["key"]): condition(each) for each in request.get("if", [])},
+                    conditions={raw(each["key"]): condition(each) for each in request.get("if", [])} | fence,
                     then=map(operation, request.get("then", [])),
                     otherwise=map(operation, request.get("else", [])),
                 )
@@ -169,7 +351,7 @@ async def call(client: Client, request: Json) -> Json:
             results = [{"row": row_json(r.row), "existed": r.existed, "value": str(r.value)} for r in txn.results or ()]
             return {"done": txn.done, "ts": str(txn.ts), "results": results}
         case "transaction":
-            return await transaction(client, request["body"])
+            return await transaction(client, leases, request["body"])
         case "batch":
             batch = client.batch(**{name: request[name] for name in ["group_size"] if name in request})
             for step in request["operations"]:
@@ -181,20 +363,33 @@ async def call(client: Client, request: Json) -> Json:
             return {}
         case "range":
             options = {name: request[name] for name in ["limit", "reverse", "keys_only"] if name in request}
-            rows = client.range(**bounds(request), **options, at=at)
-            if isinstance(rows, AsyncIterator):
-                return {"rows": [row_json(row) async for row in rows]}
-            return {"rows": [row_json(row) for row in rows]}
+            return {"rows": [row_json(row) for row in await collect(client.range(**bounds(request), **options, at=at))]}
         case other:
             raise ValueError(f"unknown op {other}")
 
 
+def open_stream(client: Client, request: Json) -> Any:
+    after = int(request.get("after", 0))
+    match request["op"]:
+        case "observe":
+            return client.observe_lock(raw(request["name"]))
+        case "subscribe":
+            return client.subscribe(
+                map(raw, request.get("channels", [])), patterns=map(raw, request.get("patterns", []))
+            )
+        case _ if "key" in request:
+            return client.watch_key(raw(request["key"]), after=after)
+        case _:
+            return client.watch(**bounds(request), after=after)
+
+
 class Runner:
-    def __init__(self, kind: type[Client]) -> None:
-        self._kind = kind
+    def __init__(self, connect: Callable[..., Client]) -> None:
+        self._connect = connect
         self._clients: dict[str, Client] = {}
         self._recorders: dict[str, Recorder] = {}
-        self._watches: dict[str, nn.Watch | aio.Watch] = {}
+        self._watches: dict[str, Feed] = {}
+        self._leases: Leases = {}
         self._output = threading.Lock()
 
     async def respond(self, request: Json) -> None:
@@ -214,41 +409,38 @@ class Runner:
                     if duration := seconds(request, f"{key}_ms"):
                         options[key] = duration
                 self._recorders[name] = Recorder()
-                self._clients[name] = self._kind(request["context"], hooks=[self._recorders[name]], **options)
+                self._clients[name] = self._connect(request.get("context"), hooks=[self._recorders[name]], **options)
             case "close":
                 await done(self._clients.pop(name).close())
             case "events":
                 return self._recorders[name].take()
-            case "watch":
-                after = int(request.get("after", 0))
-                watch = self._clients[name].watch(**bounds(request), after=after)
-                self._watches[request["watch"]] = await watch if isinstance(watch, aio.Watch) else watch
+            case "release":
+                await done(self._leases[request["lease"]].release())
+            case "lost":
+                return {"lost": await is_lost(self._leases[request["lease"]], seconds(request, "wait_ms") or 0)}
+            case "proclaim":
+                await done(lock_of(self._leases, request["lease"]).proclaim(raw(request["value"])))
+            case "watch" | "observe" | "subscribe":
+                self._watches[request["watch"]] = Feed(await done(open_stream(self._clients[name], request)))
             case "next":
-                watch = self._watches[request["watch"]]
-                changes: list[Json] = []
-                while len(changes) < request["count"]:
-                    event = await anext(watch) if isinstance(watch, aio.Watch) else next(watch)
-                    changes += [
-                        {"key": text(c.key), "kind": c.kind, "value": text(c.value), "ts": str(event.ts)}
-                        for c in event.changes
-                    ]
-                return {"changes": changes}
+                feed = self._watches[request["watch"]]
+                return {"changes": await feed.read(request["count"], seconds(request, "wait_ms"))}
             case "unwatch":
-                await done(self._watches.pop(request["watch"]).close())
+                await self._watches.pop(request["watch"]).close()
             case _:
-                return await call(self._clients[name], request)
+                return await call(self._clients[name], self._leases, request)
         return {}
 
 
 def serve_with_threads() -> None:
-    runner = Runner(nn.Client)
+    runner = Runner(nn.connect)
     with ThreadPoolExecutor(16) as threads:
         for line in sys.stdin:
             threads.submit(run, runner.respond(json.loads(line)))
 
 
 async def serve_with_tasks() -> None:
-    runner = Runner(aio.Client)
+    runner = Runner(aio.connect)
     async with asyncio.TaskGroup() as tasks:
         while line := await asyncio.to_thread(sys.stdin.readline):
             tasks.create_task(runner.respond(json.loads(line)))

@@ -5,6 +5,8 @@
     python job_queue.py work --drain     # start as many as you like
     python job_queue.py results
 
+Without a command, it submits this file, works on it, and checks the result.
+
 A worker claims a job with a lease, which is a key with a time to live. If the worker dies, the lease expires and
 another worker takes the job. A transaction stores the result only if the lease is still held, so each job counts once.
 """
@@ -68,9 +70,18 @@ def results(client: nodenomad.Client) -> None:
     print(f"{int(total.value) if total else 0:8} total")
 
 
+def check(client: nodenomad.Client) -> None:
+    file = Path(__file__)
+    submit(client, [file])
+    work(client, drain=True)
+    result = client.get(RESULTS + str(file).encode())
+    assert result is not None
+    assert int(result.value) == len(file.read_bytes().split()), result
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    commands = parser.add_subparsers(dest="command", required=True)
+    commands = parser.add_subparsers(dest="command")
     commands.add_parser("submit").add_argument("files", nargs="+", type=Path)
     commands.add_parser("work").add_argument("--drain", action="store_true", help="exit when the queue is empty")
     commands.add_parser("results")
@@ -81,8 +92,10 @@ def main() -> None:
                 submit(client, arguments.files)
             elif arguments.command == "work":
                 work(client, arguments.drain)
-            else:
+            elif arguments.command == "results":
                 results(client)
+            else:
+                check(client)
     except nodenomad.Error as error:
         parser.exit(1, f"error: {error}\n")
 

@@ -7,6 +7,8 @@ from typing import Any, Self
 
 from nodenomad import aio
 
+_WRAPPED = (aio.Stream, aio.Batch, aio.Graph, aio.Lease, aio.Set, aio.Map, aio.List)
+
 
 class Blocking:
     """Executes the methods of an object from `nodenomad.aio` on an event loop in another thread."""
@@ -30,7 +32,7 @@ class Blocking:
             result = member(*arguments, **options)
             if inspect.isawaitable(result):
                 result = self._wait(result)
-            return Blocking(self._loop, result) if isinstance(result, aio.Stream | aio.Batch | aio.Graph) else result
+            return Blocking(self._loop, result) if isinstance(result, _WRAPPED) else result
 
         return call
 
@@ -44,8 +46,8 @@ class Blocking:
         return self
 
     def __next__(self) -> Any:
-        item = self._wait(anext(self._target, None))
-        if item is None:
+        item = self._wait(anext(self._target, self))
+        if item is self:
             raise StopIteration
         return item
 

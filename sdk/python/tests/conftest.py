@@ -15,7 +15,7 @@ from google.protobuf import message_factory
 
 import nodenomad as nn
 from nodenomad import aio
-from nodenomad._proto import error_pb2, kv_pb2
+from nodenomad._proto import collections_pb2, coordination_pb2, error_pb2, kv_pb2, pubsub_pb2
 
 
 @dataclass
@@ -32,6 +32,8 @@ class Node:
     def __init__(self, key: str = "", certificate: str = "") -> None:
         self.certificate = certificate
         self.script: deque[Any] = deque()
+        # Replaces the script with a function of the request.
+        self.respond: Callable[[Any], Any] | None = None
         self.requests: list[Any] = []
         # The token of each request, and the valid tokens if the node checks them.
         self.tokens: list[str] = []
@@ -39,17 +41,18 @@ class Node:
         self.listing: kv_pb2.GatewaysResponse | Failure = kv_pb2.GatewaysResponse(cluster_id="c", seen=100)
         # Runs before a liveness probe is answered.
         self.on_probe: Callable[[grpc.ServicerContext], None] = lambda _: None
-        handlers: dict[str, Any] = {}
-        for method in kv_pb2.DESCRIPTOR.services_by_name["Kv"].methods:
+        services: dict[str, dict[str, Any]] = {}
+        files = [module.DESCRIPTOR for module in (collections_pb2, coordination_pb2, kv_pb2, pubsub_pb2)]
+        for method in (m for file in files for service in file.services_by_name.values() for m in service.methods):
+            handlers = services.setdefault(method.containing_service.full_name, {})
             parse = message_factory.GetMessageClass(method.input_type).FromString
             if method.server_streaming:
                 handlers[method.name] = grpc.unary_stream_rpc_method_handler(self._stream, parse, _serialize)
             else:
                 handlers[method.name] = grpc.unary_unary_rpc_method_handler(self._unary, parse, _serialize)
-        health: dict[str, Any] = {"Check": grpc.unary_unary_rpc_method_handler(self._check)}
-        services = {"nomad.v1.Kv": handlers, "grpc.health.v1.Health": health}
+        services["grpc.health.v1.Health"] = {"Check": grpc.unary_unary_rpc_method_handler(self._check)}
         self.server = grpc.server(
-            ThreadPoolExecutor(8), [grpc.method_handlers_generic_handler(*service) for service in services.items()]
+            ThreadPoolExecutor(16), [grpc.method_handlers_generic_handler(*service) for service in services.items()]
         )
         if certificate:
             credentials = grpc.ssl_server_credentials([(key.encode(), certificate.encode())])
@@ -62,6 +65,12 @@ class Node:
     def will(self, *script: Any) -> None:
         self.script = deque(script)
 
+    def announce(self, *features: str) -> None:
+        self.listing = kv_pb2.GatewaysResponse(cluster_id="c", seen=100, features=features)
+
+    def received(self, kind: type) -> list[Any]:
+        return [request for request in self.requests if isinstance(request, kind)]
+
     def _next(self, request: Any, context: grpc.ServicerContext) -> Any:
         metadata: Any = context.invocation_metadata()
         token = dict(metadata).get("authorization", "").removeprefix("Bearer ")
@@ -71,6 +80,8 @@ class Node:
             return self.listing
         self.tokens.append(token)
         self.requests.append(request)
+        if self.respond:
+            return self.respond(request)
         return self.script.popleft() if len(self.script) > 1 else self.script[0]
 
     def _unary(self, request: Any, context: grpc.ServicerContext) -> Any:

@@ -66,7 +66,9 @@ async def read_with_cancellations(stream: aio.Stream[T], count: int) -> list[T]:
     return items
 
 
-@pytest.mark.parametrize("name", ["Client", "Transaction", "Batch", "Graph", "Watch"])
+@pytest.mark.parametrize(
+    "name", ["Client", "Transaction", "Batch", "Graph", "Watch", "Stream", "Lease", "Lock", "Set", "Map", "List"]
+)
 def test_both_clients_have_the_same_methods_and_parameters(name: str) -> None:
     def methods(kind: type) -> dict[str, object]:
         return {

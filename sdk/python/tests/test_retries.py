@@ -12,7 +12,9 @@ pytestmark = pytest.mark.usefixtures("both_clients")
 DONE = kv_pb2.IncrResponse(value=1, ts=200)
 COMMITTED = kv_pb2.TxnResponse(done=True, ts=200)
 SNAPSHOT = kv_pb2.SnapshotResponse(at=150)
-UNKNOWN = reported(grpc.StatusCode.UNKNOWN, "unknown", outcome=error_pb2.OUTCOME_UNKNOWN, transaction="t7", seen=180)
+UNKNOWN = reported(
+    grpc.StatusCode.UNKNOWN, "unknown", outcome=error_pb2.OUTCOME_UNKNOWN, transaction="t7", seen=180, retryable=True
+)
 
 
 @pytest.mark.parametrize(
@@ -107,7 +109,10 @@ def test_a_failed_batch_sends_nothing_more(node: Node, client: nn.Client) -> Non
 
 @pytest.mark.parametrize(("applied", "outcome"), [(0, nn.Outcome.NOTHING_CHANGED), (1, nn.Outcome.UNKNOWN)])
 def test_an_incomplete_batch_says_what_it_applied(node: Node, client: nn.Client, applied: int, outcome: str) -> None:
-    node.will(*applied * [COMMITTED], reported(grpc.StatusCode.INVALID_ARGUMENT, "invalid", reason="schema_violation"))
+    node.will(
+        *applied * [COMMITTED],
+        reported(grpc.StatusCode.INVALID_ARGUMENT, "invalid", reason="schema_violation", schema="s"),
+    )
     batch = client.batch(group_size=1)
     for _ in range(applied):
         batch.put("a", "valid")

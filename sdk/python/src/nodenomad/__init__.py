@@ -5,29 +5,51 @@
 
 from ._batch import Batch
 from ._client import Client, connect
+from ._collections import List, Map, ReadOptions, Set, UpdateOptions
 from ._context import Context
 from ._errors import (
+    AlreadyRegisteredError,
     ClosedError,
     ConflictError,
     ContextError,
+    DuplicateValueError,
     Error,
     HistoryExpiredError,
+    IncompleteBatchError,
     InvalidRequestError,
+    LeaseLostError,
     Outcome,
     PermissionDeniedError,
     ResourceExhaustedError,
+    SchemaViolationError,
     UnauthenticatedError,
     UnavailableError,
     UnknownOutcomeError,
+    UnsupportedError,
 )
 from ._graph import Graph, VertexDeletion
 from ._hooks import Attempt, Call, Hooks
+from ._lease import Lease
+from ._lock import Holder, Lock
 from ._operations import Condition, Delete, Exists, Get, Incr, Operation, Put, TsIs, ValueIs
-from ._results import DeleteResult, IncrResult, OperationResult, PutResult, Row, TxnResult
+from ._pubsub import Gap, Message
+from ._results import (
+    DeleteResult,
+    ExpireResult,
+    IncrResult,
+    OperationResult,
+    PrefixDeletion,
+    PutResult,
+    Row,
+    TxnResult,
+    UpdateResult,
+)
+from ._threads import Stream
 from ._transaction import Transaction
 from ._watch import Change, ChangeKind, Event, Watch
 
 __all__ = [
+    "AlreadyRegisteredError",
     "Attempt",
     "Batch",
     "Call",
@@ -41,30 +63,49 @@ __all__ = [
     "ContextError",
     "Delete",
     "DeleteResult",
+    "DuplicateValueError",
     "Error",
     "Event",
     "Exists",
+    "ExpireResult",
+    "Gap",
     "Get",
     "Graph",
     "HistoryExpiredError",
+    "Holder",
     "Hooks",
+    "IncompleteBatchError",
     "Incr",
     "IncrResult",
     "InvalidRequestError",
+    "Lease",
+    "LeaseLostError",
+    "List",
+    "Lock",
+    "Map",
+    "Message",
     "Operation",
     "OperationResult",
     "Outcome",
     "PermissionDeniedError",
+    "PrefixDeletion",
     "Put",
     "PutResult",
+    "ReadOptions",
     "ResourceExhaustedError",
     "Row",
+    "SchemaViolationError",
+    "Set",
+    "Stream",
     "Transaction",
     "TsIs",
     "TxnResult",
     "UnauthenticatedError",
     "UnavailableError",
     "UnknownOutcomeError",
+    "UnsupportedError",
+    "UpdateOptions",
+    "UpdateResult",
     "ValueIs",
     "VertexDeletion",
     "Watch",

@@ -2,20 +2,25 @@
 
 import inspect
 import os
+import threading
 from collections.abc import Callable, Generator, Iterable, Mapping
 from typing import Any, Self, TypeVar, Unpack
 
-from . import _kv
+from . import _kv, _lock, _pubsub
 from ._batch import Batch, BatchWriter
+from ._collections import CollectionCalls, List, Map, Set
 from ._context import locate
 from ._graph import Graph, GraphCalls
 from ._kv import Conditions
+from ._lease import DEFAULT_TTL, Lease
+from ._lock import Contender, Holder, HolderCursor, Lock
 from ._operations import NO_PREFIX, Bounds, Condition, Data, Operation, Ttl
+from ._pubsub import Gap, Message, SubscriptionCursor
 from ._query import QueryCursor
 from ._range import RangeCursor
-from ._results import DeleteResult, IncrResult, PutResult, Row, TxnResult
+from ._results import DeleteResult, ExpireResult, IncrResult, PrefixDeletion, PutResult, Row, TxnResult
 from ._session import Options, Session
-from ._threads import ThreadRuntime, iterate, run
+from ._threads import Stream, ThreadRuntime, iterate, run
 from ._transaction import Transaction, TransactionRun
 from ._watch import Watch, WatchCursor
 
@@ -37,6 +42,7 @@ class Client(Session[ThreadRuntime]):
         discovery: Whether to use all of the cluster's nodes, and not only the context's gateways.
         breaker_threshold: The number of consecutive transport failures that opens a gateway's circuit breaker.
         breaker_cooldown: The time between probes of a gateway whose breaker is open, while another gateway works.
+        gzip: Whether to compress writes of 64 KiB or more for the nodes that support it.
         hooks: Callbacks for metrics and tracing.
     """
 
@@ -44,14 +50,38 @@ class Client(Session[ThreadRuntime]):
         return ThreadRuntime()
 
     def get(
-        self, key: Data, *, at: int | None = None, stale: bool | None = None, timeout: float | None = None
+        self,
+        key: Data,
+        *,
+        at: int | None = None,
+        stale: bool | None = None,
+        skip_renewal: bool = False,
+        timeout: float | None = None,
     ) -> Row | None:
         """Returns the key's row, or `None` if the key does not exist.
 
         The read is linearizable, unless `at` selects a timestamp or `stale` accepts any replica's state.
         By default, `stale` is true if the key's data class has `reads=stale`.
+        With `skip_renewal`, the read does not extend the life of a key whose class has `renew=yes`.
         """
-        return run(_kv.get(self._retrier, key, at, stale, timeout))
+        return run(_kv.get(self._retrier, key, at, stale, skip_renewal, timeout))
+
+    def get_many(
+        self, keys: Iterable[Data], *, at: int | None = None, skip_renewal: bool = False, timeout: float | None = None
+    ) -> list[Row | None]:
+        """Returns the rows of up to 1,024 keys, in the order of the keys. Keys on disk are read from one snapshot."""
+        return run(_kv.get_many(self._retrier, keys, at, skip_renewal, timeout))
+
+    def count(
+        self,
+        *,
+        prefix: Data | None = NO_PREFIX,
+        start: Data | None = None,
+        end: Data | None = None,
+        timeout: float | None = None,
+    ) -> int:
+        """Counts the keys of a range, including collections and memory keys. A large range needs a long timeout."""
+        return run(_kv.count(self._retrier, Bounds.of(prefix, start, end), timeout))
 
     def put(
         self,
@@ -60,18 +90,51 @@ class Client(Session[ThreadRuntime]):
         *,
         ttl: Ttl | None = None,
         condition: Condition | None = None,
+        allow_accepted: bool = False,
         timeout: float | None = None,
     ) -> PutResult:
-        """Writes the key. The result is false if the condition did not hold."""
-        return run(_kv.put(self._retrier, key, value, ttl, condition, timeout))
+        """Writes the key. The result is false if the condition did not hold.
 
-    def delete(self, key: Data, *, condition: Condition | None = None, timeout: float | None = None) -> DeleteResult:
+        Under a prefix with `writes=available`, a write can be *accepted*: durable, but not committed yet. With
+        `allow_accepted`, the result then has `accepted_copies`. Otherwise the call raises `UnknownOutcomeError` with
+        the reason `accepted`. The same holds for `delete` and `incr`.
+        """
+        return run(_kv.put(self._retrier, key, value, ttl, condition, allow_accepted, timeout))
+
+    def delete(
+        self,
+        key: Data,
+        *,
+        condition: Condition | None = None,
+        allow_accepted: bool = False,
+        timeout: float | None = None,
+    ) -> DeleteResult:
         """Deletes the key. The result is false if the condition did not hold."""
-        return run(_kv.delete(self._retrier, key, condition, timeout))
+        return run(_kv.delete(self._retrier, key, condition, allow_accepted, timeout))
 
-    def incr(self, key: Data, by: int = 1, *, timeout: float | None = None) -> IncrResult:
-        """Adds to the decimal 64-bit integer that the key holds. A missing key counts as 0."""
-        return run(_kv.incr(self._retrier, key, by, timeout))
+    def incr(
+        self,
+        key: Data,
+        by: int = 1,
+        *,
+        ttl: Ttl | None = None,
+        allow_accepted: bool = False,
+        timeout: float | None = None,
+    ) -> IncrResult:
+        """Adds to the decimal 64-bit integer that the key holds. A missing key counts as 0, and gets `ttl`."""
+        return run(_kv.incr(self._retrier, key, by, ttl, allow_accepted, timeout))
+
+    def expire(self, key: Data, ttl: Ttl, *, timeout: float | None = None) -> ExpireResult:
+        """Makes the key expire `ttl` from now, and keeps its value. A missing key is not created."""
+        return run(_kv.expire(self._retrier, key, ttl, timeout))
+
+    def persist(self, key: Data, *, timeout: float | None = None) -> ExpireResult:
+        """Removes the key's time to live, and keeps its value."""
+        return run(_kv.persist(self._retrier, key, timeout))
+
+    def delete_prefix(self, prefix: Data, *, timeout: float | None = None) -> PrefixDeletion:
+        """Deletes all keys with a prefix, which must not be empty. This is not atomic, and can need a long timeout."""
+        return run(_kv.delete_prefix(self._retrier, prefix, timeout))
 
     def txn(
         self,
@@ -170,13 +233,89 @@ class Client(Session[ThreadRuntime]):
         cursor = WatchCursor(self._retrier, bounds, after=after, once=once, progress=progress, timeout=timeout)
         return Watch(self._runtime, cursor)
 
+    def watch_key(
+        self,
+        key: Data,
+        *,
+        after: int | None = None,
+        once: bool = False,
+        progress: bool = False,
+        timeout: float | None = None,
+    ) -> Watch:
+        """Like `watch`, for exactly one key."""
+        bounds = Bounds.of_key(key)
+        cursor = WatchCursor(self._retrier, bounds, after=after, once=once, progress=progress, timeout=timeout)
+        return Watch(self._runtime, cursor)
+
     def batch(self, *, group_size: int = 1000, group_bytes: int = 1 << 20, timeout: float | None = None) -> Batch:
         """Starts a batch of writes that is not atomic. The timeout applies to each group."""
         return Batch(BatchWriter(self._retrier, group_size=group_size, group_bytes=group_bytes, timeout=timeout))
 
+    def set(self, key: Data) -> Set:
+        """Returns the set at a key. This sends no request."""
+        return Set(CollectionCalls(self._retrier, key, "set"))
+
+    def map(self, key: Data) -> Map:
+        """Returns the map at a key. This sends no request."""
+        return Map(CollectionCalls(self._retrier, key, "map"))
+
+    def list(self, key: Data) -> List:
+        """Returns the list at a key. This sends no request."""
+        return List(CollectionCalls(self._retrier, key, "list"))
+
+    def publish(self, channel: Data, message: Data, *, timeout: float | None = None) -> int:
+        """Sends a message to the channel's current subscribers, at most once, and returns their number."""
+        return run(_pubsub.publish(self._retrier, channel, message, timeout))
+
+    def subscribe(
+        self,
+        channels: Data | Iterable[Data] = (),
+        *,
+        patterns: Data | Iterable[Data] = (),
+        timeout: float | None = None,
+    ) -> Stream[Message | Gap]:
+        """Subscribes to channels, and to glob patterns such as `news.*`. Returns once the subscription is active."""
+        cursor = SubscriptionCursor(self._retrier, channels, patterns, timeout)
+        run(cursor.open())
+        return Stream(self._runtime, cursor)
+
+    def lock(self, name: Data, *, ttl: Ttl = DEFAULT_TTL, timeout: float | None = None) -> Lock:
+        """Waits without a limit, in a first-come, first-served queue, for a lock. It is not reentrant.
+
+        `ttl`, at least 1 s, is how long the lock outlives its process. The timeout limits an outage during the wait.
+        """
+        return self.campaign(name, b"", ttl=ttl, timeout=timeout)
+
+    def try_lock(
+        self, name: Data, *, wait: float = 0, value: Data = b"", ttl: Ttl = DEFAULT_TTL, timeout: float | None = None
+    ) -> Lock | None:
+        """Like `lock` or `campaign`, but returns `None` after `wait` seconds. With 0, it does not join the queue."""
+        grant = run(Contender(self._leases, name, value, ttl, timeout).try_acquire(wait, threading.Event()))
+        return None if grant is None else Lock(grant)
+
+    def campaign(self, name: Data, value: Data, *, ttl: Ttl = DEFAULT_TTL, timeout: float | None = None) -> Lock:
+        """Waits to become the leader of an election, which is a lock whose holder publishes `value`."""
+        return Lock(run(Contender(self._leases, name, value, ttl, timeout).acquire(threading.Event())))
+
+    def lock_holder(self, name: Data, *, timeout: float | None = None) -> Holder | None:
+        """Returns the holder of a lock or the leader of an election, or `None` if there is none."""
+        return run(_lock.holder(self._retrier, name, timeout))
+
+    def observe_lock(self, name: Data, *, timeout: float | None = None) -> Stream[Holder | None]:
+        """Yields the current holder, and each change of the holder or its value. A brief state can be skipped."""
+        return Stream(self._runtime, HolderCursor(self._retrier, name, timeout))
+
+    def register(self, key: Data, value: Data, *, ttl: Ttl = DEFAULT_TTL, timeout: float | None = None) -> Lease:
+        """Writes a key that outlives this process by at most `ttl`. Raises `AlreadyRegisteredError` if it is taken."""
+        return Lease(run(self._leases.register(key, value, ttl, timeout, threading.Event())))
+
     def close(self) -> None:
-        """Closes all connections. Calls in progress fail, and the outcome of their writes is unknown."""
+        """Closes all connections. Calls in progress fail, and the outcome of their writes is unknown.
+
+        Locks and registrations that were not released are lost, and expire after their TTL.
+        """
         self._pool.close()
+        self._leases.abandon()
 
     def __enter__(self) -> Self:
         return self

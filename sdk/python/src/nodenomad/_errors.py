@@ -2,6 +2,7 @@
 
 import enum
 from collections.abc import Sequence
+from typing import Any
 
 import grpc
 from google.protobuf.message import DecodeError
@@ -19,7 +20,7 @@ class Outcome(enum.StrEnum):
 class Error(Exception):
     """The base class of all errors.
 
-    An error means that the call changed nothing, unless it is an `UnknownOutcomeError` or ends an incomplete batch.
+    An error means that the call changed nothing, unless it is an `UnknownOutcomeError` or `IncompleteBatchError`.
 
     Attributes:
         outcome: `UNKNOWN` in those two cases, and otherwise `NOTHING_CHANGED`.
@@ -87,6 +88,32 @@ class InvalidRequestError(Error):
     code = "invalid"
 
 
+class SchemaViolationError(InvalidRequestError):
+    """The value breaks a rule of `schema` for `field`."""
+
+
+class DuplicateValueError(InvalidRequestError):
+    """Another key has the same value in `field`, which is unique in `schema`."""
+
+
+class UnsupportedError(Error):
+    """No reachable node has a release with this call, or with one of its options."""
+
+    code = "no_endpoint"
+
+
+class LeaseLostError(Error):
+    """A lock is no longer held."""
+
+    code = "lease_lost"
+
+
+class AlreadyRegisteredError(Error):
+    """A key cannot be registered, because it has another value."""
+
+    code = "already_registered"
+
+
 class UnauthenticatedError(Error):
     """The token is missing, wrong, expired or revoked."""
 
@@ -130,6 +157,28 @@ class UnknownOutcomeError(Error):
     outcome = Outcome.UNKNOWN
 
 
+class IncompleteBatchError(Error):
+    """A batch has failed after some of its writes. The error also has the class and the attributes of that failure."""
+
+    outcome = Outcome.UNKNOWN
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # The combined class has no name under which `pickle` could find it.
+        return _new_incomplete, (type(self).__bases__[-1], self.args[0]), vars(self)
+
+
+def incomplete_batch(failure: Error, applied: int) -> Error:
+    error = _new_incomplete(type(failure), f"the batch is incomplete, with at least {applied} of its writes applied")
+    vars(error).update(vars(failure), applied=applied, because=(*failure.args, *failure.because))
+    return error
+
+
+def _new_incomplete(kind: type[Error], message: str) -> Error:
+    combined: type[Error] = type(IncompleteBatchError.__name__, (IncompleteBatchError, kind), {})
+    return combined(message)
+
+
+_REASONS: dict[str, type[Error]] = {"schema_violation": SchemaViolationError, "duplicate_value": DuplicateValueError}
 _CLASSES: dict[grpc.StatusCode, type[Error]] = {
     grpc.StatusCode.ABORTED: ConflictError,
     grpc.StatusCode.DEADLINE_EXCEEDED: UnavailableError,
@@ -140,6 +189,7 @@ _CLASSES: dict[grpc.StatusCode, type[Error]] = {
     grpc.StatusCode.RESOURCE_EXHAUSTED: ResourceExhaustedError,
     grpc.StatusCode.UNAUTHENTICATED: UnauthenticatedError,
     grpc.StatusCode.UNAVAILABLE: UnavailableError,
+    grpc.StatusCode.UNIMPLEMENTED: UnsupportedError,
     grpc.StatusCode.UNKNOWN: UnavailableError,
 }
 
@@ -179,6 +229,10 @@ class AttemptError(Exception):
         return cls(gateway, error.code(), error.details() or error.code().name, report)
 
     @property
+    def changed_nothing(self) -> bool:
+        return self.report is not None and self.report.outcome == error_pb2.OUTCOME_NOTHING_CHANGED
+
+    @property
     def retry_after(self) -> float:
         return self.report.retry_after_ms / 1000 if self.report else 0
 
@@ -186,7 +240,8 @@ class AttemptError(Exception):
         """Returns the error for the application, provided that the call is known to have changed nothing."""
         if self.report is None:
             return UnavailableError("no gateway responded", because=[str(self)])
-        return _CLASSES.get(self.status, Error)(
+        kind = _REASONS.get(self.report.reason) or _CLASSES.get(self.status, Error)
+        return kind(
             self.report.error,
             code=self.report.code,
             reason=self.report.reason,

@@ -58,6 +58,8 @@ class Gateway:
         self.metadata: Metadata = (("authorization", f"Bearer {context.token}"),) if context.token else ()
         self.breaker = breaker
         self.liveness = Liveness(runtime, self, lambda: other_than(self), lambda: withdraw(self))
+        # What the node has announced in its last response to a probe.
+        self.features: frozenset[str] = frozenset()
         self.ready = False
         self.probing = False
         self.retired = False

@@ -2,7 +2,7 @@
 
 from google.protobuf.empty_pb2 import Empty
 
-from ._proto import kv_pb2
+from ._proto import collections_pb2, coordination_pb2, kv_pb2, pubsub_pb2
 from ._runtime import Method
 
 GET = Method("/nomad.v1.Kv/Get", kv_pb2.GetRequest, kv_pb2.GetResponse)
@@ -16,6 +16,41 @@ QUERY = Method("/nomad.v1.Kv/Query", kv_pb2.QueryRequest, kv_pb2.QueryResponse)
 GRAPH_WRITE = Method("/nomad.v1.Kv/GraphWrite", kv_pb2.GraphWriteRequest, kv_pb2.GraphWriteResponse)
 CHANGES = Method("/nomad.v1.Kv/Changes", kv_pb2.ChangesRequest, kv_pb2.ChangesResponse)
 GATEWAYS = Method("/nomad.v1.Kv/Gateways", kv_pb2.GatewaysRequest, kv_pb2.GatewaysResponse)
+GET_MANY = Method("/nomad.v1.Kv/GetMany", kv_pb2.GetManyRequest, kv_pb2.GetManyResponse)
+EXPIRE = Method("/nomad.v1.Kv/Expire", kv_pb2.ExpireRequest, kv_pb2.ExpireResponse)
+BATCH = Method("/nomad.v1.Kv/Batch", kv_pb2.BatchRequest, kv_pb2.BatchResponse)
+COUNT = Method("/nomad.v1.Kv/Count", kv_pb2.CountRequest, kv_pb2.CountResponse)
+DELETE_PREFIX = Method("/nomad.v1.Kv/DeletePrefix", kv_pb2.DeletePrefixRequest, kv_pb2.DeletePrefixResponse)
+
+UPDATE = Method(
+    "/nomad.v1.Collections/Update", collections_pb2.CollectionUpdateRequest, collections_pb2.CollectionUpdateResponse
+)
+READ = Method(
+    "/nomad.v1.Collections/Read", collections_pb2.CollectionReadRequest, collections_pb2.CollectionReadResponse
+)
+
+PUBLISH = Method("/nomad.v1.PubSub/Publish", pubsub_pb2.PublishRequest, pubsub_pb2.PublishResponse)
+SUBSCRIBE = Method("/nomad.v1.PubSub/Subscribe", pubsub_pb2.SubscribeRequest, pubsub_pb2.SubscribeResponse)
+
+ACQUIRE_LOCK = Method(
+    "/nomad.v1.Coordination/AcquireLock", coordination_pb2.AcquireLockRequest, coordination_pb2.LockResponse
+)
+RENEW_LOCK = Method(
+    "/nomad.v1.Coordination/RenewLock", coordination_pb2.RenewLockRequest, coordination_pb2.LockResponse
+)
+RELEASE_LOCK = Method(
+    "/nomad.v1.Coordination/ReleaseLock", coordination_pb2.ReleaseLockRequest, coordination_pb2.ReleaseLockResponse
+)
+GET_LOCK = Method("/nomad.v1.Coordination/GetLock", coordination_pb2.GetLockRequest, coordination_pb2.LockResponse)
+OBSERVE_LOCK = Method(
+    "/nomad.v1.Coordination/ObserveLock", coordination_pb2.GetLockRequest, coordination_pb2.LockResponse
+)
+REGISTER = Method(
+    "/nomad.v1.Coordination/Register", coordination_pb2.RegisterRequest, coordination_pb2.RegisterResponse
+)
+DEREGISTER = Method(
+    "/nomad.v1.Coordination/Deregister", coordination_pb2.DeregisterRequest, coordination_pb2.DeregisterResponse
+)
 
 # A liveness probe needs no field of either message.
 HEALTH_CHECK = Method("/grpc.health.v1.Health/Check", Empty, Empty)

@@ -2,6 +2,7 @@
 
 import math
 import warnings
+from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Self, TypeAlias, assert_never
@@ -67,10 +68,11 @@ class Delete:
 
 @dataclass(frozen=True, slots=True)
 class Incr:
-    """Adds to the decimal integer that a key holds, in `Client.txn`."""
+    """Adds to the decimal integer that a key holds, in `Client.txn`. `ttl` applies only if it creates the key."""
 
     key: Data
     by: int = 1
+    ttl: Ttl | None = None
 
 
 Condition: TypeAlias = Exists | ValueIs | TsIs
@@ -95,6 +97,10 @@ class Bounds:
         stem = to_bytes(prefix).rstrip(b"\xff")
         return cls(to_bytes(prefix), stem[:-1] + bytes([stem[-1] + 1]) if stem else b"")
 
+    @classmethod
+    def of_key(cls, key: Data) -> Self:
+        return cls(to_bytes(key), to_bytes(key) + b"\0")
+
     def __contains__(self, key: bytes) -> bool:
         return self.start <= key and (not self.end or key < self.end)
 
@@ -108,6 +114,11 @@ def to_bytes(data: Data) -> bytes:
     if isinstance(data, bytes):
         return data
     raise TypeError(f"a key or value must be bytes or str, not {type(data).__name__}")
+
+
+def to_bytes_list(items: Data | Iterable[Data]) -> list[bytes]:
+    """Takes one item or several. A string is one item, although it is iterable."""
+    return [to_bytes(items)] if isinstance(items, str | bytes) else [to_bytes(item) for item in items]
 
 
 def ttl_ms(ttl: Ttl | None) -> int:
@@ -139,8 +150,8 @@ def encode_delete(key: Data) -> kv_pb2.Operation:
     return kv_pb2.Operation(key=to_bytes(key), delete=kv_pb2.DeleteOperation())
 
 
-def encode_incr(key: Data, by: int) -> kv_pb2.Operation:
-    return kv_pb2.Operation(key=to_bytes(key), incr=kv_pb2.IncrOperation(by=by))
+def encode_incr(key: Data, by: int, ttl: Ttl | None) -> kv_pb2.Operation:
+    return kv_pb2.Operation(key=to_bytes(key), incr=kv_pb2.IncrOperation(by=by, ttl_ms=ttl_ms(ttl)))
 
 
 def encode_operation(operation: Operation) -> kv_pb2.Operation:
@@ -152,5 +163,5 @@ def encode_operation(operation: Operation) -> kv_pb2.Operation:
         case Delete():
             return encode_delete(operation.key)
         case Incr():
-            return encode_incr(operation.key, operation.by)
+            return encode_incr(operation.key, operation.by, operation.ttl)
     assert_never(operation)

@@ -2,7 +2,7 @@
 
 A read can always be repeated. A write is *in doubt* once an attempt has ended without proof that it changed nothing.
 From then on, the write is repeated only with the same `WriteId`, until it succeeds or a node reports a conclusive
-error. If the deadline passes first, the caller gets `UnknownOutcomeError`.
+error. If the deadline passes first, or no retry can end the doubt, the caller gets `UnknownOutcomeError`.
 
 An ID is private to its user, and a new context can belong to another user. A write in doubt therefore keeps its token.
 A cancelled write is never sent again, so it is applied at most once, and it releases its ID like any other.
@@ -10,6 +10,7 @@ A cancelled write is never sent again, so it is applied at most once, and it rel
 
 import asyncio
 import time
+import zlib
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol, Self, TypeVar
 
@@ -22,19 +23,19 @@ from ._hooks import Call, Hooks, notify
 from ._methods import GATEWAYS, SNAPSHOT
 from ._pool import Pool
 from ._proto import error_pb2, kv_pb2
-from ._runtime import Method, Request, Response, Runtime, Serializable
+from ._runtime import Metadata, Method, Request, Response, Runtime, Serializable
 from ._write_ids import WriteIds
 
 # The longest deadline that a node accepts is 60 s, and gRPC rounds deadlines up.
 _MAX_ATTEMPT_TIMEOUT = 59.0
 _WRITE_ID_BYTES = 64
+_GZIP_MIN_BYTES = 64 << 10
+_GZIP_SAMPLE_BYTES = 4096
 
 
 class _HasWriteId(Serializable, Protocol):
     @property
     def id(self) -> kv_pb2.WriteId: ...
-
-    def ByteSize(self) -> int: ...  # noqa: N802
 
 
 T = TypeVar("T")
@@ -60,9 +61,17 @@ class Deadline:
 class _Attempts:
     """The attempts of one call. The end of its `with` block reports the call to the hooks."""
 
-    def __init__(self, retrier: "Retrier", method: str, deadline: Deadline) -> None:
+    def __init__(
+        self, retrier: "Retrier", method: str, deadline: Deadline, *, feature: str = "", prefer: Gateway | None = None
+    ) -> None:
         # Whether each attempt waits for its timeout, even at a silent gateway.
         self.patient = False
+        # Whether to compress the request for a gateway that accepts that.
+        self.gzip = False
+        self._feature = feature
+        self._prefer = prefer
+        # The gateways whose release lacks the method.
+        self._outdated: list[Gateway] = []
         self._count = 0
         self._began = time.monotonic()
         self._retrier = retrier
@@ -79,7 +88,16 @@ class _Attempts:
             notify(self._retrier.hooks, lambda hook: hook.on_call(call))
 
     def select_gateway(self) -> Awaitable[Gateway]:
-        return self._retrier.pool.acquire(self._deadline.at, self._gateway)
+        prefer = None if self._count else self._prefer
+        return self._retrier.pool.acquire(
+            self._deadline.at, self._gateway, prefer=prefer, feature=self._feature, outdated=self._outdated
+        )
+
+    def write(
+        self, gateway: Gateway, method: Method[Request, Response], request: Request, metadata: Metadata
+    ) -> Awaitable[Response]:
+        gzip = self.gzip and "gzip" in gateway.features
+        return self.make(gateway, lambda g, limit: g.channel.call(method, request, limit, metadata, gzip))
 
     async def make(self, gateway: Gateway, send: Send[T]) -> T:
         self._count += 1
@@ -103,6 +121,13 @@ class _Attempts:
             self.patient = True
             error = AttemptError(gateway.address, grpc.StatusCode.DEADLINE_EXCEEDED, "no response to a liveness probe")
         self._retrier.pool.record(gateway, self._method, began, error)
+        if error.report and error.report.code == "no_endpoint":
+            self._outdated.append(gateway)
+            error.retryable = True
+        elif error.report and error.report.code == "unsupported_media_type" and self.gzip:
+            # The node was rolled back after its last probe.
+            self.gzip = False
+            error.retryable = True
         raise error
 
     async def back_off(self, error: AttemptError) -> bool:
@@ -121,6 +146,8 @@ class Retrier:
         hooks: Sequence[Hooks],
         timeout: float,
         attempt_timeout: float | None,
+        *,
+        gzip: bool,
     ) -> None:
         self.runtime = runtime
         self.pool = pool
@@ -128,9 +155,12 @@ class Retrier:
         self._ids = ids
         self._timeout = timeout
         self._attempt_timeout = attempt_timeout
+        self._gzip = gzip
 
-    def deadline(self, timeout: float | None) -> Deadline:
-        return Deadline(self._timeout if timeout is None else timeout, self._attempt_timeout)
+    def deadline(self, timeout: float | None, *, lengthy: bool = False) -> Deadline:
+        """One attempt of a `lengthy` call can take the whole timeout, because a retry would start the work again."""
+        timeout = self._timeout if timeout is None else timeout
+        return Deadline(timeout, timeout if lengthy else self._attempt_timeout)
 
     async def pause(self, delay: float, deadline: Deadline) -> bool:
         """Waits before a retry. Returns false at once if the deadline would pass."""
@@ -139,12 +169,18 @@ class Retrier:
         await self.runtime.closed.wait(delay)
         return True
 
-    def read(self, method: Method[Request, Response], request: Request, deadline: Deadline) -> Awaitable[Response]:
+    def read(
+        self, method: Method[Request, Response], request: Request, deadline: Deadline, *, feature: str = ""
+    ) -> Awaitable[Response]:
         """Sends a request that is always safe to repeat."""
-        return self.repeat(method.name, lambda g, limit: g.channel.call(method, request, limit, g.metadata), deadline)
+        return self.repeat(
+            method.name, lambda g, limit: g.channel.call(method, request, limit, g.metadata), deadline, feature=feature
+        )
 
-    async def repeat(self, method: str, send: Send[T], deadline: Deadline) -> T:
-        with _Attempts(self, method, deadline) as attempts:
+    async def repeat(
+        self, method: str, send: Send[T], deadline: Deadline, *, feature: str = "", prefer: Gateway | None = None
+    ) -> T:
+        with _Attempts(self, method, deadline, feature=feature, prefer=prefer) as attempts:
             while True:
                 try:
                     return await attempts.make(await attempts.select_gateway(), send)
@@ -158,15 +194,21 @@ class Retrier:
         return at
 
     async def write(
-        self, method: Method[Write, Response], request: Write, deadline: Deadline, *, retry_conflicts: bool = True
+        self,
+        method: Method[Write, Response],
+        request: Write,
+        deadline: Deadline,
+        *,
+        retry_conflicts: bool = True,
+        feature: str = "",
     ) -> Response:
         """Sends `request`, whose ID this method sets, until its outcome is known or the deadline has passed.
 
         If the response has a field `ts`, it must be 0 or the timestamp of the write.
         """
-        if request.ByteSize() + _WRITE_ID_BYTES > MAX_MESSAGE_BYTES:
-            raise ResourceExhaustedError(f"the request is larger than {MAX_MESSAGE_BYTES >> 20} MiB", code="too_large")
-        with _Attempts(self, method.name, deadline) as attempts:
+        gzip = self._check_size(request)
+        with _Attempts(self, method.name, deadline, feature=feature) as attempts:
+            attempts.gzip = gzip
             while True:
                 gateway = await attempts.select_gateway()
                 if not self._ids.fresh:
@@ -193,18 +235,50 @@ class Retrier:
         self, method: Method[Request, Response], request: Request, deadline: Deadline
     ) -> Response:
         """Repeats a write only after a node has reported that nothing changed."""
+        gzip = self._check_size(request)
         with _Attempts(self, method.name, deadline) as attempts:
             attempts.patient = True
+            attempts.gzip = gzip
             while True:
                 gateway = await attempts.select_gateway()
                 try:
-                    return await attempts.make(gateway, lambda g, t: g.channel.call(method, request, t, g.metadata))
+                    return await attempts.write(gateway, method, request, gateway.metadata)
                 except AttemptError as error:
-                    report = error.report
-                    if report is None or report.outcome != error_pb2.OUTCOME_NOTHING_CHANGED:
-                        raise _unknown_outcome(error, report.transaction if report else "") from None
+                    if not error.changed_nothing:
+                        raise _unknown_outcome(error, error.report.transaction if error.report else "") from None
                     if not error.retryable or not await attempts.back_off(error):
                         raise error.public() from None
+
+    async def write_idempotent(
+        self, method: Method[Request, Response], request: Request, deadline: Deadline, *, prefer: Gateway | None = None
+    ) -> Response:
+        """Sends a write that is safe to repeat. The first attempt goes to `prefer`, if that gateway is ready."""
+        doubt: AttemptError | None = None
+
+        async def send(gateway: Gateway, limit: float) -> Response:
+            nonlocal doubt
+            try:
+                return await gateway.channel.call(method, request, limit, gateway.metadata)
+            except AttemptError as error:
+                doubt = doubt if error.changed_nothing else error
+                raise
+
+        try:
+            return await self.repeat(method.name, send, deadline, prefer=prefer)
+        except Error as cause:
+            if doubt:
+                raise _unknown_outcome(doubt, "") from cause
+            raise
+
+    def _check_size(self, request: Serializable) -> bool:
+        """Refuses a request that gRPC would not send. Returns whether the request is worth compressing."""
+        encoded = request.SerializeToString()
+        if len(encoded) + _WRITE_ID_BYTES > MAX_MESSAGE_BYTES:
+            raise ResourceExhaustedError(f"the request is larger than {MAX_MESSAGE_BYTES >> 20} MiB", code="too_large")
+        if not self._gzip or len(encoded) < _GZIP_MIN_BYTES:
+            return False
+        middle = len(encoded) // 2
+        return len(zlib.compress(encoded[middle : middle + _GZIP_SAMPLE_BYTES], 1)) < 0.9 * _GZIP_SAMPLE_BYTES
 
     async def _resolve(
         self, attempts: _Attempts, gateway: Gateway, method: Method[Write, Response], request: Write
@@ -214,15 +288,17 @@ class Retrier:
         metadata = gateway.metadata
         while True:
             try:
-                return await attempts.make(gateway, lambda g, limit: g.channel.call(method, request, limit, metadata))
+                return await attempts.write(gateway, method, request, metadata)
             except AttemptError as error:
                 failure = error
             if report := failure.report:
                 if report.seen:
                     self._ids.observe(report.seen)
-                if report.conclusive or (report.outcome == error_pb2.OUTCOME_NOTHING_CHANGED and not request.id.retry):
+                if report.conclusive or (failure.changed_nothing and not request.id.retry):
                     raise failure
                 transaction = report.transaction or transaction
+                if report.outcome == error_pb2.OUTCOME_UNKNOWN and not report.retryable:
+                    raise _unknown_outcome(failure, transaction)
             request.id.retry = True
             if not await attempts.back_off(failure):
                 raise _unknown_outcome(failure, transaction)
@@ -235,6 +311,7 @@ class Retrier:
 def _unknown_outcome(last: AttemptError, transaction: str) -> UnknownOutcomeError:
     return UnknownOutcomeError(
         "the write may or may not have been applied",
+        reason=last.report.reason if last.report else "",
         because=[str(last)],
         hint=f"nomad txn outcome {transaction}" if transaction else "",
         request_id=last.report.request_id if last.report else "",

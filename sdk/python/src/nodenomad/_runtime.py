@@ -63,7 +63,12 @@ class Channel(Protocol):
     """A connection to one address. Every failure of an RPC is an `AttemptError`, also after `close`."""
 
     async def call(
-        self, method: Method[Request, Response], request: Request, timeout: float, metadata: Metadata
+        self,
+        method: Method[Request, Response],
+        request: Request,
+        timeout: float,
+        metadata: Metadata,
+        gzip: bool = False,
     ) -> Response: ...
 
     def stream(self, method: Method[Request, Response], request: Request, metadata: Metadata) -> Reader[Response]: ...

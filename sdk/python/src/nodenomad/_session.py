@@ -8,6 +8,7 @@ from typing import Generic, TypedDict, TypeVar
 from ._breaker import Breaker
 from ._context import Context, ContextFile
 from ._hooks import Hooks
+from ._lease import Leases
 from ._pool import Pool
 from ._retry import Deadline, Retrier
 from ._runtime import Runtime
@@ -22,6 +23,7 @@ class Options(TypedDict, total=False):
     discovery: bool
     breaker_threshold: int
     breaker_cooldown: float
+    gzip: bool
     hooks: Sequence[Hooks]
 
 
@@ -35,6 +37,7 @@ class Session(ABC, Generic[R]):
         discovery: bool = True,
         breaker_threshold: int = 3,
         breaker_cooldown: float = 5.0,
+        gzip: bool = True,
         hooks: Sequence[Hooks] = (),
     ) -> None:
         if breaker_threshold < 1 or breaker_cooldown <= 0 or (attempt_timeout is not None and attempt_timeout <= 0):
@@ -50,7 +53,8 @@ class Session(ABC, Generic[R]):
             observe=ids.observe,
             hooks=tuple(hooks),
         )
-        self._retrier = Retrier(self._runtime, self._pool, ids, tuple(hooks), timeout, attempt_timeout)
+        self._retrier = Retrier(self._runtime, self._pool, ids, tuple(hooks), timeout, attempt_timeout, gzip=gzip)
+        self._leases = Leases(self._retrier)
 
     @abstractmethod
     def _new_runtime(self) -> R: ...

@@ -3,8 +3,8 @@
 import queue
 import threading
 import weakref
-from collections.abc import Awaitable, Callable, Coroutine, Generator
-from typing import Any, Generic, TypeVar
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
+from typing import Any, Generic, Self, TypeVar
 
 import grpc
 
@@ -32,6 +32,41 @@ def iterate(cursor: Cursor[T]) -> Generator[T, None, None]:
             yield from page
     finally:
         cursor.close()
+
+
+class Stream(Generic[T]):
+    """An endless iterator for one thread at a time. Any thread can call `close`, which ends the iteration.
+
+    After `UnavailableError`, iterating again reconnects.
+    """
+
+    def __init__(self, runtime: Runtime, cursor: Cursor[T]) -> None:
+        self._cursor = cursor
+        self._page: Iterator[T] = iter(())
+        runtime.finalize(self, cursor.close)
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> T:
+        while True:
+            for item in self._page:
+                return item
+            page = run(self._cursor.next_page())
+            if page is None:
+                raise StopIteration
+            self._page = iter(page)
+
+    def close(self) -> None:
+        """Ends the iteration."""
+        self._page = iter(())
+        self._cursor.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
 
 
 class _Reader(Generic[T]):
@@ -80,21 +115,34 @@ class _Channel:
         self._closed = False
 
     async def call(
-        self, method: Method[Request, Response], request: Request, timeout: float, metadata: Metadata
+        self,
+        method: Method[Request, Response],
+        request: Request,
+        timeout: float,
+        metadata: Metadata,
+        gzip: bool = False,
     ) -> Response:
-        response: Response = self._invoke(self._channel.unary_unary, method, request, timeout, metadata)
+        response: Response = self._invoke(self._channel.unary_unary, method, request, timeout, metadata, gzip)
         return response
 
     def stream(self, method: Method[Request, Response], request: Request, metadata: Metadata) -> _Reader[Response]:
         return _Reader(self._address, self._invoke(self._channel.unary_stream, method, request, None, metadata))
 
     def _invoke(
-        self, new_stub: Any, method: Method[Any, Any], request: object, timeout: float | None, metadata: Metadata
+        self,
+        new_stub: Any,
+        method: Method[Any, Any],
+        request: object,
+        timeout: float | None,
+        metadata: Metadata,
+        gzip: bool = False,
     ) -> Any:
         try:
             if (stub := self._stubs.get(method)) is None:
                 stub = self._stubs[method] = new_stub(method.path, method.serialize, method.parse)
-            return stub(request, timeout=timeout, metadata=metadata)
+            return stub(
+                request, timeout=timeout, metadata=metadata, compression=grpc.Compression.Gzip if gzip else None
+            )
         except grpc.RpcError as error:
             raise AttemptError.from_grpc(self._address, error) from None
         except ValueError:

@@ -6,7 +6,8 @@ import itertools
 from typing import Self
 
 from ._breaker import backoff
-from ._errors import ClosedError, ConflictError
+from ._errors import ClosedError, ConflictError, LeaseLostError
+from ._lock import BaseLock
 from ._methods import GET, TXN
 from ._operations import NO_PREFIX, Bounds, Data, Ttl, encode_delete, encode_put, to_bytes
 from ._proto import kv_pb2
@@ -77,6 +78,12 @@ class TransactionRun:
         self._ranges.append(bounds)
         return rows
 
+    async def require_lock(self, lock: BaseLock) -> None:
+        for key, fence in lock.condition.items():
+            row = await self.get(key)
+            if row is None or row.value != fence.value:
+                raise LeaseLostError("the transaction requires a lock that is no longer held", key=key)
+
     def write(self, operation: kv_pb2.Operation) -> None:
         self._check_active()
         self._writes[operation.key] = operation
@@ -146,3 +153,7 @@ class Transaction:
     def delete(self, key: Data) -> None:
         """Deletes the key when the transaction commits."""
         self._state.write(encode_delete(key))
+
+    def require_lock(self, lock: BaseLock) -> None:
+        """Lets the transaction commit only while this acquisition of the lock lasts. Raises `LeaseLostError`."""
+        run(self._state.require_lock(lock))

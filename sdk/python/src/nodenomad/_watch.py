@@ -2,15 +2,14 @@
 
 import enum
 from dataclasses import dataclass
-from typing import Self
 
+from . import _threads
 from ._methods import CHANGES
 from ._operations import Bounds
 from ._proto import kv_pb2
 from ._retry import Retrier
 from ._runtime import Runtime
 from ._stream import Stream
-from ._threads import run
 
 # A node sends a progress report at least this often, in seconds.
 _HEARTBEAT = 15.0
@@ -23,7 +22,7 @@ class ChangeKind(enum.StrEnum):
     DELETED = "deleted"
     EXPIRED = "expired"
     COLLECTION = "collection"
-    """The key holds a Redis collection that has changed."""
+    """The key holds a set, a map or a list that has changed."""
     UNKNOWN = "unknown"
     """A kind of change that is newer than this SDK."""
 
@@ -95,7 +94,7 @@ class WatchCursor:
         self._stream.close()
 
 
-class Watch:
+class Watch(_threads.Stream[Event]):
     """An iterator over events, in timestamp order. `Client.watch` creates it.
 
     One thread at a time can iterate. Any thread can call `close`, which ends the iteration. After `UnavailableError`,
@@ -103,30 +102,11 @@ class Watch:
     """
 
     def __init__(self, runtime: Runtime, cursor: WatchCursor) -> None:
-        self._cursor = cursor
-        runtime.finalize(self, cursor.close)
-        run(cursor.open())
+        super().__init__(runtime, cursor)
+        self._watch = cursor
+        _threads.run(cursor.open())
 
     @property
     def after(self) -> int:
         """The timestamp up to which all changes have been delivered. Pass it to a new watch to resume."""
-        return self._cursor.after
-
-    def __iter__(self) -> Self:
-        return self
-
-    def __next__(self) -> Event:
-        page = run(self._cursor.next_page())
-        if page is None:
-            raise StopIteration
-        return page[0]
-
-    def close(self) -> None:
-        """Ends the watch."""
-        self._cursor.close()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
+        return self._watch.after

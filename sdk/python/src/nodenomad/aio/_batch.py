@@ -22,6 +22,11 @@ class Batch:
         """The number of writes that are known to have taken effect."""
         return self._writer.applied
 
+    @property
+    def accepted(self) -> int:
+        """The number of writes that were only accepted, under a prefix with `writes=available`."""
+        return self._writer.accepted
+
     async def put(self, key: Data, value: Data, *, ttl: Ttl | None = None) -> None:
         """Adds a write of the key."""
         async with self._lock:
@@ -32,10 +37,10 @@ class Batch:
         async with self._lock:
             await self._writer.add(encode_delete(key))
 
-    async def incr(self, key: Data, by: int = 1) -> None:
-        """Adds an increment of the key."""
+    async def incr(self, key: Data, by: int = 1, *, ttl: Ttl | None = None) -> None:
+        """Adds an increment of the key. `ttl` applies only if it creates the key."""
         async with self._lock:
-            await self._writer.add(encode_incr(key, by))
+            await self._writer.add(encode_incr(key, by, ttl))
 
     async def flush(self) -> None:
         """Returns once all writes that were added have taken effect."""

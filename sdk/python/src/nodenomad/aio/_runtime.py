@@ -67,10 +67,16 @@ class _Channel:
         self._closed = False
 
     async def call(
-        self, method: Method[Request, Response], request: Request, timeout: float, metadata: Metadata
+        self,
+        method: Method[Request, Response],
+        request: Request,
+        timeout: float,
+        metadata: Metadata,
+        gzip: bool = False,
     ) -> Response:
         stub = self._open().unary_unary(method.path, method.serialize, method.parse)
-        return await _complete(self._address, stub(request, timeout=timeout, metadata=metadata))
+        rpc = stub(request, timeout=timeout, metadata=metadata, compression=grpc.Compression.Gzip if gzip else None)
+        return await _complete(self._address, rpc)
 
     def stream(self, method: Method[Request, Response], request: Request, metadata: Metadata) -> _Reader[Response]:
         stub = self._open().unary_stream(method.path, method.serialize, method.parse)

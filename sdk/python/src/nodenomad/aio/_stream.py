@@ -7,6 +7,7 @@ the stream.
 from collections.abc import Generator, Iterator
 from typing import Any, Generic, Self, TypeVar
 
+from .._pubsub import Gap, Message, SubscriptionCursor
 from .._runtime import Runtime
 from .._stream import Cursor
 from .._watch import Event, WatchCursor
@@ -70,6 +71,21 @@ class Watch(Stream[Event]):
 
     async def __aenter__(self) -> Self:
         await self._watch.open()
+        return self
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        return self.__aenter__().__await__()
+
+
+class Subscription(Stream[Message | Gap]):
+    """A stream of messages and gaps. It starts at `async with` or `await`, and otherwise at its first read."""
+
+    def __init__(self, runtime: Runtime, cursor: SubscriptionCursor) -> None:
+        super().__init__(runtime, cursor)
+        self._subscription = cursor
+
+    async def __aenter__(self) -> Self:
+        await self._subscription.open()
         return self
 
     def __await__(self) -> Generator[Any, None, Self]:

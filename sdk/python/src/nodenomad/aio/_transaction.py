@@ -1,5 +1,6 @@
 """Transactions for asyncio."""
 
+from .._lock import BaseLock
 from .._operations import NO_PREFIX, Bounds, Data, Ttl, encode_delete, encode_put
 from .._results import Row
 from .._transaction import TransactionRun
@@ -34,3 +35,7 @@ class Transaction:
     def delete(self, key: Data) -> None:
         """Deletes the key when the transaction commits."""
         self._state.write(encode_delete(key))
+
+    async def require_lock(self, lock: BaseLock) -> None:
+        """Lets the transaction commit only while this acquisition of the lock lasts. Raises `LeaseLostError`."""
+        await self._state.require_lock(lock)

@@ -8,9 +8,9 @@
 //! ## Invariants and what guards each
 //!
 //! - An update takes effect at most once, and each retry gets the first result or refusal, at any node: guarded by
-//!   `http::collections::a_retry_at_another_node_gets_the_first_response`.
+//!   `collections::a_retry_at_another_node_gets_the_first_response`.
 //! - A `WriteId` is not executed once its record could have expired: guarded by
-//!   `http::collections::refusals_change_nothing_and_name_their_cause`.
+//!   `collections::refusals_change_nothing_and_name_their_cause`.
 
 use std::time::Duration;
 

@@ -274,6 +274,9 @@ test('a traced request appears with its key and its stages', async (t) => {
   await cluster.nomad(['kv', 'put', `traced/${MARKUP}`, 'x', '--trace']);
   const page = await start(t, 'slow');
   await button(page.getByRole('row', { name: `write traced/${MARKUP}` }), /^Stages/).click();
-  await page.locator('dialog').getByRole('row', { name: /^admission/ }).waitFor();
+  await page
+    .locator('dialog')
+    .getByRole('row', { name: /^admission/ })
+    .waitFor();
   await assertAccessible(page, 'stages');
 });

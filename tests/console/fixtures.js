@@ -70,14 +70,24 @@ function slowRequests(tail, failed) {
     request('a1', 'fsync', 180, { follower_fsync_us: 2100, trace_id: '4bf92f3577b34da6a3ce929d0e0e4736' }),
     request('b2', 'confirm', 2000, { operation: 'get', result: 'timeout', key: null, database: null }),
   ];
-  return { 'slow-requests': { requests, warnings: failed ? [`cannot read the slow-request log of n3: ${failed}`] : [] } };
+  return {
+    'slow-requests': { requests, warnings: failed ? [`cannot read the slow-request log of n3: ${failed}`] : [] },
+  };
 }
 
 /** @param {string} tail */
 function settings(tail) {
   const doc = `record reads and writes that take longer than this; 0: only traced ones${tail}`;
   const slow = { name: 'slow_ms', value: 20, text: '20ms', default: 100, unit: 'ms', doc, allowed: 'from 0 to 1h' };
-  const replicas = { ...slow, name: 'replicas', value: 3, text: '3', default: 3, unit: 'count', doc: 'voters per shard' };
+  const replicas = {
+    ...slow,
+    name: 'replicas',
+    value: 3,
+    text: '3',
+    default: 3,
+    unit: 'count',
+    doc: 'voters per shard',
+  };
   const changes = [{ at_ms: NOW_MS, name: 'slow_ms', old: null, new: `20ms${tail}`, user: `ann${tail}` }];
   return { config: { settings: [replicas, slow] }, 'config/slow_ms': slow, 'config/history': { changes } };
 }

@@ -107,7 +107,8 @@ test('a restricted user is offered the allowed prefixes, and no others are reque
   await page.getByLabel('Key prefix').fill('user/');
   await page.getByText('You cannot read keys with this prefix').waitFor();
   const listed = mock.requests.filter((request) => request.includes('browse/keys'));
-  const prefixOf = (/** @type {string} */ request) => Buffer.from(/prefix_b64=([^&]*)/.exec(request)?.[1] ?? '', 'base64');
+  const prefixOf = (/** @type {string} */ request) =>
+    Buffer.from(/prefix_b64=([^&]*)/.exec(request)?.[1] ?? '', 'base64');
   assert.ok(listed.length > 0 && listed.every((request) => String(prefixOf(request)).startsWith('shop/')), `${listed}`);
 
   mock.scenario.replies['v1/browse'] = scope([], []);
@@ -147,7 +148,10 @@ test('a change of a setting shows its warning', async (t) => {
   await button(page, 'Change slow_ms').click();
   assert.equal(await button(page, 'Change replicas').count(), 0);
   await page.getByLabel('Value', { exact: true }).fill('1s');
-  const [request] = await Promise.all([page.waitForRequest((one) => one.method() === 'PUT'), button(page, 'Save').click()]);
+  const [request] = await Promise.all([
+    page.waitForRequest((one) => one.method() === 'PUT'),
+    button(page, 'Save').click(),
+  ]);
   assert.deepEqual([request.headers()['if-match'], request.postDataJSON()], ['"7"', { value: '1s' }]);
   await page.locator('.notice').getByText('<b>n3</b> has not confirmed').waitFor();
 });

@@ -250,7 +250,16 @@ test('charts share a crosshair, leave gaps empty, and have a table', async (t) =
 
 test('a narrow screen keeps every action, with 44 px targets', async (t) => {
   const { page } = await start(t, 'healthy');
-  for (const screen of ['overview', 'migrations', 'shards/s2', 'access', 'schemas?name=person', 'views', 'slow', 'settings']) {
+  for (const screen of [
+    'overview',
+    'migrations',
+    'shards/s2',
+    'access',
+    'schemas?name=person',
+    'views',
+    'slow',
+    'settings',
+  ]) {
     await visit(page, screen);
     const buttons = page.locator('main button:visible');
     await page.setViewportSize({ width: 1280, height: 800 });

@@ -66,7 +66,10 @@ export async function complete(key, version, at) {
  * @returns {Promise<DataClass[]>}
  */
 export const dataClasses = async (signal) =>
-  (await get('classes', {}, signal)).classes.map((/** @type {object} */ one) => ({ ...one, prefix: field(one, 'prefix') }));
+  (await get('classes', {}, signal)).classes.map((/** @type {object} */ one) => ({
+    ...one,
+    prefix: field(one, 'prefix'),
+  }));
 
 /**
  * The class with the longest prefix of a key, if there is one.

@@ -29,9 +29,12 @@ const cell = (part) => (/** @type {Element} */ element) => html`<${Cell} bytes=$
 
 /** @param {Element} entry */
 const entryFields = ({ fields }) => [
-  fields.slice(0, FIELDS_MAX).map(
-    (/** @type {Element} */ pair) => html`<p>${cell('field')(pair)} <span class="muted">=</span> ${cell('value')(pair)}</p>`,
-  ),
+  fields
+    .slice(0, FIELDS_MAX)
+    .map(
+      (/** @type {Element} */ pair) =>
+        html`<p>${cell('field')(pair)} <span class="muted">=</span> ${cell('value')(pair)}</p>`,
+    ),
   fields.length > FIELDS_MAX && html`<p class="muted">and ${plural(fields.length - FIELDS_MAX, 'more field')}</p>`,
 ];
 

@@ -75,7 +75,8 @@ function Entries({ prefix, skip, view, page }) {
     ...folders.map((entry) => ({ entry, bytes: field(entry, 'prefix') })),
     ...rows.map((entry) => ({ entry, bytes: field(entry, 'key') })),
   ].sort((a, b) => compare(a.bytes, b.bytes));
-  const notice = skipped && !skip && !page && html`<li class="empty">Keys in memory have no history, and are not shown.</li>`;
+  const notice =
+    skipped && !skip && !page && html`<li class="empty">Keys in memory have no history, and are not shown.</li>`;
   if (!entries.length && !page && !next) {
     return html`${notice}<li class="empty">
       ${prefix.length ? 'No key has this prefix' : 'There are no keys'}${at && ' at this time'}.</li>`;

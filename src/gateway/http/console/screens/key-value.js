@@ -83,10 +83,7 @@ function Views({ version, children }) {
     <pre class="value-text ${view === 'Hex' ? 'unwrapped' : ''}" tabindex="0" role="group" aria-label="Value">
       ${bytes.length ? content : html`<span class="muted">The value is empty.</span>`}
     </pre>
-    ${
-      truncated &&
-      html`<p class="muted">These are the first ${size(SHOWN_BYTES)} of ${size(version.size)}.</p>`
-    }`;
+    ${truncated && html`<p class="muted">These are the first ${size(SHOWN_BYTES)} of ${size(version.size)}.</p>`}`;
 }
 
 /**

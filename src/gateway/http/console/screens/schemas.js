@@ -34,7 +34,8 @@ const pathOf = (schema) => `schemas/${encodeURIComponent(schema)}`;
 const state = (schema) => status(schema.state === 'ready' ? 'good' : 'busy', capital(schema.state));
 
 /** @param {Schema} schema */
-const keysLink = ({ prefix }) => html`<a href=${link('keys', { prefix: toBase64(fromText(prefix)) })}>${name(prefix)}</a>`;
+const keysLink = ({ prefix }) =>
+  html`<a href=${link('keys', { prefix: toBase64(fromText(prefix)) })}>${name(prefix)}</a>`;
 
 /** @param {Index} index */
 const indexName = ({ label, field }) => (label ? `${label}.${field}` : field);
@@ -185,7 +186,11 @@ const schemaTable = ({ schemas }) =>
     id: (schema) => schema.name,
     empty: 'No schema describes keys that you can read or write.',
     columns: [
-      ['Name', (one) => html`<a class="strong" href=${link('schemas', { name: one.name })}>${prose(one.name)}</a>`, 'clip'],
+      [
+        'Name',
+        (one) => html`<a class="strong" href=${link('schemas', { name: one.name })}>${prose(one.name)}</a>`,
+        'clip',
+      ],
       ['Prefix', ({ prefix }) => name(prefix), 'wrap'],
       ['State', state],
       ['Version', ({ version }) => version, 'number wide'],

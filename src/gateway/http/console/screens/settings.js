@@ -93,21 +93,23 @@ function Values({ settings }) {
   const note = `${plural(settings.length, 'setting')}, ${settings.filter(isChanged).length} changed`;
   return html`<${Panel} title="Values" note=${note}
     tools=${html`<${Filter} label="Filter" value=${filter} set=${setFilter} />`}>${table({
-    label: 'Settings',
-    rows: settings.filter(({ name, doc }) => matches(filter, [name, doc])).sort((a, b) => isChanged(b) - isChanged(a)),
-    id: ({ name }) => name,
-    empty: 'No setting matches.',
-    columns: [
-      [
-        'Setting',
-        ({ name, doc }) => html`<span class="mono">${prose(name)}</span><p class="muted small">${prose(doc)}</p>`,
-        'wrap',
+      label: 'Settings',
+      rows: settings
+        .filter(({ name, doc }) => matches(filter, [name, doc]))
+        .sort((a, b) => isChanged(b) - isChanged(a)),
+      id: ({ name }) => name,
+      empty: 'No setting matches.',
+      columns: [
+        [
+          'Setting',
+          ({ name, doc }) => html`<span class="mono">${prose(name)}</span><p class="muted small">${prose(doc)}</p>`,
+          'wrap',
+        ],
+        ['Value', current, 'number clip'],
+        ['Default', defaultText, 'number wide muted'],
+        ['', edit, 'actions'],
       ],
-      ['Value', current, 'number clip'],
-      ['Default', defaultText, 'number wide muted'],
-      ['', edit, 'actions'],
-    ],
-  })}<//>`;
+    })}<//>`;
 }
 
 /** @param {{ changes: Change[] }} history */

@@ -343,14 +343,17 @@ test('the server accepts the curl lines of the reference', async (t) => {
   t.after(() => page.close());
   await page.getByLabel('Send the token').check();
   await settled(page);
-  // The other operations would drain nodes, remove users, or never end.
-  const safe =
-    'article:is([id^=get-], [id*=-v1-kv], #post-v1-txn, #post-v1-batch, #post-v1-plans):not(#get-v1-changes)';
+  assert.deepEqual(await page.locator('article > .command code', { hasText: /\/\{\w+\}/ }).allTextContents(), []);
+  // The other operations would drain nodes or remove users.
+  const safe = 'article:is([id^=get-], [id*=-v1-kv], #post-v1-txn, #post-v1-batch, #post-v1-plans, #post-v1-publish)';
   const lines = await page.locator(`${safe} > .command:last-of-type code`).allTextContents();
   assert.ok(lines.length > 30, `${lines.length} lines`);
   const refused = [];
   for (const line of lines) {
-    const status = await cluster.shell(`${line} --silent --noproxy '*' --output /dev/null --write-out '%{http_code}'`);
+    const quiet = `${line} --silent --noproxy '*' --output /dev/null --write-out '%{http_code}'`;
+    // An event stream never ends, so curl leaves it at the time limit, with exit code 28.
+    const limit = line.startsWith('curl -N ') ? '--max-time 2 || [ $? = 28 ]' : '--max-time 60';
+    const status = await cluster.shell(`${quiet} ${limit}`);
     // An example can name an object that this cluster lacks.
     if (!/^(2..|404|409)$/.test(status)) refused.push(`${status} ${line}`);
   }

@@ -127,14 +127,16 @@ export class Description {
    */
   curl({ method, path, parameters, requestBody, responses }, base, token) {
     /** @param {Json} parameter */
-    const value = (parameter) => String(this.example(parameter) ?? this.sample(parameter.schema, parameter.name));
-    const filled = path.replace(/(\w+)\/\{(\w+)\}/g, (_, collection, name) => {
+    const value = (parameter) =>
+      String(this.example(parameter) ?? this.sample(parameter.schema, parameter.name)) || parameter.name.toUpperCase();
+    const filled = path.replace(/\{(\w+)\}/g, (_, name, at) => {
+      const collection = /** @type {keyof typeof IDS} */ (path.slice(0, at).split('/').at(-2));
       const example = this.example(parameters.find((parameter) => parameter.name === name) ?? {});
-      return `${collection}/${example ?? IDS[/** @type {keyof typeof IDS} */ (collection)] ?? name.toUpperCase()}`;
+      return String(example ?? IDS[collection] ?? name.toUpperCase());
     });
-    // `key` is optional only because `key_b64` can replace it.
+    // `key` and `channel` are optional only because other parameters, such as `key_b64`, can replace them.
     const needed = (/** @type {Json} */ { name, required }) =>
-      required || name === 'dry_run' || (name === 'key' && path.endsWith('/kv'));
+      required || name === 'dry_run' || name === 'channel' || (name === 'key' && path.endsWith('/kv'));
     const query = parameters
       .filter(
         (one) =>

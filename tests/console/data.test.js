@@ -266,6 +266,7 @@ test('a backup and its schedule appear', async (t) => {
   await cluster.nomad(['backup', 'schedule', location, '--every', '2h', '--keep', '24h,7d']);
   await page.getByRole('row', { name: /Backup to .*<b>backups.*Done/ }).waitFor();
   await page.getByText('24h,7d').waitFor();
+  assert.equal(await page.getByRole('cell', { name: '0', exact: true }).count(), 0, 'a backup does not count its keys');
   await cluster.shell(await page.getByText(/^nomad backup ls/).innerText());
   await assertAccessible(page, 'backups');
 });

@@ -71,11 +71,14 @@ function logged(log) {
   ])}${failure(log.failed)}`;
 }
 
-/** @param {Run} run */
-const progress = ({ state, bytes, total_bytes: total }) =>
+/**
+ * A restore from the history has no location, and counts only keys.
+ * @param {Run} run
+ */
+const progress = ({ state, location, bytes, total_bytes: total }) =>
   state === 'running' && total
     ? html`${meter(bytes / total, 'busy')} ${size(bytes)} of ${size(total)}`
-    : html`${size(bytes)}`;
+    : html`${location ? size(bytes) : NONE}`;
 
 /** @param {Run} run */
 const subject = ({ kind, location, failed }) =>
@@ -99,7 +102,7 @@ const show = ([state, schedule]) =>
         ['Operation', subject, 'wrap'],
         ['State', (run) => status(LEVELS[run.state] ?? 'idle', capital(run.state))],
         ['Data', progress, 'number wide'],
-        ['Keys', ({ keys }) => count(keys), 'number wider'],
+        ['Keys', ({ kind, keys }) => (kind === 'restore' ? count(keys) : NONE), 'number wider'],
         ['User', ({ user }) => prose(user ?? NONE), 'wider clip muted'],
         ['Started', (run) => time(run.started_at_ms), 'wide number'],
       ],

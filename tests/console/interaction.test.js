@@ -141,6 +141,14 @@ test('the screens under More work by keyboard', async (t) => {
   await page.locator('dialog').getByText("The leader's disk").waitFor();
 });
 
+test('the header leaves most of a narrow screen to the page', async (t) => {
+  const { page } = await start(t, 'healthy', '#/settings');
+  await page.setViewportSize({ width: 360, height: 640 });
+  await settled(page);
+  const height = (await page.locator('.top').boundingBox())?.height;
+  assert.ok(height && height < 640 / 3, `${height} px`);
+});
+
 test('a change of a setting shows its warning', async (t) => {
   const { page } = await start(t, 'healthy', '#/settings?filter=slow_ms', ({ scenario }) => {
     scenario.replies['v1/config/slow_ms'].headers = { ETag: '"7"', 'Nomad-Warning': '<b>n3</b> has not confirmed' };

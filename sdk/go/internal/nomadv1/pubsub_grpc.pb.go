@@ -84,7 +84,7 @@ type PubSubClient interface {
 	//
 	// The node keeps at most 4,096 messages or 32 MiB for a subscriber, and less while its memory for all subscribers is
 	// used up. A client must not buffer without a bound either: it should read only as fast as the application does. If it
-	// reads nothing for 30 s while data is waiting, the node closes the whole HTTP/2 connection.
+	// reads nothing for 30 s while data is waiting, the node resets the stream.
 	Subscribe(ctx context.Context, in *SubscribeRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SubscribeResponse], error)
 }
 
@@ -175,7 +175,7 @@ type PubSubServer interface {
 	//
 	// The node keeps at most 4,096 messages or 32 MiB for a subscriber, and less while its memory for all subscribers is
 	// used up. A client must not buffer without a bound either: it should read only as fast as the application does. If it
-	// reads nothing for 30 s while data is waiting, the node closes the whole HTTP/2 connection.
+	// reads nothing for 30 s while data is waiting, the node resets the stream.
 	Subscribe(*SubscribeRequest, grpc.ServerStreamingServer[SubscribeResponse]) error
 	mustEmbedUnimplementedPubSubServer()
 }

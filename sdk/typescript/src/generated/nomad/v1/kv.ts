@@ -76,7 +76,7 @@ export enum ChangeKind {
 
 /**
  * Identifies a write, so that a client can retry it at any node and the cluster applies it at most once. The ID is
- * private to the authenticated user.
+ * private to the authenticated user, so keep the credential of a write until its outcome is known.
  *
  * A write is *in doubt* once an attempt has ended without a response, or with `OUTCOME_UNKNOWN`. While it is in doubt,
  * send the identical request with the same ID and `retry` set, until it succeeds or an error is `conclusive`. After a

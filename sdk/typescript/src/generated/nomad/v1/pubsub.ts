@@ -467,7 +467,7 @@ export const PubSubService = {
    *
    * The node keeps at most 4,096 messages or 32 MiB for a subscriber, and less while its memory for all subscribers is
    * used up. A client must not buffer without a bound either: it should read only as fast as the application does. If it
-   * reads nothing for 30 s while data is waiting, the node closes the whole HTTP/2 connection.
+   * reads nothing for 30 s while data is waiting, the node resets the stream.
    */
   subscribe: {
     path: "/nomad.v1.PubSub/Subscribe" as const,
@@ -528,7 +528,7 @@ export interface PubSubServer extends UntypedServiceImplementation {
    *
    * The node keeps at most 4,096 messages or 32 MiB for a subscriber, and less while its memory for all subscribers is
    * used up. A client must not buffer without a bound either: it should read only as fast as the application does. If it
-   * reads nothing for 30 s while data is waiting, the node closes the whole HTTP/2 connection.
+   * reads nothing for 30 s while data is waiting, the node resets the stream.
    */
   subscribe: handleServerStreamingCall<SubscribeRequest, SubscribeResponse>;
 }

@@ -117,6 +117,8 @@ BUSY = reported(grpc.StatusCode.UNAVAILABLE, "unavailable", retryable=True)
 CONFLICT = reported(grpc.StatusCode.ABORTED, "conflict", conclusive=True, retryable=True)
 FORBIDDEN = reported(grpc.StatusCode.PERMISSION_DENIED, "forbidden")
 UNAUTHENTICATED = reported(grpc.StatusCode.UNAUTHENTICATED, "unauthenticated")
+# Ends a call like its deadline would, but without a race against the clock.
+WAIT_AN_HOUR = reported(grpc.StatusCode.RESOURCE_EXHAUSTED, "rate_limited", retryable=True, retry_after_ms=3_600_000)
 
 
 def page(*keys: bytes) -> kv_pb2.RangeResponse:

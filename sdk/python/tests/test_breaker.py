@@ -4,13 +4,15 @@ from collections.abc import Callable
 
 import grpc
 import pytest
-from conftest import BROKEN, BUSY, Node, hang, reported
+from conftest import BROKEN, BUSY, Failure, Node, reported
 
 import nodenomad as nn
 from nodenomad._breaker import Breaker
 from nodenomad._proto import kv_pb2
 
 pytestmark = pytest.mark.usefixtures("both_clients")
+# For a call that must get somewhere before it times out, even on a busy machine.
+GROWING_TIMEOUTS = (0.2, 1, 5, 30)
 
 
 class Transitions(nn.Hooks):
@@ -38,8 +40,11 @@ def test_a_probe_closes_an_open_breaker(node: Node) -> None:
     listing, node.listing = node.listing, BROKEN
     node.will(kv_pb2.PutResponse(done=True))
     with nn.Client(nn.Context([node.address]), breaker_threshold=1, breaker_cooldown=600, hooks=[hooks]) as client:
-        with pytest.raises(nn.UnavailableError):
-            client.put("k", "v", timeout=0.5)
+        for timeout in GROWING_TIMEOUTS:
+            with pytest.raises(nn.UnavailableError):
+                client.put("k", "v", timeout=timeout)
+            if hooks.seen:
+                break
         assert not node.requests
         node.listing = listing
         assert client.put("k", "v")
@@ -48,8 +53,8 @@ def test_a_probe_closes_an_open_breaker(node: Node) -> None:
 
 def test_an_unavailable_shard_does_not_open_the_breaker(node: Node) -> None:
     hooks = Transitions()
-    node.will(BUSY, hang, BUSY, kv_pb2.GetResponse())
-    with nn.Client(nn.Context([node.address]), attempt_timeout=1, breaker_threshold=1, hooks=[hooks]) as client:
+    node.will(BUSY, Failure(grpc.StatusCode.DEADLINE_EXCEEDED), BUSY, kv_pb2.GetResponse())
+    with nn.Client(nn.Context([node.address]), timeout=30, breaker_threshold=1, hooks=[hooks]) as client:
         assert client.get("k") is None
     assert hooks.seen == []
 
@@ -58,9 +63,13 @@ def test_a_node_of_another_cluster_gets_no_calls(new_node: Callable[[], Node]) -
     ours, foreign = new_node(), new_node()
     ours.listing = kv_pb2.GatewaysResponse(cluster_id="ours", gateways=[kv_pb2.Gateway(address=foreign.address)])
     ours.will(BUSY)
-    with nn.Client(nn.Context([ours.address])) as client, pytest.raises(nn.UnavailableError):
-        client.get("k", timeout=1)
-    assert ours.requests
+    with nn.Client(nn.Context([ours.address])) as client:
+        for timeout in GROWING_TIMEOUTS:
+            with pytest.raises(nn.UnavailableError):
+                client.get("k", timeout=timeout)
+            if len(ours.requests) > 3:
+                break
+    assert len(ours.requests) > 3
     assert not foreign.requests
 
 

@@ -93,12 +93,17 @@ def test_a_frozen_holder_sees_the_loss_at_once(node: Node, client: nn.Client, mo
 
 
 @both_clients
-def test_a_registration_renews_itself_until_the_client_is_closed(node: Node, client: nn.Client) -> None:
+def test_a_registration_renews_itself_until_the_client_is_closed(
+    node: Node, client: nn.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     node.will(pb.RegisterResponse(), pb.RegisterResponse(registered=True))
     with pytest.raises(nn.AlreadyRegisteredError):
         client.register("k", "v")
-    lost = client.register("k", "v", ttl=4).lost
+    # The clock stands still, so that a busy machine cannot make the lease expire.
+    monkeypatch.setattr("nodenomad._lease.time", type("Clock", (), {"monotonic": lambda: 0}))
+    lost = client.register("k", "v", ttl=3).lost
     wait_until(lambda: node.requests[-1].renew)
+    assert not lost.is_set()
     client.close()
     assert lost.is_set()
 

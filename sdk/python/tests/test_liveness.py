@@ -82,7 +82,12 @@ def test_a_write_leaves_a_silent_gateway_with_the_same_id(cluster: Cluster) -> N
 
 
 @pytest.mark.parametrize("is_ignored", [False, True], ids=["all gateways answer probes", "no gateway does"])
-def test_a_slow_write_is_not_repeated_without_evidence(cluster: Cluster, is_ignored: bool) -> None:
+def test_a_slow_write_is_not_repeated_without_evidence(
+    cluster: Cluster, is_ignored: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if not is_ignored:
+        # A busy machine must not turn an answered probe into a missed one.
+        monkeypatch.setattr(_liveness, "SILENCE_LIMIT", 15)
     cluster.will(cluster.slow(DONE))
     cluster.ignore_probes(lambda _: is_ignored)
     assert cluster.client.incr("k").value == 1

@@ -2,7 +2,7 @@
 
 import grpc
 import pytest
-from conftest import BROKEN, BUSY, CONFLICT, FORBIDDEN, Node, hang, reported
+from conftest import BROKEN, BUSY, CONFLICT, FORBIDDEN, WAIT_AN_HOUR, Node, hang, reported
 
 import nodenomad as nn
 from nodenomad._proto import error_pb2, kv_pb2
@@ -57,9 +57,9 @@ def test_an_error_has_the_reason_that_the_node_reports(node: Node, client: nn.Cl
 
 
 def test_an_inconclusive_error_does_not_resolve_a_doubt(node: Node, client: nn.Client) -> None:
-    node.will(UNKNOWN, FORBIDDEN)
+    node.will(UNKNOWN, FORBIDDEN, WAIT_AN_HOUR)
     with pytest.raises(nn.UnknownOutcomeError) as caught:
-        client.incr("k", timeout=1)
+        client.incr("k")
     assert caught.value.transaction == "t7"
 
 
@@ -76,14 +76,14 @@ def test_closing_the_client_leaves_a_sent_write_unknown(node: Node, client: nn.C
 
 
 def test_advice_to_wait_beyond_the_deadline_ends_the_call(node: Node, client: nn.Client) -> None:
-    node.will(reported(grpc.StatusCode.RESOURCE_EXHAUSTED, "rate_limited", retryable=True, retry_after_ms=60_000))
+    node.will(WAIT_AN_HOUR)
     with pytest.raises(nn.ResourceExhaustedError):
         client.incr("k")
     assert len(node.requests) == 1
 
 
 def test_a_closure_runs_again_only_after_a_conflict(node: Node, client: nn.Client) -> None:
-    node.will(SNAPSHOT, kv_pb2.GetResponse(), BUSY, CONFLICT, SNAPSHOT, kv_pb2.GetResponse(), BROKEN)
+    node.will(SNAPSHOT, kv_pb2.GetResponse(), BUSY, CONFLICT, SNAPSHOT, kv_pb2.GetResponse(), BROKEN, WAIT_AN_HOUR)
     runs = []
 
     def closure(txn: nn.Transaction) -> None:
@@ -91,7 +91,7 @@ def test_a_closure_runs_again_only_after_a_conflict(node: Node, client: nn.Clien
         txn.put("k", "v")
 
     with pytest.raises(nn.UnknownOutcomeError):
-        client.transaction(closure, timeout=2)
+        client.transaction(closure)
     assert len(runs) == 2
 
 

@@ -13,10 +13,11 @@ pytestmark = pytest.mark.usefixtures("both_clients")
 TOO_OLD = reported(grpc.StatusCode.OUT_OF_RANGE, "too_old")
 
 
-def test_a_stalled_range_resumes_at_its_snapshot(node: Node, client: nn.Client) -> None:
-    node.will([page(b"a", b"b"), hang], [page(b"b", b"c")])
-    assert [row.key for row in client.range(limit=3, timeout=2)] == [b"a", b"b", b"c"]
-    assert node.requests[1] == kv_pb2.RangeRequest(range=kv_pb2.KeyRange(start=b"b"), limit=2, at=7)
+def test_a_stalled_range_resumes_at_its_snapshot(node: Node) -> None:
+    node.respond = lambda request: [page(b"b", b"c")] if request.at else [page(b"a", b"b"), hang]
+    with nn.Client(nn.Context([node.address]), timeout=30, attempt_timeout=0.5) as client:
+        assert [row.key for row in client.range(limit=3)] == [b"a", b"b", b"c"]
+    assert node.requests[-1] == kv_pb2.RangeRequest(range=kv_pb2.KeyRange(start=b"b"), limit=2, at=7)
 
 
 def test_a_range_fails_if_its_snapshot_expires(node: Node, client: nn.Client) -> None:

@@ -15,8 +15,8 @@ const SLOW_MS = 2000;
 interface Behavior {
   /** The time that the cluster's nth write takes, starting at 1. */
   writeMs(attempt: number): number;
-  /** Whether the cluster's nth probe is answered, starting at 1. */
-  answersProbe(probe: number): boolean;
+  /** Whether the cluster's nth probe is answered, starting at 1. `isFirstNode` marks the node of the first write. */
+  answersProbe(probe: number, isFirstNode: boolean): boolean;
 }
 
 async function connect(t: TestContext, nodes: number, behavior: Behavior) {
@@ -38,7 +38,7 @@ async function connect(t: TestContext, nodes: number, behavior: Behavior) {
     };
     server.addService(wire.KvService, methods);
     const check: grpc.handleUnaryCall<Buffer, Buffer> = (call, respond) => {
-      if (behavior.answersProbe(++probes.count)) respond(null, call.request);
+      if (behavior.answersProbe(++probes.count, writes[0]?.node === node)) respond(null, call.request);
     };
     const identity = (bytes: Buffer): Buffer => bytes;
     server.register("/grpc.health.v1.Health/Check", check, identity, identity, "unary");
@@ -55,7 +55,7 @@ void describe("liveness probes", { concurrency: true }, () => {
   test("a write leaves a silent gateway with the same ID, and later writes avoid that gateway", async (t) => {
     const { client, writes } = await connect(t, 2, {
       writeMs: (attempt) => (attempt === 1 ? 600_000 : 0),
-      answersProbe: (probe) => probe > 1,
+      answersProbe: (_, isFirstNode) => !isFirstNode,
     });
     for (let write = 0; write < 5; write++) await client.incr("k");
     const [first, ...later] = writes;

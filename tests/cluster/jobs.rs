@@ -128,10 +128,18 @@ fn grow_and_shrink_jobs_survive_any_failure() {
                 (JobPhase::JobPromote, JobPhase::JobPromote),
                 (JobPhase::JobPromote, JobPhase::JobRemove),
             ] {
-                world.configure(&fixture.client, "replicas", "5").await;
-                fixture.interrupt(("grow", grow), victim, None).await;
-                fixture.wait_until_idle(4, None).await;
-                world.configure(&fixture.client, "replicas", "3").await;
+                // The views of all nodes can skip a short phase, so the jobs are repeated until one shows it.
+                loop {
+                    world.configure(&fixture.client, "replicas", "5").await;
+                    fixture.interrupt(("grow", grow), victim, None).await;
+                    fixture.wait_until_idle(4, None).await;
+                    world.configure(&fixture.client, "replicas", "3").await;
+                    tokio::select! {
+                        biased;
+                        _ = fixture.wait_for_phase("shrink", shrink) => break,
+                        () = fixture.wait_until_idle(3, None) => {}
+                    }
+                }
                 fixture.interrupt(("shrink", shrink), victim, None).await;
                 fixture.wait_until_idle(3, None).await;
             }

@@ -62,6 +62,15 @@ impl JobFixture {
         }
     }
 
+    /// Changes the setting. Returns early if such a job appears, because the response can arrive after it has ended.
+    async fn set_replicas(&self, replicas: &str, (reason, phase): (&str, JobPhase)) {
+        tokio::select! {
+            biased;
+            _ = self.wait_for_phase(reason, phase) => {}
+            () = self.world.configure(&self.client, "replicas", replicas) => {}
+        }
+    }
+
     /// Waits for such a job, and cuts the victim's power for a while. The machine `lost` stays down.
     async fn interrupt(&self, (reason, phase): (&str, JobPhase), victim: Victim, lost: Option<usize>) {
         let world = &self.world;
@@ -128,18 +137,10 @@ fn grow_and_shrink_jobs_survive_any_failure() {
                 (JobPhase::JobPromote, JobPhase::JobPromote),
                 (JobPhase::JobPromote, JobPhase::JobRemove),
             ] {
-                // The views of all nodes can skip a short phase, so the jobs are repeated until one shows it.
-                loop {
-                    world.configure(&fixture.client, "replicas", "5").await;
-                    fixture.interrupt(("grow", grow), victim, None).await;
-                    fixture.wait_until_idle(4, None).await;
-                    world.configure(&fixture.client, "replicas", "3").await;
-                    tokio::select! {
-                        biased;
-                        _ = fixture.wait_for_phase("shrink", shrink) => break,
-                        () = fixture.wait_until_idle(3, None) => {}
-                    }
-                }
+                fixture.set_replicas("5", ("grow", grow)).await;
+                fixture.interrupt(("grow", grow), victim, None).await;
+                fixture.wait_until_idle(4, None).await;
+                fixture.set_replicas("3", ("shrink", shrink)).await;
                 fixture.interrupt(("shrink", shrink), victim, None).await;
                 fixture.wait_until_idle(3, None).await;
             }

@@ -166,7 +166,7 @@ pub static PLANS: [BugPlan;
         kinds: &[FaultKind::Crash],
         points: &[],
         bounds_ms: (10_000, 2_000),
-        quick_seed: 48,
+        quick_seed: 62,
         ..BugPlan::BASE
     },
     BugPlan {
@@ -259,11 +259,11 @@ pub static PLANS: [BugPlan;
     BugPlan {
         bug: Some(Bug::StaleSnapshot),
         name: "stale-snapshot",
-        checks: &["monotone applied", "an assertion in node/store/apply.rs"],
+        checks: &["monotone applied", "purged within the file", "an assertion in node/store/apply.rs"],
         kinds: &[FaultKind::Isolate, FaultKind::Split, FaultKind::Slow],
         points: &[(Point::EarlyFlush, 500), (Point::EarlyForget, 500)],
         bounds_ms: (15_000, 6_000),
-        quick_seed: 8,
+        quick_seed: 11,
         ..BugPlan::BASE
     },
     BugPlan {
@@ -629,27 +629,28 @@ pub fn quick(options: &Options) -> bool {
     }
     let caught = Mutex::new(Vec::new());
     let runs = PLANS.iter().flat_map(|plan| plan.quick_seeds().map(move |seed| (plan, seed)));
-    let outcome = parallel::try_for_each(runs, |(plan, seed)| {
+    // A change of the schedules can move the seeds of several bugs, so one miss does not end the run.
+    let failures = Mutex::new(Vec::new());
+    let Ok(()) = parallel::try_for_each::<_, Infallible>(runs, |(plan, seed)| {
         let SearchResult { seeds, caught: found, others, .. } = search(plan, options, seed, SEEDS_MAX_QUICK);
         let Some((check, ..)) = found else {
-            return Err(format!(
+            failures.lock().push(format!(
                 "none of {:?} detects the planted bug {} in {SEEDS_MAX_QUICK} seeds starting at {seed}; \
                  other failures: {others:?}",
                 plan.checks, plan.name
             ));
+            return Ok(());
         };
         caught.lock().push(format!("{} ({check}, seeds {seeds})", plan.name));
         if plan.scenario.is_some()
             && let Err(why) = RunSpec::generate(seed, options, Some(plan.without_bug())).execute(false)
         {
-            return Err(format!("{}: seed {seed} also fails without the bug: {why}", plan.name));
+            failures.lock().push(format!("{}: seed {seed} also fails without the bug: {why}", plan.name));
         }
         Ok(())
     });
-    if let Err(why) = outcome {
-        println!("{why}");
-        return false;
-    }
     println!("planted and caught in {:.0} s: {}", begin.elapsed().as_secs_f64(), caught.lock().join("; "));
-    true
+    let failures = failures.into_inner();
+    failures.iter().for_each(|why| println!("{why}"));
+    failures.is_empty()
 }

@@ -521,8 +521,16 @@ impl NodeHeartbeats {
         (!membership.members.is_empty()).then(|| others.collect())
     }
 
-    fn synchronize_clock(&self) {
-        let moved_ms = self.0.clock.synchronize(self.time_sources().as_deref()).unwrap_or(0);
+    /// `latest_ms` is the latest time that a member has just reported.
+    fn synchronize_clock(&self, latest_ms: u64) {
+        // A node that is behind refuses the meta shard's log, which names the voters. While its replica is empty, it
+        // therefore lets the majority of all members correct it.
+        let sources = self.time_sources().or_else(|| {
+            let own_ms = self.0.clock.report_time().time_ms;
+            let is_behind = own_ms != 0 && latest_ms > own_ms + CLOCK_BOUND_MS;
+            is_behind.then(|| self.0.peer_states.lock().keys().copied().collect())
+        });
+        let moved_ms = self.0.clock.synchronize(sources.as_deref()).unwrap_or(0);
         if moved_ms.unsigned_abs() > CLOCK_BOUND_MS {
             tracing::warn!(
                 moved_ms,
@@ -551,7 +559,9 @@ impl NodeHeartbeats {
         let requests =
             outgoing.messages.into_iter().map(|(node, heartbeat)| self.measure(&peers, node, heartbeat));
         let mut agreed: BTreeMap<u64, usize> = BTreeMap::new();
+        let mut latest_ms = 0;
         for reply in join_all(requests).await.into_iter().flatten() {
+            latest_ms = latest_ms.max(reply.time_ms);
             for shard in reply.asleep {
                 *agreed.entry(shard).or_default() += 1;
             }
@@ -561,7 +571,7 @@ impl NodeHeartbeats {
             let all = agreed.get(&replica.shard.0).copied().unwrap_or(0) == asked;
             replica.group.record_agreement(all);
         }
-        self.synchronize_clock();
+        self.synchronize_clock(latest_ms);
         self.evaluate_round();
         for (node, peer) in self.0.peer_states.lock().iter_mut() {
             if peer.responded_at.elapsed() >= SILENT_AFTER {

@@ -57,6 +57,35 @@ fn leader_with_a_slow_clock_refuses_no_write() {
     });
 }
 
+/// A node refuses appends from the future, including those that would tell it the voters, which are its time sources.
+#[test]
+fn node_without_metadata_corrects_its_time_and_is_repaired() {
+    for_first("node_without_metadata_corrects_its_time_and_is_repaired", 1..=2, |world| async move {
+        let client = world.start_cluster(3).await;
+        world.transfer_all_leaders(&client, 0).await;
+        let machine = world.machine(2);
+        machine.cut_power();
+        let mut segments = machine.files("wal");
+        segments.retain(|path| path.extension().is_some_and(|kind| kind == "seg"));
+        machine.disk().remove(segments.last().unwrap()).unwrap();
+        world.start_all().await;
+        let node = machine.node();
+        while node.requests.clock.report_time().time_ms == 0 {
+            sleep(Duration::from_millis(1)).await;
+        }
+        let knows_voters = || {
+            let meta = node.shards.get(ShardId::META);
+            meta.is_some_and(|meta| !meta.group.status().membership.members.is_empty())
+        };
+        assert!(!knows_voters(), "the repair was faster than the fault\n{}", world.describe());
+        machine.wall.skip_ms(-30_000);
+        world.until("the metadata arrives", Duration::from_secs(20), || async { knows_voters() }).await;
+        let off_ms = node.requests.clock.report_time().time_ms.abs_diff(world.now_ms());
+        assert!(off_ms < 700, "the node's time is {off_ms} ms from true time");
+        world.wait_until_replicated(&client).await;
+    });
+}
+
 /// All clocks are set back at once, and the nodes later restart with those clocks.
 #[test]
 fn setting_all_clocks_back_an_hour_has_no_effect() {

@@ -1,4 +1,4 @@
-// Reloading of the context file: every second, and after a failure that a new file could cure.
+// Reloading of the context file: every second, and after a failure that a new file could fix.
 //
 // Open connections and streams continue. When a node ends a stream because its token is revoked, the stream resumes with
 // the new token.

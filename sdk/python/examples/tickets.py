@@ -40,7 +40,7 @@ async def buy(show: str, buyer: str) -> int:
         seat = await db.count(prefix=f"tickets/{show}/") + 1
         if seat > SEATS:
             raise HTTPException(409, "sold out")
-        # The condition refuses the write if this instance was frozen, and has lost the lock meanwhile.
+        # The condition refuses the write if this instance has lost the lock while it was frozen.
         if not await db.txn(conditions=lock.condition, then=[nodenomad.Put(f"tickets/{show}/{seat}", buyer)]):
             raise HTTPException(503, "try again")
     await db.publish(f"sales/{show}", buyer)

@@ -32,6 +32,8 @@
 
 mod error;
 mod budget;
+#[doc(hidden)]
+pub mod pattern;
 mod value;
 pub mod json;
 mod expr;

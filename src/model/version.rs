@@ -175,6 +175,10 @@ pub const DEGRADED_LEADERS_SINCE: ClusterVersion = ClusterVersion(4);
 #[doc(hidden)]
 pub const NATIVE_PUBSUB_SINCE: ClusterVersion = ClusterVersion(4);
 
+/// From this version on, the fields of a hash can have expiry times.
+#[doc(hidden)]
+pub const FIELD_EXPIRY_SINCE: ClusterVersion = ClusterVersion(4);
+
 /// A cluster version, which determines the behavior and the formats that all members use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterVersion(pub u32);

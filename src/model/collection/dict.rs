@@ -2,10 +2,15 @@
 //!
 //! A small dictionary is stored inline in the head, in insertion order, which is the order in which Redis
 //! returns it. A larger one is a B+ tree (see `name_index`), and the head stores its entry count.
+//!
+//! The fields of a hash can expire (see `field_expiry`). Every method treats an expired field as absent.
+
+mod expiry;
 
 use bytes::Bytes;
 
 use super::entry::{Entry, TreeLayout, Value, count_within, total_stored_bytes};
+use super::field_expiry::{ExpiryIndex, has_expiring_fields};
 use super::name_index::{NameIndex, cursor_of};
 use super::pager::Pager;
 use super::rng::Rng;
@@ -26,13 +31,21 @@ pub struct Dict<'a, const HAS_VALUES: bool> {
     /// All entries, while the dictionary is small enough to be stored in the head.
     inline: Vec<Entry>,
     index: NameIndex,
+    /// `None` for a set, and for a hash without expiring fields.
+    expiries: Option<Box<ExpiryIndex>>,
+    /// The number of expiry times that were set since the hash was opened.
+    times_set: u64,
 }
 
 impl<'a, const HAS_VALUES: bool> Collection<'a> for Dict<'a, HAS_VALUES> {
     const KIND: Kind = if HAS_VALUES { Kind::Hash } else { Kind::Set };
 
     fn open(head: Option<&Bytes>, pages: Box<dyn Pages + 'a>) -> Result<Self, CollectionError> {
-        let (mut reader, pager) = decode_head(Self::KIND, head, pages)?;
+        let (mut reader, mut pager) = decode_head(Self::KIND, head, pages)?;
+        let expiries = match head.is_some_and(|head| has_expiring_fields(head)) {
+            true => Some(Box::new(ExpiryIndex::read(&mut reader, &mut pager)?)),
+            false => None,
+        };
         let (mut inline, mut index) = (Vec::new(), NameIndex { tree: Tree::new(Self::TREE) });
         if !reader.is_done() {
             index.tree = Tree::read(Self::TREE, &mut reader)?;
@@ -43,19 +56,23 @@ impl<'a, const HAS_VALUES: bool> Collection<'a> for Dict<'a, HAS_VALUES> {
         if index.tree.count() > 0 && !inline.is_empty() || inline.len() > INLINE_ENTRIES_MAX {
             return Err(CollectionError::Damaged("the head contains too many entries"));
         }
-        Ok(Dict { pager, inline, index })
+        Ok(Dict { pager, inline, index, expiries, times_set: 0 })
     }
 
     fn finish(mut self) -> Result<Changes, CollectionError> {
+        self.reclaim_some()?;
         self.balance()?;
-        if self.is_empty() {
-            return Ok(self.pager.finish(None));
-        }
+        let is_empty = self.is_empty();
+        let stored = self.stored_count();
         let mut rest = Vec::new();
         self.index.tree.write(&mut self.pager, &mut rest);
         self.inline.iter().for_each(|entry| entry.write(Self::TREE, &mut rest));
-        let head = encode_head(Self::KIND, &self.pager, rest);
-        Ok(self.pager.finish(Some(head)))
+        let expiries = self.expiries.take().map(|index| index.finish(stored, &mut self.pager));
+        let head = match expiries.transpose()?.flatten() {
+            Some(start) => [start, rest].concat(),
+            None => encode_head(Self::KIND, &self.pager, rest),
+        };
+        Ok(self.pager.finish((!is_empty).then_some(head)))
     }
 }
 
@@ -64,6 +81,11 @@ impl<const HAS_VALUES: bool> Dict<'_, HAS_VALUES> {
 
     /// Returns the number of entries.
     pub fn len(&self) -> u64 {
+        self.stored_count().saturating_sub(self.expired_count())
+    }
+
+    /// The number of entries, including those that have expired.
+    fn stored_count(&self) -> u64 {
         self.inline.len() as u64 + self.index.tree.count()
     }
 
@@ -83,10 +105,18 @@ impl<const HAS_VALUES: bool> Dict<'_, HAS_VALUES> {
     /// Checks that the pages for all `names` are in memory, so that missing pages are reported together
     /// instead of one at a time.
     pub fn prefetch(&mut self, names: &[Bytes]) -> Result<(), CollectionError> {
+        self.prefetch_entries(names)?;
+        self.expiries.as_mut().map_or(Ok(()), |expiries| expiries.prefetch(names, &mut self.pager))
+    }
+
+    fn prefetch_entries(&mut self, names: &[Bytes]) -> Result<(), CollectionError> {
         if self.is_inline() { Ok(()) } else { self.index.prefetch(names, &mut self.pager) }
     }
 
     fn find(&mut self, name: &[u8]) -> Result<Option<Value>, CollectionError> {
+        if self.has_expired(name)? {
+            return Ok(None);
+        }
         match self.is_inline() {
             true => Ok(self.inline_position(name).map(|at| self.inline[at].value.clone())),
             false => self.index.get(name, &mut self.pager),
@@ -100,7 +130,8 @@ impl<const HAS_VALUES: bool> Dict<'_, HAS_VALUES> {
 
     /// Returns the values of `names` in the same order, with `None` for each name that does not exist.
     pub fn get(&mut self, names: &[Bytes]) -> Result<Vec<Option<Bytes>>, CollectionError> {
-        self.prefetch(names)?;
+        self.prefetch_entries(names)?;
+        self.prefetch_if_any_expired(names)?;
         let found = names.iter().map(|name| self.find(name)).collect::<Result<Vec<_>, _>>()?;
         let mut values = self.pager.values(found.iter().flatten())?.into_iter();
         Ok(found.iter().map(|value| value.as_ref().and_then(|_| values.next())).collect())
@@ -111,8 +142,15 @@ impl<const HAS_VALUES: bool> Dict<'_, HAS_VALUES> {
         Ok(self.find(name)?.map(|value| value.len()))
     }
 
-    /// Inserts or replaces an entry. Returns whether the name is new.
+    /// Inserts or replaces an entry, which then has no expiry time. Returns whether the name is new.
     pub fn put(&mut self, name: &Bytes, value: Bytes) -> Result<bool, CollectionError> {
+        if self.remove_expiry(name)? {
+            self.remove_entry(name)?;
+        }
+        self.put_entry(name, value)
+    }
+
+    fn put_entry(&mut self, name: &Bytes, value: Bytes) -> Result<bool, CollectionError> {
         let value = Value::Inline(value);
         let old = match (self.is_inline(), self.inline_position(name)) {
             (true, Some(at)) => Some(std::mem::replace(&mut self.inline[at].value, value)),
@@ -132,6 +170,11 @@ impl<const HAS_VALUES: bool> Dict<'_, HAS_VALUES> {
 
     /// Removes an entry. Returns whether it existed.
     pub fn remove(&mut self, name: &[u8]) -> Result<bool, CollectionError> {
+        let had_expired = self.remove_expiry(name)?;
+        Ok(self.remove_entry(name)? && !had_expired)
+    }
+
+    fn remove_entry(&mut self, name: &[u8]) -> Result<bool, CollectionError> {
         let old = match self.is_inline() {
             true => self.inline_position(name).map(|at| self.inline.remove(at).value),
             false => self.index.take(name, &mut self.pager)?,
@@ -147,7 +190,8 @@ impl<const HAS_VALUES: bool> Dict<'_, HAS_VALUES> {
     }
 
     fn entries(&mut self) -> Result<Vec<Entry>, CollectionError> {
-        if self.is_inline() { Ok(self.inline.clone()) } else { self.index.all(&mut self.pager) }
+        let all = if self.is_inline() { self.inline.clone() } else { self.index.all(&mut self.pager)? };
+        self.without_expired(all)
     }
 
     /// Returns all names, without reading overflow pages.
@@ -169,11 +213,13 @@ impl<const HAS_VALUES: bool> Dict<'_, HAS_VALUES> {
 
     /// Returns the next cursor and at least `count` entries from cursor `from` on, unless fewer remain. A
     /// scan starts and ends at cursor 0. It returns every entry that exists from the first call to the last.
+    /// Expired fields that are still stored count towards `count`.
     pub fn scan(&mut self, from: u64, count: u64) -> Result<(u64, Vec<(Bytes, Bytes)>), CollectionError> {
         let (next, found) = match self.is_inline() {
             true => (0, self.inline.clone()),
             false => self.index.scan(from, count, &mut self.pager)?,
         };
+        let found = self.without_expired(found)?;
         Ok((next, self.with_values(found)?))
     }
 
@@ -201,20 +247,22 @@ impl<const HAS_VALUES: bool> Dict<'_, HAS_VALUES> {
             next = cursor(&entries[end]);
             entries.truncate(end);
         }
+        let entries = self.without_expired(entries)?;
         Ok((next, self.with_values(entries)?))
     }
 
     /// Samples `times` entries uniformly at random, with replacement.
     pub fn sample(&mut self, times: u64, rng: &mut Rng) -> Result<Vec<(Bytes, Bytes)>, CollectionError> {
-        let sampled = match self.is_inline() || times > self.len() / 32 {
-            true => {
-                let all = self.entries()?;
-                let times = if all.is_empty() { 0 } else { times };
-                (0..times).map(|_| all[rng.below(all.len() as u64) as usize].clone()).collect()
+        if !self.is_inline() && times <= self.len() / 32 {
+            let mut sampled = self.sample_tree(times, rng)?;
+            if sampled.len() as u64 >= times {
+                sampled.truncate(times as usize);
+                return self.with_values(sampled);
             }
-            false => self.index.sample(times, rng, &mut self.pager)?,
-        };
-        self.with_values(sampled)
+        }
+        let all = self.entries()?;
+        let times = if all.is_empty() { 0 } else { times };
+        self.with_values((0..times).map(|_| all[rng.below(all.len() as u64) as usize].clone()).collect())
     }
 
     /// Samples `count` distinct entries at random. Returns all entries if there are no more than `count`.
@@ -224,7 +272,7 @@ impl<const HAS_VALUES: bool> Dict<'_, HAS_VALUES> {
         rng: &mut Rng,
     ) -> Result<Vec<(Bytes, Bytes)>, CollectionError> {
         if !self.is_inline() && count < self.len() / 32 {
-            let mut sampled = self.index.sample(count * 2, rng, &mut self.pager)?;
+            let mut sampled = self.sample_tree(count * 2, rng)?;
             let mut seen = std::collections::BTreeSet::new();
             sampled.retain(|entry| seen.insert(entry.key.clone()));
             if sampled.len() as u64 >= count {

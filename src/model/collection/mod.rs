@@ -11,6 +11,7 @@
 //! | trees | `pager` (page reads, buffered changes), `tree` (lookups, updates), `balance` (splits, merges) |
 //! | orderings | `name_index` (by name), `sequence` (by position, with both ends in the head), `record_map` (by key) |
 //! | types | [`dict`] (hashes and sets), [`list`], [`sorted_set`], [`stream`] with its [`consumer_groups`] |
+//! | expiry times of hash fields | `field_expiry` |
 //! | random sampling | [`rng`] |
 //! | paged reads of any type | `elements` |
 //!
@@ -26,6 +27,7 @@
 //! | kind | contents |
 //! |---|---|
 //! | hash, set | a tree keyed by name; inline entries, if the tree is empty |
+//! | hash with expiring fields (format version 2) | see `field_expiry`; then the contents of a hash |
 //! | list | a sequence |
 //! | sorted set | a tree that maps names to scores; a sequence ordered by score |
 //! | stream | the last id, the highest deleted id, the number of entries ever added; a sequence |
@@ -58,7 +60,7 @@
 //! Guarantees: the same calls on the same pages produce the same bytes on every machine. Replicas rely on
 //! this, so [`Sizes`] and the resulting layout are part of the format version. Corrupt data yields
 //! [`CollectionError::Damaged`], and memory use stays proportional to the bytes read. This module performs no
-//! I/O and knows nothing about keys or TTLs.
+//! I/O and knows nothing about keys.
 
 mod encoding;
 mod entry;
@@ -77,6 +79,8 @@ pub mod stream;
 pub mod consumer_groups;
 #[doc(hidden)]
 pub mod elements;
+#[doc(hidden)]
+pub mod field_expiry;
 
 // Aliases for the names in earlier releases.
 #[doc(hidden)]
@@ -114,6 +118,12 @@ pub trait Pages {
     /// Returns the size thresholds. Tests use small ones, so that few entries produce tall trees.
     fn sizes(&self) -> Sizes {
         Sizes::default()
+    }
+
+    /// Returns the time of the read, in milliseconds since the Unix epoch. A hash hides the fields that have expired by
+    /// then. Without a time, a hash with expiring fields cannot be opened.
+    fn now_ms(&self) -> Option<u64> {
+        None
     }
 }
 
@@ -219,6 +229,9 @@ impl Kind {
 
     /// Returns the type of a stored head, or `None` if its type or format version is unknown.
     pub fn from_head(head: &[u8]) -> Option<Kind> {
+        if field_expiry::has_expiring_fields(head) {
+            return Some(Kind::Hash);
+        }
         let kinds = [Kind::Hash, Kind::Set, Kind::List, Kind::SortedSet, Kind::Stream];
         kinds.into_iter().find(|kind| head.first() == Some(&(VERSION | *kind as u8)))
     }
@@ -232,7 +245,7 @@ fn decode_head<'a>(
 ) -> Result<(Reader, Pager<'a>), CollectionError> {
     let Some(head) = head else { return Ok((Reader::new(&Bytes::new()), Pager::new(pages, FIRST_PAGE))) };
     let mut reader = Reader::new(head);
-    if reader.byte()? != VERSION | kind as u8 {
+    if Kind::from_head(&[reader.byte()?]) != Some(kind) {
         return Err(CollectionError::Damaged("the head has an unexpected version or type"));
     }
     let next = reader.number()?;

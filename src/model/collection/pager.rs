@@ -34,6 +34,11 @@ impl<'a> Pager<'a> {
         self.next
     }
 
+    /// See [`Pages::now_ms`].
+    pub fn now_ms(&self) -> Option<u64> {
+        self.pages.now_ms()
+    }
+
     /// Reads a tree page. A page that is not in memory is recorded as missing, and [`Pager::check_missing`]
     /// reports it.
     pub fn read(&mut self, number: PageNumber) -> Result<Option<Bytes>, CollectionError> {

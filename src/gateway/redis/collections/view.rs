@@ -75,6 +75,9 @@ pub trait KeyView {
         Sizes::default()
     }
 
+    /// See [`Pages::now_ms`].
+    fn now_ms(&self) -> Option<u64>;
+
     /// Whether the view accepts [`KeyView::defer`]. Otherwise commands remove any number of entries themselves.
     fn can_defer(&self) -> bool {
         false
@@ -287,6 +290,10 @@ impl Pages for KeyPages<'_> {
     fn sizes(&self) -> Sizes {
         self.buffer.view.sizes()
     }
+
+    fn now_ms(&self) -> Option<u64> {
+        self.buffer.view.now_ms()
+    }
 }
 
 /// An in-memory view for tests. If `is_cold` is set, each row counts as missing until it has been read.
@@ -295,6 +302,8 @@ pub struct MemoryView {
     rows: BTreeMap<Bytes, (KeyRow, BTreeMap<PageNumber, Bytes>)>,
     pub sizes: Sizes,
     pub is_cold: bool,
+    /// The time at which the fields of hashes are read. Keys never expire here.
+    pub now_ms: u64,
     read: BTreeSet<MissingRow>,
 }
 
@@ -357,5 +366,9 @@ impl KeyView for MemoryView {
 
     fn sizes(&self) -> Sizes {
         self.sizes
+    }
+
+    fn now_ms(&self) -> Option<u64> {
+        Some(self.now_ms)
     }
 }

@@ -44,7 +44,7 @@ use nodenomad_client::{
 };
 use nodenomad_gateway::Caller;
 use nodenomad_gateway::page_gc::DeadGeneration;
-use nodenomad_model::collection::{Kind, PageNumber, may_have_pages};
+use nodenomad_model::collection::{Kind, PageNumber, field_expiry, may_have_pages};
 use nodenomad_model::key::{Database, Key, KeyRange};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
@@ -67,7 +67,7 @@ pub struct StoredValue {
     /// For a collection, its head followed by its generation.
     pub value: Bytes,
     pub kind: RowKind,
-    /// Milliseconds since the Unix epoch, or `None` if the key does not expire.
+    /// Milliseconds since the Unix epoch, or `None` if the key has no TTL. The row of a hash can expire earlier.
     pub expires_at_ms: Option<u64>,
     /// The key was read without an expiry time, and has only been updated since. Its class gives it no TTL.
     pub stays_permanent: bool,
@@ -170,6 +170,14 @@ impl StoredValue {
         }
     }
 
+    /// The value and the expiry time of the key's row. The row of a hash expires with its last field.
+    fn to_row(&self) -> (Bytes, Option<u64>) {
+        match self.kind {
+            RowKind::Collection => field_expiry::to_row(self.value.clone(), self.expires_at_ms),
+            _ => (self.value.clone(), self.expires_at_ms),
+        }
+    }
+
     pub fn is_string(&self) -> bool {
         self.kind == RowKind::Value
     }
@@ -190,7 +198,10 @@ impl StoredValue {
 impl From<FoundRow> for StoredValue {
     fn from(found: FoundRow) -> StoredValue {
         let FoundRow { value, kind } = found;
-        let Value { value, expires_at_ms, .. } = value;
+        let Value { value, mut expires_at_ms, .. } = value;
+        if kind == RowKind::Collection {
+            expires_at_ms = field_expiry::key_expiry_ms(&value, expires_at_ms);
+        }
         StoredValue {
             value,
             kind,
@@ -439,6 +450,11 @@ impl Keyspace {
                     return Box::pin(self.remove_deferred(entry.command, *deferred, reply)).await;
                 }
                 Err(AttemptError::Missing(missing)) => missing,
+                // A transaction on an old snapshot has no time yet, and a hash with expiring fields needs it.
+                Err(AttemptError::Damaged(_)) if self.now_ms.get().is_none() => {
+                    self.now_ms().await?;
+                    continue;
+                }
                 Err(AttemptError::Damaged(reason)) => return Ok(corruption_reply(reason)),
             };
             let keys = missing.iter().map(|missing| self.key_of(missing)).collect::<Result<Vec<_>, _>>()?;
@@ -463,7 +479,7 @@ impl Keyspace {
     ) -> Result<Option<Reply>, Error> {
         let options = ReadOptions { consistency: client.classes().of(&key).reads.into(), at: None };
         self.found = client.get_rows(&[key], &options, &|rows| self.count_read(rows)).await?;
-        // No command that runs here uses the time.
+        // No command that runs here uses the time. A hash with expiring fields needs it, and fails to open.
         let context = CommandContext { now_ms: 0, seed: self.rng.number() };
         let Ok(reply) = collections::run(entry, args, &mut self, context) else { return Ok(None) };
         self.check_limits(&reply)?;
@@ -551,18 +567,19 @@ impl Keyspace {
                 garbage.push(DeadGeneration { owner: key.clone(), generation });
             }
             page_writes.extend(stored.as_ref().and_then(|stored| self.page_writes(&key, stored)));
-            let Some(StoredValue { value, kind, expires_at_ms, stays_permanent, .. }) = stored else {
+            let Some(stored @ StoredValue { kind, stays_permanent, .. }) = stored else {
                 self.txn.remove(key)?;
                 continue;
             };
-            match *expires_at_ms {
-                None if *stays_permanent => self.txn.update_permanent(key.clone(), value.clone(), *kind)?,
-                None => self.txn.write(key.clone(), value.clone(), *kind, None)?,
+            let (value, expires_at_ms) = stored.to_row();
+            match expires_at_ms {
+                None if *stays_permanent => self.txn.update_permanent(key.clone(), value, *kind)?,
+                None => self.txn.write(key.clone(), value, *kind, None)?,
                 Some(at_ms) if at_ms <= self.snapshot_ms().await? => {
                     self.txn.remove(key)?;
                     continue;
                 }
-                Some(at_ms) => self.txn.write_until(key.clone(), value.clone(), *kind, at_ms).await?,
+                Some(at_ms) => self.txn.write_until(key.clone(), value, *kind, at_ms).await?,
             }
             if *kind == RowKind::Collection {
                 ready_keys.push(key);
@@ -624,6 +641,10 @@ impl KeyView for Keyspace {
         });
         let stored = stored.map(|stored| stored.succeeding(old.as_ref(), self.is_removing));
         self.write_row(&name, stored);
+    }
+
+    fn now_ms(&self) -> Option<u64> {
+        self.now_ms.get().copied()
     }
 
     fn can_defer(&self) -> bool {

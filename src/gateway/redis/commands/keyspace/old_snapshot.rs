@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{Keyspace, StoredValue};
+use super::Keyspace;
 use crate::commands::permissions::storage_key;
 use nodenomad_client::{Cause, Error, FoundRow, Snapshot, Value};
 use nodenomad_model::key::Key;
@@ -73,9 +73,9 @@ impl Keyspace {
         let read = self.found.iter().filter(|(key, row)| is_key(key, row));
         let mut rows: Rows = read.map(|(key, row)| (key.clone(), row.clone())).collect();
         for (name, stored) in &self.written {
-            let row = stored.clone().map(|StoredValue { value, kind, expires_at_ms, .. }| FoundRow {
-                value: Value { value, stamp: Timestamp::ZERO, expires_at_ms },
-                kind,
+            let row = stored.as_ref().map(|stored| {
+                let (value, expires_at_ms) = stored.to_row();
+                FoundRow { value: Value { value, stamp: Timestamp::ZERO, expires_at_ms }, kind: stored.kind }
             });
             rows.extend(storage_key(self.database, name).map(|key| (key, row)));
         }

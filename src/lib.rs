@@ -64,12 +64,21 @@
 #![forbid(unsafe_code)]
 
 #[doc(inline)]
-pub use {nodenomad_client as client, nodenomad_graph as graph};
-#[doc(inline)]
-pub use {nodenomad_query as query, nodenomad_sql as sql};
+pub use {nodenomad_client as client, nodenomad_graph as graph, nodenomad_sql as sql};
 
-// `model` and `net` list the modules of release 0.3.0 by name. A newer module of their crates stays internal, so its
+// `query`, `model` and `net` list the modules of release 0.3.0 by name. A newer module of their crates stays internal, so its
 // types can gain fields and variants without breaking a program.
+
+/// Expressions over JSON values: the parser, the evaluator and the aggregates that the query languages share.
+pub mod query {
+    #[doc(inline)]
+    pub use nodenomad_query::{
+        Accumulator, Aggregate, AggregateKind, BinaryOp, Case, DecodeError, Dialect, EvalError, Expr,
+        Extension, Function, Grouping, Groups, NESTING_MAX, OPERANDS_MAX_BYTES, Output, PageBuilder,
+        PageData, Parameters, Parser, Program, ScannedRow, Scope, StoredValue, SyntaxError, TEXT_MAX_BYTES,
+        Token, TokenKind, UnaryOp, Value, WORK_MAX_BYTES, Warning, WarningKind, WorkBudget, codec, json,
+    };
+}
 
 /// The cluster's data types and deterministic logic, without any I/O.
 ///

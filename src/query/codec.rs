@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::aggregate::{Accumulator, State};
 use super::error::DecodeError;
-use super::expr::{Aggregate, AggregateKind, BinaryOp, Case, Expr, Function, NESTING_MAX, UnaryOp};
+use super::expr::{Aggregate, AggregateKind, BinaryOp, Builtin, Case, Expr, Function, NESTING_MAX, UnaryOp};
 use super::json::{DEPTH_MAX, OBJECT_WEIGHT};
 use super::sum::ExactSum;
 use super::value::Value;
@@ -114,6 +114,9 @@ impl Encoder {
     }
 
     pub(super) fn expr(&mut self, expr: &Expr) -> &mut Encoder {
+        if let Some((builtin, arguments)) = Builtin::of(expr) {
+            return self.tag(14).tag(builtin as u8).list(arguments, Encoder::expr);
+        }
         match expr {
             Expr::Literal(value) => self.tag(0).value(value),
             Expr::Field(name) => self.tag(1).bytes(name.as_bytes()),
@@ -307,6 +310,7 @@ impl<'a> Decoder<'a> {
                 branches: self.list(|input| Ok((operand(input)?, operand(input)?)))?,
                 otherwise: operand(self)?,
             })),
+            14 => self.choice(Builtin::ALL)?.call(self.list(operand)?),
             _ => return Err(UNKNOWN_TAG),
         })
     }

@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Display, Formatter};
 
-use super::expr::{Aggregate, BinaryOp, Expr, Function, UnaryOp};
+use super::expr::{Aggregate, BinaryOp, Builtin, Expr, Function, UnaryOp};
 use super::value::Value;
 
 /// An operand, in parentheses if it has operators of its own.
@@ -95,7 +95,11 @@ impl Display for Expr {
                 words.iter().zip(arguments).try_for_each(|(word, e)| write!(f, "{word}{}", Operand(e)))
             }
             Expr::Call(function, arguments) => {
-                write!(f, "{}(", function.name())?;
+                let (name, arguments) = match Builtin::of(self) {
+                    Some((builtin, arguments)) => (builtin.name(), arguments),
+                    None => (function.name(), arguments.as_slice()),
+                };
+                write!(f, "{name}(")?;
                 join(f, arguments, ", ")?;
                 f.write_str(")")
             }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::budget::WorkBudget;
 use super::error::EvalError;
-use super::expr::{Case, Expr, Function};
+use super::expr::{Builtin, Case, Expr, Function};
 use super::functions;
 use super::operators;
 use super::value::Value;
@@ -105,8 +105,8 @@ impl Expr {
 
     /// Returns the value of an expression that does not depend on a row, unless its evaluation fails or is expensive.
     pub fn constant(&self) -> Option<Value> {
-        let has_slot = self.find(&|expr| matches!(expr, Expr::Slot(_))).is_some();
-        if has_slot || self.first_column().is_some() {
+        let is_unbound = self.find(&|expr| matches!(expr, Expr::Slot(_)) || Builtin::Now.is(expr)).is_some();
+        if is_unbound || self.first_column().is_some() {
             return None;
         }
         let mut budget = WorkBudget::new(CONSTANT_WORK_BYTES, CONSTANT_WORK_BYTES);
@@ -151,7 +151,7 @@ impl<'a> Evaluator<'a, '_> {
             Expr::Binary(op, left, right) => {
                 operators::binary(*op, &*self.operand(left)?, &*self.operand(right)?)?
             }
-            Expr::Call(function, arguments) => self.call(*function, arguments)?,
+            Expr::Call(function, arguments) => self.call(expr, *function, arguments)?,
         };
         self.budget.build(computed.size())?;
         Ok(Cow::Owned(computed))
@@ -184,10 +184,20 @@ impl<'a> Evaluator<'a, '_> {
         Ok(result)
     }
 
-    fn call(&mut self, function: Function, arguments: &'a [Expr]) -> Result<Value, EvalError> {
+    fn call(
+        &mut self,
+        expr: &'a Expr,
+        function: Function,
+        arguments: &'a [Expr],
+    ) -> Result<Value, EvalError> {
+        let builtin = Builtin::of(expr);
+        let arguments = builtin.map_or(arguments, |(_, arguments)| arguments);
         let values = arguments.iter().map(|e| self.operand(e)).collect::<Result<Vec<_>, _>>()?;
         let values: Vec<&Value> = values.iter().map(|value| &**value).collect();
-        functions::call(function, &values, self.budget)
+        match builtin {
+            Some((builtin, _)) => builtin.apply(&values, self.budget),
+            None => functions::call(function, &values, self.budget),
+        }
     }
 
     fn coalesce(&mut self, arguments: &'a [Expr]) -> Result<Cow<'a, Value>, EvalError> {

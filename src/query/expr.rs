@@ -2,6 +2,9 @@
 //!
 //! The position of an operator or function in its `ALL` list is its number in encoded programs, so the lists only
 //! grow at the end.
+//!
+//! The types of release 0.3.0 are exported, so they cannot gain variants. Newer functions are a [`Builtin`], whose
+//! calls have a shape that no text of that release produces.
 
 use super::value::Value;
 
@@ -176,6 +179,79 @@ named! {
     }
 }
 
+named! {
+    /// A scalar function since cluster version 4.
+    ///
+    /// A call is stored as `Expr::Call(Function::TypeOf, [number, [arguments]])`. Only [`Builtin::call`],
+    /// [`Builtin::of`] and [`Expr::children_mut`] know this shape: the children of a call are its arguments, and its
+    /// encoding has a tag of its own, which release 0.3.0 refuses.
+    Builtin {
+        /// Null until [`bind_now`](crate::bind_now) replaces it.
+        Now = "now",
+        /// The arguments are a time and SQLite's modifiers, as for the next four functions.
+        Date = "date",
+        Time = "time",
+        DateTime = "datetime",
+        JulianDay = "julianday",
+        UnixEpoch = "unixepoch",
+        Strftime = "strftime",
+        Timestamp = "timestamp",
+        EpochMs = "epoch_ms",
+        DatePart = "date_part",
+        DateTrunc = "date_trunc",
+        TimestampAdd = "timestampadd",
+        TimestampDiff = "timestampdiff",
+        DaysBetween = "days_between",
+        /// The days in an amount of a unit. The parser replaces an interval that is added to a time.
+        Interval = "interval",
+        DateFormat = "date_format",
+        ToChar = "to_char",
+        ConcatWs = "concat_ws",
+        /// The arguments are the collected items, the separator, and for each sort key whether it is descending.
+        /// With sort keys, each collected value is a list of the item and its keys.
+        GroupConcat = "group_concat",
+    }
+}
+
+impl Builtin {
+    /// Returns a call of this function.
+    pub fn call(self, arguments: Vec<Expr>) -> Expr {
+        Expr::Call(Function::TypeOf, vec![Expr::literal(self as i64), Expr::List(arguments)])
+    }
+
+    /// Returns the function and the arguments, if the expression is a call of a builtin.
+    pub fn of(expr: &Expr) -> Option<(Builtin, &[Expr])> {
+        let Expr::Call(Function::TypeOf, parts) = expr else { return None };
+        let [Expr::Literal(Value::Int(number)), Expr::List(arguments)] = parts.as_slice() else {
+            return None;
+        };
+        Some((*Builtin::ALL.get(usize::try_from(*number).ok()?)?, arguments.as_slice()))
+    }
+
+    /// Whether the expression is a call of this function.
+    pub fn is(self, expr: &Expr) -> bool {
+        Builtin::of(expr).is_some_and(|(builtin, _)| builtin == self)
+    }
+
+    /// Whether the tree contains a call of this function.
+    pub fn is_in(self, expr: &Expr) -> bool {
+        expr.find(&|part| self.is(part)).is_some()
+    }
+
+    /// The smallest and the largest number of arguments.
+    pub fn arity(self) -> (usize, usize) {
+        use Builtin::{Date, DateTime, JulianDay, Time, UnixEpoch};
+        match self {
+            Builtin::Now => (0, 0),
+            Date | Time | DateTime | JulianDay | UnixEpoch => (0, usize::MAX),
+            Builtin::Strftime | Builtin::ConcatWs => (1, usize::MAX),
+            Builtin::Timestamp | Builtin::EpochMs => (1, 1),
+            Builtin::TimestampAdd | Builtin::TimestampDiff | Builtin::GroupConcat => (3, 3),
+            _ => (2, 2),
+        }
+    }
+}
+
 impl Function {
     /// The smallest and the largest number of arguments.
     pub fn arity(self) -> (usize, usize) {
@@ -227,6 +303,9 @@ impl Expr {
 
     /// Returns the direct operands.
     pub fn children(&self) -> Vec<&Expr> {
+        if let Some((_, arguments)) = Builtin::of(self) {
+            return arguments.iter().collect();
+        }
         match self {
             Expr::Literal(_) | Expr::Field(_) | Expr::Key | Expr::Document | Expr::Tag | Expr::Slot(_) => {
                 vec![]
@@ -245,13 +324,20 @@ impl Expr {
 
     /// Returns the direct operands, for modification.
     pub fn children_mut(&mut self) -> Vec<&mut Expr> {
+        let is_builtin = Builtin::of(self).is_some();
         match self {
             Expr::Literal(_) | Expr::Field(_) | Expr::Key | Expr::Document | Expr::Tag | Expr::Slot(_) => {
                 vec![]
             }
             Expr::Member(operand, _) | Expr::Unary(_, operand) => vec![&mut **operand],
             Expr::Binary(_, left, right) => vec![&mut **left, &mut **right],
-            Expr::List(all) | Expr::And(all) | Expr::Or(all) | Expr::Call(_, all) => all.iter_mut().collect(),
+            Expr::List(all) | Expr::And(all) | Expr::Or(all) | Expr::Call(_, all) => {
+                if is_builtin {
+                    all[1].children_mut()
+                } else {
+                    all.iter_mut().collect()
+                }
+            }
             Expr::Object(fields) => fields.iter_mut().map(|(_, value)| value).collect(),
             Expr::Case(case) => {
                 let Case { operand, branches, otherwise } = &mut **case;

@@ -4,8 +4,9 @@
 //! and `STARTS WITH`; `||`; `+` and `-`; `*`, `/` and `%`; `^`; the sign; `.field` and `[index]`. As in PostgreSQL,
 //! comparisons cannot be chained.
 
+use super::calls::{align_times, operation};
 use super::error::SyntaxError;
-use super::expr::{Aggregate, AggregateKind, BinaryOp, Case, Expr, Function, NESTING_MAX, UnaryOp};
+use super::expr::{BinaryOp, Case, Expr, Function, NESTING_MAX, UnaryOp};
 use super::lexer::{Dialect, TokenKind};
 use super::parser::Parser;
 use super::value::Value;
@@ -14,7 +15,7 @@ use super::value::Value;
 const PARAMETERS_MAX_BYTES: usize = 4 << 20;
 
 /// Words that name a field only in quotes.
-const RESERVED: &[&str] = &[
+pub(super) const RESERVED: &[&str] = &[
     "AND", "AS", "BY", "CASE", "DISTINCT", "ELSE", "END", "FROM", "HAVING", "IN", "IS", "LIMIT", "NOT", "OR",
     "SELECT", "THEN", "WHEN", "WHERE",
 ];
@@ -40,26 +41,10 @@ const ARITHMETIC: &[(BinaryOp, u8)] = &[
     (BinaryOp::Power, 4),
 ];
 const UNSUPPORTED_OPERATORS: &[&str] = &["=~", "::", "&", "REGEXP", "GLOB", "SIMILAR", "COLLATE"];
-const FUNCTION_ALIASES: &[(&str, Function)] = &[
-    ("size", Function::Length),
-    ("toLower", Function::Lower),
-    ("toUpper", Function::Upper),
-    ("ifnull", Function::Coalesce),
-    ("ceiling", Function::Ceil),
-];
-const CASTS: &[(&str, Function)] = &[
-    ("INTEGER", Function::ToInteger),
-    ("INT", Function::ToInteger),
-    ("BIGINT", Function::ToInteger),
-    ("REAL", Function::ToFloat),
-    ("FLOAT", Function::ToFloat),
-    ("DOUBLE", Function::ToFloat),
-    ("TEXT", Function::ToString),
-    ("VARCHAR", Function::ToString),
-    ("BOOLEAN", Function::ToBoolean),
-];
 
-type Parsed = Result<Expr, SyntaxError>;
+const SUBQUERY_HINT: &str = "run the inner query first, and pass its result as a parameter, as in id IN $ids";
+
+pub(super) type Parsed = Result<Expr, SyntaxError>;
 
 /// Adds a language's own operands to the grammar, such as Cypher's `labels(a)` and `(a)--(b)`.
 pub trait Extension {
@@ -142,9 +127,9 @@ fn list(items: Vec<Expr>) -> Expr {
     }
 }
 
-struct Grammar<'g, 'a> {
-    parser: &'g mut Parser<'a>,
-    extension: &'g mut dyn Extension,
+pub(super) struct Grammar<'g, 'a> {
+    pub(super) parser: &'g mut Parser<'a>,
+    pub(super) extension: &'g mut dyn Extension,
 }
 
 impl Grammar<'_, '_> {
@@ -152,8 +137,19 @@ impl Grammar<'_, '_> {
         self.parser.dialect == Dialect::Sql
     }
 
-    fn nested(&mut self) -> Parsed {
+    pub(super) fn nested(&mut self) -> Parsed {
         self.parser.expression_with(&mut *self.extension)
+    }
+
+    /// Parses an operand with its sign, as one more level.
+    pub(super) fn nested_operand(&mut self) -> Parsed {
+        if self.parser.depth == NESTING_MAX {
+            return Err(too_deep(self.parser));
+        }
+        self.parser.depth += 1;
+        let operand = self.signed();
+        self.parser.depth -= 1;
+        operand
     }
 
     /// Loops build deep trees without recursion, so they check the height at each step.
@@ -163,7 +159,7 @@ impl Grammar<'_, '_> {
 
     fn binary(&self, op: BinaryOp, left: Expr, right: Expr) -> Parsed {
         self.checked(match op {
-            _ if self.is_sql() => Expr::binary(op, left, right),
+            _ if self.is_sql() => operation(op, left, right),
             BinaryOp::Equal => Expr::binary(BinaryOp::CypherEqual, left, right),
             BinaryOp::NotEqual => negated(Expr::binary(BinaryOp::CypherEqual, left, right), true),
             BinaryOp::In => Expr::binary(BinaryOp::CypherIn, left, right),
@@ -233,9 +229,7 @@ impl Grammar<'_, '_> {
                 };
                 self.binary(BinaryOp::In, left, right)?
             } else if self.parser.accept("BETWEEN") {
-                let low = self.arithmetic(0)?;
-                self.parser.expect("AND")?;
-                Expr::Call(Function::Between, vec![left, low, self.arithmetic(0)?])
+                self.between(left)?
             } else if self.parser.is_at("LIKE") || self.parser.is_at("ILIKE") {
                 self.like(left)?
             } else if let Some(op) = TEXT_TESTS.iter().find(|op| self.parser.accept(op.name())) {
@@ -245,6 +239,14 @@ impl Grammar<'_, '_> {
             };
             left = self.checked(negated(test, is_negated))?;
         }
+    }
+
+    fn between(&mut self, mut value: Expr) -> Parsed {
+        let mut low = self.arithmetic(0)?;
+        self.parser.expect("AND")?;
+        let mut high = self.arithmetic(0)?;
+        align_times(&mut [&mut value, &mut low, &mut high]);
+        Ok(Expr::Call(Function::Between, vec![value, low, high]))
     }
 
     fn is(&mut self, left: Expr) -> Parsed {
@@ -325,6 +327,8 @@ impl Grammar<'_, '_> {
                 let index = self.nested()?;
                 self.parser.expect("]")?;
                 Expr::binary(BinaryOp::Index, expr, index)
+            } else if self.is_sql() && self.parser.accept("::") {
+                self.cast_to_type(expr)?
             } else {
                 return Ok(expr);
             };
@@ -332,7 +336,7 @@ impl Grammar<'_, '_> {
         }
     }
 
-    fn operand(&mut self) -> Parsed {
+    pub(super) fn operand(&mut self) -> Parsed {
         if let Some(expr) = self.extension.operand(self.parser)? {
             return Ok(expr);
         }
@@ -383,7 +387,7 @@ impl Grammar<'_, '_> {
     }
 
     /// Parses expressions that are separated by commas, and the closing bracket.
-    fn items(&mut self, close: &str) -> Result<Vec<Expr>, SyntaxError> {
+    pub(super) fn items(&mut self, close: &str) -> Result<Vec<Expr>, SyntaxError> {
         let mut items = Vec::new();
         while !self.parser.accept(close) {
             if !items.is_empty() && !self.parser.accept(",") {
@@ -400,8 +404,8 @@ impl Grammar<'_, '_> {
         let expr = match upper.as_str() {
             "CASE" => return self.case(),
             "CAST" if is_call => return self.cast(),
-            "SELECT" => return Err(self.parser.unsupported("a subquery")),
-            "EXISTS" if is_call => return Err(self.parser.unsupported("EXISTS")),
+            "SELECT" => return Err(self.parser.unsupported("a subquery").with_hint(SUBQUERY_HINT)),
+            "EXISTS" if is_call => return Err(self.parser.unsupported("EXISTS").with_hint(SUBQUERY_HINT)),
             reserved if RESERVED.contains(&reserved) => {
                 let quote = if self.is_sql() { '"' } else { '`' };
                 let hint = format!("if {word} is a field, write {quote}{word}{quote}");
@@ -413,8 +417,9 @@ impl Grammar<'_, '_> {
             "FALSE" => Expr::literal(false),
             "KEY" if self.is_sql() => Expr::Key,
             "VALUE" if self.is_sql() => Expr::Document,
-            // These would otherwise be missing fields, and every comparison with them would be null.
-            "CURRENT_DATE" | "CURRENT_TIME" | "CURRENT_TIMESTAMP" | "CURRENT_USER" if self.is_sql() => {
+            _ if self.is_sql() && self.is_at_time(&upper) => return self.time(&upper),
+            // This would otherwise be a missing field, and every comparison with it would be null.
+            "CURRENT_USER" if self.is_sql() => {
                 return Err(self.parser.unsupported(&upper).with_hint("pass the value as a parameter"));
             }
             _ => Expr::Field(word),
@@ -436,62 +441,5 @@ impl Grammar<'_, '_> {
         let otherwise = if self.parser.accept("ELSE") { self.nested()? } else { Expr::Literal(Value::Null) };
         self.parser.expect("END")?;
         Ok(Expr::Case(Box::new(Case { operand, branches, otherwise })))
-    }
-
-    fn cast(&mut self) -> Parsed {
-        self.parser.expect("CAST (")?;
-        let operand = self.nested()?;
-        self.parser.expect("AS")?;
-        let cast = CASTS.iter().find(|(name, _)| self.parser.accept(name));
-        let (_, function) = cast.ok_or_else(|| self.parser.expected("INTEGER, REAL, TEXT or BOOLEAN"))?;
-        self.parser.expect(")")?;
-        Ok(Expr::Call(*function, vec![operand]))
-    }
-
-    fn call(&mut self, name: &str) -> Parsed {
-        if let Some(kind) = AggregateKind::ALL.iter().find(|kind| kind.name().eq_ignore_ascii_case(name)) {
-            return self.aggregate(*kind);
-        }
-        let callable = Function::ALL.iter().filter(|f| !matches!(f, Function::Between | Function::Like));
-        let mut names = callable.clone().map(|f| (f.name(), *f)).chain(FUNCTION_ALIASES.iter().copied());
-        let Some((_, function)) = names.find(|(known, _)| known.eq_ignore_ascii_case(name)) else {
-            let known: Vec<&str> = callable.map(|function| function.name()).collect();
-            let hint = format!("the functions are {}", known.join(", "));
-            return Err(self.parser.unsupported(&format!("the function {name}")).with_hint(hint));
-        };
-        let span = self.parser.advance().span;
-        self.parser.advance();
-        let (arguments, (min, max)) = (self.items(")")?, function.arity());
-        let wanted = match (min, max) {
-            _ if (min..=max).contains(&arguments.len()) => return Ok(Expr::Call(function, arguments)),
-            (1, 1) => "1 argument".to_owned(),
-            (_, usize::MAX) => "at least 1 argument".to_owned(),
-            _ if min == max => format!("{min} arguments"),
-            _ => format!("{min} or {max} arguments"),
-        };
-        Err(self.parser.error_at(span, format!("{name} takes {wanted}, not {}", arguments.len())))
-    }
-
-    fn aggregate(&mut self, kind: AggregateKind) -> Parsed {
-        if let Some(clause) = self.parser.scalar_clause {
-            return Err(self
-                .parser
-                .error(format!("the aggregate {} is not allowed in {clause}", kind.name())));
-        }
-        self.parser.advance();
-        self.parser.advance();
-        let distinct = self.parser.accept("DISTINCT");
-        let argument = match kind == AggregateKind::Count && !distinct && self.parser.accept("*") {
-            true => None,
-            false => Some(self.parser.scalar_with("another aggregate", &mut *self.extension)?),
-        };
-        self.parser.expect(")")?;
-        if self.parser.is_at("OVER") {
-            return Err(self.parser.unsupported("a window function"));
-        }
-        if self.parser.is_at("FILTER (") {
-            return Err(self.parser.unsupported("FILTER").with_hint("aggregate CASE WHEN ... THEN ... END"));
-        }
-        Ok(Expr::Aggregate(Box::new(Aggregate { kind, argument, distinct })))
     }
 }

@@ -40,6 +40,10 @@ mod expr;
 mod display;
 mod operators;
 mod functions;
+mod calendar;
+mod dates;
+mod date_format;
+mod builtins;
 mod evaluate;
 mod mismatch;
 mod sum;
@@ -47,19 +51,26 @@ mod aggregate;
 pub mod codec;
 mod lexer;
 mod parser;
+mod warning;
+mod calls;
 mod grammar;
+mod call_grammar;
 mod program;
 
 pub use aggregate::{Accumulator, Grouping, Groups};
 pub use budget::{OPERANDS_MAX_BYTES, WORK_MAX_BYTES, WorkBudget};
+pub use calendar::Moment;
+pub use call_grammar::TEXT_AGGREGATES;
+pub use calls::{Callable, bind_now};
 pub use error::{DecodeError, EvalError, SyntaxError};
 pub use evaluate::{Scope, StoredValue};
-pub use expr::{Aggregate, AggregateKind, BinaryOp, Case, Expr, Function, NESTING_MAX, UnaryOp};
+pub use expr::{Aggregate, AggregateKind, BinaryOp, Builtin, Case, Expr, Function, NESTING_MAX, UnaryOp};
 pub use grammar::Extension;
 pub use lexer::{Dialect, TEXT_MAX_BYTES, Token, TokenKind};
 pub use parser::{Parameters, Parser};
 pub use program::{Output, PageBuilder, PageData, Program, ScannedRow};
 pub use value::Value;
+pub use warning::{WARNINGS_MAX, Warning, WarningKind, nearest};
 
 #[cfg(test)]
 mod tests;

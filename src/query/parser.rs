@@ -27,6 +27,8 @@ pub struct Parser<'a> {
     pub(super) depth: usize,
     /// The clause that is being parsed, if it does not allow aggregates.
     pub(super) scalar_clause: Option<&'static str>,
+    /// Whether `now()` is allowed.
+    pub(super) has_clock: bool,
 }
 
 impl<'a> Parser<'a> {
@@ -41,12 +43,19 @@ impl<'a> Parser<'a> {
             parameter_bytes: 0,
             depth: 0,
             scalar_clause: None,
+            has_clock: false,
         })
     }
 
     /// Sets the parameters. Each `$name` in an expression becomes a constant, so its value is never parsed.
     pub fn with_parameters(self, parameters: &'a Parameters) -> Parser<'a> {
         Parser { parameters: Some(parameters), ..self }
+    }
+
+    /// Allows `now()`. The caller must replace it before it evaluates an expression.
+    #[doc(hidden)]
+    pub fn with_clock(self) -> Parser<'a> {
+        Parser { has_clock: true, ..self }
     }
 
     /// Returns the next token.

@@ -12,7 +12,7 @@ use super::aggregate::{Grouping, Groups, evaluate_all};
 use super::budget::WorkBudget;
 use super::codec::{Decoder, Encoder};
 use super::error::{DecodeError, EvalError};
-use super::expr::{Expr, Function};
+use super::expr::{Builtin, Expr, Function};
 use super::json;
 use super::value::Value;
 
@@ -144,11 +144,23 @@ impl Program {
     pub fn has_linear_cost(&self) -> bool {
         let multiplies = |expr: &Expr| {
             matches!(expr, Expr::Call(Function::Like | Function::Replace | Function::ToString, _))
+                || matches!(
+                    Builtin::of(expr),
+                    Some((Builtin::ConcatWs | Builtin::GroupConcat | Builtin::ToChar, _))
+                )
         };
         self.exprs().into_iter().all(|expr| expr.find(&multiplies).is_none())
     }
 
-    fn exprs(&self) -> Vec<&Expr> {
+    /// Whether the program calls a function that needs cluster version 4.
+    #[doc(hidden)]
+    pub fn has_builtins(&self) -> bool {
+        self.exprs().into_iter().any(|expr| expr.find(&|part| Builtin::of(part).is_some()).is_some())
+    }
+
+    /// Returns all expressions.
+    #[doc(hidden)]
+    pub fn exprs(&self) -> Vec<&Expr> {
         let outputs: Vec<&Expr> = match &self.output {
             Output::Rows(columns) => columns.iter().collect(),
             Output::Groups(Grouping { by, aggregates }) => {
@@ -158,7 +170,9 @@ impl Program {
         self.filter.iter().chain(outputs).collect()
     }
 
-    fn exprs_mut(&mut self) -> Vec<&mut Expr> {
+    /// Returns all expressions, for modification.
+    #[doc(hidden)]
+    pub fn exprs_mut(&mut self) -> Vec<&mut Expr> {
         let outputs: Vec<&mut Expr> = match &mut self.output {
             Output::Rows(columns) => columns.iter_mut().collect(),
             Output::Groups(Grouping { by, aggregates }) => {

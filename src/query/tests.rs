@@ -81,7 +81,7 @@ fn syntax_errors_have_a_position_and_name_what_is_expected() {
             ("s = 'a", "line 1, column 5: the closing ' is missing"),
             ("1 < n < 9", "line 1, column 7: a chain of comparisons is not supported"),
             ("n IN (SELECT 1)", "line 1, column 7: a subquery is not supported"),
-            ("now()", "line 1, column 1: the function now is not supported"),
+            ("now()", "line 1, column 1: the current time is not available here"),
             ("abs(1, 2)", "line 1, column 1: abs takes 1 argument, not 2"),
             ("sum(n)", "line 1, column 1: the aggregate sum is not allowed in this expression"),
             ("$city", "line 1, column 1: the parameter $city has no value"),

@@ -174,6 +174,8 @@ mod scan;
 mod txn;
 mod indexed_write;
 #[doc(hidden)]
+pub mod index_reader;
+#[doc(hidden)]
 pub mod forward;
 mod watch;
 pub mod pubsub;

@@ -126,14 +126,10 @@ impl GraphSnapshot {
                     ids.iter().filter(|id| validate_id(id).is_ok()).map(|id| self.layout().vertex(id)),
                 );
             }
-            Method::Index { entries, .. } => {
-                let (mut names, mut bytes) = (self.graph.client().index_keys(entries, self.at()), 0);
-                while let Some(name) = names.try_next().await? {
-                    bytes += name.len();
-                    if bytes > INDEX_KEYS_MAX_BYTES {
-                        return Ok(vec![self.layout().vertices("")]);
-                    }
-                    keys.insert(key_of(&name));
+            Method::Index { choice, .. } => {
+                match self.graph.client().probe_indexes(&choice, INDEX_KEYS_MAX_BYTES, self.at()).await? {
+                    Some(found) => keys = found.keys,
+                    None => return Ok(vec![self.layout().vertices("")]),
                 }
             }
         }

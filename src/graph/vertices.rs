@@ -4,7 +4,6 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
-use std::ops::Bound;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
@@ -17,9 +16,12 @@ use crate::error::GraphError;
 use crate::filter::Filter;
 use crate::layout::{RowKey, decode_vertex, key_of};
 use crate::snapshot::{GraphSnapshot, Pages, document_of, rows_output};
+use nodenomad_client::index_reader::{
+    ENTRIES_MAX, IndexChoice, IndexRequest, KEYS_MAX_BYTES, OrderedLookup, OrderedStep, SortKey,
+};
 use nodenomad_client::{Error, ScanRange};
-use nodenomad_model::key::KeyRange;
-use nodenomad_query::{BinaryOp, Expr, Output, Program, ScannedRow, Value};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_query::{BinaryOp, Dialect, Expr, Output, Program, ScannedRow, Value};
 
 /// The maximum number of vertices that a cursor returns at a time.
 const PAGE_VERTICES: usize = 1024;
@@ -27,10 +29,11 @@ const PAGE_VERTICES: usize = 1024;
 #[derive(Clone, Debug)]
 pub(crate) enum Method {
     Ids(BTreeSet<String>),
+    /// Has at least one candidate. The cursor counts their entries before it reads a vertex.
     Index {
-        name: String,
-        entries: KeyRange,
-        is_exact: bool,
+        choice: Box<IndexChoice>,
+        /// The number of vertices that are needed from an ordered index.
+        needed: usize,
     },
     /// Reads the vertices whose IDs have this prefix.
     Scan(String),
@@ -50,6 +53,8 @@ pub(crate) struct VertexCursor {
     residual: Option<Filter>,
     /// The keys of the vertices that have not been requested yet.
     keys: BoxStream<'static, Result<Bytes, Error>>,
+    /// The method, until the first read starts it.
+    method: Option<Method>,
     batch: usize,
     pages: Option<Pages>,
     rows: VecDeque<ScannedRow>,
@@ -67,7 +72,11 @@ impl Lookup {
     pub fn cost(&self) -> (u8, usize) {
         match &self.method {
             Method::Ids(ids) => (0, ids.len()),
-            Method::Index { is_exact, .. } => (1, usize::from(!is_exact)),
+            Method::Index { choice, .. } => match choice.best() {
+                Some(best) if best.is_unique => (1, 0),
+                Some(best) if best.is_exact => (1, 1),
+                _ => (1, 2),
+            },
             Method::Scan(prefix) => {
                 let terms = self.filter.as_ref().map_or(0, |filter| filter.0.conjuncts().len());
                 (2 + u8::from(prefix.is_empty()), usize::MAX - terms)
@@ -90,7 +99,13 @@ impl fmt::Display for Lookup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.method {
             Method::Ids(_) => write!(f, "by ID"),
-            Method::Index { name, .. } => write!(f, "in the index on {name}"),
+            Method::Index { choice, .. } => {
+                let ordered =
+                    choice.ordered.iter().map(|order| format!("{} in order", order.lookup.describe()));
+                let all: Vec<String> = choice.lookups.iter().map(|it| it.describe()).chain(ordered).collect();
+                write!(f, "in {}", all.join(" or "))?;
+                if all.len() > 1 { write!(f, ", whichever has fewer entries") } else { Ok(()) }
+            }
             Method::Scan(_) if self.is_scan() => write!(f, "by scanning the graph"),
             Method::Scan(prefix) => write!(f, "by scanning the IDs that start with {prefix}"),
         }
@@ -121,6 +136,12 @@ impl GraphSnapshot {
     }
 
     pub(crate) fn plan_lookup(&self, filter: Option<Filter>) -> Lookup {
+        self.plan_first(filter, &[], 0)
+    }
+
+    /// Plans a lookup that returns at least the first `needed` vertices in Cypher's order by these properties. The
+    /// caller must sort them, and must have no condition that `filter` lacks.
+    pub(crate) fn plan_first(&self, filter: Option<Filter>, order: &[SortKey], needed: usize) -> Lookup {
         let terms: Vec<_> =
             filter.iter().flat_map(|filter| filter.0.conjuncts()).filter_map(comparison).collect();
         let label = terms.iter().find(|(field, op, _)| (*field, *op) == ("label", BinaryOp::Equal));
@@ -133,9 +154,11 @@ impl GraphSnapshot {
             ("id", BinaryOp::StartsWith, Value::Text(prefix)) => {
                 validate_id(prefix).ok().map(|()| Method::Scan(prefix.clone()))
             }
-            _ => self.index_method(label?, field, op, value),
+            _ => None,
         });
+        let index = label.and_then(|label| self.index_method(label, filter.as_ref()?, order, needed));
         let lookups = methods
+            .chain(index)
             .chain([Method::Scan(String::new())])
             .map(|method| Lookup { method, filter: filter.clone() });
         let mut best = lookups.min_by_key(Lookup::cost).expect("a scan is always possible");
@@ -150,47 +173,31 @@ impl GraphSnapshot {
         best
     }
 
-    fn index_method(&self, label: &str, field: &str, op: BinaryOp, value: &Value) -> Option<Method> {
-        let included = || Bound::Included(value.clone());
-        let bounds = match op {
-            BinaryOp::Equal => (included(), included()),
-            BinaryOp::Less | BinaryOp::LessOrEqual => (Bound::Unbounded, included()),
-            BinaryOp::Greater | BinaryOp::GreaterOrEqual => (included(), Bound::Unbounded),
-            _ => return None,
-        };
-        let entries = self.definition.schema.index(label, field, self.at())?.range(bounds)?;
-        Some(Method::Index { name: format!("{label}.{field}"), entries, is_exact: op == BinaryOp::Equal })
+    fn index_method(&self, label: &str, filter: &Filter, order: &[SortKey], needed: usize) -> Option<Method> {
+        // The ID is not a stored property, so no index has it.
+        let stored = Expr::all(filter.split().0);
+        let is_by_id =
+            order.first().is_some_and(|key| matches!(&key.expr, Expr::Field(name) if name == "id"));
+        let order = if is_by_id || needed > ENTRIES_MAX { &[] } else { order };
+        let request =
+            IndexRequest { label, filter: stored.as_ref(), order, dialect: Dialect::Cypher, at: self.at() };
+        let choice = self.definition.schema.choose_indexes(&request);
+        choice.best().is_some().then(|| Method::Index { choice: Box::new(choice), needed })
     }
 
     /// Without `needs_content`, the vertices may lack their labels and properties.
     pub(crate) fn vertex_cursor(&self, lookup: Lookup, needs_content: bool) -> VertexCursor {
-        let (mut terms, residual) = lookup.filter.as_ref().map(Filter::split).unwrap_or_default();
-        if matches!(lookup.method, Method::Scan(_)) {
-            // This keeps nearly all edges on the shard. The cursor skips the rest.
-            terms.insert(0, Expr::binary(BinaryOp::EndsWith, Expr::Key, Expr::literal("\0\u{1}")));
-        }
+        let (terms, residual) = lookup.filter.as_ref().map(Filter::split).unwrap_or_default();
         let program =
             Program { filter: Expr::all(terms), output: rows_output(needs_content || residual.is_some()) };
-        let (keys, pages) = match lookup.method {
-            Method::Ids(ids) => {
-                let valid = ids.iter().filter(|id| validate_id(id).is_ok());
-                let keys: Vec<_> = valid.map(|id| Ok(self.layout().vertex(id).to_name())).collect();
-                (stream::iter(keys).boxed(), None)
-            }
-            Method::Index { entries, .. } => (self.graph.client().index_keys(entries, self.at()), None),
-            Method::Scan(prefix) => {
-                let ranges = vec![ScanRange::new(self.layout().vertices(&prefix))];
-                (stream::empty().boxed(), Some(self.scan(ranges, program.clone(), false, 1)))
-            }
-        };
-        let keys = keys.fuse().boxed();
         VertexCursor {
             snapshot: self.clone(),
             program,
             residual,
-            keys,
+            keys: stream::empty().boxed(),
+            method: Some(lookup.method),
             batch: self.first_batch,
-            pages,
+            pages: None,
             rows: [].into(),
         }
     }
@@ -242,8 +249,112 @@ impl GraphSnapshot {
 }
 
 impl VertexCursor {
+    async fn start(&mut self, method: Method, meter: &mut Meter) -> Result<(), GraphError> {
+        match method {
+            Method::Ids(ids) => {
+                let valid = ids.iter().filter(|id| validate_id(id).is_ok());
+                let keys = valid.map(|id| self.snapshot.layout().vertex(id)).collect();
+                self.read_keys(keys);
+            }
+            Method::Scan(prefix) => self.scan(&prefix),
+            Method::Index { choice, needed } => self.start_index(*choice, needed, meter).await?,
+        }
+        Ok(())
+    }
+
+    async fn start_index(
+        &mut self,
+        choice: IndexChoice,
+        needed: usize,
+        meter: &mut Meter,
+    ) -> Result<(), GraphError> {
+        let client = self.snapshot.graph.client().clone();
+        let at = self.snapshot.at();
+        // A scan also reads the edges, so an index with many entries is still better.
+        let streamed = choice
+            .best()
+            .filter(|best| !best.can_repeat && best.is_narrowed())
+            .map(|best| best.ranges.clone());
+        let has_rivals = choice.lookups.len() > 1 || choice.ordered.is_some();
+        if (has_rivals || streamed.is_none())
+            && let Some(found) = meter.wait(client.probe_indexes(&choice, KEYS_MAX_BYTES, at)).await??
+        {
+            self.read_keys(found.keys.into_iter().collect());
+            return Ok(());
+        }
+        if let Some(order) = choice.ordered
+            && let Some(rows) = self.first_rows(order, needed, meter).await?
+        {
+            self.rows = rows.into();
+            return Ok(());
+        }
+        match streamed {
+            Some(ranges) => {
+                let lists: Vec<_> = ranges.into_iter().map(|range| client.index_keys(range, at)).collect();
+                self.keys = stream::iter(lists).flatten().fuse().boxed();
+            }
+            None => self.scan(""),
+        }
+        Ok(())
+    }
+
+    /// Returns matching rows that include the first `needed` ones, sorted by key, or `None` if the index has too few.
+    async fn first_rows(
+        &mut self,
+        order: OrderedLookup,
+        needed: usize,
+        meter: &mut Meter,
+    ) -> Result<Option<Vec<ScannedRow>>, GraphError> {
+        let mut ordered = self.snapshot.graph.client().ordered_keys(order, needed, self.snapshot.at());
+        let mut rows: Vec<ScannedRow> = Vec::new();
+        let mut bytes = 0;
+        loop {
+            let keys = match meter.wait(ordered.next(rows.len())).await?? {
+                OrderedStep::Read(keys) => keys,
+                OrderedStep::Done => break,
+                OrderedStep::Scan => return Ok(None),
+            };
+            let ranges = keys.iter().map(|key| ScanRange::new(KeyRange::of(key))).collect();
+            let mut pages = self.snapshot.scan(ranges, self.program.clone(), false, PARALLEL_SHARDS);
+            while let Some(page) = meter.wait(pages.try_next()).await?? {
+                self.snapshot.counter.add(page.rows_read as usize);
+                for row in page.rows {
+                    if self.snapshot.scanned_vertex(row.clone(), self.residual.as_ref())?.is_some() {
+                        bytes += row.key.len() + row.values.iter().map(Value::size).sum::<usize>();
+                        rows.push(row);
+                    }
+                }
+                // The caller of a scan keeps fewer vertices than a large group of ties has.
+                if meter.check_memory(bytes).is_err() {
+                    return Ok(None);
+                }
+            }
+        }
+        rows.sort_by(|one, other| one.key.cmp(&other.key));
+        Ok(Some(rows))
+    }
+
+    fn read_keys(&mut self, keys: Vec<Key>) {
+        let names: Vec<Result<Bytes, Error>> = keys.iter().map(|key| Ok(key.to_name())).collect();
+        self.keys = stream::iter(names).boxed();
+    }
+
+    fn scan(&mut self, prefix: &str) {
+        // This keeps nearly all edges on the shard. The cursor skips the rest.
+        let is_vertex = Expr::binary(BinaryOp::EndsWith, Expr::Key, Expr::literal("\0\u{1}"));
+        let terms = self.program.filter.iter().flat_map(Expr::conjuncts).cloned();
+        let filter = Expr::all([is_vertex].into_iter().chain(terms).collect());
+        let ranges = vec![ScanRange::new(self.snapshot.layout().vertices(prefix))];
+        let program = Program { filter, output: self.program.output.clone() };
+        self.pages = Some(self.snapshot.scan(ranges, program, false, 1));
+    }
+
     /// Returns the next vertices, which may be none, or `None` at the end.
     pub async fn next(&mut self, meter: &mut Meter) -> Result<Option<Vec<Vertex>>, GraphError> {
+        if let Some(method) = self.method.clone() {
+            self.start(method, meter).await?;
+            self.method = None;
+        }
         while self.rows.is_empty() {
             match &mut self.pages {
                 Some(pages) => match meter.wait(pages.try_next()).await?? {

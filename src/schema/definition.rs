@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use nodenomad_query::{Value, json};
 
+use super::column::{Column, check_items};
 use super::shape::{Shape, Violation, excerpt, printable};
 
 /// The maximum size of a vertex's label and properties as JSON, in bytes.
@@ -63,15 +64,21 @@ pub struct EdgeType {
     pub shape: Shape,
 }
 
-/// A top-level field with an index.
+/// The definition of an index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IndexedField {
     /// The vertex label. Empty if the schema does not describe a graph.
     pub label: String,
-    /// The field's name.
+    /// The name of the index: its fields, joined by commas.
     pub field: String,
     /// Whether each value may occur in only one row.
     pub is_unique: bool,
+    /// The fields.
+    #[doc(hidden)]
+    pub columns: Vec<Column>,
+    /// Whether the index comes from `x-index` or `x-unique`, so that a row without a value has no entry.
+    #[doc(hidden)]
+    pub omits_nulls: bool,
 }
 
 /// What a key under a schema's prefix holds.
@@ -129,6 +136,8 @@ impl Schema {
 
     /// Validates a plain row or a vertex.
     pub fn validate(&self, document: &Value) -> Result<(), Violation> {
+        let indexes = self.indexes.iter().filter(|index| index.label == self.label_of(document));
+        check_items(indexes.flat_map(|index| &index.columns), document)?;
         let graph = match &self.layout {
             Layout::Rows(shape) => return shape.validate(document),
             Layout::Graph(graph) => graph,
@@ -185,6 +194,18 @@ fn split_name(key: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 impl IndexedField {
+    /// Returns the index that `x-index` or `x-unique` declares on a top-level field.
+    pub(crate) fn on_property(label: &str, field: &str, is_unique: bool) -> IndexedField {
+        let columns = vec![Column { path: vec![field.to_owned()], is_array: false }];
+        IndexedField {
+            label: label.to_owned(),
+            field: field.to_owned(),
+            is_unique,
+            columns,
+            omits_nulls: true,
+        }
+    }
+
     /// Returns the field's name, preceded by its label if it has one.
     pub fn path(&self) -> String {
         field_path(&self.label, &self.field)

@@ -5,13 +5,15 @@
 //! | table | `20 10` |
 //! | the schema's prefix, from which permissions are derived | its length in 2 bytes, and the prefix |
 //! | index ID | 8 bytes |
-//! | field value | a type tag, and the encoded boolean, number or text |
+//! | each field's value | a type tag, and the encoded boolean, number or text, or the hash of an array or object |
 //! | separator | `00` |
-//! | row, unless the index is unique | the rest of the row's key after the prefix |
+//! | row, unless the index is unique and no value is null | the rest of the row's key after the prefix |
 //!
-//! An entry's value is the name of its row's key, and it expires together with the row. Missing fields, null, arrays and
-//! objects have no entry. Long text and long keys are cut and end with a hash, so an entry always fits in a key. A
-//! lookup can therefore return extra rows, but never misses one.
+//! An entry's value is the name of its row's key, and it expires together with the row. Long text and long keys are cut
+//! and end with a hash, so an entry always fits in a key. A lookup can therefore return extra rows, but never misses one.
+//!
+//! An index from `x-index` or `x-unique` has one field, and no entry for a missing field, null, an array or an object.
+//! An index from `x-indexes` has one entry for every row, or one for each distinct item of its array.
 //!
 //! ID 0 is not an index. Its rows record the progress of migrations ([`progress_key`]).
 
@@ -21,17 +23,25 @@ use nodenomad_model::fence::prefix_range;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_query::Value;
 
+use super::column::Column;
+use super::conditions::Interval;
+
 /// The ID under which migrations record their progress.
 pub const PROGRESS_ID: u64 = 0;
 
 const TABLE: [u8; 2] = [0x20, 0x10];
-const BOOLEAN: u8 = 1;
+pub(crate) const NULL: u8 = 0;
+pub(crate) const BOOLEAN: u8 = 1;
 const NUMBER: u8 = 2;
-const TEXT: u8 = 3;
+pub(crate) const TEXT: u8 = 3;
+/// The tag of arrays and objects, which are in no particular order.
+pub(crate) const COMPOUND: u8 = 4;
+/// The size of an encoded number, with its tag.
+const NUMBER_BYTES: usize = 11;
 /// Text is sorted by this many bytes.
 const TEXT_SORTED_BYTES: usize = 256;
 /// Rows with equal values are sorted by this many bytes of their keys.
-const ROW_SORTED_BYTES: usize = 1024;
+pub(crate) const ROW_SORTED_BYTES: usize = 1024;
 
 /// One index of a schema.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,6 +50,13 @@ pub struct Index {
     header: Vec<u8>,
     prefix_bytes: usize,
     is_unique: bool,
+}
+
+/// The encoded values of one field from `start` to before `end`, with whatever follows them in an entry.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Span {
+    pub start: Vec<u8>,
+    end: Vec<u8>,
 }
 
 impl Index {
@@ -56,10 +73,36 @@ impl Index {
 
     /// Returns the key of the entry for the row `name` whose field has `value`, if such values are indexed.
     pub fn entry(&self, value: &Value, name: &[u8]) -> Option<Key> {
-        let rest = if self.is_unique { &[][..] } else { name.get(self.prefix_bytes..)? };
+        self.entry_with(&encode(value)?, self.is_unique, name)
+    }
+
+    /// Returns the sorted keys of the entries of a row in an index from `x-indexes`.
+    pub(crate) fn entries(&self, columns: &[Column], document: &Value, name: &[u8]) -> Vec<Key> {
+        let mut tuples = vec![(Vec::<u8>::new(), self.is_unique)];
+        for column in columns {
+            let mut longer = Vec::new();
+            for value in column.values(document) {
+                let encoded = encode_any(value);
+                for (prefix, is_unique) in &tuples {
+                    // As in SQL, a null conflicts with nothing.
+                    longer.push(([&prefix[..], &encoded[..]].concat(), *is_unique && !value.is_null()));
+                }
+            }
+            tuples = longer;
+        }
+        let entries =
+            tuples.iter().filter_map(|(values, is_unique)| self.entry_with(values, *is_unique, name));
+        let mut entries: Vec<Key> = entries.collect();
+        entries.sort();
+        entries.dedup();
+        entries
+    }
+
+    fn entry_with(&self, values: &[u8], is_unique: bool, name: &[u8]) -> Option<Key> {
+        let rest = if is_unique { &[][..] } else { name.get(self.prefix_bytes..)? };
         Some(match rest.split_at_checked(ROW_SORTED_BYTES) {
-            Some((sorted, _)) => self.key(&[&encode(value)?, &[0], sorted, blake3::hash(rest).as_bytes()]),
-            None => self.key(&[&encode(value)?, &[0], rest]),
+            Some((sorted, _)) => self.key(&[values, &[0], sorted, blake3::hash(rest).as_bytes()]),
+            None => self.key(&[values, &[0], rest]),
         })
     }
 
@@ -70,28 +113,16 @@ impl Index {
 
     /// Returns a range with the entries of all values within the bounds. As in comparisons, values of another type than
     /// the bounds are outside. Returns `None` if a bound is a value that is not indexed.
-    pub fn range(&self, (lower, upper): (Bound<Value>, Bound<Value>)) -> Option<KeyRange> {
-        let tag = match (&lower, &upper) {
-            (Bound::Included(low), Bound::Included(high)) if low == high => {
-                let value = encode(low)?;
-                return Some(KeyRange::new(self.key(&[&value]), Some(self.key(&[&value, &[1]]))));
-            }
-            (Bound::Included(value) | Bound::Excluded(value), _)
-            | (_, Bound::Included(value) | Bound::Excluded(value)) => encode(value)?[0],
-            (Bound::Unbounded, Bound::Unbounded) => return Some(self.all()),
-        };
-        let of_type = KeyRange::new(self.key(&[&[tag]]), Some(self.key(&[&[tag + 1]])));
-        let start = match &lower {
-            Bound::Unbounded => of_type.start.clone(),
-            Bound::Included(value) => self.key(&[&edge(value, false, false)?]),
-            Bound::Excluded(value) => self.key(&[&edge(value, true, false)?]),
-        };
-        let end = match &upper {
-            Bound::Unbounded => None,
-            Bound::Included(value) => Some(self.key(&[&edge(value, true, true)?])),
-            Bound::Excluded(value) => Some(self.key(&[&edge(value, false, true)?])),
-        };
-        Some(KeyRange::new(start, end).intersection(&of_type))
+    pub fn range(&self, bounds: (Bound<Value>, Bound<Value>)) -> Option<KeyRange> {
+        if matches!(bounds, (Bound::Unbounded, Bound::Unbounded)) {
+            return Some(self.all());
+        }
+        Span::of(&bounds).filter(|span| !span.has_null()).map(|span| self.span(&[], &span))
+    }
+
+    /// Returns the entries whose first fields are encoded as `prefix`, and whose next field is in `span`.
+    pub(crate) fn span(&self, prefix: &[u8], span: &Span) -> KeyRange {
+        KeyRange::new(self.key(&[prefix, &span.start]), Some(self.key(&[prefix, &span.end])))
     }
 
     fn key(&self, parts: &[&[u8]]) -> Key {
@@ -99,6 +130,108 @@ impl Index {
         parts.iter().for_each(|part| bytes.extend_from_slice(part));
         Key::from_internal(bytes.into()).expect("the parts of an entry are cut to fit in a key")
     }
+}
+
+impl Span {
+    pub fn all() -> Span {
+        Span::of_types(NULL, COMPOUND)
+    }
+
+    /// Returns the values whose tags are from `first` to `last`.
+    pub fn of_types(first: u8, last: u8) -> Span {
+        Span { start: vec![first], end: vec![last + 1] }
+    }
+
+    /// Returns `None` if a bound is a value that is not indexed. Null is allowed only as the single value.
+    pub fn of((lower, upper): &Interval) -> Option<Span> {
+        let types = match (lower, upper) {
+            (Bound::Included(low), Bound::Included(high)) if low == high => {
+                let start = if low.is_null() { vec![NULL] } else { encode(low)? };
+                return Some(Span { end: [&start[..], &[u8::MAX]].concat(), start });
+            }
+            (Bound::Included(value) | Bound::Excluded(value), _)
+            | (_, Bound::Included(value) | Bound::Excluded(value)) => {
+                let tag = encode(value)?[0];
+                Span::of_types(tag, tag)
+            }
+            (Bound::Unbounded, Bound::Unbounded) => return Some(Span::all()),
+        };
+        let start = match lower {
+            Bound::Unbounded => types.start.clone(),
+            Bound::Included(value) => edge(value, false, false)?,
+            Bound::Excluded(value) => edge(value, true, false)?,
+        };
+        let end = match upper {
+            Bound::Unbounded => types.end.clone(),
+            Bound::Included(value) => edge(value, true, true)?,
+            Bound::Excluded(value) => edge(value, false, true)?,
+        };
+        Some(Span { start, end }.intersection(&types))
+    }
+
+    /// Whether the span has exactly one value, which `start` encodes.
+    pub fn is_point(&self) -> bool {
+        self.end.strip_suffix(&[u8::MAX]) == Some(&self.start[..])
+    }
+
+    pub fn has_null(&self) -> bool {
+        self.start == [NULL]
+    }
+
+    /// Sorts spans, and joins those that overlap.
+    pub fn merged(mut spans: Vec<Span>) -> Vec<Span> {
+        spans.retain(|span| span.start < span.end);
+        spans.sort();
+        let mut merged: Vec<Span> = Vec::new();
+        for span in spans {
+            match merged.last_mut() {
+                Some(last) if span.start < last.end => last.end = span.end.max(last.end.clone()),
+                _ => merged.push(span),
+            }
+        }
+        merged
+    }
+
+    /// Intersects two lists of sorted, disjoint spans.
+    pub fn overlap(some: &[Span], others: &[Span]) -> Vec<Span> {
+        let mut shared = Vec::new();
+        for one in some {
+            let later = &others[others.partition_point(|other| other.end <= one.start)..];
+            let overlapping = later.iter().take_while(|other| other.start < one.end);
+            shared.extend(overlapping.map(|other| one.intersection(other)));
+        }
+        shared
+    }
+
+    fn intersection(&self, other: &Span) -> Span {
+        Span {
+            start: self.start.clone().max(other.start.clone()),
+            end: self.end.clone().min(other.end.clone()),
+        }
+    }
+}
+
+/// Returns how many bytes of the first `fields` encoded values are in the order of the values, and whether these bytes
+/// determine the values.
+pub(crate) fn sorted_bytes(encoded: &[u8], fields: usize) -> (usize, bool) {
+    let mut rest = encoded;
+    for _ in 0..fields {
+        let (length, is_exact) = match rest.first() {
+            Some(&NULL) => (1, true),
+            Some(&BOOLEAN) => (2, true),
+            Some(&NUMBER) => (NUMBER_BYTES, true),
+            Some(&TEXT) => match rest.windows(2).position(|pair| pair[0] == 0 && pair[1] != u8::MAX) {
+                Some(end) => (end + 2, rest[end + 1] == 1),
+                None => (rest.len(), false),
+            },
+            _ => (1, false),
+        };
+        rest = rest.get(length..).unwrap_or_default();
+        if !is_exact {
+            return (encoded.len() - rest.len(), false);
+        }
+    }
+    (encoded.len() - rest.len(), true)
 }
 
 /// Returns the key of the row in which a migration records its progress. `definition` identifies the migration.
@@ -139,6 +272,18 @@ fn encode(value: &Value) -> Option<Vec<u8>> {
     })
 }
 
+/// Like [`encode`], but also for null, arrays and objects.
+fn encode_any(value: &Value) -> Vec<u8> {
+    if value.is_null() {
+        return vec![NULL];
+    }
+    encode(value).unwrap_or_else(|| {
+        let mut normal = value.clone();
+        normal.normalize();
+        [&[COMPOUND][..], blake3::hash(normal.to_string().as_bytes()).as_bytes()].concat()
+    })
+}
+
 /// Integers and fractions sort together: by the nearest float, and then by the difference from it.
 fn encode_number(nearest: f64, difference: i16) -> Vec<u8> {
     // Adding zero turns -0.0 into 0.0.
@@ -163,6 +308,7 @@ fn edge(value: &Value, is_after: bool, is_end: bool) -> Option<Vec<u8>> {
         Value::Text(text) if text.len() > TEXT_SORTED_BYTES => {
             Some([&sorted_part(text)[..], &[0, 2 + u8::from(is_end)]].concat())
         }
-        _ => Some([&encode(value)?[..], &[u8::from(is_after)]].concat()),
+        _ if is_after => Some([&encode(value)?[..], &[u8::MAX]].concat()),
+        _ => encode(value),
     }
 }

@@ -33,14 +33,21 @@
 #![forbid(unsafe_code)]
 
 mod shape;
+mod column;
+mod conditions;
 mod definition;
+mod declaration;
 mod parse;
 mod evolution;
 pub mod index;
 mod stored;
+mod choice;
 mod registry;
 mod update;
 
+pub use choice::{IndexChoice, IndexLookup, IndexRequest, OrderedLookup, SortKey};
+pub use column::{Column, INDEX_FIELDS_MAX, INDEXED_ITEMS_MAX};
+pub use conditions::{Interval, intervals_of, prefix_of};
 pub use definition::{EdgeType, GraphSchema, IndexedField, Layout, RowRole, Schema};
 #[doc(hidden)]
 pub use definition::{PROPERTY_NESTING_MAX, VERTEX_MAX_BYTES};

@@ -10,6 +10,7 @@ use nodenomad_model::system::{NAME_MAX_BYTES, is_name};
 use nodenomad_model::text::{self, find_lookalike};
 use nodenomad_query::{Value, json};
 
+use super::declaration::add_indexes;
 use super::definition::{EdgeType, GraphSchema, IndexedField, LABEL, Layout, Schema, field_path};
 use super::shape::{JsonType, Shape, excerpt, printable};
 
@@ -180,9 +181,7 @@ fn parse_shape(mut keywords: Keywords, mut indexes: IndexSink<'_>) -> Parsed<Sha
                     "an indexed field needs a type, which cannot be array or object",
                 ));
             }
-            Some((label, found)) => {
-                found.push(IndexedField { label: (*label).to_owned(), field: field.clone(), is_unique })
-            }
+            Some((label, found)) => found.push(IndexedField::on_property(label, &field, is_unique)),
         }
         shape.properties.insert(field, parsed);
     }
@@ -192,6 +191,12 @@ fn parse_shape(mut keywords: Keywords, mut indexes: IndexSink<'_>) -> Parsed<Sha
         return Err(
             keywords.error("required", format!("`{}` is required, but is not a property", printable(name)))
         );
+    }
+    if let Some((label, found)) = indexes
+        && let Some(declared) = keywords.remaining.remove("x-indexes")
+    {
+        add_indexes(&declared, label, &shape, found)
+            .map_err(|message| keywords.error("x-indexes", message))?;
     }
     keywords.finish(SHAPE_KEYWORDS)?;
     Ok(shape)
@@ -292,12 +297,13 @@ impl Keywords {
             return Ok(());
         };
         let hint = match unknown.as_str() {
-            "unique" | "index" | "prefix" | "graph" | "from" | "to" | "order-by" => {
+            "unique" | "index" | "indexes" | "prefix" | "graph" | "from" | "to" | "order-by" => {
                 format!("write `x-{unknown}`")
             }
             "x-unique" | "x-index" => {
                 "put it into the definition of a top-level field, under `properties`".to_owned()
             }
+            "x-indexes" => "put it beside the `properties` of the rows, or of a vertex label".to_owned(),
             _ => format!("the supported keywords are {supported}"),
         };
         Err(DefinitionError { hint: Some(hint), ..self.error(unknown, "this keyword is not supported here") })

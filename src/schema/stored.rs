@@ -41,18 +41,26 @@ impl StoredSchema {
         number: u64,
     ) -> StoredSchema {
         let before = previous.map(|previous| previous.record.clone()).unwrap_or_default();
+        let kept = |wanted: &IndexedField| {
+            let previous = previous?;
+            previous.record.indexes.iter().find(|old| previous.definition_of(old) == Some(wanted)).cloned()
+        };
         let indexes = schema.indexes.iter().zip(0..).map(|(wanted, position)| {
-            let IndexedField { label, field, is_unique: unique } = wanted.clone();
-            let new =
-                IndexRecord { id: number * INDEXES_MAX as u64 + position, label, field, unique, ready_at: 0 };
-            let is_same =
-                |old: &&IndexRecord| (&old.label, &old.field, old.unique) == (&new.label, &new.field, unique);
-            before.indexes.iter().find(is_same).unwrap_or(&new).clone()
+            kept(wanted).unwrap_or_else(|| IndexRecord {
+                id: number * INDEXES_MAX as u64 + position,
+                label: wanted.label.clone(),
+                field: wanted.field.clone(),
+                unique: wanted.is_unique,
+                ready_at: 0,
+            })
         });
         let indexes: Vec<_> = indexes.collect();
         let dropped = before.indexes.iter().filter(|old| !indexes.contains(old)).map(|old| old.id);
         let is_stricter = |previous: &StoredSchema| {
-            compare(&previous.schema, &schema).iter().any(|change| change.impact == Impact::Check)
+            // A new index on an array limits the number of items.
+            let mut added = schema.indexes.iter().filter(|index| !previous.schema.indexes.contains(index));
+            added.any(|index| index.columns.iter().any(|column| column.is_array))
+                || compare(&previous.schema, &schema).iter().any(|change| change.impact == Impact::Check)
         };
         let record = SchemaRecord {
             name: schema.name.clone(),
@@ -159,9 +167,11 @@ impl StoredSchema {
             .expect("the prefix was checked when the schema was parsed")
     }
 
-    /// Returns the index on a field, if it is complete in the snapshot at `at`. `label` is empty for plain rows.
+    /// Returns the index that `x-index` or `x-unique` declares on a field, if it is complete in the snapshot at `at`.
+    /// `label` is empty for plain rows.
     pub fn index(&self, label: &str, field: &str, at: Timestamp) -> Option<Index> {
         let found = self.record.indexes.iter().find(|index| index.label == label && index.field == field);
+        let found = found.filter(|index| self.definition_of(index).is_some_and(|it| it.omits_nulls));
         found.filter(|index| (1..=at.0).contains(&index.ready_at)).map(|index| self.index_of(index))
     }
 
@@ -173,9 +183,26 @@ impl StoredSchema {
     /// Returns the entries that the row `name` must have, each with its index.
     pub fn entries(&self, name: &[u8], document: &Value) -> Vec<(&IndexRecord, Key)> {
         let label = self.schema.label_of(document);
-        let indexes = self.record.indexes.iter().filter(|index| index.label == label);
-        indexes
-            .filter_map(|index| Some((index, self.index_of(index).entry(document.get(&index.field)?, name)?)))
-            .collect()
+        let mut entries = Vec::new();
+        for index in self.record.indexes.iter().filter(|index| index.label == label) {
+            let layout = self.index_of(index);
+            match self.definition_of(index).filter(|definition| !definition.omits_nulls) {
+                Some(definition) => {
+                    let keys = layout.entries(&definition.columns, document, name);
+                    entries.extend(keys.into_iter().map(|key| (index, key)));
+                }
+                None => {
+                    let key = document.get(&index.field).and_then(|value| layout.entry(value, name));
+                    entries.extend(key.map(|key| (index, key)));
+                }
+            }
+        }
+        entries
+    }
+
+    /// Returns the definition of one of the schema's indexes.
+    #[doc(hidden)]
+    pub fn definition_of(&self, index: &IndexRecord) -> Option<&IndexedField> {
+        self.schema.indexes.iter().find(|it| it.label == index.label && it.field == index.field)
     }
 }

@@ -3,7 +3,7 @@
 //! The caller reads the old rows and the unique entries, and adds them to the transaction's read set.
 //! Uniqueness is checked on the final state, so one transaction can swap two values.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
@@ -51,13 +51,15 @@ impl<'s> IndexUpdate<'s> {
                 (before.clone(), u64::from(old_expiry.is_some()), old_expiry.map_or(0, |at| at.ms()))
             }
         };
-        for (index, entry) in before.iter().filter(|entry| !after.contains(entry)) {
+        let old_keys: BTreeSet<&Key> = before.iter().map(|(_, entry)| entry).collect();
+        let new_keys: BTreeSet<&Key> = after.iter().map(|(_, entry)| entry).collect();
+        for (index, entry) in before.iter().filter(|(_, entry)| !new_keys.contains(entry)) {
             self.change(stored, index, entry).released_by.push(key.to_name());
         }
         let is_permanent = ttl_ms == 0 && old_expiry.is_none();
-        for added @ (index, entry) in &after {
+        for (index, entry) in &after {
             // While an index is being built, the old row may not have its entry yet.
-            if !(is_permanent && index.ready_at != 0 && before.contains(added)) {
+            if !(is_permanent && index.ready_at != 0 && old_keys.contains(entry)) {
                 let put = Put { value: key.to_name(), ttl_ms, expires_at_ms, ..Put::default() };
                 self.change(stored, index, entry).puts.push(put);
             }

@@ -2,11 +2,13 @@
 //! pulling stops the query.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use futures_util::stream::BoxStream;
 use tokio::time::{Instant, timeout_at};
 
+use nodenomad_client::index_reader::{OrderedKeys, OrderedStep};
 use nodenomad_client::{Client, Error, ScanPage};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::time::Timestamp;
@@ -14,6 +16,7 @@ use nodenomad_query::{Groups, Value, WorkBudget};
 
 use super::compile::{Order, Query};
 use super::error::QueryError;
+use super::index_lookup::Access;
 use super::pacing::Pacer;
 use super::plan::{Plan, QueryOptions};
 use super::sorter::{Sorter, row_size};
@@ -22,6 +25,7 @@ use super::sorter::{Sorter, row_size};
 const BATCH_BYTES: usize = 1 << 20;
 
 type Row = Vec<Value>;
+type Pages = BoxStream<'static, Result<ScanPage, Error>>;
 
 /// What a query has done so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,6 +50,10 @@ pub struct Rows {
     phase: Phase,
     groups: Groups,
     sorter: Option<Sorter>,
+    /// The index that supplies further keys when the pages end.
+    ordered: Option<OrderedKeys>,
+    /// The number of rows that have passed the filter.
+    matched: usize,
     rows_to_skip: u64,
     shards: BTreeSet<ShardId>,
     stats: QueryStats,
@@ -55,10 +63,22 @@ pub struct Rows {
 }
 
 enum Phase {
-    Reading(BoxStream<'static, Result<ScanPage, Error>>),
+    Reading(Pages),
     Returning(std::vec::IntoIter<Row>),
     /// The error is repeated, so that the rows before it cannot be mistaken for the whole result.
     Failed(QueryError),
+}
+
+/// Waits for a step of a query that started at `started` and may take `time` in total.
+async fn within<T>(
+    time: Option<Duration>,
+    started: Instant,
+    step: impl Future<Output = T>,
+) -> Result<T, QueryError> {
+    match time.and_then(|time| Some((time, started.checked_add(time)?))) {
+        Some((time, deadline)) => timeout_at(deadline, step).await.or(Err(QueryError::Time(time))),
+        None => Ok(step.await),
+    }
 }
 
 impl Query {
@@ -71,12 +91,20 @@ impl Query {
 impl Plan {
     /// Starts the query. If the statement starts with `EXPLAIN`, the rows are the steps, and no data is read.
     pub fn run(mut self) -> Rows {
+        let ordered = match (&self.access, self.query.rows_needed(), self.options.read.at) {
+            (Access::Ordered(order), Some(needed), Some(at)) => {
+                Some(self.client.ordered_keys(order.clone(), needed as usize, at))
+            }
+            _ => None,
+        };
         let phase = if self.query.is_explain {
             let rows =
                 self.steps().into_iter().map(|it| vec![it.step.into(), it.runs_on.into(), it.detail.into()]);
             self.query.columns = ["step", "runs_on", "detail"].map(str::to_owned).to_vec();
             (self.query.limit, self.query.offset) = (None, 0);
             Phase::Returning(rows.collect::<Vec<Row>>().into_iter())
+        } else if ordered.is_some() {
+            Phase::Reading(self.pages_of(&[]))
         } else {
             Phase::Reading(self.pages())
         };
@@ -91,6 +119,8 @@ impl Plan {
             phase,
             groups: Groups::default(),
             sorter,
+            ordered,
+            matched: 0,
             rows_to_skip: self.query.offset,
             shards: BTreeSet::new(),
             stats: QueryStats { at: self.options.read.at, ..QueryStats::default() },
@@ -167,21 +197,34 @@ impl Rows {
             }
         };
         let time = self.plan.options.budget.time;
-        let page = match time.and_then(|time| Some((time, self.started.checked_add(time)?))) {
-            Some((time, deadline)) => {
-                timeout_at(deadline, pages.try_next()).await.or(Err(QueryError::Time(time)))?
-            }
-            None => pages.try_next().await,
-        };
-        if let Some(page) = page? {
+        if let Some(page) = within(time, self.started, pages.try_next()).await?? {
             return self.add_page(page).map(Some);
         }
-        // This remains if the caller drops the future, which loses the groups.
+        // This remains if the caller drops the future, which loses the groups or some keys of the index.
         self.phase = Phase::Failed(QueryError::Refused("the query was interrupted".to_owned()));
+        if let Some(pages) = self.continue_in_order().await? {
+            self.phase = Phase::Reading(pages);
+            return Ok(Some(Vec::new()));
+        }
         let rows = self.finish().await?;
         self.buffered_bytes = rows.iter().map(|row| row_size(row)).sum();
         self.phase = Phase::Returning(rows.into_iter());
         Ok(Some(Vec::new()))
+    }
+
+    /// Returns the next pages of a query that follows an index, unless it has enough rows.
+    async fn continue_in_order(&mut self) -> Result<Option<Pages>, QueryError> {
+        let Some(ordered) = &mut self.ordered else { return Ok(None) };
+        let step = within(self.plan.options.budget.time, self.started, ordered.next(self.matched)).await??;
+        Ok(match step {
+            OrderedStep::Read(keys) => Some(self.plan.pages_of(&keys)),
+            OrderedStep::Done => None,
+            OrderedStep::Scan => {
+                self.ordered = None;
+                self.sorter.as_mut().expect("only sorted queries follow an index").clear();
+                Some(self.plan.pages())
+            }
+        })
     }
 
     /// Returns the rows of the page that can go to the caller now.
@@ -202,6 +245,7 @@ impl Rows {
         if self.sorter.is_none() {
             return Ok(page.rows.into_iter().map(|row| row.values).collect());
         }
+        self.matched += page.rows.len();
         for mut row in page.rows {
             // Ties are broken by the key, so that the result does not depend on which shard responds first.
             row.values.push(Value::Bytes(row.key.to_vec()));

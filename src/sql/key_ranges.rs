@@ -4,11 +4,9 @@
 
 use std::ops::Bound;
 
+use nodenomad_client::index_reader::{Interval, intervals_of, prefix_of};
 use nodenomad_model::key::{KEY_MAX_BYTES, Key, KeyRange};
-use nodenomad_query::{BinaryOp, Expr, Function, Value};
-
-/// The values between two bounds.
-pub(super) type Interval = (Bound<Value>, Bound<Value>);
+use nodenomad_query::{Expr, Value};
 
 /// Returns the range of the keys that start with `prefix`.
 pub(super) fn with_prefix(prefix: &[u8]) -> KeyRange {
@@ -35,56 +33,11 @@ pub(super) fn narrow(prefix: &str, filter: Option<&Expr>) -> Vec<KeyRange> {
 }
 
 fn ranges_of(condition: &Expr) -> Option<Vec<KeyRange>> {
-    let starting_with =
-        |text: &str| (text.len() <= KEY_MAX_BYTES).then(|| vec![with_prefix(text.as_bytes())]);
-    match condition {
-        Expr::Binary(BinaryOp::StartsWith, key, prefix) if matches!(**key, Expr::Key) => {
-            starting_with(prefix.constant()?.as_text()?)
-        }
-        Expr::Call(Function::Like, arguments) => match arguments.as_slice() {
-            [Expr::Key, pattern] => starting_with(pattern.constant()?.as_text()?.split(['%', '_']).next()?),
-            _ => None,
-        },
-        _ => match intervals_of(condition)? {
-            (Expr::Key, intervals) => intervals.iter().map(key_range).collect(),
-            _ => None,
-        },
+    if let Some((Expr::Key, prefix)) = prefix_of(condition) {
+        return (prefix.len() <= KEY_MAX_BYTES).then(|| vec![with_prefix(prefix.as_bytes())]);
     }
-}
-
-/// If the condition compares an expression with constants, returns the expression and the sorted, disjoint
-/// intervals in which its value must lie.
-pub(super) fn intervals_of(condition: &Expr) -> Option<(&Expr, Vec<Interval>)> {
-    use Bound::{Excluded, Included, Unbounded};
-    match condition {
-        Expr::Call(Function::Between, arguments) => {
-            let [subject, low, high] = arguments.as_slice() else { return None };
-            Some((subject, vec![(Included(low.constant()?), Included(high.constant()?))]))
-        }
-        Expr::Binary(BinaryOp::In, subject, list) => {
-            let Value::List(mut values) = list.constant()? else { return None };
-            values.sort();
-            values.dedup();
-            Some((
-                subject,
-                values.into_iter().map(|value| (Included(value.clone()), Included(value))).collect(),
-            ))
-        }
-        Expr::Binary(op, left, right) => {
-            let (subject, value, is_flipped) = match right.constant() {
-                Some(value) => (left, value, false),
-                None => (right, left.constant()?, true),
-            };
-            let (low, high) = match op {
-                BinaryOp::Equal => (Included(value.clone()), Included(value)),
-                BinaryOp::Less => (Unbounded, Excluded(value)),
-                BinaryOp::LessOrEqual => (Unbounded, Included(value)),
-                BinaryOp::Greater => (Excluded(value), Unbounded),
-                BinaryOp::GreaterOrEqual => (Included(value), Unbounded),
-                _ => return None,
-            };
-            Some((subject, vec![if is_flipped { (high, low) } else { (low, high) }]))
-        }
+    match intervals_of(condition)? {
+        (Expr::Key, intervals) => intervals.iter().map(key_range).collect(),
         _ => None,
     }
 }

@@ -12,7 +12,7 @@ use nodenomad_query::{Expr, Output, Value};
 
 use super::compile::{Order, Query};
 use super::error::QueryError;
-use super::index_lookup::look_up;
+use super::index_lookup::{Access, choose_access};
 use super::key_ranges::with_prefix;
 use super::select::AsOf;
 
@@ -45,8 +45,7 @@ pub struct Plan {
     pub(super) client: Client,
     pub(super) query: Query,
     pub(super) options: QueryOptions,
-    /// The field whose index supplied the ranges of the query.
-    index: Option<String>,
+    pub(super) access: Access,
 }
 
 /// One step of a plan, for people. The wording can change between releases.
@@ -91,12 +90,10 @@ impl Query {
             (None, None) if options.read.consistency != Consistency::Linearizable => None,
             (None, None) => Some(client.fresh_snapshot_of(over).await?.at()),
         };
-        let mut plan = Plan { client: client.clone(), query: self.clone(), options, index: None };
+        let mut plan = Plan { client: client.clone(), query: self.clone(), options, access: Access::Scan };
         // Without a snapshot, an index and the rows could disagree.
-        if let Some(at) = options.read.at
-            && let Some(lookup) = look_up(client, self, at).await?
-        {
-            (plan.query.ranges, plan.index) = (lookup.rows, Some(lookup.field));
+        if let Some(at) = options.read.at {
+            plan.access = choose_access(client, &mut plan.query, at).await?;
         }
         Ok(plan)
     }
@@ -129,16 +126,40 @@ impl Plan {
         })
     }
 
+    /// Reads those of the rows with these sorted keys that are in the query's ranges.
+    pub(super) fn pages_of(&self, keys: &[Key]) -> BoxStream<'static, Result<ScanPage, Error>> {
+        let keys = keys.iter().filter(|key| self.query.ranges.iter().any(|range| range.contains(key)));
+        self.client.scan_pages(Scan {
+            ranges: keys.map(|key| ScanRange::new(KeyRange::of(key))).collect(),
+            program: self.query.program.clone(),
+            reverse: false,
+            options: self.options.read,
+            parallel: PARALLEL_SHARDS,
+        })
+    }
+
     /// Describes the steps, in the order in which rows pass through them.
     pub fn steps(&self) -> Vec<PlanStep> {
         let query = &self.query;
         let on_shards = |step, detail| PlanStep { step, runs_on: "shards", detail };
         let on_client = |step, detail| PlanStep { step, runs_on: "client", detail };
-        let lookup = self.index.iter().map(|field| {
-            let (field, keys) = (Expr::Field(field.clone()), query.ranges.len());
-            on_client("lookup", format!("the index on {field}, which lists {}", counted(keys, "key", "keys")))
-        });
-        let mut steps: Vec<PlanStep> = lookup.chain([on_shards("scan", self.describe_scan())]).collect();
+        let mut steps = match &self.access {
+            Access::Scan => vec![on_shards("scan", self.describe_scan())],
+            Access::Lookup(index) => {
+                let keys = counted(query.ranges.len(), "key", "keys");
+                vec![
+                    on_client("lookup", format!("{index}, which lists {keys}")),
+                    on_shards("scan", self.describe_scan()),
+                ]
+            }
+            Access::Ordered(order) => {
+                let direction = if order.descending { "descending" } else { "ascending" };
+                vec![
+                    on_client("lookup", format!("{}, in {direction} order", order.lookup.describe())),
+                    on_shards("scan", "the listed keys, until enough rows match".to_owned()),
+                ]
+            }
+        };
         steps.extend(query.program.filter.iter().map(|filter| on_shards("filter", filter.to_string())));
         match &query.program.output {
             Output::Rows(columns) => steps.push(on_shards("project", list(columns))),

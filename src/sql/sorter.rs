@@ -59,6 +59,12 @@ impl Sorter {
         self.bytes <= limit
     }
 
+    pub(super) fn clear(&mut self) {
+        self.rows.clear();
+        self.bytes = 0;
+        self.is_pruned = false;
+    }
+
     pub(super) fn size(&self) -> usize {
         self.bytes
     }

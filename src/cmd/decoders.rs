@@ -38,7 +38,7 @@ use nodenomad_node::wal::frame::{
     BatchBuilder, BatchGroups, FrameKind, ParsedBatch, SECTOR, SegmentHeader, parse_point, point_payload,
     read_batch,
 };
-use nodenomad_redis::fuzzing::{lua, resp};
+use nodenomad_redis::fuzzing::{lua, rdb, resp};
 use nodenomad_sql::fuzzing as sql;
 
 mod collection;
@@ -79,6 +79,7 @@ pub const DECODERS: &[Decoder] = &[
     Decoder { name: "scan_program", run: sql::program, samples: sql::program_samples },
     Decoder { name: "cypher", run: cypher::query, samples: cypher::samples },
     Decoder { name: "backup", run: backup::files, samples: backup::samples },
+    Decoder { name: "rdb_file", run: rdb::file, samples: rdb::samples },
 ];
 
 /// The validation that a node applies to a client request before it reaches a shard.

@@ -40,10 +40,12 @@
 
 pub use nodenomad_resp::{number, reply, request};
 
-/// The fuzz targets of the crates that this gateway is built on.
+/// The fuzz targets of this gateway, and of the crates that it is built on.
 pub mod fuzzing {
     pub use nodenomad_lua::fuzzing as lua;
     pub use nodenomad_resp::fuzzing as resp;
+
+    pub use crate::values::dump::fuzzing as rdb;
 }
 
 pub mod error_replies;

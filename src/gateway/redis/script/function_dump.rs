@@ -7,9 +7,7 @@ use bytes::Bytes;
 
 use super::libraries::check_limits;
 use crate::values::budget::Budget;
-use crate::values::dump::rdb::{Reader, Writer};
-
-const LIBRARY: u8 = 0xf5;
+use crate::values::dump::rdb::{LIBRARY, Reader, Writer};
 
 const DAMAGED: &str = "ERR DUMP payload version or checksum are wrong";
 const MALFORMED: &str = "ERR Failed loading library payload";
@@ -60,6 +58,13 @@ mod tests {
         assert_eq!(decode(&encode(libraries.iter())).unwrap(), libraries);
         let compressed = with_footer(b"\xf5\xc3\x06\x0c\x01ab\xe0\x01\x01");
         assert_eq!(decode(&compressed).unwrap(), ["abababababab"]);
+    }
+
+    #[test]
+    fn payloads_of_later_versions_are_accepted() {
+        let mut writer = Writer::default();
+        writer.raw(b"\xf5\x01a");
+        assert_eq!(decode(&writer.finish_as(80)).unwrap(), ["a"]);
     }
 
     #[test]

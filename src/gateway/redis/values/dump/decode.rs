@@ -1,119 +1,150 @@
-//! Builds a value from a `DUMP` payload. Empty collections, duplicate members and scores that are not numbers are
-//! malformed, because no command could have created them.
+//! Decodes the RDB encodings of values into elements, one packed sequence at a time.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
+use super::element::Element;
+use super::input::{Input, Unpack};
 use super::packed::{read_intset, read_listpack, read_ziplist};
 use super::rdb::{self, Reader, malformed, require};
 use super::{groups, stream};
-use crate::collections::view::{CommandError, KeyContent, WriteBuffer};
-use crate::error_replies::TOO_LONG;
-use crate::number::parse_score;
+use crate::collections::view::CommandError;
+use crate::number::{parse_integer, parse_score};
 use crate::values::budget::Budget;
-use nodenomad_model::collection::dict::{Hash, Set};
-use nodenomad_model::collection::list::List;
-use nodenomad_model::collection::sorted_set::SortedSet;
-use nodenomad_model::collection::stream::Stream;
-use nodenomad_model::collection::{Collection, End, PageNumber};
-use nodenomad_model::key::VALUE_MAX_BYTES;
 
 /// The kinds of node in a list: one large item, or a listpack of items.
 const PLAIN_NODE: u64 = 1;
 const PACKED_NODE: u64 = 2;
 
-/// The content of a key's row, and the pages of a collection.
-type Value = (KeyContent, BTreeMap<PageNumber, Option<Bytes>>);
-
-pub fn value(payload: &Bytes, keys: &WriteBuffer) -> Result<Value, CommandError> {
-    let (reader, budget) = (&mut Reader::open(payload)?, &mut Budget::default());
-    let encoding = reader.byte()?;
-    let value = match encoding {
-        rdb::STRING => match reader.string(budget)? {
-            string if string.len() > VALUE_MAX_BYTES => return Err(CommandError::reject(TOO_LONG)),
-            string => (KeyContent::String(string), BTreeMap::new()),
-        },
-        rdb::LIST | rdb::LIST_ZIPLISTS | rdb::LIST_LISTPACKS => {
-            let mut list = keys.create::<List>()?;
-            for item in elements(encoding, reader, budget)? {
-                list.push(End::Last, item)?;
-            }
-            finish(list)?
-        }
-        rdb::SET | rdb::SET_INTSET | rdb::SET_LISTPACK => {
-            let mut set = keys.create::<Set>()?;
-            for member in elements(encoding, reader, budget)? {
-                require(set.put(&member, Bytes::new())?)?;
-            }
-            finish(set)?
-        }
-        rdb::HASH | rdb::HASH_ZIPLIST | rdb::HASH_LISTPACK => {
-            let mut hash = keys.create::<Hash>()?;
-            for pair in elements(encoding, reader, budget)?.chunks(2) {
-                require(pair.len() == 2 && hash.put(&pair[0], pair[1].clone())?)?;
-            }
-            finish(hash)?
-        }
-        rdb::SORTED_SET | rdb::SORTED_SET_ZIPLIST | rdb::SORTED_SET_LISTPACK => {
-            let mut set = keys.create::<SortedSet>()?;
-            for (member, score) in scored_members(encoding, reader, budget)? {
-                require(!score.is_nan() && set.put(&member, score)?.is_none())?;
-            }
-            finish(set)?
-        }
-        rdb::STREAM | rdb::STREAM_7_0 => {
-            let mut new = keys.create::<Stream>()?;
-            stream::read(reader, budget, &mut new)?;
-            groups::read(encoding, reader, budget, &mut new)?;
-            finish(new)?
-        }
-        _ => return Err(malformed()),
-    };
-    require(reader.0.is_empty())?;
-    Ok(value)
-}
-
-fn finish<'a, C: Collection<'a>>(collection: C) -> Result<Value, CommandError> {
-    let changes = collection.finish()?;
-    Ok((KeyContent::Collection { kind: C::KIND, head: changes.head.ok_or_else(malformed)? }, changes.pages))
-}
-
-/// Reads the strings of a collection. Those of a hash or a sorted set form pairs.
-fn elements(encoding: u8, reader: &mut Reader, budget: &mut Budget) -> Result<Vec<Bytes>, CommandError> {
-    let parts = match encoding {
-        rdb::LIST | rdb::SET | rdb::LIST_ZIPLISTS | rdb::LIST_LISTPACKS => reader.length()?,
-        rdb::HASH => reader.length()?.saturating_mul(2),
-        _ => 1,
-    };
+/// Decodes the payload of `DUMP`. Empty collections and duplicate members are malformed, because no command could have
+/// created them.
+pub fn payload(payload: &Bytes) -> Result<Vec<Element>, CommandError> {
+    let mut reader = Reader::open(payload)?;
     let mut elements = Vec::new();
-    for _ in 0..parts {
-        let node = if encoding == rdb::LIST_LISTPACKS { reader.length()? } else { PACKED_NODE };
-        let part = reader.string(budget)?;
-        match (encoding, node) {
-            (rdb::LIST | rdb::SET | rdb::HASH, _) | (_, PLAIN_NODE) => elements.push(part),
-            (rdb::SET_INTSET, _) => elements.extend(read_intset(part, budget)?),
-            (rdb::LIST_ZIPLISTS | rdb::HASH_ZIPLIST | rdb::SORTED_SET_ZIPLIST, _) => {
-                elements.extend(read_ziplist(part, budget)?);
-            }
-            (_, PACKED_NODE) => elements.extend(read_listpack(part, budget)?),
-            _ => return Err(malformed()),
-        }
-    }
+    let encoding = reader.byte()?;
+    value(encoding, &mut reader, &mut |element| {
+        elements.push(element);
+        Ok(())
+    })?;
+    let mut names = BTreeSet::new();
+    let is_distinct = elements.iter().filter_map(Element::name).all(|name| names.insert(name));
+    require(is_distinct && reader.rest.is_empty() && !elements.is_empty())?;
     Ok(elements)
 }
 
-fn scored_members(
+pub fn is_stream(encoding: u8) -> bool {
+    matches!(
+        encoding,
+        rdb::STREAM_5_0 | rdb::STREAM_7_0 | rdb::STREAM_7_2 | rdb::STREAM_8_6 | rdb::STREAM_8_8
+    )
+}
+
+/// Decodes the value that follows a type byte.
+pub fn value(
     encoding: u8,
     reader: &mut Reader,
-    budget: &mut Budget,
-) -> Result<Vec<(Bytes, f64)>, CommandError> {
-    if encoding == rdb::SORTED_SET {
-        let members = 0..reader.length()?;
-        return members
-            .map(|_| Ok((reader.string(budget)?, f64::from_bits(reader.little_endian(8)?))))
-            .collect();
+    sink: &mut dyn FnMut(Element) -> Result<(), CommandError>,
+) -> Result<(), CommandError> {
+    let version = reader.version;
+    let unsupported = || {
+        CommandError::reject(format!("ERR unsupported encoding: type {encoding} of RDB version {version}"))
+    };
+    let is_valkey = version >= rdb::VERSION_VALKEY;
+    if encoding >= rdb::HASH_EXPIRING_VALKEY && is_valkey != (encoding == rdb::HASH_EXPIRING_VALKEY) {
+        return Err(unsupported());
     }
-    let parse = |pair: &[Bytes]| Some((pair[0].clone(), parse_score(pair.get(1)?)?));
-    elements(encoding, reader, budget)?.chunks(2).map(|pair| parse(pair).ok_or_else(malformed)).collect()
+    let input = &mut Input { reader, budget: Budget::default(), sink };
+    match encoding {
+        rdb::STRING => input.string().and_then(|string| input.emit(Element::String(string))),
+        rdb::LIST => counted(input, &|input| input.string().map(Element::Item)),
+        rdb::LIST_ZIPLIST => packed(input, read_ziplist, 1, item),
+        rdb::LIST_ZIPLISTS => {
+            (0..input.reader.length()?).try_for_each(|_| packed(input, read_ziplist, 1, item))
+        }
+        rdb::LIST_LISTPACKS => (0..input.reader.length()?).try_for_each(|_| list_node(input)),
+        rdb::SET => counted(input, &|input| input.string().map(Element::Member)),
+        rdb::SET_INTSET => packed(input, read_intset, 1, member),
+        rdb::SET_LISTPACK => packed(input, read_listpack, 1, member),
+        rdb::SORTED_SET => counted(input, &|input| {
+            Ok(Element::Scored(input.string()?, f64::from_bits(input.reader.little_endian(8)?)))
+        }),
+        rdb::SORTED_SET_ZIPLIST => packed(input, read_ziplist, 2, scored),
+        rdb::SORTED_SET_LISTPACK => packed(input, read_listpack, 2, scored),
+        rdb::HASH => counted(input, &|input| Ok(Element::Field(input.string()?, input.string()?, None))),
+        rdb::HASH_ZIPLIST => packed(input, read_ziplist, 2, field),
+        rdb::HASH_LISTPACK => packed(input, read_listpack, 2, field),
+        // A field that does not expire has the time -1.
+        rdb::HASH_EXPIRING_VALKEY => counted(input, &|input| {
+            let (name, value) = (input.string()?, input.string()?);
+            Ok(Element::Field(name, value, Some(input.reader.little_endian(8)?).filter(|ms| *ms != u64::MAX)))
+        }),
+        rdb::HASH_EXPIRING => {
+            let earliest_ms = input.reader.little_endian(8)?;
+            counted(input, &|input| {
+                let at_ms = input.reader.length()?.checked_sub(1).map(|ms| ms.saturating_add(earliest_ms));
+                Ok(Element::Field(input.string()?, input.string()?, at_ms))
+            })
+        }
+        rdb::HASH_EXPIRING_LISTPACK => {
+            let _earliest_ms = input.reader.little_endian(8)?;
+            packed(input, read_listpack, 3, expiring_field)
+        }
+        _ if is_stream(encoding) => {
+            stream::read(encoding, input)?;
+            groups::read(encoding, input)?;
+            if encoding >= rdb::STREAM_8_6 { stream::skip_producers(input) } else { Ok(()) }
+        }
+        _ => Err(unsupported()),
+    }
+}
+
+/// Reads a count, and that many elements.
+fn counted(
+    input: &mut Input,
+    read: &dyn Fn(&mut Input) -> Result<Element, CommandError>,
+) -> Result<(), CommandError> {
+    (0..input.reader.length()?).try_for_each(|_| read(input).and_then(|element| input.emit(element)))
+}
+
+/// Reads a packed sequence in which `width` strings form an element.
+fn packed(
+    input: &mut Input,
+    unpack: Unpack,
+    width: usize,
+    element: fn(&[Bytes]) -> Option<Element>,
+) -> Result<(), CommandError> {
+    let strings = input.packed(unpack)?.unwrap_or_default();
+    require(strings.len().is_multiple_of(width))?;
+    strings.chunks(width).try_for_each(|strings| input.emit(element(strings).ok_or_else(malformed)?))
+}
+
+fn list_node(input: &mut Input) -> Result<(), CommandError> {
+    match input.reader.length()? {
+        PLAIN_NODE => input.string().and_then(|string| input.emit(Element::Item(string))),
+        PACKED_NODE => packed(input, read_listpack, 1, item),
+        _ => Err(malformed()),
+    }
+}
+
+fn item(strings: &[Bytes]) -> Option<Element> {
+    strings.first().cloned().map(Element::Item)
+}
+
+fn member(strings: &[Bytes]) -> Option<Element> {
+    strings.first().cloned().map(Element::Member)
+}
+
+fn scored(strings: &[Bytes]) -> Option<Element> {
+    Some(Element::Scored(strings[0].clone(), parse_score(&strings[1])?))
+}
+
+fn field(strings: &[Bytes]) -> Option<Element> {
+    Some(Element::Field(strings[0].clone(), strings.get(1)?.clone(), None))
+}
+
+/// A field that does not expire has the time 0.
+fn expiring_field(strings: &[Bytes]) -> Option<Element> {
+    let at_ms = u64::try_from(parse_integer(&strings[2])?).ok()?;
+    Some(Element::Field(strings[0].clone(), strings[1].clone(), Some(at_ms).filter(|ms| *ms > 0)))
 }

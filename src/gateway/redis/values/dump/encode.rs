@@ -7,6 +7,7 @@ use super::{groups, stream};
 use crate::collections::view::{CommandError, KeyContent, WriteBuffer};
 use nodenomad_model::collection::Kind;
 use nodenomad_model::collection::dict::{Hash, Set};
+use nodenomad_model::collection::field_expiry::has_expiring_fields;
 use nodenomad_model::collection::list::List;
 use nodenomad_model::collection::sorted_set::SortedSet;
 
@@ -18,9 +19,32 @@ pub fn payload(key: &Bytes, content: KeyContent, keys: &WriteBuffer) -> Result<B
             writer.raw(&[rdb::STRING]);
             writer.string(&string);
         }
+        KeyContent::Collection { head, .. } if has_expiring_fields(&head) => {
+            return expiring_hash(keys.open(key)?);
+        }
         KeyContent::Collection { kind, .. } => collection(kind, key, keys, &mut writer)?,
     }
     Ok(writer.finish())
+}
+
+/// The earliest time comes first. Each field has its distance from that time plus 1, or 0 if it does not expire.
+fn expiring_hash(mut hash: Hash) -> Result<Bytes, CommandError> {
+    let (names, values): (Vec<Bytes>, Vec<Bytes>) = hash.all()?.into_iter().unzip();
+    let times = hash.expiry_times(&names)?;
+    let mut writer = Writer::default();
+    // The fields that had times may all have expired.
+    let earliest_ms = times.iter().flatten().copied().min();
+    writer.raw(&[if earliest_ms.is_some() { rdb::HASH_EXPIRING } else { rdb::HASH }]);
+    earliest_ms.into_iter().for_each(|ms| writer.raw(&ms.to_le_bytes()));
+    writer.length(names.len() as u64);
+    for ((name, value), at_ms) in names.iter().zip(&values).zip(times) {
+        if let Some(earliest_ms) = earliest_ms {
+            writer.length(at_ms.map_or(0, |at_ms| at_ms - earliest_ms + 1));
+        }
+        writer.string(name);
+        writer.string(value);
+    }
+    Ok(if earliest_ms.is_some() { writer.finish_as(rdb::VERSION_7_4) } else { writer.finish() })
 }
 
 fn collection(kind: Kind, key: &Bytes, keys: &WriteBuffer, writer: &mut Writer) -> Result<(), CommandError> {
@@ -56,7 +80,7 @@ fn collection(kind: Kind, key: &Bytes, keys: &WriteBuffer, writer: &mut Writer) 
             }
         }
         Kind::Stream => {
-            writer.raw(&[rdb::STREAM]);
+            writer.raw(&[rdb::STREAM_7_2]);
             let mut opened = keys.open(key)?;
             stream::write(&mut opened, writer)?;
             groups::write(&mut opened, writer)?;

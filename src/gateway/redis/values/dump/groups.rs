@@ -5,10 +5,12 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
+
+use super::element::{Element, Pending};
+use super::input::Input;
 use super::rdb::{self, Reader, Writer, malformed, require};
 use crate::collections::view::CommandError;
-use crate::values::budget::Budget;
-use nodenomad_model::collection::consumer_groups::{Group, PendingEntry};
 use nodenomad_model::collection::stream::{Id, Stream};
 
 /// Stands for an unknown number of entries read, and for a consumer that has never been active.
@@ -51,52 +53,55 @@ fn write_id(id: Id, writer: &mut Writer) {
     writer.raw(&[id.ms.to_be_bytes(), id.sequence.to_be_bytes()].concat());
 }
 
-/// Adds the groups of a payload to a stream that has none.
-pub fn read(
-    encoding: u8,
-    reader: &mut Reader,
-    budget: &mut Budget,
-    stream: &mut Stream,
-) -> Result<(), CommandError> {
-    for _ in 0..reader.length()? {
-        let name = reader.string(budget)?;
-        let last_delivered = Id { ms: reader.length()?, sequence: reader.length()? };
-        let entries_read = optional(reader.length()?)?;
-        let group = stream.create_group(&name, last_delivered, entries_read)?.ok_or_else(malformed)?;
-        read_members(encoding, &group, reader, budget, stream)?;
+pub fn read(encoding: u8, input: &mut Input) -> Result<(), CommandError> {
+    for _ in 0..input.reader.length()? {
+        let name = input.string()?;
+        let last_delivered = input.id()?;
+        let entries_read = if encoding >= rdb::STREAM_7_0 { optional(input.reader.length()?)? } else { None };
+        input.emit(Element::Group { name: name.clone(), last_delivered, entries_read })?;
+        read_members(encoding, &name, input)?;
     }
     Ok(())
 }
 
-/// Reads the pending entries and the consumers of a group. Each pending entry must have exactly one owner.
-fn read_members(
-    encoding: u8,
-    group: &Group,
-    reader: &mut Reader,
-    budget: &mut Budget,
-    stream: &mut Stream,
-) -> Result<(), CommandError> {
+/// Reads the pending entries and the consumers of a group. Each pending entry must have exactly one owner. The owners
+/// come last, so the pending entries of one group are held in memory.
+fn read_members(encoding: u8, group: &Bytes, input: &mut Input) -> Result<(), CommandError> {
     let mut unowned = BTreeMap::new();
-    for _ in 0..reader.length()? {
-        budget.charge(size_of::<PendingEntry>())?;
-        let (id, delivered_ms, deliveries) =
-            (read_id(reader)?, signed(reader.little_endian(8)?)?, signed(reader.length()?)?);
-        require(unowned.insert(id, (delivered_ms, deliveries)).is_none())?;
+    for _ in 0..input.reader.length()? {
+        let id = read_id(input.reader)?;
+        let delivery = (signed(input.reader.little_endian(8)?)?, signed(input.reader.length()?)?);
+        require(unowned.insert(id, delivery).is_none())?;
     }
-    for _ in 0..reader.length()? {
-        let (name, seen_ms) = (reader.string(budget)?, signed(reader.little_endian(8)?)?);
-        let (mut consumer, is_new) = stream.ensure_consumer(group, &name, seen_ms)?;
-        require(is_new)?;
-        consumer.active_ms =
-            if encoding == rdb::STREAM { optional(reader.little_endian(8)?)? } else { Some(seen_ms) };
-        stream.update_consumer(group, &consumer)?;
-        let mut owned = Vec::new();
-        for _ in 0..reader.length()? {
-            let id = read_id(reader)?;
+    let mut read_owned = |consumer: &Bytes, input: &mut Input| {
+        for _ in 0..input.reader.length()? {
+            let id = read_id(input.reader)?;
             let (delivered_ms, deliveries) = unowned.remove(&id).ok_or_else(malformed)?;
-            owned.push(PendingEntry { id, consumer: consumer.number(), delivered_ms, deliveries });
+            let consumer = consumer.clone();
+            input.emit(Element::Pending(Pending {
+                group: group.clone(),
+                consumer,
+                id,
+                delivered_ms,
+                deliveries,
+            }))?;
         }
-        stream.put_pending(group, &owned)?;
+        Ok::<_, CommandError>(())
+    };
+    for _ in 0..input.reader.length()? {
+        let name = input.string()?;
+        let seen_ms = signed(input.reader.little_endian(8)?)?;
+        let active_ms = if encoding >= rdb::STREAM_7_2 {
+            optional(input.reader.little_endian(8)?)?
+        } else {
+            Some(seen_ms)
+        };
+        input.emit(Element::Consumer { group: group.clone(), name: name.clone(), seen_ms, active_ms })?;
+        read_owned(&name, input)?;
+    }
+    // The entries that `XNACK` has released go to a consumer with an empty name, from which others can claim them.
+    if encoding >= rdb::STREAM_8_8 {
+        read_owned(&Bytes::new(), input)?;
     }
     require(unowned.is_empty())
 }

@@ -1,26 +1,30 @@
-//! `DUMP` and `RESTORE`, with the payloads of Redis 7.2.
+//! `DUMP` and `RESTORE`, and the RDB format that they share with the files of Redis.
 //!
 //! A payload is a type byte, the value in the RDB format, the RDB version, and a CRC-64 of all that. `DUMP` writes the
 //! plainest encoding of each type, which Redis converts when it loads the value. `RESTORE` also reads the compact
-//! encodings that Redis writes.
+//! encodings of Redis 6.2 to 8 and of Valkey, whatever the version in the footer.
 
 pub(crate) mod rdb;
 mod packed;
+pub(crate) mod element;
+mod input;
 mod stream;
 mod groups;
-mod decode;
+pub(crate) mod decode;
 mod encode;
+pub(crate) mod file;
+pub mod fuzzing;
 
 use bytes::Bytes;
 
 use crate::collections::arguments::{integer_arg, syntax_error};
-use crate::collections::view::{CommandError, KeyRow, WriteBuffer};
+use crate::collections::view::{CommandError, WriteBuffer};
 use crate::command_table::{Command, CommandEntry};
 use crate::reply::Reply;
 
 /// Whether the command is a `RESTORE` of a stream, which may have consumer groups.
 pub fn restores_stream(entry: &CommandEntry, args: &[Bytes]) -> bool {
-    entry.command == Command::Restore && matches!(args[3].first(), Some(&(rdb::STREAM | rdb::STREAM_7_0)))
+    entry.command == Command::Restore && args[3].first().copied().is_some_and(decode::is_stream)
 }
 
 /// `DUMP key`
@@ -59,9 +63,9 @@ pub fn restore(args: &[Bytes], keys: &mut WriteBuffer, now_ms: u64) -> Result<Re
         0 => None,
         ms => Some(ms.saturating_add(if is_absolute { 0 } else { now_ms as i64 }) as u64),
     };
-    let (content, pages) = decode::value(&args[3], keys)?;
+    let elements = decode::payload(&args[3])?;
     if expires_at_ms.is_none_or(|at_ms| at_ms > now_ms) {
-        keys.put(key, KeyRow { content, expires_at_ms }, pages);
+        element::replace(keys, key, &elements, expires_at_ms)?;
     } else if exists {
         keys.remove(key);
     }
@@ -135,6 +139,52 @@ mod tests {
             }
         }
         assert!(refused > 1000 * bodies.len(), "{refused}");
+    }
+
+    fn from_hex(text: &str) -> Bytes {
+        (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap()).collect()
+    }
+
+    #[test]
+    fn payloads_of_other_releases_are_restored() {
+        let mut view = MemoryView::default();
+        for line in include_str!("fixtures/payloads.txt").lines().filter(|line| !line.starts_with('#')) {
+            let (name, payload) = line.split_once(' ').unwrap();
+            let payload = from_hex(payload);
+            assert_eq!(run_restore(&mut view, payload.clone()), Reply::OK, "{name}");
+            let dumped = run_dump(&mut view, "copy");
+            let [ours, theirs] = [&dumped, &payload].map(|payload| decode::payload(payload).unwrap());
+            assert!(theirs.iter().all(|element| ours.contains(element)), "{name}: {ours:?} {theirs:?}");
+            // The owner of released entries becomes an ordinary consumer.
+            assert_eq!(ours.len(), theirs.len() + usize::from(name.contains("released")), "{name}");
+            if name == "redis-7.4-expiring-table" {
+                assert_eq!(dumped, payload);
+            }
+            if name.contains("expiring") {
+                let expiring = element::Element::Field("a".into(), "1".into(), Some(4_102_444_800_000));
+                assert_eq!(theirs[0], expiring, "{name}");
+                assert!(matches!(theirs[1], element::Element::Field(_, _, None)), "{name}");
+            }
+        }
+    }
+
+    #[test]
+    fn hash_whose_fields_have_all_expired_is_not_created() {
+        let mut view = MemoryView::default();
+        view.now_ms = 9;
+        let payload = with_footer(b"\x18\x05\0\0\0\0\0\0\0\x01\x01\x01a\x01b");
+        assert_eq!(run_restore(&mut view, payload), Reply::OK);
+        assert!(!view.remove(&"copy".into()));
+    }
+
+    #[test]
+    fn unknown_encoding_is_named() {
+        // The second is a hash only in Valkey.
+        for encoding in [28, 22] {
+            let reply = run_restore(&mut MemoryView::default(), with_footer(&[encoding, 0]));
+            let expected = format!("ERR unsupported encoding: type {encoding} of RDB version 11");
+            assert_eq!(reply, Reply::error(expected));
+        }
     }
 
     #[test]

@@ -14,15 +14,15 @@ const LISTPACK_HEADER_BYTES: usize = 6;
 const COUNT_UNKNOWN: u16 = u16::MAX;
 
 pub fn read_intset(bytes: Bytes, budget: &mut Budget) -> Result<Vec<Bytes>, CommandError> {
-    let mut reader = Reader(bytes);
+    let mut reader = Reader::new(bytes);
     let (width, count) = (reader.little_endian(4)?, reader.little_endian(4)?);
-    require(matches!(width, 2 | 4 | 8) && width * count == reader.0.len() as u64)?;
+    require(matches!(width, 2 | 4 | 8) && width * count == reader.rest.len() as u64)?;
     (0..count).map(|_| budget.charge(width as usize).and_then(|()| reader.integer(width))).collect()
 }
 
 pub fn read_listpack(bytes: Bytes, budget: &mut Budget) -> Result<Vec<Bytes>, CommandError> {
     read_sequence(bytes, 0, budget, |first, reader| {
-        let before = reader.0.len();
+        let before = reader.rest.len();
         let element = match first {
             ..0x80 => first.to_string().into(),
             0x80..0xc0 => reader.take((first & 0x3f).into())?,
@@ -36,7 +36,7 @@ pub fn read_listpack(bytes: Bytes, budget: &mut Budget) -> Result<Vec<Bytes>, Co
             0xf4 => reader.integer(8)?,
             _ => return Err(malformed()),
         };
-        let expected = back_length(1 + before - reader.0.len());
+        let expected = back_length(1 + before - reader.rest.len());
         require(reader.take(expected.len() as u64)? == expected)?;
         Ok(element)
     })
@@ -67,7 +67,7 @@ fn read_sequence(
     budget: &mut Budget,
     read_element: impl Fn(u8, &mut Reader) -> Result<Bytes, CommandError>,
 ) -> Result<Vec<Bytes>, CommandError> {
-    let (total_bytes, mut reader, mut elements) = (bytes.len() as u64, Reader(bytes), Vec::new());
+    let (total_bytes, mut reader, mut elements) = (bytes.len() as u64, Reader::new(bytes), Vec::new());
     require(reader.little_endian(4)? == total_bytes)?;
     reader.take(skipped_bytes)?;
     let count = reader.little_endian(2)?;
@@ -76,7 +76,7 @@ fn read_sequence(
         budget.charge(0)?;
         elements.push(read_element(first, &mut reader)?);
     }
-    require(reader.0.is_empty() && (count == u64::from(COUNT_UNKNOWN) || count == elements.len() as u64))?;
+    require(reader.rest.is_empty() && (count == u64::from(COUNT_UNKNOWN) || count == elements.len() as u64))?;
     Ok(elements)
 }
 

@@ -2,10 +2,13 @@
 //!
 //! The reader trusts nothing. It allocates only for bytes that are present, or that fit in its budget.
 
+use std::io::Read;
+
 use bytes::Bytes;
 
 use crate::collections::view::CommandError;
 use crate::number::parse_integer;
+use crate::request::ARG_MAX_BYTES;
 use crate::values::budget::Budget;
 
 pub const STRING: u8 = 0;
@@ -13,6 +16,8 @@ pub const LIST: u8 = 1;
 pub const SET: u8 = 2;
 pub const HASH: u8 = 4;
 pub const SORTED_SET: u8 = 5;
+pub const MODULE: u8 = 7;
+pub const LIST_ZIPLIST: u8 = 10;
 pub const SET_INTSET: u8 = 11;
 pub const SORTED_SET_ZIPLIST: u8 = 12;
 pub const HASH_ZIPLIST: u8 = 13;
@@ -20,13 +25,26 @@ pub const LIST_ZIPLISTS: u8 = 14;
 pub const HASH_LISTPACK: u8 = 16;
 pub const SORTED_SET_LISTPACK: u8 = 17;
 pub const LIST_LISTPACKS: u8 = 18;
-/// The streams of Redis 7.0 and (below) 7.2 differ only in their consumer groups.
-pub const STREAM_7_0: u8 = 19;
-pub const STREAM: u8 = 21;
 pub const SET_LISTPACK: u8 = 20;
+/// Each encoding of streams is named after the Redis release that introduced it, and adds to the one before.
+pub const STREAM_5_0: u8 = 15;
+pub const STREAM_7_0: u8 = 19;
+pub const STREAM_7_2: u8 = 21;
+pub const STREAM_8_6: u8 = 26;
+pub const STREAM_8_8: u8 = 27;
+/// Hashes with expiring fields. From this number on, Redis and Valkey assign their types independently.
+pub const HASH_EXPIRING_VALKEY: u8 = 22;
+pub const HASH_EXPIRING: u8 = 24;
+pub const HASH_EXPIRING_LISTPACK: u8 = 25;
+/// A function library, in a file or in the payload of `FUNCTION DUMP`.
+pub const LIBRARY: u8 = 0xf5;
 
-/// The RDB version of Redis 7.2.
+/// The RDB versions of Redis 7.2, of Redis 7.4 and of Valkey 9.0.
 const VERSION: u16 = 11;
+pub const VERSION_7_4: u16 = 12;
+pub const VERSION_VALKEY: u16 = 80;
+/// A file is read at least this far ahead.
+const CHUNK_BYTES: u64 = 64 << 10;
 pub const FOOTER_BYTES: usize = 10;
 
 /// The first byte of a 32-bit and a 64-bit length, and of the strings that are stored as integers or compressed.
@@ -47,8 +65,8 @@ const CRC_TABLE: [u64; 256] = {
     table
 };
 
-fn checksum(bytes: &[u8]) -> [u8; 8] {
-    bytes.iter().fold(0_u64, |crc, byte| CRC_TABLE[usize::from(crc as u8 ^ byte)] ^ crc >> 8).to_le_bytes()
+fn checksum(crc: u64, bytes: &[u8]) -> u64 {
+    bytes.iter().fold(crc, |crc, byte| CRC_TABLE[usize::from(crc as u8 ^ byte)] ^ crc >> 8)
 }
 
 pub fn malformed() -> CommandError {
@@ -94,34 +112,70 @@ impl Writer {
         }
     }
 
-    /// Appends the footer.
-    pub fn finish(mut self) -> Bytes {
-        self.raw(&VERSION.to_le_bytes());
-        self.raw(&checksum(&self.0));
+    /// Appends the footer of Redis 7.2.
+    pub fn finish(self) -> Bytes {
+        self.finish_as(VERSION)
+    }
+
+    pub fn finish_as(mut self, version: u16) -> Bytes {
+        self.raw(&version.to_le_bytes());
+        self.raw(&checksum(0, &self.0).to_le_bytes());
         self.0.into()
     }
 }
 
-/// The bytes that have not been read yet.
-pub struct Reader(pub Bytes);
+/// Reads bytes that are in memory, or a file of any size.
+#[derive(Default)]
+pub struct Reader {
+    /// The bytes in memory that have not been read yet.
+    pub rest: Bytes,
+    /// The RDB version, which determines the meaning of the newer types.
+    pub version: u16,
+    file: Option<Box<dyn Read>>,
+    /// The checksum of what has been read from the file.
+    pub checksum: u64,
+    /// A string of the file was too long to be stored, and was returned as an empty one.
+    pub has_skipped: bool,
+}
 
 impl Reader {
-    /// Verifies the footer of a payload, and returns a reader for the rest.
+    pub fn new(bytes: Bytes) -> Reader {
+        Reader { rest: bytes, ..Reader::default() }
+    }
+
+    pub fn of_file(file: Box<dyn Read>) -> Reader {
+        Reader { file: Some(file), ..Reader::default() }
+    }
+
+    /// Verifies the checksum of a payload, and returns a reader for what precedes the footer.
     pub fn open(payload: &Bytes) -> Result<Reader, CommandError> {
         match payload.split_last_chunk::<FOOTER_BYTES>() {
             Some((body, [low, high, crc @ ..]))
-                if u16::from_le_bytes([*low, *high]) <= VERSION
-                    && *crc == checksum(&payload[..body.len() + 2]) =>
+                if *crc == checksum(0, &payload[..body.len() + 2]).to_le_bytes() =>
             {
-                Ok(Reader(payload.slice(..body.len())))
+                let version = u16::from_le_bytes([*low, *high]);
+                Ok(Reader { version, ..Reader::new(payload.slice(..body.len())) })
             }
             _ => Err(CommandError::reject("ERR DUMP payload version or checksum are wrong")),
         }
     }
 
     pub fn take(&mut self, bytes: u64) -> Result<Bytes, CommandError> {
-        require(bytes <= self.0.len() as u64)?;
-        Ok(self.0.split_to(bytes as usize))
+        let missing = bytes.saturating_sub(self.rest.len() as u64);
+        if missing > 0 {
+            let file = self.file.as_mut().ok_or_else(malformed)?;
+            let mut buffer = self.rest.to_vec();
+            let read = file.take(missing.max(CHUNK_BYTES)).read_to_end(&mut buffer);
+            if (read.map_err(|error| CommandError::reject(error.to_string()))? as u64) < missing {
+                return Err(CommandError::reject("the data ends unexpectedly"));
+            }
+            self.rest = buffer.into();
+        }
+        let taken = self.rest.split_to(bytes as usize);
+        if self.file.is_some() {
+            self.checksum = checksum(self.checksum, &taken);
+        }
+        Ok(taken)
     }
 
     pub fn byte(&mut self) -> Result<u8, CommandError> {
@@ -159,21 +213,33 @@ impl Reader {
         }
     }
 
+    /// In a file, each string starts a new budget.
     pub fn string(&mut self, budget: &mut Budget) -> Result<Bytes, CommandError> {
-        let string = match self.byte()? {
-            first @ INTEGER_8..=INTEGER_32 => self.integer(1 << (first - INTEGER_8))?,
-            COMPRESSED => {
-                let (compressed_bytes, bytes) = (self.length()?, self.length()?);
-                let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
-                budget.charge(bytes)?;
-                return decompress(&self.take(compressed_bytes)?, bytes)
-                    .map(Bytes::from)
-                    .ok_or_else(malformed);
+        if self.file.is_some() {
+            *budget = Budget::default();
+        }
+        let (stored_bytes, original_bytes) = match self.byte()? {
+            first @ INTEGER_8..=INTEGER_32 => {
+                let text = self.integer(1 << (first - INTEGER_8))?;
+                return budget.charge(text.len()).map(|()| text);
             }
-            first => self.length_from(first).and_then(|bytes| self.take(bytes))?,
+            COMPRESSED => (self.length()?, Some(self.length()?)),
+            first => (self.length_from(first)?, None),
         };
-        budget.charge(string.len())?;
-        Ok(string)
+        if self.file.is_some() && stored_bytes.max(original_bytes.unwrap_or(0)) > ARG_MAX_BYTES as u64 {
+            for start in (0..stored_bytes).step_by(CHUNK_BYTES as usize) {
+                self.take(CHUNK_BYTES.min(stored_bytes - start))?;
+            }
+            self.has_skipped = true;
+            return Ok(Bytes::new());
+        }
+        let stored = self.take(stored_bytes)?;
+        let bytes = usize::try_from(original_bytes.unwrap_or(stored_bytes)).unwrap_or(usize::MAX);
+        budget.charge(bytes)?;
+        match original_bytes {
+            Some(_) => decompress(&stored, bytes).map(Bytes::from).ok_or_else(malformed),
+            None => Ok(stored),
+        }
     }
 }
 

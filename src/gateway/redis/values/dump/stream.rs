@@ -7,11 +7,12 @@
 
 use bytes::Bytes;
 
+use super::element::Element;
+use super::input::Input;
 use super::packed;
-use super::rdb::{Reader, Writer, malformed, require};
+use super::rdb::{self, Reader, Writer, malformed, require};
 use crate::collections::view::CommandError;
 use crate::number::parse_integer;
-use crate::values::budget::Budget;
 use nodenomad_model::collection::stream::{Id, Stream};
 
 const NODE_ENTRIES: usize = 100;
@@ -56,35 +57,47 @@ fn node_elements(node: &[(Id, Vec<Bytes>)]) -> Vec<Bytes> {
     elements
 }
 
-/// Fills an empty stream.
-pub fn read(reader: &mut Reader, budget: &mut Budget, stream: &mut Stream) -> Result<(), CommandError> {
-    for _ in 0..reader.length()? {
-        let mut base = Reader(reader.string(budget)?);
-        require(base.0.len() == 16)?;
+/// Reads the entries and the counters.
+pub fn read(encoding: u8, input: &mut Input) -> Result<(), CommandError> {
+    let mut length = 0;
+    for _ in 0..input.reader.length()? {
+        let mut base = Reader::new(input.string()?);
+        require(base.rest.len() == 16)?;
         let base = Id { ms: base.big_endian(8)?, sequence: base.big_endian(8)? };
-        let elements = packed::read_listpack(reader.string(budget)?, budget)?;
-        read_node(base, Elements(&elements), budget, stream)?;
+        if let Some(elements) = input.packed(packed::read_listpack)? {
+            length += read_node(base, Elements(&elements), input)?;
+        }
     }
-    require(reader.length()? == stream.len())?;
-    let mut read_id = || Ok::<_, CommandError>(Id { ms: reader.length()?, sequence: reader.length()? });
-    let (last, _first, last_deleted) = (read_id()?, read_id()?, read_id()?);
-    let added = reader.length()?;
-    require(
-        last >= stream.last && last >= last_deleted && (stream.len()..=i64::MAX as u64).contains(&added),
-    )?;
-    (stream.last, stream.last_deleted, stream.added) = (last, last_deleted, added);
-    Ok(())
+    require(input.reader.length()? == length || input.reader.has_skipped)?;
+    let last = input.id()?;
+    if encoding == rdb::STREAM_5_0 {
+        return input.emit(Element::Counters { last, last_deleted: Id::default(), added: length });
+    }
+    let _first = input.id()?;
+    let counters = Element::Counters { last, last_deleted: input.id()?, added: input.reader.length()? };
+    input.emit(counters)
 }
 
-fn read_node(
-    base: Id,
-    mut rest: Elements,
-    budget: &mut Budget,
-    stream: &mut Stream,
-) -> Result<(), CommandError> {
-    let (live, _deleted, length_before) = (rest.number()?, rest.number()?, stream.len());
+/// Skips what Redis 8.6 appends to a stream to recognize repeated `XADD IDMP` commands, which the gateway lacks.
+pub fn skip_producers(input: &mut Input) -> Result<(), CommandError> {
+    input.skip_numbers(2)?;
+    for _ in 0..input.reader.length()? {
+        input.string()?;
+        for _ in 0..input.reader.length()? {
+            input.string()?;
+            input.id()?;
+        }
+    }
+    input.skip_numbers(2)
+}
+
+/// Returns the number of entries.
+fn read_node(base: Id, mut rest: Elements, input: &mut Input) -> Result<u64, CommandError> {
+    let live = rest.number()?;
+    let _deleted = rest.number()?;
     let names = rest.counted(1)?;
     require(rest.number()? == 0)?;
+    let mut count = 0;
     while !rest.0.is_empty() {
         let flags = rest.number()?;
         let ms = base.ms.wrapping_add_signed(rest.number()?);
@@ -93,17 +106,18 @@ fn read_node(
             rest.counted(2)?.to_vec()
         } else {
             // Each entry gets its own copy of the names.
-            budget.charge(names.iter().map(Bytes::len).sum())?;
+            input.budget.charge(names.iter().map(Bytes::len).sum())?;
             let pairs = names.iter().zip(rest.take(names.len())?);
             pairs.flat_map(|(name, value)| [name.clone(), value.clone()]).collect()
         };
         rest.number()?;
         if flags & FLAG_DELETED == 0 {
-            require(id > stream.last && !fields.is_empty())?;
-            stream.append(id, &fields)?;
+            input.emit(Element::Entry(id, fields))?;
+            count += 1;
         }
     }
-    require(u64::try_from(live) == Ok(stream.len() - length_before))
+    require(u64::try_from(live) == Ok(count))?;
+    Ok(count)
 }
 
 /// The elements of a node that have not been read yet.

@@ -9,7 +9,7 @@
 //! ## Invariants and what guards each
 //!
 //! - Every candidate lists all matching rows, and no row after a possible stop sorts before an earlier row: guarded by
-//!   `schema::index_tests::every_candidate_finds_the_matching_rows`.
+//!   `schema::tests::indexes::every_candidate_finds_the_matching_rows`.
 
 use std::collections::BTreeSet;
 

@@ -68,14 +68,10 @@ pub(crate) fn restriction_of(condition: &Expr) -> Option<(Column, Vec<Interval>)
     if let Some((subject, prefix)) = prefix_of(condition) {
         return Some((column_of(subject)?, vec![starting_with(prefix)]));
     }
-    let item_of = |array: &Expr, item: &Expr| {
-        Some((Column { is_array: true, ..column_of(array)? }, vec![only(item.constant()?)]))
-    };
     match condition {
         Expr::Unary(UnaryOp::IsNull, subject) => Some((column_of(subject)?, vec![only(Value::Null)])),
-        Expr::Binary(BinaryOp::Contains, array, item) => item_of(array, item),
         Expr::Binary(BinaryOp::In | BinaryOp::CypherIn, item, array) if column_of(array).is_some() => {
-            item_of(array, item)
+            Some((Column { is_array: true, ..column_of(array)? }, vec![only(item.constant()?)]))
         }
         Expr::Field(_) | Expr::Member(..) => Some((column_of(condition)?, vec![only(true.into())])),
         Expr::Or(terms) => {

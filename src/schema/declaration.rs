@@ -91,7 +91,7 @@ fn resolve(name: &str, root: &Shape) -> Result<Column, String> {
     Ok(Column { path, is_array: parent.is_some_and(is_array) })
 }
 
-/// A field that can also be text does not count, because `CONTAINS` finds a part of a text.
+/// A field that can also have a single value does not count, and is indexed as a whole.
 fn is_array(shape: &Shape) -> bool {
     shape.types.contains(&JsonType::Array)
         && shape.types.iter().all(|kind| matches!(kind, JsonType::Array | JsonType::Null))

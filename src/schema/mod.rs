@@ -2,7 +2,8 @@
 //!
 //! A schema describes the JSON values under a key prefix, or the vertices and edges of a graph, in a subset of JSON
 //! Schema. This crate has the rules and does no I/O: it parses schemas ([`Schema`]), validates values ([`Shape`]),
-//! compares versions ([`compare`]) and computes index entries ([`Index`], [`IndexUpdate`]).
+//! compares versions ([`compare`]), computes index entries ([`Index`], [`IndexUpdate`]), and chooses the indexes for a
+//! query ([`IndexChoice`]).
 //!
 //! The node that receives a write validates it, and the coordinator of a commit adds the index entries to the same
 //! transaction. Every protocol therefore obeys the same rules, and no client can write a wrong entry. Entries are rows

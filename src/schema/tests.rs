@@ -1,5 +1,7 @@
 //! Tests of the rules: parsing, validation, evolution, and index entries against simple models.
 
+mod indexes;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, RangeBounds};
 
@@ -223,10 +225,14 @@ fn lookups_agree_with_comparisons() {
 }
 
 fn row() -> impl Strategy<Value = Option<String>> {
-    let fields = (select(&["null", "\"a\"", "\"b\"", "\"c\""][..]), 0..3);
+    let fields = (
+        select(&["null", "\"a\"", "\"b\"", "\"c\""][..]),
+        0..3,
+        select(&["[]", "[1, 1]", "[1, 2]", "[null]"][..]),
+    );
     proptest::option::weighted(
         0.8,
-        fields.prop_map(|(mail, age)| format!(r#"{{"mail": {mail}, "age": {age}}}"#)),
+        fields.prop_map(|(mail, age, tags)| format!(r#"{{"mail": {mail}, "age": {age}, "tags": {tags}}}"#)),
     )
 }
 
@@ -245,7 +251,8 @@ proptest! {
     fn updates_keep_entries_equal_to_rows(
         txns in proptest::collection::vec(proptest::collection::btree_map(0..4u8, row(), 1..4), 1..30),
     ) {
-        let stored = applied(None, PERSON);
+        let indexes = r#""x-indexes": [{"fields": ["age", "tags"], "unique": true}, {"fields": ["mail", "age"]}],"#;
+        let stored = applied(None, &PERSON.replacen('{', &format!("{{{indexes}"), 1));
         let entries_of = |rows: &BTreeMap<Key, Bytes>| -> Vec<(Key, Bytes)> {
             let of_row = |(key, value): (&Key, &Bytes)| {
                 let entries = stored.entries(key.name(), &Schema::parse_document(value).unwrap());

@@ -24,6 +24,8 @@
 //!
 //! - A query reads one snapshot, whatever happens to the shards meanwhile: guarded by
 //!   `cluster::query::queries_match_the_model_during_splits_and_crashes`.
+//! - An index does not change a result, even while it is being built: guarded by
+//!   `cluster::query::indexes::random_queries_return_the_same_rows_with_and_without_indexes`.
 //! - A result is complete, or the query fails. It is never cut short by a budget: guarded by
 //!   `cluster::query::a_query_over_its_budget_fails`.
 //! - Syntax outside the subset is refused by name: guarded by `sql::tests::unsupported_syntax_is_refused_by_name`.

@@ -28,7 +28,7 @@ async fn create(client: &Client) -> Graph {
 }
 
 /// Runs a query and returns its rows as JSON.
-async fn cypher(snapshot: &GraphSnapshot, text: &str) -> serde_json::Value {
+pub async fn cypher(snapshot: &GraphSnapshot, text: &str) -> serde_json::Value {
     let query = Query::parse(text, &Properties::new()).unwrap_or_else(|error| panic!("{text}: {error}"));
     serde_json::json!(snapshot.query(&query).await.unwrap_or_else(|error| panic!("{text}: {error:?}")))
 }

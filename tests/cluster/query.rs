@@ -1,5 +1,7 @@
 //! SQL queries and the scan request in simulated time, compared with a model that is written in plain Rust.
 
+mod indexes;
+
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::Duration;

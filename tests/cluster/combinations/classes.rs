@@ -77,7 +77,7 @@ fn define(state: &mut State, prefix: &str, arguments: &str) -> Verdict {
     let class = parse_class(arguments);
     let (is_memory, evicts) = (class.storage == Storage::Memory, class.evict != Evict::No);
     let (schema, is_available) = (state.schema_of(0, prefix), class.writes == Writes::Available);
-    let is_indexed = schema.is_some_and(|schema| schema.indexed_fields().next().is_some());
+    let is_indexed = schema.is_some_and(|schema| !schema.indexes().is_empty());
     refuse_if(state.is_owned(0, prefix) && (is_memory || evicts || is_available || class.ttl_ms.is_some()))?;
     refuse_if(is_available && state.under(prefix).any(|(_, row)| row.has_consumer_groups()))?;
     refuse_if(is_indexed && (evicts || is_available))?;

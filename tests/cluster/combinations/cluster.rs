@@ -4,7 +4,6 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::future::ready;
-use std::ops::Bound;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -244,11 +243,14 @@ impl Cluster {
         for stored in admin.schemas().await.unwrap() {
             let prefix = text(&stored.record.prefix);
             let schema = state::Schema { state: stored.state(), ..state::Schema::ready(&stored.record.text) };
-            for field in schema.indexed_fields() {
-                let Some(index) = stored.index("", field, snapshot.at()) else { continue };
-                let entries = index.range((Bound::Unbounded, Bound::Unbounded)).unwrap();
-                let keys = admin.index_keys(entries, snapshot.at()).map_ok(|key| text(&key));
-                state.indexes.insert((prefix.clone(), field.clone()), keys.try_collect().await.unwrap());
+            for index in
+                stored.record.indexes.iter().filter(|it| (1..=snapshot.at().0).contains(&it.ready_at))
+            {
+                let keys =
+                    admin.index_keys(stored.index_of(index).all(), snapshot.at()).map_ok(|key| text(&key));
+                state
+                    .indexes
+                    .insert((prefix.clone(), index.field.clone()), keys.try_collect().await.unwrap());
             }
             if schema.is_graph() && !stored.record.dropped {
                 let check = async { Graph::open(admin, &prefix).await?.snapshot().await?.check().await };

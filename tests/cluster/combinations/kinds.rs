@@ -180,8 +180,13 @@ pub fn name_of(prefix: &str) -> String {
     prefix.trim_matches('/').replace('/', "-")
 }
 
+/// A schema with the fields `n` and `email` also has a unique index on both.
 pub fn schema(prefix: &str, properties: &str) -> String {
-    format!(r#"{{"title": "{}", "x-prefix": "{prefix}", "properties": {{{properties}}}}}"#, name_of(prefix))
+    let has_both = properties.contains(r#""n":"#) && properties.contains(r#""email":"#);
+    let indexes =
+        if has_both { r#", "x-indexes": [{"fields": ["n", "email"], "unique": true}]"# } else { "" };
+    let name = name_of(prefix);
+    format!(r#"{{"title": "{name}", "x-prefix": "{prefix}", "properties": {{{properties}}}{indexes}}}"#)
 }
 
 /// The query of all views.

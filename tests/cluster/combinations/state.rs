@@ -85,11 +85,15 @@ impl Schema {
         self.rules.get("x-graph").is_some()
     }
 
-    pub fn indexed_fields(&self) -> impl Iterator<Item = &String> {
+    /// Returns the fields of each index.
+    pub fn indexes(&self) -> Vec<Vec<&str>> {
         let properties = self.rules["properties"].as_object().into_iter().flatten();
-        properties
-            .filter(|(_, rule)| rule["x-index"] == true || rule["x-unique"] == true)
-            .map(|(name, _)| name)
+        let single = properties.filter(|(_, rule)| rule["x-index"] == true || rule["x-unique"] == true);
+        let mut indexes: Vec<_> = single.map(|(name, _)| vec![name.as_str()]).collect();
+        for index in self.rules["x-indexes"].as_array().into_iter().flatten() {
+            indexes.push(index["fields"].as_array().unwrap().iter().filter_map(Json::as_str).collect());
+        }
+        indexes
     }
 }
 
@@ -162,13 +166,19 @@ impl State {
         }
         let mut indexes = BTreeMap::new();
         for (prefix, schema) in &self.schemas {
-            for field in schema.indexed_fields() {
-                let name = (prefix.clone(), field.clone());
+            for fields in schema.indexes() {
+                let name = (prefix.clone(), fields.join(", "));
                 if schema.state == "ready" || self.indexes.contains_key(&name) {
-                    let values = self.under(prefix).map(|(key, row)| (&row.value[field], key));
-                    let values = values.filter(|(value, _)| !value.is_null());
-                    let sorted: BTreeSet<_> =
-                        values.map(|(value, key)| (value.as_i64(), value.as_str(), key)).collect();
+                    let mut sorted = BTreeSet::new();
+                    for (key, row) in self.under(prefix) {
+                        let values: Vec<&Json> = fields.iter().map(|field| &row.value[*field]).collect();
+                        // An index on several fields also has entries for nulls.
+                        if values.len() > 1 || !values[0].is_null() {
+                            let values: Vec<_> =
+                                values.into_iter().map(|it| (it.as_i64(), it.as_str())).collect();
+                            sorted.insert((values, key));
+                        }
+                    }
                     indexes.insert(name, sorted.into_iter().map(|(.., key)| key.clone()).collect());
                 }
             }

@@ -1,7 +1,8 @@
 //! Limits on schemas, indexes and the write fence.
 
 use nodenomad::client::schema::{
-    GROUP_MAX_BYTES, GROUP_ROWS_MAX, GROUPS_MAX, INDEXES_MAX, SCHEMAS_MAX, TEXT_MAX_BYTES, VERSIONS_KEPT,
+    GROUP_MAX_BYTES, GROUP_ROWS_MAX, GROUPS_MAX, INDEX_FIELDS_MAX, INDEXED_ITEMS_MAX, INDEXES_MAX,
+    SCHEMAS_MAX, TEXT_MAX_BYTES, VERSIONS_KEPT,
 };
 use nodenomad::model::fence::{GUARDS_MAX, PENDING_MAX, PREFIX_MAX_BYTES};
 use nodenomad::node::txn::INDEX_CHANGES_MAX;
@@ -17,6 +18,18 @@ pub fn rows() -> Vec<Row> {
             format!("{}; {}; {INDEXES_MAX}", bytes(TEXT_MAX_BYTES), bytes(PREFIX_MAX_BYTES)),
             "the schema is refused",
             "schema::unsupported_or_contradictory_definitions_are_refused",
+        ),
+        (
+            "fields of an index",
+            INDEX_FIELDS_MAX.to_string(),
+            "the schema is refused",
+            "schema::tests::indexes::wrong_declarations_are_refused",
+        ),
+        (
+            "indexed array items of one row",
+            INDEXED_ITEMS_MAX.to_string(),
+            "the write is refused",
+            "cluster::query::indexes::several_fields_are_unique_together",
         ),
         (
             "stored versions of a schema",

@@ -99,6 +99,7 @@ fn the_choice_prefers_unique_and_longer_indexes() {
         ("p = 1 OR o.n < 2", vec!["the indexes on (o.n, a) and p"]),
         ("'x' IN tags", vec!["the index on (tags, b)"]),
         ("b LIKE 'x%'", vec!["the index on b"]),
+        ("starts_with(b, 'x')", vec!["the index on b"]),
         ("b IS NULL", vec!["the index on b"]),
         ("p IS NULL", vec![]),
         ("p = 1 OR c = 1", vec![]),

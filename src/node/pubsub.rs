@@ -66,7 +66,8 @@ use peers::{NoResponse, PubSubPeers};
 
 pub use peers::{CONTROL_MAX_BYTES, PubSubDeps};
 pub use subscribers::{
-    BACKLOG_MAX, BACKLOG_MAX_BYTES, CHANNELS_MAX, Delivery, PATTERNS_MAX, Subscriber, SubscriptionLimit,
+    BACKLOG_MAX_BYTES, CHANNELS_MAX, Delivery, PATTERNS_MAX, QUEUED_OVERHEAD_BYTES, Subscriber,
+    SubscriptionLimit,
 };
 pub use turns::{TURN_KEYS_MAX, TURN_MAX};
 

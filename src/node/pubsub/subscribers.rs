@@ -1,7 +1,8 @@
 //! The registry of this node's subscribers, with a bounded message queue for each.
 //!
 //! A subscriber never sees a gap: its queue ends where a message is missing. Unread messages share one budget, in
-//! which a message counts once however many queues hold it. Past the budget, the slowest subscribers are evicted.
+//! which a message counts once, plus a small overhead for each queue that holds it. Past the budget, the slowest
+//! subscribers are evicted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,10 +15,10 @@ use tokio::time::Instant;
 
 use nodenomad_model::glob;
 
-/// Maximum number of unread messages per subscriber. A subscriber that exceeds it is evicted.
-pub const BACKLOG_MAX: usize = 4096;
-/// Maximum total size of a subscriber's unread messages, in bytes.
+/// Maximum total size of a subscriber's unread messages, in bytes. A subscriber that exceeds it is evicted.
 pub const BACKLOG_MAX_BYTES: usize = 32 << 20;
+/// What each queued message counts besides its contents. It bounds the length of a queue of empty messages.
+pub const QUEUED_OVERHEAD_BYTES: usize = 160;
 /// A subscriber with a smaller backlog is not evicted for the node's budget.
 const SLOW_BYTES: usize = 64 << 10;
 /// Maximum number of channels and patterns per subscriber.
@@ -66,7 +67,7 @@ struct Registry {
 }
 
 struct Sender {
-    queue: mpsc::Sender<Delivery>,
+    queue: mpsc::UnboundedSender<Delivery>,
     backlog_bytes: Arc<AtomicUsize>,
     evicted: Arc<Notify>,
     since: Instant,
@@ -76,7 +77,7 @@ struct Sender {
 pub struct Subscriber {
     subscribers: Arc<Subscribers>,
     id: u64,
-    queue: mpsc::Receiver<Delivery>,
+    queue: mpsc::UnboundedReceiver<Delivery>,
     backlog_bytes: Arc<AtomicUsize>,
     /// The last message stays in the backlog until the next one is requested, because it may still be being written.
     last_bytes: usize,
@@ -91,7 +92,7 @@ impl Subscribers {
 
     /// A new subscriber. When `evicted` is notified, its owner must drop it and the message that it holds.
     pub fn register(self: &Arc<Subscribers>, evicted: Arc<Notify>) -> Subscriber {
-        let (sender, queue) = mpsc::channel(BACKLOG_MAX);
+        let (sender, queue) = mpsc::unbounded_channel();
         let backlog_bytes = Arc::<AtomicUsize>::default();
         let sender =
             Sender { queue: sender, backlog_bytes: backlog_bytes.clone(), evicted, since: Instant::now() };
@@ -121,7 +122,8 @@ impl Subscribers {
         }
         // A copy, because the original can share the memory of a much larger buffer.
         let bytes = [&channel[..], message].concat();
-        let held_bytes = self.held_bytes.fetch_add(bytes.len(), Ordering::Relaxed) + bytes.len();
+        let added_bytes = bytes.len() + subscribers.len() * QUEUED_OVERHEAD_BYTES;
+        let held_bytes = self.held_bytes.fetch_add(added_bytes, Ordering::Relaxed) + added_bytes;
         all.evict_slowest(held_bytes.saturating_sub(self.budget_bytes));
         let mut message = Bytes::from_owner(Counted { bytes, held_bytes: Arc::clone(&self.held_bytes) });
         let (channel, mut delivered) = (message.split_to(channel.len()), 0);
@@ -129,10 +131,18 @@ impl Subscribers {
             let delivery = Delivery { pattern, channel: channel.clone(), message: message.clone() };
             match all.senders.get(&id).is_some_and(|sender| sender.send(delivery)) {
                 true => delivered += 1,
-                false => all.evict(id),
+                false => {
+                    self.release_overhead(1);
+                    all.evict(id);
+                }
             }
         }
         delivered
+    }
+
+    /// Returns the overhead of messages that have left a queue to the budget.
+    fn release_overhead(&self, messages: usize) {
+        self.held_bytes.fetch_sub(messages * QUEUED_OVERHEAD_BYTES, Ordering::Relaxed);
     }
 
     /// The number of deliveries that a message to `channel` would cause.
@@ -211,7 +221,7 @@ impl Sender {
     fn send(&self, delivery: Delivery) -> bool {
         let bytes = delivery.bytes();
         let before = self.backlog_bytes.fetch_add(bytes, Ordering::Relaxed);
-        before + bytes <= BACKLOG_MAX_BYTES && self.queue.try_send(delivery).is_ok()
+        before + bytes <= BACKLOG_MAX_BYTES && self.queue.send(delivery).is_ok()
     }
 }
 
@@ -229,7 +239,7 @@ impl Drop for Counted {
 
 impl Delivery {
     fn bytes(&self) -> usize {
-        self.channel.len() + self.message.len()
+        self.channel.len() + self.message.len() + QUEUED_OVERHEAD_BYTES
     }
 }
 
@@ -286,6 +296,7 @@ impl Subscriber {
     pub async fn next(&mut self) -> Option<Delivery> {
         self.backlog_bytes.fetch_sub(std::mem::take(&mut self.last_bytes), Ordering::Relaxed);
         let delivery = self.queue.recv().await?;
+        self.subscribers.release_overhead(1);
         self.last_bytes = delivery.bytes();
         Some(delivery)
     }
@@ -298,6 +309,7 @@ impl Drop for Subscriber {
             names.iter().for_each(|name| all.remove_subscription(self.id, name, is_pattern));
         }
         all.senders.remove(&self.id);
+        self.subscribers.release_overhead(self.queue.len());
     }
 }
 
@@ -324,7 +336,7 @@ mod tests {
     fn past_the_budget_the_slowest_subscriber_is_evicted() {
         use futures_util::FutureExt;
         const MIB: usize = 1 << 20;
-        let (all, message) = (Subscribers::new(4 * MIB + 100), Bytes::from(vec![0; MIB]));
+        let (all, message) = (Subscribers::new(4 * MIB + MIB / 2), Bytes::from(vec![0; MIB]));
         let subscribe = |channel: usize| {
             let evicted = Arc::<Notify>::default();
             let mut subscriber = all.register(evicted.clone());
@@ -340,6 +352,24 @@ mod tests {
         assert_eq!(all.deliver(&name(1), &message), 50);
         assert!(is_evicted(&slow) && !crowd.iter().any(is_evicted));
         drop((slow, crowd));
+        assert_eq!(all.held_bytes.load(Ordering::Relaxed), 0);
+    }
+
+    #[tokio::test]
+    async fn a_backlog_is_limited_by_its_bytes_alone() {
+        let all = Subscribers::new(usize::MAX);
+        let mut paused = all.register(Arc::default());
+        paused.subscribe(&name(0), false).unwrap();
+        let message = Bytes::from(vec![0; 1000]);
+        (0..10_000).for_each(|n| assert_eq!(all.deliver(&name(0), &message), 1, "message {n}"));
+        for _ in 0..10_000 {
+            assert!(paused.next().await.is_some());
+        }
+        assert_eq!(all.held_bytes.load(Ordering::Relaxed), 0);
+
+        let most = BACKLOG_MAX_BYTES / QUEUED_OVERHEAD_BYTES;
+        assert!((0..most).any(|_| all.deliver(&name(0), &Bytes::new()) == 0), "empty messages count too");
+        drop(paused);
         assert_eq!(all.held_bytes.load(Ordering::Relaxed), 0);
     }
 

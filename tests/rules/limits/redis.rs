@@ -90,10 +90,10 @@ pub fn rows() -> Vec<Row> {
         (
             "size of a published message; backlog per subscriber",
             format!(
-                "{}; {} messages or {}",
+                "{}; {}, in which each message counts {} bytes more than its size",
                 bytes(pubsub::MESSAGE_MAX_BYTES),
-                pubsub::BACKLOG_MAX,
-                bytes(pubsub::BACKLOG_MAX_BYTES)
+                bytes(pubsub::BACKLOG_MAX_BYTES),
+                pubsub::QUEUED_OVERHEAD_BYTES
             ),
             "the message is rejected; the subscriber's connection is closed",
             "process::redis::a_slow_subscriber_is_disconnected",

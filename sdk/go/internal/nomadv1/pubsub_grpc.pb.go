@@ -82,7 +82,7 @@ type PubSubClient interface {
 	// | `unavailable` | `messages_lost` | the node was unreachable while a message was published | yes |
 	// | `unavailable`, `overloaded`, `rate_limited` | | the node is stopping or busy | yes |
 	//
-	// The node keeps at most 4,096 messages or 32 MiB for a subscriber, and less while its memory for all subscribers is
+	// The node keeps at most 32 MiB of messages for a subscriber, and less while its memory for all subscribers is
 	// used up. A client must not buffer without a bound either: it should read only as fast as the application does. If it
 	// reads nothing for 30 s while data is waiting, the node resets the stream.
 	Subscribe(ctx context.Context, in *SubscribeRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SubscribeResponse], error)
@@ -173,7 +173,7 @@ type PubSubServer interface {
 	// | `unavailable` | `messages_lost` | the node was unreachable while a message was published | yes |
 	// | `unavailable`, `overloaded`, `rate_limited` | | the node is stopping or busy | yes |
 	//
-	// The node keeps at most 4,096 messages or 32 MiB for a subscriber, and less while its memory for all subscribers is
+	// The node keeps at most 32 MiB of messages for a subscriber, and less while its memory for all subscribers is
 	// used up. A client must not buffer without a bound either: it should read only as fast as the application does. If it
 	// reads nothing for 30 s while data is waiting, the node resets the stream.
 	Subscribe(*SubscribeRequest, grpc.ServerStreamingServer[SubscribeResponse]) error

@@ -275,9 +275,9 @@ async fn serve_connection(gateway: Arc<RedisGateway>, mut stream: Transport, pee
     let mut session = Session::new(Arc::clone(&gateway), Arc::clone(&registration.1));
     let ended = tokio::select! {
         biased;
-        ended = connection::request_loop::run(&mut session, &mut stream) => ended,
         // Another task has closed the connection, possibly in the middle of a command.
         () = registration.1.closed() => return,
+        ended = connection::request_loop::run(&mut session, &mut stream) => ended,
     };
     match ended {
         Ok(CloseReason::Closed) => {}

@@ -5,7 +5,7 @@
 //! close it.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -42,6 +42,7 @@ pub struct Connection {
     last_ms: AtomicU64,
     last_command: Mutex<Option<&'static str>>,
     state: Mutex<ConnectionState>,
+    is_closed: AtomicBool,
     /// Notified to end the connection.
     pub close_signal: Arc<Notify>,
     pub(crate) mailbox: Mailbox,
@@ -125,6 +126,7 @@ impl Connections {
             last_ms: AtomicU64::new(0),
             last_command: Mutex::default(),
             state: Mutex::default(),
+            is_closed: AtomicBool::new(false),
             mailbox: Mailbox::new(self.host.request_memory().reservation(), Arc::clone(&close_signal)),
             unblock: Unblock::default(),
             close_signal,
@@ -135,12 +137,12 @@ impl Connections {
     }
 
     pub fn get(&self, id: u64) -> Option<Arc<Connection>> {
-        self.open.lock().get(&id).cloned()
+        self.open.lock().get(&id).filter(|connection| !connection.is_closed()).cloned()
     }
 
     /// All open connections, oldest first.
     pub fn all(&self) -> Vec<Arc<Connection>> {
-        self.open.lock().values().cloned().collect()
+        self.open.lock().values().filter(|connection| !connection.is_closed()).cloned().collect()
     }
 
     /// Closes the connections whose credentials are no longer valid.
@@ -194,9 +196,15 @@ impl Connection {
         }
     }
 
-    /// Closes the connection, even in the middle of a command.
+    /// Closes the connection, even in the middle of a command. It starts no further command.
     pub fn close(&self) {
+        self.is_closed.store(true, Ordering::Release);
         self.close_signal.notify_one();
+    }
+
+    /// Whether [`Connection::close`] has been called. The connection's task may not have noticed yet.
+    pub fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Acquire)
     }
 
     /// Waits until [`Connection::close`] is called.

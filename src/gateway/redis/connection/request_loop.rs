@@ -81,6 +81,11 @@ pub async fn run(session: &mut Session, stream: &mut Transport) -> io::Result<Cl
     };
     let auth_deadline = Instant::now() + AUTH_TIMEOUT;
     loop {
+        // A running task does not see the close signal. A connection that has killed itself still gets its reply.
+        if session.connection.is_closed() {
+            conn.write().await?;
+            return Ok(CloseReason::Closed);
+        }
         let sender =
             if session.is_unauthenticated() { AuthState::Unauthenticated } else { AuthState::Authenticated };
         // The large futures are boxed, so that idle connections don't each carry them.

@@ -102,6 +102,26 @@ impl List<'_> {
         Ok(popped)
     }
 
+    /// Like [`Self::pop`], but ends with the item at which the result reaches `max_bytes`.
+    #[doc(hidden)]
+    pub fn pop_within(
+        &mut self,
+        end: End,
+        count: u64,
+        max_bytes: u64,
+    ) -> Result<Vec<Bytes>, CollectionError> {
+        let count = count.min(self.len());
+        if count <= 1 {
+            return self.pop(end, count);
+        }
+        let start = if end == End::First { 0 } else { self.len() - count };
+        let mut entries = self.items.range(start..start + count, &mut self.pager)?;
+        if end == End::Last {
+            entries.reverse();
+        }
+        self.pop(end, count_within(&entries, max_bytes) as u64)
+    }
+
     /// Returns the total length of all items in bytes.
     pub fn item_bytes(&mut self) -> Result<u64, CollectionError> {
         let entries = self.items.range(0..self.len(), &mut self.pager)?;

@@ -2,7 +2,7 @@
 
 use nodenomad::client::TRANSACTION_KEYS_MAX;
 use nodenomad::gateway::keyspace_events::publisher;
-use nodenomad::gateway::redis::collections::{arguments, range_removal, streams};
+use nodenomad::gateway::redis::collections::{arguments, range_removal, reply_budget, streams};
 use nodenomad::gateway::redis::commands::{keyspace, scan};
 use nodenomad::gateway::redis::connection::multi;
 use nodenomad::gateway::redis::connection::{monitors, slow_log, tracking_table};
@@ -167,6 +167,18 @@ pub fn rows() -> Vec<Row> {
             streams::groups::DELIVERED_MAX.to_string(),
             "the next call returns the following entries",
             "gateway::redis::collections::long_backlog_is_delivered_in_parts",
+        ),
+        (
+            "entries that one `XREAD` returns from a stream",
+            streams::read::READ_ENTRIES_MAX.to_string(),
+            "the next call returns the following entries",
+            NO_TEST,
+        ),
+        (
+            "size of the reply to a stream read, a claim, a pop from a list or `HSCAN`",
+            bytes(reply_budget::PARTIAL_REPLY_BYTES as usize),
+            "the reply ends with the element that reaches the limit, and has at least one from each stream",
+            "gateway::redis::collections::reply_budget::large_stream_entries_are_returned_in_parts",
         ),
         (
             "pages that a trim or range removal changes in place",

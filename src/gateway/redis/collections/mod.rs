@@ -8,6 +8,7 @@ pub mod range_removal;
 pub mod rebuild;
 pub mod view;
 pub mod arguments;
+pub mod reply_budget;
 pub mod hashes;
 pub mod lists;
 pub mod sets;

@@ -1,6 +1,7 @@
 //! `XCLAIM` and `XAUTOCLAIM`: transfer pending entries to another consumer.
 //!
-//! Both commands drop the pending entries that they find to be deleted from the stream.
+//! Both commands drop the pending entries that they find to be deleted from the stream. They stop claiming once the
+//! reply is full, so the remaining entries stay with their consumers.
 
 use std::collections::BTreeMap;
 
@@ -10,6 +11,7 @@ use super::groups::{Attempt, DELIVERED_MAX, open_group};
 use super::pending::idle_ms;
 use super::{entry_reply, id_reply, parse_bound, parse_id};
 use crate::collections::arguments::{integer_arg, is_keyword, syntax_error};
+use crate::collections::reply_budget::PARTIAL_REPLY_BYTES;
 use crate::collections::view::{CommandError, WriteBuffer};
 use crate::command_table::{Command, CommandEntry, KeyAccess, ONE, entry};
 use crate::number::parse_integer;
@@ -100,6 +102,7 @@ struct Claim<'k> {
     now_ms: u64,
     /// The claimed IDs in the order of the reply. `XCLAIM` can name an ID several times.
     claimed: Vec<Id>,
+    claimed_bytes: u64,
     updated: BTreeMap<Id, PendingEntry>,
     /// The pending IDs that are no longer in the stream.
     deleted: Vec<Id>,
@@ -114,11 +117,16 @@ impl<'k> Claim<'k> {
     ) -> Result<Claim<'k>, CommandError> {
         let attempt = Attempt::begin(&mut stream, &group, consumer, now_ms)?;
         let (claimed, updated, deleted) = Default::default();
-        Ok(Claim { stream, group, attempt, options, now_ms, claimed, updated, deleted })
+        Ok(Claim { stream, group, attempt, options, now_ms, claimed, claimed_bytes: 0, updated, deleted })
     }
 
-    /// Claims an entry if the options allow it. `exists` is whether the entry is still in the stream.
-    fn examine(&mut self, id: Id, pending: Option<PendingEntry>, exists: bool) {
+    fn is_reply_full(&self) -> bool {
+        !self.options.is_just_id && self.claimed_bytes >= PARTIAL_REPLY_BYTES
+    }
+
+    /// Claims an entry if the options allow it. `bytes` is the entry's size, if it is still in the stream.
+    fn examine(&mut self, id: Id, pending: Option<PendingEntry>, bytes: Option<u64>) {
+        let exists = bytes.is_some();
         let deliveries = match self.updated.get(&id).copied().or(pending) {
             Some(_) if !exists => return self.deleted.push(id),
             Some(entry) if idle_ms(&entry, self.now_ms) >= self.options.min_idle_ms => entry.deliveries,
@@ -130,11 +138,13 @@ impl<'k> Claim<'k> {
         let consumer = self.attempt.consumer.number();
         self.updated.insert(id, PendingEntry { id, consumer, delivered_ms, deliveries });
         self.claimed.push(id);
+        self.claimed_bytes = self.claimed_bytes.saturating_add(bytes.unwrap_or(0));
     }
 
     /// Returns the claimed entries, and the changes to the stream if it must be written.
     fn finish(self) -> Result<(Reply, Option<Changes>), CommandError> {
-        let Claim { mut stream, mut group, mut attempt, options, claimed, updated, deleted, now_ms } = self;
+        let Claim { mut stream, mut group, mut attempt, options, claimed, updated, deleted, now_ms, .. } =
+            self;
         let replies = match options.is_just_id {
             true => claimed.iter().copied().map(id_reply).collect(),
             false => {
@@ -170,9 +180,13 @@ pub(super) fn claim(
     let ids: Vec<Id> = args[3..].iter().map_while(|arg| parse_id(arg, 0).ok()).collect();
     options.parse(&args[3 + ids.len()..], now_ms)?;
     let mut claim = Claim::begin(opened, &args[1], options, now_ms)?;
-    let (pending, exists) = (claim.stream.pending(&claim.group, &ids)?, claim.stream.contains(&ids)?);
-    for ((id, pending), exists) in ids.into_iter().zip(pending).zip(exists) {
-        claim.examine(id, pending, exists);
+    let pending = claim.stream.pending(&claim.group, &ids)?;
+    let sizes = claim.stream.sizes_of(&ids)?;
+    for ((id, pending), bytes) in ids.into_iter().zip(pending).zip(sizes) {
+        if claim.is_reply_full() {
+            break;
+        }
+        claim.examine(id, pending, bytes);
     }
     let (claimed, changes) = claim.finish()?;
     changes.into_iter().try_for_each(|changes| keys.update(key, changes))?;
@@ -212,18 +226,20 @@ pub(super) fn claim_idle(
     Ok(Reply::Array(vec![id_reply(cursor.unwrap_or_default()), claimed, Reply::Array(deleted)]))
 }
 
-/// Examines pending entries until `count` are claimed or dropped. Returns the next pending ID.
+/// Examines pending entries until `count` are claimed or dropped, or the reply is full. Returns the next pending ID.
 fn scan(claim: &mut Claim, mut start: Id, count: u64) -> Result<Option<Id>, CommandError> {
     for _ in 0..EXAMINED_FACTOR {
         let mut batch = claim.stream.pending_range(&claim.group, None, start..=Id::MAX, count + 1)?;
         let next = if batch.len() as u64 > count { batch.pop() } else { None };
-        let exists = claim.stream.contains(&batch.iter().map(|entry| entry.id).collect::<Vec<_>>())?;
-        let is_complete = |claim: &Claim| (claim.claimed.len() + claim.deleted.len()) as u64 == count;
-        for (entry, exists) in batch.into_iter().zip(exists) {
+        let sizes = claim.stream.sizes_of(&batch.iter().map(|entry| entry.id).collect::<Vec<_>>())?;
+        let is_complete = |claim: &Claim| {
+            (claim.claimed.len() + claim.deleted.len()) as u64 == count || claim.is_reply_full()
+        };
+        for (entry, bytes) in batch.into_iter().zip(sizes) {
             if is_complete(claim) {
                 return Ok(Some(entry.id));
             }
-            claim.examine(entry.id, Some(entry), exists);
+            claim.examine(entry.id, Some(entry), bytes);
         }
         match next {
             Some(next) if !is_complete(claim) => start = next.id,

@@ -4,9 +4,14 @@ use bytes::Bytes;
 
 use super::{entry_reply, parse_id};
 use crate::collections::arguments::{integer_arg, is_keyword, syntax_error, timeout_ms};
-use crate::collections::view::{CommandError, WriteBuffer, collect_all};
+use crate::collections::reply_budget::ReplyBudget;
+use crate::collections::view::{CommandError, WriteBuffer};
 use crate::reply::Reply;
 use nodenomad_model::collection::stream::{Id, Stream};
+
+/// The maximum number of entries that one `XREAD` returns from a stream. Small entries are stored in the tree pages, so
+/// their sizes cannot be known without reading them.
+pub const READ_ENTRIES_MAX: u64 = 100_000;
 
 /// The key arguments: the first half of the arguments after `STREAMS`.
 pub fn keys(args: &[Bytes]) -> &[Bytes] {
@@ -64,7 +69,9 @@ pub fn run(args: &[Bytes], keys: &WriteBuffer) -> Result<Reply, CommandError> {
         };
         since.push((name, id));
     }
-    let found = collect_all(since.into_iter().map(|(name, last)| read_one(name, last, count, keys)))?;
+    let found = ReplyBudget::read_each(since.into_iter(), |(name, last), budget| {
+        read_one(name, last, count, keys, budget)
+    })?;
     let found: Vec<_> = found.into_iter().flatten().collect();
     Ok(if found.is_empty() { Reply::NilArray } else { Reply::Named(found) })
 }
@@ -75,13 +82,15 @@ fn read_one(
     last: Id,
     count: Option<u64>,
     keys: &WriteBuffer,
+    budget: &mut ReplyBudget,
 ) -> Result<Option<(Reply, Reply)>, CommandError> {
     let mut stream: Stream = keys.open(name)?;
     let start = last.next().map_or(Ok(stream.len()), |next| stream.below(next))?;
-    let end = count.map_or(stream.len(), |count| stream.len().min(start.saturating_add(count)));
+    let end = stream.len().min(start.saturating_add(count.unwrap_or(u64::MAX).min(READ_ENTRIES_MAX)));
     if start >= end {
         return Ok(None);
     }
-    let entries = stream.range(start..end)?.into_iter().map(entry_reply).collect();
+    let fitting = budget.admit(stream.sizes(start..end)?)? as u64;
+    let entries = stream.range(start..start + fitting)?.into_iter().map(entry_reply).collect();
     Ok(Some((Reply::Bulk(name.clone()), Reply::Array(entries))))
 }

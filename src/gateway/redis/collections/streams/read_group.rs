@@ -9,7 +9,8 @@ use bytes::Bytes;
 use super::groups::{Attempt, DELIVERED_MAX, StreamCounters, open_group};
 use super::{entry_reply, id_reply, parse_id};
 use crate::collections::arguments::{integer_arg, is_keyword, syntax_error, timeout_ms};
-use crate::collections::view::{CommandError, WriteBuffer, collect_all};
+use crate::collections::reply_budget::ReplyBudget;
+use crate::collections::view::{CommandError, WriteBuffer};
 use crate::command_table::{Command, CommandEntry, KeyAccess, NONE, entry};
 use crate::reply::Reply;
 use nodenomad_model::collection::Collection;
@@ -59,7 +60,9 @@ pub(super) fn run(
     let starts = validated.into_iter().collect::<Result<Vec<_>, _>>()?;
     let is_retry = entry.name == RETRY.name;
     let streams = query.keys.iter().zip(starts);
-    let found = collect_all(streams.map(|(key, start)| query.read(key, start, keys, now_ms, is_retry)))?;
+    let found = ReplyBudget::read_each(streams, |(key, start), budget| {
+        query.read(key, start, keys, budget, now_ms, is_retry)
+    })?;
     let found: Vec<_> = found.into_iter().flatten().collect();
     Ok(if found.is_empty() { Reply::NilArray } else { Reply::Named(found) })
 }
@@ -122,6 +125,7 @@ impl<'a> GroupQuery<'a> {
         key: &Bytes,
         history_start: Option<Id>,
         keys: &mut WriteBuffer,
+        budget: &mut ReplyBudget,
         now_ms: u64,
         is_retry: bool,
     ) -> Result<Option<(Reply, Reply)>, CommandError> {
@@ -129,8 +133,8 @@ impl<'a> GroupQuery<'a> {
         let Attempt { mut consumer, must_be_recorded } =
             Attempt::begin(&mut stream, &group, self.consumer, now_ms)?;
         let entries = match history_start {
-            Some(start) => self.repeat_pending(&mut stream, &group, &consumer, start, now_ms)?,
-            None => self.deliver(&mut stream, &mut group, &mut consumer, now_ms)?,
+            Some(start) => self.repeat_pending(&mut stream, &group, &consumer, start, budget, now_ms)?,
+            None => self.deliver(&mut stream, &mut group, &mut consumer, budget, now_ms)?,
         };
         if !entries.is_empty() || must_be_recorded && !is_retry {
             stream.update_consumer(&group, &consumer)?;
@@ -145,11 +149,13 @@ impl<'a> GroupQuery<'a> {
         stream: &mut Stream,
         group: &mut Group,
         consumer: &mut Consumer,
+        budget: &mut ReplyBudget,
         now_ms: u64,
     ) -> Result<Vec<Reply>, CommandError> {
         let Some(next) = group.last_delivered.next() else { return Ok(Vec::new()) };
         let start = stream.below(next)?;
-        let entries = stream.range(start..start.saturating_add(self.count))?;
+        let fitting = budget.admit(stream.sizes(start..start.saturating_add(self.count))?)? as u64;
+        let entries = stream.range(start..start + fitting)?;
         if entries.is_empty() {
             return Ok(Vec::new());
         }
@@ -172,10 +178,13 @@ impl<'a> GroupQuery<'a> {
         group: &Group,
         consumer: &Consumer,
         start: Id,
+        budget: &mut ReplyBudget,
         now_ms: u64,
     ) -> Result<Vec<Reply>, CommandError> {
         let pending = stream.pending_range(group, Some(consumer.number()), start..=Id::MAX, self.count)?;
-        let found = stream.get(&pending.iter().map(|entry| entry.id).collect::<Vec<_>>())?;
+        let ids: Vec<Id> = pending.iter().map(|entry| entry.id).collect();
+        let fitting = budget.admit(stream.sizes_of(&ids)?.into_iter().map(Option::unwrap_or_default))?;
+        let found = stream.get(&ids[..fitting])?;
         let (mut replies, mut repeated) = (Vec::with_capacity(pending.len()), Vec::new());
         for (entry, fields) in pending.into_iter().zip(found) {
             let Some(fields) = fields else {

@@ -223,6 +223,17 @@ impl<const HAS_VALUES: bool> Dict<'_, HAS_VALUES> {
         Ok((next, self.with_values(found)?))
     }
 
+    /// Like [`Dict::scan`], but ends once the entries reach `max_bytes`, unless they all fit in the head.
+    #[doc(hidden)]
+    pub fn scan_within(
+        &mut self,
+        from: u64,
+        count: u64,
+        max_bytes: u64,
+    ) -> Result<(u64, Vec<(Bytes, Bytes)>), CollectionError> {
+        if self.is_inline() { self.scan(from, count) } else { self.page(from, count, max_bytes) }
+    }
+
     /// Like [`Dict::scan`], but returns no entry twice, and ends after `count` entries or once they reach `max_bytes`.
     /// Only entries that share the last one's cursor exceed these limits.
     pub(super) fn page(

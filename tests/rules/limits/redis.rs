@@ -176,7 +176,7 @@ pub fn rows() -> Vec<Row> {
         ),
         (
             "size of the reply to a stream read, a claim, a pop from a list or `HSCAN`",
-            bytes(reply_budget::PARTIAL_REPLY_BYTES as usize),
+            bytes(reply_budget::PARTIAL_REPLY_BYTES),
             "the reply ends with the element that reaches the limit, and has at least one from each stream",
             "gateway::redis::collections::reply_budget::large_stream_entries_are_returned_in_parts",
         ),

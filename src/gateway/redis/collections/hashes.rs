@@ -5,6 +5,7 @@ use bytes::Bytes;
 use crate::collections::arguments::{
     Sample, ScanOptions, check_sample_bytes, empty_scan, integer_arg, parse_cursor,
 };
+use crate::collections::reply_budget::PARTIAL_REPLY_BYTES;
 use crate::collections::view::{CommandError, WriteBuffer};
 use crate::command_table::Command;
 use crate::error_replies::{NOT_A_FLOAT, OVERFLOW, wrong_arity};
@@ -136,7 +137,7 @@ fn scan(key: &Bytes, args: &[Bytes], keys: &mut WriteBuffer) -> Result<Reply, Co
         return Ok(empty_scan());
     }
     let options = ScanOptions::parse(Command::Hscan, &args[1..])?;
-    let (next, found) = hash.scan(from, options.count)?;
+    let (next, found) = hash.scan_within(from, options.count, PARTIAL_REPLY_BYTES)?;
     Ok(options.reply(next, found.into_iter().map(|(field, value)| (field, Some(value)))))
 }
 

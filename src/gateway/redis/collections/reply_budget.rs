@@ -121,6 +121,16 @@ mod tests {
     }
 
     #[test]
+    fn large_hash_values_are_scanned_in_parts() {
+        let memory = &mut MemoryView::default();
+        execute(memory, "HSET h a # b # c # d # e # f #");
+        (0..300).for_each(|n| drop(execute(memory, &format!("HSET h field{n} a-small-value"))));
+        let Reply::Array(parts) = check(memory, "HSCAN h 0 COUNT 1000", 4) else { panic!("not an array") };
+        let Reply::Bulk(cursor) = &parts[0] else { panic!("{:?}", parts[0]) };
+        check(memory, &format!("HSCAN h {} COUNT 1000", cursor.escape_ascii()), 2);
+    }
+
+    #[test]
     fn large_list_items_are_popped_in_parts() {
         let memory = &mut MemoryView::default();
         execute(memory, "RPUSH q first # # # # # # # # # last");

@@ -57,6 +57,7 @@ mod quorum;
 mod readiness;
 mod redis_classes;
 mod redis_forwarding;
+mod redis_gateways;
 mod regions;
 mod relay;
 mod scale;

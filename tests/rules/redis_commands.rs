@@ -16,8 +16,7 @@ const DOCUMENTED: &str = include_str!("../../src/gateway/redis/commands/commands
 /// What the gateway lacks of a command: its name, its name with some subcommands, or nothing.
 fn missing_part(line: &str) -> Option<String> {
     let (name, subcommands) = line.split_once(' ').unwrap_or((line, ""));
-    // The entries of these two only report that cluster mode is disabled.
-    if catalog::find(name.as_bytes()).is_none() || ["cluster", "readonly"].contains(&name) {
+    if catalog::find(name.as_bytes()).is_none() {
         return Some(format!("`{}`", name.to_uppercase()));
     }
     let is_missing = |subcommand: &&str| !DOCUMENTED.contains(&format!("\n{name} {subcommand} |"));

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use nodenomad_gateway::Host;
-use nodenomad_redis::RedisGateway;
+use nodenomad_redis::{GatewayOptions, RedisGateway};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::time::timeout;
 
@@ -22,6 +22,7 @@ const PIPE_BYTES: usize = 64 << 10;
 /// The Redis gateways of a simulation. A process gets its gateway when the first client connects to it.
 pub struct RedisGateways {
     world: Rc<World>,
+    options: GatewayOptions,
     /// Keyed by machine and process. A gateway dies with its process.
     open: RefCell<BTreeMap<(usize, u64), Weak<RedisGateway>>>,
 }
@@ -45,7 +46,11 @@ pub enum RespReply {
 
 impl RedisGateways {
     pub fn new(world: &Rc<World>) -> Rc<RedisGateways> {
-        Rc::new(RedisGateways { world: world.clone(), open: RefCell::default() })
+        RedisGateways::with_options(world, GatewayOptions::default())
+    }
+
+    pub fn with_options(world: &Rc<World>, options: GatewayOptions) -> Rc<RedisGateways> {
+        Rc::new(RedisGateways { world: world.clone(), options, open: RefCell::default() })
     }
 
     /// Connects to the gateway of machine `n`. Returns `None` if the machine does not accept the connection.
@@ -61,11 +66,17 @@ impl RedisGateways {
         if known.is_none() {
             machine.start_upkeep(rng.clone());
         }
+        let options = self.options.clone();
         let started = machine.spawn(|node| async move {
             let gateway = match known {
                 Some(gateway) => gateway,
                 None => {
-                    RedisGateway::without_port(Host::start(node.handle(address), None, rng.fork()), rng).await
+                    RedisGateway::without_port(
+                        Host::start(node.handle(address), None, rng.fork()),
+                        options,
+                        rng,
+                    )
+                    .await
                 }
             };
             gateway.connect_in_memory(other_end);

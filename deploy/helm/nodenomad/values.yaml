@@ -39,6 +39,8 @@ encryption:
 gateways:
   # Opens the Redis gateway on port 7379.
   redis: false
+  # Presents the Redis gateways as a Redis Cluster. Its clients connect to the pods, so they must run in Kubernetes.
+  redisCluster: false
   # Host names under which HTTP clients reach the nodes, besides those of the Service.
   hosts: []
   # A Secret of type kubernetes.io/tls. Without it, the cluster's own CA issues the gateways' certificates.

@@ -147,6 +147,11 @@ pub struct Serve {
     #[arg(long, value_name = "NAME", env = "NODENOMAD_REDIS_USER", hide_env_values = true)]
     pub redis_user: Option<String>,
 
+    /// With --redis: present the gateways that have this option as a Redis Cluster, so that cluster clients
+    /// switch to another node when one fails
+    #[arg(long, env = "NODENOMAD_REDIS_CLUSTER", hide_env_values = true, value_parser = FalseyValueParser::new())]
+    pub redis_cluster: bool,
+
     /// PEM certificate chain for the gateways, instead of a certificate from the cluster's CAs; reloaded when
     /// it changes
     #[arg(long, value_name = "FILE", env = "NODENOMAD_TLS_CERT", hide_env_values = true)]
@@ -309,6 +314,7 @@ pub struct ServeConfig {
     pub advertise: Option<String>,
     pub redis: Option<SocketAddr>,
     pub redis_user: Option<String>,
+    pub redis_cluster: bool,
     /// The paths of the gateways' certificate and private key.
     pub tls: Option<(PathBuf, PathBuf)>,
     pub wal_dir: Option<PathBuf>,
@@ -429,6 +435,7 @@ impl Serve {
             advertise: self.advertise.or(file.advertise),
             redis: self.redis.or(file.redis),
             redis_user: self.redis_user.or(file.redis_user),
+            redis_cluster: self.redis_cluster || file.redis_cluster,
             tls: tls_files(self.tls_cert.or(file.tls_cert), self.tls_key.or(file.tls_key))?,
             wal_dir: self.wal_dir.or(file.wal_dir),
             key_source: self

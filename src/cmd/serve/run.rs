@@ -169,7 +169,11 @@ async fn start_redis_gateway(
     host: &Host,
 ) -> Result<Option<SocketAddr>, Failure> {
     let Some(listen) = config.redis else { return Ok(None) };
-    let opened = nodenomad_redis::open(listen, config.redis_user.clone(), host).await;
+    let options = nodenomad_redis::GatewayOptions {
+        guest: config.redis_user.clone(),
+        cluster_mode: config.redis_cluster,
+    };
+    let opened = nodenomad_redis::open(listen, options, host).await;
     if let Err(error) = opened {
         server.shutdown().await;
         return Err(Failure::usage(format!("cannot start the Redis gateway at {listen}"))

@@ -15,6 +15,11 @@ use nodenomad_net::wire::{GatewayCall, KeyNotice};
 use nodenomad_node::serve::GatewayCaller;
 
 impl Host {
+    /// The members of the cluster in this node's copy of the metadata, in the order of their IDs.
+    pub fn members(&self) -> Vec<NodeId> {
+        self.0.node.requests.view.current().map.members().map(|node| node.id).collect()
+    }
+
     /// Sends a notice to the gateways of all other nodes. Delivery is not guaranteed.
     pub async fn notify(&self, notice: KeyNotice) {
         self.0.node.requests.messages.notify(notice).await;

@@ -8,6 +8,7 @@ use nodenomad_gateway::CommandKind;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Command {
     // Connection and server commands.
+    Asking,
     Auth,
     Client,
     Cluster,
@@ -25,6 +26,7 @@ pub enum Command {
     Ping,
     Quit,
     Readonly,
+    Readwrite,
     Reset,
     Role,
     Select,
@@ -336,6 +338,7 @@ pub(crate) const TWO: KeyPositions = KeyPositions(1, 2, 1);
 /// The commands other than collection and blocking commands, sorted by name.
 pub const TABLE: &[CommandEntry] = &[
     entry("append", Append, 3, ONE, KeyAccess::ReadWrite),
+    entry("asking", Asking, 1, NONE, KeyAccess::None),
     entry("auth", Auth, -2, NONE, KeyAccess::None),
     entry("client", Client, -2, NONE, KeyAccess::None),
     entry("cluster", Cluster, -2, NONE, KeyAccess::None),
@@ -395,6 +398,7 @@ pub const TABLE: &[CommandEntry] = &[
     entry("quit", Quit, -1, NONE, KeyAccess::None),
     entry("randomkey", Randomkey, 1, NONE, KeyAccess::None),
     entry("readonly", Readonly, 1, NONE, KeyAccess::None),
+    entry("readwrite", Readwrite, 1, NONE, KeyAccess::None),
     entry("rename", Rename, 3, TWO, KeyAccess::ReadWrite),
     entry("renamenx", Renamenx, 3, TWO, KeyAccess::ReadWrite),
     entry("reset", Reset, 1, NONE, KeyAccess::None),

@@ -23,6 +23,7 @@
 //! | client-side caching | `client_tracking`, [`connection::tracking_table`] |
 //! | diagnostics | `diagnostics` with [`connection::monitors`], [`connection::slow_log`] and `command_stats` |
 //! | introspection | `client_command`, `info`, `server_commands`; `command_docs` with [`commands::syntax`] |
+//! | cluster mode | `topology` finds the gateways through a `peer_query`; `cluster_command` reports them |
 //! | importing from a Redis server | [`import::resp_client`]; [`import`] for collections |
 //!
 //! A simple command on one key is a single read or write of the cluster. Any other command is a transaction
@@ -37,6 +38,8 @@
 //! connection's memory is bounded. A remote client must use TLS and authenticate before it can run commands.
 
 #![forbid(unsafe_code)]
+// The future of a command nests deeply, and the compiler recurses to prove that it is `Send`.
+#![recursion_limit = "256"]
 
 pub use nodenomad_resp::{number, reply, request};
 
@@ -50,6 +53,8 @@ pub mod fuzzing {
 
 pub mod error_replies;
 mod cluster_errors;
+mod peer_query;
+mod topology;
 pub mod memory_usage;
 pub mod command_table;
 pub mod collections;
@@ -66,13 +71,14 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
+use futures_util::FutureExt;
 use tokio::io::{BufStream, DuplexStream};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-use nodenomad_gateway::Host;
 use nodenomad_gateway::keyspace_events::subscribers::EventSubscribers;
+use nodenomad_gateway::{Caller, Host};
 use nodenomad_net::listener::{AcceptOutcome, ConnectionPermit, Listener};
 use nodenomad_net::rng::Rng;
 
@@ -90,13 +96,24 @@ use connection::slow_log::SlowLog;
 use connection::tracking_table::TrackingTable;
 use connection::transport::Transport;
 pub use connection::transport::WRITE_TIMEOUT;
+use peer_query::PeerQuery;
 use reply::{Protocol, Reply};
 use script::ScriptRuntime;
+use topology::Discovery;
 use txn::contention_queue::ContentionQueues;
 use txn::wait_queue::WaitQueues;
 
 /// The interval between attempts to bind a port that is in use.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How a gateway presents itself to its clients.
+#[derive(Clone, Debug, Default)]
+pub struct GatewayOptions {
+    /// The user whose permissions unauthenticated connections from localhost get.
+    pub guest: Option<String>,
+    /// Whether the gateway reports itself as a node of a Redis Cluster.
+    pub cluster_mode: bool,
+}
 
 /// The state that all connections of one Redis listener share.
 pub struct RedisGateway {
@@ -106,7 +123,9 @@ pub struct RedisGateway {
     interpreters: Arc<ScriptRuntime>,
     /// The default user for unauthenticated connections from localhost, if there is one.
     guest: Option<String>,
-    cursors: Arc<Cursors>,
+    /// Set in cluster mode.
+    discovery: Option<Discovery>,
+    cursors: Cursors,
     connections: Connections,
     statistics: Statistics,
     command_stats: CommandStats,
@@ -119,13 +138,12 @@ pub struct RedisGateway {
 }
 
 /// Starts the gateway and returns its address. If the port is in use, keeps retrying in the background.
-/// Unauthenticated connections from localhost get the permissions of the user `guest`.
 ///
 /// # Errors
 ///
 /// If the address cannot be bound for another reason, or if the cluster is insecure and the address is not a
 /// loopback address.
-pub async fn open(listen: SocketAddr, guest: Option<String>, host: &Host) -> io::Result<SocketAddr> {
+pub async fn open(listen: SocketAddr, options: GatewayOptions, host: &Host) -> io::Result<SocketAddr> {
     if host.is_insecure() && !listen.ip().is_loopback() {
         let message =
             "an insecure cluster has no TLS, so the Redis gateway can listen only on a loopback address";
@@ -145,7 +163,7 @@ pub async fn open(listen: SocketAddr, guest: Option<String>, host: &Host) -> io:
             Some(listener) => listener,
             None => wait_for_port(&task_host, listen).await,
         };
-        let gateway = RedisGateway::new(task_host, guest, address, Rng::system()).await;
+        let gateway = RedisGateway::new(task_host, options, address, Rng::system()).await;
         gateway.host.redis_counts().set_address(advertised_address(address, gateway.host.address()));
         tracing::info!(%address, "the Redis gateway is listening");
         tokio::join!(accept(&gateway, listener), gateway.run_background_tasks());
@@ -154,7 +172,7 @@ pub async fn open(listen: SocketAddr, guest: Option<String>, host: &Host) -> io:
 }
 
 impl RedisGateway {
-    async fn new(host: Host, guest: Option<String>, address: SocketAddr, rng: Rng) -> Arc<RedisGateway> {
+    async fn new(host: Host, options: GatewayOptions, address: SocketAddr, rng: Rng) -> Arc<RedisGateway> {
         host.ready().await;
         let functions = host.function_store().await;
         let (exec, waiters) = (host.exec(), WaitQueues::new(host.clone()));
@@ -169,8 +187,11 @@ impl RedisGateway {
             ),
             waiters,
             interpreters: scripts,
-            guest,
-            cursors: Arc::new(Cursors::new(host.node(), &rng)),
+            guest: options.guest,
+            discovery: options
+                .cluster_mode
+                .then(|| Discovery::new(advertised_address(address, host.address()))),
+            cursors: Cursors::new(host.node(), &rng),
             connections: Connections::new(host.clone()),
             statistics: Statistics::default(),
             command_stats: CommandStats::default(),
@@ -186,8 +207,8 @@ impl RedisGateway {
 
     /// Creates a gateway without a listener. It serves only connections passed to
     /// [`RedisGateway::connect_in_memory`], and runs until the node stops.
-    pub async fn without_port(host: Host, rng: Rng) -> Arc<RedisGateway> {
-        let gateway = RedisGateway::new(host, None, (Ipv4Addr::LOCALHOST, 0).into(), rng).await;
+    pub async fn without_port(host: Host, options: GatewayOptions, rng: Rng) -> Arc<RedisGateway> {
+        let gateway = RedisGateway::new(host, options, (Ipv4Addr::LOCALHOST, 0).into(), rng).await;
         let task_gateway = Arc::clone(&gateway);
         gateway.host.until_stopped(async move { task_gateway.run_background_tasks().await });
         gateway
@@ -203,11 +224,29 @@ impl RedisGateway {
         });
     }
 
+    /// The mode that `HELLO` and `INFO` report.
+    fn mode(&self) -> &'static str {
+        if self.discovery.is_some() { "cluster" } else { "standalone" }
+    }
+
+    /// Answers the query of another gateway, which acts for `caller`.
+    fn answer(&self, caller: &Caller, query: PeerQuery) -> Option<Bytes> {
+        match query {
+            PeerQuery::ScanPosition(cursor) => self.cursors.find(cursor, caller.name()),
+            PeerQuery::ClusterAddress(_) if self.host.stopping().now_or_never().is_some() => None,
+            PeerQuery::ClusterAddress(_) => Some(self.discovery.as_ref()?.address.clone().into()),
+        }
+    }
+
     /// Runs the gateway's background tasks.
     async fn run_background_tasks(self: &Arc<RedisGateway>) {
+        // The node keeps the handler, so a strong reference would keep the node alive.
+        let gateway = Arc::downgrade(self);
         tokio::join!(
             close_revoked_connections(self),
-            self.contention_queues.serve_other_nodes(),
+            self.contention_queues.serve_other_nodes(move |caller, request| {
+                PeerQuery::respond(request, |query| gateway.upgrade()?.answer(caller, query))
+            }),
             self.waiters.receive_notices(),
             self.waiters.poll_periodically()
         );

@@ -7,10 +7,14 @@ const OK: &str = r"+OK\r\n";
 /// A gateway whose default user is the administrator, and the user `ann` with these rules.
 fn with_user(rules: &[&str]) -> (Cluster, u16) {
     let (cluster, port) = start_gateway("admin");
+    add_ann(&cluster, rules);
+    (cluster, port)
+}
+
+fn add_ann(cluster: &Cluster, rules: &[&str]) {
     cluster.nomad(&[&["role", "add", "app"], rules].concat());
     cluster.nomad(&["user", "add", "ann", "--role", "app"]);
     assert_eq!(cluster.nomad_with(&["user", "password", "ann"], b"first-password\n").0, Some(0));
-    (cluster, port)
 }
 
 fn as_ann(port: u16) -> RespConnection {
@@ -101,4 +105,22 @@ fn a_write_only_user_can_still_change_collections_beside_another_user() {
     let replies = ["SET s/k v NX", "EXPIRE s/q 100", "DEL s/k s/none"].map(|command| ann.request(command));
     assert_eq!(replies, [OK, r":1\r\n", r":1\r\n"]);
     assert_eq!(RespConnection::open(port).request("LLEN s/q"), r":200\r\n");
+}
+
+#[test]
+fn cursors_and_slots_reveal_no_keys_to_a_restricted_user() {
+    let (cluster, port) = start_gateway_with("admin", &["--redis-cluster"]);
+    add_ann(&cluster, &["read:s/"]);
+    let mut ann = as_ann(port);
+    let mut admin = RespConnection::open(port);
+    admin.request("MSET s/a 1 s/b 1 secret 1");
+    let scanned = admin.request("SCAN 0 COUNT 1");
+    let resume = format!("SCAN {} MATCH s/*", scanned.split(r"\r\n").nth(2).unwrap());
+    assert!(admin.request(&resume).contains("s/b"));
+    assert_eq!(ann.request(&resume), r"-ERR invalid cursor\r\n");
+    for command in ["CLUSTER COUNTKEYSINSLOT 1", "CLUSTER GETKEYSINSLOT 1 10"] {
+        assert!(ann.request(command).starts_with("-NOPERM"), "{command}");
+    }
+    assert!(ann.request("CLUSTER SLOTS").contains(&format!(":{port}")));
+    assert!(ann.request("EVAL return(redis.call('PUBSUB','NUMSUB','secret')) 0").contains("NOPERM"));
 }

@@ -148,3 +148,39 @@ fn clients_are_unblocked_and_replies_are_suppressed() {
     line.stream.write_all(format!("{silent}CLIENT REPLY SKIP\r\nINCR n\r\nINCR n\r\n").as_bytes()).unwrap();
     assert_eq!([line.next_words(), line.next_words()], ["+OK", ":302"]);
 }
+
+#[test]
+fn cluster_mode_describes_the_gateway_and_the_slots_of_keys() {
+    let (_cluster, port) = start_gateway_with("admin", &["--redis-cluster"]);
+    let mut line = RespConnection::open(port);
+    let id = format!("{:040x}", 1);
+    line.request("MSET foo 1 {foo}x 1 other 1");
+    for (command, expected) in [
+        ("HELLO 2", r"mode\r\n$7\r\ncluster".to_owned()),
+        ("INFO", "cluster_enabled:1".to_owned()),
+        ("CLUSTER INFO", "cluster_state:ok".to_owned()),
+        ("CLUSTER MYID", id.clone()),
+        ("CLUSTER NODES", format!(r"{id} 127.0.0.1:{port}@0 myself,master - 0 0 0 connected 0-16383\n")),
+        (
+            "CLUSTER SLOTS",
+            format!(r"*1\r\n*3\r\n:0\r\n:16383\r\n*4\r\n$9\r\n127.0.0.1\r\n:{port}\r\n$40\r\n{id}"),
+        ),
+        ("CLUSTER SHARDS", r"role\r\n$6\r\nmaster".to_owned()),
+    ] {
+        let reply = line.request(command);
+        assert!(reply.contains(&expected), "{command}: {reply}");
+    }
+    for (command, expected) in [
+        ("READONLY", "+OK"),
+        ("READWRITE", "+OK"),
+        ("ASKING", "+OK"),
+        (&format!("CLUSTER REPLICAS {id}")[..], "*0"),
+        ("CLUSTER KEYSLOT foo", ":12182"),
+        ("CLUSTER COUNTKEYSINSLOT 12182", ":2"),
+        ("CLUSTER GETKEYSINSLOT 12182 1", r"*1\r\n$3\r\nfoo"),
+        ("CLUSTER COUNTKEYSINSLOT 16384", "-ERR Invalid slot"),
+        ("CLUSTER GETKEYSINSLOT 1 -1", "-ERR Invalid slot or number of keys"),
+    ] {
+        assert_eq!(line.request(command), format!(r"{expected}\r\n"), "{command}");
+    }
+}

@@ -114,6 +114,10 @@ env:
   {{- if .Values.gateways.redis }}
   - name: NODENOMAD_REDIS
     value: "[::]:7379"
+  {{- if .Values.gateways.redisCluster }}
+  - name: NODENOMAD_REDIS_CLUSTER
+    value: "true"
+  {{- end }}
   {{- end }}
   # The gateways stay open until the Service has stopped sending clients to this pod.
   - name: NODENOMAD_SHUTDOWN_DELAY

@@ -29,6 +29,14 @@ fn defaults() {
 }
 
 #[test]
+fn redis_cluster_mode_is_enabled_by_the_flag_or_the_file() {
+    let is_enabled = |flags, file| resolve(flags, file).unwrap().redis_cluster;
+    assert!(!is_enabled("--data /d --redis 127.0.0.1:7379", ""));
+    assert!(is_enabled("--data /d --redis 127.0.0.1:7379 --redis-cluster", ""));
+    assert!(is_enabled("--data /d --redis 127.0.0.1:7379", "redis-cluster = true"));
+}
+
+#[test]
 fn conversion_is_postponed_by_the_flag_or_the_file() {
     let is_postponed = |flags, file| resolve(flags, file).unwrap().postpone_conversion;
     assert!(!is_postponed("--data /d", ""));

@@ -12,9 +12,11 @@ use crate::collections;
 use crate::collections::arguments::{is_keyword, script_keys};
 use crate::command_table::{Command, CommandEntry, KeyAccess, KeyPositions};
 use crate::commands::catalog::{all, find};
-use crate::commands::syntax::{Argument, parse};
+use crate::commands::syntax::{Argument, arity, parse};
+use crate::error_replies::SYNTAX;
 use crate::reply::Reply;
 use nodenomad_gateway::CommandKind;
+use nodenomad_model::glob;
 
 /// A line of `commands.txt`.
 struct CommandDoc {
@@ -52,6 +54,7 @@ pub fn full_name(entry: &'static CommandEntry, args: &[Bytes]) -> &'static str {
     let has_subcommands = matches!(
         entry.command,
         Client
+            | Cluster
             | CommandInfo
             | Config
             | Function
@@ -80,7 +83,7 @@ pub fn describe(args: &[Bytes]) -> Reply {
             Reply::error(format!("ERR at most {NAMES_MAX} commands can be described at once"))
         }
         (Some(b"COUNT"), []) => Reply::Integer(all().count() as i64),
-        (Some(b"LIST"), []) => Reply::Array(all().map(|entry| Reply::bulk(entry.name)).collect()),
+        (Some(b"LIST"), options) => list(options),
         (Some(b"INFO"), []) => Reply::Array(all().map(command_info).collect()),
         (Some(b"INFO"), named) => {
             let found = named.iter().map(|name| find(name));
@@ -110,6 +113,49 @@ fn subcommands(command: &str) -> impl Iterator<Item = &'static CommandDoc> {
     DOCS.iter().filter(move |part| part.name.split_once(' ').is_some_and(|(name, _)| name == command))
 }
 
+/// `COMMAND LIST [FILTERBY MODULE name|ACLCAT category|PATTERN pattern]`. It lists subcommands too, as `client|list`.
+fn list(options: &[Bytes]) -> Reply {
+    let (filter, wanted) = match options {
+        [] => (b"pattern".to_vec(), b"*".to_vec()),
+        [option, filter, wanted] if is_keyword(option, "FILTERBY") => {
+            (filter.to_ascii_lowercase(), wanted.to_ascii_lowercase())
+        }
+        _ => return Reply::error(SYNTAX),
+    };
+    let mut names: Vec<(String, &CommandEntry)> =
+        DOCS.iter().filter_map(|doc| Some((doc.name.replace(' ', "|"), doc.entry()?))).collect();
+    match filter.as_slice() {
+        b"pattern" => names.retain(|(name, _)| glob::matches(&wanted, name.as_bytes())),
+        b"aclcat" => names.retain(|(_, entry)| categories(entry).iter().any(|it| it.as_bytes() == wanted)),
+        b"module" => names.clear(),
+        _ => return Reply::error(SYNTAX),
+    }
+    Reply::Array(names.into_iter().map(|(name, _)| Reply::bulk(name)).collect())
+}
+
+/// The ACL categories that follow from a command's group and from how it accesses keys.
+fn categories(entry: &CommandEntry) -> Vec<&'static str> {
+    let group = DOCS.iter().find(|doc| doc.name == entry.name).and_then(|doc| match doc.group {
+        "generic" => Some("keyspace"),
+        "sorted_set" => Some("sortedset"),
+        "transactions" => Some("transaction"),
+        "server" | "cluster" => None,
+        group => Some(group),
+    });
+    let access = match (entry.command, entry.access) {
+        (Command::Flushall | Command::Flushdb, _) | (_, KeyAccess::Write | KeyAccess::ReadWrite) => {
+            Some("write")
+        }
+        (Command::Watch, _) => None,
+        (Command::Dbsize | Command::Keys | Command::Randomkey | Command::Scan, _) | (_, KeyAccess::Read) => {
+            Some("read")
+        }
+        (_, KeyAccess::None) => None,
+    };
+    let blocking = (entry.kind() == CommandKind::Blocking).then_some("blocking");
+    [group, access, blocking].into_iter().flatten().collect()
+}
+
 /// `COMMAND GETKEYS`: the arguments of the given command that are keys.
 fn get_keys(args: &[Bytes]) -> Reply {
     let Some(entry) = find(&args[0]) else { return Reply::error("ERR Invalid command specified") };
@@ -126,23 +172,57 @@ fn get_keys(args: &[Bytes]) -> Reply {
     }
 }
 
+/// The `COMMAND INFO` entry of a command. Cluster clients use it to find the keys that determine a command's slot.
 fn command_info(entry: &CommandEntry) -> Reply {
+    // A shard channel has a slot like a key.
+    let keys = match entry.command {
+        Command::Spublish => KeyPositions(1, 1, 1),
+        Command::Ssubscribe | Command::Sunsubscribe => KeyPositions(1, -1, 1),
+        _ => entry.keys,
+    };
+    let subcommands = subcommands(entry.name).map(|part| subcommand_info(entry, part));
+    info_reply(entry, entry.name, entry.arity.into(), keys, subcommands.collect())
+}
+
+fn subcommand_info(entry: &CommandEntry, part: &CommandDoc) -> Reply {
+    let (min, may_be_more) = arity(&part.arguments);
+    let arg_count = (min as i64 + 2) * if may_be_more { -1 } else { 1 };
+    // In all commands on keys that have subcommands, the key follows the subcommand.
+    let keys = if entry.access == KeyAccess::None { entry.keys } else { KeyPositions(2, 2, 1) };
+    info_reply(entry, &part.name.replace(' ', "|"), arg_count, keys, Vec::new())
+}
+
+fn info_reply(
+    entry: &CommandEntry,
+    name: &str,
+    arg_count: i64,
+    keys: KeyPositions,
+    subcommands: Vec<Reply>,
+) -> Reply {
     let flag = match entry.access {
+        KeyAccess::None if entry.kind() == CommandKind::Message => "pubsub",
         KeyAccess::None => "fast",
         KeyAccess::Read => "readonly",
         KeyAccess::Write | KeyAccess::ReadWrite => "write",
     };
-    let KeyPositions(first, last, step) = entry.keys;
-    let numbers = [first, last, step].map(|number| Reply::Integer(number.into()));
-    let head = [Reply::bulk(entry.name), Reply::Integer(entry.arity.into())];
     let mut flags = vec![Reply::Status(flag)];
     if has_movable_keys(entry.command) {
         flags.push(Reply::Status("movablekeys"));
     }
-    // ACL categories, tips, key specifications and subcommands. Clients fall back on the key positions.
-    let details =
-        [Reply::Set(Vec::new()), Reply::Set(Vec::new()), Reply::Set(Vec::new()), Reply::Array(Vec::new())];
-    Reply::Array(head.into_iter().chain([Reply::Array(flags)]).chain(numbers).chain(details).collect())
+    let KeyPositions(first, last, step) = keys;
+    Reply::Array(vec![
+        Reply::bulk(name),
+        Reply::Integer(arg_count),
+        Reply::Array(flags),
+        Reply::Integer(first.into()),
+        Reply::Integer(last.into()),
+        Reply::Integer(step.into()),
+        Reply::Set(categories(entry).into_iter().map(|it| Reply::Line(format!("@{it}"))).collect()),
+        // Tips and key specifications. Clients fall back on the key positions.
+        Reply::Set(Vec::new()),
+        Reply::Set(Vec::new()),
+        Reply::Array(subcommands),
+    ])
 }
 
 /// Whether the positions of the keys depend on the arguments, so that clients must ask `COMMAND GETKEYS`.
@@ -190,6 +270,11 @@ fn docs_entry(entry: &CommandEntry) -> Option<(Reply, Reply)> {
 }
 
 impl CommandDoc {
+    /// The table entry of the command, or of the command that has this subcommand.
+    fn entry(&self) -> Option<&'static CommandEntry> {
+        find(self.name.split(' ').next()?.as_bytes())
+    }
+
     fn fields(&self) -> Vec<(&'static str, Reply)> {
         vec![
             ("summary", Reply::bulk(self.summary)),
@@ -203,29 +288,57 @@ impl CommandDoc {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::syntax;
 
     #[test]
     fn documented_syntax_matches_each_arity() {
         for entry in all() {
             let manual = DOCS.iter().find(|manual| manual.name == entry.name);
             let manual = manual.unwrap_or_else(|| panic!("`{}` is missing in commands.txt", entry.name));
-            if subcommands(entry.name).next().is_some() || entry.name == "cluster" {
+            if subcommands(entry.name).next().is_some() {
                 continue;
             }
-            let (min, may_be_more) = syntax::arity(&manual.arguments);
+            let (min, may_be_more) = arity(&manual.arguments);
             assert_eq!(entry.arity.unsigned_abs() as usize, min + 1, "{}", entry.name);
             // Some commands accept and ignore extra arguments.
             assert!(entry.arity < 0 || !may_be_more, "{}", entry.name);
         }
     }
 
+    fn run(line: &str) -> String {
+        let args: Vec<Bytes> = line.split(' ').map(|arg| Bytes::from(arg.to_owned())).collect();
+        format!("{:?}", describe(&args))
+    }
+
+    #[test]
+    fn the_list_of_commands_can_be_filtered() {
+        let listed = |filter: &str| run(&format!("COMMAND LIST FILTERBY {filter}"));
+        assert_eq!(listed("PATTERN LLE?"), r#"Array([Bulk(b"llen")])"#);
+        assert_eq!(listed("pattern client|setn*"), r#"Array([Bulk(b"client|setname")])"#);
+        assert_eq!([listed("MODULE json"), listed("ACLCAT nothing")], ["Array([])", "Array([])"]);
+        let sorted_sets = listed("ACLCAT sortedset");
+        assert!(sorted_sets.contains("zadd") && !sorted_sets.contains("sadd"), "{sorted_sets}");
+        assert!([listed("COLOR red"), listed("PATTERN")].iter().all(|reply| reply.contains(SYNTAX)));
+        assert_eq!(run("COMMAND LIST"), listed("PATTERN *"));
+    }
+
+    #[test]
+    fn cluster_clients_can_find_channels_and_the_keys_of_subcommands() {
+        for (command, expected) in [
+            ("publish", r#"[Status("pubsub")]), Integer(0), Integer(0), Integer(0)"#),
+            ("ssubscribe", r#"[Status("pubsub")]), Integer(1), Integer(-1), Integer(1)"#),
+            ("xgroup", r#"b"xgroup|destroy"), Integer(4), Array([Status("write")]), Integer(2), Integer(2)"#),
+            (
+                "xinfo",
+                r#"b"xinfo|stream"), Integer(-3), Array([Status("readonly")]), Integer(2), Integer(2)"#,
+            ),
+        ] {
+            let info = run(&format!("COMMAND INFO {command}"));
+            assert!(info.contains(expected), "{info}");
+        }
+    }
+
     #[test]
     fn getkeys_returns_keys_or_an_error() {
-        let run = |line: &str| {
-            let args: Vec<Bytes> = line.split(' ').map(|arg| Bytes::from(arg.to_owned())).collect();
-            format!("{:?}", describe(&args))
-        };
         assert!(run("COMMAND GETKEYS MSET a 1 b 2").contains(r#"[Bulk(b"a"), Bulk(b"b")]"#));
         assert!(run("COMMAND GETKEYS EVAL return 2 a b c").contains(r#"[Bulk(b"a"), Bulk(b"b")]"#));
         assert!(run("COMMAND GETKEYS ZUNION 2 a b WITHSCORES").contains(r#"[Bulk(b"a"), Bulk(b"b")]"#));

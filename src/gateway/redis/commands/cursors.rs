@@ -1,24 +1,35 @@
 //! The cursors of `SCAN`.
 //!
 //! A Redis cursor is a number, but a scan position is a key. So the gateway stores the position and returns a
-//! number that refers to it. The position is kept until newer cursors evict it.
+//! number that refers to it. The position is kept until newer cursors evict it. The number contains the ID of its node,
+//! from which any other gateway fetches the position. The cursors of collections need no such table.
 //!
-//! The numbers start at random, so that a cursor from before a restart is rejected, and is not taken for that of another
-//! scan.
+//! ## Invariants and what guards each
+//!
+//! - Every node continues a scan while the cursor's node responds, and otherwise reports an error: guarded by
+//!   `cluster::redis_gateways::any_node_continues_a_scan`.
+//! - A cursor from before a restart is not taken for that of another scan, because the numbers start at random: guarded
+//!   by `cluster::gateway::a_cursor_from_before_a_restart_is_invalid`.
+//! - A cursor reveals nothing to another user: guarded by `tests::cursors_resolve_to_positions_until_evicted`.
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 
+use crate::error_replies::INVALID_CURSOR;
+use crate::peer_query::{PeerQuery, Unreachable};
+use crate::reply::Reply;
+use nodenomad_gateway::{Caller, Host};
 use nodenomad_model::id::NodeId;
-use nodenomad_model::key::Key;
+use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_net::rng::Rng;
 
 /// The maximum number of stored cursors. The oldest is evicted first.
 pub const CURSORS_MAX: usize = 16_384;
 /// The maximum total size of the keys stored for cursors.
 pub const CURSORS_MAX_BYTES: usize = 8 << 20;
-/// The bit position of the node ID in a cursor, which lets other nodes reject the cursor.
+/// The bit position of the node ID in a cursor.
 const NODE_SHIFT: u32 = 40;
 
 /// Maps cursors to scan positions.
@@ -30,8 +41,13 @@ pub struct Cursors {
 #[derive(Default)]
 struct CursorTable {
     last: u64,
-    positions: BTreeMap<u64, Key>,
+    positions: BTreeMap<u64, Position>,
     bytes: usize,
+}
+
+struct Position {
+    user: Option<String>,
+    next: Key,
 }
 
 impl Cursors {
@@ -40,20 +56,56 @@ impl Cursors {
         Cursors { node, table: Mutex::new(CursorTable { last, ..CursorTable::default() }) }
     }
 
-    pub fn insert(&self, next: Key) -> u64 {
+    /// Returns a new cursor, which only `user` can use.
+    pub fn insert(&self, next: Key, user: Option<&str>) -> u64 {
         let mut table = self.table.lock();
         table.last += 1;
         table.bytes += next.name().len();
         let cursor = (self.node.0 << NODE_SHIFT) + table.last;
-        table.positions.insert(cursor, next);
+        table.positions.insert(cursor, Position { user: user.map(str::to_owned), next });
         while table.positions.len() > CURSORS_MAX || table.bytes > CURSORS_MAX_BYTES {
-            table.bytes -= table.positions.pop_first().map_or(0, |(_, oldest)| oldest.name().len());
+            table.bytes -= table.positions.pop_first().map_or(0, |(_, oldest)| oldest.next.name().len());
         }
         cursor
     }
 
-    pub fn find(&self, cursor: u64) -> Option<Key> {
-        self.table.lock().positions.get(&cursor).cloned()
+    /// The position of a cursor that this node has returned to `user`, as a stored key.
+    pub fn find(&self, cursor: u64, user: Option<&str>) -> Option<Bytes> {
+        let table = self.table.lock();
+        let position = table.positions.get(&cursor).filter(|position| position.user.as_deref() == user)?;
+        Some(position.next.to_bytes())
+    }
+
+    /// The part of `range` that remains after a cursor of any node, or the error reply.
+    pub async fn remaining(
+        &self,
+        cursor: u64,
+        range: KeyRange,
+        caller: &Caller,
+        host: &Host,
+    ) -> Result<KeyRange, Reply> {
+        if cursor == 0 {
+            return Ok(range);
+        }
+        let node = NodeId(cursor >> NODE_SHIFT);
+        let stored = if node != self.node && host.members().contains(&node) {
+            let fetched = Box::pin(PeerQuery::ScanPosition(cursor).send(node, caller, host)).await;
+            fetched.map_err(|Unreachable| {
+                Reply::error(format!(
+                    "{INVALID_CURSOR}: its node {node} does not respond; start the scan again"
+                ))
+            })?
+        } else {
+            self.find(cursor, caller.name())
+        };
+        // A position can be one byte longer than any valid key, so it is compared instead of parsed.
+        let parse = |stored: Bytes| {
+            Some(range.start.sibling(stored.get(1..)?)).filter(|key| key.to_bytes() == stored)
+        };
+        match stored.and_then(parse) {
+            Some(next) if range.contains(&next) => Ok(KeyRange::new(next, range.end)),
+            _ => Err(Reply::error(INVALID_CURSOR)),
+        }
     }
 }
 
@@ -61,18 +113,22 @@ impl Cursors {
 mod tests {
     use super::*;
 
+    const ANN: Option<&str> = Some("ann");
+
     #[test]
     fn cursors_resolve_to_positions_until_evicted() {
         let rng = Rng::from_seed(1);
         let cursors = Cursors::new(NodeId(3), &rng);
         let key = |n: usize| Key::from_name(format!("k{n}").as_bytes()).unwrap();
-        let first = cursors.insert(key(0));
-        assert_eq!(cursors.find(first), Some(key(0)));
-        assert_eq!(Cursors::new(NodeId(4), &rng).find(first), None);
-        let last = (1..=CURSORS_MAX).map(|n| cursors.insert(key(n))).last().unwrap();
-        assert_eq!((cursors.find(first), cursors.find(last)), (None, Some(key(CURSORS_MAX))));
+        let first = cursors.insert(key(0), ANN);
+        assert_eq!(cursors.find(first, ANN), Some(key(0).to_bytes()));
+        assert_eq!([Some("bob"), None].map(|user| cursors.find(first, user)), [None, None]);
+        assert_eq!(Cursors::new(NodeId(4), &rng).find(first, ANN), None);
+        let last = (1..=CURSORS_MAX).map(|n| cursors.insert(key(n), ANN)).last().unwrap();
+        assert_eq!(cursors.find(first, ANN), None);
+        assert_eq!(cursors.find(last, ANN), Some(key(CURSORS_MAX).to_bytes()));
         let long = Key::from_name(&[b'k'; 4096]).unwrap();
-        (0..CURSORS_MAX_BYTES / 4096).for_each(|_| _ = cursors.insert(long.clone()));
-        assert_eq!(cursors.find(last), None);
+        (0..CURSORS_MAX_BYTES / 4096).for_each(|_| _ = cursors.insert(long.clone(), ANN));
+        assert_eq!(cursors.find(last, ANN), None);
     }
 }

@@ -22,17 +22,17 @@ mod staging;
 mod large_removal;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::RedisGateway;
 use crate::collections::range_removal::DeferredRemoval;
 use crate::collections::view::{AttemptError, KeyContent, KeyRow, KeyView, KeyWrite, MissingRow, NotLoaded};
 use crate::collections::{self, CommandContext};
 use crate::command_table::CommandEntry;
-use crate::commands::cursors::Cursors;
 use crate::commands::page_cache::{HeadVersion, PageCache, PageWrites};
 use crate::commands::permissions::storage_key;
 use crate::memory_usage::{KEY_OVERHEAD_BYTES, ReadLimit, TxnMemory};
@@ -99,8 +99,8 @@ pub struct PostCommit {
 /// What a few commands need from the job that is running.
 pub struct JobContext {
     pub caller: Caller,
-    /// `None` if another node has forwarded the job.
-    pub cursors: Option<Arc<Cursors>>,
+    /// The gateway of the client's connection. `None` if another node has forwarded the job.
+    pub gateway: Option<Weak<RedisGateway>>,
 }
 
 /// [`collections::run`] or [`values::run`].
@@ -266,6 +266,12 @@ impl Keyspace {
 
     pub fn rng(&self) -> &Rng {
         &self.rng
+    }
+
+    /// The gateway of the client's connection. The error sends a forwarded job back to that gateway.
+    pub(crate) fn client_gateway(&self) -> Result<Arc<RedisGateway>, Error> {
+        let gateway = self.job.as_ref().and_then(|job| job.gateway.as_ref()?.upgrade());
+        gateway.ok_or(Error::Invalid(Cause::Aborted))
     }
 
     /// Asks the meta shard whether the cluster has at least this version, which must be 3 or higher.

@@ -8,13 +8,14 @@ use futures_util::future::ready;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};
 
+use crate::RedisGateway;
 use crate::collections::arguments::{ScanOptions, parse_cursor};
 use crate::command_table::Command;
 use crate::commands::random_key;
-use crate::error_replies::INVALID_CURSOR;
 use crate::memory_usage::{KEY_OVERHEAD_BYTES, ReadLimit, WRITE_COPIES};
 use crate::reply::Reply;
 use nodenomad_client::{Client, Error, ListedKey, RangeQuery};
+use nodenomad_gateway::Caller;
 use nodenomad_gateway::memory::Reservation;
 use nodenomad_model::collection::Kind;
 use nodenomad_model::glob;
@@ -54,29 +55,40 @@ impl ScanArgs {
         &self,
         client: &Client,
         range: KeyRange,
-        cursors: &Cursors,
+        caller: &Caller,
+        gateway: &RedisGateway,
         memory: &Reservation,
     ) -> Result<Reply, Error> {
-        let Some(range) = self.remaining(range, cursors) else { return Ok(Reply::error(INVALID_CURSOR)) };
+        let range = match self.remaining(range, caller, gateway).await {
+            Ok(range) => range,
+            Err(error_reply) => return Ok(error_reply),
+        };
         let query = RangeQuery { limit: Some(self.count()), ..RangeQuery::new(range.clone()) };
         let listed = collect(client.keys(query), memory).await?;
         let last = listed.last().filter(|_| listed.len() as u64 == self.count());
         let next = last.map(|last| range.start.sibling(&last.key).successor());
-        Ok(self.reply(listed, next, cursors))
+        Ok(self.reply(listed, next, caller, gateway))
     }
 
-    /// The part of the range from the cursor on, or `None` if the cursor is invalid.
-    pub fn remaining(&self, range: KeyRange, cursors: &Cursors) -> Option<KeyRange> {
-        if self.cursor == 0 {
-            return Some(range);
-        }
-        let next = cursors.find(self.cursor).filter(|next| range.contains(next))?;
-        Some(KeyRange::new(next, range.end))
+    /// The part of the range from the cursor on, or the error reply if the cursor is invalid.
+    pub async fn remaining(
+        &self,
+        range: KeyRange,
+        caller: &Caller,
+        gateway: &RedisGateway,
+    ) -> Result<KeyRange, Reply> {
+        gateway.cursors.remaining(self.cursor, range, caller, &gateway.host).await
     }
 
     /// The reply for one page of keys. `next` is where the scan continues.
-    pub fn reply(&self, listed: Vec<ListedKey>, next: Option<Key>, cursors: &Cursors) -> Reply {
-        let cursor = next.map_or(0, |next| cursors.insert(next));
+    pub fn reply(
+        &self,
+        listed: Vec<ListedKey>,
+        next: Option<Key>,
+        caller: &Caller,
+        gateway: &RedisGateway,
+    ) -> Reply {
+        let cursor = next.map_or(0, |next| gateway.cursors.insert(next, caller.name()));
         let found = listed.into_iter().filter(|item| self.has_wanted_type(item));
         self.options.reply(cursor, found.map(|item| (item.key, None)))
     }
@@ -89,7 +101,7 @@ impl ScanArgs {
 }
 
 /// Collects keys, and reserves memory for the list and for the reply that is built from it.
-async fn collect(
+pub(crate) async fn collect(
     mut keys: BoxStream<'_, Result<ListedKey, Error>>,
     memory: &Reservation,
 ) -> Result<Vec<ListedKey>, Error> {

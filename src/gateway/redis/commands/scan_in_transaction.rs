@@ -7,10 +7,9 @@ use crate::command_table::Command;
 use crate::commands::keyspace::Keyspace;
 use crate::commands::random_key;
 use crate::commands::scan::{self, ScanArgs};
-use crate::error_replies::INVALID_CURSOR;
 use crate::memory_usage::{KEY_OVERHEAD_BYTES, ReadLimit, WRITE_COPIES};
 use crate::reply::Reply;
-use nodenomad_client::{Cause, Error, ListedKey};
+use nodenomad_client::{Error, ListedKey};
 use nodenomad_model::glob;
 use nodenomad_model::key::KeyRange;
 
@@ -19,7 +18,7 @@ const PAGE_KEYS: u64 = 1024;
 
 /// Executes one of these commands. Returns `None` for any other command.
 pub async fn run(command: Command, args: &[Bytes], keys: &mut Keyspace) -> Result<Option<Reply>, Error> {
-    let Some(cursors) = keys.job.as_ref().map(|job| job.cursors.clone()) else { return Ok(None) };
+    let Some(caller) = keys.job.as_ref().map(|job| job.caller.clone()) else { return Ok(None) };
     let all = keys.database().range();
     Ok(Some(match command {
         Command::Keys => matching(&args[1], keys).await?,
@@ -31,17 +30,17 @@ pub async fn run(command: Command, args: &[Bytes], keys: &mut Keyspace) -> Resul
             Reply::Integer(count as i64)
         }
         Command::Scan => {
-            // The error sends a forwarded job back to its origin, and never reaches the client.
-            let cursors = cursors.ok_or(Error::Invalid(Cause::Aborted))?;
+            let gateway = keys.client_gateway()?;
             let scan = match ScanArgs::parse(&args[1..]) {
                 Ok(scan) => scan,
                 Err(error_reply) => return Ok(Some(error_reply)),
             };
-            let Some(range) = scan.remaining(scan.range(keys.database()), &cursors) else {
-                return Ok(Some(Reply::error(INVALID_CURSOR)));
+            let range = match scan.remaining(scan.range(keys.database()), &caller, &gateway).await {
+                Ok(range) => range,
+                Err(error_reply) => return Ok(Some(error_reply)),
             };
             let (listed, rest) = keys.list(range, scan.count()).await?;
-            scan.reply(listed, rest.map(|rest| rest.start), &cursors)
+            scan.reply(listed, rest.map(|rest| rest.start), &caller, &gateway)
         }
         Command::Randomkey => {
             let snapshot = keys.snapshot().await?;

@@ -69,6 +69,7 @@ impl Session {
         vec![
             ("appendfsync", "always".to_owned()),
             ("appendonly", "yes".to_owned()),
+            ("cluster-enabled", if gateway.discovery.is_some() { "yes" } else { "no" }.to_owned()),
             ("databases", Database::COUNT.to_string()),
             ("latency-monitor-threshold", "0".to_owned()),
             ("maxclients", gateway.host.budgets().gateway_connections.to_string()),

@@ -120,7 +120,7 @@ impl Session {
                 "Server",
                 fields(&[
                     ("redis_version", text(REDIS_VERSION)),
-                    ("redis_mode", text("standalone")),
+                    ("redis_mode", text(gateway.mode())),
                     ("os", text(std::env::consts::OS)),
                     ("arch_bits", text("64")),
                     ("process_id", std::process::id().to_string()),
@@ -167,7 +167,7 @@ impl Session {
             ("Stats", [gateway.statistics.since_reset(counts), tracked].concat()),
             ("Replication", fields(&[("role", text("master")), ("connected_slaves", number(0))])),
             ("Errorstats", gateway.command_stats.error_fields()),
-            ("Cluster", fields(&[("cluster_enabled", number(0))])),
+            ("Cluster", fields(&[("cluster_enabled", number(gateway.discovery.is_some().into()))])),
         ]
     }
 

@@ -15,6 +15,7 @@ pub(crate) mod auth;
 pub mod multi;
 pub(crate) mod client_tracking;
 pub(crate) mod client_command;
+pub(crate) mod cluster_command;
 pub(crate) mod config_command;
 pub(crate) mod diagnostics;
 pub(crate) mod info;

@@ -1,20 +1,19 @@
 //! Server commands that access no keys: `PING`, `ECHO`, `TIME`, `WAIT`, `ROLE` and the reply to `HELLO`. Clients
 //! query the version when they connect, and some choose their behavior from it.
 //!
-//! The replies describe NodeNomad truthfully: there is no eviction and no Redis Cluster mode.
+//! The replies describe NodeNomad truthfully: every node accepts writes, even in cluster mode.
 
 use bytes::Bytes;
 
 use crate::collections::arguments::timeout_ms;
 use crate::command_table::Command;
 use crate::commands::command_docs;
+use crate::connection::cluster_command::NO_CLUSTER;
 use crate::connection::info::REDIS_VERSION;
 use crate::connection::session::Session;
 use crate::error_replies::{NOT_AN_INTEGER, wrong_arity};
 use crate::number::parse_integer;
 use crate::reply::{Protocol, Reply};
-
-const NO_CLUSTER: &str = "ERR This instance has cluster support disabled";
 
 impl Session {
     /// Executes a server command. Returns `None` for any other command.
@@ -48,7 +47,10 @@ impl Session {
             // Every write is on disk before it is acknowledged.
             Lastsave => Reply::Integer((self.gateway.host.now_ms() / 1000) as i64),
             CommandInfo => command_docs::describe(args),
-            Cluster | Readonly => Reply::error(NO_CLUSTER),
+            Cluster => Box::pin(self.cluster_command(args)).await.unwrap_or_else(|error_reply| error_reply),
+            // Every gateway serves every key, so these change nothing.
+            Asking | Readonly | Readwrite if self.gateway.discovery.is_some() => Reply::OK,
+            Asking | Readonly | Readwrite => Reply::error(NO_CLUSTER),
             _ => return None,
         })
     }
@@ -79,7 +81,7 @@ impl Session {
             ("version", Reply::bulk(REDIS_VERSION)),
             ("proto", Reply::Integer(protocol)),
             ("id", Reply::Integer(self.connection.id as i64)),
-            ("mode", Reply::bulk("standalone")),
+            ("mode", Reply::bulk(self.gateway.mode())),
             ("role", Reply::bulk("master")),
             ("modules", Reply::Array(Vec::new())),
         ])

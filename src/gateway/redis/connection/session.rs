@@ -263,7 +263,7 @@ impl Session {
             commands: Arc::new(commands),
             scripts: None,
             round: None,
-            source: JobSource::Own(Arc::clone(&self.gateway.cursors)),
+            source: JobSource::Own(Arc::downgrade(&self.gateway)),
             journal: self.journal(),
         }
     }
@@ -476,7 +476,7 @@ impl Session {
             &self.cluster(if verb == Verb::Write { ReadPurpose::ForUpdate } else { ReadPurpose::ForCaller });
         match (entry.command, scan) {
             (_, Some(scan)) => {
-                memory.retry(|| scan.run(client, range.clone(), &self.gateway.cursors, memory)).await
+                memory.retry(|| scan.run(client, range.clone(), &self.caller, &self.gateway, memory)).await
             }
             (Command::Keys, _) => memory.retry(|| scan::keys(client, range.clone(), &args[1], memory)).await,
             (Command::Dbsize, _) => scan::count(client, range).await,

@@ -25,6 +25,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::broadcast::error::RecvError;
@@ -41,7 +42,7 @@ use crate::txn::job::{Job, JobOutcome};
 use crate::txn::speculation::{QueueHistory, RowBudget};
 use crate::txn::wait_queue::WaitQueues;
 use nodenomad_client::{Cause, Error};
-use nodenomad_gateway::{Host, ReadPurpose};
+use nodenomad_gateway::{Caller, Host, ReadPurpose};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Database, Key, KeyRange};
 use nodenomad_net::rng::Rng;
@@ -137,9 +138,16 @@ impl ContentionQueues {
     }
 
     /// Accepts the jobs that other gateways forward, and opens queues for the keys that they report as contended.
-    pub async fn serve_other_nodes(self: &Arc<ContentionQueues>) {
+    /// `answer` gets each call first, and returns the response to one that is not about jobs.
+    pub async fn serve_other_nodes(
+        self: &Arc<ContentionQueues>,
+        answer: impl Fn(&Caller, &[u8]) -> Option<Bytes> + Send + Sync + 'static,
+    ) {
         let (mut notices, queues) = (self.host.notices(), Arc::downgrade(self));
-        let serve = move |caller, request| -> BoxFuture<'static, _> {
+        let serve = move |caller: Caller, request: Bytes| -> BoxFuture<'static, _> {
+            if let Some(response) = answer(&caller, &request[..]) {
+                return Box::pin(std::future::ready(Some(response)));
+            }
             let queues = queues.upgrade();
             Box::pin(async move {
                 let queues = queues?;

@@ -4,14 +4,14 @@
 //! Each command sees the effects of the earlier ones. A command that returns an error does not roll back the
 //! others. Queuing and retries are handled by [`crate::txn::contention_queue`].
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 
+use crate::RedisGateway;
 use crate::collections;
 use crate::command_table::{Command, KeyAccess};
 use crate::commands::catalog::find;
-use crate::commands::cursors::Cursors;
 use crate::commands::keyspace::{JobContext, Keyspace};
 use crate::commands::permissions::{read_purpose, storage_key};
 use crate::commands::{dispatch, unnamed_keys};
@@ -49,9 +49,9 @@ pub struct Job {
 /// Which node has a job's connection.
 #[derive(Clone)]
 pub enum JobSource {
-    /// This node, whose `SCAN` cursors the client can use.
-    Own(Arc<Cursors>),
-    /// Another node. The job fails, and runs there instead, if it needs a cursor or exceeds the limit.
+    /// This node. The reference is weak, because the gateway's queues hold jobs.
+    Own(Weak<RedisGateway>),
+    /// Another node. The job fails, and runs there instead, if it calls `SCAN` or `INFO`, or exceeds the limit.
     Forwarded { reply_max_bytes: usize },
 }
 
@@ -173,13 +173,13 @@ impl Job {
     }
 
     async fn run_commands(&self, keyspace: &mut Keyspace) -> Result<JobOutcome, Error> {
-        let cursors = match &self.source {
-            JobSource::Own(cursors) => Some(Arc::clone(cursors)),
+        let gateway = match &self.source {
+            JobSource::Own(gateway) => Some(gateway.clone()),
             JobSource::Forwarded { .. } => None,
         };
         keyspace.journal = keyspace.journal.take().or_else(|| self.journal.clone());
         keyspace.usage.charge_to(&self.memory);
-        keyspace.job = Some(JobContext { caller: self.caller.clone(), cursors });
+        keyspace.job = Some(JobContext { caller: self.caller.clone(), gateway });
         keyspace.usage.retain(self.overhead_bytes())?;
         let watched: Vec<Bytes> = self.watched.iter().map(|(key, _)| key.clone()).collect();
         keyspace.prefetch(&watched).await?;

@@ -1,0 +1,196 @@
+//! The Redis Cluster topology that gateways in cluster mode report, so that clients learn of all gateways.
+//!
+//! The topology is one shard with all slots. The live gateway with the lowest node ID is its primary, and the others are
+//! its replicas. These roles only direct clients: every gateway serves every key, and none redirects. Clients send
+//! commands such as `SCAN`, `DBSIZE` and `FUNCTION LOAD` to every primary and combine the replies, which is right only if
+//! there is one.
+//!
+//! A gateway finds the others by querying all members when a client asks, so an idle cluster sends nothing. A member
+//! that does not respond is waited for once, and then skipped until it responds again.
+//!
+//! ## Invariants and what guards each
+//!
+//! - Gateways that reach each other report the same topology, which a failed gateway leaves within seconds: guarded by
+//!   `cluster::redis_gateways::the_topology_follows_the_live_gateways`.
+//! - A gateway that is cut off reports no topology, because clients would forget the healthy gateways: guarded by
+//!   `cluster::redis_gateways::the_topology_follows_the_live_gateways`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use crate::peer_query::{NoArguments, PeerQuery};
+use crate::reply::Reply;
+use nodenomad_gateway::{Caller, Host, ReadPurpose};
+use nodenomad_model::id::NodeId;
+
+/// The number of hash slots in Redis Cluster.
+pub const SLOTS: u16 = 16_384;
+/// How long a topology is reused. After a failure, all clients ask at once.
+const TOPOLOGY_TTL: Duration = Duration::from_millis(200);
+
+/// A live gateway in cluster mode.
+pub struct Endpoint {
+    pub node: NodeId,
+    /// A name or an IP address, without brackets.
+    host: String,
+    port: u16,
+}
+
+/// The live gateways in the order of their node IDs, so the primary is the first. Not empty.
+pub struct Topology(Vec<Endpoint>);
+
+/// Finds the live gateways for one gateway in cluster mode.
+pub struct Discovery {
+    /// This gateway's address for clients, `HOST:PORT`.
+    pub address: String,
+    last: Mutex<Option<Lookup>>,
+}
+
+struct Lookup {
+    ended_at: Instant,
+    found: Option<Arc<Topology>>,
+}
+
+impl Discovery {
+    pub fn new(address: String) -> Discovery {
+        Discovery { address, last: Mutex::default() }
+    }
+
+    /// The current topology, or `None` if this node is cut off from the cluster.
+    pub async fn topology(&self, caller: &Caller, host: &Host) -> Option<Arc<Topology>> {
+        let mut last = self.last.lock().await;
+        if last.as_ref().is_none_or(|last| last.ended_at.elapsed() > TOPOLOGY_TTL) {
+            let found = self.query_members(caller, host).await;
+            *last = Some(Lookup { ended_at: Instant::now(), found: found.map(Arc::new) });
+        }
+        last.as_ref()?.found.clone()
+    }
+
+    async fn query_members(&self, caller: &Caller, host: &Host) -> Option<Topology> {
+        let members = host.members();
+        let found = join_all(members.iter().map(|node| self.query(*node, caller, host))).await;
+        let mut live: Vec<Endpoint> = found.into_iter().flatten().collect();
+        live.sort_unstable_by_key(|endpoint| endpoint.node);
+        // The missing members may have no gateway, or this node may be on the wrong side of a partition.
+        if 2 * live.len() <= members.len() {
+            caller.client(ReadPurpose::ForCaller).cluster_version().await.ok()?;
+        }
+        (!live.is_empty()).then_some(Topology(live))
+    }
+
+    async fn query(&self, node: NodeId, caller: &Caller, host: &Host) -> Option<Endpoint> {
+        if node == host.node() {
+            return Endpoint::parse(node, &self.address);
+        }
+        let address = PeerQuery::ClusterAddress(NoArguments {}).send(node, caller, host).await.ok()??;
+        Endpoint::parse(node, std::str::from_utf8(&address).ok()?)
+    }
+}
+
+impl Endpoint {
+    fn parse(node: NodeId, address: &str) -> Option<Endpoint> {
+        let (host, port) = address.rsplit_once(':')?;
+        Some(Endpoint { node, host: host.trim_matches(['[', ']']).to_owned(), port: port.parse().ok()? })
+    }
+}
+
+impl Topology {
+    pub fn endpoints(&self) -> &[Endpoint] {
+        &self.0
+    }
+
+    fn primary(&self) -> NodeId {
+        self.0[0].node
+    }
+
+    /// The reply to `CLUSTER SLOTS`.
+    pub fn slots(&self) -> Reply {
+        let nodes = self.0.iter().map(|endpoint| {
+            Reply::Array(vec![
+                Reply::bulk(&endpoint.host),
+                Reply::Integer(endpoint.port.into()),
+                Reply::bulk(cluster_node_id(endpoint.node)),
+                Reply::Map(Vec::new()),
+            ])
+        });
+        Reply::Array(vec![Reply::Array(slot_bounds().into_iter().chain(nodes).collect())])
+    }
+
+    /// The reply to `CLUSTER SHARDS`. A gateway accepts TLS and plain TCP on the same port.
+    pub fn shards(&self) -> Reply {
+        let nodes = self.0.iter().map(|endpoint| {
+            Reply::fields([
+                ("id", Reply::bulk(cluster_node_id(endpoint.node))),
+                ("port", Reply::Integer(endpoint.port.into())),
+                ("tls-port", Reply::Integer(endpoint.port.into())),
+                ("ip", Reply::bulk(&endpoint.host)),
+                ("endpoint", Reply::bulk(&endpoint.host)),
+                ("role", Reply::bulk(if endpoint.node == self.primary() { "master" } else { "replica" })),
+                ("replication-offset", Reply::Integer(0)),
+                ("health", Reply::bulk("online")),
+            ])
+        });
+        let shard = [("slots", Reply::Array(slot_bounds().into())), ("nodes", Reply::Array(nodes.collect()))];
+        Reply::Array(vec![Reply::fields(shard)])
+    }
+
+    /// A gateway's line in `CLUSTER NODES`, as the node `own` reports it. There is no cluster bus, so its port is 0.
+    pub fn line(&self, endpoint: &Endpoint, own: NodeId) -> String {
+        let Endpoint { node, host, port } = endpoint;
+        let myself = if *node == own { "myself," } else { "" };
+        let state = match *node == self.primary() {
+            true => format!("master - 0 0 0 connected 0-{}", SLOTS - 1),
+            false => format!("slave {} 0 0 0 connected", cluster_node_id(self.primary())),
+        };
+        format!("{} {host}:{port}@0 {myself}{state}", cluster_node_id(*node))
+    }
+}
+
+fn slot_bounds() -> [Reply; 2] {
+    [Reply::Integer(0), Reply::Integer((SLOTS - 1).into())]
+}
+
+/// A node's ID in the form of Redis Cluster.
+pub fn cluster_node_id(node: NodeId) -> String {
+    format!("{:040x}", node.0)
+}
+
+/// A key's hash slot: the CRC-16/XMODEM of its hash tag, or of the whole key if it has no tag.
+pub fn key_slot(key: &[u8]) -> u16 {
+    let tag = key.iter().position(|byte| *byte == b'{').and_then(|open| {
+        let rest = &key[open + 1..];
+        Some(&rest[..rest.iter().position(|byte| *byte == b'}')?]).filter(|tag| !tag.is_empty())
+    });
+    let shift = |crc: u16| if crc & 0x8000 == 0 { crc << 1 } else { (crc << 1) ^ 0x1021 };
+    let add = |crc: u16, byte: &u8| (0..8).fold(crc ^ (u16::from(*byte) << 8), |crc, _| shift(crc));
+    tag.unwrap_or(key).iter().fold(0, add) % SLOTS
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_have_the_slots_of_redis() {
+        let slots = ["foo", "x{foo}{y}", "{}a", "a{{b}}", ""].map(|key| key_slot(key.as_bytes()));
+        assert_eq!(slots, [12182, 12182, 10875, 6215, 0]);
+    }
+
+    #[test]
+    fn the_first_gateway_is_the_primary_of_the_others() {
+        let endpoint = |(node, address)| Endpoint::parse(NodeId(node), address).unwrap();
+        let topology = Topology([(2, "db2:7379"), (11, "[fd00::1]:7380")].map(endpoint).into());
+        let zeros = "0".repeat(39);
+        assert_eq!(
+            Vec::from_iter(topology.endpoints().iter().map(|endpoint| topology.line(endpoint, NodeId(11)))),
+            [
+                format!("{zeros}2 db2:7379@0 master - 0 0 0 connected 0-16383"),
+                format!("{zeros}b fd00::1:7380@0 myself,slave {zeros}2 0 0 0 connected"),
+            ]
+        );
+    }
+}

@@ -1,0 +1,151 @@
+//! What the Redis gateways of several nodes present together: the cursors of scans, and the topology of cluster mode.
+
+use std::time::Duration;
+
+use nodenomad_model::id::NodeId;
+use nodenomad_redis::GatewayOptions;
+use nodenomad_simulation::for_seeds;
+use nodenomad_simulation::resp::{RedisGateways, RespConnection, RespReply, split_args};
+use tokio::time::{Instant, sleep};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+async fn execute(connection: &mut RespConnection, command: &str) -> RespReply {
+    let replies = connection.pipeline(&[split_args(command)]).await;
+    replies.unwrap_or_else(|| panic!("no reply to {command}")).remove(0)
+}
+
+async fn connect_to_all(gateways: &RedisGateways) -> Vec<RespConnection> {
+    let mut connections = Vec::new();
+    for n in 0..3 {
+        let mut connection = gateways.connect(n).await.unwrap();
+        execute(&mut connection, "PING").await;
+        connections.push(connection);
+    }
+    connections
+}
+
+#[track_caller]
+fn items(reply: &RespReply) -> &[RespReply] {
+    let RespReply::Array(Some(items)) = reply else { panic!("not an array: {reply:?}") };
+    items
+}
+
+#[track_caller]
+fn text(reply: &RespReply) -> String {
+    let RespReply::Bulk(Some(text)) = reply else { panic!("not a string: {reply:?}") };
+    String::from_utf8(text.to_vec()).unwrap()
+}
+
+#[track_caller]
+fn assert_error(reply: &RespReply, start: &str) {
+    assert!(matches!(reply, RespReply::Error(text) if text.starts_with(start)), "{reply:?}");
+}
+
+/// Scans to the end, with each call on the next node. `#` stands for the cursor. Returns the sorted elements.
+async fn scan(connections: &mut [RespConnection], command: &str) -> Vec<String> {
+    let mut cursor = 0;
+    let mut found = Vec::new();
+    for call in 0.. {
+        let connection = &mut connections[call % connections.len()];
+        let reply = execute(connection, &command.replace('#', &cursor.to_string())).await;
+        found.extend(items(&items(&reply)[1]).iter().map(text));
+        cursor = text(&items(&reply)[0]).parse::<u64>().unwrap();
+        if cursor == 0 {
+            assert!(call >= 2, "{command} has not used every node");
+            break;
+        }
+    }
+    found.sort();
+    found
+}
+
+#[test]
+fn any_node_continues_a_scan() {
+    for_seeds("any_node_continues_a_scan", [1], |world| async move {
+        let client = world.start_cluster(3).await;
+        world.transfer_all_leaders(&client, 1).await;
+        let mut connections = connect_to_all(&RedisGateways::new(&world)).await;
+        // The position after a key of the greatest length is not a valid key.
+        let keys: Vec<String> = (0..7).map(|n| format!("k{n}{}", "x".repeat(4094))).collect();
+        execute(&mut connections[0], &format!("MSET {} v", keys.join(" v "))).await;
+        for command in ["SCAN # COUNT 2", "EVAL return(redis.call('SCAN',ARGV[1],'COUNT',2)) 0 #"] {
+            assert!(scan(&mut connections, command).await == keys, "{command}");
+        }
+        let members: Vec<String> = (10..70).map(|n| format!("{n}{}", "x".repeat(100))).collect();
+        execute(&mut connections[0], &format!("SADD s {}", members.join(" "))).await;
+        execute(&mut connections[0], &format!("HSET h {} 1", members.join(" 1 "))).await;
+        execute(&mut connections[0], &format!("ZADD z 1 {}", members.join(" 1 "))).await;
+        for command in ["SSCAN s #", "HSCAN h #", "ZSCAN z #"] {
+            let mut found = scan(&mut connections, command).await;
+            found.retain(|element| element != "1");
+            assert_eq!(found, members, "{command}");
+        }
+
+        let cursor = text(&items(&execute(&mut connections[0], "SCAN 0 COUNT 1").await)[0]);
+        let invalid = RespReply::Error("ERR invalid cursor".to_owned());
+        for command in [format!("SCAN {cursor} MATCH z*"), "SCAN 17".to_owned(), format!("SCAN {}", u64::MAX)]
+        {
+            assert_eq!(execute(&mut connections[1], &command).await, invalid, "{command}");
+        }
+        execute(&mut connections[2], "SELECT 1").await;
+        assert_eq!(execute(&mut connections[2], &format!("SCAN {cursor}")).await, invalid);
+        world.machine(0).crash();
+        assert_error(
+            &execute(&mut connections[1], &format!("SCAN {cursor}")).await,
+            "ERR invalid cursor: its node",
+        );
+    });
+}
+
+/// The nodes that serve all slots, starting with the primary.
+async fn topology(connection: &mut RespConnection) -> Vec<NodeId> {
+    let reply = execute(connection, "CLUSTER SLOTS").await;
+    let [range] = items(&reply) else { panic!("{reply:?}") };
+    assert_eq!(items(range)[..2], [RespReply::Integer(0), RespReply::Integer(16_383)]);
+    let node = |endpoint: &RespReply| NodeId(u64::from_str_radix(&text(&items(endpoint)[2]), 16).unwrap());
+    items(range)[2..].iter().map(node).collect()
+}
+
+#[test]
+fn the_topology_follows_the_live_gateways() {
+    for_seeds("the_topology_follows_the_live_gateways", [1], |world| async move {
+        let client = world.start_cluster(3).await;
+        world.transfer_all_leaders(&client, 1).await;
+        let gateways =
+            RedisGateways::with_options(&world, GatewayOptions { guest: None, cluster_mode: true });
+        let mut connections = connect_to_all(&gateways).await;
+        let nodes = [0, 1, 2].map(|n| world.machine(n).id());
+        for connection in &mut connections {
+            assert_eq!(topology(connection).await, nodes);
+        }
+        assert_eq!(
+            execute(&mut connections[2], "INCR n").await,
+            RespReply::Integer(1),
+            "a replica accepts writes"
+        );
+
+        world.machine(0).crash();
+        sleep(SECOND / 4).await;
+        for connection in &mut connections[1..] {
+            let begin = Instant::now();
+            assert_eq!(topology(connection).await, nodes[1..]);
+            // After this time, ioredis asks another node.
+            assert!(begin.elapsed() < SECOND, "{:?}", begin.elapsed());
+        }
+
+        world.start_all().await;
+        connections[0] = gateways.connect(0).await.unwrap();
+        sleep(10 * SECOND).await;
+        for connection in &mut connections {
+            assert_eq!(topology(connection).await, nodes);
+        }
+
+        [1, 2].into_iter().for_each(|other| world.partition(0, other, true));
+        sleep(SECOND).await;
+        assert_eq!(topology(&mut connections[1]).await, nodes[1..]);
+        assert_error(&execute(&mut connections[0], "CLUSTER SLOTS").await, "CLUSTERDOWN");
+        let info = text(&execute(&mut connections[0], "CLUSTER INFO").await);
+        assert!(info.starts_with("cluster_state:fail"), "{info}");
+    });
+}

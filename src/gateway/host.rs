@@ -170,6 +170,18 @@ impl Host {
         &self.0.node.requests.counts.redis
     }
 
+    /// The number of keys that this node has evicted, from the memory tier and from disk.
+    pub fn evicted_keys(&self) -> u64 {
+        let requests = &self.0.node.requests;
+        let on_disk: u64 = requests.counts.classes.counts().iter().map(|counts| counts.evicted).sum();
+        on_disk + requests.shards.table_budget().counts.evictions.get()
+    }
+
+    /// The number of expired keys that this node has removed from the memory tier. A key on disk expires without any work.
+    pub fn expired_keys(&self) -> u64 {
+        self.0.node.requests.shards.table_budget().counts.expirations.get()
+    }
+
     /// Binds a listener. Its connections count against the limits of all gateways.
     pub async fn listen(&self, address: SocketAddr) -> io::Result<Listener> {
         Listener::bind_sharing(address, Arc::clone(&self.0.connections)).await

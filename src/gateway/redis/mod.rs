@@ -193,7 +193,7 @@ impl RedisGateway {
                 .then(|| Discovery::new(advertised_address(address, host.address()))),
             cursors: Cursors::new(host.node(), &rng),
             connections: Connections::new(host.clone()),
-            statistics: Statistics::default(),
+            statistics: Statistics::new(&rng),
             command_stats: CommandStats::default(),
             slow_log: SlowLog::default(),
             monitors: Arc::default(),
@@ -244,6 +244,7 @@ impl RedisGateway {
         let gateway = Arc::downgrade(self);
         tokio::join!(
             close_revoked_connections(self),
+            self.statistics.measure_rate(self.host.redis_counts()),
             self.contention_queues.serve_other_nodes(move |caller, request| {
                 PeerQuery::respond(request, |query| gateway.upgrade()?.answer(caller, query))
             }),

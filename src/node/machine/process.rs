@@ -8,7 +8,7 @@ use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
-use rustix::param::page_size;
+use rustix::param::{clock_ticks_per_second, page_size};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::time::{ClockId, clock_gettime};
 
@@ -43,6 +43,25 @@ pub fn sample_usage() -> UsageSample {
     let pages = fs::read_to_string("/proc/self/statm").unwrap_or_default();
     let resident_pages: u64 = pages.split(' ').nth(1).and_then(|pages| pages.parse().ok()).unwrap_or(0);
     UsageSample { cpu_ms: (cpu_seconds() * 1e3) as u64, memory_bytes: resident_pages * page_size() as u64 }
+}
+
+/// The CPU time of all threads since the process started, by mode.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct CpuTimes {
+    pub user_seconds: f64,
+    pub system_seconds: f64,
+}
+
+/// Returns the CPU times of this process. Works only on Linux.
+pub fn cpu_times() -> Option<CpuTimes> {
+    parse_cpu_times(&fs::read_to_string("/proc/self/stat").ok()?, clock_ticks_per_second())
+}
+
+/// Parses the fields 14 and 15 of `/proc/self/stat`. Field 2 is a name in parentheses, which can contain anything.
+fn parse_cpu_times(stat: &str, ticks_per_second: u64) -> Option<CpuTimes> {
+    let mut fields = stat.rsplit_once(')')?.1.split_whitespace().skip(11);
+    let mut seconds = || Some(fields.next()?.parse::<u64>().ok()? as f64 / ticks_per_second as f64);
+    Some(CpuTimes { user_seconds: seconds()?, system_seconds: seconds()? })
 }
 
 /// Returns the current resource usage of this process.
@@ -153,6 +172,12 @@ mod tests {
         setrlimit(Resource::Nofile, Rlimit { current: Some(hard_limit - 1), ..limit }).unwrap();
         assert_eq!(raise_open_file_limit(), Some(hard_limit));
         assert_eq!(usage().max_fds, Some(hard_limit));
+    }
+
+    #[test]
+    fn cpu_times_follow_the_name_of_the_process() {
+        let stat = "7 (a) b) S 1 7 7 0 -1 4194304 90 0 0 0 250 50 3 4 20 0 1";
+        assert_eq!(parse_cpu_times(stat, 100), Some(CpuTimes { user_seconds: 2.5, system_seconds: 0.5 }));
     }
 
     #[test]

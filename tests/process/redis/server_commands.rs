@@ -184,3 +184,69 @@ fn cluster_mode_describes_the_gateway_and_the_slots_of_keys() {
         assert_eq!(line.request(command), format!(r"{expected}\r\n"), "{command}");
     }
 }
+
+#[test]
+fn info_reports_the_hit_rate_and_the_load() {
+    let (_cluster, port) = start_gateway("admin");
+    let mut line = RespConnection::open(port);
+    let field = |line: &mut RespConnection, name: &str| {
+        let info = line.request("INFO");
+        let value = info.split(r"\r\n").find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+        value.unwrap_or_else(|| panic!("no {name} in {info}")).to_owned()
+    };
+    let lookups =
+        |line: &mut RespConnection| ["keyspace_hits", "keyspace_misses"].map(|name| field(line, name));
+    for command in ["SET a 1", "HSET h f 1", "GET a", "GET none", "GET h", "TYPE none", "EXISTS a none h"] {
+        line.request(command);
+    }
+    assert_eq!(lookups(&mut line), ["3", "3"]);
+    line.pipeline("MGET a none none; HGETALL h; HGETALL none; MULTI; GET a; EXEC");
+    assert_eq!(lookups(&mut line), ["6", "6"]);
+    line.request("CONFIG RESETSTAT");
+    assert_eq!(lookups(&mut line), ["0", "0"]);
+
+    assert_eq!(["expired_keys", "evicted_keys"].map(|name| field(&mut line, name)), ["0", "0"]);
+    assert_eq!(field(&mut line, "run_id").len(), 40);
+    let begin = Instant::now();
+    while field(&mut line, "instantaneous_ops_per_sec") == "0" {
+        assert!(begin.elapsed() < TIMEOUT, "the calls of INFO are not counted");
+    }
+    if cfg!(target_os = "linux") {
+        let seconds =
+            ["used_cpu_user", "used_cpu_sys"].map(|name| field(&mut line, name).parse::<f64>().unwrap());
+        assert!(seconds[0] + seconds[1] > 0.0, "{seconds:?}");
+    }
+}
+
+#[test]
+fn scripts_can_count_subscribers_and_read_info() {
+    let (_cluster, port) = start_gateway("admin");
+    let mut subscriber = RespConnection::open(port);
+    subscriber.request("SUBSCRIBE c");
+    let mut line = RespConnection::open(port);
+    assert_eq!(line.request("EVAL return(redis.call('PUBSUB','NUMSUB','c')) 0"), r"*2\r\n$1\r\nc\r\n:1\r\n");
+    let info = line.request("EVAL return(redis.call('INFO','server')) 0");
+    assert!(info.contains("redis_mode:standalone") && !info.contains("# Memory"), "{info}");
+}
+
+#[test]
+fn a_killed_connection_runs_no_further_command() {
+    let (_cluster, port) = start_gateway("admin");
+    let mut killer = RespConnection::open(port);
+    let kill_command = |victim: &mut RespConnection| {
+        let id = victim.request("CLIENT ID");
+        format!("CLIENT KILL ID {} SKIPME no", id.trim_matches(|c: char| !c.is_ascii_digit()))
+    };
+    for round in 0..100 {
+        let mut victim = RespConnection::open(port);
+        let kill = kill_command(&mut victim);
+        assert_eq!(killer.request(&kill), r":1\r\n");
+        assert_eq!(victim.try_request("INCR n"), None, "round {round}");
+        assert_eq!(killer.request(&kill), r":0\r\n");
+    }
+    let mut victim = RespConnection::open(port);
+    let kill = kill_command(&mut victim);
+    assert_eq!(victim.try_request(&format!("{kill}\r\nINCR n")).as_deref(), Some(r":1\r\n"));
+    assert_eq!(victim.try_request("INCR n"), None);
+    assert_eq!(killer.request("EXISTS n"), r":0\r\n");
+}

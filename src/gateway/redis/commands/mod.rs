@@ -9,6 +9,7 @@ pub mod blocking;
 pub mod catalog;
 pub mod syntax;
 pub(crate) mod command_docs;
+pub(crate) mod subscriber_counts;
 pub mod strings;
 pub mod keys;
 pub mod fast_path;

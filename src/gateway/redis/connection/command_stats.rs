@@ -25,6 +25,9 @@ pub struct CommandStats {
     /// By full name, such as `client list`.
     subcommands: Mutex<BTreeMap<&'static str, Counters>>,
     errors: Mutex<BTreeMap<String, u64>>,
+    /// The lookups that have found data, and (below) those that have not. They are never reset.
+    pub hits: AtomicU64,
+    pub misses: AtomicU64,
 }
 
 #[derive(Default)]
@@ -41,7 +44,13 @@ impl Default for CommandStats {
     fn default() -> CommandStats {
         let count = all().map(|entry| entry.command as usize + 1).max().unwrap_or(0);
         let commands = std::iter::repeat_with(Counters::default).take(count).collect();
-        CommandStats { commands, subcommands: Mutex::default(), errors: Mutex::default() }
+        CommandStats {
+            commands,
+            subcommands: Mutex::default(),
+            errors: Mutex::default(),
+            hits: AtomicU64::new(0),
+            misses: AtomicU64::new(0),
+        }
     }
 }
 
@@ -52,6 +61,16 @@ impl CommandStats {
 
     pub fn record_subcommand(&self, full_name: &'static str, took: Duration, reply: &Reply) {
         self.subcommands.lock().entry(full_name).or_default().record(took, reply);
+    }
+
+    /// Counts the hits and misses of a command that has run. `arg_count` includes its name.
+    pub fn record_lookups(&self, command: Command, arg_count: usize, reply: &Reply) {
+        let Some((hits, lookups)) = hits_and_lookups(command, arg_count, reply) else { return };
+        for (counter, count) in [(&self.hits, hits), (&self.misses, lookups.saturating_sub(hits))] {
+            if count > 0 {
+                counter.fetch_add(count as u64, Relaxed);
+            }
+        }
     }
 
     /// Counts a command that was refused before it ran.
@@ -137,6 +156,35 @@ impl CommandStats {
         let named = commands.chain(subcommands.iter().map(|(name, counters)| (*name, counters)));
         named.filter_map(|(name, counters)| describe(&name.replace(' ', "|"), counters)).collect()
     }
+}
+
+/// How many of a command's lookups have found data, and how many it has made. The reply shows this on every path that a
+/// command can take, and only once, however often its transaction has run.
+fn hits_and_lookups(command: Command, arg_count: usize, reply: &Reply) -> Option<(usize, usize)> {
+    use Command::*;
+    let present = |values: &[Reply]| values.iter().filter(|value| **value != Reply::Nil).count();
+    let is_hit = match (command, reply) {
+        (_, Reply::Error(_) | Reply::Status("QUEUED")) => return None,
+        (Mget, Reply::Array(values)) => return Some((present(values), values.len())),
+        (Exists | Touch, Reply::Integer(found)) => return Some((*found as usize, arg_count - 1)),
+        (Hmget | Zmscore, Reply::Array(values)) => present(values) > 0,
+        (Get | Getdel | Getex | Getset | Dump | Hget | Lindex | Zscore | Zrank | Zrevrank, _) => {
+            !matches!(reply, Reply::Nil | Reply::NilArray)
+        }
+        (Ttl | Pttl | Expiretime | Pexpiretime, _) => *reply != Reply::Integer(-2),
+        (Type, _) => *reply != Reply::Status("none"),
+        (Strlen | Hlen | Llen | Scard | Zcard | Xlen | Hexists | Sismember, _) => *reply != Reply::Integer(0),
+        (Hgetall | Hkeys | Hvals | Smembers | Lrange | Xrange | Xrevrange, _)
+        | (Zrange | Zrangebylex | Zrangebyscore | Zrevrange | Zrevrangebylex | Zrevrangebyscore, _) => {
+            match reply {
+                Reply::Array(all) | Reply::Set(all) => !all.is_empty(),
+                Reply::Map(all) | Reply::Pairs(all) => !all.is_empty(),
+                _ => false,
+            }
+        }
+        _ => return None,
+    };
+    Some((is_hit.into(), 1))
 }
 
 impl Counters {

@@ -55,7 +55,7 @@ impl Session {
                 self.set_parameters(pairs.as_chunks().0).await.err().unwrap_or(Reply::OK)
             }
             (b"RESETSTAT", []) => {
-                gateway.statistics.reset(gateway.host.redis_counts());
+                gateway.statistics.reset(gateway);
                 gateway.command_stats.reset();
                 Reply::OK
             }

@@ -4,34 +4,41 @@
 //! it. The keys of a small database are counted, and those of a large one are estimated. `DBSIZE` always
 //! counts.
 
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
+use crate::RedisGateway;
 use crate::collections::arguments::is_keyword;
 use crate::connection::session::Session;
 use nodenomad_client::{Error, Snapshot};
-use nodenomad_gateway::{ReadPurpose, RedisMetrics, usage};
+use nodenomad_gateway::{ReadPurpose, RedisMetrics, cpu_times, usage};
 use nodenomad_model::access::Verb;
 use nodenomad_model::key::{Database, KeyRange};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
+use nodenomad_net::rng::Rng;
 
 /// The Redis release whose behavior the supported commands follow.
 pub use nodenomad_resp::REDIS_VERSION;
 /// How long the key counts are cached.
 const KEY_COUNTS_TTL: Duration = Duration::from_secs(2);
 
+/// The interval over which `instantaneous_ops_per_sec` is measured.
+const RATE_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of result pages read from each database. If it has more, its key count is estimated.
 const COUNTED_PAGES: usize = 4;
 
 /// The state that `INFO` keeps between calls.
-#[derive(Default)]
 pub struct Statistics {
+    /// Differs after each restart.
+    run_id: String,
+    commands_per_s: AtomicU64,
     /// The last lines of the keyspace section, and when they were computed.
     keyspace: tokio::sync::Mutex<Option<(Instant, Fields)>>,
     /// The counters at the last `CONFIG RESETSTAT`. The node's metrics are never reset.
@@ -40,8 +47,16 @@ pub struct Statistics {
 
 type Fields = Vec<(String, String)>;
 
-const COUNTERS: [&str; 4] =
-    ["total_connections_received", "total_commands_processed", "rejected_connections", "total_error_replies"];
+const COUNTERS: [&str; 8] = [
+    "total_connections_received",
+    "total_commands_processed",
+    "rejected_connections",
+    "total_error_replies",
+    "keyspace_hits",
+    "keyspace_misses",
+    "expired_keys",
+    "evicted_keys",
+];
 
 /// The key counts of one database.
 #[derive(Default)]
@@ -53,13 +68,33 @@ struct KeyCounts {
 }
 
 impl Statistics {
-    pub fn reset(&self, counts: &RedisMetrics) {
-        *self.baseline.lock() = counters(counts);
+    pub fn new(rng: &Rng) -> Statistics {
+        Statistics {
+            run_id: (0..5).map(|_| format!("{:08x}", rng.number() as u32)).collect::<Vec<_>>().concat(),
+            commands_per_s: AtomicU64::new(0),
+            keyspace: tokio::sync::Mutex::default(),
+            baseline: Mutex::default(),
+        }
     }
 
-    fn since_reset(&self, counts: &RedisMetrics) -> Fields {
+    /// Keeps the rate of commands up to date. Never returns.
+    pub async fn measure_rate(&self, counts: &RedisMetrics) {
+        loop {
+            let started_at = Instant::now();
+            let before = counts.commands();
+            sleep(RATE_INTERVAL).await;
+            let rate = counts.commands().saturating_sub(before) as f64 / started_at.elapsed().as_secs_f64();
+            self.commands_per_s.store(rate.round() as u64, Relaxed);
+        }
+    }
+
+    pub fn reset(&self, gateway: &RedisGateway) {
+        *self.baseline.lock() = counters(gateway);
+    }
+
+    fn since_reset(&self, gateway: &RedisGateway) -> Fields {
         let baseline = *self.baseline.lock();
-        let values = counters(counts)
+        let values = counters(gateway)
             .into_iter()
             .zip(baseline)
             .map(|(now, then)| now.saturating_sub(then).to_string());
@@ -67,32 +102,40 @@ impl Statistics {
     }
 }
 
-fn counters(counts: &RedisMetrics) -> [u64; COUNTERS.len()] {
-    [counts.connections.get(), counts.commands(), counts.rejected.get(), counts.failed()]
+fn counters(gateway: &RedisGateway) -> [u64; COUNTERS.len()] {
+    let counts = gateway.host.redis_counts();
+    [
+        counts.connections.get(),
+        counts.commands(),
+        counts.rejected.get(),
+        counts.failed(),
+        gateway.command_stats.hits.load(Relaxed),
+        gateway.command_stats.misses.load(Relaxed),
+        gateway.host.expired_keys(),
+        gateway.host.evicted_keys(),
+    ]
 }
 
-impl Session {
-    /// `INFO [section ...]`
-    pub(crate) async fn info(&self, requested: &[Bytes]) -> String {
-        let is_all = |arg: &Bytes| {
-            ["all", "default", "everything"].iter().any(|all| arg.eq_ignore_ascii_case(all.as_bytes()))
-        };
-        let wants = |section: &str| {
-            let named = |arg: &Bytes| arg.eq_ignore_ascii_case(section.as_bytes()) || is_all(arg);
-            requested.is_empty() || requested.iter().any(named)
-        };
+/// Whether the arguments of `INFO` select one of the default sections.
+fn is_requested(section: &str, requested: &[Bytes]) -> bool {
+    let selects =
+        |arg: &Bytes| [section, "all", "default", "everything"].iter().any(|name| is_keyword(arg, name));
+    requested.is_empty() || requested.iter().any(selects)
+}
+
+impl RedisGateway {
+    /// The reply to `INFO [section ...]`. It has the keyspace section if the caller passes its lines.
+    pub(crate) fn info(&self, requested: &[Bytes], keyspace: Option<Fields>) -> String {
         let mut sections = self.sections();
-        sections.retain(|(name, _)| wants(name));
-        if wants("Keyspace") {
-            sections.push(("Keyspace", self.keyspace().await));
-        }
+        sections.retain(|(name, _)| is_requested(name, requested));
+        sections.extend(keyspace.map(|lines| ("Keyspace", lines)));
         // As in Redis, these two long sections are not among the default ones.
         let wants_long = |section: &str| {
             requested
                 .iter()
                 .any(|arg| [section, "all", "everything"].iter().any(|name| is_keyword(arg, name)))
         };
-        let stats = &self.gateway.command_stats;
+        let stats = &self.command_stats;
         sections.extend(wants_long("Commandstats").then(|| ("Commandstats", stats.command_fields())));
         sections.extend(wants_long("Latencystats").then(|| ("Latencystats", stats.latency_fields())));
         let section = |(name, fields): (&str, Vec<(String, String)>)| {
@@ -103,8 +146,8 @@ impl Session {
     }
 
     fn sections(&self) -> Vec<(&'static str, Vec<(String, String)>)> {
-        let (gateway, counts) = (&self.gateway, self.gateway.host.redis_counts());
-        let (uptime, used) = (gateway.started_at.elapsed().as_secs(), usage());
+        let counts = self.host.redis_counts();
+        let (uptime, used) = (self.started_at.elapsed().as_secs(), usage());
         let (resident, peak) = (used.resident_bytes.unwrap_or(0), used.peak_bytes.unwrap_or(0));
         let fields = |fields: &[(&str, String)]| {
             fields.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect::<Vec<_>>()
@@ -112,31 +155,42 @@ impl Session {
         let number = |number: u64| number.to_string();
         let text = str::to_owned;
         let [tracking_clients, tracked_keys, tracked_prefixes] =
-            gateway.tracking.counts().map(|count| count.to_string());
-        let tracked =
-            fields(&[("tracking_total_items", tracked_keys), ("tracking_total_prefixes", tracked_prefixes)]);
+            self.tracking.counts().map(|count| count.to_string());
+        let cpu = cpu_times().map_or_else(Fields::new, |times| {
+            let seconds = |seconds: f64| format!("{seconds:.6}");
+            fields(&[
+                ("used_cpu_sys", seconds(times.system_seconds)),
+                ("used_cpu_user", seconds(times.user_seconds)),
+            ])
+        });
+        let gauges = fields(&[
+            ("instantaneous_ops_per_sec", number(self.statistics.commands_per_s.load(Relaxed))),
+            ("tracking_total_items", tracked_keys),
+            ("tracking_total_prefixes", tracked_prefixes),
+        ]);
         vec![
             (
                 "Server",
                 fields(&[
                     ("redis_version", text(REDIS_VERSION)),
-                    ("redis_mode", text(gateway.mode())),
+                    ("redis_mode", text(self.mode())),
                     ("os", text(std::env::consts::OS)),
                     ("arch_bits", text("64")),
                     ("process_id", std::process::id().to_string()),
-                    ("tcp_port", gateway.address.port().to_string()),
+                    ("run_id", self.statistics.run_id.clone()),
+                    ("tcp_port", self.address.port().to_string()),
                     ("uptime_in_seconds", number(uptime)),
                     ("uptime_in_days", number(uptime / (24 * 3600))),
                     ("nomad_version", text(env!("CARGO_PKG_VERSION"))),
-                    ("nomad_node", gateway.host.node().to_string()),
+                    ("nomad_node", self.host.node().to_string()),
                 ]),
             ),
             (
                 "Clients",
                 fields(&[
                     ("connected_clients", number(counts.open())),
-                    ("maxclients", number(gateway.host.budgets().gateway_connections as u64)),
-                    ("blocked_clients", number(gateway.waiters.count() as u64)),
+                    ("maxclients", number(self.host.budgets().gateway_connections as u64)),
+                    ("blocked_clients", number(self.waiters.count() as u64)),
                     ("tracking_clients", tracking_clients),
                 ]),
             ),
@@ -159,16 +213,25 @@ impl Session {
                     ("loading", number(0)),
                     ("rdb_bgsave_in_progress", number(0)),
                     ("rdb_changes_since_last_save", number(0)),
-                    ("rdb_last_save_time", number(gateway.host.now_ms() / 1000)),
+                    ("rdb_last_save_time", number(self.host.now_ms() / 1000)),
                     ("aof_enabled", number(1)),
                     ("aof_rewrite_in_progress", number(0)),
                 ]),
             ),
-            ("Stats", [gateway.statistics.since_reset(counts), tracked].concat()),
+            ("Stats", [self.statistics.since_reset(self), gauges].concat()),
             ("Replication", fields(&[("role", text("master")), ("connected_slaves", number(0))])),
-            ("Errorstats", gateway.command_stats.error_fields()),
-            ("Cluster", fields(&[("cluster_enabled", number(gateway.discovery.is_some().into()))])),
+            ("CPU", cpu),
+            ("Errorstats", self.command_stats.error_fields()),
+            ("Cluster", fields(&[("cluster_enabled", number(self.discovery.is_some().into()))])),
         ]
+    }
+}
+
+impl Session {
+    /// `INFO [section ...]`
+    pub(crate) async fn info(&self, requested: &[Bytes]) -> String {
+        let keyspace = if is_requested("Keyspace", requested) { Some(self.keyspace().await) } else { None };
+        self.gateway.info(requested, keyspace)
     }
 
     /// One line for each non-empty database. Returned only to a user who is allowed to read all keys.

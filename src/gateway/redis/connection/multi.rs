@@ -12,6 +12,7 @@ use crate::collections::arguments::is_keyword;
 use crate::command_table::{Command, CommandEntry, KeyAccess};
 use crate::commands::catalog::find;
 use crate::commands::permissions::storage_key;
+use crate::commands::subscriber_counts;
 use crate::connection::session::Session;
 use crate::reply::Reply;
 use crate::script::changes_libraries;
@@ -152,7 +153,7 @@ impl Session {
                 (None, Command::Spublish) => self.publish_to_shard_channel(&args[1], &args[2]).await,
                 (None, _) => {
                     let reply = match command {
-                        Command::Pubsub => self.pubsub(args).await,
+                        Command::Pubsub => subscriber_counts::run(args, &self.caller).await,
                         _ => self.server_command(*command, args).await.unwrap_or(Reply::OK),
                     };
                     let reply = self.reserve_for_reply(reply, held_bytes);
@@ -160,6 +161,9 @@ impl Session {
                     reply
                 }
             });
+        }
+        for ((command, args), reply) in commands.iter().zip(&replies) {
+            self.gateway.command_stats.record_lookups(*command, args.len(), reply);
         }
         Reply::Array(replies)
     }

@@ -10,7 +10,6 @@ use tokio::time::Instant;
 
 use crate::cluster_errors::to_error_reply;
 use crate::command_table::Command;
-use crate::commands::command_docs::help;
 use crate::commands::permissions::{deny, no_permission};
 use crate::connection::mail_delivery::message_reply;
 use crate::connection::session::{Session, SubscriptionKind};
@@ -178,39 +177,6 @@ impl Session {
             Ok(receivers) => Reply::Integer(receivers as i64),
             Err(Denied) => no_permission(&self.caller, "publish"),
         }
-    }
-
-    /// `PUBSUB CHANNELS [pattern]`, `NUMSUB [channel ...]`, `NUMPAT`, `SHARDCHANNELS`, `SHARDNUMSUB`.
-    pub(crate) async fn pubsub(&self, args: &[Bytes]) -> Reply {
-        let (subcommand, caller) = (args[1].to_ascii_lowercase(), &self.caller);
-        let kind = match subcommand.starts_with(b"shard") {
-            true => SubscriptionKind::ShardChannel,
-            false => SubscriptionKind::Channel,
-        };
-        let found = match (subcommand.as_slice(), &args[2..]) {
-            (b"channels" | b"shardchannels", [] | [_]) => {
-                let pattern = args.get(2).cloned().unwrap_or_else(|| Bytes::from_static(b"*"));
-                let listed = |channel: Bytes| match (shard_channel_name(&channel), kind) {
-                    (name, SubscriptionKind::ShardChannel) => name,
-                    (name, _) => name.is_none().then_some(channel),
-                };
-                let found = caller.subscribers(&[], Some(kind.node_name(&pattern))).await;
-                found.map(|found| Reply::bulks(found.channels.into_iter().filter_map(listed)))
-            }
-            (b"numsub" | b"shardnumsub", names) => {
-                let channels: Vec<Bytes> = names.iter().map(|name| kind.node_name(name)).collect();
-                let pair =
-                    |(name, count): (&Bytes, u64)| [Reply::Bulk(name.clone()), Reply::Integer(count as i64)];
-                let found = caller.subscribers(&channels, None).await;
-                found.map(|found| Reply::Array(names.iter().zip(found.counts).flat_map(pair).collect()))
-            }
-            (b"numpat", []) => {
-                caller.subscribers(&[], None).await.map(|found| Reply::Integer(found.patterns as i64))
-            }
-            (b"help", []) => Ok(help("pubsub")),
-            _ => Ok(Reply::unknown_subcommand("PUBSUB", &args[1])),
-        };
-        found.unwrap_or_else(|Denied| no_permission(caller, &format!("pubsub {}", subcommand.escape_ascii())))
     }
 }
 

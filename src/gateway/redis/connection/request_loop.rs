@@ -144,7 +144,8 @@ fn record_batch(session: &Session, batch: &Batch, responses: &[Response]) {
     let (Some((first, args)), Some(response)) = (batch.commands.first(), responses.first()) else { return };
     let took = response.started_at.elapsed();
     session.log_if_slow(*first, args, args.len(), took);
-    for ((command, _), response) in batch.commands.iter().zip(responses) {
+    for ((command, args), response) in batch.commands.iter().zip(responses) {
+        session.gateway.command_stats.record_lookups(*command, args.len(), &response.reply);
         session.gateway.command_stats.record(*command, took, &response.reply);
     }
 }

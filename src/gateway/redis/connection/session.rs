@@ -20,7 +20,7 @@ use crate::commands::catalog::find;
 use crate::commands::command_docs::full_name;
 use crate::commands::route::{Route, route};
 use crate::commands::scan::ScanArgs;
-use crate::commands::{fast_path, flush, permissions, scan};
+use crate::commands::{fast_path, flush, permissions, scan, subscriber_counts};
 use crate::connection::connections::{Connection, ConnectionState, TrackingOptions};
 use crate::connection::monitors::Monitor;
 use crate::connection::slow_log;
@@ -208,6 +208,7 @@ impl Session {
             }
         };
         let took = started_at.elapsed();
+        self.gateway.command_stats.record_lookups(entry.command, arg_count, &reply);
         match name.len() == entry.name.len() {
             true => self.gateway.command_stats.record(entry.command, took, &reply),
             false => self.gateway.command_stats.record_subcommand(name, took, &reply),
@@ -383,7 +384,7 @@ impl Session {
             Command::Monitor => self.monitor(),
             Spublish => Box::pin(self.publish_to_shard_channel(&args[1], &args[2])).await,
             Publish => Box::pin(self.publish(&args[1], &args[2])).await,
-            Pubsub => self.reserve_for_reply(Box::pin(self.pubsub(&args)).await, 0),
+            Pubsub => self.reserve_for_reply(Box::pin(subscriber_counts::run(&args, &self.caller)).await, 0),
             Select => self.select(&args[1]),
             Hello => Box::pin(self.hello(&args[1..])).await,
             Auth => Box::pin(self.authenticate(&args[1..])).await,

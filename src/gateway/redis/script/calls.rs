@@ -18,7 +18,7 @@ use crate::command_table::{Command, CommandEntry, KeyAccess};
 use crate::commands::blocking::BlockingCommand;
 use crate::commands::catalog::find;
 use crate::commands::keyspace::Keyspace;
-use crate::commands::{dispatch, permissions, unnamed_keys};
+use crate::commands::{dispatch, permissions, subscriber_counts, unnamed_keys};
 use crate::error_replies::oversized_message;
 use crate::memory_usage::WRITE_COPIES;
 use crate::number::parse_integer;
@@ -248,6 +248,9 @@ impl<'a> CommandExecutor<'a> {
             }
             Command::Publish => self.publish(&args[1], &args[2]).await,
             Command::Spublish => self.publish(&shard_channel(&args[1]), &args[2]).await,
+            Command::Pubsub => Ok(Box::pin(subscriber_counts::run(args, self.caller)).await),
+            // Without the keyspace section, because counting all databases would hold up the script's batch.
+            Command::Info => Ok(Reply::Text(self.keys.client_gateway()?.info(&args[1..], None))),
             // `validate` has rejected any database other than the connection's.
             Command::Select => Ok(Reply::OK),
             _ => Ok(dispatch::run(args, self.keys).await?.unwrap_or(Reply::Nil)),
@@ -323,7 +326,7 @@ impl<'a> CommandExecutor<'a> {
 fn is_allowed_in_scripts(entry: &CommandEntry) -> bool {
     match entry.command {
         Command::Watch => false,
-        Command::Spublish => true,
+        Command::Spublish | Command::Pubsub | Command::Info => true,
         Command::Ping | Command::Echo | Command::Time | Command::Publish | Command::Select => true,
         Command::Keys | Command::Scan | Command::Dbsize | Command::Randomkey => true,
         _ => entry.access != KeyAccess::None,

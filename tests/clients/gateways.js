@@ -1,10 +1,13 @@
 // Shared by the Node.js test programs: the gateway addresses, the credentials, and the start and stop signals.
 import { readFileSync } from "node:fs";
 
-export const gateways = process.env.GATEWAYS.split(",").map((gateway) => {
+function parse(gateway) {
   const colon = gateway.lastIndexOf(":");
   return { host: gateway.slice(0, colon), port: Number(gateway.slice(colon + 1)) };
-});
+}
+
+export const gateways = process.env.GATEWAYS.split(",").map(parse);
+export const doomed = parse(process.env.DOOMED);
 const { CA, NAME, PASSWORD } = process.env;
 export const ca = CA && readFileSync(CA);
 export const user = CA ? { username: NAME, password: PASSWORD } : {};

@@ -7,6 +7,7 @@ from urllib.parse import quote
 
 GATEWAYS = [gateway.rsplit(":", 1) for gateway in os.environ["GATEWAYS"].split(",")]
 HOST, PORT = GATEWAYS[0][0], int(GATEWAYS[0][1])
+DOOMED = os.environ["DOOMED"].rsplit(":", 1)
 NAME, PASSWORD, CA = os.environ.get("NAME"), os.environ.get("PASSWORD"), os.environ.get("CA")
 
 _stop = threading.Event()

@@ -24,9 +24,14 @@ HERE = Path(__file__).resolve().parent
 PROGRAMS = ["redis_py.py", "django_cache.py", "locks.py", "ioredis.js", "node_redis.js", "redlock.js", "rate_limits.js"]
 PROGRAMS += ["bullmq.js", "connect_redis.js", "socketio.js", "redis_cli.sh", "celery_tasks.py", "rq_jobs.py", "redis_rs"]
 PROGRAMS += ["sidekiq_jobs.rb", "spring_session", "django_channels.py", "python_limits.py", "redis_exporter.py"]
+# These programs run last, after the nodes have restarted with --redis-cluster.
+CLUSTER_PROGRAMS = ["redis_py_cluster.py", "ioredis_cluster.js", "go_redis_cluster"]
+PROGRAMS += ["redis_py_cache.py", *CLUSTER_PROGRAMS]
 NAME, PASSWORD = "app", "open sesame"
 # How long a program runs before the node is killed, while it is down, and after it has restarted, in seconds.
 BEFORE, DOWNTIME, AFTER = 2, 4, 2
+# A cluster client must switch to another node, so its node stays down for longer than the client is allowed to pause.
+CLUSTER_DOWNTIME = 12
 TIMEOUT = 60
 
 
@@ -48,12 +53,13 @@ class Node:
     def __init__(self, nomad, folder, number):
         self.nomad, self.data = nomad, folder / f"n{number}"
         self.gateway = f"127.0.0.1:{free_port()}"
+        self.options = []
         self.process = None
 
     def start(self, *args):
         log = open(self.data.with_suffix(".log"), "a")
         command = [self.nomad, "serve", "--data", self.data, "--listen", "127.0.0.1:0", "--no-context"]
-        command += ["--redis", self.gateway, *args]
+        command += ["--redis", self.gateway, *self.options, *args]
         self.process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, text=True)
         for line in self.process.stdout:
             if line.startswith("ready:"):
@@ -103,13 +109,21 @@ class Cluster:
         is_healthy = lambda: subprocess.run(command, capture_output=True).returncode == 0  # noqa: E731
         wait_until(is_healthy, "the cluster is healthy")
 
+    def enable_cluster_mode(self):
+        for node in self.nodes:
+            if not node.options:
+                node.options = ["--redis-cluster"]
+                node.stop()
+                node.start()
+                self.wait_until_healthy()
+
     def leader(self):
         """Returns the node that leads the most user shards."""
         leaders = [shard["leader"] for shard in json.loads(self.admin("shard", "ls", "-o", "json")) if shard["id"]]
         return max(self.nodes, key=lambda node: leaders.count(node.metadata()["node_id"]))
 
 
-def command_for(program):
+def command_for(program, scratch):
     """Returns (command, None) for a program, or (None, reason) if its dependencies are missing."""
     if program == "redis_exporter.py" and not shutil.which(os.environ.setdefault("REDIS_EXPORTER", "prometheus-redis-exporter")):
         return None, "redis_exporter is not installed"
@@ -133,18 +147,25 @@ def command_for(program):
         options = ["--quiet", "--manifest-path", HERE / program / "Cargo.toml"]
         available = subprocess.run(["cargo", "fetch", *options], capture_output=True).returncode == 0
         return (["cargo", "run", *options], None) if available else (None, "redis-rs cannot be fetched")
+    if program == "go_redis_cluster":
+        # The dependencies are resolved in a copy, so that the checkout stays unchanged.
+        folder = shutil.copytree(HERE / program, scratch / program, dirs_exist_ok=True)
+        available = shutil.which("go") and subprocess.run(["go", "mod", "tidy"], cwd=folder, capture_output=True).returncode == 0
+        if available:
+            subprocess.run(["go", "build", "-o", program], cwd=folder, check=True)
+        return ([folder / program], None) if available else (None, "Go is not installed, or go-redis cannot be fetched")
     available = shutil.which(os.environ.setdefault("REDIS_CLI", "redis-cli"))
     return (["bash", program], None) if available else (None, "redis-cli is not installed")
 
 
-def run(program, gateways, cluster=None, victim=None):
+def run(program, gateways, scratch, cluster=None, victim=None):
     """Runs a program. Returns whether it passed, or None if it was skipped."""
-    command, missing = command_for(program)
+    command, missing = command_for(program, scratch)
     if missing:
         print(f"  --  {program}: skipped: {missing}", flush=True)
         return None
     start = time.monotonic()
-    environment = dict(os.environ, GATEWAYS=",".join(gateways))
+    environment = dict(os.environ, GATEWAYS=",".join(gateways), DOOMED=victim.gateway if victim else gateways[0])
     if cluster:
         environment |= {"CA": str(cluster.ca), "NAME": NAME, "PASSWORD": PASSWORD}
     child = subprocess.Popen(
@@ -158,7 +179,7 @@ def run(program, gateways, cluster=None, victim=None):
     time.sleep(BEFORE)
     if victim:
         victim.stop(signal.SIGKILL)
-        time.sleep(DOWNTIME)
+        time.sleep(CLUSTER_DOWNTIME if program in CLUSTER_PROGRAMS else DOWNTIME)
         victim.start()
         time.sleep(AFTER)
     try:
@@ -180,7 +201,8 @@ def main():
     parser.add_argument("programs", nargs="*", default=PROGRAMS)
     args = parser.parse_args()
     if args.gateways:
-        results = [run(program, args.gateways.split(",")) for program in args.programs]
+        with tempfile.TemporaryDirectory(prefix="nomad-clients-") as folder:
+            results = [run(program, args.gateways.split(","), Path(folder)) for program in args.programs]
         return 1 if False in results else 0
     nomad = os.environ.get("NOMAD", str(HERE.parents[1] / "target" / "debug" / "nomad"))
     with tempfile.TemporaryDirectory(prefix="nomad-clients-") as folder:
@@ -188,11 +210,14 @@ def main():
         try:
             cluster.start()
             results = []
-            for program in args.programs:
+            for program in sorted(args.programs, key=lambda program: program in CLUSTER_PROGRAMS):
+                if program in CLUSTER_PROGRAMS:
+                    cluster.enable_cluster_mode()
                 cluster.wait_until_healthy()
-                victim = cluster.leader()
+                # The first node is the primary, to which cluster clients send their writes.
+                victim = cluster.nodes[0] if program in CLUSTER_PROGRAMS else cluster.leader()
                 gateways = [node.gateway for node in cluster.nodes if node is not victim]
-                results.append(run(program, gateways, cluster, victim))
+                results.append(run(program, gateways, Path(folder), cluster, victim))
         finally:
             for node in cluster.nodes:
                 node.stop(signal.SIGKILL)

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::sync::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::peer_query::{NoArguments, PeerQuery};
 use crate::reply::Reply;
@@ -31,6 +31,8 @@ use nodenomad_model::id::NodeId;
 pub const SLOTS: u16 = 16_384;
 /// How long a topology is reused. After a failure, all clients ask at once.
 const TOPOLOGY_TTL: Duration = Duration::from_millis(200);
+/// How long a gateway that has found few others waits for the meta shard, before it considers itself cut off.
+const META_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A live gateway in cluster mode.
 pub struct Endpoint {
@@ -77,7 +79,10 @@ impl Discovery {
         live.sort_unstable_by_key(|endpoint| endpoint.node);
         // The missing members may have no gateway, or this node may be on the wrong side of a partition.
         if 2 * live.len() <= members.len() {
-            caller.client(ReadPurpose::ForCaller).cluster_version().await.ok()?;
+            timeout(META_TIMEOUT, caller.client(ReadPurpose::ForCaller).cluster_version())
+                .await
+                .ok()?
+                .ok()?;
         }
         (!live.is_empty()).then_some(Topology(live))
     }

@@ -150,7 +150,8 @@ def command_for(program, scratch):
     if program == "go_redis_cluster":
         # The dependencies are resolved in a copy, so that the checkout stays unchanged.
         folder = shutil.copytree(HERE / program, scratch / program, dirs_exist_ok=True)
-        available = shutil.which("go") and subprocess.run(["go", "mod", "tidy"], cwd=folder, capture_output=True).returncode == 0
+        tidy = ["go", "mod", "tidy"]
+        available = shutil.which("go") and subprocess.run(tidy, cwd=folder, capture_output=True).returncode == 0
         if available:
             subprocess.run(["go", "build", "-o", program], cwd=folder, check=True)
         return ([folder / program], None) if available else (None, "Go is not installed, or go-redis cannot be fetched")

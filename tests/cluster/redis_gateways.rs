@@ -66,7 +66,7 @@ fn any_node_continues_a_scan() {
         let client = world.start_cluster(3).await;
         world.transfer_all_leaders(&client, 1).await;
         let mut connections = connect_to_all(&RedisGateways::new(&world)).await;
-        // The position after a key of the greatest length is not a valid key.
+        // The position after a key of the greatest length is longer than any name.
         let keys: Vec<String> = (0..7).map(|n| format!("k{n}{}", "x".repeat(4094))).collect();
         execute(&mut connections[0], &format!("MSET {} v", keys.join(" v "))).await;
         for command in ["SCAN # COUNT 2", "EVAL return(redis.call('SCAN',ARGV[1],'COUNT',2)) 0 #"] {

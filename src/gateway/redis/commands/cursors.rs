@@ -98,11 +98,7 @@ impl Cursors {
         } else {
             self.find(cursor, caller.name())
         };
-        // A position can be one byte longer than any valid key, so it is compared instead of parsed.
-        let parse = |stored: Bytes| {
-            Some(range.start.sibling(stored.get(1..)?)).filter(|key| key.to_bytes() == stored)
-        };
-        match stored.and_then(parse) {
+        match stored.and_then(|stored| Key::from_internal(stored).ok()) {
             Some(next) if range.contains(&next) => Ok(KeyRange::new(next, range.end)),
             _ => Err(Reply::error(INVALID_CURSOR)),
         }

@@ -1,8 +1,9 @@
 //! Relays the events of committed transactions to all gateways, in batches.
 //!
-//! One message is in flight at a time, so the events of one gateway stay in order. A writer never waits for the relay.
-//! If the queue overflows, events are dropped and the subscribers are notified of the gap.
+//! One message is in flight at a time, so the events of one gateway stay in order. If the queue overflows,
+//! events are dropped and the subscribers are notified of the gap.
 
+use std::any::Any;
 use std::sync::atomic::{AtomicU16, Ordering};
 
 use parking_lot::Mutex;
@@ -29,6 +30,7 @@ pub struct EventPublisher {
 struct Queue {
     records: Vec<u8>,
     ends_with_gap: bool,
+    guards: Vec<Box<dyn Any + Send>>,
 }
 
 impl EventPublisher {
@@ -40,8 +42,8 @@ impl EventPublisher {
         self.flags.store(flags.bits(), Ordering::Relaxed);
     }
 
-    /// Queues encoded events.
-    pub fn publish(&self, records: &[u8]) {
+    /// Queues encoded events. `guard` is dropped when they have been relayed or discarded.
+    pub fn publish(&self, records: &[u8], guard: Box<dyn Any + Send>) {
         let mut queue = self.queue.lock();
         if records.is_empty() || queue.ends_with_gap {
             return;
@@ -49,6 +51,7 @@ impl EventPublisher {
         queue.ends_with_gap = queue.records.len() + records.len() > QUEUED_MAX_BYTES;
         let accepted = if queue.ends_with_gap { &GAP } else { records };
         queue.records.extend_from_slice(accepted);
+        queue.guards.push(guard);
         self.queued.notify_one();
     }
 
@@ -56,10 +59,11 @@ impl EventPublisher {
     pub(super) async fn run(&self, messages: &PubSub) {
         loop {
             self.queued.notified().await;
-            let Queue { records, .. } = std::mem::take(&mut *self.queue.lock());
+            let Queue { records, guards, .. } = std::mem::take(&mut *self.queue.lock());
             if !records.is_empty() {
                 messages.publish(RELAY_CHANNEL, records.into()).await;
             }
+            drop(guards);
         }
     }
 }
@@ -72,7 +76,7 @@ mod tests {
     fn an_overflow_ends_the_queue_with_a_gap() {
         let publisher = EventPublisher::default();
         for bytes in [QUEUED_MAX_BYTES - 10, 11, 1] {
-            publisher.publish(&vec![1; bytes]);
+            publisher.publish(&vec![1; bytes], Box::new(()));
         }
         let records = &publisher.queue.lock().records;
         assert_eq!(records[QUEUED_MAX_BYTES - 11..], [1, 0, 0]);

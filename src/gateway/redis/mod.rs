@@ -12,6 +12,7 @@
 //! | one command in a transaction | [`commands::dispatch`] |
 //! | several commands in a transaction | [`txn::job`]; [`txn::batch`] and [`txn::contention_queue`] for group commit; [`txn::speculation`]; [`txn::forwarding`] to the shard's leader; [`connection::pipeline`] |
 //! | blocking commands | [`commands::blocking`] parses them, [`txn::wait_queue`] and [`txn::remote_waiters`] order the clients, [`txn::round`] serves them, `blocked_client` waits |
+//! | the order of side effects | [`txn::commit_order`] for messages, `pushes` for blocked clients; [`txn::side_effects`] |
 //! | permissions and memory | [`commands::permissions`]; [`memory_usage`] estimates a transaction's memory |
 //! | Lua scripts | [`script`]; `script_txn` runs a connection's scripts in a transaction |
 //! | iterating over all keys | [`commands::scan`], [`commands::scan_in_transaction`] |
@@ -51,6 +52,7 @@ pub mod fuzzing {
     pub use crate::values::dump::fuzzing as rdb;
 }
 
+pub mod fault;
 pub mod error_replies;
 mod cluster_errors;
 mod peer_query;

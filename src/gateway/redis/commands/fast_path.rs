@@ -19,6 +19,12 @@ use nodenomad_gateway::memory::Reservation;
 use nodenomad_model::key::{Database, Key, KeyRange};
 use nodenomad_model::row::RowKind;
 
+/// Whether [`run`] may execute the command as a write.
+pub fn is_write(command: Command, args: &[Bytes]) -> bool {
+    use Command::*;
+    matches!((command, args), (Set | Setnx | Incr | Decr | Incrby, _) | (Del | Unlink, [_, _]))
+}
+
 /// Executes a command, or returns `None` if it needs a transaction. The command's key must be a valid storage
 /// key.
 pub async fn run(

@@ -10,6 +10,7 @@ use crate::collections::arguments::is_keyword;
 use crate::command_table::{Command, CommandEntry};
 use crate::commands::blocking::BlockingCommand;
 use crate::commands::catalog::find;
+use crate::commands::permissions::storage_key;
 use crate::connection::session::Session;
 use crate::reply::Reply;
 use crate::txn::batch::{JobKind, kind_of, may_be_job_specific};
@@ -44,7 +45,13 @@ impl Session {
         args: Vec<Bytes>,
         blocking: BlockingCommand,
     ) -> Reply {
-        self.block(entry, args, &blocking).await.unwrap_or_else(|error| to_error_reply(&error))
+        let is_move = matches!(entry.command, Command::Blmove | Command::Brpoplpush);
+        let destination = args.get(2).filter(|_| is_move).and_then(|name| storage_key(self.database, name));
+        let reply = self.block(entry, args, &blocking).await.unwrap_or_else(|error| to_error_reply(&error));
+        if matches!(reply, Reply::Bulk(_)) {
+            self.record_pushes(destination.as_slice());
+        }
+        reply
     }
 
     async fn block(
@@ -115,10 +122,12 @@ impl Session {
                     NextStep::Wait => {}
                 }
             } else if is_woken {
+                let attempt = waiter.begin_read();
                 if let Some(reply) = self.attempt_alone(entry, args, client.has_waited()).await? {
                     return Ok(WaitEnd::Served(Ok(reply)));
                 }
                 client.set_found_nothing();
+                waiter.record_empty_read(attempt);
             }
             self.memory.shrink(overhead_bytes);
             is_woken = tokio::select! {

@@ -175,6 +175,14 @@ impl Session {
         self.tracking.iter_mut().for_each(|tracking| tracking.is_marked = false);
     }
 
+    /// Invalidates the keys that this connection's scripts have written, without waiting for the feed.
+    pub(crate) fn invalidate_own_writes(&self, written: Vec<Key>) {
+        if let Some(tracking) = self.tracking.as_deref().filter(|tracking| !tracking.options.skips_own_writes)
+        {
+            written.into_iter().for_each(|key| tracking.tracker.invalidate(key));
+        }
+    }
+
     fn track_keys(&self, tracking: &Tracking, entry: &CommandEntry, args: &[Bytes]) {
         let Tracking { tracker, options, is_marked, .. } = tracking;
         let (classes, key_of) =

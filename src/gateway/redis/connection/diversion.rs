@@ -135,10 +135,9 @@ impl Session {
         let pushes = commands
             .iter()
             .filter(|(command, _)| matches!(command, Command::Lpush | Command::Rpush | Command::Xadd));
-        let ready_keys: Vec<Bytes> = pushes.map(|(_, args)| args[1].clone()).collect();
-        self.gateway
-            .waiters
-            .signal_ready(&Vec::from_iter(ready_keys.iter().filter_map(|name| self.database.key(name).ok())));
+        let ready_keys = Vec::from_iter(pushes.filter_map(|(_, args)| self.database.key(&args[1]).ok()));
+        self.gateway.waiters.signal_ready(&ready_keys);
+        self.record_pushes(&ready_keys);
         let mut rest = &results[..];
         let replies = commands.iter().zip(counts).map(|((command, _), count)| {
             let own = rest.split_off(..count).expect("every write has a result");

@@ -21,6 +21,7 @@ pub(crate) mod diagnostics;
 pub(crate) mod info;
 pub(crate) mod server_commands;
 pub(crate) mod pubsub;
+pub mod pushes;
 pub(crate) mod blocked_client;
 pub(crate) mod script_txn;
 pub(crate) mod diversion;

@@ -142,16 +142,13 @@ impl Session {
             Ok(JobOutcome::WatchFailed) => return Reply::NilArray,
             Err(txn_error) => return txn_error,
         };
-        // Commands that access no keys run after the commit, which no client can distinguish. Messages are
-        // also published after the commit, so that a subscriber can read what the transaction wrote.
+        // Commands that access no keys run after the commit, which no client can distinguish.
         let mut held_bytes = txn_replies.iter().flatten().map(Reply::memory_bytes).sum();
         let mut replies = Vec::with_capacity(txn_replies.len());
         for (txn_reply, (command, args)) in txn_replies.into_iter().zip(commands.iter()) {
-            replies.push(match (txn_reply, command) {
-                (Some(txn_reply), _) => txn_reply,
-                (None, Command::Publish) => self.publish(&args[1], &args[2]).await,
-                (None, Command::Spublish) => self.publish_to_shard_channel(&args[1], &args[2]).await,
-                (None, _) => {
+            replies.push(match txn_reply {
+                Some(txn_reply) => txn_reply,
+                None => {
                     let reply = match command {
                         Command::Pubsub => subscriber_counts::run(args, &self.caller).await,
                         _ => self.server_command(*command, args).await.unwrap_or(Reply::OK),

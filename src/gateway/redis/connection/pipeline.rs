@@ -18,7 +18,8 @@ use crate::commands::unnamed_keys::Destination;
 use crate::connection::session::{Response, Session};
 use crate::reply::Reply;
 use crate::txn::batch::may_be_job_specific;
-use crate::txn::job::JobOutcome;
+use crate::txn::job::{Job, JobOutcome};
+use crate::txn::side_effects::SideEffects;
 use crate::txn::strict_reads;
 use nodenomad_client::Error;
 use nodenomad_gateway::{CommandKind, ReadPurpose, SharedWrites};
@@ -63,25 +64,36 @@ impl Session {
         Some((entry.command, self.route(entry, args).ok().filter(|route| *route != Route::KeyByKey)?))
     }
 
-    /// Ends a batch before the first command that needs another commit because of a schema, and returns the rest.
+    /// Ends a batch before the first command that needs another commit, because of a schema or of blocked clients.
+    /// Returns the rest.
     pub fn split_batch(&self, batch: &mut Batch) -> Option<Batch> {
         if batch.commands.len() < 2 {
             return None;
         }
-        let mut shared = SharedWrites::new(&self.caller)?;
-        let end = batch.commands.iter().position(|(_, args)| {
-            let names = default_database_writes(args, self.database);
-            !shared.admit(names.into_iter().map(|name| &name[..]))
-        })?;
+        let after_push = self.first_after_push(&batch.commands);
+        let candidates = &batch.commands[..after_push.unwrap_or(batch.commands.len())];
+        let end = self.first_unshared_write(candidates).or(after_push)?;
         let mut rest = Batch::default();
         batch.commands.drain(end..).for_each(|(command, args)| rest.push(command, batch.route, args));
         Some(rest)
+    }
+
+    /// The position of the first command whose writes a schema must validate apart from the earlier ones.
+    fn first_unshared_write(&self, commands: &[(Command, Vec<Bytes>)]) -> Option<usize> {
+        let mut shared = SharedWrites::new(&self.caller)?;
+        commands.iter().position(|(_, args)| {
+            let names = default_database_writes(args, self.database);
+            !shared.admit(names.into_iter().map(|name| &name[..]))
+        })
     }
 
     /// Executes a batch. Returns `None` if its commands must be executed one by one.
     pub async fn execute_batch(&self, batch: &Batch) -> Option<Vec<Response>> {
         let (started_at, [_, .., (_, last)]) = (Instant::now(), &batch.commands[..]) else { return None };
         self.connection.record_command(find(&last[0])?.name);
+        if let Some(pushes) = self.take_pushes_before_all(&batch.commands) {
+            Box::pin(self.gateway.waiters.catch_up(&self.caller, pushes)).await;
+        }
         let replies = match batch.route {
             Route::Memory => Box::pin(self.execute_in_memory(&batch.commands)).await,
             Route::Outbox => Box::pin(self.send_to_outbox(&batch.commands)).await?,
@@ -108,7 +120,12 @@ impl Session {
             let client = self.cluster(ReadPurpose::ForCaller);
             Box::pin(fast_path::get_all(&names, self.database, &client, &self.memory)).await.map(Some)
         } else {
-            let outcome = self.gateway.contention_queues.try_execute(self.job(batch.commands.clone())).await;
+            let effects = self.may_feed_waiters(&batch.commands).then(|| SideEffects::new(true));
+            let job = Job { effects: effects.clone(), ..self.job(batch.commands.clone()) };
+            let outcome = self.gateway.contention_queues.try_execute(job).await;
+            if let Some(effects) = effects {
+                self.record_pushes(&effects.written.lock());
+            }
             outcome.map(|outcome| match outcome {
                 JobOutcome::Done(replies) => Some(replies.into_iter().flatten().collect()),
                 JobOutcome::WatchFailed => None,

@@ -1,37 +1,77 @@
-//! Transactions of a connection that may contain scripts. A script's messages are published after the commit.
+//! Transactions of a connection that may contain scripts, and their side effects.
+//!
+//! Messages are published after the commit, so that a subscriber can read what the transaction wrote. They keep the
+//! order of their commands, and [that of the commits](crate::txn::commit_order).
+
+use std::sync::Arc;
 
 use crate::cluster_errors::to_error_reply;
+use crate::command_table::Command;
 use crate::connection::session::Session;
 use crate::reply::Reply;
 use crate::script::ScriptPlan;
 use crate::txn::job::{Job, JobOutcome};
+use crate::txn::side_effects::SideEffects;
 
 impl Session {
-    /// Executes a job's commands, including any scripts, in one transaction.
+    /// Executes a job's commands, including any scripts and `PUBLISH` commands, in one transaction.
     ///
     /// # Errors
     ///
     /// The error reply to send if the transaction failed.
     pub(crate) async fn run_transaction(&self, job: Job) -> Result<JobOutcome, Reply> {
+        let queues = &self.gateway.contention_queues;
         let scripts = ScriptPlan::plan(&self.gateway.interpreters, &self.caller, &job.commands).await;
-        let Some(scripts) = scripts.map_err(|error| to_error_reply(&error))? else {
-            return self.gateway.contention_queues.execute(job).await.map_err(|error| to_error_reply(&error));
-        };
-        let job = Job { scripts: Some(scripts.clone()), ..job };
-        let mut outcome = self.gateway.contention_queues.execute(job.clone()).await;
-        if outcome.is_ok() && scripts.must_rerun() {
-            drop(outcome);
-            outcome = self.gateway.contention_queues.execute(job).await;
+        let scripts = scripts.map_err(|error| to_error_reply(&error))?;
+        // The keys that a script writes are known only after it has run.
+        let invalidates = scripts.is_some() && self.tracking.is_some();
+        let wants_writes = invalidates || self.may_feed_waiters(&job.commands);
+        if !wants_writes && scripts.is_none() && !job.publishes() {
+            return queues.execute(job).await.map_err(|error| to_error_reply(&error));
         }
-        let outcome =
-            outcome.map_err(|error| scripts.stop_reply().unwrap_or_else(|| to_error_reply(&error)))?;
-        if let JobOutcome::Done(_) = outcome {
-            for (channel, message) in scripts.take_published() {
-                // If the permission was revoked after the script ran, the message is dropped and the denial
-                // is audited.
-                let _ = self.caller.publish(channel, message).await;
-            }
+        let effects = SideEffects::new(wants_writes);
+        let job = Job { scripts, effects: Some(Arc::clone(&effects)), ..job };
+        let mut outcome = queues.execute(job.clone()).await;
+        if outcome.is_ok() && job.scripts.as_ref().is_some_and(ScriptPlan::must_rerun) {
+            drop(outcome);
+            outcome = queues.execute(job.clone()).await;
+        }
+        // A transaction that has failed with an unknown outcome may have written too.
+        let written = std::mem::take(&mut *effects.written.lock());
+        self.record_pushes(&written);
+        if invalidates {
+            self.invalidate_own_writes(written);
+        }
+        let stop_reply = || job.scripts.as_ref().and_then(ScriptPlan::stop_reply);
+        let mut outcome = outcome.map_err(|error| stop_reply().unwrap_or_else(|| to_error_reply(&error)))?;
+        if let JobOutcome::Done(replies) = &mut outcome
+            && job.publishes()
+        {
+            Box::pin(self.publish_messages(&job, &effects, replies)).await;
         }
         Ok(outcome)
+    }
+
+    /// Publishes the messages of a job that has committed, and fills in the replies to its `PUBLISH` commands.
+    async fn publish_messages(&self, job: &Job, effects: &SideEffects, replies: &mut [Option<Reply>]) {
+        let ticket = effects.ticket.lock().take();
+        if let Some(ticket) = &ticket {
+            self.gateway.contention_queues.order().wait_for_turn(ticket, &self.caller).await;
+        }
+        let from_scripts = job.scripts.as_ref().map(ScriptPlan::take_published).unwrap_or_default();
+        let mut from_scripts = from_scripts.into_iter().peekable();
+        for (number, ((command, args), reply)) in job.commands.iter().zip(replies).enumerate() {
+            while let Some(next) = from_scripts.next_if(|next| next.command <= number) {
+                // If the permission was revoked after the script ran, the message is dropped and the denial
+                // is audited.
+                let _ = self.caller.publish(next.channel, next.message).await;
+            }
+            match command {
+                Command::Publish => *reply = Some(self.publish(&args[1], &args[2]).await),
+                Command::Spublish => *reply = Some(self.publish_to_shard_channel(&args[1], &args[2]).await),
+                _ => {}
+            }
+        }
+        drop(ticket);
     }
 }

@@ -9,12 +9,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::RedisGateway;
 use crate::cluster_errors::to_error_reply;
 use crate::collections::arguments::{echoed, is_flush_mode};
-use crate::command_table::{Command, CommandEntry, KeyAccess};
+use crate::command_table::{Command, CommandEntry};
 use crate::commands::blocking::BlockingCommand;
 use crate::commands::catalog::find;
 use crate::commands::command_docs::full_name;
@@ -31,6 +32,7 @@ use crate::number::parse_integer;
 use crate::reply::{Protocol, Reply};
 use crate::request::ARG_OVERHEAD_BYTES;
 use crate::txn::job::{Job, JobOutcome, JobSource};
+use crate::txn::wait_queue::catch_up::Pushes;
 use nodenomad_client::{Client, Error};
 use nodenomad_gateway::keyspace_events::subscribers::EventSubscription;
 use nodenomad_gateway::memory::{Exhausted, Reservation};
@@ -89,6 +91,8 @@ pub struct Session {
     pub(crate) watched_bytes: usize,
     /// This connection has itself written a watched key since `WATCH`.
     pub(crate) is_watch_dirty: bool,
+    /// The writes whose blocked clients may not have been served yet.
+    pub(crate) pushes: Mutex<Option<Pushes>>,
 }
 
 /// The kinds of names that a connection can subscribe to.
@@ -150,6 +154,7 @@ impl Session {
             watched: Vec::new(),
             watched_bytes: 0,
             is_watch_dirty: false,
+            pushes: Mutex::default(),
         };
         session.publish_state();
         session
@@ -194,6 +199,9 @@ impl Session {
         let (name, arg_count) = (full_name(entry, &args), args.len());
         let first_args = args[..arg_count.min(slow_log::ARGS_MAX)].to_vec();
         self.connection.record_command(name);
+        if let Some(pushes) = self.take_pushes_before(entry.command, &args) {
+            Box::pin(self.gateway.waiters.catch_up(&self.caller, pushes)).await;
+        }
         let reply = match self.route(entry, &args) {
             Ok(Route::Ordinary) => self.dispatch(entry, args).await,
             Ok(route) => {
@@ -266,13 +274,20 @@ impl Session {
             round: None,
             source: JobSource::Own(Arc::downgrade(&self.gateway)),
             journal: self.journal(),
+            effects: None,
+            is_plain_write: false,
         }
     }
 
-    /// An empty journal for keyspace events, unless notifications are off. A write outside a job must record its events
-    /// itself.
-    pub(crate) fn journal(&self) -> Option<Box<Journal>> {
+    /// An empty journal for keyspace events, unless notifications are off.
+    fn journal(&self) -> Option<Box<Journal>> {
         Journal::new(&self.gateway.events.publisher, self.database)
+    }
+
+    /// Whether a write of the fast path can have keyspace events, which need a transaction. The memory tier has none.
+    fn has_events(&self, entry: &CommandEntry, args: &[Bytes]) -> bool {
+        self.journal().is_some_and(|journal| journal.has_events_for(entry.command, args))
+            && matches!(self.route(entry, args), Ok(Route::Ordinary))
     }
 
     /// Reserves memory for a reply that was built outside a transaction, or replaces it with an error.
@@ -453,19 +468,23 @@ impl Session {
             (Command::Flushall, _) => (Verb::Write, KeyRange::user()),
             _ => {
                 let client = self.cluster(permissions::read_purpose(entry, &args));
-                let journal = self.journal().filter(|_| entry.access != KeyAccess::Read);
-                if permissions::storage_key(self.database, &args[1]).is_some()
-                    && !journal.as_ref().is_some_and(|journal| journal.needs_old_rows())
-                    && let Some(reply) = fast_path::run(entry.command, &args, &client, memory).await?
+                let is_write = fast_path::is_write(entry.command, &args);
+                if let Some(key) = permissions::storage_key(self.database, &args[1])
+                    && !(is_write && self.has_events(entry, &args))
                 {
-                    journal
-                        .into_iter()
-                        .for_each(|journal| journal.publish_fast_path(entry.command, &args, &reply));
-                    return Ok(reply);
+                    let queues = &self.gateway.contention_queues;
+                    if is_write && queues.queues_plain_writes(&key) {
+                        let job = self.job(vec![(entry.command, args.clone())]);
+                        if let Some(outcome) = queues.try_plain_write(key, job).await {
+                            return outcome.map(single_reply);
+                        }
+                    }
+                    if let Some(reply) = fast_path::run(entry.command, &args, &client, memory).await? {
+                        return Ok(reply);
+                    }
                 }
                 return Ok(match self.run_transaction(self.job(vec![(entry.command, args)])).await {
-                    Ok(JobOutcome::Done(mut replies)) => replies.pop().flatten().unwrap_or(Reply::Nil),
-                    Ok(JobOutcome::WatchFailed) => unreachable!("the job watches no keys"),
+                    Ok(outcome) => single_reply(outcome),
                     Err(txn_error) => txn_error,
                 });
             }
@@ -484,6 +503,14 @@ impl Session {
             (Command::Randomkey, _) => scan::random(client, range, &self.gateway.host.rng().fork()).await,
             _ => flush::flush(client, range, &self.caller.catalog(), memory).await,
         }
+    }
+}
+
+/// The reply of a job with one command.
+fn single_reply(outcome: JobOutcome) -> Reply {
+    match outcome {
+        JobOutcome::Done(mut replies) => replies.pop().flatten().unwrap_or(Reply::Nil),
+        JobOutcome::WatchFailed => unreachable!("the job watches no keys"),
     }
 }
 

@@ -1,5 +1,6 @@
 //! The keyspace events of one attempt of a transaction. They are published only if that attempt commits.
 
+use std::any::Any;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -36,6 +37,20 @@ impl Journal {
         self.flags.contains(EventFlags::NEW)
     }
 
+    /// Whether a write of the [fast path](crate::commands::fast_path) can have events.
+    pub fn has_events_for(&self, command: Command, args: &[Bytes]) -> bool {
+        let is_on = |class| self.flags.contains(class);
+        match command {
+            Command::Del | Command::Unlink => is_on(EventFlags::GENERIC),
+            // An option of `SET` can set a time to live.
+            _ => {
+                is_on(EventFlags::STRING)
+                    || is_on(EventFlags::NEW)
+                    || args.len() > 3 && is_on(EventFlags::GENERIC)
+            }
+        }
+    }
+
     pub fn record_write(&mut self, key: &Bytes, was_absent: bool, is_deletion: bool) {
         self.writes.push(RowWrite { key: key.clone(), was_absent, is_deletion });
     }
@@ -63,22 +78,8 @@ impl Journal {
         self.writes.clear();
     }
 
-    /// Publishes the events of a single-key write that ran without a transaction. Its reply tells whether it wrote.
-    pub fn publish_fast_path(mut self, command: Command, args: &[Bytes], reply: &Reply) {
-        let is_deletion = matches!(command, Command::Del | Command::Unlink);
-        let has_written = match reply {
-            Reply::Integer(0) => !is_deletion && command != Command::Setnx,
-            reply => matches!(reply, Reply::Integer(_) | Reply::Status(_)),
-        };
-        if has_written {
-            self.record_write(&args[1], false, is_deletion);
-            self.end_command(args, reply);
-            self.publish();
-        }
-    }
-
-    /// Publishes the events. The transaction must have committed.
-    pub fn publish(&self) {
-        self.publisher.publish(&self.records);
+    /// Publishes the events, and drops `guard` once all nodes have them. The transaction must have committed.
+    pub fn publish(&self, guard: Box<dyn Any + Send>) {
+        self.publisher.publish(&self.records, guard);
     }
 }

@@ -8,6 +8,9 @@
 //! [`events`]. A transaction collects them in a [`journal`], which is discarded if the transaction aborts. After the
 //! commit, [`nodenomad_gateway::keyspace_events`] relays them to all gateways, many per message, delivers them, and adds
 //! the `expired` events from the change feed. While notifications are off, no transaction has a journal.
+//!
+//! Events enter the relay in [commit order](crate::txn::commit_order). That takes a commit timestamp, so a write that can
+//! have events always runs as a transaction.
 
 pub mod events;
 pub mod journal;

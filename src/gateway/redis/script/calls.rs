@@ -51,11 +51,21 @@ pub struct ScriptCall {
     pub is_read_only: bool,
 }
 
+/// A message that a script publishes.
+#[derive(Debug)]
+pub struct ScriptMessage {
+    /// The position of the script among the commands of its transaction.
+    pub command: usize,
+    pub channel: Bytes,
+    pub message: Bytes,
+}
+
 /// A script's side effects other than writes. They are applied after the transaction commits.
 #[derive(Debug, Default)]
 pub struct ScriptEffects {
-    /// Channels and messages.
-    pub published: Vec<(Bytes, Bytes)>,
+    pub published: Vec<ScriptMessage>,
+    /// The position of the running script among the commands of its transaction.
+    pub command: usize,
     bytes: usize,
     /// The script has accessed keys that were not declared in `KEYS`.
     pub used_undeclared_keys: bool,
@@ -315,7 +325,12 @@ impl<'a> CommandExecutor<'a> {
             return Ok(Reply::error("ERR the script exceeds the limit on published messages"));
         }
         self.keys.usage.retain((1 + WRITE_COPIES) * bytes)?;
-        self.effects.published.push((channel.clone(), message.clone()));
+        let command = self.effects.command;
+        self.effects.published.push(ScriptMessage {
+            command,
+            channel: channel.clone(),
+            message: message.clone(),
+        });
         let found = self.caller.subscribers(std::slice::from_ref(channel), None).await;
         Ok(Reply::Integer(found.map_or(0, |found| found.counts.iter().sum::<u64>() as i64)))
     }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::cache::ScriptCache;
-use super::calls::{Code, ScriptAbort, ScriptCall, ScriptEffects};
+use super::calls::{Code, ScriptAbort, ScriptCall, ScriptEffects, ScriptMessage};
 use super::engine::ScriptEngine;
 use super::function_commands::{FunctionCommand, FunctionOutcome, NOT_BUSY, Report};
 use super::inline::run;
@@ -63,8 +63,7 @@ struct PlanState {
 /// What an execution of a plan leaves for the client's node to do.
 #[derive(Default)]
 pub struct ScriptResults {
-    /// Channels and messages.
-    pub published: Vec<(Bytes, Bytes)>,
+    pub published: Vec<ScriptMessage>,
     /// See [`ScriptPlan::must_rerun`].
     pub may_be_stale: bool,
     /// The text of [`ScriptPlan::stop_reply`].
@@ -157,6 +156,7 @@ impl ScriptPlan {
             return Err(abort_error());
         }
         let mut effects = std::mem::take(&mut *state.effects.lock());
+        effects.command = number;
         let result = run(&state.runtime.engine, invocation, keys, &state.caller, &mut effects).await;
         let has_used_time = effects.time_us.take().is_some();
         *state.effects.lock() = effects;
@@ -202,8 +202,12 @@ impl ScriptPlan {
         (effects.published, effects.used_undeclared_keys) = (published, may_be_stale);
     }
 
+    pub fn has_published(&self) -> bool {
+        !self.0.effects.lock().published.is_empty()
+    }
+
     pub fn published_bytes(&self) -> usize {
-        self.0.effects.lock().published.iter().map(|(channel, message)| channel.len() + message.len()).sum()
+        self.0.effects.lock().published.iter().map(|it| it.channel.len() + it.message.len()).sum()
     }
 
     /// The error reply, if a script was stopped.
@@ -211,8 +215,8 @@ impl ScriptPlan {
         self.0.stop_error.lock().clone().map(Reply::error)
     }
 
-    /// Takes the channels and messages to publish after the commit.
-    pub fn take_published(&self) -> Vec<(Bytes, Bytes)> {
+    /// Takes the messages to publish after the commit.
+    pub fn take_published(&self) -> Vec<ScriptMessage> {
         std::mem::take(&mut self.0.effects.lock().published)
     }
 }

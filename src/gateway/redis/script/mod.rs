@@ -29,7 +29,7 @@ pub mod commands;
 
 pub use nodenomad_lua::*;
 
-pub use calls::{ScriptAbort, ScriptCall, ScriptEffects};
+pub use calls::{ScriptAbort, ScriptCall, ScriptEffects, ScriptMessage};
 pub use commands::{ScriptPlan, ScriptResults, ScriptRuntime};
 pub use function_commands::changes_libraries;
 pub use inline::run;

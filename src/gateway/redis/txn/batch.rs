@@ -11,14 +11,17 @@ use bytes::Bytes;
 use crate::commands::keyspace::read_ahead::is_point_command;
 use crate::commands::keyspace::{Keyspace, PostCommit};
 use crate::commands::page_cache::PageCache;
-use crate::txn::job::{Job, JobOutcome};
+use crate::txn::commit_order::{CommitOrder, Ticket, TicketKind};
+use crate::txn::job::{Job, JobOutcome, JobSource};
+use crate::txn::side_effects::SideEffects;
 use crate::txn::small_reads::SmallReads;
 use crate::txn::speculation::{BatchPlan, BatchReport, QueueHistory};
 use crate::txn::strict_reads;
 use crate::txn::wait_queue::WaitQueues;
 use nodenomad_client::{Client, Draft, Error, Txn};
 use nodenomad_gateway::memory::Exhausted;
-use nodenomad_gateway::{Host, ReadPurpose, SharedWrites, page_gc};
+use nodenomad_gateway::{Caller, Host, ReadPurpose, SharedWrites, page_gc};
+use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::ABSOLUTE_EXPIRY_SINCE;
 use nodenomad_model::wire::Owner;
 use nodenomad_net::rng::Rng;
@@ -35,6 +38,7 @@ pub struct BatchRunner {
     host: Host,
     rng: Rng,
     waiters: Arc<WaitQueues>,
+    order: Arc<CommitOrder>,
     pages: Arc<PageCache>,
     small_reads: SmallReads,
 }
@@ -44,11 +48,17 @@ pub(super) struct Executed {
     pub txn: Txn,
     pub outcomes: Outcomes,
     post_commit: PostCommit,
+    message_tickets: MessageTickets,
+    /// Set if the transaction has keyspace events. The caller is that of its jobs.
+    event_ticket: Option<(Ticket, Caller)>,
     report: BatchReport,
     is_speculative: bool,
     /// The jobs have written nothing, and the commit validates their reads.
     is_strict_read: bool,
 }
+
+/// The tickets of the jobs that write and publish, while their commit is in progress.
+pub(super) struct MessageTickets(Vec<(Ticket, Arc<SideEffects>)>);
 
 /// How data classes treat a job. Only jobs of the same kind can share a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,10 +79,42 @@ impl Executed {
     }
 }
 
+impl MessageTickets {
+    /// Issues the tickets for this node's clients. `first_index` is the index of the first job in its transaction.
+    pub fn issue(
+        order: &CommitOrder,
+        jobs: &[Job],
+        outcomes: &[Option<JobOutcome>],
+        first_index: u32,
+    ) -> MessageTickets {
+        let mut writes = Vec::new();
+        let mut owners = Vec::new();
+        for (index, (job, outcome)) in (first_index..).zip(jobs.iter().zip(outcomes)) {
+            let (Some(effects), JobSource::Own(_), Some(_)) = (&job.effects, &job.source, outcome) else {
+                continue;
+            };
+            let written = if job.publishes() { effects.written.lock().clone() } else { Vec::new() };
+            if !written.is_empty() {
+                writes.push((index, written));
+                owners.push(Arc::clone(effects));
+            }
+        }
+        MessageTickets(order.issue(TicketKind::Messages, &writes).into_iter().zip(owners).collect())
+    }
+
+    /// Passes the tickets to the connections, once the transaction has committed.
+    pub fn hand_over(self, committed_at: Timestamp) {
+        for (ticket, effects) in self.0 {
+            ticket.set_committed(committed_at);
+            *effects.ticket.lock() = Some(ticket);
+        }
+    }
+}
+
 impl BatchRunner {
-    pub fn new(waiters: Arc<WaitQueues>, host: Host, rng: Rng) -> BatchRunner {
+    pub fn new(waiters: Arc<WaitQueues>, order: Arc<CommitOrder>, host: Host, rng: Rng) -> BatchRunner {
         let (pages, small_reads) = Default::default();
-        BatchRunner { host, rng, waiters, pages, small_reads }
+        BatchRunner { host, rng, waiters, order, pages, small_reads }
     }
 
     /// Tries a job in its own transaction. Only a strict read is retried after a conflict.
@@ -83,7 +125,7 @@ impl BatchRunner {
             None => {
                 let executed = self.execute(jobs, client_for(jobs).begin(), None).await?;
                 match executed.txn.commit().await {
-                    Ok(_) => return Ok(single_outcome(self.after_commit(executed, None))),
+                    Ok(_) => return Ok(single_outcome(self.after_commit(executed, None).await)),
                     Err(Error::Conflict(_)) if executed.is_strict_read => {}
                     Err(error) => return Err(error),
                 }
@@ -100,7 +142,7 @@ impl BatchRunner {
         let client = client_for(jobs);
         let executed = self.execute(jobs, client.begin(), None).await?;
         let conflict = match executed.txn.commit().await {
-            Ok(_) => return Ok(single_outcome(self.after_commit(executed, None))),
+            Ok(_) => return Ok(single_outcome(self.after_commit(executed, None).await)),
             Err(error) if executed.is_strict_read && matches!(error, Error::Conflict(_)) => error,
             Err(error) => return Err(error),
         };
@@ -116,7 +158,7 @@ impl BatchRunner {
         if !executed.is_strict_read {
             executed.txn.commit().await?;
         }
-        Ok(single_outcome(self.after_commit(executed, None)))
+        Ok(single_outcome(self.after_commit(executed, None).await))
     }
 
     /// Executes a job in its own transaction, and retries it on conflicts.
@@ -129,7 +171,7 @@ impl BatchRunner {
     pub async fn try_once(&self, jobs: &[Job], history: &QueueHistory) -> Result<Outcomes, Error> {
         let executed = self.prepare(jobs, history).await?;
         match executed.txn.commit().await {
-            Ok(_) => return Ok(self.after_commit(executed, Some(history))),
+            Ok(_) => return Ok(self.after_commit(executed, Some(history)).await),
             Err(error) if executed.is_speculative && may_be_due_to_speculation(&error) => {
                 history.record_failure()
             }
@@ -139,7 +181,7 @@ impl BatchRunner {
         let plan = BatchPlan { speculates: false, ..history.plan() };
         let executed = self.execute(jobs, client_for(jobs).begin(), Some(&plan)).await?;
         executed.txn.commit().await?;
-        Ok(self.after_commit(executed, Some(history)))
+        Ok(self.after_commit(executed, Some(history)).await)
     }
 
     /// Executes the next batch of a queue, without committing it.
@@ -164,7 +206,7 @@ impl BatchRunner {
         let client = client_for(jobs);
         let plan = history.map(|history| BatchPlan { speculates: false, ..history.plan() });
         let executed = client.txn(|txn| self.execute(jobs, txn, plan.as_ref())).await?;
-        Ok(self.after_commit(executed, history))
+        Ok(self.after_commit(executed, history).await)
     }
 
     /// Executes the jobs, and passes their writes to `txn`. Only the batches of a queue have a plan.
@@ -203,24 +245,33 @@ impl BatchRunner {
         if is_strict_read {
             txn.strict();
         }
+        let has_events = keyspace.journal.as_ref().is_some_and(|journal| journal.position() > 0);
+        let event_keys = has_events.then(|| keyspace.written_keys());
+        let post_commit = keyspace.finish().await?;
+        let message_tickets = MessageTickets::issue(&self.order, jobs, &outcomes, 0);
+        let event_ticket =
+            event_keys.and_then(|keys| self.order.issue(TicketKind::KeyspaceEvents, &[(0, keys)]).pop());
         Ok(Executed {
             txn,
             outcomes,
-            post_commit: keyspace.finish().await?,
+            post_commit,
+            message_tickets,
+            event_ticket: event_ticket.map(|ticket| (ticket, jobs[0].caller.clone())),
             report,
             is_speculative,
             is_strict_read,
         })
     }
 
-    /// Publishes keyspace events, updates the caches, wakes blocked clients, and starts garbage-collecting the pages
-    /// of overwritten collections.
-    pub(super) fn after_commit(&self, executed: Executed, history: Option<&QueueHistory>) -> Outcomes {
-        let Executed { txn, outcomes, post_commit, report, .. } = executed;
+    /// Updates the caches, wakes blocked clients, starts garbage-collecting the pages of overwritten collections, and
+    /// publishes keyspace events.
+    pub(super) async fn after_commit(&self, executed: Executed, history: Option<&QueueHistory>) -> Outcomes {
+        let Executed { txn, outcomes, post_commit, message_tickets, event_ticket, report, .. } = executed;
         let client = txn.client().clone();
         let PostCommit { garbage: garbage_list, ready_keys, page_writes, journal } = post_commit;
-        journal.iter().for_each(|journal| journal.publish());
         if let Some(committed_at) = txn.committed_at() {
+            message_tickets.hand_over(committed_at);
+            event_ticket.iter().for_each(|(ticket, _)| ticket.set_committed(committed_at));
             page_writes.into_iter().for_each(|writes| self.pages.commit(writes, committed_at));
             if let Some(history) = history {
                 history.record_success(report, committed_at, &client.classes());
@@ -237,6 +288,11 @@ impl BatchRunner {
                     }
                 }
             });
+        }
+        if let (Some(journal), Some((ticket, caller))) = (journal, event_ticket) {
+            // Waiting before the reply keeps a connection's events in order, also on different keys.
+            Box::pin(self.order.wait_for_turn(&ticket, &caller)).await;
+            journal.publish(Box::new(ticket));
         }
         outcomes
     }

@@ -16,6 +16,10 @@
 //! so that one commit serves all nodes. A job that the leader cannot execute joins the key's queue on its own node. The
 //! queues of different nodes take turns ([`Host::in_turn`]), so they rarely abort each other.
 //!
+//! **Plain writes** need no transaction ([`crate::commands::fast_path`]), and would abort every attempt of a job on a
+//! key that they write constantly. So after a conflict in a key's queue, all nodes put them into that queue for
+//! [`QUEUE_PLAIN_WRITES_FOR`]. If they conflict themselves, they return to the fast path and do not extend that time.
+//!
 //! In both kinds of queue, a batch can start from the previous commit, without a fresh snapshot ([`super::speculation`]).
 //! A turn carries that commit's timestamp to the next node.
 //!
@@ -28,13 +32,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use prost::Message;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::script::ScriptRuntime;
 use crate::txn::backlog::{Backlog, Batch, Work};
+use crate::txn::barrier::{Barrier, BarrierReply, Condition};
 use crate::txn::batch::{BatchRunner, may_be_job_specific};
+use crate::txn::commit_order::CommitOrder;
 use crate::txn::forwarding::ARGUMENTS_MAX_BYTES;
 use crate::txn::forwarding::executor::Executor;
 use crate::txn::forwarding::origin::{Origin, is_portable};
@@ -53,6 +60,8 @@ pub const QUEUES_MAX: usize = 4096;
 /// The maximum number of jobs in a batch, and (below) the maximum size of their arguments.
 pub const BATCH_MAX: usize = 256;
 pub const BATCH_MAX_BYTES: usize = 1 << 20;
+/// How long after a conflict the plain writes of a key go through its queue.
+pub const QUEUE_PLAIN_WRITES_FOR: Duration = Duration::from_secs(1);
 /// A queue is removed after it has been idle for this long.
 const QUEUE_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A shard's queue waits at most this long for a batch before it starts the next one, so that a slow script or a
@@ -71,14 +80,22 @@ enum QueueName {
 
 type Queue = mpsc::UnboundedSender<Work>;
 
+struct OpenQueue {
+    sender: Queue,
+    /// When a transaction in this key's queue last had a conflict, on any node.
+    conflicted_at: Option<Instant>,
+}
+
 /// The queues of one gateway.
 pub struct ContentionQueues {
     host: Host,
     runner: BatchRunner,
+    waiters: Arc<WaitQueues>,
+    order: Arc<CommitOrder>,
     origin: Arc<Origin>,
     executor: Arc<Executor>,
     row_budget: RowBudget,
-    queues: Mutex<HashMap<QueueName, Queue>>,
+    queues: Mutex<HashMap<QueueName, OpenQueue>>,
 }
 
 impl ContentionQueues {
@@ -88,14 +105,21 @@ impl ContentionQueues {
         host: Host,
         rng: Rng,
     ) -> Arc<ContentionQueues> {
+        let order = CommitOrder::new(host.clone());
         Arc::new(ContentionQueues {
-            origin: Origin::new(host.clone(), Arc::clone(&waiters)),
+            origin: Origin::new(host.clone(), Arc::clone(&waiters), Arc::clone(&order)),
             executor: Executor::new(host.clone(), scripts, rng.fork()),
-            runner: BatchRunner::new(waiters, host.clone(), rng),
+            runner: BatchRunner::new(Arc::clone(&waiters), Arc::clone(&order), host.clone(), rng),
+            waiters,
+            order,
             host,
             row_budget: RowBudget::default(),
             queues: Mutex::default(),
         })
+    }
+
+    pub fn order(&self) -> &CommitOrder {
+        &self.order
     }
 
     /// Executes a job, retrying on conflicts and waiting for memory if necessary.
@@ -125,8 +149,8 @@ impl ContentionQueues {
                     result => return result,
                 },
             };
-            let is_forwarded = |key: &Key| is_portable(&job) && self.origin.executor_for(key).is_some();
-            let outgoing = contended.clone().filter(is_forwarded).map(QueueName::Outgoing);
+            let outgoing =
+                contended.clone().filter(|key| self.is_forwarded(&job, key)).map(QueueName::Outgoing);
             if let Some(result) = self.submit(outgoing, &job).await {
                 return result;
             }
@@ -137,8 +161,30 @@ impl ContentionQueues {
         })
     }
 
-    /// Accepts the jobs that other gateways forward, and opens queues for the keys that they report as contended.
-    /// `answer` gets each call first, and returns the response to one that is not about jobs.
+    /// Whether the plain writes of a key must take their turn in its queue.
+    pub fn queues_plain_writes(&self, key: &Key) -> bool {
+        let queues = self.queues.lock();
+        let conflicted_at = queues.get(&QueueName::Key(key.clone())).and_then(|queue| queue.conflicted_at);
+        conflicted_at.is_some_and(|at| at.elapsed() < QUEUE_PLAIN_WRITES_FOR)
+    }
+
+    /// Tries a plain write once in the queue of its key. Returns `None` if it had no effect and must take the fast path.
+    pub fn try_plain_write(
+        self: &Arc<ContentionQueues>,
+        key: Key,
+        job: Job,
+    ) -> BoxFuture<'_, Option<Result<JobOutcome, Error>>> {
+        Box::pin(async move {
+            let job = Job { is_plain_write: true, ..job };
+            let name =
+                if self.is_forwarded(&job, &key) { QueueName::Outgoing(key) } else { QueueName::Key(key) };
+            let result = self.submit(Some(name), &job).await;
+            result.filter(|result| !result.as_ref().is_err_and(may_be_job_specific))
+        })
+    }
+
+    /// Accepts the jobs and barriers of other gateways, and opens queues for the keys that they report as contended.
+    /// `answer` gets each call first, and returns the response to one that is of neither kind.
     pub async fn serve_other_nodes(
         self: &Arc<ContentionQueues>,
         answer: impl Fn(&Caller, &[u8]) -> Option<Bytes> + Send + Sync + 'static,
@@ -151,6 +197,9 @@ impl ContentionQueues {
             let queues = queues.upgrade();
             Box::pin(async move {
                 let queues = queues?;
+                if let Ok(Barrier { condition: Some(condition) }) = Barrier::decode(request.clone()) {
+                    return Some(Bytes::from(queues.handle_barrier(condition).await.encode_to_vec()));
+                }
                 let enqueue = |key, jobs| {
                     // A queue that has just closed drops the jobs, which declines them.
                     queues.open_queue(QueueName::Key(key)).map(|queue| queue.send(Work::Forwarded(jobs)));
@@ -164,12 +213,33 @@ impl ContentionQueues {
                 Ok(KeyNotice { database, key, contended: true, .. }) => {
                     let database = u8::try_from(database).ok().and_then(Database::new);
                     if let Some(key) = database.and_then(|database| database.key(&key).ok()) {
-                        self.open_queue(QueueName::Key(key));
+                        self.open_queue(QueueName::Key(key.clone()));
+                        self.record_conflict(key);
                     }
                 }
                 Ok(_) | Err(RecvError::Lagged(_)) => {}
                 Err(RecvError::Closed) => return,
             }
+        }
+    }
+
+    async fn handle_barrier(&self, condition: Condition) -> BarrierReply {
+        match condition {
+            Condition::Published(published) => {
+                self.order.handle_barrier(published).await;
+                BarrierReply::default()
+            }
+            Condition::Served(served) => self.waiters.handle_barrier(served).await,
+        }
+    }
+
+    fn is_forwarded(&self, job: &Job, key: &Key) -> bool {
+        is_portable(job) && self.origin.executor_for(key).is_some()
+    }
+
+    fn record_conflict(&self, key: Key) {
+        if let Some(queue) = self.queues.lock().get_mut(&QueueName::Key(key)) {
+            queue.conflicted_at = Some(Instant::now());
         }
     }
 
@@ -209,14 +279,14 @@ impl ContentionQueues {
     fn open_queue(self: &Arc<ContentionQueues>, name: QueueName) -> Option<Queue> {
         let mut queues = self.queues.lock();
         if let Some(queue) = queues.get(&name) {
-            return Some(queue.clone());
+            return Some(queue.sender.clone());
         }
         if queues.len() >= QUEUES_MAX {
             return None;
         }
         // Each connection has one job at a time, so the number of connections bounds the queue.
         let (queue, receiver) = mpsc::unbounded_channel();
-        queues.insert(name.clone(), queue.clone());
+        queues.insert(name.clone(), OpenQueue { sender: queue.clone(), conflicted_at: None });
         self.host.exec().spawn(Arc::clone(self).serve(name, Backlog::new(receiver)));
         Some(queue)
     }
@@ -300,7 +370,9 @@ impl ContentionQueues {
             true => Box::pin(self.executor.commit(&self.runner, forwarded, &jobs, history)).await,
             false => self.runner.try_once(&jobs, history).await,
         };
-        if !jobs.is_empty() && matches!(result, Err(Error::Conflict(_) | Error::TooOld(_))) {
+        let must_retry = jobs.iter().any(|job| !job.is_plain_write);
+        if must_retry && matches!(result, Err(Error::Conflict(_) | Error::TooOld(_))) {
+            self.record_conflict(key.clone());
             // A node that wins every race has no conflict that would make it take turns.
             let database = jobs[0].database.number().into();
             let notice = KeyNotice { database, key: key.to_name(), contended: true, ..KeyNotice::default() };
@@ -309,6 +381,7 @@ impl ContentionQueues {
         }
         let results = match result {
             Ok(outcomes) => outcomes.into_iter().map(|outcome| outcome.map(Ok)).collect(),
+            Err(Error::Conflict(_) | Error::TooOld(_)) if !must_retry => vec![None; jobs.len()],
             // The job that keeps conflicting may be a long copy, and the others may succeed without it.
             Err(Error::Conflict(_)) if jobs.len() > 1 => vec![None; jobs.len()],
             Err(error) if (jobs.len() > 1 || is_shared) && may_be_job_specific(&error) => {
@@ -319,10 +392,10 @@ impl ContentionQueues {
         for ((job, sender), result) in jobs.iter().zip(senders).zip(results) {
             // Jobs on this key would abort each other if their connections ran them.
             let result = match result {
-                Some(result) => result,
-                None => self.runner.run_alone(job).await,
+                None if !job.is_plain_write => Some(self.runner.run_alone(job).await),
+                result => result,
             };
-            let _ = sender.send(Some(result)); // the client may have disconnected
+            let _ = sender.send(result); // the client may have disconnected
         }
     }
 }

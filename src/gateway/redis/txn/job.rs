@@ -20,6 +20,7 @@ use crate::notifications::journal::Journal;
 use crate::reply::Reply;
 use crate::script::ScriptPlan;
 use crate::txn::round::Round;
+use crate::txn::side_effects::SideEffects;
 use nodenomad_client::{Cause, Error};
 use nodenomad_gateway::memory::Reservation;
 use nodenomad_gateway::{Caller, CommandKind, ReadPurpose};
@@ -44,6 +45,9 @@ pub struct Job {
     pub source: JobSource,
     /// An empty journal, if keyspace notifications are on.
     pub journal: Option<Box<Journal>>,
+    pub effects: Option<Arc<SideEffects>>,
+    /// The job is a write of the fast path, to which it returns after a conflict.
+    pub is_plain_write: bool,
 }
 
 /// Which node has a job's connection.
@@ -85,6 +89,12 @@ impl Job {
                     || entry.kind() == CommandKind::Script
             })
         })
+    }
+
+    /// Whether the job has `PUBLISH` commands, or its scripts have published in their last execution.
+    pub fn publishes(&self) -> bool {
+        self.commands.iter().any(|(command, _)| matches!(command, Command::Publish | Command::Spublish))
+            || self.scripts.as_ref().is_some_and(ScriptPlan::has_published)
     }
 
     /// Whether the job only pops elements of lists and sets.
@@ -156,14 +166,21 @@ impl Job {
         self.commands.iter().flat_map(|(_, args)| args).map(Bytes::len).sum()
     }
 
-    /// Executes the job in a transaction, without committing it.
+    /// Executes the job in a transaction, without committing it. The keyspace must have a new savepoint.
     pub async fn run(&self, keyspace: &mut Keyspace) -> Result<JobOutcome, Error> {
         let outcome = self.run_commands(keyspace).await?;
+        let mut key_bytes = 0;
+        if let Some(effects) = &self.effects {
+            let is_wanted = effects.wants_writes || self.publishes();
+            let written = if is_wanted { keyspace.keys_written_since_savepoint() } else { Vec::new() };
+            key_bytes = written.iter().map(|key| key.as_bytes().len()).sum::<usize>();
+            *effects.written.lock() = written;
+        }
         if let (JobSource::Forwarded { reply_max_bytes }, JobOutcome::Done(replies)) =
             (&self.source, &outcome)
         {
             let published_bytes = self.scripts.as_ref().map_or(0, ScriptPlan::published_bytes);
-            if published_bytes + replies.iter().flatten().map(Reply::memory_bytes).sum::<usize>()
+            if key_bytes + published_bytes + replies.iter().flatten().map(Reply::memory_bytes).sum::<usize>()
                 > *reply_max_bytes
             {
                 return Err(Error::Invalid(Cause::TransactionBytes { max: *reply_max_bytes }));

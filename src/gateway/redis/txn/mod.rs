@@ -1,5 +1,8 @@
 //! Execution of commands as optimistic transactions, with queues for contended keys and blocked clients.
 
+pub mod barrier;
+pub mod commit_order;
+pub mod side_effects;
 pub mod round;
 pub mod job;
 pub(crate) mod small_reads;

@@ -74,6 +74,15 @@ impl RemoteWaiters {
         self.keys.get(name).is_some_and(|announcements| announcements.iter().any(Announcement::is_valid))
     }
 
+    /// The nodes that want to learn of writes to the key.
+    pub fn watchers(&self, name: &DatabaseKey) -> Vec<u64> {
+        self.keys.get(name).into_iter().flatten().filter(|it| it.is_valid()).map(|it| it.node).collect()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.keys.is_empty()
+    }
+
     /// If other nodes have clients that began to wait before `since`, returns when one of those nodes last reported.
     pub fn older_than(&self, name: &DatabaseKey, since: Instant) -> Option<Instant> {
         self.keys.get(name)?.iter().filter(|it| it.is_older_than(since)).map(|it| it.received_at).max()

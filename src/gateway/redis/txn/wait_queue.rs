@@ -16,6 +16,8 @@
 //!
 //! The order is advisory, and no elements are reserved. Commit validation alone ensures that each is popped once.
 
+pub mod catch_up;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +25,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::txn::remote_waiters::{Announcement, DatabaseKey, RemoteWaiters, YIELD_TIMEOUT};
@@ -46,7 +49,7 @@ pub struct WaitQueues {
 
 #[derive(Default)]
 struct QueueTable {
-    /// The last number that was given to a waiter or to an announcement.
+    /// The last number that was given to a waiter, an announcement, a signal, a round or a read.
     last_number: u64,
     waiters: BTreeMap<u64, WaiterEntry>,
     local: BTreeMap<DatabaseKey, KeyQueues>,
@@ -68,6 +71,8 @@ struct WaiterEntry {
     names: Vec<DatabaseKey>,
     /// The client belongs to a round that has not ended.
     is_claimed: bool,
+    /// The number of a stream reader's last attempt that found no entries.
+    last_empty_read: u64,
 }
 
 /// The clients that wait for one key.
@@ -79,6 +84,8 @@ struct KeyQueues {
     seen: Option<Timestamp>,
     /// Other gateways may be yielding to a client of this one, so they must learn when that client leaves.
     has_announced_age: bool,
+    /// The connections that wait for these queues to [`catch_up`]. Dropped to wake them.
+    observers: Option<watch::Sender<()>>,
 }
 
 #[derive(Default)]
@@ -89,6 +96,8 @@ struct Queue {
     ready_since: Option<Instant>,
     /// The next round has only one client, because the error of the last round may concern only one.
     serves_one: bool,
+    /// The number of the last round that found no data left.
+    last_drained_round: u64,
 }
 
 /// The clients of one mode compete for the same data.
@@ -125,6 +134,7 @@ pub struct Claim {
     name: DatabaseKey,
     mode: WaitMode,
     numbers: Vec<u64>,
+    round_number: u64,
     since: Instant,
     /// Another node has an older client, and has not reported in time.
     is_out_of_turn: bool,
@@ -180,6 +190,10 @@ impl KeyQueues {
         }
     }
 
+    fn wake_observers(&mut self) {
+        self.observers = None;
+    }
+
     fn oldest_popper(&self) -> Option<u64> {
         let queues = self.by_mode.iter().filter(|(mode, _)| mode.is_pop());
         queues.filter_map(|(_, queue)| queue.clients.keys().next().copied()).min()
@@ -187,6 +201,11 @@ impl KeyQueues {
 }
 
 impl QueueTable {
+    fn next_number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
+    }
+
     /// Removes a waiter from its queues, and adds the keys that must be announced again to `changed`.
     fn remove(&mut self, number: u64, changed: &mut Vec<DatabaseKey>) {
         let Some(WaiterEntry { arrival: Arrival { mode, .. }, names, .. }) = self.waiters.remove(&number)
@@ -195,6 +214,7 @@ impl QueueTable {
         };
         for name in names {
             let Some(queues) = self.local.get_mut(&name) else { continue };
+            queues.wake_observers();
             let must_announce = queues.has_announced_age && queues.oldest_popper() == Some(number);
             let Some(queue) = queues.by_mode.get_mut(&mode) else { continue };
             queue.clients.remove(&number);
@@ -301,8 +321,7 @@ impl WaitQueues {
         names.sort_unstable();
         names.dedup();
         let (mut table, mut new, since) = (self.table.lock(), Vec::new(), Instant::now());
-        table.last_number += 1;
-        let number = table.last_number;
+        let number = table.next_number();
         for name in &names {
             let queue =
                 table.local.entry(name.clone()).or_default().by_mode.entry(arrival.mode.clone()).or_default();
@@ -315,7 +334,9 @@ impl WaitQueues {
         if new.is_empty() && arrival.mode != WaitMode::Read {
             arrival.client.set_waited();
         }
-        table.waiters.insert(number, WaiterEntry { arrival, since, names, is_claimed: false });
+        table
+            .waiters
+            .insert(number, WaiterEntry { arrival, since, names, is_claimed: false, last_empty_read: 0 });
         (Waiter { queues: Arc::clone(self), number }, table.announcements(self.host.node().0, new))
     }
 
@@ -375,6 +396,7 @@ impl WaitQueues {
             }
             let waited = waited_us.get(position).filter(|us| **us > 0).map(|us| Duration::from_micros(*us));
             table.remote.record(&name, Announcement { node, sequence, received_at, waited });
+            table.local.get_mut(&name).into_iter().for_each(KeyQueues::wake_observers);
             let Some(queues) = table.local.get(&name) else { continue };
             // A client may have been yielding to the sender.
             queues.by_mode.values().for_each(Queue::wake_first_if_ready);
@@ -468,6 +490,7 @@ impl Waiter {
             name,
             mode,
             numbers,
+            round_number: table.next_number(),
             since,
             is_out_of_turn,
         })
@@ -490,10 +513,16 @@ impl Drop for Claim {
             table.remote.disregard_older(&self.name, self.since);
         }
         self.numbers.iter().for_each(|number| table.release(*number, &mut changed));
-        let queue = table.local.get_mut(&self.name).and_then(|queues| queues.by_mode.get_mut(&self.mode));
-        if let Some(queue) = queue.filter(|_| self.end != RoundEnd::Drained) {
-            queue.serves_one = self.end == RoundEnd::Split;
-            queue.set_ready();
+        table.local.get_mut(&self.name).into_iter().for_each(KeyQueues::wake_observers);
+        match table.local.get_mut(&self.name).and_then(|queues| queues.by_mode.get_mut(&self.mode)) {
+            Some(queue) if self.end == RoundEnd::Drained => {
+                queue.last_drained_round = queue.last_drained_round.max(self.round_number);
+            }
+            Some(queue) => {
+                queue.serves_one = self.end == RoundEnd::Split;
+                queue.set_ready();
+            }
+            None => {}
         }
         self.queues.announce(&mut table, changed);
     }

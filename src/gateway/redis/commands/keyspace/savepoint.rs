@@ -40,6 +40,18 @@ impl Keyspace {
         own.into_iter().flatten().map(|name| &name[..]).chain(others.map(Key::name))
     }
 
+    /// The keys that were written since the savepoint.
+    pub fn keys_written_since_savepoint(&self) -> Vec<Key> {
+        let own = self.savepoint.rows.keys().filter_map(|name| self.database.key(name).ok());
+        own.chain(self.savepoint.in_other_databases.keys().cloned()).collect()
+    }
+
+    /// The keys that the transaction has written.
+    pub fn written_keys(&self) -> Vec<Key> {
+        let own = self.written.keys().filter_map(|name| self.database.key(name).ok());
+        own.chain(self.in_other_databases.keys().cloned()).collect()
+    }
+
     /// Discards the writes made since the savepoint.
     pub fn rollback_to_savepoint(&mut self) {
         fn restore<K: Ord, V>(map: &mut BTreeMap<K, V>, saved: &mut BTreeMap<K, Option<V>>) {

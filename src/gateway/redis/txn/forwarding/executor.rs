@@ -15,10 +15,11 @@ use super::messages::{Execute, JobRequest, JobResult, Publication, Request, Resp
 use super::{CONFIRM_TIMEOUT, REPLIES_MAX_BYTES, reply_encoding};
 use crate::command_table::{Command, CommandEntry};
 use crate::commands::catalog::find;
-use crate::script::{ScriptPlan, ScriptResults, ScriptRuntime};
+use crate::script::{ScriptMessage, ScriptPlan, ScriptResults, ScriptRuntime};
 use crate::txn::batch::{BatchRunner, Outcomes, can_share};
 use crate::txn::job::{Job, JobOutcome, JobSource};
 use crate::txn::round::{BlockedClient, Round};
+use crate::txn::side_effects::SideEffects;
 use crate::txn::speculation::QueueHistory;
 use nodenomad_client::{Cause, Error, FinalizedTxn};
 use nodenomad_gateway::{Caller, Host};
@@ -151,6 +152,8 @@ impl Executor {
             round: (!clients.is_empty()).then(|| Round::new(clients, request.source)),
             source,
             journal: None,
+            effects: request.wants_writes.map(SideEffects::new),
+            is_plain_write: false,
         })
     }
 
@@ -188,13 +191,14 @@ impl Executor {
         };
         let (mut participants, mut outcomes) = (Participants::default(), &executed.outcomes[..]);
         for batch in forwarded {
+            let first_index = (jobs.len() - outcomes.len()) as u32;
             let its_outcomes = outcomes.split_off(..batch.jobs.len()).expect("each job has an outcome");
             let response = match &finalized {
                 _ if its_outcomes.iter().all(Option::is_none) => Status::Declined.into(),
                 Some(finalized) => self.register(&mut participants, finalized),
                 None => done(executed.txn.committed_at().unwrap_or_default()),
             };
-            batch.respond(response, its_outcomes);
+            batch.respond(Response { first_index, ..response }, its_outcomes);
         }
         if let Some(finalized) = finalized {
             let confirmed =
@@ -206,7 +210,7 @@ impl Executor {
             self.announce(participants, finalized, &committed_at);
             committed_at.inspect_err(|_| executed.record_failure(history))?;
         }
-        Ok(runner.after_commit(executed, Some(history)).split_off(jobs.len() - own.len()))
+        Ok(runner.after_commit(executed, Some(history)).await.split_off(jobs.len() - own.len()))
     }
 
     /// Adds an origin to a transaction, and returns the response that asks it to confirm.
@@ -276,6 +280,12 @@ fn describe(job: &Job, outcome: Option<&JobOutcome>) -> JobResult {
         JobOutcome::Done(replies) => &replies[..],
         JobOutcome::WatchFailed => &[],
     };
+    let written = job.effects.as_ref().map(|it| it.written.lock().iter().map(Key::to_bytes).collect());
+    let publication = |ScriptMessage { command, channel, message }| Publication {
+        channel,
+        message,
+        command: command as u32,
+    };
     JobResult {
         is_executed: true,
         has_watch_failed: *outcome == JobOutcome::WatchFailed,
@@ -284,8 +294,9 @@ fn describe(job: &Job, outcome: Option<&JobOutcome>) -> JobResult {
             .map(|reply| reply.as_ref().map(reply_encoding::encode).unwrap_or_default())
             .collect(),
         is_drained: job.round.as_ref().is_some_and(|round| round.is_drained()),
-        published: published.into_iter().map(|(channel, message)| Publication { channel, message }).collect(),
+        published: published.into_iter().map(publication).collect(),
         may_be_stale,
         stop_error,
+        written: written.unwrap_or_default(),
     }
 }

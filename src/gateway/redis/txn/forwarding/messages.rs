@@ -44,6 +44,9 @@ pub struct JobRequest {
     /// The key that all clients of the round pop from.
     #[prost(bytes = "bytes", optional, tag = "4")]
     pub source: Option<Bytes>,
+    /// If set, the result has the written keys of a job that publishes. If true, it has those of any job.
+    #[prost(bool, optional, tag = "1120")]
+    pub wants_writes: Option<bool>,
 }
 
 #[derive(Message)]
@@ -86,6 +89,9 @@ pub struct Response {
     /// The timestamp at which a batch that is done took effect.
     #[prost(uint64, tag = "5")]
     pub at: u64,
+    /// The index of the batch's first job among the jobs of its transaction.
+    #[prost(uint32, tag = "1120")]
+    pub first_index: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
@@ -126,6 +132,9 @@ pub struct JobResult {
     /// The error reply, if a script was stopped.
     #[prost(string, optional, tag = "7")]
     pub stop_error: Option<String>,
+    /// The written keys as they are stored, if the origin has asked for them.
+    #[prost(bytes = "bytes", repeated, tag = "1120")]
+    pub written: Vec<Bytes>,
 }
 
 #[derive(Clone, Message)]
@@ -134,6 +143,9 @@ pub struct Publication {
     pub channel: Bytes,
     #[prost(bytes = "bytes", tag = "2")]
     pub message: Bytes,
+    /// The position of the script among the job's commands.
+    #[prost(uint32, tag = "1120")]
+    pub command: u32,
 }
 
 impl From<Status> for Response {

@@ -19,6 +19,8 @@
 //! If an origin does not confirm within [`CONFIRM_TIMEOUT`], the transaction is never sent, and all origins run their
 //! jobs themselves. Correctness does not depend on the executor being the leader, because the commit is validated.
 //!
+//! The origin publishes the messages of its jobs. It takes their [tickets](super::commit_order) before it confirms.
+//!
 //! ## Invariants and what guards each
 //!
 //! - A forwarded job takes effect at most once, and its client gets the reply, when the executor fails or a response is

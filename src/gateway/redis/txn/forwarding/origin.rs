@@ -11,12 +11,14 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep};
 
 use super::messages::{
-    Arguments, Execute, JobRequest, JobResult, Request, Response, Status, Step, WaitingClient, WatchedKey,
+    Arguments, Execute, JobRequest, JobResult, Publication, Request, Response, Status, Step, WaitingClient,
+    WatchedKey,
 };
 use super::{ARGUMENTS_MAX_BYTES, BATCHES_MAX, reply_encoding};
 use crate::reply::Reply;
-use crate::script::{ScriptPlan, ScriptResults};
-use crate::txn::batch::{Outcomes, client_for};
+use crate::script::{ScriptMessage, ScriptPlan, ScriptResults};
+use crate::txn::batch::{MessageTickets, Outcomes, client_for};
+use crate::txn::commit_order::CommitOrder;
 use crate::txn::job::{Job, JobOutcome};
 use crate::txn::wait_queue::WaitQueues;
 use nodenomad_client::{Cause, Error, FinalizedTxn};
@@ -36,6 +38,7 @@ const REPORT_AFTER: Duration = Duration::from_millis(20);
 pub struct Origin {
     host: Host,
     waiters: Arc<WaitQueues>,
+    order: Arc<CommitOrder>,
     permits: Arc<Semaphore>,
     avoided_until: Mutex<BTreeMap<NodeId, Instant>>,
     /// The tokens of the finished batches that their executors still keep.
@@ -44,18 +47,19 @@ pub struct Origin {
 
 /// Whether another node can execute a job.
 pub fn is_portable(job: &Job) -> bool {
-    // A gateway publishes keyspace events in the order of its own commits.
+    // A result has no keyspace events, and they must not be lost with the executor.
     job.journal.is_none()
         && job.scripts.as_ref().is_none_or(ScriptPlan::is_portable)
         && job.bytes() <= ARGUMENTS_MAX_BYTES
 }
 
 impl Origin {
-    pub fn new(host: Host, waiters: Arc<WaitQueues>) -> Arc<Origin> {
+    pub fn new(host: Host, waiters: Arc<WaitQueues>, order: Arc<CommitOrder>) -> Arc<Origin> {
         let permits = Arc::new(Semaphore::new(BATCHES_MAX));
         Arc::new(Origin {
             host,
             waiters,
+            order,
             permits,
             avoided_until: Mutex::default(),
             unreported: Mutex::default(),
@@ -101,15 +105,19 @@ impl Origin {
         let (caller, database) = (&jobs[0].caller, jobs[0].database.number().into());
         let execute = Execute { database, key: key.to_name(), jobs: jobs.iter().map(describe).collect() };
         let response = self.call(node, caller, Some(Step::Execute(execute))).await;
-        let (status, Response { results, token, transaction, at, .. }) = (response.status(), response);
+        let (status, Response { results, token, transaction, at, first_index, .. }) =
+            (response.status(), response);
         let adopted = jobs.iter().zip(results).map(|(job, result)| adopt(job, result));
         let outcomes = adopted.collect::<Option<Outcomes>>().filter(|outcomes| outcomes.len() == jobs.len());
         match (status, outcomes, FinalizedTxn::from_bytes(&transaction)) {
             (Status::Done, Some(outcomes), _) => Ok(Some((Timestamp(at), outcomes))),
             (Status::Prepared, Some(outcomes), Ok(transaction)) => {
+                let tickets = MessageTickets::issue(&self.order, jobs, &outcomes, first_index);
                 let committed_at = self.confirm(node, token, &transaction, jobs).await;
                 self.report_finished(node, caller, token, REPORT_AFTER);
-                Ok(committed_at?.map(|at| (at, outcomes)))
+                let Some(at) = committed_at? else { return Ok(None) };
+                tickets.hand_over(at);
+                Ok(Some((at, outcomes)))
             }
             (Status::Prepared, ..) => {
                 self.report_finished(node, caller, token, Duration::ZERO);
@@ -190,19 +198,37 @@ fn describe(job: &Job) -> JobRequest {
         watched: job.watched.iter().map(watched).collect(),
         clients: clients.collect(),
         source: job.round.as_ref().and_then(|round| round.source.clone()),
+        wants_writes: job.effects.as_ref().map(|effects| effects.wants_writes),
     }
 }
 
 /// Puts a job into the state that it would have if this node had executed it, and returns its outcome. The outer `None`
 /// means that the batch must not commit.
 fn adopt(job: &Job, result: JobResult) -> Option<Option<JobOutcome>> {
-    let JobResult { is_executed, has_watch_failed, replies, is_drained, published, may_be_stale, stop_error } =
-        result;
-    let published = Vec::from_iter(published.into_iter().map(|it| (it.channel, it.message)));
-    let published_bytes: usize =
-        published.iter().map(|(channel, message)| channel.len() + message.len()).sum();
+    let JobResult {
+        is_executed,
+        has_watch_failed,
+        replies,
+        is_drained,
+        published,
+        may_be_stale,
+        stop_error,
+        written,
+    } = result;
+    let message = |Publication { channel, message, command }| ScriptMessage {
+        command: command as usize,
+        channel,
+        message,
+    };
+    let published = Vec::from_iter(published.into_iter().map(message));
+    let published_bytes: usize = published.iter().map(|it| it.channel.len() + it.message.len()).sum();
     if let Some(scripts) = &job.scripts {
         scripts.adopt(ScriptResults { published, may_be_stale, stop_error });
+    }
+    if let Some(effects) = &job.effects {
+        // Copy the keys, because they share a buffer with the rest of the response.
+        let keys = written.iter().filter_map(|key| Key::from_internal(Bytes::copy_from_slice(key)).ok());
+        *effects.written.lock() = keys.collect();
     }
     if !is_executed {
         return Some(None);

@@ -1,0 +1,101 @@
+//! Serves blocked clients before the next command of the connection that has pushed their data, as Redis does.
+//!
+//! The push itself does not wait. The connection remembers the awaited keys that it has written, and its next command
+//! waits until their [queues have caught up](crate::txn::wait_queue::catch_up). A pipeline is split at that command.
+//!
+//! A producer would then need two commits for each element while any consumer is idle. So a command that only adds data
+//! does not wait, because it takes nothing away from a blocked client.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use crate::collections;
+use crate::command_table::Command;
+use crate::commands::catalog::find;
+use crate::commands::permissions::storage_key;
+use crate::connection::session::Session;
+use crate::txn::wait_queue::catch_up::Pushes;
+use nodenomad_model::key::Key;
+
+/// The maximum number of awaited keys that a connection remembers. It does not wait for the clients of further keys.
+pub const PUSHED_KEYS_MAX: usize = 1024;
+
+impl Session {
+    /// Whether these commands may add data for a blocked client.
+    pub(crate) fn may_feed_waiters(&self, commands: &[(Command, Vec<Bytes>)]) -> bool {
+        commands.iter().any(|(command, _)| may_push(*command)) && !self.gateway.waiters.is_idle()
+    }
+
+    /// Remembers those of the written keys on which clients are blocked.
+    pub(crate) fn record_pushes(&self, written: &[Key]) {
+        for key in written.iter().filter(|key| self.gateway.waiters.is_awaited(key)) {
+            let at = Instant::now();
+            let mut pushes = self.pushes.lock();
+            let pushes = pushes.get_or_insert_with(|| Pushes { keys: BTreeSet::new(), at });
+            pushes.at = at;
+            if pushes.keys.len() < PUSHED_KEYS_MAX {
+                pushes.keys.insert(key.clone());
+            }
+        }
+    }
+
+    /// Takes the pushes whose clients must be served before this command runs. `EXEC` waits for its whole block.
+    pub(crate) fn take_pushes_before(&self, command: Command, args: &[Bytes]) -> Option<Pushes> {
+        match (command, &self.queue) {
+            (Command::Exec, Some(queue)) => self.take_pushes_before_all(&queue.commands),
+            (Command::Multi, _) | (_, Some(_)) => None,
+            _ => self.pushes.lock().take_if(|pushes| self.must_wait(command, args, &pushes.keys)),
+        }
+    }
+
+    /// Like [`Session::take_pushes_before`], for the commands of one transaction.
+    pub(crate) fn take_pushes_before_all(&self, commands: &[(Command, Vec<Bytes>)]) -> Option<Pushes> {
+        self.pushes.lock().take_if(|pushes| {
+            commands.iter().any(|(command, args)| self.must_wait(*command, args, &pushes.keys))
+        })
+    }
+
+    /// The position of the first pipelined command that must wait for the clients of an earlier one.
+    pub(crate) fn first_after_push(&self, commands: &[(Command, Vec<Bytes>)]) -> Option<usize> {
+        if !self.may_feed_waiters(commands) {
+            return None;
+        }
+        let mut pushed = BTreeSet::new();
+        for (position, (command, args)) in commands.iter().enumerate() {
+            if !pushed.is_empty() && self.must_wait(*command, args, &pushed) {
+                return Some(position);
+            }
+            if may_push(*command) {
+                let names = collections::keys(find(&args[0])?, args).into_iter();
+                let keys = names.filter_map(|name| storage_key(self.database, name));
+                pushed.extend(keys.filter(|key| self.gateway.waiters.is_awaited(key)));
+            }
+        }
+        None
+    }
+
+    fn must_wait(&self, command: Command, args: &[Bytes], pushed: &BTreeSet<Key>) -> bool {
+        use Command::*;
+        pushed.len() >= PUSHED_KEYS_MAX
+            || match command {
+                Lpush | Rpush | Xadd | Zadd => false,
+                // Job queues store a job's data between their pushes.
+                Hincrby | Hmset | Hset | Incr | Incrby | Psetex | Sadd | Set | Setex => {
+                    storage_key(self.database, &args[1]).is_some_and(|key| pushed.contains(&key))
+                }
+                _ => true,
+            }
+    }
+}
+
+/// Whether a command can create a list or a sorted set, or give the readers of a stream something to read.
+fn may_push(command: Command) -> bool {
+    use Command::*;
+    command.is_scripting()
+        || matches!(command, Blmove | Brpoplpush | Lmove | Lpush | Rpoplpush | Rpush | Xadd | Xgroup)
+        || matches!(command, Zadd | Zdiffstore | Zincrby | Zinterstore | Zrangestore | Zunionstore)
+        || matches!(command, Geoadd | Georadius | Georadiusbymember | Geosearchstore)
+        || matches!(command, Copy | Move | Rename | Renamenx | Restore | Sort)
+}

@@ -1,0 +1,26 @@
+//! What a job's connection needs for its side effects: the keys that the job has written, and its ticket.
+//!
+//! Only a job that may publish, feed a blocked client or invalidate a cached key has this state.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::txn::commit_order::Ticket;
+use nodenomad_model::key::Key;
+
+/// Shared between a connection and the attempts of its job.
+pub struct SideEffects {
+    /// The written keys are needed even if the job publishes nothing.
+    pub wants_writes: bool,
+    /// By the last attempt.
+    pub written: Mutex<Vec<Key>>,
+    /// Set by the commit, if the job writes and publishes.
+    pub ticket: Mutex<Option<Ticket>>,
+}
+
+impl SideEffects {
+    pub fn new(wants_writes: bool) -> Arc<SideEffects> {
+        Arc::new(SideEffects { wants_writes, written: Mutex::default(), ticket: Mutex::default() })
+    }
+}

@@ -58,6 +58,7 @@ mod readiness;
 mod redis_classes;
 mod redis_forwarding;
 mod redis_gateways;
+mod redis_order;
 mod regions;
 mod relay;
 mod scale;

@@ -101,13 +101,7 @@ impl RespConnection {
         limit: Duration,
         commands: &[Vec<String>],
     ) -> Option<Vec<RespReply>> {
-        let mut all = Vec::new();
-        for args in commands {
-            all.extend_from_slice(format!("*{}\r\n", args.len()).as_bytes());
-            for arg in args {
-                all.extend_from_slice(format!("${}\r\n{arg}\r\n", arg.len()).as_bytes());
-            }
-        }
+        let all = Vec::from_iter(commands.iter().flat_map(|args| encode(args)));
         let answered = async {
             self.stream.write_all(&all).await.ok()?;
             let mut replies = Vec::with_capacity(commands.len());
@@ -117,6 +111,11 @@ impl RespConnection {
             Some(replies)
         };
         timeout(limit, answered).await.ok().flatten()
+    }
+
+    /// Waits for a message. Returns `None` if the connection closes or times out first.
+    pub async fn receive(&mut self) -> Option<RespReply> {
+        timeout(LIMIT, self.reply()).await.ok().flatten()
     }
 
     async fn reply(&mut self) -> Option<RespReply> {
@@ -134,8 +133,17 @@ impl RespConnection {
     }
 }
 
+/// Encodes one command.
+pub fn encode(args: &[String]) -> Vec<u8> {
+    let mut bytes = format!("*{}\r\n", args.len()).into_bytes();
+    for arg in args {
+        bytes.extend_from_slice(format!("${}\r\n{arg}\r\n", arg.len()).as_bytes());
+    }
+    bytes
+}
+
 /// Parses one reply. Returns `None` if the reply is incomplete.
-fn parse(input: &mut &[u8]) -> Option<RespReply> {
+pub fn parse(input: &mut &[u8]) -> Option<RespReply> {
     let end = input.windows(2).position(|pair| pair == b"\r\n")?;
     let line = std::str::from_utf8(&input[1..end]).expect("a line is text");
     let (kind, number) = (input[0], || line.parse::<i64>().expect("a number"));

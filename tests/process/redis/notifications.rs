@@ -143,9 +143,8 @@ fn a_blocked_pop_has_events_and_lost_events_close_the_subscribers() {
     blocked.post("BLPOP q 0");
     eventually(|| line.ask("INFO clients").contains("blocked_clients:1"));
     line.ask("RPUSH q a");
-    let mut events = [(); 3].map(|()| subscriber.next_words().replace("message __keyspace@0__:q ", ""));
-    events.sort();
-    assert_eq!(events, ["del", "lpop", "rpush"]);
+    let events = [(); 3].map(|()| subscriber.next_words().replace("message __keyspace@0__:q ", ""));
+    assert_eq!(events, ["rpush", "lpop", "del"]);
     // One transaction whose events exceed the relay's queue.
     let count = nodenomad::gateway::keyspace_events::publisher::QUEUED_MAX_BYTES / 8000 + 1;
     let script = format!(

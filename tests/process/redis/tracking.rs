@@ -85,6 +85,22 @@ fn each_mode_invalidates_the_keys_that_it_tracks() {
 }
 
 #[test]
+fn the_writes_of_a_script_are_invalidated_before_the_next_command() {
+    let (_cluster, port) = start_gateway("admin");
+    let mut line = RespConnection::open_resp3(port);
+    line.ask("CLIENT TRACKING ON");
+    // The change feed is often fast enough, so one attempt would prove little.
+    for number in 0..60 {
+        let key = format!("k{number}");
+        let keys = if number % 2 == 0 { format!("1 {key}") } else { "0".to_owned() };
+        assert_eq!(line.ask(&format!("GET {key}")), "nil");
+        assert_eq!(line.ask(&format!("EVAL return(redis.call('exists','{key}')) {keys}")), ":0");
+        assert_eq!(line.ask(&format!("EVAL return(redis.call('incr','{key}')) {keys}")), ":1");
+        assert_eq!([line.ask("PING"), line.next_words()], [format!("invalidate {key}"), "+PONG".to_owned()]);
+    }
+}
+
+#[test]
 fn writes_through_any_node_or_client_invalidate_and_a_stalled_feed_flushes() {
     let (mut cluster, ports) = two_gateways();
     let (mut line, mut there) = (RespConnection::open_resp3(ports[0]), RespConnection::open(ports[1]));

@@ -135,6 +135,16 @@ pub fn rows() -> Vec<Row> {
             "process::redis::blocked_clients::the_clients_of_all_nodes_get_their_share",
         ),
         (
+            "time after a push for which a connection's next command waits for blocked clients; keys that it waits for",
+            format!(
+                "{}; {}",
+                duration(redis::txn::wait_queue::catch_up::CATCH_UP_TIMEOUT),
+                redis::connection::pushes::PUSHED_KEYS_MAX
+            ),
+            "the command runs, although the clients may not have been served",
+            NO_TEST,
+        ),
+        (
             "random elements returned by a command that allows repeats; their total size",
             format!("{}; {}", arguments::SAMPLE_MAX, bytes(arguments::SAMPLE_MAX_BYTES)),
             "rejected",

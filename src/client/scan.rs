@@ -5,7 +5,7 @@
 //! only when the stream is polled, so dropping the stream cancels the scan.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt};
@@ -16,8 +16,9 @@ use super::map::{ClusterMap, Route};
 use super::retry::{Retry, RetryKind};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::version::QUERY_BUILTINS_SINCE;
 use nodenomad_net::wire::{self as net, reply, request};
-use nodenomad_query::{Groups, Program, ScannedRow};
+use nodenomad_query::{Groups, OBSERVE, Observations, Program, ScannedRow};
 
 /// Maximum number of ranges in one request.
 const REQUEST_RANGES_MAX: usize = 1024;
@@ -72,6 +73,9 @@ struct ScanSettings {
     client: Client,
     program: Program,
     encoded: Bytes,
+    has_builtins: bool,
+    /// Receives the observations of each page, if the shards are asked for them.
+    observed: Option<Arc<Mutex<Observations>>>,
     reverse: bool,
     options: ReadOptions,
 }
@@ -96,9 +100,44 @@ impl Client {
     /// Runs a filter with a projection or a grouping on the shards that hold the ranges. Redis collections are
     /// skipped. If an expression fails on a row, the stream yields [`Error::Invalid`]. Stop reading after an error.
     pub fn scan_pages(&self, scan: Scan) -> BoxStream<'static, Result<ScanPage, Error>> {
+        self.start_scan(scan, None)
+    }
+
+    /// Like [`Client::scan_pages`], and adds what the shards notice about the rows to `observed`. Below cluster version
+    /// 4, they notice nothing.
+    #[doc(hidden)]
+    pub fn observed_scan_pages(
+        &self,
+        scan: Scan,
+        observed: &Arc<Mutex<Observations>>,
+    ) -> BoxStream<'static, Result<ScanPage, Error>> {
+        self.start_scan(
+            scan,
+            (self.map().cluster_version >= QUERY_BUILTINS_SINCE.0).then(|| observed.clone()),
+        )
+    }
+
+    fn start_scan(
+        &self,
+        scan: Scan,
+        observed: Option<Arc<Mutex<Observations>>>,
+    ) -> BoxStream<'static, Result<ScanPage, Error>> {
         let Scan { ranges, program, reverse, options, parallel } = scan;
-        let encoded = program.encode().into();
-        let settings = Arc::new(ScanSettings { client: self.clone(), program, encoded, reverse, options });
+        let mut encoded = program.encode();
+        if observed.is_some() {
+            encoded.insert(0, OBSERVE);
+        }
+        let has_builtins = program.has_builtins();
+        let encoded = encoded.into();
+        let settings = Arc::new(ScanSettings {
+            client: self.clone(),
+            program,
+            encoded,
+            has_builtins,
+            observed,
+            reverse,
+            options,
+        });
         let ranges = ranges.into_iter().map(|it| ScanRange { range: it.range.within_keyspace(), ..it });
         let ranges = ranges.filter(|range| !range.is_finished());
         let cursors = match parallel {
@@ -142,7 +181,12 @@ fn group_by_shard(map: &ClusterMap, ranges: impl Iterator<Item = ScanRange>) -> 
 impl ScanCursor {
     async fn next_page(&mut self) -> Result<Option<ScanPage>, Error> {
         let Some(first) = self.remaining.front() else { return Ok(None) };
-        let ScanSettings { client, program, encoded, reverse, options } = &*self.settings;
+        let ScanSettings { client, program, encoded, has_builtins, observed, reverse, options } =
+            &*self.settings;
+        if *has_builtins {
+            Box::pin(client.require_version("a function for times, or concat,", QUERY_BUILTINS_SINCE))
+                .await?;
+        }
         let options = Some(client.read_options(options));
         let find = |map: &ClusterMap| match reverse {
             false => map.route(&first.range.start).cloned(),
@@ -166,7 +210,13 @@ impl ScanCursor {
             .await?;
         let malformed = || kv::unexpected_response(response.node);
         let reply::Body::Scan(reply) = response.body else { return Err(malformed()) };
-        let data = program.decode_page(&reply.page).map_err(|_| malformed())?;
+        let mut page = reply.page.clone();
+        if let Some(observed) = observed {
+            let (observations, rest) = Observations::split_page(&page).map_err(|_| malformed())?;
+            observed.lock().unwrap_or_else(PoisonError::into_inner).merge(observations);
+            page = rest;
+        }
+        let data = program.decode_page(&page).map_err(|_| malformed())?;
         self.advance(&response.route, &reply).ok_or_else(malformed)?;
         let net::ScanReply { rows_read, bytes_read, not_json, .. } = reply;
         let shard = response.route.shard;

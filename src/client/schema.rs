@@ -53,7 +53,9 @@ pub use nodenomad_schema::{
     Shape, StoredSchema, TEXT_MAX_BYTES, VERSIONS_KEPT, Violation, compare,
 };
 #[doc(hidden)]
-pub use nodenomad_schema::{INDEX_FIELDS_MAX, INDEXED_ITEMS_MAX, PROPERTY_NESTING_MAX, VERTEX_MAX_BYTES};
+pub use nodenomad_schema::{
+    INDEX_FIELDS_MAX, INDEXED_ITEMS_MAX, JsonType, PROPERTY_NESTING_MAX, VERTEX_MAX_BYTES,
+};
 pub use pages::{OnProgress, Phase};
 #[doc(hidden)]
 pub use preview::MigrateOptions;

@@ -9,11 +9,10 @@ use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::input::read_args::ReadArgs;
 use crate::input::source;
-use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
 use crate::output::progress::{Progress, Unit};
-use crate::output::results::{ResultPrinter, syntax_failure};
+use crate::output::results::{ResultPrinter, report_warnings, syntax_failure};
 use crate::output::ui::Ui;
 use nodenomad_client::Client;
 use nodenomad_model::key::KeyRange;
@@ -28,9 +27,10 @@ use nodenomad_view::humanize::counted;
 ///   nomad query "SELECT city, count(*), avg(age) FROM '/user/' GROUP BY city"
 ///   nomad query 'SELECT * FROM $from WHERE age > $age' -p from=/user/ -p age:=25
 ///
-/// FROM names a key prefix. The columns are key, value, and the fields of the values.
-/// The other clauses are AS OF, WHERE, GROUP BY, HAVING, ORDER BY, LIMIT and OFFSET.
-/// There are no joins and no subqueries.
+/// FROM names a key prefix or a schema. The columns are key, value, and the fields of
+/// the values. The other clauses are AS OF, WHERE, GROUP BY, HAVING, ORDER BY, LIMIT
+/// and OFFSET. There are no joins and no subqueries. An unknown field or a type
+/// mismatch causes a warning on stderr.
 ///
 /// A query reads one snapshot, unless --consistency is weaker than the default. It
 /// prints a table on a terminal and JSON lines on a pipe. With -o raw, the values of
@@ -49,6 +49,10 @@ pub struct Query {
     /// Print the query's steps instead of running it
     #[arg(long)]
     explain: bool,
+
+    /// Fail if the query has a warning
+    #[arg(long)]
+    strict: bool,
 
     /// Fail if sorting or grouping needs more memory
     #[arg(long, value_name = "SIZE", default_value = "256MiB", value_parser = format::parse_size)]
@@ -77,7 +81,7 @@ impl Query {
         let budget = Budget { memory_bytes, rows_read: self.max_rows_read, time: self.max_time };
         let options =
             QueryOptions { read: self.reading.options(&ui, &client, &KeyRange::user()).await?, budget };
-        execute(&ui, &client, &query, options).await
+        execute(&ui, &client, &query, options, self.strict).await
     }
 }
 
@@ -115,12 +119,14 @@ pub(crate) async fn execute(
     client: &Client,
     query: &sql::Query,
     options: QueryOptions,
+    is_strict: bool,
 ) -> CommandResult {
     let started = Instant::now();
     let mut rows = query.run(client, options).await.map_err(failure)?;
     let mut printer = ResultPrinter::new(ui, rows.columns());
     let result = print_rows(ui, &mut rows, &mut printer).await;
     let stats = rows.stats();
+    let warnings = if result.is_ok() { rows.warnings().await } else { Vec::new() };
     printer.end(&[
         ("columns", json!(rows.columns())),
         ("read_rows", json!(stats.read_rows)),
@@ -128,13 +134,14 @@ pub(crate) async fn execute(
         ("shards", json!(stats.shards)),
         ("at", json!(stats.at.map(|at| at.0.to_string()))),
         ("not_json", json!(stats.not_json)),
+        ("warnings", json!(warnings)),
         ("complete", json!(result.is_ok())),
     ])?;
     result?;
     if printer.is_table() && !query.is_explain() {
         ui.note(&summary(&stats, started.elapsed()));
     }
-    Ok(Exit::Done)
+    report_warnings(ui, &warnings, is_strict)
 }
 
 async fn print_rows(ui: &Ui, rows: &mut Rows, printer: &mut ResultPrinter) -> Result<(), Failure> {

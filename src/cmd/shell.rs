@@ -209,6 +209,7 @@ impl ShellSession {
             &self.client,
             &query::parse(&text, &Parameters::new())?,
             QueryOptions::default(),
+            false,
         )
         .await
     }

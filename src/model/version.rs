@@ -179,6 +179,10 @@ pub const NATIVE_PUBSUB_SINCE: ClusterVersion = ClusterVersion(4);
 #[doc(hidden)]
 pub const FIELD_EXPIRY_SINCE: ClusterVersion = ClusterVersion(4);
 
+/// From this version on, the shards evaluate the functions for times, and report what queries need for their warnings.
+#[doc(hidden)]
+pub const QUERY_BUILTINS_SINCE: ClusterVersion = ClusterVersion(4);
+
 /// A cluster version, which determines the behavior and the formats that all members use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterVersion(pub u32);

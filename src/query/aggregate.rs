@@ -10,6 +10,7 @@ use super::budget::{WORK_MAX_BYTES, WorkBudget};
 use super::error::EvalError;
 use super::evaluate::Scope;
 use super::expr::{Aggregate, AggregateKind, Expr};
+use super::refusal::{Fault, type_in_words};
 use super::sum::ExactSum;
 use super::value::Value;
 
@@ -224,6 +225,10 @@ impl Groups {
                 Some(argument) => {
                     let value = argument.evaluate_within(row, budget)?;
                     budget.read(value.size())?;
+                    let adds = matches!(aggregate.kind, AggregateKind::Sum | AggregateKind::Avg);
+                    if adds && !value.is_null() && value.as_float().is_none() {
+                        budget.refuse(argument, Fault::Term(type_in_words(&value)));
+                    }
                     accumulator.add(&value)?
                 }
                 None => accumulator.add(&Value::Bool(true))?,

@@ -3,6 +3,8 @@
 //! Evaluation cannot be interrupted within a row, so all expressions share one budget for it.
 
 use super::error::EvalError;
+use super::expr::Expr;
+use super::refusal::{Fault, Refusal};
 
 /// Maximum total size of the intermediate results for one row, in bytes.
 pub const WORK_MAX_BYTES: usize = 64 << 20;
@@ -16,6 +18,8 @@ pub struct WorkBudget {
     built_max: usize,
     read: usize,
     read_max: usize,
+    /// The first value of the row that an expression did not accept.
+    pub(super) refusal: Option<Refusal>,
 }
 
 /// The budget of one row.
@@ -27,12 +31,22 @@ impl Default for WorkBudget {
 
 impl WorkBudget {
     pub(super) fn new(built_max: usize, read_max: usize) -> WorkBudget {
-        WorkBudget { built: 0, built_max, read: 0, read_max }
+        WorkBudget { built: 0, built_max, read: 0, read_max, refusal: None }
     }
 
     /// The bytes that were built or read, which is a measure of processor time.
     pub fn spent(&self) -> usize {
         self.built.saturating_add(self.read)
+    }
+
+    /// The first value that an expression did not accept.
+    #[doc(hidden)]
+    pub fn refusal(&self) -> Option<Refusal> {
+        self.refusal
+    }
+
+    pub(super) fn refuse(&mut self, expr: &Expr, fault: Fault) {
+        self.refusal.get_or_insert_with(|| Refusal::new(expr, fault));
     }
 
     pub(super) fn build(&mut self, bytes: usize) -> Result<(), EvalError> {

@@ -36,7 +36,9 @@ fn is_one_of(word: &str, known: &[&str]) -> bool {
 
 impl Grammar<'_, '_> {
     /// Turns the result of building a call that starts at `mark` into a result of the parser.
-    fn built(&self, mark: usize, call: Result<Expr, String>) -> Parsed {
+    fn built(&mut self, mark: usize, call: Result<Expr, String>) -> Parsed {
+        self.parser.has_newer_syntax |=
+            call.as_ref().is_ok_and(|call| call.find(&|it| Builtin::of(it).is_some()).is_some());
         let error = |message| self.parser.error_at(self.parser.span_since(mark), message);
         let call = call.map_err(error)?;
         if !self.parser.has_clock && Builtin::Now.is_in(&call) {
@@ -46,7 +48,8 @@ impl Grammar<'_, '_> {
         Ok(call)
     }
 
-    fn call_named(&self, mark: usize, name: &str, arguments: Vec<Expr>) -> Parsed {
+    fn call_named(&mut self, mark: usize, name: &str, arguments: Vec<Expr>) -> Parsed {
+        self.parser.has_newer_syntax |= is_one_of(name, &["substring", "starts_with"]);
         let callable = Callable::named(name).ok_or_else(|| format!("the function {name} is not supported"));
         self.built(mark, callable.and_then(|callable| callable.call(arguments)))
     }
@@ -95,6 +98,7 @@ impl Grammar<'_, '_> {
     /// Parses the type after `AS` or `::`.
     pub(super) fn cast_to_type(&mut self, operand: Expr) -> Parsed {
         let mark = self.parser.mark();
+        self.parser.has_newer_syntax |= self.parser.is_at("NUMERIC");
         let cast = CASTS.iter().find(|(name, _)| self.parser.accept(name));
         let (_, function) =
             cast.ok_or_else(|| self.parser.expected("INTEGER, REAL, TEXT, BOOLEAN, DATE or TIMESTAMP"))?;

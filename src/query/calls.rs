@@ -3,7 +3,7 @@
 //! Values have no type for times, so the syntax decides: an operator with an operand such as `DATE '2026-01-31'` or
 //! `now()` reads its other operand as a time too. Release 0.3.0 had no such operands, so no older query changes.
 
-use super::calendar::Moment;
+use super::calendar::{DAY_MS, Moment};
 use super::date_format::{date_format, strftime, to_char};
 use super::dates::{self, Unit};
 use super::expr::{AggregateKind, BinaryOp, Builtin, Expr, Function, UnaryOp};
@@ -151,7 +151,21 @@ pub(super) fn checked_call(builtin: Builtin, mut arguments: Vec<Expr>) -> Result
             return Err(format!("{argument} is not {what}"));
         }
     }
-    Ok(builtin.call(arguments))
+    match arguments.as_slice() {
+        [part, days] if builtin == Builtin::DatePart && Builtin::DaysBetween.is(days) => {
+            part_of_difference(part, days.clone())
+        }
+        _ => Ok(builtin.call(arguments)),
+    }
+}
+
+/// A difference of times is a number of days, which `date_part` would read as a Unix time.
+fn part_of_difference(part: &Expr, days: Expr) -> Result<Expr, String> {
+    match text_of(part).map(str::to_ascii_lowercase).as_deref() {
+        Some("day") => Ok(Expr::Call(Function::ToInteger, vec![days])),
+        Some("epoch") => Ok(Expr::binary(BinaryOp::Multiply, days, Expr::Literal(Value::Int(DAY_MS / 1000)))),
+        _ => Err("a difference of times has only the parts day and epoch; use timestampdiff".to_owned()),
+    }
 }
 
 /// Expands a function of [`ABBREVIATIONS`], whose number of arguments has been checked.

@@ -166,6 +166,10 @@ impl<'a> Decoder<'a> {
         self.rest.is_empty()
     }
 
+    pub(super) fn remaining(&self) -> usize {
+        self.rest.len()
+    }
+
     /// Fails unless all input has been read.
     pub fn finish(&self) -> Result<(), DecodeError> {
         if self.is_at_end() { Ok(()) } else { Err(DecodeError("trailing bytes")) }
@@ -215,7 +219,7 @@ impl<'a> Decoder<'a> {
         Ok(bytes)
     }
 
-    fn text(&mut self) -> Result<String, DecodeError> {
+    pub(super) fn text(&mut self) -> Result<String, DecodeError> {
         str::from_utf8(self.bytes()?).map(str::to_owned).map_err(|_| DecodeError("text is not UTF-8"))
     }
 

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 
 use super::budget::WorkBudget;
 use super::error::EvalError;
-use super::expr::{Builtin, Case, Expr, Function};
+use super::expr::{BinaryOp, Builtin, Case, Expr, Function, UnaryOp};
 use super::functions;
 use super::operators;
+use super::refusal::{Fault, type_in_words};
 use super::value::Value;
 
 /// The budget of [`Expr::constant`], in bytes. It is small, because a planner keeps the constants of many conditions.
@@ -103,6 +104,15 @@ impl Expr {
         Ok(self.evaluate(scope)?.as_bool() == Some(true))
     }
 
+    /// Evaluates a condition. A value that is not a boolean is unknown, like null.
+    pub(super) fn condition(
+        &self,
+        scope: &dyn Scope,
+        budget: &mut WorkBudget,
+    ) -> Result<Option<bool>, EvalError> {
+        Evaluator { scope, budget }.condition(self)
+    }
+
     /// Returns the value of an expression that does not depend on a row, unless its evaluation fails or is expensive.
     pub fn constant(&self) -> Option<Value> {
         let is_unbound = self.find(&|expr| matches!(expr, Expr::Slot(_)) || Builtin::Now.is(expr)).is_some();
@@ -147,10 +157,8 @@ impl<'a> Evaluator<'a, '_> {
             }
             Expr::And(terms) => self.connective(terms, false)?,
             Expr::Or(terms) => self.connective(terms, true)?,
-            Expr::Unary(op, operand) => operators::unary(*op, &*self.evaluate(operand)?)?,
-            Expr::Binary(op, left, right) => {
-                operators::binary(*op, &*self.operand(left)?, &*self.operand(right)?)?
-            }
+            Expr::Unary(op, operand) => self.unary(expr, *op, operand)?,
+            Expr::Binary(op, left, right) => self.binary(expr, *op, left, right)?,
             Expr::Call(function, arguments) => self.call(expr, *function, arguments)?,
         };
         self.budget.build(computed.size())?;
@@ -171,11 +179,53 @@ impl<'a> Evaluator<'a, '_> {
         Ok(value.into_owned())
     }
 
+    fn condition(&mut self, expr: &'a Expr) -> Result<Option<bool>, EvalError> {
+        let value = self.evaluate(expr)?;
+        if !matches!(*value, Value::Null | Value::Bool(_)) {
+            self.budget.refuse(expr, Fault::Condition(type_in_words(&value)));
+        }
+        Ok(value.as_bool())
+    }
+
+    /// Returns the result of an operation, and records whether it is null because of its operands' types.
+    fn checked(&mut self, expr: &Expr, operands: &[&Value], result: Value) -> Value {
+        if result.is_null()
+            && let Some(fault) = Fault::of_operands(expr, operands)
+        {
+            self.budget.refuse(expr, fault);
+        }
+        result
+    }
+
+    fn unary(&mut self, expr: &Expr, op: UnaryOp, operand: &'a Expr) -> Result<Value, EvalError> {
+        let earlier = self.budget.refusal;
+        let operand = self.evaluate(operand)?;
+        // `date(at) IS NULL` asks for the values that the function does not accept.
+        if matches!(op, UnaryOp::IsNull | UnaryOp::IsNotNull) {
+            self.budget.refusal = earlier;
+        }
+        let result = operators::unary(op, &operand)?;
+        Ok(self.checked(expr, &[&*operand], result))
+    }
+
+    fn binary(
+        &mut self,
+        expr: &Expr,
+        op: BinaryOp,
+        left: &'a Expr,
+        right: &'a Expr,
+    ) -> Result<Value, EvalError> {
+        let left = self.operand(left)?;
+        let right = self.operand(right)?;
+        let result = operators::binary(op, &left, &right)?;
+        Ok(self.checked(expr, &[&*left, &*right], result))
+    }
+
     /// Evaluates AND or OR from left to right, up to the first term that equals `decisive`.
     fn connective(&mut self, terms: &'a [Expr], decisive: bool) -> Result<Value, EvalError> {
         let mut result = Value::Bool(!decisive);
         for term in terms {
-            match self.evaluate(term)?.as_bool() {
+            match self.condition(term)? {
                 Some(value) if value == decisive => return Ok(Value::Bool(decisive)),
                 Some(_) => {}
                 None => result = Value::Null,
@@ -194,10 +244,11 @@ impl<'a> Evaluator<'a, '_> {
         let arguments = builtin.map_or(arguments, |(_, arguments)| arguments);
         let values = arguments.iter().map(|e| self.operand(e)).collect::<Result<Vec<_>, _>>()?;
         let values: Vec<&Value> = values.iter().map(|value| &**value).collect();
-        match builtin {
-            Some((builtin, _)) => builtin.apply(&values, self.budget),
-            None => functions::call(function, &values, self.budget),
-        }
+        let result = match builtin {
+            Some((builtin, _)) => builtin.apply(&values, self.budget)?,
+            None => functions::call(function, &values, self.budget)?,
+        };
+        Ok(self.checked(expr, &values, result))
     }
 
     fn coalesce(&mut self, arguments: &'a [Expr]) -> Result<Cow<'a, Value>, EvalError> {

@@ -14,7 +14,8 @@
 //! ```
 //!
 //! Stored values have no fixed type, so an operator that does not apply to its operands yields null. Only an
-//! overflow or an exceeded limit is an error.
+//! overflow or an exceeded limit is an error. The shards report such nulls as [`Observations`], from which a query
+//! derives each [`Warning`].
 //!
 //! ## Invariants and what guards each
 //!
@@ -31,13 +32,14 @@
 #![forbid(unsafe_code)]
 
 mod error;
-mod budget;
 #[doc(hidden)]
 pub mod pattern;
 mod value;
 pub mod json;
 mod expr;
 mod display;
+mod refusal;
+mod budget;
 mod operators;
 mod functions;
 mod calendar;
@@ -55,6 +57,7 @@ mod warning;
 mod calls;
 mod grammar;
 mod call_grammar;
+mod observations;
 mod program;
 
 pub use aggregate::{Accumulator, Grouping, Groups};
@@ -67,10 +70,12 @@ pub use evaluate::{Scope, StoredValue};
 pub use expr::{Aggregate, AggregateKind, BinaryOp, Builtin, Case, Expr, Function, NESTING_MAX, UnaryOp};
 pub use grammar::Extension;
 pub use lexer::{Dialect, TEXT_MAX_BYTES, Token, TokenKind};
+pub use observations::{OBSERVE, Observations, Path, path_of, paths_in};
 pub use parser::{Parameters, Parser};
 pub use program::{Output, PageBuilder, PageData, Program, ScannedRow};
+pub use refusal::{Refusal, quoted, type_in_words};
 pub use value::Value;
-pub use warning::{WARNINGS_MAX, Warning, WarningKind, nearest};
+pub use warning::{WARNINGS_MAX, Warning, WarningKind, nearest, nearest_within};
 
 #[cfg(test)]
 mod tests;

@@ -29,6 +29,8 @@ pub struct Parser<'a> {
     pub(super) scalar_clause: Option<&'static str>,
     /// Whether `now()` is allowed.
     pub(super) has_clock: bool,
+    /// Whether the expressions so far have syntax that release 0.3.0 refuses.
+    pub(super) has_newer_syntax: bool,
 }
 
 impl<'a> Parser<'a> {
@@ -44,6 +46,7 @@ impl<'a> Parser<'a> {
             depth: 0,
             scalar_clause: None,
             has_clock: false,
+            has_newer_syntax: false,
         })
     }
 
@@ -56,6 +59,12 @@ impl<'a> Parser<'a> {
     #[doc(hidden)]
     pub fn with_clock(self) -> Parser<'a> {
         Parser { has_clock: true, ..self }
+    }
+
+    /// Whether the expressions so far have syntax that release 0.3.0 refuses.
+    #[doc(hidden)]
+    pub fn has_newer_syntax(&self) -> bool {
+        self.has_newer_syntax
     }
 
     /// Returns the next token.

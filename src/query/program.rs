@@ -14,6 +14,7 @@ use super::codec::{Decoder, Encoder};
 use super::error::{DecodeError, EvalError};
 use super::expr::{Builtin, Expr, Function};
 use super::json;
+use super::observations::{Observer, paths_in};
 use super::value::Value;
 
 const KEY_SLOT: usize = 0;
@@ -73,6 +74,9 @@ pub struct PageBuilder {
     uses_key: bool,
     uses_document: bool,
     slots: Vec<Value>,
+    /// For each slot of a field, whether any row had the field.
+    has_occurred: Vec<bool>,
+    observer: Option<Observer>,
     rows: Encoder,
     /// The memory that the values of the rows take once they are decoded.
     rows_memory: usize,
@@ -206,6 +210,8 @@ impl PageBuilder {
         PageBuilder {
             program,
             slots: vec![Value::Null; FIRST_FIELD_SLOT + fields.len()],
+            has_occurred: vec![false; FIRST_FIELD_SLOT + fields.len()],
+            observer: None,
             fields,
             uses_key: is_used[KEY_SLOT],
             uses_document: is_used[DOCUMENT_SLOT],
@@ -215,6 +221,19 @@ impl PageBuilder {
             groups: Groups::default(),
             not_json: 0,
         }
+    }
+
+    /// Starts an empty page that begins with its [`Observations`](crate::Observations).
+    #[doc(hidden)]
+    pub fn observing(program: Program) -> PageBuilder {
+        let paths = paths_in(program.exprs());
+        let builder = PageBuilder::new(program);
+        let mut columns = vec![Expr::Tag; builder.slots.len()];
+        columns[KEY_SLOT] = Expr::Key;
+        columns[DOCUMENT_SLOT] = Expr::Document;
+        builder.fields.iter().for_each(|(name, slot)| columns[*slot] = Expr::Field(name.clone()));
+        let missing = paths.into_iter().map(|path| (builder.fields[&path[0]], path)).collect();
+        PageBuilder { observer: Some(Observer::new(columns, missing)), ..builder }
     }
 
     /// Runs the program on one row. Returns whether the row passed the filter.
@@ -237,7 +256,7 @@ impl PageBuilder {
         }
         let mut budget = WorkBudget::default();
         let passes = match &self.program.filter {
-            Some(filter) => filter.evaluate_within(&self.slots, &mut budget)?.as_bool() == Some(true),
+            Some(filter) => filter.condition(&self.slots, &mut budget)? == Some(true),
             None => true,
         };
         match &self.program.output {
@@ -250,6 +269,12 @@ impl PageBuilder {
             }
             Output::Groups(grouping) => self.groups.add(grouping, &self.slots, &mut budget)?,
         }
+        if let Some(observer) = &mut self.observer {
+            observer.add_row(value, &self.slots, &self.has_occurred);
+            if let Some(refusal) = budget.refusal {
+                observer.add_refusal(refusal, || self.program.exprs());
+            }
+        }
         self.work += budget.spent();
         Ok(passes)
     }
@@ -259,6 +284,7 @@ impl PageBuilder {
         let (mut result, mut values) = (Ok(()), 0);
         let is_json = json::for_each_field(value, |name, text| {
             if let Some(slot) = self.fields.get(name) {
+                self.has_occurred[*slot] = true;
                 match json::parse_part(text, &mut values) {
                     Ok(value) => self.slots[*slot] = value.unwrap_or_default(),
                     Err(error) => result = Err(error),
@@ -300,6 +326,9 @@ impl PageBuilder {
     /// Returns the page, for [`Program::decode_page`].
     pub fn finish(self) -> Bytes {
         let mut out = self.rows;
+        if let Some(observer) = self.observer {
+            out.0.splice(..0, observer.finish().0);
+        }
         for (keys, group) in self.groups.iter() {
             group.iter().fold(keys.iter().fold(&mut out, Encoder::value), Encoder::accumulator);
         }

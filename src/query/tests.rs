@@ -3,6 +3,8 @@ use proptest::prelude::*;
 use super::sum::ExactSum;
 use super::*;
 
+mod builtins;
+
 const ROW: &str =
     r#"{"n": 7, "x": 2.5, "s": "Köln", "t": true, "z": null, "key": 1, "l": [1, "a"], "o": {"p": 3}}"#;
 

@@ -72,6 +72,15 @@ impl fmt::Display for Warning {
 /// Case and punctuation do not count. A name of 4 letters can have one typing error, and one of 8 letters two. Names
 /// with different digits, such as `line1` and `line2`, are never near.
 pub fn nearest<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+    nearest_within(name, known, 2)
+}
+
+/// Like [`nearest`], with at most this many typing errors however long the name is.
+pub fn nearest_within<'a>(
+    name: &str,
+    known: impl IntoIterator<Item = &'a str>,
+    errors_max: usize,
+) -> Option<&'a str> {
     let letters =
         |name: &str| name.to_lowercase().chars().filter(|c| c.is_alphanumeric()).collect::<Vec<_>>();
     let digits = |name: &str| name.chars().filter(char::is_ascii_digit).collect::<String>();
@@ -82,7 +91,7 @@ pub fn nearest<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Opti
     let near = known.filter_map(|other| {
         let meant = letters(other);
         let errors = edit_distance(&written, &meant);
-        (errors <= (written.len().max(meant.len()) / 4).min(2)).then_some((errors, other))
+        (errors <= (written.len().max(meant.len()) / 4).min(errors_max)).then_some((errors, other))
     });
     near.min_by_key(|(errors, _)| *errors).map(|(_, other)| other)
 }

@@ -11,6 +11,7 @@ use nodenomad_query::{Dialect, Expr, Grouping, Output, Parameters, Parser, Progr
 
 use super::key_ranges;
 use super::select::{self, AsOf, Column, Direction, Select, Term};
+use super::written::Written;
 
 /// Maximum total memory of the expressions that replace aliases and column numbers, in bytes.
 const EXPANSION_MAX_BYTES: usize = 4 << 20;
@@ -21,6 +22,9 @@ pub struct Query {
     pub(super) is_explain: bool,
     pub(super) columns: Vec<String>,
     pub(super) prefix: String,
+    /// The schema that `FROM` names. Until the query is planned, its prefix is empty.
+    pub(super) schema: Option<String>,
+    pub(super) written: Written,
     pub(super) ranges: Vec<KeyRange>,
     pub(super) as_of: Option<AsOf>,
     /// What the shards run.
@@ -57,8 +61,10 @@ struct Resolver<'a> {
 impl Query {
     /// Parses a statement. Each `$name` in it stands for the value of that parameter.
     pub fn parse(text: &str, parameters: &Parameters) -> Result<Query, SyntaxError> {
-        let mut parser = Parser::new(text, Dialect::Sql)?.with_parameters(parameters);
-        compile(text, select::parse(&mut parser)?)
+        let mut parser = Parser::new(text, Dialect::Sql)?.with_parameters(parameters).with_clock();
+        let select = select::parse(&mut parser)?;
+        let written = Written::new(&select, &mut parser);
+        compile(text, select, written)
     }
 
     /// The names of the result's columns.
@@ -66,7 +72,7 @@ impl Query {
         &self.columns
     }
 
-    /// The key prefix after `FROM`.
+    /// The key prefix after `FROM`. It is empty if `FROM` names a schema.
     pub fn prefix(&self) -> &str {
         &self.prefix
     }
@@ -84,10 +90,18 @@ impl Query {
     /// Restricts the statement to the keys after this one. Unlike the condition `key > $after`, this also works among
     /// keys that are not UTF-8.
     pub fn after(mut self, key: &Key) -> Query {
-        let rest = KeyRange::new(key.successor(), None);
-        self.ranges.iter_mut().for_each(|range| *range = range.intersection(&rest));
-        self.ranges.retain(|range| !range.is_empty());
+        self.restrict(&KeyRange::new(key.successor(), None));
         self
+    }
+
+    pub(super) fn restrict(&mut self, keys: &KeyRange) {
+        self.ranges.iter_mut().for_each(|range| *range = range.intersection(keys));
+        self.ranges.retain(|range| !range.is_empty());
+    }
+
+    /// The expressions that the shards and the client evaluate.
+    pub(super) fn exprs(&self) -> Vec<&Expr> {
+        self.program.exprs().into_iter().chain(&self.group_outputs).chain(&self.having).collect()
     }
 
     /// Estimates the bytes of memory that the statement's expressions and key ranges occupy.
@@ -101,15 +115,22 @@ impl Query {
         if let Output::Groups(grouping) = &self.program.output { Some(grouping) } else { None }
     }
 
+    /// What each slot of a group stands for.
+    pub(super) fn group_slots(&self) -> Vec<Expr> {
+        let Some(grouping) = self.grouping() else { return Vec::new() };
+        let aggregates = grouping.aggregates.iter().map(|it| Expr::Aggregate(Box::new(it.clone())));
+        grouping.by.iter().cloned().chain(aggregates).collect()
+    }
+
     /// The number of rows, including the skipped ones, after which the result ends.
     pub(super) fn rows_needed(&self) -> Option<u64> {
         self.limit.map(|limit| limit.saturating_add(self.offset))
     }
 }
 
-fn compile(text: &str, select: Select) -> Result<Query, SyntaxError> {
+fn compile(text: &str, select: Select, written: Written) -> Result<Query, SyntaxError> {
     let mut resolver = Resolver { text, columns: &select.columns, expanded_bytes: 0 };
-    resolver.check_names(select.filter.as_ref())?;
+    resolver.check_names()?;
     let mut group_by = Vec::new();
     for term in &select.group_by {
         let key = resolver.reference(term)?.expr;
@@ -153,9 +174,11 @@ fn compile(text: &str, select: Select) -> Result<Query, SyntaxError> {
     };
     let (output, group_outputs, having) = if is_grouped {
         let mut grouping = Grouping { by: group_by, aggregates: Vec::new() };
-        let mut lift = |term| resolver.lift(&mut grouping, term);
-        let group_outputs = outputs.into_iter().map(&mut lift).collect::<Result<_, _>>()?;
-        let having = having.map(lift).transpose()?;
+        let mut group_outputs = Vec::new();
+        for (position, term) in outputs.into_iter().enumerate() {
+            group_outputs.push(resolver.lift(&mut grouping, term, position >= select.columns.len())?);
+        }
+        let having = having.map(|term| resolver.lift(&mut grouping, term, true)).transpose()?;
         (Output::Groups(grouping), group_outputs, having)
     } else {
         (Output::Rows(outputs.into_iter().map(|output| output.expr).collect()), Vec::new(), None)
@@ -165,8 +188,10 @@ fn compile(text: &str, select: Select) -> Result<Query, SyntaxError> {
     Ok(Query {
         is_explain: select.is_explain,
         columns: select.columns.into_iter().map(|column| column.name).collect(),
-        ranges: key_ranges::narrow(&select.prefix, filter.as_ref()),
-        prefix: select.prefix,
+        ranges: key_ranges::narrow(&select.source.prefix, filter.as_ref()),
+        prefix: select.source.prefix,
+        schema: select.source.schema,
+        written,
         as_of: select.as_of,
         program: Program { filter, output },
         group_outputs,
@@ -178,7 +203,7 @@ fn compile(text: &str, select: Select) -> Result<Query, SyntaxError> {
     })
 }
 
-fn uses_field(expr: &Expr, name: &str) -> bool {
+pub(super) fn uses_field(expr: &Expr, name: &str) -> bool {
     expr.find(&|expr| matches!(expr, Expr::Field(field) if field == name)).is_some()
 }
 
@@ -189,24 +214,19 @@ impl<'a> Resolver<'a> {
 
     /// The columns whose alias can only mean the column. In `lower(city) AS city`, the name is also a field.
     fn unambiguous_aliases(&self) -> impl Iterator<Item = &'a Column> + use<'a> {
-        self.columns.iter().filter(|column| column.has_alias && !uses_field(&column.term.expr, &column.name))
+        self.columns
+            .iter()
+            .filter(|column| column.has_alias() && !uses_field(&column.term.expr, &column.name))
     }
 
-    fn check_names(&self, filter: Option<&Term>) -> Result<(), SyntaxError> {
+    fn check_names(&self) -> Result<(), SyntaxError> {
         let mut names = BTreeSet::new();
         if let Some(Column { name, term, .. }) = self.columns.iter().find(|it| !names.insert(&it.name)) {
             return Err(self
                 .error(term, format!("two columns are named {name}"))
                 .with_hint("rename one with AS"));
         }
-        // Read as a field, the alias would be null, and the query would silently return nothing.
-        let Some(filter) = filter else { return Ok(()) };
-        match self.unambiguous_aliases().find(|column| uses_field(&filter.expr, &column.name)) {
-            Some(Column { name, .. }) => Err(self
-                .error(filter, format!("WHERE cannot refer to the result column {name}"))
-                .with_hint("repeat its expression, use HAVING for an aggregate, or choose another alias")),
-            None => Ok(()),
-        }
+        Ok(())
     }
 
     /// Resolves a term of `GROUP BY` or `ORDER BY`, which can be the number or the name of a column.
@@ -218,9 +238,9 @@ impl<'a> Resolver<'a> {
                 let message = || format!("there is no column {number}; the query has {}", columns.len());
                 Some(column.ok_or_else(|| self.error(term, message()))?)
             }
-            (None, Expr::Field(name)) => columns.iter().find(|it| it.has_alias && it.name == *name),
+            (None, Expr::Field(name)) => columns.iter().find(|it| it.has_alias() && it.name == *name),
             (None, Expr::Key | Expr::Document) => {
-                columns.iter().find(|it| it.has_alias && it.name == term.expr.to_string())
+                columns.iter().find(|it| it.has_alias() && it.name == term.expr.to_string())
             }
             _ => None,
         };
@@ -251,12 +271,27 @@ impl<'a> Resolver<'a> {
     fn bounded(&self, term: Term) -> Result<Term, SyntaxError> {
         match self.expanded_bytes > EXPANSION_MAX_BYTES {
             true => Err(self.error(&term, "the query is too large once its aliases are replaced".to_owned())),
-            false => Ok(term),
+            false => Ok(term.unqualified()),
         }
     }
 
-    fn lift(&self, grouping: &mut Grouping, mut term: Term) -> Result<Expr, SyntaxError> {
+    /// With `sees_aliases`, a name that is no grouped field means its column, as `p` does after `sum(p) AS p`.
+    fn lift(
+        &mut self,
+        grouping: &mut Grouping,
+        mut term: Term,
+        sees_aliases: bool,
+    ) -> Result<Expr, SyntaxError> {
         grouping.lift(&mut term.expr);
+        if sees_aliases && term.expr.first_column().is_some() {
+            let columns = self.columns;
+            term.expr.rewrite(&mut |expr| match expr {
+                Expr::Field(name) => self.copy(columns.iter().find(|it| it.has_alias() && it.name == *name)?),
+                _ => None,
+            });
+            term = self.bounded(term)?;
+            grouping.lift(&mut term.expr);
+        }
         match term.expr.first_column() {
             Some(column) => Err(self
                 .error(&term, format!("{column} is neither in GROUP BY nor inside an aggregate"))

@@ -12,9 +12,10 @@ use nodenomad_client::index_reader::{OrderedKeys, OrderedStep};
 use nodenomad_client::{Client, Error, ScanPage};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::time::Timestamp;
-use nodenomad_query::{Groups, Value, WorkBudget};
+use nodenomad_query::{Groups, Value, Warning, WorkBudget};
 
 use super::compile::{Order, Query};
+use super::diagnosis::diagnose;
 use super::error::QueryError;
 use super::index_lookup::Access;
 use super::pacing::Pacer;
@@ -54,6 +55,8 @@ pub struct Rows {
     ordered: Option<OrderedKeys>,
     /// The number of rows that have passed the filter.
     matched: usize,
+    /// The first type mismatch in `HAVING` or in the columns of a group, with its hint.
+    mismatch: Option<(String, &'static str)>,
     rows_to_skip: u64,
     shards: BTreeSet<ShardId>,
     stats: QueryStats,
@@ -121,6 +124,7 @@ impl Plan {
             sorter,
             ordered,
             matched: 0,
+            mismatch: None,
             rows_to_skip: self.query.offset,
             shards: BTreeSet::new(),
             stats: QueryStats { at: self.options.read.at, ..QueryStats::default() },
@@ -140,6 +144,13 @@ impl Rows {
     /// What the query has done so far.
     pub fn stats(&self) -> QueryStats {
         self.stats
+    }
+
+    /// Returns the probable mistakes in the query, such as a field that no row has. Call it after the last row, because
+    /// most warnings depend on the rows that were read. It may read the schema of the prefix.
+    pub async fn warnings(&mut self) -> Vec<Warning> {
+        let has_finished = matches!(self.phase, Phase::Returning(_));
+        diagnose(&self.plan, has_finished, self.mismatch.as_ref()).await
     }
 
     /// Estimates the bytes of groups and rows that the query holds.
@@ -295,6 +306,9 @@ impl Rows {
                     row.push(value.into_owned());
                 }
                 rows.push(row);
+            }
+            if let Some(refusal) = budget.refusal().filter(|_| self.mismatch.is_none()) {
+                self.mismatch = refusal.describe(&query.exprs(), &query.group_slots());
             }
             pacer.after_group(&budget).await;
         }

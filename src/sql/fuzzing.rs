@@ -5,7 +5,8 @@ use nodenomad_query::{PageBuilder, Parameters, Program};
 use super::compile::Query;
 
 const ROWS: [&[u8]; 3] = [br#"{"a": 1, "b": "x", "c": [1.5, {"d": null}]}"#, br#"{"a": -9e300}"#, b"\xff"];
-const QUERIES: [&str; 4] = [
+const QUERIES: [&str; 5] = [
+    "SELECT date(u.a, '+1 month') d, group_concat(b ORDER BY a) FROM u WHERE a > now() - INTERVAL '2 days' GROUP BY d",
     "SELECT * FROM '/u/' AS OF '-3m' WHERE key >= '/u/a' AND b LIKE 'x%' ORDER BY key DESC LIMIT 5 OFFSET 1",
     "SELECT b, count(*) AS n, avg(a), count(DISTINCT c[0]) FROM '' GROUP BY 1 HAVING n > $1 ORDER BY 2 NULLS LAST",
     "SELECT DISTINCT CASE WHEN a IN (1, 2) THEN substr(b, -1) ELSE CAST(a AS TEXT) || 'é' END FROM '/' -- c",

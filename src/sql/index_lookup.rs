@@ -17,7 +17,7 @@ use super::compile::{Order, Query};
 /// An index is not used if more of its entries match.
 pub const INDEX_ENTRIES_MAX: usize = ENTRIES_MAX;
 /// A query does not need the meta shard, so it waits only this long for the schema.
-const SCHEMA_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const SCHEMA_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How a query finds its rows.
 pub(super) enum Access {

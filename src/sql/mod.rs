@@ -28,6 +28,8 @@
 //!   `cluster::query::indexes::random_queries_return_the_same_rows_with_and_without_indexes`.
 //! - A result is complete, or the query fails. It is never cut short by a budget: guarded by
 //!   `cluster::query::a_query_over_its_budget_fails`.
+//! - A mistake causes a warning, and an ordinary correct query causes none: guarded by
+//!   `cluster::query_warnings::mistakes_cause_warnings_and_correct_queries_do_not`.
 //! - Syntax outside the subset is refused by name: guarded by `sql::tests::unsupported_syntax_is_refused_by_name`.
 
 #![warn(missing_docs)]
@@ -38,11 +40,14 @@ mod error;
 pub mod time;
 mod select;
 mod key_ranges;
+mod written;
 mod compile;
 mod index_lookup;
 mod sorter;
 mod pacing;
 mod plan;
+mod bind;
+mod diagnosis;
 mod execute;
 pub mod views;
 #[doc(hidden)]
@@ -52,7 +57,7 @@ pub use compile::Query;
 pub use error::QueryError;
 pub use execute::{QueryStats, Rows};
 pub use index_lookup::INDEX_ENTRIES_MAX;
-pub use nodenomad_query::{Parameters, SyntaxError, Value};
+pub use nodenomad_query::{Parameters, SyntaxError, Value, Warning, WarningKind};
 pub use plan::{Budget, Plan, PlanStep, QueryOptions};
 pub use select::COLUMNS_MAX;
 

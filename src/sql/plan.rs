@@ -1,5 +1,6 @@
 //! Chooses a query's snapshot and the way in which it finds its rows, and describes the resulting steps.
 
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::stream::BoxStream;
@@ -8,7 +9,7 @@ use nodenomad_client::{Client, Consistency, Error, ReadOptions, Scan, ScanPage, 
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wording::counted;
-use nodenomad_query::{Expr, Output, Value};
+use nodenomad_query::{Expr, Observations, Output, Value};
 
 use super::compile::{Order, Query};
 use super::error::QueryError;
@@ -46,6 +47,8 @@ pub struct Plan {
     pub(super) query: Query,
     pub(super) options: QueryOptions,
     pub(super) access: Access,
+    /// What the shards have noticed about the rows so far.
+    pub(super) observed: Arc<Mutex<Observations>>,
 }
 
 /// One step of a plan, for people. The wording can change between releases.
@@ -71,8 +74,12 @@ impl Default for Budget {
 }
 
 impl Query {
-    /// Takes the query's snapshot and plans it. No row is read yet.
-    pub async fn plan(&self, client: &Client, mut options: QueryOptions) -> Result<Plan, QueryError> {
+    /// Plans a query whose prefix and current time are known.
+    pub(super) async fn plan_bound(
+        &self,
+        client: &Client,
+        mut options: QueryOptions,
+    ) -> Result<Plan, QueryError> {
         let source = [with_prefix(self.prefix.as_bytes())];
         let over = if self.ranges.len() == 1 { &self.ranges[..] } else { &source[..] };
         options.read.at = match (self.as_of, options.read.at) {
@@ -90,7 +97,13 @@ impl Query {
             (None, None) if options.read.consistency != Consistency::Linearizable => None,
             (None, None) => Some(client.fresh_snapshot_of(over).await?.at()),
         };
-        let mut plan = Plan { client: client.clone(), query: self.clone(), options, access: Access::Scan };
+        let mut plan = Plan {
+            client: client.clone(),
+            query: self.clone(),
+            options,
+            access: Access::Scan,
+            observed: Arc::default(),
+        };
         // Without a snapshot, an index and the rows could disagree.
         if let Some(at) = options.read.at {
             plan.access = choose_access(client, &mut plan.query, at).await?;
@@ -113,11 +126,15 @@ impl Plan {
                 || self.query.offset > 0)
     }
 
+    fn scan(&self, scan: Scan) -> BoxStream<'static, Result<ScanPage, Error>> {
+        self.client.observed_scan_pages(scan, &self.observed)
+    }
+
     pub(super) fn pages(&self) -> BoxStream<'static, Result<ScanPage, Error>> {
         let limit = self.query.rows_needed().filter(|_| self.is_streamed());
         let reverse = matches!(self.query.order, Order::Key { descending: true });
         let ranges = self.query.ranges.iter().map(|range| ScanRange { range: range.clone(), tag: 0, limit });
-        self.client.scan_pages(Scan {
+        self.scan(Scan {
             ranges: if reverse { ranges.rev().collect() } else { ranges.collect() },
             program: self.query.program.clone(),
             reverse,
@@ -129,7 +146,7 @@ impl Plan {
     /// Reads those of the rows with these sorted keys that are in the query's ranges.
     pub(super) fn pages_of(&self, keys: &[Key]) -> BoxStream<'static, Result<ScanPage, Error>> {
         let keys = keys.iter().filter(|key| self.query.ranges.iter().any(|range| range.contains(key)));
-        self.client.scan_pages(Scan {
+        self.scan(Scan {
             ranges: keys.map(|key| ScanRange::new(KeyRange::of(key))).collect(),
             program: self.query.program.clone(),
             reverse: false,
@@ -175,9 +192,7 @@ impl Plan {
                 ));
                 steps.push(on_client("merge", "the partial groups of all pages".to_owned()));
                 if let Some(mut having) = query.having.clone() {
-                    let aggregates =
-                        grouping.aggregates.iter().map(|it| Expr::Aggregate(Box::new(it.clone())));
-                    let slots: Vec<Expr> = grouping.by.iter().cloned().chain(aggregates).collect();
+                    let slots = query.group_slots();
                     having.rewrite(&mut |it| {
                         if let Expr::Slot(slot) = it { slots.get(*slot).cloned() } else { None }
                     });

@@ -22,7 +22,7 @@ fn unsupported_syntax_is_refused_by_name() {
         ("SELECT a FROM '/u/' ^JOIN '/v/' ON a = b", "a join is not supported"),
         ("SELECT a FROM '/u/' u ^LEFT JOIN '/v/' v", "a join is not supported"),
         ("SELECT a FROM '/u/'^, '/v/'", "a join is not supported"),
-        ("SELECT a FROM '/u/' ^AS u", "a table alias is not supported"),
+        ("SELECT u.a FROM person AS u ^JOIN b", "a join is not supported"),
         ("SELECT a FROM ^(SELECT 1)", "a subquery is not supported"),
         ("SELECT a FROM '/u/' ^UNION SELECT 1", "UNION is not supported"),
         ("SELECT sum(a) ^OVER () FROM '/u/'", "a window function is not supported"),
@@ -33,8 +33,12 @@ fn unsupported_syntax_is_refused_by_name() {
 #[test]
 fn mistakes_are_reported_at_their_position() {
     check_errors(&[
-        ("SELECT a ^b FROM '/u/'", "expected `,`, AS or FROM, found `b`"),
-        ("SELECT a FROM ^users", "expected a key prefix in single quotes, found `users`"),
+        ("SELECT a ^FORM '/u/'", "expected `,`, AS or FROM, found `FORM`"),
+        ("SELECT a FROM '/u/' ^WHRE a = 1", "expected a clause or the end of the query, found `WHRE`"),
+        (
+            "SELECT a FROM ^WHERE a",
+            "expected a key prefix in single quotes, or the name of a schema, found `WHERE`",
+        ),
         ("SELECT a FROM ^'_/nodes/'", "keys that start with _/ are cluster metadata"),
         ("SELECT a FROM '/u/' GROUP ^a", "expected BY, found `a`"),
         ("SELECT a FROM '/u/' LIMIT 1 ^WHERE a", "WHERE is out of place"),
@@ -43,7 +47,7 @@ fn mistakes_are_reported_at_their_position() {
         ("SELECT a, ^a FROM '/u/'", "two columns are named a"),
         ("SELECT ^a, count(*) FROM '/u/'", "a is neither in GROUP BY nor inside an aggregate"),
         ("SELECT ^a / 2 FROM '/u/' GROUP BY a / 2.0", "a is neither in GROUP BY nor inside an aggregate"),
-        ("SELECT a + 1 AS b FROM '/u/' WHERE ^b > 1", "WHERE cannot refer to the result column b"),
+        ("SELECT sum(a) AS a, ^a + 1 FROM '/u/'", "a is neither in GROUP BY nor inside an aggregate"),
         ("SELECT a FROM '/u/' WHERE ^count(*) > 1", "the aggregate count is not allowed in WHERE"),
         ("SELECT DISTINCT a FROM '/u/' ORDER BY ^b", "with DISTINCT, ORDER BY can use only selected columns"),
     ]);
@@ -100,5 +104,27 @@ fn as_of_applies_the_offset_of_a_time() {
         ["'2026-12-25T22:51:00.1+2'", "'2026-12-25T22:51:00.1+24:00'", "'2026-12-25T22:51.5Z'", "12345"]
     {
         assert_eq!(as_of(time), None, "{time}");
+    }
+}
+
+#[test]
+fn a_view_refuses_what_it_cannot_maintain_and_knows_its_newer_syntax() {
+    let view = |text: &str| super::views::ViewQuery::parse(text).map_err(|error| error.message);
+    for (text, message) in [
+        ("SELECT count(*) FROM '/u/' WHERE at > now()", "the current time is not available here"),
+        ("SELECT count(*) FROM '/u/' WHERE at > date('now')", "the current time is not available here"),
+        ("SELECT group_concat(a) FROM '/u/'", "a view cannot maintain group_concat"),
+    ] {
+        assert_eq!(view(text).err().as_deref(), Some(message), "{text}");
+    }
+    for (text, is_newer) in [
+        ("SELECT CAST(a AS INT) AS a, count(*) AS n FROM '/u/' WHERE a > 1 GROUP BY 1", false),
+        ("SELECT count(*) n FROM '/u/'", true),
+        ("SELECT count(*) FROM '/u/' u", true),
+        ("SELECT count(*) AS n FROM '/u/' WHERE n > 1", true),
+        ("SELECT sum(a::int) FROM '/u/'", true),
+        ("SELECT year(at), count(*) FROM '/u/' GROUP BY 1", true),
+    ] {
+        assert_eq!(view(text).unwrap().has_newer_syntax, is_newer, "{text}");
     }
 }

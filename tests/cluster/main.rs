@@ -52,6 +52,7 @@ mod node;
 mod outbox;
 mod overload;
 mod query;
+mod query_warnings;
 mod placement;
 mod quorum;
 mod readiness;

@@ -210,7 +210,10 @@ test('run a query, explain it, and see the position of a mistake', async (t) => 
   await assertAccessible(page, 'query');
   await button(page, 'Explain').click();
   await page.getByText("all keys under 'person/' in 1 shard").waitFor();
-  await page.getByLabel('Statement').fill('SELECT name FROM person');
+  await page.getByLabel('Statement').fill("SELECT nmae FROM 'person/'");
+  await page.keyboard.press('Control+Enter');
+  await page.getByText('no row has the field nmae; did you mean name?').waitFor();
+  await page.getByLabel('Statement').fill('SELECT name FROM 7');
   await page.keyboard.press('Control+Enter');
   await page
     .locator('.failure')

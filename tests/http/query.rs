@@ -35,6 +35,11 @@ async fn a_query_returns_one_object_or_a_stream_of_lines() {
     );
     assert_eq!((lines.len(), &lines[3]["end"], &lines[3]["rows"]), (4, &json!(true), &json!(2)));
 
+    let misspelled = "SELECT key FROM '/u/' WHERE Age > 25";
+    let warning = json!({ "kind": "unknown_field", "message": "no row has the field Age", "hint": "did you mean age?" });
+    assert_eq!(query(json!({ "query": misspelled })).await.ok()["warnings"], json!([warning]));
+    query(json!({ "query": misspelled, "strict": true })).await.problem(400, "invalid");
+
     let problem = query(json!({ "query": "SELECT key\nFORM '/u/'" })).await.problem(400, "invalid");
     assert_eq!((&problem["line"], &problem["column"]), (&json!(2), &json!(1)));
     query(json!({ "query": "SELECT * FROM '/u/'", "max_rows_read": 3 })).await.problem(413, "too_large");

@@ -5,9 +5,10 @@
 
 use std::fmt::Write;
 
-use crate::output::failure::Failure;
+use crate::output::exit::Exit;
+use crate::output::failure::{CommandResult, Failure};
 use crate::output::ui::{Format, StdoutWriter, Ui, json};
-use nodenomad_query::{SyntaxError, Value};
+use nodenomad_query::{SyntaxError, Value, Warning};
 use nodenomad_tui::escape;
 
 /// The rows and the bytes from which the widths of the columns are chosen.
@@ -118,6 +119,20 @@ impl ResultPrinter {
             self.out.write(format!("{}\n", cells.collect::<Vec<_>>().join("  ").trim_end()).as_bytes())?;
         }
         Ok(())
+    }
+}
+
+/// Prints the warnings of a query to stderr. With `is_strict`, a warning fails the command.
+pub fn report_warnings(ui: &Ui, warnings: &[Warning], is_strict: bool) -> CommandResult {
+    for warning in warnings {
+        let hint = warning.hint.as_ref().map(|hint| format!("\ntry: {}", escape::value(hint.as_bytes())));
+        ui.warn(&format!("{}{}", escape::value(warning.message.as_bytes()), hint.unwrap_or_default()));
+    }
+    match warnings.first() {
+        Some(first) if is_strict => Err(Failure::usage("the query has a warning, and --strict was given")
+            .because(first.message.as_str())
+            .hint("correct the query, or run it without --strict")),
+        _ => Ok(Exit::Done),
     }
 }
 

@@ -1,6 +1,6 @@
 //! Runs one request: checks its limits, generates the API, executes the query, and encodes the response.
 
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 
 use async_graphql::{ServerError, Value, Variables};
 
@@ -83,6 +83,7 @@ async fn run(
     let mut query = async_graphql::Request::new("").variables(variables);
     query.set_parsed_query(parsed);
     query.operation_name = request.operation.map(str::to_owned);
+    let warnings = source.as_ref().map(|source| source.warnings.clone()).unwrap_or_default();
     if let Some(source) = source {
         query = query.data(source);
     }
@@ -97,6 +98,10 @@ async fn run(
     data.values_mut().for_each(remove_placeholder);
     let mut text = b"{\"data\":".to_vec();
     serde_json::to_writer(&mut text, &Value::Object(data)).expect("a response is serializable");
+    let warnings = warnings.lock().unwrap_or_else(PoisonError::into_inner);
+    if !warnings.is_empty() {
+        text.extend(format!(",\"extensions\":{}", serde_json::json!({ "warnings": *warnings })).bytes());
+    }
     text.push(b'}');
     Ok(String::from_utf8(text).expect("JSON is UTF-8"))
 }

@@ -3,7 +3,7 @@
 //! The first read takes the snapshot, so introspection needs neither the `read` permission nor the shards of the data.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use serde_json::Value as Json;
 use tokio::sync::OnceCell;
@@ -16,7 +16,7 @@ use nodenomad_graph::{
 };
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
-use nodenomad_query::{Dialect, Expr, Parameters, Parser, SyntaxError, Value};
+use nodenomad_query::{Dialect, Expr, Parameters, Parser, SyntaxError, Value, WARNINGS_MAX, Warning};
 use nodenomad_schema::StoredSchema;
 use nodenomad_sql::{Query, QueryOptions};
 
@@ -34,6 +34,8 @@ pub struct Source {
     range: KeyRange,
     at: OnceCell<Timestamp>,
     graph: OnceCell<GraphSnapshot>,
+    /// The warnings of the conditions on rows.
+    pub warnings: Arc<Mutex<Vec<Warning>>>,
 }
 
 /// A vertex or a row.
@@ -140,6 +142,7 @@ impl Source {
             range: stored.range(),
             at: OnceCell::new_with(at),
             graph: OnceCell::new(),
+            warnings: Arc::default(),
         }
     }
 
@@ -265,10 +268,8 @@ impl Source {
             None => <_>::default(),
         };
         parameters.insert(PREFIX_PARAMETER.to_owned(), self.prefix.as_str().into());
-        let text = format!(
-            "SELECT key, value FROM ${PREFIX_PARAMETER} {clause} ORDER BY key LIMIT {}",
-            window.first + 1
-        );
+        let text =
+            format!("SELECT * FROM ${PREFIX_PARAMETER} {clause} ORDER BY key LIMIT {}", window.first + 1);
         let mut query = Query::parse(&text, &parameters).map_err(invalid_condition)?;
         if let Some(after) = &window.after {
             let key = Key::from_name(after).ok().filter(|key| self.range.contains(key));
@@ -294,7 +295,17 @@ impl Source {
                 nodes.push(Node { name, label: None, value, bytes });
             }
         }
+        self.add_warnings(rows.warnings().await);
         Ok(nodes)
+    }
+
+    fn add_warnings(&self, found: Vec<Warning>) {
+        let mut warnings = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
+        for warning in found {
+            if warnings.len() < WARNINGS_MAX && !warnings.contains(&warning) {
+                warnings.push(warning);
+            }
+        }
     }
 
     async fn held(&self, page: Page) -> Result<Page, Failure> {

@@ -15,7 +15,7 @@ use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 use tower_service::Service;
 
-use nodenomad_api::data::query::{QueryRun, parameters};
+use nodenomad_api::data::query::{QueryRun, parameters, warning_message};
 use nodenomad_api::data::read::{self, Scan};
 use nodenomad_api::data::write::{self, Written};
 use nodenomad_api::data::{batch, changes, collections, convert, coordination, pubsub};
@@ -248,11 +248,17 @@ async fn query(call: Call, request: proto::QueryRequest) -> Result<Messages<prot
         json.map_err(|error| Problem::invalid("`parameters_json` is not a JSON object").because(error))?;
     let at = (request.at != 0).then_some(Timestamp(request.at));
     let max_rows_read = Some(request.max_rows_read).filter(|rows| *rows != 0);
-    let run = QueryRun::start(call, &request.query, parameters(json), at, max_rows_read).await?;
+    let run = QueryRun::start(call, &request.query, parameters(json), at, max_rows_read)
+        .await?
+        .strict(request.strict);
     let columns = Some(run.columns().to_vec());
     let messages = futures_util::stream::try_unfold((run, columns), |(mut run, columns)| async move {
+        // The warnings are known after the last row, and their message is the last.
+        if !run.warnings().is_empty() {
+            return Ok(None);
+        }
         let batch = run.next_batch(0).await?;
-        if batch.is_none() && columns.is_none() {
+        if batch.is_none() && columns.is_none() && run.warnings().is_empty() {
             return Ok::<_, Problem>(None);
         }
         let stats = run.stats();
@@ -263,6 +269,7 @@ async fn query(call: Call, request: proto::QueryRequest) -> Result<Messages<prot
             read_rows: stats.read_rows,
             read_bytes: stats.read_bytes,
             not_json: stats.not_json,
+            warnings: run.warnings().iter().map(warning_message).collect(),
         };
         Ok(Some((message, (run, None))))
     });

@@ -30,7 +30,7 @@ use nodenomad_model::row::{RowKind, Version};
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::fault::{Knob, knob};
 use nodenomad_net::wire::{self, Consistency, Failure, reply};
-use nodenomad_query::{EvalError, PageBuilder, Program};
+use nodenomad_query::{EvalError, OBSERVE, PageBuilder, Program};
 
 use super::NodeRequestHandler;
 use super::failures::{HandlerResult, forbidden, invalid};
@@ -113,7 +113,8 @@ impl NodeRequestHandler {
         let wait_for_thread = || self.admission.scan_threads.clone().acquire_owned();
         let permit =
             if req.program.len() > INLINE_PROGRAM_BYTES { Some(wait_for_thread().await) } else { None };
-        let program = Program::decode(&req.program).map_err(invalid)?;
+        let observed = req.program.strip_prefix(&[OBSERVE]);
+        let program = Program::decode(observed.unwrap_or(&req.program[..])).map_err(invalid)?;
         let starts_inline = permit.is_none() && program.has_linear_cost();
         let is_weak = request.at.is_none() && request.consistency != Consistency::Linearizable;
         let mut scan = PageScan {
@@ -121,7 +122,11 @@ impl NodeRequestHandler {
             ranges,
             options: ScanOptions { at: request.at, live_at, limit: 0, max_bytes: 0, reverse: req.reverse },
             class_expiry: is_weak.then(|| (self.view.classes(), self.clock.peek())),
-            builder: PageBuilder::new(program),
+            builder: if observed.is_some() {
+                PageBuilder::observing(program)
+            } else {
+                PageBuilder::new(program)
+            },
             reply: wire::ScanReply::default(),
             program_bytes: req.program.len(),
             bytes_since_clock: 0,

@@ -10,12 +10,14 @@ use nodenomad_client::{Cause, Client, Effects, Error, FoundRow, RangeQuery, Snap
 use nodenomad_model::fence::prefix_range;
 use nodenomad_model::materialized::progress_key;
 use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::QUERY_BUILTINS_SINCE;
 use nodenomad_net::wire::{
     FailureCode, ViewList, ViewProgress, ViewRecord, ViewRequest, admin_request, view_request,
 };
 use nodenomad_query::Value;
 
 use super::definition::ViewQuery;
+use crate::bind::schema_prefix;
 use crate::error::QueryError;
 use crate::key_ranges::with_prefix;
 
@@ -122,6 +124,17 @@ impl View {
     ) -> Result<View, QueryError> {
         prefix_range(target.as_bytes())
             .map_err(|error| QueryError::Refused(format!("invalid target: {error}")))?;
+        let query = match &query.query.schema {
+            Some(schema) => query
+                .with_prefix(&schema_prefix(client, schema).await?)
+                .map_err(|error| QueryError::Refused(error.to_string()))?,
+            None => query.clone(),
+        };
+        if query.has_newer_syntax && !client.has_version(QUERY_BUILTINS_SINCE).await? {
+            let since = QUERY_BUILTINS_SINCE.0;
+            let problem = format!("the syntax of this view needs cluster version {since}; see nomad upgrade");
+            return Err(QueryError::Refused(problem));
+        }
         if !View::list(client).await?.iter().any(|view| view.target == target) {
             check_empty(client, target).await?;
         }

@@ -2,12 +2,12 @@
 
 use nodenomad_model::key::{Key, VALUE_MAX_BYTES};
 use nodenomad_query::{
-    Accumulator, Aggregate, AggregateKind, Dialect, EvalError, Expr, Grouping, Output, Parameters, Parser,
-    Program, SyntaxError, Value, WorkBudget, json,
+    Accumulator, Aggregate, AggregateKind, Builtin, Dialect, EvalError, Expr, Grouping, Output, Parameters,
+    Parser, Program, SyntaxError, Value, WorkBudget, json,
 };
 
-use crate::compile::Query;
-use crate::select;
+use crate::compile::{Query, uses_field};
+use crate::select::{self, Naming, Source};
 
 /// A longer name of a row is cut, and gets a hash of the whole name.
 const ROW_NAME_MAX_BYTES: usize = 1024;
@@ -19,24 +19,31 @@ pub struct ViewQuery {
     pub(super) query: Query,
     /// The query's grouping, with a final `count(*)` that shows when a group has become empty.
     pub(super) grouping: Grouping,
+    source: Source,
+    /// Whether a maintainer of release 0.3.0 would refuse the text.
+    pub(crate) has_newer_syntax: bool,
 }
 
 impl ViewQuery {
     /// Parses a statement, and checks that a view can maintain it.
     pub fn parse(text: &str) -> Result<ViewQuery, SyntaxError> {
         let query = Query::parse(text, &Parameters::new())?;
-        let select = select::parse(&mut Parser::new(text, Dialect::Sql)?)?;
+        // This parser has no clock, so it refuses `now()`, which would change the rows without any write.
+        let mut parser = Parser::new(text, Dialect::Sql)?;
+        let select = select::parse(&mut parser)?;
         let cannot_subtract = |expr: &Expr| match expr {
             Expr::Aggregate(it) => {
                 it.distinct
                     || !matches!(it.kind, AggregateKind::Count | AggregateKind::Sum | AggregateKind::Avg)
             }
-            _ => false,
+            _ => Builtin::GroupConcat.is(expr),
         };
         for term in select.columns.iter().map(|column| &column.term) {
             if let Some(aggregate) = term.expr.find(&cannot_subtract) {
+                let name =
+                    Builtin::of(aggregate).map_or(aggregate.to_string(), |(it, _)| it.name().to_owned());
                 let error =
-                    SyntaxError::new(text, term.span.clone(), format!("a view cannot maintain {aggregate}"));
+                    SyntaxError::new(text, term.span.clone(), format!("a view cannot maintain {name}"));
                 return Err(error.with_hint("a view supports count, sum and avg, without DISTINCT"));
             }
         }
@@ -66,7 +73,23 @@ impl ViewQuery {
             return Err(error.with_hint("SELECT city, count(*) AS users FROM '/user/' GROUP BY city"));
         };
         grouping.aggregates.push(Aggregate::COUNT_ROWS);
-        Ok(ViewQuery { text: text.to_owned(), query, grouping })
+        let is_in_where = |name: &str| select.filter.iter().any(|filter| uses_field(&filter.expr, name));
+        let has_newer_syntax = parser.has_newer_syntax()
+            || select.source.alias.is_some()
+            || select.columns.iter().any(|it| {
+                it.naming == Naming::BareAlias
+                    || it.has_alias() && is_in_where(&it.name) && !uses_field(&it.term.expr, &it.name)
+            });
+        Ok(ViewQuery { text: text.to_owned(), query, grouping, source: select.source, has_newer_syntax })
+    }
+
+    /// Replaces the schema's name after `FROM` by its prefix, so that the view does not depend on the schema.
+    pub(super) fn with_prefix(&self, prefix: &str) -> Result<ViewQuery, SyntaxError> {
+        let Source { span, alias, .. } = &self.source;
+        let name = if alias.is_none() { format!(" AS {}", &self.text[span.clone()]) } else { String::new() };
+        let mut text = self.text.clone();
+        text.replace_range(span.clone(), &format!("{}{name}", Expr::literal(prefix)));
+        ViewQuery::parse(&text)
     }
 
     /// What the shards run.

@@ -2,9 +2,12 @@
 
 use crate::call::Call;
 use crate::problem::{Code, Problem};
+use crate::proto;
 use nodenomad_client::ReadOptions;
 use nodenomad_model::time::Timestamp;
 use nodenomad_sql::{Budget, Parameters, Query, QueryError, QueryOptions, QueryStats, Rows, Value};
+
+pub use nodenomad_sql::Warning;
 
 /// The memory that one query is allowed to use for sorting and grouping.
 pub const QUERY_MEMORY_MAX_BYTES: usize = 64 << 20;
@@ -20,6 +23,22 @@ pub struct QueryRun {
     rows: Rows,
     /// The memory that is reserved however many rows the query holds.
     base_bytes: usize,
+    is_strict: bool,
+    /// Set after the last row.
+    warnings: Option<Vec<Warning>>,
+}
+
+/// Converts a warning for gRPC.
+pub fn warning_message(warning: &Warning) -> proto::QueryWarning {
+    let hint = warning.hint.clone().unwrap_or_default();
+    proto::QueryWarning { kind: warning.kind.name().to_owned(), message: warning.message.clone(), hint }
+}
+
+/// Fails for a request with `strict` whose query has a warning.
+pub fn check_strict(warnings: &[Warning], is_strict: bool) -> Result<(), Problem> {
+    let Some(first) = warnings.first().filter(|_| is_strict) else { return Ok(()) };
+    let problem = Problem::invalid("the query has a warning, and `strict` is set").because(&first.message);
+    Err(problem.hint(first.hint.as_deref().unwrap_or("correct the query, or run it without `strict`")))
 }
 
 /// Parses the parameters of a query from a JSON object.
@@ -47,7 +66,17 @@ impl QueryRun {
             budget: Budget { memory_bytes: QUERY_MEMORY_MAX_BYTES, rows_read: max_rows_read, time: None },
         };
         let rows = query.run(call.client(), options).await.map_err(problem)?;
-        Ok(QueryRun { call, rows, base_bytes })
+        Ok(QueryRun { call, rows, base_bytes, is_strict: false, warnings: None })
+    }
+
+    /// With `is_strict`, a warning becomes an error after the last row.
+    pub fn strict(self, is_strict: bool) -> QueryRun {
+        QueryRun { is_strict, ..self }
+    }
+
+    /// The warnings, which are known after the last row.
+    pub fn warnings(&self) -> &[Warning] {
+        self.warnings.as_deref().unwrap_or_default()
     }
 
     pub fn columns(&self) -> &[String] {
@@ -61,7 +90,12 @@ impl QueryRun {
     /// Returns the next rows, each as a JSON array, or `None` at the end. The batch is empty while a query that sorts or
     /// groups is still reading. `held_bytes` is the size of the earlier rows that the caller still holds.
     pub async fn next_batch(&mut self, held_bytes: usize) -> Result<Option<Vec<String>>, Problem> {
-        let Some(rows) = self.rows.next_batch().await.map_err(problem)? else { return Ok(None) };
+        let Some(rows) = self.rows.next_batch().await.map_err(problem)? else {
+            if self.warnings.is_none() {
+                self.warnings = Some(self.rows.warnings().await);
+            }
+            return check_strict(self.warnings(), self.is_strict).map(|()| None);
+        };
         let rows: Vec<String> = rows.into_iter().map(|row| Value::List(row).to_string()).collect();
         // The rows are copied once more, into the response.
         let rows_bytes = 2 * (held_bytes + rows.iter().map(String::len).sum::<usize>());

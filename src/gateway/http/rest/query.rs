@@ -14,7 +14,7 @@ use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
 use super::headers;
-use nodenomad_api::data::query::{QueryRun, parameters};
+use nodenomad_api::data::query::{QueryRun, Warning, parameters};
 use nodenomad_api::json::integer;
 use nodenomad_api::{Call, Code, Json, Problem, Ts};
 use nodenomad_model::time::Timestamp;
@@ -40,6 +40,29 @@ pub struct QueryRequest {
     #[serde(default, deserialize_with = "integer")]
     #[schema(value_type = Option<u64>, minimum = 1)]
     max_rows_read: Option<NonZeroU64>,
+    /// The query fails with the code `invalid` if it has a warning.
+    strict: Option<bool>,
+}
+
+/// A probable mistake in a query.
+#[derive(Serialize, ToSchema)]
+pub struct QueryWarning {
+    /// `unknown_field`, `hidden_field`, `type_mismatch` or `never_true`. Later releases can add kinds.
+    kind: String,
+    /// What was found. The wording can change between releases.
+    message: String,
+    /// What to write instead, such as the nearest name.
+    hint: Option<String>,
+}
+
+impl From<&Warning> for QueryWarning {
+    fn from(warning: &Warning) -> QueryWarning {
+        QueryWarning {
+            kind: warning.kind.name().to_owned(),
+            message: warning.message.clone(),
+            hint: warning.hint.clone(),
+        }
+    }
 }
 
 #[derive(Serialize, ToSchema)]
@@ -57,6 +80,8 @@ struct QueryResult {
     shards: u64,
     /// The number of rows whose fields were null because their value is not JSON.
     not_json: u64,
+    /// Probable mistakes, such as a field that no row has. They do not change the rows.
+    warnings: Vec<QueryWarning>,
     /// The timestamp of the snapshot.
     at: Ts,
 }
@@ -81,9 +106,10 @@ pub async fn query(
     let at = request.at.filter(|at| at.0 != 0).map(|at| Timestamp(at.0));
     let run =
         QueryRun::start(call, &request.query, parameters, at, request.max_rows_read.map(NonZeroU64::get));
+    let run = run.await?.strict(request.strict.unwrap_or_default());
     match headers::accepts(&headers, JSON_LINES) {
-        true => lines(run.await?, request_id).await,
-        false => Ok(Json(collect(run.await?).await?).into_response()),
+        true => lines(run, request_id).await,
+        false => Ok(Json(collect(run).await?).into_response()),
     }
 }
 
@@ -112,6 +138,7 @@ fn result(run: &QueryRun, rows: Vec<Box<RawValue>>) -> QueryResult {
         read_bytes: stats.read_bytes,
         shards: stats.shards,
         not_json: stats.not_json,
+        warnings: run.warnings().iter().map(QueryWarning::from).collect(),
         at: Ts(stats.at.unwrap_or_default().0),
     }
 }

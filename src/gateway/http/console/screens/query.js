@@ -8,13 +8,21 @@ import { count, moment, plural, timestampToMs } from '../format.js';
 import { Drawing } from '../graph-drawing.js';
 import { useResource } from '../resource.js';
 import { dataClasses } from '../values.js';
-import { Choice, Escaped, Failure, Heading, Panel, table, typed } from '../widgets.js';
+import { Choice, Escaped, Failure, Heading, Panel, prose, table, typed } from '../widgets.js';
 
-/** @typedef {{ columns: string[], rows: unknown[][], read_rows?: number, not_json?: number, at: string }} Result */
+/**
+ * @typedef {object} Result
+ * @property {string[]} columns
+ * @property {unknown[][]} rows
+ * @property {number} [read_rows]
+ * @property {number} [not_json]
+ * @property {{ message: string, hint: string | null }[]} [warnings]
+ * @property {string} at
+ */
 
 /** @type {Record<string, string>} */
 const NOTES = {
-  SQL: 'A subset of SQL over JSON values. FROM names a key prefix.',
+  SQL: 'A subset of SQL over JSON values. FROM names a key prefix or a schema.',
   Cypher: 'A read-only subset of Cypher. The vertices, edges and paths of a small result are drawn.',
 };
 const TIMEOUT_MS = 600_000;
@@ -77,10 +85,11 @@ function cell(value) {
 }
 
 /** @param {Result} result */
-function summary({ rows, read_rows: read, not_json: notJson, at }) {
+function summary({ rows, read_rows: read, not_json: notJson, warnings, at }) {
   const skipped = notJson ? `; ${count(notJson)} not JSON` : '';
+  const warned = warnings?.length ? `; ${plural(warnings.length, 'warning')}` : '';
   const cost = read === undefined ? '' : `; ${count(read)} read`;
-  return `${plural(rows.length, 'row')}${cost}, as of ${moment(timestampToMs(at))}${skipped}`;
+  return `${plural(rows.length, 'row')}${cost}, as of ${moment(timestampToMs(at))}${skipped}${warned}`;
 }
 
 /** @param {{ result: Result }} props */
@@ -92,6 +101,9 @@ function Rows({ result }) {
     return [name, (row) => cell(row[at]), isNumeric ? 'number' : ''];
   });
   return html`<${Panel} title="Result" note=${summary(result)}>
+    ${result.warnings?.map(
+      ({ message, hint }) => html`<p class="warn">Warning: ${prose(hint ? `${message}; ${hint}` : message)}</p>`,
+    )}
     <div class="result" role="region" aria-label="Rows" tabindex="0">
       ${table({ label: 'Result', columns: shown, rows, empty: 'No row matches.' })}
     </div>

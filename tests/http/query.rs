@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::support::process::commands::succeeds;
+use crate::support::process::commands::{run_with_input, succeeds};
 use crate::support::{Cluster, Http, eventually};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -39,6 +39,14 @@ async fn a_query_returns_one_object_or_a_stream_of_lines() {
     let warning = json!({ "kind": "unknown_field", "message": "no row has the field Age", "hint": "did you mean age?" });
     assert_eq!(query(json!({ "query": misspelled })).await.ok()["warnings"], json!([warning]));
     query(json!({ "query": misspelled, "strict": true })).await.problem(400, "invalid");
+    for (line, code) in [("query - -o json", 0), ("query - -o json --strict", 2)] {
+        let output = run_with_input(&cluster, line, misspelled.as_bytes());
+        assert_eq!((output.code, &output.json()["warnings"]), (code, &json!([warning])), "{output:?}");
+        assert!(
+            output.err.contains("warning: no row has the field Age\ntry: did you mean age?"),
+            "{output:?}"
+        );
+    }
 
     let problem = query(json!({ "query": "SELECT key\nFORM '/u/'" })).await.problem(400, "invalid");
     assert_eq!((&problem["line"], &problem["column"]), (&json!(2), &json!(1)));

@@ -58,6 +58,7 @@ use super::rows::PartRows;
 pub use lease::Lease;
 use nodenomad_client::schema::{Phase, SchemaError};
 use nodenomad_client::{Batcher, Client, Effects, Error, StoredRow, Txn};
+use nodenomad_model::collection::field_expiry::has_expiring_fields;
 use nodenomad_model::collection::may_have_pages;
 use nodenomad_model::key::{Database, Key, KeyError, KeyRange};
 use nodenomad_model::row::RowKind;
@@ -376,6 +377,9 @@ impl RestoreJob {
 
     /// Writes heads and pages with their new generations.
     async fn write_collections(&self, rows: Vec<StoredRow>, effects: &Effects) -> Result<(), Error> {
+        if rows.iter().any(is_hash_with_expiring_fields) {
+            Box::pin(self.client.require_field_expiry()).await?;
+        }
         let mut remaining = rows
             .into_iter()
             .map(|row| self.mapping.map_row(row, self.salt))
@@ -394,6 +398,10 @@ impl RestoreJob {
         }
         Ok(())
     }
+}
+
+fn is_hash_with_expiring_fields(row: &StoredRow) -> bool {
+    row.kind == RowKind::Collection && row.value.as_deref().is_some_and(has_expiring_fields)
 }
 
 async fn write_verbatim(txn: Txn, rows: Vec<StoredRow>) -> Result<(), Error> {

@@ -17,12 +17,24 @@ use super::error::{Cause, Error};
 use super::kv::{Client, Expected, FoundRow, ReadOptions, ttl_to_ms};
 use super::retry::{Retry, RetryKind};
 use super::write::WriteOutcome;
-use nodenomad_model::key::Key;
+use nodenomad_model::collection::field_expiry;
+use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::reason;
 use nodenomad_model::row::RowKind;
-use nodenomad_model::version::{CLASSES_SINCE, PERMANENT_PUTS_SINCE};
+use nodenomad_model::version::{CLASSES_SINCE, FIELD_EXPIRY_SINCE, PERMANENT_PUTS_SINCE};
 use nodenomad_model::wire::{Check, Increment, Operation, Put, Transaction, operation};
 use nodenomad_net::wire::{AvailableWrite, available_write};
+
+impl FoundRow {
+    /// The key's own expiry time. The row of a hash expires earlier if all its fields do.
+    #[doc(hidden)]
+    pub fn key_expiry_ms(&self) -> Option<u64> {
+        match self.kind {
+            RowKind::Collection => field_expiry::key_expiry_ms(&self.value.value, self.value.expires_at_ms),
+            _ => self.value.expires_at_ms,
+        }
+    }
+}
 
 impl Client {
     /// Sets the time to live of a value or a collection, counted from now. Returns whether the key exists.
@@ -57,14 +69,28 @@ impl Client {
         self.require_version("an increment with a TTL", CLASSES_SINCE).await
     }
 
+    /// Fails if some nodes may be unable to read a hash with expiring fields.
+    #[doc(hidden)]
+    pub async fn require_field_expiry(&self) -> Result<(), Error> {
+        self.require_version("a hash with expiring fields", FIELD_EXPIRY_SINCE).await
+    }
+
     /// Writes `row` again with a TTL, or with none if `ttl_ms` is 0. Returns `false` if the key has changed since then.
     #[doc(hidden)]
     pub async fn rewrite_with_ttl(&self, key: &Key, row: FoundRow, ttl_ms: u64) -> Result<bool, Error> {
-        let put = Put { value: row.value.value, ttl_ms, kind: row.kind.number(), ..Put::default() };
+        let mut put = Put { value: row.value.value, ttl_ms, kind: row.kind.number(), ..Put::default() };
+        if row.kind == RowKind::Collection && field_expiry::has_expiring_fields(&put.value) {
+            let now_ms = Box::pin(self.fresh_snapshot_of(&[KeyRange::of(key)])).await?.at().ms();
+            let key_ms = (ttl_ms > 0).then(|| now_ms.saturating_add(ttl_ms));
+            let (value, row_ms) = field_expiry::to_row(put.value.clone(), key_ms);
+            put.value = value;
+            put.ttl_ms = row_ms.map_or(0, |row_ms| row_ms.saturating_sub(now_ms).max(1));
+            put.expires_at_ms = row_ms.unwrap_or(0);
+        }
         let rewrite = Operation {
             key: key.to_bytes(),
             condition: Some(Expected::Stamp(row.value.stamp).into_wire()),
-            change: Some(operation::Change::Put(if ttl_ms == 0 { put.stay_permanent() } else { put })),
+            change: Some(operation::Change::Put(if put.ttl_ms == 0 { put.stay_permanent() } else { put })),
         };
         if row.kind == RowKind::Value {
             return Ok(matches!(self.write(&[rewrite]).await?, WriteOutcome::Applied { .. }));
@@ -88,7 +114,7 @@ impl Client {
             }
             let found = found.into_values().flatten().find(|row| row.kind != RowKind::Page);
             let Some(row) = found else { return Ok(false) };
-            if ttl_ms == 0 && row.value.expires_at_ms.is_none() {
+            if ttl_ms == 0 && row.key_expiry_ms().is_none() {
                 return Ok(true);
             }
             let has_default_ttl = self.classes().of(&key).ttl_ms.is_some();

@@ -36,7 +36,7 @@ use super::readiness::Readiness;
 use super::replica::ReplicaError;
 use super::serve::NodeRequestHandler;
 use super::shards::Shards;
-use super::store::{Deletions, StoreOptions};
+use super::store::{Deletions, ExpiringHashes, StoreOptions};
 use super::wal::{Wal, WalError, WalOptions};
 use super::wall_clock::WallClock;
 
@@ -103,6 +103,7 @@ pub struct Node {
     pub(super) peers: Peers,
     pub(super) budgets: Budgets,
     pub(super) deletions: Arc<Deletions>,
+    pub(super) expiring_hashes: Arc<ExpiringHashes>,
     pub(super) http_port: Arc<HttpPort>,
     pub(super) exec: Exec,
     pub(super) stop: watch::Sender<bool>,
@@ -128,6 +129,7 @@ pub struct NodeHandle {
     pub insecure: bool,
     pub budgets: Budgets,
     pub deletions: Arc<Deletions>,
+    pub expiring_hashes: Arc<ExpiringHashes>,
     pub http_port: Arc<HttpPort>,
     stop: watch::Receiver<bool>,
 }
@@ -212,6 +214,7 @@ impl Node {
             insecure: self.member.insecure,
             budgets: self.budgets,
             deletions: self.deletions.clone(),
+            expiring_hashes: self.expiring_hashes.clone(),
             http_port: self.http_port.clone(),
             stop: self.stop.subscribe(),
         }

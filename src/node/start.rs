@@ -162,6 +162,7 @@ impl Node {
             peers,
             budgets: deps.budgets,
             deletions: deps.store.deletions,
+            expiring_hashes: deps.store.expiring_hashes,
             http_port: Arc::default(),
             exec,
             stop,

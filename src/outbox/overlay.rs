@@ -49,6 +49,10 @@ impl Pages for LocalPages<'_> {
         let key = self.0.key.page(self.2, number);
         Some(self.1.get(&key).or_else(|_| self.0.load(&key)).ok()??.value)
     }
+
+    fn now_ms(&self) -> Option<u64> {
+        Some(self.0.outbox.now_ms())
+    }
 }
 
 /// This failure code makes the client try another node.

@@ -11,6 +11,7 @@ use prost::Message;
 use crate::keys;
 use crate::vector::UNCOMMITTED;
 use crate::write::Refusal;
+use nodenomad_model::collection::field_expiry;
 use nodenomad_model::key::Key;
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
@@ -98,6 +99,23 @@ impl Row {
         Row::new(value, RowKind::Value, None)
     }
 
+    /// The key's own expiry time. The row of a hash expires earlier if all its fields do.
+    pub fn key_expiry_ms(&self) -> Option<u64> {
+        match self.kind {
+            RowKind::Collection => field_expiry::key_expiry_ms(&self.value, self.expires_at_ms),
+            _ => self.expires_at_ms,
+        }
+    }
+
+    /// The inverse of [`Row::key_expiry_ms`].
+    pub fn with_key_expiry(self, key_ms: Option<u64>) -> Row {
+        let (value, expires_at_ms) = match self.kind {
+            RowKind::Collection => field_expiry::to_row(self.value, key_ms),
+            _ => (self.value, key_ms),
+        };
+        Row { value, kind: self.kind, stamp: self.stamp, expires_at_ms }
+    }
+
     /// The head and the generation, if the row holds a collection.
     pub fn collection(&self) -> Option<(Bytes, u64)> {
         let (head, generation) = self.value.split_last_chunk()?;
@@ -141,7 +159,7 @@ impl Rows {
 
     /// Whether the key existed without an expiry time, and has only been updated since.
     pub fn stays_permanent(&self, key: &Key) -> bool {
-        matches!(self.loaded.get(key), Some(Some(Row { expires_at_ms: None, .. })))
+        matches!(self.loaded.get(key), Some(Some(row)) if row.key_expiry_ms().is_none())
             && !self.replaced.contains(key)
     }
 

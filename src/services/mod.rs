@@ -12,6 +12,7 @@
 //! | `backups` | the schedule, the log, and checks of new locations | the meta leader |
 //! | `health` | the check of health and capacity for the metrics | the meta leader |
 //! | `page_gc` | removal of the pages of deleted collections | every node |
+//! | `field_expiry` | removal of the expired fields of hashes | every node |
 //! | `class_upkeep` | renewal of TTLs; one task per shard with a size limit | every node; the shard's leader |
 //! | [`nodenomad_outbox`] | recovery of the outbox, which then runs by itself | every node |
 //!
@@ -29,6 +30,7 @@ mod data_jobs;
 mod backups;
 mod health;
 mod page_gc;
+mod field_expiry;
 mod class_upkeep;
 pub mod shutdown_wait;
 
@@ -43,7 +45,7 @@ use nodenomad_node::worker;
 #[derive(Clone, Default)]
 pub struct Services {
     pub outbox: bool,
-    /// Page collection, renewal and eviction.
+    /// Page collection, field expiry, renewal and eviction.
     pub upkeep: bool,
     pub views: bool,
     pub schemas: bool,
@@ -77,6 +79,7 @@ pub fn start(node: NodeHandle, services: Services, rng: Rng) {
     if services.upkeep {
         worker::start(&node, page_gc::DeletedPages(context.clone()), &rng);
         worker::start(&node, page_gc::PageScan(context.clone()), &rng);
+        worker::start(&node, field_expiry::FieldExpiry(context.clone()), &rng);
         worker::start(&node, class_upkeep::Renewal(context.clone()), &rng);
         worker::start(&node, class_upkeep::SizeLimits(context.clone()), &rng);
     }

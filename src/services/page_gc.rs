@@ -57,7 +57,8 @@ impl DeletedPages {
     }
 }
 
-/// Scans the shards periodically. It skips a shard in which it found no pages, until one is written.
+/// Scans the shards periodically, and also schedules the hashes with expiring fields that it passes. It skips a shard in
+/// which it found neither those nor pages, until one is written.
 pub struct PageScan(pub Context);
 
 impl Worker for PageScan {
@@ -92,14 +93,17 @@ impl Worker for PageScan {
 }
 
 impl PageScan {
-    /// Removes a shard's garbage. A removal that fails is stored in `failure`. Returns how many pages it saw, or `None`
-    /// if it did not reach the end.
+    /// Removes a shard's garbage. A removal that fails is stored in `failure`. Returns how many pages and hashes
+    /// with expiring fields it saw, or `None` if it did not reach the end.
     async fn scan(&self, replica: &Replica, failure: &mut Option<WorkerError>) -> Option<usize> {
         let until = Timestamp::from_ms(self.0.node.clock.agreed().ms().saturating_sub(PAGE_AGE_MIN_MS));
         let (mut remaining, mut seen, mut last) = (KeyRange::user(), 0, None);
         while replica.group.leadership().here {
             replica.store.ensure_open().await;
             let rows = replica.store.range(&remaining, &ScanOptions::newest(SCAN_ROWS, SCAN_BYTES)).ok()?;
+            let now = self.0.node.clock.agreed();
+            let live = rows.rows.iter().filter(|(_, version)| !version.expired_at(now));
+            seen += live.filter(|(key, version)| self.0.node.expiring_hashes.note(key, version)).count();
             for (key, page) in rows.rows.iter().filter(|(_, version)| version.kind == RowKind::Page) {
                 seen += 1;
                 let garbage =

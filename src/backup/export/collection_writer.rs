@@ -14,11 +14,13 @@ use super::row_buffer::{BufferedRow, RowBuffer};
 use crate::collections::{COPY_TIMEOUT, CollectionHead};
 use nodenomad_client::{Cause, Client, Error};
 use nodenomad_model::collection::consumer_groups::{Group, PendingEntry};
-use nodenomad_model::collection::dict::{Dict, Hash, Set};
+use nodenomad_model::collection::dict::{Hash, Set};
 use nodenomad_model::collection::list::List;
 use nodenomad_model::collection::sorted_set::SortedSet;
 use nodenomad_model::collection::stream::Stream;
-use nodenomad_model::collection::{Changes, Collection, CollectionError, End, Kind, PageNumber, Pages};
+use nodenomad_model::collection::{
+    Changes, Collection, CollectionError, End, Kind, PageNumber, Pages, field_expiry,
+};
 use nodenomad_model::key::Key;
 use nodenomad_model::row::RowKind;
 
@@ -61,14 +63,16 @@ impl CollectionWriter {
         Ok(())
     }
 
-    /// Passes the remaining pages and the head to `rows`.
-    pub async fn finish(mut self, expires_at_ms: Option<u64>, rows: &mut RowBuffer) -> Result<(), Error> {
+    /// Passes the remaining pages and the head to `rows`. Returns false, and writes no key, if all elements have expired.
+    pub async fn finish(mut self, expires_at_ms: Option<u64>, rows: &mut RowBuffer) -> Result<bool, Error> {
+        let Some(bytes) = self.head.take() else { return Ok(false) };
         self.write_pages(rows).await?;
         let generation = self.cache.generation;
-        let value =
-            self.head.map(|bytes| CollectionHead { bytes, generation }.encode_with_generation(generation));
+        let (bytes, expires_at_ms) = field_expiry::to_row(bytes, expires_at_ms);
+        let value = Some(CollectionHead { bytes, generation }.encode_with_generation(generation));
         rows.push(BufferedRow { key: self.cache.owner, value, kind: RowKind::Collection, expires_at_ms })
-            .await
+            .await?;
+        Ok(true)
     }
 
     async fn write_pages(&mut self, rows: &mut RowBuffer) -> Result<(), Error> {
@@ -84,8 +88,8 @@ impl CollectionWriter {
         let head = self.head.as_ref();
         let pages: Box<dyn Pages + '_> = Box::new(&self.cache);
         match self.kind {
-            Kind::Hash => add_to_dict(Hash::open(head, pages)?, elements),
-            Kind::Set => add_to_dict(Set::open(head, pages)?, elements),
+            Kind::Hash => add_to_hash(Hash::open(head, pages)?, elements),
+            Kind::Set => add_to_set(Set::open(head, pages)?, elements),
             Kind::List => add_to_list(List::open(head, pages)?, elements),
             Kind::SortedSet => add_to_sorted_set(SortedSet::open(head, pages)?, elements),
             Kind::Stream => add_to_stream(Stream::open(head, pages)?, elements),
@@ -93,26 +97,33 @@ impl CollectionWriter {
     }
 }
 
-fn add_to_dict<const HAS_VALUES: bool>(
-    mut dict: Dict<'_, HAS_VALUES>,
-    elements: &[Element],
-) -> Result<Changes, CollectionError> {
-    let mut names = Vec::new();
-    let mut values = Vec::new();
+fn add_to_hash(mut hash: Hash<'_>, elements: &[Element]) -> Result<Changes, CollectionError> {
+    let mut fields = Vec::new();
     for element in elements {
-        let (name, value) = match element {
-            Element::Field(name, value) => (name, value.clone()),
-            Element::Member(member) => (member, Bytes::new()),
-            _ => return Err(MISPLACED),
-        };
-        names.push(name.clone());
-        values.push(value);
+        let Element::Field(name, value, at_ms) = element else { return Err(MISPLACED) };
+        fields.push((name, value, *at_ms));
     }
-    dict.prefetch(&names)?;
-    for (name, value) in names.iter().zip(values) {
-        dict.put(name, value)?;
+    hash.prefetch(&fields.iter().map(|(name, ..)| Bytes::clone(name)).collect::<Vec<_>>())?;
+    for (name, value, at_ms) in fields {
+        hash.put(name, value.clone())?;
+        if at_ms.is_some() {
+            hash.set_expiry(name, at_ms)?;
+        }
     }
-    dict.finish()
+    hash.finish()
+}
+
+fn add_to_set(mut set: Set<'_>, elements: &[Element]) -> Result<Changes, CollectionError> {
+    let mut members = Vec::new();
+    for element in elements {
+        let Element::Member(member) = element else { return Err(MISPLACED) };
+        members.push(member.clone());
+    }
+    set.prefetch(&members)?;
+    for member in &members {
+        set.put(member, Bytes::new())?;
+    }
+    set.finish()
 }
 
 fn add_to_list(mut list: List<'_>, elements: &[Element]) -> Result<Changes, CollectionError> {

@@ -162,6 +162,9 @@ impl Import {
             self.expired += u64::from(!record.has_more());
             return Ok(false);
         }
+        if record.has_expiring_fields() {
+            Box::pin(self.client.require_field_expiry()).await?;
+        }
         let plan = self.plan.as_ref().expect("keys are imported after planning");
         let span =
             plan.spans.span_of(&record.key).expect("the decoder accepts only keys in the planned range");
@@ -211,7 +214,8 @@ impl Import {
                     self.collection = Some(collection);
                     return Ok(());
                 }
-                collection.finish(expires_at_ms, &mut self.rows).await
+                self.expired += u64::from(!collection.finish(expires_at_ms, &mut self.rows).await?);
+                Ok(())
             }
         }
     }

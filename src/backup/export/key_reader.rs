@@ -18,7 +18,7 @@ use nodenomad_model::collection::dict::{Hash, INLINE_ENTRIES_MAX, Set};
 use nodenomad_model::collection::list::List;
 use nodenomad_model::collection::sorted_set::SortedSet;
 use nodenomad_model::collection::stream::{Id, Stream};
-use nodenomad_model::collection::{Collection, CollectionError, Kind, Pages};
+use nodenomad_model::collection::{Collection, CollectionError, Kind, Pages, field_expiry};
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
@@ -75,6 +75,10 @@ impl KeyReader {
                 if !record.has_more() {
                     self.collection = None;
                 }
+                // A client of an older release can give a hash a TTL that outlasts all its fields.
+                if matches!(&record.content, Content::Elements { elements, .. } if elements.is_empty()) {
+                    continue;
+                }
                 return Ok(Some(record));
             }
             let Some(row) = self.rows.next_if(|_| true).await? else { return Ok(None) };
@@ -105,8 +109,8 @@ impl KeyReader {
         }
         Ok(CollectionReader {
             kind,
+            expires_at_ms: field_expiry::key_expiry_ms(&head.bytes, row.expires_at_ms),
             head: head.bytes,
-            expires_at_ms: row.expires_at_ms,
             cache,
             ready: VecDeque::new(),
             next: Some(Cursor::At(0)),
@@ -176,13 +180,11 @@ impl CollectionReader {
                     let names: Vec<Bytes> =
                         hash.names()?.into_iter().take(end as usize).skip(at as usize).collect();
                     let values = hash.get(&names)?;
-                    let fields = names.into_iter().zip(values);
-                    let fields = fields.map(|(name, value)| Element::Field(name, value.unwrap_or_default()));
-                    return Ok((fields.collect(), next_before(hash.len())));
+                    let fields = names.into_iter().zip(values.into_iter().map(Option::unwrap_or_default));
+                    return Ok((with_expiry_times(&mut hash, fields.collect())?, next_before(hash.len())));
                 }
                 let (next, fields) = hash.scan(at, self.batch_size)?;
-                let fields = fields.into_iter().map(|(name, value)| Element::Field(name, value));
-                Ok((fields.collect(), next_of_scan(next)))
+                Ok((with_expiry_times(&mut hash, fields)?, next_of_scan(next)))
             }
             Kind::Set => {
                 let (next, members) = Set::open(head, pages)?.scan(at, self.batch_size)?;
@@ -241,6 +243,15 @@ impl CollectionReader {
         let index = index + usize::from(pending_from.is_none());
         Ok((elements, Some(Cursor::Group { groups, index, pending_from })))
     }
+}
+
+fn with_expiry_times(
+    hash: &mut Hash<'_>,
+    fields: Vec<(Bytes, Bytes)>,
+) -> Result<Vec<Element>, CollectionError> {
+    let names: Vec<Bytes> = fields.iter().map(|(name, _)| name.clone()).collect();
+    let fields = fields.into_iter().zip(hash.expiry_times(&names)?);
+    Ok(fields.map(|((name, value), at_ms)| Element::Field(name, value, at_ms)).collect())
 }
 
 fn read_entries(mut stream: Stream<'_>, at: u64, end: u64) -> Batch {

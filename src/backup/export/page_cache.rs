@@ -21,6 +21,8 @@ pub struct PageCache {
     pub generation: u64,
     /// The snapshot from which pages are loaded. `None` loads the current ones.
     at: Option<Timestamp>,
+    /// The time by which the fields of a hash have expired. It stays the same for all batches of the collection.
+    now_ms: u64,
     pages: BTreeMap<PageNumber, Bytes>,
     bytes: usize,
 }
@@ -40,11 +42,16 @@ impl Pages for &PageCache {
     fn page(&self, number: PageNumber) -> Option<Bytes> {
         self.get(number)
     }
+
+    fn now_ms(&self) -> Option<u64> {
+        Some(self.now_ms)
+    }
 }
 
 impl PageCache {
     pub fn new(client: &Client, owner: Key, generation: u64, at: Option<Timestamp>) -> PageCache {
-        PageCache { client: client.clone(), owner, generation, at, pages: BTreeMap::new(), bytes: 0 }
+        let now_ms = at.unwrap_or_else(|| client.seen()).ms();
+        PageCache { client: client.clone(), owner, generation, at, now_ms, pages: BTreeMap::new(), bytes: 0 }
     }
 
     pub fn key_of(&self, number: PageNumber) -> Key {

@@ -53,15 +53,38 @@ pub enum Content {
 /// An element of a hash, a set, a list or a sorted set, or one of the five parts of a stream.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Element {
-    Field(Bytes, Bytes),
+    /// A name, a value, and an expiry time in milliseconds since the Unix epoch.
+    Field(Bytes, Bytes, Option<u64>),
     Member(Bytes),
     Item(Bytes),
     Scored(Bytes, f64),
-    Entry { id: Id, fields: Vec<[Bytes; 2]> },
-    Counters { last: Id, last_deleted: Id, added: u64 },
-    Group { group: Bytes, last_delivered: Id, entries_read: Option<u64> },
-    Consumer { group: Bytes, consumer: Bytes, seen_ms: u64, active_ms: Option<u64> },
-    Pending { group: Bytes, consumer: Bytes, id: Id, delivered_ms: u64, deliveries: u64 },
+    Entry {
+        id: Id,
+        fields: Vec<[Bytes; 2]>,
+    },
+    Counters {
+        last: Id,
+        last_deleted: Id,
+        added: u64,
+    },
+    Group {
+        group: Bytes,
+        last_delivered: Id,
+        entries_read: Option<u64>,
+    },
+    Consumer {
+        group: Bytes,
+        consumer: Bytes,
+        seen_ms: u64,
+        active_ms: Option<u64>,
+    },
+    Pending {
+        group: Bytes,
+        consumer: Bytes,
+        id: Id,
+        delivered_ms: u64,
+        deliveries: u64,
+    },
 }
 
 /// Whether a line begins like the header of an export, of any format version.
@@ -183,6 +206,11 @@ impl KeyRecord {
         matches!(self.content, Content::Elements { more: true, .. })
     }
 
+    pub fn has_expiring_fields(&self) -> bool {
+        let expires = |element: &Element| matches!(element, Element::Field(_, _, Some(_)));
+        matches!(&self.content, Content::Elements { elements, .. } if elements.iter().any(expires))
+    }
+
     fn to_object(&self) -> Object {
         let database = self.key.database().map(Database::number).filter(|number| *number != 0);
         let object = Object::default().with_bytes("key", self.key.name()).with("database", database);
@@ -219,7 +247,7 @@ impl Element {
     /// The size of the element's strings.
     pub fn bytes(&self) -> usize {
         match self {
-            Element::Field(name, value) => name.len() + value.len(),
+            Element::Field(name, value, _) => name.len() + value.len(),
             Element::Member(bytes) | Element::Item(bytes) | Element::Scored(bytes, _) => bytes.len(),
             Element::Entry { fields, .. } => fields.iter().flatten().map(Bytes::len).sum(),
             Element::Counters { .. } => 0,
@@ -233,7 +261,7 @@ impl Element {
     fn to_object(&self) -> Object {
         let object = Object::default();
         match self {
-            Element::Field(name, value) => field_object(name, value),
+            Element::Field(name, value, at_ms) => field_object(name, value).with("expires_at_ms", *at_ms),
             Element::Member(member) => object.with_bytes("member", member),
             Element::Item(value) => object.with_bytes("value", value),
             // As text, because JSON has no infinity and many parsers round.
@@ -267,7 +295,11 @@ impl Element {
 
     fn parse(kind: Kind, members: &mut Members) -> Parsed<Element> {
         Ok(match kind {
-            Kind::Hash => Element::Field(members.bytes("field")?, members.bytes("value")?),
+            Kind::Hash => Element::Field(
+                members.bytes("field")?,
+                members.bytes("value")?,
+                members.optional("expires_at_ms")?,
+            ),
             Kind::Set => Element::Member(members.bytes("member")?),
             Kind::List => Element::Item(members.bytes("value")?),
             Kind::SortedSet => {

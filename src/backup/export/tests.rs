@@ -53,7 +53,12 @@ fn records() -> Vec<Record> {
         Record::MergeFunction { name: "sum".into(), source: "return late".into() },
         Record::RedisFunctions(BINARY),
         key(0, b"/a", Some(9), Content::Value("Zoë\r\n\0".into())),
-        collection("/h", Kind::Hash, vec![Element::Field(BINARY, "v".into())], false),
+        collection(
+            "/h",
+            Kind::Hash,
+            [None, Some(9)].map(|at_ms| Element::Field(BINARY, "v".into(), at_ms)).to_vec(),
+            false,
+        ),
         collection("/l", Kind::List, vec![Element::Item("".into()), Element::Item(BINARY)], false),
         collection("/s", Kind::Set, vec![Element::Member("m".into())], false),
         collection("/x", Kind::Stream, stream, true),

@@ -138,7 +138,11 @@ impl Draft {
         ends_at_ms: Option<u64>,
     ) -> Result<(), Cause> {
         let dependency = ReadDependency { exists_only, ends_at_ms: ends_at_ms.unwrap_or(0) };
-        self.read_keys.entry(key).and_modify(|old| old.exists_only &= exists_only).or_insert(dependency);
+        let merged = self.read_keys.entry(key).or_insert(dependency);
+        merged.exists_only &= exists_only;
+        if let Some(ends_at_ms) = ends_at_ms.filter(|ms| merged.ends_at_ms == 0 || *ms < merged.ends_at_ms) {
+            merged.ends_at_ms = ends_at_ms;
+        }
         self.check_keys()
     }
 

@@ -44,6 +44,10 @@ impl Pages for LoadedPages<'_> {
     fn page(&self, number: PageNumber) -> Option<Bytes> {
         self.key.rows.get(&self.key.owner.page(self.generation, number)).map(|row| row.value.value.clone())
     }
+
+    fn now_ms(&self) -> Option<u64> {
+        Some(self.key.seen.ms())
+    }
 }
 
 impl LoadedKey {

@@ -15,15 +15,22 @@ use nodenomad_model::collection::{Collection, CollectionError, End, Kind, PageNu
 const ENTRIES: u64 = 40;
 
 #[derive(Clone, Default)]
-struct MemoryPages(BTreeMap<PageNumber, Bytes>);
+struct MemoryPages {
+    pages: BTreeMap<PageNumber, Bytes>,
+    now_ms: u64,
+}
 
 impl Pages for MemoryPages {
     fn page(&self, number: PageNumber) -> Option<Bytes> {
-        self.0.get(&number).cloned()
+        self.pages.get(&number).cloned()
     }
 
     fn sizes(&self) -> Sizes {
         Sizes { head_bytes: 160, page_bytes: 160, apart_bytes: 24 }
+    }
+
+    fn now_ms(&self) -> Option<u64> {
+        Some(self.now_ms)
     }
 }
 
@@ -38,7 +45,8 @@ pub fn read(bytes: &[u8]) {
     }
     let mut pieces = pieces.into_iter();
     let Some(head) = pieces.next() else { return };
-    let pages = MemoryPages((1..).zip(pieces).collect());
+    // Half of the expiring fields in the sample have expired.
+    let pages = MemoryPages { pages: (1..).zip(pieces).collect(), now_ms: ENTRIES / 2 };
     // Any result is acceptable, as long as there is no panic.
     _ = match Kind::from_head(&head) {
         Some(Kind::Hash) => work(&head, pages, |hash: &mut Hash| {
@@ -84,6 +92,10 @@ pub fn samples() -> Vec<Vec<u8>> {
     let value = |n: u64| if n == 7 { "long".repeat(10).into() } else { name(n) };
     vec![
         sample(|hash: &mut Hash, n| hash.put(&name(n), value(n)).map(drop)),
+        sample(|hash: &mut Hash, n| {
+            hash.put(&name(n), value(n))?;
+            hash.set_expiry(&name(n), Some(n + 1)).map(drop)
+        }),
         sample(|set: &mut Set, n| set.put(&name(n), Bytes::new()).map(drop)),
         sample(|list: &mut List, n| list.push(End::Last, value(n))),
         sample(|set: &mut SortedSet, n| set.put(&name(n), n as f64).map(drop)),

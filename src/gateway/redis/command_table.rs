@@ -143,19 +143,31 @@ pub enum Command {
     // Hashes.
     Hdel,
     Hexists,
+    Hexpire,
+    Hexpireat,
+    Hexpiretime,
     Hget,
     Hgetall,
+    Hgetdel,
+    Hgetex,
     Hincrby,
     Hincrbyfloat,
     Hkeys,
     Hlen,
     Hmget,
     Hmset,
+    Hpersist,
+    Hpexpire,
+    Hpexpireat,
+    Hpexpiretime,
+    Hpttl,
     Hrandfield,
     Hscan,
     Hset,
+    Hsetex,
     Hsetnx,
     Hstrlen,
+    Httl,
     Hvals,
     // Lists.
     Lindex,
@@ -254,6 +266,7 @@ impl Command {
     pub fn uses_current_time(self) -> bool {
         matches!(self, Restore | Xack | Xadd | Xautoclaim | Xclaim | Xdel | Xgroup | Xinfo | Xlen | Xpending)
             || matches!(self, Xrange | Xread | Xreadgroup | Xrevrange | Xsetid | Xtrim)
+            || matches!(self, Hexpire | Hexpireat | Hgetex | Hpexpire | Hpexpireat | Hpttl | Hsetex | Httl)
     }
 
     /// Whether the command can end a `MULTI`, a watch or a subscription.

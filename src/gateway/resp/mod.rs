@@ -11,4 +11,4 @@ pub mod request;
 pub mod fuzzing;
 
 /// The Redis release whose behavior the supported commands follow.
-pub const REDIS_VERSION: &str = "7.2.4";
+pub const REDIS_VERSION: &str = "7.4.0";

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use tokio::time::{Instant, sleep_until};
 
-use crate::replica::{PageRequest, ReadError, ReadRequest};
+use crate::replica::{PageRequest, ReadError, ReadRequest, Replica};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::{RowKind, Version};
 use nodenomad_model::system::{SystemKey, is_sealed};
@@ -38,6 +38,14 @@ const PARALLEL_READS_MAX: usize = 64;
 /// How far a read may advance the clock without waiting. The snapshot of a transaction comes from the fastest of
 /// several clocks, which normally differ by less than this.
 const READ_LEAD_MAX_MS: u64 = 10;
+
+/// The row that a point read returns. The reader may cache a hash, so the expiry of its fields must be on the schedule.
+fn point_row(replica: &Replica, key: &Key, version: Version) -> wire::Row {
+    if version.kind == RowKind::Collection {
+        replica.store.expiring_hashes().note(key, &version);
+    }
+    row(key, version)
+}
 
 impl NodeRequestHandler {
     /// Delays a read at a future timestamp until that time has come. Serving it at once would advance the leader's
@@ -119,11 +127,13 @@ impl NodeRequestHandler {
         // Without `collections`, pages are dropped from the result, and their size must not end it early.
         let Some(at) = read_request(get.options).at.filter(|_| get.collections) else { return Ok(None) };
         let keys = keys.iter().map(|key| self.readable_key(key.clone())).collect::<Result<Vec<Key>, _>>()?;
-        let found = match self.shard(get.shard)?.get_many_at(&keys, at, max_bytes).await {
+        let replica = self.shard(get.shard)?;
+        let found = match replica.get_many_at(&keys, at, max_bytes).await {
             Err(ReadError::Locked(_)) => return Ok(None),
             found => found.map_err(|error| self.read_failure(error))?,
         };
-        Ok(Some(keys.iter().zip(found).map(|(key, found)| found.map(|version| row(key, version))).collect()))
+        let rows = keys.iter().zip(found).map(|(key, found)| Some(point_row(&replica, key, found?)));
+        Ok(Some(rows.collect()))
     }
 
     fn readable_key(&self, key: Bytes) -> Result<Key, Failure> {
@@ -164,7 +174,7 @@ impl NodeRequestHandler {
                 Err(invalid(message))
             }
             Some(Version { kind: RowKind::Page, .. }) if !collections => Ok(None),
-            found => Ok(found.map(|version| row(&key, version))),
+            found => Ok(found.map(|version| point_row(&replica, &key, version))),
         }
     }
 

@@ -262,6 +262,9 @@ impl WriteBuffer<'_> {
         for (key, version) in &self.written {
             match (version.kind, &version.value) {
                 (RowKind::Page, Some(_)) => has_new_pages.store(true, Ordering::Relaxed),
+                (RowKind::Collection, Some(_)) if options.expiring_hashes.note(key, version) => {
+                    has_new_pages.store(true, Ordering::Relaxed);
+                }
                 // The key is copied, because it would keep its whole log entry in memory.
                 (RowKind::Collection, None) => options.deletions.add(|| Deletion {
                     shard: *shard,

@@ -31,6 +31,7 @@ use super::database::UNFINISHED_SUFFIX;
 use super::deletions::Deletions;
 use super::engine::{BoxError, EngineError, ReadSnapshot};
 use super::error::{FailedEarlier, StoreError};
+use super::expiring_hashes::ExpiringHashes;
 use super::feed::{ChangeFeed, FeedBudget};
 use super::legacy::compaction_policy::FileUsage;
 use super::legacy::file::ShardFile;
@@ -66,6 +67,8 @@ pub struct StoreOptions {
     pub feeds: FeedBudget,
     /// Receives the collections that any of the stores deletes.
     pub deletions: Arc<Deletions>,
+    /// Receives the hashes with expiring fields that any of the stores writes.
+    pub expiring_hashes: Arc<ExpiringHashes>,
 }
 
 impl StoreOptions {
@@ -74,7 +77,16 @@ impl StoreOptions {
         let cache = CacheBudget::new(memory.limit_bytes());
         let (splits, versions, feeds) = (Arc::default(), VersionTracker::default(), FeedBudget::default());
         let runs = RunOptions::new(memory.limit_bytes().min(1 << 30), RUN_DESCRIPTORS);
-        StoreOptions { memory, cache, runs, splits, versions, feeds, deletions: Arc::default() }
+        StoreOptions {
+            memory,
+            cache,
+            runs,
+            splits,
+            versions,
+            feeds,
+            deletions: Arc::default(),
+            expiring_hashes: Arc::default(),
+        }
     }
 }
 
@@ -341,7 +353,12 @@ impl Store {
         self.shared.written_bytes.load(Ordering::Relaxed)
     }
 
-    /// Whether a page of a collection was written since the last call.
+    /// The schedule that all stores of the node share.
+    pub fn expiring_hashes(&self) -> &ExpiringHashes {
+        &self.shared.options.expiring_hashes
+    }
+
+    /// Whether a page of a collection, or a hash with expiring fields, was written since the last call.
     pub fn take_new_pages(&self) -> bool {
         self.shared.has_new_pages.swap(false, Ordering::Relaxed)
     }

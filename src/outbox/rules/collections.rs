@@ -26,28 +26,39 @@ struct Stored<'a> {
     head: Option<Bytes>,
     generation: u64,
     expires_at_ms: Option<u64>,
+    now_ms: u64,
 }
 
-struct StoredPages<'a>(&'a Rows, &'a Key, u64);
+struct StoredPages<'a> {
+    rows: &'a Rows,
+    key: &'a Key,
+    generation: u64,
+    now_ms: u64,
+}
 
 impl Pages for StoredPages<'_> {
     fn page(&self, number: PageNumber) -> Option<Bytes> {
-        Some(self.0.get(&self.1.page(self.2, number)).ok()??.value)
+        Some(self.rows.get(&self.key.page(self.generation, number)).ok()??.value)
+    }
+
+    fn now_ms(&self) -> Option<u64> {
+        Some(self.now_ms)
     }
 }
 
 impl<'a> Stored<'a> {
     fn find(rows: &Rows, execution: &Execution<'a>, kind: Kind) -> Result<Stored<'a>, Stop> {
         let key = execution.key;
+        let now_ms = execution.now_ms;
         let Some(row) = rows.get(key)? else {
-            let expires_at_ms = execution.expiry_from(execution.now_ms);
-            return Ok(Stored { key, head: None, generation: execution.generation, expires_at_ms });
+            let expires_at_ms = execution.expiry_from(now_ms);
+            return Ok(Stored { key, head: None, generation: execution.generation, expires_at_ms, now_ms });
         };
         let found = row.collection();
         let found_kind = found.as_ref().and_then(|(head, _)| Kind::from_head(head));
         match found.filter(|_| found_kind == Some(kind)) {
             Some((head, generation)) => {
-                Ok(Stored { key, head: Some(head), generation, expires_at_ms: row.expires_at_ms })
+                Ok(Stored { key, head: Some(head), generation, expires_at_ms: row.key_expiry_ms(), now_ms })
             }
             None => {
                 let (found, wanted) = (found_kind.map_or("string", Kind::name), kind.name());
@@ -66,7 +77,8 @@ impl<'a> Stored<'a> {
     where
         'a: 'r,
     {
-        let pages = Box::new(StoredPages(rows, self.key, self.generation));
+        let pages =
+            Box::new(StoredPages { rows, key: self.key, generation: self.generation, now_ms: self.now_ms });
         let reason = match C::open(self.head.as_ref(), pages).and_then(work) {
             Ok(result) => return Ok(result),
             Err(CollectionError::Damaged(reason)) => reason,
@@ -89,7 +101,7 @@ impl<'a> Stored<'a> {
             changes.head.map(|head| Bytes::from([&head[..], &self.generation.to_be_bytes()].concat()));
         rows.set(
             self.key.clone(),
-            value.map(|value| Row::new(value, RowKind::Collection, self.expires_at_ms)),
+            value.map(|value| Row::new(value, RowKind::Collection, None).with_key_expiry(self.expires_at_ms)),
         );
         execution.record(rows, None, VersionKind::VersionUpdate)
     }
@@ -203,7 +215,11 @@ pub fn increment_field(
         stored.with(rows, |mut hash: Hash<'_>| hash.get(std::slice::from_ref(field)))?.pop().flatten();
     let sum = registers::count(value.as_ref())?.checked_add(by).ok_or_else(registers::overflow)?;
     execution.record(rows, Some(field), VersionKind::VersionUpdate)?;
-    stored.update::<true>(rows, execution, vec![(field, Some(sum.to_string().into()))])?;
+    let changes = stored.with(rows, |mut hash: Hash<'_>| {
+        hash.update(field, sum.to_string().into())?;
+        hash.finish()
+    })?;
+    stored.save(rows, execution, changes)?;
     Ok(Done::with(sum))
 }
 

@@ -198,10 +198,10 @@ pub fn expire(rows: &mut Rows, execution: &Execution<'_>) -> Result<Done, Stop> 
     let Some(row) = rows.get(execution.key)? else { return Ok(Done::default()) };
     let mut expires_at_ms = execution.expiry_from(execution.context.time_ms);
     if execution.vector(rows, None)?.has_unobserved_expiry(&execution.context) {
-        expires_at_ms = expires_at_ms.zip(row.expires_at_ms).map(|(own, other)| own.max(other));
+        expires_at_ms = expires_at_ms.zip(row.key_expiry_ms()).map(|(own, other)| own.max(other));
     }
     let is_live = expires_at_ms.is_none_or(|end_ms| end_ms > execution.now_ms);
-    rows.set(execution.key.clone(), is_live.then_some(Row { expires_at_ms, ..row }));
+    rows.set(execution.key.clone(), is_live.then(|| row.with_key_expiry(expires_at_ms)));
     execution.record(rows, None, VersionKind::VersionExpiry)?;
     Ok(Done::with(1))
 }

@@ -61,7 +61,7 @@ impl Renewal {
         let found = client.get_many(std::slice::from_ref(key), &ReadOptions::default()).await?;
         let Some(row) = found.into_values().flatten().next() else { return Ok(()) };
         let is_due =
-            owner.class.is_renewal_due(row.value.expires_at_ms.unwrap_or(0), self.0.node.clock.peek().ms());
+            owner.class.is_renewal_due(row.key_expiry_ms().unwrap_or(0), self.0.node.clock.peek().ms());
         let Some(ttl_ms) = owner.class.ttl_ms.filter(|_| is_due) else { return Ok(()) };
         if client.rewrite_with_ttl(key, row, ttl_ms).await? {
             self.0.activity().count(&owner.prefix, |counts| counts.renewed += 1);

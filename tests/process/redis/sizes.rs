@@ -137,8 +137,8 @@ fn introspection_has_the_fields_and_effects_of_redis() {
     let mut line = RespConnection::open(port);
     let info = line.request("CLIENT INFO");
     let fields = info.split(r"\r\n").nth(1).unwrap().split(' ').map(|field| field.split('=').next().unwrap());
-    let expected = "id addr laddr fd name age idle flags db sub psub ssub multi qbuf qbuf-free argv-mem multi-mem rbs \
-                    rbp obl oll omem tot-mem events cmd user redir resp lib-name lib-ver";
+    let expected = "id addr laddr fd name age idle flags db sub psub ssub multi watch qbuf qbuf-free argv-mem multi-mem \
+                    rbs rbp obl oll omem tot-mem events cmd user redir resp lib-name lib-ver";
     assert_eq!(fields.collect::<Vec<_>>().join(" "), expected);
     assert!(info.contains(" multi=-1 ") && info.contains(" cmd=client|info "), "{info}");
     for (command, subcommand) in [("OBJECT", "ENCODING"), ("XINFO", "STREAM"), ("SCRIPT", "LOAD")] {

@@ -58,7 +58,7 @@ fn info_and_metrics_report_the_server_state() {
     line.request("SET a 1");
     line.request("GET a b");
     let info = line.request("INFO");
-    for field in ["redis_version:7.2.4", "loading:0", "connected_clients:1", "db3:keys=", "db0:keys="] {
+    for field in ["redis_version:7.4.0", "loading:0", "connected_clients:1", "db3:keys=", "db0:keys="] {
         assert!(info.contains(field), "{field}: {info}");
     }
     let clients = line.request("INFO clients server");

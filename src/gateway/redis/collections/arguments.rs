@@ -172,20 +172,30 @@ pub struct ScanOptions {
     pub count: u64,
     /// For `SCAN`: return only keys of this type, named as `TYPE` names it.
     pub kind: Option<Bytes>,
+    /// For `HSCAN`: `NOVALUES`.
+    pub omits_values: bool,
 }
 
 impl ScanOptions {
     pub fn parse(command: Command, args: &[Bytes]) -> Result<ScanOptions, Reply> {
         let mut options = ScanOptions { count: DEFAULT_COUNT, ..ScanOptions::default() };
-        for option in args.chunks(2) {
-            match option {
-                [name, pattern] if is_keyword(name, "MATCH") => options.pattern = Some(pattern.clone()),
-                [name, count] if is_keyword(name, "COUNT") => match parse_integer(count) {
+        let mut rest = args;
+        while let Some(name) = rest.split_off_first() {
+            if is_keyword(name, "NOVALUES") {
+                if command != Command::Hscan {
+                    return Err(Reply::error("ERR NOVALUES option can only be used in HSCAN"));
+                }
+                options.omits_values = true;
+                continue;
+            }
+            match rest.split_off_first() {
+                Some(pattern) if is_keyword(name, "MATCH") => options.pattern = Some(pattern.clone()),
+                Some(count) if is_keyword(name, "COUNT") => match parse_integer(count) {
                     Some(count @ 1..) => options.count = count as u64,
                     Some(_) => return Err(Reply::error(SYNTAX)),
                     None => return Err(Reply::error(NOT_AN_INTEGER)),
                 },
-                [name, kind] if command == Command::Scan && is_keyword(name, "TYPE") => {
+                Some(kind) if command == Command::Scan && is_keyword(name, "TYPE") => {
                     options.kind = Some(kind.clone())
                 }
                 _ => return Err(Reply::error(SYNTAX)),

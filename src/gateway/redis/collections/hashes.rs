@@ -102,7 +102,7 @@ fn increment(key: &Bytes, field: &Bytes, by: i64, keys: &mut WriteBuffer) -> Res
         None => 0,
     };
     let sum = old.checked_add(by).ok_or_else(|| CommandError::reject(OVERFLOW))?;
-    hash.put(field, sum.to_string().into())?;
+    hash.update(field, sum.to_string().into())?;
     keys.update(key, hash.finish()?)?;
     Ok(Reply::Integer(sum))
 }
@@ -125,7 +125,7 @@ fn increment_float(
     let old = hash.get(std::slice::from_ref(field))?.remove(0);
     let sum = add_decimals(old.as_deref().unwrap_or(b"0"), by);
     let sum = sum.ok_or_else(|| CommandError::reject("ERR hash value is not a float"))?;
-    hash.put(field, sum.clone().into())?;
+    hash.update(field, sum.clone().into())?;
     keys.update(key, hash.finish()?)?;
     Ok(Reply::bulk(sum))
 }
@@ -138,7 +138,8 @@ fn scan(key: &Bytes, args: &[Bytes], keys: &mut WriteBuffer) -> Result<Reply, Co
     }
     let options = ScanOptions::parse(Command::Hscan, &args[1..])?;
     let (next, found) = hash.scan_within(from, options.count, PARTIAL_REPLY_BYTES)?;
-    Ok(options.reply(next, found.into_iter().map(|(field, value)| (field, Some(value)))))
+    let entries = found.into_iter().map(|(field, value)| (field, (!options.omits_values).then_some(value)));
+    Ok(options.reply(next, entries))
 }
 
 /// `HRANDFIELD key [count [WITHVALUES]]`

@@ -10,6 +10,7 @@ pub mod view;
 pub mod arguments;
 pub mod reply_budget;
 pub mod hashes;
+pub mod hash_expiry;
 pub mod lists;
 pub mod sets;
 pub mod sorted_sets;
@@ -31,19 +32,31 @@ use nodenomad_model::collection::rng::Rng;
 pub const TABLE: &[CommandEntry] = &[
     entry("hdel", Hdel, -3, ONE, KeyAccess::Write),
     entry("hexists", Hexists, 3, ONE, KeyAccess::Read),
+    entry("hexpire", Hexpire, -6, ONE, KeyAccess::Write),
+    entry("hexpireat", Hexpireat, -6, ONE, KeyAccess::Write),
+    entry("hexpiretime", Hexpiretime, -5, ONE, KeyAccess::Read),
     entry("hget", Hget, 3, ONE, KeyAccess::Read),
     entry("hgetall", Hgetall, 2, ONE, KeyAccess::Read),
+    entry("hgetdel", Hgetdel, -5, ONE, KeyAccess::ReadWrite),
+    entry("hgetex", Hgetex, -5, ONE, KeyAccess::ReadWrite),
     entry("hincrby", Hincrby, 4, ONE, KeyAccess::ReadWrite),
     entry("hincrbyfloat", Hincrbyfloat, 4, ONE, KeyAccess::ReadWrite),
     entry("hkeys", Hkeys, 2, ONE, KeyAccess::Read),
     entry("hlen", Hlen, 2, ONE, KeyAccess::Read),
     entry("hmget", Hmget, -3, ONE, KeyAccess::Read),
     entry("hmset", Hmset, -4, ONE, KeyAccess::Write),
+    entry("hpersist", Hpersist, -5, ONE, KeyAccess::Write),
+    entry("hpexpire", Hpexpire, -6, ONE, KeyAccess::Write),
+    entry("hpexpireat", Hpexpireat, -6, ONE, KeyAccess::Write),
+    entry("hpexpiretime", Hpexpiretime, -5, ONE, KeyAccess::Read),
+    entry("hpttl", Hpttl, -5, ONE, KeyAccess::Read),
     entry("hrandfield", Hrandfield, -2, ONE, KeyAccess::Read),
     entry("hscan", Hscan, -3, ONE, KeyAccess::Read),
     entry("hset", Hset, -4, ONE, KeyAccess::Write),
+    entry("hsetex", Hsetex, -6, ONE, KeyAccess::Write),
     entry("hsetnx", Hsetnx, 4, ONE, KeyAccess::ReadWrite),
     entry("hstrlen", Hstrlen, 3, ONE, KeyAccess::Read),
+    entry("httl", Httl, -5, ONE, KeyAccess::Read),
     entry("hvals", Hvals, 2, ONE, KeyAccess::Read),
     entry("lindex", Lindex, 3, ONE, KeyAccess::Read),
     entry("linsert", Linsert, 5, ONE, KeyAccess::ReadWrite),
@@ -180,6 +193,9 @@ pub fn run(
         let mut rng = Rng::new(context.seed);
         // The first letter of a command's name identifies the collection type.
         match entry.name.as_bytes()[0] {
+            b'h' if hash_expiry::has_fields_clause(entry.command) => {
+                hash_expiry::run(entry, args, buffer, context.now_ms)
+            }
             b'h' => hashes::run(entry.command, args, buffer, &mut rng),
             b'o' => object_encoding::run(args, buffer),
             b's' => sets::run(entry.command, args, buffer, &mut rng),

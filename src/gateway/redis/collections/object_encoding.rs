@@ -52,7 +52,11 @@ fn collection_encoding(kind: Kind, key: &Bytes, keys: &WriteBuffer) -> Result<&'
         Kind::Hash => {
             let mut hash: Hash = keys.open(key)?;
             let is_small = hash.len() <= LISTPACK_FIELDS && hash.longest_bytes()? <= LISTPACK_VALUE_BYTES;
-            if is_small { "listpack" } else { "hashtable" }
+            match is_small {
+                true if hash.has_expiry_times() => "listpackex",
+                true => "listpack",
+                false => "hashtable",
+            }
         }
         Kind::Set => {
             let mut set: Set = keys.open(key)?;

@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use crate::collections;
 use crate::collections::arguments::is_keyword;
+use crate::collections::hash_expiry::may_set_expiry;
 use crate::collections::streams::groups::creates_group;
 use crate::command_table::{Command, CommandEntry};
 use crate::commands::blocking::BlockingCommand;
@@ -14,7 +15,7 @@ use crate::commands::{keys, scan_in_transaction, strings};
 use crate::reply::Reply;
 use crate::values;
 use nodenomad_client::Error;
-use nodenomad_model::version::CONSUMER_GROUPS_SINCE;
+use nodenomad_model::version::{CONSUMER_GROUPS_SINCE, FIELD_EXPIRY_SINCE};
 
 /// Executes a command. Returns `None` if it does not access keys.
 ///
@@ -55,6 +56,15 @@ async fn execute(
     if may_create_group && !keyspace.has_cluster_version(CONSUMER_GROUPS_SINCE).await? {
         let message =
             "ERR consumer groups need cluster version 3; upgrade all nodes and run `nomad upgrade finish`";
+        return Ok(Some(Reply::error(message)));
+    }
+    // These are the RDB types of hashes with expiring fields.
+    let restores_expiry = entry.command == Command::Restore && matches!(args[3].first(), Some(22..=25));
+    if (may_set_expiry(entry.command) || restores_expiry)
+        && !keyspace.has_cluster_version(FIELD_EXPIRY_SINCE).await?
+    {
+        let message =
+            "ERR field expiry needs cluster version 4; upgrade all nodes and run `nomad upgrade finish`";
         return Ok(Some(Reply::error(message)));
     }
     if let Some(entry) = collections::find(&args[0]) {

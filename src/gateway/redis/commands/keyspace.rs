@@ -9,6 +9,7 @@
 //!
 //! All commands see the same time, that of the snapshot. This module does not commit the transaction.
 
+mod expiring_fields;
 mod listing;
 pub mod old_snapshot;
 mod other_databases;
@@ -51,6 +52,7 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::ClusterVersion;
 use nodenomad_net::rng::Rng;
 
+use expiring_fields::NamedFields;
 use savepoint::Savepoint;
 pub use staging::STAGING_TIMEOUT;
 use trial::Trial;
@@ -127,6 +129,7 @@ pub struct Keyspace {
     deferred: Option<Box<(Bytes, DeferredRemoval)>>,
     /// Whether the last collection or value command only removes data.
     is_removing: bool,
+    named_fields: NamedFields,
     trial: Trial,
     savepoint: Savepoint,
     pub usage: TxnMemory,
@@ -229,6 +232,7 @@ impl Keyspace {
             staged: Vec::new(),
             deferred: None,
             is_removing: false,
+            named_fields: NamedFields::default(),
             trial: Trial::Off,
             savepoint: Savepoint::default(),
             usage: TxnMemory::default(),
@@ -274,9 +278,9 @@ impl Keyspace {
         gateway.ok_or(Error::Invalid(Cause::Aborted))
     }
 
-    /// Asks the meta shard whether the cluster has at least this version, which must be 3 or higher.
+    /// Whether the cluster has at least this version, which must be 3 or higher. Only a lower one costs a request.
     pub async fn has_cluster_version(&self, version: ClusterVersion) -> Result<bool, Error> {
-        Ok(self.txn.client().cluster_version().await? >= Some(version))
+        self.txn.client().has_version(version).await
     }
 
     /// The current time for all commands of this transaction, in milliseconds since the Unix epoch.
@@ -452,6 +456,7 @@ impl Keyspace {
             }
             let missing = match result {
                 Ok(reply) => {
+                    self.named_fields.end_command(entry.command, args);
                     let Some(deferred) = deferred else { return Ok(reply) };
                     return Box::pin(self.remove_deferred(entry.command, *deferred, reply)).await;
                 }
@@ -551,7 +556,10 @@ impl Keyspace {
     }
 
     /// Passes all buffered writes to the transaction.
-    pub async fn finish(self) -> Result<PostCommit, Error> {
+    pub async fn finish(mut self) -> Result<PostCommit, Error> {
+        if !self.named_fields.is_empty() && !self.is_unchanged() {
+            Box::pin(self.depend_on_named_fields()).await?;
+        }
         self.staged.iter().try_for_each(|staged| staging::check_deadline(staged.started_at))?;
         let (mut garbage, mut ready_keys, mut page_writes) = (Vec::new(), Vec::new(), Vec::new());
         let mut rows = Vec::with_capacity(self.written.len());
@@ -577,7 +585,7 @@ impl Keyspace {
                 self.txn.remove(key)?;
                 continue;
             };
-            let (value, expires_at_ms) = stored.to_row();
+            let (value, expires_at_ms) = self.row_to_commit(&key, stored);
             match expires_at_ms {
                 None if *stays_permanent => self.txn.update_permanent(key.clone(), value, *kind)?,
                 None => self.txn.write(key.clone(), value, *kind, None)?,
@@ -647,9 +655,15 @@ impl KeyView for Keyspace {
         });
         let stored = stored.map(|stored| stored.succeeding(old.as_ref(), self.is_removing));
         self.write_row(&name, stored);
+        if let (Some(journal), Some(&now_ms)) = (&mut self.journal, self.now_ms.get()) {
+            let old_head = old.filter(|old| old.kind == RowKind::Collection);
+            let first_ms = old_head.and_then(|old| field_expiry::first_expiry_ms(&old.value));
+            journal.record_time(now_ms, first_ms.is_some_and(|first_ms| first_ms <= now_ms));
+        }
     }
 
     fn now_ms(&self) -> Option<u64> {
+        self.named_fields.note_use_of_time();
         self.now_ms.get().copied()
     }
 

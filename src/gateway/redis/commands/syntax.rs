@@ -39,6 +39,7 @@ const INTEGER_NAMES: &[&str] = &[
     "index",
     "limit",
     "milliseconds",
+    "numfields",
     "numkeys",
     "offset",
     "protover",

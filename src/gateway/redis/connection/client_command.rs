@@ -55,6 +55,8 @@ struct Filter {
     to: Option<Bytes>,
     user: Option<Bytes>,
     kind: Option<ConnectionKind>,
+    /// `MAXAGE`: selects the connections that are at least this old.
+    age_min_s: u64,
     /// Excludes the calling connection.
     skips_me: bool,
 }
@@ -200,6 +202,11 @@ impl Filter {
                 b"LADDR" => self.to = Some(value.clone()),
                 b"USER" => self.user = Some(value.clone()),
                 b"SKIPME" if is_one_of(value, &["yes", "no"]) => self.skips_me = is_one_of(value, &["yes"]),
+                b"MAXAGE" => match parse_integer(value) {
+                    Some(age_s @ 1..) => self.age_min_s = age_s as u64,
+                    Some(_) => return Err(Reply::error("ERR maxage should be greater than 0")),
+                    None => return Err(Reply::error("ERR maxage is not an integer or out of range")),
+                },
                 b"TYPE" => {
                     self.kind = Some(match value.to_ascii_lowercase().as_slice() {
                         b"normal" => ConnectionKind::Normal,
@@ -229,6 +236,7 @@ impl Filter {
             && is(&self.to, &peer.to.to_string())
             && is(&self.user, user_of(state))
             && self.kind.is_none_or(|kind| kind == kind_of(state))
+            && connection.age_and_idle().0.as_secs() >= self.age_min_s
     }
 }
 
@@ -260,8 +268,8 @@ fn format_connection(connection: &Connection) -> String {
     // Clients parse every field of Redis. Those about its buffers and event loop have no equivalent, and are constant.
     format!(
         "id={} addr={} laddr={} fd=-1 name={} age={} idle={} flags={flags} db={} sub={} psub={} ssub={} multi={queued} \
-         qbuf=0 qbuf-free=0 argv-mem=0 multi-mem={queued_bytes} rbs=0 rbp=0 obl=0 oll=0 omem=0 tot-mem={queued_bytes} \
-         events=r cmd={} user={} redir={} resp={} lib-name={} lib-ver={}\n",
+         watch={} qbuf=0 qbuf-free=0 argv-mem=0 multi-mem={queued_bytes} rbs=0 rbp=0 obl=0 oll=0 omem=0 \
+         tot-mem={queued_bytes} events=r cmd={} user={} redir={} resp={} lib-name={} lib-ver={}\n",
         connection.id,
         connection.peer.from,
         connection.peer.to,
@@ -272,6 +280,7 @@ fn format_connection(connection: &Connection) -> String {
         state.channels,
         state.patterns,
         state.shard_channels,
+        state.watched,
         connection.last_command().unwrap_or("NULL").replace(' ', "|"),
         user_of(&state),
         state.redirect_id(),

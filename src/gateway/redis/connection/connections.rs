@@ -66,6 +66,8 @@ pub struct ConnectionState {
     pub tracking: Option<TrackingOptions>,
     /// The number of commands queued since `MULTI`, and their size in bytes.
     pub queued: Option<(usize, usize)>,
+    /// The number of watched keys.
+    pub watched: usize,
 }
 
 /// The options of `CLIENT TRACKING ON`.
@@ -184,8 +186,10 @@ impl Connection {
         *self.state.lock() = state;
     }
 
-    pub fn set_queued(&self, queued: Option<(usize, usize)>) {
-        self.state.lock().queued = queued;
+    pub fn set_queued(&self, queued: Option<(usize, usize)>, watched: usize) {
+        let mut state = self.state.lock();
+        state.queued = queued;
+        state.watched = watched;
     }
 
     /// Closes the connection if its credential is no longer valid.

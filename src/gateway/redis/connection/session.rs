@@ -227,8 +227,8 @@ impl Session {
         if entry.command.changes_connection_state() {
             self.publish_state();
         }
-        if self.queue.is_some() || entry.command.releases_memory() {
-            self.connection.set_queued(self.queued());
+        if self.queue.is_some() || entry.command == Command::Watch || entry.command.releases_memory() {
+            self.connection.set_queued(self.queued(), self.watched.len());
         }
         if entry.command.releases_memory() {
             self.retained.shrink(self.retained_bytes());
@@ -316,6 +316,7 @@ impl Session {
             is_monitor: self.monitor.is_some(),
             tracking: self.tracking.as_ref().map(|tracking| tracking.options.clone()),
             queued: self.queued(),
+            watched: self.watched.len(),
         });
         // The credential may have been revoked before the registry knew that this connection uses it.
         self.connection.close_if_revoked();

@@ -6,8 +6,11 @@
 use bytes::Bytes;
 
 use crate::collections::arguments::{is_keyword, is_zadd_increment};
+use crate::collections::hash_expiry::{DELETED, ExpiryChange, FieldOptions};
+use crate::command_table::Command;
 use crate::number::parse_integer;
 use crate::reply::Reply;
+use nodenomad_gateway::keyspace_events::FIELDS_EXPIRED;
 use nodenomad_gateway::keyspace_events::encoding::Event;
 use nodenomad_gateway::keyspace_events::flags::EventFlags;
 use nodenomad_model::key::Database;
@@ -27,6 +30,10 @@ pub struct RowWrite {
     /// The key is known to have been absent.
     pub was_absent: bool,
     pub is_deletion: bool,
+    /// The time of a collection command, in milliseconds since the Unix epoch.
+    pub now_ms: u64,
+    /// The key held a hash with expired fields. Every write of such a hash removes some.
+    pub removes_expired_fields: bool,
 }
 
 /// The class and name of an event.
@@ -49,6 +56,9 @@ pub fn derive(
         args.iter().skip(from).any(|arg| options.iter().any(|option| is_keyword(arg, option)))
     };
     let database_at = |at: usize| Database::new(u8::try_from(parse_integer(args.get(at)?)?).ok()?);
+    for write in writes.iter().filter(|write| write.removes_expired_fields) {
+        out.event((HASH, FIELDS_EXPIRED), &write.key);
+    }
     match (&command[..], args) {
         // These two can write another database, whose rows are not among `writes`.
         (b"move", [_, key, _]) if *reply == Reply::Integer(1) => {
@@ -82,6 +92,12 @@ pub fn derive(
             out.change((LIST, if is_keyword(to_end, "LEFT") { "lpush" } else { "rpush" }), to);
             out.change((LIST, if is_keyword(from_end, "LEFT") { "lpop" } else { "rpop" }), from);
         }
+        (b"hexpire" | b"hexpireat" | b"hpexpire" | b"hpexpireat", [_, key, ..]) => {
+            let has_deleted = matches!(reply, Reply::Array(all) if all.contains(&Reply::Integer(DELETED)));
+            out.change((HASH, if has_deleted { "hdel" } else { "hexpire" }), key);
+        }
+        (b"hgetex", _) => out.fields_with_expiry(Command::Hgetex, args, &writes[0]),
+        (b"hsetex", _) => out.fields_with_expiry(Command::Hsetex, args, &writes[0]),
         (b"smove", [_, from, to, _]) => {
             out.change((SET, "srem"), from);
             out.change((SET, "sadd"), to);
@@ -147,7 +163,8 @@ fn update_event(command: &[u8], args: &[Bytes]) -> Option<EventType> {
         b"lset" => (LIST, "lset"),
         b"ltrim" => (LIST, "ltrim"),
         b"hset" | b"hmset" | b"hsetnx" => (HASH, "hset"),
-        b"hdel" => (HASH, "hdel"),
+        b"hdel" | b"hgetdel" => (HASH, "hdel"),
+        b"hpersist" => (HASH, "hpersist"),
         b"hincrby" => (HASH, "hincrby"),
         b"hincrbyfloat" => (HASH, "hincrbyfloat"),
         b"sadd" => (SET, "sadd"),
@@ -201,6 +218,21 @@ impl Emitter<'_> {
         if is_deletion {
             self.event(DEL, key);
         }
+    }
+
+    /// The events of `HGETEX` or `HSETEX`.
+    fn fields_with_expiry(&mut self, command: Command, args: &[Bytes], write: &RowWrite) {
+        let is_set = command == Command::Hsetex;
+        let expiry_event = match FieldOptions::parse(command, args, write.now_ms).map(|it| it.expiry) {
+            Ok(ExpiryChange::At(at_ms)) if at_ms <= write.now_ms => Some((HASH, "hdel")),
+            Ok(ExpiryChange::At(_)) => Some((HASH, "hexpire")),
+            Ok(ExpiryChange::Clear) if !is_set => Some((HASH, "hpersist")),
+            _ => None,
+        };
+        let set_event = is_set.then_some((HASH, "hset"));
+        let events =
+            [write.was_absent.then_some(NEW), set_event, expiry_event, write.is_deletion.then_some(DEL)];
+        events.into_iter().flatten().for_each(|event| self.event(event, &write.key));
     }
 
     fn replacement(&mut self, event: EventType, write: &RowWrite) {

@@ -52,7 +52,21 @@ impl Journal {
     }
 
     pub fn record_write(&mut self, key: &Bytes, was_absent: bool, is_deletion: bool) {
-        self.writes.push(RowWrite { key: key.clone(), was_absent, is_deletion });
+        self.writes.push(RowWrite {
+            key: key.clone(),
+            was_absent,
+            is_deletion,
+            now_ms: 0,
+            removes_expired_fields: false,
+        });
+    }
+
+    /// Adds to the last write what the events of hash fields depend on.
+    pub fn record_time(&mut self, now_ms: u64, removes_expired_fields: bool) {
+        if let Some(write) = self.writes.last_mut() {
+            write.now_ms = now_ms;
+            write.removes_expired_fields = removes_expired_fields;
+        }
     }
 
     /// Turns the writes since the previous command into the events of this command.

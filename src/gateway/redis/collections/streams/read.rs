@@ -20,7 +20,7 @@ pub fn keys(args: &[Bytes]) -> &[Bytes] {
 }
 
 /// `XREAD [COUNT count] [BLOCK ms] STREAMS key ... id ...`. Reads once, so `BLOCK` is only validated. `$` stands for the
-/// stream's current last ID.
+/// stream's current last ID, and `+` reads its last entry.
 pub fn run(args: &[Bytes], keys: &WriteBuffer) -> Result<Reply, CommandError> {
     let mut count = None;
     let mut options = &args[1..];
@@ -58,14 +58,15 @@ pub fn run(args: &[Bytes], keys: &WriteBuffer) -> Result<Reply, CommandError> {
     for (name, id) in names.iter().zip(ids) {
         let stream: Stream = keys.open(name)?;
         let id = match &id[..] {
-            b"$" => stream.last,
+            b"$" => Some(stream.last),
+            b"+" => None,
             b">" => {
                 return Err(CommandError::reject(
                     "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> \
                      <consumer> option.",
                 ));
             }
-            id => parse_id(id, 0)?,
+            id => Some(parse_id(id, 0)?),
         };
         since.push((name, id));
     }
@@ -76,16 +77,19 @@ pub fn run(args: &[Bytes], keys: &WriteBuffer) -> Result<Reply, CommandError> {
     Ok(if found.is_empty() { Reply::NilArray } else { Reply::Named(found) })
 }
 
-/// A stream's key and up to `count` of its entries after `last`, if there are any.
+/// A stream's key and up to `count` of its entries after `last`, if there are any. `None` selects the last entry.
 fn read_one(
     name: &Bytes,
-    last: Id,
+    last: Option<Id>,
     count: Option<u64>,
     keys: &WriteBuffer,
     budget: &mut ReplyBudget,
 ) -> Result<Option<(Reply, Reply)>, CommandError> {
     let mut stream: Stream = keys.open(name)?;
-    let start = last.next().map_or(Ok(stream.len()), |next| stream.below(next))?;
+    let start = match last {
+        Some(last) => last.next().map_or(Ok(stream.len()), |next| stream.below(next))?,
+        None => stream.len().saturating_sub(1),
+    };
     let end = stream.len().min(start.saturating_add(count.unwrap_or(u64::MAX).min(READ_ENTRIES_MAX)));
     if start >= end {
         return Ok(None);

@@ -71,11 +71,12 @@ pub(super) fn run(
 fn history_start(id: &Bytes) -> Result<Option<Id>, CommandError> {
     match &id[..] {
         b">" => Ok(None),
-        b"$" => Err(CommandError::reject(
-            "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer \
-             by specifying a proper ID, or use the > ID to get new messages. The $ ID would just return an empty \
+        [sign @ (b'$' | b'+')] => Err(CommandError::reject(format!(
+            "ERR The {0} ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer \
+             by specifying a proper ID, or use the > ID to get new messages. The {0} ID would just return an empty \
              result set.",
-        )),
+            char::from(*sign)
+        ))),
         // As in Redis, the highest ID means `>`.
         id => Ok(parse_id(id, 0)?.next()),
     }

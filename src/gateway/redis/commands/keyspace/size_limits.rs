@@ -13,6 +13,7 @@ impl Keyspace {
         match command {
             Hdel | Lmpop | Lpop | Lrem | Ltrim | Rpop | Spop | Srem | Xdel | Xtrim => true,
             Zmpop | Zpopmax | Zpopmin | Zrem | Zremrangebylex | Zremrangebyrank | Zremrangebyscore => true,
+            Hexpire | Hexpireat | Hgetdel | Hgetex | Hpersist | Hpexpire | Hpexpireat => true,
             // A consumer must read and acknowledge the entries of a stream before it can delete them.
             Xack | Xautoclaim | Xclaim | Xreadgroup => true,
             Lmove | Rpoplpush | Smove => {

@@ -25,6 +25,7 @@ mod failover;
 mod faults;
 mod feed;
 mod formation;
+mod field_expiry;
 mod gateway;
 mod graph;
 mod group_commit;

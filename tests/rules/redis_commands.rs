@@ -1,5 +1,5 @@
 //! Generates the table of missing commands in `docs/redis.md`, by comparing the gateway's commands with those of Redis
-//! 7.2 in `redis_commands.txt`.
+//! 7.4 in `redis_commands.txt`.
 //!
 //! Run `NODENOMAD_TEST_WRITE=1 cargo test --test rules redis_commands` to regenerate the table.
 

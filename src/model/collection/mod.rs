@@ -72,6 +72,8 @@ pub mod rng;
 mod name_index;
 mod sequence;
 mod record_map;
+#[doc(hidden)]
+pub mod field_expiry;
 pub mod dict;
 pub mod list;
 pub mod sorted_set;
@@ -79,8 +81,6 @@ pub mod stream;
 pub mod consumer_groups;
 #[doc(hidden)]
 pub mod elements;
-#[doc(hidden)]
-pub mod field_expiry;
 
 // Aliases for the names in earlier releases.
 #[doc(hidden)]

@@ -2,6 +2,7 @@
 //! step, an independent decoder that follows the format documentation checks all stored data.
 
 mod costs;
+mod expiring_fields;
 mod groups;
 mod golden;
 mod models;
@@ -26,6 +27,7 @@ struct Row {
     head: Option<Bytes>,
     pages: BTreeMap<PageNumber, Bytes>,
     sizes: Option<Sizes>,
+    now_ms: u64,
 }
 
 /// The pages of a `Row`, of which only those in `read` are in memory.
@@ -41,6 +43,10 @@ impl Pages for LoadedPages {
 
     fn sizes(&self) -> Sizes {
         self.row.sizes.unwrap_or(SMALL)
+    }
+
+    fn now_ms(&self) -> Option<u64> {
+        Some(self.row.now_ms)
     }
 }
 
@@ -77,7 +83,13 @@ impl Row {
         work: impl Fn(&mut C) -> Result<T, CollectionError>,
     ) -> T {
         let (done, changes, _) = self.read(work);
+        let first_ms = self.head.as_ref().and_then(field_expiry::first_expiry_ms);
         self.head = changes.head;
+        // A hash can end while it stores expired fields. Their pages are then garbage, as after a deletion of the key.
+        if self.head.is_none() && first_ms.is_some_and(|first_ms| first_ms <= self.now_ms) {
+            self.pages.clear();
+            return done;
+        }
         for (number, page) in changes.pages {
             match page {
                 Some(page) => assert_ne!(

@@ -276,17 +276,23 @@ impl Cluster {
         let version = (head.key.clone(), stamps.collect::<Vec<_>>());
         let kind = collection::Kind::from_head(head.value.as_ref().unwrap()).unwrap().name();
         if !self.collections.borrow().contains_key(&version) {
-            let command = match kind {
-                "hash" => "HGETALL {}",
+            let commands = match kind {
+                "hash" => "HGETALL {}; HPEXPIRETIME {} FIELDS 3 a b c; PEXPIRETIME {}",
                 "set" => "SMEMBERS {}",
                 "list" => "LRANGE {} 0 -1",
                 "zset" => "ZRANGE {} 0 -1 WITHSCORES",
                 "stream" => "XINFO STREAM {} FULL COUNT 0",
                 other => panic!("no command reads a {other}"),
             };
-            let command = split_args(&command.replace("{}", &text(head.key.name())));
-            let reply = execute(&self.admin_redis, head.key.database().unwrap().number(), command).await;
-            self.collections.borrow_mut().insert(version.clone(), json!(format!("{kind} {reply:?}")).into());
+            let mut replies = Vec::new();
+            for command in commands.split("; ") {
+                let command = split_args(&command.replace("{}", &text(head.key.name())));
+                replies
+                    .push(execute(&self.admin_redis, head.key.database().unwrap().number(), command).await);
+            }
+            self.collections
+                .borrow_mut()
+                .insert(version.clone(), json!(format!("{kind} {replies:?}")).into());
         }
         let value = self.collections.borrow()[&version].clone();
         Entry { value, collection: Some(kind), expires_at_ms: head.expires_at_ms }

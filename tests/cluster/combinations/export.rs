@@ -74,12 +74,21 @@ async fn replace(old: Cluster, highest: ClusterVersion) -> Cluster {
 fn the_fixture_returns_from_an_export() {
     with_small_batches(|world| async move {
         let mut cluster = Cluster::with_fixture(world).await;
+        // Cluster version 3 has no expiring fields.
+        let with_expiry = export(&cluster, "/d/").await;
+        for key in ["/d/00", "/d/10"] {
+            cluster.redis(0, split_args(&format!("HPERSIST {key} FIELDS 2 a b"))).await;
+        }
         let expected = exported_state(&cluster).await;
         let first = export(&cluster, "").await;
         assert!(!first.iter().any(|line| line.starts_with(r#"{"key":"/n/"#)), "rows of views are omitted");
         let mut lines = first.clone();
         for version in [ClusterVersion(3), SUPPORTED.highest] {
             cluster = replace(cluster, version).await;
+            if version < SUPPORTED.highest {
+                let refused = import(&cluster, &cluster.admin, &with_expiry).await;
+                assert!(format!("{refused:?}").contains("needs cluster version 4"), "{refused:?}");
+            }
             let report = import(&cluster, &cluster.admin, &lines).await.unwrap();
             assert_eq!(report.warnings, NO_DIFFERENCES);
             assert_eq!(cluster.settled_state().await.differences(&expected), NO_DIFFERENCES, "{version}");
@@ -134,6 +143,7 @@ fn large_collections_return_from_an_export() {
         };
         let mut commands = vec![
             repeated("HSET /hash", 300, |n| format!("{n} {n:0100}")),
+            repeated("HEXPIRE /hash 7200 FIELDS 200", 200, |n| n.to_string()),
             repeated("HSET /hash-of-large-values", 20, |n| format!("{n} {n:03000}")),
             repeated("SADD /set", 300, |n| format!("{n:0100}")),
             repeated("RPUSH /list", 300, |n| format!("{n:0100}")),

@@ -49,7 +49,13 @@ pub const KINDS: &[Kind] = &[
     rows("keys with TTLs", "/b/", &[Rows, Redis("EXPIRE {}00 7200"), Redis("EXPIRE {}05 9000")]),
     Kind { database: 3, ..rows("another database", "/c/", &[Rows, Redis("SADD {}set a b")]) },
     Kind {
-        changes: &[Redis("HSET {}00 b new"), Redis("DEL {}01"), Redis("PERSIST {}03"), Redis("SADD {}20 a")],
+        changes: &[
+            Redis("HSET {}00 b new"),
+            Redis("HPERSIST {}10 FIELDS 1 a"),
+            Redis("DEL {}01"),
+            Redis("PERSIST {}03"),
+            Redis("SADD {}20 a"),
+        ],
         ..rows(
             "collections",
             "/d/",
@@ -60,7 +66,8 @@ pub const KINDS: &[Kind] = &[
                 Redis("RPUSH {}02 a {big} {big} b"),
                 Redis("ZADD {}03 1 a 2 b"),
                 Redis("EXPIRE {}03 7200"),
-                Redis("HSET {}10 a 1"),
+                Redis("HEXPIRE {}00 7200 FIELDS 2 a b"),
+                Redis("HSETEX {}10 EX 9000 FIELDS 1 a 1"),
             ],
         )
     },

@@ -54,6 +54,42 @@ fn events_are_those_of_redis() {
     });
 }
 
+/// The events are those of Redis 8, except that `del` does not follow the expiry of the last field.
+#[test]
+fn expiring_fields_have_events() {
+    let (_cluster, port) = start_gateway("admin");
+    let [mut line, mut subscriber] = [port; 2].map(RespConnection::open);
+    assert_eq!(line.ask("CONFIG SET notify-keyspace-events Eghn"), "+OK");
+    subscriber.ask("PSUBSCRIBE __keyevent@*");
+    for (command, events) in [
+        ("HSETEX h EX 0 FIELDS 1 a 1", "new hset hdel del"),
+        ("HSETEX h EX 100 FIELDS 2 a 1 b 2", "new hset hexpire"),
+        ("HSETEX h FIELDS 3 c 3 d 4 e 5", "hset"),
+        ("HGETEX h PERSIST FIELDS 1 a", "hpersist"),
+        ("HPERSIST h FIELDS 1 a", ""),
+        ("HPERSIST h FIELDS 1 b", "hpersist"),
+        ("HGETEX h EX 100 FIELDS 1 a", "hexpire"),
+        ("HGETEX h PXAT 1 FIELDS 1 a", "hdel"),
+        ("HEXPIRE h 0 FIELDS 1 b", "hdel"),
+        ("HGETDEL h FIELDS 1 c", "hdel"),
+        ("HPEXPIRE h 300 FIELDS 1 d", "hexpire hexpired"),
+        ("HPEXPIRE h 300 FIELDS 1 e", "hexpire hexpired"),
+    ] {
+        line.ask(command);
+        let mut expected: Vec<String> = events
+            .split_whitespace()
+            .map(|event| format!("pmessage __keyevent@* __keyevent@0__:{event} h"))
+            .collect();
+        let mut found: Vec<String> = expected.iter().map(|_| subscriber.next_words()).collect();
+        // The removal of an expired field is not ordered with the events of commands.
+        if events.ends_with("hexpired") {
+            expected.sort();
+            found.sort();
+        }
+        assert_eq!(found, expected, "{command}");
+    }
+}
+
 #[test]
 fn committed_events_reach_all_nodes_once_and_the_setting_survives_a_restart() {
     let (mut cluster, ports) = two_gateways();

@@ -9,6 +9,8 @@ use nodenomad::model::collection::Sizes;
 use super::Executor;
 use super::value::Value;
 
+const NOW_MS: u64 = 1_700_000_000_000;
+
 pub struct InMemory {
     memory: MemoryView,
     protocol: Protocol,
@@ -23,6 +25,7 @@ impl InMemory {
         };
         let mut memory = MemoryView::default();
         (memory.sizes, memory.is_cold) = (sizes, true);
+        memory.now_ms = NOW_MS;
         InMemory { memory, protocol: if uses_resp3 { Protocol::Resp3 } else { Protocol::Resp2 }, seed }
     }
 
@@ -41,7 +44,7 @@ impl InMemory {
             return Reply::error(format!("ERR wrong number of arguments for '{}' command", entry.name));
         }
         self.seed += 1;
-        let moment = CommandContext { now_ms: 1_700_000_000_000, seed: self.seed };
+        let moment = CommandContext { now_ms: NOW_MS, seed: self.seed };
         self.memory.evict_all();
         loop {
             match collections::run(entry, args, &mut self.memory, moment) {

@@ -12,12 +12,13 @@ mod random;
 mod value;
 mod groups;
 mod large;
+mod field_expiry;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::support::{Cluster, free_port};
 use in_memory::InMemory;
-use nodenomad::gateway::redis::collections::TABLE;
+use nodenomad::gateway::redis::collections::{TABLE, hash_expiry};
 use nodenomad::model::collection::rng::Rng;
 use server::RespServer;
 use value::Value;
@@ -203,8 +204,9 @@ fn in_memory_replies_match_redis() {
         report.run_commands(*seed, STEPS, random::group_command, &mut subject, &mut reference);
     }
     let succeeded = report.finish();
+    let in_reference = TABLE.iter().filter(|entry| !hash_expiry::has_fields_clause(entry.command));
     let never_succeeded =
-        TABLE.iter().map(|entry| entry.name).filter(|name| !succeeded.contains(*name) && *name != "object");
+        in_reference.map(|entry| entry.name).filter(|name| !succeeded.contains(*name) && *name != "object");
     let never_succeeded: Vec<&str> = never_succeeded.collect();
     assert!(
         never_succeeded.is_empty() || seeds.len() == 1,

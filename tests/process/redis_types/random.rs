@@ -171,6 +171,37 @@ pub fn group_command(rng: &mut Rng, step: usize) -> Vec<String> {
     args
 }
 
+/// `%f` is a `FIELDS` clause, and `%v` one with values. All times are far from the clocks of both servers, or zero.
+const EXPIRY: &str = "HSET %k %nn*|HSET %k %nn*|HDEL %k %n*|HLEN %k|HGET %k %n|HSETNX %k %n %n|HINCRBY %k %n 1|\
+    HRANDFIELD %k ?2/-2|HSCAN %k 0 ?NOVALUES/COUNT_3_NOVALUES/|?HEXPIRE/HPEXPIRE %k ?0/-1/x ?/NX/XX/GT/LT %f|\
+    HEXPIREAT %k ?1/4000000000/4000000001/4000000002/99999999999999 ?//NX/XX/GT/LT/GT_LT %f|\
+    HPEXPIREAT %k ?1/4000000000000/4000000000500/4000000002000 %f ?//NX/XX/GT/LT/nope|HPERSIST %k %f|\
+    ?HTTL/HPTTL/HEXPIRETIME/HPEXPIRETIME %k %f|HPEXPIRETIME %k %f|HGETDEL %k %f|\
+    HGETEX %k ?/PERSIST/EX_0/PXAT_1/EXAT_4000000001/PXAT_4000000000500/KEEPTTL/PX_-1 %f ?/////PERSIST|\
+    HSETEX %k ?//FNX/FXX ?/KEEPTTL/PX_0/EXAT_4000000001/PXAT_4000000000500/EX_x %v|HSETEX %k %v EXAT 4000000002";
+
+/// Returns a command for hashes with expiring fields.
+pub fn expiry_command(rng: &mut Rng) -> Vec<String> {
+    let mut generator = Generator(rng);
+    let patterns: Vec<&str> = EXPIRY.split('|').collect();
+    let pattern = match generator.below(200) {
+        0 => "?DEL_%k/DEL_z/SET_z_x",
+        _ => patterns[generator.below(patterns.len())],
+    };
+    let mut args = Vec::new();
+    for arg in generator.line(pattern) {
+        if arg != "%f" && arg != "%v" {
+            args.push(arg);
+            continue;
+        }
+        let count = 1 + generator.below(8);
+        let stated = if generator.below(20) == 0 { generator.below(4) } else { count };
+        args.extend(["FIELDS".to_owned(), stated.to_string()]);
+        args.extend((0..if arg == "%v" { 2 * count } else { count }).map(|_| generator.name()));
+    }
+    args
+}
+
 /// Returns the next command. Each seed mostly uses one data type, and occasionally another.
 pub fn command(rng: &mut Rng, seed: u64) -> Vec<String> {
     let types = [HASHES, LISTS, SETS, SORTED, NAMES, STREAMS];

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::Executor;
 use super::value::Value;
-use crate::support::{read_uninterrupted, start_redis_server};
+use crate::support::{read_uninterrupted, spawn_redis_server, start_redis_server};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -22,10 +22,17 @@ pub struct RespServer {
 impl RespServer {
     /// Starts `redis-server`, or returns `None` if version 7.2 or later is not installed.
     pub fn start() -> Option<RespServer> {
-        let (child, port) = start_redis_server()?;
+        start_redis_server().map(RespServer::owning)
+    }
+
+    pub fn start_program(program: &str) -> RespServer {
+        RespServer::owning(spawn_redis_server(program))
+    }
+
+    fn owning((child, port): (Child, u16)) -> RespServer {
         let mut redis = RespServer::connect(port);
         redis.child = Some(child);
-        Some(redis)
+        redis
     }
 
     /// Connects to a server that is running or starting.

@@ -81,6 +81,7 @@ impl Value {
         match args[0].as_str() {
             "XINFO" => self.hide_stream_details(),
             "XPENDING" if args.len() > 3 => self.hide_in_each(|_| 2),
+            "HTTL" | "HPTTL" => self.hide_each(),
             _ => {}
         }
         let is_pairs = matches!(args[0].as_str(), "HGETALL");
@@ -116,6 +117,12 @@ impl Value {
                 let at = position(row.len());
                 row[at].hide();
             }
+        }
+    }
+
+    fn hide_each(&mut self) {
+        if let Value::Aggregate(_, all) = self {
+            all.iter_mut().for_each(Value::hide);
         }
     }
 
@@ -159,9 +166,10 @@ pub fn scan_all(args: &[String], mut execute: impl FnMut(&[String]) -> Value) ->
         found.extend(entries.clone());
         args[2] = next.text().unwrap().to_owned();
         if args[2] == "0" {
-            let mut found = sorted(found, if args[0] == "SSCAN" { 1 } else { 2 });
+            let has_values = args[0] != "SSCAN" && !args.iter().any(|arg| arg == "NOVALUES");
+            let mut found = sorted(found, if has_values { 2 } else { 1 });
             // A scan may return a member more than once.
-            if args[0] == "SSCAN" {
+            if !has_values {
                 found.dedup();
             }
             return Value::Aggregate('*', found);

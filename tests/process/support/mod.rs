@@ -86,9 +86,14 @@ pub fn start_redis_server() -> Option<(Child, u16)> {
         skip("redis", "Redis 7.2 is not installed");
         return None;
     }
-    let (mut command, port) = (Command::new(&program), free_port());
+    Some(spawn_redis_server(&program))
+}
+
+/// Like [`start_redis_server`], for a server of any version.
+pub fn spawn_redis_server(program: &str) -> (Child, u16) {
+    let (mut command, port) = (Command::new(program), free_port());
     command.args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no"]);
-    Some((command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap(), port))
+    (command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap(), port)
 }
 
 /// Returns a port that is free for TCP and UDP. Unlike a port from a bind to port 0, it stays free until its server

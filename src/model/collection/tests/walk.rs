@@ -52,6 +52,20 @@ pub fn walk(head: &Bytes, pages: &BTreeMap<PageNumber, Bytes>, sizes: Sizes) -> 
             let few = walk.entries(&layout, &mut head, u64::MAX);
             assert!(in_tree == 0 || few == 0);
         }
+        0x21 => {
+            let [_, first_ms, last_ms] = [(); 3].map(|()| number(&mut head));
+            let mut index = string(&mut head);
+            let (entries, _) =
+                walk.sequence(&TreeLayout { keys: true, values: true, counts: true }, &mut index);
+            let fields =
+                walk.tree(&by_name(true), &mut head) + walk.entries(&by_name(true), &mut head, u64::MAX);
+            assert!(first_ms > 0 && entries > 0 && entries.is_multiple_of(2) && entries <= 2 * fields);
+            assert_eq!(
+                last_ms >= first_ms,
+                entries == 2 * fields,
+                "the last time is set if every field expires"
+            );
+        }
         0x13 => drop(walk.sequence(&TreeLayout { keys: false, values: true, counts: true }, &mut head)),
         0x14 => {
             let named = walk.tree(&by_name(true), &mut head);

@@ -48,13 +48,14 @@ pub use error::SchemaError;
 #[doc(hidden)]
 pub use migrate::{MigrationPage, MigrationRun};
 pub use nodenomad_query::SyntaxError;
+#[doc(hidden)]
+pub use nodenomad_schema::{
+    COMPOSITION_MAX, INDEX_FIELDS_MAX, INDEXED_ITEMS_MAX, JsonType, PATTERNS_SIZE_MAX, PROPERTY_NESTING_MAX,
+    Placement, VALIDATION_DEPTH_MAX, VALIDATION_STEPS_MAX, VERTEX_MAX_BYTES,
+};
 pub use nodenomad_schema::{
     Change, DefinitionError, EdgeType, GraphSchema, INDEXES_MAX, Impact, Index, SCHEMAS_MAX, Schema, Schemas,
     Shape, StoredSchema, TEXT_MAX_BYTES, VERSIONS_KEPT, Violation, compare,
-};
-#[doc(hidden)]
-pub use nodenomad_schema::{
-    INDEX_FIELDS_MAX, INDEXED_ITEMS_MAX, JsonType, PROPERTY_NESTING_MAX, VERTEX_MAX_BYTES,
 };
 pub use pages::{OnProgress, Phase};
 #[doc(hidden)]

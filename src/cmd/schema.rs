@@ -17,7 +17,7 @@ use crate::output::failure::{CommandResult, Failure};
 use crate::output::ui::Ui;
 use nodenomad_admin::jobs::JobOptions;
 use nodenomad_admin::schemas;
-use nodenomad_client::schema::{ApplyOptions, Change, SchemaError, StoredSchema, compare};
+use nodenomad_client::schema::{ApplyOptions, Change, Placement, SchemaError, StoredSchema, compare};
 use nodenomad_client::{Client, Effects};
 use nodenomad_model::data_job::JobStatus;
 use nodenomad_view::escape;
@@ -38,12 +38,18 @@ pub enum Schema {
     ///    "properties": {"email": {"type": "string", "x-unique": true},
     ///                   "age": {"type": "integer", "x-index": true}}}
     ///
+    /// A file that pydantic or zod has generated needs only --prefix:
+    ///
+    ///   nomad schema apply --prefix /order/ order.json
+    ///
     /// Clients can keep writing. If the command is interrupted, run it again.
     #[command(verbatim_doc_comment)]
     Apply {
         /// The schema file, or - for standard input
         #[arg(value_parser = path_parser())]
         file: PathBuf,
+        #[command(flatten)]
+        placement: PlacementArgs,
         /// Fail with exit code 5 unless the schema is at this version (0: it must not exist)
         #[arg(long, value_name = "N")]
         if_version: Option<u64>,
@@ -63,9 +69,12 @@ pub enum Schema {
         #[arg(value_name = "FILE|NAME")]
         subject: String,
         /// The earlier version
+        #[arg(conflicts_with_all = ["prefix", "name"])]
         old: Option<u64>,
         /// The later version [default: the current one]
         new: Option<u64>,
+        #[command(flatten)]
+        placement: PlacementArgs,
     },
     /// Print the text of a schema
     Show {
@@ -95,15 +104,31 @@ pub enum Schema {
     },
 }
 
+#[derive(Debug, clap::Args)]
+pub struct PlacementArgs {
+    /// The prefix of the keys, in place of the file's x-prefix
+    #[arg(long)]
+    prefix: Option<String>,
+    /// The name of the schema [default: the file's title, or else the last part of --prefix]
+    #[arg(long)]
+    name: Option<String>,
+}
+
+impl PlacementArgs {
+    fn read(&self, file: &Path) -> Result<String, Failure> {
+        read_schema(file, Placement { name: self.name.as_deref(), prefix: self.prefix.as_deref() })
+    }
+}
+
 impl Schema {
     pub async fn run(self, global: &Global) -> CommandResult {
         let ui = global.ui();
         match self {
-            Schema::Apply { file, if_version, dry_run, job } => {
-                return apply(global, &file, if_version, (!dry_run).then_some(job)).await;
+            Schema::Apply { file, placement, if_version, dry_run, job } => {
+                return apply(global, placement.read(&file)?, if_version, (!dry_run).then_some(job)).await;
             }
-            Schema::Diff { subject, old: None, .. } => {
-                let text = read_schema(&expand_tilde(Path::new(&subject)))?;
+            Schema::Diff { subject, old: None, placement, .. } => {
+                let text = placement.read(&expand_tilde(Path::new(&subject)))?;
                 let plan = session::connect(global).await?.plan_schema(&text).await;
                 let plan = plan.map_err(|error| failure("cannot compare the schema", error))?;
                 match plan.current {
@@ -116,7 +141,7 @@ impl Schema {
                     }
                 }
             }
-            Schema::Diff { subject, old, new } => {
+            Schema::Diff { subject, old, new, .. } => {
                 let all = versions(&session::connect(global).await?, &subject).await?;
                 list_changes(&ui, &compare(&select(&all, old)?.schema, &select(&all, new)?.schema))?;
             }
@@ -164,11 +189,11 @@ fn escape_line(line: &str) -> String {
 /// Without `job`, this is a dry run.
 async fn apply(
     global: &Global,
-    file: &Path,
+    text: String,
     expected_version: Option<u64>,
     job: Option<JobArgs>,
 ) -> CommandResult {
-    let (ui, text) = (global.ui(), read_schema(file)?);
+    let ui = global.ui();
     let (client, steps) = (session::connect(global).await?, Steps::resumable(&ui));
     let options = ApplyOptions { expected_version, progress: Some(&|phase, rows| steps.report(phase, rows)) };
     let outcome = match job {

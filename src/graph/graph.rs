@@ -18,7 +18,7 @@ use crate::element::{Edge, EdgeId, GraphOptions, Properties, Vertex, validate_na
 use crate::error::GraphError;
 use crate::layout::{Layout, RowKey};
 use crate::rounds::{Rounds, SharedFuture};
-use nodenomad_client::schema::{ApplyOptions, GraphSchema, SchemaError, Shape, StoredSchema};
+use nodenomad_client::schema::{ApplyOptions, GraphSchema, SchemaError, StoredSchema, Violation};
 use nodenomad_client::{BatchOperation, Client, Effects, Error, RangeQuery, Snapshot, Txn};
 use nodenomad_model::access::Verb;
 use nodenomad_model::reason::violation_in;
@@ -359,31 +359,31 @@ impl Definition {
     /// Anticipates the validation of a vertex by the cluster.
     pub fn check_vertex(&self, vertex: &Vertex) -> Result<(), GraphError> {
         let label = vertex.label.as_deref().unwrap_or_default();
-        self.check("label", label, self.rules().vertices.get(label), &vertex.properties)
+        self.check("label", label, &vertex.properties, |value| self.schema.schema.validate_as(label, value))
     }
 
     /// Anticipates the validation of an edge by the cluster, which does not check the labels of its ends.
     pub fn check_edge(&self, edge: &Edge) -> Result<(), GraphError> {
-        let shape = self.rules().edges.get(&edge.id.edge_type).map(|declared| &declared.shape);
-        self.check("edge type", &edge.id.edge_type, shape, &edge.properties)
+        let name = &edge.id.edge_type;
+        self.check("edge type", name, &edge.properties, |value| self.schema.schema.validate_edge(name, value))
     }
 
     fn check(
         &self,
         kind: &str,
         name: &str,
-        shape: Option<&Shape>,
         properties: &Properties,
+        validate: impl FnOnce(&Value) -> Option<Result<(), Violation>>,
     ) -> Result<(), GraphError> {
         let refusal = |rule: &dyn Display| self.violation(kind, name, rule);
-        let Some(shape) = shape else {
-            let unlisted = || refusal(&format!("the schema does not list this {kind}"));
-            return if self.rules().open { Ok(()) } else { Err(unlisted()) };
-        };
         let present = properties.iter().filter(|(_, value)| !value.is_null());
         let value =
             Value::Object(present.map(|(name, value)| (name.clone(), Json::clone(value).into())).collect());
-        shape.validate(&value).map_err(|mut violation| {
+        let Some(checked) = validate(&value) else {
+            let unlisted = || refusal(&format!("the schema does not list this {kind}"));
+            return if self.rules().open { Ok(()) } else { Err(unlisted()) };
+        };
+        checked.map_err(|mut violation| {
             // Backticks delimit the field in the message, from which the reason is parsed.
             violation.path = violation.path.replace('`', "\\x60");
             refusal(&violation)

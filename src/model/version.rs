@@ -183,6 +183,10 @@ pub const FIELD_EXPIRY_SINCE: ClusterVersion = ClusterVersion(4);
 #[doc(hidden)]
 pub const QUERY_BUILTINS_SINCE: ClusterVersion = ClusterVersion(4);
 
+/// From this version on, a schema can use the keywords that release 0.3.0 refuses, such as `anyOf` and `$ref`.
+#[doc(hidden)]
+pub const SCHEMA_KEYWORDS_SINCE: ClusterVersion = ClusterVersion(4);
+
 /// A cluster version, which determines the behavior and the formats that all members use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterVersion(pub u32);

@@ -1,10 +1,12 @@
 //! A parsed schema, and the rules that it gives each row under its prefix.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use nodenomad_query::{Value, json};
 
 use super::column::{Column, check_items};
+use super::rules::Rules;
 use super::shape::{Shape, Violation, excerpt, printable};
 
 /// The maximum size of a vertex's label and properties as JSON, in bytes.
@@ -31,13 +33,15 @@ pub struct Schema {
     pub indexes: Vec<IndexedField>,
 }
 
-/// What the keys of a schema hold.
+/// What the keys of a schema hold, and the rules that validate them. The shapes are outlines of those rules.
+///
+/// The library does not export this type, so it holds what [`Schema`] and [`Shape`] cannot gain as fields.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Layout {
     /// Each key holds a JSON object.
-    Rows(Shape),
+    Rows(Shape, Arc<Rules>),
     /// The keys hold a property graph.
-    Graph(GraphSchema),
+    Graph(GraphSchema, Arc<Rules>),
 }
 
 /// The labels and edge types of a graph.
@@ -95,14 +99,21 @@ pub enum RowRole<'k> {
 impl Schema {
     /// Returns the labels and edge types, if the schema describes a graph.
     pub fn graph(&self) -> Option<&GraphSchema> {
-        if let Layout::Graph(graph) = &self.layout { Some(graph) } else { None }
+        if let Layout::Graph(graph, _) = &self.layout { Some(graph) } else { None }
+    }
+
+    pub(crate) fn rules(&self) -> &Rules {
+        let (Layout::Rows(_, rules) | Layout::Graph(_, rules)) = &self.layout;
+        rules
     }
 
     /// Returns the shape of the rows, or that of each vertex label. The label of plain rows is empty.
     pub fn shapes(&self) -> Vec<(&str, &Shape)> {
         match &self.layout {
-            Layout::Rows(shape) => vec![("", shape)],
-            Layout::Graph(graph) => graph.vertices.iter().map(|(label, shape)| (&label[..], shape)).collect(),
+            Layout::Rows(shape, _) => vec![("", shape)],
+            Layout::Graph(graph, _) => {
+                graph.vertices.iter().map(|(label, shape)| (&label[..], shape)).collect()
+            }
         }
     }
 
@@ -138,13 +149,9 @@ impl Schema {
     pub fn validate(&self, document: &Value) -> Result<(), Violation> {
         let indexes = self.indexes.iter().filter(|index| index.label == self.label_of(document));
         check_items(indexes.flat_map(|index| &index.columns), document)?;
-        let graph = match &self.layout {
-            Layout::Rows(shape) => return shape.validate(document),
-            Layout::Graph(graph) => graph,
-        };
-        match (graph.vertices.get(self.label_of(document)), document.get(LABEL)) {
-            (Some(shape), _) => shape.validate(document),
-            (None, _) if graph.open => Ok(()),
+        match (self.validate_as(self.label_of(document), document), document.get(LABEL)) {
+            (Some(checked), _) => checked,
+            (None, _) if self.graph().is_some_and(|graph| graph.open) => Ok(()),
             (None, None) => Err(Violation::new("is required").inside(LABEL)),
             (None, Some(label)) => {
                 Err(Violation::new(format!("is {}, which the schema does not list", excerpt(label)))
@@ -153,13 +160,27 @@ impl Schema {
         }
     }
 
+    /// Validates the properties of a vertex. Returns `None` if the schema does not list the label.
+    #[doc(hidden)]
+    pub fn validate_as(&self, label: &str, properties: &Value) -> Option<Result<(), Violation>> {
+        let rules = self.rules();
+        Some(rules.validate(*rules.documents.get(label)?, properties))
+    }
+
+    /// Validates the properties of an edge. Returns `None` if the schema does not list the edge type.
+    #[doc(hidden)]
+    pub fn validate_edge(&self, edge_type: &str, properties: &Value) -> Option<Result<(), Violation>> {
+        let rules = self.rules();
+        Some(rules.validate(*rules.edges.get(edge_type)?, properties))
+    }
+
     /// Validates a stored row. The labels at the ends of an edge are not checked.
     pub fn validate_row(&self, name: &[u8], stored: &[u8]) -> Result<(), Violation> {
         match (self.role(name), self.graph()) {
             (RowRole::Document, _) => self.validate(&Schema::parse_document(stored)?),
-            (RowRole::Edge(edge_type), Some(graph)) => match graph.edges.get(edge_type) {
-                Some(edge) if stored.is_empty() => edge.shape.validate(&Value::Object(BTreeMap::new())),
-                Some(edge) => edge.shape.validate(&Schema::parse_document(stored)?),
+            (RowRole::Edge(edge_type), Some(graph)) => match self.rules().edges.get(edge_type) {
+                Some(&id) if stored.is_empty() => self.rules().validate(id, &Value::Object(BTreeMap::new())),
+                Some(&id) => self.rules().validate(id, &Schema::parse_document(stored)?),
                 None if graph.open => Ok(()),
                 None => Err(Violation::new(format!(
                     "is an edge of type `{}`, which the schema does not list",

@@ -1,7 +1,7 @@
 //! # Schemas and secondary indexes
 //!
 //! A schema describes the JSON values under a key prefix, or the vertices and edges of a graph, in a subset of JSON
-//! Schema. This crate has the rules and does no I/O: it parses schemas ([`Schema`]), validates values ([`Shape`]),
+//! Schema. This crate has the rules and does no I/O: it parses schemas and validates values ([`Schema`]),
 //! compares versions ([`compare`]), computes index entries ([`Index`], [`IndexUpdate`]), and chooses the indexes for a
 //! query ([`IndexChoice`]).
 //!
@@ -28,17 +28,29 @@
 //! - After any sequence of transactions, the entries equal those of the rows, and unique values have one row: guarded by
 //!   `schema::tests::updates_keep_entries_equal_to_rows`.
 //! - A change that needs no check accepts every value that the previous version accepted: guarded by
-//!   `schema::tests::unchecked_changes_accept_all_earlier_values`.
+//!   `schema::tests::unchecked_changes_accept_all_earlier_values`,
+//!   `schema::tests::composition::outlines_and_unchecked_changes_accept_all_valid_values`.
+//! - A shape accepts every value that its schema accepts: guarded by
+//!   `schema::tests::composition::outlines_and_unchecked_changes_accept_all_valid_values`.
+//! - Validation takes bounded time and stack, whatever the schema and the value: guarded by
+//!   `schema::tests::composition::the_work_for_one_value_is_bounded`.
 
 #![warn(missing_docs)]
 #![forbid(unsafe_code)]
 
 mod shape;
+mod rules;
+mod validate;
+mod outline;
+mod released;
 mod column;
 mod conditions;
 mod definition;
 mod declaration;
+mod keywords;
+mod subschemas;
 mod parse;
+mod placement;
 mod evolution;
 pub mod index;
 mod stored;
@@ -54,11 +66,20 @@ pub use definition::{EdgeType, GraphSchema, IndexedField, Layout, RowRole, Schem
 pub use definition::{PROPERTY_NESTING_MAX, VERTEX_MAX_BYTES};
 pub use evolution::{Change, Impact, compare};
 pub use index::Index;
-pub use parse::{DefinitionError, INDEXES_MAX, TEXT_MAX_BYTES};
+pub use keywords::{DefinitionError, TEXT_MAX_BYTES};
+pub use parse::INDEXES_MAX;
+#[doc(hidden)]
+pub use placement::Placement;
 pub use registry::{SCHEMAS_MAX, Schemas};
+#[doc(hidden)]
+pub use released::newer_keyword;
 pub use shape::{JsonType, Shape, Violation};
 pub use stored::{StoredSchema, VERSIONS_KEPT};
+#[doc(hidden)]
+pub use subschemas::{COMPOSITION_MAX, PATTERNS_SIZE_MAX};
 pub use update::IndexUpdate;
+#[doc(hidden)]
+pub use validate::{VALIDATION_DEPTH_MAX, VALIDATION_STEPS_MAX};
 
 #[cfg(test)]
 mod tests;

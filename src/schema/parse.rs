@@ -1,48 +1,22 @@
-//! Parses the text of a schema. A keyword that would not be enforced is refused by name, never ignored.
+//! Parses the text of a schema: its name, its prefix, the labels and edge types of a graph, and its indexes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
-
-use serde::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
+use std::sync::Arc;
 
 use nodenomad_model::fence::prefix_range;
 use nodenomad_model::system::{NAME_MAX_BYTES, is_name};
-use nodenomad_model::text::{self, find_lookalike};
-use nodenomad_query::{Value, json};
+use nodenomad_model::text;
 
 use super::declaration::add_indexes;
 use super::definition::{EdgeType, GraphSchema, IndexedField, LABEL, Layout, Schema, field_path};
-use super::shape::{JsonType, Shape, excerpt, printable};
+use super::keywords::{DefinitionError, Keywords, Parsed, parse_json};
+use super::outline::outlines;
+use super::rules::{ANY, RuleId, Rules};
+use super::shape::{JsonType, Shape, printable};
+use super::subschemas::{IndexMarks, RuleParser};
 
-/// Maximum size of a schema's text, in bytes.
-pub const TEXT_MAX_BYTES: usize = 32 << 10;
 /// Maximum number of indexes in one schema.
 pub const INDEXES_MAX: usize = 32;
-
-/// Keywords that only document a schema.
-const ANNOTATIONS: [&str; 7] =
-    ["$schema", "$id", "$comment", "title", "description", "examples", "deprecated"];
-const SHAPE_KEYWORDS: &str = "type, properties, required, additionalProperties, items, enum, minimum, maximum, \
-                              minLength, maxLength, minItems and maxItems";
-
-/// Why a text is not a valid schema.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub struct DefinitionError {
-    /// Where the problem is: a line and a column, or a path such as `properties.age.type`. May be empty.
-    pub location: String,
-    /// What is wrong.
-    pub message: String,
-    /// What to write instead.
-    pub hint: Option<String>,
-}
-
-/// A JSON object whose keywords are removed as they are parsed.
-struct Keywords {
-    path: String,
-    remaining: BTreeMap<String, Value>,
-}
-
-type Parsed<T> = Result<T, DefinitionError>;
 
 impl Schema {
     /// Converts a file to the text that is stored: UTF-8 with line feeds. Accepts a byte order mark and UTF-16.
@@ -53,10 +27,10 @@ impl Schema {
 
     /// Parses a schema.
     pub fn parse(text: &str) -> Parsed<Schema> {
-        let mut root = Keywords::new(String::new(), parse_json(text)?)?;
+        let mut root = Keywords::root(parse_json(text)?)?;
         let name =
             root.text("title")?.ok_or_else(|| root.missing("title", "\"person\""))?.to_ascii_lowercase();
-        if !is_name(&name) || !name.starts_with(|c: char| c.is_ascii_alphanumeric()) {
+        if !is_title(&name) {
             let rule = format!(
                 "at most {NAME_MAX_BYTES} letters, digits, `_`, `.` and `-`, starting with a letter or digit"
             );
@@ -72,10 +46,12 @@ impl Schema {
                 return Err(root.error("x-prefix", "the prefix of a graph must have a name and end with `/`"));
             }
             Some(graph) => {
-                root.finish("title, x-prefix and x-graph")?;
-                Layout::Graph(parse_graph(graph, &mut indexes)?)
+                let mut parser = RuleParser::default();
+                parser.add_definitions(&mut root)?;
+                root.finish("title, x-prefix, x-graph and $defs")?;
+                parse_graph(parser, graph, &mut indexes)?
             }
-            None => Layout::Rows(parse_document(root, Some(("", &mut indexes)))?),
+            None => parse_rows(root, &mut indexes)?,
         };
         if indexes.len() > INDEXES_MAX {
             return Err(DefinitionError::at("", format!("a schema can have at most {INDEXES_MAX} indexes")));
@@ -84,25 +60,23 @@ impl Schema {
     }
 }
 
-fn parse_json(text: &str) -> Parsed<Value> {
-    if text.len() > TEXT_MAX_BYTES {
-        let message = format!("the schema has {} bytes; at most {TEXT_MAX_BYTES} are allowed", text.len());
-        return Err(DefinitionError::at("", message));
-    }
-    if let Err(error) = serde_json::from_str::<DistinctKeys>(text) {
-        let (message, location) =
-            (error.to_string(), format!("line {}, column {}", error.line(), error.column()));
-        let message = message.rsplit_once(" at line ").map_or(&message[..], |(message, _)| message);
-        let hint = text.lines().nth(error.line().saturating_sub(1)).and_then(find_lookalike);
-        return Err(DefinitionError {
-            hint,
-            ..DefinitionError::at(&location, format!("invalid JSON: {message}"))
-        });
-    }
-    json::parse_text(text).ok().flatten().ok_or_else(|| DefinitionError::at("", "invalid JSON"))
+/// Whether a text can be the name of a schema, in any case.
+pub(crate) fn is_title(title: &str) -> bool {
+    is_name(&title.to_ascii_lowercase()) && title.starts_with(|c: char| c.is_ascii_alphanumeric())
 }
 
-fn parse_graph(mut keywords: Keywords, indexes: &mut Vec<IndexedField>) -> Parsed<GraphSchema> {
+fn parse_rows(root: Keywords, indexes: &mut Vec<IndexedField>) -> Parsed<Layout> {
+    let mut parser = RuleParser::default();
+    let row = Document::new(Kind::Row, String::new(), root, &mut parser);
+    let (rules, mut shapes) = parse_documents(parser, &[row], indexes)?;
+    Ok(Layout::Rows(shapes.swap_remove(0), Arc::new(rules)))
+}
+
+fn parse_graph(
+    mut parser: RuleParser,
+    mut keywords: Keywords,
+    indexes: &mut Vec<IndexedField>,
+) -> Parsed<Layout> {
     let (vertices, edges) = (keywords.members("vertices")?, keywords.members("edges")?);
     let open = keywords.flag("open")?.unwrap_or(vertices.is_empty() && edges.is_empty());
     let mut graph = GraphSchema { open, ..GraphSchema::default() };
@@ -110,10 +84,10 @@ fn parse_graph(mut keywords: Keywords, indexes: &mut Vec<IndexedField>) -> Parse
         return Err(DefinitionError::at(&keywords.path, "labels and edge types must not be empty"));
     }
     keywords.finish("vertices, edges and open")?;
+    let mut documents = Vec::new();
     for (label, vertex) in vertices {
-        let mut shape = parse_document(vertex, Some((&label, &mut *indexes)))?;
-        shape.properties.entry(LABEL.to_owned()).or_default();
-        graph.vertices.insert(label, shape);
+        graph.vertices.insert(label.clone(), Shape::default());
+        documents.push(Document::new(Kind::Vertex, label, vertex, &mut parser));
     }
     for (name, mut edge) in edges {
         let mut end = |keyword| match edge.text(keyword)? {
@@ -123,247 +97,166 @@ fn parse_graph(mut keywords: Keywords, indexes: &mut Vec<IndexedField>) -> Parse
             label => Ok(label),
         };
         let (from, to) = (end("x-from")?, end("x-to")?);
-        let (order_by, path) = (edge.text("x-order-by")?, edge.path.clone());
-        let shape = parse_document(edge, None)?;
-        if order_by.as_ref().is_some_and(|field| shape.is_closed && !shape.properties.contains_key(field)) {
+        let order_by = edge.text("x-order-by")?;
+        graph.edges.insert(name.clone(), EdgeType { from, to, order_by, shape: Shape::default() });
+        documents.push(Document::new(Kind::Edge, name, edge, &mut parser));
+    }
+    let (rules, shapes) = parse_documents(parser, &documents, indexes)?;
+    for (Document { kind, name, path, .. }, shape) in documents.into_iter().zip(shapes) {
+        if kind == Kind::Vertex {
+            graph.vertices.insert(name, shape);
+            continue;
+        }
+        let edge = graph.edges.entry(name).or_default();
+        if edge
+            .order_by
+            .as_ref()
+            .is_some_and(|field| shape.is_closed && !shape.properties.contains_key(field))
+        {
             return Err(DefinitionError::at(
                 &path,
                 "`x-order-by` names a property that the edges cannot have",
             ));
         }
-        graph.edges.insert(name, EdgeType { from, to, order_by, shape });
+        edge.shape = shape;
     }
-    Ok(graph)
+    Ok(Layout::Graph(graph, Arc::new(rules)))
 }
 
-/// The label of the fields that are being parsed, and the list that receives their indexes.
-type IndexSink<'a> = Option<(&'a str, &'a mut Vec<IndexedField>)>;
-
-/// Parses the shape of a row, a vertex or an edge.
-fn parse_document(keywords: Keywords, indexes: IndexSink<'_>) -> Parsed<Shape> {
-    let wrong_type = keywords.error("type", "a row, a vertex or an edge must have type \"object\"");
-    let shape = parse_shape(keywords, indexes)?;
-    match shape.types.iter().all(|kind| *kind == JsonType::Object) {
-        true => Ok(Shape { types: BTreeSet::from([JsonType::Object]), ..shape }),
-        false => Err(wrong_type),
-    }
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Kind {
+    Row,
+    Vertex,
+    Edge,
 }
 
-fn parse_shape(mut keywords: Keywords, mut indexes: IndexSink<'_>) -> Parsed<Shape> {
-    let number = |value: &Value| value.as_float().map(|_| value.clone());
-    let count = |value: &Value| u64::try_from(value.as_int()?).ok();
-    let mut shape = Shape {
-        types: keywords.take("type", TYPE_NAMES, parse_types)?.unwrap_or_default(),
-        choices: keywords.take("enum", "a list of one or more values", non_empty_list)?.unwrap_or_default(),
-        number: keywords.bounds(["minimum", "maximum"], "a number", number)?,
-        length: keywords.bounds(["minLength", "maxLength"], "an integer that is not negative", count)?,
-        count: keywords.bounds(["minItems", "maxItems"], "an integer that is not negative", count)?,
-        items: keywords.object("items")?.map(|items| parse_shape(items, None)).transpose()?.map(Box::new),
-        properties: BTreeMap::new(),
-        required: keywords.take("required", "a list of field names", names)?.unwrap_or_default(),
-        is_closed: keywords.flag("additionalProperties")? == Some(false),
-    };
-    for (field, mut property) in keywords.members("properties")? {
-        let is_unique = property.flag("x-unique")? == Some(true);
-        let is_indexed = is_unique | (property.flag("x-index")? == Some(true));
-        let (path, parsed) = (property.path.clone(), parse_shape(property, None)?);
-        match &mut indexes {
-            _ if !is_indexed => {}
-            None => {
-                return Err(DefinitionError::at(
-                    &path,
-                    "only top-level fields of rows and vertices can have an index",
-                ));
-            }
-            Some(_) if parsed.allows(JsonType::Array) || parsed.allows(JsonType::Object) => {
-                return Err(DefinitionError::at(
-                    &path,
-                    "an indexed field needs a type, which cannot be array or object",
-                ));
-            }
-            Some((label, found)) => found.push(IndexedField::on_property(label, &field, is_unique)),
+/// The subschema of the rows, of a vertex label or of an edge type.
+struct Document {
+    kind: Kind,
+    name: String,
+    path: String,
+    subschema: RuleId,
+}
+
+impl Document {
+    fn new(kind: Kind, name: String, keywords: Keywords, parser: &mut RuleParser) -> Document {
+        Document { kind, name, path: keywords.path.clone(), subschema: parser.add(keywords) }
+    }
+
+    /// Adds the rule that stored values obey: they are objects, and a vertex has a label. The rule is a copy of the
+    /// subschema, because a reference to the subschema implies neither.
+    fn add_rule(&self, rules: &mut Rules) -> Parsed<RuleId> {
+        let mut rule = rules.get(self.subschema).clone();
+        if rule.shape.types.iter().any(|kind| *kind != JsonType::Object) {
+            let message = "a row, a vertex or an edge must have type \"object\"";
+            return Err(DefinitionError::at(&field_path(&self.path, "type"), message));
         }
-        shape.properties.insert(field, parsed);
-    }
-    if let Some(name) =
-        shape.required.iter().find(|name| shape.is_closed && !shape.properties.contains_key(*name))
-    {
-        return Err(
-            keywords.error("required", format!("`{}` is required, but is not a property", printable(name)))
-        );
-    }
-    if let Some((label, found)) = indexes
-        && let Some(declared) = keywords.remaining.remove("x-indexes")
-    {
-        add_indexes(&declared, label, &shape, found)
-            .map_err(|message| keywords.error("x-indexes", message))?;
-    }
-    keywords.finish(SHAPE_KEYWORDS)?;
-    Ok(shape)
-}
-
-const TYPE_NAMES: &str = "string, integer, number, boolean, array, object, null, or a list of these";
-
-fn parse_types(value: &Value) -> Option<BTreeSet<JsonType>> {
-    let parse = |name: &Value| JsonType::ALL.into_iter().find(|kind| Some(kind.name()) == name.as_text());
-    non_empty_list(value).unwrap_or_else(|| vec![value.clone()]).iter().map(parse).collect()
-}
-
-fn non_empty_list(value: &Value) -> Option<Vec<Value>> {
-    match value {
-        Value::List(items) if !items.is_empty() => Some(items.clone()),
-        _ => None,
-    }
-}
-
-fn names(value: &Value) -> Option<BTreeSet<String>> {
-    let Value::List(items) = value else { return None };
-    items.iter().map(|item| item.as_text().map(str::to_owned)).collect()
-}
-
-impl Keywords {
-    fn new(path: String, value: Value) -> Parsed<Keywords> {
-        match value {
-            Value::Object(remaining) => Ok(Keywords { path, remaining }),
-            other => {
-                Err(DefinitionError::at(&path, format!("expected an object, found {}", excerpt(&other))))
-            }
+        rule.shape.types = BTreeSet::from([JsonType::Object]);
+        if self.kind == Kind::Vertex {
+            rule.properties.entry(LABEL.to_owned()).or_insert(ANY);
         }
+        Ok(rules.add(rule))
     }
+}
 
-    fn error(&self, keyword: &str, message: impl Into<String>) -> DefinitionError {
-        DefinitionError::at(&field_path(&self.path, &printable(keyword)), message)
-    }
-
-    fn missing(&self, keyword: &str, example: &str) -> DefinitionError {
-        let hint = Some(format!("add a line such as \"{keyword}\": {example}"));
-        DefinitionError {
-            hint,
-            ..DefinitionError::at(&self.path, format!("the keyword `{keyword}` is missing"))
-        }
-    }
-
-    fn take<T>(
-        &mut self,
-        keyword: &str,
-        expected: &str,
-        parse: impl Fn(&Value) -> Option<T>,
-    ) -> Parsed<Option<T>> {
-        let Some(value) = self.remaining.remove(keyword) else { return Ok(None) };
-        let wrong = || self.error(keyword, format!("expected {expected}, found {}", excerpt(&value)));
-        parse(&value).map(Some).ok_or_else(wrong)
-    }
-
-    fn text(&mut self, keyword: &str) -> Parsed<Option<String>> {
-        self.take(keyword, "a string", |value| value.as_text().map(str::to_owned))
-    }
-
-    fn flag(&mut self, keyword: &str) -> Parsed<Option<bool>> {
-        self.take(keyword, "true or false", Value::as_bool)
-    }
-
-    fn bounds<T: Ord>(
-        &mut self,
-        [lowest, highest]: [&str; 2],
-        expected: &str,
-        parse: impl Fn(&Value) -> Option<T>,
-    ) -> Parsed<(Option<T>, Option<T>)> {
-        match (self.take(lowest, expected, &parse)?, self.take(highest, expected, &parse)?) {
-            (Some(low), Some(high)) if low > high => {
-                Err(self.error(lowest, format!("it is greater than `{highest}`")))
-            }
-            bounds => Ok(bounds),
-        }
-    }
-
-    fn object(&mut self, keyword: &str) -> Parsed<Option<Keywords>> {
-        let path = field_path(&self.path, keyword);
-        self.remaining.remove(keyword).map(|value| Keywords::new(path, value)).transpose()
-    }
-
-    /// Parses an object that maps the user's names to objects.
-    fn members(&mut self, keyword: &str) -> Parsed<Vec<(String, Keywords)>> {
-        let Some(Keywords { path, remaining }) = self.object(keyword)? else { return Ok(Vec::new()) };
-        let member = |(name, value): (String, Value)| {
-            Keywords::new(field_path(&path, &printable(&name)), value).map(|keywords| (name, keywords))
+/// Returns the rules, and the shape of each document.
+fn parse_documents(
+    parser: RuleParser,
+    documents: &[Document],
+    indexes: &mut Vec<IndexedField>,
+) -> Parsed<(Rules, Vec<Shape>)> {
+    let (mut rules, marks) = parser.finish()?;
+    // Labels that refer to one definition share its copy.
+    let mut copies: BTreeMap<(Kind, RuleId), RuleId> = BTreeMap::new();
+    let mut ids = Vec::new();
+    for document in documents {
+        let original = (document.kind, rules.resolve(document.subschema));
+        let id = match copies.get(&original) {
+            Some(&id) => id,
+            None => document.add_rule(&mut rules)?,
         };
-        remaining.into_iter().map(member).collect()
+        copies.insert(original, id);
+        ids.push(id);
+        let by_name = if document.kind == Kind::Edge { &mut rules.edges } else { &mut rules.documents };
+        by_name.insert(document.name.clone(), id);
     }
-
-    /// Refuses the keywords that were not parsed. `supported` lists those that are valid here.
-    fn finish(self, supported: &str) -> Parsed<()> {
-        let Some(unknown) = self.remaining.keys().find(|keyword| !ANNOTATIONS.contains(&keyword.as_str()))
-        else {
-            return Ok(());
-        };
-        let hint = match unknown.as_str() {
-            "unique" | "index" | "indexes" | "prefix" | "graph" | "from" | "to" | "order-by" => {
-                format!("write `x-{unknown}`")
-            }
-            "x-unique" | "x-index" => {
-                "put it into the definition of a top-level field, under `properties`".to_owned()
-            }
-            "x-indexes" => "put it beside the `properties` of the rows, or of a vertex label".to_owned(),
-            _ => format!("the supported keywords are {supported}"),
-        };
-        Err(DefinitionError { hint: Some(hint), ..self.error(unknown, "this keyword is not supported here") })
+    let shapes = outlines(&rules, &ids).ok_or_else(|| {
+        DefinitionError::at("", "the references of the schema expand to too many subschemas")
+    })?;
+    let mut indexer =
+        Indexer { rules: &rules, marks: &marks, indexes, fields: BTreeSet::new(), lists: BTreeSet::new() };
+    for (document, shape) in documents.iter().zip(&shapes).filter(|(it, _)| it.kind != Kind::Edge) {
+        indexer.add_fields(document, shape)?;
+        indexer.add_lists(document, shape)?;
     }
+    indexer.finish()?;
+    Ok((rules, shapes))
 }
 
-impl DefinitionError {
-    fn at(location: &str, message: impl Into<String>) -> DefinitionError {
-        DefinitionError { location: location.to_owned(), message: message.into(), hint: None }
-    }
+/// Turns the marks of rows and vertices into indexes. Generators also put a mark behind a reference, or into the
+/// alternative of an optional field.
+struct Indexer<'a> {
+    rules: &'a Rules,
+    marks: &'a IndexMarks,
+    indexes: &'a mut Vec<IndexedField>,
+    /// The marks of each kind that have been used.
+    fields: BTreeSet<RuleId>,
+    lists: BTreeSet<RuleId>,
 }
 
-impl fmt::Display for DefinitionError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.location.is_empty() {
-            true => f.write_str(&self.message),
-            false => write!(f, "{}: {}", self.location, self.message),
+impl Indexer<'_> {
+    fn add_fields(&mut self, document: &Document, shape: &Shape) -> Parsed<()> {
+        let rules = self.rules;
+        let is_scalar = |it: &Shape| !it.allows(JsonType::Array) && !it.allows(JsonType::Object);
+        let mut uniqueness: BTreeMap<&String, bool> = BTreeMap::new();
+        let parts = rules.with_parts(document.subschema);
+        for (field, property) in parts.into_iter().flat_map(|part| &rules.table[part].properties) {
+            for id in rules.with_parts(*property) {
+                let Some((location, is_unique)) = self.marks.fields.get(&id) else { continue };
+                if !shape.properties.get(field).is_some_and(is_scalar) {
+                    let message = "an indexed field needs a type, which cannot be array or object";
+                    return Err(DefinitionError::at(location, message));
+                }
+                self.fields.insert(id);
+                *uniqueness.entry(field).or_default() |= *is_unique;
+            }
         }
-    }
-}
-
-/// Any JSON value in which no object repeats a key. A repeated key would silently replace the earlier constraint.
-struct DistinctKeys;
-
-impl<'de> Deserialize<'de> for DistinctKeys {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<DistinctKeys, D::Error> {
-        deserializer.deserialize_any(DistinctKeys)
-    }
-}
-
-macro_rules! accept_scalars {
-    ($($method:ident($($scalar:ty)?))*) => {
-        $(fn $method<E>(self $(, _: $scalar)?) -> Result<DistinctKeys, E> {
-            Ok(self)
-        })*
-    };
-}
-
-impl<'de> Visitor<'de> for DistinctKeys {
-    type Value = DistinctKeys;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a JSON value")
-    }
-
-    accept_scalars! { visit_unit() visit_bool(bool) visit_i64(i64) visit_u64(u64) visit_f64(f64) visit_str(&str) }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<DistinctKeys, A::Error> {
-        while items.next_element::<DistinctKeys>()?.is_some() {}
-        Ok(self)
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<DistinctKeys, A::Error> {
-        let mut seen = BTreeSet::new();
-        while let Some(key) = entries.next_key::<String>()? {
-            if let Some(key) = seen.replace(key) {
-                return Err(de::Error::custom(format!("the key `{}` occurs twice", printable(&key))));
-            }
-            entries.next_value::<DistinctKeys>()?;
+        for (field, is_unique) in uniqueness {
+            self.indexes.push(IndexedField::on_property(&document.name, field, is_unique));
         }
-        Ok(self)
+        Ok(())
+    }
+
+    fn add_lists(&mut self, document: &Document, shape: &Shape) -> Parsed<()> {
+        for id in self.rules.with_parts(document.subschema) {
+            let Some((location, declared)) = self.marks.lists.get(&id) else { continue };
+            let mut shape = shape.clone();
+            if document.kind == Kind::Vertex {
+                shape.properties.remove(LABEL);
+            }
+            add_indexes(declared, &document.name, &shape, self.indexes)
+                .map_err(|message| DefinitionError::at(location, message))?;
+            self.lists.insert(id);
+        }
+        Ok(())
+    }
+
+    /// Refuses the marks that no row or vertex has used.
+    fn finish(self) -> Parsed<()> {
+        if let Some((_, (location, _))) = self.marks.fields.iter().find(|(id, _)| !self.fields.contains(*id))
+        {
+            let message = "only top-level fields of rows and vertices can have `x-index` or `x-unique`";
+            let hint = "list a nested field in `x-indexes`, as in [{\"fields\": [\"address.city\"]}]";
+            return Err(DefinitionError {
+                hint: Some(hint.to_owned()),
+                ..DefinitionError::at(location, message)
+            });
+        }
+        if let Some((_, (location, _))) = self.marks.lists.iter().find(|(id, _)| !self.lists.contains(*id)) {
+            let error = DefinitionError::at(location, "this keyword is not supported here");
+            let hint = "put it beside the `properties` of the rows, or of a vertex label";
+            return Err(DefinitionError { hint: Some(hint.to_owned()), ..error });
+        }
+        Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! Validates JSON values against the supported keywords of JSON Schema, with the meaning that the standard gives them.
+//! The declared fields and types of a JSON value, and the violations of a schema.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -27,7 +27,10 @@ pub enum JsonType {
     Null,
 }
 
-/// The constraints on one value. The default accepts every value.
+/// The declared types and basic constraints of one value. The default accepts every value.
+///
+/// If a schema uses further keywords, such as `$ref`, `anyOf` or `pattern`, its shapes are a summary: they accept every
+/// valid value, and possibly others. For example, an optional string has the types string and null.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Shape {
     /// The allowed types. Empty allows all.
@@ -83,7 +86,7 @@ impl JsonType {
         }
     }
 
-    fn of(value: &Value) -> JsonType {
+    pub(crate) fn of(value: &Value) -> JsonType {
         match value {
             Value::Null => JsonType::Null,
             Value::Bool(_) => JsonType::Boolean,
@@ -109,65 +112,6 @@ impl Shape {
     pub fn type_names(&self) -> String {
         let names: Vec<_> = self.types.iter().map(|kind| kind.name()).collect();
         if names.is_empty() { "any".to_owned() } else { names.join(" or ") }
-    }
-
-    /// Returns the first constraint that `value` violates.
-    pub fn validate(&self, value: &Value) -> Result<(), Violation> {
-        if !self.allows(JsonType::of(value)) {
-            return Err(Violation::new(format!(
-                "must have type {}, but is {}",
-                self.type_names(),
-                excerpt(value)
-            )));
-        }
-        if !self.choices.is_empty() && !self.choices.contains(value) {
-            let choices = excerpt(&Value::List(self.choices.clone()));
-            return Err(Violation::new(format!("must be one of {choices}, but is {}", excerpt(value))));
-        }
-        match value {
-            Value::Int(_) | Value::Float(_) => check_bounds(value, &self.number, ""),
-            Value::Text(text) => {
-                check_bounds(&(text.chars().count() as u64), &self.length, " characters long")
-            }
-            Value::List(items) => {
-                check_bounds(&(items.len() as u64), &self.count, " items long")?;
-                let Some(shape) = &self.items else { return Ok(()) };
-                let check = |(n, item)| shape.validate(item).map_err(|inner| inner.inside(&format!("[{n}]")));
-                items.iter().enumerate().try_for_each(check)
-            }
-            Value::Object(fields) => self.validate_fields(fields),
-            _ => Ok(()),
-        }
-    }
-
-    fn validate_fields(&self, fields: &BTreeMap<String, Value>) -> Result<(), Violation> {
-        if let Some(missing) = self.required.iter().find(|name| !fields.contains_key(*name)) {
-            return Err(Violation::new("is required").inside(missing));
-        }
-        fields.iter().try_for_each(|(name, value)| {
-            let checked = match self.properties.get(name) {
-                Some(shape) => shape.validate(value),
-                None if self.is_closed => Err(Violation::new("is not in the schema")),
-                None => Ok(()),
-            };
-            checked.map_err(|inner| inner.inside(name))
-        })
-    }
-}
-
-fn check_bounds<T: Ord + fmt::Display>(
-    value: &T,
-    (lowest, highest): &(Option<T>, Option<T>),
-    unit: &str,
-) -> Result<(), Violation> {
-    match (lowest, highest) {
-        (Some(lowest), _) if value < lowest => {
-            Err(Violation::new(format!("must be at least {lowest}{unit}, but is {value}")))
-        }
-        (_, Some(highest)) if value > highest => {
-            Err(Violation::new(format!("must be at most {highest}{unit}, but is {value}")))
-        }
-        _ => Ok(()),
     }
 }
 

@@ -11,7 +11,8 @@ use nodenomad_query::Value;
 use super::definition::{IndexedField, Schema};
 use super::evolution::{Impact, compare};
 use super::index::{Index, PROGRESS_ID};
-use super::parse::{DefinitionError, INDEXES_MAX};
+use super::keywords::DefinitionError;
+use super::parse::INDEXES_MAX;
 
 /// Number of versions of each schema that the cluster keeps.
 pub const VERSIONS_KEPT: u64 = 100;

@@ -1,6 +1,9 @@
 //! Tests of the rules: parsing, validation, evolution, and index entries against simple models.
 
+mod composition;
+mod generated;
 mod indexes;
+mod suite;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, RangeBounds};
@@ -70,7 +73,7 @@ fn violations_name_the_field_and_the_rule() {
 #[test]
 fn unsupported_or_contradictory_definitions_are_refused() {
     for (keywords, message) in [
-        (r#""properties": {"a": {"pattern": "x"}}"#, "properties.a.pattern: this keyword is not supported"),
+        (r#""properties": {"a": {"contains": {}}}"#, "properties.a.contains: this keyword is not supported"),
         (r#""properties": {"a": {"type": "int"}}"#, "properties.a.type: expected string, integer"),
         (r#""properties": {"a": {"type": []}}"#, "properties.a.type: expected string, integer"),
         (r#""properties": {"a": {}, "a": {}}"#, "the key `a` occurs twice"),

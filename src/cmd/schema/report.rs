@@ -9,15 +9,15 @@ use crate::output::exit::Exit;
 use crate::output::failure::{Failure, OrFail};
 use crate::output::progress::{Progress, Unit};
 use crate::output::ui::Ui;
-use nodenomad_client::schema::{DefinitionError, Phase, Schema, SchemaError, TEXT_MAX_BYTES};
+use nodenomad_client::schema::{DefinitionError, Phase, Placement, Schema, SchemaError, TEXT_MAX_BYTES};
 
 pub use nodenomad_view::humanize::counted;
 
 /// A larger file cannot be a schema, even in UTF-16 with CRLF line endings.
 const FILE_MAX_BYTES: u64 = 8 * TEXT_MAX_BYTES as u64;
 
-/// Reads and validates a schema file. `-` is standard input.
-pub fn read_schema(path: &Path) -> Result<String, Failure> {
+/// Reads a schema file, adds `placement` to it, and validates the result. `-` is standard input.
+pub fn read_schema(path: &Path, placement: Placement<'_>) -> Result<String, Failure> {
     let name = if source::is_stdin(path) { "standard input".to_owned() } else { path.display().to_string() };
     let bytes = source::read(path, FILE_MAX_BYTES).or_fail(|| format!("cannot read {name}"))?;
     let what = format!("{name} is not a valid schema");
@@ -25,7 +25,8 @@ pub fn read_schema(path: &Path) -> Result<String, Failure> {
         return Err(Failure::usage(what).because(format!("a schema has at most {TEXT_MAX_BYTES} bytes")));
     }
     let parse = |text: String| Schema::parse(&text).map(|_| text);
-    Schema::decode_file(&bytes).and_then(parse).map_err(|error| failure(&what, error.into()))
+    let placed = Schema::decode_file(&bytes).and_then(|text| Schema::place(&text, placement));
+    placed.and_then(parse).map_err(|error| failure(&what, error.into()))
 }
 
 /// Converts the error of an operation on a schema.

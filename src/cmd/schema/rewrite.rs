@@ -15,7 +15,7 @@ use crate::output::ui::Ui;
 use nodenomad_admin::jobs::{JobOptions, acknowledge};
 use nodenomad_admin::schemas;
 use nodenomad_client::schema::{
-    MigrateOptions, Migration, MigrationPreview, SchemaError, SchemaPlan, SyntaxError,
+    MigrateOptions, Migration, MigrationPreview, Placement, SchemaError, SchemaPlan, SyntaxError,
 };
 use nodenomad_client::{Client, Effects};
 use nodenomad_model::data_job::wire::Migrate;
@@ -52,6 +52,9 @@ pub struct Rewrite {
     /// Apply this schema file too; the rows must match it after the rewrite
     #[arg(long, value_name = "FILE", value_parser = path_parser())]
     to: Option<PathBuf>,
+    /// The prefix of the keys, for a generated --to file without x-prefix
+    #[arg(long, requires = "to")]
+    prefix: Option<String>,
     /// Show the first five changes and validate all results, but change nothing
     #[arg(long, conflicts_with_all = ["detach", "no_undo"])]
     dry_run: bool,
@@ -69,7 +72,9 @@ pub struct Rewrite {
 impl Rewrite {
     pub async fn run(self, global: &Global) -> CommandResult {
         let (ui, migration) = (global.ui(), self.migration()?);
-        let text = self.to.as_deref().map(read_schema).transpose()?;
+        let prefix = self.prefix.as_deref();
+        let placement = Placement { name: prefix.and(Some(self.name.as_str())), prefix };
+        let text = self.to.as_deref().map(|file| read_schema(file, placement)).transpose()?;
         let (client, what) =
             (session::connect(global).await?, format!("cannot migrate the schema {}", self.name));
         let plan = self.plan(&client, text.clone()).await.map_err(|error| failure(&what, error))?;

@@ -86,8 +86,8 @@ pub fn generate(schema: &Schema) -> SchemaBuilder {
         .push(Scalar::new(LONG).description("An integer that can exceed 32 bits, as a JSON number.").into());
     api.add(Object::new(PAGE_INFO), fields::of_page_info());
     let roots = match &schema.layout {
-        Layout::Rows(shape) => api.rows(&schema.name, shape),
-        Layout::Graph(graph) => api.graph(graph),
+        Layout::Rows(shape, _) => api.rows(&schema.name, shape),
+        Layout::Graph(graph, _) => api.graph(graph),
     };
     api.add(Object::new(QUERY).field(fields::timestamp()), roots);
     let builder = async_graphql::dynamic::Schema::build(QUERY, None, None);

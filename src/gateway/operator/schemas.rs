@@ -21,7 +21,8 @@ use nodenomad_admin::schemas::{self, current};
 use nodenomad_api::extract::read_body;
 use nodenomad_api::{Call, Code, Json, Path, Problem, Query};
 use nodenomad_client::schema::{
-    self, ApplyOptions, MigrateOptions, Migration, Phase, SchemaError, StoredSchema, TEXT_MAX_BYTES,
+    self, ApplyOptions, MigrateOptions, Migration, Phase, Placement, SchemaError, StoredSchema,
+    TEXT_MAX_BYTES,
 };
 use nodenomad_client::{Client, Effects, Error};
 use nodenomad_model::data_job::wire::Migrate;
@@ -94,6 +95,9 @@ pub struct ApplyQuery {
     /// Checks the existing rows and returns the differences, but changes nothing.
     #[serde(default)]
     dry_run: bool,
+    /// The prefix of the keys, for a generated JSON Schema. It becomes the body's `x-prefix`, and the name in the path
+    /// becomes its `title`.
+    prefix: Option<String>,
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -203,6 +207,9 @@ async fn put(
     let text = schema::Schema::decode_file(&body).map_err(|error| Problem::invalid(FAILED).because(error))?;
     serde_json::from_str::<serde_json::Map<_, _>>(&text)
         .map_err(|error| Problem::invalid(FAILED).because(error))?;
+    let prefix = query.prefix.as_deref();
+    let placement = Placement { name: prefix.and(Some(name.as_str())), prefix };
+    let text = schema::Schema::place(&text, placement).map_err(|error| problem(FAILED, error.into()))?;
     let title = schema::Schema::parse(&text).map_err(|error| problem(FAILED, error.into()))?.name;
     if title != name {
         return Err(refused(

@@ -14,10 +14,10 @@ use nodenomad_model::fence::{FenceError, Fences, prefix_range};
 use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::system::{SystemKey, is_name};
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::FENCE_SINCE;
+use nodenomad_model::version::{FENCE_SINCE, SCHEMA_KEYWORDS_SINCE};
 use nodenomad_model::wire::{Owner, SchemaProgress, SchemaRecord};
 use nodenomad_net::wire::{AdminReply, SchemaApply, SchemaGet, SchemaReply, SchemaRequest, schema_request};
-use nodenomad_schema::{Impact, SCHEMAS_MAX, Schema, StoredSchema, VERSIONS_KEPT, compare};
+use nodenomad_schema::{Impact, SCHEMAS_MAX, Schema, StoredSchema, VERSIONS_KEPT, compare, newer_keyword};
 
 use super::Controller;
 use super::admin::AdminError;
@@ -75,6 +75,13 @@ impl Controller {
             return Err(AdminError::NotYet("a schema"));
         }
         let schema = Schema::parse(&apply.text).map_err(|error| AdminError::Invalid(error.to_string()))?;
+        if cluster.map.cluster_version() < SCHEMA_KEYWORDS_SINCE
+            && let Some(keyword) = newer_keyword(&apply.text)
+        {
+            return Err(AdminError::Invalid(format!(
+                "this use of `{keyword}` needs cluster version {SCHEMA_KEYWORDS_SINCE}; see nomad upgrade"
+            )));
+        }
         let (previous, stamp) = self.stored_schema(&schema.name)?.unzip();
         let (name, version) = (&schema.name, previous.as_ref().map_or(0, |previous| previous.record.version));
         match &previous {

@@ -104,11 +104,10 @@ impl Pattern {
         let mut parts = Vec::new();
         reader.flags_directive();
         let is_anchored = reader.eat("^");
-        while is_anchored || syntax == Syntax::Java {
-            let expected = reader.eat("(?=");
-            if !expected && !reader.eat("(?!") {
-                break;
-            }
+        let is_at_start = is_anchored || syntax == Syntax::Java;
+        while is_at_start && (reader.rest.starts_with("(?=") || reader.rest.starts_with("(?!")) {
+            let expected = reader.rest.starts_with("(?=");
+            reader.rest = &reader.rest["(?=".len()..];
             parts.push((format!("^{}", reader.group(reader.flags)?), expected));
         }
         let branches = reader.branches()?;

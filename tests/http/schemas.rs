@@ -104,3 +104,40 @@ async fn a_schema_applies_to_every_protocol_and_user() {
     assert_eq!(succeeds(&cluster, "schema ls -o json").json()[0]["prefix"], "/q/");
     http.put("/v1/kv?key=/q/9").body(r#"{"mail": "a", "age": 1}"#).await.problem(400, "invalid");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_generated_schema_needs_only_a_prefix() {
+    let models: Value = serde_json::from_str(include_str!("../../src/schema/tests/pydantic.json")).unwrap();
+    let mut schema = models["User"]["schema"].clone();
+    let cluster = Cluster::single();
+    let http = Http::admin(&cluster, 0).await;
+    let file = cluster.dir().join("model.json");
+    std::fs::write(&file, format!("{schema:#}")).unwrap();
+    assert!(fails(&cluster, &format!("schema apply {}", file.display()), 2).err.contains("--prefix"));
+    let applied = succeeds(&cluster, &format!("schema apply --prefix /u/ {}", file.display()));
+    assert_eq!(applied.text(), "the schema user is now at version 1\n");
+    let again = http.put("/v1/schemas/user?prefix=/u/").body(format!("{schema:#}")).await.ok();
+    assert_eq!(again["new_version"], false);
+
+    let put = |key: u8, nickname: &str| {
+        let row = json!({"id": "", "email": "", "nickname": nickname});
+        http.put(&format!("/v1/kv?key=/u/{key}")).body(row.to_string())
+    };
+    put(1, "ada").await.ok();
+    assert_eq!(
+        reason(&put(2, "ada").await.problem(400, "invalid")),
+        json!(["duplicate_value", "user", "nickname"])
+    );
+    let refused = put(2, "much too long").await.problem(400, "invalid");
+    assert_eq!(reason(&refused), json!(["schema_violation", "user", "nickname"]));
+
+    schema["properties"]["nickname"]["anyOf"][0]["pattern"] = json!("^[A-Z]+$");
+    std::fs::write(&file, schema.to_string()).unwrap();
+    let changes = succeeds(&cluster, &format!("schema diff --prefix /u/ {} -o json", file.display())).json();
+    assert_eq!(changes[0]["change"], "pattern none becomes ^[A-Z]+$");
+    let refused = fails(&cluster, &format!("schema apply --prefix /u/ {}", file.display()), 1).err;
+    assert!(refused.contains("`nickname`"), "{refused}");
+    let migrate =
+        format!("schema migrate user --to {} --prefix /u/ --set nickname=upper(nickname)", file.display());
+    assert_eq!(succeeds(&cluster, &format!("{migrate} -o json")).json()["version"], 2);
+}

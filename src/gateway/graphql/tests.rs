@@ -78,6 +78,23 @@ async fn labels_and_edge_types_become_types_and_fields() {
     assert!(fields(&schema, "LikesEdge").await.starts_with("node:Vertex "));
 }
 
+#[tokio::test]
+async fn references_and_optional_fields_keep_their_types() {
+    let optional = |schema: Json| json!({ "anyOf": [schema, { "type": "null" }] });
+    let rows = json!({
+        "title": "user",
+        "x-prefix": "/u/",
+        "$defs": { "role": { "type": "string", "enum": ["admin"] } },
+        "properties": {
+            "age": optional(json!({ "type": "integer", "exclusiveMinimum": 0, "maximum": 200 })),
+            "boss": optional(json!({ "$ref": "#" })),
+            "role": optional(json!({ "$ref": "#/$defs/role" })),
+        },
+    });
+    let row = fields(&Schema::parse(&rows.to_string()).unwrap(), "User").await;
+    assert!(row.ends_with(" age:Int boss:JSON role:String"), "{row}");
+}
+
 #[test]
 fn valid_names_are_kept_and_others_are_made_distinct() {
     let wanted = ["first name", "first_name", "first-name", "id", "2fa", "__x", "é", "", "-"];

@@ -51,6 +51,19 @@ fn a_schema_needs_the_upgrade_and_then_indexes_earlier_rows() {
     });
 }
 
+#[test]
+fn newer_keywords_are_refused_at_cluster_version_3() {
+    for_seeds("newer_keywords_are_refused_at_cluster_version_3", [1], |world| async move {
+        world.supports.set(VersionRange { lowest: ClusterVersion::FIRST, highest: FENCE_SINCE });
+        let client = world.start_single_node().await;
+        client.apply_schema(&person(&[MAIL])).await.unwrap();
+        let refused = client.apply_schema(&person(&[MAIL, r#""age": {"const": 1}"#])).await;
+        let message = refused.unwrap_err().to_string();
+        assert!(message.contains("`const` needs cluster version 4"), "{message}");
+        assert_eq!(client.schema("person").await.unwrap().unwrap().record.version, 1);
+    });
+}
+
 /// An older release would apply the entry differently, so the entry must name a version that stops that release.
 #[test]
 fn a_leader_that_missed_the_upgrade_logs_a_fence_step_under_the_new_version() {

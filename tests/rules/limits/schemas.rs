@@ -1,11 +1,13 @@
 //! Limits on schemas, indexes and the write fence.
 
 use nodenomad::client::schema::{
-    GROUP_MAX_BYTES, GROUP_ROWS_MAX, GROUPS_MAX, INDEX_FIELDS_MAX, INDEXED_ITEMS_MAX, INDEXES_MAX,
-    SCHEMAS_MAX, TEXT_MAX_BYTES, VERSIONS_KEPT,
+    COMPOSITION_MAX, GROUP_MAX_BYTES, GROUP_ROWS_MAX, GROUPS_MAX, INDEX_FIELDS_MAX, INDEXED_ITEMS_MAX,
+    INDEXES_MAX, PATTERNS_SIZE_MAX, SCHEMAS_MAX, TEXT_MAX_BYTES, VALIDATION_DEPTH_MAX, VALIDATION_STEPS_MAX,
+    VERSIONS_KEPT,
 };
 use nodenomad::model::fence::{GUARDS_MAX, PENDING_MAX, PREFIX_MAX_BYTES};
 use nodenomad::node::txn::INDEX_CHANGES_MAX;
+use nodenomad::query::pattern;
 use nodenomad_operator::SCHEMA_JOBS_MAX;
 
 use super::{NO_TEST, Row, bytes};
@@ -30,6 +32,24 @@ pub fn rows() -> Vec<Row> {
             INDEXED_ITEMS_MAX.to_string(),
             "the write is refused",
             "cluster::query::indexes::several_fields_are_unique_together",
+        ),
+        (
+            "elements of a regular expression, counting each repetition; nesting of its groups",
+            format!("{}; {}", pattern::SIZE_MAX, pattern::NESTING_MAX),
+            "the schema or the query is refused",
+            "query::pattern::unsupported_and_oversized_patterns_are_refused",
+        ),
+        (
+            "elements of all patterns in a schema; nesting of references and alternatives for one value",
+            format!("{PATTERNS_SIZE_MAX}; {COMPOSITION_MAX}"),
+            "the schema is refused",
+            "schema::tests::composition::unsafe_or_unsupported_subschemas_are_refused",
+        ),
+        (
+            "steps to validate a value against references, alternatives or patterns; depth of the subschemas applied",
+            format!("{VALIDATION_STEPS_MAX}; {VALIDATION_DEPTH_MAX}"),
+            "the write is refused",
+            "schema::tests::composition::the_work_for_one_value_is_bounded",
         ),
         (
             "stored versions of a schema",

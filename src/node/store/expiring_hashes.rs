@@ -13,7 +13,7 @@ use nodenomad_model::key::Key;
 use nodenomad_model::row::{RowKind, Version};
 
 /// Beyond this size, the hashes that are due last leave the schedule.
-const MAX_BYTES: usize = 8 << 20;
+pub const EXPIRING_HASHES_MAX_BYTES: usize = 8 << 20;
 const ENTRY_OVERHEAD_BYTES: usize = 192;
 /// Times are rounded up to a multiple of this, so that one write removes the fields that expire close together.
 const RESOLUTION_MS: u64 = 250;
@@ -71,7 +71,7 @@ impl ExpiringHashes {
         schedule.bytes += entry_bytes(&key);
         schedule.by_key.insert(key.clone(), due_ms);
         schedule.by_time.insert((due_ms, key));
-        while schedule.bytes > MAX_BYTES
+        while schedule.bytes > EXPIRING_HASHES_MAX_BYTES
             && let Some((_, last)) = schedule.by_time.last().cloned()
         {
             schedule.remove(&last);
@@ -110,7 +110,7 @@ mod tests {
         assert_eq!(hashes.first_due_ms(), Some(2));
         assert!(hashes.take_due(3, 10) == [key(2), key(1), key(3)]);
         let rest = hashes.take_due(u64::MAX, usize::MAX);
-        assert_eq!(rest.len() + 3, MAX_BYTES / entry_bytes(&key(1)));
+        assert_eq!(rest.len() + 3, EXPIRING_HASHES_MAX_BYTES / entry_bytes(&key(1)));
         assert!(rest.iter().cloned().eq((4..).map(key).take(rest.len())));
         assert_eq!(hashes.schedule.lock().bytes, 0);
     }

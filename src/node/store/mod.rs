@@ -158,7 +158,7 @@ pub use database::catches_panics;
 pub use deletions::{Deletion, Deletions};
 pub use digest::Digest;
 pub use error::StoreError;
-pub use expiring_hashes::ExpiringHashes;
+pub use expiring_hashes::{EXPIRING_HASHES_MAX_BYTES, ExpiringHashes};
 pub use feed::{CHANGE_CACHE_MAX_BYTES, ChangeListener, FeedBudget};
 pub use handle::{COPY_SUFFIX, DurableState, FILE_NAME, RECEIVED_SUFFIX, Store, StoreOptions};
 pub use legacy::compaction_policy::COMPACTION_MAX_BYTES;

@@ -50,6 +50,12 @@ pub fn rows() -> Vec<Row> {
             "node::store::tests::feeds::listener_behind_the_cache_misses_no_change",
         ),
         (
+            "bytes of a node's schedule of hashes with expiring fields",
+            bytes(store::EXPIRING_HASHES_MAX_BYTES),
+            "the hashes that are due last wait for their next access or the page scan; readers still hide expired fields",
+            "node::store::expiring_hashes::a_full_schedule_keeps_the_earliest_hashes",
+        ),
+        (
             "bytes of the write-ahead log waiting to be written to disk",
             bytes(wal::BACKLOG_MAX_BYTES),
             "further appends wait",

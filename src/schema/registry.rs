@@ -68,6 +68,14 @@ impl Schemas {
         Some((stored.as_ref(), stored.record.indexes.iter().find(|index| index.id == id)?))
     }
 
+    /// Returns the steps that [`Schemas::validate`] can take at worst, or 0 if it reads the value only once.
+    #[doc(hidden)]
+    pub fn validation_steps(&self, operation: &Operation) -> usize {
+        let Some(operation::Change::Put(put)) = &operation.change else { return 0 };
+        let found = self.of_document(&operation.key);
+        found.and_then(|(stored, _)| stored.schema.rules().budget(|| put.value.len())).unwrap_or(0)
+    }
+
     /// Checks an operation against the schema of its key. The error is the message for the client.
     pub fn validate(&self, operation: &Operation) -> Result<(), String> {
         if !is_write(operation) || matches!(operation.change, Some(operation::Change::Delete(_))) {

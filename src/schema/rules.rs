@@ -57,8 +57,8 @@ pub struct Rules {
     pub(crate) documents: BTreeMap<String, RuleId>,
     /// The rule of each edge type.
     pub(crate) edges: BTreeMap<String, RuleId>,
-    /// Whether some rule can read a value more than once, so that validation needs a budget.
-    pub(crate) is_metered: bool,
+    /// The budget of validation for each byte of a value. `None` if no rule can read a value more than once.
+    pub(crate) steps_per_byte: Option<usize>,
 }
 
 impl Rule {
@@ -82,7 +82,7 @@ impl Default for Rules {
             table: vec![Rule::default()],
             documents: BTreeMap::new(),
             edges: BTreeMap::new(),
-            is_metered: false,
+            steps_per_byte: None,
         }
     }
 }

@@ -71,10 +71,12 @@ impl RuleParser {
     pub fn finish(mut self) -> Parsed<(Rules, IndexMarks)> {
         while let Some((id, keywords)) = self.pending.pop_front() {
             let rule = self.parse(id, keywords)?;
-            self.rules.is_metered |= rule.parts().chain(rule.not).next().is_some();
             self.rules.table[id] = rule;
         }
-        self.rules.is_metered |= self.patterns_size > 0;
+        let is_composed = |rule: &Rule| rule.not.is_some() || rule.parts().next().is_some();
+        if self.patterns_size > 0 || self.rules.table.iter().any(is_composed) {
+            self.rules.meter(self.patterns_size);
+        }
         if let Some((_, location)) = self.references.iter().find(|(id, _)| !self.locations.contains_key(*id))
         {
             return Err(DefinitionError::at(

@@ -1,7 +1,8 @@
 //! Validates JSON values against rules, with the meaning that JSON Schema 2020-12 gives their keywords.
 //!
 //! References and alternatives can make a small schema read a value exponentially often, so validation has a budget. The
-//! budget counts steps instead of time, and all nodes therefore give the same answer.
+//! budget counts steps instead of time, and all nodes therefore give the same answer. It is proportional to the length of
+//! the value, and suffices to apply each rule and each pattern of the schema once for each byte.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -12,7 +13,7 @@ use nodenomad_query::pattern::Pattern;
 use super::rules::{ANY, Rule, RuleId, Rules};
 use super::shape::{JsonType, Shape, Violation, excerpt};
 
-/// Maximum steps to validate one value. A step is about the work of one element of a pattern on one byte.
+/// Maximum steps to validate the longest value. A step is about the work of one element of a pattern on one byte.
 #[doc(hidden)]
 pub const VALIDATION_STEPS_MAX: usize = 1 << 27;
 /// Maximum number of rules that are being applied inside each other. It bounds the stack.
@@ -22,6 +23,8 @@ pub const VALIDATION_DEPTH_MAX: usize = 320;
 const RULE_STEPS: usize = 16;
 /// The bytes that one step compares or counts.
 const STEP_BYTES: usize = 16;
+/// The steps for each byte of a value that even the smallest schema gets.
+const BYTE_STEPS_MIN: usize = 256;
 
 type Checked = Result<(), Violation>;
 
@@ -38,11 +41,22 @@ struct Validator<'r> {
 }
 
 impl Rules {
+    /// Gives validation a budget. `patterns_size` is the total size of the rules' patterns.
+    pub(crate) fn meter(&mut self, patterns_size: usize) {
+        let rules_size: usize = self.table.iter().map(Rule::size).sum();
+        self.steps_per_byte = Some(BYTE_STEPS_MIN + rules_size / STEP_BYTES + patterns_size);
+    }
+
+    /// Returns the budget for a value of this length, or `None` if the rules read each value only once.
+    pub(crate) fn budget(&self, bytes: impl FnOnce() -> usize) -> Option<usize> {
+        self.steps_per_byte.map(|steps| steps.saturating_mul(bytes()).min(VALIDATION_STEPS_MAX))
+    }
+
     /// Returns the first constraint of a rule that `value` violates.
     pub(crate) fn validate(&self, id: RuleId, value: &Value) -> Checked {
         let mut validator = Validator {
             rules: self,
-            steps_left: if self.is_metered { VALIDATION_STEPS_MAX } else { usize::MAX },
+            steps_left: self.budget(|| length(value)).unwrap_or(usize::MAX),
             depth: 0,
             is_exhausted: false,
             is_quiet: false,
@@ -255,6 +269,16 @@ impl Validator<'_> {
             }
             _ => Err(Violation::new("matches more than one alternative of oneOf")),
         }
+    }
+}
+
+/// Returns about the length of the shortest JSON for a value. Formatting must not decide whether a value is valid.
+fn length(value: &Value) -> usize {
+    2 + match value {
+        Value::Text(text) => text.len(),
+        Value::List(items) => items.iter().map(length).sum(),
+        Value::Object(fields) => fields.iter().map(|(name, value)| 2 + name.len() + length(value)).sum(),
+        _ => 0,
     }
 }
 

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -18,6 +19,7 @@ use nodenomad_model::wire::{
 };
 use nodenomad_net::backoff::Backoff;
 use nodenomad_net::fault::{Bug, planted};
+use nodenomad_schema::Schemas;
 use nodenomad_schema::index::{self, PROGRESS_ID};
 
 use super::TxnCoordinator;
@@ -28,9 +30,16 @@ use super::route::RouteError;
 const RAISE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delays between attempts to bring a change into force.
 const BACKOFF: Backoff = Backoff::from_ms(10, 1000);
+/// The steps of validation that one request can take on the runtime. The rest runs on a thread.
+const INLINE_VALIDATION_STEPS: usize = 1 << 20;
 
 /// The message for a write that must be retried because this node's rules are outdated.
 pub const OUTDATED_RULES: &str = "this node has not received the latest schema change yet";
+
+/// Returns the key and the message, if an operation violates its schema.
+fn violation(schemas: &Schemas, operation: &Operation) -> Option<(Bytes, String)> {
+    schemas.validate(operation).err().map(|reason| (operation.key.clone(), reason))
+}
 
 impl TxnCoordinator {
     /// Checks operations against the rules in `cluster`. Returns the mark to propose them with.
@@ -56,17 +65,44 @@ impl TxnCoordinator {
             return Ok(None);
         }
         fences.check_claim(&claim).map_err(|stale| CommitError::Rejected(stale.to_string()))?;
-        let refused = operations.into_iter().flatten().find_map(|operation| {
-            let guarded = fences.check(operation, &claim).map_err(|error| error.to_string());
-            let reason = guarded.and_then(|()| cluster.schemas.validate(operation)).err()?;
-            Some((operation.key.clone(), reason))
+        let mut steps = 0_usize;
+        let mut costly = Vec::new();
+        let mut refused = operations.into_iter().flatten().find_map(|operation| {
+            if let Err(error) = fences.check(operation, &claim) {
+                return Some((operation.key.clone(), error.to_string()));
+            }
+            let own_steps = cluster.schemas.validation_steps(operation);
+            if steps + own_steps > INLINE_VALIDATION_STEPS {
+                costly.push(operation.clone());
+                return None;
+            }
+            steps += own_steps;
+            violation(&cluster.schemas, operation)
         });
+        if refused.is_none() && !costly.is_empty() {
+            refused = Box::pin(self.validate_on_thread(cluster.schemas.clone(), costly)).await;
+        }
         match refused {
             Some((key, reason)) => {
                 Err(Box::pin(self.reject(&Key::from_internal(key)?, cluster, reason)).await)
             }
             None => Ok(fences.mark().filter(|_| !planted(Bug::FenceIgnored))),
         }
+    }
+
+    /// Validation cannot be interrupted, so on the runtime it would delay heartbeats and other requests.
+    async fn validate_on_thread(
+        &self,
+        schemas: Schemas,
+        operations: Vec<Operation>,
+    ) -> Option<(Bytes, String)> {
+        let permit = self.validation_threads.clone().acquire_owned().await;
+        let validate = move || {
+            // The thread holds the permit, because it keeps running if the request times out.
+            let _permit = permit;
+            operations.iter().find_map(|operation| violation(&schemas, operation))
+        };
+        self.deps.exec.blocking(validate).await
     }
 
     /// Rejects a write of `key`, unless the key's shard knows newer rules than `cluster`. Without this check, a lagging

@@ -111,6 +111,8 @@ pub struct TxnCoordinator {
     heartbeats: Heartbeats,
     /// Memory budget for the transactions in progress, with one permit per KiB.
     memory_budget: Arc<Semaphore>,
+    /// Limits the threads that validate writes against schemas.
+    validation_threads: Arc<Semaphore>,
 }
 
 /// Why this node did not execute a step, and the shard's leader if that is another node.
@@ -125,6 +127,7 @@ impl TxnCoordinator {
         let memory_budget = Arc::new(Semaphore::new(IN_PROGRESS_MAX_KIB));
         let (timestamps, waiting_writers, traces, heartbeats) = Default::default();
         TxnCoordinator {
+            validation_threads: Arc::new(Semaphore::new(deps.exec.processors())),
             deps: Arc::new(deps),
             timestamps,
             waiting_writers,

@@ -172,10 +172,14 @@ fn the_work_for_one_value_is_bounded() {
     // Each level of the value is read twice. `not` must not turn the exhausted budget into a success.
     let item = r##"{"items": {"$ref": "#/properties/v/not"}, "minItems": 0}"##;
     let doubling = field(&format!(r#"{{"not": {{"allOf": [{item}, {item}]}}}}"#));
-    assert!(is_refused(
-        &doubling,
-        &format!(r#"{}"{}"{}"#, "[".repeat(40), "a".repeat(1 << 14), "]".repeat(40))
-    ));
+    assert!(check(&doubling, &nested(4)).is_err_and(|found| found.contains("must not be")));
+    // This needs far fewer steps than the longest value gets.
+    assert!(is_refused(&doubling, &nested(14)));
+    // A budget always suffices for one pass, however large the pattern or the union is.
+    assert_eq!(check(&field(r#"{"pattern": "^.{1,1000}$"}"#), &format!("\"{}\"", "a".repeat(1000))), Ok(()));
+    let constants: Vec<_> = (0..200).map(|n| format!(r#"{{"const": {n}}}"#)).collect();
+    let union = field(&format!(r#"{{"items": {{"oneOf": [{}]}}}}"#, constants.join(",")));
+    assert_eq!(check(&union, &format!("{:?}", [1; 100])), Ok(()));
     let deep = field(r##"{"anyOf": [{"anyOf": [{"items": {"$ref": "#/properties/v"}}]}]}"##);
     assert_eq!(check(&deep, &nested(100)), Ok(()));
     assert!(is_refused(&deep, &nested(120)));

@@ -46,7 +46,7 @@ pub fn rows() -> Vec<Row> {
             "schema::tests::composition::unsafe_or_unsupported_subschemas_are_refused",
         ),
         (
-            "steps to validate a value against references, alternatives or patterns; depth of the subschemas applied",
+            "steps to validate a value against references, alternatives or patterns, fewer for a short value; depth of the subschemas applied",
             format!("{VALIDATION_STEPS_MAX}; {VALIDATION_DEPTH_MAX}"),
             "the write is refused",
             "schema::tests::composition::the_work_for_one_value_is_bounded",

@@ -116,6 +116,42 @@ fn keyspace_events_arrive_in_commit_order() {
         join_all((0..9).map(write)).await;
         let log = ask(&mut cluster.connect(0).await, "LRANGE log 0 -1").await;
         assert_eq!(payloads(&mut subscriber, 45).await, log);
+        // The events of one connection also keep their order on keys of different shards.
+        let names = Vec::from_iter((0..30).map(|n| format!("{}{n}", ["text", "clock", "list"][n % 3])));
+        let mut connection = cluster.connect(2).await;
+        for name in &names {
+            assert_eq!(ask(&mut connection, &format!("SET {name} x")).await, "OK");
+        }
+        assert_eq!(payloads(&mut subscriber, names.len()).await, names.join(" "));
+    });
+}
+
+#[test]
+fn a_frozen_node_delays_side_effects_only_once() {
+    for_first("a_frozen_node_delays_side_effects_only_once", 1..=4, |world| async move {
+        let cluster = Cluster::start(world).await;
+        let mut writer = cluster.connect(0).await;
+        let mut subscriber = cluster.connect(0).await;
+        let mut blocked = cluster.connect(2).await;
+        assert_eq!(ask(&mut writer, "CONFIG SET notify-keyspace-events E$").await, "OK");
+        ask(&mut subscriber, "SUBSCRIBE news; SUBSCRIBE __keyevent@0__:incrby").await;
+        // The other nodes still count node 2 among those that wait for the key.
+        assert_eq!(ask(&mut blocked, "BLPOP q 0.1").await, "nil");
+        cluster.world.machine(2).pause();
+        let mut write = async || {
+            let begin = Instant::now();
+            assert_eq!(ask(&mut writer, "MULTI; INCR n; PUBLISH news n; EXEC; RPUSH q j; LPOP q").await, "j");
+            assert_eq!(payloads(&mut subscriber, 2).await, "n n");
+            begin.elapsed()
+        };
+        let first = write().await;
+        assert!(first < 3 * CATCH_UP_TIMEOUT, "the first write took {first:?}");
+        let mut later = Vec::new();
+        for _ in 0..10 {
+            later.push(write().await);
+        }
+        assert!(later.iter().sum::<Duration>() < 3 * CATCH_UP_TIMEOUT, "later writes took {later:?}");
+        cluster.world.machine(2).resume();
     });
 }
 

@@ -1,4 +1,4 @@
-//! Barriers: calls between gateways that return once the other gateway has carried out earlier side effects.
+//! Barriers: calls between gateways that return once the other gateway has executed earlier side effects.
 //!
 //! A barrier changes no data, so it is safe to repeat. It is decoded from the same bytes as the other calls between
 //! gateways, whose tags it does not use. Releases that share a cluster must agree on the tags.
@@ -30,8 +30,8 @@ pub enum Condition {
 /// The messages before a position in [commit order](super::commit_order) have been published.
 #[derive(Message)]
 pub struct Published {
-    #[prost(uint32, repeated, tag = "1")]
-    pub slots: Vec<u32>,
+    #[prost(fixed32, repeated, tag = "1")]
+    pub key_hashes: Vec<u32>,
     #[prost(uint64, tag = "2")]
     pub committed_at: u64,
     #[prost(uint32, tag = "3")]

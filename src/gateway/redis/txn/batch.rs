@@ -7,10 +7,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tokio::sync::Semaphore;
 
 use crate::commands::keyspace::read_ahead::is_point_command;
 use crate::commands::keyspace::{Keyspace, PostCommit};
 use crate::commands::page_cache::PageCache;
+use crate::notifications::journal::Journal;
 use crate::txn::commit_order::{CommitOrder, Ticket, TicketKind};
 use crate::txn::job::{Job, JobOutcome, JobSource};
 use crate::txn::side_effects::SideEffects;
@@ -32,6 +34,9 @@ pub type Outcomes = Vec<Option<JobOutcome>>;
 /// Reading ahead executes some commands twice. It pays off if a batch reads at least this many pages, and at least one
 /// page for this many commands.
 const READ_AHEAD_THRESHOLD: usize = 4;
+/// The keyspace events of this many transactions, each up to this size, can wait for their turn in the background.
+const DEFERRED_JOURNALS: usize = 64;
+const DEFERRED_JOURNAL_BYTES: usize = 64 << 10;
 
 /// What the transactions of one gateway share.
 pub struct BatchRunner {
@@ -39,6 +44,7 @@ pub struct BatchRunner {
     rng: Rng,
     waiters: Arc<WaitQueues>,
     order: Arc<CommitOrder>,
+    deferred_journals: Arc<Semaphore>,
     pages: Arc<PageCache>,
     small_reads: SmallReads,
 }
@@ -114,7 +120,8 @@ impl MessageTickets {
 impl BatchRunner {
     pub fn new(waiters: Arc<WaitQueues>, order: Arc<CommitOrder>, host: Host, rng: Rng) -> BatchRunner {
         let (pages, small_reads) = Default::default();
-        BatchRunner { host, rng, waiters, order, pages, small_reads }
+        let deferred_journals = Arc::new(Semaphore::new(DEFERRED_JOURNALS));
+        BatchRunner { host, rng, waiters, order, deferred_journals, pages, small_reads }
     }
 
     /// Tries a job in its own transaction. Only a strict read is retried after a conflict.
@@ -290,11 +297,29 @@ impl BatchRunner {
             });
         }
         if let (Some(journal), Some((ticket, caller))) = (journal, event_ticket) {
-            // Waiting before the reply keeps a connection's events in order, also on different keys.
-            Box::pin(self.order.wait_for_turn(&ticket, &caller)).await;
-            journal.publish(Box::new(ticket));
+            self.publish_events(journal, ticket, caller).await;
         }
         outcomes
+    }
+
+    /// Publishes a transaction's events in their turn. The replies and the next batch wait for that only as backpressure.
+    async fn publish_events(&self, journal: Box<Journal>, ticket: Ticket, caller: Caller) {
+        let is_small = journal.position() <= DEFERRED_JOURNAL_BYTES;
+        let order = Arc::clone(&self.order);
+        let publish = Box::pin(async move {
+            order.wait_for_turn(&ticket, &caller).await;
+            ticket.queue_events(&journal);
+        });
+        // Waiting for a permit could deadlock, because the holders may be waiting for this ticket.
+        match Arc::clone(&self.deferred_journals).try_acquire_owned().ok().filter(|_| is_small) {
+            Some(permit) => {
+                self.host.exec().spawn(async move {
+                    publish.await;
+                    drop(permit);
+                });
+            }
+            None => publish.await,
+        }
     }
 }
 

@@ -14,13 +14,18 @@
 //! no commit depends on a ticket, and all other waits lead to earlier positions.
 //!
 //! The order does not depend on which node executes a job, and tickets need no recovery: a node that fails loses them
-//! together with its messages. Keyspace events work in the same way, with one ticket for a whole batch.
+//! together with its messages.
+//!
+//! Keyspace events work in the same way, with one ticket for a whole batch, but the replies do not wait for them. To keep
+//! the events of a connection in order, a batch also follows all earlier batches of its node into the relay's queue.
 //!
 //! ## Invariants and what guards each
 //!
 //! - Messages arrive in commit order, also while the leader fails: guarded by
 //!   `cluster::redis_order::replay::concurrent_clients_see_what_redis_shows_in_commit_order`.
 //! - So do keyspace events: guarded by `cluster::redis_order::keyspace_events_arrive_in_commit_order`.
+//! - A node that does not respond delays a writer only once: guarded by
+//!   `cluster::redis_order::a_frozen_node_delays_side_effects_only_once`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,55 +35,81 @@ use parking_lot::Mutex;
 use tokio::sync::{OnceCell, watch};
 
 use crate::fault::{Bug, planted};
+use crate::notifications::journal::Journal;
 use crate::txn::barrier::{self, Condition, Published};
 use nodenomad_gateway::{Caller, Host};
 use nodenomad_model::key::Key;
 use nodenomad_model::time::Timestamp;
 
-/// Keys are hashed to this many slots, which bounds a ticket and a barrier. A collision only costs time.
-const SLOTS: u32 = 1 << 14;
+/// A collision only costs time, but it must be rare even between large batches. Otherwise a commit on a shard without a
+/// quorum would hold up the writers of other shards.
+type KeyHashes = BTreeSet<u32>;
 
-type Slots = BTreeSet<u32>;
+/// The index and the state of a ticket that may have an earlier position.
+type Candidate = (u32, watch::Receiver<TicketState>);
 
-/// What a ticket orders. Each kind has its own slots.
-#[derive(Clone, Copy)]
+/// What a ticket orders. Tickets of different kinds do not wait for each other.
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub enum TicketKind {
     Messages,
     KeyspaceEvents,
 }
 
+/// How far an earlier ticket must have come.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// Its events are in the relay's queue, which keeps the order of one node. Messages skip this phase.
+    Queued,
+    Delivered,
+}
+
+#[derive(Clone, Copy, Default)]
+struct TicketState {
+    committed_at: Option<Timestamp>,
+    is_queued: bool,
+}
+
 /// The tickets of one gateway.
 pub struct CommitOrder {
     host: Host,
-    /// Each connection has one job at a time, and the relay's queue bounds the tickets of keyspace events.
+    /// Each connection has one job at a time. The relay's queue and the limit on deferred batches bound the others.
     issued: Mutex<Vec<IssuedTicket>>,
 }
 
 struct IssuedTicket {
-    slots: Slots,
+    kind: TicketKind,
+    keys: KeyHashes,
     index: u32,
     /// Closed when the ticket is dropped.
-    committed_at: watch::Receiver<Option<Timestamp>>,
+    state: watch::Receiver<TicketState>,
 }
 
 /// Holds back the messages of later transactions until it is dropped.
 pub struct Ticket {
-    slots: Slots,
+    keys: KeyHashes,
     index: u32,
-    committed_at: watch::Sender<Option<Timestamp>>,
+    state: watch::Sender<TicketState>,
     group: Arc<TicketGroup>,
 }
 
 /// The tickets of one node for one transaction. No ticket of another node lies between them, so they share one barrier.
 struct TicketGroup {
-    slots: Slots,
+    kind: TicketKind,
+    keys: KeyHashes,
     first_index: u32,
     barrier: OnceCell<()>,
 }
 
 impl Ticket {
     pub fn set_committed(&self, at: Timestamp) {
-        self.committed_at.send_replace(Some(at));
+        self.state.send_modify(|state| state.committed_at = Some(at));
+    }
+
+    /// Passes the ticket's events to the relay, which drops the ticket once all nodes have them.
+    pub fn queue_events(self, journal: &Journal) {
+        let state = self.state.clone();
+        journal.publish(Box::new(self));
+        state.send_modify(|state| state.is_queued = true);
     }
 }
 
@@ -91,34 +122,34 @@ impl CommitOrder {
     /// each job that needs one, in order.
     pub fn issue(&self, kind: TicketKind, jobs: &[(u32, Vec<Key>)]) -> Vec<Ticket> {
         let Some((first_index, _)) = jobs.first() else { return Vec::new() };
-        let slots_of = |keys: &[Key]| Slots::from_iter(keys.iter().map(|key| slot(kind, key)));
-        let slots = jobs.iter().flat_map(|(_, keys)| slots_of(keys)).collect();
-        let group = Arc::new(TicketGroup { slots, first_index: *first_index, barrier: OnceCell::new() });
+        let hashes_of = |keys: &[Key]| KeyHashes::from_iter(keys.iter().map(|key| hash(kind, key)));
+        let keys = jobs.iter().flat_map(|(_, keys)| hashes_of(keys)).collect();
+        let group = Arc::new(TicketGroup { kind, keys, first_index: *first_index, barrier: OnceCell::new() });
         let mut issued = self.issued.lock();
-        issued.retain(|ticket| ticket.committed_at.has_changed().is_ok());
+        issued.retain(|ticket| ticket.state.has_changed().is_ok());
         let mut tickets = Vec::with_capacity(jobs.len());
         for (index, keys) in jobs {
-            let (sender, receiver) = watch::channel(None);
-            let slots = slots_of(keys);
-            issued.push(IssuedTicket { slots: slots.clone(), index: *index, committed_at: receiver });
-            tickets.push(Ticket { slots, index: *index, committed_at: sender, group: Arc::clone(&group) });
+            let (sender, receiver) = watch::channel(TicketState::default());
+            let keys = hashes_of(keys);
+            issued.push(IssuedTicket { kind, keys: keys.clone(), index: *index, state: receiver });
+            tickets.push(Ticket { keys, index: *index, state: sender, group: Arc::clone(&group) });
         }
         tickets
     }
 
     /// Waits until all nodes have published the messages that precede those of a committed ticket.
     pub async fn wait_for_turn(&self, ticket: &Ticket, caller: &Caller) {
-        let Some(at) = *ticket.committed_at.borrow() else { return };
+        let Some(at) = ticket.state.borrow().committed_at else { return };
         let group = &ticket.group;
         let own_node = async {
             if !planted(Bug::OwnNodeOvertaken) {
-                self.wait_for_earlier(&ticket.slots, at, ticket.index).await;
+                wait_for_earlier(self.local_candidates(ticket), (at, ticket.index), Phase::Queued).await;
             }
         };
         let other_nodes = group.barrier.get_or_init(|| async move {
-            let slots = Vec::from_iter(group.slots.iter().copied());
+            let key_hashes = Vec::from_iter(group.keys.iter().copied());
             let condition =
-                Condition::Published(Published { slots, committed_at: at.0, index: group.first_index });
+                Condition::Published(Published { key_hashes, committed_at: at.0, index: group.first_index });
             if !planted(Bug::OtherNodesOvertaken) {
                 let mut nodes = self.host.members();
                 nodes.retain(|node| *node != self.host.node());
@@ -129,32 +160,46 @@ impl CommitOrder {
     }
 
     /// Handles the barrier of another node.
-    pub async fn handle_barrier(&self, Published { slots, committed_at, index }: Published) {
-        self.wait_for_earlier(&Slots::from_iter(slots), Timestamp(committed_at), index).await;
+    pub async fn handle_barrier(&self, Published { key_hashes, committed_at, index }: Published) {
+        let keys = KeyHashes::from_iter(key_hashes);
+        let candidates = self.select(|other| !other.keys.is_disjoint(&keys));
+        wait_for_earlier(candidates, (Timestamp(committed_at), index), Phase::Delivered).await;
     }
 
-    async fn wait_for_earlier(&self, slots: &Slots, at: Timestamp, index: u32) {
-        let mut candidates = self.sharing(slots);
-        // The newest comes first, because the older ones are usually gone by the time it is.
-        while let Some((other_index, mut committed_at)) = candidates.pop() {
-            let other_at = committed_at.wait_for(Option::is_some).await.ok().and_then(|other_at| *other_at);
-            if other_at.is_some_and(|other_at| (other_at, other_index) < (at, index)) {
-                while committed_at.changed().await.is_ok() {}
-            }
-        }
+    /// The tickets of this node that a ticket must follow if they have an earlier position.
+    fn local_candidates(&self, ticket: &Ticket) -> Vec<Candidate> {
+        self.select(|other| {
+            // The previous command of the same connection may have written other keys. It has an earlier position,
+            // because the commit timestamps of a gateway exceed all that the gateway has seen.
+            let may_have_replied =
+                other.kind == TicketKind::KeyspaceEvents && other.state.borrow().committed_at.is_some();
+            other.kind == ticket.group.kind && (may_have_replied || !other.keys.is_disjoint(&ticket.keys))
+        })
     }
 
-    /// The index and the commit timestamp of each ticket that has one of these slots.
-    fn sharing(&self, slots: &Slots) -> Vec<(u32, watch::Receiver<Option<Timestamp>>)> {
+    fn select(&self, is_candidate: impl Fn(&IssuedTicket) -> bool) -> Vec<Candidate> {
         let issued = self.issued.lock();
-        let sharing = issued.iter().filter(|ticket| !ticket.slots.is_disjoint(slots));
-        sharing.map(|ticket| (ticket.index, ticket.committed_at.clone())).collect()
+        let selected = issued.iter().filter(|ticket| is_candidate(ticket));
+        selected.map(|ticket| (ticket.index, ticket.state.clone())).collect()
     }
 }
 
-/// All nodes must compute the same slot, whatever their release, so the hash is FNV-1a.
-fn slot(kind: TicketKind, key: &Key) -> u32 {
+/// Waits until the candidates before a position have reached a phase.
+async fn wait_for_earlier(mut candidates: Vec<Candidate>, position: (Timestamp, u32), phase: Phase) {
+    // The newest comes first, because the older ones are usually gone by the time it is.
+    while let Some((index, mut receiver)) = candidates.pop() {
+        loop {
+            let TicketState { committed_at, is_queued } = *receiver.borrow_and_update();
+            let is_later = committed_at.is_some_and(|at| (at, index) >= position);
+            if is_later || (is_queued && phase == Phase::Queued) || receiver.changed().await.is_err() {
+                break;
+            }
+        }
+    }
+}
+
+/// All nodes must compute the same hash, whatever their release, so it is FNV-1a.
+fn hash(kind: TicketKind, key: &Key) -> u32 {
     let mix = |hash: u32, byte: &u8| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193);
-    let hash = key.as_bytes().iter().fold(0x811c_9dc5, mix);
-    kind as u32 * SLOTS + (hash ^ (hash >> 16)) % SLOTS
+    [kind as u8].iter().chain(key.as_bytes()).fold(0x811c_9dc5, mix)
 }

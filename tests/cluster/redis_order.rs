@@ -157,6 +157,7 @@ fn a_frozen_node_delays_side_effects_only_once() {
 
 #[test]
 fn a_blocked_client_is_served_before_the_next_command_of_the_pusher() {
+    const PUSH: &str = "EVAL redis.call('rpush','q','j') 0";
     for_first(
         "a_blocked_client_is_served_before_the_next_command_of_the_pusher",
         1..=4,
@@ -164,12 +165,14 @@ fn a_blocked_client_is_served_before_the_next_command_of_the_pusher() {
             let cluster = Cluster::start(world).await;
             let mut pusher = cluster.connect(1).await;
             // The blocked command, the pusher's pipelines, the reply to the last one, and the blocked clients' replies.
-            let cases: [(&str, &[&str], &str, &[&str]); 9] = [
+            let cases: [(&str, &[&str], &str, &[&str]); 11] = [
                 ("BLPOP q 2", &["RPUSH q j", "DEL q"], "0", &["q j"]),
                 ("BLPOP q 2", &["RPUSH q j; LPOP q"], "nil", &["q j"]),
                 ("BLPOP q 2", &["RPUSH q a; SET other 1; RPUSH q b; DEL q"], "0", &["q a", "q b", "nil"]),
                 ("BLPOP q 2", &["MULTI; RPUSH q j; EXEC; MULTI; DEL q; EXEC"], "0", &["q j"]),
-                ("BLPOP q 2", &["EVAL redis.call('rpush','q','j') 0", "LLEN q"], "0", &["q j"]),
+                ("BLPOP q 2", &[PUSH, "LLEN q"], "0", &["q j"]),
+                ("BLPOP q 2", &["RPUSH q j; EXPIRE q 60; GET other; EXPIRE q 0"], "0", &["q j"]),
+                ("BLPOP q 2", &[PUSH, PUSH, "EVAL return(redis.call('del','q')) 0"], "0", &["q j"; 2]),
                 ("BLMOVE q moved LEFT LEFT 2", &["RPUSH q j", "LPOP moved"], "j", &["j"]),
                 ("BZPOPMIN z 2", &["ZADD z 1 j; DEL z"], "0", &["z j 1"]),
                 ("XREAD BLOCK 2000 STREAMS x $", &["XADD x 1 a end; DEL x"], "1", &["x 1-0 a end"; 2]),

@@ -4,9 +4,11 @@
 //! waits until their [queues have caught up](crate::txn::wait_queue::catch_up). A pipeline is split at that command.
 //!
 //! A producer would then need two commits for each element while any consumer is idle. So a command that only adds data
-//! does not wait, because it takes nothing away from a blocked client.
+//! does not wait, because it takes nothing away from a blocked client. The effect of a script is not known in advance, but
+//! a producer repeats its script, so another call of the script that has pushed counts as such a command.
 
 use std::collections::BTreeSet;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -16,7 +18,8 @@ use crate::command_table::Command;
 use crate::commands::catalog::find;
 use crate::commands::permissions::storage_key;
 use crate::connection::session::Session;
-use crate::txn::wait_queue::catch_up::Pushes;
+use crate::number::parse_integer;
+use crate::txn::wait_queue::catch_up::{CATCH_UP_TIMEOUT, Pushes};
 use nodenomad_model::key::Key;
 
 /// The maximum number of awaited keys that a connection remembers. It does not wait for the clients of further keys.
@@ -30,11 +33,21 @@ impl Session {
 
     /// Remembers those of the written keys on which clients are blocked.
     pub(crate) fn record_pushes(&self, written: &[Key]) {
+        self.record_pushes_of(&[], written);
+    }
+
+    /// Like [`Session::record_pushes`], for a transaction that may be a script.
+    pub(crate) fn record_pushes_of(&self, commands: &[(Command, Vec<Bytes>)], written: &[Key]) {
         for key in written.iter().filter(|key| self.gateway.waiters.is_awaited(key)) {
             let at = Instant::now();
+            let script = match commands {
+                [(command, args)] => script_id(*command, args),
+                _ => None,
+            };
             let mut pushes = self.pushes.lock();
-            let pushes = pushes.get_or_insert_with(|| Pushes { keys: BTreeSet::new(), at });
+            let pushes = pushes.get_or_insert_with(|| Pushes { keys: BTreeSet::new(), at, script });
             pushes.at = at;
+            pushes.script = script;
             if pushes.keys.len() < PUSHED_KEYS_MAX {
                 pushes.keys.insert(key.clone());
             }
@@ -46,7 +59,10 @@ impl Session {
         match (command, &self.queue) {
             (Command::Exec, Some(queue)) => self.take_pushes_before_all(&queue.commands),
             (Command::Multi, _) | (_, Some(_)) => None,
-            _ => self.pushes.lock().take_if(|pushes| self.must_wait(command, args, &pushes.keys)),
+            _ => self.pushes.lock().take_if(|pushes| {
+                let is_repeated = pushes.script.is_some() && pushes.script == script_id(command, args);
+                !is_repeated && self.must_wait(command, args, &pushes.keys)
+            }),
         }
     }
 
@@ -81,13 +97,21 @@ impl Session {
         pushed.len() >= PUSHED_KEYS_MAX
             || match command {
                 Lpush | Rpush | Xadd | Zadd => false,
-                // Job queues store a job's data between their pushes.
-                Hincrby | Hmset | Hset | Incr | Incrby | Psetex | Sadd | Set | Setex => {
+                Expire => parse_integer(&args[2]).is_none_or(|ttl| ttl <= CATCH_UP_TIMEOUT.as_secs() as i64),
+                // Job queues access a job's data between their pushes.
+                Get | Hget | Hgetall | Hincrby | Hmget | Hmset | Hset | Incr | Incrby | Psetex | Sadd
+                | Set | Setex => {
                     storage_key(self.database, &args[1]).is_some_and(|key| pushed.contains(&key))
                 }
                 _ => true,
             }
     }
+}
+
+/// A hash of the source, the digest or the function name with which a command calls a script.
+fn script_id(command: Command, args: &[Bytes]) -> Option<u64> {
+    let name = args.get(1).filter(|_| command.is_scripting())?;
+    Some(BuildHasherDefault::<DefaultHasher>::default().hash_one(name))
 }
 
 /// Whether a command can create a list or a sorted set, or give the readers of a stream something to read.

@@ -38,7 +38,7 @@ impl Session {
         }
         // A transaction that has failed with an unknown outcome may have written too.
         let written = std::mem::take(&mut *effects.written.lock());
-        self.record_pushes(&written);
+        self.record_pushes_of(&job.commands, &written);
         if invalidates {
             self.invalidate_own_writes(written);
         }

@@ -36,6 +36,8 @@ pub struct Pushes {
     pub keys: BTreeSet<Key>,
     /// The time of the last write.
     pub at: Instant,
+    /// Identifies the script that has made all these writes, if there is one.
+    pub script: Option<u64>,
 }
 
 /// The state of one key's queues on one node.
@@ -61,7 +63,7 @@ impl WaitQueues {
     }
 
     /// Waits until the clients that were blocked before these pushes have been served.
-    pub async fn catch_up(&self, caller: &Caller, Pushes { keys, at }: Pushes) {
+    pub async fn catch_up(&self, caller: &Caller, Pushes { keys, at, .. }: Pushes) {
         let deadline = at + CATCH_UP_TIMEOUT;
         let mut keys = Vec::from_iter(keys);
         while Instant::now() < deadline {

@@ -34,7 +34,7 @@ use nodenomad_node::worker::{Step, Task, Worker, WorkerError};
 const STEP_HASHES: usize = 64;
 const STEP_FIELDS: u64 = 512;
 const STEP_PAUSE: Duration = Duration::from_millis(10);
-/// How long a follower waits before it checks a hash again, and a leader after a failure.
+/// How long a follower waits before it checks a hash again, and a leader after a failure or during a freeze.
 const RETRY_MS: u64 = 5_000;
 /// The longest sleep while a hash is scheduled, because the clock can be corrected meanwhile.
 const SLEEP_MAX: Duration = Duration::from_secs(60);
@@ -130,11 +130,13 @@ impl FieldExpiry {
         let head = row.value.as_ref().filter(|_| row.kind == RowKind::Collection);
         let Some(first_ms) = head.and_then(field_expiry::first_expiry_ms) else { return Finding::Nothing };
         let is_leader = replica.group.leadership().here;
+        // A write of a frozen key waits until it times out, and would delay the other hashes.
+        let is_frozen = node.view.current().data_jobs.check_frozen(key.as_bytes(), None).is_err();
         match row.expires_at.map(Timestamp::ms).filter(|end_ms| *end_ms <= now_ms) {
             Some(end_ms) if is_leader && first_ms <= end_ms => return Finding::Ended(end_ms),
             Some(_) => {}
             None if first_ms > now_ms => _ = node.expiring_hashes.note(key, &row),
-            None if is_leader => return Finding::ExpiredFields,
+            None if is_leader && !is_frozen => return Finding::ExpiredFields,
             None => node.expiring_hashes.set(key, now_ms + RETRY_MS),
         }
         Finding::Nothing

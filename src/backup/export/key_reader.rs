@@ -176,7 +176,7 @@ impl CollectionReader {
             Kind::Hash => {
                 let mut hash = Hash::open(head, pages)?;
                 // A scan of a small hash would read all its values at once, however large they are.
-                if hash.len() <= INLINE_ENTRIES_MAX as u64 {
+                if hash.len() + hash.expired_count() <= INLINE_ENTRIES_MAX as u64 {
                     let names: Vec<Bytes> =
                         hash.names()?.into_iter().take(end as usize).skip(at as usize).collect();
                     let values = hash.get(&names)?;

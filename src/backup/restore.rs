@@ -377,6 +377,7 @@ impl RestoreJob {
 
     /// Writes heads and pages with their new generations.
     async fn write_collections(&self, rows: Vec<StoredRow>, effects: &Effects) -> Result<(), Error> {
+        // The plan trusts the cluster's own backups, but its disks can have been reset to a time before an upgrade.
         if rows.iter().any(is_hash_with_expiring_fields) {
             Box::pin(self.client.require_field_expiry()).await?;
         }

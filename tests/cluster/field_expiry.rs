@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use nodenomad_client::{Client, RangeQuery, ReadOptions};
+use nodenomad_model::collection::field_expiry::EXPIRY_MAX_MS;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
 use nodenomad_simulation::for_seeds;
@@ -31,7 +32,7 @@ async fn execute(connection: &mut RespConnection, command: &str) -> String {
 }
 
 /// Runs each `command => reply` of a list that semicolons separate.
-async fn check(connection: &mut RespConnection, script: &str) {
+pub async fn check(connection: &mut RespConnection, script: &str) {
     for line in script.split("; ") {
         let (command, expected) = line.split_once(" => ").unwrap();
         assert_eq!(execute(connection, command).await, expected, "{command:.60}");
@@ -58,6 +59,12 @@ fn every_reader_hides_expired_fields() {
              RPUSH list h => 1; SORT list BY nosort GET *->a => [1]; COPY h copy => 1"
         );
         check(connection, &setup).await;
+        let mut watchers = Vec::new();
+        for key in ["h", "gone"] {
+            let mut watcher = gateways.connect(0).await.unwrap();
+            check(&mut watcher, &format!("WATCH {key} => OK; MULTI => OK; SET other 1 => QUEUED")).await;
+            watchers.push(watcher);
+        }
         let mut changes = client.watch_key(b"h", None).await.unwrap();
         sleep(Duration::from_millis(at_ms.saturating_sub(world.now_ms() + 50))).await;
         while execute(connection, "HEXISTS h a").await == "1" {
@@ -72,6 +79,9 @@ fn every_reader_hides_expired_fields() {
         let change =
             timeout(LIMIT, changes.try_next()).await.expect("the removal is a change").unwrap().unwrap();
         assert!(change.stamp.ms() >= at_ms, "{change:?} before {at_ms}");
+        for watcher in &mut watchers {
+            check(watcher, "EXEC => nil").await;
+        }
         check(
             connection,
             "HINCRBY h a 5 => 5; HTTL h FIELDS 1 a => [-1]; HSETNX gone a 2 => 1; TTL gone => -1",
@@ -93,6 +103,13 @@ fn the_ttl_of_a_key_is_independent_of_its_fields() {
             RENAME k h => OK; EXPIRETIME h => 4100000000; HINCRBY h a 1 => 2; HEXPIRETIME h FIELDS 1 a => [4000000000]";
         check(connection, script).await;
         assert_eq!(row_expiry_ms(&client, "h").await, field_ms);
+
+        // The latest time of a field is exact too, so it cannot turn into a TTL of the key.
+        let script = format!(
+            "HSETEX far PXAT {EXPIRY_MAX_MS} FIELDS 1 a 1 => 1; HPEXPIRETIME far FIELDS 1 a => [{EXPIRY_MAX_MS}]; \
+             TTL far => -1; HPERSIST far FIELDS 1 a => [1]; TTL far => -1"
+        );
+        check(connection, &script).await;
 
         // Native writes keep both kinds of expiry time.
         let _ = client.hash_map(b"h").incr("a", 1).await.unwrap();

@@ -1,12 +1,13 @@
 //! The checks before the first write of a restore: permissions, and whether the target's definitions accept the keys.
 //!
 //! The backup is read in advance only for the key ranges that have a size limit, the memory tier, available writes, or a
-//! schema or view that the backup does not have there.
+//! schema or view that the backup does not have there. A cluster below version 4 reads all selected keys of another
+//! cluster's backup, because they can include hashes with expiring fields.
 
 use super::accounts::AccountChanges;
 use super::definitions::{DefinitionOptions, DefinitionPlan};
 use super::span_rows::SpanRows;
-use super::{RestoreJob, Source};
+use super::{RestoreJob, Source, is_hash_with_expiring_fields};
 use crate::catalog::{Definition, DefinitionChanges};
 use crate::cursor::RowCursor;
 use crate::error::BackupError;
@@ -25,6 +26,7 @@ use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::reason;
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::FIELD_EXPIRY_SINCE;
 use nodenomad_model::wording::counted;
 
 /// What a restore does beyond writing the keys and creating the missing definitions.
@@ -139,7 +141,29 @@ impl RestoreJob {
             self.check_schema(&schema, &plan.skipped, self.span_rows(source, &range)?).await?;
         }
         self.count_displaced(source, &mut plan).await?;
+        self.check_field_expiry(source).await?;
         Ok(plan)
+    }
+
+    /// Refuses the first hash with expiring fields, if some nodes may be unable to read it.
+    async fn check_field_expiry(&self, source: Source<'_>) -> Result<(), BackupError> {
+        // A cluster's version never falls, and only the backups of version 4 have a catalog.
+        let is_own =
+            source.manifest.cluster == self.client.map().cluster_id && source.manifest.catalog.is_none();
+        if is_own || self.client.has_version(FIELD_EXPIRY_SINCE).await? {
+            return Ok(());
+        }
+        let mut rows = self.span_rows(source, &self.mapping.target()?)?;
+        while let Some(found) = rows.next().await? {
+            if let Some(row) = found.into_iter().find(is_hash_with_expiring_fields) {
+                let name = row.key.name().escape_ascii();
+                let message = format!(
+                    "the hash {name} has expiring fields, which need cluster version 4; see nomad upgrade"
+                );
+                return Err(self.client.refusal(message).into());
+            }
+        }
+        Ok(())
     }
 
     async fn plan_accounts(

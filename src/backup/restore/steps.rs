@@ -7,8 +7,10 @@
 //! 5. End the job, repair the graphs and add the users.
 //!
 //! The verification reads the backup a second time, and compares each row with the cluster's. A difference in a frozen
-//! target fails the restore. Without a freeze, another client may have caused it, so it is a warning.
+//! target fails the restore. Without a freeze, another client may have caused it, so it is a warning. The cluster
+//! itself changes a hash with expired fields unless it is frozen, so such a hash does not count.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
 
 use parking_lot::Mutex;
@@ -24,7 +26,9 @@ use crate::manifest::Manifest;
 use nodenomad_client::schema::Phase;
 use nodenomad_client::{Effects, Error, StoredRow};
 use nodenomad_model::access::Verb;
+use nodenomad_model::collection::field_expiry::first_expiry_ms;
 use nodenomad_model::data_job::JobRequest;
+use nodenomad_model::key::Key;
 use nodenomad_model::row::RowKind;
 use nodenomad_model::wording::counted;
 
@@ -226,12 +230,23 @@ impl RestoreJob {
         let mut rows = self.span_rows(run.source, &self.mapping.target()?)?;
         let mut differences = Differences::default();
         let mut bytes = 0;
+        let mut first_expiries = BTreeMap::<Key, u64>::new();
         while let Some(mut found) = rows.next().await? {
             found.retain(|row| !self.mapping.maps_into(row, &unwritten));
             bytes += found.iter().map(StoredRow::bytes).sum::<usize>() as u64;
             let expected = found.into_iter().map(|row| self.mapping.map_row(row, self.salt));
             let expected = expected.collect::<Result<Vec<StoredRow>, Error>>()?;
-            let missing = self.missing(expected).await?;
+            if !run.plan.freezes {
+                // The pages of the previous batch's last hash can continue in this batch.
+                first_expiries = first_expiries.pop_last().into_iter().collect();
+                for head in expected.iter().filter(|row| row.kind == RowKind::Collection) {
+                    let first_ms = head.value.as_ref().and_then(first_expiry_ms);
+                    first_expiries.extend(first_ms.map(|first_ms| (head.key.clone(), first_ms)));
+                }
+            }
+            let mut missing = self.missing(expected).await?;
+            let now_ms = self.client.seen().ms();
+            missing.retain(|row| first_expiries.get(&key_of(row)).is_none_or(|first_ms| *first_ms > now_ms));
             differences.rows += missing.len() as u64;
             differences.example = differences.example.or_else(|| missing.first().map(name_of));
             (run.report)(RestoreStep::Verifying(bytes));
@@ -240,8 +255,12 @@ impl RestoreJob {
     }
 }
 
-/// The name of a row's key, or of its collection.
-fn name_of(row: &StoredRow) -> String {
+/// A row's key, or that of its collection.
+fn key_of(row: &StoredRow) -> Key {
     let owner = row.key.owner_of_page().filter(|_| row.kind == RowKind::Page);
-    owner.as_ref().map_or(&row.key, |(owner, _)| owner).name().escape_ascii().to_string()
+    owner.map_or_else(|| row.key.clone(), |(owner, _)| owner)
+}
+
+fn name_of(row: &StoredRow) -> String {
+    key_of(row).name().escape_ascii().to_string()
 }

@@ -12,6 +12,7 @@ use nodenomad_model::id::ShardId;
 use nodenomad_net::trailer::CatalogRequest;
 use nodenomad_net::wire::MergeFunction;
 use nodenomad_net::wire::outbox_request::Body;
+use nodenomad_simulation::resp::RedisGateways;
 use nodenomad_sql::views::{View, ViewQuery};
 use tokio::sync::Notify;
 
@@ -140,6 +141,37 @@ fn verification_finds_a_dropped_batch() {
         let online = saved.run(saved.job("a/", "c/"), options).await.unwrap();
         assert!(!online.is_verified && online.warnings[0].starts_with("5 rows differ"), "{online:?}");
         disarm();
+    });
+}
+
+#[test]
+fn a_hash_with_expired_fields_is_verified_and_needs_version_4() {
+    for_seeds("a_hash_with_expired_fields_is_verified_and_needs_version_4", [1], |world| async move {
+        let client = world.start_single_node().await;
+        let gateways = RedisGateways::new(&world);
+        let connection = &mut gateways.connect(0).await.unwrap();
+        // The sets keep the restore busy while the cluster removes the field.
+        let sets: String = (0..40).map(|n| format!("; SADD a/s{n} m => 1")).collect();
+        let script =
+            format!("SET a/0 v => OK; HSET a/h kept 1 => 1{sets}; HSETEX a/h EX 5 FIELDS 1 a 1 => 1");
+        crate::field_expiry::check(connection, &script).await;
+        let saved = save(&client).await;
+        sleep(Duration::from_secs(6)).await;
+        arm(Armed::generate(Rng::from_seed(1)).without_points().with_knob(Knob::RestoreRows, 2));
+        let frozen = saved.restore("a/", "b/").await.unwrap();
+        let online = saved.overwrite("a/", "c/").await;
+        disarm();
+        assert!(frozen.is_verified && online.is_verified, "{frozen:?}, {online:?}");
+        crate::field_expiry::check(connection, "HGETALL b/h => [kept 1]; HGETALL c/h => [kept 1]").await;
+
+        world.end();
+        let old = Rc::new(World::new(world.seed, world.rng.fork()));
+        old.supports.set(VersionRange { highest: ClusterVersion(3), ..SUPPORTED });
+        let saved = Saved { client: old.start_single_node().await, ..saved };
+        let refused = saved.restore("a/", "b/").await;
+        assert!(format!("{refused:?}").contains("the hash a/h has expiring fields"), "{refused:?}");
+        assert!(saved.client.get(b"b/0").await.unwrap().is_none());
+        old.end();
     });
 }
 

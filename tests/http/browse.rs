@@ -57,6 +57,9 @@ async fn every_kind_of_key_is_listed_and_paged_without_renewal() {
     let each = |format: fn(u64) -> String| (0..300).map(format).collect::<Vec<_>>().join(" ");
     let commands = [
         format!("HSET hash {}", each(|n| format!("f{n} v{n}"))),
+        // One field expires at once, and must stay hidden.
+        "HSETEX hash PX 1 FIELDS 1 gone v".to_owned(),
+        "HEXPIRE hash 600 FIELDS 1 f0".to_owned(),
         format!("RPUSH list {}", each(|n| format!("i{n}"))),
         format!("SADD set {}", each(|n| format!("m{n}"))),
         format!("ZADD zset {} inf last", each(|n| format!("{n}.5 m{n}"))),
@@ -104,6 +107,7 @@ async fn every_kind_of_key_is_listed_and_paged_without_renewal() {
     };
     let fields = all(|n| json!({ "field": format!("f{n}"), "value": format!("v{n}") }));
     assert_eq!(sorted(elements("key=hash").await), sorted(fields));
+    assert_eq!(collect(&http, "/v1/collections?key=hash", &["elements"]).await.len(), 300);
     assert_eq!(sorted(elements("key=set").await), sorted(all(|n| json!({ "member": format!("m{n}") }))));
     assert_eq!(elements("key=list").await, all(|n| json!({ "position": n, "value": format!("i{n}") })));
     let mut scored = all(|n| json!({ "position": n, "member": format!("m{n}"), "score": format!("{n}.5") }));

@@ -123,6 +123,17 @@ fn writes_through_any_node_or_client_invalidate_and_a_stalled_feed_flushes() {
 }
 
 #[test]
+fn the_expiry_of_a_field_invalidates_its_hash() {
+    let (_cluster, port) = start_gateway("admin");
+    let mut line = RespConnection::open_resp3(port);
+    line.pipeline("HSET h kept 1; HSETEX h PX 600 FIELDS 1 a 1; CLIENT TRACKING ON");
+    // The client reads again only after an invalidation.
+    while line.ask("HEXISTS h a") == ":1" {
+        assert_eq!(line.next_words(), "invalidate h");
+    }
+}
+
+#[test]
 fn invalidations_reveal_no_keys_to_other_users() {
     let (cluster, port) = start_gateway("admin");
     let ann = restricted_user(&cluster, port, &["read:app/", "read:__redis__:"]);

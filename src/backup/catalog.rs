@@ -368,6 +368,16 @@ impl DefinitionChanges {
         Ok(warnings)
     }
 
+    /// Fails if the cluster version is too old for a schema. Schemas follow the rows, so the cluster would refuse it too late.
+    pub async fn require_version(&self, client: &Client) -> Result<(), Error> {
+        for definition in &self.create {
+            if let Definition::Schema { name, text, .. } = definition {
+                client.require_schema_keywords(name, text).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Names the classes in `range` that have a default TTL while the rows are written, unless all nodes are known to keep
     /// a permanent row permanent. A node of release 0.3.0 gives that TTL to every put without one.
     pub async fn default_ttl_warning(

@@ -68,6 +68,7 @@ impl ImportPlan {
             }
         }
         plan.add_catalog(client, &wanted).await?;
+        plan.changes.require_version(client).await?;
         plan.warnings.extend(plan.changes.default_ttl_warning(client, &plan.range).await?);
         Ok(plan)
     }

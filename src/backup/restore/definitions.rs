@@ -104,6 +104,7 @@ impl RestoreJob {
         let translation = Translation { from, to, current: &current, staying: &staying, narrows, is_current };
         let wanted = translation.apply(&saved, warnings);
         let mut changes = compare(&wanted, &current, &target, replaces);
+        changes.require_version(&self.client).await?;
         if self.overwrite && may_read {
             self.omit_occupied_views(&mut changes, warnings).await?;
         }

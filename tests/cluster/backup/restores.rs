@@ -318,6 +318,23 @@ fn an_existing_default_ttl_causes_a_warning_below_version_4() {
 }
 
 #[test]
+fn a_schema_with_newer_keywords_is_refused_before_the_first_write() {
+    for_seeds("a_schema_with_newer_keywords_is_refused_before_the_first_write", [1], |world| async move {
+        world.supports.set(VersionRange { highest: ClusterVersion(3), ..SUPPORTED });
+        let client = world.start_single_node().await;
+        client.put(b"/cart/1", r#"{"n": 1}"#).await.unwrap();
+        let mut saved = save(&client).await;
+        saved.manifest.catalog = None;
+        saved.manifest.schemas.push(CART.replace(r#""x-index": true"#, r#""const": 1"#));
+        client.delete(b"/cart/1").await.unwrap();
+
+        let refused = saved.restore("/cart/", "/cart/").await;
+        assert!(format!("{refused:?}").contains("`const` needs cluster version 4"), "{refused:?}");
+        assert!(client.get(b"/cart/1").await.unwrap().is_none());
+    });
+}
+
+#[test]
 fn changed_definitions_return_only_on_request() {
     for_seeds("changed_definitions_return_only_on_request", [1], |world| async move {
         let client = world.start_single_node().await;

@@ -57,9 +57,14 @@ fn newer_keywords_are_refused_at_cluster_version_3() {
         world.supports.set(VersionRange { lowest: ClusterVersion::FIRST, highest: FENCE_SINCE });
         let client = world.start_single_node().await;
         client.apply_schema(&person(&[MAIL])).await.unwrap();
-        let refused = client.apply_schema(&person(&[MAIL, r#""age": {"const": 1}"#])).await;
-        let message = refused.unwrap_err().to_string();
-        assert!(message.contains("`const` needs cluster version 4"), "{message}");
+        let newer = person(&[MAIL, r#""age": {"const": 1}"#]);
+        // The client refuses the plan, and the meta leader refuses a client that does not check.
+        let mut unchecked = client.plan_schema(&person(&[MAIL])).await.unwrap();
+        unchecked.next.record.text = newer.clone();
+        for refused in [client.plan_schema(&newer).await.map(drop), client.store_plan(&unchecked).await] {
+            let message = refused.unwrap_err().to_string();
+            assert!(message.contains("`const` needs cluster version 4"), "{message}");
+        }
         assert_eq!(client.schema("person").await.unwrap().unwrap().record.version, 1);
     });
 }

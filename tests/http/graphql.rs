@@ -168,6 +168,15 @@ async fn rows_are_read_in_pages_with_the_callers_permissions() {
         json!({ "row": { "n": 1, "value": { "n": 1 } }, "absent": null })
     );
 
+    let filtered = |condition: &str| format!(r#"{{ rows(where: "{condition}") {{ nodes {{ n }} }} }}"#);
+    let warning =
+        json!({ "kind": "unknown_field", "message": "no row has the field N", "hint": "did you mean n?" });
+    assert_eq!(
+        post(&ann, "book", &filtered("N = 1"), Value::Null).await,
+        json!({ "data": { "rows": { "nodes": [] } }, "extensions": { "warnings": [warning] } })
+    );
+    assert_eq!(post(&ann, "book", &filtered("n = 1"), Value::Null).await.get("extensions"), None);
+
     let read = |http: &Http| {
         http.post("/v1/graphql?schema=book").json(json!({ "query": "{ rows { nodes { n } } }" }))
     };

@@ -1,9 +1,20 @@
-//! SQL queries and materialized views through REST.
+//! SQL queries and materialized views through REST, and the warnings of queries in gRPC.
 
+use nodenomad_api::proto;
 use serde_json::{Value, json};
 
 use crate::support::process::commands::{run_with_input, succeeds};
 use crate::support::{Cluster, Http, eventually};
+
+/// Returns the messages of a query over gRPC, or the code of its error.
+async fn grpc_query(http: &Http, text: &str, strict: bool) -> Result<Vec<proto::QueryResponse>, String> {
+    let request = proto::QueryRequest { query: text.to_owned(), strict, ..Default::default() };
+    let messages = match http.call_streaming::<proto::QueryResponse>("Kv/Query", &request).await {
+        Ok(messages) => messages.collect().await,
+        Err(status) => Err(status),
+    };
+    messages.map_err(|status| status.error.code.clone())
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_query_returns_one_object_or_a_stream_of_lines() {
@@ -47,6 +58,19 @@ async fn a_query_returns_one_object_or_a_stream_of_lines() {
             "{output:?}"
         );
     }
+
+    let messages = grpc_query(&http, misspelled, false).await.unwrap();
+    let (last, earlier) = messages.split_last().unwrap();
+    let found: Vec<_> = last
+        .warnings
+        .iter()
+        .map(|it| json!({ "kind": it.kind, "message": it.message, "hint": it.hint }))
+        .collect();
+    assert_eq!(found, [warning]);
+    assert!(earlier.iter().all(|message| message.warnings.is_empty()), "{messages:?}");
+    assert_eq!(grpc_query(&http, misspelled, true).await, Err("invalid".to_owned()));
+    let correct = grpc_query(&http, "SELECT age FROM '/u/'", true).await.unwrap();
+    assert_eq!(correct.iter().map(|message| message.rows_json.len()).sum::<usize>(), 4);
 
     let problem = query(json!({ "query": "SELECT key\nFORM '/u/'" })).await.problem(400, "invalid");
     assert_eq!((&problem["line"], &problem["column"]), (&json!(2), &json!(1)));

@@ -77,6 +77,18 @@ fn native_writes_are_validated_and_indexed() {
 }
 
 #[test]
+fn long_values_are_validated_on_a_thread() {
+    for_seeds("long_values_are_validated_on_a_thread", [1], |world| async move {
+        let client = world.start_single_node().await;
+        client.apply_schema(&person(&[r#""mail": {"pattern": "^a+$"}"#])).await.unwrap();
+        let long = "a".repeat(10_000);
+        client.put(b"p1", row(&long, 1)).await.unwrap();
+        assert_violates(client.put(b"p2", row(long + "b", 1)).await, "`mail` must match the pattern");
+        assert!(client.get(b"p2").await.unwrap().is_none());
+    });
+}
+
+#[test]
 fn batches_and_backfills_cross_page_and_batch_sizes() {
     for_seeds("batches_and_backfills_cross_page_and_batch_sizes", [1], |world| async move {
         let client = world.start_single_node().await;

@@ -51,6 +51,18 @@ pub trait Extension {
     /// Called where an operand starts, before the built-in rules. Returns `None`, with the parser at the same
     /// position, to leave the operand to them.
     fn operand(&mut self, parser: &mut Parser<'_>) -> Result<Option<Expr>, SyntaxError>;
+
+    /// Called after an operand, before the rules for `.field` and `[index]`. A result replaces the operand.
+    #[doc(hidden)]
+    fn suffix(&mut self, _parser: &mut Parser<'_>, _operand: &Expr) -> Result<Option<Expr>, SyntaxError> {
+        Ok(None)
+    }
+
+    /// Builds Cypher's `text =~ pattern`, or says why it is invalid.
+    #[doc(hidden)]
+    fn regex(&mut self, _text: Expr, _pattern: Expr) -> Result<Expr, String> {
+        Err("the operator =~ is not supported".to_owned())
+    }
 }
 
 /// No extension.
@@ -234,6 +246,10 @@ impl Grammar<'_, '_> {
                 self.like(left)?
             } else if let Some(op) = TEXT_TESTS.iter().find(|op| self.parser.accept(op.name())) {
                 Expr::binary(*op, left, self.arithmetic(0)?)
+            } else if !self.is_sql() && self.parser.is_at("=~") {
+                let span = self.parser.advance().span;
+                let pattern = self.arithmetic(0)?;
+                self.extension.regex(left, pattern).map_err(|message| self.parser.error_at(span, message))?
             } else {
                 return Ok(left);
             };
@@ -318,7 +334,9 @@ impl Grammar<'_, '_> {
     fn path(&mut self) -> Parsed {
         let mut expr = self.operand()?;
         loop {
-            let step = if self.parser.accept(".") {
+            let step = if let Some(replaced) = self.extension.suffix(self.parser, &expr)? {
+                replaced
+            } else if self.parser.accept(".") {
                 match (expr, self.parser.name("a field name")?) {
                     (Expr::Document, name) => Expr::Field(name),
                     (object, name) => Expr::Member(Box::new(object), name),

@@ -53,6 +53,8 @@ pub(crate) struct Meter {
     counter: ReadCounter,
     pub step: String,
     pub edges: u64,
+    /// The time that is the present for a Cypher query, in milliseconds since 1970.
+    pub snapshot_ms: u64,
     /// The vertex whose list is being read, and the number of its edges so far.
     current: (String, u64),
     highest: (String, u64),
@@ -102,7 +104,16 @@ impl Meter {
     pub fn new(budget: Budget, counter: ReadCounter, step: &str) -> Meter {
         let deadline = Instant::now() + budget.time.min(Budget::UNLIMITED.time);
         let step = step.to_owned();
-        Meter { budget, deadline, counter, step, edges: 0, current: <_>::default(), highest: <_>::default() }
+        Meter {
+            budget,
+            deadline,
+            counter,
+            step,
+            edges: 0,
+            snapshot_ms: 0,
+            current: <_>::default(),
+            highest: <_>::default(),
+        }
     }
 
     pub fn count_edge(&mut self, owner: &str) -> Result<(), OverBudget> {

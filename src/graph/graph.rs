@@ -352,7 +352,7 @@ impl Definition {
         Ok(schema.map(|schema| Definition::new(client, schema)))
     }
 
-    fn rules(&self) -> &GraphSchema {
+    pub fn rules(&self) -> &GraphSchema {
         self.schema.schema.graph().expect("only the schema of a graph becomes a definition")
     }
 

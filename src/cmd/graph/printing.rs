@@ -26,6 +26,8 @@ pub struct Listing {
     counter: ReadCounter,
     at: u64,
     pub rows: u64,
+    /// Further members of the document of `-o json`.
+    pub summary: Vec<(&'static str, serde_json::Value)>,
 }
 
 impl Listing {
@@ -38,6 +40,7 @@ impl Listing {
             counter: snapshot.counter(),
             at: snapshot.at().0,
             rows: 0,
+            summary: Vec::new(),
         }
     }
 
@@ -69,7 +72,8 @@ impl Listing {
     pub fn end(mut self, outcome: Result<(), Failure>) -> Result<(), Failure> {
         self.progress = None;
         if outcome.is_ok() || self.rows > 0 {
-            let summary = [("at", json!(self.at.to_string())), ("complete", json!(outcome.is_ok()))];
+            let mut summary = std::mem::take(&mut self.summary);
+            summary.extend([("at", json!(self.at.to_string())), ("complete", json!(outcome.is_ok()))]);
             self.printer().end(&summary)?;
         }
         if outcome.is_ok() && self.rows == 0 && is_for_people(&self.ui) {

@@ -9,9 +9,9 @@ use super::printing::{Listing, is_for_people, pattern, to_value};
 use super::walk::{announce_scan, refuse_json_drawing};
 use crate::cluster::global::Global;
 use crate::input::source;
-use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
+use crate::output::results::report_warnings;
 use crate::output::ui::{Ui, json};
 use nodenomad_graph::Properties;
 use nodenomad_graph::cypher::{Query, StepReport, Value};
@@ -26,9 +26,9 @@ const WHAT: &str = "the query failed";
 ///   nomad graph query "MATCH (a:person)-[:knows]->(b) RETURN a.name, count(b)"
 ///   nomad graph query 'MATCH ({id: $id})-[*1..3]-(b) RETURN DISTINCT b' -p id=alice
 ///
-/// A query has one MATCH with one chain of vertices and edges, WHERE, RETURN,
-/// ORDER BY, SKIP and LIMIT. It reads one snapshot. A terminal gets a table, and
-/// a pipe gets JSON lines.
+/// A query has MATCH, OPTIONAL MATCH, UNWIND and WITH in any order, and ends with
+/// RETURN. It reads one snapshot. A terminal gets a table, and a pipe gets JSON
+/// lines. An unknown name or a type mismatch causes a warning on stderr.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 #[allow(rustdoc::broken_intra_doc_links, reason = "this is help text for a terminal")]
@@ -48,6 +48,9 @@ pub struct CypherQuery {
     /// Draw the vertices, edges and paths of the result as trees
     #[arg(long, group = "instead")]
     draw: bool,
+    /// Fail if the query has a warning
+    #[arg(long)]
+    strict: bool,
     #[command(flatten)]
     reading: BudgetArgs,
 }
@@ -61,8 +64,9 @@ impl CypherQuery {
         let query = query.map_err(|error| parse_failure("invalid query", &text, error))?;
         let snapshot = self.reading.open(global).await?;
         let mut execution = snapshot.execute(&query).await.or_graph_fail(WHAT)?;
-        if self.explain {
-            return print_steps(&ui, execution.steps(), false).map(|()| Exit::Done);
+        if self.explain || query.is_explain() {
+            print_steps(&ui, execution.steps(), false)?;
+            return report_warnings(&ui, &execution.warnings().await, self.strict);
         }
         if execution.scans_all_vertices() {
             announce_scan(&ui);
@@ -77,11 +81,14 @@ impl CypherQuery {
                     listing.print(page.iter().map(|row| row.iter().map(cell).collect()).collect())?;
                 }
             }
-            Ok(())
+            Ok::<(), Failure>(())
         };
         let outcome = printed.await;
+        let warnings = if outcome.is_ok() { listing.wait(execution.warnings()).await } else { Vec::new() };
         if !self.draw && !self.profile {
-            return listing.end(outcome).map(|()| Exit::Done);
+            listing.summary.push(("warnings", json!(warnings)));
+            listing.end(outcome)?;
+            return report_warnings(&ui, &warnings, self.strict);
         }
         drop(listing);
         if self.profile {
@@ -94,7 +101,7 @@ impl CypherQuery {
             _ if self.draw => ui.note("nothing to draw: the result has no vertices, edges or paths"),
             _ => {}
         }
-        Ok(Exit::Done)
+        report_warnings(&ui, &warnings, self.strict)
     }
 }
 

@@ -3,9 +3,29 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use super::syntax::{Binary, Expr, Function, Unary};
+use super::functions::{call, text_of};
+use super::syntax::{Binary, Expr, Loop, Unary};
 use super::value::Value;
+use crate::budget::Meter;
 use crate::error::GraphError;
+use nodenomad_query::pattern::Pattern as Regex;
+
+/// The maximum size of a string or list that `+` produces. Without it, a short query could multiply a large value.
+pub const CONCATENATION_MAX_BYTES: usize = 4 << 20;
+/// The maximum memory of the values that are computed for one row or condition. The memory budget of a read is checked
+/// only between rows.
+pub const COMPUTED_MAX_BYTES: usize = 16 << 20;
+/// The maximum number of steps that the loops and regular expressions of one row or condition take. A step is about one
+/// comparison of two numbers.
+pub const ROW_STEPS_MAX: usize = 100_000_000;
+/// The maximum nesting of the lists and maps that a query builds. It bounds the recursion over values.
+pub const VALUE_DEPTH_MAX: usize = 256;
+/// The steps of one operator inside a loop.
+const OPERATOR_STEPS: usize = 16;
+/// The steps that compiling a regular expression takes, per unit of its size.
+const COMPILATION_STEPS: usize = 256;
+/// The time budget is checked after this many steps.
+const TIME_CHECK_STEPS: usize = 1 << 16;
 
 /// The values that an expression can refer to.
 #[derive(Clone, Copy, Default)]
@@ -13,64 +33,227 @@ pub(super) struct Scope<'r> {
     pub slots: &'r [Value],
     pub aggregates: &'r [Value],
     pub columns: &'r [Value],
+    pub meter: Option<&'r Meter>,
 }
 
-/// The maximum size of a string or list that `+` produces. Without it, a short query could multiply a large value.
-pub const CONCATENATION_MAX_BYTES: usize = 4 << 20;
-/// The maximum memory of the values that are computed for one row or condition. The budget of a read is checked only
-/// between rows.
-pub const COMPUTED_MAX_BYTES: usize = 16 << 20;
+/// Evaluates the expressions of one row, which share their limits.
+pub(super) struct Evaluator<'r> {
+    scope: Scope<'r>,
+    /// The variables of the enclosing loops.
+    locals: Vec<Value>,
+    bytes: usize,
+    steps: usize,
+}
 
 impl<'r> Scope<'r> {
-    pub fn of(slots: &'r [Value]) -> Scope<'r> {
-        Scope { slots, ..Scope::default() }
+    pub fn of(slots: &'r [Value], meter: &'r Meter) -> Scope<'r> {
+        Scope { slots, meter: Some(meter), ..Scope::default() }
+    }
+
+    pub fn evaluator(self) -> Evaluator<'r> {
+        Evaluator { scope: self, locals: Vec::new(), bytes: 0, steps: 0 }
+    }
+
+    pub fn evaluate(self, expr: &Expr) -> Result<Value, GraphError> {
+        self.evaluator().evaluate(expr)
     }
 
     /// Whether a condition is true, rather than false or null.
-    pub fn holds(&self, condition: &Expr) -> Result<bool, GraphError> {
-        Ok(truth(&self.evaluate(condition)?)? == Some(true))
+    pub fn holds(self, condition: &Expr) -> Result<bool, GraphError> {
+        Ok(self.evaluator().test(condition)? == Some(true))
     }
+}
 
-    pub fn evaluate(&self, expr: &Expr) -> Result<Value, GraphError> {
-        self.evaluate_in_row(expr, &mut 0)
-    }
-
-    /// Evaluates one of several expressions. `computed` is the memory of the values that they have computed so far.
-    pub fn evaluate_in_row(&self, expr: &Expr, computed: &mut usize) -> Result<Value, GraphError> {
-        let mut evaluate = |expr: &Expr| self.evaluate_in_row(expr, computed);
+impl Evaluator<'_> {
+    pub fn evaluate(&mut self, expr: &Expr) -> Result<Value, GraphError> {
         let value = match expr {
             // These values share their memory.
             Expr::Literal(value) => return Ok(value.clone()),
-            Expr::Slot(slot) => return Ok(self.slots[*slot].clone()),
-            Expr::Aggregate(index) => return Ok(self.aggregates[*index].clone()),
-            Expr::Column(index) => return Ok(self.columns[*index].clone()),
-            Expr::List(items) => Value::List(items.iter().map(evaluate).collect::<Result<_, _>>()?),
+            Expr::Slot(slot) => return Ok(self.scope.slots[*slot].clone()),
+            Expr::Local(index) => return Ok(self.locals[self.locals.len() - 1 - index].clone()),
+            Expr::Aggregate(index) => return Ok(self.scope.aggregates[*index].clone()),
+            Expr::Column(index) => return Ok(self.scope.columns[*index].clone()),
+            Expr::Case(parts) => return self.case(parts),
+            Expr::List(items) => shallow(Value::List(self.all(items)?.into()))?,
             Expr::Map(members) => {
-                let members = members.iter().map(|(name, member)| Ok((name.clone(), evaluate(member)?)));
-                Value::Map(Arc::new(members.collect::<Result<_, GraphError>>()?))
+                let members = members.iter().map(|(name, member)| Ok((name.clone(), self.evaluate(member)?)));
+                shallow(Value::Map(Arc::new(members.collect::<Result<_, GraphError>>()?)))?
             }
-            Expr::Property(of, name) => property(&evaluate(of)?, name)?,
-            Expr::HasLabel(of, labels) => match evaluate(of)? {
-                Value::Null => Value::Null,
-                Value::Vertex(vertex) => {
-                    Value::Bool(vertex.label.as_ref().is_some_and(|l| labels.contains(l)))
-                }
-                Value::Edge(edge) => Value::Bool(labels.contains(&edge.id.edge_type)),
-                other => return Err(wrong_type("a label test", "a vertex or an edge", &other)),
-            },
-            Expr::Unary(operator, operand) => unary(*operator, evaluate(operand)?)?,
-            Expr::Binary(operator, left, right) => binary(*operator, evaluate(left)?, evaluate(right)?)?,
+            Expr::Property(of, name) => property(&self.evaluate(of)?, name)?,
+            Expr::HasLabel(of, labels) => has_label(&self.evaluate(of)?, labels)?,
+            Expr::Matches(text, regex) => {
+                let text = self.evaluate(text)?;
+                self.is_match(&text, regex)?
+            }
+            Expr::Unary(operator, operand) => unary(*operator, self.evaluate(operand)?)?,
+            Expr::Binary(operator, left, right) => {
+                let operands = [self.evaluate(left)?, self.evaluate(right)?];
+                self.binary(*operator, operands)?
+            }
             Expr::Call(function, arguments) => {
-                call(*function, arguments.iter().map(evaluate).collect::<Result<_, _>>()?)?
+                let arguments = self.all(arguments)?;
+                self.read(&arguments)?;
+                call(*function, arguments)?
             }
+            Expr::Sql(function, arguments) => {
+                let arguments = self.all(arguments)?;
+                self.read(&arguments)?;
+                function.call(&arguments, self.scope.meter.map(|meter| meter.snapshot_ms))?
+            }
+            Expr::Loop(kind, parts) => shallow(self.repeat(*kind, parts)?)?,
         };
-        *computed += value.bytes();
-        if *computed > COMPUTED_MAX_BYTES {
-            return Err(GraphError::Evaluation(format!(
-                "the values that are computed for one row exceed {COMPUTED_MAX_BYTES} bytes"
-            )));
-        }
+        self.keep(&value)?;
         Ok(value)
+    }
+
+    fn all(&mut self, items: &[Expr]) -> Result<Vec<Value>, GraphError> {
+        items.iter().map(|item| self.evaluate(item)).collect()
+    }
+
+    fn test(&mut self, condition: &Expr) -> Result<Option<bool>, GraphError> {
+        truth(&self.evaluate(condition)?)
+    }
+
+    /// Counts the memory of a new value, and inside a loop also the work of building it.
+    fn keep(&mut self, value: &Value) -> Result<(), GraphError> {
+        let bytes = value.bytes();
+        self.bytes += bytes;
+        match self.bytes > COMPUTED_MAX_BYTES {
+            true => Err(too_much_memory()),
+            false if self.locals.is_empty() => Ok(()),
+            false => self.charge(OPERATOR_STEPS + bytes / 16),
+        }
+    }
+
+    /// Counts the work of reading operands. Outside of loops, the length of the query bounds it.
+    fn read(&mut self, operands: &[Value]) -> Result<(), GraphError> {
+        if self.locals.is_empty() { Ok(()) } else { self.charge(operands.iter().map(Value::steps).sum()) }
+    }
+
+    fn charge(&mut self, steps: usize) -> Result<(), GraphError> {
+        let checks = self.steps / TIME_CHECK_STEPS;
+        self.steps = self.steps.saturating_add(steps);
+        match self.scope.meter {
+            _ if self.steps > ROW_STEPS_MAX => Err(GraphError::Evaluation(format!(
+                "the loops and regular expressions of one row take more than {ROW_STEPS_MAX} steps"
+            ))),
+            Some(meter) if self.steps / TIME_CHECK_STEPS > checks => Ok(meter.check_time()?),
+            _ => Ok(()),
+        }
+    }
+
+    fn is_match(&mut self, text: &Value, regex: &Regex) -> Result<Value, GraphError> {
+        let Value::Text(text) = text else { return Ok(Value::Null) };
+        self.charge(regex.cost(text))?;
+        Ok(Value::Bool(regex.is_match(text)))
+    }
+
+    fn binary(&mut self, operator: Binary, operands: [Value; 2]) -> Result<Value, GraphError> {
+        self.read(&operands[usize::from(operator == Binary::Index)..])?;
+        match (operator, operands) {
+            (Binary::Matches, [text, Value::Text(source)]) => {
+                let regex = compile(&source).map_err(GraphError::Evaluation)?;
+                self.charge(source.len() + regex.size() * COMPILATION_STEPS)?;
+                self.is_match(&text, &regex)
+            }
+            (_, [left, right]) => binary(operator, left, right),
+        }
+    }
+
+    fn case(&mut self, parts: &[Expr]) -> Result<Value, GraphError> {
+        let operand = parts.len().is_multiple_of(2).then(|| self.evaluate(&parts[0])).transpose()?;
+        for branch in parts[usize::from(operand.is_some())..].chunks_exact(2) {
+            let when = self.evaluate(&branch[0])?;
+            self.read(std::slice::from_ref(&when))?;
+            if operand.as_ref().map_or_else(|| truth(&when), |operand| Ok(operand.equals(&when)))?
+                == Some(true)
+            {
+                return self.evaluate(&branch[1]);
+            }
+        }
+        self.evaluate(&parts[parts.len() - 1])
+    }
+
+    /// Evaluates an expression for one item of a loop. Only the result outlives the iteration.
+    fn iterate(&mut self, expr: &Expr, item: &Value) -> Result<Value, GraphError> {
+        let bytes = self.bytes;
+        self.charge(OPERATOR_STEPS)?;
+        self.locals.push(item.clone());
+        let value = self.evaluate(expr);
+        self.locals.pop();
+        self.bytes = bytes;
+        value
+    }
+
+    fn repeat(&mut self, kind: Loop, parts: &[Expr]) -> Result<Value, GraphError> {
+        let items = match self.evaluate(&parts[0])? {
+            Value::Null => return Ok(Value::Null),
+            Value::List(items) => items,
+            other => return Err(wrong_type("`IN`", "a list", &other)),
+        };
+        if kind == Loop::Reduce {
+            let mut total = self.evaluate(&parts[1])?;
+            for item in items.iter() {
+                self.locals.push(total);
+                total = self.iterate(&parts[2], item)?;
+                self.locals.pop();
+            }
+            return Ok(total);
+        }
+        let bytes = self.bytes;
+        let mut results = Vec::new();
+        let mut hits = 0;
+        let mut is_unknown = false;
+        for item in items.iter() {
+            match (kind, truth(&self.iterate(&parts[1], item)?)?) {
+                (Loop::Comprehension, Some(true)) => {
+                    let result = self.iterate(&parts[2], item)?;
+                    self.keep(&result)?;
+                    results.push(result);
+                }
+                (_, None) => is_unknown = true,
+                (Loop::Any, Some(true)) => return Ok(Value::Bool(true)),
+                (Loop::All, Some(false)) | (Loop::None, Some(true)) => return Ok(Value::Bool(false)),
+                (Loop::Single, Some(true)) if hits == 1 => return Ok(Value::Bool(false)),
+                (_, Some(holds)) => hits += usize::from(holds),
+            }
+        }
+        // The caller counts the list as a whole.
+        self.bytes = bytes;
+        Ok(match kind {
+            Loop::Comprehension => Value::List(results.into()),
+            _ if is_unknown => Value::Null,
+            Loop::Single => Value::Bool(hits == 1),
+            _ => Value::Bool(kind != Loop::Any),
+        })
+    }
+}
+
+pub(super) fn compile(source: &str) -> Result<Regex, String> {
+    Regex::whole(source).map_err(|error| format!("invalid regular expression: {error}"))
+}
+
+fn shallow(value: Value) -> Result<Value, GraphError> {
+    match value.depth() > VALUE_DEPTH_MAX {
+        true => Err(GraphError::Evaluation(format!("a value has more than {VALUE_DEPTH_MAX} levels"))),
+        false => Ok(value),
+    }
+}
+
+pub(super) fn too_much_memory() -> GraphError {
+    GraphError::Evaluation(format!(
+        "the values that are computed for one row exceed {COMPUTED_MAX_BYTES} bytes"
+    ))
+}
+
+fn has_label(of: &Value, labels: &[String]) -> Result<Value, GraphError> {
+    match of {
+        Value::Null => Ok(Value::Null),
+        Value::Vertex(vertex) => {
+            Ok(Value::Bool(vertex.label.as_ref().is_some_and(|own| labels.contains(own))))
+        }
+        Value::Edge(edge) => Ok(Value::Bool(labels.contains(&edge.id.edge_type))),
+        other => Err(wrong_type("a label test", "a vertex or an edge", other)),
     }
 }
 
@@ -94,7 +277,7 @@ fn truth(value: &Value) -> Result<Option<bool>, GraphError> {
     }
 }
 
-fn property(of: &Value, name: &str) -> Result<Value, GraphError> {
+pub(super) fn property(of: &Value, name: &str) -> Result<Value, GraphError> {
     let found = match (of, name) {
         (Value::Null, _) => None,
         (Value::Vertex(vertex), "id") => Some(vertex.id.as_str().into()),
@@ -111,7 +294,9 @@ fn unary(operator: Unary, operand: Value) -> Result<Value, GraphError> {
     match (operator, operand) {
         (Unary::IsNull, operand) => Ok(Value::Bool(operand.is_null())),
         (Unary::Not, operand) => Ok(truth(&operand)?.map(|truth| !truth).into()),
-        (Unary::Negate, Value::Null) => Ok(Value::Null),
+        (Unary::Negate | Unary::IsVertex, Value::Null) => Ok(Value::Null),
+        (Unary::IsVertex, Value::Vertex(_)) => Ok(Value::Bool(true)),
+        (Unary::IsVertex, other) => Err(wrong_type("a pattern", "a vertex", &other)),
         (Unary::Negate, Value::Integer(n)) => n.checked_neg().map(Value::Integer).ok_or_else(overflow),
         (Unary::Negate, Value::Float(float)) => Ok(Value::Float(-float)),
         (Unary::Negate, other) => Err(wrong_type("`-`", "a number", &other)),
@@ -138,6 +323,8 @@ fn binary(operator: Binary, left: Value, right: Value) -> Result<Value, GraphErr
         Binary::StartsWith => on_text(|text, part| text.starts_with(part)),
         Binary::EndsWith => on_text(|text, part| text.ends_with(part)),
         Binary::Contains => on_text(|text, part| text.contains(part)),
+        // The evaluator has dealt with a pattern that is a string.
+        Binary::Matches => None,
         Binary::In => match &right {
             Value::Null => None,
             Value::List(items) if items.iter().any(|item| left.equals(item) == Some(true)) => Some(true),
@@ -145,7 +332,12 @@ fn binary(operator: Binary, left: Value, right: Value) -> Result<Value, GraphErr
             other => return Err(wrong_type("`IN`", "a list", other)),
         },
         Binary::Index => return index(&left, &right),
-        Binary::Add | Binary::Subtract | Binary::Multiply | Binary::Divide | Binary::Remainder => {
+        Binary::Add
+        | Binary::Subtract
+        | Binary::Multiply
+        | Binary::Divide
+        | Binary::Remainder
+        | Binary::Power => {
             return arithmetic(operator, left, right);
         }
     };
@@ -169,7 +361,7 @@ fn arithmetic(operator: Binary, left: Value, right: Value) -> Result<Value, Grap
     let is_division = matches!(operator, Binary::Divide | Binary::Remainder);
     match (&left, &right) {
         (Value::Null, _) | (_, Value::Null) => Ok(Value::Null),
-        (Value::Text(_), Value::Text(_)) | (Value::List(_), _) | (_, Value::List(_))
+        (Value::Text(_) | Value::List(_), _) | (_, Value::Text(_) | Value::List(_))
             if operator == Binary::Add =>
         {
             concatenate(left, right)
@@ -179,7 +371,7 @@ fn arithmetic(operator: Binary, left: Value, right: Value) -> Result<Value, Grap
             let detail = if are_integers { "" } else { "; NaN and infinity are not supported" };
             Err(GraphError::Evaluation(format!("division by zero{detail}")))
         }
-        (&Value::Integer(a), &Value::Integer(b)) => {
+        (&Value::Integer(a), &Value::Integer(b)) if operator != Binary::Power => {
             let result = match operator {
                 Binary::Add => a.checked_add(b),
                 Binary::Subtract => a.checked_sub(b),
@@ -198,6 +390,7 @@ fn arithmetic(operator: Binary, left: Value, right: Value) -> Result<Value, Grap
                 Binary::Subtract => a - b,
                 Binary::Multiply => a * b,
                 Binary::Divide => a / b,
+                Binary::Power => a.powf(b),
                 _ => a % b,
             })
         }
@@ -214,65 +407,10 @@ fn concatenate(left: Value, right: Value) -> Result<Value, GraphError> {
         Value::List(items) => items.to_vec(),
         other => vec![other],
     };
-    Ok(match (left, right) {
-        (Value::Text(a), Value::Text(b)) => Value::Text([a, b].concat().into()),
-        (left, right) => Value::List([items(left), items(right)].concat().into()),
-    })
-}
-
-fn call(function: Function, arguments: Vec<Value>) -> Result<Value, GraphError> {
-    // Only `coalesce` has several arguments, and every function maps null to null.
-    let Some(argument) = arguments.into_iter().find(|argument| !argument.is_null()) else {
-        return Ok(Value::Null);
-    };
-    let count = |count: usize| Value::Integer(count as i64);
-    let parse = |text: &str| text.trim().parse::<f64>().ok().filter(|float| float.is_finite());
-    Ok(match (function, &argument) {
-        (Function::Coalesce, _)
-        | (Function::Properties, Value::Map(_))
-        | (Function::ToInteger, Value::Integer(_))
-        | (Function::ToFloat, Value::Float(_))
-        | (Function::ToString, Value::Text(_)) => argument,
-        (Function::Abs, Value::Integer(integer)) => {
-            Value::Integer(integer.checked_abs().ok_or_else(overflow)?)
-        }
-        (Function::Abs, Value::Float(float)) => Value::Float(float.abs()),
-        (Function::Id, Value::Vertex(vertex)) => vertex.id.as_str().into(),
-        (Function::Labels, Value::Vertex(vertex)) => {
-            Value::List(vertex.label.as_deref().map(Value::from).into_iter().collect())
-        }
-        (Function::Type, Value::Edge(edge)) => edge.id.edge_type.as_str().into(),
-        (Function::Properties, Value::Vertex(vertex)) => Value::from_properties(&vertex.properties),
-        (Function::Properties, Value::Edge(edge)) => Value::from_properties(&edge.properties),
-        (Function::Length, Value::Path(path)) => count(path.edges.len()),
-        (Function::Nodes, Value::Path(path)) => {
-            Value::List(path.vertices.iter().map(|vertex| Value::Vertex(Arc::new(vertex.clone()))).collect())
-        }
-        (Function::Relationships, Value::Path(path)) => {
-            Value::List(path.edges.iter().map(|edge| Value::Edge(Arc::new(edge.clone()))).collect())
-        }
-        (Function::Size, Value::List(items)) => count(items.len()),
-        (Function::Size, Value::Text(text)) => count(text.chars().count()),
-        (Function::ToInteger, Value::Bool(truth)) => Value::Integer(i64::from(*truth)),
-        (Function::ToInteger, Value::Float(float)) => truncate(*float)?,
-        (Function::ToInteger, Value::Text(text)) => match text.trim().parse() {
-            Ok(integer) => Value::Integer(integer),
-            Err(_) => parse(text).map(truncate).transpose()?.unwrap_or_default(),
-        },
-        (Function::ToFloat, Value::Integer(integer)) => Value::Float(*integer as f64),
-        (Function::ToFloat, Value::Text(text)) => parse(text).map(Value::Float).unwrap_or_default(),
-        (Function::ToString, Value::Bool(truth)) => Value::Text(truth.to_string().into()),
-        (Function::ToString, Value::Integer(integer)) => Value::Text(integer.to_string().into()),
-        (Function::ToString, Value::Float(float)) => Value::Text(format!("{float:?}").into()),
-        (Function::ToLower, Value::Text(text)) => Value::Text(text.to_lowercase().into()),
-        (Function::ToUpper, Value::Text(text)) => Value::Text(text.to_uppercase().into()),
-        _ => {
-            let (name, found) = (function.name(), argument.type_name());
-            return Err(GraphError::Evaluation(format!("`{name}` cannot be applied to {found}")));
-        }
-    })
-}
-
-fn truncate(float: f64) -> Result<Value, GraphError> {
-    i64::try_from(float as i128).map(Value::Integer).map_err(|_| overflow())
+    if matches!(left, Value::List(_)) || matches!(right, Value::List(_)) {
+        return shallow(Value::List([items(left), items(right)].concat().into()));
+    }
+    let text =
+        |value: &Value| text_of(value).ok_or_else(|| wrong_type("`+`", "strings, numbers or lists", value));
+    Ok(Value::Text([text(&left)?, text(&right)?].concat().into()))
 }

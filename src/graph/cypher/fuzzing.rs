@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use super::evaluate::Scope;
 use super::parse::parse;
-use super::project::Projection;
+use super::project::Projector;
 use super::pushdown;
+use super::syntax::Clause;
 use super::value::Value;
 use crate::budget::{Budget, Meter, ReadCounter};
 use crate::element::{Edge, Vertex};
@@ -19,17 +20,24 @@ pub fn query(input: &[u8]) {
         Err(error) => return assert!(!error.excerpt(&text).is_empty()),
     };
     let meter = Meter::new(Budget { bytes: 1 << 20, ..Budget::default() }, ReadCounter::default(), "");
-    let mut projection = Projection::new(&statement);
     let vertex =
         Value::Vertex(Arc::new(Vertex::new("a").labeled("person").with("age", 30).with("name", "Alice")));
     let edge = Value::Edge(Arc::new(Edge::new("a", "knows", "a").with("since", 0.5)));
-    for value in [vertex, edge, Value::Null] {
-        let slots = vec![value; statement.slots()];
-        statement.conditions.iter().for_each(|condition| drop(Scope::of(&slots).holds(condition)));
-        drop(projection.add(&slots, 2, &meter));
+    let matches = [vertex, edge, Value::Null].map(|value| vec![value; statement.slots]);
+    for clause in &statement.clauses {
+        if let Clause::Project(projection) = clause {
+            let mut projector = Projector::new(projection.clone(), statement.slots);
+            matches.iter().for_each(|slots| drop(projector.add(slots, 2, &meter)));
+            drop(projector.finish(&meter));
+            continue;
+        }
+        for expr in clause.expressions() {
+            matches.iter().for_each(|slots| drop(Scope::of(slots, &meter).evaluate(expr)));
+        }
+        if let Clause::Match(pattern) = clause {
+            pattern.hops.iter().for_each(|hop| drop(pushdown::selection(hop, &pattern.conditions)));
+        }
     }
-    drop(projection.finish(&meter));
-    statement.hops.iter().for_each(|hop| drop(pushdown::selection(hop, &statement.conditions, 1)));
 }
 
 /// Valid queries, which seed the fuzzer.
@@ -40,6 +48,10 @@ pub fn samples() -> Vec<Vec<u8>> {
         "MATCH (a)-[r]->(b) WHERE NOT (b)--(a) AND a.age IN [1, 30] OR b:person RETURN a, sum(r.since) / count(*) \
          ORDER BY max(b.age) DESC, a.name",
         "RETURN coalesce(null, toInteger('4')) % 3, {k: [1, 'x'] + 2}.k, 'ab' STARTS WITH \"a\" IS NULL",
+        "MATCH (a), (c) OPTIONAL MATCH (a)-[r {w: c.w}]->(b) WITH a, collect(b {.name}) AS all WHERE size(all) > 0 \
+         UNWIND all[..2] AS x RETURN x, [(a)-->(d) WHERE d:x | d.age], COUNT { (a)--() }",
+        "EXPLAIN WITH range(1, 3) AS l RETURN [x IN l WHERE any(y IN l WHERE y > x) | x ^ 2], year('2026-01-31'), \
+         reduce(s = '', x IN l | s + x) =~ '\\\\d+', CASE head(l) WHEN 1 THEN 'a' END",
     ];
     queries.map(|query| query.as_bytes().to_vec()).to_vec()
 }

@@ -1,28 +1,40 @@
-//! A read-only subset of Cypher: one chain of vertices and edges, `WHERE`, and `RETURN` with aggregates.
+//! A read-only subset of Cypher: `MATCH`, `OPTIONAL MATCH`, `UNWIND`, `WITH` and `RETURN`.
 //!
-//! A query reads one snapshot and stays within that snapshot's [`Budget`](crate::Budget). As in Cypher, a match never
-//! uses an edge twice. Syntax outside the subset is an error that names it. `docs/graphs.md` defines the subset.
+//! A query reads one snapshot and stays within that snapshot's [`Budget`](crate::Budget). As in Cypher, the patterns of
+//! one `MATCH` never use an edge twice. Syntax outside the subset is an error that names it. `docs/graphs.md` defines
+//! the subset.
 //!
 //! The lexer and the expression grammar are those of SQL queries. The values and the evaluator are Cypher's own,
 //! because vertices, edges and paths are values here, and because type errors and the sort order differ.
 
 mod value;
 mod syntax;
+mod functions;
 mod evaluate;
+mod names;
 mod expression;
+mod operand;
+mod pattern;
 mod parse;
+mod warnings;
 mod pushdown;
+mod start;
 mod plan;
+mod retention;
 mod project;
+mod join;
+mod subquery;
 mod frame;
+mod pipeline;
 mod execute;
 #[doc(hidden)]
 pub mod fuzzing;
 
-pub use evaluate::{COMPUTED_MAX_BYTES, CONCATENATION_MAX_BYTES};
+pub use evaluate::{COMPUTED_MAX_BYTES, CONCATENATION_MAX_BYTES, ROW_STEPS_MAX, VALUE_DEPTH_MAX};
 pub use execute::{Execution, StepReport};
-pub use expression::HOPS_MAX;
-pub use parse::COLUMNS_MAX;
+pub use names::VARIABLES_MAX;
+pub use parse::{CLAUSES_MAX, COLUMNS_MAX};
+pub use pattern::HOPS_MAX;
 pub use value::Value;
 
 use crate::element::Properties;
@@ -43,26 +55,30 @@ impl Query {
 
     /// The names of the result's columns.
     pub fn columns(&self) -> Vec<&str> {
-        self.0.columns.iter().map(|(name, _)| name.as_str()).collect()
+        match self.0.clauses.last().and_then(syntax::Clause::projection) {
+            Some(result) if !self.is_explain() => {
+                result.columns.iter().map(|(name, _)| name.as_str()).collect()
+            }
+            _ => vec!["step"],
+        }
+    }
+
+    /// Whether the query starts with `EXPLAIN`. Its result then has one row for each step of the plan.
+    pub fn is_explain(&self) -> bool {
+        self.0.is_explain
     }
 }
 
 impl GraphSnapshot {
     /// Plans a query. It runs while the caller reads its pages.
     pub async fn execute<'q>(&self, query: &'q Query) -> Result<Execution<'q>, GraphError> {
-        Execution::new(&query.0, self.with_indexes().await?)
+        Execution::new(&query.0, self.with_indexes().await?).await
     }
 
-    /// Runs a query and returns all its rows, which count against the memory budget.
+    /// Runs a query and returns all its rows, which count against the memory budget. [`GraphSnapshot::execute`] also
+    /// gives access to the query's [warnings](Execution::warnings).
     pub async fn query(&self, query: &Query) -> Result<Vec<Vec<Value>>, GraphError> {
-        let (mut execution, meter) = (self.execute(query).await?, self.meter("RETURN"));
-        let (mut rows, mut bytes) = (Vec::new(), 0);
-        while let Some(page) = execution.next_page().await? {
-            bytes += page.iter().map(|row| project::row_bytes(row)).sum::<usize>();
-            meter.check_memory(bytes)?;
-            rows.extend(page);
-        }
-        Ok(rows)
+        self.execute(query).await?.rows().await
     }
 }
 

@@ -1,24 +1,28 @@
-//! Parses the clauses of a query: one optional `MATCH` with `WHERE`, and `RETURN` with `ORDER BY`, `SKIP` and `LIMIT`.
+//! Parses the clauses of a query: `MATCH`, `OPTIONAL MATCH`, `UNWIND` and `WITH` in any order, and then `RETURN`.
 //!
 //! Every other clause of Cypher is refused by name.
 
-use super::expression::{HOPS_MAX, Resolver, VariableKind, labels, optional_name, properties};
-use super::syntax::{Binary, Expr, Statement, edge_slot, vertex_slot};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::evaluate::Scope;
+use super::names::{Kind, Parsed, Resolver, error_since};
+use super::syntax::{Clause, Expr, Projection, Statement, SubqueryKind};
 use super::value::Value;
 use nodenomad_query::{Dialect, Parameters, Parser, SyntaxError, TokenKind};
 
 /// The maximum number of columns in a result.
 pub const COLUMNS_MAX: usize = 256;
+/// The maximum number of clauses in a query.
+pub const CLAUSES_MAX: usize = 64;
 
 const READ_ONLY: &str = "queries only read; write with nomad graph vertex, edge or import";
-const ONE_CHAIN: &str = "write one chain, in which a variable can appear again: (a)-->(b)-->(c)-->(a)";
-const UNSUPPORTED: [(&str, &str); 14] = [
-    ("OPTIONAL MATCH", "run a second query with WHERE NOT (a)-->() for the vertices without a match"),
-    ("WITH", "run two queries, and pass the first result to the second as a parameter"),
+const UNSUPPORTED: [(&str, &str); 13] = [
     ("UNION", "run each query separately"),
-    ("UNWIND", "use WHERE a.name IN $names"),
     ("CALL", "nomad graph stats lists the labels and edge types"),
     ("USE", "select the graph with --graph"),
+    ("USING", "the plan chooses its indexes, and EXPLAIN shows them"),
+    ("PROFILE", "run nomad graph query --profile"),
     ("LOAD CSV", READ_ONLY),
     ("CREATE", READ_ONLY),
     ("MERGE", READ_ONLY),
@@ -29,12 +33,15 @@ const UNSUPPORTED: [(&str, &str); 14] = [
     ("FOREACH", READ_ONLY),
 ];
 
+type Columns = Vec<(String, Expr)>;
+
 struct Clauses<'t> {
     parser: Parser<'t>,
     resolver: Resolver,
+    parsed: Vec<Clause>,
 }
 
-pub(super) fn parse(text: &str, parameters: &Parameters) -> Result<Statement, SyntaxError> {
+pub(super) fn parse(text: &str, parameters: &Parameters) -> Parsed<Statement> {
     let parser = Parser::new(text, Dialect::Cypher).map_err(|error| match text.get(error.span.start..) {
         Some(rest) if rest.starts_with("0x") || rest.starts_with("0o") => {
             SyntaxError::new(text, error.span, "a hexadecimal or octal number is not supported")
@@ -42,165 +49,149 @@ pub(super) fn parse(text: &str, parameters: &Parameters) -> Result<Statement, Sy
         _ => error,
     });
     let parser = parser?.with_parameters(parameters);
-    let mut clauses = Clauses { parser, resolver: Resolver::default() };
-    let has_match = clauses.parser.accept("MATCH");
-    if has_match {
-        clauses.pattern()?;
-        clauses.filter()?;
+    let mut clauses = Clauses { parser, resolver: Resolver::default(), parsed: Vec::new() };
+    let is_explain = clauses.parser.accept("EXPLAIN");
+    let mut count = 1;
+    while !clauses.parser.accept("RETURN") {
+        if count == CLAUSES_MAX {
+            return Err(clauses.parser.error(format!("a query has at most {CLAUSES_MAX} clauses")));
+        }
+        clauses.clause()?;
+        count += 1;
     }
-    if !clauses.parser.accept("RETURN") {
-        return Err(clauses.unexpected(if has_match { "RETURN" } else { "MATCH or RETURN" }));
-    }
-    clauses.columns()?;
-    clauses.order()?;
-    clauses.resolver.statement.skip = clauses.count("SKIP")?.unwrap_or(0);
-    clauses.resolver.statement.limit = clauses.count("LIMIT")?;
+    let projection = clauses.projection(true)?;
+    clauses.parsed.push(Clause::Project(Arc::new(projection)));
     clauses.parser.accept(";");
-    match clauses.parser.is_at_end() {
-        true => Ok(clauses.resolver.statement),
-        false => Err(clauses.unexpected("the end of the query")),
+    if !clauses.parser.is_at_end() {
+        return Err(clauses.unexpected("the end of the query"));
     }
+    let Clauses { mut resolver, parsed, .. } = clauses;
+    parsed.iter().flat_map(Clause::expressions).for_each(|expr| resolver.expect_names_in(expr));
+    Ok(Statement {
+        is_explain,
+        clauses: parsed,
+        slots: resolver.slots.len(),
+        expectations: resolver.expectations,
+    })
 }
 
 impl Clauses<'_> {
     fn unexpected(&self, expected: &str) -> SyntaxError {
         match UNSUPPORTED.iter().find(|(clause, _)| self.parser.is_at(clause)) {
             Some((clause, hint)) => self.parser.unsupported(clause).with_hint(*hint),
-            None if self.parser.is_at("MATCH") => {
-                self.parser.unsupported("a second MATCH").with_hint(ONE_CHAIN)
-            }
             None => self.parser.expected(expected),
         }
     }
 
     fn error_since(&self, mark: usize, message: impl Into<String>) -> SyntaxError {
-        self.parser.error_at(self.parser.span_since(mark), message)
+        error_since(&self.parser, mark, message)
     }
 
-    fn pattern(&mut self) -> Result<(), SyntaxError> {
-        let mark = self.parser.mark();
-        let is_named = self.parser.peek_at(1).kind == TokenKind::Symbol("=");
-        let path = is_named.then(|| self.parser.name("a variable")).transpose()?;
-        if is_named {
-            self.parser.advance();
+    fn clause(&mut self) -> Parsed<()> {
+        self.resolver.first_slot = self.resolver.slots.len();
+        if self.parser.accept("MATCH") {
+            self.resolver.chains_and_filter(&mut self.parser)?;
+        } else if self.parser.accept("OPTIONAL MATCH") {
+            self.resolver.subquery(&mut self.parser, Kind::Unknown, &mut |resolver, parser| {
+                resolver.chains_and_filter(parser).map(|()| SubqueryKind::Optional)
+            })?;
+        } else if self.parser.accept("UNWIND") {
+            self.unwind()?;
+        } else if self.parser.accept("WITH") {
+            self.with()?;
+        } else {
+            return Err(self.unexpected("MATCH, OPTIONAL MATCH, UNWIND, WITH or RETURN"));
         }
-        if self.parser.is_at("allShortestPaths") {
-            return Err(self
-                .parser
-                .unsupported("allShortestPaths")
-                .with_hint("shortestPath returns one of them"));
-        }
-        let is_shortest = self.parser.accept("shortestPath (");
-        self.vertex()?;
-        while self.parser.is_at("-") || self.parser.is_at("<") {
-            self.hop()?;
-            self.vertex()?;
-        }
-        if is_shortest {
-            self.parser.expect(")")?;
-            if !matches!(&self.resolver.statement.hops[..], [hop] if matches!(hop.length, Some((0 | 1, _)))) {
-                let error =
-                    self.error_since(mark, "shortestPath needs one hop whose minimum length is 0 or 1");
-                return Err(error.with_hint("shortestPath((a)-[*..10]->(b))"));
-            }
-        }
-        if self.parser.is_at(",") {
-            return Err(self.parser.unsupported("a second chain").with_hint(ONE_CHAIN));
-        }
-        self.resolver.statement.is_shortest = is_shortest;
-        self.declare(path, self.resolver.statement.path_slot(), VariableKind::Path, mark)
-    }
-
-    fn declare(
-        &mut self,
-        name: Option<String>,
-        slot: usize,
-        kind: VariableKind,
-        mark: usize,
-    ) -> Result<(), SyntaxError> {
-        let Some(name) = name else { return Ok(()) };
-        match (self.resolver.variables.get(&name), kind) {
-            (None, _) => _ = self.resolver.variables.insert(name, (slot, kind)),
-            (Some(&(first, VariableKind::Vertex)), VariableKind::Vertex) => {
-                let same = Expr::binary(Binary::Equal, Expr::Slot(first), Expr::Slot(slot));
-                self.resolver.statement.conditions.push(same);
-            }
-            _ => return Err(self.error_since(mark, format!("the variable `{name}` is already defined"))),
-        }
+        self.end_pattern();
         Ok(())
     }
 
-    fn vertex(&mut self) -> Result<(), SyntaxError> {
-        let (mark, slot) = (self.parser.mark(), vertex_slot(self.resolver.statement.hops.len()));
-        self.parser.expect("(")?;
-        let name = optional_name(&mut self.parser);
-        let labels = labels(&mut self.parser, "a label")?;
-        let mut shown = format!("({}", name.as_deref().unwrap_or_default());
-        let resolver = &mut self.resolver;
-        let wanted = properties(&mut self.parser, |parser| resolver.expression(parser, Some("a pattern")))?;
-        self.parser.expect(")")?;
-        let vertex = || Box::new(Expr::Slot(slot));
-        let statement = &mut self.resolver.statement;
-        if !labels.is_empty() {
-            shown += &format!(":{}", labels.join("|"));
-            statement.conditions.push(Expr::HasLabel(vertex(), labels));
+    /// Makes a clause of the current pattern, or of the subqueries and conditions that have gathered in it.
+    fn end_pattern(&mut self) {
+        let pattern = std::mem::take(&mut self.resolver.pattern);
+        if !(pattern.vertices.is_empty() && pattern.conditions.is_empty() && pattern.subqueries.is_empty()) {
+            self.parsed.push(Clause::Match(pattern));
         }
-        let equal = |(name, value)| Expr::binary(Binary::Equal, Expr::Property(vertex(), name), value);
-        statement.conditions.extend(wanted.into_iter().map(equal));
-        statement.vertices.push(shown + ")");
-        self.declare(name, slot, VariableKind::Vertex, mark)
     }
 
-    fn hop(&mut self) -> Result<(), SyntaxError> {
-        let (mark, index) = (self.parser.mark(), self.resolver.statement.hops.len());
-        if index == HOPS_MAX {
-            return Err(self.parser.error(format!("a chain has at most {HOPS_MAX} hops")));
-        }
-        let (hop, name) = self.resolver.hop(&mut self.parser)?;
-        let kind = if hop.length.is_some() { VariableKind::Edges } else { VariableKind::Edge };
-        self.resolver.statement.hops.push(hop);
-        self.declare(name, edge_slot(index), kind, mark)
-    }
-
-    fn filter(&mut self) -> Result<(), SyntaxError> {
+    fn unwind(&mut self) -> Parsed<()> {
+        let list = self.resolver.expression(&mut self.parser, Some("UNWIND"))?;
+        self.end_pattern();
+        self.parser.expect("AS")?;
         let mark = self.parser.mark();
-        if self.parser.accept("WHERE") {
-            self.resolver.is_in_where = true;
-            let condition = self.resolver.expression(&mut self.parser, Some("WHERE"))?;
-            self.resolver.is_in_where = false;
-            let conditions = condition.into_conjuncts();
-            if conditions.iter().any(|condition| self.resolver.kind_of(condition).is_some()) {
-                return Err(self.error_since(mark, "a variable alone is not a condition"));
-            }
-            self.resolver.statement.conditions.extend(conditions);
+        let name = self.parser.name("a variable")?;
+        let slot = self.resolver.new_slot(&self.parser, Kind::Unknown, &[])?;
+        self.parsed.push(Clause::Unwind { list, slot, name: name.clone() });
+        self.resolver.declare(&self.parser, mark, name, slot)
+    }
+
+    fn with(&mut self) -> Parsed<()> {
+        let mut projection = self.projection(false)?;
+        let mut slots = Vec::new();
+        let mut variables = BTreeMap::new();
+        for (name, expr) in &projection.columns {
+            let kind = self.resolver.kind_of(expr);
+            let slot = match expr {
+                Expr::Slot(slot) => *slot,
+                _ => self.resolver.new_slot(&self.parser, kind, &[])?,
+            };
+            slots.push(slot);
+            variables.insert(name.clone(), Expr::Slot(slot));
         }
-        let statement = &self.resolver.statement;
-        let uses_path = |test: &Expr| test.uses_slot(statement.path_slot()) || test.uses_slot(edge_slot(0));
-        if statement.is_shortest && statement.conditions.iter().any(uses_path) {
-            let error = self.error_since(mark, "a condition on a shortest path is not supported");
-            return Err(
-                error.with_hint("restrict the edges in the pattern, as in -[:road*..5 {open: true}]-")
-            );
+
+        // `WHERE` also sees the variables that `WITH` drops. Hidden columns carry them, unless rows were merged.
+        let mark = self.parser.mark();
+        let first_new = self.resolver.slots.len();
+        self.resolver.variables.extend(variables.clone());
+        self.resolver.filter(&mut self.parser)?;
+        self.resolver.variables = variables;
+        for condition in &mut self.resolver.pattern.conditions {
+            refer_to_slots(condition, &projection.columns, &slots);
         }
+        let used = self.resolver.pattern.expressions().into_iter().flat_map(Expr::slots);
+        let dropped: BTreeSet<usize> =
+            used.filter(|slot| *slot < first_new && !slots.contains(slot)).collect();
+        if !dropped.is_empty() && (projection.distinct || !projection.aggregates.is_empty()) {
+            return Err(self.error_since(
+                mark,
+                "after DISTINCT or an aggregate, WHERE can use only the columns of WITH",
+            ));
+        }
+        projection.columns.extend(dropped.iter().map(|slot| (String::new(), Expr::Slot(*slot))));
+        slots.extend(dropped);
+        self.parsed.push(Clause::Project(Arc::new(Projection { slots: Some(slots), ..projection })));
         Ok(())
     }
 
-    fn columns(&mut self) -> Result<(), SyntaxError> {
-        self.resolver.statement.distinct = self.parser.accept("DISTINCT");
-        let (start, mut columns) = (self.parser.mark(), Vec::<(String, Expr)>::new());
+    /// Parses what `WITH` and `RETURN` have in common. The variables in scope stay as they are.
+    fn projection(&mut self, is_return: bool) -> Parsed<Projection> {
+        let distinct = self.parser.accept("DISTINCT");
+        let columns = self.columns(is_return)?;
+        let mark = self.parser.mark();
+        let aggregates = self.resolver.aggregates.len();
+        let order = self.order(&columns, distinct)?;
+        if !is_return && self.resolver.aggregates.len() > aggregates {
+            return Err(self.error_since(mark, "ORDER BY can use only the aggregates that WITH computes"));
+        }
+        self.end_pattern();
+        let skip = self.count("SKIP")?.unwrap_or(0);
+        let limit = self.count("LIMIT")?;
+        let aggregates = std::mem::take(&mut self.resolver.aggregates);
+        Ok(Projection { distinct, columns, slots: None, aggregates, order, skip, limit })
+    }
+
+    fn columns(&mut self, is_return: bool) -> Parsed<Columns> {
+        let start = self.parser.mark();
+        let mut columns = Columns::new();
         if self.parser.accept("*") {
-            columns.extend(
-                self.resolver.variables.iter().map(|(name, (slot, _))| (name.clone(), Expr::Slot(*slot))),
-            );
-            if columns.is_empty() {
+            columns.extend(self.resolver.variables.clone());
+            if columns.is_empty() && is_return {
                 return Err(self.error_since(start, "RETURN * needs a variable"));
             }
         }
-        while columns.is_empty() || self.parser.accept(",") {
+        while self.parser.mark() == start || self.parser.accept(",") {
             let mark = self.parser.mark();
-            let expr = self.resolver.expression(&mut self.parser, None)?;
-            let written = self.parser.text_since(mark).to_owned();
-            let name = if self.parser.accept("AS") { self.parser.name("a column name")? } else { written };
+            let (name, expr) = self.column(is_return)?;
             if columns.iter().any(|(known, _)| *known == name) {
                 return Err(self.error_since(mark, format!("two columns have the name `{name}`")));
             }
@@ -219,43 +210,69 @@ impl Clauses<'_> {
                 return Err(error.with_hint("return that value in a column of its own"));
             }
         }
-        self.resolver.statement.columns = columns;
-        Ok(())
+        Ok(columns)
     }
 
-    fn order(&mut self) -> Result<(), SyntaxError> {
-        if !self.parser.accept("ORDER BY") {
-            return Ok(());
+    fn column(&mut self, is_return: bool) -> Parsed<(String, Expr)> {
+        let mark = self.parser.mark();
+        let first = self.parser.peek().kind.clone();
+        let expr = self.resolver.expression(&mut self.parser, None)?;
+        if self.resolver.kind_of(&expr) == Kind::Test {
+            let error = self.error_since(mark, "a pattern as a column is not supported");
+            return Err(error.with_hint("write EXISTS { (a)-->() }, or [(a)-->(b) | b] for a list"));
         }
-        let columns = self.resolver.statement.columns.clone();
-        let is_grouped = !self.resolver.statement.aggregates.is_empty();
+        let written = self.parser.text_since(mark);
+        let is_variable = matches!(expr, Expr::Slot(_)) && self.parser.mark() == mark + 1;
+        let name = match first {
+            _ if self.parser.accept("AS") => self.parser.name("a column name")?,
+            _ if is_return => written.to_owned(),
+            TokenKind::Word(name) | TokenKind::Name(name) if is_variable => name,
+            _ => {
+                return Err(self
+                    .error_since(mark, "an expression in WITH needs a name")
+                    .with_hint("add AS and a name"));
+            }
+        };
+        Ok((name, expr))
+    }
+
+    fn order(&mut self, columns: &[(String, Expr)], distinct: bool) -> Parsed<Vec<(Expr, bool)>> {
+        let mut order = Vec::new();
+        if !self.parser.accept("ORDER BY") {
+            return Ok(order);
+        }
+        let is_grouped = !self.resolver.aggregates.is_empty();
+        let variables = self.resolver.variables.clone();
         for (index, (name, expr)) in columns.iter().enumerate() {
             let alias = if matches!(expr, Expr::Slot(_)) { expr.clone() } else { Expr::Column(index) };
-            self.resolver.aliases.insert(name.clone(), alias);
+            self.resolver.variables.insert(name.clone(), alias);
         }
-        while self.resolver.statement.order.is_empty() || self.parser.accept(",") {
+        while order.is_empty() || self.parser.accept(",") {
             let mark = self.parser.mark();
-            let clause = (!is_grouped).then_some("ORDER BY unless RETURN has one");
+            let clause = (!is_grouped).then_some("ORDER BY unless the columns have one");
             let mut expr = self.resolver.expression(&mut self.parser, clause)?;
-            if (is_grouped || self.resolver.statement.distinct) && !refer_to_columns(&mut expr, &columns) {
-                return Err(self.error_since(
-                    mark,
-                    "after DISTINCT or an aggregate, ORDER BY can use only returned values",
-                ));
+            if (is_grouped || distinct) && !refer_to_columns(&mut expr, columns) {
+                let message = "after DISTINCT or an aggregate, ORDER BY can use only returned values";
+                return Err(self.error_since(mark, message));
             }
             let direction =
                 ["DESC", "DESCENDING", "ASC", "ASCENDING"].into_iter().find(|word| self.parser.accept(word));
-            self.resolver.statement.order.push((expr, direction.is_some_and(|word| word.starts_with('D'))));
+            order.push((expr, direction.is_some_and(|word| word.starts_with('D'))));
         }
-        Ok(())
+        self.resolver.variables = variables;
+        Ok(order)
     }
 
-    fn count(&mut self, clause: &'static str) -> Result<Option<u64>, SyntaxError> {
+    fn count(&mut self, clause: &'static str) -> Parsed<Option<u64>> {
         if !self.parser.accept(clause) {
             return Ok(None);
         }
         let mark = self.parser.mark();
-        match self.resolver.constant(&mut self.parser, clause)? {
+        let expr = self.resolver.expression(&mut self.parser, Some(clause))?;
+        if expr.any(&|part| matches!(part, Expr::Slot(_) | Expr::Loop(..))) {
+            return Err(self.error_since(mark, format!("a variable is not supported in {clause}")));
+        }
+        match Scope::default().evaluate(&expr).map_err(|error| self.error_since(mark, error.to_string()))? {
             Value::Integer(count @ 0..) => Ok(Some(count as u64)),
             _ => Err(self.error_since(mark, format!("{clause} needs an integer of at least 0"))),
         }
@@ -279,4 +296,12 @@ fn refer_to_columns(expr: &mut Expr, columns: &[(String, Expr)]) -> bool {
     }
     let only_simple = expr.has_aggregate();
     replace(expr, columns, only_simple)
+}
+
+/// Replaces the parts of `expr` that `WITH` has computed by the slots that hold them.
+fn refer_to_slots(expr: &mut Expr, columns: &[(String, Expr)], slots: &[usize]) {
+    match columns.iter().position(|(_, column)| column.is_same(expr)) {
+        Some(index) => *expr = Expr::Slot(slots[index]),
+        None => expr.children_mut().into_iter().for_each(|child| refer_to_slots(child, columns, slots)),
+    }
 }

@@ -1,24 +1,18 @@
-//! The `RETURN` clause: turns matches into result rows by grouping, deduplicating, sorting and limiting them.
+//! `WITH` and `RETURN`: turn matches into rows by grouping, deduplicating, sorting and limiting them.
 //!
 //! Each match has a weight, which is the number of paths that it stands for. Without sorting and grouping, rows become
 //! available at once. With `ORDER BY` and `LIMIT`, only the best rows so far are kept.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use super::evaluate::{Scope, finite, overflow, wrong_type};
-use super::syntax::{Aggregate, Statement};
-use super::value::Value;
+use super::syntax::{Aggregate, Projection};
+use super::value::{Match, Row, Value, row_bytes};
 use crate::budget::Meter;
-use crate::element::OVERHEAD_BYTES;
 use crate::error::GraphError;
 use nodenomad_query::AggregateKind;
-
-pub(super) type Row = Vec<Value>;
-
-pub(super) fn row_bytes(row: &[Value]) -> usize {
-    OVERHEAD_BYTES + row.iter().map(Value::bytes).sum::<usize>()
-}
 
 /// The state of one aggregate in one group.
 #[derive(Default)]
@@ -38,8 +32,10 @@ struct Output {
     weight: u64,
 }
 
-pub(super) struct Projection<'s> {
-    statement: &'s Statement,
+pub(super) struct Projector {
+    clause: Arc<Projection>,
+    /// The number of slots in a match.
+    width: usize,
     /// The accumulators by the values of the columns that have no aggregate.
     groups: BTreeMap<Row, Vec<Accumulator>>,
     seen: BTreeSet<Row>,
@@ -102,16 +98,24 @@ impl Accumulator {
     }
 }
 
-impl<'s> Projection<'s> {
-    pub fn new(statement: &'s Statement) -> Projection<'s> {
+impl Projector {
+    pub fn new(clause: Arc<Projection>, width: usize) -> Projector {
         let mut groups = BTreeMap::new();
-        if statement.columns.iter().all(|(_, expr)| expr.has_aggregate()) {
+        if !clause.aggregates.is_empty() && clause.columns.iter().all(|(_, expr)| expr.has_aggregate()) {
             // Aggregates without a grouping key return a row even if nothing matches.
-            groups.insert(vec![Value::Null; statement.columns.len()], accumulators(statement));
+            groups.insert(vec![Value::Null; clause.columns.len()], accumulators(&clause));
         }
-        let (to_skip, remaining) = (statement.skip, statement.limit.unwrap_or(u64::MAX));
-        let (seen, outputs) = (BTreeSet::new(), Vec::new());
-        Projection { statement, groups, seen, outputs, to_skip, remaining, state_bytes: 0, output_bytes: 0 }
+        Projector {
+            width,
+            groups,
+            seen: BTreeSet::new(),
+            outputs: Vec::new(),
+            to_skip: clause.skip,
+            remaining: clause.limit.unwrap_or(u64::MAX),
+            state_bytes: 0,
+            output_bytes: 0,
+            clause,
+        }
     }
 
     pub fn bytes(&self) -> usize {
@@ -124,22 +128,23 @@ impl<'s> Projection<'s> {
     }
 
     pub fn add(&mut self, slots: &[Value], weight: u64, meter: &Meter) -> Result<(), GraphError> {
-        let (statement, scope, mut computed) = (self.statement, Scope::of(slots), 0);
-        let columns = statement.columns.iter().map(|(_, expr)| match expr.has_aggregate() {
+        let clause = self.clause.clone();
+        let scope = Scope::of(slots, meter);
+        let mut evaluator = scope.evaluator();
+        let columns = clause.columns.iter().map(|(_, expr)| match expr.has_aggregate() {
             true => Ok(Value::Null),
-            false => scope.evaluate_in_row(expr, &mut computed),
+            false => evaluator.evaluate(expr),
         });
         let columns = columns.collect::<Result<Row, _>>()?;
-        if statement.aggregates.is_empty() {
+        if clause.aggregates.is_empty() {
             self.emit(columns, scope, weight)?;
         } else {
             let group = self.groups.entry(columns).or_insert_with_key(|columns| {
-                self.state_bytes +=
-                    row_bytes(columns) + statement.aggregates.len() * size_of::<Accumulator>();
-                accumulators(statement)
+                self.state_bytes += row_bytes(columns) + clause.aggregates.len() * size_of::<Accumulator>();
+                accumulators(&clause)
             });
-            for (accumulator, of) in group.iter_mut().zip(&statement.aggregates) {
-                let value = scope.evaluate_in_row(&of.argument, &mut computed)?;
+            for (accumulator, of) in group.iter_mut().zip(&clause.aggregates) {
+                let value = evaluator.evaluate(&of.argument)?;
                 self.state_bytes += accumulator.add(of, value, weight, meter)?;
                 meter.check_memory(self.state_bytes)?;
             }
@@ -147,29 +152,28 @@ impl<'s> Projection<'s> {
         Ok(meter.check_memory(self.bytes())?)
     }
 
-    /// Takes the rows that are final already, each with the number of its repetitions.
-    pub fn take_ready(&mut self) -> Vec<(Row, u64)> {
-        if self.statement.order.is_empty() { self.take_outputs() } else { Vec::new() }
+    /// Takes the rows that are final already.
+    pub fn take_ready(&mut self) -> Vec<Match> {
+        if self.clause.order.is_empty() { self.take_outputs() } else { Vec::new() }
     }
 
     /// Takes the remaining rows after the last match.
-    pub fn finish(&mut self, meter: &Meter) -> Result<Vec<(Row, u64)>, GraphError> {
-        let statement = self.statement;
+    pub fn finish(mut self, meter: &Meter) -> Result<Vec<Match>, GraphError> {
+        let clause = self.clause.clone();
         for (key, group) in std::mem::take(&mut self.groups) {
-            let folded =
-                group.into_iter().zip(&statement.aggregates).map(|(state, of)| state.finish(of.kind));
+            let folded = group.into_iter().zip(&clause.aggregates).map(|(state, of)| state.finish(of.kind));
             let aggregates = folded.collect::<Result<Row, _>>()?;
-            let scope = Scope { slots: &[], aggregates: &aggregates, columns: &key };
-            let mut computed = 0;
+            let scope = Scope { slots: &[], aggregates: &aggregates, columns: &key, meter: Some(meter) };
+            let mut evaluator = scope.evaluator();
             let columns =
-                statement.columns.iter().zip(&key).map(|((_, expr), value)| match expr.has_aggregate() {
-                    true => scope.evaluate_in_row(expr, &mut computed),
+                clause.columns.iter().zip(&key).map(|((_, expr), value)| match expr.has_aggregate() {
+                    true => evaluator.evaluate(expr),
                     false => Ok(value.clone()),
                 });
             self.emit(columns.collect::<Result<_, _>>()?, scope, 1)?;
             meter.check_memory(self.output_bytes)?;
         }
-        if !statement.order.is_empty() {
+        if !clause.order.is_empty() {
             self.sort();
             for mut output in std::mem::take(&mut self.outputs) {
                 output.weight = self.admit(output.weight);
@@ -180,33 +184,38 @@ impl<'s> Projection<'s> {
     }
 
     fn emit(&mut self, row: Row, scope: Scope<'_>, mut weight: u64) -> Result<(), GraphError> {
-        let statement = self.statement;
-        if statement.distinct {
+        if self.clause.distinct {
             if !self.seen.insert(row.clone()) {
                 return Ok(());
             }
             self.state_bytes += row_bytes(&row);
             weight = 1;
         }
-        if statement.order.is_empty() {
+        if self.clause.order.is_empty() {
             weight = self.admit(weight);
         }
         if weight == 0 {
             return Ok(());
         }
-        let (scope, mut computed) = (Scope { columns: &row, ..scope }, 0);
-        let sort_key = statement.order.iter().map(|(expr, _)| scope.evaluate_in_row(expr, &mut computed));
+        let mut evaluator = Scope { columns: &row, ..scope }.evaluator();
+        let sort_key = self.clause.order.iter().map(|(expr, _)| evaluator.evaluate(expr));
         let sort_key = sort_key.collect::<Result<Row, _>>()?;
-        self.output_bytes += row_bytes(&sort_key) + row_bytes(&row);
-        self.outputs.push(Output { sort_key, row, weight });
+        let output = Output { sort_key, row, weight };
+        self.output_bytes += self.bytes_of(&output);
+        self.outputs.push(output);
         let needed = usize::try_from(self.to_skip.saturating_add(self.remaining)).unwrap_or(usize::MAX);
-        if !statement.order.is_empty() && self.outputs.len() / 2 > needed {
+        if !self.clause.order.is_empty() && self.outputs.len() / 2 > needed {
             self.sort();
             self.outputs.truncate(needed);
-            self.output_bytes =
-                self.outputs.iter().map(|kept| row_bytes(&kept.sort_key) + row_bytes(&kept.row)).sum();
+            self.output_bytes = self.outputs.iter().map(|kept| self.bytes_of(kept)).sum();
         }
         Ok(())
+    }
+
+    /// Includes the match that a row of `WITH` becomes.
+    fn bytes_of(&self, output: &Output) -> usize {
+        let slots = if self.clause.slots.is_some() { self.width } else { 0 };
+        row_bytes(&output.sort_key) + row_bytes(&output.row) + slots * size_of::<Value>()
     }
 
     /// Applies `SKIP` and `LIMIT` to the next `rows` rows, and returns how many of them are in the result.
@@ -219,7 +228,7 @@ impl<'s> Projection<'s> {
     }
 
     fn sort(&mut self) {
-        let order = &self.statement.order;
+        let order = &self.clause.order;
         self.outputs.sort_by(|a, b| {
             let keys = a.sort_key.iter().zip(&b.sort_key).zip(order);
             let mut orders = keys.map(|((a, b), (_, descends))| if *descends { b.cmp(a) } else { a.cmp(b) });
@@ -227,13 +236,19 @@ impl<'s> Projection<'s> {
         });
     }
 
-    fn take_outputs(&mut self) -> Vec<(Row, u64)> {
+    fn take_outputs(&mut self) -> Vec<Match> {
         self.output_bytes = 0;
         let outputs = self.outputs.drain(..).filter(|output| output.weight > 0);
-        outputs.map(|output| (output.row, output.weight)).collect()
+        let place = |row: Row| {
+            let Some(targets) = &self.clause.slots else { return row };
+            let mut slots = vec![Value::Null; self.width];
+            targets.iter().zip(row).for_each(|(slot, value)| slots[*slot] = value);
+            slots
+        };
+        outputs.map(|output| Match { slots: place(output.row), weight: output.weight }).collect()
     }
 }
 
-fn accumulators(statement: &Statement) -> Vec<Accumulator> {
-    statement.aggregates.iter().map(|_| Accumulator::default()).collect()
+fn accumulators(clause: &Projection) -> Vec<Accumulator> {
+    clause.aggregates.iter().map(|_| Accumulator::default()).collect()
 }

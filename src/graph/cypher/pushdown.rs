@@ -3,7 +3,7 @@
 //! A condition from `WHERE` is pushed down only to save transfer: the client evaluates the original too, except
 //! for a test of an ID. The properties in an edge pattern are checked by the shards alone.
 
-use super::syntax::{Binary, Expr, Function, Hop};
+use super::syntax::{Binary, Expr, Hop};
 use super::value::Value;
 use crate::edges::EdgeSelection;
 use crate::filter::Filter;
@@ -16,17 +16,14 @@ pub(super) fn filter(conditions: &[Expr], slot: usize, is_vertex: bool) -> Optio
     shared::Expr::all(translated.collect()).map(Filter)
 }
 
-/// The edges that a hop can match. `conditions` are those that apply to each of its edges, in `slot`.
-pub(super) fn selection(hop: &Hop, conditions: &[Expr], slot: usize) -> EdgeSelection {
+/// The edges that a hop can match. `conditions` are those of its pattern.
+pub(super) fn selection(hop: &Hop, conditions: &[Expr]) -> EdgeSelection {
     let wanted = hop.properties.iter().map(|(name, value)| {
-        let value = serde_json::to_value(value).expect("a value has only string keys");
-        shared::Expr::binary(
-            BinaryOp::CypherEqual,
-            shared::Expr::Field(name.clone()),
-            shared::Expr::literal(value),
-        )
+        let value = shared::Expr::Literal(value.to_shared());
+        shared::Expr::binary(BinaryOp::CypherEqual, shared::Expr::Field(name.clone()), value)
     });
-    let all = wanted.chain(filter(conditions, slot, false).map(|filter| filter.0));
+    let on_edge = filter(conditions, hop.edges, false).filter(|_| hop.length.is_none());
+    let all = wanted.chain(on_edge.map(|filter| filter.0));
     let filter = shared::Expr::all(all.collect()).map(Filter);
     EdgeSelection { direction: hop.direction, types: hop.types.clone(), filter, newest: None }
 }
@@ -35,11 +32,7 @@ pub(super) fn selection(hop: &Hop, conditions: &[Expr], slot: usize) -> EdgeSele
 /// on such a test, so it holds for every vertex that a lookup with [`filter`] returns.
 pub(super) fn is_id_test(condition: &Expr, slot: usize) -> bool {
     let Expr::Binary(operator, left, right) = condition else { return false };
-    let is_id = match &**left {
-        Expr::Property(of, name) => **of == Expr::Slot(slot) && name == "id",
-        Expr::Call(Function::Id, of) => of[0] == Expr::Slot(slot),
-        _ => false,
-    };
+    let is_id = left.as_property() == Some((slot, "id"));
     let is_text = |value: &Value| matches!(value, Value::Text(_));
     match (operator, &**right) {
         (Binary::Equal, Expr::Literal(value)) => is_id && is_text(value),
@@ -48,15 +41,35 @@ pub(super) fn is_id_test(condition: &Expr, slot: usize) -> bool {
     }
 }
 
-fn translate(condition: &Expr, slot: usize, is_vertex: bool) -> Option<shared::Expr> {
-    let field = |expr: &Expr| match expr {
-        Expr::Property(of, name) if **of == Expr::Slot(slot) => Some(shared::Expr::Field(name.clone())),
-        Expr::Call(Function::Id, of) if is_vertex && of[0] == Expr::Slot(slot) => {
-            Some(shared::Expr::Field("id".into()))
+/// Translates a property of the vertex or edge in `slot`, or a member of one.
+pub(super) fn field(expr: &Expr, slot: usize) -> Option<shared::Expr> {
+    match (expr.as_property(), expr) {
+        (Some((of, name)), _) => (of == slot).then(|| shared::Expr::Field(name.to_owned())),
+        (None, Expr::Property(of, name)) => {
+            Some(shared::Expr::Member(Box::new(field(of, slot)?), name.clone()))
         }
         _ => None,
-    };
+    }
+}
+
+/// Translates a condition into one that is true for the same vertices or edges.
+pub(super) fn translate(condition: &Expr, slot: usize, is_vertex: bool) -> Option<shared::Expr> {
+    let field = |expr: &Expr| field(expr, slot);
     match condition {
+        // A shard limits the nesting of the whole filter, of which this becomes a part.
+        _ if condition.depth() > shared::NESTING_MAX / 2 => None,
+        Expr::Binary(operator @ (Binary::And | Binary::Or), left, right) => {
+            let mut terms = Vec::new();
+            for side in [left, right] {
+                match (operator, translate(side, slot, is_vertex)?) {
+                    (Binary::And, shared::Expr::And(inner)) | (Binary::Or, shared::Expr::Or(inner)) => {
+                        terms.extend(inner)
+                    }
+                    (_, term) => terms.push(term),
+                }
+            }
+            Some(if *operator == Binary::And { shared::Expr::And(terms) } else { shared::Expr::Or(terms) })
+        }
         Expr::HasLabel(of, labels) if is_vertex && **of == Expr::Slot(slot) => {
             let label = shared::Expr::Field("label".to_owned());
             Some(match &labels[..] {
@@ -69,13 +82,19 @@ fn translate(condition: &Expr, slot: usize, is_vertex: bool) -> Option<shared::E
             })
         }
         Expr::Binary(Binary::In, left, right) => {
-            let Expr::Literal(Value::List(items)) = &**right else { return None };
-            let items = shared::Value::List(items.iter().map(scalar).collect::<Option<_>>()?);
-            Some(shared::Expr::binary(BinaryOp::In, field(left)?, shared::Expr::Literal(items)))
+            let (item, list) = match (&**left, &**right) {
+                (Expr::Literal(item), list) => (shared::Expr::Literal(item.to_scalar()?), field(list)?),
+                (item, Expr::Literal(Value::List(items))) => {
+                    let items = items.iter().map(Value::to_scalar).collect::<Option<_>>()?;
+                    (field(item)?, shared::Expr::Literal(shared::Value::List(items)))
+                }
+                _ => return None,
+            };
+            Some(shared::Expr::binary(BinaryOp::In, item, list))
         }
         Expr::Binary(operator, left, right) => {
             let operand = |expr: &Expr| match expr {
-                Expr::Literal(value) => scalar(value).map(shared::Expr::Literal),
+                Expr::Literal(value) => value.to_scalar().map(shared::Expr::Literal),
                 other => field(other),
             };
             let op = match operator {
@@ -90,17 +109,6 @@ fn translate(condition: &Expr, slot: usize, is_vertex: bool) -> Option<shared::E
             let has_one_field = field(left).is_some() != field(right).is_some();
             has_one_field.then_some(shared::Expr::binary(op, operand(left)?, operand(right)?))
         }
-        _ => None,
-    }
-}
-
-/// For these types, a comparison is true in SQL whenever it is true in Cypher.
-fn scalar(value: &Value) -> Option<shared::Value> {
-    match value {
-        Value::Bool(truth) => Some((*truth).into()),
-        Value::Integer(integer) => Some((*integer).into()),
-        Value::Float(float) => Some((*float).into()),
-        Value::Text(text) => Some((&**text).into()),
         _ => None,
     }
 }

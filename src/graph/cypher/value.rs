@@ -82,6 +82,52 @@ impl Value {
             }
     }
 
+    /// The items of a list, or the members of a map.
+    fn parts(&self) -> impl Iterator<Item = &Value> {
+        let items = if let Value::List(items) = self { &items[..] } else { &[] };
+        let members = if let Value::Map(map) = self { Some(map.values()) } else { None };
+        items.iter().chain(members.into_iter().flatten())
+    }
+
+    /// The number of levels of lists and maps.
+    pub(crate) fn depth(&self) -> usize {
+        self.parts().map(|part| 1 + part.depth()).max().unwrap_or(0)
+    }
+
+    /// The approximate number of steps that a comparison or a search of the value takes.
+    pub(crate) fn steps(&self) -> usize {
+        match self {
+            Value::Text(text) => 1 + text.len() / 16,
+            Value::Path(path) => 1 + path.edges.len(),
+            _ => 1 + self.parts().map(Value::steps).sum::<usize>(),
+        }
+    }
+
+    /// Appends whether each number in the value is a float. This tells apart equal values such as 1 and 1.0.
+    pub(crate) fn number_types(&self, are_floats: &mut Vec<bool>) {
+        match self {
+            Value::Integer(_) | Value::Float(_) => are_floats.push(matches!(self, Value::Float(_))),
+            Value::List(_) | Value::Map(_) => self.parts().for_each(|part| part.number_types(are_floats)),
+            _ => {}
+        }
+    }
+
+    /// The value for SQL's evaluator, in which vertices, edges and paths are objects.
+    pub(crate) fn to_shared(&self) -> nodenomad_query::Value {
+        serde_json::to_value(self).expect("a value has only string keys").into()
+    }
+
+    /// The value for SQL's evaluator, if a comparison with it is true in SQL exactly when it is true in Cypher.
+    pub(crate) fn to_scalar(&self) -> Option<nodenomad_query::Value> {
+        match self {
+            Value::Bool(truth) => Some((*truth).into()),
+            Value::Integer(integer) => Some((*integer).into()),
+            Value::Float(float) => Some((*float).into()),
+            Value::Text(text) => Some((&**text).into()),
+            _ => None,
+        }
+    }
+
     pub(crate) fn as_float(&self) -> Option<f64> {
         match self {
             Value::Integer(integer) => Some(*integer as f64),
@@ -114,7 +160,7 @@ impl Value {
         }
     }
 
-    fn type_rank(&self) -> u8 {
+    pub(crate) fn type_rank(&self) -> u8 {
         match self {
             Value::Map(_) => 0,
             Value::Vertex(_) => 1,
@@ -127,6 +173,50 @@ impl Value {
             Value::Null => 8,
         }
     }
+}
+
+/// The values of a match, by slot, or those of a result, by column.
+pub(super) type Row = Vec<Value>;
+
+/// A partial match, and the number of equal matches that it stands for.
+#[derive(Clone)]
+pub(super) struct Match {
+    pub slots: Row,
+    pub weight: u64,
+}
+
+impl Match {
+    /// The ID of the vertex in a slot that is bound.
+    pub fn id(&self, slot: usize) -> &str {
+        match &self.slots[slot] {
+            Value::Vertex(vertex) => &vertex.id,
+            _ => unreachable!("the plan checks a vertex, and keeps it while a later step needs it"),
+        }
+    }
+
+    /// The edges in a slot.
+    pub fn edges(&self, slot: usize) -> impl Iterator<Item = &Arc<Edge>> {
+        let values = match &self.slots[slot] {
+            Value::List(edges) => &edges[..],
+            single => std::slice::from_ref(single),
+        };
+        values.iter().filter_map(|value| if let Value::Edge(edge) = value { Some(edge) } else { None })
+    }
+}
+
+pub(super) fn row_bytes(row: &[Value]) -> usize {
+    OVERHEAD_BYTES + row.iter().map(Value::bytes).sum::<usize>()
+}
+
+pub(super) fn batch_bytes(matches: &[Match]) -> usize {
+    matches.iter().map(|found| row_bytes(&found.slots)).sum()
+}
+
+/// A key that is equal only for rows that no query can tell apart.
+pub(super) fn exact_key(row: Row) -> (Row, Vec<bool>) {
+    let mut are_floats = Vec::new();
+    row.iter().for_each(|value| value.number_types(&mut are_floats));
+    (row, are_floats)
 }
 
 fn all_equal<'v>(pairs: impl Iterator<Item = (&'v Value, &'v Value)>) -> Option<bool> {
@@ -160,6 +250,8 @@ impl Ord for Value {
             (Value::Integer(a), Value::Float(b)) => compare_mixed(*a, *b),
             (Value::Float(a), Value::Integer(b)) => compare_mixed(*b, *a).reverse(),
             (Value::Text(a), Value::Text(b)) => a.cmp(b),
+            // All rows after a `collect` may share one long list.
+            (Value::List(a), Value::List(b)) if Arc::ptr_eq(a, b) => Ordering::Equal,
             (Value::List(a), Value::List(b)) => a.cmp(b),
             (Value::Map(a), Value::Map(b)) => a.cmp(b),
             (Value::Vertex(a), Value::Vertex(b)) => a.id.cmp(&b.id),

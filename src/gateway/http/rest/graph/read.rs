@@ -11,6 +11,8 @@ use utoipa::ToSchema;
 
 use super::model::{EdgeName, GraphEdge, GraphName, GraphVertex, VertexName, open, problem};
 use super::write::properties;
+use crate::rest::query::QueryWarning;
+use nodenomad_api::data::query::{Warning, check_strict};
 use nodenomad_api::{Call, Code, Json, Problem, Query, Ts};
 use nodenomad_graph::{
     Budget, Direction, EdgeSelection, Filter, GraphError, GraphSnapshot, Limit, OverBudget, Properties,
@@ -80,12 +82,14 @@ pub struct PathRequest {
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CypherRequest {
-    /// A query in the read-only subset of Cypher.
+    /// A query in the read-only subset of Cypher, optionally after EXPLAIN.
     #[schema(example = "MATCH (a)-[:knows]->(b) RETURN a.name, count(b)")]
     query: String,
     /// The values of `$parameters`.
     #[schema(value_type = Option<Object>)]
     parameters: Option<Box<RawValue>>,
+    /// The query fails with the code `invalid` if it has a warning.
+    strict: Option<bool>,
     /// Reads the graph at this timestamp. The default is a fresh snapshot.
     at: Option<Ts>,
 }
@@ -119,6 +123,9 @@ pub struct CypherResult {
     /// Each row is an array with one value per column.
     #[schema(value_type = Vec<Vec<Value>>)]
     pub rows: Vec<Vec<cypher::Value>>,
+    /// Probable mistakes, such as a label that no vertex has. They do not change the rows.
+    #[schema(value_type = Vec<QueryWarning>)]
+    pub warnings: Vec<Warning>,
     pub at: Ts,
 }
 
@@ -281,9 +288,10 @@ pub async fn query(
     Json(request): Json<CypherRequest>,
 ) -> Result<Json<CypherResult>, Problem> {
     let parameters = properties(&call, request.parameters.as_deref().map(RawValue::get)).await?;
-    run_cypher(&call, &name.graph, &request.query, &parameters, request.at, Budget::default().edges)
-        .await
-        .map(Json)
+    let edges = Budget::default().edges;
+    let result = run_cypher(&call, &name.graph, &request.query, &parameters, request.at, edges).await?;
+    check_strict(&result.warnings, request.strict.unwrap_or_default())?;
+    Ok(Json(result))
 }
 
 /// Parses and runs a query that reads at most `edges` edges.
@@ -296,7 +304,11 @@ pub async fn run_cypher(
     edges: u64,
 ) -> Result<CypherResult, Problem> {
     let query = &cypher::Query::parse(text, parameters).map_err(|error| problem("invalid query", error))?;
-    let (rows, at) =
-        read_edges(call, prefix, at, edges, |snapshot| async move { snapshot.query(query).await }).await?;
-    Ok(CypherResult { columns: query.columns().into_iter().map(String::from).collect(), rows, at })
+    let ((rows, warnings), at) = read_edges(call, prefix, at, edges, |snapshot| async move {
+        let mut execution = snapshot.execute(query).await?;
+        let rows = execution.rows().await?;
+        Ok::<_, GraphError>((rows, execution.warnings().await))
+    })
+    .await?;
+    Ok(CypherResult { columns: query.columns().into_iter().map(String::from).collect(), rows, warnings, at })
 }

@@ -6,6 +6,7 @@ use futures_util::{StreamExt, stream};
 
 use super::read::{CypherResult, run_cypher};
 use super::write::{GraphDeletion, properties, remove_edge, remove_vertex, store_edge, store_vertex};
+use nodenomad_api::data::query::{check_strict, warning_message};
 use nodenomad_api::grpc::Messages;
 use nodenomad_api::proto::{self, graph_write_request::Change};
 use nodenomad_api::{Call, Problem, Ts};
@@ -31,7 +32,7 @@ pub async fn query_graph(
     let parameters = properties(&call, present(&request.parameters_json)).await?;
     let at = (request.at != 0).then_some(Ts(request.at));
     let edges = if request.max_rows_read == 0 { Budget::default().edges } else { request.max_rows_read };
-    let CypherResult { columns, rows, at } =
+    let CypherResult { columns, rows, warnings, at } =
         run_cypher(&call, &request.graph, &request.query, &parameters, at, edges).await?;
     let empty = proto::QueryResponse { at: at.0, ..Default::default() };
     let (mut message, mut bytes) = (proto::QueryResponse { columns, ..empty.clone() }, 0);
@@ -45,7 +46,9 @@ pub async fn query_graph(
         bytes += json.len();
         message.rows_json.push(json);
     }
+    message.warnings = warnings.iter().map(warning_message).collect();
     messages.push(Ok(message));
+    messages.extend(check_strict(&warnings, request.strict).err().map(Err));
     Ok(stream::iter(messages).boxed())
 }
 

@@ -1,5 +1,6 @@
 //! Property graphs: their results against a model, their invariants under faults, and their limits.
 
+mod clauses;
 mod faults;
 mod large;
 mod lifecycle;

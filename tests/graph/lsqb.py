@@ -1,11 +1,7 @@
-"""Imports LSQB's example data, and compares the counts of its nine queries with the published ones.
-
-Six queries are one chain. Queries 3, 4 and 7 branch, so this script combines the results of several chains.
-"""
+"""Imports LSQB's example data, and compares the counts of its nine queries with the published ones."""
 
 import argparse
 import sys
-from math import prod
 from pathlib import Path
 
 import node
@@ -27,27 +23,20 @@ def answers(graph: node.Node) -> list[int]:
     def count(pattern: str) -> int:
         return int(graph.query(f"MATCH {pattern} RETURN count(*)")["rows"][0][0])
 
-    def per_message(branch: str) -> dict[str, int]:
-        return dict(graph.query(f"MATCH (m:{MESSAGE}){branch} RETURN m.id, count(*)")["rows"])
-
-    branches = ["-[:hasTag]->(:Tag)", "-[:hasCreator]->(:Person)", "<-[:likes]-(:Person)", "<-[:replyOf]-(:Comment)"]
-    tags, creators, likes, replies = map(per_message, branches)
-    homes = "MATCH (p:Person)-[:isLocatedIn]->(:City)-[:isPartOf]->(c:Country) RETURN c.id, collect(p.id)"
-    triangles = (
-        "MATCH (a)-[:knows]-(b)-[:knows]-(c)-[:knows]-(a)"
-        " WHERE a.id IN $people AND b.id IN $people AND c.id IN $people RETURN count(*)"
-    )
+    homes = " MATCH ".join(f"({person}:Person)-[:isLocatedIn]->(:City)-[:isPartOf]->(home:Country)" for person in "abc")
+    message = f"(:Tag)<-[:hasTag]-(m:{MESSAGE})-[:hasCreator]->(:Person)"
+    likes, replies = "(m)<-[:likes]-(:Person)", "(m)<-[:replyOf]-(:Comment)"
     return [
         count(
             "(:Country)<-[:isPartOf]-(:City)<-[:isLocatedIn]-(:Person)<-[:hasMember]-(:Forum)-[:containerOf]->(:Post)"
             "<-[:replyOf]-(:Comment)-[:hasTag]->(:Tag)-[:hasType]->(:TagClass)"
         ),
         count("(a:Person)-[:knows]-(:Person)<-[:hasCreator]-(:Post)<-[:replyOf]-(:Comment)-[:hasCreator]->(a)"),
-        sum(graph.query(triangles, {"people": people})["rows"][0][0] for _, people in graph.query(homes)["rows"]),
-        sum(prod(branch.get(message, 0) for branch in (tags, creators, likes, replies)) for message in tags),
+        count(f"{homes} MATCH (a)-[:knows]-(b)-[:knows]-(c)-[:knows]-(a)"),
+        count(f"{message}, {likes}, {replies}"),
         count(f"{TAGGED_REPLY} WHERE tag1 <> tag2"),
         count(f"{INTERESTED_FRIEND} WHERE a <> c"),
-        sum(tags[m] * creators.get(m, 0) * likes.get(m, 1) * replies.get(m, 1) for m in tags),
+        count(f"{message} OPTIONAL MATCH {likes} OPTIONAL MATCH {replies}"),
         count(f"{TAGGED_REPLY} WHERE NOT (comment)-[:hasTag]->(tag1) AND tag1 <> tag2"),
         count(f"{INTERESTED_FRIEND} WHERE NOT (a)-[:knows]-(c) AND a <> c"),
     ]

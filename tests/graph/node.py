@@ -41,7 +41,7 @@ class Node:
             with self.opener.open(request, timeout=WAIT_MAX_S) as response:
                 return json.load(response)
         except urllib.error.HTTPError as error:
-            if error.code != 400:
+            if error.code not in (400, 413):
                 raise
             raise RequestError("; ".join(json.load(error)["because"])) from error
 

@@ -15,6 +15,10 @@ class SkipError(Exception):
     """The scenario needs something outside the subset."""
 
 
+class LabelsError(SkipError):
+    """The scenario needs a vertex with several labels."""
+
+
 @dataclass
 class Item:
     """A vertex or an edge. `kind` is its label or type."""
@@ -84,7 +88,7 @@ class Parser:
         variable = self.take() if self.tokens[0].isidentifier() else None
         kind = self.take().strip("`") if self.accept(":") else None
         if self.tokens[0] == ":":
-            raise SkipError("a vertex with several labels")
+            raise LabelsError
         properties = self.value() if self.tokens[0] == "{" else {}
         self.expect("]" if is_edge else ")")
         return Item(is_edge, kind, properties, variable)

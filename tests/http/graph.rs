@@ -41,7 +41,20 @@ async fn a_graph_is_written_and_read_with_the_callers_permissions() {
     ann.put(&path("/vertex", "&id=d")).await.problem(403, "forbidden");
     ann.delete(&edge).await.problem(403, "forbidden");
     ann.put("/v1/graph?graph=/g2/").await.problem(403, "forbidden");
-    let unsupported = json!({ "query": "MATCH (a) WITH a RETURN a" });
+    let mut mistaken = json!({ "query": "MATCH (a {id: 1}) RETURN a" });
+    let warned = ann.post(&path("/query", "")).json(mistaken.clone()).await.ok();
+    assert_eq!((&warned["rows"], &warned["warnings"][0]["kind"]), (&json!([]), &json!("type_mismatch")));
+    mistaken["strict"] = json!(true);
+    ann.post(&path("/query", "")).json(mistaken).await.problem(400, "invalid");
+    let misspelled = "graph query -g /g/ - -o json";
+    let warned = run_with_input(&cluster, misspelled, b"MATCH (a:Person) RETURN a");
+    assert!(warned.code == 0 && warned.err.contains("did you mean person?"), "{}", warned.err);
+    assert_eq!(warned.json()["warnings"][0]["kind"], "unknown_field");
+    assert_eq!(
+        run_with_input(&cluster, &format!("{misspelled} --strict"), b"MATCH (a:Person) RETURN a").code,
+        2
+    );
+    let unsupported = json!({ "query": "MATCH (a) SET a.x = 1" });
     assert_eq!(ann.post(&path("/query", "")).json(unsupported).await.problem(400, "invalid")["column"], 11);
     let robots = json!({ "id": "a", "depth": 3, "where": "label = 'robot'" });
     let reached = ann.post(&path("/neighbors", "")).json(robots).await.ok()["neighbors"].take();
@@ -119,6 +132,14 @@ async fn a_graph_is_written_and_queried_over_grpc() {
     let known = "MATCH ({id: 'a'})-->(b) RETURN b.id ORDER BY b.id";
     assert_eq!(query(&http, known, 0).await.unwrap(), [r#"["b"]"#, r#"["c"]"#]);
     assert_eq!(query(&http, known, 1).await.unwrap_err(), "too_large");
+    assert_eq!(query(&http, &format!("EXPLAIN {known}"), 1).await.unwrap()[0], r#"["find () by ID"]"#);
+    let mistaken = "MATCH (a {id: 1}) RETURN a".to_owned();
+    let mut request = proto::QueryRequest { graph: "/g/".to_owned(), query: mistaken, ..Default::default() };
+    let messages = http.call_streaming::<proto::QueryResponse>("Kv/Query", &request).await.unwrap();
+    assert_eq!(messages.collect().await.unwrap()[0].warnings[0].kind, "type_mismatch");
+    request.strict = true;
+    let messages = http.call_streaming::<proto::QueryResponse>("Kv/Query", &request).await.unwrap();
+    assert_eq!(messages.collect().await.unwrap_err().error.code, "invalid");
     assert_eq!(
         query(&http, "MATCH (v) RETURN v", 0).await.unwrap().len(),
         3,

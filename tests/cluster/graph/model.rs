@@ -1,5 +1,7 @@
 //! Random writes and reads of a graph, compared with an in-memory model that enumerates every path.
 
+mod queries;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -13,7 +15,7 @@ use nodenomad_simulation::for_first;
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::{assert_consistent, cypher, start};
+use super::{PREFIX, assert_consistent, cypher, start};
 
 const VERTICES: u64 = 9;
 const TYPES: [&str; 2] = ["plain", "ordered"];
@@ -342,25 +344,36 @@ impl Model {
 #[test]
 fn a_graph_matches_the_model() {
     for_first("a_graph_matches_the_model", 0..2, |world| async move {
-        let (_, graph) = start(&world, 3).await;
+        let (client, graph) = start(&world, 3).await;
         let mut model = Model { rng: world.rng.fork(), vertices: BTreeMap::new(), edges: BTreeMap::new() };
-        for _ in 0..12 {
+        let mut most_edges = 0;
+        for round in 0..12 {
+            if round == 6 {
+                let indexed = json!({ "title": "g", "x-prefix": PREFIX, "x-graph": {
+                    "open": true,
+                    "vertices": { "x": { "properties": { "n": { "type": "integer", "x-index": true } } } },
+                    "edges": { "ordered": { "x-order-by": "w" } },
+                } });
+                client.apply_schema(&indexed.to_string()).await.unwrap();
+            }
             for _ in 0..12 {
                 model.write(&graph).await;
             }
             sleep(world.random_duration_ms(0, 2000)).await;
             let snapshot = graph.snapshot().await.unwrap();
             model.edges.retain(|_, edge| edge.expires_at_ms.is_none_or(|end_ms| end_ms > snapshot.at().ms()));
+            most_edges = most_edges.max(model.edges.len());
             // The snapshot must not see this vertex.
             graph.put_vertex(&Vertex::new("later")).await.unwrap();
             model.compare_contents(&snapshot).await;
             for _ in 0..6 {
                 model.compare_traversals(&snapshot).await;
                 model.compare_cypher(&snapshot).await;
+                model.compare_clauses(&snapshot).await;
             }
             assert_eq!(graph.delete_vertex("later").await.unwrap(), Deletion::Done);
         }
-        assert!(model.edges.len() > 3, "the graph is too small to test anything");
+        assert!(most_edges > 5, "the graph is too small to test anything");
         assert_consistent(&graph).await;
     });
 }

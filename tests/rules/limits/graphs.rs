@@ -2,7 +2,10 @@
 
 use nodenomad::cmd::graph::draw::DRAWN_MAX;
 use nodenomad::cmd::graph::files::property::PROPERTY_NAMES_MAX;
-use nodenomad::graph::cypher::{COLUMNS_MAX, COMPUTED_MAX_BYTES, CONCATENATION_MAX_BYTES, HOPS_MAX};
+use nodenomad::graph::cypher::{
+    CLAUSES_MAX, COLUMNS_MAX, COMPUTED_MAX_BYTES, CONCATENATION_MAX_BYTES, HOPS_MAX, ROW_STEPS_MAX,
+    VALUE_DEPTH_MAX, VARIABLES_MAX,
+};
 use nodenomad::graph::{
     Budget, DELETION_ROWS, EDGE_MAX_BYTES, ID_MAX_BYTES, NAME_MAX_BYTES, NESTING_MAX, PENDING_DELETIONS_MAX,
     POSITION_MAX_BYTES, PREFIX_MAX_BYTES, TYPES_MAX, VERTEX_MAX_BYTES,
@@ -36,8 +39,8 @@ pub fn rows() -> Vec<Row> {
         ("memory of a graph read in the HTTP gateway", bytes(GRAPH_READ_MAX_BYTES), "status 413", NO_TEST),
         ("edge types in one hop", TYPES_MAX.to_string(), "rejected", NO_TEST),
         (
-            "hops in a Cypher chain; columns in its result",
-            format!("{HOPS_MAX}; {COLUMNS_MAX}"),
+            "Cypher query: its clauses; its vertices, hops and variables; hops in one `MATCH`; columns",
+            format!("{CLAUSES_MAX}; {VARIABLES_MAX}; {HOPS_MAX}; {COLUMNS_MAX}"),
             "rejected",
             "graph::cypher::unsupported_syntax_is_refused_by_name",
         ),
@@ -52,6 +55,12 @@ pub fn rows() -> Vec<Row> {
             bytes(COMPUTED_MAX_BYTES),
             "the query fails",
             "graph::cypher::a_short_query_cannot_multiply_a_large_property",
+        ),
+        (
+            "steps of Cypher's loops and `=~` for one row; nesting of a computed value",
+            format!("{ROW_STEPS_MAX}; {VALUE_DEPTH_MAX}"),
+            "the query fails",
+            "graph::cypher::loops_take_bounded_time_and_memory",
         ),
         (
             "edge rows that are deleted together with their vertex",

@@ -80,6 +80,11 @@ impl Budget {
 }
 
 impl Reservation {
+    /// The size of the whole budget, which no reservation can exceed.
+    pub fn budget_bytes(&self) -> usize {
+        self.budget.bytes
+    }
+
     /// Grows the reservation to at least `bytes`, if the budget has that much free.
     pub fn try_grow(&self, bytes: usize) -> Result<(), Exhausted> {
         if bytes <= FREE_BYTES {

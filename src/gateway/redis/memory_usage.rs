@@ -35,6 +35,11 @@ pub struct TxnMemory {
     pub written_bytes: usize,
 }
 
+/// The memory that a collection page of this size takes once it is read and decoded.
+pub fn page_memory_bytes(stored_bytes: usize) -> usize {
+    stored_bytes + DECODED_FACTOR * stored_bytes.min(DECODED_MAX_BYTES)
+}
+
 impl ReadLimit {
     pub fn total(&self) -> usize {
         self.0.load(Ordering::Relaxed)
@@ -61,6 +66,11 @@ impl TxnMemory {
         (self.memory, self.reserved_by_others) = (Some(memory.clone()), self.total_bytes());
     }
 
+    /// The most memory that the transaction can get, if there is a limit.
+    pub fn budget_bytes(&self) -> Option<usize> {
+        self.memory.as_ref().map(Reservation::budget_bytes)
+    }
+
     /// Charges memory that stays until the transaction ends.
     pub fn retain(&self, bytes: usize) -> Result<(), Error> {
         self.retained_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -70,7 +80,7 @@ impl TxnMemory {
     pub fn retain_rows(&self, rows: &[Option<FoundRow>]) -> Result<(), Error> {
         let memory_bytes = |row: &FoundRow| match (row.kind, row.value.value.len()) {
             (RowKind::Value, bytes) => bytes,
-            (_, bytes) => bytes + DECODED_FACTOR * bytes.min(DECODED_MAX_BYTES),
+            (_, bytes) => page_memory_bytes(bytes),
         };
         self.retain(rows.len() * KEY_OVERHEAD_BYTES + rows.iter().flatten().map(memory_bytes).sum::<usize>())
     }

@@ -102,24 +102,16 @@ impl List<'_> {
         Ok(popped)
     }
 
-    /// Like [`Self::pop`], but ends with the item at which the result reaches `max_bytes`.
+    /// Returns the sizes of the items that [`Self::pop`] would return, without reading overflow pages.
     #[doc(hidden)]
-    pub fn pop_within(
-        &mut self,
-        end: End,
-        count: u64,
-        max_bytes: u64,
-    ) -> Result<Vec<Bytes>, CollectionError> {
+    pub fn outermost_sizes(&mut self, end: End, count: u64) -> Result<Vec<u64>, CollectionError> {
         let count = count.min(self.len());
-        if count <= 1 {
-            return self.pop(end, count);
-        }
         let start = if end == End::First { 0 } else { self.len() - count };
         let mut entries = self.items.range(start..start + count, &mut self.pager)?;
         if end == End::Last {
             entries.reverse();
         }
-        self.pop(end, count_within(&entries, max_bytes) as u64)
+        Ok(entries.iter().map(|entry| entry.value.len()).collect())
     }
 
     /// Returns the total length of all items in bytes.

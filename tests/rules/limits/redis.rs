@@ -179,13 +179,7 @@ pub fn rows() -> Vec<Row> {
             "gateway::redis::collections::long_backlog_is_delivered_in_parts",
         ),
         (
-            "entries that one `XREAD` returns from a stream",
-            streams::read::READ_ENTRIES_MAX.to_string(),
-            "the next call returns the following entries",
-            NO_TEST,
-        ),
-        (
-            "size of the reply to a stream read, a claim, a pop from a list or `HSCAN`",
+            "size of a page of `HSCAN`, and of a stream read, claim or list pop that is too large for one transaction",
             bytes(reply_budget::PARTIAL_REPLY_BYTES),
             "the reply ends with the element that reaches the limit, and has at least one from each stream",
             "gateway::redis::collections::reply_budget::large_stream_entries_are_returned_in_parts",

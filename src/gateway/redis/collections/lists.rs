@@ -7,7 +7,7 @@ use crate::collections::arguments::{
     signed_count, syntax_error,
 };
 use crate::collections::range_removal::{DeferredRemoval, ItemSearch, Removal, remove_items, trim_list};
-use crate::collections::reply_budget::PARTIAL_REPLY_BYTES;
+use crate::collections::reply_budget::ReplyBudget;
 use crate::collections::view::{CommandError, WriteBuffer};
 use crate::command_table::Command;
 use crate::error_replies::{NO_SUCH_KEY, wrong_arity};
@@ -134,7 +134,11 @@ fn pop_first(
         if list.is_empty() {
             continue;
         }
-        let items = list.pop_within(end, count, PARTIAL_REPLY_BYTES)?;
+        let shares = match count {
+            0 | 1 => None,
+            _ => ReplyBudget::for_list(keys).shares(&[list.outermost_sizes(end, count)?]),
+        };
+        let items = list.pop(end, shares.map_or(count, |shares| shares[0]))?;
         if !items.is_empty() {
             keys.update(name, list.finish()?)?;
         }

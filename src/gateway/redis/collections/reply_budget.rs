@@ -1,56 +1,83 @@
-//! The size limit for replies that may hold fewer elements than were requested, because the next call returns the rest.
+//! Size limits for replies that may hold fewer elements than were requested, because the next call returns the rest.
 //!
 //! A consumer that has fallen far behind must be able to catch up, although its backlog exceeds what one transaction can
-//! read. Tree pages record the sizes of large values, so the limit applies before those values are read.
+//! read or hold in memory. But programs can take a short reply for the end of the data, so a reply is cut only if the whole
+//! one would probably fail. Tree pages record the sizes of large values, so this is decided before those values are read.
 
-use crate::collections::view::{CommandError, collect_all};
+use crate::collections::view::WriteBuffer;
+use crate::memory_usage::{READ_MAX_BYTES, page_memory_bytes};
 
-/// Such a reply ends with the element at which it reaches this size. With one more element of the largest size and the
-/// tree pages, it stays within [`crate::memory_usage::READ_MAX_BYTES`].
+/// A reply that is cut ends with the element at which it reaches this size, or half of the memory budget. So one more
+/// element of the largest size still fits.
 pub const PARTIAL_REPLY_BYTES: u64 = 16 << 20;
+/// What a whole reply leaves of each limit for heads and inner pages.
+const MARGIN_BYTES: usize = 1 << 20;
 
-/// Divides [`PARTIAL_REPLY_BYTES`] among the keys of one command, in their order.
-#[derive(Default)]
+/// Estimates what the elements of one reply cost.
+#[derive(Clone, Copy)]
 pub struct ReplyBudget {
-    used_bytes: u64,
-    /// The current key has taken its share.
-    has_admitted: bool,
-    /// An earlier key lacks the pages that would show its share.
-    is_undecided: bool,
+    /// The stored bytes of each element besides its value.
+    overhead_bytes: usize,
+    memory_max_bytes: usize,
+    read_bytes: usize,
+    memory_bytes: usize,
 }
 
 impl ReplyBudget {
-    /// Calls `read` for each key, and collects the results like [`collect_all`].
-    pub fn read_each<K, T>(
-        keys: impl Iterator<Item = K>,
-        mut read: impl FnMut(K, &mut ReplyBudget) -> Result<T, CommandError>,
-    ) -> Result<Vec<T>, CommandError> {
-        let mut budget = ReplyBudget::default();
-        collect_all(keys.map(|key| {
-            budget.has_admitted = false;
-            let result = read(key, &mut budget);
-            budget.is_undecided |= result.is_err() && !budget.has_admitted;
-            result
-        }))
+    pub fn for_list(keys: &WriteBuffer) -> ReplyBudget {
+        ReplyBudget::new(8, keys.memory_budget_bytes())
     }
 
-    /// How many of a key's elements fit, given their sizes. The first one always does, so that no key starves or seems
-    /// to be exhausted.
-    pub fn admit(&mut self, sizes: impl IntoIterator<Item = u64>) -> Result<usize, CommandError> {
-        // Values that are requested now might not fit later, but would count against the transaction's limit.
-        if self.is_undecided {
-            return Err(CommandError::Missing);
+    /// An entry also has an ID, and may have a pending entry.
+    pub fn for_streams(keys: &WriteBuffer) -> ReplyBudget {
+        ReplyBudget::new(96, keys.memory_budget_bytes())
+    }
+
+    fn new(overhead_bytes: usize, memory_max_bytes: Option<usize>) -> ReplyBudget {
+        let memory_max_bytes = memory_max_bytes.unwrap_or(usize::MAX);
+        ReplyBudget { overhead_bytes, memory_max_bytes, read_bytes: 0, memory_bytes: 0 }
+    }
+
+    /// Counts an element with a value of this size.
+    pub fn add(&mut self, value_bytes: u64) {
+        let bytes = value_bytes.min(READ_MAX_BYTES as u64) as usize + self.overhead_bytes;
+        self.read_bytes = self.read_bytes.saturating_add(bytes);
+        // The reply and its encoding each hold a copy.
+        self.memory_bytes = self.memory_bytes.saturating_add(page_memory_bytes(bytes) + 2 * bytes);
+    }
+
+    /// Whether a reply can hold all these elements, besides those counted so far.
+    pub fn can_hold(mut self, sizes: impl IntoIterator<Item = u64>) -> bool {
+        sizes.into_iter().all(|bytes| {
+            self.add(bytes);
+            self.read_bytes <= READ_MAX_BYTES - MARGIN_BYTES
+                && self.memory_bytes <= self.memory_max_bytes.saturating_sub(MARGIN_BYTES)
+        })
+    }
+
+    /// Whether a reply that is cut ends after the elements counted so far.
+    pub fn is_part_full(&self) -> bool {
+        self.read_bytes as u64 >= PARTIAL_REPLY_BYTES || self.memory_bytes >= self.memory_max_bytes / 2
+    }
+
+    /// How many elements to return from each key, given their sizes, or `None` if the reply need not be cut. Each key gets
+    /// at least one, so that none starves or seems to be exhausted.
+    pub fn shares(mut self, sizes: &[Vec<u64>]) -> Option<Vec<u64>> {
+        if self.can_hold(sizes.iter().flatten().copied()) {
+            return None;
         }
-        self.has_admitted = true;
-        let mut count = 0;
-        for bytes in sizes {
-            if count > 0 && self.used_bytes >= PARTIAL_REPLY_BYTES {
-                break;
+        let share = |of_key: &Vec<u64>| {
+            let mut count = 0;
+            for bytes in of_key {
+                if count > 0 && self.is_part_full() {
+                    break;
+                }
+                self.add(*bytes);
+                count += 1;
             }
-            self.used_bytes = self.used_bytes.saturating_add(bytes);
-            count += 1;
-        }
-        Ok(count)
+            count
+        };
+        Some(sizes.iter().map(share).collect())
     }
 }
 
@@ -63,7 +90,7 @@ mod tests {
     use crate::collections::{CommandContext, find, run};
     use crate::reply::Reply;
 
-    /// The budget is reached with the fourth value.
+    /// A part ends with the fourth value, and a whole reply holds 15.
     const VALUE_BYTES: usize = PARTIAL_REPLY_BYTES as usize / 4;
 
     /// Runs a command in which `#` stands for a large value. Returns the reply, and how many large values it has read.
@@ -98,26 +125,35 @@ mod tests {
     #[test]
     fn large_stream_entries_are_returned_in_parts() {
         let memory = &mut MemoryView::default();
-        // Small entries move the first large ones from the head into a tree, whose pages must be read first.
-        for id in 1..=6 {
-            execute(memory, &format!("XADD a {id} f #"));
-            execute(memory, &format!("XADD b {id} f #"));
-        }
-        (7..300).for_each(|id| drop(execute(memory, &format!("XADD a {id} field a-small-value"))));
+        (1..=17).for_each(|id| drop(execute(memory, &format!("XADD a {id} f #"))));
+        (1..=2).for_each(|id| drop(execute(memory, &format!("XADD b {id} f #"))));
+        // Small entries move the large ones from the head into a tree, whose pages must be read first.
+        (18..300).for_each(|id| drop(execute(memory, &format!("XADD a {id} field a-small-value"))));
         check(memory, "XREAD STREAMS a 0", 4);
-        check(memory, "XREAD COUNT 100 STREAMS a b 0 0", 4 + 1);
-        check(memory, "XREAD STREAMS a b 4 0", 2 + 2);
+        check(memory, "XREAD STREAMS a 2", 15);
+        check(memory, "XREAD COUNT 100 STREAMS a b 2 0", 4 + 1);
+        check(memory, "XREAD STREAMS b a 0 0", 2 + 2);
 
-        execute(memory, "XGROUP CREATE b g 0");
-        check(memory, "XREADGROUP GROUP g c STREAMS b >", 4);
-        check(memory, "XREADGROUP GROUP g c STREAMS b >", 2);
-        check(memory, "XREADGROUP GROUP g c STREAMS b 0", 4);
-        check(memory, "XCLAIM b g d 0 1 2 3 4 5 6", 4);
-        check(memory, "XREADGROUP GROUP g c STREAMS b 0", 2);
-        let Reply::Array(parts) = check(memory, "XAUTOCLAIM b g e 0 0", 4) else { panic!("not an array") };
+        execute(memory, "XGROUP CREATE a g 0");
+        check(memory, "XREADGROUP GROUP g c STREAMS a >", 4);
+        check(memory, "XREADGROUP GROUP g c COUNT 13 STREAMS a >", 13);
+        check(memory, "XREADGROUP GROUP g c STREAMS a 0", 4);
+        let all = Vec::from_iter((1..=17).map(|id| id.to_string())).join(" ");
+        check(memory, &format!("XCLAIM a g d 0 {all}"), 4);
+        check(memory, "XREADGROUP GROUP g c STREAMS a 0", 13);
+        check(memory, "XCLAIM a g d 0 1 2 3 4 5 6", 6);
+        let Reply::Array(parts) = check(memory, "XAUTOCLAIM a g e 0 0", 4) else { panic!("not an array") };
         assert_eq!(parts[0], Reply::bulk("5-0"), "the cursor");
-        let claimed = check(memory, "XCLAIM b g f 0 1 2 3 4 5 6 JUSTID", 0);
-        assert!(matches!(&claimed, Reply::Array(ids) if ids.len() == 6), "{claimed:?}");
+        check(memory, "XAUTOCLAIM a g e 0 5", 13);
+        let claimed = check(memory, &format!("XCLAIM a g f 0 {all} JUSTID"), 0);
+        assert!(matches!(&claimed, Reply::Array(ids) if ids.len() == 17), "{claimed:?}");
+    }
+
+    #[test]
+    fn a_small_memory_budget_cuts_replies_earlier() {
+        let backlog = [vec![100_000; 500]];
+        assert_eq!(ReplyBudget::new(0, Some(1 << 30)).shares(&backlog), None);
+        assert_eq!(ReplyBudget::new(0, Some(72 << 20)).shares(&backlog), Some(vec![114]));
     }
 
     #[test]
@@ -133,11 +169,11 @@ mod tests {
     #[test]
     fn large_list_items_are_popped_in_parts() {
         let memory = &mut MemoryView::default();
-        execute(memory, "RPUSH q first # # # # # # # # # last");
+        execute(memory, &format!("RPUSH q first {}last", "# ".repeat(21)));
         for (line, outermost) in [("LPOP q 100", "first"), ("RPOP q 100", "last")] {
             let Reply::Array(items) = check(memory, line, 4) else { panic!("{line}") };
             assert!(items[0] == Reply::bulk(outermost), "{line}");
         }
-        assert_eq!(execute(memory, "LLEN q").0, Reply::Integer(1));
+        check(memory, "LPOP q 100", 13);
     }
 }

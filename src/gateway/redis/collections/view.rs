@@ -78,6 +78,11 @@ pub trait KeyView {
     /// See [`Pages::now_ms`].
     fn now_ms(&self) -> Option<u64>;
 
+    /// The most memory that a command can get, if there is a limit.
+    fn memory_budget_bytes(&self) -> Option<usize> {
+        None
+    }
+
     /// Whether the view accepts [`KeyView::defer`]. Otherwise commands remove any number of entries themselves.
     fn can_defer(&self) -> bool {
         false
@@ -165,6 +170,11 @@ pub fn attempt(
 }
 
 impl WriteBuffer<'_> {
+    /// See [`KeyView::memory_budget_bytes`].
+    pub fn memory_budget_bytes(&self) -> Option<usize> {
+        self.view.memory_budget_bytes()
+    }
+
     pub fn row(&self, key: &Bytes) -> Result<Option<KeyRow>, CommandError> {
         match self.written.get(key) {
             Some(written) => Ok(written.row.clone()),

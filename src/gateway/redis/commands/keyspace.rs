@@ -667,6 +667,10 @@ impl KeyView for Keyspace {
         self.now_ms.get().copied()
     }
 
+    fn memory_budget_bytes(&self) -> Option<usize> {
+        self.usage.budget_bytes()
+    }
+
     fn can_defer(&self) -> bool {
         true
     }

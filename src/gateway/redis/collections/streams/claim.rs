@@ -1,7 +1,7 @@
 //! `XCLAIM` and `XAUTOCLAIM`: transfer pending entries to another consumer.
 //!
-//! Both commands drop the pending entries that they find to be deleted from the stream. They stop claiming once the
-//! reply is full, so the remaining entries stay with their consumers.
+//! Both commands drop the pending entries that they find to be deleted from the stream. If the reply must be cut, they
+//! stop claiming, so the remaining entries stay with their consumers.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use super::groups::{Attempt, DELIVERED_MAX, open_group};
 use super::pending::idle_ms;
 use super::{entry_reply, id_reply, parse_bound, parse_id};
 use crate::collections::arguments::{integer_arg, is_keyword, syntax_error};
-use crate::collections::reply_budget::PARTIAL_REPLY_BYTES;
+use crate::collections::reply_budget::ReplyBudget;
 use crate::collections::view::{CommandError, WriteBuffer};
 use crate::command_table::{Command, CommandEntry, KeyAccess, ONE, entry};
 use crate::number::parse_integer;
@@ -102,7 +102,9 @@ struct Claim<'k> {
     now_ms: u64,
     /// The claimed IDs in the order of the reply. `XCLAIM` can name an ID several times.
     claimed: Vec<Id>,
-    claimed_bytes: u64,
+    budget: ReplyBudget,
+    /// The entries to claim are too large for one reply.
+    is_partial: bool,
     updated: BTreeMap<Id, PendingEntry>,
     /// The pending IDs that are no longer in the stream.
     deleted: Vec<Id>,
@@ -113,15 +115,37 @@ impl<'k> Claim<'k> {
         (mut stream, group): (Stream<'k>, Group),
         consumer: &Bytes,
         options: ClaimOptions,
+        budget: ReplyBudget,
         now_ms: u64,
     ) -> Result<Claim<'k>, CommandError> {
         let attempt = Attempt::begin(&mut stream, &group, consumer, now_ms)?;
         let (claimed, updated, deleted) = Default::default();
-        Ok(Claim { stream, group, attempt, options, now_ms, claimed, claimed_bytes: 0, updated, deleted })
+        Ok(Claim {
+            stream,
+            group,
+            attempt,
+            options,
+            now_ms,
+            claimed,
+            budget,
+            is_partial: false,
+            updated,
+            deleted,
+        })
+    }
+
+    /// Decides whether the reply must be cut, given the pending entry and the size of each entry to examine next.
+    fn plan(&mut self, entries: impl Iterator<Item = (Option<PendingEntry>, Option<u64>)>) {
+        let ClaimOptions { is_forced, is_just_id, min_idle_ms, .. } = self.options;
+        let now_ms = self.now_ms;
+        let sizes = entries.filter_map(|(pending, bytes)| {
+            bytes.filter(|_| pending.map_or(is_forced, |entry| idle_ms(&entry, now_ms) >= min_idle_ms))
+        });
+        self.is_partial |= !is_just_id && !self.budget.can_hold(sizes);
     }
 
     fn is_reply_full(&self) -> bool {
-        !self.options.is_just_id && self.claimed_bytes >= PARTIAL_REPLY_BYTES
+        self.is_partial && self.budget.is_part_full()
     }
 
     /// Claims an entry if the options allow it. `bytes` is the entry's size, if it is still in the stream.
@@ -138,7 +162,7 @@ impl<'k> Claim<'k> {
         let consumer = self.attempt.consumer.number();
         self.updated.insert(id, PendingEntry { id, consumer, delivered_ms, deliveries });
         self.claimed.push(id);
-        self.claimed_bytes = self.claimed_bytes.saturating_add(bytes.unwrap_or(0));
+        self.budget.add(bytes.unwrap_or(0));
     }
 
     /// Returns the claimed entries, and the changes to the stream if it must be written.
@@ -179,9 +203,10 @@ pub(super) fn claim(
     let mut options = ClaimOptions::new(&args[2], "XCLAIM", now_ms)?;
     let ids: Vec<Id> = args[3..].iter().map_while(|arg| parse_id(arg, 0).ok()).collect();
     options.parse(&args[3 + ids.len()..], now_ms)?;
-    let mut claim = Claim::begin(opened, &args[1], options, now_ms)?;
+    let mut claim = Claim::begin(opened, &args[1], options, ReplyBudget::for_streams(keys), now_ms)?;
     let pending = claim.stream.pending(&claim.group, &ids)?;
     let sizes = claim.stream.sizes_of(&ids)?;
+    claim.plan(pending.iter().copied().zip(sizes.iter().copied()));
     for ((id, pending), bytes) in ids.into_iter().zip(pending).zip(sizes) {
         if claim.is_reply_full() {
             break;
@@ -218,7 +243,8 @@ pub(super) fn claim_idle(
             _ => return Err(syntax_error()),
         }
     }
-    let mut claim = Claim::begin(open_group(keys, key, &args[0], "")?, &args[1], options, now_ms)?;
+    let opened = open_group(keys, key, &args[0], "")?;
+    let mut claim = Claim::begin(opened, &args[1], options, ReplyBudget::for_streams(keys), now_ms)?;
     let cursor = scan(&mut claim, start, count)?;
     let deleted = claim.deleted.iter().copied().map(id_reply).collect();
     let (claimed, changes) = claim.finish()?;
@@ -232,6 +258,7 @@ fn scan(claim: &mut Claim, mut start: Id, count: u64) -> Result<Option<Id>, Comm
         let mut batch = claim.stream.pending_range(&claim.group, None, start..=Id::MAX, count + 1)?;
         let next = if batch.len() as u64 > count { batch.pop() } else { None };
         let sizes = claim.stream.sizes_of(&batch.iter().map(|entry| entry.id).collect::<Vec<_>>())?;
+        claim.plan(batch.iter().copied().map(Some).zip(sizes.iter().copied()));
         let is_complete = |claim: &Claim| {
             (claim.claimed.len() + claim.deleted.len()) as u64 == count || claim.is_reply_full()
         };

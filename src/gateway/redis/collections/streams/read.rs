@@ -5,13 +5,13 @@ use bytes::Bytes;
 use super::{entry_reply, parse_id};
 use crate::collections::arguments::{integer_arg, is_keyword, syntax_error, timeout_ms};
 use crate::collections::reply_budget::ReplyBudget;
-use crate::collections::view::{CommandError, WriteBuffer};
+use crate::collections::view::{CommandError, WriteBuffer, collect_all};
 use crate::reply::Reply;
 use nodenomad_model::collection::stream::{Id, Stream};
 
-/// The maximum number of entries that one `XREAD` returns from a stream. Small entries are stored in the tree pages, so
-/// their sizes cannot be known without reading them.
-pub const READ_ENTRIES_MAX: u64 = 100_000;
+/// Small entries are stored in the tree pages, so their sizes cannot be known without reading them. The size of a longer
+/// backlog is extrapolated from this many entries, and only they are returned if it seems too large.
+const SAMPLED_ENTRIES: u64 = 10_000;
 
 /// The key arguments: the first half of the arguments after `STREAMS`.
 pub fn keys(args: &[Bytes]) -> &[Bytes] {
@@ -70,31 +70,40 @@ pub fn run(args: &[Bytes], keys: &WriteBuffer) -> Result<Reply, CommandError> {
         };
         since.push((name, id));
     }
-    let found = ReplyBudget::read_each(since.into_iter(), |(name, last), budget| {
-        read_one(name, last, count, keys, budget)
-    })?;
-    let found: Vec<_> = found.into_iter().flatten().collect();
+    let backlogs = collect_all(since.into_iter().map(|(name, last)| backlog(name, last, count, keys)))?;
+    let (starts, sizes): (Vec<u64>, Vec<Vec<u64>>) = backlogs.into_iter().unzip();
+    let shares = ReplyBudget::for_streams(keys).shares(&sizes);
+    let read = |(at, name): (usize, &Bytes)| -> Result<_, CommandError> {
+        let share = shares.as_ref().map_or(sizes[at].len() as u64, |shares| shares[at]);
+        let entries = keys.open::<Stream>(name)?.range(starts[at]..starts[at] + share)?;
+        Ok((Reply::Bulk(name.clone()), Reply::Array(entries.into_iter().map(entry_reply).collect())))
+    };
+    let found = collect_all(names.iter().enumerate().filter(|(at, _)| !sizes[*at].is_empty()).map(read))?;
     Ok(if found.is_empty() { Reply::NilArray } else { Reply::Named(found) })
 }
 
-/// A stream's key and up to `count` of its entries after `last`, if there are any. `None` selects the last entry.
-fn read_one(
+/// The first position and the sizes of up to `count` entries after `last`. `None` selects the last entry.
+fn backlog(
     name: &Bytes,
     last: Option<Id>,
     count: Option<u64>,
     keys: &WriteBuffer,
-    budget: &mut ReplyBudget,
-) -> Result<Option<(Reply, Reply)>, CommandError> {
+) -> Result<(u64, Vec<u64>), CommandError> {
     let mut stream: Stream = keys.open(name)?;
     let start = match last {
         Some(last) => last.next().map_or(Ok(stream.len()), |next| stream.below(next))?,
         None => stream.len().saturating_sub(1),
     };
-    let end = stream.len().min(start.saturating_add(count.unwrap_or(u64::MAX).min(READ_ENTRIES_MAX)));
-    if start >= end {
-        return Ok(None);
+    let wanted = stream.len().saturating_sub(start).min(count.unwrap_or(u64::MAX));
+    if wanted == 0 {
+        return Ok((start, Vec::new()));
     }
-    let fitting = budget.admit(stream.sizes(start..end)?)? as u64;
-    let entries = stream.range(start..start + fitting)?.into_iter().map(entry_reply).collect();
-    Ok(Some((Reply::Bulk(name.clone()), Reply::Array(entries))))
+    let sampled = wanted.min(SAMPLED_ENTRIES);
+    let mut sizes = stream.sizes(start..start + sampled)?;
+    if wanted > sampled
+        && ReplyBudget::for_streams(keys).can_hold(sizes.iter().copied().cycle().take(wanted as usize))
+    {
+        sizes.extend(stream.sizes(start + sampled..start + wanted)?);
+    }
+    Ok((start, sizes))
 }

@@ -10,7 +10,7 @@ use super::groups::{Attempt, DELIVERED_MAX, StreamCounters, open_group};
 use super::{entry_reply, id_reply, parse_id};
 use crate::collections::arguments::{integer_arg, is_keyword, syntax_error, timeout_ms};
 use crate::collections::reply_budget::ReplyBudget;
-use crate::collections::view::{CommandError, WriteBuffer};
+use crate::collections::view::{CommandError, WriteBuffer, collect_all};
 use crate::command_table::{Command, CommandEntry, KeyAccess, NONE, entry};
 use crate::reply::Reply;
 use nodenomad_model::collection::Collection;
@@ -25,6 +25,7 @@ pub const RETRY: CommandEntry =
 const ERROR_CONTEXT: &str = " in XREADGROUP with GROUP option";
 
 /// `XREADGROUP GROUP group consumer [COUNT count] [BLOCK ms] [NOACK] STREAMS key ... id ...`
+#[derive(Clone, Copy)]
 pub struct GroupQuery<'a> {
     pub group: &'a Bytes,
     consumer: &'a Bytes,
@@ -59,10 +60,19 @@ pub(super) fn run(
     let validated: Vec<_> = query.keys.iter().zip(query.ids).map(validate).collect();
     let starts = validated.into_iter().collect::<Result<Vec<_>, _>>()?;
     let is_retry = entry.name == RETRY.name;
-    let streams = query.keys.iter().zip(starts);
-    let found = ReplyBudget::read_each(streams, |(key, start), budget| {
-        query.read(key, start, keys, budget, now_ms, is_retry)
-    })?;
+    let streams = || query.keys.iter().zip(starts.iter().copied());
+    // Each stream returns at least one entry anyway.
+    let shares = match query.count {
+        1 => None,
+        _ => {
+            let sizes = collect_all(streams().map(|(key, start)| query.sizes(key, start, keys, now_ms)))?;
+            ReplyBudget::for_streams(keys).shares(&sizes)
+        }
+    };
+    let found = collect_all(streams().enumerate().map(|(at, (key, start))| {
+        let count = shares.as_ref().map_or(query.count, |shares| shares[at]);
+        GroupQuery { count, ..query }.read(key, start, keys, now_ms, is_retry)
+    }))?;
     let found: Vec<_> = found.into_iter().flatten().collect();
     Ok(if found.is_empty() { Reply::NilArray } else { Reply::Named(found) })
 }
@@ -120,13 +130,33 @@ impl<'a> GroupQuery<'a> {
         Ok(GroupQuery { group, consumer, count, block_ms, expects_ack, keys, ids })
     }
 
+    /// The sizes of the entries that [`Self::read`] would return. It changes nothing.
+    fn sizes(
+        &self,
+        key: &Bytes,
+        history_start: Option<Id>,
+        keys: &WriteBuffer,
+        now_ms: u64,
+    ) -> Result<Vec<u64>, CommandError> {
+        let (mut stream, group) = open_group(keys, key, self.group, ERROR_CONTEXT)?;
+        let consumer = Attempt::begin(&mut stream, &group, self.consumer, now_ms)?.consumer;
+        if let Some(start) = history_start {
+            let pending =
+                stream.pending_range(&group, Some(consumer.number()), start..=Id::MAX, self.count)?;
+            let ids: Vec<Id> = pending.iter().map(|entry| entry.id).collect();
+            return Ok(stream.sizes_of(&ids)?.into_iter().map(Option::unwrap_or_default).collect());
+        }
+        let Some(next) = group.last_delivered.next() else { return Ok(Vec::new()) };
+        let start = stream.below(next)?;
+        Ok(stream.sizes(start..start.saturating_add(self.count))?)
+    }
+
     /// A stream's key and its entries. Returns `None` if new entries were requested and there are none.
     fn read(
         &self,
         key: &Bytes,
         history_start: Option<Id>,
         keys: &mut WriteBuffer,
-        budget: &mut ReplyBudget,
         now_ms: u64,
         is_retry: bool,
     ) -> Result<Option<(Reply, Reply)>, CommandError> {
@@ -134,8 +164,8 @@ impl<'a> GroupQuery<'a> {
         let Attempt { mut consumer, must_be_recorded } =
             Attempt::begin(&mut stream, &group, self.consumer, now_ms)?;
         let entries = match history_start {
-            Some(start) => self.repeat_pending(&mut stream, &group, &consumer, start, budget, now_ms)?,
-            None => self.deliver(&mut stream, &mut group, &mut consumer, budget, now_ms)?,
+            Some(start) => self.repeat_pending(&mut stream, &group, &consumer, start, now_ms)?,
+            None => self.deliver(&mut stream, &mut group, &mut consumer, now_ms)?,
         };
         if !entries.is_empty() || must_be_recorded && !is_retry {
             stream.update_consumer(&group, &consumer)?;
@@ -150,13 +180,11 @@ impl<'a> GroupQuery<'a> {
         stream: &mut Stream,
         group: &mut Group,
         consumer: &mut Consumer,
-        budget: &mut ReplyBudget,
         now_ms: u64,
     ) -> Result<Vec<Reply>, CommandError> {
         let Some(next) = group.last_delivered.next() else { return Ok(Vec::new()) };
         let start = stream.below(next)?;
-        let fitting = budget.admit(stream.sizes(start..start.saturating_add(self.count))?)? as u64;
-        let entries = stream.range(start..start + fitting)?;
+        let entries = stream.range(start..start.saturating_add(self.count))?;
         if entries.is_empty() {
             return Ok(Vec::new());
         }
@@ -179,13 +207,10 @@ impl<'a> GroupQuery<'a> {
         group: &Group,
         consumer: &Consumer,
         start: Id,
-        budget: &mut ReplyBudget,
         now_ms: u64,
     ) -> Result<Vec<Reply>, CommandError> {
         let pending = stream.pending_range(group, Some(consumer.number()), start..=Id::MAX, self.count)?;
-        let ids: Vec<Id> = pending.iter().map(|entry| entry.id).collect();
-        let fitting = budget.admit(stream.sizes_of(&ids)?.into_iter().map(Option::unwrap_or_default))?;
-        let found = stream.get(&ids[..fitting])?;
+        let found = stream.get(&pending.iter().map(|entry| entry.id).collect::<Vec<_>>())?;
         let (mut replies, mut repeated) = (Vec::with_capacity(pending.len()), Vec::new());
         for (entry, fields) in pending.into_iter().zip(found) {
             let Some(fields) = fields else {

@@ -3,7 +3,13 @@
 //! `csv_core` accepts any input: after a stray quote it joins the following rows into one cell. This module checks each
 //! quoted cell against its source text, so that such input is an error.
 
+use std::borrow::Cow;
+
 use csv_core::{ReadFieldResult, Reader, ReaderBuilder, Terminator};
+
+use super::numbers::resembles_number;
+use crate::output::spreadsheet::{is_total_caption, unguard};
+use nodenomad_model::text;
 
 /// The most cells in a row, which is also the limit of spreadsheets.
 pub const CELLS_MAX: usize = 16_384;
@@ -28,6 +34,26 @@ impl Cell {
     pub fn is_blank(&self) -> bool {
         self.text.trim_ascii().is_empty()
     }
+}
+
+/// The text of a cell, without the padding of an unquoted cell and the apostrophes that disable formulas.
+pub fn text_of(cell: &Cell) -> Option<Cow<'_, str>> {
+    let text = std::str::from_utf8(&cell.text).ok()?;
+    Some(unguard(if cell.is_quoted { text } else { text.trim_matches(is_padding) }))
+}
+
+/// Whether a character around an unquoted cell is layout.
+pub fn is_padding(c: char) -> bool {
+    c.is_whitespace() || c == text::BOM || c == '\u{200b}'
+}
+
+/// Returns the caption of a row that has only a word such as `Total`, which is not in quotes, and numbers.
+pub fn totals_caption(cells: &[Cell]) -> Option<String> {
+    let mut filled = cells.iter().filter(|cell| !cell.is_blank());
+    let caption =
+        text_of(filled.next().filter(|cell| !cell.is_quoted)?).filter(|text| is_total_caption(text))?;
+    let is_number = |cell: &Cell| text_of(cell).is_some_and(|text| resembles_number(&text));
+    (filled.clone().next().is_some() && filled.all(is_number)).then(|| caption.into_owned())
 }
 
 /// Assembles rows from lines.

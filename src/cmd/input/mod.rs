@@ -8,6 +8,7 @@ pub mod watch_args;
 pub mod source;
 pub mod lines;
 pub mod json_values;
+pub mod numbers;
 pub mod cells;
 pub mod rows;
 pub mod detect;

@@ -15,11 +15,18 @@ pub struct Rows<R> {
     lines: Lines<R>,
     splitter: Splitter,
     line: u64,
+    /// A rule of a Markdown table can follow.
+    expects_rule: bool,
 }
 
 impl<R: AsyncBufRead + Unpin> Rows<R> {
     pub fn new(lines: Lines<R>, dialect: Dialect) -> Rows<R> {
-        Rows { line: lines.number(), lines, splitter: Splitter::new(dialect) }
+        Rows {
+            line: lines.number(),
+            lines,
+            splitter: Splitter::new(dialect),
+            expects_rule: dialect.delimiter == b'|',
+        }
     }
 
     /// The line on which the latest row starts.
@@ -32,8 +39,34 @@ impl<R: AsyncBufRead + Unpin> Rows<R> {
         self.lines.bytes()
     }
 
-    /// Returns the next row, or `None` at the end. `invalid` receives the first line of a malformed row, and the cause.
-    pub async fn next(&mut self, invalid: fn(u64, &str) -> Failure) -> Result<Option<Vec<Cell>>, Failure> {
+    /// Returns the next row with data, or `None` at the end. Skips empty rows, repetitions of `header`, and the code
+    /// fences and the rule of Markdown. `invalid` receives the first line of a malformed row, and the cause.
+    pub async fn next_data(
+        &mut self,
+        header: &[Cell],
+        invalid: fn(u64, &str) -> Failure,
+        warn: &dyn Fn(&str),
+    ) -> Result<Option<Vec<Cell>>, Failure> {
+        while let Some(cells) = self.next(invalid).await? {
+            let is_rule = |cell: &Cell| cell.text.iter().all(|byte| b"-:+ ".contains(byte));
+            let is_fence = matches!(&cells[..], [only] if only.text.trim_ascii() == b"```");
+            if is_fence
+                || cells.iter().all(Cell::is_blank)
+                || (self.expects_rule && cells.iter().all(is_rule))
+            {
+                continue;
+            }
+            if cells == header {
+                warn(&format!("line {} repeats the header and is skipped", self.line));
+                continue;
+            }
+            self.expects_rule = false;
+            return Ok(Some(cells));
+        }
+        Ok(None)
+    }
+
+    async fn next(&mut self, invalid: fn(u64, &str) -> Failure) -> Result<Option<Vec<Cell>>, Failure> {
         let Some(mut line) = self.lines.next().await? else { return Ok(None) };
         self.line = self.lines.number();
         // Concatenated files have a byte order mark before each header.

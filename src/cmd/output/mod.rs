@@ -4,6 +4,7 @@ pub mod exit;
 pub mod failure;
 pub mod format;
 pub mod table;
+pub mod spreadsheet;
 pub mod stdio;
 pub mod ui;
 mod outcome;

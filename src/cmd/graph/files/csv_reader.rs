@@ -4,21 +4,18 @@
 //! `:ID`, `:LABEL`, `:START_ID`, `:END_ID` and `:TYPE`. Every other column is a property, with an optional type as in
 //! `zip:string`. An empty cell is a missing property.
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::Value as Json;
 use tokio::io::AsyncBufRead;
 
 use super::property::{PropertyType, infer};
-use super::spreadsheet::{is_total_caption, unguard};
-use crate::input::cells::{Cell, Dialect};
+use crate::input::cells::{Cell, Dialect, is_padding, text_of, totals_caption};
 use crate::input::detect::splits;
 use crate::input::lines::{Lines, SAVE_AS_UTF8};
+use crate::input::numbers::resembles_number;
 use crate::input::rows::{ROW_HINT, Rows};
 use crate::output::failure::Failure;
 use nodenomad_graph::{Edge, EdgeId, Element, Properties, RecordDefaults, Vertex};
-use nodenomad_model::text;
 use nodenomad_model::wording::counted;
 use nodenomad_view::escape;
 
@@ -56,16 +53,6 @@ pub struct CsvReader<R> {
     warned: BTreeSet<usize>,
     /// For each column without a type, whether its first value was a number.
     is_numeric: BTreeMap<usize, bool>,
-}
-
-/// The text of a cell, without the padding of an unquoted cell and the apostrophes that disable formulas.
-fn text_of(cell: &Cell) -> Option<Cow<'_, str>> {
-    let text = std::str::from_utf8(&cell.text).ok()?;
-    Some(unguard(if cell.is_quoted { text } else { text.trim_matches(is_padding) }))
-}
-
-fn is_padding(c: char) -> bool {
-    c.is_whitespace() || c == text::BOM || c == '\u{200b}'
 }
 
 /// Parses a Neo4j column such as `:START_ID(Person)`. The name in parentheses becomes a prefix of the IDs.
@@ -164,14 +151,8 @@ impl<R: AsyncBufRead + Unpin> CsvReader<R> {
         defaults: &RecordDefaults,
         warn: &dyn Fn(&str),
     ) -> Result<Option<Element>, Failure> {
-        while let Some(cells) = self.rows.next(|_, cause| invalid(cause)).await? {
-            if cells == self.header.cells {
-                warn(&format!("line {} repeats the header and is skipped", self.rows.line()));
-            } else if !cells.iter().all(|cell| cell.is_blank() || (cells.len() == 1 && cell.text == b"```")) {
-                return self.element(&cells, defaults, warn).map(Some);
-            }
-        }
-        Ok(None)
+        let cells = self.rows.next_data(&self.header.cells, |_, cause| invalid(cause), warn).await?;
+        cells.map(|cells| self.element(&cells, defaults, warn)).transpose()
     }
 
     fn element(
@@ -220,7 +201,7 @@ impl<R: AsyncBufRead + Unpin> CsvReader<R> {
                 }
                 Column::Property(name, None) => {
                     let value = infer(text);
-                    if resembles_number(&value) {
+                    if value.as_str().is_some_and(resembles_number) {
                         let (name, text) =
                             (escape::short(name.as_bytes(), 40), escape::short(text.as_bytes(), 40));
                         warn_once(format!(
@@ -238,23 +219,6 @@ impl<R: AsyncBufRead + Unpin> CsvReader<R> {
         }
         assemble(structure, properties, defaults).map_err(invalid)
     }
-}
-
-/// Returns the caption of a row that has only a word such as `Total`, which is not in quotes, and numbers.
-fn totals_caption(cells: &[Cell]) -> Option<String> {
-    let mut filled = cells.iter().filter(|cell| !cell.is_blank());
-    let caption =
-        text_of(filled.next().filter(|cell| !cell.is_quoted)?).filter(|text| is_total_caption(text))?;
-    let is_number =
-        |cell: &Cell| text_of(cell).is_some_and(|text| resembles_number(&Json::String(text.into())));
-    (filled.clone().next().is_some() && filled.all(is_number)).then(|| caption.into_owned())
-}
-
-/// Whether text is a number in some other notation, such as `1,5`, `1 000`, `12%` or `007`.
-fn resembles_number(value: &Json) -> bool {
-    let is_numeric = |c: char| c.is_numeric() || c.is_whitespace() || ",.'".contains(c);
-    let digits = value.as_str().map(|text| text.trim_matches(|c| "+-−%$€£()".contains(c)));
-    digits.is_some_and(|text| text.chars().all(is_numeric) && text.contains(|c: char| c.is_numeric()))
 }
 
 fn assemble(

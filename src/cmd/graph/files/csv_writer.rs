@@ -3,8 +3,8 @@
 //! Text that a spreadsheet would run as a formula gets an apostrophe, which the import removes again.
 
 use super::property::{PropertyType, PropertyTypes, properties_of};
-use super::spreadsheet::{guard, is_total_caption};
 use crate::output::failure::Failure;
+use crate::output::spreadsheet::text_cell;
 use nodenomad_graph::Element;
 use nodenomad_tui::escape;
 
@@ -62,14 +62,4 @@ impl CsvWriter {
 
 fn line(cells: impl Iterator<Item = String>) -> String {
     cells.collect::<Vec<_>>().join(",") + "\r\n"
-}
-
-fn text_cell(text: &str) -> String {
-    // An import refuses a caption of totals unless it is in quotes.
-    let (guarded, is_plain) = (guard(text), |c: char| c.is_alphanumeric() || "_/:.-".contains(c));
-    if guarded.chars().all(is_plain) && !is_total_caption(text) {
-        guarded
-    } else {
-        format!("\"{}\"", guarded.replace('"', "\"\""))
-    }
 }

@@ -4,7 +4,6 @@
 //! writers stream, and the content of a file determines its format.
 
 pub mod property;
-pub mod spreadsheet;
 pub mod csv_reader;
 pub mod csv_writer;
 pub mod graphml_reader;

@@ -60,36 +60,19 @@ impl<R: AsyncBufRead + Unpin> Table<R> {
     /// Returns the change in the next data row, or `None` at the end.
     pub async fn next(&mut self, warn: &dyn Fn(&str)) -> Result<Option<Change>, Failure> {
         let invalid = |line: u64, cause: &str| record::invalid(cause, ROW_HINT).at(format!("line {line}"));
-        while let Some(cells) = self.rows.next(invalid).await? {
-            self.position = ValuePosition { line: self.rows.line(), on_line: 1, ..self.position };
-            if cells.iter().all(Cell::is_blank) || self.is_decoration(&cells) {
-                continue;
-            }
-            if cells == self.layout.header {
-                warn(&format!("{} repeats the header and is skipped", self.position));
-                continue;
-            }
-            if !self.has_warned_of_cr && cells.iter().any(|cell| cell.text.contains(&b'\r')) {
-                self.has_warned_of_cr = true;
-                warn(&format!(
-                    "{}: a line break inside quotes is stored with its carriage return",
-                    self.position
-                ));
-            }
-            let change = self.layout.change(cells).map_err(|failure| failure.at(self.position))?;
-            self.position.number += 1;
-            return Ok(Some(change));
+        let Some(cells) = self.rows.next_data(&self.layout.header, invalid, warn).await? else {
+            return Ok(None);
+        };
+        self.position =
+            ValuePosition { number: self.position.number + 1, line: self.rows.line(), on_line: 1 };
+        if !self.has_warned_of_cr && cells.iter().any(|cell| cell.text.contains(&b'\r')) {
+            self.has_warned_of_cr = true;
+            warn(&format!(
+                "{}: a line break inside quotes is stored with its carriage return",
+                self.position
+            ));
         }
-        Ok(None)
-    }
-
-    /// A code fence, or the rule below the header of a Markdown table.
-    fn is_decoration(&self, cells: &[Cell]) -> bool {
-        let is_rule = |cell: &Cell| cell.text.iter().all(|byte| b"-:+ ".contains(byte));
-        matches!(cells, [only] if only.text.trim_ascii() == b"```")
-            || (self.layout.dialect.delimiter == b'|'
-                && self.position.number == 0
-                && cells.iter().all(is_rule))
+        self.layout.change(cells).map(Some).map_err(|failure| failure.at(self.position))
     }
 }
 

@@ -56,3 +56,15 @@ pub fn is_total_caption(text: &str) -> bool {
     !text.starts_with(char::is_lowercase)
         && TOTAL_CAPTIONS.contains(&text.trim_end_matches(':').to_lowercase().as_str())
 }
+
+/// Returns the CSV cell for a text: guarded, and in quotes unless it is a plain word.
+pub fn text_cell(text: &str) -> String {
+    // An import refuses a caption of totals unless it is in quotes.
+    let (guarded, is_plain) = (guard(text), |c: char| c.is_alphanumeric() || "_/:.-".contains(c));
+    if guarded.chars().all(is_plain) && !is_total_caption(text) { guarded } else { quote(&guarded) }
+}
+
+/// Encloses a CSV cell in quotes.
+pub fn quote(text: &str) -> String {
+    format!("\"{}\"", text.replace('"', "\"\""))
+}

@@ -62,11 +62,11 @@ impl FunctionStore {
     /// there are no libraries.
     pub async fn read_if_changed(&self, cached: &[u8]) -> Result<Option<(Bytes, Bytes)>, FunctionStoreError> {
         self.check_version()?;
-        if self.read(digest_key()).await? == cached {
+        if read(&self.client, digest_key()).await? == cached {
             return Ok(None);
         }
         // The catalog may be newer than the digest that was just read.
-        let catalog = self.read(catalog_key()).await?;
+        let catalog = read_catalog(&self.client).await?;
         Ok(Some((catalog.clone(), digest(&catalog))))
     }
 
@@ -92,25 +92,7 @@ impl FunctionStore {
         edit: impl Fn(&Bytes) -> Result<Bytes, R>,
     ) -> Result<Result<(), R>, FunctionStoreError> {
         self.authorize(caller, action)?;
-        let edit = &edit;
-        let work = |txn: Txn| async move {
-            let key = catalog_key();
-            txn.snapshot_of(&[KeyRange::of(&key)]).await?;
-            let found = txn.get_many(&[key]).await?.into_values().flatten().next();
-            let old = found.map(|found| found.value.value).unwrap_or_default();
-            let new = match edit(&old) {
-                Ok(new) => new,
-                Err(refusal) => return Ok(Err(refusal)),
-            };
-            // Applications commonly load the same library at every start.
-            if new != old {
-                for (key, value) in function_rows::rows(new) {
-                    txn.write(key, value, RowKind::Value, None)?;
-                }
-            }
-            Ok::<_, Error>(Ok(()))
-        };
-        let result = self.client.txn(work).await;
+        let result = edit_catalog(&self.client, edit).await;
         let outcome = match &result {
             Ok(Ok(())) => AuditOutcome::Done,
             Ok(Err(_)) => AuditOutcome::Refused("invalid".to_owned()),
@@ -121,13 +103,44 @@ impl FunctionStore {
         Ok(result?)
     }
 
-    async fn read(&self, key: Key) -> Result<Bytes, Error> {
-        let found = self.client.get_many(&[key], &ReadOptions::default()).await?;
-        Ok(found.into_values().flatten().next().map(|found| found.value.value).unwrap_or_default())
-    }
-
     fn check_version(&self) -> Result<(), FunctionStoreError> {
         let version = self.requests.view.current().map.cluster_version();
         if version >= HIDDEN_KEYSPACE_SINCE { Ok(()) } else { Err(FunctionStoreError::NotYet) }
     }
+}
+
+/// Reads the catalog with the permissions of `client`.
+pub async fn read_catalog(client: &Client) -> Result<Bytes, Error> {
+    read(client, catalog_key()).await
+}
+
+/// The transaction of [`FunctionStore::change`], with the permissions of `client`.
+pub async fn edit_catalog<R>(
+    client: &Client,
+    edit: impl Fn(&Bytes) -> Result<Bytes, R>,
+) -> Result<Result<(), R>, Error> {
+    let edit = &edit;
+    let work = |txn: Txn| async move {
+        let key = catalog_key();
+        txn.snapshot_of(&[KeyRange::of(&key)]).await?;
+        let found = txn.get_many(&[key]).await?.into_values().flatten().next();
+        let old = found.map(|found| found.value.value).unwrap_or_default();
+        let new = match edit(&old) {
+            Ok(new) => new,
+            Err(refusal) => return Ok(Err(refusal)),
+        };
+        // Applications commonly load the same library at every start.
+        if new != old {
+            for (key, value) in function_rows::rows(new) {
+                txn.write(key, value, RowKind::Value, None)?;
+            }
+        }
+        Ok::<_, Error>(Ok(()))
+    };
+    client.txn(work).await
+}
+
+async fn read(client: &Client, key: Key) -> Result<Bytes, Error> {
+    let found = client.get_many(&[key], &ReadOptions::default()).await?;
+    Ok(found.into_values().flatten().next().map(|found| found.value.value).unwrap_or_default())
 }

@@ -25,7 +25,7 @@
 //! | diagnostics | `diagnostics` with [`connection::monitors`], [`connection::slow_log`] and `command_stats` |
 //! | introspection | `client_command`, `info`, `server_commands`; `command_docs` with [`commands::syntax`] |
 //! | cluster mode | `topology` finds the gateways through a `peer_query`; `cluster_command` reports them |
-//! | importing from a Redis server | [`import::resp_client`]; [`import`] for collections |
+//! | importing from a Redis server | [`import`] |
 //!
 //! A simple command on one key is a single read or write of the cluster. Any other command is a transaction
 //! over the keys that it names, which it may share with the commands of other connections. A `MULTI` block is in one

@@ -44,7 +44,6 @@ pub fn run(
     match entry.command {
         Xack => pending::acknowledge(key, rest, keys),
         Xpending => pending::list(key, rest, keys, now_ms),
-        Xclaim if entry.name == claim::RESTORE.name => claim::restore(key, rest, keys, now_ms),
         Xclaim => claim::claim(key, rest, keys, now_ms),
         Xautoclaim => claim::claim_idle(key, rest, keys, now_ms),
         Xadd => add(key, rest, keys, now_ms),

@@ -9,6 +9,7 @@
 //!
 //! All commands see the same time, that of the snapshot. This module does not commit the transaction.
 
+mod direct;
 mod expiring_fields;
 mod listing;
 pub mod old_snapshot;

@@ -1,125 +1,137 @@
-//! Copies the consumer groups of one stream: first the groups, then for each group its consumers and its pending
-//! entries, one page at a time.
+//! Reads the consumer groups of one stream from a live server: first the groups, then for each group its consumers and
+//! its pending entries, one page at a time.
 
 use bytes::Bytes;
 
-use crate::collections::streams::claim::RESTORE;
-use crate::import::resp_client::{RespClientError, RespValue};
+use super::resp_client::RespValue;
+use crate::values::dump::element::{Element, Pending};
+use nodenomad_model::collection::stream::Id;
 
 /// The number of pending entries requested at a time.
 const PAGE_SIZE: usize = 512;
 
-type Args = Vec<Bytes>;
-
-/// The progress of copying the groups of a stream.
-#[derive(Clone, Debug, Default)]
-pub(super) struct GroupCopy {
-    /// The groups whose consumers and pending entries are not copied yet. The last one is in progress.
+/// The progress of reading the groups of a stream.
+#[derive(Debug, Default)]
+pub struct GroupScan {
+    /// The groups whose consumers and pending entries have not been read yet. The last one is in progress.
     remaining: Vec<Bytes>,
     request: Request,
 }
 
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default)]
 enum Request {
     #[default]
     Groups,
     Consumers,
     Pending {
-        start: Bytes,
+        after: Option<Id>,
     },
 }
 
-/// The text or number of a reply. Returns `None` for any other reply.
-fn scalar(value: &RespValue) -> Option<Bytes> {
-    match value {
-        RespValue::Text(text) => Some(text.clone()),
-        RespValue::Integer(number) => Some(number.to_string().into()),
-        _ => None,
-    }
-}
-
 /// The value of a field in a reply of `XINFO`.
-pub(super) fn field(fields: &[RespValue], wanted: &str) -> Option<Bytes> {
+pub fn field<'r>(fields: &'r [RespValue], wanted: &str) -> Option<&'r RespValue> {
     fields.chunks(2).find_map(|field| match field {
-        [RespValue::Text(name), value] if name == wanted => scalar(value),
+        [RespValue::Text(name), value] if name == wanted => Some(value),
         _ => None,
     })
 }
 
-/// An option with the value of a field, or nothing if the source does not report the field.
-pub(super) fn option(name: &'static str, value: Option<Bytes>) -> impl Iterator<Item = Bytes> {
-    value.into_iter().flat_map(move |value| [name.into(), value])
+fn text(value: &RespValue) -> Option<Bytes> {
+    if let RespValue::Text(text) = value { Some(text.clone()) } else { None }
 }
 
-impl GroupCopy {
-    pub fn request(&self, key: &Bytes) -> Args {
-        let (key, group) = (key.clone(), self.remaining.last().cloned().unwrap_or_default());
-        match &self.request {
+pub fn number(value: &RespValue) -> Option<u64> {
+    if let RespValue::Integer(number) = value { u64::try_from(*number).ok() } else { None }
+}
+
+pub fn id(value: &RespValue) -> Option<Id> {
+    parse_id(&text(value)?)
+}
+
+pub fn parse_id(text: &[u8]) -> Option<Id> {
+    let (ms, sequence) = std::str::from_utf8(text).ok()?.split_once('-')?;
+    Some(Id { ms: ms.parse().ok()?, sequence: sequence.parse().ok()? })
+}
+
+/// The start of a range of IDs.
+pub fn start_after(last: Option<Id>) -> Bytes {
+    last.map_or("-".into(), |id| format!("({id}").into())
+}
+
+impl GroupScan {
+    pub fn request(&self, key: Bytes) -> Vec<Bytes> {
+        let group = self.remaining.last().cloned().unwrap_or_default();
+        match self.request {
             Request::Groups => vec!["XINFO".into(), "GROUPS".into(), key],
             Request::Consumers => vec!["XINFO".into(), "CONSUMERS".into(), key, group],
-            Request::Pending { start } => {
-                vec!["XPENDING".into(), key, group, start.clone(), "+".into(), PAGE_SIZE.to_string().into()]
+            Request::Pending { after } => {
+                vec![
+                    "XPENDING".into(),
+                    key,
+                    group,
+                    start_after(after),
+                    "+".into(),
+                    PAGE_SIZE.to_string().into(),
+                ]
             }
         }
     }
 
-    /// Returns the commands that apply a reply from the source.
-    pub fn handle_reply(&mut self, key: &Bytes, items: &[RespValue]) -> Result<Vec<Args>, RespClientError> {
-        let rows =
-            items.iter().map(|item| if let RespValue::Array(row) = item { Some(&row[..]) } else { None });
-        let commands = rows.collect::<Option<Vec<_>>>().and_then(|rows| self.translate(key, &rows));
-        commands.ok_or(RespClientError::InvalidReply)
-    }
-
-    fn translate(&mut self, key: &Bytes, rows: &[&[RespValue]]) -> Option<Vec<Args>> {
+    /// Returns the elements in a reply, or `None` if the reply is invalid. The server reports idle times.
+    pub fn handle_reply(&mut self, items: &[RespValue], now_ms: u64) -> Option<Vec<Element>> {
         let group = self.remaining.last().cloned().unwrap_or_default();
-        let xgroup = |subcommand: &'static str, rest: [Bytes; 2]| {
-            ["xgroup".into(), subcommand.into(), key.clone()].into_iter().chain(rest)
-        };
-        match self.request {
-            Request::Groups => {
-                self.remaining = rows.iter().map(|row| field(row, "name")).collect::<Option<_>>()?;
-                self.request = Request::Consumers;
-                let create = |(row, name): (&&[RespValue], &Bytes)| {
-                    let create = xgroup("CREATE", [name.clone(), field(row, "last-delivered-id")?]);
-                    Some(create.chain(option("ENTRIESREAD", field(row, "entries-read"))).collect())
-                };
-                rows.iter().zip(&self.remaining).map(create).collect()
-            }
-            Request::Consumers => {
-                self.request = Request::Pending { start: "-".into() };
-                let create = |name: Bytes| xgroup("CREATECONSUMER", [group.clone(), name]).collect();
-                rows.iter().map(|row| field(row, "name").map(create)).collect()
+        let since = |idle: &RespValue| number(idle).map(|idle_ms| now_ms.saturating_sub(idle_ms));
+        let mut elements = Vec::new();
+        for item in items {
+            let RespValue::Array(row) = item else { return None };
+            elements.push(match self.request {
+                Request::Groups => {
+                    let name = text(field(row, "name")?)?;
+                    self.remaining.push(name.clone());
+                    let entries_read = field(row, "entries-read").and_then(number);
+                    Element::Group {
+                        name,
+                        last_delivered: id(field(row, "last-delivered-id")?)?,
+                        entries_read,
+                    }
+                }
+                Request::Consumers => {
+                    let seen_ms = since(field(row, "idle")?).unwrap_or(now_ms);
+                    let active_ms = field(row, "inactive").map_or(Some(seen_ms), since);
+                    Element::Consumer {
+                        group: group.clone(),
+                        name: text(field(row, "name")?)?,
+                        seen_ms,
+                        active_ms,
+                    }
+                }
+                Request::Pending { .. } => {
+                    let [entry, consumer, idle, deliveries] = &row[..] else { return None };
+                    Element::Pending(Pending {
+                        group: group.clone(),
+                        consumer: text(consumer)?,
+                        id: id(entry)?,
+                        delivered_ms: since(idle).unwrap_or(now_ms),
+                        deliveries: number(deliveries)?,
+                    })
+                }
+            });
+        }
+        self.request = match self.request {
+            Request::Groups => Request::Consumers,
+            Request::Consumers => Request::Pending { after: None },
+            Request::Pending { .. } if items.len() >= PAGE_SIZE => {
+                Request::Pending { after: Some(elements.last()?.as_pending()?.id) }
             }
             Request::Pending { .. } => {
-                match rows.get(PAGE_SIZE - 1..).and_then(<[_]>::last) {
-                    Some(last) => {
-                        let start = [&b"("[..], &scalar(last.first()?)?].concat().into();
-                        self.request = Request::Pending { start };
-                    }
-                    None => self.finish_group(),
-                }
-                // A row of `XPENDING` has the arguments of one entry, in the same order.
-                let entries = rows.iter().copied().flatten().map(scalar);
-                let restore = [RESTORE.name.into(), key.clone(), group].map(Some).into_iter().chain(entries);
-                Some(if rows.is_empty() { Vec::new() } else { vec![restore.collect::<Option<_>>()?] })
+                self.remaining.pop();
+                Request::Consumers
             }
-        }
+        };
+        Some(elements)
     }
 
-    fn finish_group(&mut self) {
-        self.remaining.pop();
-        self.request = Request::Consumers;
-    }
-
-    /// Abandons the current group, which was destroyed during the import. Returns the command that removes its copy.
-    pub fn discard_group(&mut self, key: &Bytes) -> Args {
-        let group = self.remaining.last().cloned().unwrap_or_default();
-        self.finish_group();
-        vec!["xgroup".into(), "DESTROY".into(), key.clone(), group]
-    }
-
-    /// Whether everything is copied. Call this after a reply.
+    /// Whether everything has been read. Call this after a reply.
     pub fn is_done(&self) -> bool {
         self.remaining.is_empty()
     }

@@ -14,14 +14,10 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use nodenomad_model::key::VALUE_MAX_BYTES;
-
 pub use crate::request::encode_command;
 
-/// The `COUNT` of each `SCAN`.
-const SCAN_COUNT: &str = "500";
 /// The timeout for connecting, and for each read of a reply.
-const TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum size of a string in a reply, in bytes. It exceeds NodeNomad's value limit, so that an
 /// oversized value can be distinguished from a protocol error.
 const BULK_MAX_BYTES: usize = 512 << 20;
@@ -66,20 +62,16 @@ trait AsyncStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> AsyncStream for T {}
 
-/// The content of a key on the server.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RemoteValue {
-    String {
-        value: Bytes,
-        ttl: Option<Duration>,
-    },
-    /// Any type other than a string.
-    Collection,
-    /// The key has been deleted or has expired since it was listed.
-    Missing,
-}
-
 impl RespValue {
+    /// The size of the strings in the reply.
+    pub(super) fn bytes(&self) -> usize {
+        match self {
+            RespValue::Text(text) => text.len(),
+            RespValue::Array(all) => all.iter().map(RespValue::bytes).sum(),
+            _ => 0,
+        }
+    }
+
     pub(super) fn into_texts(self) -> Result<Vec<Bytes>, RespClientError> {
         let RespValue::Array(all) = self else { return Err(RespClientError::InvalidReply) };
         let text = |value| {
@@ -121,47 +113,6 @@ impl RespClient {
         self.request(&["AUTH".into(), user.to_owned().into(), password.to_owned().into()]).await.map(drop)
     }
 
-    pub async fn select(&mut self, database: u8) -> Result<(), RespClientError> {
-        self.request(&["SELECT".into(), database.to_string().into()]).await.map(drop)
-    }
-
-    /// The number of keys in the selected database.
-    pub async fn count(&mut self) -> Result<u64, RespClientError> {
-        match self.request(&["DBSIZE".into()]).await? {
-            RespValue::Integer(count) => Ok(count.max(0) as u64),
-            _ => Err(RespClientError::InvalidReply),
-        }
-    }
-
-    /// Returns the next cursor and a page of keys. Cursor `0` starts a scan and also marks its end.
-    pub async fn scan(&mut self, cursor: Bytes) -> Result<(Bytes, Vec<Bytes>), RespClientError> {
-        self.request(&["SCAN".into(), cursor, "COUNT".into(), SCAN_COUNT.into()]).await?.into_text_and_list()
-    }
-
-    /// Reads the content of each key, in order.
-    pub async fn read(&mut self, keys: &[Bytes]) -> Result<Vec<RemoteValue>, RespClientError> {
-        let mut bytes = Vec::new();
-        for key in keys {
-            encode_command(&mut bytes, &["PTTL".into(), key.clone()]);
-            encode_command(&mut bytes, &["GET".into(), key.clone()]);
-        }
-        self.send(&bytes).await?;
-        let mut found = Vec::with_capacity(keys.len());
-        for _ in keys {
-            let (ttl, value) = (self.reply().await?, self.reply().await?);
-            found.push(match (ttl, value) {
-                (RespValue::Integer(-1), RespValue::Text(value)) => RemoteValue::String { value, ttl: None },
-                (RespValue::Integer(ms @ 1..), RespValue::Text(value)) => {
-                    RemoteValue::String { value, ttl: Some(Duration::from_millis(ms as u64)) }
-                }
-                (_, RespValue::Error(error)) if error.starts_with("WRONGTYPE") => RemoteValue::Collection,
-                (_, RespValue::Error(error)) => return Err(RespClientError::Refused(error)),
-                _ => RemoteValue::Missing,
-            });
-        }
-        Ok(found)
-    }
-
     /// Sends a command and waits for its reply.
     pub async fn request(&mut self, args: &[Bytes]) -> Result<RespValue, RespClientError> {
         let mut bytes = Vec::new();
@@ -183,18 +134,51 @@ impl RespClient {
     /// Reads the next reply. An error reply is returned as a value.
     pub async fn reply(&mut self) -> Result<RespValue, RespClientError> {
         loop {
-            if let Some(end) = reply_end(&self.input, 0, DEPTH_MAX)? {
-                return parse_reply(&mut self.input.split_to(end).freeze());
+            if let Some((reply, _)) = self.buffered_reply()? {
+                return Ok(reply);
             }
-            if self.input.len() > REPLY_MAX_BYTES {
-                return Err(RespClientError::InvalidReply);
-            }
-            self.input.reserve(READ_BYTES);
-            let read = timeout(TIMEOUT, self.stream.read_buf(&mut self.input));
-            if read.await.map_err(|_| RespClientError::TimedOut)?? == 0 {
-                return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
-            }
+            self.receive().await?;
         }
+    }
+
+    /// Returns the next reply and its encoded size, if it has arrived completely.
+    pub(super) fn buffered_reply(&mut self) -> Result<Option<(RespValue, usize)>, RespClientError> {
+        match reply_end(&self.input, 0, DEPTH_MAX)? {
+            Some(end) => Ok(Some((parse_reply(&mut self.input.split_to(end).freeze())?, end))),
+            None if self.input.len() > REPLY_MAX_BYTES => Err(RespClientError::InvalidReply),
+            None => Ok(None),
+        }
+    }
+
+    /// Waits for more input. This method is cancel-safe.
+    pub(super) async fn receive(&mut self) -> Result<(), RespClientError> {
+        self.input.reserve(READ_BYTES);
+        let read = timeout(TIMEOUT, self.stream.read_buf(&mut self.input));
+        if read.await.map_err(|_| RespClientError::TimedOut)?? == 0 {
+            return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
+        }
+        Ok(())
+    }
+
+    /// Reads one line. Skips the newlines with which a primary keeps a replica's connection alive.
+    pub(super) async fn line(&mut self) -> Result<String, RespClientError> {
+        loop {
+            let newlines = self.input.iter().take_while(|byte| **byte == b'\n').count();
+            self.input.advance(newlines);
+            if let Some((end, ..)) = parse_line(&self.input, 0)? {
+                return Ok(String::from_utf8_lossy(&self.input.split_to(end + 2)[..end]).into_owned());
+            }
+            self.receive().await?;
+        }
+    }
+
+    /// Reads at least one byte, and at most `max_bytes`.
+    pub(super) async fn chunk(&mut self, max_bytes: u64) -> Result<Bytes, RespClientError> {
+        if self.input.is_empty() {
+            self.receive().await?;
+        }
+        let bytes = max_bytes.min(self.input.len() as u64);
+        Ok(self.input.split_to(bytes as usize).freeze())
     }
 }
 
@@ -254,12 +238,6 @@ fn parse_reply(input: &mut Bytes) -> Result<RespValue, RespClientError> {
         }
         _ => return Err(RespClientError::InvalidReply),
     })
-}
-
-/// Whether NodeNomad can store this key and value.
-pub fn is_importable(key: &[u8], value: &[u8]) -> bool {
-    let is_key = nodenomad_model::key::Key::from_name(key).is_ok_and(|key| !key.is_system());
-    is_key && value.len() <= VALUE_MAX_BYTES
 }
 
 #[cfg(test)]

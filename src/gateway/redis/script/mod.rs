@@ -23,7 +23,7 @@ pub mod libraries;
 pub mod calls;
 mod inline;
 pub mod cache;
-mod function_dump;
+pub(crate) mod function_dump;
 mod function_commands;
 pub mod commands;
 

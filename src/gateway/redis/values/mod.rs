@@ -7,7 +7,7 @@
 pub mod budget;
 mod bitmaps;
 mod bitfield;
-mod hyperloglog;
+pub(crate) mod hyperloglog;
 pub mod lcs;
 mod geo;
 pub mod sort;

@@ -10,19 +10,14 @@ use bytes::Bytes;
 use super::groups::{Attempt, DELIVERED_MAX, open_group};
 use super::pending::idle_ms;
 use super::{entry_reply, id_reply, parse_bound, parse_id};
-use crate::collections::arguments::{integer_arg, is_keyword, syntax_error};
+use crate::collections::arguments::{is_keyword, syntax_error};
 use crate::collections::reply_budget::ReplyBudget;
 use crate::collections::view::{CommandError, WriteBuffer};
-use crate::command_table::{Command, CommandEntry, KeyAccess, ONE, entry};
 use crate::number::parse_integer;
 use crate::reply::Reply;
 use nodenomad_model::collection::consumer_groups::{Group, PendingEntry};
 use nodenomad_model::collection::stream::{Id, Stream};
 use nodenomad_model::collection::{Changes, Collection};
-
-/// The command with which an import recreates pending entries: `key group (id consumer idle deliveries)...`.
-/// Unlike `XCLAIM FORCE`, it also recreates those whose entry was deleted. Clients cannot send it.
-pub const RESTORE: CommandEntry = entry("xclaim|restore", Command::Xclaim, -3, ONE, KeyAccess::Write);
 
 /// `XAUTOCLAIM` claims this many entries by default, and (below) examines this many times its count.
 const DEFAULT_COUNT: u64 = 100;
@@ -274,25 +269,4 @@ fn scan(claim: &mut Claim, mut start: Id, count: u64) -> Result<Option<Id>, Comm
         }
     }
     Ok(Some(start))
-}
-
-/// Executes [`RESTORE`].
-pub(super) fn restore(
-    key: &Bytes,
-    args: &[Bytes],
-    keys: &mut WriteBuffer,
-    now_ms: u64,
-) -> Result<Reply, CommandError> {
-    let (mut stream, group) = open_group(keys, key, &args[0], "")?;
-    let mut entries = BTreeMap::new();
-    for entry in args[1..].chunks(4) {
-        let [id, consumer, idle, deliveries] = entry else { return Err(syntax_error()) };
-        let (id, consumer) = (parse_id(id, 0)?, stream.ensure_consumer(&group, consumer, now_ms)?.0.number());
-        let delivered_ms = now_ms.saturating_sub(integer_arg(idle)?.max(0) as u64);
-        let deliveries = integer_arg(deliveries)? as u64;
-        entries.insert(id, PendingEntry { id, consumer, delivered_ms, deliveries });
-    }
-    stream.put_pending(&group, &entries.into_values().collect::<Vec<_>>())?;
-    keys.update(key, stream.finish()?)?;
-    Ok(Reply::OK)
 }

@@ -52,3 +52,8 @@ fn union(names: &[Bytes], keys: &WriteBuffer) -> Result<Sketch, CommandError> {
     }
     Ok(union)
 }
+
+/// Whether both strings are HyperLogLogs that differ at most in their encoding and their cached estimate.
+pub fn are_equivalent(a: &[u8], b: &[u8]) -> bool {
+    matches!((Sketch::decode(a), Sketch::decode(b)), (Ok(a), Ok(b)) if a.has_registers_of(&b))
+}

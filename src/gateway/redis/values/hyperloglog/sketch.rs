@@ -54,6 +54,10 @@ impl Sketch {
         }
     }
 
+    pub fn has_registers_of(&self, other: &Sketch) -> bool {
+        self.registers == other.registers
+    }
+
     pub fn encode(&self) -> Vec<u8> {
         let (encoding, body) = match self.encode_runs() {
             Some(runs) => (SPARSE, runs),

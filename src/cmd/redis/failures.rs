@@ -1,0 +1,78 @@
+//! Tells the user in which state a failed or interrupted import has left the cluster, and how to go on.
+
+use crate::output::exit::Exit;
+use crate::output::failure::Failure;
+use crate::output::ui::Ui;
+use nodenomad_model::wording::counted;
+use nodenomad_redis::import::resp_client::RespClientError;
+use nodenomad_redis::import::{CHECKPOINT_KEY, Import, ImportError};
+
+/// Prints a warning when it is dropped. Ctrl-C ends a command by dropping its future.
+pub struct InterruptionNotice<'a> {
+    ui: &'a Ui,
+    /// `None` once the command has an outcome of its own.
+    pub text: Option<&'static str>,
+}
+
+impl<'a> InterruptionNotice<'a> {
+    pub fn new(ui: &'a Ui, text: &'static str) -> InterruptionNotice<'a> {
+        InterruptionNotice { ui, text: Some(text) }
+    }
+}
+
+impl Drop for InterruptionNotice<'_> {
+    fn drop(&mut self) {
+        self.text.into_iter().for_each(|text| self.ui.warn(text));
+    }
+}
+
+/// The failure of a single copy, a dry run or a comparison. `address` is that of a live source.
+pub fn to_failure(error: &ImportError, address: &str, import: &Import) -> Failure {
+    let failure = describe(error, address);
+    if import.effects.is_empty() {
+        return failure;
+    }
+    let written = counted(import.effects.committed(), "batch is", "batches are");
+    failure.because(format!("the import is partial: {written} known to be written")).after_changes()
+}
+
+/// The failure for an error, as if nothing had been written.
+pub fn describe(error: &ImportError, address: &str) -> Failure {
+    let failure = |exit| Failure::new(exit, error.to_string());
+    match error {
+        ImportError::Source(cause) => {
+            let exit = if matches!(cause, RespClientError::Refused(_)) {
+                Exit::Forbidden
+            } else {
+                Exit::Unreachable
+            };
+            Failure::new(exit, format!("cannot read from Redis at {address}"))
+                .caused_by(cause)
+                .hint("check the address; use rediss:// for TLS, and --user NAME for a password")
+        }
+        ImportError::Cluster(cause) => Failure::from_client("cannot access the imported keys", cause),
+        ImportError::Write { source, .. } => Failure::from_client(error.to_string(), source),
+        ImportError::Key { .. } | ImportError::Functions(_) => {
+            failure(Exit::No).hint("add --dry-run to list what does not fit, and change it in the source")
+        }
+        ImportError::Snapshot { .. } => {
+            failure(Exit::Damaged).hint("check the file, or import from the server itself")
+        }
+        ImportError::UnservedSlots(_) => {
+            failure(Exit::Unreachable).hint(format!("redis-cli --cluster check {address}"))
+        }
+        ImportError::ReplicationRefused(_) => {
+            failure(Exit::Forbidden).hint("stop the writers, and repeat a plain import with --delete-missing")
+        }
+        ImportError::Command { .. } => {
+            failure(Exit::No).hint("stop using that command, and rerun; the source is then copied again")
+        }
+        ImportError::NotEmpty => failure(Exit::Usage).hint("add --delete-missing to delete them"),
+        ImportError::Unfinished(_) => failure(Exit::Conflict).hint(format!(
+            "rerun it with --finish and its databases, or abandon it: nomad kv del {CHECKPOINT_KEY}"
+        )),
+        ImportError::NothingToFinish => failure(Exit::Usage).hint("start or resume an import with --follow"),
+        ImportError::Superseded => failure(Exit::No).hint("see the output of the other import"),
+        ImportError::Resynchronize | ImportError::Stopped => failure(Exit::Bug),
+    }
+}

@@ -1,0 +1,135 @@
+//! `nomad redis`: moves data from Redis into the cluster. [`nodenomad_redis::import`] does the work.
+
+mod source;
+mod failures;
+mod report;
+mod follow;
+
+use std::path::PathBuf;
+
+use clap::{ArgGroup, Args, Subcommand};
+
+use crate::cluster::global::Global;
+use crate::cluster::session;
+use crate::output::failure::{CommandResult, Failure, OrFail};
+use crate::output::progress::{Progress, Unit};
+use crate::output::ui::Ui;
+use failures::{InterruptionNotice, to_failure};
+use nodenomad_model::key::Database;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::rng::Rng;
+use nodenomad_redis::import::{FollowOptions, Import, ImportError, Source};
+
+/// Import data from Redis
+#[derive(Debug, Subcommand)]
+pub enum Redis {
+    /// Copy keys from Redis or from RDB files, once or continuously
+    ///
+    /// The source is only read and can keep serving. A single copy may miss changes that are made meanwhile; with
+    /// --follow, the cluster keeps up with the source until you switch. Keys that already exist in this cluster are
+    /// overwritten. Exits with 1 if a key was left out.
+    Import(ImportArgs),
+}
+
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("mode").args(["follow", "finish", "verify", "dry_run"])))]
+pub struct ImportArgs {
+    /// HOST:PORT or a redis:// or rediss:// URL of a server or of any node of a Redis Cluster, or RDB files
+    #[arg(value_name = "SOURCE", required = true)]
+    from: Vec<String>,
+    /// Redis database to copy, into the database with the same number; by default that of the URL, or 0
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(..16))]
+    database: Option<u8>,
+    /// Copy all databases, and the function libraries
+    #[arg(long, conflicts_with = "database")]
+    all_databases: bool,
+    /// Authenticate to Redis as this user; the password is prompted for, or read from standard input
+    #[arg(long, value_name = "NAME")]
+    user: Option<String>,
+    /// Verify a rediss:// server with the CA certificates in this PEM file, instead of the system's
+    #[arg(long, value_name = "FILE")]
+    source_ca: Option<PathBuf>,
+    /// Delete the keys of the selected databases that the source does not have
+    #[arg(long, conflicts_with_all = ["verify", "dry_run"])]
+    delete_missing: bool,
+    /// Keep applying the source's changes; press s or send SIGUSR1 to switch
+    #[arg(long)]
+    follow: bool,
+    /// Take over from an import with --follow, and switch once the source's clients have stopped writing
+    #[arg(long)]
+    finish: bool,
+    /// With --finish, switch without contacting the source; its latest writes may be lost
+    #[arg(long, requires = "finish")]
+    force: bool,
+    /// Compare the cluster with the source without writing; exits with 1 if they differ
+    #[arg(long)]
+    verify: bool,
+    /// Report what would not fit without writing; exits with 1 if anything would not
+    #[arg(long)]
+    dry_run: bool,
+}
+
+impl Redis {
+    pub async fn run(self, global: &Global) -> CommandResult {
+        let Redis::Import(args) = self;
+        let ui = global.ui();
+        let (source, url_database) =
+            source::open(&args.from, args.user.clone(), args.source_ca.as_deref()).await?;
+        let database = args.database(url_database)?;
+        let server = match (&source, args.follow || args.finish) {
+            (_, false) => None,
+            (Source::Server(server), true) => Some(server),
+            (Source::Files(..), true) => {
+                return Err(
+                    Failure::usage("a file cannot be followed").hint("pass the address of a Redis server")
+                );
+            }
+        };
+        let client = session::connect(global).await?;
+        let import = Import::new(&client, database, Exec::Threads, Rng::system()).await;
+        let import = import.or_fail(|| "cannot start the import".to_owned())?;
+        let Some(server) = server else { return args.run_once(&ui, &import, &source).await };
+        let options = FollowOptions {
+            deletes_missing: args.delete_missing,
+            must_resume: args.finish,
+            is_forced: args.force,
+        };
+        follow::run(&ui, &import, server, options).await
+    }
+}
+
+impl ImportArgs {
+    /// `None` stands for all databases.
+    fn database(&self, in_url: Option<u8>) -> Result<Option<Database>, Failure> {
+        if in_url.is_some() && (self.all_databases || self.database.is_some_and(|it| Some(it) != in_url)) {
+            return Err(Failure::usage("the URL and the options select different databases")
+                .hint("remove the database from the URL"));
+        }
+        Ok(Database::new(self.database.or(in_url).unwrap_or(0)).filter(|_| !self.all_databases))
+    }
+
+    async fn run_once(&self, ui: &Ui, import: &Import, source: &Source) -> CommandResult {
+        let address = if let Source::Server(server) = source { server.address.as_str() } else { "" };
+        let failed = |error: ImportError| to_failure(&error, address, import);
+        let label = if self.verify || self.dry_run { "reading" } else { "copying" };
+        let mut progress = Progress::start(ui, label, Unit::Keys, None);
+        let mut show_progress = |keys| progress.set_position(keys);
+        if self.verify {
+            let verification = import.verify(source, &mut show_progress).await.map_err(failed)?;
+            return report::verification(ui, &verification, progress.finish());
+        }
+        if self.dry_run {
+            let inspection = import.inspect(source, &mut show_progress).await.map_err(failed)?;
+            return report::inspection(ui, &inspection, progress.finish(), self.all_databases);
+        }
+        let mut notice =
+            InterruptionNotice::new(ui, "the import may be partial; run it again to complete it");
+        let copied = import.copy(source, self.delete_missing, &mut show_progress).await;
+        notice.text.take();
+        let options = report::CopyOptions {
+            deletes_missing: self.delete_missing,
+            copies_functions: self.all_databases,
+        };
+        report::copy(&ui.after_write(), &copied.map_err(failed)?, progress.finish(), options)
+    }
+}

@@ -1,0 +1,45 @@
+//! The errors of an import, classified by what the user can do about them.
+
+use bytes::Bytes;
+
+use super::resp_client::RespClientError;
+use nodenomad_client::Error;
+
+/// A failed import.
+#[derive(Debug, thiserror::Error)]
+pub enum ImportError {
+    #[error(transparent)]
+    Source(#[from] RespClientError),
+    #[error(transparent)]
+    Cluster(#[from] Error),
+    /// The cluster has refused the transaction that writes this key.
+    #[error("cannot write key {}", .key.escape_ascii())]
+    Write { key: Bytes, source: Box<Error> },
+    #[error("cannot import key {}: {why}", .key.escape_ascii())]
+    Key { key: Bytes, why: String },
+    #[error("cannot read {name}: {why}")]
+    Snapshot { name: String, why: String },
+    #[error("cannot import the function libraries: {0}")]
+    Functions(String),
+    #[error("only {0} of the 16384 slots of the Redis Cluster have a primary")]
+    UnservedSlots(u64),
+    #[error("the server refuses replication: {0}")]
+    ReplicationRefused(String),
+    #[error("cannot apply the source's command {command}: {why}")]
+    Command { command: String, why: String },
+    #[error("following would delete keys that did not come from this source")]
+    NotEmpty,
+    /// Contains the address of that import's source.
+    #[error("an import with --follow from {0} has not been finished")]
+    Unfinished(String),
+    #[error("the cluster has no complete copy that awaits its switch")]
+    NothingToFinish,
+    #[error("another import has taken over")]
+    Superseded,
+    /// Does not leave this module: the follower reacts with a new copy.
+    #[error("the source must be copied again")]
+    Resynchronize,
+    /// Does not leave this module either: the receiver's own error takes its place.
+    #[error("the import was stopped")]
+    Stopped,
+}

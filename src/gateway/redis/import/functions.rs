@@ -1,0 +1,64 @@
+//! Copies function libraries into the cluster's catalog, as `FUNCTION RESTORE` does.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::error::ImportError;
+use super::target::Import;
+use crate::script::engine::ScriptEngine;
+use crate::script::functions::Library;
+use crate::script::libraries::{Libraries, LoadedLibrary};
+use nodenomad_gateway::function_store::{FunctionStoreError, edit_catalog, read_catalog};
+use nodenomad_model::version::HIDDEN_KEYSPACE_SINCE;
+
+impl Import {
+    /// Runs the top level of each library, which declares its functions. Writes nothing.
+    pub(super) async fn load_libraries(&self, codes: &BTreeSet<Bytes>) -> Result<Libraries, ImportError> {
+        if !codes.is_empty() && self.version < HIDDEN_KEYSPACE_SINCE {
+            return Err(ImportError::Functions(FunctionStoreError::NotYet.to_string()));
+        }
+        let engine = ScriptEngine::new(self.exec, self.rng.fork(), 0);
+        let mut libraries = Libraries::default();
+        for code in codes {
+            let library = Arc::new(Library::new(code.clone()).map_err(ImportError::Functions)?);
+            let refused = |why| ImportError::Functions(format!("library {}: {why}", library.name));
+            let declarations = engine.declarations(&library).await.map_err(refused)?;
+            libraries.add(LoadedLibrary::new(Arc::clone(&library), declarations)).map_err(refused)?;
+        }
+        libraries.encode().map_err(ImportError::Functions)?;
+        Ok(libraries)
+    }
+
+    /// Replaces the libraries of the same names. With `deletes_others`, the cluster keeps no other library.
+    pub(super) async fn store_libraries(
+        &self,
+        codes: &BTreeSet<Bytes>,
+        deletes_others: bool,
+    ) -> Result<(), ImportError> {
+        let new = self.load_libraries(codes).await?;
+        let stored = self.stored_libraries().await?;
+        if stored == *codes || !deletes_others && stored.is_superset(codes) {
+            return Ok(());
+        }
+        let edit = |stored: &Bytes| {
+            let mut libraries =
+                if deletes_others { Libraries::default() } else { Libraries::decode(stored)? };
+            new.all().for_each(|loaded| _ = libraries.remove(&loaded.library.name));
+            new.all().try_for_each(|loaded| libraries.add(loaded.clone()))?;
+            libraries.encode()
+        };
+        self.effects.record(1, edit_catalog(&self.client, edit).await)?.map_err(ImportError::Functions)
+    }
+
+    /// The code of the cluster's libraries.
+    pub(super) async fn stored_libraries(&self) -> Result<BTreeSet<Bytes>, ImportError> {
+        if self.version < HIDDEN_KEYSPACE_SINCE {
+            return Ok(BTreeSet::new());
+        }
+        let libraries =
+            Libraries::decode(&read_catalog(&self.client).await?).map_err(ImportError::Functions)?;
+        Ok(libraries.all().map(|loaded| loaded.library.code.text().clone()).collect())
+    }
+}

@@ -1,0 +1,101 @@
+//! The cluster as the target of an import, and the keys that it holds in the selected databases.
+
+use std::future::ready;
+
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt, TryStreamExt};
+use tokio::time::Instant;
+
+use super::checkpoint::{CHECKPOINT_KEY, Checkpoint};
+use super::piece::Scope;
+use super::scan::Clock;
+use crate::commands::keyspace::Keyspace;
+use nodenomad_client::{Client, Effects, Error, RangeQuery, Row, Txn};
+use nodenomad_model::bulk::{Kind, Operation, Request};
+use nodenomad_model::class::{Storage, Writes};
+use nodenomad_model::key::{Database, KeyRange, VALUE_MAX_BYTES};
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::ClusterVersion;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::rng::Rng;
+
+/// One run of an import. The modules for its modes add the methods.
+pub struct Import {
+    pub(super) client: Client,
+    pub(super) scope: Scope,
+    pub(super) exec: Exec,
+    pub(super) rng: Rng,
+    pub(super) version: ClusterVersion,
+    pub(super) clock: Clock,
+    /// Every write of this run has a later timestamp.
+    pub(super) started_at: Timestamp,
+    /// Counts the writes.
+    pub effects: Effects,
+}
+
+impl Import {
+    /// `database` is `None` for all databases and the function libraries.
+    pub async fn new(
+        client: &Client,
+        database: Option<Database>,
+        exec: Exec,
+        rng: Rng,
+    ) -> Result<Import, Error> {
+        let version = client.cluster_version().await?.unwrap_or(ClusterVersion::FIRST);
+        // Without the permission to read the settings, a lower limit shows when a write is refused.
+        let settings = client.config().await.map(|config| config.settings).unwrap_or_default();
+        let limit = settings.into_iter().find(|it| it.name == "value_max_bytes").and_then(|it| it.value);
+        let value_max_bytes = limit.and_then(|limit| limit.parse().ok()).unwrap_or(VALUE_MAX_BYTES);
+        let at = Instant::now();
+        let started_at = client.fresh_snapshot().await?.at();
+        Ok(Import {
+            client: client.database(Database::default()),
+            scope: Scope { database, value_max_bytes },
+            exec,
+            rng,
+            version,
+            clock: Clock { at, ms: started_at.ms() },
+            started_at,
+            effects: Effects::default(),
+        })
+    }
+
+    pub(super) fn keyspace(&self, txn: &Txn, database: Database) -> Keyspace {
+        Keyspace::new(txn.clone(), database, vec![KeyRange::user().without_hidden()], self.rng.fork())
+    }
+
+    pub(super) async fn checkpoint(&self) -> Result<Checkpoint, Error> {
+        Checkpoint::read(&self.client.begin()).await
+    }
+
+    /// Whether the key's class allows transactions.
+    pub(super) fn is_transactional(&self, database: Database, name: &[u8]) -> bool {
+        let classes = self.client.classes();
+        let class = database.key(name).ok().map(|key| classes.of(&key));
+        class.is_none_or(|class| class.storage != Storage::Memory && class.writes != Writes::Available)
+    }
+
+    /// Lists the keys, without the checkpoint and the rows of graphs and views. The value of a string is empty, and that
+    /// of a collection is the first byte of its head.
+    pub(super) async fn stored_keys(
+        &self,
+    ) -> Result<BoxStream<'static, Result<(Database, Row), Error>>, Error> {
+        // Of all operations, only a restore is never refused for a part of its range.
+        let everything = KeyRange::user().without_hidden();
+        let plan = self.client.plan_bulk(&Request::new(Operation::Restore, everything, &[])).await?;
+        let databases = (0..Database::COUNT).filter(|number| self.scope.selects((*number).into()));
+        let mut parts = Vec::new();
+        for database in databases.filter_map(Database::new) {
+            let spans = plan.spans.iter().filter(|span| !matches!(span.kind, Kind::Graph | Kind::View));
+            for range in
+                spans.map(|span| span.range.intersection(&database.range())).filter(|it| !it.is_empty())
+            {
+                let rows = self.client.database(database).range_with_types(RangeQuery::new(range));
+                let is_listed =
+                    move |row: &Row| ready(database != Database::default() || row.key != CHECKPOINT_KEY);
+                parts.push(rows.try_filter(is_listed).map_ok(move |row| (database, row)).boxed());
+            }
+        }
+        Ok(stream::iter(parts).flatten().boxed())
+    }
+}

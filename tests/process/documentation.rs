@@ -31,8 +31,8 @@ macro_rules! planned_pages {
 
 planned_pages! {
     access available_writes backup classes consistency console data_types encryption files graphs health jobs locks
-    memory_tier placement queries redis schemas scrubbing slow_requests testing troubleshooting tuning tutorial upgrading
-    views watching
+    memory_tier placement queries redis redis_import schemas scrubbing slow_requests testing troubleshooting tuning
+    tutorial upgrading views watching
 }
 
 const SHARED_CLUSTER_PAGES: [&str; 2] = ["README.md", "docs/moving-shards.md"];

@@ -23,6 +23,7 @@ mod server_commands;
 mod batches;
 mod blocked_clients;
 mod backups;
+mod import;
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
@@ -608,14 +609,14 @@ fn import_copies_the_keys_of_a_redis_server() {
     let output: serde_json::Value = serde_json::from_str(&output).unwrap();
     let counts =
         ["keys", "collections_left_out", "unfit_left_out"].map(|name| output[name].as_u64().unwrap());
-    assert_eq!(counts, [3008, 0, 1]);
+    assert_eq!(counts, [3009, 0, 0]);
     let same = "LRANGE long 0 -1,LRANGE list 0 -1,HLEN hash,HMGET hash f1 f1100,SCARD set,SISMEMBER set m77,\
         ZRANGE sorted 0 -1 WITHSCORES,XRANGE stream - +,XADD stream 1100-* f v,TYPE empty,XADD empty 9-* f v,\
         PERSIST hash,PERSIST set";
     same.split(',').for_each(|line| assert_eq!(target.request(line), source.request(line), "{line}"));
     assert_eq!(
         (target.request("GET k2999"), target.request("DBSIZE")),
-        (r"$4\r\n2999\r\n".into(), r":3008\r\n".into())
+        (r"$4\r\n2999\r\n".into(), r":3009\r\n".into())
     );
     assert_eq!(target.request("TTL forever"), r":-1\r\n");
     assert_ttl(&target.request("TTL k7"), 1000, before_set);

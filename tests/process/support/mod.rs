@@ -79,6 +79,11 @@ pub fn program() -> &'static str {
 /// Starts the Redis server for a comparison, without persistence. Returns it with its port. Skips the test if Redis
 /// 7.2, whose replies the gateway follows, is not installed.
 pub fn start_redis_server() -> Option<(Child, u16)> {
+    start_redis_server_with(&[])
+}
+
+/// Like [`start_redis_server`], with more options.
+pub fn start_redis_server_with(options: &[&str]) -> Option<(Child, u16)> {
     let program = std::env::var("NODENOMAD_REDIS_SERVER").unwrap_or_else(|_| "redis-server".to_owned());
     let banner =
         Command::new(&program).arg("--version").output().map(|output| output.stdout).unwrap_or_default();
@@ -86,14 +91,18 @@ pub fn start_redis_server() -> Option<(Child, u16)> {
         skip("redis", "Redis 7.2 is not installed");
         return None;
     }
-    Some(spawn_redis_server(&program))
+    Some(spawn_redis_server_with(&program, options))
 }
 
 /// Like [`start_redis_server`], for a server of any version.
 pub fn spawn_redis_server(program: &str) -> (Child, u16) {
+    spawn_redis_server_with(program, &[])
+}
+
+fn spawn_redis_server_with(program: &str, options: &[&str]) -> (Child, u16) {
     let (mut command, port) = (Command::new(program), free_port());
     command.args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no"]);
-    (command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap(), port)
+    (command.args(options).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap(), port)
 }
 
 /// Returns a port that is free for TCP and UDP. Unlike a port from a bind to port 0, it stays free until its server

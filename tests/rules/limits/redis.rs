@@ -269,6 +269,12 @@ pub fn rows() -> Vec<Row> {
             "process::redis::server_commands::monitor_and_slow_log_show_no_credentials_and_no_commands_of_other_users",
         ),
         (
+            "keys that `nomad redis import` names as left out, or as different",
+            redis::import::NAMED_KEYS_MAX.to_string(),
+            "further keys are only counted",
+            NO_TEST,
+        ),
+        (
             "time for a client to accept pending replies",
             duration(redis::WRITE_TIMEOUT),
             "the connection is closed",

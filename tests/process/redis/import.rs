@@ -1,0 +1,291 @@
+//! `nomad redis import` from real Redis servers and from their files.
+
+use std::io::{BufRead, BufReader, Lines, Read};
+use std::process::{Child, ChildStdout, Stdio};
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+
+use super::{RedisServer, RespConnection, start_gateway};
+use crate::support::commands::{eventually, fails, run, run_with_input, succeeds};
+use crate::support::{Cluster, free_port, start_redis_server_with};
+
+const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/gateway/redis/values/dump/fixtures");
+const FOLLOW_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Starts a server that keeps its files in the cluster's folder, and sends snapshots without a delay.
+fn start_source(cluster: &Cluster, options: &[&str]) -> Option<(RedisServer, RespConnection)> {
+    let always = ["--dir", cluster.dir().to_str().unwrap(), "--repl-diskless-sync-delay", "0"];
+    let (child, port) = start_redis_server_with(&[&always[..], options].concat())?;
+    Some((RedisServer(child, port), RespConnection::open(port)))
+}
+
+/// Runs commands that are separated by commas.
+fn execute(connection: &mut RespConnection, commands: &str) {
+    for command in commands.split(", ") {
+        let reply = connection.request(command);
+        assert!(!reply.starts_with('-'), "{command}: {reply}");
+    }
+}
+
+fn load_library(connection: &mut RespConnection) {
+    connection.send(&[
+        b"FUNCTION",
+        b"LOAD",
+        b"#!lua name=one\nredis.register_function('one', function() return 1 end)",
+    ]);
+    assert!(connection.reply().contains("one"));
+}
+
+fn integer(connection: &mut RespConnection, command: &str) -> i64 {
+    let reply = connection.request(command);
+    reply
+        .trim_start_matches(':')
+        .trim_end_matches(r"\r\n")
+        .parse()
+        .unwrap_or_else(|_| panic!("{command}: {reply}"))
+}
+
+/// Runs an import with JSON output, and checks its exit code. Also returns its warnings.
+#[track_caller]
+fn import(cluster: &Cluster, args: &str, code: i32) -> (Value, String) {
+    let output = run(cluster, &format!("redis import {args} -o json"));
+    assert_eq!(output.code, code, "{args}: {} {}", output.text(), output.err);
+    (output.json(), output.err)
+}
+
+fn named_keys(list: &Value) -> Vec<&str> {
+    let mut keys: Vec<&str> = list.as_array().unwrap().iter().map(|it| it["key"].as_str().unwrap()).collect();
+    keys.sort_unstable();
+    keys
+}
+
+/// A running import with `--follow`.
+struct Follower {
+    child: Child,
+    lines: Lines<BufReader<ChildStdout>>,
+}
+
+impl Follower {
+    /// Returns once the copy has caught up.
+    fn start(cluster: &Cluster, args: &str) -> Follower {
+        let line = format!("redis import {args} --follow -o jsonl");
+        let mut command = cluster.command(&line.split(' ').collect::<Vec<_>>());
+        let mut child =
+            command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let lines = BufReader::new(child.stdout.take().unwrap()).lines();
+        let mut follower = Follower { child, lines };
+        follower.wait_for("caught_up");
+        follower
+    }
+
+    fn wait_for(&mut self, state: &str) {
+        let begin = Instant::now();
+        for line in self.lines.by_ref() {
+            let status: Value = serde_json::from_str(&line.unwrap()).unwrap();
+            if status["state"] == state {
+                return;
+            }
+            assert!(begin.elapsed() < FOLLOW_TIMEOUT, "the state is not {state}: {status}");
+        }
+        panic!("the import has ended before the state {state}: {:?}", self.wait());
+    }
+
+    fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.child), signal).unwrap();
+    }
+
+    /// Returns the exit code and stderr.
+    fn wait(&mut self) -> (Option<i32>, String) {
+        eventually(|| self.child.try_wait().unwrap().is_some());
+        let mut errors = String::new();
+        self.child.stderr.take().unwrap().read_to_string(&mut errors).unwrap();
+        (self.child.wait().unwrap().code(), errors)
+    }
+}
+
+impl Drop for Follower {
+    fn drop(&mut self) {
+        _ = self.child.kill();
+        _ = self.child.wait();
+    }
+}
+
+#[test]
+fn repeated_import_reports_and_removes_what_is_missing() {
+    let (cluster, port) = start_gateway("admin");
+    let Some((redis, mut source)) = start_source(&cluster, &[]) else { return };
+    let mut target = RespConnection::open(port);
+    let from = format!("127.0.0.1:{}", redis.1);
+    execute(&mut source, "SELECT 1, SET other 1, SELECT 0, RPUSH q job, SET session 1, HSET h a 1 b 2");
+    load_library(&mut source);
+    (0..30).for_each(|n| execute(&mut source, &format!("RPUSH long {n}{}", "x".repeat(200_000))));
+
+    let (result, warnings) = import(&cluster, &from, 0);
+    assert_eq!((&result["keys"], &result["other_databases"]), (&json!(4), &json!({"1": 1})), "{result}");
+    assert!(warnings.contains("database 1 (1 key)") && warnings.contains("1 function library"), "{warnings}");
+
+    execute(&mut source, "LPOP q, DEL session");
+    let (result, warnings) = import(&cluster, &from, 0);
+    assert!(result["not_in_source"] == 2 && warnings.contains("--delete-missing"), "{result} {warnings}");
+    execute(&mut target, "HSET h b changed");
+    let (result, _) = import(&cluster, &format!("{from} --verify"), 1);
+    assert_eq!(named_keys(&result["differences"]), ["h", "q", "session"]);
+
+    let (result, _) = import(&cluster, &format!("{from} --all-databases --delete-missing"), 0);
+    assert_eq!((&result["keys"], &result["deleted"]), (&json!(3), &json!(2)), "{result}");
+    assert_eq!([integer(&mut target, "EXISTS q session"), integer(&mut target, "FCALL one 0")], [0, 1]);
+    import(&cluster, &format!("{from} --all-databases --verify"), 0);
+
+    execute(&mut source, "SETBIT bloom 200000000 1, SET _/reserved 1, SWAPDB 5 6, DEL long");
+    let (result, _) = import(&cluster, &format!("{from} --dry-run"), 1);
+    assert_eq!(named_keys(&result["left_out"]), ["_/reserved", "bloom"]);
+    assert_eq!(result["unsupported_commands"], json!(["SWAPDB"]));
+    let output = run(&cluster, &format!("redis import {from}"));
+    assert!(output.code == 1 && output.text().contains("bloom: a value is too large"), "{output:?}");
+
+    execute(&mut source, "ACL SETUSER default -psync");
+    let refused = fails(&cluster, &format!("redis import {from} --database 2 --follow"), 4);
+    assert!(refused.err.contains("--delete-missing"), "{refused:?}");
+
+    // The first file is written before the cluster refuses the list in the second.
+    succeeds(&cluster, "class set cart/ persistent writes=available -y");
+    execute(&mut source, "FLUSHALL, RPUSH cart/ann milk, SAVE");
+    let files = format!("{FIXTURES}/redis-7.2.rdb {}", cluster.dir().join("dump.rdb").display());
+    let partial = fails(&cluster, &format!("redis import {files}"), 6);
+    assert!(partial.err.contains("key cart/ann") && partial.err.contains("is partial"), "{partial:?}");
+}
+
+#[test]
+fn files_of_all_releases_are_imported_unless_they_are_damaged() {
+    let (cluster, port) = start_gateway("admin");
+    let mut target = RespConnection::open(port);
+    let mut bytes = std::fs::read(format!("{FIXTURES}/redis-8.8.rdb")).unwrap();
+    *bytes.last_mut().unwrap() ^= 1;
+    let damaged = cluster.dir().join("damaged.rdb");
+    std::fs::write(&damaged, bytes).unwrap();
+    let refused = fails(&cluster, &format!("redis import {FIXTURES}/redis-6.2.rdb {}", damaged.display()), 7);
+    assert!(refused.err.contains("checksum") && integer(&mut target, "DBSIZE") == 0, "{refused:?}");
+    for release in ["redis-6.2", "redis-7.2", "redis-7.4", "redis-8.8", "valkey-9.1"] {
+        let args = format!("{FIXTURES}/{release}.rdb --all-databases");
+        assert_eq!(import(&cluster, &args, 0).0["keys"], 9, "{release}");
+        import(&cluster, &format!("{args} --verify"), 0);
+        let expected = if release >= "redis-7.4" { ":4102444800000" } else { ":-1" };
+        let reply = target.request("HPEXPIRETIME large FIELDS 1 a");
+        assert!(reply.contains(expected), "{release}: {reply}");
+    }
+}
+
+/// The source is the cluster's own gateway, which has TLS and expiring fields whichever Redis is installed.
+#[test]
+fn url_with_tls_and_a_password() {
+    let (cluster, port) = start_gateway("admin");
+    succeeds(&cluster, "user add ann --role writer");
+    run_with_input(&cluster, "user password ann", b"open@sesame\n");
+    let ca = cluster.dir().join("source-ca.pem");
+    std::fs::write(&ca, succeeds(&cluster, "cert ca").out).unwrap();
+    let mut gateway = RespConnection::open(port);
+    execute(&mut gateway, "SELECT 3, HSET h token 1 name a, HEXPIREAT h 4102444800 FIELDS 1 token");
+    let url =
+        |password: &str| format!("rediss://ann:{password}@localhost:{port}/3 --source-ca {}", ca.display());
+    assert_eq!(import(&cluster, &url("open%40sesame"), 0).0["keys"], 1);
+    let reply = gateway.request("HEXPIRETIME h FIELDS 2 token name");
+    assert_eq!(reply, r"*2\r\n:4102444800\r\n:-1\r\n");
+    let refused = fails(&cluster, &format!("redis import {}", url("hunter2")), 4);
+    assert!(!refused.err.contains("hunter2"), "{refused:?}");
+}
+
+#[test]
+fn follower_applies_each_change_once_and_defers_expiry() {
+    let (cluster, port) = start_gateway("admin");
+    let Some((redis, mut source)) = start_source(&cluster, &[]) else { return };
+    let mut target = RespConnection::open(port);
+    let from = format!("127.0.0.1:{} --all-databases", redis.1);
+    let count = |source: &mut RespConnection| (0..100).for_each(|_| execute(source, "INCR n, RPUSH q job"));
+    execute(&mut target, "SET own 1");
+    fails(&cluster, &format!("redis import {from} --follow"), 2);
+
+    // The first snapshot ends with a mark, and the one after `FLUSHALL` has a length.
+    execute(&mut source, "SET flushed 1");
+    let mut first = Follower::start(&cluster, &format!("{from} --delete-missing"));
+    assert_eq!([integer(&mut target, "EXISTS own"), integer(&mut target, "EXISTS flushed")], [0, 1]);
+    execute(&mut source, "CONFIG SET repl-diskless-sync no, FLUSHALL, SET loaded 1 EX 1000");
+    eventually(|| integer(&mut target, "EXISTS loaded") == 1 && integer(&mut target, "EXISTS flushed") == 0);
+    count(&mut source);
+    eventually(|| target.request("GET n") == source.request("GET n"));
+    execute(&mut source, "CLIENT KILL TYPE replica");
+    count(&mut source);
+    execute(&mut source, "SELECT 2, SET moved 1 EX 1000, MOVE moved 0, INCR elsewhere");
+    eventually(|| integer(&mut target, "EXISTS moved") == 1);
+
+    // The next follower resumes in database 2, and gets a lock whose first TTL is shorter than any lag.
+    first.signal(Signal::KILL);
+    first.wait();
+    execute(&mut source, "INCR elsewhere, SELECT 0, MULTI, SET lock x PX 1, PEXPIRE lock 1000000, EXEC");
+    count(&mut source);
+    let mut second = Follower::start(&cluster, &from);
+    let mut third = Follower::start(&cluster, &from);
+    execute(
+        &mut source,
+        "EVAL redis.call('xadd','s','maxlen','~',1,'limit',10,'*','f',1);redis.call('zadd','z',1,'a',2,'b') 0, \
+         BZPOPMIN z 1, XGROUP CREATE s g 0, XREADGROUP GROUP g c STREAMS s >, PFADD p a, PFCOUNT p, \
+         RENAME loaded renamed",
+    );
+    assert_eq!(second.wait().0, Some(1));
+    eventually(|| integer(&mut target, "EXISTS renamed") == 1);
+    assert_eq!(integer(&mut target, "LLEN q"), 300);
+    assert!(integer(&mut target, "TTL lock") > 1 << 30);
+    import(&cluster, &format!("{from} --verify"), 0);
+    fails(&cluster, &format!("redis import {from}"), 5);
+
+    third.signal(Signal::INT);
+    let (code, warning) = third.wait();
+    assert!(code == Some(130) && warning.contains("not switched"), "{code:?} {warning}");
+    execute(&mut source, "INCR n, SET due 1 PX 1");
+    load_library(&mut source);
+    assert_eq!(import(&cluster, &format!("{from} --finish"), 0).0["state"], "finished");
+    for key in ["lock", "renamed", "moved"] {
+        let left = integer(&mut target, &format!("TTL {key}"));
+        assert!((1..=1000).contains(&left), "{key}: {left}");
+    }
+    assert_eq!(integer(&mut target, "EXISTS due nomad:redis-import"), 0);
+    import(&cluster, &format!("{from} --verify"), 0);
+    let statistics = source.request("INFO stats");
+    assert!(statistics.contains(r"sync_full:2\r"), "{statistics}");
+}
+
+#[test]
+fn all_primaries_of_a_cluster_are_copied_and_followed() {
+    let (cluster, port) = start_gateway("admin");
+    let buses = [free_port(), free_port()].map(|port| port.to_string());
+    let start = |bus: &str| {
+        let file = format!("nodes-{bus}.conf");
+        start_source(
+            &cluster,
+            &["--cluster-enabled", "yes", "--cluster-port", bus, "--cluster-config-file", &file],
+        )
+    };
+    let Some((first, mut low)) = start(&buses[0]) else { return };
+    let Some((second, mut high)) = start(&buses[1]) else { return };
+    execute(&mut high, "CLUSTER ADDSLOTSRANGE 8192 16383");
+    execute(
+        &mut low,
+        &format!("CLUSTER ADDSLOTSRANGE 0 8191, CLUSTER MEET 127.0.0.1 {} {}", second.1, buses[1]),
+    );
+    eventually(|| {
+        [&mut low, &mut high].into_iter().all(|node| node.request("CLUSTER INFO").contains("state:ok"))
+    });
+    // The slots of `b` and `a` are 3300 and 15495.
+    execute(&mut low, "INCR b");
+    execute(&mut high, "INCR a");
+    let from = format!("redis://127.0.0.1:{}", first.1);
+    assert_eq!(import(&cluster, &from, 0).0["keys"], 2);
+
+    let mut follower = Follower::start(&cluster, &format!("{from} --delete-missing"));
+    execute(&mut low, "INCR b");
+    execute(&mut high, "INCRBY a 2");
+    follower.signal(Signal::USR1);
+    follower.wait_for("finished");
+    assert_eq!(RespConnection::open(port).request("MGET a b"), r"*2\r\n$1\r\n3\r\n$1\r\n2\r\n");
+}

@@ -32,6 +32,7 @@ use crate::commands::keyspace::Keyspace;
 use crate::commands::keyspace::read_ahead::is_point_command;
 use crate::commands::page_cache::{PageCache, PageWrites};
 use crate::memory_usage::KEY_OVERHEAD_BYTES;
+use crate::number::parse_integer;
 use crate::reply::Reply;
 use crate::values::dump::element::{self, Element};
 use nodenomad_client::{BatchOperation, Error, Txn};
@@ -340,9 +341,21 @@ async fn write_piece(
 async fn run_command(args: &[Bytes], keyspace: &mut Keyspace) -> Result<(), ImportError> {
     match dispatch::run(args, keyspace).await? {
         Some(Reply::Error(why)) => Err(command_error(args, why)),
+        // The gateway cuts a pop whose reply would be too large, which the source has not done.
+        Some(Reply::Array(items)) if is_short_pop(args, items.len()) => {
+            match keyspace.exists(&args[1]).await? {
+                true => Err(command_error(args, "it removes more than fits in a transaction".to_owned())),
+                false => Ok(()),
+            }
+        }
         Some(_) => Ok(()),
         None => Err(command_error(args, "it cannot run in a transaction".to_owned())),
     }
+}
+
+/// Whether the command has popped fewer items from a list than its count. A primary sends `LMPOP` in this form too.
+fn is_short_pop(args: &[Bytes], popped: usize) -> bool {
+    matches!(args, [name, _, count] if (name == "lpop" || name == "rpop") && parse_integer(count) > Some(popped as i64))
 }
 
 /// Names the command and its first key, but no value.

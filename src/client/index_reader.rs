@@ -58,6 +58,8 @@ pub struct OrderedKeys {
     entries: usize,
     /// Whether all later rows sort after those that were returned.
     can_stop: bool,
+    /// Whether a row's key was not text. `ORDER BY ..., key` puts such keys last, so only whole groups are in order.
+    has_binary_key: bool,
     returned: usize,
     needed: usize,
 }
@@ -129,6 +131,7 @@ impl Client {
             buffer: VecDeque::new(),
             entries: 0,
             can_stop: true,
+            has_binary_key: false,
             returned: 0,
             needed,
         }
@@ -193,11 +196,12 @@ impl OrderedKeys {
         while keys.len() < BATCH_KEYS_MAX && !(keys.len() >= wanted && self.can_stop) {
             self.fill(wanted).await?;
             let Some(entry) = self.buffer.pop_front() else { break };
-            if !entry.is_placed {
+            self.has_binary_key |= str::from_utf8(entry.row.name()).is_err();
+            let is_placed = entry.is_placed && !self.has_binary_key;
+            if !is_placed {
                 self.fill(wanted).await?;
             }
-            self.can_stop =
-                entry.is_placed || self.buffer.front().is_none_or(|next| next.group != entry.group);
+            self.can_stop = is_placed || self.buffer.front().is_none_or(|next| next.group != entry.group);
             keys.push(entry.row);
         }
         if keys.is_empty() {

@@ -95,9 +95,10 @@ impl Catalog {
     pub fn from_lists(classes: &Classes, schemas: &[String], views: &[StoredView]) -> (Catalog, usize) {
         let classes = classes.iter().map(|class| Some(Definition::Class(PrefixClass::clone(class))));
         let schemas = schemas.iter().map(|text| {
-            let Schema { name, prefix, .. } = Schema::parse(text).ok()?;
+            let text = Schema::real_text(text);
+            let Schema { name, prefix, .. } = Schema::parse(&text).ok()?;
             prefix_range(prefix.as_bytes()).ok()?;
-            Some(Definition::Schema { name, prefix, text: text.clone() })
+            Some(Definition::Schema { name, prefix, text })
         });
         let views = views.iter().map(|view| view.rows().map(|_| Definition::View(view.clone())));
         let parsed: Vec<Option<Definition>> = classes.chain(schemas).chain(views).collect();

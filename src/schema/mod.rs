@@ -54,6 +54,7 @@ mod placement;
 mod evolution;
 pub mod index;
 mod stored;
+mod placeholder;
 mod choice;
 mod registry;
 mod update;

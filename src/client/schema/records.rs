@@ -9,8 +9,9 @@ use crate::kv::Client;
 use crate::range::RangeQuery;
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::SchemaRecord;
 use nodenomad_net::wire::{SchemaGet, SchemaRequest, admin_request, schema_request};
-use nodenomad_schema::StoredSchema;
+use nodenomad_schema::{Schema, StoredSchema};
 
 /// The schemas in a response.
 pub(super) struct Records {
@@ -69,9 +70,15 @@ impl Client {
     }
 
     pub(super) async fn schema_request(&self, body: schema_request::Body) -> Result<Records, Error> {
+        let is_list =
+            matches!(&body, schema_request::Body::Get(get) if get.name.is_empty() && get.key.is_empty());
         let reply = self.admin(admin_request::Body::Schema(SchemaRequest { body: Some(body) })).await?;
         let reply = *reply.schema.unwrap_or_default();
-        let schemas = reply.schemas.into_iter().map(StoredSchema::from_record).collect::<Result<_, _>>();
+        let parse = |record: SchemaRecord| {
+            let text = if is_list { Schema::real_text(&record.text) } else { record.text.clone() };
+            StoredSchema::from_record(SchemaRecord { text, ..record })
+        };
+        let schemas = reply.schemas.into_iter().map(parse).collect::<Result<_, _>>();
         let what = "a schema uses a keyword that this release does not support";
         Ok(Records {
             schemas: schemas.map_err(|_| Error::Internal(Cause::Senseless { what }))?,

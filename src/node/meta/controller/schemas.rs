@@ -54,8 +54,12 @@ impl Controller {
                 && (get.key.is_empty() || get.key.starts_with(&stored.record.prefix))
                 && is_visible(&cluster, user, &stored.record)
         };
-        let selected: Vec<_> =
-            cluster.schemas.iter().filter(is_selected).map(|stored| stored.record.clone()).collect();
+        let is_list = get.name.is_empty() && get.key.is_empty();
+        let record = |stored: &StoredSchema| match is_list {
+            true => SchemaRecord { text: stored.listed_text(), ..stored.record.clone() },
+            false => stored.record.clone(),
+        };
+        let selected: Vec<_> = cluster.schemas.iter().filter(is_selected).map(record).collect();
         let ([current], true) = (&selected[..], get.history) else { return Ok(selected) };
         let mut versions = Vec::new();
         for key in earlier_versions(current) {
@@ -80,6 +84,12 @@ impl Controller {
         {
             return Err(AdminError::Invalid(format!(
                 "this use of `{keyword}` needs cluster version {SCHEMA_KEYWORDS_SINCE}; see nomad upgrade"
+            )));
+        }
+        if Schema::is_placeholder(&apply.text) {
+            return Err(AdminError::Invalid(format!(
+                "the schema {} needs a client newer than release 0.3.0; this text is only its placeholder",
+                schema.name
             )));
         }
         let (previous, stamp) = self.stored_schema(&schema.name)?.unzip();

@@ -10,8 +10,8 @@ use nodenomad_model::access::Verb;
 use nodenomad_model::data_job::{JobState, RESTORE_LEASE_MS};
 use nodenomad_model::id::ShardId;
 use nodenomad_net::trailer::CatalogRequest;
-use nodenomad_net::wire::MergeFunction;
 use nodenomad_net::wire::outbox_request::Body;
+use nodenomad_net::wire::{MergeFunction, SchemaGet, SchemaRequest, admin_request, schema_request};
 use nodenomad_simulation::resp::RedisGateways;
 use nodenomad_sql::views::{View, ViewQuery};
 use tokio::sync::Notify;
@@ -331,6 +331,36 @@ fn a_schema_with_newer_keywords_is_refused_before_the_first_write() {
         let refused = saved.restore("/cart/", "/cart/").await;
         assert!(format!("{refused:?}").contains("`const` needs cluster version 4"), "{refused:?}");
         assert!(client.get(b"/cart/1").await.unwrap().is_none());
+    });
+}
+
+#[test]
+fn a_backup_by_an_old_client_keeps_a_schema_with_newer_keywords() {
+    for_seeds("a_backup_by_an_old_client_keeps_a_schema_with_newer_keywords", [1], |world| async move {
+        let client = world.start_single_node().await;
+        let text =
+            r#"{"title": "cart", "x-prefix": "/cart/", "x-indexes": [{"fields": ["n"], "unique": true}]}"#;
+        let stored = client.apply_schema(text).await.unwrap().schema;
+        client.put(b"/cart/1", r#"{"n": 1}"#).await.unwrap();
+        assert_eq!(client.schemas().await.unwrap()[0].record.text, stored.record.text);
+
+        // Release 0.3.0 copies the texts of this list into the manifest, and applies them after a restore.
+        let list = SchemaRequest { body: Some(schema_request::Body::Get(SchemaGet::default())) };
+        let reply = client.admin(admin_request::Body::Schema(list)).await.unwrap();
+        let listed = reply.schema.unwrap().schemas[0].text.clone();
+        assert_eq!(listed, stored.listed_text());
+        let mut saved = save(&client).await;
+        saved.manifest.catalog = None;
+        saved.manifest.schemas = vec![listed.clone()];
+        client.drop_schema("cart").await.unwrap();
+        client.delete(b"/cart/1").await.unwrap();
+        let refused = client.apply_schema(&listed).await;
+        assert!(format!("{refused:?}").contains("only its placeholder"), "{refused:?}");
+
+        saved.restore("/cart/", "/cart/").await.unwrap();
+        assert_eq!(client.schema("cart").await.unwrap().unwrap().record.text, stored.record.text);
+        let duplicate = client.put(b"/cart/2", r#"{"n": 1}"#).await;
+        assert!(format!("{duplicate:?}").contains("must be unique"), "{duplicate:?}");
     });
 }
 

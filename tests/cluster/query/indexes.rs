@@ -3,16 +3,21 @@
 use std::cell::Cell;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use serde_json::{Value as Json, json};
 use tokio::time::sleep;
 
-use nodenomad_client::schema::{Migration, SchemaError};
+use nodenomad_client::schema::{Migration, Schema, SchemaError};
 use nodenomad_client::{Client, PutOptions, Reason};
 use nodenomad_graph::{Filter, Graph, GraphOptions, Vertex};
+use nodenomad_model::id::ShardId;
 use nodenomad_model::version::{ClusterVersion, VersionRange};
 use nodenomad_net::fault::{Armed, Knob, arm, disarm};
 use nodenomad_net::rng::Rng;
+use nodenomad_net::wire::ShardSplit;
+use nodenomad_net::wire::admin_request::Body;
 use nodenomad_simulation::for_seeds;
+use nodenomad_simulation::resharder::Resharder;
 use nodenomad_sql::QueryOptions;
 
 use super::{load, query, restricted_client, try_query};
@@ -198,6 +203,50 @@ fn a_screen_reads_only_the_rows_that_it_shows() {
 }
 
 #[test]
+fn the_order_holds_across_shards_of_entries_and_with_binary_keys() {
+    for_seeds("the_order_holds_across_shards_of_entries_and_with_binary_keys", [1], |world| async move {
+        let client = world.start_single_node().await;
+        let row = |n: u64| json!({ "n": n, "day": n / 10 }).to_string();
+        let copies = |n: u64| ["i/", "plain/"].map(|prefix| (format!("{prefix}{n:02}"), row(n)));
+        load(&client, (0..30).flat_map(copies)).await;
+        apply(&client, "i/", json!({ "x-indexes": [{ "fields": ["day"] }] })).await;
+
+        // Each split divides a group of ties.
+        let stored = client.schema("i").await.unwrap().unwrap();
+        let resharder = Resharder::new(&world).await;
+        for n in [15, 25] {
+            let document = Schema::parse_document(row(n).as_bytes()).unwrap();
+            let (_, entry) = stored.entries(format!("i/{n}").as_bytes(), &document).remove(0);
+            let shard = client.refresh().await.unwrap().route(&entry).unwrap().shard.0;
+            let reply = client.admin(Body::ShardSplit(ShardSplit { shard, at: entry.to_bytes() })).await;
+            assert!(resharder.wait_until_settled(ShardId(reply.unwrap().split.unwrap().child)).await);
+        }
+        let read_rows = async |clauses: &str| {
+            let text = format!("SELECT n FROM 'i/' {clauses}");
+            let (rows, stats) = try_query(&client, &text, QueryOptions::default()).await.unwrap();
+            assert_eq!(rows, query(&client, &format!("SELECT n FROM 'plain/' {clauses}")).await, "{text}");
+            stats.read_rows
+        };
+        for (clauses, expected) in [
+            ("ORDER BY day DESC LIMIT 7", 7),
+            ("ORDER BY day DESC LIMIT 7 OFFSET 10", 17),
+            ("ORDER BY day LIMIT 4 OFFSET 13", 17),
+            ("ORDER BY day DESC, n DESC LIMIT 2", 10),
+            ("WHERE day IN (1, 2) ORDER BY key", 20),
+        ] {
+            assert_eq!(read_rows(clauses).await, expected, "{clauses}");
+        }
+
+        // The first key has the lower bytes, but is not text.
+        for prefix in ["i/", "plain/"] {
+            client.put(&[prefix.as_bytes(), &[0x80]].concat(), row(90)).await.unwrap();
+            client.put(format!("{prefix}\u{e9}").as_bytes(), row(91)).await.unwrap();
+        }
+        assert_eq!(read_rows("ORDER BY day DESC, key LIMIT 1").await, 2);
+    });
+}
+
+#[test]
 fn several_fields_are_unique_together() {
     for_seeds("several_fields_are_unique_together", [1], |world| async move {
         let client = world.start_single_node().await;
@@ -238,6 +287,11 @@ fn several_fields_are_unique_together() {
         assert_eq!(refusal("u/7", row).await, None, "the entries expire with their row");
         let report = client.check_schema("u", &|_, _| {}).await.unwrap();
         assert!(report.is_clean() && report.entries == 8, "{report:?}");
+
+        let keys = ["u/a", "u/b", "u/c", "u/d"];
+        let rivals = join_all(keys.map(|key| refusal(key, json!({ "tenant": 4, "email": "a" })))).await;
+        let refusals = Vec::from_iter(rivals.into_iter().filter(Option::is_some));
+        assert_eq!(refusals, vec![duplicate("tenant, email"); 3]);
     });
 }
 

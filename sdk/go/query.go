@@ -13,7 +13,7 @@ import (
 	pb "nodenomad.invalid/sdk/go/internal/nomadv1"
 )
 
-// QueryOption configures [Client.Query]. See [Param], [At] and [MaxRowsRead].
+// QueryOption configures [Client.Query]. See [Param], [At], [MaxRowsRead], [OnWarning] and [Strict].
 type QueryOption interface{ applyToQuery(*query) }
 
 type queryOption func(*query)
@@ -30,11 +30,34 @@ func MaxRowsRead(rows uint64) QueryOption {
 	return queryOption(func(q *query) { q.maxRowsRead = rows })
 }
 
+// OnWarning calls report for each of the query's warnings, after the last row and in the goroutine that iterates. A
+// query that fails, or whose loop ends early, reports none.
+func OnWarning(report func(QueryWarning)) QueryOption {
+	return queryOption(func(q *query) { q.onWarning = report })
+}
+
+// Strict makes a query that has a warning fail with [ErrInvalid] after its rows. Release 0.3.0 ignores it.
+func Strict() QueryOption {
+	return queryOption(func(q *query) { q.strict = true })
+}
+
+// QueryWarning is a probable mistake in a query, such as a field that no row has. It does not change the rows.
+type QueryWarning struct {
+	// Kind is unknown_field, hidden_field, type_mismatch or never_true. Later releases can add kinds.
+	Kind string
+	// Message says what was found. The wording can change between releases.
+	Message string
+	// Hint says what to write instead. It can be empty.
+	Hint string
+}
+
 type query struct {
 	parameters  map[string]any
 	at          Timestamp
 	maxRowsRead uint64
 	graph       string
+	strict      bool
+	onWarning   func(QueryWarning)
 }
 
 // QueryRow is one row of a query's result.
@@ -84,10 +107,12 @@ func (q query) run(ctx context.Context, c *Client, sql string, visit func(QueryR
 	}
 	request := &pb.QueryRequest{
 		Query: sql, ParametersJson: string(parameters), At: uint64(q.at), MaxRowsRead: q.maxRowsRead, Graph: q.graph,
+		Strict: q.strict,
 	}
 	var columns []string
 	var count uint64
 	var malformed error
+	var warnings []*pb.QueryWarning
 	err = stream[pb.QueryResponse]{
 		method:   "Query",
 		position: func() uint64 { return count },
@@ -110,11 +135,18 @@ func (q query) run(ctx context.Context, c *Client, sql string, visit func(QueryR
 					return false
 				}
 			}
+			warnings = batch.Warnings
 			return true
 		},
 	}.run(ctx, c)
 	if malformed != nil {
 		return malformed
+	}
+	// Reporting them only now keeps a retry from repeating them.
+	if err == nil && q.onWarning != nil {
+		for _, warning := range warnings {
+			q.onWarning(QueryWarning{Kind: warning.Kind, Message: warning.Message, Hint: warning.Hint})
+		}
 	}
 	return err
 }

@@ -158,6 +158,31 @@ func TestIdleWatchLastsUntilItsContextEnds(t *testing.T) {
 	})
 }
 
+func TestQueryReportsItsWarningsOnce(t *testing.T) {
+	withCluster(t, func(t *testing.T, f *fakeCluster) {
+		var strict []bool
+		f.query = func(request *pb.QueryRequest, out grpc.ServerStreamingServer[pb.QueryResponse]) (err error) {
+			f.locked(func() {
+				if strict = append(strict, request.Strict); len(strict) == 1 {
+					err = errProxy
+				}
+			})
+			out.Send(&pb.QueryResponse{Warnings: []*pb.QueryWarning{{Kind: "unknown_field", Message: "m", Hint: "h"}}})
+			return err
+		}
+		var warnings []QueryWarning
+		report := OnWarning(func(warning QueryWarning) { warnings = append(warnings, warning) })
+		client := f.client()
+		for _, option := range []QueryOption{report, Strict()} {
+			for _, err := range client.Query(t.Context(), "SELECT", option) {
+				succeeds(t, err)
+			}
+		}
+		equal(t, warnings, []QueryWarning{{Kind: "unknown_field", Message: "m", Hint: "h"}})
+		equal(t, strict, []bool{false, false, true})
+	})
+}
+
 func TestQueryIsRetriedOnlyBeforeItsFirstRow(t *testing.T) {
 	withCluster(t, func(t *testing.T, f *fakeCluster) {
 		var parameters []string

@@ -56,6 +56,16 @@ def test_a_limited_range_in_a_transaction_depends_only_on_the_scanned_keys(node:
     assert list(node.requests[-1].reads) == [kv_pb2.Read(range=kv_pb2.KeyRange(end=b"c\0"))]
 
 
+def test_a_query_reports_its_warnings_once(node: Node, client: nn.Client) -> None:
+    last = kv_pb2.QueryResponse(warnings=[kv_pb2.QueryWarning(kind="unknown_field", message="m", hint="h")])
+    node.will([last, BROKEN], [last], [last])
+    warnings: list[nn.QueryWarning] = []
+    assert list(client.query("SELECT", on_warning=warnings.append)) == []
+    assert warnings == [nn.QueryWarning("unknown_field", "m", "h")]
+    assert list(client.graph("/g/").query("MATCH", strict=True)) == []
+    assert [request.strict for request in node.requests] == [False, False, True]
+
+
 def test_a_query_is_retried_only_before_its_first_row(node: Node, client: nn.Client) -> None:
     header = kv_pb2.QueryResponse(columns=["id", "tags"])
     batch = kv_pb2.QueryResponse(rows_json=['[9007199254740993,["a"]]'])

@@ -13,7 +13,7 @@ export type { Lease, LeaseOptions } from "./lease.js";
 export type { Lock, LockHolder, TryLockOptions } from "./lock.js";
 export type { CallOptions, ClientOptions, Timeouts } from "./options.js";
 export type { Channels, Subscription, SubscriptionEvent } from "./pubsub.js";
-export type { Json, QueryOptions } from "./query.js";
+export type { Json, QueryOptions, QueryWarning } from "./query.js";
 export type { RangeOptions, ScanOptions } from "./range.js";
 export type { Entry, Transaction } from "./transaction.js";
 export type { Change, WatchEvent, WatchOptions } from "./watch.js";

@@ -10,6 +10,16 @@ import type { Retrier } from "./retry.js";
 /** A JSON value. An integer that a `number` cannot hold exactly is a `bigint`. */
 export type Json = null | boolean | number | bigint | string | Json[] | { [field: string]: Json };
 
+/** A probable mistake in a query, such as a field that no row has. It does not change the rows. */
+export interface QueryWarning {
+  /** `unknown_field`, `hidden_field`, `type_mismatch` or `never_true`. Later releases can add kinds. */
+  kind: string;
+  /** What was found. The wording can change between releases. */
+  message: string;
+  /** What to write instead. Can be empty. */
+  hint: string;
+}
+
 export interface QueryOptions extends CallOptions {
   /** The value of each `$name` in the statement. */
   parameters?: Record<string, Json> | undefined;
@@ -17,6 +27,10 @@ export interface QueryOptions extends CallOptions {
   at?: bigint | undefined;
   /** The query fails if the shards read more rows. */
   maxRowsRead?: number | undefined;
+  /** Receives each warning after the last row. A query that fails, or whose loop ends early, reports none. */
+  onWarning?: ((warning: QueryWarning) => void) | undefined;
+  /** A query that has a warning fails with the code `invalid` after its rows. Release 0.3.0 ignores this. */
+  strict?: boolean | undefined;
 }
 
 export function encode(value: Json): string {
@@ -51,13 +65,15 @@ export async function* runQuery(
   options: QueryOptions,
   graph = "",
 ): AsyncGenerator<Record<string, Json>, void> {
-  checkOptions("query", options, "parameters", "at", "maxRowsRead");
-  const { parameters = {}, maxRowsRead } = options;
+  checkOptions("query", options, "parameters", "at", "maxRowsRead", "onWarning", "strict");
+  const { parameters = {}, maxRowsRead, onWarning, strict = false } = options;
   const at = toTimestamp("at", options.at);
   if (maxRowsRead !== undefined && !(Number.isSafeInteger(maxRowsRead) && maxRowsRead > 0)) {
     throw new RangeError(`maxRowsRead must be an integer of at least 1, but is ${maxRowsRead}`);
   }
-  const message = { query, parametersJson: encode(parameters), at, maxRowsRead: BigInt(maxRowsRead ?? 0), graph };
+  const parametersJson = encode(parameters);
+  const message = { query, parametersJson, at, maxRowsRead: BigInt(maxRowsRead ?? 0), graph, strict };
+  let warnings: QueryWarning[] = [];
   let columns: string[] = [];
   let hasRows = false;
   const request = () => {
@@ -66,6 +82,7 @@ export async function* runQuery(
   };
   for await (const batch of retrier.stream("query", { request, quietMs: 0, endless: false }, options)) {
     if (batch.columns.length > 0) columns = batch.columns;
+    warnings = batch.warnings;
     for (const row of batch.rowsJson) {
       options.signal?.throwIfAborted();
       hasRows = true;
@@ -73,4 +90,6 @@ export async function* runQuery(
       yield Object.fromEntries(columns.map((name, index) => [name, values[index] ?? null]));
     }
   }
+  // Reporting them only now keeps a retry from repeating them.
+  for (const warning of warnings) onWarning?.(warning);
 }

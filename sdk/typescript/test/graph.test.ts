@@ -22,8 +22,8 @@ test("a graph write is repeated only if nothing changed", async () => {
 });
 
 test("a Cypher query names its graph", async () => {
-  const cluster = new ScriptedCluster([[{ columns: ["n"], rowsJson: ["[1]"] }]]);
+  const cluster = new ScriptedCluster([[{ columns: ["n"], rowsJson: ["[1]"], warnings: [] }]]);
   assert.deepEqual((await cluster.client.graph("/g/").query("RETURN 1 AS n").next()).value, { n: 1 });
   const request = { graph: "/g/", query: "RETURN 1 AS n", parametersJson: "{}", at: 0n, maxRowsRead: 0n };
-  assert.deepEqual(cluster.sent[0]?.request, request);
+  assert.deepEqual(cluster.sent[0]?.request, { ...request, strict: false });
 });

@@ -79,9 +79,24 @@ test("the timeout of a watch starts when its stream breaks", async () => {
   assert.ok(cluster.time > 60_900 && cluster.time < 61_000);
 });
 
+test("a query reports its warnings once", async () => {
+  const warning = { kind: "unknown_field", message: "m", hint: "h" };
+  const last = { columns: ["n"], rowsJson: [], warnings: [warning] };
+  const cluster = new ScriptedCluster([[last, lost], [last]]);
+  const warnings: unknown[] = [];
+  await cluster.client.query("SELECT", { onWarning: (found) => warnings.push(found) }).next();
+  assert.deepEqual(warnings, [warning]);
+  await cluster.client.query("SELECT", { strict: true }).next();
+  const request = { query: "SELECT", parametersJson: "{}", at: 0n, maxRowsRead: 0n, graph: "" };
+  assert.deepEqual(
+    cluster.sent.map((sent) => sent.request),
+    [false, false, true].map((strict) => ({ ...request, strict })),
+  );
+});
+
 test("a query keeps large integers exact, and is retried only before its first row", async () => {
-  const header = { columns: ["id", "text", "x"], rowsJson: [] };
-  const batch = { columns: [], rowsJson: ['[-9007199254740993,"\\"9007199254740993",0.12345678901234567]'] };
+  const header = { columns: ["id", "text", "x"], rowsJson: [], warnings: [] };
+  const batch = { ...header, columns: [], rowsJson: ['[-9007199254740993,"\\"9007199254740993",0.12345678901234567]'] };
   const cluster = new ScriptedCluster([
     [header, lost],
     [header, batch, lost],
@@ -91,7 +106,7 @@ test("a query keeps large integers exact, and is retried only before its first r
   assert.deepEqual((await rows.next()).value, row);
   await assert.rejects(rows.next(), UnavailableError);
   const parametersJson = '{"ids":[1152921504606846976,"a"]}';
-  const request = { query: "SELECT", parametersJson, at: 0n, maxRowsRead: 0n, graph: "" };
+  const request = { query: "SELECT", parametersJson, at: 0n, maxRowsRead: 0n, graph: "", strict: false };
   assert.deepEqual(
     cluster.sent.map((sent) => sent.request),
     [request, request],

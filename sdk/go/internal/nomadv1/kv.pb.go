@@ -2692,7 +2692,9 @@ type QueryRequest struct {
 	MaxRowsRead uint64 `protobuf:"varint,4,opt,name=max_rows_read,json=maxRowsRead,proto3" json:"max_rows_read,omitempty"`
 	// The key prefix of a graph. If it is set, `query` is Cypher, `max_rows_read` limits the edges read and is 1,000,000
 	// by default, the result can take at most 16 MiB of memory, and the responses have no counters.
-	Graph         string `protobuf:"bytes,5,opt,name=graph,proto3" json:"graph,omitempty"`
+	Graph string `protobuf:"bytes,5,opt,name=graph,proto3" json:"graph,omitempty"`
+	// If the query has a warning, the stream ends with the error `invalid` after its rows. Release 0.3.0 ignores this.
+	Strict        bool `protobuf:"varint,6,opt,name=strict,proto3" json:"strict,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2762,6 +2764,77 @@ func (x *QueryRequest) GetGraph() string {
 	return ""
 }
 
+func (x *QueryRequest) GetStrict() bool {
+	if x != nil {
+		return x.Strict
+	}
+	return false
+}
+
+// A probable mistake in a query. It does not change the rows.
+type QueryWarning struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// `unknown_field`, `hidden_field`, `type_mismatch` or `never_true`. Later releases can add kinds.
+	Kind string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
+	// What was found. The wording can change between releases.
+	Message string `protobuf:"bytes,2,opt,name=message,proto3" json:"message,omitempty"`
+	// What to write instead, such as the nearest name. Can be empty.
+	Hint          string `protobuf:"bytes,3,opt,name=hint,proto3" json:"hint,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *QueryWarning) Reset() {
+	*x = QueryWarning{}
+	mi := &file_nomad_v1_kv_proto_msgTypes[38]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *QueryWarning) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*QueryWarning) ProtoMessage() {}
+
+func (x *QueryWarning) ProtoReflect() protoreflect.Message {
+	mi := &file_nomad_v1_kv_proto_msgTypes[38]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use QueryWarning.ProtoReflect.Descriptor instead.
+func (*QueryWarning) Descriptor() ([]byte, []int) {
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{38}
+}
+
+func (x *QueryWarning) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *QueryWarning) GetMessage() string {
+	if x != nil {
+		return x.Message
+	}
+	return ""
+}
+
+func (x *QueryWarning) GetHint() string {
+	if x != nil {
+		return x.Hint
+	}
+	return ""
+}
+
 // A batch of rows. There is at least one message, and a message without rows reports progress. The result is complete
 // only if the stream ends without an error.
 type QueryResponse struct {
@@ -2777,14 +2850,16 @@ type QueryResponse struct {
 	// The size of their keys and values, in bytes.
 	ReadBytes uint64 `protobuf:"varint,5,opt,name=read_bytes,json=readBytes,proto3" json:"read_bytes,omitempty"`
 	// The number of rows so far whose fields were null because their value is not JSON.
-	NotJson       uint64 `protobuf:"varint,6,opt,name=not_json,json=notJson,proto3" json:"not_json,omitempty"`
+	NotJson uint64 `protobuf:"varint,6,opt,name=not_json,json=notJson,proto3" json:"not_json,omitempty"`
+	// At most 16 warnings. Set in the last message.
+	Warnings      []*QueryWarning `protobuf:"bytes,7,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *QueryResponse) Reset() {
 	*x = QueryResponse{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[38]
+	mi := &file_nomad_v1_kv_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2796,7 +2871,7 @@ func (x *QueryResponse) String() string {
 func (*QueryResponse) ProtoMessage() {}
 
 func (x *QueryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[38]
+	mi := &file_nomad_v1_kv_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2809,7 +2884,7 @@ func (x *QueryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueryResponse.ProtoReflect.Descriptor instead.
 func (*QueryResponse) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{38}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *QueryResponse) GetColumns() []string {
@@ -2854,6 +2929,13 @@ func (x *QueryResponse) GetNotJson() uint64 {
 	return 0
 }
 
+func (x *QueryResponse) GetWarnings() []*QueryWarning {
+	if x != nil {
+		return x.Warnings
+	}
+	return nil
+}
+
 type GraphVertex struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -2867,7 +2949,7 @@ type GraphVertex struct {
 
 func (x *GraphVertex) Reset() {
 	*x = GraphVertex{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[39]
+	mi := &file_nomad_v1_kv_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2879,7 +2961,7 @@ func (x *GraphVertex) String() string {
 func (*GraphVertex) ProtoMessage() {}
 
 func (x *GraphVertex) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[39]
+	mi := &file_nomad_v1_kv_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2892,7 +2974,7 @@ func (x *GraphVertex) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GraphVertex.ProtoReflect.Descriptor instead.
 func (*GraphVertex) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{39}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *GraphVertex) GetId() string {
@@ -2932,7 +3014,7 @@ type GraphEdgeId struct {
 
 func (x *GraphEdgeId) Reset() {
 	*x = GraphEdgeId{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[40]
+	mi := &file_nomad_v1_kv_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2944,7 +3026,7 @@ func (x *GraphEdgeId) String() string {
 func (*GraphEdgeId) ProtoMessage() {}
 
 func (x *GraphEdgeId) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[40]
+	mi := &file_nomad_v1_kv_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2957,7 +3039,7 @@ func (x *GraphEdgeId) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GraphEdgeId.ProtoReflect.Descriptor instead.
 func (*GraphEdgeId) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{40}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *GraphEdgeId) GetSource() string {
@@ -3001,7 +3083,7 @@ type GraphEdge struct {
 
 func (x *GraphEdge) Reset() {
 	*x = GraphEdge{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[41]
+	mi := &file_nomad_v1_kv_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3013,7 +3095,7 @@ func (x *GraphEdge) String() string {
 func (*GraphEdge) ProtoMessage() {}
 
 func (x *GraphEdge) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[41]
+	mi := &file_nomad_v1_kv_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3026,7 +3108,7 @@ func (x *GraphEdge) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GraphEdge.ProtoReflect.Descriptor instead.
 func (*GraphEdge) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{41}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *GraphEdge) GetId() *GraphEdgeId {
@@ -3068,7 +3150,7 @@ type GraphWriteRequest struct {
 
 func (x *GraphWriteRequest) Reset() {
 	*x = GraphWriteRequest{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[42]
+	mi := &file_nomad_v1_kv_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3080,7 +3162,7 @@ func (x *GraphWriteRequest) String() string {
 func (*GraphWriteRequest) ProtoMessage() {}
 
 func (x *GraphWriteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[42]
+	mi := &file_nomad_v1_kv_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3093,7 +3175,7 @@ func (x *GraphWriteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GraphWriteRequest.ProtoReflect.Descriptor instead.
 func (*GraphWriteRequest) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{42}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *GraphWriteRequest) GetGraph() string {
@@ -3189,7 +3271,7 @@ type GraphWriteResponse struct {
 
 func (x *GraphWriteResponse) Reset() {
 	*x = GraphWriteResponse{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[43]
+	mi := &file_nomad_v1_kv_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3201,7 +3283,7 @@ func (x *GraphWriteResponse) String() string {
 func (*GraphWriteResponse) ProtoMessage() {}
 
 func (x *GraphWriteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[43]
+	mi := &file_nomad_v1_kv_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3214,7 +3296,7 @@ func (x *GraphWriteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GraphWriteResponse.ProtoReflect.Descriptor instead.
 func (*GraphWriteResponse) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{43}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *GraphWriteResponse) GetDeleted() bool {
@@ -3246,7 +3328,7 @@ type ChangesRequest struct {
 
 func (x *ChangesRequest) Reset() {
 	*x = ChangesRequest{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[44]
+	mi := &file_nomad_v1_kv_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3258,7 +3340,7 @@ func (x *ChangesRequest) String() string {
 func (*ChangesRequest) ProtoMessage() {}
 
 func (x *ChangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[44]
+	mi := &file_nomad_v1_kv_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3271,7 +3353,7 @@ func (x *ChangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangesRequest.ProtoReflect.Descriptor instead.
 func (*ChangesRequest) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{44}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ChangesRequest) GetRange() *KeyRange {
@@ -3308,7 +3390,7 @@ type ChangesResponse struct {
 
 func (x *ChangesResponse) Reset() {
 	*x = ChangesResponse{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[45]
+	mi := &file_nomad_v1_kv_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3320,7 +3402,7 @@ func (x *ChangesResponse) String() string {
 func (*ChangesResponse) ProtoMessage() {}
 
 func (x *ChangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[45]
+	mi := &file_nomad_v1_kv_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3333,7 +3415,7 @@ func (x *ChangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangesResponse.ProtoReflect.Descriptor instead.
 func (*ChangesResponse) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{45}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ChangesResponse) GetTs() uint64 {
@@ -3364,7 +3446,7 @@ type Change struct {
 
 func (x *Change) Reset() {
 	*x = Change{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[46]
+	mi := &file_nomad_v1_kv_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3376,7 +3458,7 @@ func (x *Change) String() string {
 func (*Change) ProtoMessage() {}
 
 func (x *Change) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[46]
+	mi := &file_nomad_v1_kv_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3389,7 +3471,7 @@ func (x *Change) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Change.ProtoReflect.Descriptor instead.
 func (*Change) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{46}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *Change) GetKey() []byte {
@@ -3428,7 +3510,7 @@ type GatewaysRequest struct {
 
 func (x *GatewaysRequest) Reset() {
 	*x = GatewaysRequest{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[47]
+	mi := &file_nomad_v1_kv_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3440,7 +3522,7 @@ func (x *GatewaysRequest) String() string {
 func (*GatewaysRequest) ProtoMessage() {}
 
 func (x *GatewaysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[47]
+	mi := &file_nomad_v1_kv_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3453,7 +3535,7 @@ func (x *GatewaysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GatewaysRequest.ProtoReflect.Descriptor instead.
 func (*GatewaysRequest) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{47}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{48}
 }
 
 type GatewaysResponse struct {
@@ -3477,7 +3559,7 @@ type GatewaysResponse struct {
 
 func (x *GatewaysResponse) Reset() {
 	*x = GatewaysResponse{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[48]
+	mi := &file_nomad_v1_kv_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3489,7 +3571,7 @@ func (x *GatewaysResponse) String() string {
 func (*GatewaysResponse) ProtoMessage() {}
 
 func (x *GatewaysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[48]
+	mi := &file_nomad_v1_kv_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3502,7 +3584,7 @@ func (x *GatewaysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GatewaysResponse.ProtoReflect.Descriptor instead.
 func (*GatewaysResponse) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{48}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *GatewaysResponse) GetClusterId() string {
@@ -3546,7 +3628,7 @@ type Gateway struct {
 
 func (x *Gateway) Reset() {
 	*x = Gateway{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[49]
+	mi := &file_nomad_v1_kv_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3558,7 +3640,7 @@ func (x *Gateway) String() string {
 func (*Gateway) ProtoMessage() {}
 
 func (x *Gateway) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[49]
+	mi := &file_nomad_v1_kv_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3571,7 +3653,7 @@ func (x *Gateway) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Gateway.ProtoReflect.Descriptor instead.
 func (*Gateway) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{49}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *Gateway) GetNode() string {
@@ -3756,13 +3838,18 @@ const file_nomad_v1_kv_proto_rawDesc = "" +
 	"\rRangeResponse\x12!\n" +
 	"\x04rows\x18\x01 \x03(\v2\r.nomad.v1.RowR\x04rows\x12\x0e\n" +
 	"\x02at\x18\x02 \x01(\x04R\x02at\x12)\n" +
-	"\x10skipped_prefixes\x18\x03 \x03(\fR\x0fskippedPrefixes\"\x97\x01\n" +
+	"\x10skipped_prefixes\x18\x03 \x03(\fR\x0fskippedPrefixes\"\xaf\x01\n" +
 	"\fQueryRequest\x12\x14\n" +
 	"\x05query\x18\x01 \x01(\tR\x05query\x12'\n" +
 	"\x0fparameters_json\x18\x02 \x01(\tR\x0eparametersJson\x12\x0e\n" +
 	"\x02at\x18\x03 \x01(\x04R\x02at\x12\"\n" +
 	"\rmax_rows_read\x18\x04 \x01(\x04R\vmaxRowsRead\x12\x14\n" +
-	"\x05graph\x18\x05 \x01(\tR\x05graph\"\xad\x01\n" +
+	"\x05graph\x18\x05 \x01(\tR\x05graph\x12\x16\n" +
+	"\x06strict\x18\x06 \x01(\bR\x06strict\"P\n" +
+	"\fQueryWarning\x12\x12\n" +
+	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x18\n" +
+	"\amessage\x18\x02 \x01(\tR\amessage\x12\x12\n" +
+	"\x04hint\x18\x03 \x01(\tR\x04hint\"\xe1\x01\n" +
 	"\rQueryResponse\x12\x18\n" +
 	"\acolumns\x18\x01 \x03(\tR\acolumns\x12\x1b\n" +
 	"\trows_json\x18\x02 \x03(\tR\browsJson\x12\x0e\n" +
@@ -3770,7 +3857,8 @@ const file_nomad_v1_kv_proto_rawDesc = "" +
 	"\tread_rows\x18\x04 \x01(\x04R\breadRows\x12\x1d\n" +
 	"\n" +
 	"read_bytes\x18\x05 \x01(\x04R\treadBytes\x12\x19\n" +
-	"\bnot_json\x18\x06 \x01(\x04R\anotJson\"\\\n" +
+	"\bnot_json\x18\x06 \x01(\x04R\anotJson\x122\n" +
+	"\bwarnings\x18\a \x03(\v2\x16.nomad.v1.QueryWarningR\bwarnings\"\\\n" +
 	"\vGraphVertex\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
 	"\x05label\x18\x02 \x01(\tR\x05label\x12'\n" +
@@ -3868,7 +3956,7 @@ func file_nomad_v1_kv_proto_rawDescGZIP() []byte {
 }
 
 var file_nomad_v1_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_nomad_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 50)
+var file_nomad_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 51)
 var file_nomad_v1_kv_proto_goTypes = []any{
 	(Consistency)(0),             // 0: nomad.v1.Consistency
 	(BatchState)(0),              // 1: nomad.v1.BatchState
@@ -3911,19 +3999,20 @@ var file_nomad_v1_kv_proto_goTypes = []any{
 	(*RangeRequest)(nil),         // 38: nomad.v1.RangeRequest
 	(*RangeResponse)(nil),        // 39: nomad.v1.RangeResponse
 	(*QueryRequest)(nil),         // 40: nomad.v1.QueryRequest
-	(*QueryResponse)(nil),        // 41: nomad.v1.QueryResponse
-	(*GraphVertex)(nil),          // 42: nomad.v1.GraphVertex
-	(*GraphEdgeId)(nil),          // 43: nomad.v1.GraphEdgeId
-	(*GraphEdge)(nil),            // 44: nomad.v1.GraphEdge
-	(*GraphWriteRequest)(nil),    // 45: nomad.v1.GraphWriteRequest
-	(*GraphWriteResponse)(nil),   // 46: nomad.v1.GraphWriteResponse
-	(*ChangesRequest)(nil),       // 47: nomad.v1.ChangesRequest
-	(*ChangesResponse)(nil),      // 48: nomad.v1.ChangesResponse
-	(*Change)(nil),               // 49: nomad.v1.Change
-	(*GatewaysRequest)(nil),      // 50: nomad.v1.GatewaysRequest
-	(*GatewaysResponse)(nil),     // 51: nomad.v1.GatewaysResponse
-	(*Gateway)(nil),              // 52: nomad.v1.Gateway
-	(*Error)(nil),                // 53: nomad.v1.Error
+	(*QueryWarning)(nil),         // 41: nomad.v1.QueryWarning
+	(*QueryResponse)(nil),        // 42: nomad.v1.QueryResponse
+	(*GraphVertex)(nil),          // 43: nomad.v1.GraphVertex
+	(*GraphEdgeId)(nil),          // 44: nomad.v1.GraphEdgeId
+	(*GraphEdge)(nil),            // 45: nomad.v1.GraphEdge
+	(*GraphWriteRequest)(nil),    // 46: nomad.v1.GraphWriteRequest
+	(*GraphWriteResponse)(nil),   // 47: nomad.v1.GraphWriteResponse
+	(*ChangesRequest)(nil),       // 48: nomad.v1.ChangesRequest
+	(*ChangesResponse)(nil),      // 49: nomad.v1.ChangesResponse
+	(*Change)(nil),               // 50: nomad.v1.Change
+	(*GatewaysRequest)(nil),      // 51: nomad.v1.GatewaysRequest
+	(*GatewaysResponse)(nil),     // 52: nomad.v1.GatewaysResponse
+	(*Gateway)(nil),              // 53: nomad.v1.Gateway
+	(*Error)(nil),                // 54: nomad.v1.Error
 }
 var file_nomad_v1_kv_proto_depIdxs = []int32{
 	0,  // 0: nomad.v1.GetRequest.consistency:type_name -> nomad.v1.Consistency
@@ -3938,7 +4027,7 @@ var file_nomad_v1_kv_proto_depIdxs = []int32{
 	3,  // 9: nomad.v1.IncrRequest.id:type_name -> nomad.v1.WriteId
 	29, // 10: nomad.v1.BatchRequest.operations:type_name -> nomad.v1.Operation
 	21, // 11: nomad.v1.BatchResponse.results:type_name -> nomad.v1.BatchResult
-	53, // 12: nomad.v1.BatchResponse.error:type_name -> nomad.v1.Error
+	54, // 12: nomad.v1.BatchResponse.error:type_name -> nomad.v1.Error
 	1,  // 13: nomad.v1.BatchResult.state:type_name -> nomad.v1.BatchState
 	5,  // 14: nomad.v1.CountRequest.range:type_name -> nomad.v1.KeyRange
 	27, // 15: nomad.v1.TxnRequest.conditions:type_name -> nomad.v1.TxnCondition
@@ -3957,51 +4046,52 @@ var file_nomad_v1_kv_proto_depIdxs = []int32{
 	5,  // 28: nomad.v1.SnapshotRequest.ranges:type_name -> nomad.v1.KeyRange
 	5,  // 29: nomad.v1.RangeRequest.range:type_name -> nomad.v1.KeyRange
 	4,  // 30: nomad.v1.RangeResponse.rows:type_name -> nomad.v1.Row
-	43, // 31: nomad.v1.GraphEdge.id:type_name -> nomad.v1.GraphEdgeId
-	42, // 32: nomad.v1.GraphWriteRequest.put_vertex:type_name -> nomad.v1.GraphVertex
-	44, // 33: nomad.v1.GraphWriteRequest.put_edge:type_name -> nomad.v1.GraphEdge
-	43, // 34: nomad.v1.GraphWriteRequest.delete_edge:type_name -> nomad.v1.GraphEdgeId
-	5,  // 35: nomad.v1.ChangesRequest.range:type_name -> nomad.v1.KeyRange
-	49, // 36: nomad.v1.ChangesResponse.changes:type_name -> nomad.v1.Change
-	2,  // 37: nomad.v1.Change.kind:type_name -> nomad.v1.ChangeKind
-	52, // 38: nomad.v1.GatewaysResponse.gateways:type_name -> nomad.v1.Gateway
-	7,  // 39: nomad.v1.Kv.Get:input_type -> nomad.v1.GetRequest
-	9,  // 40: nomad.v1.Kv.GetMany:input_type -> nomad.v1.GetManyRequest
-	11, // 41: nomad.v1.Kv.Put:input_type -> nomad.v1.PutRequest
-	13, // 42: nomad.v1.Kv.Delete:input_type -> nomad.v1.DeleteRequest
-	15, // 43: nomad.v1.Kv.Incr:input_type -> nomad.v1.IncrRequest
-	17, // 44: nomad.v1.Kv.Expire:input_type -> nomad.v1.ExpireRequest
-	19, // 45: nomad.v1.Kv.Batch:input_type -> nomad.v1.BatchRequest
-	22, // 46: nomad.v1.Kv.Count:input_type -> nomad.v1.CountRequest
-	24, // 47: nomad.v1.Kv.DeletePrefix:input_type -> nomad.v1.DeletePrefixRequest
-	26, // 48: nomad.v1.Kv.Txn:input_type -> nomad.v1.TxnRequest
-	36, // 49: nomad.v1.Kv.Snapshot:input_type -> nomad.v1.SnapshotRequest
-	38, // 50: nomad.v1.Kv.Range:input_type -> nomad.v1.RangeRequest
-	40, // 51: nomad.v1.Kv.Query:input_type -> nomad.v1.QueryRequest
-	45, // 52: nomad.v1.Kv.GraphWrite:input_type -> nomad.v1.GraphWriteRequest
-	47, // 53: nomad.v1.Kv.Changes:input_type -> nomad.v1.ChangesRequest
-	50, // 54: nomad.v1.Kv.Gateways:input_type -> nomad.v1.GatewaysRequest
-	8,  // 55: nomad.v1.Kv.Get:output_type -> nomad.v1.GetResponse
-	10, // 56: nomad.v1.Kv.GetMany:output_type -> nomad.v1.GetManyResponse
-	12, // 57: nomad.v1.Kv.Put:output_type -> nomad.v1.PutResponse
-	14, // 58: nomad.v1.Kv.Delete:output_type -> nomad.v1.DeleteResponse
-	16, // 59: nomad.v1.Kv.Incr:output_type -> nomad.v1.IncrResponse
-	18, // 60: nomad.v1.Kv.Expire:output_type -> nomad.v1.ExpireResponse
-	20, // 61: nomad.v1.Kv.Batch:output_type -> nomad.v1.BatchResponse
-	23, // 62: nomad.v1.Kv.Count:output_type -> nomad.v1.CountResponse
-	25, // 63: nomad.v1.Kv.DeletePrefix:output_type -> nomad.v1.DeletePrefixResponse
-	34, // 64: nomad.v1.Kv.Txn:output_type -> nomad.v1.TxnResponse
-	37, // 65: nomad.v1.Kv.Snapshot:output_type -> nomad.v1.SnapshotResponse
-	39, // 66: nomad.v1.Kv.Range:output_type -> nomad.v1.RangeResponse
-	41, // 67: nomad.v1.Kv.Query:output_type -> nomad.v1.QueryResponse
-	46, // 68: nomad.v1.Kv.GraphWrite:output_type -> nomad.v1.GraphWriteResponse
-	48, // 69: nomad.v1.Kv.Changes:output_type -> nomad.v1.ChangesResponse
-	51, // 70: nomad.v1.Kv.Gateways:output_type -> nomad.v1.GatewaysResponse
-	55, // [55:71] is the sub-list for method output_type
-	39, // [39:55] is the sub-list for method input_type
-	39, // [39:39] is the sub-list for extension type_name
-	39, // [39:39] is the sub-list for extension extendee
-	0,  // [0:39] is the sub-list for field type_name
+	41, // 31: nomad.v1.QueryResponse.warnings:type_name -> nomad.v1.QueryWarning
+	44, // 32: nomad.v1.GraphEdge.id:type_name -> nomad.v1.GraphEdgeId
+	43, // 33: nomad.v1.GraphWriteRequest.put_vertex:type_name -> nomad.v1.GraphVertex
+	45, // 34: nomad.v1.GraphWriteRequest.put_edge:type_name -> nomad.v1.GraphEdge
+	44, // 35: nomad.v1.GraphWriteRequest.delete_edge:type_name -> nomad.v1.GraphEdgeId
+	5,  // 36: nomad.v1.ChangesRequest.range:type_name -> nomad.v1.KeyRange
+	50, // 37: nomad.v1.ChangesResponse.changes:type_name -> nomad.v1.Change
+	2,  // 38: nomad.v1.Change.kind:type_name -> nomad.v1.ChangeKind
+	53, // 39: nomad.v1.GatewaysResponse.gateways:type_name -> nomad.v1.Gateway
+	7,  // 40: nomad.v1.Kv.Get:input_type -> nomad.v1.GetRequest
+	9,  // 41: nomad.v1.Kv.GetMany:input_type -> nomad.v1.GetManyRequest
+	11, // 42: nomad.v1.Kv.Put:input_type -> nomad.v1.PutRequest
+	13, // 43: nomad.v1.Kv.Delete:input_type -> nomad.v1.DeleteRequest
+	15, // 44: nomad.v1.Kv.Incr:input_type -> nomad.v1.IncrRequest
+	17, // 45: nomad.v1.Kv.Expire:input_type -> nomad.v1.ExpireRequest
+	19, // 46: nomad.v1.Kv.Batch:input_type -> nomad.v1.BatchRequest
+	22, // 47: nomad.v1.Kv.Count:input_type -> nomad.v1.CountRequest
+	24, // 48: nomad.v1.Kv.DeletePrefix:input_type -> nomad.v1.DeletePrefixRequest
+	26, // 49: nomad.v1.Kv.Txn:input_type -> nomad.v1.TxnRequest
+	36, // 50: nomad.v1.Kv.Snapshot:input_type -> nomad.v1.SnapshotRequest
+	38, // 51: nomad.v1.Kv.Range:input_type -> nomad.v1.RangeRequest
+	40, // 52: nomad.v1.Kv.Query:input_type -> nomad.v1.QueryRequest
+	46, // 53: nomad.v1.Kv.GraphWrite:input_type -> nomad.v1.GraphWriteRequest
+	48, // 54: nomad.v1.Kv.Changes:input_type -> nomad.v1.ChangesRequest
+	51, // 55: nomad.v1.Kv.Gateways:input_type -> nomad.v1.GatewaysRequest
+	8,  // 56: nomad.v1.Kv.Get:output_type -> nomad.v1.GetResponse
+	10, // 57: nomad.v1.Kv.GetMany:output_type -> nomad.v1.GetManyResponse
+	12, // 58: nomad.v1.Kv.Put:output_type -> nomad.v1.PutResponse
+	14, // 59: nomad.v1.Kv.Delete:output_type -> nomad.v1.DeleteResponse
+	16, // 60: nomad.v1.Kv.Incr:output_type -> nomad.v1.IncrResponse
+	18, // 61: nomad.v1.Kv.Expire:output_type -> nomad.v1.ExpireResponse
+	20, // 62: nomad.v1.Kv.Batch:output_type -> nomad.v1.BatchResponse
+	23, // 63: nomad.v1.Kv.Count:output_type -> nomad.v1.CountResponse
+	25, // 64: nomad.v1.Kv.DeletePrefix:output_type -> nomad.v1.DeletePrefixResponse
+	34, // 65: nomad.v1.Kv.Txn:output_type -> nomad.v1.TxnResponse
+	37, // 66: nomad.v1.Kv.Snapshot:output_type -> nomad.v1.SnapshotResponse
+	39, // 67: nomad.v1.Kv.Range:output_type -> nomad.v1.RangeResponse
+	42, // 68: nomad.v1.Kv.Query:output_type -> nomad.v1.QueryResponse
+	47, // 69: nomad.v1.Kv.GraphWrite:output_type -> nomad.v1.GraphWriteResponse
+	49, // 70: nomad.v1.Kv.Changes:output_type -> nomad.v1.ChangesResponse
+	52, // 71: nomad.v1.Kv.Gateways:output_type -> nomad.v1.GatewaysResponse
+	56, // [56:72] is the sub-list for method output_type
+	40, // [40:56] is the sub-list for method input_type
+	40, // [40:40] is the sub-list for extension type_name
+	40, // [40:40] is the sub-list for extension extendee
+	0,  // [0:40] is the sub-list for field type_name
 }
 
 func init() { file_nomad_v1_kv_proto_init() }
@@ -4029,7 +4119,7 @@ func file_nomad_v1_kv_proto_init() {
 		(*Operation_Delete)(nil),
 		(*Operation_Incr)(nil),
 	}
-	file_nomad_v1_kv_proto_msgTypes[42].OneofWrappers = []any{
+	file_nomad_v1_kv_proto_msgTypes[43].OneofWrappers = []any{
 		(*GraphWriteRequest_PutVertex)(nil),
 		(*GraphWriteRequest_PutEdge)(nil),
 		(*GraphWriteRequest_DeleteVertex)(nil),
@@ -4041,7 +4131,7 @@ func file_nomad_v1_kv_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_nomad_v1_kv_proto_rawDesc), len(file_nomad_v1_kv_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   50,
+			NumMessages:   51,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

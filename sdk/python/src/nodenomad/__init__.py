@@ -33,6 +33,7 @@ from ._lease import Lease
 from ._lock import Holder, Lock
 from ._operations import Condition, Delete, Exists, Get, Incr, Operation, Put, TsIs, ValueIs
 from ._pubsub import Gap, Message
+from ._query import QueryWarning
 from ._results import (
     DeleteResult,
     ExpireResult,
@@ -91,6 +92,7 @@ __all__ = [
     "PrefixDeletion",
     "Put",
     "PutResult",
+    "QueryWarning",
     "ReadOptions",
     "ResourceExhaustedError",
     "Row",

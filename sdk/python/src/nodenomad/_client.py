@@ -16,7 +16,7 @@ from ._lease import DEFAULT_TTL, Lease
 from ._lock import Contender, Holder, HolderCursor, Lock
 from ._operations import NO_PREFIX, Bounds, Condition, Data, Operation, Ttl
 from ._pubsub import Gap, Message, SubscriptionCursor
-from ._query import QueryCursor
+from ._query import OnWarning, QueryCursor
 from ._range import RangeCursor
 from ._results import DeleteResult, ExpireResult, IncrResult, PrefixDeletion, PutResult, Row, TxnResult
 from ._session import Options, Session
@@ -200,14 +200,29 @@ class Client(Session[ThreadRuntime]):
         *,
         at: int | None = None,
         max_rows_read: int | None = None,
+        on_warning: OnWarning | None = None,
+        strict: bool = False,
         timeout: float | None = None,
     ) -> Generator[dict[str, Any], None, None]:
         """Runs a statement of the SQL subset at one snapshot, and iterates over its rows as dictionaries.
 
         `parameters` has the JSON value of each `$name`. The timeout applies to each page. If the stream breaks after
         the first row, the iterator raises `UnavailableError`.
+
+        After the last row, `on_warning` receives each `QueryWarning`. With `strict`, the iterator raises
+        `InvalidRequestError` instead. Release 0.3.0 has no warnings.
         """
-        return iterate(QueryCursor(self._retrier, sql, parameters, at=at, max_rows_read=max_rows_read, timeout=timeout))
+        cursor = QueryCursor(
+            self._retrier,
+            sql,
+            parameters,
+            at=at,
+            max_rows_read=max_rows_read,
+            on_warning=on_warning,
+            strict=strict,
+            timeout=timeout,
+        )
+        return iterate(cursor)
 
     def graph(self, prefix: str) -> Graph:
         """Returns the graph that `nomad graph create` has created under a key prefix. This sends no request."""

@@ -8,7 +8,7 @@ from typing import Any
 from ._methods import GRAPH_WRITE
 from ._operations import Ttl, ttl_ms
 from ._proto import kv_pb2
-from ._query import QueryCursor
+from ._query import OnWarning, QueryCursor
 from ._retry import Retrier
 from ._threads import iterate, run
 
@@ -38,10 +38,20 @@ class GraphCalls:
         parameters: Properties | None,
         at: int | None,
         max_rows_read: int | None,
+        on_warning: OnWarning | None,
+        strict: bool,
         timeout: float | None,
     ) -> QueryCursor:
         return QueryCursor(
-            self._retrier, cypher, parameters, graph=self._prefix, at=at, max_rows_read=max_rows_read, timeout=timeout
+            self._retrier,
+            cypher,
+            parameters,
+            graph=self._prefix,
+            at=at,
+            max_rows_read=max_rows_read,
+            on_warning=on_warning,
+            strict=strict,
+            timeout=timeout,
         )
 
     async def put_vertex(self, vertex: str, properties: Properties | None, label: str, timeout: float | None) -> None:
@@ -92,10 +102,12 @@ class Graph:
         *,
         at: int | None = None,
         max_rows_read: int | None = None,
+        on_warning: OnWarning | None = None,
+        strict: bool = False,
         timeout: float | None = None,
     ) -> Generator[dict[str, Any], None, None]:
         """Like `Client.query`, for the Cypher subset. `max_rows_read` limits the edges read."""
-        return iterate(self._calls.query(cypher, parameters, at, max_rows_read, timeout))
+        return iterate(self._calls.query(cypher, parameters, at, max_rows_read, on_warning, strict, timeout))
 
     def put_vertex(
         self, vertex: str, properties: Properties | None = None, *, label: str = "", timeout: float | None = None

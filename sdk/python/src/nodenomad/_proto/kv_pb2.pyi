@@ -1134,6 +1134,7 @@ class QueryRequest(google.protobuf.message.Message):
     AT_FIELD_NUMBER: builtins.int
     MAX_ROWS_READ_FIELD_NUMBER: builtins.int
     GRAPH_FIELD_NUMBER: builtins.int
+    STRICT_FIELD_NUMBER: builtins.int
     query: builtins.str
     """One SELECT statement, optionally after EXPLAIN."""
     parameters_json: builtins.str
@@ -1146,6 +1147,8 @@ class QueryRequest(google.protobuf.message.Message):
     """The key prefix of a graph. If it is set, `query` is Cypher, `max_rows_read` limits the edges read and is 1,000,000
     by default, the result can take at most 16 MiB of memory, and the responses have no counters.
     """
+    strict: builtins.bool
+    """If the query has a warning, the stream ends with the error `invalid` after its rows. Release 0.3.0 ignores this."""
     def __init__(
         self,
         *,
@@ -1154,10 +1157,37 @@ class QueryRequest(google.protobuf.message.Message):
         at: builtins.int = ...,
         max_rows_read: builtins.int = ...,
         graph: builtins.str = ...,
+        strict: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["at", b"at", "graph", b"graph", "max_rows_read", b"max_rows_read", "parameters_json", b"parameters_json", "query", b"query"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["at", b"at", "graph", b"graph", "max_rows_read", b"max_rows_read", "parameters_json", b"parameters_json", "query", b"query", "strict", b"strict"]) -> None: ...
 
 global___QueryRequest = QueryRequest
+
+@typing.final
+class QueryWarning(google.protobuf.message.Message):
+    """A probable mistake in a query. It does not change the rows."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: builtins.int
+    MESSAGE_FIELD_NUMBER: builtins.int
+    HINT_FIELD_NUMBER: builtins.int
+    kind: builtins.str
+    """`unknown_field`, `hidden_field`, `type_mismatch` or `never_true`. Later releases can add kinds."""
+    message: builtins.str
+    """What was found. The wording can change between releases."""
+    hint: builtins.str
+    """What to write instead, such as the nearest name. Can be empty."""
+    def __init__(
+        self,
+        *,
+        kind: builtins.str = ...,
+        message: builtins.str = ...,
+        hint: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["hint", b"hint", "kind", b"kind", "message", b"message"]) -> None: ...
+
+global___QueryWarning = QueryWarning
 
 @typing.final
 class QueryResponse(google.protobuf.message.Message):
@@ -1173,6 +1203,7 @@ class QueryResponse(google.protobuf.message.Message):
     READ_ROWS_FIELD_NUMBER: builtins.int
     READ_BYTES_FIELD_NUMBER: builtins.int
     NOT_JSON_FIELD_NUMBER: builtins.int
+    WARNINGS_FIELD_NUMBER: builtins.int
     at: builtins.int
     """The timestamp of the snapshot."""
     read_rows: builtins.int
@@ -1189,6 +1220,10 @@ class QueryResponse(google.protobuf.message.Message):
     def rows_json(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """Each row is a JSON array with one value for each column. JSON text keeps 64-bit integers exact."""
 
+    @property
+    def warnings(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___QueryWarning]:
+        """At most 16 warnings. Set in the last message."""
+
     def __init__(
         self,
         *,
@@ -1198,8 +1233,9 @@ class QueryResponse(google.protobuf.message.Message):
         read_rows: builtins.int = ...,
         read_bytes: builtins.int = ...,
         not_json: builtins.int = ...,
+        warnings: collections.abc.Iterable[global___QueryWarning] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["at", b"at", "columns", b"columns", "not_json", b"not_json", "read_bytes", b"read_bytes", "read_rows", b"read_rows", "rows_json", b"rows_json"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["at", b"at", "columns", b"columns", "not_json", b"not_json", "read_bytes", b"read_bytes", "read_rows", b"read_rows", "rows_json", b"rows_json", "warnings", b"warnings"]) -> None: ...
 
 global___QueryResponse = QueryResponse
 

@@ -16,7 +16,7 @@ from .._lease import DEFAULT_TTL
 from .._lock import Contender, Holder, HolderCursor
 from .._operations import NO_PREFIX, Bounds, Condition, Data, Operation, Ttl
 from .._pubsub import SubscriptionCursor
-from .._query import QueryCursor
+from .._query import OnWarning, QueryCursor
 from .._range import RangeCursor
 from .._results import DeleteResult, ExpireResult, IncrResult, PrefixDeletion, PutResult, Row, TxnResult
 from .._session import Options, Session
@@ -177,10 +177,21 @@ class Client(Session[AsyncioRuntime]):
         *,
         at: int | None = None,
         max_rows_read: int | None = None,
+        on_warning: OnWarning | None = None,
+        strict: bool = False,
         timeout: float | None = None,
     ) -> Stream[dict[str, Any]]:
         """Runs a statement of the SQL subset at one snapshot, and iterates over its rows as dictionaries."""
-        cursor = QueryCursor(self._retrier, sql, parameters, at=at, max_rows_read=max_rows_read, timeout=timeout)
+        cursor = QueryCursor(
+            self._retrier,
+            sql,
+            parameters,
+            at=at,
+            max_rows_read=max_rows_read,
+            on_warning=on_warning,
+            strict=strict,
+            timeout=timeout,
+        )
         return Stream(self._runtime, cursor)
 
     def graph(self, prefix: str) -> Graph:

@@ -4,6 +4,7 @@ from typing import Any
 
 from .._graph import GraphCalls, Properties, VertexDeletion
 from .._operations import Ttl
+from .._query import OnWarning
 from .._runtime import Runtime
 from ._stream import Stream
 
@@ -22,10 +23,13 @@ class Graph:
         *,
         at: int | None = None,
         max_rows_read: int | None = None,
+        on_warning: OnWarning | None = None,
+        strict: bool = False,
         timeout: float | None = None,
     ) -> Stream[dict[str, Any]]:
         """Like `Client.query`, for the Cypher subset. `max_rows_read` limits the edges read."""
-        return Stream(self._runtime, self._calls.query(cypher, parameters, at, max_rows_read, timeout))
+        cursor = self._calls.query(cypher, parameters, at, max_rows_read, on_warning, strict, timeout)
+        return Stream(self._runtime, cursor)
 
     async def put_vertex(
         self, vertex: str, properties: Properties | None = None, *, label: str = "", timeout: float | None = None

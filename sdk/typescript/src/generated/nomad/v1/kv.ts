@@ -512,6 +512,18 @@ export interface QueryRequest {
    * by default, the result can take at most 16 MiB of memory, and the responses have no counters.
    */
   graph: string;
+  /** If the query has a warning, the stream ends with the error `invalid` after its rows. Release 0.3.0 ignores this. */
+  strict: boolean;
+}
+
+/** A probable mistake in a query. It does not change the rows. */
+export interface QueryWarning {
+  /** `unknown_field`, `hidden_field`, `type_mismatch` or `never_true`. Later releases can add kinds. */
+  kind: string;
+  /** What was found. The wording can change between releases. */
+  message: string;
+  /** What to write instead, such as the nearest name. Can be empty. */
+  hint: string;
 }
 
 /**
@@ -531,6 +543,8 @@ export interface QueryResponse {
   readBytes: bigint;
   /** The number of rows so far whose fields were null because their value is not JSON. */
   notJson: bigint;
+  /** At most 16 warnings. Set in the last message. */
+  warnings: QueryWarning[];
 }
 
 export interface GraphVertex {
@@ -3641,7 +3655,7 @@ export const RangeResponse: MessageFns<RangeResponse> = {
 };
 
 function createBaseQueryRequest(): QueryRequest {
-  return { query: "", parametersJson: "", at: 0n, maxRowsRead: 0n, graph: "" };
+  return { query: "", parametersJson: "", at: 0n, maxRowsRead: 0n, graph: "", strict: false };
 }
 
 export const QueryRequest: MessageFns<QueryRequest> = {
@@ -3666,6 +3680,9 @@ export const QueryRequest: MessageFns<QueryRequest> = {
     }
     if (message.graph !== "") {
       writer.uint32(42).string(message.graph);
+    }
+    if (message.strict !== false) {
+      writer.uint32(48).bool(message.strict);
     }
     return writer;
   },
@@ -3723,6 +3740,14 @@ export const QueryRequest: MessageFns<QueryRequest> = {
             message.graph = reader.string();
             continue;
           }
+          case 6: {
+            if (tag !== 48) {
+              break;
+            }
+
+            message.strict = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3747,12 +3772,92 @@ export const QueryRequest: MessageFns<QueryRequest> = {
       ? BigInt(object.maxRowsRead)
       : 0n;
     message.graph = object.graph ?? "";
+    message.strict = object.strict ?? false;
+    return message;
+  },
+};
+
+function createBaseQueryWarning(): QueryWarning {
+  return { kind: "", message: "", hint: "" };
+}
+
+export const QueryWarning: MessageFns<QueryWarning> = {
+  encode(message: QueryWarning, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.kind !== "") {
+      writer.uint32(10).string(message.kind);
+    }
+    if (message.message !== "") {
+      writer.uint32(18).string(message.message);
+    }
+    if (message.hint !== "") {
+      writer.uint32(26).string(message.hint);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): QueryWarning {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseQueryWarning();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.kind = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.message = reader.string();
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.hint = reader.string();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<QueryWarning>): QueryWarning {
+    return QueryWarning.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<QueryWarning>): QueryWarning {
+    const message = createBaseQueryWarning();
+    message.kind = object.kind ?? "";
+    message.message = object.message ?? "";
+    message.hint = object.hint ?? "";
     return message;
   },
 };
 
 function createBaseQueryResponse(): QueryResponse {
-  return { columns: [], rowsJson: [], at: 0n, readRows: 0n, readBytes: 0n, notJson: 0n };
+  return { columns: [], rowsJson: [], at: 0n, readRows: 0n, readBytes: 0n, notJson: 0n, warnings: [] };
 }
 
 export const QueryResponse: MessageFns<QueryResponse> = {
@@ -3786,6 +3891,9 @@ export const QueryResponse: MessageFns<QueryResponse> = {
         throw new globalThis.Error("value provided for field message.notJson of type uint64 too large");
       }
       writer.uint32(48).uint64(message.notJson);
+    }
+    for (const v of message.warnings) {
+      QueryWarning.encode(v!, writer.uint32(58).fork()).join();
     }
     return writer;
   },
@@ -3851,6 +3959,14 @@ export const QueryResponse: MessageFns<QueryResponse> = {
             message.notJson = reader.uint64() as bigint;
             continue;
           }
+          case 7: {
+            if (tag !== 58) {
+              break;
+            }
+
+            message.warnings.push(QueryWarning.decode(reader, reader.uint32()));
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3874,6 +3990,7 @@ export const QueryResponse: MessageFns<QueryResponse> = {
     message.readRows = (object.readRows !== undefined && object.readRows !== null) ? BigInt(object.readRows) : 0n;
     message.readBytes = (object.readBytes !== undefined && object.readBytes !== null) ? BigInt(object.readBytes) : 0n;
     message.notJson = (object.notJson !== undefined && object.notJson !== null) ? BigInt(object.notJson) : 0n;
+    message.warnings = object.warnings?.map((e) => QueryWarning.fromPartial(e)) || [];
     return message;
   },
 };

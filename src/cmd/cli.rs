@@ -33,7 +33,7 @@ use crate::migrate::Migrate;
 use crate::node::Node;
 use crate::outbox::Outbox;
 use crate::output::exit::DESCRIPTIONS;
-use crate::output::failure::CommandResult;
+use crate::output::failure::{CommandResult, Failure};
 use crate::query::Query;
 use crate::range::Range;
 use crate::recover::Recover;
@@ -173,7 +173,19 @@ impl Command {
         )
     }
 
+    fn can_print_csv(&self) -> bool {
+        match self {
+            Command::Graph(graph) => matches!(**graph, GraphCommand::Query(_)),
+            other => matches!(other, Command::Query(_)),
+        }
+    }
+
     pub async fn run(self, global: &Global) -> CommandResult {
+        if global.ui().is_csv() && !self.can_print_csv() {
+            return Err(Failure::usage("this command cannot print CSV")
+                .because("only `nomad query` and `nomad graph query` support -o csv and -o csv-raw")
+                .hint("-o json"));
+        }
         match self {
             Command::Demo(demo) => demo.run(global).await,
             Command::Up(up) => up.run(global).await,

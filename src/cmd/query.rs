@@ -34,7 +34,8 @@ use nodenomad_view::humanize::counted;
 ///
 /// A query reads one snapshot, unless --consistency is weaker than the default. It
 /// prints a table on a terminal and JSON lines on a pipe. With -o raw, the values of
-/// a row are separated by tabs.
+/// a row are separated by tabs. -o csv is for spreadsheets, and -o csv-raw for
+/// databases.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Query {

@@ -162,7 +162,7 @@ impl RowPrinter {
         self.rows += 1;
         match self.format {
             Format::Raw => self.out.write(&[&row.key, &b"\t"[..], &row.value, b"\n"].concat())?,
-            Format::Table => {
+            Format::Table | Format::Csv | Format::CsvRaw => {
                 self.out.write(
                     format!("{}  {}\n", escape::cell(&row.key), escape::cell(&row.value)).as_bytes(),
                 )?;

@@ -123,7 +123,7 @@ fn show_with_class(
             ui.show_json(&row)
         }
         Some(Format::Raw) => ui.bytes(&found.value),
-        Some(Format::Table) | None if meta => {
+        _ if meta => {
             let left = found.expires_at_ms.map(|at_ms| at_ms.saturating_sub(now.ms()));
             let mut rows = vec![
                 ("key", escape::cell(key)),
@@ -138,7 +138,7 @@ fn show_with_class(
             rows.extend(class.map(|class| ("class", class.to_owned())));
             ui.line(&table::pairs(&rows))
         }
-        Some(Format::Table) | None => match ui.stdout_is_terminal() {
+        _ => match ui.stdout_is_terminal() {
             true => ui.line(&escape::value(&found.value)),
             false => ui.bytes(&found.value),
         },

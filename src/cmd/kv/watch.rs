@@ -177,7 +177,7 @@ impl Printer {
     fn print_changes(&mut self, set: &ChangeSet) -> Result<(), Failure> {
         for (n, change) in set.changes.iter().enumerate() {
             let line = match self.format {
-                Format::Table => row(change).into_bytes(),
+                Format::Table | Format::Csv | Format::CsvRaw => row(change).into_bytes(),
                 Format::Raw => raw(change),
                 Format::Json | Format::Jsonl => {
                     json(&JsonChange::new(change, n + 1 < set.changes.len()), false).into_bytes()
@@ -191,8 +191,8 @@ impl Printer {
 
     fn progress(&mut self, resolved: Timestamp) -> Result<(), Failure> {
         let line = match self.format {
-            Format::Table | Format::Raw => format!("delivered up to {resolved}\n"),
             Format::Json | Format::Jsonl => format!("{{\"told_text\":\"{resolved}\"}}\n"),
+            _ => format!("delivered up to {resolved}\n"),
         };
         self.out.write(line.as_bytes())?;
         self.out.flush()

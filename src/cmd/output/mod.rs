@@ -5,6 +5,7 @@ pub mod failure;
 pub mod format;
 pub mod table;
 pub mod spreadsheet;
+pub mod csv;
 pub mod stdio;
 pub mod ui;
 mod outcome;

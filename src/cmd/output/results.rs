@@ -5,6 +5,7 @@
 
 use std::fmt::Write;
 
+use crate::output::csv::CsvLines;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::ui::{Format, StdoutWriter, Ui, json};
@@ -21,6 +22,7 @@ const COLUMN_WIDTH_MAX: usize = 48;
 pub struct ResultPrinter {
     out: StdoutWriter,
     format: Format,
+    csv: CsvLines,
     columns: Vec<String>,
     rows: u64,
     /// The rows of a table whose layout has not been chosen yet.
@@ -34,6 +36,10 @@ impl ResultPrinter {
         ResultPrinter {
             out: ui.out(),
             format: ui.stream_format(),
+            csv: CsvLines {
+                is_for_spreadsheets: ui.format() == Some(Format::Csv),
+                is_for_terminal: ui.stdout_is_terminal(),
+            },
             columns: columns.to_vec(),
             rows: 0,
             held: Vec::new(),
@@ -59,6 +65,10 @@ impl ResultPrinter {
                 Format::Jsonl => object(&names, &row) + "\n",
                 Format::Json if self.rows == 1 => format!("{{\n  \"rows\": [\n    {}", object(&names, &row)),
                 Format::Json => format!(",\n    {}", object(&names, &row)),
+                Format::Csv | Format::CsvRaw if self.rows == 1 => {
+                    self.csv.header(&self.columns) + &self.csv.row(&row)
+                }
+                Format::Csv | Format::CsvRaw => self.csv.row(&row),
                 Format::Raw => {
                     self.out.write(
                         &[row.iter().map(raw).collect::<Vec<_>>().join(&b'\t'), vec![b'\n']].concat(),
@@ -88,7 +98,10 @@ impl ResultPrinter {
                 self.out.write(format!("{start}{}\n}}\n", members.collect::<String>()).as_bytes())?;
             }
             Format::Table if !self.held.is_empty() => self.write_table()?,
-            Format::Table | Format::Jsonl | Format::Raw => {}
+            Format::Csv | Format::CsvRaw if self.rows == 0 => {
+                self.out.write(self.csv.header(&self.columns).as_bytes())?
+            }
+            Format::Table | Format::Jsonl | Format::Raw | Format::Csv | Format::CsvRaw => {}
         }
         self.out.flush()
     }

@@ -25,6 +25,10 @@ pub enum Format {
     Jsonl,
     /// Only the data: a value's exact bytes, IDs or a token
     Raw,
+    /// The rows of a query for a spreadsheet, which cannot run their text as a formula
+    Csv,
+    /// The rows of a query for a database, with their exact text
+    CsvRaw,
 }
 
 /// When to use color.
@@ -111,6 +115,11 @@ impl Ui {
         matches!(self.format, Some(Format::Json | Format::Jsonl))
     }
 
+    /// Whether the format is `csv` or `csv-raw`, which only queries print.
+    pub fn is_csv(&self) -> bool {
+        matches!(self.format, Some(Format::Csv | Format::CsvRaw))
+    }
+
     pub fn is_quiet(&self) -> bool {
         self.quiet
     }
@@ -165,7 +174,7 @@ impl Ui {
             Some(Format::Json) => self.line(&json(value, true)),
             Some(Format::Jsonl) => self.line(&json(value, false)),
             Some(Format::Raw) => self.line(&raw()),
-            Some(Format::Table) | None => self.line(&table()),
+            _ => self.line(&table()),
         }
     }
 
@@ -188,7 +197,7 @@ impl Ui {
                 items.iter().try_for_each(|item| self.bytes((json(item, false) + "\n").as_bytes()))
             }
             Some(Format::Raw) => items.iter().try_for_each(|item| self.bytes((raw(item) + "\n").as_bytes())),
-            Some(Format::Table) | None => {
+            _ => {
                 let rows = items.iter().map(row).collect();
                 self.bytes(table::render(self.columns(), header, rows).as_bytes())
             }

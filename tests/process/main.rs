@@ -16,6 +16,7 @@ mod cli_cluster;
 mod cli_console;
 mod cli_demo;
 mod cli_export;
+mod cli_import;
 mod cli_jobs;
 mod cli_lock;
 mod cli_login;

@@ -36,6 +36,15 @@ impl Cell {
     }
 }
 
+/// Parses the argument of `--delimiter`.
+pub fn parse_delimiter(text: &str) -> Result<u8, String> {
+    match text.as_bytes() {
+        b"tab" | b"\\t" => Ok(b'\t'),
+        [byte] if !b"\"\r\n".contains(byte) => Ok(*byte),
+        _ => Err("expected one ASCII character other than a quote, or `tab`".to_owned()),
+    }
+}
+
 /// The text of a cell, without the padding of an unquoted cell and the apostrophes that disable formulas.
 pub fn text_of(cell: &Cell) -> Option<Cow<'_, str>> {
     let text = std::str::from_utf8(&cell.text).ok()?;

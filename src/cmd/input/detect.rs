@@ -125,18 +125,20 @@ pub fn splits(
 }
 
 fn explain_unknown<F: Formats>(formats: &F, line: &[u8]) -> Failure {
-    let failure = formats.unknown();
-    match line {
+    explain_binary(formats, line).unwrap_or_else(|| {
+        let start = escape::short(line, 60);
+        formats.unknown().because(format!("it begins with `{start}`, and no line names {}", F::COLUMNS))
+    })
+}
+
+/// Returns the error for a file that begins with this line, if it is a workbook or an archive.
+pub fn explain_binary<F: Formats>(formats: &F, line: &[u8]) -> Option<Failure> {
+    let (cause, hint) = match line {
         [b'P', b'K', 3, 4, ..] | [0xd0, 0xcf, 0x11, 0xe0, ..] => {
-            failure.because("it is a spreadsheet or a ZIP archive").hint("save the sheet as CSV UTF-8")
+            ("it is a spreadsheet or a ZIP archive", "save the sheet as CSV UTF-8".to_owned())
         }
-        [0x1f, 0x8b, ..] => {
-            failure.because("it is compressed with gzip").hint(format!("gzip -dc FILE | {}", F::COMMAND))
-        }
-        _ => failure.because(format!(
-            "it begins with `{}`, and no line names {}",
-            escape::short(line, 60),
-            F::COLUMNS
-        )),
-    }
+        [0x1f, 0x8b, ..] => ("it is compressed with gzip", format!("gzip -dc FILE | {}", F::COMMAND)),
+        _ => return None,
+    };
+    Some(formats.unknown().because(cause).hint(hint))
 }

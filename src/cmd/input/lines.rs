@@ -5,6 +5,7 @@
 
 use tokio::io::{AsyncBufRead, AsyncBufReadExt};
 
+use super::windows_1252;
 use crate::output::failure::{Failure, OrFail};
 use nodenomad_model::text::{Decoder, TextError};
 
@@ -17,6 +18,7 @@ pub const SAVE_AS_UTF8: &str = "save the file as UTF-8, or convert it: iconv -f 
 pub struct Lines<R> {
     source: R,
     decoder: Decoder,
+    is_windows_1252: bool,
     /// Decoded input, of which `used` bytes have been returned.
     buffer: Vec<u8>,
     used: usize,
@@ -38,6 +40,7 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
         Lines {
             source,
             decoder: Decoder::default(),
+            is_windows_1252: false,
             buffer: Vec::new(),
             used: 0,
             outcome: None,
@@ -52,6 +55,11 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
     /// Replaces [`LINE_MAX_BYTES`] for the further lines.
     pub fn set_max_bytes(&mut self, max_bytes: usize) {
         self.max_bytes = max_bytes;
+    }
+
+    /// Converts the further lines from Windows-1252.
+    pub fn assume_windows_1252(&mut self) {
+        self.is_windows_1252 = true;
     }
 
     /// The number of the last line read, starting at 1.
@@ -81,6 +89,15 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
         if let Some(line) = self.put_back.take() {
             return Ok(Some(line));
         }
+        let line = self.read_line().await?;
+        Ok(if self.is_windows_1252 {
+            line.map(|line| windows_1252::decode(&line).into_bytes())
+        } else {
+            line
+        })
+    }
+
+    async fn read_line(&mut self) -> Result<Option<Vec<u8>>, Failure> {
         let mut line = Vec::new();
         while self.fill().await? {
             let chunk = &self.buffer[self.used..];

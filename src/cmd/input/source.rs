@@ -36,7 +36,12 @@ pub fn open(path: &Path) -> Result<Box<dyn AsyncBufRead + Unpin>, Failure> {
     let mut file = File::open(path).or_fail(|| format!("cannot read {}", path.display()))?;
     // On macOS, `/dev/stdin` keeps the position of the previous pass. A pipe cannot seek, and has only one pass.
     _ = file.rewind();
-    Ok(Box::new(BufReader::with_capacity(READ_BYTES, PlainFile(file))))
+    Ok(stream(file))
+}
+
+/// Reads a file from its current position.
+pub fn stream(file: File) -> Box<dyn AsyncBufRead + Unpin> {
+    Box::new(BufReader::with_capacity(READ_BYTES, PlainFile(file)))
 }
 
 /// Opens a regular file for another pass, after the previous one has reached its end. The file can be stdin.

@@ -60,7 +60,8 @@ const LINGER: Duration = Duration::from_secs(1);
 ///
 /// The output of `nomad range` and `nomad kv watch` is accepted too. Its rows keep
 /// their expiry time, and expired rows are skipped. `key_b64` and `value_b64` hold
-/// bytes that are not text. The format, delimiter and encoding are detected.
+/// bytes that are not text. The format, delimiter and encoding are detected. To
+/// store whole records as JSON values, use `nomad kv import`.
 ///
 /// An export from `nomad range --complete` is imported with its databases,
 /// collections and definitions. A truncated or edited export is an error.
@@ -117,8 +118,7 @@ impl Batch {
         };
         let mut input = Input::open(lines, &self.table, &warn).await?;
         let mut progress = Progress::start(&ui, "writing", Unit::Bytes, total);
-        let time = Arc::new(ClusterTime::default());
-        let mut writer = BatchWriter::new(|changes| write(client.clone(), time.clone(), changes));
+        let mut writer = new_writer(client.clone());
         let read = feed(&mut input, &mut writer, &warn, |bytes| progress.set_position(bytes)).await;
         let total = writer.finish(read).await?;
         let duration_ms = progress.finish().as_millis() as u64;
@@ -188,13 +188,17 @@ where
     Ok(())
 }
 
+type GroupFuture = BoxFuture<'static, Result<GroupResult, Failure>>;
+
+/// Returns a writer that sends its groups to the cluster.
+pub(super) fn new_writer(client: Client) -> BatchWriter<impl Fn(Vec<Change>) -> GroupFuture> {
+    let time = Arc::new(ClusterTime::default());
+    BatchWriter::new(move |changes| write(client.clone(), time.clone(), changes))
+}
+
 /// Writes a group. If the cluster rejects it as invalid, writes the changes one at a time to find the invalid
 /// ones.
-fn write(
-    client: Client,
-    time: Arc<ClusterTime>,
-    changes: Vec<Change>,
-) -> BoxFuture<'static, Result<GroupResult, Failure>> {
+fn write(client: Client, time: Arc<ClusterTime>, changes: Vec<Change>) -> GroupFuture {
     Box::pin(async move {
         let imported = changes.iter().any(|change| change.expires_at_ms.is_some());
         let now_ms = if imported { time.now_ms(&client).await? } else { 0 };

@@ -15,6 +15,7 @@ pub mod cas;
 pub mod incr;
 pub mod reset;
 pub mod batch;
+pub mod import;
 pub mod watch;
 
 use crate::cluster::global::Global;
@@ -30,6 +31,7 @@ pub enum Kv {
     Incr(incr::Incr),
     Reset(reset::Reset),
     Batch(batch::Batch),
+    Import(import::Import),
     Watch(watch::Watch),
 }
 
@@ -43,6 +45,7 @@ impl Kv {
             Kv::Incr(incr) => incr.run(global).await,
             Kv::Reset(reset) => reset.run(global).await,
             Kv::Batch(batch) => batch.run(global).await,
+            Kv::Import(import) => Box::pin(import.run(global)).await,
             Kv::Watch(watch) => watch.run(global).await,
         }
     }

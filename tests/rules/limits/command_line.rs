@@ -18,7 +18,7 @@ pub fn rows() -> Vec<Row> {
             AMBIGUOUS,
         ),
         (
-            "length of an input line of `nomad kv batch`",
+            "length of an input line of `nomad kv batch` and `nomad kv import`",
             bytes(lines::LINE_MAX_BYTES),
             "rejected; the error gives the line number",
             "cmd::input::lines::overlong_line_is_rejected_with_its_number",

@@ -7,7 +7,7 @@ use tokio::io::AsyncBufRead;
 
 use super::record;
 use super::table::{Layout, Table, has_required_columns};
-use crate::input::cells::{Cell, Dialect};
+use crate::input::cells::{Cell, Dialect, parse_delimiter};
 use crate::input::detect::{self, Format, Formats, begins_json};
 use crate::input::json_values::{JsonValues, ValuePosition};
 use crate::input::lines::{Lines, is_annotation};
@@ -27,7 +27,7 @@ pub struct TableOptions {
     pub skip: u64,
 
     /// Cell delimiter: one character, or `tab`. By default, tab, comma, semicolon or | is detected
-    #[arg(long, value_name = "CHAR", value_parser = delimiter)]
+    #[arg(long, value_name = "CHAR", value_parser = parse_delimiter)]
     pub delimiter: Option<u8>,
 
     /// Treat quotes and spaces in a table as data, as in the output of `nomad range -o raw`
@@ -50,14 +50,6 @@ pub fn columns(names: &str) -> Result<Columns, String> {
         Ok(Columns(columns))
     } else {
         Err("the columns must include a key and a value".to_owned())
-    }
-}
-
-fn delimiter(text: &str) -> Result<u8, String> {
-    match text.as_bytes() {
-        b"tab" | b"\\t" => Ok(b'\t'),
-        [byte] if !b"\"\r\n".contains(byte) => Ok(*byte),
-        _ => Err("expected one ASCII character other than a quote, or `tab`".to_owned()),
     }
 }
 

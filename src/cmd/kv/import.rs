@@ -1,0 +1,181 @@
+//! `nomad kv import`: stores each record of a table or of JSON as a JSON value.
+//!
+//! The input is read up to four times: for its encoding, for the types of its columns (`inference`), to check every row
+//! (`check`), and to write the rows with the writer of `kv batch`. Memory use does not depend on the number of rows.
+//!
+//! ## Invariants and what guards each
+//!
+//! - Invalid input changes nothing: guarded by
+//!   `process::cli_import::invalid_input_is_listed_by_line_and_nothing_is_written`.
+//! - The output of `-o csv` is imported with the same values: guarded by `tests::a_query_result_is_imported_unchanged`.
+
+mod options;
+mod table;
+mod column;
+mod inference;
+mod records;
+mod duplicates;
+mod check;
+
+use std::path::PathBuf;
+
+use serde::Serialize;
+use tokio::time::Instant;
+
+use super::batch;
+use crate::cluster::global::Global;
+use crate::cluster::session;
+use crate::input::path_arg::path_parser;
+use crate::input::spool::Spool;
+use crate::output::exit::Exit;
+use crate::output::failure::{CommandResult, Failure, OrFail};
+use crate::output::format;
+use crate::output::table::render;
+use crate::output::ui::Ui;
+use nodenomad_client::schema::{Shape, StoredSchema};
+use nodenomad_client::{BatchOperation, Client};
+use nodenomad_model::access::Verb;
+use nodenomad_model::fence::prefixes_overlap;
+use nodenomad_model::key::KeyRange;
+use nodenomad_model::wire::Owner;
+use nodenomad_model::wording::counted;
+use nodenomad_view::batch::change::Change;
+use nodenomad_view::escape;
+
+use column::Column;
+use options::ImportOptions;
+use records::{Input, Row};
+
+/// Store each record of a CSV, TSV or JSON file as a JSON value
+///
+///   nomad kv import orders.csv --prefix /order/ --key id
+///   nomad query "SELECT city, sum(total) FROM '/order/' GROUP BY city"
+///
+/// The format, delimiter, encoding and header are detected. The type of a column
+/// comes from --type, from the schema of the prefix, or else from all its cells;
+/// 007 and long IDs stay text. An empty cell is a missing field.
+///
+/// Duplicate keys, schema violations and ambiguous cells are reported with their
+/// lines before the first write, also for stdin. Existing keys are overwritten. The
+/// import is not a transaction: if it fails after a write, the exit code is 6.
+#[derive(Debug, clap::Args)]
+#[command(verbatim_doc_comment)]
+pub struct Import {
+    /// Input file; `-` reads from stdin
+    #[arg(value_parser = path_parser())]
+    file: PathBuf,
+
+    #[command(flatten)]
+    options: ImportOptions,
+
+    /// Check the input and print the types of its columns, but write nothing
+    #[arg(long)]
+    dry_run: bool,
+}
+
+#[derive(Serialize)]
+struct Summary<'c> {
+    rows: u64,
+    columns: Vec<&'c Column>,
+    dry_run: bool,
+    duration_ms: u64,
+}
+
+impl Import {
+    pub async fn run(self, global: &Global) -> CommandResult {
+        let ui = global.ui();
+        let started = Instant::now();
+        let client = session::connect(global).await?;
+        let prefix = &self.options.prefix;
+        let schemas = inspect_prefix(&client, prefix.as_bytes()).await?;
+        let spool = Spool::open(&self.file).await?;
+        let warn = |text: &str| ui.warn(text);
+        let input = Input::survey(&ui, spool, &self.options, shape_of(&schemas, prefix), &warn).await?;
+        let rows = check::check(&ui, &input, &schemas).await?;
+        if rows == 0 {
+            ui.warn("the input has no records");
+        }
+        if !self.dry_run {
+            write(&ui, &client, &input).await?;
+        }
+        let columns = input.columns.iter().filter(|column| !column.name.is_empty()).collect();
+        let duration_ms = started.elapsed().as_millis() as u64;
+        Summary { rows, columns, dry_run: self.dry_run, duration_ms }.show(&ui)
+    }
+}
+
+/// Checks that the user can write plain keys with the prefix, and returns the schemas of those keys.
+async fn inspect_prefix(client: &Client, prefix: &[u8]) -> Result<Vec<StoredSchema>, Failure> {
+    let what = || format!("cannot import into {}", escape::short(prefix, 60));
+    if !prefix.is_empty() {
+        format::validate_user_key(prefix)?;
+    }
+    let range = KeyRange::with_prefix(prefix).map_err(|error| Failure::usage(what()).caused_by(&error))?;
+    client.require_permissions(&[Verb::Write], &range).await.or_fail(what)?;
+    let guards = client.catalog().await.or_fail(what)?.guards;
+    let mut owners =
+        guards.iter().filter(|guard| prefix.starts_with(&guard.prefix)).map(|guard| guard.owner());
+    if owners.any(|owner| matches!(owner, Owner::Graph | Owner::View)) {
+        return Err(Failure::usage(what())
+            .because("the prefix belongs to a graph or a materialized view")
+            .hint("another --prefix, or nomad graph import"));
+    }
+    let mut schemas = client.schemas().await.or_fail(what)?;
+    schemas.retain(|stored| !stored.record.dropped && prefixes_overlap(&stored.record.prefix, prefix));
+    Ok(schemas)
+}
+
+/// Returns the fields that a schema declares for all keys with the prefix.
+fn shape_of<'s>(schemas: &'s [StoredSchema], prefix: &str) -> Option<&'s Shape> {
+    let stored = schemas.iter().find(|stored| prefix.starts_with(stored.schema.prefix.as_str()))?;
+    stored.schema.shapes().first().map(|(_, shape)| *shape)
+}
+
+async fn write(ui: &Ui, client: &Client, input: &Input<'_>) -> Result<(), Failure> {
+    let mut pass = input.pass(ui, "writing").await?;
+    let mut writer = batch::new_writer(client.clone());
+    let read = async {
+        while !writer.has_failed()
+            && let Some((position, row)) = pass.next().await?
+        {
+            let changed =
+                |problem: String| Failure::usage("the file changed during the import").because(problem);
+            let Row { key, value } = row.map_err(|problem| changed(problem).at(position))?;
+            let operation = BatchOperation::Put { key, value, ttl: None };
+            writer.add(Change { operation, expires_at_ms: None }, position).await;
+        }
+        Ok::<(), Failure>(())
+    }
+    .await;
+    writer.finish(read).await.map(drop)
+}
+
+impl Summary<'_> {
+    fn show(&self, ui: &Ui) -> CommandResult {
+        let rows = counted(self.rows, "row", "rows");
+        match (ui.is_json(), self.dry_run) {
+            (true, true) => ui.show_json(self)?,
+            (true, false) => ui.after_write().show_json(self)?,
+            (false, true) => {
+                let line =
+                    |column: &&Column| vec![escape::cell(column.name.as_bytes()), column.column_type.name()];
+                if !self.columns.is_empty() {
+                    ui.line(&render(
+                        ui.columns(),
+                        &["COLUMN", "TYPE"],
+                        self.columns.iter().map(line).collect(),
+                    ))?;
+                }
+                ui.note(&format!("{rows} can be imported; nothing was written"));
+            }
+            (false, false) => {
+                ui.note(&format!("imported {rows} in {}", format::format_duration(self.duration_ms)))
+            }
+        }
+        Ok(Exit::Done)
+    }
+}
+
+#[cfg(test)]
+#[path = "import/tests.rs"]
+mod tests;

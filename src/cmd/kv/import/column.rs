@@ -1,0 +1,87 @@
+//! Converts the cells of a column to JSON, once the column's type is known.
+
+use serde::Serialize;
+use serde_json::value::RawValue;
+
+use super::options::ColumnType;
+use super::table::{TextCell, shown};
+use crate::input::numbers::{DecimalMark, to_json};
+use crate::output::csv::is_nested_json;
+use crate::output::ui::json;
+
+#[derive(Debug, Serialize)]
+pub struct Column {
+    /// The name of the field. A column without a name is not imported.
+    pub name: String,
+    #[serde(rename = "type")]
+    pub column_type: ColumnType,
+    #[serde(skip)]
+    pub mark: DecimalMark,
+    /// Whether `""` is an empty text instead of an empty cell.
+    #[serde(skip)]
+    pub has_empty_texts: bool,
+    /// Whether an empty cell is null instead of a missing field.
+    #[serde(skip)]
+    pub needs_null: bool,
+}
+
+impl Column {
+    /// Returns the JSON text of the cell's field, or `None` if the field is missing.
+    pub fn convert(&self, cell: &TextCell) -> Result<Option<String>, String> {
+        let trimmed = cell.text.trim();
+        let column_type = match self.column_type {
+            ColumnType::Mixed if !cell.is_quoted && is_boolean(trimmed) => ColumnType::Boolean,
+            ColumnType::Mixed if !cell.is_quoted => ColumnType::Number,
+            ColumnType::Mixed if !cell.is_marked_as_text && is_nested_json(&cell.text) => ColumnType::Json,
+            other => other,
+        };
+        let converted = match column_type {
+            ColumnType::String | ColumnType::Mixed
+                if !cell.text.is_empty() || (cell.is_quoted && self.has_empty_texts) =>
+            {
+                Some(json(&cell.text, false))
+            }
+            _ if trimmed.is_empty() => return Ok(self.needs_null.then(|| "null".to_owned())),
+            ColumnType::Integer => to_json(trimmed, self.mark).and_then(|number| to_integer(&number)),
+            ColumnType::Number => to_json(trimmed, self.mark),
+            ColumnType::Boolean => match trimmed.to_ascii_lowercase().as_str() {
+                "true" | "t" | "yes" | "y" | "1" => Some("true".to_owned()),
+                "false" | "f" | "no" | "n" | "0" => Some("false".to_owned()),
+                _ => None,
+            },
+            _ => serde_json::from_str::<&RawValue>(trimmed).ok().map(compact),
+        };
+        converted.map(Some).ok_or_else(|| {
+            format!(
+                "{} has the type {}, but its cell is {}",
+                shown(&self.name),
+                column_type.name(),
+                shown(trimmed)
+            )
+        })
+    }
+}
+
+pub fn is_boolean(text: &str) -> bool {
+    text.eq_ignore_ascii_case("true") || text.eq_ignore_ascii_case("false")
+}
+
+/// Accepts `12.0`, as pandas writes a column of integers with gaps. Refuses an exponent, because a spreadsheet that
+/// writes one has dropped digits.
+fn to_integer(number: &str) -> Option<String> {
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+    let integer = whole.parse::<i64>().ok()?;
+    fraction.bytes().all(|digit| digit == b'0').then(|| integer.to_string())
+}
+
+/// Removes the white space between tokens. Numbers keep their digits, and objects their order.
+pub fn compact(value: &RawValue) -> String {
+    let mut in_string = false;
+    let mut is_escaped = false;
+    let is_kept = |c: &char| {
+        in_string ^= *c == '"' && !is_escaped;
+        is_escaped = *c == '\\' && !is_escaped;
+        in_string || !c.is_ascii_whitespace()
+    };
+    value.get().chars().filter(is_kept).collect()
+}

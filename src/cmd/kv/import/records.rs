@@ -1,0 +1,243 @@
+//! Turns the records of a table or of JSON into keys and values. The input can be read any number of times.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use serde_json::value::RawValue;
+use tokio::task::coop::consume_budget;
+
+use super::column::{Column, compact};
+use super::inference::Survey;
+use super::options::{ImportOptions, find_name};
+use super::table::{Stream, Table, TextCell, shown};
+use crate::input::detect::{Format, detect, explain_binary};
+use crate::input::json_values::{JsonValues, ValuePosition};
+use crate::input::lines::Lines;
+use crate::input::numbers::is_digits;
+use crate::input::spool::Spool;
+use crate::input::windows_1252::Detector;
+use crate::output::failure::Failure;
+use crate::output::format::validate_user_key;
+use crate::output::progress::{Progress, Unit};
+use crate::output::ui::{Ui, json};
+use nodenomad_client::schema::Shape;
+use nodenomad_model::key::VALUE_MAX_BYTES;
+
+/// A file whose encoding and column types are known.
+pub struct Input<'o> {
+    spool: Spool,
+    options: &'o ImportOptions,
+    is_windows_1252: bool,
+    /// Empty for JSON.
+    pub columns: Vec<Column>,
+}
+
+pub struct Row {
+    pub key: Bytes,
+    pub value: Bytes,
+}
+
+/// One pass over the rows of an input, with a progress bar.
+pub struct Pass<'i> {
+    input: &'i Input<'i>,
+    reader: Reader,
+    progress: Progress,
+    /// Whether the key column holds whole keys. The first record decides.
+    has_whole_keys: Option<bool>,
+}
+
+enum Reader {
+    Json(Box<JsonValues<Stream>>),
+    Table(Box<Table>),
+}
+
+/// A record of either format.
+struct Record {
+    key_parts: Vec<String>,
+    /// The names, and the values as JSON text. A missing field has no value.
+    fields: Vec<(String, Option<String>)>,
+}
+
+impl<'o> Input<'o> {
+    /// Reads the input to find its encoding, and a table again to find its types. Reports all warnings.
+    pub async fn survey(
+        ui: &Ui,
+        mut spool: Spool,
+        options: &'o ImportOptions,
+        shape: Option<&Shape>,
+        warn: &dyn Fn(&str),
+    ) -> Result<Input<'o>, Failure> {
+        if let Some(divided) = spool.with_array_in_lines().await? {
+            ui.note("the array is on one line, so messages count each of its items as a line");
+            spool = divided;
+        }
+        let legacy_line = first_legacy_line(ui, &spool, options).await?;
+        if let Some(line) = legacy_line {
+            warn(&format!("line {line} is not UTF-8, so the file is read as Windows-1252"));
+        }
+        let mut input = Input { spool, options, is_windows_1252: legacy_line.is_some(), columns: Vec::new() };
+        let Reader::Table(mut table) = input.reader(warn).await? else {
+            if !options.types.is_empty() || !options.nulls.is_empty() || options.decimal.is_some() {
+                warn("the input is not a table, so --type, --null and --decimal have no effect");
+            }
+            return Ok(input);
+        };
+        let mut survey = Survey::new(&table.header);
+        let mut progress = Progress::start(ui, "finding types", Unit::Bytes, Some(input.spool.size()));
+        while let Some((position, row)) = table.next(options, warn).await? {
+            // The next pass reports invalid rows.
+            if let Ok(cells) = row {
+                survey.add(position.line, &cells);
+            }
+            advance(&mut progress, table.rows.bytes()).await;
+        }
+        progress.finish();
+        input.columns = survey.columns(options, shape, warn)?;
+        Ok(input)
+    }
+
+    pub async fn pass(&self, ui: &Ui, label: &str) -> Result<Pass<'_>, Failure> {
+        let reader = self.reader(&|_| {}).await?;
+        let progress = Progress::start(ui, label, Unit::Bytes, Some(self.spool.size()));
+        Ok(Pass { input: self, reader, progress, has_whole_keys: None })
+    }
+
+    async fn reader(&self, warn: &dyn Fn(&str)) -> Result<Reader, Failure> {
+        let mut lines = Lines::new(self.spool.stream()?);
+        if self.is_windows_1252 {
+            lines.assume_windows_1252();
+        }
+        while lines.number() < self.options.skip && lines.next().await?.is_some() {}
+        Ok(match detect(&mut lines, self.options, self.options.delimiter, warn).await? {
+            Format::Document(()) => Reader::Json(Box::new(JsonValues::new(lines))),
+            Format::Table(header) => Reader::Table(Box::new(Table::new(lines, header)?)),
+        })
+    }
+}
+
+async fn first_legacy_line(ui: &Ui, spool: &Spool, options: &ImportOptions) -> Result<Option<u64>, Failure> {
+    let mut lines = Lines::new(spool.stream()?);
+    let mut detector = Detector::default();
+    let mut progress = Progress::start(ui, "reading", Unit::Bytes, Some(spool.size()));
+    while let Some(line) = lines.next().await? {
+        if lines.number() == 1
+            && let Some(failure) = explain_binary(options, &line)
+        {
+            return Err(failure);
+        }
+        detector.add(lines.number(), &line);
+        advance(&mut progress, lines.bytes()).await;
+    }
+    detector.finish()
+}
+
+async fn advance(progress: &mut Progress, bytes: u64) {
+    progress.set_position(bytes);
+    // Reading a file never yields, so Ctrl-C would have to wait for its end.
+    consume_budget().await;
+}
+
+impl Pass<'_> {
+    /// Returns the next row or the reason why its record is invalid, or `None` at the end.
+    pub async fn next(&mut self) -> Result<Option<(ValuePosition, Result<Row, String>)>, Failure> {
+        let options = self.input.options;
+        let (position, record) = match &mut self.reader {
+            Reader::Json(values) => {
+                let Some(text) = values.next().await? else { return Ok(None) };
+                advance(&mut self.progress, values.bytes()).await;
+                (values.position(), Record::from_json(&text, &options.key))
+            }
+            Reader::Table(table) => {
+                let Some((position, row)) = table.next(options, &|_| {}).await? else { return Ok(None) };
+                advance(&mut self.progress, table.rows.bytes()).await;
+                (
+                    position,
+                    row.and_then(|cells| Record::from_cells(&cells, &table.header.keys, &self.input.columns)),
+                )
+            }
+        };
+        Ok(Some((position, record.and_then(|record| self.row(record)))))
+    }
+
+    fn row(&mut self, mut record: Record) -> Result<Row, String> {
+        let ImportOptions { prefix, key: key_names, pad, .. } = self.input.options;
+        if let Some(empty) = record.key_parts.iter().position(|part| part.trim().is_empty()) {
+            return Err(format!("the key column {} is empty", shown(&key_names[empty])));
+        }
+        // As in the result of a query, `key` is then the row's key, and `value` is its whole value.
+        let is_whole = *key_names == ["key"] && record.key_parts[0].starts_with(prefix.as_str());
+        if *self.has_whole_keys.get_or_insert(is_whole) != is_whole {
+            return Err("only some of the keys begin with the prefix".to_owned());
+        }
+        let key = if is_whole {
+            record.fields.retain(|(name, _)| name != "key");
+            record.key_parts.concat()
+        } else {
+            let parts = record.key_parts.iter().map(|part| padded(part, *pad));
+            format!("{prefix}{}", parts.collect::<Result<Vec<String>, String>>()?.join("/"))
+        };
+        let value = match &record.fields[..] {
+            [(name, value)] if is_whole && name == "value" => {
+                let value = value.as_deref().unwrap_or("null");
+                // A query returns a value that is not JSON as text.
+                serde_json::from_str::<String>(value).unwrap_or_else(|_| value.to_owned())
+            }
+            fields => {
+                let members = fields
+                    .iter()
+                    .filter_map(|(name, value)| Some(json(name, false) + ":" + value.as_deref()?));
+                format!("{{{}}}", members.collect::<Vec<String>>().join(","))
+            }
+        };
+        if value.len() > VALUE_MAX_BYTES {
+            return Err(format!("the value has {} bytes, but the limit is {VALUE_MAX_BYTES}", value.len()));
+        }
+        let key = validate_user_key(key.as_bytes()).map_err(|failure| failure.one_line())?;
+        Ok(Row { key, value: value.into() })
+    }
+}
+
+fn padded(part: &str, pad: Option<u8>) -> Result<String, String> {
+    match pad.map(usize::from).filter(|_| is_digits(part)) {
+        Some(width) if part.len() > width => {
+            Err(format!("{} has more digits than --pad {width}", shown(part)))
+        }
+        Some(width) => Ok(format!("{part:0>width$}")),
+        None => Ok(part.to_owned()),
+    }
+}
+
+impl Record {
+    fn from_cells(cells: &[TextCell], keys: &[usize], columns: &[Column]) -> Result<Record, String> {
+        let mut fields = Vec::new();
+        for (column, cell) in columns.iter().zip(cells).filter(|(column, _)| !column.name.is_empty()) {
+            fields.push((column.name.clone(), column.convert(cell)?));
+        }
+        Ok(Record { key_parts: keys.iter().map(|at| cells[*at].text.clone()).collect(), fields })
+    }
+
+    fn from_json(text: &[u8], keys: &[String]) -> Result<Record, String> {
+        let object: BTreeMap<String, &RawValue> = serde_json::from_slice(text).map_err(|error| {
+            // The error counts lines from the start of the record.
+            format!(
+                "the record is not a JSON object: {}",
+                error.to_string().replace("at line", "at its line")
+            )
+        })?;
+        let mut members: Vec<(String, &RawValue)> = object.into_iter().collect();
+        // The values are slices of `text`, so their addresses give the order in which they were written.
+        members.sort_by_key(|(_, value)| value.get().as_ptr());
+        let names: Vec<&str> = members.iter().map(|(name, _)| name.as_str()).collect();
+        let key_part = |key: &String| match find_name(&names, key).map(|at| members[at].1.get()) {
+            None => Err(format!("the record has no field {}", shown(key))),
+            Some(number) if number.starts_with(|c: char| c == '-' || c.is_ascii_digit()) => {
+                Ok(number.to_owned())
+            }
+            Some(other) => serde_json::from_str::<String>(other)
+                .map_err(|_| format!("the key field {} must be text or a number", shown(key))),
+        };
+        let key_parts = keys.iter().map(key_part).collect::<Result<Vec<String>, String>>()?;
+        let fields = members.into_iter().map(|(name, value)| (name, Some(compact(value))));
+        Ok(Record { key_parts, fields: fields.collect() })
+    }
+}

@@ -1,0 +1,140 @@
+//! Finds the header of a table, which is the first line that names the key columns, and reads the rows below it.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+
+use tokio::io::AsyncBufRead;
+
+use super::options::{ImportOptions, find_name};
+use crate::input::cells::{Cell, Dialect, text_of, totals_caption};
+use crate::input::detect::{Formats, begins_json, splits};
+use crate::input::json_values::ValuePosition;
+use crate::input::lines::Lines;
+use crate::input::rows::{ROW_HINT, Rows};
+use crate::output::csv::unmark_json_text;
+use crate::output::failure::Failure;
+use nodenomad_model::wording::counted;
+use nodenomad_view::escape;
+
+pub type Stream = Box<dyn AsyncBufRead + Unpin>;
+
+/// The cells of a row, one for each column, or the reason why the row is invalid.
+pub type TableRow = Result<Vec<TextCell>, String>;
+
+pub struct Header {
+    pub dialect: Dialect,
+    pub cells: Vec<Cell>,
+    /// The names, up to the last column that has one.
+    pub names: Vec<String>,
+    /// The positions of the key columns.
+    pub keys: Vec<usize>,
+}
+
+/// A cell, without what only served to write it.
+#[derive(Default)]
+pub struct TextCell {
+    pub text: String,
+    pub is_quoted: bool,
+    /// An apostrophe marked the cell as text, although it looks like JSON.
+    pub is_marked_as_text: bool,
+}
+
+pub struct Table {
+    pub header: Header,
+    pub rows: Rows<Stream>,
+    number: u64,
+}
+
+impl Formats for ImportOptions {
+    type Document = ();
+    type Layout = Header;
+    const COMMAND: &'static str = "nomad kv import - ...";
+    const COLUMNS: &'static str = "the columns of --key";
+
+    fn document(&self, line: &[u8]) -> Option<()> {
+        begins_json(line).then_some(())
+    }
+
+    fn header(&self, line: &[u8], delimiters: &[u8]) -> Option<Header> {
+        let headers = splits(line, delimiters, true).filter_map(|(dialect, cells)| {
+            let name = |cell: &Cell| Some(text_of(cell)?.trim().to_owned());
+            let mut names = cells.iter().map(name).collect::<Option<Vec<String>>>()?;
+            names.truncate(names.iter().rposition(|name| !name.is_empty())? + 1);
+            let borrowed: Vec<&str> = names.iter().map(String::as_str).collect();
+            let find = |key: &String| find_name(&borrowed, key).filter(|at| !borrowed[*at].is_empty());
+            let keys = self.key.iter().map(find).collect::<Option<Vec<usize>>>()?;
+            Some(Header { dialect, cells, names, keys })
+        });
+        headers.max_by_key(|header| (header.cells.len(), header.dialect.delimiter == b','))
+    }
+
+    fn unknown(&self) -> Failure {
+        Failure::usage("the input is neither JSON nor a table with the key columns").hint(
+            "--key with a name from the header, which must be one line; --delimiter for an unusual delimiter",
+        )
+    }
+}
+
+impl Table {
+    /// Creates a reader. `lines` must be positioned after the header.
+    pub fn new(lines: Lines<Stream>, header: Header) -> Result<Table, Failure> {
+        let mut seen = BTreeSet::new();
+        if let Some(name) = header.names.iter().find(|name| !name.is_empty() && !seen.insert(*name)) {
+            let error = format!("line {}: the table has two columns {}", lines.number(), shown(name));
+            return Err(Failure::usage(error).hint("rename one of them"));
+        }
+        Ok(Table { rows: Rows::new(lines, header.dialect), header, number: 0 })
+    }
+
+    /// Returns the next row with data, or `None` at the end.
+    pub async fn next(
+        &mut self,
+        options: &ImportOptions,
+        warn: &dyn Fn(&str),
+    ) -> Result<Option<(ValuePosition, TableRow)>, Failure> {
+        let invalid = |line: u64, cause: &str| {
+            Failure::usage(format!("line {line}: invalid row")).because(cause).hint(ROW_HINT)
+        };
+        let Some(cells) = self.rows.next_data(&self.header.cells, invalid, warn).await? else {
+            return Ok(None);
+        };
+        self.number += 1;
+        let position = ValuePosition { number: self.number, line: self.rows.line(), on_line: 1 };
+        Ok(Some((position, self.row(&cells, options))))
+    }
+
+    fn row(&self, cells: &[Cell], options: &ImportOptions) -> TableRow {
+        let width = self.header.names.len();
+        // A short row is a note or the end of a truncated file, and a long one has an unquoted delimiter.
+        if cells.len() < width || cells[width..].iter().any(|cell| !cell.is_blank()) {
+            let columns = counted(width, "column", "columns");
+            return Err(format!("the table has {columns}, but the row has {}", cells.len()));
+        }
+        if !options.raw
+            && let Some(caption) = totals_caption(cells)
+        {
+            return Err(format!("the row looks like totals; delete it, or write \"{caption}\" in quotes"));
+        }
+        let cells = cells[..width].iter().map(|cell| text_cell(cell, options));
+        cells.collect::<Option<Vec<TextCell>>>().ok_or_else(|| "the text is not valid UTF-8".to_owned())
+    }
+}
+
+fn text_cell(cell: &Cell, options: &ImportOptions) -> Option<TextCell> {
+    let text = if options.raw { Cow::Borrowed(str::from_utf8(&cell.text).ok()?) } else { text_of(cell)? };
+    let text: &str = &text;
+    if options.nulls.iter().any(|null| null == text) {
+        return Some(TextCell::default());
+    }
+    let unmarked = unmark_json_text(text).filter(|_| !options.raw);
+    Some(TextCell {
+        text: unmarked.unwrap_or(text).to_owned(),
+        is_quoted: cell.is_quoted,
+        is_marked_as_text: unmarked.is_some(),
+    })
+}
+
+/// Formats a name or a cell for a message.
+pub fn shown(text: &str) -> String {
+    format!("`{}`", escape::short(text.as_bytes(), 40))
+}

@@ -1,0 +1,239 @@
+//! Files as people and programs save them, and the rows or the errors that they give.
+
+use std::cell::RefCell;
+
+use clap::Parser;
+
+use super::*;
+use crate::output::csv::CsvLines;
+use crate::output::ui::ColorChoice;
+use nodenomad_client::schema::Schema;
+use nodenomad_query::Value;
+
+#[derive(Parser)]
+struct TestCli {
+    #[command(flatten)]
+    options: ImportOptions,
+}
+
+/// Each row as `KEY VALUE`, and all warnings; or the error.
+type Outcome = Result<(Vec<String>, String), String>;
+
+async fn import_with(file: &[u8], flags: &str, schemas: &[StoredSchema]) -> Outcome {
+    let options = TestCli::parse_from(format!("x --prefix /p/ {flags}").split_whitespace()).options;
+    let saved = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(saved.path(), file).unwrap();
+    let ui = Ui::new(None, ColorChoice::Never, true, false);
+    let warnings = RefCell::new(String::new());
+    let warn = |text: &str| warnings.borrow_mut().push_str(text);
+    let mut rows = Vec::new();
+    let read = async {
+        let spool = Spool::open(saved.path()).await?;
+        let input = Input::survey(&ui, spool, &options, shape_of(schemas, "/p/"), &warn).await?;
+        check::check(&ui, &input, schemas).await?;
+        let mut pass = input.pass(&ui, "reading").await?;
+        while let Some((_, row)) = pass.next().await? {
+            let Row { key, value } = row.unwrap();
+            rows.push(format!("{} {}", str::from_utf8(&key).unwrap(), str::from_utf8(&value).unwrap()));
+        }
+        Ok::<(), Failure>(())
+    };
+    read.await.map_err(|failure| failure.render(str::to_owned))?;
+    Ok((rows, warnings.take()))
+}
+
+async fn import(file: &str, flags: &str) -> Outcome {
+    import_with(file.as_bytes(), flags, &[]).await
+}
+
+#[tokio::test]
+async fn every_form_of_a_table_gives_the_same_rows() {
+    let plain = "id,name,price\n1,Zoë,1234.5\n2,Bo,-2\n";
+    let texts = [
+        plain.to_owned(),
+        plain.replace('\n', "\r\n"),
+        plain.replace('\n', "\r"),
+        plain.trim_end().to_owned(),
+        plain.replace(',', "\t"),
+        plain.replace(',', "|"),
+        plain.replace(',', ", "),
+        plain.replace(',', " ,"),
+        plain.replace(',', ";"),
+        plain.replace(',', ";").replace('.', ","),
+        plain.replace(',', ";").replace("1234.5", "1.234,5"),
+        plain.replace(',', ";").replace("1234.5", "1\u{a0}234,5"),
+        plain.replace("1234.5", "\"1,234.5\""),
+        plain.replace("1234.5", "\"1234,5\""),
+        plain.replace('-', "−"),
+        plain.replace('\n', ",,\n"),
+        plain.replace('\n', "\n\n,,\n  \n"),
+        format!("\u{feff}{plain}"),
+        format!("sep=:\n{}", plain.replace(',', ":")),
+        format!("Prices, by name\nExported: today,,\n,,\n{plain}"),
+        format!("```csv\n{plain}```\n"),
+        "\"id\",\"name\",\"price\"\n\"1\",\"Zoë\",\"1234.5\"\n\"2\",\"Bo\",\"-2\"\n".to_owned(),
+        "\"id\",\"name\",\"price\"\n1,\"Zoë\",1234.5\n2,\"Bo\",-2\n".to_owned(),
+        ",id,name,price\n0,1,Zoë,1234.5\n1,2,Bo,-2\n".to_owned(),
+        "| id | name | price |\n|---|---|---|\n| 1 | Zoë | 1234.5 |\n| 2 | Bo | -2 |\n".to_owned(),
+        "id,name,price\n1,Zoë,1234.5\nid,name,price\n2,Bo,-2\n".to_owned(),
+        "{\"id\": 1, \"name\": \"Zoë\", \"price\": 1234.5}\n{\"id\":2,\"name\":\"Bo\",\"price\":-2}"
+            .to_owned(),
+        "[\n{\"id\":1,\n\"name\":\"Zoë\",\"price\":1234.5},{\"id\":2,\"name\":\"Bo\",\"price\":-2}]"
+            .to_owned(),
+    ];
+    let mut files: Vec<Vec<u8>> = texts.into_iter().map(String::into_bytes).collect();
+    files.push(format!("\u{feff}{plain}").encode_utf16().flat_map(u16::to_le_bytes).collect());
+    files.push(b"id;name;price\r\n1;Zo\xeb;1234,5\r\n2;Bo;-2\r\n".to_vec());
+    let expected =
+        [r#"/p/1 {"id":1,"name":"Zoë","price":1234.5}"#, r#"/p/2 {"id":2,"name":"Bo","price":-2}"#];
+    for file in files {
+        let outcome = import_with(&file, "--key ID", &[]).await;
+        assert!(
+            outcome.as_ref().is_ok_and(|(rows, _)| *rows == expected),
+            "{}: {outcome:?}",
+            file.escape_ascii()
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_type_fits_the_whole_column() {
+    // Two cells, the options, their values, and a part of the warning. A missing field has no value.
+    for (cells, flags, values, warning) in [
+        (["1", "2.50"], "", ["1", "2.50"], ""),
+        (["1e-05", "1E+3"], "", ["1e-05", "1E+3"], ""),
+        (["7", "007"], "", [r#""7""#, r#""007""#], ""),
+        (["7", "1234567890123456"], "", [r#""7""#, r#""1234567890123456""#], ""),
+        (["+4930123", "12e3"], "", [r#""+4930123""#, r#""12e3""#], ""),
+        (["TRUE", "false"], "", ["true", "false"], ""),
+        (["1", ""], "", ["1", ""], ""),
+        (["a", "\"\""], "", [r#""a""#, r#""""#], ""),
+        (["NA", "DE"], "", [r#""NA""#, r#""DE""#], ""),
+        (["1", "n/a"], "--null n/a", ["1", ""], ""),
+        (["12", "12a"], "", [r#""12""#, r#""12a""#], "line 3 has `12a`"),
+        (["5%", "31/01/2026"], "", [r#""5%""#, r#""31/01/2026""#], "line 2 has `5%`"),
+        (["2026-01-31", "'=1"], "", [r#""2026-01-31""#, r#""=1""#], ""),
+        (["x ", "'=1"], "--raw", [r#""x ""#, r#""'=1""#], ""),
+        (["\"[1, 2]\"", "{}"], "", ["[1,2]", "{}"], ""),
+        (["1.234", "5"], "", ["1.234", "5"], ""),
+        (["\"1,234\"", "5.5"], "", ["1234", "5.5"], ""),
+        (["\"1,234\"", "\"5,5\""], "", ["1.234", "5.5"], "decimal comma"),
+        (["\"1,234\"", "5"], "--decimal point", ["1234", "5"], ""),
+        (["007", "12.0"], "--type V=integer", ["7", "12"], ""),
+        (["t", "No"], "--type v=boolean", ["true", "false"], ""),
+        (["1", "n/a"], "--type v=string", [r#""1""#, r#""n/a""#], ""),
+    ] {
+        let outcome =
+            import(&format!("id,v\na,{}\nb,{}\n", cells[0], cells[1]), &format!("--key id {flags}")).await;
+        let (rows, warnings) = outcome.unwrap_or_else(|error| panic!("{cells:?}: {error}"));
+        let expected = [("a", values[0]), ("b", values[1])].map(|(id, value)| match value {
+            "" => format!(r#"/p/{id} {{"id":"{id}"}}"#),
+            _ => format!(r#"/p/{id} {{"id":"{id}","v":{value}}}"#),
+        });
+        assert_eq!(rows, expected, "{cells:?}");
+        assert!(
+            warnings.contains(warning) && warnings.is_empty() == warning.is_empty(),
+            "{cells:?}: {warnings}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn invalid_or_ambiguous_input_is_refused_with_its_line() {
+    let cases: &[(&[u8], &str)] = &[
+        (b"id,v\n1,a\n\n1,b\n", "line 4: the key `/p/1` repeats that of line 2"),
+        (b"id,v\n1,\"a\nb\"\n,c\n", "line 4: the key column `id` is empty"),
+        (b"id,v\n1,a,b\n", "line 2: the table has 2 columns, but the row has 3"),
+        (b"id,v\n1,a\n2", "line 3: the table has 2 columns, but the row has 1"),
+        (b"id,v\n1,5\nTotal,5\n", "line 3: the row looks like totals"),
+        (b"id,v\n1,\"a\n2,b\n", "line 2: invalid row"),
+        (b"id,v,v\n", "line 1: the table has two columns `v`"),
+        (b"no,v\n1,a\n", "it begins with `no,v`, and no line names the columns of --key"),
+        (b"id,v\n1,5\n2,#N/A\n", "line 3 has `#N/A`, which is either text or a missing value"),
+        (b"id,v\n1,\"1,234\"\n", "the decimal mark of the column `v` is ambiguous"),
+        (b"id;v\n1;1.234\n", "line 2 has `1.234`"),
+        (b"id;v\n1;1.5\n2;2,5\n", "line 2 has `1.5`, and line 3 has `2,5`"),
+        (b"id,v\n1,\xc3\xab\n2,\xeb\n", "line 2 is UTF-8, so the file may mix encodings"),
+        (b"id,v\n1,\xcc\xee\xf1\xea\xe2\xe0\n", "line 2: the text is not valid UTF-8"),
+        (b"PK\x03\x04\xff\x81", "save the sheet as CSV"),
+        (b"{\"id\":1}\n{\"ID \":2}\n", "line 2: the record has no field `id`"),
+        (b"{\"id\":null}\n", "line 1: the key field `id` must be text or a number"),
+        (b"[{\"id\":1},{\"id\":\"1\"}]", "line 1, value 2: the key `/p/1` repeats that of line 1"),
+        (b"{\"id\":1}\n[2]\n", "line 2: the record is not a JSON object"),
+    ];
+    for &(file, expected) in cases {
+        let outcome = import_with(file, "--key id", &[]).await;
+        assert!(
+            outcome.as_ref().is_err_and(|text| text.contains(expected)),
+            "{}: {outcome:?}",
+            file.escape_ascii()
+        );
+    }
+    let many = import(&format!("id\n{}", "a\n".repeat(20)), "--key id").await.unwrap_err();
+    assert!(
+        many.contains("more than 10 records") && many.contains("line 12:") && !many.contains("line 13:"),
+        "{many}"
+    );
+}
+
+#[tokio::test]
+async fn key_columns_are_joined_in_the_given_order() {
+    let file = "n,shop\n9,a\n10,a\n";
+    let (rows, _) = import(file, "--key shop,n --pad 3").await.unwrap();
+    assert_eq!(rows, [r#"/p/a/009 {"n":9,"shop":"a"}"#, r#"/p/a/010 {"n":10,"shop":"a"}"#]);
+    let narrow = import(file, "--key n --pad 1").await.unwrap_err();
+    assert!(narrow.contains("line 3: `10` has more digits than --pad 1"), "{narrow}");
+}
+
+#[tokio::test]
+async fn the_schema_gives_types_and_is_checked() {
+    let text = r#"{"title": "p", "x-prefix": "/p/", "required": ["note"], "properties": {
+        "zip": {"type": "string", "x-unique": true}, "n": {"type": "integer", "minimum": 1},
+        "note": {"type": ["string", "null"]}}}"#;
+    let schemas = [StoredSchema::successor(None, Schema::parse(text).unwrap(), text, 1)];
+    let (rows, _) = import_with(b"id,ZIP,n,note\n1,10115,007,\n", "--key id", &schemas).await.unwrap();
+    assert_eq!(rows, [r#"/p/1 {"id":1,"zip":"10115","n":7,"note":null}"#]);
+
+    let file = b"id,zip,n,note\n1,10115,1,\n2,10115,1,\n3,3,0,\n4,4,x,\n";
+    let refusal = import_with(file, "--key id", &schemas).await.unwrap_err();
+    for part in [
+        "3 records are invalid",
+        "line 3: `zip` must be unique, but line 2 has the same value",
+        "line 4: the row violates the schema `p`: the field `n`",
+        "line 5: `n` has the type integer, but its cell is `x`",
+    ] {
+        assert!(refusal.contains(part), "{part}: {refusal}");
+    }
+}
+
+#[tokio::test]
+async fn a_query_result_is_imported_unchanged() {
+    let values = r#"["007", "12", "1,5", "true", "NA", "", " a ", "Total", "=1+1", "'=1", "a;-b\r\n@\"c\"\n\n", "é",
+        "[1]", "'[1]", 12, -9223372036854775808, 1.234, 1.0, 1e300, false, [1, "x;=1"], {"a": {}}]"#;
+    let values: Vec<serde_json::Value> = serde_json::from_str(values).unwrap();
+    let values: Vec<Value> = values.into_iter().map(Value::from).collect();
+    let csv = CsvLines { is_for_spreadsheets: true, is_for_terminal: false };
+    // Each value is alone in its column, and then all share one.
+    for column in values.chunks(1).chain([&values[..]]) {
+        let mut file = csv.header(&["key", "v", "none"].map(String::from));
+        let mut expected = Vec::new();
+        for (n, value) in column.iter().enumerate() {
+            file += &csv.row(&[format!("/p/{n}").into(), value.clone(), Value::Null]);
+            expected.push(format!(r#"/p/{n} {{"v":{value}}}"#));
+        }
+        assert_eq!(import(&file, "--key key").await.map(|(rows, _)| rows), Ok(expected), "{file}");
+    }
+    let whole = "key,\"value\"\n\"/p/1\",\"{\"\"a\"\":1}\"\n\"/p/2\",\"plain\"\n";
+    assert_eq!(import(whole, "--key key").await.unwrap().0, [r#"/p/1 {"a":1}"#, "/p/2 plain"]);
+}
+
+#[tokio::test]
+async fn a_long_array_on_one_line_is_read_item_by_item() {
+    let text = r#"},{\"\\"#.repeat(60_000);
+    let items = [1, 2, 1].map(|id| format!(r#"{{"id":{id},"v":["{text}",0]}}"#));
+    let refusal = import(&format!("[{}]", items.join(",")), "--key id").await.unwrap_err();
+    assert!(
+        refusal.contains("1 record is invalid") && refusal.contains("line 3: the key `/p/1`"),
+        "{refusal}"
+    );
+}

@@ -204,13 +204,14 @@ fn commands_in_the_documentation_parse() {
     assert!(count > 30, "only {count} commands were found");
 }
 
-/// Extracts the commands on one line. Two spaces separate commands, and a comment or redirection ends a
+/// Extracts the commands on one line. Two spaces separate commands, and a comment, pipe or redirection ends a
 /// command. Quotes keep an argument together.
 fn commands(line: &str) -> Vec<Vec<String>> {
     let line = mask_quoted_spaces(line);
     let unmask = |argument: &str| argument.replace('\0', " ").replace('\x01', "");
     let line = line.split(" #").next().unwrap_or_default();
-    let commands = line.split("  ").map(|command| command.split(" > ").next().unwrap_or_default().trim());
+    let commands = line.split("  ").map(|command| command.split(" > ").next().unwrap_or_default());
+    let commands = commands.map(|command| command.split(" |").next().unwrap_or_default().trim());
     commands
         .filter(|command| command.starts_with("nomad "))
         .map(|command| command.split_whitespace().map(unmask).collect())

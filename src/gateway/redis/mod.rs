@@ -246,7 +246,6 @@ impl RedisGateway {
         let gateway = Arc::downgrade(self);
         tokio::join!(
             close_revoked_connections(self),
-            self.statistics.measure_rate(self.host.redis_counts()),
             self.contention_queues.serve_other_nodes(move |caller, request| {
                 PeerQuery::respond(request, |query| gateway.upgrade()?.answer(caller, query))
             }),

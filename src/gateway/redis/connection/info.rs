@@ -11,13 +11,13 @@ use bytes::Bytes;
 use futures_util::TryStreamExt;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::RedisGateway;
 use crate::collections::arguments::is_keyword;
 use crate::connection::session::Session;
 use nodenomad_client::{Error, Snapshot};
-use nodenomad_gateway::{ReadPurpose, RedisMetrics, cpu_times, usage};
+use nodenomad_gateway::{ReadPurpose, cpu_times, usage};
 use nodenomad_model::access::Verb;
 use nodenomad_model::key::{Database, KeyRange};
 use nodenomad_model::row::RowKind;
@@ -29,8 +29,6 @@ pub use nodenomad_resp::REDIS_VERSION;
 /// How long the key counts are cached.
 const KEY_COUNTS_TTL: Duration = Duration::from_secs(2);
 
-/// The interval over which `instantaneous_ops_per_sec` is measured.
-const RATE_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of result pages read from each database. If it has more, its key count is estimated.
 const COUNTED_PAGES: usize = 4;
 
@@ -38,11 +36,21 @@ const COUNTED_PAGES: usize = 4;
 pub struct Statistics {
     /// Differs after each restart.
     run_id: String,
-    commands_per_s: AtomicU64,
+    rate: CommandRate,
     /// The last lines of the keyspace section, and when they were computed.
     keyspace: tokio::sync::Mutex<Option<(Instant, Fields)>>,
     /// The counters at the last `CONFIG RESETSTAT`. The node's metrics are never reset.
     baseline: Mutex<[u64; COUNTERS.len()]>,
+}
+
+/// Counts the commands of the last whole second. The first command of each second takes the sample, so that an idle
+/// gateway needs no timer.
+#[derive(Default)]
+struct CommandRate {
+    /// The second of the last sample, and (below) the number of commands before it.
+    second: AtomicU64,
+    total: AtomicU64,
+    per_second: AtomicU64,
 }
 
 type Fields = Vec<(String, String)>;
@@ -67,24 +75,27 @@ struct KeyCounts {
     is_complete: bool,
 }
 
+impl CommandRate {
+    fn sample(&self, second: u64, total: impl FnOnce() -> u64) {
+        if second <= self.second.load(Relaxed) {
+            return;
+        }
+        let previous = self.second.fetch_max(second, Relaxed);
+        if previous < second {
+            let total = total();
+            let count = total.saturating_sub(self.total.swap(total, Relaxed));
+            self.per_second.store(if previous + 1 == second { count } else { 0 }, Relaxed);
+        }
+    }
+}
+
 impl Statistics {
     pub fn new(rng: &Rng) -> Statistics {
         Statistics {
             run_id: (0..5).map(|_| format!("{:08x}", rng.number() as u32)).collect::<Vec<_>>().concat(),
-            commands_per_s: AtomicU64::new(0),
+            rate: CommandRate::default(),
             keyspace: tokio::sync::Mutex::default(),
             baseline: Mutex::default(),
-        }
-    }
-
-    /// Keeps the rate of commands up to date. Never returns.
-    pub async fn measure_rate(&self, counts: &RedisMetrics) {
-        loop {
-            let started_at = Instant::now();
-            let before = counts.commands();
-            sleep(RATE_INTERVAL).await;
-            let rate = counts.commands().saturating_sub(before) as f64 / started_at.elapsed().as_secs_f64();
-            self.commands_per_s.store(rate.round() as u64, Relaxed);
         }
     }
 
@@ -124,6 +135,12 @@ fn is_requested(section: &str, requested: &[Bytes]) -> bool {
 }
 
 impl RedisGateway {
+    /// Must be called before a command is counted, and before the rate of commands is read.
+    pub(crate) fn sample_rate(&self, now: Instant) {
+        let second = now.saturating_duration_since(self.started_at).as_secs();
+        self.statistics.rate.sample(second, || self.host.redis_counts().commands());
+    }
+
     /// The reply to `INFO [section ...]`. It has the keyspace section if the caller passes its lines.
     pub(crate) fn info(&self, requested: &[Bytes], keyspace: Option<Fields>) -> String {
         let mut sections = self.sections();
@@ -163,8 +180,9 @@ impl RedisGateway {
                 ("used_cpu_user", seconds(times.user_seconds)),
             ])
         });
+        self.sample_rate(Instant::now());
         let gauges = fields(&[
-            ("instantaneous_ops_per_sec", number(self.statistics.commands_per_s.load(Relaxed))),
+            ("instantaneous_ops_per_sec", number(self.statistics.rate.per_second.load(Relaxed))),
             ("tracking_total_items", tracked_keys),
             ("tracking_total_prefixes", tracked_prefixes),
         ]);
@@ -314,5 +332,15 @@ mod tests {
     fn sizes_are_formatted_like_redis() {
         let written = [0, 1023, 1536, 5 << 20, 3 << 40].map(human_size);
         assert_eq!(written, ["0B", "1023B", "1.50K", "5.00M", "3.00T"]);
+    }
+
+    #[test]
+    fn the_rate_is_that_of_the_last_whole_second() {
+        let rate = CommandRate::default();
+        let rates = [(0, 5), (1, 10), (1, 20), (2, 40), (4, 45), (5, 47)].map(|(second, total)| {
+            rate.sample(second, || total);
+            rate.per_second.load(Relaxed)
+        });
+        assert_eq!(rates, [0, 10, 10, 30, 0, 2]);
     }
 }

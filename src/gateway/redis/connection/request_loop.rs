@@ -328,6 +328,7 @@ impl ConnectionIo<'_> {
     fn append(&mut self, session: &mut Session, Response { reply, kind, started_at }: Response) -> Duration {
         let (elapsed, error) =
             (started_at.elapsed(), if let Reply::Error(text) = &reply { Some(text.as_str()) } else { None });
+        session.gateway.sample_rate(started_at + elapsed);
         session.gateway.host.redis_counts().record_command(kind, elapsed, error);
         if let Some(error) = error {
             session.gateway.command_stats.record_error(error);

@@ -202,6 +202,11 @@ fn info_reports_the_hit_rate_and_the_load() {
     assert_eq!(lookups(&mut line), ["3", "3"]);
     line.pipeline("MGET a none none; HGETALL h; HGETALL none; MULTI; GET a; EXEC");
     assert_eq!(lookups(&mut line), ["6", "6"]);
+    for command in ["HGET h none", "HEXISTS h none", "HGET none f"] {
+        line.request(command);
+    }
+    line.pipeline("HMGET h none; LRANGE none 0 -1");
+    assert_eq!(lookups(&mut line), ["9", "8"], "a missing field of an existing key is a hit");
     line.request("CONFIG RESETSTAT");
     assert_eq!(lookups(&mut line), ["0", "0"]);
 

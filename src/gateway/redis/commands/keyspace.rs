@@ -483,7 +483,7 @@ impl Keyspace {
     /// Executes a read-only command on the current row of `key`, outside the transaction. Returns `None` if
     /// the command needs another row.
     pub async fn read_small(
-        mut self,
+        &mut self,
         client: &Client,
         key: Key,
         entry: &CommandEntry,
@@ -493,7 +493,7 @@ impl Keyspace {
         self.found = client.get_rows(&[key], &options, &|rows| self.count_read(rows)).await?;
         // No command that runs here uses the time. A hash with expiring fields needs it, and fails to open.
         let context = CommandContext { now_ms: 0, seed: self.rng.number() };
-        let Ok(reply) = collections::run(entry, args, &mut self, context) else { return Ok(None) };
+        let Ok(reply) = collections::run(entry, args, self, context) else { return Ok(None) };
         self.check_limits(&reply)?;
         self.usage.retain(reply.memory_bytes())?;
         Ok(Some(reply))

@@ -25,7 +25,7 @@ pub struct CommandStats {
     /// By full name, such as `client list`.
     subcommands: Mutex<BTreeMap<&'static str, Counters>>,
     errors: Mutex<BTreeMap<String, u64>>,
-    /// The lookups that have found data, and (below) those that have not. They are never reset.
+    /// The lookups that have found their key, and (below) those that have not. They are never reset.
     pub hits: AtomicU64,
     pub misses: AtomicU64,
 }
@@ -63,9 +63,14 @@ impl CommandStats {
         self.subcommands.lock().entry(full_name).or_default().record(took, reply);
     }
 
-    /// Counts the hits and misses of a command that has run. `arg_count` includes its name.
+    /// Counts the hits and misses that a command's reply shows. `arg_count` includes its name.
     pub fn record_lookups(&self, command: Command, arg_count: usize, reply: &Reply) {
-        let Some((hits, lookups)) = hits_and_lookups(command, arg_count, reply) else { return };
+        if let Some((hits, lookups)) = hits_and_lookups(command, arg_count, reply) {
+            self.add_lookups(hits, lookups);
+        }
+    }
+
+    pub fn add_lookups(&self, hits: usize, lookups: usize) {
         for (counter, count) in [(&self.hits, hits), (&self.misses, lookups.saturating_sub(hits))] {
             if count > 0 {
                 counter.fetch_add(count as u64, Relaxed);
@@ -158,8 +163,8 @@ impl CommandStats {
     }
 }
 
-/// How many of a command's lookups have found data, and how many it has made. The reply shows this on every path that a
-/// command can take, and only once, however often its transaction has run.
+/// How many of a command's lookups have found their key, and how many it has made, if the reply shows this. It does so on
+/// every path that the command can take, and only once, however often its transaction has run.
 fn hits_and_lookups(command: Command, arg_count: usize, reply: &Reply) -> Option<(usize, usize)> {
     use Command::*;
     let present = |values: &[Reply]| values.iter().filter(|value| **value != Reply::Nil).count();
@@ -167,21 +172,12 @@ fn hits_and_lookups(command: Command, arg_count: usize, reply: &Reply) -> Option
         (_, Reply::Error(_) | Reply::Status("QUEUED")) => return None,
         (Mget, Reply::Array(values)) => return Some((present(values), values.len())),
         (Exists | Touch, Reply::Integer(found)) => return Some((*found as usize, arg_count - 1)),
-        (Hmget | Zmscore, Reply::Array(values)) => present(values) > 0,
-        (Get | Getdel | Getex | Getset | Dump | Hget | Lindex | Zscore | Zrank | Zrevrank, _) => {
-            !matches!(reply, Reply::Nil | Reply::NilArray)
-        }
+        (Get | Getdel | Getex | Getset | Dump, _) => *reply != Reply::Nil,
         (Ttl | Pttl | Expiretime | Pexpiretime, _) => *reply != Reply::Integer(-2),
         (Type, _) => *reply != Reply::Status("none"),
-        (Strlen | Hlen | Llen | Scard | Zcard | Xlen | Hexists | Sismember, _) => *reply != Reply::Integer(0),
-        (Hgetall | Hkeys | Hvals | Smembers | Lrange | Xrange | Xrevrange, _)
-        | (Zrange | Zrangebylex | Zrangebyscore | Zrevrange | Zrevrangebylex | Zrevrangebyscore, _) => {
-            match reply {
-                Reply::Array(all) | Reply::Set(all) => !all.is_empty(),
-                Reply::Map(all) | Reply::Pairs(all) => !all.is_empty(),
-                _ => false,
-            }
-        }
+        (Strlen | Hlen | Llen | Scard | Zcard, _) => *reply != Reply::Integer(0),
+        (Hkeys | Hvals | Smembers, Reply::Array(all) | Reply::Set(all)) => !all.is_empty(),
+        (Hgetall, Reply::Map(all)) => !all.is_empty(),
         _ => return None,
     };
     Some((is_hit.into(), 1))

@@ -10,6 +10,7 @@ use bytes::Bytes;
 
 use crate::RedisGateway;
 use crate::collections;
+use crate::collections::view::KeyView;
 use crate::command_table::{Command, KeyAccess};
 use crate::commands::catalog::find;
 use crate::commands::keyspace::{JobContext, Keyspace};
@@ -69,6 +70,18 @@ pub enum JobOutcome {
     Done(Vec<Option<Reply>>),
     /// A watched key has been written, so no command was executed.
     WatchFailed,
+}
+
+/// Whether a command reads elements of the collection at its first argument. Its reply need not show whether that key
+/// exists, so its job counts the lookup.
+fn reads_elements(command: Command) -> bool {
+    use Command::*;
+    matches!(command, Hexists | Hget | Hmget | Hrandfield | Hscan | Hstrlen)
+        || matches!(command, Lindex | Lpos | Lrange | Xlen | Xrange | Xrevrange)
+        || matches!(command, Sismember | Smismember | Srandmember | Sscan)
+        || matches!(command, Zcount | Zlexcount | Zmscore | Zrandmember | Zrank | Zrevrank | Zscan | Zscore)
+        || matches!(command, Zrange | Zrangebylex | Zrangebyscore)
+        || matches!(command, Zrevrange | Zrevrangebylex | Zrevrangebyscore)
 }
 
 impl Job {
@@ -189,6 +202,16 @@ impl Job {
         Ok(outcome)
     }
 
+    /// Counts a hit or a miss for a command that has just run, if it reads elements.
+    pub(crate) fn record_lookup(&self, command: Command, args: &[Bytes], keyspace: &Keyspace) {
+        if reads_elements(command)
+            && let JobSource::Own(gateway) = &self.source
+            && let (Some(gateway), Ok(row)) = (gateway.upgrade(), keyspace.row(&args[1]))
+        {
+            gateway.command_stats.add_lookups(row.is_some().into(), 1);
+        }
+    }
+
     async fn run_commands(&self, keyspace: &mut Keyspace) -> Result<JobOutcome, Error> {
         let gateway = match &self.source {
             JobSource::Own(gateway) => Some(gateway.clone()),
@@ -212,7 +235,7 @@ impl Job {
         }
         self.scripts.iter().for_each(ScriptPlan::begin);
         let mut replies = Vec::with_capacity(self.commands.len());
-        for (number, (_, args)) in self.commands.iter().enumerate() {
+        for (number, (command, args)) in self.commands.iter().enumerate() {
             let script_reply = match &self.scripts {
                 Some(scripts) => scripts.run(number, keyspace).await?,
                 None => None,
@@ -222,6 +245,7 @@ impl Job {
                 None => dispatch::run(args, keyspace).await?,
             };
             keyspace.usage.retain(reply.as_ref().map_or(0, Reply::memory_bytes))?;
+            self.record_lookup(*command, args, keyspace);
             replies.push(reply);
         }
         self.scripts.iter().for_each(|scripts| scripts.end(keyspace.is_unchanged()));

@@ -58,8 +58,9 @@ impl SmallReads {
         let mut keyspace = Keyspace::new(client.begin(), job.database, Vec::new(), rng.fork());
         keyspace.usage.charge_to(&job.memory);
         let reply = keyspace.read_small(client, key, entry, args).await?;
-        if reply.is_none() {
-            skips.store(SKIPS, Ordering::Relaxed);
+        match reply {
+            Some(_) => job.record_lookup(*command, args, &keyspace),
+            None => skips.store(SKIPS, Ordering::Relaxed),
         }
         Ok(reply)
     }

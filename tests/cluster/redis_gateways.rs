@@ -88,13 +88,19 @@ fn any_node_continues_a_scan() {
         {
             assert_eq!(execute(&mut connections[1], &command).await, invalid, "{command}");
         }
-        execute(&mut connections[2], "SELECT 1").await;
-        assert_eq!(execute(&mut connections[2], &format!("SCAN {cursor}")).await, invalid);
+        execute(&mut connections[0], "SELECT 1").await;
+        assert_eq!(execute(&mut connections[0], &format!("SCAN {cursor}")).await, invalid);
         world.machine(0).crash();
-        assert_error(
-            &execute(&mut connections[1], &format!("SCAN {cursor}")).await,
-            "ERR invalid cursor: its node",
-        );
+        let reply = execute(&mut connections[1], &format!("SCAN {cursor} COUNT 100")).await;
+        assert_eq!(items(&items(&reply)[1]).len(), keys.len() + 3, "the scan starts over");
+        let reply = execute(&mut connections[1], &format!("SCAN {cursor} COUNT 4")).await;
+        let reply =
+            execute(&mut connections[2], &format!("SCAN {} COUNT 100", text(&items(&reply)[0]))).await;
+        assert_eq!(items(&items(&reply)[1]).len(), keys.len() + 3 - 4, "it starts over only once");
+        // These bits count the restarts.
+        let exhausted = cursor.parse::<u64>().unwrap() | (7 << 37);
+        let reply = execute(&mut connections[1], &format!("SCAN {exhausted}")).await;
+        assert_error(&reply, "ERR invalid cursor: its node");
     });
 }
 

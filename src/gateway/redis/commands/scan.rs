@@ -11,6 +11,7 @@ use futures_util::{StreamExt, TryStreamExt};
 use crate::RedisGateway;
 use crate::collections::arguments::{ScanOptions, parse_cursor};
 use crate::command_table::Command;
+use crate::commands::cursors::Remaining;
 use crate::commands::random_key;
 use crate::memory_usage::{KEY_OVERHEAD_BYTES, ReadLimit, WRITE_COPIES};
 use crate::reply::Reply;
@@ -59,15 +60,15 @@ impl ScanArgs {
         gateway: &RedisGateway,
         memory: &Reservation,
     ) -> Result<Reply, Error> {
-        let range = match self.remaining(range, caller, gateway).await {
-            Ok(range) => range,
+        let Remaining { range, restarts } = match self.remaining(range, caller, gateway).await {
+            Ok(remaining) => remaining,
             Err(error_reply) => return Ok(error_reply),
         };
         let query = RangeQuery { limit: Some(self.count()), ..RangeQuery::new(range.clone()) };
         let listed = collect(client.keys(query), memory).await?;
         let last = listed.last().filter(|_| listed.len() as u64 == self.count());
         let next = last.map(|last| range.start.sibling(&last.key).successor());
-        Ok(self.reply(listed, next, caller, gateway))
+        Ok(self.reply(listed, next, restarts, caller, gateway))
     }
 
     /// The part of the range from the cursor on, or the error reply if the cursor is invalid.
@@ -76,7 +77,7 @@ impl ScanArgs {
         range: KeyRange,
         caller: &Caller,
         gateway: &RedisGateway,
-    ) -> Result<KeyRange, Reply> {
+    ) -> Result<Remaining, Reply> {
         gateway.cursors.remaining(self.cursor, range, caller, &gateway.host).await
     }
 
@@ -85,10 +86,11 @@ impl ScanArgs {
         &self,
         listed: Vec<ListedKey>,
         next: Option<Key>,
+        restarts: u64,
         caller: &Caller,
         gateway: &RedisGateway,
     ) -> Reply {
-        let cursor = next.map_or(0, |next| gateway.cursors.insert(next, caller.name()));
+        let cursor = next.map_or(0, |next| gateway.cursors.insert(next, restarts, caller.name()));
         let found = listed.into_iter().filter(|item| self.has_wanted_type(item));
         self.options.reply(cursor, found.map(|item| (item.key, None)))
     }

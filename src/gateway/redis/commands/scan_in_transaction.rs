@@ -35,12 +35,12 @@ pub async fn run(command: Command, args: &[Bytes], keys: &mut Keyspace) -> Resul
                 Ok(scan) => scan,
                 Err(error_reply) => return Ok(Some(error_reply)),
             };
-            let range = match scan.remaining(scan.range(keys.database()), &caller, &gateway).await {
-                Ok(range) => range,
+            let remaining = match scan.remaining(scan.range(keys.database()), &caller, &gateway).await {
+                Ok(remaining) => remaining,
                 Err(error_reply) => return Ok(Some(error_reply)),
             };
-            let (listed, rest) = keys.list(range, scan.count()).await?;
-            scan.reply(listed, rest.map(|rest| rest.start), &caller, &gateway)
+            let (listed, rest) = keys.list(remaining.range, scan.count()).await?;
+            scan.reply(listed, rest.map(|rest| rest.start), remaining.restarts, &caller, &gateway)
         }
         Command::Randomkey => {
             let snapshot = keys.snapshot().await?;

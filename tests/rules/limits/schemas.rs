@@ -7,8 +7,9 @@ use nodenomad::client::schema::{
 };
 use nodenomad::model::fence::{GUARDS_MAX, PENDING_MAX, PREFIX_MAX_BYTES};
 use nodenomad::node::txn::INDEX_CHANGES_MAX;
-use nodenomad::query::pattern;
+
 use nodenomad_operator::SCHEMA_JOBS_MAX;
+use nodenomad_query::pattern;
 
 use super::{NO_TEST, Row, bytes};
 

@@ -202,7 +202,9 @@ impl ContentionQueues {
                 }
                 let enqueue = |key, jobs| {
                     // A queue that has just closed drops the jobs, which declines them.
-                    queues.open_queue(QueueName::Key(key)).map(|queue| queue.send(Work::Forwarded(jobs)));
+                    if let Some(queue) = queues.open_queue(QueueName::Key(key)) {
+                        let _ = queue.send(Work::Forwarded(jobs));
+                    }
                 };
                 Some(queues.executor.handle(caller, request, enqueue).await)
             })

@@ -14,6 +14,7 @@ pub mod cells;
 pub mod rows;
 pub mod detect;
 pub mod spool;
+pub mod duplicates;
 mod terminal_mode;
 pub mod secret_file;
 pub mod secret_input;

@@ -14,7 +14,6 @@ mod table;
 mod column;
 mod inference;
 mod records;
-mod duplicates;
 mod check;
 
 use std::path::PathBuf;

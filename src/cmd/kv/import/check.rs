@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use super::duplicates::{Duplicates, MEMORY_BYTES};
 use super::records::{Input, Row};
 use super::table::shown;
+use crate::input::duplicates::{Duplicates, MEMORY_BYTES};
 use crate::input::json_values::ValuePosition;
 use crate::input::spool::temporary_failure;
 use crate::output::failure::Failure;

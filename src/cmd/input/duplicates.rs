@@ -32,6 +32,8 @@ pub struct Duplicates {
     /// Differs between searches, so that the items of one file are divided again.
     hasher: RandomState,
     partitions: BTreeMap<u64, BufWriter<File>>,
+    /// The files of finished searches, which still have to be searched.
+    pending: Vec<BufWriter<File>>,
 }
 
 impl Duplicates {
@@ -42,6 +44,7 @@ impl Duplicates {
             seen: HashMap::new(),
             hasher: RandomState::new(),
             partitions: BTreeMap::new(),
+            pending: Vec::new(),
         }
     }
 
@@ -67,8 +70,18 @@ impl Duplicates {
 
     /// Searches the temporary files.
     pub async fn finish(mut self, report: Report<'_>) -> io::Result<()> {
-        let mut pending = self.restart();
-        while let Some(partition) = pending.pop() {
+        while self.next_distinct(report).await?.is_some() {}
+        Ok(())
+    }
+
+    /// Finishes one search, and returns its distinct items with their first positions. Returns `None` after the last
+    /// search. No item can be added after the first call.
+    pub async fn next_distinct(
+        &mut self,
+        report: Report<'_>,
+    ) -> io::Result<Option<HashMap<Vec<u8>, ValuePosition>>> {
+        if self.seen.is_empty() {
+            let Some(partition) = self.pending.pop() else { return Ok(None) };
             let mut file = BufReader::new(partition.into_inner()?);
             file.rewind()?;
             while !file.fill_buf()?.is_empty() {
@@ -82,17 +95,11 @@ impl Duplicates {
                 self.add(item, position, report)?;
                 consume_budget().await;
             }
-            pending.extend(self.restart());
         }
-        Ok(())
-    }
-
-    /// Starts another search, and returns the files of the previous one.
-    fn restart(&mut self) -> Vec<BufWriter<File>> {
-        self.seen.clear();
         self.used_bytes = 0;
         self.hasher = RandomState::new();
-        std::mem::take(&mut self.partitions).into_values().collect()
+        self.pending.extend(std::mem::take(&mut self.partitions).into_values());
+        Ok(Some(std::mem::take(&mut self.seen)))
     }
 }
 

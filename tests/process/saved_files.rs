@@ -148,6 +148,47 @@ fn a_file_is_checked_before_its_first_write() {
 }
 
 #[test]
+fn a_graph_import_reports_replaced_records_missing_vertices_and_unused_options() {
+    let c = &Cluster::single();
+    succeeds(c, "graph create -g /g/");
+    let counts = || {
+        let report = succeeds(c, "graph check -g /g/ -o json").json();
+        ["vertices", "edges"].map(|name| report[name].as_u64().unwrap())
+    };
+    let users = file(c, "users", b"id,label,name\n1,user,Ann\n2,user,Bob\n");
+    let products = file(c, "products", b"id,label,name\n1,product,Tea\n");
+    let payments = b"from,to,type,amount\n1,2,paid,10\n1,2,paid,20\n";
+
+    let refused = run_with_input(c, &format!("graph import -g /g/ {products} -"), payments);
+    assert!(
+        refused.code == 1 && refused.err.contains("stdin, line 2: there is no vertex `2`"),
+        "{refused:?}"
+    );
+    assert_eq!(counts(), [0, 0]);
+
+    let options = "--label thing --type t --map nmae=title -o json";
+    let imported = accepted(c, &format!("graph import -g /g/ - {users} {products} {options}"), payments);
+    for part in [
+        "1 vertex replaces",
+        ":ID(space)",
+        "1 edge replaces",
+        "--parallel",
+        "--label has no effect",
+        "--type has no effect",
+        "--map has no effect on `nmae`",
+    ] {
+        assert!(imported.err.contains(part), "{part}: {}", imported.err);
+    }
+    assert_eq!(imported.json()["replaced"], 2);
+    assert_eq!(counts(), [2, 1]);
+
+    // These edges end at vertices that only the graph has.
+    let parallel = accepted(c, "graph import -g /g/ --parallel -", payments);
+    assert!(!parallel.err.contains("warning"), "{}", parallel.err);
+    assert_eq!(counts(), [2, 3]);
+}
+
+#[test]
 fn a_batch_replays_a_watch() {
     let c = &Cluster::single();
     let from = succeeds(c, "kv put /t/a old -o json").json()["ts"].clone();

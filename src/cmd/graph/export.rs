@@ -4,6 +4,7 @@ use futures_util::TryStreamExt;
 
 use super::arguments::SnapshotArgs;
 use super::failures::OrGraphFail;
+use super::files::graphml_writer::GraphmlWriter;
 use super::files::property::PropertyTypes;
 use super::files::writer::{FileFormat, Writer};
 use super::printing::with_progress;
@@ -46,7 +47,13 @@ impl Export {
     async fn print(&self, ui: &Ui, snapshot: &GraphSnapshot) -> CommandResult {
         let mut types = PropertyTypes::default();
         if self.format != FileFormat::Jsonl {
-            for_each(snapshot, self.only, |element| types.add(element)).await?;
+            let check = |element: &Element| {
+                if self.format == FileFormat::Graphml {
+                    GraphmlWriter::check(element)?;
+                }
+                types.add(element)
+            };
+            for_each(snapshot, self.only, check).await?;
         }
         let (writer, mut out) = (Writer::new(self.format, types), ui.out());
         out.write(writer.header()?.as_bytes())?;

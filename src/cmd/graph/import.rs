@@ -1,10 +1,10 @@
 //! `nomad graph import`: writes the vertices and edges of files.
 //!
-//! The first pass over the files validates every record, the second writes the vertices, and the third the edges. The
-//! order of records and files therefore does not matter. A pipe can be read only once, so it is validated as it is
-//! written, and a vertex must precede its edges. One batch is written while the next one is parsed.
+//! The first pass over the files validates every record and finds those that replace each other. The second checks that
+//! the ends of every edge exist. Only then does the third pass write the vertices, and the fourth the edges. The order of
+//! records and files therefore does not matter. One batch is written while the next one is parsed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -14,38 +14,49 @@ use tokio::io::AsyncBufRead;
 
 use super::arguments::GraphArg;
 use super::failures::OrGraphFail;
+use super::files::column::{MapRule, Mapping};
 use super::files::reader::Reader;
+use super::files::record::ReadOptions;
+use super::files::references::{Location, References};
 use crate::cluster::global::Global;
+use crate::input::duplicates::MEMORY_BYTES;
 use crate::input::path_arg::path_parser;
 use crate::input::source::{file_size, is_stdin, open};
+use crate::input::spool::Spool;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::format;
 use crate::output::progress::{Progress, Unit};
 use crate::output::ui::Ui;
 use nodenomad_graph::{
-    CHUNK_ELEMENTS, CHUNKS_IN_FLIGHT, Edge, Element, Graph, GraphError, RecordDefaults, Vertex,
+    CHUNK_ELEMENTS, CHUNKS_IN_FLIGHT, Edge, Element, Filter, Graph, GraphError, RecordDefaults, Vertex,
 };
 use nodenomad_model::wording::counted;
 use nodenomad_net::rng::Rng;
+use nodenomad_query::{BinaryOp, Expr, Value};
+use nodenomad_view::escape;
 
 /// The maximum number of records in a batch, and their approximate memory.
 pub const BATCH_RECORDS: usize = 2 * CHUNKS_IN_FLIGHT * CHUNK_ELEMENTS;
 pub const BATCH_MAX_BYTES: usize = 32 << 20;
 /// How many records are parsed before the writes in progress get their turn.
-const RECORDS_PER_TURN: usize = 256;
+const RECORDS_PER_TURN: u64 = 256;
+/// How many vertices are looked up in one snapshot.
+const LOOKUP_IDS: usize = 4096;
 
-/// Import vertices and edges from CSV, JSON lines or GraphML
+/// Import vertices and edges from CSV, JSON lines, GraphML or an edge list
 ///
-/// The format, delimiter and encoding are detected. A table has a header, and its
+/// The format, delimiter and encoding are detected, as are the conventions of
+/// Neo4j, Gremlin, Gephi, NetworkX and igraph. A table has a header, and its
 /// other columns are properties:
 ///
 ///   id,label,name,zip:string        from,type,to,since
 ///   alice,person,Alice,01234        alice,knows,bob,2020
 ///
-/// JSON lines have the same names as members. An existing vertex or edge is
-/// replaced, so an import that has failed can be repeated. It is not a transaction:
-/// if anything was written before a failure, the exit code is 6.
+/// JSON lines have the same names as members. All input is checked before the
+/// first write. An existing vertex or edge is replaced, so an import that has
+/// failed can be repeated. It is not a transaction: if anything was written
+/// before a failure, the exit code is 6.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Import {
@@ -58,6 +69,9 @@ pub struct Import {
     /// Type for the edges that have none
     #[arg(long = "type", value_name = "TYPE")]
     edge_type: Option<String>,
+    /// Read a column, key or member as :ID, :LABEL, :START_ID, :END_ID, :TYPE or :IGNORE, or as a property such as zip or zip:string; can be repeated
+    #[arg(long, value_name = "NAME=MEANING", value_parser = MapRule::parse)]
+    map: Vec<MapRule>,
     /// Create the vertices that edges name but that do not exist
     #[arg(long)]
     create_vertices: bool,
@@ -77,6 +91,8 @@ struct Summary {
     edges: u64,
     /// The edges that were skipped because they had already expired.
     expired: u64,
+    /// The records that replaced an earlier record of this import. `vertices` and `edges` include them.
+    replaced: u64,
     duration_ms: u64,
 }
 
@@ -84,53 +100,64 @@ struct Summary {
 struct Batch {
     vertices: Vec<Vertex>,
     edges: Vec<Edge>,
-    /// The line of each edge.
-    lines: Vec<u64>,
 }
 
-/// Which records of a file a pass writes. The passes run in this order.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// The passes over the files, in their order.
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Pass {
     Check,
+    Ends,
     Vertices,
-    Both,
     Edges,
-}
-
-impl Pass {
-    fn is_first(self) -> bool {
-        matches!(self, Pass::Check | Pass::Both)
-    }
 }
 
 struct Importer<'i> {
     options: &'i Import,
     ui: Ui,
     graph: Graph,
-    defaults: RecordDefaults,
+    read_options: ReadOptions,
     now_ms: u64,
     rng: Rng,
 }
 
+/// A file, and what the first pass has found in it.
+struct Input<'i> {
+    name: String,
+    path: &'i Path,
+    /// The copy of a pipe. A regular file is opened for each pass, so that an import can have any number of them.
+    spool: Option<Spool>,
+    content: Content,
+}
+
+/// The kinds of records that a file has. Expired edges are only counted.
+#[derive(Default)]
+struct Content {
+    has_vertices: bool,
+    has_edges: bool,
+    has_edge_without_rank: bool,
+    has_edge_without_expiry: bool,
+    expired: u64,
+}
+
 /// One pass over one file.
 struct Source<'s> {
-    name: String,
-    pass: Pass,
-    reader: Reader<Box<dyn AsyncBufRead + Unpin>>,
-    /// The passes that the records so far need.
-    needs: BTreeSet<Pass>,
+    name: &'s str,
+    reader: Reader<'s, Box<dyn AsyncBufRead + Unpin>>,
     progress: Progress,
-    expired: u64,
-    warn: &'s dyn Fn(&str),
+    records: u64,
 }
 
 impl Import {
     pub async fn run(self, global: &Global) -> CommandResult {
         let graph = self.graph.open(global).await?;
         let now_ms = graph.snapshot().await.or_graph_fail("cannot read the graph")?.at().ms();
-        let defaults = RecordDefaults { label: self.label.clone(), edge_type: self.edge_type.clone() };
+        let read_options = ReadOptions {
+            defaults: RecordDefaults { label: self.label.clone(), edge_type: self.edge_type.clone() },
+            mapping: Mapping::new(self.map.clone()),
+            ..ReadOptions::default()
+        };
         let importer =
-            Importer { options: &self, ui: global.ui(), graph, defaults, now_ms, rng: Rng::system() };
+            Importer { options: &self, ui: global.ui(), graph, read_options, now_ms, rng: Rng::system() };
         let (mut summary, began) = (Summary::default(), tokio::time::Instant::now());
         if let Err(failure) = importer.run(&mut summary).await {
             // The failed batch is not counted, although some of its transactions may have committed.
@@ -148,153 +175,252 @@ impl Import {
         summary.duration_ms = began.elapsed().as_millis() as u64;
         let vertices = counted(summary.vertices, "vertex", "vertices");
         let [edges, expired] = [summary.edges, summary.expired].map(|edges| counted(edges, "edge", "edges"));
-        let skipped = if summary.expired > 0 { format!("; {expired} had expired") } else { String::new() };
+        let mut remarks =
+            if summary.expired > 0 { format!("; {expired} had expired") } else { String::new() };
+        if summary.replaced > 0 {
+            remarks += &format!("; {} replaced", counted(summary.replaced, "record was", "records were"));
+        }
         let took = format::format_duration(summary.duration_ms);
         match importer.ui.is_json() {
             true => importer.ui.after_write().show_json(&summary)?,
-            false => importer.ui.note(&format!("imported {vertices} and {edges} in {took}{skipped}")),
+            false => importer.ui.note(&format!("imported {vertices} and {edges} in {took}{remarks}")),
         }
         Ok(Exit::Done)
     }
 }
 
-fn at_line(name: &str, line: u64, failure: Failure) -> Failure {
-    failure.at(format!("{name}, line {line}"))
+impl<'i> Input<'i> {
+    async fn open(path: &'i Path) -> Result<Input<'i>, Failure> {
+        let name = if is_stdin(path) { "stdin".to_owned() } else { path.display().to_string() };
+        let is_file = !is_stdin(path) && file_size(path).is_some();
+        let spool = if is_file { None } else { Some(Spool::open(path).await?) };
+        Ok(Input { name, path, spool, content: Content::default() })
+    }
+}
+
+impl Source<'_> {
+    async fn next(&mut self) -> Result<Option<Element>, Failure> {
+        self.records += 1;
+        if self.records.is_multiple_of(RECORDS_PER_TURN) {
+            self.progress.set_position(self.reader.bytes());
+            tokio::task::yield_now().await;
+        }
+        let element = self.reader.next().await;
+        element.map_err(|failure| self.at_line(failure))
+    }
+
+    fn at_line(&self, failure: Failure) -> Failure {
+        failure.at(format!("{}, line {}", self.name, self.reader.line()))
+    }
 }
 
 impl Importer<'_> {
     async fn run(&self, summary: &mut Summary) -> Result<(), Failure> {
-        let (files, pipes): (Vec<_>, Vec<_>) = self
-            .options
-            .files
-            .iter()
-            .partition(|path| !is_stdin(path) && (file_size(path).is_some() || !path.exists()));
-        let mut passes: Vec<_> = pipes.into_iter().map(|path| (Pass::Both, path)).collect();
-        for path in files {
-            passes
-                .extend(self.import(path, Pass::Check, summary).await?.into_iter().map(|pass| (pass, path)));
+        let mut references = References::new(MEMORY_BYTES);
+        let mut inputs = Vec::new();
+        for (file, path) in self.options.files.iter().enumerate() {
+            let input = Input::open(path).await?;
+            let content = self.check(&input, file, &mut references).await?;
+            summary.expired += content.expired;
+            inputs.push(Input { content, ..input });
         }
-        passes.sort_by_key(|(pass, _)| *pass);
-        for (pass, path) in passes {
-            self.import(path, pass, summary).await?;
+        self.warn_of_unused_options(&inputs);
+        self.check_references(&inputs, &mut references).await?;
+        summary.replaced = references.replaced_vertices.count + references.replaced_edges.count;
+        for input in inputs.iter().filter(|input| input.content.has_vertices) {
+            self.import(input, Pass::Vertices, summary).await?;
+        }
+        for input in inputs.iter().filter(|input| input.content.has_edges) {
+            self.import(input, Pass::Edges, summary).await?;
         }
         Ok(())
     }
 
-    /// Makes one pass over a file. [`Pass::Check`] returns the passes that write the file.
-    async fn import(
-        &self,
-        path: &Path,
+    async fn start<'s>(
+        &'s self,
+        input: &'s Input<'_>,
         pass: Pass,
-        summary: &mut Summary,
-    ) -> Result<BTreeSet<Pass>, Failure> {
-        let name = if is_stdin(path) { "stdin".to_owned() } else { path.display().to_string() };
-        let warn = |text: &str| {
-            if pass.is_first() {
-                self.ui.warn(&format!("{name}: {text}"));
-            }
-        };
-        let reader = Reader::open(open(path)?, &warn).await.map_err(|failure| failure.at(&name))?;
+        warn: &'s dyn Fn(&str),
+    ) -> Result<Source<'s>, Failure> {
+        let stream = || input.spool.as_ref().map_or_else(|| open(input.path), Spool::stream);
+        let reader = Reader::open(&stream, &self.read_options, warn).await;
+        let reader = reader.map_err(|failure| failure.at(&input.name))?;
         let label = match pass {
             Pass::Check => "checking",
-            Pass::Vertices | Pass::Both => "importing",
+            Pass::Ends => "checking edges",
+            Pass::Vertices => "importing",
             Pass::Edges => "writing edges",
         };
-        let progress = Progress::start(&self.ui, label, Unit::Bytes, file_size(path));
-        let mut source = Source {
-            name: name.clone(),
-            pass,
-            reader,
-            needs: BTreeSet::new(),
-            progress,
-            expired: 0,
-            warn: &warn,
-        };
-        let mut batch = self.read(&mut source).await;
-        let outcome = loop {
-            match batch {
-                Ok(current) if current.vertices.len() + current.edges.len() > 0 => {
-                    let (written, next) =
-                        join(self.write(&name, &current, summary), self.read(&mut source)).await;
-                    batch = written.and(next);
+        let size = input.spool.as_ref().map(Spool::size).or_else(|| file_size(input.path));
+        let progress = Progress::start(&self.ui, label, Unit::Bytes, size);
+        Ok(Source { name: &input.name, reader, progress, records: 0 })
+    }
+
+    async fn check(
+        &self,
+        input: &Input<'_>,
+        file: usize,
+        references: &mut References,
+    ) -> Result<Content, Failure> {
+        let warn = |text: &str| self.ui.warn(&format!("{}: {text}", input.name));
+        let mut source = self.start(input, Pass::Check, &warn).await?;
+        let mut content = Content::default();
+        while let Some(element) = source.next().await? {
+            let validated = self.graph.validate(&element).or_graph_fail("invalid record");
+            validated.map_err(|failure| source.at_line(failure.hint("correct the file")))?;
+            let location = Location { file, line: source.reader.line() };
+            match element {
+                Element::Vertex(vertex) => {
+                    content.has_vertices = true;
+                    references.add_vertex(&vertex.id, location)?;
                 }
-                last => break last.map(|_| source.needs),
+                Element::Edge(edge) if self.has_expired(&edge) => content.expired += 1,
+                Element::Edge(edge) => {
+                    content.has_edges = true;
+                    content.has_edge_without_rank |= edge.id.rank == 0;
+                    content.has_edge_without_expiry |= edge.expires_at_ms.is_none();
+                    if !self.gets_random_rank(&edge) {
+                        references.add_edge(&edge.id, location)?;
+                    }
+                }
             }
-        };
+        }
         source.progress.finish();
-        summary.expired += source.expired;
-        outcome
+        Ok(content)
+    }
+
+    fn warn_of_unused_options(&self, inputs: &[Input<'_>]) {
+        let any = |has: fn(&Content) -> bool| inputs.iter().any(|input| has(&input.content));
+        let has_edges = any(|content| content.has_edges);
+        let options = self.options;
+        let is_label_used = self.read_options.is_label_used.get() || (options.create_vertices && has_edges);
+        let is_type_used = self.read_options.is_type_used.get();
+        let is_parallel_used = any(|content| content.has_edge_without_rank);
+        let is_ttl_used = any(|content| content.has_edge_without_expiry);
+        for (is_unused, option, cause) in [
+            (options.label.is_some() && !is_label_used, "--label", "no vertex lacks a label"),
+            (options.edge_type.is_some() && !is_type_used, "--type", "no edge lacks a type"),
+            (options.create_vertices && !has_edges, "--create-vertices", "the input has no edges"),
+            (options.parallel && !is_parallel_used, "--parallel", "no edge lacks a rank"),
+            (options.ttl.is_some() && !is_ttl_used, "--ttl", "no edge lacks an expiry time"),
+        ] {
+            if is_unused {
+                self.ui.warn(&format!("{option} has no effect: {cause}"));
+            }
+        }
+        for name in self.read_options.mapping.unused() {
+            let name = escape::short(name.as_bytes(), 40);
+            self.ui.warn(&format!("--map has no effect on `{name}`: no suitable record has that name"));
+        }
+    }
+
+    /// Warns about records that replace each other, and fails if an edge names a vertex that will not exist.
+    async fn check_references(
+        &self,
+        inputs: &[Input<'_>],
+        references: &mut References,
+    ) -> Result<(), Failure> {
+        for (file, input) in inputs.iter().enumerate() {
+            if input.content.has_edges && !self.options.create_vertices {
+                let mut source = self.start(input, Pass::Ends, &ignore).await?;
+                while let Some(element) = source.next().await? {
+                    if let Element::Edge(edge) = element
+                        && !self.has_expired(&edge)
+                    {
+                        references.add_ends(&edge.id, Location { file, line: source.reader.line() })?;
+                    }
+                }
+                source.progress.finish();
+            }
+        }
+        let mut missing = 0;
+        let mut earliest: Option<(Location, String)> = None;
+        while let Some(ends) = references.next_undefined().await? {
+            for ends in ends.chunks(LOOKUP_IDS) {
+                let absent = self.absent(ends).await.or_graph_fail("cannot look up the ends of the edges")?;
+                missing += absent.len();
+                earliest = absent.into_iter().map(|(id, location)| (location, id)).chain(earliest).min();
+            }
+        }
+        let names: Vec<&str> = inputs.iter().map(|input| input.name.as_str()).collect();
+        for warning in references.warnings(&names) {
+            self.ui.warn(&warning);
+        }
+        let Some((location, id)) = earliest else { return Ok(()) };
+        Err(Failure::new(Exit::No, format!("there is no vertex `{}`", escape::short(id.as_bytes(), 40)))
+            .at(location.describe(&names))
+            .because(format!(
+                "the edges name {} that neither the input nor the graph has",
+                counted(missing, "vertex", "vertices")
+            ))
+            .hint("import the vertices too, or pass --create-vertices"))
+    }
+
+    /// Returns the ends that are not in the graph.
+    async fn absent(&self, ends: &[(String, Location)]) -> Result<BTreeMap<String, Location>, GraphError> {
+        let ids = Value::List(ends.iter().map(|(id, _)| Value::Text(id.clone())).collect());
+        let filter = Expr::binary(BinaryOp::In, Expr::Field("id".to_owned()), Expr::Literal(ids));
+        let mut found = self.graph.snapshot().await?.find(Some(Filter::from_expr(filter))).await?;
+        let mut absent: BTreeMap<String, Location> = ends.iter().cloned().collect();
+        while let Some(page) = found.next_page().await? {
+            for vertex in page {
+                absent.remove(&vertex.id);
+            }
+        }
+        Ok(absent)
+    }
+
+    /// Writes the vertices or the edges of a file.
+    async fn import(&self, input: &Input<'_>, pass: Pass, summary: &mut Summary) -> Result<(), Failure> {
+        let mut source = self.start(input, pass, &ignore).await?;
+        let mut batch = self.read(&mut source, pass).await?;
+        while batch.vertices.len() + batch.edges.len() > 0 {
+            let (written, next) = join(self.write(&batch, summary), self.read(&mut source, pass)).await;
+            batch = written.and(next)?;
+        }
+        source.progress.finish();
+        Ok(())
     }
 
     /// Returns an empty batch at the end of the file.
-    async fn read(&self, source: &mut Source<'_>) -> Result<Batch, Failure> {
-        let (mut batch, mut bytes, mut records) = (Batch::default(), 0, 0);
+    async fn read(&self, source: &mut Source<'_>, pass: Pass) -> Result<Batch, Failure> {
+        let mut batch = Batch::default();
+        let mut bytes = 0;
         while batch.vertices.len() + batch.edges.len() < BATCH_RECORDS && bytes < BATCH_MAX_BYTES {
-            let element = self
-                .next(source)
-                .await
-                .map_err(|failure| at_line(&source.name, source.reader.line(), failure))?;
-            match element {
+            match source.next().await? {
                 None => break,
-                Some(Element::Vertex(_)) if matches!(source.pass, Pass::Check | Pass::Edges) => {
-                    source.needs.insert(Pass::Vertices);
-                }
-                Some(Element::Edge(_)) if matches!(source.pass, Pass::Check | Pass::Vertices) => {
-                    source.needs.insert(Pass::Edges);
-                }
-                Some(Element::Vertex(vertex)) => {
+                Some(Element::Vertex(vertex)) if pass == Pass::Vertices => {
                     bytes += vertex.bytes();
                     batch.vertices.push(vertex);
                 }
-                Some(Element::Edge(edge)) if edge.expires_at_ms.is_some_and(|ms| ms <= self.now_ms) => {
-                    source.expired += 1
-                }
-                Some(Element::Edge(edge)) => {
+                Some(Element::Edge(edge)) if pass == Pass::Edges && !self.has_expired(&edge) => {
                     bytes += edge.bytes();
                     batch.edges.push(self.with_options(edge));
-                    batch.lines.push(source.reader.line());
                 }
-            }
-            records += 1;
-            if records % RECORDS_PER_TURN == 0 {
-                source.progress.set_position(source.reader.bytes());
-                tokio::task::yield_now().await;
+                Some(_) => {}
             }
         }
         Ok(batch)
     }
 
-    async fn next(&self, source: &mut Source<'_>) -> Result<Option<Element>, Failure> {
-        let Some(mut element) = source.reader.next(&self.defaults, source.warn).await? else {
-            return Ok(None);
-        };
-        if let Element::Vertex(Vertex { id, properties, .. }) = &mut element
-            && properties
-                .get("id")
-                .is_some_and(|value| value.as_str().map_or(value.to_string(), String::from) == *id)
-        {
-            // Many exports repeat the ID as a property.
-            properties.remove("id");
-        }
-        if source.pass.is_first() {
-            self.graph
-                .validate(&element)
-                .or_graph_fail("invalid record")
-                .map_err(|failure| failure.hint("correct the file"))?;
-        }
-        Ok(Some(element))
+    fn has_expired(&self, edge: &Edge) -> bool {
+        edge.expires_at_ms.is_some_and(|ms| ms <= self.now_ms)
+    }
+
+    fn gets_random_rank(&self, edge: &Edge) -> bool {
+        self.options.parallel && edge.id.rank == 0
     }
 
     fn with_options(&self, mut edge: Edge) -> Edge {
         let end_ms = self.options.ttl.map(|ttl| self.now_ms.saturating_add(ttl.as_millis() as u64));
         edge.expires_at_ms = edge.expires_at_ms.or(end_ms);
-        if self.options.parallel && edge.id.rank == 0 {
+        if self.gets_random_rank(&edge) {
             edge.id = edge.id.parallel(&self.rng);
         }
         edge
     }
 
-    async fn write(&self, name: &str, batch: &Batch, summary: &mut Summary) -> Result<(), Failure> {
+    async fn write(&self, batch: &Batch, summary: &mut Summary) -> Result<(), Failure> {
         self.graph.put_vertices(&batch.vertices).await.or_graph_fail("cannot write the vertices")?;
         summary.vertices += batch.vertices.len() as u64;
         if self.options.create_vertices {
@@ -302,34 +428,16 @@ impl Importer<'_> {
                 batch.edges.iter().flat_map(|edge| [&edge.id.from, &edge.id.to]).collect();
             let ends: Vec<_> = ids
                 .into_iter()
-                .map(|id| Vertex { label: self.defaults.label.clone(), ..Vertex::new(id) })
+                .map(|id| Vertex { label: self.options.label.clone(), ..Vertex::new(id) })
                 .collect();
             summary.vertices +=
                 self.graph.put_missing_vertices(&ends).await.or_graph_fail("cannot create the vertices")?;
         }
-        let written = self.graph.put_edges(&batch.edges).await;
-        let line = written.as_ref().err().and_then(missing_vertex).and_then(|id| {
-            batch
-                .edges
-                .iter()
-                .position(|edge| edge.id.from == id || edge.id.to == id)
-                .map(|index| batch.lines[index])
-        });
-        written.or_graph_fail("cannot write the edges").map_err(|failure| match line {
-            Some(line) => {
-                at_line(name, line, failure).hint("import the vertex too, or pass --create-vertices")
-            }
-            None => failure,
-        })?;
+        self.graph.put_edges(&batch.edges).await.or_graph_fail("cannot write the edges")?;
         summary.edges += batch.edges.len() as u64;
         Ok(())
     }
 }
 
-fn missing_vertex(error: &GraphError) -> Option<&str> {
-    match error {
-        GraphError::NoVertex(id) => Some(id),
-        GraphError::Partial(error) => missing_vertex(error),
-        _ => None,
-    }
-}
+/// Only the first pass over a file prints its warnings.
+fn ignore(_: &str) {}

@@ -1,49 +1,43 @@
 //! Reads vertices and edges from a CSV or TSV table.
 //!
-//! The header names the columns: `id` and `label` for vertices, and `from`, `to` and `type` for edges, or Neo4j's
-//! `:ID`, `:LABEL`, `:START_ID`, `:END_ID` and `:TYPE`. Every other column is a property, with an optional type as in
-//! `zip:string`. An empty cell is a missing property.
+//! The header names the columns: `id` and `label` for vertices, and `from`, `to` and `type` for edges, or the explicit
+//! forms of [`Column`]. Every other column is a property, with an optional type as in `zip:string`. An empty cell is a
+//! missing property.
+//!
+//! Gephi uses the plain names otherwise: `Label` is the caption of a vertex, and `Type` the direction of an edge.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use tokio::io::AsyncBufRead;
 
+use super::column::{Column, Mapping, Role, Structure, ValueType};
 use super::property::{PropertyType, infer};
+use super::record::{Context, Record, UNDIRECTED};
 use crate::input::cells::{Cell, Dialect, is_padding, text_of, totals_caption};
 use crate::input::detect::splits;
 use crate::input::lines::{Lines, SAVE_AS_UTF8};
 use crate::input::numbers::resembles_number;
 use crate::input::rows::{ROW_HINT, Rows};
 use crate::output::failure::Failure;
-use nodenomad_graph::{Edge, EdgeId, Element, Properties, RecordDefaults, Vertex};
+use nodenomad_graph::Element;
 use nodenomad_model::wording::counted;
 use nodenomad_view::escape;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Role {
-    Id,
-    Label,
-    From,
-    Type,
-    To,
-    Rank,
-    ExpiresAtMs,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Column {
-    /// A part of the graph's structure, and the text that precedes each of its values.
-    Structure(Role, String),
-    Property(String, Option<PropertyType>),
-    Ignored,
-    Unnamed,
-}
+const MAYBE_CAPTION: &str =
+    "`Label` becomes the label of each vertex; if it holds Gephi's captions, pass --map Label=name";
+const MAYBE_DIRECTION: &str =
+    "`Type` becomes the edge's type; if it holds Gephi's directions, pass --type NAME";
+const DIRECTION: &str = "`Type` is read as Gephi's direction; if it holds edge types, pass --map Type=:TYPE";
 
 /// The columns of a table and how its cells are written.
 pub struct Header {
     dialect: Dialect,
     cells: Vec<Cell>,
     columns: Vec<Column>,
+    /// The columns `Id` and `Label` are spelled as Gephi spells them.
+    may_have_captions: bool,
+    /// The values of the column `type` that Gephi could have meant as a direction, in lower case.
+    directions: &'static [&'static str],
 }
 
 pub struct CsvReader<R> {
@@ -55,26 +49,8 @@ pub struct CsvReader<R> {
     is_numeric: BTreeMap<usize, bool>,
 }
 
-/// Parses a Neo4j column such as `:START_ID(Person)`. The name in parentheses becomes a prefix of the IDs.
-fn explicit_column(name: &str) -> Option<Column> {
-    let (_, role) = name.trim().rsplit_once(':')?;
-    let (role, space) = role.strip_suffix(')').and_then(|role| role.split_once('(')).unwrap_or((role, ""));
-    let role = match role {
-        "ID" => Role::Id,
-        "LABEL" => Role::Label,
-        "START_ID" => Role::From,
-        "TYPE" => Role::Type,
-        "END_ID" => Role::To,
-        "RANK" => Role::Rank,
-        "EXPIRES_AT_MS" => Role::ExpiresAtMs,
-        "IGNORE" => return Some(Column::Ignored),
-        _ => return None,
-    };
-    Some(Column::Structure(role, if space.is_empty() { String::new() } else { format!("{space}/") }))
-}
-
 fn plain_role(name: &str) -> Option<Role> {
-    match name.trim_matches(is_padding).to_ascii_lowercase().as_str() {
+    match name.to_ascii_lowercase().as_str() {
         "id" => Some(Role::Id),
         "label" => Some(Role::Label),
         "from" | "source" | "src" => Some(Role::From),
@@ -84,31 +60,62 @@ fn plain_role(name: &str) -> Option<Role> {
     }
 }
 
-fn property_column(name: &str) -> Column {
-    match name.rsplit_once(':').and_then(|(name, kind)| Some((name, PropertyType::named(kind)?))) {
-        Some((name, kind)) => Column::Property(name.to_owned(), Some(kind)),
-        None if name.trim().is_empty() => Column::Unnamed,
-        None => Column::Property(name.trim_matches(is_padding).to_owned(), None),
-    }
-}
-
 impl Header {
     /// Returns the header if the line names the columns of vertices or edges.
-    pub fn parse(line: &[u8], delimiters: &[u8]) -> Option<Header> {
+    pub fn parse(line: &[u8], delimiters: &[u8], mapping: &Mapping) -> Option<Header> {
         let headers = splits(line, delimiters, true).filter_map(|(dialect, cells)| {
-            let columns = {
-                let texts = cells.iter().map(text_of).collect::<Option<Vec<_>>>()?;
-                columns(&texts.iter().map(|text| &**text).collect::<Vec<&str>>())?
-            };
-            Some(Header { dialect, cells, columns })
+            let texts: Vec<String> =
+                cells.iter().map(|cell| text_of(cell).map(String::from)).collect::<Option<_>>()?;
+            Header::new(dialect, cells, &texts, mapping)
         });
         headers.max_by_key(|header| (header.cells.len(), header.dialect.delimiter == b','))
+    }
+
+    fn new(dialect: Dialect, cells: Vec<Cell>, texts: &[String], mapping: &Mapping) -> Option<Header> {
+        let names: Vec<&str> = texts.iter().map(|text| text.trim_matches(is_padding)).collect();
+        let has = |declared: &[Option<Column>], role: Role| {
+            let mut undeclared = names.iter().zip(declared).filter(|(_, column)| column.is_none());
+            declares(declared, role) || undeclared.any(|(name, _)| plain_role(name) == Some(role))
+        };
+        // The ends decide which other roles fit. This trial uses a copy, so that it marks no rule as used.
+        let trial = declared_columns(texts, &mapping.clone(), &Role::is_end);
+        let has_edges = (declares(&trial, Role::From) || !declares(&trial, Role::Id))
+            && has(&trial, Role::From)
+            && has(&trial, Role::To);
+        let has_both = has_edges && declares(&trial, Role::Id);
+        let declared = declared_columns(texts, mapping, &|role| has_both || role.is_of_edges() == has_edges);
+        if !has_edges && !has(&declared, Role::Id) {
+            return None;
+        }
+        let roles: &[Role] =
+            if has_edges { &[Role::From, Role::Type, Role::To] } else { &[Role::Id, Role::Label] };
+        let is_plain = |role: Role| roles.contains(&role) && !declares(&declared, role);
+        let is_like_gephi = is_plain(Role::Label) && names.contains(&"Id") && names.contains(&"Label");
+        let has_captions = is_like_gephi && names.contains(&"timeset");
+        let columns =
+            names.iter().zip(&declared).map(|(name, declared)| match (declared, plain_role(name)) {
+                (Some(column), _) => column.clone(),
+                (None, Some(Role::Label)) if has_captions => Column::text(name),
+                (None, Some(role)) if is_plain(role) => Column::Structure(Structure::plain(role)),
+                (None, _) if name.is_empty() => Column::Unnamed,
+                (None, _) => Column::Property((*name).to_owned(), None),
+            });
+        let mut columns: Vec<Column> = columns.collect();
+        let may_have_captions = is_like_gephi && !has_captions;
+        // `directed` is also a common edge type in graphs of films.
+        let directions: &'static [&'static str] = match is_plain(Role::Type) {
+            true if names.contains(&"Source") => &["undirected", "directed"],
+            true => &["undirected"],
+            false => &[],
+        };
+        resolve_overlaps(&mut columns, names.contains(&":RANK"));
+        Some(Header { dialect, cells, columns, may_have_captions, directions })
     }
 
     fn check_unique(&self) -> Result<(), Failure> {
         let (mut roles, mut names) = (BTreeSet::new(), BTreeSet::new());
         let repeated = self.columns.iter().position(|column| match column {
-            Column::Structure(role, _) => !roles.insert(*role),
+            Column::Structure(structure) => !roles.insert(structure.role) && !structure.is_list,
             Column::Property(name, _) => !names.insert(name),
             Column::Ignored | Column::Unnamed => false,
         });
@@ -120,22 +127,46 @@ impl Header {
     }
 }
 
-fn columns(names: &[&str]) -> Option<Vec<Column>> {
-    let explicit: Vec<_> = names.iter().map(|name| explicit_column(name)).collect();
-    let has_explicit =
-        |role| explicit.iter().any(|column| matches!(column, Some(Column::Structure(of, _)) if *of == role));
-    let has = |role| has_explicit(role) || names.iter().any(|name| plain_role(name) == Some(role));
-    let has_edges = (has_explicit(Role::From) || !has_explicit(Role::Id)) && has(Role::From) && has(Role::To);
-    let roles: &[Role] =
-        if has_edges { &[Role::From, Role::Type, Role::To] } else { &[Role::Id, Role::Label] };
-    let columns = names.iter().zip(&explicit).map(|(name, explicit)| {
-        let role = plain_role(name).filter(|role| roles.contains(role) && !has_explicit(*role));
-        explicit
-            .clone()
-            .or(role.map(|role| Column::Structure(role, String::new())))
-            .unwrap_or(property_column(name))
+fn declares(declared: &[Option<Column>], role: Role) -> bool {
+    declared.iter().flatten().any(|column| column.role() == Some(role))
+}
+
+/// The meaning that `--map` or its own header gives to each column. A plain name has none yet.
+fn declared_columns(texts: &[String], mapping: &Mapping, fits: &dyn Fn(Role) -> bool) -> Vec<Option<Column>> {
+    let is_for_loader = texts.iter().any(|text| Column::explicit(text).is_some_and(|it| it.role().is_some()));
+    let has_gremlin_edges = texts.iter().any(|text| text.trim() == "~from");
+    let columns = texts.iter().map(|text| {
+        let name = text.trim_matches(is_padding);
+        let written = match name {
+            "~id" if has_gremlin_edges => Some(Column::text("_id")),
+            "~label" if has_gremlin_edges => Some(Column::Structure(Structure::plain(Role::Type))),
+            _ => Column::explicit(text).or_else(|| Column::typed(text, is_for_loader)),
+        };
+        let mapped = match &written {
+            Some(Column::Property(property, kind)) => {
+                let target = mapping.target(name, fits).or_else(|| mapping.target(property, fits));
+                target.map(|column| column.or_type(*kind))
+            }
+            _ => mapping.target(name, fits).cloned(),
+        };
+        mapped.or(written)
     });
-    (has_edges || has(Role::Id)).then(|| columns.collect())
+    columns.collect()
+}
+
+/// Lets a property's own column win over a named ID. In an export of `nomad`, a semicolon is a part of the label.
+fn resolve_overlaps(columns: &mut [Column], is_own_export: bool) {
+    let properties = columns.iter().filter_map(|column| match column {
+        Column::Property(name, _) => Some(name.clone()),
+        _ => None,
+    });
+    let properties: BTreeSet<String> = properties.collect();
+    for column in columns {
+        if let Column::Structure(structure) = column {
+            structure.copy.take_if(|(name, _)| properties.contains(name.as_str()));
+            structure.is_list &= !is_own_export;
+        }
+    }
 }
 
 impl<R: AsyncBufRead + Unpin> CsvReader<R> {
@@ -148,19 +179,33 @@ impl<R: AsyncBufRead + Unpin> CsvReader<R> {
 
     pub async fn next(
         &mut self,
-        defaults: &RecordDefaults,
+        context: &mut Context<'_>,
         warn: &dyn Fn(&str),
     ) -> Result<Option<Element>, Failure> {
         let cells = self.rows.next_data(&self.header.cells, |_, cause| invalid(cause), warn).await?;
-        cells.map(|cells| self.element(&cells, defaults, warn)).transpose()
+        let Some(cells) = cells else { return Ok(None) };
+        let mut record = self.record(&cells, warn)?;
+        if self.header.may_have_captions && !record.labels.is_empty() {
+            context.warn_once(MAYBE_CAPTION);
+        }
+        self.remove_direction(&mut record, context);
+        record.finish(context).map(Some).map_err(invalid)
     }
 
-    fn element(
-        &mut self,
-        cells: &[Cell],
-        defaults: &RecordDefaults,
-        warn: &dyn Fn(&str),
-    ) -> Result<Element, Failure> {
+    /// Removes an edge type that is Gephi's direction, if the edge can get another type.
+    fn remove_direction(&self, record: &mut Record, context: &mut Context<'_>) {
+        let Some(text) = record.field(Role::Type).as_deref() else { return };
+        let Some(direction) = self.header.directions.iter().find(|it| it.eq_ignore_ascii_case(text)) else {
+            return;
+        };
+        if !context.has_fallback_type(&record.properties) {
+            return context.warn_once(MAYBE_DIRECTION);
+        }
+        *record.field(Role::Type) = None;
+        context.warn_once(if *direction == "directed" { DIRECTION } else { UNDIRECTED });
+    }
+
+    fn record(&mut self, cells: &[Cell], warn: &dyn Fn(&str)) -> Result<Record, Failure> {
         let columns = &self.header.columns;
         let named = columns.iter().rposition(|column| *column != Column::Unnamed).map_or(0, |last| last + 1);
         // A lone cell is usually a note or a row with another delimiter, and must not become a vertex.
@@ -176,7 +221,7 @@ impl<R: AsyncBufRead + Unpin> CsvReader<R> {
                 .because(format!("it has only `{caption}` and numbers"))
                 .hint(format!("delete the row; if it is data, write \"{caption}\" in double quotes")));
         }
-        let (mut structure, mut properties) = (<[Option<String>; 7]>::default(), Properties::new());
+        let mut record = Record::default();
         for (index, (column, cell)) in columns.iter().zip(cells).enumerate() {
             let text =
                 text_of(cell).ok_or_else(|| invalid("the text is not valid UTF-8").hint(SAVE_AS_UTF8))?;
@@ -190,18 +235,18 @@ impl<R: AsyncBufRead + Unpin> CsvReader<R> {
                 _ if text.is_empty() => {}
                 Column::Ignored => {}
                 Column::Unnamed => warn_once(format!("column {} has no name and is not imported", index + 1)),
-                Column::Structure(role, prefix) => {
-                    structure[*role as usize] = Some(format!("{prefix}{text}"))
-                }
+                Column::Structure(structure) => record.set(structure, text).map_err(invalid)?,
                 Column::Property(name, Some(kind)) => {
-                    let has_decimal_comma =
-                        *kind == PropertyType::Float && self.header.dialect.delimiter == b';';
+                    let has_decimal_comma = *kind == ValueType::from(PropertyType::Float)
+                        && self.header.dialect.delimiter == b';';
                     let text = if has_decimal_comma { text.replace(',', ".") } else { text.to_owned() };
-                    properties.insert(name.clone(), kind.parse(name, &text).map_err(invalid)?);
+                    record.properties.insert(name.clone(), kind.parse(name, &text).map_err(invalid)?);
                 }
                 Column::Property(name, None) => {
                     let value = infer(text);
-                    if value.as_str().is_some_and(resembles_number) {
+                    if value.is_string()
+                        && (resembles_number(text) || text.parse::<f64>().is_ok_and(f64::is_finite))
+                    {
                         let (name, text) =
                             (escape::short(name.as_bytes(), 40), escape::short(text.as_bytes(), 40));
                         warn_once(format!(
@@ -213,35 +258,11 @@ impl<R: AsyncBufRead + Unpin> CsvReader<R> {
                         let name = escape::short(name.as_bytes(), 40);
                         warn_once(format!("the column `{name}` has both numbers and other values"));
                     }
-                    properties.insert(name.clone(), value);
+                    record.properties.insert(name.clone(), value);
                 }
             }
         }
-        assemble(structure, properties, defaults).map_err(invalid)
-    }
-}
-
-fn assemble(
-    structure: [Option<String>; 7],
-    properties: Properties,
-    defaults: &RecordDefaults,
-) -> Result<Element, String> {
-    let [id, label, from, edge_type, to, rank, expires_at_ms] = structure;
-    let number = |text: Option<String>| {
-        text.map(|text| text.parse().map_err(|_| format!("`{text}` is not a non-negative integer")))
-            .transpose()
-    };
-    match (id, from, to) {
-        (_, Some(from), Some(to)) => {
-            let edge_type = edge_type.or_else(|| defaults.edge_type.clone());
-            let edge_type = edge_type.ok_or("the edge has no type; add a `type` column, or pass --type")?;
-            let id = EdgeId { from, edge_type, to, rank: number(rank)?.unwrap_or(0) };
-            Ok(Element::Edge(Edge { id, properties, expires_at_ms: number(expires_at_ms)? }))
-        }
-        (Some(id), None, None) => {
-            Ok(Element::Vertex(Vertex { id, label: label.or_else(|| defaults.label.clone()), properties }))
-        }
-        _ => Err("the row needs either a vertex ID or both ends of an edge".to_owned()),
+        Ok(record)
     }
 }
 

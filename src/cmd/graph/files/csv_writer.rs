@@ -16,7 +16,11 @@ pub struct CsvWriter {
 
 impl CsvWriter {
     pub fn new(types: PropertyTypes) -> CsvWriter {
-        let columns = types.0.into_iter().map(|(name, types)| match (types.len(), types.first()) {
+        let mut all = types.vertices;
+        for (name, of_edges) in types.edges {
+            all.entry(name).or_default().extend(of_edges);
+        }
+        let columns = all.into_iter().map(|(name, types)| match (types.len(), types.first()) {
             (1, Some(only)) => (name, *only),
             _ => (name, PropertyType::Json),
         });

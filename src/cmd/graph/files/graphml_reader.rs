@@ -1,8 +1,9 @@
 //! Reads vertices and edges from GraphML.
 //!
 //! A vertex takes its label from the key `labelV`, `label` or `labels`, and an edge takes its type from `labelE`, `type`
-//! or `label`. An undirected edge is stored once, from its source to its target. Nested graphs, hyperedges and
-//! entities that a document defines itself are errors. Drawing data, such as that of yEd, is skipped.
+//! or `label`. Some programs use these names otherwise, and the reader recognizes their documents by their keys and attributes.
+//! Nested graphs, hyperedges and entities that a document defines itself are errors. Drawing data, such as that of yEd,
+//! is skipped.
 
 use std::collections::BTreeMap;
 
@@ -13,15 +14,21 @@ use quick_xml::events::{BytesStart, Event};
 use serde_json::Value as Json;
 use tokio::io::AsyncBufRead;
 
+use super::column::{Column, Role, Structure};
 use super::property::{PROPERTY_NAMES_MAX, PropertyType};
+use super::record::{Context, Record, UNDIRECTED, insert};
 use crate::input::lines::{LINE_MAX_BYTES, Lines, SAVE_AS_UTF8};
 use crate::output::failure::Failure;
-use nodenomad_graph::{Edge, EdgeId, Element, Properties, RecordDefaults, Vertex};
+use nodenomad_graph::{Element, Properties, parse_json};
 use nodenomad_model::text::BOM;
+use nodenomad_view::escape;
 
-/// An export declares each property name with up to five types.
+/// An export of release 0.3.0 declares each property name with up to five types.
 const KEYS_MAX: usize = 5 * PROPERTY_NAMES_MAX + 2;
 const NESTED_ELEMENTS_MAX: usize = 256;
+const MAYBE_CAPTION: &str =
+    "the key `label` becomes the label of each vertex; if it holds captions, pass --map label=name";
+const TWO_TYPES: &str = "the key `type` becomes the edge's type; to use `label`, pass --map label=:TYPE";
 
 type Attributes = BTreeMap<String, String>;
 
@@ -36,7 +43,37 @@ struct Key {
     name: Option<String>,
     domain: String,
     kind: PropertyType,
-    default: Option<Json>,
+    /// APOC declares the type of a list's items, and writes the list as JSON.
+    is_list: bool,
+    default: Option<String>,
+}
+
+/// The program that wrote a document, if that changes the meaning of a key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Producer {
+    Unknown,
+    /// Only the keys with the IDs `labelV` and `labelE` are not properties.
+    Nomad,
+    /// `label` is the caption of a vertex.
+    Gephi,
+    /// `labels` holds the labels of a vertex, and `label` the type of an edge.
+    Apoc,
+}
+
+/// The `<data>` of a node or an edge.
+#[derive(Default)]
+struct Data {
+    /// The label or edge type in a document of [`Producer::Nomad`].
+    own_name: Option<String>,
+    /// The text and type of each other key, by name.
+    values: BTreeMap<String, (String, PropertyType)>,
+}
+
+impl Key {
+    fn value(&self, text: String) -> (String, PropertyType) {
+        let is_list = self.is_list && parse_json(text.as_bytes()).is_some_and(|value| value.is_array());
+        (text, if is_list { PropertyType::Json } else { self.kind })
+    }
 }
 
 pub struct GraphmlReader<R> {
@@ -48,29 +85,48 @@ pub struct GraphmlReader<R> {
     open: Vec<String>,
     /// The latest element was written as `<name/>`, so its end is due.
     is_empty_element: bool,
-    keys: BTreeMap<String, Key>,
+    /// The keys with each ID. APOC and TinkerPop use the same ID for a key of nodes and a key of edges.
+    keys: BTreeMap<String, Vec<Key>>,
+    key_count: usize,
+    producer: Producer,
+    is_undirected: bool,
 }
 
 impl<R: AsyncBufRead + Unpin> GraphmlReader<R> {
     pub fn new(lines: Lines<R>) -> GraphmlReader<R> {
-        let (buffer, open, keys) = (String::new(), Vec::new(), BTreeMap::new());
-        GraphmlReader { lines, buffer, used: 0, open, is_empty_element: false, keys }
+        GraphmlReader {
+            lines,
+            buffer: String::new(),
+            used: 0,
+            open: Vec::new(),
+            is_empty_element: false,
+            keys: BTreeMap::new(),
+            key_count: 0,
+            producer: Producer::Unknown,
+            is_undirected: false,
+        }
     }
 
-    pub async fn next(&mut self, defaults: &RecordDefaults) -> Result<Option<Element>, Failure> {
+    pub async fn next(&mut self, context: &mut Context<'_>) -> Result<Option<Element>, Failure> {
         while let Some(token) = self.token().await? {
             let Token::Start(name, attributes) = token else { continue };
             match name.as_str() {
+                "graphml" if attributes.contains_key("xmlns:nomad") => self.producer = Producer::Nomad,
                 "graphml" => {}
                 _ if self.open.len() == 1 => {
                     return Err(invalid(format!("the document is <{name}>, not <graphml>")));
                 }
-                "graph" => {}
+                "graph" => {
+                    self.is_undirected = attributes.get("edgedefault").is_some_and(|it| it == "undirected")
+                }
                 "key" => self.declare(attributes).await?,
-                "node" | "edge" => {
-                    let properties = self.properties(&name).await?;
-                    let build = if name == "node" { vertex } else { edge };
-                    return build(attributes, properties, defaults).map(Some);
+                "node" => {
+                    let data = self.data("node").await?;
+                    return self.vertex(attributes, data, context).map(Some);
+                }
+                "edge" => {
+                    let data = self.data("edge").await?;
+                    return self.edge(attributes, data, context).map(Some);
                 }
                 "hyperedge" => return Err(invalid("hyperedges are not supported")),
                 _ => _ = self.content().await?,
@@ -91,39 +147,155 @@ impl<R: AsyncBufRead + Unpin> GraphmlReader<R> {
         while let Some((child, _)) = self.child().await? {
             let text = self.content().await?;
             if child == "default" {
-                default = Some(kind.parse(&name, &text).map_err(invalid)?);
+                default = Some(text);
             }
         }
-        if self.keys.len() >= KEYS_MAX {
+        self.key_count += 1;
+        if self.key_count > KEYS_MAX {
             return Err(invalid(format!("the document declares more than {KEYS_MAX} keys")));
+        }
+        if id == "edgelabel" && name == "Edge Label" {
+            self.producer = Producer::Gephi;
         }
         let name = Some(name).filter(|_| !attributes.contains_key("yfiles.type"));
         let domain = attributes.remove("for").unwrap_or_else(|| "all".to_owned());
-        self.keys.insert(id, Key { name, domain, kind, default });
+        let is_list = attributes.contains_key("attr.list");
+        self.keys.entry(id).or_default().push(Key { name, domain, kind, is_list, default });
         Ok(())
     }
 
     /// Reads the children of a node or an edge.
-    async fn properties(&mut self, domain: &str) -> Result<Properties, Failure> {
-        let applicable = self.keys.values().filter(|key| key.domain == domain || key.domain == "all");
-        let defaults =
-            applicable.filter_map(|key| key.default.clone().and_then(|v| Some((key.name.clone()?, v))));
-        let mut properties: Properties = defaults.collect();
+    async fn data(&mut self, domain: &str) -> Result<Data, Failure> {
+        let applicable =
+            self.keys.values().flatten().filter(|key| key.domain == domain || key.domain == "all");
+        let defaults = applicable.filter_map(|key| {
+            let text = key.default.clone()?;
+            Some((key.name.clone()?, key.value(text)))
+        });
+        let mut data = Data { own_name: None, values: defaults.collect() };
         while let Some((child, mut attributes)) = self.child().await? {
             if child == "graph" {
                 return Err(invalid("nested graphs are not supported"));
             }
             let text = self.content().await?;
-            if child == "data" {
-                let id = required(&mut attributes, "key")?;
-                let key =
-                    self.keys.get(&id).ok_or_else(|| invalid(format!("the key `{id}` is not declared")))?;
-                if let Some(name) = &key.name {
-                    properties.insert(name.clone(), key.kind.parse(name, &text).map_err(invalid)?);
-                }
+            if child != "data" {
+                continue;
+            }
+            let id = required(&mut attributes, "key")?;
+            if self.producer == Producer::Nomad && matches!(id.as_str(), "labelV" | "labelE") {
+                data.own_name = Some(text);
+                continue;
+            }
+            let keys = self.keys.get(&id).map(Vec::as_slice).unwrap_or_default();
+            let (name, value) = match keys.iter().rfind(|key| key.domain == domain).or(keys.last()) {
+                Some(key) => (key.name.clone(), key.value(text)),
+                // APOC does not always declare these two.
+                None if matches!(id.as_str(), "label" | "labels") => (Some(id), (text, PropertyType::Text)),
+                None => return Err(invalid(format!("the key `{id}` is not declared"))),
+            };
+            let value = match attributes.get("nomad:json").map(String::as_str) {
+                Some("true") => (value.0, PropertyType::Json),
+                Some(_) => (value.0, PropertyType::Text),
+                None => value,
+            };
+            data.values.extend(name.map(|name| (name, value)));
+        }
+        Ok(data)
+    }
+
+    fn vertex(
+        &mut self,
+        mut attributes: Attributes,
+        data: Data,
+        context: &mut Context<'_>,
+    ) -> Result<Element, Failure> {
+        let id = required(&mut attributes, "id")?;
+        let (mut record, mut rest) = apply_mapping(data, Role::Label, context)?;
+        if record.field(Role::Id).is_some() {
+            return Err(Failure::usage("--map cannot take the ID of a vertex from a GraphML key")
+                .because("the edges of the document refer to the attribute `id` of each <node>")
+                .hint("remove that --map; the key is then imported as a property"));
+        }
+        // APOC writes a colon before each label, and usually writes the labels both as an attribute and as data.
+        let listed = rest.get("labels").and_then(Json::as_str).filter(|text| text.starts_with(':'));
+        let listed = listed.map(String::from).filter(|_| self.producer != Producer::Nomad);
+        let is_repeated = listed.is_some();
+        if let Some(labels) = attributes.remove("labels").or(listed) {
+            self.producer = Producer::Apoc;
+            if record.labels.is_empty() {
+                record.labels.extend(take_name(&mut rest, &["labelV"]));
+            }
+            if record.labels.is_empty() {
+                record.labels.extend(labels.split(':').filter(|name| !name.is_empty()).map(String::from));
+                rest.retain(|name, _| !is_repeated || name != "labels");
+            }
+        } else if record.labels.is_empty() {
+            let names: &[&str] = match self.producer {
+                Producer::Nomad => &[],
+                Producer::Gephi | Producer::Apoc => &["labelV", "labels"],
+                Producer::Unknown => &["labelV", "label", "labels"],
+            };
+            let caption = rest.get("label").and_then(Json::as_str).map(String::from);
+            let label = take_name(&mut rest, names);
+            if label == caption && caption.is_some_and(|text| text == id || text.contains(' ')) {
+                context.warn_once(MAYBE_CAPTION);
+            }
+            record.labels.extend(label);
+        }
+        if self.producer == Producer::Gephi
+            && let Some(caption) = rest.remove("label")
+        {
+            insert(&mut rest, "Label", caption).map_err(invalid)?;
+        }
+        *record.field(Role::Id) = Some(id);
+        finish(record, rest, context)
+    }
+
+    fn edge(
+        &self,
+        mut attributes: Attributes,
+        data: Data,
+        context: &mut Context<'_>,
+    ) -> Result<Element, Failure> {
+        let (mut record, mut rest) = apply_mapping(data, Role::Type, context)?;
+        if record.field(Role::Type).is_none() && self.producer != Producer::Nomad {
+            let edge_type = take_name(&mut rest, &["labelE"])
+                .or_else(|| self.foreign_type(attributes.remove("label"), &mut rest, context));
+            *record.field(Role::Type) = edge_type;
+        }
+        if attributes.get("directed").map_or(self.is_undirected, |directed| directed == "false") {
+            context.warn_once(UNDIRECTED);
+        }
+        *record.field(Role::From) = Some(required(&mut attributes, "source")?);
+        *record.field(Role::To) = Some(required(&mut attributes, "target")?);
+        for (role, name) in [(Role::Rank, "nomad:rank"), (Role::ExpiresAtMs, "nomad:expires_at_ms")] {
+            if let Some(number) = attributes.remove(name) {
+                *record.field(role) = Some(number);
             }
         }
-        Ok(properties)
+        finish(record, rest, context)
+    }
+
+    /// The type of an edge without `labelE`. APOC writes it as the attribute `label`, and repeats it as data.
+    fn foreign_type(
+        &self,
+        attribute: Option<String>,
+        rest: &mut Properties,
+        context: &mut Context<'_>,
+    ) -> Option<String> {
+        if let Some(edge_type) = attribute {
+            rest.retain(|name, value| name != "label" || value.as_str() != Some(edge_type.as_str()));
+            return Some(edge_type);
+        }
+        if self.producer == Producer::Apoc {
+            return take_name(rest, &["label", "type"]);
+        }
+        let is_named =
+            |name: &str| rest.get(name).and_then(Json::as_str).is_some_and(|text| !text.is_empty());
+        if is_named("type") && is_named("label") {
+            context.warn_once(TWO_TYPES);
+        }
+        take_name(rest, &["type", "label"])
     }
 
     /// Returns the next child of the current element, or `None` at the end of that element.
@@ -251,38 +423,52 @@ fn required(attributes: &mut Attributes, name: &str) -> Result<String, Failure> 
     attributes.remove(name).ok_or_else(|| invalid(format!("an element lacks the attribute `{name}`")))
 }
 
-/// Removes the first of these properties that holds a string. Neo4j writes a colon before each label.
-fn take_name(properties: &mut Properties, names: [&str; 3]) -> Option<String> {
-    let name = names.into_iter().find(|name| properties.get(*name).is_some_and(Json::is_string))?;
-    let value = properties.remove(name)?;
-    let text = value.as_str()?;
-    Some(if name == "labels" { text.trim_start_matches(':') } else { text }.to_owned())
-        .filter(|s| !s.is_empty())
+/// Removes the first of these properties that holds a string.
+fn take_name(properties: &mut Properties, names: &[&str]) -> Option<String> {
+    let name = names.iter().find(|name| properties.get(**name).is_some_and(Json::is_string))?;
+    properties.remove(*name)?.as_str().filter(|text| !text.is_empty()).map(String::from)
 }
 
-fn vertex(
-    mut attributes: Attributes,
-    mut properties: Properties,
-    defaults: &RecordDefaults,
-) -> Result<Element, Failure> {
-    let label = take_name(&mut properties, ["labelV", "label", "labels"]).or_else(|| defaults.label.clone());
-    Ok(Element::Vertex(Vertex { id: required(&mut attributes, "id")?, label, properties }))
+/// Returns a record with the keys that `--map` names, and the values of the other keys. `name_role` is the label for a
+/// node, and the type for an edge.
+fn apply_mapping(
+    data: Data,
+    name_role: Role,
+    context: &Context<'_>,
+) -> Result<(Record, Properties), Failure> {
+    let mut record = Record::default();
+    let mut rest = Properties::new();
+    let fits = |role: Role| role.is_of_edges() == name_role.is_of_edges() && !role.is_end();
+    for (name, (text, kind)) in data.values {
+        let is_missing = kind != PropertyType::Text && text.trim().is_empty();
+        let stored = match context.options.mapping.target(&name, &fits) {
+            _ if is_missing => Ok(()),
+            None => kind.parse(&name, &text).and_then(|value| insert(&mut rest, &name, value)),
+            Some(Column::Structure(column)) => record.set(column, &text),
+            Some(Column::Property(name, mapped)) => {
+                let value = mapped.unwrap_or(kind.into()).parse(name, &text);
+                value.and_then(|value| insert(&mut record.properties, name, value))
+            }
+            Some(Column::Ignored | Column::Unnamed) => Ok(()),
+        };
+        stored.map_err(|cause| {
+            let name = escape::short(name.as_bytes(), 40);
+            invalid(cause).hint(format!("--map {name}=NAME:string imports the key as text"))
+        })?;
+    }
+    if let Some(name) =
+        data.own_name.filter(|_| record.labels.is_empty() && record.field(name_role).is_none())
+    {
+        record.set(&Structure::plain(name_role), &name).map_err(invalid)?;
+    }
+    Ok((record, rest))
 }
 
-fn edge(
-    mut attributes: Attributes,
-    mut properties: Properties,
-    defaults: &RecordDefaults,
-) -> Result<Element, Failure> {
-    let edge_type =
-        take_name(&mut properties, ["labelE", "type", "label"]).or_else(|| attributes.remove("label"));
-    let edge_type = edge_type.or_else(|| defaults.edge_type.clone());
-    let edge_type = edge_type.ok_or_else(|| invalid("the edge has no type").hint("--type NAME"))?;
-    let (from, to) = (required(&mut attributes, "source")?, required(&mut attributes, "target")?);
-    let number =
-        |name: &str| attributes.get(name).map(|text| text.parse::<u64>().map_err(invalid)).transpose();
-    let id = EdgeId { from, edge_type, to, rank: number("nomad:rank")?.unwrap_or(0) };
-    Ok(Element::Edge(Edge { id, properties, expires_at_ms: number("nomad:expires_at_ms")? }))
+fn finish(mut record: Record, rest: Properties, context: &mut Context<'_>) -> Result<Element, Failure> {
+    for (name, value) in rest.into_iter().filter(|(_, value)| !value.is_null()) {
+        insert(&mut record.properties, &name, value).map_err(invalid)?;
+    }
+    record.finish(context).map_err(invalid)
 }
 
 fn invalid(reason: impl ToString) -> Failure {

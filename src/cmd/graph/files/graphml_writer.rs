@@ -1,11 +1,17 @@
 //! Writes vertices and edges as GraphML.
 //!
-//! Labels and edge types use TinkerPop's keys `labelV` and `labelE`. Ranks, expiry times and the mark on keys that hold
+//! Labels and edge types use TinkerPop's keys `labelV` and `labelE`. Ranks, expiry times and the mark on values that are
 //! JSON are attributes in a namespace of their own, which other programs ignore.
+//!
+//! Each property name has one key for nodes and one for edges, because igraph skips a key for both, and refuses two keys
+//! with the same name. A name with values of several types is declared as `double` if all are numbers, and otherwise as
+//! `string`. The mark lets an import restore the type of each value.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::property::{PropertyType, PropertyTypes, is_xml_char, properties_of};
+use serde_json::Value as Json;
+
+use super::property::{PropertyType, PropertyTypes, TypesByName, is_xml_char, properties_of};
 use crate::output::failure::Failure;
 use nodenomad_graph::Element;
 use nodenomad_tui::escape;
@@ -18,25 +24,75 @@ const START: &str = r#"<?xml version="1.0" encoding="UTF-8"?>
 pub const FOOTER: &str = "  </graph>\n</graphml>\n";
 
 pub struct GraphmlWriter {
-    /// The number of the key for each name and type.
-    keys: BTreeMap<(String, PropertyType), usize>,
+    nodes: BTreeMap<String, Key>,
+    edges: BTreeMap<String, Key>,
+}
+
+struct Key {
+    number: usize,
+    declared: PropertyType,
+    /// The values are JSON, unless their own mark says otherwise.
+    is_json: bool,
+}
+
+impl Key {
+    fn new(number: usize, types: &BTreeSet<PropertyType>) -> Key {
+        let is_numeric = types.iter().all(|kind| matches!(kind, PropertyType::Integer | PropertyType::Float));
+        let (declared, is_json) = match (types.len(), types.first()) {
+            (1, Some(PropertyType::Json)) => (PropertyType::Text, true),
+            (1, Some(only)) => (*only, false),
+            _ if is_numeric => (PropertyType::Float, true),
+            _ => (PropertyType::Text, false),
+        };
+        Key { number, declared, is_json }
+    }
+
+    fn data(&self, value: &Json) -> Result<String, Failure> {
+        let is_text = value.as_str().is_some_and(|text| text.chars().all(is_xml_char));
+        let is_json = !is_text && (self.is_json || self.declared == PropertyType::Text);
+        let mark = if is_json == self.is_json { String::new() } else { format!(" nomad:json=\"{is_json}\"") };
+        let kind = if is_text { PropertyType::Text } else { PropertyType::Json };
+        Ok(format!("<data key=\"d{}\"{mark}>{}</data>", self.number, xml(&kind.format(value))?))
+    }
 }
 
 impl GraphmlWriter {
     pub fn new(types: PropertyTypes) -> GraphmlWriter {
-        let keys = types.0.iter().flat_map(|(name, types)| types.iter().map(|kind| (name.clone(), *kind)));
-        GraphmlWriter { keys: keys.zip(0..).collect() }
+        let keys = |types: TypesByName, first: usize| -> BTreeMap<String, Key> {
+            types
+                .into_iter()
+                .zip(first..)
+                .map(|((name, types), number)| (name, Key::new(number, &types)))
+                .collect()
+        };
+        let nodes = keys(types.vertices, 0);
+        GraphmlWriter { edges: keys(types.edges, nodes.len()), nodes }
+    }
+
+    /// Fails if the element has an ID, a label or a type that XML cannot represent.
+    pub fn check(element: &Element) -> Result<(), Failure> {
+        match element {
+            Element::Vertex(vertex) => {
+                vertex.label.iter().chain([&vertex.id]).try_for_each(|it| check_text(it))
+            }
+            Element::Edge(edge) => {
+                [&edge.id.from, &edge.id.edge_type, &edge.id.to].into_iter().try_for_each(|it| check_text(it))
+            }
+        }
     }
 
     pub fn header(&self) -> Result<String, Failure> {
         let mut text = START.to_owned();
-        for ((name, kind), number) in &self.keys {
-            let declared = match kind {
-                PropertyType::Json => r#"attr.type="string" nomad:json="true""#.to_owned(),
-                kind => format!(r#"attr.type="{}""#, kind.name()),
-            };
-            text +=
-                &format!("  <key id=\"d{number}\" for=\"all\" attr.name=\"{}\" {declared}/>\n", xml(name)?);
+        for (domain, keys) in [("node", &self.nodes), ("edge", &self.edges)] {
+            for (name, key) in keys {
+                text += &format!(
+                    "  <key id=\"d{}\" for=\"{domain}\" attr.name=\"{}\" attr.type=\"{}\"{}/>\n",
+                    key.number,
+                    xml(name)?,
+                    key.declared.name(),
+                    if key.is_json { " nomad:json=\"true\"" } else { "" }
+                );
+            }
         }
         Ok(text + "  <graph edgedefault=\"directed\">\n")
     }
@@ -61,16 +117,15 @@ impl GraphmlWriter {
                 ("edge", attributes, data("labelE", &edge.id.edge_type)?)
             }
         };
+        let keys = if matches!(element, Element::Vertex(_)) { &self.nodes } else { &self.edges };
         for (name, value) in properties_of(element) {
-            let kind = PropertyType::of(value);
-            let number = self.keys.get(&(name.clone(), kind)).expect("the keys come from the same snapshot");
-            content += &data(&format!("d{number}"), &kind.format(value))?;
+            content += &keys.get(name).expect("the keys come from the same snapshot").data(value)?;
         }
         Ok(format!("    <{tag} {attributes}>{content}</{tag}>\n"))
     }
 }
 
-fn xml(text: &str) -> Result<String, Failure> {
+fn check_text(text: &str) -> Result<(), Failure> {
     if !text.chars().all(is_xml_char) {
         return Err(Failure::usage(format!(
             "cannot write `{}` as GraphML",
@@ -79,6 +134,11 @@ fn xml(text: &str) -> Result<String, Failure> {
         .because("XML does not allow control characters in names")
         .hint("--format jsonl"));
     }
+    Ok(())
+}
+
+fn xml(text: &str) -> Result<String, Failure> {
+    check_text(text)?;
     // Parsers normalize these characters unless they are references.
     Ok(quick_xml::escape::escape(text).replace('\r', "&#13;").replace('\n', "&#10;").replace('\t', "&#9;"))
 }

@@ -22,9 +22,16 @@ pub enum PropertyType {
     Json,
 }
 
-/// The types with which each property name occurs in a graph.
+/// The types with which each property name occurs.
+pub type TypesByName = BTreeMap<String, BTreeSet<PropertyType>>;
+
+/// The types of the properties of a graph.
 #[derive(Debug, Default)]
-pub struct PropertyTypes(pub BTreeMap<String, BTreeSet<PropertyType>>);
+pub struct PropertyTypes {
+    pub vertices: TypesByName,
+    pub edges: TypesByName,
+    names: usize,
+}
 
 impl PropertyType {
     pub fn named(name: &str) -> Option<PropertyType> {
@@ -69,10 +76,14 @@ impl PropertyType {
         }
     }
 
+    /// Returns null for NaN, which other programs write for a missing number.
     pub fn parse(self, name: &str, text: &str) -> Result<Json, String> {
         let trimmed = text.trim();
         let value = match self {
             PropertyType::Text => Some(text.into()),
+            PropertyType::Integer | PropertyType::Float if trimmed.eq_ignore_ascii_case("nan") => {
+                Some(Json::Null)
+            }
             PropertyType::Integer => trimmed.parse::<i64>().ok().map(Json::from),
             PropertyType::Float => trimmed.parse().ok().and_then(Number::from_f64).map(Json::Number),
             PropertyType::Boolean => match trimmed.to_ascii_lowercase().as_str() {
@@ -92,10 +103,11 @@ impl PropertyType {
     }
 }
 
-/// The value of a cell without a declared type. Text that a number could not reproduce, such as `007`, stays text.
+/// The value of a cell without a declared type. Text that a number could not reproduce, such as `007`, stays text. So
+/// does `1e5`, which may be hexadecimal; programs write an exponent with its sign, as in `1e-05`.
 pub fn infer(text: &str) -> Json {
-    match parse_json(text.as_bytes()).filter(|value| value.is_i64() || (value.is_f64() && text.contains('.')))
-    {
+    let is_float = text.contains('.') || text.trim_start_matches('-').contains(['+', '-']);
+    match parse_json(text.as_bytes()).filter(|value| value.is_i64() || (value.is_f64() && is_float)) {
         Some(number) => number,
         None if text.eq_ignore_ascii_case("true") => true.into(),
         None if text.eq_ignore_ascii_case("false") => false.into(),
@@ -117,10 +129,15 @@ pub fn properties_of(element: &Element) -> &Properties {
 
 impl PropertyTypes {
     pub fn add(&mut self, element: &Element) -> Result<(), Failure> {
+        let (own, other) = match element {
+            Element::Vertex(_) => (&mut self.vertices, &self.edges),
+            Element::Edge(_) => (&mut self.edges, &self.vertices),
+        };
         for (name, value) in properties_of(element) {
-            self.0.entry(name.clone()).or_default().insert(PropertyType::of(value));
+            self.names += usize::from(!own.contains_key(name) && !other.contains_key(name));
+            own.entry(name.clone()).or_default().insert(PropertyType::of(value));
         }
-        if self.0.len() > PROPERTY_NAMES_MAX {
+        if self.names > PROPERTY_NAMES_MAX {
             return Err(Failure::usage(format!(
                 "the graph has more than {PROPERTY_NAMES_MAX} property names"
             ))

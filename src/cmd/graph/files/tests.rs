@@ -1,10 +1,17 @@
+mod other_tools;
+
+use std::cell::RefCell;
+
 use serde_json::json;
 
+use super::graphml_writer::GraphmlWriter;
 use super::property::PropertyTypes;
 use super::reader::Reader;
+use super::record::ReadOptions;
 use super::writer::{FileFormat, Writer};
 use crate::input::cells::{Dialect, Splitter};
-use nodenomad_graph::{Edge, Element, RecordDefaults, Vertex};
+use crate::output::failure::Failure;
+use nodenomad_graph::{Edge, Element, Vertex};
 
 const FORMULAS: [&str; 12] = [
     "=1+1",
@@ -21,15 +28,21 @@ const FORMULAS: [&str; 12] = [
     "a\r\n\r\n-1;+2",
 ];
 
-async fn read(input: &[u8]) -> Result<Vec<Element>, String> {
-    let describe =
-        |failure: crate::output::failure::Failure| format!("{}: {:?}", failure.error, failure.because);
-    let mut reader = Reader::open(input, &|_| ()).await.map_err(describe)?;
+/// Returns the records and the warnings.
+async fn read_with(input: &[u8], options: &ReadOptions) -> Result<(Vec<Element>, Vec<String>), String> {
+    let describe = |failure: Failure| format!("{}: {:?}; {}", failure.error, failure.because, failure.hint);
+    let warnings = RefCell::new(Vec::new());
+    let warn = |text: &str| warnings.borrow_mut().push(text.to_owned());
+    let mut reader = Reader::open(&|| Ok(input), options, &warn).await.map_err(describe)?;
     let mut elements = Vec::new();
-    while let Some(element) = reader.next(&RecordDefaults::default(), &|_| ()).await.map_err(describe)? {
+    while let Some(element) = reader.next().await.map_err(describe)? {
         elements.push(element);
     }
-    Ok(elements)
+    Ok((elements, warnings.take()))
+}
+
+async fn read(input: &[u8]) -> Result<Vec<Element>, String> {
+    Ok(read_with(input, &ReadOptions::default()).await?.0)
 }
 
 fn write(format: FileFormat, elements: &[Element]) -> String {
@@ -66,6 +79,13 @@ async fn every_format_round_trips() {
     let mut elements = with_formulas();
     elements.extend(texts.map(|text| Element::Vertex(Vertex::new(text).with("text", text))));
     elements.push(Element::Vertex(Vertex::new("Total").with("amount", 5)));
+    elements
+        .push(Element::Vertex(Vertex::new("a").with("amount", 2.0).with("labels", ":A:B").with("blank", "")));
+    elements
+        .push(Element::Vertex(Vertex::new("b").labeled("A;B").with("labelV", "x").with("out:date", true)));
+    elements.push(Element::Edge(
+        Edge::new("a", "Undirected", "b").with("labelE", "x").with("amount", json!([1])),
+    ));
     let mixed = json!(["", " ", "\u{1}", "\u{ffff}", "x", -1, 2.0, 0.1 + 0.2, i64::MAX, false, [1, null], {"a": "b"}]);
     for (n, value) in mixed.as_array().unwrap().iter().enumerate() {
         let mut edge =
@@ -84,6 +104,30 @@ fn a_header_that_cannot_be_imported_is_not_exported() {
     let mut types = PropertyTypes::default();
     types.add(&Element::Vertex(Vertex::new("a").with("two\nlines", 1))).unwrap();
     assert!(Writer::new(FileFormat::Csv, types).header().is_err());
+}
+
+#[test]
+fn graphml_has_one_key_per_name_for_nodes_and_one_for_edges() {
+    let elements = [
+        Element::Vertex(Vertex::new("a").with("n", 1).with("note", "x")),
+        Element::Vertex(Vertex::new("b").with("n", 2.5).with("note", "")),
+        Element::Vertex(Vertex::new("c").with("note", 7)),
+        Element::Edge(Edge::new("a", "t", "b").with("n", true)),
+    ];
+    let text = write(FileFormat::Graphml, &elements);
+    assert_eq!(text.matches("<key ").count(), 5, "{text}");
+    for part in [
+        r#"<key id="d0" for="node" attr.name="n" attr.type="double" nomad:json="true"/>"#,
+        r#"<key id="d1" for="node" attr.name="note" attr.type="string"/>"#,
+        r#"<key id="d2" for="edge" attr.name="n" attr.type="boolean"/>"#,
+        r#"<data key="d0">1</data><data key="d1">x</data>"#,
+        r#"<data key="d0">2.5</data><data key="d1"></data>"#,
+        r#"<data key="d1" nomad:json="true">7</data>"#,
+    ] {
+        assert!(text.contains(part), "{part} in {text}");
+    }
+    assert!(GraphmlWriter::check(&elements[3]).is_ok());
+    assert!(GraphmlWriter::check(&Element::Vertex(Vertex::new("a\u{1}"))).is_err());
 }
 
 #[test]

@@ -13,7 +13,7 @@ pub enum FileFormat {
     Jsonl,
     /// One table with a column for each property
     Csv,
-    /// XML for Gephi, yEd, NetworkX and TinkerPop
+    /// XML for Gephi, yEd, NetworkX, igraph and TinkerPop
     Graphml,
 }
 

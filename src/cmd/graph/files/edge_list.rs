@@ -1,0 +1,174 @@
+//! Reads edge lists without a header, as NetworkX, igraph and SNAP write them.
+//!
+//! A line has the two ends of an edge, separated by whitespace. A weight or a Python dictionary of properties may follow,
+//! as in `0 1 2.5` and `a b {'since': 2020}`. A line that starts with `#` is a comment.
+
+use std::iter::Peekable;
+use std::str::Chars;
+
+use serde_json::Value as Json;
+use tokio::io::AsyncBufRead;
+
+use super::column::{Column, Role};
+use super::property::PropertyType;
+use super::record::{Context, Record, insert, plain_text};
+use crate::input::lines::{Lines, SAVE_AS_UTF8, is_annotation};
+use crate::output::failure::Failure;
+use nodenomad_graph::{Element, Properties, parse_json};
+
+const NO_HEADER: &str = "the file has no known header, so its first line is read as an edge";
+
+pub struct EdgeListReader<R> {
+    pub lines: Lines<R>,
+    is_first: bool,
+}
+
+/// The parts of a line.
+struct Fields<'l> {
+    ends: [&'l str; 2],
+    properties: Properties,
+    /// The line has integers as ends, or a dictionary, so it cannot be a header.
+    is_data: bool,
+}
+
+impl<R: AsyncBufRead + Unpin> EdgeListReader<R> {
+    pub fn new(lines: Lines<R>) -> EdgeListReader<R> {
+        EdgeListReader { lines, is_first: true }
+    }
+
+    /// Whether the input begins like an edge list, and not like a title or the header of a table.
+    pub async fn probe(mut self) -> bool {
+        let is_edge = |line: &str| {
+            split(line).is_ok_and(|fields| fields.is_data || !line.contains(['\t', ',', ';', '|']))
+        };
+        match self.line().await {
+            Ok(Some(first)) if split(&first).is_ok_and(|fields| fields.is_data) => true,
+            Ok(Some(first)) if is_edge(&first) => {
+                self.line().await.is_ok_and(|second| second.is_none_or(|line| is_edge(&line)))
+            }
+            _ => false,
+        }
+    }
+
+    pub async fn next(&mut self, context: &mut Context<'_>) -> Result<Option<Element>, Failure> {
+        let Some(line) = self.line().await? else { return Ok(None) };
+        let fields = split(&line).map_err(invalid)?;
+        if std::mem::take(&mut self.is_first) && !fields.is_data {
+            context.warn_once(NO_HEADER);
+        }
+        edge(fields, context).map(Some).map_err(invalid)
+    }
+
+    async fn line(&mut self) -> Result<Option<String>, Failure> {
+        while let Some(line) = self.lines.next().await? {
+            if !line.trim_ascii().is_empty() && !is_annotation(&line) {
+                let text = String::from_utf8(line);
+                return text.map(Some).map_err(|error| invalid(error.to_string()).hint(SAVE_AS_UTF8));
+            }
+        }
+        Ok(None)
+    }
+}
+
+fn edge(fields: Fields<'_>, context: &mut Context<'_>) -> Result<Element, String> {
+    let mut record = Record::default();
+    for (role, end) in [Role::From, Role::To].into_iter().zip(fields.ends) {
+        *record.field(role) = Some(end.to_owned());
+    }
+    for (name, value) in fields.properties.into_iter().filter(|(_, value)| !value.is_null()) {
+        match context.options.mapping.target(&name, &|role| role.is_of_edges() && !role.is_end()) {
+            None => insert(&mut record.properties, &name, value)?,
+            Some(Column::Structure(column)) => record.set(column, &plain_text(&value))?,
+            Some(Column::Property(name, None)) => insert(&mut record.properties, name, value)?,
+            Some(Column::Property(name, Some(kind))) => {
+                insert(&mut record.properties, name, kind.parse(name, &plain_text(&value))?)?
+            }
+            Some(Column::Ignored | Column::Unnamed) => {}
+        }
+    }
+    // As in the other formats.
+    if record.field(Role::Type).is_none() && record.properties.get("type").is_some_and(Json::is_string) {
+        let edge_type = record.properties.remove("type");
+        *record.field(Role::Type) = edge_type.as_ref().map(plain_text);
+    }
+    record.finish(context)
+}
+
+fn split(line: &str) -> Result<Fields<'_>, String> {
+    let (words, dictionary) = line.split_at(line.find('{').unwrap_or(line.len()));
+    let words: Vec<&str> = words.split_ascii_whitespace().take(4).collect();
+    let (ends, properties) = match (words.as_slice(), dictionary) {
+        (&[from, to], "") => ([from, to], Properties::new()),
+        (&[from, to, weight], "") => {
+            let weight = PropertyType::Integer
+                .parse("weight", weight)
+                .or_else(|_| PropertyType::Float.parse("weight", weight))?;
+            ([from, to], Properties::from_iter([("weight".to_owned(), weight)]))
+        }
+        (&[from, to], _) => match python_to_json(dictionary).and_then(|json| parse_json(json.as_bytes())) {
+            Some(Json::Object(properties)) => ([from, to], properties),
+            _ => return Err("the properties are not a Python dictionary of plain values".to_owned()),
+        },
+        _ => return Err("a line needs two vertex IDs, and can end with a weight or a dictionary".to_owned()),
+    };
+    let is_data = !dictionary.is_empty() || ends.iter().all(|end| end.parse::<i64>().is_ok());
+    Ok(Fields { ends, properties, is_data })
+}
+
+/// Rewrites the strings, tuples and constants of a Python literal. The JSON parser rejects whatever else remains.
+fn python_to_json(text: &str) -> Option<String> {
+    let mut json = String::new();
+    let mut chars = text.chars().peekable();
+    while let Some(c) = chars.next() {
+        match c {
+            '\'' | '"' => json += &Json::String(python_string(&mut chars, c)?).to_string(),
+            '(' => json.push('['),
+            ')' => {
+                json.truncate(json.trim_end_matches(',').len());
+                json.push(']');
+            }
+            'a'..='z' | 'A'..='Z' => {
+                let mut word = c.to_string();
+                word.extend(std::iter::from_fn(|| chars.next_if(char::is_ascii_alphabetic)));
+                json += match word.as_str() {
+                    "True" => "true",
+                    "False" => "false",
+                    "None" | "nan" => "null",
+                    other => other,
+                };
+            }
+            _ => json.push(c),
+        }
+    }
+    Some(json)
+}
+
+/// Reads a string up to its closing quote.
+fn python_string(chars: &mut Peekable<Chars<'_>>, quote: char) -> Option<String> {
+    let mut text = String::new();
+    loop {
+        text.push(match chars.next()? {
+            c if c == quote => return Some(text),
+            '\\' => match chars.next()? {
+                'n' => '\n',
+                'r' => '\r',
+                't' => '\t',
+                'x' => hexadecimal(chars, 2)?,
+                'u' => hexadecimal(chars, 4)?,
+                'U' => hexadecimal(chars, 8)?,
+                other => other,
+            },
+            c => c,
+        });
+    }
+}
+
+fn hexadecimal(chars: &mut Peekable<Chars<'_>>, digits: usize) -> Option<char> {
+    char::from_u32(u32::from_str_radix(&chars.take(digits).collect::<String>(), 16).ok()?)
+}
+
+fn invalid(cause: String) -> Failure {
+    Failure::usage("invalid edge list")
+        .because(cause)
+        .hint("correct the line, or use a CSV file with a header")
+}

@@ -20,14 +20,26 @@ pub struct Column {
     /// Whether `""` is an empty text instead of an empty cell.
     #[serde(skip)]
     pub has_empty_texts: bool,
+    /// Whether quotes mark text, so that `"NA"` is text in spite of `--null NA`.
+    #[serde(skip)]
+    pub has_quoted_texts: bool,
     /// Whether an empty cell is null instead of a missing field.
     #[serde(skip)]
     pub needs_null: bool,
 }
 
 impl Column {
+    /// Whether `--null` makes the cell empty.
+    pub fn is_null(&self, cell: &TextCell) -> bool {
+        cell.is_null_text && !(cell.is_quoted && self.has_quoted_texts)
+    }
+
     /// Returns the JSON text of the cell's field, or `None` if the field is missing.
     pub fn convert(&self, cell: &TextCell) -> Result<Option<String>, String> {
+        let missing = || self.needs_null.then(|| "null".to_owned());
+        if self.is_null(cell) {
+            return Ok(missing());
+        }
         let trimmed = cell.text.trim();
         let column_type = match self.column_type {
             ColumnType::Mixed if !cell.is_quoted && is_boolean(trimmed) => ColumnType::Boolean,
@@ -41,7 +53,7 @@ impl Column {
             {
                 Some(json(&cell.text, false))
             }
-            _ if trimmed.is_empty() => return Ok(self.needs_null.then(|| "null".to_owned())),
+            _ if trimmed.is_empty() => return Ok(missing()),
             ColumnType::Integer => to_json(trimmed, self.mark).and_then(|number| to_integer(&number)),
             ColumnType::Number => to_json(trimmed, self.mark),
             ColumnType::Boolean => match trimmed.to_ascii_lowercase().as_str() {

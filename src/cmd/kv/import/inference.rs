@@ -40,7 +40,7 @@ const PLACEHOLDERS: [&str; 16] = [
 /// What a cell looks like.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Kind {
-    /// Quotes around nothing but white space.
+    /// Quotes around nothing but white space, or around a text of `--null`.
     Blank,
     Number,
     /// A valid JSON number that is more likely an ID, such as `1234567890123456` or `12e3`.
@@ -121,7 +121,7 @@ impl Survey {
     pub fn add(&mut self, line: u64, cells: &[TextCell]) {
         for (index, cell) in cells.iter().enumerate() {
             self.note_quotes(&cell.text, cell.is_quoted);
-            if cell.text.is_empty() && !cell.is_quoted {
+            if (cell.text.is_empty() || cell.is_null_text) && !cell.is_quoted {
                 continue;
             }
             let (kind, evidence) = classify(cell);
@@ -193,6 +193,8 @@ impl Survey {
                 column_type,
                 mark: options.decimal.unwrap_or(DecimalMark::Point),
                 has_empty_texts: quoting != Quoting::All,
+                has_quoted_texts: quoting == Quoting::Text
+                    && matches!(column_type, ColumnType::String | ColumnType::Mixed),
                 needs_null: is_nullable && shape.is_some_and(|shape| shape.required.contains(name)),
             });
         }
@@ -228,6 +230,9 @@ impl Survey {
 }
 
 fn classify(cell: &TextCell) -> (Kind, Option<Evidence>) {
+    if cell.is_null_text {
+        return (Kind::Blank, None);
+    }
     let text = cell.text.trim();
     let evidence = match (to_json(text, DecimalMark::Point), to_json(text, DecimalMark::Comma)) {
         (None, None) => return (kind_of_text(cell), None),

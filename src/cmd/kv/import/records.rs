@@ -213,7 +213,11 @@ impl Record {
         for (column, cell) in columns.iter().zip(cells).filter(|(column, _)| !column.name.is_empty()) {
             fields.push((column.name.clone(), column.convert(cell)?));
         }
-        Ok(Record { key_parts: keys.iter().map(|at| cells[*at].text.clone()).collect(), fields })
+        let key_part = |&at: &usize| match columns[at].is_null(&cells[at]) {
+            true => String::new(),
+            false => cells[at].text.clone(),
+        };
+        Ok(Record { key_parts: keys.iter().map(key_part).collect(), fields })
     }
 
     fn from_json(text: &[u8], keys: &[String]) -> Result<Record, String> {

@@ -31,12 +31,13 @@ pub struct Header {
 }
 
 /// A cell, without what only served to write it.
-#[derive(Default)]
 pub struct TextCell {
     pub text: String,
     pub is_quoted: bool,
     /// An apostrophe marked the cell as text, although it looks like JSON.
     pub is_marked_as_text: bool,
+    /// The text is one of `--null`.
+    pub is_null_text: bool,
 }
 
 pub struct Table {
@@ -123,14 +124,12 @@ impl Table {
 fn text_cell(cell: &Cell, options: &ImportOptions) -> Option<TextCell> {
     let text = if options.raw { Cow::Borrowed(str::from_utf8(&cell.text).ok()?) } else { text_of(cell)? };
     let text: &str = &text;
-    if options.nulls.iter().any(|null| null == text) {
-        return Some(TextCell::default());
-    }
     let unmarked = unmark_json_text(text).filter(|_| !options.raw);
     Some(TextCell {
         text: unmarked.unwrap_or(text).to_owned(),
         is_quoted: cell.is_quoted,
         is_marked_as_text: unmarked.is_some(),
+        is_null_text: options.nulls.iter().any(|null| null == text),
     })
 }
 

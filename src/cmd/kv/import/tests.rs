@@ -177,6 +177,16 @@ async fn invalid_or_ambiguous_input_is_refused_with_its_line() {
 }
 
 #[tokio::test]
+async fn null_spares_quoted_text_if_quotes_mark_text() {
+    // As R writes Namibia and a missing country.
+    let (rows, _) = import("\"id\",\"v\"\n1,\"NA\"\n2,NA\n", "--key id --null NA").await.unwrap();
+    assert_eq!(rows, [r#"/p/1 {"id":1,"v":"NA"}"#, r#"/p/2 {"id":2}"#]);
+    let all_quoted = "\"id\",\"v\"\n\"1\",\"NA\"\n\"2\",\"5\"\n";
+    let (rows, _) = import(all_quoted, "--key id --null NA").await.unwrap();
+    assert_eq!(rows, [r#"/p/1 {"id":1}"#, r#"/p/2 {"id":2,"v":5}"#]);
+}
+
+#[tokio::test]
 async fn key_columns_are_joined_in_the_given_order() {
     let file = "n,shop\n9,a\n10,a\n";
     let (rows, _) = import(file, "--key shop,n --pad 3").await.unwrap();

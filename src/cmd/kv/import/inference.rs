@@ -86,6 +86,12 @@ struct Sample {
 struct Samples {
     kinds: BTreeMap<(Kind, bool), Sample>,
     evidence: BTreeMap<(Evidence, bool), Sample>,
+    /// A null as databases write it.
+    null: Option<Sample>,
+    /// The number of cells with text, less the number of other cells.
+    text_surplus: i64,
+    /// Whether a number is negative or has a fraction, unlike an ID.
+    has_quantity: bool,
 }
 
 /// What the rows of a table reveal about its columns.
@@ -132,6 +138,11 @@ impl Survey {
             if let Some(evidence) = evidence {
                 samples.evidence.entry((evidence, cell.is_quoted)).or_insert_with(sample);
             }
+            if !cell.is_quoted && matches!(cell.text.as_str(), "NULL" | "\\N") {
+                samples.null.get_or_insert_with(sample);
+            }
+            samples.text_surplus += if kind == Kind::Text { 1 } else { -1 };
+            samples.has_quantity |= evidence.is_some() || cell.text.starts_with('-');
         }
     }
 
@@ -318,12 +329,19 @@ impl Samples {
             _ if quoting == Quoting::Text => {
                 self.kinds.get(&(Kind::Number, true)).filter(|_| self.kinds.len() == 1)
             }
+            // A few titles such as `1984` do not suggest that the column should hold numbers.
+            _ if self.text_surplus > 0 => None,
+            [.., last @ (Kind::IdOrNumber | Kind::Id)] if self.has_quantity => Some(kinds[&last]),
             [Kind::Number | Kind::Boolean, .., last] if last > Kind::Id => Some(kinds[&last]),
             [.., Kind::Numeral] => Some(kinds[&Kind::Numeral]),
             _ => None,
         };
         if let Some(sample) = doubt {
             warn(&format!("the column {column} is stored as text, because {sample}; --type sets its type"));
+        } else if let Some(sample) = &self.null {
+            warn(&format!(
+                "in the column {column}, {sample}, which is stored as text; --null makes it empty"
+            ));
         }
         Ok(ColumnType::String)
     }

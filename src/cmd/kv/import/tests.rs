@@ -111,6 +111,9 @@ async fn a_type_fits_the_whole_column() {
         (["NA", "DE"], "", [r#""NA""#, r#""DE""#], ""),
         (["1", "n/a"], "--null n/a", ["1", ""], ""),
         (["12", "12a"], "", [r#""12""#, r#""12a""#], "line 3 has `12a`"),
+        (["-3", "+5"], "", [r#""-3""#, r#""+5""#], "line 3 has `+5`"),
+        (["1.5", "2e3"], "", [r#""1.5""#, r#""2e3""#], "line 3 has `2e3`"),
+        (["a", "NULL"], "", [r#""a""#, r#""NULL""#], "line 3 has `NULL`"),
         (["5%", "31/01/2026"], "", [r#""5%""#, r#""31/01/2026""#], "line 2 has `5%`"),
         (["2026-01-31", "'=1"], "", [r#""2026-01-31""#, r#""=1""#], ""),
         (["x ", "'=1"], "--raw", [r#""x ""#, r#""'=1""#], ""),
@@ -136,6 +139,7 @@ async fn a_type_fits_the_whole_column() {
             "{cells:?}: {warnings}"
         );
     }
+    assert_eq!(import("id,title\n1,Emma\n2,1984\n3,Dune\n", "--key id").await.unwrap().1, "");
 }
 
 #[tokio::test]

@@ -95,7 +95,7 @@ impl Import {
             ui.warn("the input has no records");
         }
         if !self.dry_run {
-            write(&ui, &client, &input).await?;
+            write(&ui, &client, &input, rows).await?;
         }
         let columns = input.columns.iter().filter(|column| !column.name.is_empty()).collect();
         let duration_ms = started.elapsed().as_millis() as u64;
@@ -130,18 +130,25 @@ fn shape_of<'s>(schemas: &'s [StoredSchema], prefix: &str) -> Option<&'s Shape> 
     stored.schema.shapes().first().map(|(_, shape)| *shape)
 }
 
-async fn write(ui: &Ui, client: &Client, input: &Input<'_>) -> Result<(), Failure> {
+async fn write(ui: &Ui, client: &Client, input: &Input<'_>, checked_rows: u64) -> Result<(), Failure> {
+    let changed = |problem: String| Failure::usage("the file changed during the import").because(problem);
     let mut pass = input.pass(ui, "writing").await?;
     let mut writer = batch::new_writer(client.clone());
     let read = async {
+        let mut rows = 0;
         while !writer.has_failed()
             && let Some((position, row)) = pass.next().await?
         {
-            let changed =
-                |problem: String| Failure::usage("the file changed during the import").because(problem);
+            rows += 1;
             let Row { key, value } = row.map_err(|problem| changed(problem).at(position))?;
             let operation = BatchOperation::Put { key, value, ttl: None };
             writer.add(Change { operation, expires_at_ms: None }, position).await;
+        }
+        if rows != checked_rows && !writer.has_failed() {
+            return Err(changed(format!(
+                "it had {}, and now has {rows}",
+                counted(checked_rows, "row", "rows")
+            )));
         }
         Ok::<(), Failure>(())
     }

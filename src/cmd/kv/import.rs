@@ -44,6 +44,7 @@ use nodenomad_view::escape;
 use column::Column;
 use options::ImportOptions;
 use records::{Input, Row};
+use table::shown;
 
 /// Store each record of a CSV, TSV or JSON file as a JSON value
 ///
@@ -87,6 +88,12 @@ impl Import {
         let client = session::connect(global).await?;
         let prefix = &self.options.prefix;
         let schemas = inspect_prefix(&client, prefix.as_bytes()).await?;
+        if prefix.ends_with(char::is_alphanumeric) {
+            ui.warn(&format!(
+                "the prefix does not end with `/`, so keys look like {}",
+                shown(&format!("{prefix}1"))
+            ));
+        }
         let spool = Spool::open(&self.file).await?;
         let warn = |text: &str| ui.warn(text);
         let input = Input::survey(&ui, spool, &self.options, shape_of(&schemas, prefix), &warn).await?;

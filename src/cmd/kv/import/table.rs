@@ -70,7 +70,8 @@ impl Formats for ImportOptions {
     }
 
     fn unknown(&self) -> Failure {
-        Failure::usage("the input is neither JSON nor a table with the key columns").hint(
+        let names: Vec<String> = self.key.iter().map(|name| shown(name)).collect();
+        Failure::usage(format!("the input is neither JSON nor a table with {}", names.join(" and "))).hint(
             "--key with a name from the header, which must be one line; --delimiter for an unusual delimiter",
         )
     }

@@ -14,13 +14,14 @@ use crate::input::json_values::JsonValues;
 use crate::input::lines::Lines;
 use crate::output::failure::Failure;
 use nodenomad_graph::{Element, Properties, RecordDefaults, parse_json};
+use nodenomad_view::escape;
 
 const JSON_HINT: &str =
     r#"write a vertex as {"id":"a","name":"Alice"} and an edge as {"from":"a","type":"knows","to":"b"}"#;
 /// The member that holds each [`Role`].
 const MEMBERS: [&str; 7] = ["id", "label", "from", "type", "to", "rank", "expires_at_ms"];
 /// The members under which an object lists the records of a whole graph.
-const LISTS: [&str; 4] = ["nodes", "rels", "edges", "links"];
+const LISTS: [&str; 5] = ["nodes", "rels", "relationships", "edges", "links"];
 
 pub struct JsonReader<R> {
     pub values: JsonValues<R>,
@@ -60,6 +61,13 @@ impl<R: AsyncBufRead + Unpin> JsonReader<R> {
                 if let Some(Json::Array(records)) = object.remove(name) {
                     self.listed.extend(records);
                 }
+            }
+            // Such a list can hold the edges, as `adjacency` does in another format of NetworkX.
+            let has_items = |value: &Json| value.as_array().is_some_and(|items| !items.is_empty());
+            if let Some((name, _)) = object.iter().find(|(_, value)| has_items(value)) {
+                let name = escape::short(name.as_bytes(), 40);
+                return Err(Failure::usage(format!("the graph has the unknown list `{name}`"))
+                    .hint("list the edges under `edges`, as node-link JSON does, and remove other lists"));
             }
         }
     }

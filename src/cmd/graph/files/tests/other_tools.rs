@@ -234,6 +234,7 @@ async fn what_cannot_keep_its_meaning_is_refused() {
         (r#"{"id":"a","x":1,"y":2}"#, "x=y", "two values would be stored"),
         ("id,x,y\na,1,2\n", "x=y", "repeats an earlier column"),
         (":ID,n:int[]\na,1;x\n", "", "has the type long"),
+        (r#"{"nodes":[{"id":0}],"adjacency":[[{"id":0}]]}"#, "type:t", "unknown list `adjacency`"),
         ("0 1\n", "", "the edge has no type"),
         ("0 1\n2\n", "type:t", "needs two vertex IDs"),
         ("0 1 {}\n1 2 {'a': open()}\n", "type:t", "not a Python dictionary"),

@@ -66,6 +66,18 @@ pub struct Mapping {
 }
 
 impl Role {
+    /// The role that a plain name such as `source` has in a header.
+    pub fn named(name: &str) -> Option<Role> {
+        match name.to_ascii_lowercase().as_str() {
+            "id" => Some(Role::Id),
+            "label" => Some(Role::Label),
+            "from" | "source" | "src" => Some(Role::From),
+            "type" => Some(Role::Type),
+            "to" | "target" | "dst" => Some(Role::To),
+            _ => None,
+        }
+    }
+
     pub fn is_of_edges(self) -> bool {
         !matches!(self, Role::Id | Role::Label)
     }

@@ -49,17 +49,6 @@ pub struct CsvReader<R> {
     is_numeric: BTreeMap<usize, bool>,
 }
 
-fn plain_role(name: &str) -> Option<Role> {
-    match name.to_ascii_lowercase().as_str() {
-        "id" => Some(Role::Id),
-        "label" => Some(Role::Label),
-        "from" | "source" | "src" => Some(Role::From),
-        "type" => Some(Role::Type),
-        "to" | "target" | "dst" => Some(Role::To),
-        _ => None,
-    }
-}
-
 impl Header {
     /// Returns the header if the line names the columns of vertices or edges.
     pub fn parse(line: &[u8], delimiters: &[u8], mapping: &Mapping) -> Option<Header> {
@@ -75,7 +64,7 @@ impl Header {
         let names: Vec<&str> = texts.iter().map(|text| text.trim_matches(is_padding)).collect();
         let has = |declared: &[Option<Column>], role: Role| {
             let mut undeclared = names.iter().zip(declared).filter(|(_, column)| column.is_none());
-            declares(declared, role) || undeclared.any(|(name, _)| plain_role(name) == Some(role))
+            declares(declared, role) || undeclared.any(|(name, _)| Role::named(name) == Some(role))
         };
         // The ends decide which other roles fit. This trial uses a copy, so that it marks no rule as used.
         let trial = declared_columns(texts, &mapping.clone(), &Role::is_end);
@@ -93,7 +82,7 @@ impl Header {
         let is_like_gephi = is_plain(Role::Label) && names.contains(&"Id") && names.contains(&"Label");
         let has_captions = is_like_gephi && names.contains(&"timeset");
         let columns =
-            names.iter().zip(&declared).map(|(name, declared)| match (declared, plain_role(name)) {
+            names.iter().zip(&declared).map(|(name, declared)| match (declared, Role::named(name)) {
                 (Some(column), _) => column.clone(),
                 (None, Some(Role::Label)) if has_captions => Column::text(name),
                 (None, Some(role)) if is_plain(role) => Column::Structure(Structure::plain(role)),

@@ -1,4 +1,4 @@
-//! Reads edge lists without a header, as NetworkX, igraph and SNAP write them.
+//! Reads edge lists, as NetworkX, igraph and SNAP write them.
 //!
 //! A line has the two ends of an edge, separated by whitespace. A weight or a Python dictionary of properties may follow,
 //! as in `0 1 2.5` and `a b {'since': 2020}`. A line that starts with `#` is a comment.
@@ -38,22 +38,30 @@ impl<R: AsyncBufRead + Unpin> EdgeListReader<R> {
 
     /// Whether the input begins like an edge list, and not like a title or the header of a table.
     pub async fn probe(mut self) -> bool {
-        let is_edge = |line: &str| {
-            split(line).is_ok_and(|fields| fields.is_data || !line.contains(['\t', ',', ';', '|']))
+        // Names above a line of integers are a header or a title.
+        let has_names = |line: &str| {
+            split(line).is_ok_and(|fields| !fields.is_data) && !line.contains(['\t', ',', ';', '|'])
         };
         match self.line().await {
+            Ok(Some(first)) if is_header(&first) => true,
             Ok(Some(first)) if split(&first).is_ok_and(|fields| fields.is_data) => true,
-            Ok(Some(first)) if is_edge(&first) => {
-                self.line().await.is_ok_and(|second| second.is_none_or(|line| is_edge(&line)))
+            Ok(Some(first)) if has_names(&first) => {
+                self.line().await.is_ok_and(|second| second.is_none_or(|line| has_names(&line)))
             }
             _ => false,
         }
     }
 
     pub async fn next(&mut self, context: &mut Context<'_>) -> Result<Option<Element>, Failure> {
-        let Some(line) = self.line().await? else { return Ok(None) };
+        let Some(mut line) = self.line().await? else { return Ok(None) };
+        let is_first = std::mem::take(&mut self.is_first);
+        let has_header = is_first && is_header(&line);
+        if has_header {
+            let Some(second) = self.line().await? else { return Ok(None) };
+            line = second;
+        }
         let fields = split(&line).map_err(invalid)?;
-        if std::mem::take(&mut self.is_first) && !fields.is_data {
+        if is_first && !has_header && !fields.is_data {
             context.warn_once(NO_HEADER);
         }
         edge(fields, context).map(Some).map_err(invalid)
@@ -68,6 +76,14 @@ impl<R: AsyncBufRead + Unpin> EdgeListReader<R> {
         }
         Ok(None)
     }
+}
+
+/// Whether the line is a header such as `source target` or `from to weight`.
+fn is_header(line: &str) -> bool {
+    let mut words = line.split_ascii_whitespace();
+    [Role::From, Role::To].into_iter().all(|role| words.next().and_then(Role::named) == Some(role))
+        && words.next().is_none_or(|word| word.eq_ignore_ascii_case("weight"))
+        && words.next().is_none()
 }
 
 fn edge(fields: Fields<'_>, context: &mut Context<'_>) -> Result<Element, String> {

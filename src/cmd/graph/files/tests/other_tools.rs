@@ -193,6 +193,7 @@ async fn networkx_and_igraph_files_are_read() {
 
     let expected = [edge("0", "t", "1", json!({})), edge("1", "t", "2", json!({"weight": 0.5}))];
     check("# FromNodeId\tToNodeId\n0\t1\n\n1 2 0.5\n", "type:t", &expected, &[]).await;
+    check("source target weight\n0 1\n1 2 0.5\n", "type:t", &expected, &[]).await;
     check("ann bob\n", "type:t", &[edge("ann", "t", "bob", json!({}))], &["first line is read as an edge"])
         .await;
     let dictionary =
@@ -238,6 +239,7 @@ async fn what_cannot_keep_its_meaning_is_refused() {
         ("0 1\n", "", "the edge has no type"),
         ("0 1\n2\n", "type:t", "needs two vertex IDs"),
         ("0 1 {}\n1 2 {'a': open()}\n", "type:t", "not a Python dictionary"),
+        ("user friend\n1 2\n", "type:t", "not JSON, GraphML or a table"),
         ("user\tfriend\n1\t2\n", "type:t", "not JSON, GraphML or a table"),
         ("My people\nname,age\nAnn,30\n", "type:t", "not JSON, GraphML or a table"),
     ] {

@@ -186,6 +186,15 @@ fn a_graph_import_reports_replaced_records_missing_vertices_and_unused_options()
     let parallel = accepted(c, "graph import -g /g/ --parallel -", payments);
     assert!(!parallel.err.contains("warning"), "{}", parallel.err);
     assert_eq!(counts(), [2, 3]);
+
+    // A named ID becomes a property only where the schema allows it.
+    let schema = br#"{"title": "films", "x-prefix": "/f/", "x-graph": {"vertices": {
+        "Open": {}, "Closed": {"additionalProperties": false}}}}"#;
+    succeeds(c, &format!("schema apply {}", file(c, "schema", schema)));
+    let named = accepted(c, "graph import -g /f/ -", b"filmId:ID,:LABEL\nf1,Closed\nf2,Open\n");
+    assert!(named.err.contains("not copied to the property `filmId`"), "{}", named.err);
+    let exported = succeeds(c, "graph export -g /f/").text().to_owned();
+    assert!(exported.contains(r#""filmId":"f2""#) && !exported.contains(r#""filmId":"f1""#), "{exported}");
 }
 
 #[test]

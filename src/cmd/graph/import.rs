@@ -265,7 +265,18 @@ impl Importer<'_> {
         let warn = |text: &str| self.ui.warn(&format!("{}: {text}", input.name));
         let mut source = self.start(input, Pass::Check, &warn).await?;
         let mut content = Content::default();
-        while let Some(element) = source.next().await? {
+        let mut has_warned = false;
+        while let Some(mut element) = source.next().await? {
+            if let Element::Vertex(vertex) = &mut element
+                && let Some(name) = source.reader.id_property()
+                && self.remove_if_refused(vertex, name)
+                && !std::mem::replace(&mut has_warned, true)
+            {
+                let name = escape::short(name.as_bytes(), 40);
+                warn(&format!(
+                    "the ID is not copied to the property `{name}`, because the schema refuses it"
+                ));
+            }
             let validated = self.graph.validate(&element).or_graph_fail("invalid record");
             validated.map_err(|failure| source.at_line(failure.hint("correct the file")))?;
             let location = Location { file, line: source.reader.line() };
@@ -287,6 +298,21 @@ impl Importer<'_> {
         }
         source.progress.finish();
         Ok(content)
+    }
+
+    /// Removes a property if the vertex is only valid without it. Release 0.3.0 did not copy a named ID to a property,
+    /// so a schema for such files may not allow the copy.
+    fn remove_if_refused(&self, vertex: &mut Vertex, name: &str) -> bool {
+        let is_valid = |vertex: &Vertex| self.graph.validate(&Element::Vertex(vertex.clone())).is_ok();
+        if is_valid(vertex) {
+            return false;
+        }
+        let Some(value) = vertex.properties.remove(name) else { return false };
+        if is_valid(vertex) {
+            return true;
+        }
+        vertex.properties.insert(name.to_owned(), value);
+        false
     }
 
     fn warn_of_unused_options(&self, inputs: &[Input<'_>]) {
@@ -389,7 +415,10 @@ impl Importer<'_> {
         while batch.vertices.len() + batch.edges.len() < BATCH_RECORDS && bytes < BATCH_MAX_BYTES {
             match source.next().await? {
                 None => break,
-                Some(Element::Vertex(vertex)) if pass == Pass::Vertices => {
+                Some(Element::Vertex(mut vertex)) if pass == Pass::Vertices => {
+                    if let Some(name) = source.reader.id_property() {
+                        self.remove_if_refused(&mut vertex, name);
+                    }
                     bytes += vertex.bytes();
                     batch.vertices.push(vertex);
                 }

@@ -36,7 +36,7 @@ pub struct Header {
     columns: Vec<Column>,
     /// The columns `Id` and `Label` are spelled as Gephi spells them.
     may_have_captions: bool,
-    /// The values of the column `type` that Gephi could have meant as a direction, in lower case.
+    /// The values of the column `type` that Gephi could have meant as a direction.
     directions: &'static [&'static str],
 }
 
@@ -91,10 +91,10 @@ impl Header {
             });
         let mut columns: Vec<Column> = columns.collect();
         let may_have_captions = is_like_gephi && !has_captions;
-        // `directed` is also a common edge type in graphs of films.
+        // `directed` and `DIRECTED` are common edge types in graphs of films.
         let directions: &'static [&'static str] = match is_plain(Role::Type) {
-            true if names.contains(&"Source") => &["undirected", "directed"],
-            true => &["undirected"],
+            true if names.contains(&"Source") => &["Undirected", "undirected", "Directed"],
+            true => &["Undirected", "undirected"],
             false => &[],
         };
         resolve_overlaps(&mut columns, names.contains(&":RANK"));
@@ -166,6 +166,14 @@ impl<R: AsyncBufRead + Unpin> CsvReader<R> {
         Ok(CsvReader { rows, header, warned: BTreeSet::new(), is_numeric: BTreeMap::new() })
     }
 
+    /// The property that gets a copy of the ID, as `filmId` does in a table with the column `filmId:ID`.
+    pub fn id_property(&self) -> Option<&str> {
+        self.header.columns.iter().find_map(|column| match column {
+            Column::Structure(Structure { copy: Some((name, _)), .. }) => Some(name.as_str()),
+            _ => None,
+        })
+    }
+
     pub async fn next(
         &mut self,
         context: &mut Context<'_>,
@@ -184,14 +192,14 @@ impl<R: AsyncBufRead + Unpin> CsvReader<R> {
     /// Removes an edge type that is Gephi's direction, if the edge can get another type.
     fn remove_direction(&self, record: &mut Record, context: &mut Context<'_>) {
         let Some(text) = record.field(Role::Type).as_deref() else { return };
-        let Some(direction) = self.header.directions.iter().find(|it| it.eq_ignore_ascii_case(text)) else {
+        let Some(direction) = self.header.directions.iter().find(|it| **it == text) else {
             return;
         };
         if !context.has_fallback_type(&record.properties) {
             return context.warn_once(MAYBE_DIRECTION);
         }
         *record.field(Role::Type) = None;
-        context.warn_once(if *direction == "directed" { DIRECTION } else { UNDIRECTED });
+        context.warn_once(if *direction == "Directed" { DIRECTION } else { UNDIRECTED });
     }
 
     fn record(&mut self, cells: &[Cell], warn: &dyn Fn(&str)) -> Result<Record, Failure> {

@@ -88,6 +88,7 @@ pub struct GraphmlReader<R> {
     /// The keys with each ID. APOC and TinkerPop use the same ID for a key of nodes and a key of edges.
     keys: BTreeMap<String, Vec<Key>>,
     key_count: usize,
+    has_own_namespace: bool,
     producer: Producer,
     is_undirected: bool,
 }
@@ -102,6 +103,7 @@ impl<R: AsyncBufRead + Unpin> GraphmlReader<R> {
             is_empty_element: false,
             keys: BTreeMap::new(),
             key_count: 0,
+            has_own_namespace: false,
             producer: Producer::Unknown,
             is_undirected: false,
         }
@@ -111,8 +113,7 @@ impl<R: AsyncBufRead + Unpin> GraphmlReader<R> {
         while let Some(token) = self.token().await? {
             let Token::Start(name, attributes) = token else { continue };
             match name.as_str() {
-                "graphml" if attributes.contains_key("xmlns:nomad") => self.producer = Producer::Nomad,
-                "graphml" => {}
+                "graphml" => self.has_own_namespace = attributes.contains_key("xmlns:nomad"),
                 _ if self.open.len() == 1 => {
                     return Err(invalid(format!("the document is <{name}>, not <graphml>")));
                 }
@@ -154,7 +155,10 @@ impl<R: AsyncBufRead + Unpin> GraphmlReader<R> {
         if self.key_count > KEYS_MAX {
             return Err(invalid(format!("the document declares more than {KEYS_MAX} keys")));
         }
-        if id == "edgelabel" && name == "Edge Label" {
+        // The namespace is not enough, because other programs can use it for ranks and expiry times.
+        if id == "labelV" && self.has_own_namespace {
+            self.producer = Producer::Nomad;
+        } else if id == "edgelabel" && name == "Edge Label" {
             self.producer = Producer::Gephi;
         }
         let name = Some(name).filter(|_| !attributes.contains_key("yfiles.type"));
@@ -258,7 +262,7 @@ impl<R: AsyncBufRead + Unpin> GraphmlReader<R> {
         context: &mut Context<'_>,
     ) -> Result<Element, Failure> {
         let (mut record, mut rest) = apply_mapping(data, Role::Type, context)?;
-        if record.field(Role::Type).is_none() && self.producer != Producer::Nomad {
+        if record.field(Role::Type).is_none() {
             let edge_type = take_name(&mut rest, &["labelE"])
                 .or_else(|| self.foreign_type(attributes.remove("label"), &mut rest, context));
             *record.field(Role::Type) = edge_type;

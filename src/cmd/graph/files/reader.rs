@@ -67,6 +67,14 @@ impl<'r, R: AsyncBufRead + Unpin> Reader<'r, R> {
         Ok(element)
     }
 
+    /// The property that the header of a table gives a copy of each vertex's ID.
+    pub fn id_property(&self) -> Option<&str> {
+        match &self.records {
+            Records::Csv(table) => table.id_property(),
+            _ => None,
+        }
+    }
+
     /// The line of the latest record.
     pub fn line(&self) -> u64 {
         match &self.records {

@@ -107,6 +107,8 @@ async fn plain_tables_keep_their_meaning() {
     check(names, "", &expected, &["`12e3` is stored as text"]).await;
     let films = "source,target,type\nann,f1,directed\n";
     check(films, "type:other", &[edge("ann", "directed", "f1", json!({}))], &[]).await;
+    let films = "Source,Target,Type,Label\nann,f1,DIRECTED,debut\n";
+    check(films, "", &[edge("ann", "DIRECTED", "f1", json!({"Label": "debut"}))], &[]).await;
     let labeled = "from,to,label\na,b,knows\n";
     check(labeled, "", &[edge("a", "knows", "b", json!({}))], &[]).await;
     check(labeled, "type:t", &[edge("a", "t", "b", json!({"label": "knows"}))], &[]).await;
@@ -168,6 +170,8 @@ async fn graphml_keys_with_two_readings_cause_a_warning() {
     let plain = graphml(&["node label string"], ann);
     check(&plain, "", &[vertex("a", "Ann Lee", json!({}))], &["--map label=name"]).await;
     check(&plain, "label=name", &[vertex("a", "", json!({"name": "Ann Lee"}))], &[]).await;
+    let with_namespace = plain.replace("<graphml>", "<graphml xmlns:nomad='urn:nodenomad:graph'>");
+    check(&with_namespace, "", &[vertex("a", "Ann Lee", json!({}))], &["--map label=name"]).await;
     let gephi = format!(
         "<key id='edgelabel' for='edge' attr.name='Edge Label' attr.type='string'/>{ann}
          <edge source='a' target='a'><data key='edgelabel'>knows</data></edge>"

@@ -6,6 +6,7 @@ use std::vec::IntoIter;
 
 use super::evaluate::Scope;
 use super::join::Join;
+use super::order::OrderedRun;
 use super::pipeline::{BATCH_MATCHES, Context};
 use super::plan::{Access, Leg, Step};
 use super::subquery::SubqueryRun;
@@ -25,6 +26,7 @@ pub(super) struct Frame {
 enum Work {
     Join(Box<Join>),
     Subquery(Box<SubqueryRun>),
+    Ordered(Box<OrderedRun>),
     /// The remaining matches, and the one whose list is being unwound.
     Unwind(IntoIter<Match>, Option<Unwinding>),
     /// The remaining matches of a step that yields at most one match for each.
@@ -52,6 +54,7 @@ impl Frame {
                 Work::Join(Box::new(Join::new(&steps[step], depth, matches, context)?))
             }
             Access::Subquery(plan) => Work::Subquery(Box::new(SubqueryRun::new(plan, matches, context)?)),
+            Access::Ordered(plan) => Work::Ordered(Box::new(OrderedRun::new(plan, matches, context)?)),
             Access::Unwind(_) => Work::Unwind(matches.into_iter(), None),
             _ => Work::Each(matches.into_iter()),
         };
@@ -63,6 +66,7 @@ impl Frame {
             + match &self.work {
                 Work::Join(join) => join.bytes(),
                 Work::Subquery(run) => run.bytes(),
+                Work::Ordered(run) => run.bytes(),
                 Work::Unwind(..) | Work::Each(_) => 0,
             }
     }
@@ -79,6 +83,7 @@ impl Frame {
         match (&mut self.work, &step.access) {
             (Work::Join(join), _) => join.next(step, context).await,
             (Work::Subquery(run), _) => run.next(held, context).await,
+            (Work::Ordered(run), _) => run.next(held, context).await,
             (Work::Unwind(rest, current), Access::Unwind(list)) => unwind(rest, current, list, step, context),
             (Work::Each(rest) | Work::Unwind(rest, _), access) => {
                 let mut batch: Vec<Match> = rest.by_ref().take(BATCH_MATCHES).collect();

@@ -24,6 +24,7 @@ mod retention;
 mod project;
 mod join;
 mod subquery;
+mod order;
 mod frame;
 mod pipeline;
 mod execute;

@@ -3,7 +3,7 @@
 //! Matches that have passed a step wait in front of the next one. In front of a step that reads the graph, equal
 //! matches merge, and they move on when enough of them have gathered, or when no earlier step has work left. With a
 //! `LIMIT`, the threshold starts at 32 and doubles, so the query reads little, and a full `LIMIT` cancels all earlier
-//! steps. The other steps keep the order of their matches.
+//! steps. The other steps keep the order of their matches, and `order` restores it where a query needs that.
 //!
 //! The work is on an explicit stack, so the length of a path does not depend on the call stack. All that a pipeline
 //! holds counts against the memory budget.
@@ -21,7 +21,7 @@ use super::frame::Frame;
 use super::plan::{Access, Leg, Step};
 use super::project::Projector;
 use super::subquery::input_of;
-use super::value::{Match, Row, Value, exact_key, row_bytes};
+use super::value::{Match, Row, Value, batch_bytes, exact_key, row_bytes};
 use super::warnings::Evidence;
 use crate::budget::Meter;
 use crate::error::GraphError;
@@ -105,8 +105,16 @@ impl Waiting {
         }
     }
 
-    fn take(&mut self) -> Vec<Match> {
-        let next = Waiting { rounds: self.rounds.saturating_add(1), ..Waiting::default() };
+    /// The number of matches that a streaming step waits for.
+    fn threshold(&self, context: &Context) -> usize {
+        context.snapshot.first_batch << self.rounds.min(16)
+    }
+
+    /// Takes all merged matches, and the first `ordered_max` of the others.
+    fn take(&mut self, ordered_max: usize) -> Vec<Match> {
+        let rest = self.ordered.split_off(ordered_max.min(self.ordered.len()));
+        let rounds = self.rounds.saturating_add(1);
+        let next = Waiting { merged: BTreeMap::new(), bytes: batch_bytes(&rest), ordered: rest, rounds };
         let Waiting { merged, mut ordered, .. } = std::mem::replace(self, next);
         ordered.extend(merged.into_iter().map(|((slots, _), weight)| Match { slots, weight }));
         ordered
@@ -117,7 +125,9 @@ impl Pipeline {
     /// The first step must not be a projection, so that nothing is evaluated before [`Pipeline::work`].
     pub fn new(steps: Arc<[Step]>, input: Vec<Match>, context: &Context) -> Result<Pipeline, GraphError> {
         let projectors = steps.iter().enumerate().filter_map(|(index, step)| match &step.access {
-            Access::Project(clause) => Some((index, Projector::new(clause.clone(), context.width))),
+            Access::Project(clause) => {
+                Some((index, Projector::new(clause.clone(), context.width, step.keeps_order)))
+            }
             _ => None,
         });
         let mut pipeline = Pipeline {
@@ -204,7 +214,7 @@ impl Pipeline {
         let step = &self.steps[index];
         let waiting = &self.waiting[index];
         let share = (context.meter.max_bytes() / 4).min(WAITING_MAX_BYTES) / context.gathering_steps.max(1);
-        let batch = context.snapshot.first_batch << waiting.rounds.min(16);
+        let batch = waiting.threshold(context);
         waiting.count() > 0
             && (!step.gathers() || waiting.bytes > share || (step.streams && waiting.count() >= batch))
     }
@@ -218,7 +228,11 @@ impl Pipeline {
     async fn start_step(&mut self, index: usize, context: &mut Context) -> Result<(), GraphError> {
         let steps = self.steps.clone();
         let step = &steps[index];
-        let matches = self.waiting[index].take();
+        let waiting = &mut self.waiting[index];
+        // An ordered step finishes all that it takes before a `LIMIT` can stop it.
+        let takes_part = step.streams && matches!(step.access, Access::Ordered(_));
+        let ordered_max = if takes_part { waiting.threshold(context) } else { usize::MAX };
+        let matches = waiting.take(ordered_max);
         context.enter(step);
         if let Access::Expand(leg @ Leg { length: Some((0, _)), .. }) = &step.access {
             let mut unmoved = matches.clone();

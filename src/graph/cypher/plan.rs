@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::functions::Function;
+use super::order::{OrderedPlan, order_matters};
 use super::pushdown;
 use super::retention::{Retention, assign_retention};
 use super::start::{Estimates, Start};
@@ -34,6 +35,8 @@ pub(super) enum Access {
     Path(NamedPath),
     Unwind(Expr),
     Subquery(SubqueryPlan),
+    /// Runs the steps of a pattern, and keeps the order of the matches.
+    Ordered(OrderedPlan),
     Project(Arc<Projection>),
 }
 
@@ -73,6 +76,8 @@ pub(super) struct Step {
     pub filter: Option<Filter>,
     /// Whether the consumer of the matches can use some of them before it has all.
     pub streams: bool,
+    /// Whether a projection yields its groups in the order of their first matches, instead of by their keys.
+    pub keeps_order: bool,
     pub conditions: Vec<Expr>,
     pub retention: Vec<Retention>,
 }
@@ -130,8 +135,18 @@ pub(super) fn plan(statement: &Statement, snapshot: &GraphSnapshot, estimates: &
         let sole = statement.clauses.get(1).and_then(Clause::projection).filter(|_| index == 0);
         let consumer =
             Consumer { streams: next.streams(), ignores_repeats: next.ignores_repeats(), prefix: "", sole };
+        let keeps_order = order_matters(&statement.clauses, index);
         match clause {
-            Clause::Match(pattern) => steps.extend(planner.pattern(pattern, consumer)),
+            Clause::Match(pattern) => {
+                let own = planner.pattern(pattern, consumer);
+                if keeps_order && own.iter().any(Step::merges) {
+                    let plan = OrderedPlan::new(pattern, own, planner.width, &statement.clauses[index + 1]);
+                    planner.width += 1;
+                    steps.push(planner.step(Access::Ordered(plan), None, consumer));
+                } else {
+                    steps.extend(own);
+                }
+            }
             Clause::Unwind { list, slot, name } => {
                 let step =
                     planner.step(Access::Unwind(list.clone()), Some(format!("unwind {name}")), consumer);
@@ -146,7 +161,8 @@ pub(super) fn plan(statement: &Statement, snapshot: &GraphSnapshot, estimates: &
                     projection.columns.iter().map(|(name, _)| name.as_str()).filter(|name| !name.is_empty());
                 let description =
                     projection.slots.as_ref().map(|_| format!("with {}", Vec::from_iter(names).join(", ")));
-                steps.push(planner.step(Access::Project(projection.clone()), description, consumer));
+                let step = planner.step(Access::Project(projection.clone()), description, consumer);
+                steps.push(Step { keeps_order, ..step });
                 planner.bound.extend(projection.slots.iter().flatten());
             }
         }
@@ -201,6 +217,7 @@ impl Planner<'_> {
             needs_vertex: false,
             filter: None,
             streams: consumer.streams,
+            keeps_order: false,
             conditions: Vec::new(),
             retention: Vec::new(),
         };
@@ -407,6 +424,6 @@ impl Step {
 
     /// Whether the step waits for many matches, so that it needs few requests.
     pub fn gathers(&self) -> bool {
-        self.merges() || matches!(self.access, Access::Subquery(_))
+        self.merges() || matches!(self.access, Access::Subquery(_) | Access::Ordered(_))
     }
 }

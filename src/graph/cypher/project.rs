@@ -36,8 +36,10 @@ pub(super) struct Projector {
     clause: Arc<Projection>,
     /// The number of slots in a match.
     width: usize,
-    /// The accumulators by the values of the columns that have no aggregate.
-    groups: BTreeMap<Row, Vec<Accumulator>>,
+    /// Whether the groups come out in the order of their first matches, instead of by their keys.
+    keeps_order: bool,
+    /// Each group's position by its first match, and its accumulators, by the columns that have no aggregate.
+    groups: BTreeMap<Row, (usize, Vec<Accumulator>)>,
     seen: BTreeSet<Row>,
     outputs: Vec<Output>,
     to_skip: u64,
@@ -99,14 +101,14 @@ impl Accumulator {
 }
 
 impl Projector {
-    pub fn new(clause: Arc<Projection>, width: usize) -> Projector {
+    pub fn new(clause: Arc<Projection>, width: usize, keeps_order: bool) -> Projector {
         let mut groups = BTreeMap::new();
-        if !clause.aggregates.is_empty() && clause.columns.iter().all(|(_, expr)| expr.has_aggregate()) {
-            // Aggregates without a grouping key return a row even if nothing matches.
-            groups.insert(vec![Value::Null; clause.columns.len()], accumulators(&clause));
+        if clause.is_one_group() {
+            groups.insert(vec![Value::Null; clause.columns.len()], (0, accumulators(&clause)));
         }
         Projector {
             width,
+            keeps_order,
             groups,
             seen: BTreeSet::new(),
             outputs: Vec::new(),
@@ -139,9 +141,10 @@ impl Projector {
         if clause.aggregates.is_empty() {
             self.emit(columns, scope, weight)?;
         } else {
-            let group = self.groups.entry(columns).or_insert_with_key(|columns| {
+            let position = self.groups.len();
+            let (_, group) = self.groups.entry(columns).or_insert_with_key(|columns| {
                 self.state_bytes += row_bytes(columns) + clause.aggregates.len() * size_of::<Accumulator>();
-                accumulators(&clause)
+                (position, accumulators(&clause))
             });
             for (accumulator, of) in group.iter_mut().zip(&clause.aggregates) {
                 let value = evaluator.evaluate(&of.argument)?;
@@ -160,7 +163,11 @@ impl Projector {
     /// Takes the remaining rows after the last match.
     pub fn finish(mut self, meter: &Meter) -> Result<Vec<Match>, GraphError> {
         let clause = self.clause.clone();
-        for (key, group) in std::mem::take(&mut self.groups) {
+        let mut groups = Vec::from_iter(std::mem::take(&mut self.groups));
+        if self.keeps_order {
+            groups.sort_by_key(|(_, (position, _))| *position);
+        }
+        for (key, (_, group)) in groups {
             let folded = group.into_iter().zip(&clause.aggregates).map(|(state, of)| state.finish(of.kind));
             let aggregates = folded.collect::<Result<Row, _>>()?;
             let scope = Scope { slots: &[], aggregates: &aggregates, columns: &key, meter: Some(meter) };

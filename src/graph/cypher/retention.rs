@@ -62,6 +62,13 @@ pub(super) fn assign_retention(mut steps: &mut [Step], mut live: BTreeSet<usize>
                 );
                 live.extend(&plan.imports);
             }
+            Access::Ordered(plan) => {
+                let mut results = live.clone();
+                results.insert(plan.slot);
+                let steps = Arc::get_mut(&mut plan.steps).expect("the plan is not shared yet");
+                assign_retention(steps, results, width);
+                live.extend(&plan.reads);
+            }
             Access::Project(projection) => live = projection.expressions().flat_map(Expr::slots).collect(),
         }
         steps = earlier;

@@ -219,6 +219,11 @@ impl Projection {
         self.aggregates.is_empty() && self.order.is_empty()
     }
 
+    /// Whether it has aggregates but no grouping key, and so yields one row even if nothing matches.
+    pub fn is_one_group(&self) -> bool {
+        !self.aggregates.is_empty() && self.columns.iter().all(|(_, expr)| expr.has_aggregate())
+    }
+
     /// Whether the result is the same however often each match occurs.
     pub fn ignores_repeats(&self) -> bool {
         let ignores =

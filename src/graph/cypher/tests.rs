@@ -14,7 +14,7 @@ fn project(text: &str, matches: &[(serde_json::Value, u64)]) -> Result<serde_jso
     let query = Query::parse(text, &Properties::new())?;
     let meter = Meter::new(Budget::default(), ReadCounter::default(), "");
     let Some(Clause::Project(clause)) = query.0.clauses.last() else { panic!("{text} has no RETURN") };
-    let mut projector = Projector::new(clause.clone(), query.0.slots);
+    let mut projector = Projector::new(clause.clone(), query.0.slots, false);
     for (value, weight) in matches {
         projector.add(&[Value::from(value)], *weight, &meter)?;
     }

@@ -90,6 +90,37 @@ async fn check_results(snapshot: &GraphSnapshot) {
     }
 }
 
+async fn check_order(snapshot: &GraphSnapshot) {
+    let youngest_first = "MATCH (p:Person) WITH p ORDER BY p.born DESC";
+    for (rest, expected) in [
+        ("MATCH (p)-[:ACTED_IN]->() RETURN p.name", json!([["Cy"], ["Bob"], ["Bob"], ["Ann"]])),
+        ("MATCH (p)-[:ACTED_IN]->() WITH p LIMIT 1 RETURN min(p.name)", json!([["Cy"]])),
+        ("LIMIT 2 RETURN p.name, count(*)", json!([["Dee", 1], ["Cy", 1]])),
+        (
+            "OPTIONAL MATCH (p)-[:ACTED_IN]->(m) WHERE m.released < 2000 RETURN p.name, count(m)",
+            json!([["Dee", 0], ["Cy", 1], ["Bob", 1], ["Ann", 0]]),
+        ),
+        (
+            "MATCH (p)-[:ACTED_IN]->(m) MATCH (m)<-[:ACTED_IN]-() RETURN m.title, collect(DISTINCT p.name)",
+            json!([["Beta", ["Cy", "Bob"]], ["Alpha", ["Bob", "Ann"]]]),
+        ),
+    ] {
+        assert_eq!(cypher(snapshot, &format!("{youngest_first} {rest}")).await, expected, "{rest}");
+    }
+    for (text, expected) in [
+        (
+            "UNWIND ['Cy', 'Ann', 'Cy'] AS name MATCH (p:Person {name: name}) RETURN collect(p.born)",
+            json!([[[1980, 1960, 1980]]]),
+        ),
+        (
+            "MATCH (x:Extra) WITH x ORDER BY x.rank DESC MATCH (x)-->() RETURN x.rank SKIP 95 LIMIT 3",
+            json!([[104], [103], [102]]),
+        ),
+    ] {
+        assert_eq!(cypher(snapshot, text).await, expected, "{text}");
+    }
+}
+
 async fn check_plans(snapshot: &GraphSnapshot) {
     for (text, first_steps) in [
         (
@@ -131,6 +162,9 @@ async fn check_budgets(snapshot: &GraphSnapshot) {
     assert_eq!(cypher(&limited, &format!("{pairs} RETURN count(*)")).await, json!([[EXTRAS * EXTRAS]]));
     let endless = "UNWIND range(1, 9999) AS a UNWIND range(1, 9999) AS b WITH a, b LIMIT 1 RETURN a, b";
     assert_eq!(cypher(&limited, endless).await, json!([[1, 1]]));
+    let second = "UNWIND ['Dee', 'Crowd'] AS name MATCH ({id: name})<--(a), (b:Extra) \
+                  RETURN name, a.rank + b.rank >= 0 LIMIT 1";
+    assert_eq!(cypher(&limited, second).await, json!([["Crowd", true]]));
     for text in [
         format!("{pairs} WITH a, b ORDER BY a.rank RETURN count(b)"),
         format!("{pairs} WITH collect([a, b]) AS all RETURN size(all)"),
@@ -169,6 +203,7 @@ fn clauses_combine_within_budgets_and_use_indexes() {
         load(&graph).await;
         let snapshot = graph.snapshot().await.unwrap();
         check_results(&snapshot).await;
+        check_order(&snapshot).await;
         check_budgets(&snapshot).await;
         check_warnings(&snapshot).await;
 

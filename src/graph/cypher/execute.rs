@@ -1,6 +1,7 @@
 //! A query in progress: plans it, drives its pipeline, and cuts the result into pages.
 
 use std::collections::VecDeque;
+use std::marker::PhantomData;
 use std::time::Duration;
 
 use super::pipeline::{Context, Pipeline};
@@ -35,7 +36,8 @@ pub struct StepReport {
 
 /// A query in progress. Dropping it cancels the query.
 pub struct Execution<'q> {
-    statement: &'q Statement,
+    /// The released type borrows its query.
+    query: PhantomData<&'q Statement>,
     context: Context,
     /// `None` when no work is left.
     pipeline: Option<Pipeline>,
@@ -64,10 +66,11 @@ impl<'q> Execution<'q> {
             gathering_steps: plan.gathering_steps.saturating_sub(1),
             reports: plan.descriptions.into_iter().map(report).collect(),
             evidence: Evidence::new(&statement.expectations, snapshot.definition.rules()),
+            has_scanned: false,
             snapshot,
         };
         let mut execution = Execution {
-            statement,
+            query: PhantomData,
             context,
             pipeline: None,
             ready: VecDeque::new(),
@@ -138,11 +141,11 @@ impl<'q> Execution<'q> {
     }
 
     /// Returns the probable mistakes in the query, such as a misspelled label or property. Before the end of the
-    /// result, these are mainly the ones that the schema shows. After a scan, this call may read the start of the graph
-    /// again.
+    /// result, these are mainly the ones that the schema shows. After a complete scan, this call may read the start of
+    /// the graph again.
     pub async fn warnings(&mut self) -> Vec<Warning> {
-        let Context { snapshot, meter, evidence, .. } = &mut self.context;
-        if self.scans_all_vertices && self.pipeline.is_none() && !self.statement.is_explain {
+        let Context { snapshot, meter, evidence, has_scanned, .. } = &mut self.context;
+        if *has_scanned && self.pipeline.is_none() {
             evidence.survey(snapshot, meter).await;
         }
         evidence.warnings()

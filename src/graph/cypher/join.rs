@@ -182,9 +182,15 @@ impl Source {
                         None => return Ok(None),
                     },
                 };
-                let Some(page) = cursor.next(&mut context.meter).await? else { return Ok(Some(Vec::new())) };
+                let Access::Lookup(start) = &step.access else {
+                    unreachable!("only a lookup reads vertices")
+                };
+                let Some(page) = cursor.next(&mut context.meter).await? else {
+                    context.has_scanned |= start.cheapest().is_scan();
+                    return Ok(Some(Vec::new()));
+                };
                 *current = Some(cursor);
-                let key = if let Access::Lookup(start) = &step.access { start.key.as_ref() } else { None };
+                let key = start.key.as_ref();
                 let mut arrivals = Vec::with_capacity(page.len());
                 for vertex in page {
                     context.evidence.add_vertex(&vertex);

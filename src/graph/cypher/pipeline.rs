@@ -42,6 +42,8 @@ pub(super) struct Context {
     pub gathering_steps: usize,
     pub reports: Vec<StepReport>,
     pub evidence: Evidence,
+    /// Whether a scan has reached the end of the graph.
+    pub has_scanned: bool,
 }
 
 #[derive(Default)]

@@ -2,8 +2,8 @@
 //!
 //! Each name that a query uses is an expectation. The schema settles some before the query runs, and every vertex and
 //! edge that the query reads can confirm others. The shards filter, so a misspelled name often leaves nothing to see. A
-//! query that has scanned the graph therefore ends with a bounded survey, if an expectation is still open. A query that
-//! starts at an ID or in an index makes no further request.
+//! query that has scanned the whole graph therefore ends with a bounded survey, if an expectation is still open. A query
+//! that starts at an ID or in an index, or whose `LIMIT` stops the scan, makes no further request.
 //!
 //! A name is reported only if the schema excludes it, the survey has covered the whole graph, or a similar name was
 //! seen.

@@ -189,14 +189,19 @@ fn content_slots(statement: &Statement) -> BTreeSet<usize> {
     for clause in &statement.clauses {
         let mut all = clause.expressions();
         if let Some(projection) = clause.projection() {
-            // `WITH` leaves a variable in its slot, so only the later uses matter.
-            let is_whole = |expr: &&Expr| !matches!(expr, Expr::Slot(_));
-            let columns = projection.columns.iter().map(|(_, expr)| expr);
+            // `WITH` leaves a variable in its slot, so only its later uses matter, and those through its column.
+            let is_whole = |expr: &Expr| !matches!(expr, Expr::Slot(_));
+            let is_read = |index: usize| {
+                projection.expressions().any(|expr| expr.any(&|part| *part == Expr::Column(index)))
+            };
+            let columns = projection.columns.iter().map(|(_, expr)| expr).enumerate();
+            let columns = columns
+                .filter(|(index, expr)| projection.slots.is_none() || is_whole(expr) || is_read(*index));
             let arguments = projection
                 .aggregates
                 .iter()
-                .filter(|of| of.kind != AggregateKind::Count || is_whole(&&of.argument));
-            all = columns.filter(|expr| projection.slots.is_none() || is_whole(expr)).collect();
+                .filter(|of| of.kind != AggregateKind::Count || is_whole(&of.argument));
+            all = columns.map(|(_, expr)| expr).collect();
             all.extend(arguments.map(|of| &of.argument).chain(projection.order.iter().map(|(expr, _)| expr)));
         }
         all.into_iter().for_each(|expr| add(expr, &mut slots));

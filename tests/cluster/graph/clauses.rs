@@ -78,6 +78,12 @@ async fn check_results(snapshot: &GraphSnapshot) {
             "OPTIONAL MATCH (a:Nobody) OPTIONAL MATCH p = (a)-->(b) RETURN a, b, p",
             json!([[null, null, null]]),
         ),
+        // Only the sort key and the sum read a property of `m`.
+        (
+            "MATCH ()-[:ACTED_IN]->(m) WITH DISTINCT m ORDER BY m.released LIMIT 1 RETURN m.id",
+            json!([["Beta"]]),
+        ),
+        ("MATCH ()-[:DIRECTED]->(m) WITH m, m.released + count(*) AS n RETURN n", json!([[2000]])),
         ("UNWIND [3, 1, 3, null] AS x WITH x WHERE x > 0 RETURN x", json!([[3], [1], [3]])),
         ("UNWIND [1, 1.0] AS x MATCH ({id: 'Ann'}) RETURN x / 2 AS half ORDER BY half", json!([[0], [0.5]])),
         (

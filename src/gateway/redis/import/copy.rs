@@ -1,7 +1,7 @@
 //! A single copy of a source, and the dry run that reports what such a copy would leave out.
 //!
 //! The copy rewrites every key of the source. So a key of the cluster is missing from the source exactly if its
-//! timestamp is older than the import, and finding those keys takes no memory.
+//! timestamp is older than the import, and finding those keys needs no list of the others.
 
 use std::collections::BTreeSet;
 use std::future::ready;
@@ -17,6 +17,7 @@ use super::writer::{Block, Change, Writer};
 use crate::commands::catalog::find;
 use crate::commands::command_docs::full_name;
 use nodenomad_client::Error;
+use nodenomad_model::version::TRANSACTIONS_SINCE;
 
 /// The commands with which replicas, and imports, talk to a server. Applications do not need them.
 const REPLICATION_COMMANDS: [&str; 4] = ["cluster", "psync", "replconf", "sync"];
@@ -24,7 +25,7 @@ const REPLICATION_COMMANDS: [&str; 4] = ["cluster", "psync", "replconf", "sync"]
 pub struct Copied {
     pub tally: Tally,
     /// The number of keys of the cluster that the source does not have. They were deleted if that was requested. `None`
-    /// if the user is not allowed to list them.
+    /// if they cannot be listed: without the permission, or at cluster version 1.
     pub missing: Option<u64>,
 }
 
@@ -42,10 +43,14 @@ impl Import {
         deletes_missing: bool,
         progress: &mut dyn FnMut(u64),
     ) -> Result<Copied, ImportError> {
-        match self.checkpoint().await {
-            Ok(checkpoint) if checkpoint.exists() => return Err(ImportError::Unfinished(checkpoint.source)),
-            Ok(_) | Err(Error::Forbidden(_)) => {}
-            Err(error) => return Err(error.into()),
+        let has_transactions = self.version >= TRANSACTIONS_SINCE;
+        // Without transactions, this read refuses a deletion before the first write.
+        if has_transactions || deletes_missing {
+            match self.checkpoint().await {
+                Ok(found) if found.exists() => return Err(ImportError::Unfinished(found.source)),
+                Ok(_) | Err(Error::Forbidden(_)) => {}
+                Err(error) => return Err(error.into()),
+            }
         }
         if matches!(source, Source::Files(..)) {
             self.tally(source, &mut |_| {}).await?;
@@ -65,15 +70,19 @@ impl Import {
         if deletes_missing {
             return Ok(Copied { tally, missing: Some(writer.delete_until(self.started_at).await?) });
         }
-        match self.count_older_keys().await {
+        match self.count_older_keys(&writer).await {
+            Err(_) if !has_transactions => Ok(Copied { tally, missing: None }),
             Err(Error::Forbidden(_)) => Ok(Copied { tally, missing: None }),
             count => Ok(Copied { tally, missing: Some(count?) }),
         }
     }
 
-    async fn count_older_keys(&self) -> Result<u64, Error> {
+    async fn count_older_keys(&self, writer: &Writer<'_>) -> Result<u64, Error> {
         let keys = self.stored_keys().await?;
-        keys.try_fold(0, |count, (_, row)| ready(Ok(count + u64::from(row.stamp <= self.started_at)))).await
+        keys.try_fold(0, |count, (database, row)| {
+            ready(Ok(count + u64::from(writer.is_older(database, &row, self.started_at))))
+        })
+        .await
     }
 
     /// Reads the whole source, and writes nothing.

@@ -9,7 +9,7 @@
 //! | a live server | [`resp_client`], `server`; `scan` and `groups` read it page by page |
 //! | RDB data | `snapshot` |
 //! | either source | `source` |
-//! | the cluster's side | `target`, `writer`, `functions` |
+//! | the cluster's side | `target`, `writer`, `functions`, `key_filter` |
 //! | a single copy, and a dry run | `copy` |
 //! | comparing both sides | `verify` |
 //! | following a server as its replica | `follow`, with `checkpoint`, `deferral`, `replay`, `replica` and `lag` |
@@ -18,6 +18,7 @@ pub mod resp_client;
 mod error;
 mod checkpoint;
 mod piece;
+mod key_filter;
 mod server;
 mod groups;
 mod scan;

@@ -15,7 +15,7 @@ use nodenomad_model::bulk::{Kind, Operation, Request};
 use nodenomad_model::class::{Storage, Writes};
 use nodenomad_model::key::{Database, KeyRange, VALUE_MAX_BYTES};
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::ClusterVersion;
+use nodenomad_model::version::{ClusterVersion, TRANSACTIONS_SINCE};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::rng::Rng;
 
@@ -27,7 +27,7 @@ pub struct Import {
     pub(super) rng: Rng,
     pub(super) version: ClusterVersion,
     pub(super) clock: Clock,
-    /// Every write of this run has a later timestamp.
+    /// Every transaction of this run has a later timestamp.
     pub(super) started_at: Timestamp,
     /// Counts the writes.
     pub effects: Effects,
@@ -47,7 +47,10 @@ impl Import {
         let limit = settings.into_iter().find(|it| it.name == "value_max_bytes").and_then(|it| it.value);
         let value_max_bytes = limit.and_then(|limit| limit.parse().ok()).unwrap_or(VALUE_MAX_BYTES);
         let at = Instant::now();
-        let started_at = client.fresh_snapshot().await?.at();
+        let started_at = match version >= TRANSACTIONS_SINCE {
+            true => client.fresh_snapshot().await?.at(),
+            false => Timestamp(client.status().await?.now),
+        };
         Ok(Import {
             client: client.database(Database::default()),
             scope: Scope { database, value_max_bytes },
@@ -68,8 +71,11 @@ impl Import {
         Checkpoint::read(&self.client.begin()).await
     }
 
-    /// Whether the key's class allows transactions.
+    /// Whether the key is written in a transaction. Its class or the cluster version can rule that out in database 0.
     pub(super) fn is_transactional(&self, database: Database, name: &[u8]) -> bool {
+        if self.version < TRANSACTIONS_SINCE {
+            return database != Database::default();
+        }
         let classes = self.client.classes();
         let class = database.key(name).ok().map(|key| classes.of(&key));
         class.is_none_or(|class| class.storage != Storage::Memory && class.writes != Writes::Available)

@@ -7,13 +7,13 @@
 //! these are not compared. Neither side is read from a snapshot, so both must be at rest.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{DefaultHasher, Hash as _, Hasher};
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 
 use super::deferral::undefer;
 use super::error::ImportError;
+use super::key_filter::KeyFilter;
 use super::piece::{Found, NamedKey, Piece, Tally, name_key};
 use super::source::Source;
 use super::target::Import;
@@ -31,7 +31,6 @@ use nodenomad_model::key::Database;
 
 /// Expiry times count as equal if they differ by at most this much. What expires this soon may be absent on either side.
 const TOLERANCE_MS: u64 = 2000;
-const FILTER_BYTES: usize = 16 << 20;
 
 const MISSING: &str = "it is missing from the cluster";
 const SURPLUS: &str = "the source does not have it";
@@ -73,7 +72,7 @@ struct Verifier<'a> {
     import: &'a Import,
     is_deferred: bool,
     in_progress: BTreeMap<(Database, Bytes), Comparison>,
-    filter: Vec<u8>,
+    filter: KeyFilter,
     /// The number of the source's keys that the cluster has.
     shared_keys: u64,
     result: Verification,
@@ -89,7 +88,7 @@ impl Import {
             import: self,
             is_deferred: self.checkpoint().await?.exists(),
             in_progress: BTreeMap::new(),
-            filter: vec![0; FILTER_BYTES],
+            filter: KeyFilter::default(),
             shared_keys: 0,
             result: Verification::default(),
         };
@@ -107,17 +106,6 @@ impl Import {
         }
         Ok(result)
     }
-}
-
-/// The byte and the bit of each of a key's places in the filter.
-fn filter_bits(database: Database, key: &[u8]) -> [(usize, u8); 3] {
-    let mut hasher = DefaultHasher::new();
-    (database, key).hash(&mut hasher);
-    let hash = hasher.finish();
-    [0, 1, 2].map(|round: u64| {
-        let bit = hash.wrapping_add(round * (hash >> 32));
-        ((bit >> 3) as usize % FILTER_BYTES, 1 << (bit & 7))
-    })
 }
 
 impl Verifier<'_> {
@@ -180,7 +168,7 @@ impl Verifier<'_> {
             self.in_progress.insert(id, comparison);
             return Ok(());
         }
-        filter_bits(piece.database, &piece.key).into_iter().for_each(|(at, bit)| self.filter[at] |= bit);
+        self.filter.insert(piece.database, &piece.key);
         self.shared_keys += u64::from(comparison.exists);
         if let Some(why) = comparison.difference {
             self.result.differing += 1;
@@ -199,7 +187,7 @@ impl Verifier<'_> {
                 continue;
             }
             stored += 1;
-            if filter_bits(database, &row.key).into_iter().any(|(at, bit)| self.filter[at] & bit == 0) {
+            if !self.filter.may_contain(database, &row.key) {
                 certain += 1;
                 name_key(&mut self.result.differences, database.number().into(), &row.key, SURPLUS);
             }

@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep};
 
 use super::checkpoint::{Checkpoint, Position};
 use super::error::ImportError;
+use super::key_filter::KeyFilter;
 use super::piece::{BATCH_BYTES, Piece};
 use super::target::Import;
 use crate::collections;
@@ -35,7 +36,7 @@ use crate::memory_usage::KEY_OVERHEAD_BYTES;
 use crate::number::parse_integer;
 use crate::reply::Reply;
 use crate::values::dump::element::{self, Element};
-use nodenomad_client::{BatchOperation, Error, Txn};
+use nodenomad_client::{BatchOperation, Error, Row, Txn};
 use nodenomad_model::key::Database;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::{CONSUMER_GROUPS_SINCE, ClusterVersion, FIELD_EXPIRY_SINCE};
@@ -67,6 +68,8 @@ pub struct Writer<'a> {
     /// As of the last commit. `None` if the writer is not fenced.
     checkpoint: Option<Checkpoint>,
     cache: Arc<PageCache>,
+    /// The keys that were written without a transaction. A node with a slow clock gives them early timestamps.
+    unordered: KeyFilter,
 }
 
 impl Change {
@@ -112,7 +115,7 @@ impl Block {
 
 impl<'a> Writer<'a> {
     pub fn new(import: &'a Import) -> Writer<'a> {
-        Writer { import, checkpoint: None, cache: Arc::default() }
+        Writer { import, checkpoint: None, cache: Arc::default(), unordered: KeyFilter::default() }
     }
 
     /// Creates a fenced writer, and thereby stops any other follower.
@@ -142,13 +145,18 @@ impl<'a> Writer<'a> {
         self.commit(&[], Some(Checkpoint::default())).await
     }
 
+    /// Whether a key was last written at or before a timestamp, which must precede this writer's own writes.
+    pub fn is_older(&self, database: Database, row: &Row, at: Timestamp) -> bool {
+        row.stamp <= at && !self.unordered.may_contain(database, &row.key)
+    }
+
     /// Deletes the keys that were last written at or before a timestamp, and returns their number.
     pub async fn delete_until(&mut self, at: Timestamp) -> Result<u64, ImportError> {
         let mut keys = self.import.stored_keys().await?;
         let mut blocks = Vec::new();
         let mut deleted = 0;
         while let Some((database, row)) = keys.try_next().await? {
-            if row.stamp <= at {
+            if self.is_older(database, &row, at) {
                 blocks.push(Change::Delete(database, Bytes::copy_from_slice(&row.key)).into());
                 deleted += 1;
             }
@@ -186,8 +194,8 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Removes the blocks for strings whose class has no transactions, and applies them. Only database 0 has classes.
-    async fn write_without_transaction(&self, blocks: &mut Vec<Block>) -> Result<(), ImportError> {
+    /// Removes the blocks for strings that transactions cannot write, and applies them. They are all in database 0.
+    async fn write_without_transaction(&mut self, blocks: &mut Vec<Block>) -> Result<(), ImportError> {
         let import = self.import;
         let mut operations = Vec::new();
         blocks.retain(|block| {
@@ -197,6 +205,7 @@ impl<'a> Writer<'a> {
                 }
                 [Change::Piece(piece)] if !import.is_transactional(piece.database, &piece.key) => {
                     let [Element::String(value)] = &piece.elements[..] else { return true };
+                    self.unordered.insert(piece.database, &piece.key);
                     let left_ms =
                         piece.expires_at_ms.map(|ms| ms.saturating_sub(import.clock.now_ms()).max(1));
                     BatchOperation::Put {

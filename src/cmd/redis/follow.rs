@@ -92,8 +92,9 @@ pub async fn run(ui: &Ui, import: &Import, server: &Server, options: FollowOptio
     let state = display.notice.text.take().filter(|_| !import.effects.is_empty());
     let status = result.map_err(|error| {
         let failure = describe(&error, &server.address);
-        // Only the other import knows the state now.
-        let state = state.filter(|_| !matches!(error, ImportError::Superseded));
+        // The checkpoint is no longer the one that this run wrote.
+        let state =
+            state.filter(|_| !matches!(error, ImportError::Superseded | ImportError::CheckpointDeleted));
         state.into_iter().fold(failure, |failure, state| failure.because(state).after_changes())
     })?;
     let finished = StatusLine { state: "finished", ..StatusLine::new(&status) };

@@ -138,6 +138,12 @@ fn repeated_import_reports_and_removes_what_is_missing() {
     assert_eq!([integer(&mut target, "EXISTS q session"), integer(&mut target, "FCALL one 0")], [0, 1]);
     import(&cluster, &format!("{from} --all-databases --verify"), 0);
 
+    let mut other = RespConnection::open(port);
+    execute(&mut other, "SELECT 1");
+    execute(&mut source, "SELECT 1, DEL other, SELECT 0");
+    let refused = fails(&cluster, &format!("redis import {from} --database 1 --delete-missing"), 2);
+    assert!(refused.err.contains("no keys") && integer(&mut other, "EXISTS other") == 1, "{refused:?}");
+
     execute(&mut source, "SETBIT bloom 200000000 1, SET _/reserved 1, SWAPDB 5 6, DEL long");
     let (result, _) = import(&cluster, &format!("{from} --dry-run"), 1);
     assert_eq!(named_keys(&result["left_out"]), ["_/reserved", "bloom"]);
@@ -256,6 +262,35 @@ fn follower_applies_each_change_once_and_defers_expiry() {
 }
 
 #[test]
+fn follower_survives_a_failover_and_keeps_its_copy_if_the_source_is_replaced() {
+    let (cluster, port) = start_gateway("admin");
+    let Some((first, mut primary)) = start_source(&cluster, &[]) else { return };
+    let options = ["--dbfilename", "second.rdb", "--enable-debug-command", "local"];
+    let Some((second, mut source)) = start_source(&cluster, &options) else { return };
+    let mut target = RespConnection::open(port);
+    let from = format!("127.0.0.1:{}", second.1);
+    execute(&mut primary, "INCR n");
+    execute(&mut source, &format!("REPLICAOF 127.0.0.1 {}", first.1));
+    eventually(|| integer(&mut source, "EXISTS n") == 1);
+    let mut follower = Follower::start(&cluster, &format!("{from} --delete-missing"));
+
+    // A replica without its primary may lack writes, so the copy does not count as caught up.
+    drop(first);
+    follower.wait_for("connecting");
+    execute(&mut source, "REPLICAOF NO ONE, INCR n");
+    eventually(|| target.request("GET n") == source.request("GET n"));
+
+    // To a replica, this looks like a restart without the data.
+    execute(&mut source, "MULTI, CLIENT KILL TYPE replica, FLUSHALL, DEBUG CHANGE-REPL-ID, EXEC");
+    let (code, error) = follower.wait();
+    assert!(code == Some(5) && error.contains("has restarted"), "{code:?} {error}");
+    let refused = fails(&cluster, &format!("redis import {from} --follow --delete-missing"), 2);
+    assert!(refused.err.contains("no keys"), "{refused:?}");
+    import(&cluster, &format!("{from} --finish --force"), 0);
+    assert_eq!(target.request("GET n"), r"$1\r\n2\r\n");
+}
+
+#[test]
 fn all_primaries_of_a_cluster_are_copied_and_followed() {
     let (cluster, port) = start_gateway("admin");
     let buses = [free_port(), free_port()].map(|port| port.to_string());
@@ -288,4 +323,8 @@ fn all_primaries_of_a_cluster_are_copied_and_followed() {
     follower.signal(Signal::USR1);
     follower.wait_for("finished");
     assert_eq!(RespConnection::open(port).request("MGET a b"), r"*2\r\n$1\r\n3\r\n$1\r\n2\r\n");
+
+    // A user who cannot list the primaries must not get the keys of one node as the whole source.
+    execute(&mut low, "ACL SETUSER default -cluster -info");
+    fails(&cluster, &format!("redis import {from} --delete-missing"), 4);
 }

@@ -64,6 +64,9 @@ impl Import {
             Ok::<_, ImportError>(())
         };
         self.read(source, write).await?;
+        if deletes_missing && tally.keys == 0 && self.has_keys().await? {
+            return Err(ImportError::EmptySource);
+        }
         if self.scope.database.is_none() {
             self.store_libraries(&tally.libraries, deletes_missing).await?;
         }

@@ -29,6 +29,12 @@ pub enum ImportError {
     Command { command: String, why: String },
     #[error("following would delete keys that did not come from this source")]
     NotEmpty,
+    #[error("the source has no keys to copy, so every key here would be deleted")]
+    EmptySource,
+    #[error("the source has restarted or was replaced, and may have lost keys")]
+    SourceReplaced,
+    #[error("the key that holds the state of the import was deleted")]
+    CheckpointDeleted,
     /// Contains the address of that import's source.
     #[error("an import with --follow from {0} has not been finished")]
     Unfinished(String),

@@ -17,13 +17,14 @@
 //! - The switch loses no write that the source acknowledged before it was requested: guarded by
 //!   `gateway::redis::import::lag::tests::switch_waits_for_every_primary_and_for_the_writers_to_stop`.
 //! - The keys are deleted only if they are a copy of the same source, or with consent: guarded by
-//!   `redis::import::follower_applies_each_change_once_and_defers_expiry`.
+//!   `redis::import::follower_applies_each_change_once_and_defers_expiry` and
+//!   `redis::import::follower_survives_a_failover_and_keeps_its_copy_if_the_source_is_replaced`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures_util::TryStreamExt;
 use futures_util::future::{Either, select, try_join_all};
 use tokio::sync::mpsc::{self, Receiver};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -93,6 +94,10 @@ struct Follower<'a> {
     report: &'a mut dyn FnMut(&FollowStatus),
     writer: Writer<'a>,
     status: FollowStatus,
+    /// The user's consent covers only the source as this run first finds it.
+    may_delete_foreign_keys: bool,
+    /// The other primaries of the source's cluster, in case the node that the user named fails.
+    other_nodes: Vec<String>,
 }
 
 impl Import {
@@ -113,9 +118,17 @@ impl Import {
         }
         let writer = Writer::take_over(self).await?;
         self.check(writer.checkpoint(), options).await?;
-        let status = FollowStatus::default();
-        let mut follower =
-            Follower { import: self, server, options, is_switch_requested, report, writer, status };
+        let mut follower = Follower {
+            import: self,
+            server,
+            options,
+            is_switch_requested,
+            report,
+            writer,
+            status: FollowStatus::default(),
+            may_delete_foreign_keys: options.deletes_missing,
+            other_nodes: Vec::new(),
+        };
         if !follower.writer.checkpoint().is_switched {
             if !options.is_forced {
                 follower.follow_until_complete().await?;
@@ -136,10 +149,7 @@ impl Import {
         if checkpoint.exists() && checkpoint.database != self.stored_selection() {
             return Err(ImportError::Unfinished(checkpoint.source.clone()));
         }
-        if !checkpoint.exists()
-            && !options.deletes_missing
-            && self.stored_keys().await?.try_next().await?.is_some()
-        {
+        if !checkpoint.exists() && !options.deletes_missing && self.has_keys().await? {
             return Err(ImportError::NotEmpty);
         }
         Ok(())
@@ -152,6 +162,15 @@ impl Import {
 
 fn has_same_slots(checkpoint: &Checkpoint, primaries: &[Primary]) -> bool {
     checkpoint.positions.iter().map(|it| &it.slots).eq(primaries.iter().map(|it| &it.slots))
+}
+
+/// Whether the source can recover from this error by itself.
+fn is_interruption(error: &ImportError) -> bool {
+    matches!(
+        error,
+        ImportError::Source(RespClientError::Io(_) | RespClientError::TimedOut)
+            | ImportError::UnservedSlots(_)
+    )
 }
 
 impl Follower<'_> {
@@ -172,14 +191,15 @@ impl Follower<'_> {
             };
             // Resuming would fail at the same place again. A new snapshot has the effect of that command.
             if is_unrepeatable && self.writer.checkpoint().exists() {
-                let unloaded = Checkpoint { positions: Vec::new(), ..self.writer.checkpoint().clone() };
+                let unloaded = Checkpoint {
+                    source: self.server.address.clone(),
+                    positions: Vec::new(),
+                    ..self.writer.checkpoint().clone()
+                };
                 self.writer.save(unloaded).await?;
             }
-            match error {
-                ImportError::Source(RespClientError::Io(_) | RespClientError::TimedOut)
-                | ImportError::UnservedSlots(_)
-                | ImportError::Resynchronize => {}
-                error => return Err(error),
+            if !is_interruption(&error) && !matches!(error, ImportError::Resynchronize) {
+                return Err(error);
             }
             self.status.interruption = Some(error.to_string());
             self.status.lag = None;
@@ -188,9 +208,49 @@ impl Follower<'_> {
         }
     }
 
+    async fn primaries(&mut self) -> Result<Vec<Primary>, ImportError> {
+        let mut found = self.server.primaries().await;
+        for node in &self.other_nodes {
+            if found.as_ref().is_err_and(is_interruption) {
+                found = self.server.primaries_from(node).await;
+            }
+        }
+        let primaries = found?;
+        let addresses = primaries.iter().map(|primary| primary.address.clone());
+        self.other_nodes = addresses.filter(|address| *address != self.server.address).collect();
+        Ok(primaries)
+    }
+
+    /// Fails unless new snapshots of these primaries may replace the cluster's keys. A server that has restarted without
+    /// its data has the same address, so a loaded copy recognizes its source by the replication IDs.
+    async fn check_reload(&self, primaries: &mut [Primary]) -> Result<(), ImportError> {
+        let checkpoint = self.writer.checkpoint();
+        let mut ids = Vec::new();
+        let mut is_source_empty = true;
+        for primary in primaries {
+            ids.extend(primary.replication_ids().await?);
+            let databases = primary.databases().await?;
+            is_source_empty &=
+                databases.is_some_and(|all| !all.keys().any(|it| self.import.scope.selects(*it)));
+        }
+        let is_same_source = match checkpoint.is_loaded() {
+            true => checkpoint.positions.iter().all(|position| ids.contains(&position.id)),
+            false => checkpoint.source == self.server.address,
+        };
+        if is_same_source || !self.import.has_keys().await? {
+            return Ok(());
+        }
+        match self.may_delete_foreign_keys {
+            true if is_source_empty => Err(ImportError::EmptySource),
+            true => Ok(()),
+            false if checkpoint.is_loaded() => Err(ImportError::SourceReplaced),
+            false => Err(ImportError::NotEmpty),
+        }
+    }
+
     /// Follows until the copy is complete for the switch, or a connection fails.
     async fn follow_connections(&mut self) -> Result<(), ImportError> {
-        let mut primaries = self.server.primaries().await?;
+        let mut primaries = self.primaries().await?;
         let checkpoint = self.writer.checkpoint().clone();
         let can_resume = checkpoint.is_loaded() && has_same_slots(&checkpoint, &primaries);
         let resumed = can_resume.then_some(&checkpoint.positions);
@@ -200,9 +260,8 @@ impl Follower<'_> {
         });
         let replicas = try_join_all(connecting).await?;
         let is_loading = replicas.iter().any(|replica| replica.needs_snapshot);
-        let is_foreign = checkpoint.exists() && checkpoint.source != self.server.address;
-        if is_loading && is_foreign && !self.options.deletes_missing {
-            return Err(ImportError::NotEmpty);
+        if is_loading {
+            self.check_reload(&mut primaries).await?;
         }
         if is_loading && !replicas.iter().all(|replica| replica.needs_snapshot) {
             return Err(ImportError::Resynchronize);
@@ -233,6 +292,7 @@ impl Follower<'_> {
         if is_loading {
             self.start_loading(primaries).await?;
         }
+        self.may_delete_foreign_keys = false;
         let mut lag = Lag::new(Instant::now());
         let mut sample_at = Instant::now();
         let mut switch_requested_at = None;
@@ -273,11 +333,16 @@ impl Follower<'_> {
         }
     }
 
-    /// Slots can move to a new primary without a trace in the streams of the old ones.
-    async fn prepare_switch(&self) -> Result<(), ImportError> {
-        let mut primaries = self.server.primaries().await?;
+    /// Slots can move to a new primary, and a replica can be promoted, without a trace in the streams of the old primaries.
+    async fn prepare_switch(&mut self) -> Result<(), ImportError> {
+        let mut primaries = self.primaries().await?;
         if !has_same_slots(self.writer.checkpoint(), &primaries) {
             return Err(ImportError::Resynchronize);
+        }
+        for (primary, position) in primaries.iter_mut().zip(&self.writer.checkpoint().positions) {
+            if primary.replication_ids().await?.first().is_some_and(|id| *id != position.id) {
+                return Err(RespClientError::from(io::Error::other("a primary has failed over")).into());
+            }
         }
         self.copy_libraries(&mut primaries).await
     }

@@ -1,12 +1,14 @@
 //! A live source: how to connect to it, and what it reports about itself.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use rustls::ClientConfig;
 
 use super::error::ImportError;
+use super::groups::field;
 use super::resp_client::{RespClient, RespClientError, RespValue};
 use crate::script::function_dump;
 
@@ -56,23 +58,34 @@ impl Server {
 
     /// Connects to the server itself, or to all primaries of its cluster in the order of their slots.
     pub(super) async fn primaries(&self) -> Result<Vec<Primary>, ImportError> {
-        let mut connection = self.connect(&self.address).await?;
+        self.primaries_from(&self.address).await
+    }
+
+    /// Like [`Server::primaries`], but asks this node.
+    pub(super) async fn primaries_from(&self, node: &str) -> Result<Vec<Primary>, ImportError> {
+        let mut connection = self.connect(node).await?;
         let refusal = match connection.request(&command(&["CLUSTER", "SLOTS"])).await {
             Err(RespClientError::Refused(refusal)) => refusal,
             reply => {
                 let mut primaries = Vec::new();
-                for (address, slots) in owners(&reply?, &self.address)? {
+                for (address, slots) in owners(&reply?, node)? {
                     primaries.push(Primary { connection: self.connect(&address).await?, address, slots });
                 }
                 return Ok(primaries);
             }
         };
-        let mut only = Primary { address: self.address.clone(), slots: String::new(), connection };
-        let is_cluster = only.info("cluster").await?.get("cluster_enabled").is_some_and(|flag| flag == "1");
+        // A node of a cluster must not pass for the whole source. Unlike `INFO`, no ACL can forbid `HELLO`.
+        let is_cluster = match connection.request(&command(&["HELLO", "2"])).await {
+            Ok(RespValue::Array(fields)) => {
+                field(&fields, "mode") == Some(&RespValue::Text("cluster".into()))
+            }
+            Ok(_) | Err(RespClientError::Refused(_)) => false,
+            Err(error) => return Err(error.into()),
+        };
         if is_cluster || refusal.starts_with("NOAUTH") {
             return Err(RespClientError::Refused(refusal).into());
         }
-        Ok(vec![only])
+        Ok(vec![Primary { address: node.to_owned(), slots: String::new(), connection }])
     }
 }
 
@@ -137,9 +150,20 @@ impl Primary {
 
     /// The end of the primary's replication stream.
     pub async fn offset(&mut self) -> Result<u64, RespClientError> {
-        let offset = self.info("replication").await?.get("master_repl_offset").and_then(|it| it.parse().ok());
+        let fields = self.info("replication").await?;
+        // The source can itself be a replica. Its offset then stands still while its primary accepts writes.
+        if fields.get("master_link_status").is_some_and(|status| status != "up") {
+            return Err(io::Error::other("the source is a replica that has lost its primary").into());
+        }
+        let offset = fields.get("master_repl_offset").and_then(|it| it.parse().ok());
         offset
             .ok_or_else(|| RespClientError::Refused("INFO does not report the replication offset".to_owned()))
+    }
+
+    /// The ID of the primary's replication stream, and then that of the stream which it has continued.
+    pub async fn replication_ids(&mut self) -> Result<Vec<String>, RespClientError> {
+        let mut fields = self.info("replication").await?;
+        Ok(["master_replid", "master_replid2"].into_iter().filter_map(|name| fields.remove(name)).collect())
     }
 
     /// The code of each function library.

@@ -81,6 +81,10 @@ impl Import {
         class.is_none_or(|class| class.storage != Storage::Memory && class.writes != Writes::Available)
     }
 
+    pub(super) async fn has_keys(&self) -> Result<bool, Error> {
+        Ok(self.stored_keys().await?.try_next().await?.is_some())
+    }
+
     /// Lists the keys, without the checkpoint and the rows of graphs and views. The value of a string is empty, and that
     /// of a collection is the first byte of its head.
     pub(super) async fn stored_keys(

@@ -265,6 +265,7 @@ impl<'a> Writer<'a> {
             match Checkpoint::read(txn).await?.token {
                 token if token == next.token => return Ok(Vec::new()),
                 token if token == current.token => next.write(txn)?,
+                0 => return Err(ImportError::CheckpointDeleted),
                 _ => return Err(ImportError::Superseded),
             }
         }

@@ -7,6 +7,9 @@
 //! After the switch, a pass shifts the deferred times back. It recognizes them by their range, so it is idempotent and
 //! leaves alone the times that clients have set since. Each change is a transaction, so it loses no concurrent write.
 //! A client can rename a key to a place that the pass has left behind, so the pass repeats until it finds nothing.
+//!
+//! Rewriting all keys takes much longer than listing them. So the first passes take only what is due soon, or overdue
+//! because the source deletes lazily. A lock or a session then does not wait for the other keys.
 
 use std::cell::Cell;
 use std::future::ready;
@@ -14,23 +17,27 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt};
+use tokio::time::{Instant, sleep};
 
 use super::error::ImportError;
 use super::piece::Piece;
 use super::target::Import;
+use super::writer::{OUTAGE_MAX, RETRY_DELAY, is_outage};
 use crate::collections::view::{CommandError, KeyContent, WriteBuffer};
 use crate::commands::keyspace::StoredValue;
 use crate::values::dump::element::Element;
 use nodenomad_client::{Error, Row, Txn};
 use nodenomad_model::collection::Collection;
 use nodenomad_model::collection::dict::Hash;
-use nodenomad_model::collection::field_expiry::{EXPIRY_MAX_MS, has_expiring_fields};
+use nodenomad_model::collection::field_expiry::{EXPIRY_MAX_MS, first_expiry_ms, has_expiring_fields};
 use nodenomad_model::key::Database;
 
 /// The stored times that are deferred: the years 3079 to 3617. Both ends are whole seconds.
 const DEFERRED: Range<u64> = 35_000_000_000_000..52_000_000_000_000;
 const _: () = assert!(DEFERRED.end < EXPIRY_MAX_MS && DEFERRED.end <= 2 * DEFERRED.start);
 
+/// Each of the first passes takes what expires within this time.
+const HORIZONS_MS: [u64; 2] = [10_000, 600_000];
 /// The number of keys in a transaction of the pass, and (below) of concurrent transactions.
 const KEYS_PER_TRANSACTION: usize = 512;
 const CONCURRENT_TRANSACTIONS: usize = 4;
@@ -47,6 +54,11 @@ pub fn defer(ms: u64) -> u64 {
 /// The time at which something expires, given its stored time.
 pub fn undefer(ms: u64) -> u64 {
     if DEFERRED.contains(&ms) { ms - DEFERRED.start } else { ms }
+}
+
+/// Whether a stored time is deferred, and takes effect at or before `until_ms`.
+fn is_deferred_until(ms: u64, until_ms: u64) -> bool {
+    DEFERRED.contains(&ms) && undefer(ms) <= until_ms
 }
 
 pub fn defer_piece(mut piece: Piece) -> Piece {
@@ -66,6 +78,8 @@ struct Visit {
     key: Bytes,
     cursor: u64,
     fields: u64,
+    /// A hash is left to a later pass if no field expires until this time.
+    until_ms: u64,
 }
 
 /// What one transaction has done.
@@ -79,28 +93,57 @@ struct Visited {
 impl Import {
     /// Puts all deferred expiry times into effect.
     pub(super) async fn end_deferral(&self) -> Result<(), ImportError> {
+        let mut horizons = HORIZONS_MS.into_iter();
         loop {
-            let found = &Cell::new(0);
-            let may_be_deferred = |(_, row): &(Database, Row)| {
-                ready(
-                    row.expires_at_ms.is_some_and(|ms| DEFERRED.contains(&ms))
-                        || has_expiring_fields(&row.value),
-                )
-            };
-            let visits = self.stored_keys().await?.try_filter(may_be_deferred).map_ok(|(database, row)| {
-                Visit { database, key: Bytes::copy_from_slice(&row.key), cursor: 0, fields: FIRST_FIELDS }
-            });
-            let visit_all = |visits: Vec<Result<Visit, Error>>| async move {
-                let changed = self.visit_all(visits.into_iter().collect::<Result<_, _>>()?).await?;
-                found.set(found.get() + changed);
-                Ok::<_, ImportError>(())
-            };
-            let chunks = visits.chunks(KEYS_PER_TRANSACTION).map(Ok::<_, ImportError>);
-            chunks.try_for_each_concurrent(CONCURRENT_TRANSACTIONS, visit_all).await?;
-            if found.get() == 0 {
+            let horizon_ms = horizons.next();
+            let until_ms = horizon_ms.map_or(u64::MAX, |ms| self.clock.now_ms() + ms);
+            if self.pass_with_retries(until_ms).await? == 0 && horizon_ms.is_none() {
                 return Ok(());
             }
         }
+    }
+
+    /// Clients are using the keys, so a failover in the cluster must not leave them without expiry.
+    async fn pass_with_retries(&self, until_ms: u64) -> Result<u64, ImportError> {
+        let mut deadline = None;
+        loop {
+            match self.pass(until_ms).await {
+                Err(ImportError::Cluster(error)) if is_outage(&error) => {
+                    if Instant::now() >= *deadline.get_or_insert(Instant::now() + OUTAGE_MAX) {
+                        return Err(error.into());
+                    }
+                    tracing::warn!(%error, "cannot put the expiry times into effect; retrying");
+                    sleep(RETRY_DELAY).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Visits the keys with deferred times up to `until_ms`. Returns the sum of [`Import::visit_all`].
+    async fn pass(&self, until_ms: u64) -> Result<u64, ImportError> {
+        let found = &Cell::new(0);
+        let may_be_deferred = |(_, row): &(Database, Row)| {
+            ready(
+                row.expires_at_ms.is_some_and(|ms| is_deferred_until(ms, until_ms))
+                    || has_expiring_fields(&row.value),
+            )
+        };
+        let visits = self.stored_keys().await?.try_filter(may_be_deferred).map_ok(|(database, row)| Visit {
+            database,
+            key: Bytes::copy_from_slice(&row.key),
+            cursor: 0,
+            fields: FIRST_FIELDS,
+            until_ms,
+        });
+        let visit_all = |visits: Vec<Result<Visit, Error>>| async move {
+            let changed = self.visit_all(visits.into_iter().collect::<Result<_, _>>()?).await?;
+            found.set(found.get() + changed);
+            Ok::<_, ImportError>(())
+        };
+        let chunks = visits.chunks(KEYS_PER_TRANSACTION).map(Ok::<_, ImportError>);
+        chunks.try_for_each_concurrent(CONCURRENT_TRANSACTIONS, visit_all).await?;
+        Ok(found.get())
     }
 
     /// Returns the number of keys that were changed, or that are left to the next pass.
@@ -174,9 +217,13 @@ impl Import {
 
 /// Handles one page of a hash, and returns the cursor of the next one, or 0.
 fn undefer_fields(visit: &Visit, keys: &mut WriteBuffer) -> Result<u64, CommandError> {
-    match keys.row(&visit.key)?.map(|row| row.content) {
-        Some(KeyContent::Collection { head, .. }) if has_expiring_fields(&head) => {}
-        _ => return Ok(0),
+    let first_ms = match keys.row(&visit.key)?.map(|row| row.content) {
+        Some(KeyContent::Collection { head, .. }) => first_expiry_ms(&head),
+        _ => None,
+    };
+    // A first time that is in effect says nothing about the deferred ones.
+    if first_ms.is_none_or(|ms| ms >= DEFERRED.start && !is_deferred_until(ms, visit.until_ms)) {
+        return Ok(0);
     }
     let mut hash: Hash = keys.open(&visit.key)?;
     let (next, fields) = hash.scan(visit.cursor, visit.fields)?;
@@ -215,7 +262,8 @@ mod tests {
 
     #[test]
     fn pass_shifts_only_deferred_fields_and_removes_those_that_are_due() {
-        let visit = Visit { database: Database::default(), key: "h".into(), cursor: 0, fields: 16 };
+        let visit =
+            Visit { database: Database::default(), key: "h".into(), cursor: 0, fields: 16, until_ms: 20 };
         let names = ["due", "later", "renewed", "permanent"].map(Bytes::from);
         let times = [Some(defer(5)), Some(defer(50)), Some(70), None];
         let fields =
@@ -231,5 +279,21 @@ mod tests {
             Ok(Reply::OK)
         });
         assert_eq!(reply, Ok(Reply::OK));
+    }
+
+    #[test]
+    fn early_pass_leaves_a_hash_whose_fields_expire_later() {
+        for (until_ms, expected) in [(49, defer(50)), (50, 50)] {
+            let visit =
+                Visit { database: Database::default(), key: "h".into(), cursor: 0, fields: 16, until_ms };
+            let reply = attempt(&mut MemoryView::default(), |keys| {
+                replace(keys, &visit.key, &[Element::Field("f".into(), "v".into(), Some(defer(50)))], None)?;
+                undefer_fields(&visit, keys)?;
+                let mut hash: Hash = keys.open(&visit.key)?;
+                assert_eq!(hash.expiry_times(&[Bytes::from("f")])?, [Some(expected)], "{until_ms}");
+                Ok(Reply::OK)
+            });
+            assert_eq!(reply, Ok(Reply::OK));
+        }
     }
 }

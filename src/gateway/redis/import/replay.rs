@@ -21,6 +21,7 @@ use crate::commands::unnamed_keys::Destination;
 use crate::number::parse_integer;
 use crate::values::dump::{decode, file};
 use nodenomad_client::TRANSACTION_MAX_BYTES;
+use nodenomad_model::collection::field_expiry::EXPIRY_MAX_MS;
 use nodenomad_model::key::Database;
 
 type Args = Vec<Bytes>;
@@ -160,7 +161,9 @@ fn unit_ms(option: &[u8]) -> Option<u64> {
 
 fn with_deferred_time(mut args: Args, at: usize, unit_ms: u64) -> Option<Args> {
     let time = parse_integer(args.get(at)?)?.max(0) as u64;
-    args[at] = (defer(time.checked_mul(unit_ms)?) / unit_ms).to_string().into();
+    // Valkey accepts later times for fields than Redis and the gateway do.
+    let max_ms = if args[0].starts_with(b"h") { EXPIRY_MAX_MS } else { u64::MAX };
+    args[at] = (defer(time.checked_mul(unit_ms)?).min(max_ms) / unit_ms).to_string().into();
     Some(args)
 }
 
@@ -257,6 +260,7 @@ mod tests {
             ("EXPIRE a 100", "expire a 35000000100"),
             ("PEXPIREAT a 7 GT", "pexpireat a 35000000000007 GT"),
             ("HPEXPIREAT h 7 NX FIELDS 1 f", "hpexpireat h 35000000000007 NX FIELDS 1 f"),
+            ("HPEXPIREAT h 99999999999999 FIELDS 1 f", "hpexpireat h 70368744177663 FIELDS 1 f"),
             ("HSETEX h FNX PXAT 7 FIELDS 1 f 1", "hsetex h FNX PXAT 35000000000007 FIELDS 1 f 1"),
             ("HSETEX h KEEPTTL FIELDS 1 EX 1", "hsetex h KEEPTTL FIELDS 1 EX 1"),
             ("MSETEX 2 m 1 n 2 PXAT 7", "set m 1 PXAT 35000000000007, 0 set n 2 PXAT 35000000000007"),

@@ -42,8 +42,8 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::{CONSUMER_GROUPS_SINCE, ClusterVersion, FIELD_EXPIRY_SINCE};
 
 /// A fenced writer waits this long for a cluster that does not respond, and (below) this long between its attempts.
-const OUTAGE_MAX: Duration = Duration::from_secs(10 * 60);
-const RETRY_DELAY: Duration = Duration::from_millis(200);
+pub const OUTAGE_MAX: Duration = Duration::from_secs(10 * 60);
+pub const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Change {

@@ -512,6 +512,12 @@ fn a_node_of_release_1_is_named_and_hides_no_upgraded_node() {
     assert_eq!((&upgrade["state"], &upgrade["lacking"]), (&json!("lacking"), &json!([1])), "{upgrade}");
     assert!(fails(c, "upgrade finish", 5).err.contains("on n1 does not support"));
 
+    // Importing strings needs no transactions.
+    let dump = c.dir().join("dump.rdb");
+    std::fs::write(&dump, b"REDIS0011\x00\x01k\x01v\xff\0\0\0\0\0\0\0\0").unwrap();
+    succeeds(c, &format!("redis import {}", dump.display()));
+    assert_eq!(succeeds(c, "kv get k").out, b"v");
+
     let backup = format!("backup now {}", c.dir().join("backup").display());
     let lines =
         ["upgrade hold", "txn begin", "kv watch /a", "lock job -- true", &backup, "user ls", "user add ann"];

@@ -69,10 +69,11 @@ pub fn describe(error: &ImportError, address: &str) -> Failure {
         }
         ImportError::NotEmpty => failure(Exit::Usage).hint("add --delete-missing to delete them"),
         ImportError::EmptySource => failure(Exit::Usage).hint("check the source and the database number"),
-        ImportError::SourceReplaced => failure(Exit::Conflict)
-            .hint("keep the copy with --finish --force, or reload with --delete-missing"),
+        ImportError::SourceReplaced => {
+            failure(Exit::No).hint("keep the copy with --finish --force, or reload with --delete-missing")
+        }
         ImportError::CheckpointDeleted => {
-            failure(Exit::Conflict).hint("start again with --follow --delete-missing")
+            failure(Exit::No).hint("start again with --follow --delete-missing")
         }
         ImportError::Unfinished(_) => failure(Exit::Conflict).hint(format!(
             "rerun it with --finish and its databases, or abandon it: nomad kv del {CHECKPOINT_KEY}"

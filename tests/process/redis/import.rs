@@ -283,7 +283,7 @@ fn follower_survives_a_failover_and_keeps_its_copy_if_the_source_is_replaced() {
     // To a replica, this looks like a restart without the data.
     execute(&mut source, "MULTI, CLIENT KILL TYPE replica, FLUSHALL, DEBUG CHANGE-REPL-ID, EXEC");
     let (code, error) = follower.wait();
-    assert!(code == Some(5) && error.contains("has restarted"), "{code:?} {error}");
+    assert!(code == Some(1) && error.contains("has restarted"), "{code:?} {error}");
     let refused = fails(&cluster, &format!("redis import {from} --follow --delete-missing"), 2);
     assert!(refused.err.contains("no keys"), "{refused:?}");
     import(&cluster, &format!("{from} --finish --force"), 0);

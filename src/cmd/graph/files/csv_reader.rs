@@ -29,6 +29,10 @@ const MAYBE_DIRECTION: &str =
     "`Type` becomes the edge's type; if it holds Gephi's directions, pass --type NAME";
 const DIRECTION: &str = "`Type` is read as Gephi's direction; if it holds edge types, pass --map Type=:TYPE";
 
+/// The columns of Neo4j's `apoc.export.csv`, and their meanings.
+const APOC_COLUMNS: [(&str, &str); 5] =
+    [("_id", ":ID"), ("_labels", ":LABEL"), ("_start", ":START_ID"), ("_end", ":END_ID"), ("_type", ":TYPE")];
+
 /// The columns of a table and how its cells are written.
 pub struct Header {
     dialect: Dialect,
@@ -36,6 +40,8 @@ pub struct Header {
     columns: Vec<Column>,
     /// The columns `Id` and `Label` are spelled as Gephi spells them.
     may_have_captions: bool,
+    /// APOC writes a colon before each label.
+    is_apoc: bool,
     /// The values of the column `type` that Gephi could have meant as a direction.
     directions: &'static [&'static str],
 }
@@ -98,7 +104,14 @@ impl Header {
             false => &[],
         };
         resolve_overlaps(&mut columns, names.contains(&":RANK"));
-        Some(Header { dialect, cells, columns, may_have_captions, directions })
+        Some(Header {
+            dialect,
+            cells,
+            columns,
+            may_have_captions,
+            is_apoc: is_apoc(texts, mapping),
+            directions,
+        })
     }
 
     fn check_unique(&self) -> Result<(), Failure> {
@@ -120,16 +133,31 @@ fn declares(declared: &[Option<Column>], role: Role) -> bool {
     declared.iter().flatten().any(|column| column.role() == Some(role))
 }
 
+/// Whether a table has APOC's columns. A column `id` keeps its meaning, unless `--map` gives it another.
+fn is_apoc(texts: &[String], mapping: &Mapping) -> bool {
+    let is_mapped = |text: &str| mapping.rules().iter().any(|rule| rule.name == text);
+    APOC_COLUMNS.iter().all(|(name, _)| texts.iter().any(|text| text == name))
+        && !texts.iter().any(|text| Role::named(text) == Some(Role::Id) && !is_mapped(text))
+}
+
 /// The meaning that `--map` or its own header gives to each column. A plain name has none yet.
 fn declared_columns(texts: &[String], mapping: &Mapping, fits: &dyn Fn(Role) -> bool) -> Vec<Option<Column>> {
     let is_for_loader = texts.iter().any(|text| Column::explicit(text).is_some_and(|it| it.role().is_some()));
     let has_gremlin_edges = texts.iter().any(|text| text.trim() == "~from");
+    let aliases: &[(&str, &str)] = if is_apoc(texts, mapping) { &APOC_COLUMNS } else { &[] };
     let columns = texts.iter().map(|text| {
         let name = text.trim_matches(is_padding);
         let written = match name {
             "~id" if has_gremlin_edges => Some(Column::text("_id")),
             "~label" if has_gremlin_edges => Some(Column::Structure(Structure::plain(Role::Type))),
-            _ => Column::explicit(text).or_else(|| Column::typed(text, is_for_loader)),
+            ":label" | ":Label" | ":type" | ":Type" if is_for_loader => {
+                Column::explicit(&name.to_ascii_uppercase())
+            }
+            _ => {
+                let alias = aliases.iter().find(|(alias, _)| *alias == name);
+                let header = alias.map_or(text.as_str(), |(_, meaning)| *meaning);
+                Column::explicit(header).or_else(|| Column::typed(header, is_for_loader))
+            }
         };
         let mapped = match &written {
             Some(Column::Property(property, kind)) => {
@@ -232,6 +260,9 @@ impl<R: AsyncBufRead + Unpin> CsvReader<R> {
                 _ if text.is_empty() => {}
                 Column::Ignored => {}
                 Column::Unnamed => warn_once(format!("column {} has no name and is not imported", index + 1)),
+                Column::Structure(structure) if structure.is_list && self.header.is_apoc => {
+                    record.set(structure, &text.replace(':', ";")).map_err(invalid)?
+                }
                 Column::Structure(structure) => record.set(structure, text).map_err(invalid)?,
                 Column::Property(name, Some(kind)) => {
                     let has_decimal_comma = *kind == ValueType::from(PropertyType::Float)

@@ -66,10 +66,21 @@ async fn neo4j_tables_keep_their_types_ids_and_labels() {
                   7,30,1;2,12:00,y\n";
     let properties = json!({"no": 7, "age": 30, "n": [1, 2], "at": "12:00"});
     check(people, "", &[vertex("P/7", "Person", properties)], &[]).await;
-    let two_columns = "id:ID(P),:LABEL,:LABEL\n1,A,B\n";
+    let two_columns = "id:ID(P),:LABEL,:label\n1,A,B\n";
     check(two_columns, "", &[vertex("P/1", "A", json!({"labels": ["A", "B"]}))], &["several labels"]).await;
     let roles = ":START_ID(P),roles:string[],:END_ID,:TYPE\n7,Neo,f1,ACTED_IN\n";
     check(roles, "", &[edge("P/7", "ACTED_IN", "f1", json!({"roles": ["Neo"]}))], &[]).await;
+}
+
+#[tokio::test]
+async fn apoc_tables_are_read() {
+    let table = "_id,_labels,name,_start,_end,_type,type\n0,:User:Admin,Ann,,,,\n,,,0,0,CALLED,mobile\n";
+    let expected = [
+        vertex("0", "User", json!({"name": "Ann", "labels": ["User", "Admin"]})),
+        edge("0", "CALLED", "0", json!({"type": "mobile"})),
+    ];
+    check(table, "", &expected, &["several labels"]).await;
+    check(&table.replace("name", "id"), "id=name", &expected, &["several labels"]).await;
 }
 
 #[tokio::test]

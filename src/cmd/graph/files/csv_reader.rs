@@ -24,10 +24,11 @@ use nodenomad_model::wording::counted;
 use nodenomad_view::escape;
 
 const MAYBE_CAPTION: &str =
-    "`Label` becomes the label of each vertex; if it holds Gephi's captions, pass --map Label=name";
+    "`Label` becomes the label of each vertex\n  if it holds Gephi's captions, pass --map Label=name";
 const MAYBE_DIRECTION: &str =
-    "`Type` becomes the edge's type; if it holds Gephi's directions, pass --type NAME";
-const DIRECTION: &str = "`Type` is read as Gephi's direction; if it holds edge types, pass --map Type=:TYPE";
+    "`Type` becomes the edge's type\n  if it holds Gephi's directions, pass --type NAME";
+const DIRECTION: &str =
+    "`Type` is read as Gephi's direction\n  if it holds edge types, pass --map Type=:TYPE";
 
 /// The columns of Neo4j's `apoc.export.csv`, and their meanings.
 const APOC_COLUMNS: [(&str, &str); 5] =

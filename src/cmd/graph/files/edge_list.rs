@@ -16,7 +16,7 @@ use crate::input::lines::{Lines, SAVE_AS_UTF8, is_annotation};
 use crate::output::failure::Failure;
 use nodenomad_graph::{Element, Properties, parse_json};
 
-const NO_HEADER: &str = "the file has no known header, so its first line is read as an edge";
+const NO_HEADER: &str = "the file has no known header\n  its first line is read as an edge";
 
 pub struct EdgeListReader<R> {
     pub lines: Lines<R>,

@@ -27,8 +27,8 @@ use nodenomad_view::escape;
 const KEYS_MAX: usize = 5 * PROPERTY_NAMES_MAX + 2;
 const NESTED_ELEMENTS_MAX: usize = 256;
 const MAYBE_CAPTION: &str =
-    "the key `label` becomes the label of each vertex; if it holds captions, pass --map label=name";
-const TWO_TYPES: &str = "the key `type` becomes the edge's type; to use `label`, pass --map label=:TYPE";
+    "the key `label` becomes the label of each vertex\n  if it holds captions, pass --map label=name";
+const TWO_TYPES: &str = "the key `type` becomes the edge's type\n  to use `label`, pass --map label=:TYPE";
 
 type Attributes = BTreeMap<String, String>;
 

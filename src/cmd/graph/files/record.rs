@@ -14,14 +14,17 @@ use crate::output::failure::Failure;
 use nodenomad_graph::{Edge, EdgeId, Element, Properties, RecordDefaults, Vertex};
 use nodenomad_view::escape;
 
-pub const UNDIRECTED: &str =
-    "an undirected edge is stored once, from its source to its target; follow it with (a)--(b) or --both";
+pub const UNDIRECTED: &str = "an undirected edge is stored once\n  it leads from its source to its target; follow it with (a)--(b) or --both";
 const SEVERAL_LABELS: &str =
-    "a vertex has several labels; the first becomes its label, and the property `labels` lists all";
+    "a vertex has several labels\n  the first becomes its label, and the property `labels` lists all";
 /// The names that a vertex cannot give to a property, with their replacement and its warning.
 const RESERVED: [(&str, &str, &str); 2] = [
-    ("id", "_id", "the property `id` is stored as `_id`; --map id=NAME gives it another name"),
-    ("label", "_label", "the property `label` is stored as `_label`; --map label=NAME gives it another name"),
+    ("id", "_id", "the property `id` is stored as `_id`\n  --map id=NAME gives it another name"),
+    (
+        "label",
+        "_label",
+        "the property `label` is stored as `_label`\n  --map label=NAME gives it another name",
+    ),
 ];
 /// The properties that name the type of an edge which has no other. All but the first are Gephi's.
 const TYPE_PROPERTIES: [&str; 4] = ["label", "Kind", "Label", "Edge Label"];

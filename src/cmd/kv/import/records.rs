@@ -165,7 +165,15 @@ impl Pass<'_> {
             return Err(format!("the key column {} is empty", shown(&key_names[empty])));
         }
         // As in the result of a query, `key` is then the row's key, and `value` is its whole value.
-        let is_whole = *key_names == ["key"] && record.key_parts[0].starts_with(prefix.as_str());
+        let is_named_key = *key_names == ["key"];
+        let is_whole = is_named_key && record.key_parts[0].starts_with(prefix.as_str());
+        let has = |wanted: &str| record.fields.iter().any(|(name, _)| name == wanted);
+        if is_named_key && (has("ts_text") || (is_whole && has("value") && has("ttl"))) {
+            return Err("the record is a key with its metadata; use `nomad kv batch`".to_owned());
+        }
+        if is_named_key && !is_whole && record.key_parts[0].starts_with('/') && prefix.ends_with('/') {
+            return Err(format!("the key {} does not begin with the prefix", shown(&record.key_parts[0])));
+        }
         if *self.has_whole_keys.get_or_insert(is_whole) != is_whole {
             return Err("only some of the keys begin with the prefix".to_owned());
         }

@@ -239,6 +239,14 @@ async fn a_query_result_is_imported_unchanged() {
     }
     let whole = "key,\"value\"\n\"/p/1\",\"{\"\"a\"\":1}\"\n\"/p/2\",\"plain\"\n";
     assert_eq!(import(whole, "--key key").await.unwrap().0, [r#"/p/1 {"a":1}"#, "/p/2 plain"]);
+    for (file, expected) in [
+        (r#"{"key":"/p/1","value":"a","ts":7,"ts_text":"7"}"#, "use `nomad kv batch`"),
+        ("key,value,ttl\n/p/1,a,30m\n", "use `nomad kv batch`"),
+        ("key,value\n/other/1,a\n", "line 2: the key `/other/1` does not begin with the prefix"),
+    ] {
+        let outcome = import(file, "--key key").await;
+        assert!(outcome.as_ref().is_err_and(|text| text.contains(expected)), "{file}: {outcome:?}");
+    }
 }
 
 #[tokio::test]

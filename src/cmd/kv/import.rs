@@ -29,6 +29,7 @@ use crate::input::spool::Spool;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
+use crate::output::interruption::InterruptionNotice;
 use crate::output::table::render;
 use crate::output::ui::Ui;
 use nodenomad_client::schema::{Shape, StoredSchema};
@@ -102,7 +103,11 @@ impl Import {
             ui.warn("the input has no records");
         }
         if !self.dry_run {
-            write(&ui, &client, &input, rows).await?;
+            let mut notice =
+                InterruptionNotice::new(&ui, "the import may be partial; run it again to complete it");
+            let written = write(&ui, &client, &input, rows).await;
+            notice.text.take();
+            written?;
         }
         let columns = input.columns.iter().filter(|column| !column.name.is_empty()).collect();
         let duration_ms = started.elapsed().as_millis() as u64;

@@ -10,6 +10,7 @@ pub mod stdio;
 pub mod ui;
 mod outcome;
 pub mod progress;
+pub mod interruption;
 pub mod results;
 pub mod log;
 pub mod program_name;

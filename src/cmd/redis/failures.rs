@@ -1,30 +1,10 @@
-//! Tells the user in which state a failed or interrupted import has left the cluster, and how to go on.
+//! Tells the user in which state a failed import has left the cluster, and how to go on.
 
 use crate::output::exit::Exit;
 use crate::output::failure::Failure;
-use crate::output::ui::Ui;
 use nodenomad_model::wording::counted;
 use nodenomad_redis::import::resp_client::RespClientError;
 use nodenomad_redis::import::{CHECKPOINT_KEY, Import, ImportError};
-
-/// Prints a warning when it is dropped. Ctrl-C ends a command by dropping its future.
-pub struct InterruptionNotice<'a> {
-    ui: &'a Ui,
-    /// `None` once the command has an outcome of its own.
-    pub text: Option<&'static str>,
-}
-
-impl<'a> InterruptionNotice<'a> {
-    pub fn new(ui: &'a Ui, text: &'static str) -> InterruptionNotice<'a> {
-        InterruptionNotice { ui, text: Some(text) }
-    }
-}
-
-impl Drop for InterruptionNotice<'_> {
-    fn drop(&mut self) {
-        self.text.into_iter().for_each(|text| self.ui.warn(text));
-    }
-}
 
 /// The failure of a single copy, a dry run or a comparison. `address` is that of a live source.
 pub fn to_failure(error: &ImportError, address: &str, import: &Import) -> Failure {

@@ -8,13 +8,14 @@ use rustix::process::Signal;
 use serde::Serialize;
 use tokio::time::Instant;
 
-use super::failures::{InterruptionNotice, describe};
+use super::failures::describe;
 use super::report::warn_about_databases;
 use crate::input::keypress::KeypressReader;
 use crate::input::signals::Signals;
 use crate::output::exit::Exit;
 use crate::output::failure::CommandResult;
 use crate::output::format;
+use crate::output::interruption::InterruptionNotice;
 use crate::output::ui::{self, Format, Ui};
 use nodenomad_model::wording::counted;
 use nodenomad_redis::import::{FollowOptions, FollowState, FollowStatus, Import, ImportError, Server};

@@ -142,6 +142,8 @@ def classify(graph: node.Node, text: str, steps: list[Step], graphs: Path) -> tu
         return "right", "an expected error" if having(steps, "should be raised") else "the expected rows"
     if fault == "no error" and having(steps, "at compile time: InvalidArgumentType"):
         return "documented difference", "a type error appears only when a row has the wrong type"
+    if "range(" in text and "computed for one row" in fault:
+        return "documented difference", "the values of one row are limited"
     if TIMES.search(text):
         return "documented difference", "dates and times are strings"
     return "wrong", fault

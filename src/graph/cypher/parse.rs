@@ -17,12 +17,15 @@ pub const COLUMNS_MAX: usize = 256;
 pub const CLAUSES_MAX: usize = 64;
 
 const READ_ONLY: &str = "queries only read; write with nomad graph vertex, edge or import";
-const UNSUPPORTED: [(&str, &str); 13] = [
+const UNSUPPORTED: [(&str, &str); 16] = [
     ("UNION", "run each query separately"),
     ("CALL", "nomad graph stats lists the labels and edge types"),
     ("USE", "select the graph with --graph"),
     ("USING", "the plan chooses its indexes, and EXPLAIN shows them"),
     ("PROFILE", "run nomad graph query --profile"),
+    ("OFFSET", "write SKIP, before LIMIT"),
+    ("SHOW", "nomad schema ls lists the schemas, which declare the indexes"),
+    ("DROP", READ_ONLY),
     ("LOAD CSV", READ_ONLY),
     ("CREATE", READ_ONLY),
     ("MERGE", READ_ONLY),

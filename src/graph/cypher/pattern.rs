@@ -27,6 +27,10 @@ impl Resolver {
         if parser.is_at("allShortestPaths") {
             return Err(parser.unsupported("allShortestPaths").with_hint("shortestPath returns one of them"));
         }
+        if ["SHORTEST", "ALL", "ANY", "( ("].iter().any(|start| parser.is_at(start)) {
+            let error = parser.unsupported("a path selector or a pattern in parentheses");
+            return Err(error.with_hint("write (a)-[*1..3]->(b), or shortestPath((a)-[*]->(b))"));
+        }
         let is_shortest = parser.accept("shortestPath (");
         let first_hop = self.pattern.hops.len();
         let start = self.vertex(parser, may_declare)?;
@@ -258,6 +262,9 @@ pub(super) fn labels(parser: &mut Parser<'_>, what: &str, takes_bar: bool) -> Pa
     } else {
         parser.accept("| :") || (takes_bar && parser.accept("|"))
     } {
+        if matches!(symbol(parser, 0), "!" | "%" | "(") {
+            return Err(parser.unsupported("a label expression").with_hint("write WHERE NOT a:label"));
+        }
         let mark = parser.mark();
         let name = parser.name(what)?;
         validate_name(what, &name).map_err(|error| error_since(parser, mark, error.to_string()))?;

@@ -173,6 +173,10 @@ fn unsupported_syntax_is_refused_by_name() {
         ("PROFILE MATCH (a) RETURN a", "PROFILE is not supported"),
         ("MATCH (a) CALL { RETURN 1 } RETURN a", "column 11: CALL is not supported"),
         ("MATCH (a)-->{1,3}(b) RETURN a", "a quantified pattern is not supported"),
+        ("MATCH ((a)-->(b)){1,3} RETURN a", "a pattern in parentheses is not supported"),
+        ("MATCH p = SHORTEST 1 (a)-->(b) RETURN p", "a path selector"),
+        ("MATCH (a:!x) RETURN a", "a label expression is not supported"),
+        ("SHOW INDEXES", "SHOW is not supported"),
         ("MATCH (a) RETURN size((a)-->())", "the size of a pattern is not supported"),
         ("MATCH (a) RETURN (a)-->()", "a pattern as a column is not supported"),
         (

@@ -175,3 +175,19 @@ fn a_small_collection_is_read_without_a_snapshot_and_a_large_one_with_it() {
     eventually(|| snapshots() >= 100.0);
     assert!(snapshots() < 200.0);
 }
+
+/// A read visits its pages for their sizes, and again for their entries. One attempt takes only a few from the cache.
+#[test]
+fn backlogs_of_any_length_are_read_from_cached_pages() {
+    let (_cluster, port) = start_gateway("admin");
+    let mut connection = RespConnection::open(port);
+    connection.request("XGROUP CREATE x g 0 MKSTREAM");
+    for _ in 0..120 {
+        connection.request(&format!("XADD x * f {}", "v".repeat(200)));
+    }
+    for count in 1..=120 {
+        let reply = connection.request(&format!("XREADGROUP GROUP g c COUNT {count} NOACK STREAMS x >"));
+        assert!(reply.starts_with(&format!(r"*1\r\n*2\r\n$1\r\nx\r\n*{count}\r\n")), "{count}: {reply}");
+        connection.request("XGROUP SETID x g 0");
+    }
+}

@@ -452,6 +452,7 @@ impl Keyspace {
             let result = attempt(entry, args, self, context);
             // Taken before anything can fail, or the next job of the batch would execute the removal.
             let deferred = self.deferred.take();
+            let has_cache_hits = !self.cache_hits.get_mut().is_empty();
             for (key, page) in std::mem::take(self.cache_hits.get_mut()) {
                 self.keep_cached(key, page)?;
             }
@@ -471,6 +472,10 @@ impl Keyspace {
             };
             let keys = missing.iter().map(|missing| self.key_of(missing)).collect::<Result<Vec<_>, _>>()?;
             if keys.iter().all(|key| self.found.contains_key(key)) {
+                // A command that needs a page twice can get it from the cache once, and then exceed the limit of hits.
+                if has_cache_hits {
+                    continue;
+                }
                 return Ok(corruption_reply("a page is missing"));
             }
             match self.cache.clone() {

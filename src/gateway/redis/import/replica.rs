@@ -30,6 +30,9 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 const QUEUED_CHUNKS: usize = 4;
 /// The replies to `PSYNC` of a server that cannot have replicas yet.
 const NOT_READY: [&str; 3] = ["-LOADING", "-NOMASTERLINK", "-BUSY"];
+/// Valkey chooses the snapshot's format by the replica's version. Without one, it uses a format that has no field expiry,
+/// and closes the connection if a field expires.
+const VALKEY_VERSION: &str = "9.0.0";
 
 pub struct Replica<'a> {
     connection: RespClient,
@@ -72,10 +75,16 @@ impl<'a> Replica<'a> {
         committed: &'a AtomicU64,
     ) -> Result<Replica<'a>, ImportError> {
         let mut connection = server.connect(&primary.address).await?;
-        match connection.request(&command(&["REPLCONF", "capa", "eof", "capa", "psync2"])).await {
-            // The reply to `PSYNC` decides.
-            Ok(_) | Err(RespClientError::Refused(_)) => {}
-            Err(error) => return Err(error.into()),
+        let announcements = [
+            command(&["REPLCONF", "capa", "eof", "capa", "psync2"]),
+            command(&["REPLCONF", "version", VALKEY_VERSION]),
+        ];
+        for announcement in announcements {
+            match connection.request(&announcement).await {
+                // Redis does not know `version`. The reply to `PSYNC` decides.
+                Ok(_) | Err(RespClientError::Refused(_)) => {}
+                Err(error) => return Err(error.into()),
+            }
         }
         let (id, next) =
             resumed.map_or(("?", "-1".to_owned()), |it| (it.id.as_str(), (it.offset + 1).to_string()));

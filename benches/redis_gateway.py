@@ -29,6 +29,7 @@ ROWS: dict[str, tuple[list[str], int]] = {
     "get": (["-t", "get"], 60_000),
     "set-pipelined": (["-P", "16", "-t", "set"], 150_000),
     "get-pipelined": (["-P", "16", "-t", "get"], 300_000),
+    "incr-one-key": (["incr", "counter"], 20_000),
     "lpush": (["-t", "lpush"], 20_000),
     "rpop": (["-t", "rpop"], 20_000),
     "hset": (["-t", "hset"], 15_000),

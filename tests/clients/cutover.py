@@ -114,7 +114,7 @@ def run(stack, folder, args):
         stack.callback(node.stop, signal.SIGKILL)
     cluster.start()
     gateway = cluster.nodes[0].gateway
-    target = redis.Redis.from_url(f"redis://{gateway}")
+    target = redis.Redis.from_url(f"redis://{gateway}", socket_timeout=60)
     source, address = start_source(stack, folder, args.keys)
     command = [nomad, "redis", "import", address, "--all-databases", "-c", cluster.nodes[0].data / "admin.toml"]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
@@ -172,8 +172,9 @@ def run(stack, folder, args):
     importer.wait_for("switched", paused)
     tell(f"start {gateway}")
     pause = time.monotonic() - paused
+    print(f"writers paused for {pause:.2f} s", flush=True)
     importer.wait_for("finished", paused)
-    print(f"writers paused for {pause:.2f} s; expiry times in effect after {time.monotonic() - paused:.1f} s")
+    print(f"expiry times in effect after {time.monotonic() - paused:.1f} s", flush=True)
     print(f"{tell('check')} ran once each; the importer's peak memory was {importer.peak_kib / 1024:.0f} MiB")
     check(importer.process.wait() == 0, "the importer has failed")
     check(0 < target.ttl("key:0") <= 86400, "an expiry time is not in effect")

@@ -28,7 +28,7 @@ pub fn describe(error: &ImportError, address: &str) -> Failure {
             };
             Failure::new(exit, format!("cannot read from Redis at {address}"))
                 .caused_by(cause)
-                .hint("check the address; use rediss:// for TLS, and --user NAME for a password")
+                .hint("check the address, rediss:// and --source-ca for TLS, --user for a password")
         }
         ImportError::Cluster(cause) => Failure::from_client("cannot access the imported keys", cause),
         ImportError::Write { source, .. } => Failure::from_client(error.to_string(), source),
@@ -47,17 +47,21 @@ pub fn describe(error: &ImportError, address: &str) -> Failure {
         ImportError::Command { .. } => {
             failure(Exit::No).hint("stop using that command, and rerun; the source is then copied again")
         }
-        ImportError::NotEmpty => failure(Exit::Usage).hint("add --delete-missing to delete them"),
-        ImportError::EmptySource => failure(Exit::Usage).hint("check the source and the database number"),
+        ImportError::NotEmpty => failure(Exit::Usage)
+            .because("the selected databases have keys, which clients may be using")
+            .hint("to discard those keys and start over, run FLUSHDB in each database"),
+        ImportError::OtherSource(_) => failure(Exit::Usage).hint("add --delete-missing to replace it"),
+        ImportError::EmptySource => {
+            failure(Exit::Usage).hint("check the source and the database, or delete the keys with FLUSHDB")
+        }
         ImportError::SourceReplaced => {
             failure(Exit::No).hint("keep the copy with --finish --force, or reload with --delete-missing")
         }
         ImportError::CheckpointDeleted => {
-            failure(Exit::No).hint("start again with --follow --delete-missing")
+            failure(Exit::No).hint("to start over, run FLUSHDB in each selected database, and rerun")
         }
-        ImportError::Unfinished(_) => failure(Exit::Conflict).hint(format!(
-            "rerun it with --finish and its databases, or abandon it: nomad kv del {CHECKPOINT_KEY}"
-        )),
+        ImportError::Unfinished(_) => failure(Exit::Conflict)
+            .hint(format!("rerun it with --finish, or abandon it: nomad kv del {CHECKPOINT_KEY}")),
         ImportError::NothingToFinish => failure(Exit::Usage).hint("start or resume an import with --follow"),
         ImportError::Superseded => failure(Exit::No).hint("see the output of the other import"),
         ImportError::Resynchronize | ImportError::Stopped => failure(Exit::Bug),

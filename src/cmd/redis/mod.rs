@@ -53,7 +53,7 @@ pub struct ImportArgs {
     /// Delete the keys of the selected databases that the source does not have
     #[arg(long, conflicts_with_all = ["verify", "dry_run"])]
     delete_missing: bool,
-    /// Keep applying the source's changes; press s or send SIGUSR1 to switch
+    /// Load empty databases, and keep applying the source's changes; press s or send SIGUSR1 to switch
     #[arg(long)]
     follow: bool,
     /// Take over from an import with --follow, and switch once the source's clients have stopped writing

@@ -211,11 +211,12 @@ fn follower_applies_each_change_once_and_defers_expiry() {
     let count = |source: &mut RespConnection| (0..100).for_each(|_| execute(source, "INCR n, RPUSH q job"));
     execute(&mut target, "SET own 1");
     fails(&cluster, &format!("redis import {from} --follow"), 2);
+    execute(&mut target, "DEL own");
 
     // The first snapshot ends with a mark, and the one after `FLUSHALL` has a length.
     execute(&mut source, "SET flushed 1");
     let mut first = Follower::start(&cluster, &format!("{from} --delete-missing"));
-    assert_eq!([integer(&mut target, "EXISTS own"), integer(&mut target, "EXISTS flushed")], [0, 1]);
+    assert_eq!(integer(&mut target, "EXISTS flushed"), 1);
     execute(&mut source, "CONFIG SET repl-diskless-sync no, FLUSHALL, SET loaded 1 EX 1000");
     eventually(|| integer(&mut target, "EXISTS loaded") == 1 && integer(&mut target, "EXISTS flushed") == 0);
     count(&mut source);
@@ -257,6 +258,12 @@ fn follower_applies_each_change_once_and_defers_expiry() {
     }
     assert_eq!(integer(&mut target, "EXISTS due nomad:redis-import"), 0);
     import(&cluster, &format!("{from} --verify"), 0);
+
+    // The first command is repeated after clients have moved.
+    execute(&mut target, "SET n new, SET own 1");
+    let refused = fails(&cluster, &format!("redis import {from} --delete-missing --follow -y"), 2);
+    assert!(refused.err.contains("needs empty databases"), "{refused:?}");
+    assert_eq!(target.request("MGET n own"), r"*2\r\n$3\r\nnew\r\n$1\r\n1\r\n");
     let statistics = source.request("INFO stats");
     assert!(statistics.contains(r"sync_full:2\r"), "{statistics}");
 }
@@ -317,7 +324,8 @@ fn all_primaries_of_a_cluster_are_copied_and_followed() {
     let from = format!("redis://127.0.0.1:{}", first.1);
     assert_eq!(import(&cluster, &from, 0).0["keys"], 2);
 
-    let mut follower = Follower::start(&cluster, &format!("{from} --delete-missing"));
+    execute(&mut RespConnection::open(port), "DEL a b");
+    let mut follower = Follower::start(&cluster, &from);
     execute(&mut low, "INCR b");
     execute(&mut high, "INCRBY a 2");
     follower.signal(Signal::USR1);

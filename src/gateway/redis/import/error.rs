@@ -27,8 +27,11 @@ pub enum ImportError {
     ReplicationRefused(String),
     #[error("cannot apply the source's command {command}: {why}")]
     Command { command: String, why: String },
-    #[error("following would delete keys that did not come from this source")]
+    #[error("a new import with --follow needs empty databases")]
     NotEmpty,
+    /// Contains the address of that source.
+    #[error("the cluster has an incomplete copy of another source, {0}")]
+    OtherSource(String),
     #[error("the source has no keys to copy, so every key here would be deleted")]
     EmptySource,
     #[error("the source has restarted or was replaced, and may have lost keys")]

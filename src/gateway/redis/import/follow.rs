@@ -5,18 +5,21 @@
 //! | loading | a position without an ID | deletes the keys, and loads new snapshots |
 //! | following | a position for each primary | resumes there, or loads if a primary refuses |
 //! | switched | marked as switched | only puts the expiry times into effect |
-//! | finished | absent | starts a new import |
+//! | finished | absent | starts a new import, but only into empty databases |
 //!
 //! All primaries of a Redis Cluster feed one writer. They have disjoint keys, so their streams need no common order. If one
 //! of them cannot continue, or the slots have moved, all are copied again.
 //!
 //! The switch is one write of the checkpoint, so it takes the same time for any number of keys.
 //!
+//! No option lets a new import replace existing keys. A supervisor restarts a command with all its options, so whatever
+//! allowed the first run to delete would also allow a run after the switch to delete what clients have written.
+//!
 //! ## Invariants and what guards each
 //!
 //! - The switch loses no write that the source acknowledged before it was requested: guarded by
 //!   `gateway::redis::import::lag::tests::switch_waits_for_every_primary_and_for_the_writers_to_stop`.
-//! - The keys are deleted only if they are a copy of the same source, or with consent: guarded by
+//! - The keys are deleted only if they are an unfinished copy, and of the same source unless the user consents: guarded by
 //!   `redis::import::follower_applies_each_change_once_and_defers_expiry` and
 //!   `redis::import::follower_survives_a_failover_and_keeps_its_copy_if_the_source_is_replaced`.
 
@@ -51,7 +54,7 @@ const QUEUED_MESSAGES: usize = 16;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FollowOptions {
-    /// Allows deleting keys and libraries that did not come from this source.
+    /// Allows replacing an unfinished copy of another source, and deleting the libraries that this source lacks.
     pub deletes_missing: bool,
     /// Fail unless an earlier run has left a checkpoint.
     pub must_resume: bool,
@@ -118,6 +121,7 @@ impl Import {
         }
         let writer = Writer::take_over(self).await?;
         self.check(writer.checkpoint(), options).await?;
+        let may_delete_foreign_keys = options.deletes_missing && writer.checkpoint().exists();
         let mut follower = Follower {
             import: self,
             server,
@@ -126,7 +130,7 @@ impl Import {
             report,
             writer,
             status: FollowStatus::default(),
-            may_delete_foreign_keys: options.deletes_missing,
+            may_delete_foreign_keys,
             other_nodes: Vec::new(),
         };
         if !follower.writer.checkpoint().is_switched {
@@ -149,7 +153,7 @@ impl Import {
         if checkpoint.exists() && checkpoint.database != self.stored_selection() {
             return Err(ImportError::Unfinished(checkpoint.source.clone()));
         }
-        if !checkpoint.exists() && !options.deletes_missing && self.has_keys().await? {
+        if !checkpoint.exists() && self.has_keys().await? {
             return Err(ImportError::NotEmpty);
         }
         Ok(())
@@ -244,6 +248,7 @@ impl Follower<'_> {
             true if is_source_empty => Err(ImportError::EmptySource),
             true => Ok(()),
             false if checkpoint.is_loaded() => Err(ImportError::SourceReplaced),
+            false if checkpoint.exists() => Err(ImportError::OtherSource(checkpoint.source.clone())),
             false => Err(ImportError::NotEmpty),
         }
     }

@@ -6,7 +6,7 @@
 //! ## Invariants and what guards each
 //!
 //! - Invalid input changes nothing: guarded by
-//!   `process::cli_import::invalid_input_is_listed_by_line_and_nothing_is_written`.
+//!   `cli_import::invalid_input_is_listed_by_line_and_nothing_is_written`.
 //! - The output of `-o csv` is imported with the same values: guarded by `tests::a_query_result_is_imported_unchanged`.
 
 mod options;

@@ -148,7 +148,7 @@ mod tests {
     #[test]
     fn payloads_of_other_releases_are_restored() {
         let mut view = MemoryView::default();
-        for line in include_str!("fixtures/payloads.txt").lines().filter(|line| !line.starts_with('#')) {
+        for line in include_str!("fixtures/payloads.hex").lines().filter(|line| !line.starts_with('#')) {
             let (name, payload) = line.split_once(' ').unwrap();
             let payload = from_hex(payload);
             assert_eq!(run_restore(&mut view, payload.clone()), Reply::OK, "{name}");

@@ -97,7 +97,13 @@ fn the_format_is_stable() {
     let lines = encode(&records());
     assert_eq!(lines[0], HEADER);
     assert_eq!(lines[6], r#"{"key":"/a","value":"Zoë\r\n\u0000","expires_at_ms":9}"#);
-    assert_eq!(lines[7], r#"{"key":"/h","type":"hash","elements":[{"field_b64":"/wA=","value":"v"}]}"#);
+    let hash = |at_ms| collection("/h", Kind::Hash, vec![Element::Field(BINARY, "v".into(), at_ms)], false);
+    let hashes = encode(&[hash(None), hash(Some(9))]);
+    assert_eq!(hashes[0], r#"{"key":"/h","type":"hash","elements":[{"field_b64":"/wA=","value":"v"}]}"#);
+    assert_eq!(
+        hashes[1],
+        r#"{"key":"/h","type":"hash","elements":[{"field_b64":"/wA=","value":"v","expires_at_ms":9}]}"#
+    );
     assert_eq!(lines[13], r#"{"key_b64":"/w==","database":15,"value_b64":"/wA="}"#);
     assert!(is_header(HEADER.as_bytes()) && !lines[1..].iter().any(|line| is_header(line.as_bytes())));
     assert_eq!(

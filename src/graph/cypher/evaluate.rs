@@ -3,6 +3,7 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
+use super::failures::{COMPUTED_MAX_BYTES, finite, overflow, too_much_memory, wrong_type};
 use super::functions::{call, text_of};
 use super::syntax::{Binary, Expr, Loop, Unary};
 use super::value::Value;
@@ -12,9 +13,6 @@ use nodenomad_query::pattern::Pattern as Regex;
 
 /// The maximum size of a string or list that `+` produces. Without it, a short query could multiply a large value.
 pub const CONCATENATION_MAX_BYTES: usize = 4 << 20;
-/// The maximum memory of the values that are computed for one row or condition. The memory budget of a read is checked
-/// only between rows.
-pub const COMPUTED_MAX_BYTES: usize = 16 << 20;
 /// The maximum number of steps that the loops and regular expressions of one row or condition take. A step is about one
 /// comparison of two numbers.
 pub const ROW_STEPS_MAX: usize = 100_000_000;
@@ -240,12 +238,6 @@ fn shallow(value: Value) -> Result<Value, GraphError> {
     }
 }
 
-pub(super) fn too_much_memory() -> GraphError {
-    GraphError::Evaluation(format!(
-        "the values that are computed for one row exceed {COMPUTED_MAX_BYTES} bytes"
-    ))
-}
-
 fn has_label(of: &Value, labels: &[String]) -> Result<Value, GraphError> {
     match of {
         Value::Null => Ok(Value::Null),
@@ -255,18 +247,6 @@ fn has_label(of: &Value, labels: &[String]) -> Result<Value, GraphError> {
         Value::Edge(edge) => Ok(Value::Bool(labels.contains(&edge.id.edge_type))),
         other => Err(wrong_type("a label test", "a vertex or an edge", other)),
     }
-}
-
-pub(super) fn wrong_type(what: &str, expected: &str, found: &Value) -> GraphError {
-    GraphError::Evaluation(format!("{what} needs {expected}, but got {}", found.type_name()))
-}
-
-pub(super) fn overflow() -> GraphError {
-    GraphError::Evaluation("a number is out of range".to_owned())
-}
-
-pub(super) fn finite(float: f64) -> Result<Value, GraphError> {
-    if float.is_finite() { Ok(Value::Float(float)) } else { Err(overflow()) }
 }
 
 fn truth(value: &Value) -> Result<Option<bool>, GraphError> {

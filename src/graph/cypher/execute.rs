@@ -2,10 +2,10 @@
 
 use std::collections::VecDeque;
 use std::marker::PhantomData;
-use std::time::Duration;
 
 use super::pipeline::{Context, Pipeline};
 use super::plan::plan;
+use super::report::StepReport;
 use super::start::estimate;
 use super::syntax::{Clause, Statement};
 use super::value::{Match, Value, row_bytes};
@@ -20,19 +20,6 @@ const PAGE_ROWS: usize = 1024;
 const UNLIMITED_FIRST_BATCH: usize = 1024;
 /// The number of batches after which a query lets other tasks run.
 const YIELD_BATCHES: u64 = 4;
-
-/// What one step of a plan does, and what it has cost so far.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct StepReport {
-    /// The step, with the pattern that it matches.
-    pub description: String,
-    /// The number of edges received.
-    pub edges: u64,
-    /// The number of partial matches that passed the step's conditions.
-    pub matches: u64,
-    /// The time spent in the step.
-    pub time: Duration,
-}
 
 /// A query in progress. Dropping it cancels the query.
 pub struct Execution<'q> {

@@ -7,12 +7,12 @@ use std::sync::Arc;
 
 use super::evaluate::{Scope, compile};
 use super::functions::Function;
+use super::lookahead::find_in_brackets;
 use super::names::{Kind, Parsed, Resolver, error_since};
-use super::pattern::find_in_brackets;
 use super::syntax::{Aggregate, Binary, Expr, Unary};
 use super::value::Value;
 use nodenomad_query as shared;
-use nodenomad_query::{AggregateKind, BinaryOp, Extension, NESTING_MAX, Parser, TokenKind, UnaryOp, pattern};
+use nodenomad_query::{AggregateKind, BinaryOp, Extension, NESTING_MAX, Parser, UnaryOp, pattern};
 
 /// The maximum total size of the regular expressions of a query, which bounds their memory.
 const REGEX_SIZE_MAX: usize = 4 * pattern::SIZE_MAX;
@@ -190,9 +190,4 @@ fn operator(op: BinaryOp) -> Result<Binary, String> {
         BinaryOp::Index => Binary::Index,
         other => return Err(format!("the operator {} is not supported", other.name())),
     })
-}
-
-/// The symbol that follows `ahead` tokens, or an empty string for any other token.
-pub(super) fn symbol(parser: &Parser<'_>, ahead: usize) -> &'static str {
-    if let TokenKind::Symbol(symbol) = parser.peek_at(ahead).kind { symbol } else { "" }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::evaluate::{COMPUTED_MAX_BYTES, finite, overflow, too_much_memory};
+use super::failures::{COMPUTED_MAX_BYTES, finite, overflow, too_much_memory};
 use super::value::Value;
 use crate::element::Vertex;
 use crate::error::GraphError;

@@ -8,34 +8,35 @@
 //! because vertices, edges and paths are values here, and because type errors and the sort order differ.
 
 mod value;
-mod syntax;
+mod failures;
 mod functions;
+mod warnings;
+mod syntax;
 mod evaluate;
 mod names;
-mod expression;
-mod operand;
+mod expectations;
+mod lookahead;
 mod pattern;
+mod operand;
+mod expression;
 mod parse;
-mod warnings;
 mod pushdown;
 mod start;
 mod plan;
-mod retention;
 mod project;
-mod join;
-mod subquery;
-mod order;
-mod frame;
+mod report;
 mod pipeline;
 mod execute;
 #[doc(hidden)]
 pub mod fuzzing;
 
-pub use evaluate::{COMPUTED_MAX_BYTES, CONCATENATION_MAX_BYTES, ROW_STEPS_MAX, VALUE_DEPTH_MAX};
-pub use execute::{Execution, StepReport};
+pub use evaluate::{CONCATENATION_MAX_BYTES, ROW_STEPS_MAX, VALUE_DEPTH_MAX};
+pub use execute::Execution;
+pub use failures::COMPUTED_MAX_BYTES;
 pub use names::VARIABLES_MAX;
 pub use parse::{CLAUSES_MAX, COLUMNS_MAX};
 pub use pattern::HOPS_MAX;
+pub use report::StepReport;
 pub use value::Value;
 
 use crate::element::Properties;

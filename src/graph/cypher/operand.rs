@@ -1,9 +1,9 @@
 //! Parses the operands that Cypher adds to the shared grammar: variables, calls, loops over lists, and subqueries.
 
-use super::expression::symbol;
 use super::functions::{FUNCTIONS, Function, SqlFunction};
+use super::lookahead::{find_in_brackets, is_at_pattern, symbol};
 use super::names::{Kind, Parsed, Resolver, error_since};
-use super::pattern::{find_in_brackets, is_at_pattern, labels};
+use super::pattern::labels;
 use super::syntax::{Binary, Expr, Loop, SubqueryKind, Unary};
 use super::value::Value;
 use nodenomad_query::{AggregateKind, Callable, Parser, TokenKind, nearest};

@@ -7,7 +7,8 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::evaluate::{Scope, finite, overflow, wrong_type};
+use super::evaluate::Scope;
+use super::failures::{finite, overflow, wrong_type};
 use super::syntax::{Aggregate, Projection};
 use super::value::{Match, Row, Value, row_bytes};
 use crate::budget::Meter;

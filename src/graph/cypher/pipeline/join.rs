@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::evaluate::{Scope, property};
-use super::pipeline::{BATCH_MATCHES, Context};
-use super::plan::{Access, Leg, Step};
-use super::value::{Match, Value, row_bytes};
+use super::{BATCH_MATCHES, Context};
+use crate::cypher::evaluate::{Scope, property};
+use crate::cypher::plan::{Access, Leg, Step};
+use crate::cypher::value::{Match, Value, row_bytes};
 use crate::edges::{EdgeCursor, Origin};
 use crate::element::{Edge, Vertex};
 use crate::error::GraphError;

@@ -5,25 +5,13 @@
 //! of the first row move on at once, and the others wait until the pipeline has ended. For example,
 //! `WITH a ORDER BY a.age MATCH (a)-->(b) RETURN collect(b)` needs this, and the same with `count(b)` does not.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::BTreeMap;
 
-use super::pipeline::{BATCH_MATCHES, Context, Pipeline};
-use super::plan::Step;
 use super::subquery::input_of;
-use super::syntax::{Clause, Expr, Pattern};
-use super::value::{Match, Row, Value, exact_key, row_bytes};
+use super::{BATCH_MATCHES, Context, Pipeline};
+use crate::cypher::plan::OrderedPlan;
+use crate::cypher::value::{Match, Row, Value, exact_key, row_bytes};
 use crate::error::GraphError;
-use nodenomad_query::AggregateKind;
-
-pub(super) struct OrderedPlan {
-    /// The slot for the number of the input row.
-    pub slot: usize,
-    pub reads: BTreeSet<usize>,
-    pub steps: Arc<[Step]>,
-    /// The number of rows that fills the `LIMIT` of the next clause.
-    enough: Option<u64>,
-}
 
 pub(super) struct OrderedRun {
     slot: usize,
@@ -35,40 +23,6 @@ pub(super) struct OrderedRun {
     /// The weight of each result that must wait, by its input row. Equal results merge.
     delayed: BTreeMap<(usize, Row, Vec<bool>), u64>,
     delayed_bytes: usize,
-}
-
-/// Whether the rows in front of a clause have an order on which the query's result depends.
-pub(super) fn order_matters(clauses: &[Clause], index: usize) -> bool {
-    let (earlier, later) = clauses.split_at(index);
-    let has_order = earlier.iter().rev().find_map(|clause| match clause {
-        Clause::Unwind { .. } => Some(true),
-        Clause::Project(projection) if projection.is_one_group() => Some(false),
-        Clause::Project(projection) if !projection.order.is_empty() => Some(true),
-        Clause::Project(_) | Clause::Match(_) => None,
-    });
-    let shows_order = later.iter().filter_map(Clause::projection).find_map(|projection| {
-        if projection.aggregates.iter().any(|of| of.kind == AggregateKind::Collect) {
-            Some(true)
-        } else if projection.is_one_group() || !projection.order.is_empty() {
-            Some(false)
-        } else {
-            (projection.slots.is_none() || projection.skip > 0 || projection.limit.is_some()).then_some(true)
-        }
-    });
-    has_order == Some(true) && shows_order == Some(true)
-}
-
-impl OrderedPlan {
-    /// `steps` are those of the pattern, and `next` is the clause after it.
-    pub fn new(pattern: &Pattern, steps: Vec<Step>, slot: usize, next: &Clause) -> OrderedPlan {
-        let plain = next.projection().filter(|projection| projection.streams() && !projection.distinct);
-        OrderedPlan {
-            slot,
-            reads: pattern.expressions().into_iter().flat_map(Expr::slots).collect(),
-            steps: steps.into(),
-            enough: plain.and_then(|projection| projection.limit?.checked_add(projection.skip)),
-        }
-    }
 }
 
 impl OrderedRun {

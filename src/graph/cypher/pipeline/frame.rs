@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::vec::IntoIter;
 
-use super::evaluate::Scope;
 use super::join::Join;
 use super::order::OrderedRun;
-use super::pipeline::{BATCH_MATCHES, Context};
-use super::plan::{Access, Leg, Step};
 use super::subquery::SubqueryRun;
-use super::syntax::{Expr, NamedPath};
-use super::value::{Match, Value, batch_bytes, row_bytes};
+use super::{BATCH_MATCHES, Context};
+use crate::cypher::evaluate::Scope;
+use crate::cypher::plan::{Access, Leg, Step};
+use crate::cypher::syntax::{Expr, NamedPath};
+use crate::cypher::value::{Match, Value, batch_bytes, row_bytes};
 use crate::element::{Path, Vertex};
 use crate::error::GraphError;
 

@@ -6,11 +6,12 @@
 use std::collections::BTreeMap;
 use std::vec::IntoIter;
 
-use super::evaluate::{Scope, overflow};
-use super::pipeline::{BATCH_MATCHES, Context, Pipeline};
-use super::plan::SubqueryPlan;
-use super::syntax::SubqueryKind;
-use super::value::{Match, Value, exact_key};
+use super::{BATCH_MATCHES, Context, Pipeline};
+use crate::cypher::evaluate::Scope;
+use crate::cypher::failures::overflow;
+use crate::cypher::plan::SubqueryPlan;
+use crate::cypher::syntax::SubqueryKind;
+use crate::cypher::value::{Match, Value, exact_key};
 use crate::error::GraphError;
 
 /// What the subquery has found for one input.

@@ -3,13 +3,17 @@
 //! A pattern grows from the vertices that are already bound, and otherwise from the one that is cheapest to look up.
 //! Each subquery and each condition runs as soon as its slots are bound.
 
+mod order;
+mod retention;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+pub(super) use self::order::OrderedPlan;
+use self::order::order_matters;
+use self::retention::{Retention, assign_retention};
 use super::functions::Function;
-use super::order::{OrderedPlan, order_matters};
 use super::pushdown;
-use super::retention::{Retention, assign_retention};
 use super::start::{Estimates, Start};
 use super::syntax::{
     Binary, Clause, Expr, Hop, NamedPath, Pattern, Projection, Statement, Subquery, SubqueryKind, Unary,

@@ -6,14 +6,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::plan::{Access, Leg, Step};
-use super::syntax::{Expr, SubqueryKind};
-use super::value::{Match, Value};
+use super::{Access, Leg, Step};
+use crate::cypher::syntax::{Expr, SubqueryKind};
+use crate::cypher::value::{Match, Value};
 use crate::element::Direction;
 
 /// Whether later steps need a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Retention {
+pub(in crate::cypher) enum Retention {
     Keep,
     Clear,
     /// The next leg could follow this edge again only if it is a self-loop.

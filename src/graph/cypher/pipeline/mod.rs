@@ -8,6 +8,11 @@
 //! The work is on an explicit stack, so the length of a path does not depend on the call stack. All that a pipeline
 //! holds counts against the memory budget.
 
+mod join;
+mod subquery;
+mod order;
+mod frame;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -15,12 +20,12 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
+use self::frame::Frame;
+use self::subquery::input_of;
 use super::evaluate::Scope;
-use super::execute::StepReport;
-use super::frame::Frame;
 use super::plan::{Access, Leg, Step};
 use super::project::Projector;
-use super::subquery::input_of;
+use super::report::StepReport;
 use super::value::{Match, Row, Value, batch_bytes, exact_key, row_bytes};
 use super::warnings::Evidence;
 use crate::budget::Meter;

@@ -51,9 +51,9 @@ pub fn describe(error: &ImportError, address: &str) -> Failure {
             .because("the selected databases have keys, which clients may be using")
             .hint("to discard those keys and start over, run FLUSHDB in each database"),
         ImportError::OtherSource(_) => failure(Exit::Usage).hint("add --delete-missing to replace it"),
-        ImportError::EmptySource => {
-            failure(Exit::Usage).hint("check the source and the database, or delete the keys with FLUSHDB")
-        }
+        ImportError::EmptySource => failure(Exit::Usage)
+            .because("it shows no sign of a write, so it may be new or just restarted")
+            .hint("check the source and the database, or delete the keys with FLUSHDB"),
         ImportError::SourceReplaced => {
             failure(Exit::No).hint("keep the copy with --finish --force, or reload with --delete-missing")
         }

@@ -138,12 +138,6 @@ fn repeated_import_reports_and_removes_what_is_missing() {
     assert_eq!([integer(&mut target, "EXISTS q session"), integer(&mut target, "FCALL one 0")], [0, 1]);
     import(&cluster, &format!("{from} --all-databases --verify"), 0);
 
-    let mut other = RespConnection::open(port);
-    execute(&mut other, "SELECT 1");
-    execute(&mut source, "SELECT 1, DEL other, SELECT 0");
-    let refused = fails(&cluster, &format!("redis import {from} --database 1 --delete-missing"), 2);
-    assert!(refused.err.contains("no keys") && integer(&mut other, "EXISTS other") == 1, "{refused:?}");
-
     execute(&mut source, "SETBIT bloom 200000000 1, SET _/reserved 1, SWAPDB 5 6, DEL long");
     let (result, _) = import(&cluster, &format!("{from} --dry-run"), 1);
     assert_eq!(named_keys(&result["left_out"]), ["_/reserved", "bloom"]);
@@ -269,6 +263,29 @@ fn follower_applies_each_change_once_and_defers_expiry() {
 }
 
 #[test]
+fn empty_source_deletes_keys_only_if_it_has_been_written() {
+    let (cluster, port) = start_gateway("admin");
+    let Some((redis, mut source)) = start_source(&cluster, &[]) else { return };
+    let mut target = RespConnection::open(port);
+    let from = format!("127.0.0.1:{}", redis.1);
+    execute(&mut target, "SET session 1");
+    execute(&mut source, "LPOP q, DEL session, SAVE");
+    let refused = fails(&cluster, &format!("redis import {from} --delete-missing"), 2);
+    assert!(refused.err.contains("no keys") && integer(&mut target, "EXISTS session") == 1, "{refused:?}");
+
+    for removal in ["LPOP q, DEL session", "LPOP q, DEL session, SAVE"] {
+        execute(&mut source, "RPUSH q job, SET session 1");
+        import(&cluster, &from, 0);
+        execute(&mut source, removal);
+        let (result, _) = import(&cluster, &format!("{from} --delete-missing"), 0);
+        assert!(
+            result["deleted"] == 2 && integer(&mut target, "EXISTS q session") == 0,
+            "{removal}: {result}"
+        );
+    }
+}
+
+#[test]
 fn follower_survives_a_failover_and_keeps_its_copy_if_the_source_is_replaced() {
     let (cluster, port) = start_gateway("admin");
     let Some((first, mut primary)) = start_source(&cluster, &[]) else { return };
@@ -291,6 +308,7 @@ fn follower_survives_a_failover_and_keeps_its_copy_if_the_source_is_replaced() {
     execute(&mut source, "MULTI, CLIENT KILL TYPE replica, FLUSHALL, DEBUG CHANGE-REPL-ID, EXEC");
     let (code, error) = follower.wait();
     assert!(code == Some(1) && error.contains("has restarted"), "{code:?} {error}");
+    execute(&mut source, "SAVE, CONFIG RESETSTAT");
     let refused = fails(&cluster, &format!("redis import {from} --follow --delete-missing"), 2);
     assert!(refused.err.contains("no keys"), "{refused:?}");
     import(&cluster, &format!("{from} --finish --force"), 0);

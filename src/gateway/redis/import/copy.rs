@@ -64,7 +64,7 @@ impl Import {
             Ok::<_, ImportError>(())
         };
         self.read(source, write).await?;
-        if deletes_missing && tally.keys == 0 && self.has_keys().await? {
+        if deletes_missing && tally.keys == 0 && self.has_keys().await? && !source.has_been_written().await? {
             return Err(ImportError::EmptySource);
         }
         if self.scope.database.is_none() {

@@ -231,9 +231,11 @@ impl Follower<'_> {
         let checkpoint = self.writer.checkpoint();
         let mut ids = Vec::new();
         let mut is_source_empty = true;
+        let mut has_been_written = false;
         for primary in primaries {
             ids.extend(primary.replication_ids().await?);
             let databases = primary.databases().await?;
+            has_been_written |= primary.has_been_written().await?;
             is_source_empty &=
                 databases.is_some_and(|all| !all.keys().any(|it| self.import.scope.selects(*it)));
         }
@@ -245,7 +247,7 @@ impl Follower<'_> {
             return Ok(());
         }
         match self.may_delete_foreign_keys {
-            true if is_source_empty => Err(ImportError::EmptySource),
+            true if is_source_empty && !has_been_written => Err(ImportError::EmptySource),
             true => Ok(()),
             false if checkpoint.is_loaded() => Err(ImportError::SourceReplaced),
             false if checkpoint.exists() => Err(ImportError::OtherSource(checkpoint.source.clone())),

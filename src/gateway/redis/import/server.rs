@@ -13,6 +13,11 @@ use super::resp_client::{RespClient, RespClientError, RespValue};
 use crate::script::function_dump;
 
 const SLOTS: u64 = 16_384;
+/// The usual commands that create a key.
+const CREATING_COMMANDS: [&str; 16] = [
+    "set", "setex", "psetex", "setnx", "mset", "incr", "incrby", "hset", "hmset", "hincrby", "lpush",
+    "rpush", "sadd", "zadd", "xadd", "restore",
+];
 
 /// A Redis server, or any node of a Redis Cluster. It has no `Debug`, because it contains a password.
 pub struct Server {
@@ -146,6 +151,19 @@ impl Primary {
             Some((name.strip_prefix("db")?.parse::<u64>().ok()?, keys.parse::<u64>().ok()?))
         };
         Ok(Some(self.info("keyspace").await?.iter().filter_map(parse).collect()))
+    }
+
+    /// Whether the server shows a sign of a write since its start. One that has restarted without its data shows none.
+    pub async fn has_been_written(&mut self) -> Result<bool, RespClientError> {
+        let fields = self.info("all").await?;
+        let is_positive = |name: &str| fields.get(name).is_some_and(|count| count != "0");
+        // Saving resets the number of changes. `rdb_saves` proves nothing, because a fresh server can be saved too.
+        let was_called = |name: &&str| {
+            fields.get(&format!("cmdstat_{name}")).is_some_and(|counts| !counts.starts_with("calls=0,"))
+        };
+        Ok(is_positive("rdb_changes_since_last_save")
+            || is_positive("expired_keys")
+            || CREATING_COMMANDS.iter().any(was_called))
     }
 
     /// The end of the primary's replication stream.

@@ -24,6 +24,19 @@ pub enum Source {
     Files(Vec<PathBuf>, OpenFile),
 }
 
+impl Source {
+    /// Whether any primary shows a sign of a write since its start. A file cannot show that.
+    pub(super) async fn has_been_written(&self) -> Result<bool, ImportError> {
+        let Source::Server(server) = self else { return Ok(false) };
+        for mut primary in server.primaries().await? {
+            if primary.has_been_written().await? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
 impl Import {
     /// Passes all batches of the source to `consume`. A failure of the source does not interrupt `consume`.
     pub(super) async fn read(

@@ -70,30 +70,40 @@ async fn replace(old: Cluster, highest: ClusterVersion) -> Cluster {
     Cluster::start(world, Vec::new()).await
 }
 
+/// Removes the expiry times of fields, and the indexes on several fields.
+async fn remove_features_of_version_4(cluster: &Cluster) {
+    for key in ["/d/00", "/d/10"] {
+        cluster.redis(0, split_args(&format!("HPERSIST {key} FIELDS 2 a b"))).await;
+    }
+    for stored in cluster.admin.schemas().await.unwrap() {
+        let mut rules: serde_json::Value = serde_json::from_str(&stored.record.text).unwrap();
+        if rules.as_object_mut().unwrap().remove("x-indexes").is_some() {
+            cluster.admin.apply_schema(&rules.to_string()).await.unwrap();
+        }
+    }
+}
+
 #[test]
 fn the_fixture_returns_from_an_export() {
     with_small_batches(|world| async move {
         let mut cluster = Cluster::with_fixture(world).await;
-        // Cluster version 3 has no expiring fields.
-        let with_expiry = export(&cluster, "/d/").await;
-        for key in ["/d/00", "/d/10"] {
-            cluster.redis(0, split_args(&format!("HPERSIST {key} FIELDS 2 a b"))).await;
-        }
-        let expected = exported_state(&cluster).await;
-        let first = export(&cluster, "").await;
-        assert!(!first.iter().any(|line| line.starts_with(r#"{"key":"/n/"#)), "rows of views are omitted");
-        let mut lines = first.clone();
-        for version in [ClusterVersion(3), SUPPORTED.highest] {
+        let whole = export(&cluster, "").await;
+        assert!(!whole.iter().any(|line| line.starts_with(r#"{"key":"/n/"#)), "rows of views are omitted");
+        for version in [SUPPORTED.highest, ClusterVersion(3)] {
+            if version < SUPPORTED.highest {
+                remove_features_of_version_4(&cluster).await;
+            }
+            let expected = exported_state(&cluster).await;
+            let lines = export(&cluster, "").await;
             cluster = replace(cluster, version).await;
             if version < SUPPORTED.highest {
-                let refused = import(&cluster, &cluster.admin, &with_expiry).await;
+                let refused = import(&cluster, &cluster.admin, &whole).await;
                 assert!(format!("{refused:?}").contains("needs cluster version 4"), "{refused:?}");
             }
             let report = import(&cluster, &cluster.admin, &lines).await.unwrap();
             assert_eq!(report.warnings, NO_DIFFERENCES);
             assert_eq!(cluster.settled_state().await.differences(&expected), NO_DIFFERENCES, "{version}");
-            lines = export(&cluster, "").await;
-            assert_eq!(contents(&lines), contents(&first), "{version}");
+            assert_eq!(contents(&export(&cluster, "").await), contents(&lines), "{version}");
         }
         cluster.world.end();
     });

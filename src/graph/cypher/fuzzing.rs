@@ -26,7 +26,7 @@ pub fn query(input: &[u8]) {
     let matches = [vertex, edge, Value::Null].map(|value| vec![value; statement.slots]);
     for clause in &statement.clauses {
         if let Clause::Project(projection) = clause {
-            let mut projector = Projector::new(projection.clone(), statement.slots);
+            let mut projector = Projector::new(projection.clone(), statement.slots, true);
             matches.iter().for_each(|slots| drop(projector.add(slots, 2, &meter)));
             drop(projector.finish(&meter));
             continue;

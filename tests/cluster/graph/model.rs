@@ -219,7 +219,10 @@ impl Model {
             let n = vertex.properties.get("n").and_then(serde_json::Value::as_u64);
             vertex.label.as_deref() == Some("x") && n >= Some(1) && vertex.id != "v2"
         });
-        assert_eq!(snapshot.find(Some(filter)).await.unwrap().all().await.unwrap(), vertices);
+        // An index determines the order of the result.
+        let mut found = snapshot.find(Some(filter)).await.unwrap().all().await.unwrap();
+        found.sort_by(|a, b| a.id.cmp(&b.id));
+        assert_eq!(found, vertices);
     }
 
     async fn compare_traversals(&self, snapshot: &GraphSnapshot) {

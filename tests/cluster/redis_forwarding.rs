@@ -302,7 +302,8 @@ fn more_contended_keys_than_forwarded_batches_all_make_progress() {
             replies.sort_unstable();
             assert_eq!(replies, Vec::from_iter(1..=2 * INCREMENTS));
         }
-        let forwarded = cluster.forwarded(1);
+        // A node forwards only after it has lost a conflict, so the shares of the two nodes depend on the seed.
+        let forwarded = cluster.forwarded(1) + cluster.forwarded(2);
         assert!(forwarded > KEYS as u64 * INCREMENTS as u64 / 2, "{forwarded} commands were forwarded");
     });
 }

@@ -103,7 +103,7 @@ fn random_clauses(rng: &Rng) -> String {
 #[test]
 fn random_queries_return_the_same_rows_with_and_without_indexes() {
     for_seeds("random_queries_return_the_same_rows_with_and_without_indexes", [1], |world| async move {
-        let client = world.start_cluster_split_at(1, vec![b"i/3".to_vec(), b"i/6".to_vec()]).await;
+        let client = world.start_cluster_split_at(3, vec![b"i/3".to_vec(), b"i/6".to_vec()]).await;
         let client = client.with_timeout(Duration::from_secs(60));
         let rng = world.rng.fork();
         let copies = |n: u64| {

@@ -62,7 +62,7 @@ fn newer_keywords_are_refused_at_cluster_version_3() {
         let mut unchecked = client.plan_schema(&person(&[MAIL])).await.unwrap();
         unchecked.next.record.text = newer.clone();
         for refused in [client.plan_schema(&newer).await.map(drop), client.store_plan(&unchecked).await] {
-            let message = refused.unwrap_err().to_string();
+            let message = format!("{:?}", refused.unwrap_err());
             assert!(message.contains("`const` needs cluster version 4"), "{message}");
         }
         assert_eq!(client.schema("person").await.unwrap().unwrap().record.version, 1);

@@ -76,7 +76,9 @@ fn wrong_arguments_are_refused_as_by_redis() {
                 let code = |error: &Option<String>| {
                     error.as_ref().map(|error| (error[..4].to_owned(), error.contains("wrong number")))
                 };
-                if code(&ours) != code(&theirs) {
+                // `redis_types::field_expiry` compares the newer commands with a server that has them.
+                let is_newer = theirs.as_ref().is_some_and(|error| error.starts_with("-ERR unknown command"));
+                if !is_newer && code(&ours) != code(&theirs) {
                     differences.entry(name).or_insert(format!("{args:?}: ours {ours:?}, theirs {theirs:?}"));
                 }
             }

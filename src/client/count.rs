@@ -22,7 +22,7 @@ impl Client {
     /// Returns the exact number of keys in a range, including collections and the keys of the memory tier. It scans the
     /// keys without their values, and the client's timeout applies to each page.
     ///
-    /// The count is that of one snapshot, unless the range has a memory prefix or the snapshot expires meanwhile.
+    /// The count is that of one snapshot, unless the range has a memory prefix or the snapshot expires during the count.
     pub async fn count(&self, range: KeyRange) -> Result<u64, Error> {
         let range = range.within_keyspace();
         if range.is_empty() {

@@ -74,7 +74,7 @@ struct ScanSettings {
     program: Program,
     encoded: Bytes,
     has_builtins: bool,
-    /// Receives the observations of each page, if the shards are asked for them.
+    /// Receives the observations of each page, if the scan requests them from the shards.
     observed: Option<Arc<Mutex<Observations>>>,
     reverse: bool,
     options: ReadOptions,

@@ -146,7 +146,7 @@ impl Caller {
         self.0.requests.check_ahead(operation).await
     }
 
-    /// Authorizes a write as the outbox would, for a gateway that may answer without sending it. A refusal is audited.
+    /// Authorizes a write as the outbox would, for a gateway that may respond without sending it. A refusal is audited.
     pub fn authorize_write(&self, write: AvailableWrite) -> Result<(), Error> {
         let accept = outbox_request::Body::Accept(AcceptRequest { writes: vec![write], wait_ms: 0 });
         let body = request::Body::Outbox(Box::new(OutboxRequest { on_behalf_of: None, body: Some(accept) }));

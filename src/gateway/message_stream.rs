@@ -6,7 +6,7 @@
 //!
 //! ## Invariants and what guards each
 //!
-//! - A subscriber that falls behind is told so, after an unbroken sequence of messages: guarded by
+//! - A subscriber that falls behind is notified, after an unbroken sequence of messages: guarded by
 //!   `cluster::channels::a_slow_subscriber_learns_of_its_gap`.
 //! - A stream ends when its caller loses a permission or its credential: guarded by
 //!   `cluster::channels::a_user_is_restricted_to_its_channels_and_keys`,

@@ -7,7 +7,7 @@
 //! | `/locks/NAME` `\0` | the *floor*: a ticket number below which the queue is not read | after [`FLOOR_TTL`] |
 //!
 //! All keys start with the lock's key, so every permission for that key covers them. A name has no zero byte, so the
-//! keys of two locks never mix. The exception is a name above [`SHORT_NAME_MAX_BYTES`], which leaves no room for a
+//! keys of two locks never mix. The exception is a name above [`SHORT_NAME_MAX_BYTES`], which leaves no space for a
 //! suffix: in the keys of its queue, a hash replaces the end of the name.
 //!
 //! **Mutual exclusion** rests on the lock's key alone: it is written only if it is absent or names the writer. The queue

@@ -7,7 +7,7 @@
 //! | step | effect | after a crash |
 //! |---|---|---|
 //! | start | One write removes the lost nodes and stores the records. Members now refuse those nodes, and no job runs on the shards. | All or nothing is stored. |
-//! | set aside | Every other replica that may exist is closed and durably marked, so the old group has no member left. The leader then chooses the source, and stops if it would lose more than the operator has accepted. | The nodes are asked again. |
+//! | set aside | Every other replica that may exist is closed and durably marked, so the old group has no member left. The leader then chooses the source, and stops if it would lose more than the operator has accepted. | The requests to the nodes are repeated. |
 //! | rebuild | The source's node applies its whole log, and copies the newest rows into a sole voter with a new replica ID. | The new replica is marked as set aside until it is complete, and is built again. |
 //! | publish | Once the new replica leads, one write puts it into the map, retires the old replicas, and deletes the record. | The next round repeats it. |
 //!

@@ -60,10 +60,10 @@ pub const SCRUB: u16 = 48;
 /// A step of a shard's recovery: `RecoveryCall`, answered with `RecoveryCallReply`.
 #[doc(hidden)]
 pub const RECOVERY: u16 = 51;
-/// Publishes a client's message: `ChannelPublish`, answered with `ChannelPublishReply`.
+/// Publishes a client's message: `ChannelPublish`, whose response is `ChannelPublishReply`.
 #[doc(hidden)]
 pub const PUBLISH: u16 = 60;
-/// A client's subscription: a stream with the header `ChannelSubscribe`, answered with `ChannelFrame`s.
+/// A client's subscription: a stream with the header `ChannelSubscribe`, which returns `ChannelFrame`s.
 #[doc(hidden)]
 pub const SUBSCRIBE: u16 = 61;
 

@@ -200,7 +200,7 @@ impl<'a> Evaluator<'a, '_> {
     fn unary(&mut self, expr: &Expr, op: UnaryOp, operand: &'a Expr) -> Result<Value, EvalError> {
         let earlier = self.budget.refusal;
         let operand = self.evaluate(operand)?;
-        // `date(at) IS NULL` asks for the values that the function does not accept.
+        // `date(at) IS NULL` selects the values that the function does not accept.
         if matches!(op, UnaryOp::IsNull | UnaryOp::IsNotNull) {
             self.budget.refusal = earlier;
         }

@@ -1,6 +1,6 @@
 //! What the shards notice about the rows of a query, from which the client derives warnings.
 //!
-//! A client asks by sending [`OBSERVE`] before its program, and each page then starts with its [`Observations`]. Release
+//! If a client sends [`OBSERVE`] before its program, each page starts with its [`Observations`]. Release
 //! 0.3.0 refuses that byte. A row costs nothing more once every field has occurred, unless it has a type mismatch.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,7 +15,7 @@ use super::refusal::Refusal;
 use super::value::Value;
 use super::warning::{NAME_MAX_BYTES, WARNINGS_MAX};
 
-/// The byte before an encoded program that asks for observations. A program starts with 0 or 1.
+/// The byte before an encoded program that requests observations. A program starts with 0 or 1.
 pub const OBSERVE: u8 = 2;
 /// Maximum number of a program's fields that are watched, and of the names that are kept for suggestions.
 const PATHS_MAX: usize = 256;
@@ -133,7 +133,7 @@ impl Observer {
         Observer { found: Observations::default(), columns, missing, refusals: Vec::new() }
     }
 
-    /// Observes a row. `has_occurred` tells for each slot whether a row had its field, even if that was null.
+    /// Observes a row. `has_occurred` records for each slot whether a row had its field, even if that was null.
     pub(super) fn add_row(&mut self, value: &[u8], slots: &[Value], has_occurred: &[bool]) {
         self.found.rows += 1;
         self.missing

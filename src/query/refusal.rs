@@ -1,7 +1,7 @@
 //! Notices when an expression of a query meets a value of a type that it does not accept.
 //!
-//! The evaluator looks only after an operation has yielded null, and records the first [`Refusal`] of a row in the row's
-//! budget without allocating. The words are found later, once for each kind of refusal.
+//! The evaluator checks only after an operation has yielded null, and records the first [`Refusal`] of a row in the row's
+//! budget without allocating. The message is built later, once for each kind of refusal.
 
 use super::expr::{BinaryOp, Builtin, Expr, Function};
 use super::value::Value;

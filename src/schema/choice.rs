@@ -1,4 +1,4 @@
-//! Chooses the indexes that can answer a query, for all query languages.
+//! Chooses the indexes that can serve a query, for all query languages.
 //!
 //! An index applies if the conditions fix its first fields to lists of values. The next field can have a range, or
 //! give the order. Each branch of an `OR` can use another index. The result only lists candidates: there are no
@@ -122,7 +122,7 @@ struct Narrowed {
 }
 
 impl StoredSchema {
-    /// Returns the indexes that can answer a request.
+    /// Returns the indexes that can serve a request.
     #[doc(hidden)]
     pub fn choose_indexes(&self, request: &IndexRequest<'_>) -> IndexChoice {
         let records = self.record.indexes.iter();

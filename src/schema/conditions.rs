@@ -12,7 +12,7 @@ use super::column::Column;
 pub type Interval = (Bound<Value>, Bound<Value>);
 
 /// If the condition compares an expression with constants, returns the expression and the sorted, disjoint
-/// intervals in which its value must lie.
+/// intervals in which its value must be.
 pub fn intervals_of(condition: &Expr) -> Option<(&Expr, Vec<Interval>)> {
     match condition {
         Expr::Call(Function::Between, arguments) => {

@@ -7,7 +7,7 @@
 //! | step | result |
 //! |---|---|
 //! | A newer client lists the schemas, or restores a backup. | It takes out the real text. |
-//! | An old client asks for the schema by name or by key. | It gets the real text, and fails. |
+//! | An old client requests the schema by name or by key. | It gets the real text, and fails. |
 //! | An old client restores the placeholder. | The meta leader refuses it. |
 //! | The same, in a cluster of release 0.3.0. | The restore reports all rows as invalid, and the prefix refuses writes. |
 //!

@@ -1,7 +1,7 @@
 //! Validates JSON values against rules, with the meaning that JSON Schema 2020-12 gives their keywords.
 //!
 //! References and alternatives can make a small schema read a value exponentially often, so validation has a budget. The
-//! budget counts steps instead of time, and all nodes therefore give the same answer. It is proportional to the length of
+//! budget counts steps instead of time, and all nodes therefore get the same result. It is proportional to the length of
 //! the value, and suffices to apply each rule and each pattern of the schema once for each byte.
 
 use std::collections::{BTreeMap, BTreeSet};

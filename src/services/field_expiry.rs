@@ -36,7 +36,7 @@ const STEP_FIELDS: u64 = 512;
 const STEP_PAUSE: Duration = Duration::from_millis(10);
 /// How long a follower waits before it checks a hash again, and a leader after a failure or during a freeze.
 const RETRY_MS: u64 = 5_000;
-/// The longest sleep while a hash is scheduled, because the clock can be corrected meanwhile.
+/// The longest sleep while a hash is scheduled, because the clock can be corrected during the sleep.
 const SLEEP_MAX: Duration = Duration::from_secs(60);
 /// A hash that has expired with its last field is announced only within this time. A read at an old snapshot can schedule
 /// it again, and must not repeat the event.

@@ -1,6 +1,6 @@
-//! Collects the members' reports for the rule of [`nodenomad_model::can_stop`], and words its result.
+//! Collects the members' reports for the rule of [`nodenomad_model::can_stop`], and formats its result.
 //!
-//! Every member is asked directly, and sends new heartbeats before it responds. The reports therefore show a failure
+//! Every member is queried directly, and sends new heartbeats before it responds. The reports therefore show a failure
 //! that is too recent for `status`, and need no quorum. A node of release 0.3.0 returns only its status, whose round
 //! trips stand in for the heartbeats.
 
@@ -34,7 +34,7 @@ pub struct Reports {
     pub released: Vec<NodeId>,
 }
 
-/// Asks every member for its report.
+/// Requests a report from every member.
 ///
 /// # Errors
 /// Fails if no member returns its status.

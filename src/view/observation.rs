@@ -22,7 +22,7 @@ use super::probe::{self, Probe};
 use super::view_model::ViewModel;
 use super::{settings, workers};
 
-/// With [`LeaderWait::Brief`], how long the meta leader has before the members are asked too.
+/// With [`LeaderWait::Brief`], how long the meta leader has before the members are queried too.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(400);
 /// How long each member then has to respond.
 const MEMBER_TIMEOUT: Duration = Duration::from_millis(700);

@@ -57,7 +57,7 @@ fn leader_with_a_slow_clock_refuses_no_write() {
     });
 }
 
-/// A node refuses appends from the future, including those that would tell it the voters, which are its time sources.
+/// A node refuses appends from the future, including those that would give it the voters, which are its time sources.
 #[test]
 fn node_without_metadata_corrects_its_time_and_is_repaired() {
     for_first("node_without_metadata_corrects_its_time_and_is_repaired", 1..=2, |world| async move {

@@ -335,7 +335,7 @@ fn an_election_needs_only_the_permissions_for_its_key() {
         let second = enqueue(&ann, options(TTL).value("b:1")).await;
         assert_eq!(next_leader().await.as_ref(), Some(first.grant()));
         assert!(first.proclaim("a:2".into()).await.unwrap());
-        // Renewals keep the value, and are no news.
+        // Renewals keep the value, and are not reported.
         sleep(2 * TTL).await;
         let leader = next_leader().await.unwrap();
         assert_eq!((leader.value, leader.token), (Bytes::from("a:2"), token));

@@ -156,7 +156,7 @@ fn functions_for_times_need_cluster_version_4() {
             query(&client, "SELECT group_concat(u.at) days FROM 'u/' u").await,
             json!([["2026-01-31"]])
         );
-        // The shards are not asked for observations.
+        // The query requests no observations from the shards.
         assert_eq!(warnings(&client, "SELECT At FROM 'u/'").await, "");
         let text = "SELECT year(at), count(*) FROM 'u/' GROUP BY 1";
         let in_query = try_query(&client, text, QueryOptions::default()).await.unwrap_err();

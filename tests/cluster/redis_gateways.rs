@@ -136,7 +136,7 @@ fn the_topology_follows_the_live_gateways() {
         for connection in &mut connections[1..] {
             let begin = Instant::now();
             assert_eq!(topology(connection).await, nodes[1..]);
-            // After this time, ioredis asks another node.
+            // After this time, ioredis tries another node.
             assert!(begin.elapsed() < SECOND, "{:?}", begin.elapsed());
         }
 

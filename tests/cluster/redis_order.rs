@@ -34,7 +34,7 @@ impl Cluster {
     }
 }
 
-/// Sends commands, which are separated by `; `, as one pipeline. Returns the last reply as words.
+/// Sends commands, which are separated by `; `, as one pipeline. Returns the last reply as text.
 async fn ask(connection: &mut RespConnection, commands: &str) -> String {
     let replies = connection.pipeline(&Vec::from_iter(commands.split("; ").map(split_args))).await;
     words(replies.unwrap_or_else(|| panic!("no reply to {commands}")).last().unwrap())
@@ -50,7 +50,7 @@ fn words(reply: &RespReply) -> String {
     }
 }
 
-/// The payloads of a subscriber's next messages, as words.
+/// The payloads of a subscriber's next messages, as text.
 async fn payloads(subscriber: &mut RespConnection, count: usize) -> String {
     let mut payloads = Vec::new();
     while payloads.len() < count {

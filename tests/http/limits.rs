@@ -170,7 +170,7 @@ fn upload_head(http: &Http, mib: usize) -> String {
 
 /// Returns whether a full queue of uploads is still waiting after other requests of its connection have completed.
 async fn overtakes_waiting_uploads(http: &Http) -> bool {
-    // These uploads take the whole budget of 40 MiB. The node asks for a body once it has reserved the memory.
+    // These uploads take the whole budget of 40 MiB. The node requests a body once it has reserved the memory.
     let mut holders = Vec::new();
     for mib in [17, 17, 6] {
         let (mut socket, mut status) = (http.connect("http/1.1").await.unwrap(), [0; 12]);

@@ -254,7 +254,7 @@ pub fn generate(
 }
 
 /// Generates no fault, or long faults of these kinds on two machines. Ordinary faults rarely stop writes for long enough
-/// to test what health reports meanwhile.
+/// to test what health reports during that time.
 pub fn generate_long(rng: &Rng, nodes: usize, kinds: &[FaultKind]) -> Vec<Fault> {
     let kinds: Vec<FaultKind> =
         FaultKind::LONG_KINDS.into_iter().filter(|kind| kinds.contains(kind)).collect();

@@ -56,7 +56,7 @@ impl Contender {
         Ok(Contender { lock: StoredLock::new(client, name)?, holder })
     }
 
-    /// Takes the lock if it is free and nobody is ahead. Otherwise joins the queue or renews the place in it, and waits.
+    /// Takes the lock if it is free and no waiter is ahead. Otherwise joins the queue or renews its entry, and waits.
     /// `interrupt` ends the wait, but never a write, so that a release afterwards finds all that this step has written.
     pub async fn acquire(
         &self,

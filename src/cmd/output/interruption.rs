@@ -1,4 +1,4 @@
-//! Tells the user in which state Ctrl-C has left the cluster.
+//! Reports in which state Ctrl-C has left the cluster.
 
 use super::ui::Ui;
 

@@ -1,4 +1,4 @@
-//! Tells the user in which state a failed import has left the cluster, and how to go on.
+//! Reports in which state a failed import has left the cluster, and how to continue.
 
 use crate::output::exit::Exit;
 use crate::output::failure::Failure;

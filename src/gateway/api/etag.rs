@@ -1,7 +1,7 @@
 //! Entity tags (RFC 9110, 8.8.3): a version, followed by a suffix for each way in which a response encodes it.
 //!
 //! For example, `"7"` is the raw value that was written at timestamp 7, and `"7-json-gzip"` is its row as compressed
-//! JSON. A cache or a resumed download can thus tell the representations apart. `If-Match` compares only versions.
+//! JSON. A cache or a resumed download can thus distinguish the representations. `If-Match` compares only versions.
 
 use std::fmt;
 

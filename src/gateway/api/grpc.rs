@@ -216,7 +216,7 @@ async fn decompress(call: &Call, compressed: Bytes, max_bytes: usize) -> Result<
     }
     reserve(call.decompression_memory(), length).await?;
     let is_small = length.max(compressed.len()) <= FREE_BYTES;
-    // The work keeps its memory reserved, even if the client cancels the call meanwhile.
+    // The work keeps its memory reserved, even if the client cancels the call before the work ends.
     let owner = call.clone();
     let work = move || {
         let message = gzip::decompress(&compressed);

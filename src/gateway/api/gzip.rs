@@ -13,7 +13,7 @@ const COMPRESSED_MIN_BYTES: usize = 1024;
 pub const COMPRESSED_MAX_BYTES: usize = 4 << 20;
 const MAGIC: [u8; 2] = [0x1f, 0x8b];
 
-/// Whether a response of this length is compressed for a client that asks for it.
+/// Whether a response of this length is compressed for a client that accepts gzip.
 pub fn is_worthwhile(length: usize) -> bool {
     (COMPRESSED_MIN_BYTES..=COMPRESSED_MAX_BYTES).contains(&length)
 }

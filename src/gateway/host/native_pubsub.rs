@@ -3,7 +3,7 @@
 //! A publication is one call. A subscription is a stream on a connection of its own, because a subscriber that stops
 //! reading uses up its connection's flow control window. The node sends `subscribed`, and then batches of messages.
 //! Every end of the stream means that messages may have been lost. The client then subscribes again, and a refusal
-//! tells it if its permission is gone, so only a slow subscriber needs a last frame with the reason.
+//! reports a lost permission, so only a slow subscriber needs a last frame with the reason.
 
 use std::io;
 use std::sync::Arc;

@@ -231,7 +231,7 @@ impl RedisGateway {
         if self.discovery.is_some() { "cluster" } else { "standalone" }
     }
 
-    /// Answers the query of another gateway, which acts for `caller`.
+    /// Responds to the query of another gateway, which acts for `caller`.
     fn answer(&self, caller: &Caller, query: PeerQuery) -> Option<Bytes> {
         match query {
             PeerQuery::ScanPosition(cursor) => self.cursors.find(cursor, caller.name()),

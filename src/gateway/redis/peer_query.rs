@@ -1,7 +1,7 @@
-//! Queries between the gateways of different nodes, which change nothing and are answered from memory.
+//! Queries between the gateways of different nodes, which change nothing and are served from memory.
 //!
 //! They share the calls between gateways with the forwarding of jobs, whose requests use other field numbers. A release
-//! that does not know a query returns an empty response, as does a gateway that has no answer. So queries need no
+//! that does not know a query returns an empty response, as does a gateway that has no result. So queries need no
 //! cluster version.
 
 use bytes::Bytes;
@@ -39,7 +39,7 @@ struct Response {
 pub struct Unreachable;
 
 impl PeerQuery {
-    /// Sends the query to another node, and returns the answer of its gateway, if there is one.
+    /// Sends the query to another node, and returns the response of its gateway, if there is one.
     pub async fn send(
         self,
         node: NodeId,

@@ -5,14 +5,14 @@
 //! commands such as `SCAN`, `DBSIZE` and `FUNCTION LOAD` to every primary and combine the replies, which is right only if
 //! there is one.
 //!
-//! A gateway finds the others by querying all members when a client asks, so an idle cluster sends nothing. A member
+//! A gateway finds the others by querying all members on a client's request, so an idle cluster sends nothing. A member
 //! that does not respond is waited for once, and then skipped until it responds again.
 //!
 //! ## Invariants and what guards each
 //!
 //! - Gateways that reach each other report the same topology, which a failed gateway leaves within seconds: guarded by
 //!   `cluster::redis_gateways::the_topology_follows_the_live_gateways`.
-//! - A gateway that is cut off reports no topology, because clients would forget the healthy gateways: guarded by
+//! - A gateway that is cut off reports no topology, because clients would drop the healthy gateways: guarded by
 //!   `cluster::redis_gateways::the_topology_follows_the_live_gateways`.
 
 use std::sync::Arc;
@@ -29,7 +29,7 @@ use nodenomad_model::id::NodeId;
 
 /// The number of hash slots in Redis Cluster.
 pub const SLOTS: u16 = 16_384;
-/// How long a topology is reused. After a failure, all clients ask at once.
+/// How long a topology is reused. After a failure, all clients request it at once.
 const TOPOLOGY_TTL: Duration = Duration::from_millis(200);
 /// How long a gateway that has found few others waits for the meta shard, before it considers itself cut off.
 const META_TIMEOUT: Duration = Duration::from_secs(2);

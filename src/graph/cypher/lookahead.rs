@@ -1,4 +1,4 @@
-//! Looks at the tokens ahead of the parser, without consuming them.
+//! Inspects the tokens ahead of the parser, without consuming them.
 
 use nodenomad_query::{Parser, TokenKind};
 

@@ -11,7 +11,7 @@ pub const VARIABLES_MAX: usize = 512;
 
 pub(super) type Parsed<T = Expr> = Result<T, SyntaxError>;
 
-/// What the text of a query tells about the value in a slot.
+/// What the text of a query implies about the value in a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Vertex,

@@ -103,7 +103,7 @@ impl Value {
         }
     }
 
-    /// Appends whether each number in the value is a float. This tells apart equal values such as 1 and 1.0.
+    /// Appends whether each number in the value is a float. This distinguishes equal values such as 1 and 1.0.
     pub(crate) fn number_types(&self, are_floats: &mut Vec<bool>) {
         match self {
             Value::Integer(_) | Value::Float(_) => are_floats.push(matches!(self, Value::Float(_))),
@@ -212,7 +212,7 @@ pub(super) fn batch_bytes(matches: &[Match]) -> usize {
     matches.iter().map(|found| row_bytes(&found.slots)).sum()
 }
 
-/// A key that is equal only for rows that no query can tell apart.
+/// A key that is equal only for rows that no query can distinguish.
 pub(super) fn exact_key(row: Row) -> (Row, Vec<bool>) {
     let mut are_floats = Vec::new();
     row.iter().for_each(|value| value.number_types(&mut are_floats));

@@ -8,7 +8,7 @@
 //!
 //! The three times are milliseconds since the Unix epoch, or 0 for none. The index is a sequence with two entries per
 //! expiring field: `0, time, name`, and `1, digest of the name, name` with the time as its value. A sequence counts its
-//! entries, so one lookup tells how many fields have expired, however many they are.
+//! entries, so one lookup finds how many fields have expired, however many they are.
 //!
 //! Nothing is written at the moment that a field expires. Readers hide the field from then on
 //! ([`super::Pages::now_ms`]), and a later write removes it.
@@ -43,7 +43,7 @@ const BY_NAME: u8 = 1;
 const TIME_BYTES: usize = 6;
 const MISMATCH: CollectionError = CollectionError::Damaged("the expiry times do not match the fields");
 
-/// What a head tells about expiry without its pages.
+/// What a head records about expiry, so that its pages need not be read.
 #[derive(Clone, Copy)]
 struct Summary {
     next_page: PageNumber,

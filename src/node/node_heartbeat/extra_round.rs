@@ -9,7 +9,7 @@ use super::NodeHeartbeats;
 use crate::stall;
 
 impl NodeHeartbeats {
-    /// Whether this node sends and answers no heartbeats, because its disk hangs.
+    /// Whether this node neither sends nor responds to heartbeats, because its disk hangs.
     pub fn is_stalled(&self) -> bool {
         stall::stalled(&self.0.wal).is_some()
     }

@@ -104,7 +104,7 @@ impl PubSubPeers {
         let is_urgent = matches!(body, Body::Gateway(_) | Body::Turn(_));
         let give_up = async {
             sleep(PROBE_DELAY).await;
-            // Boxed, so that requests that are answered in time don't each carry this future.
+            // Boxed, so that requests that complete in time don't each carry this future.
             Box::pin(self.wait_until_silent(node, is_urgent)).await;
         };
         tokio::select! {

@@ -189,7 +189,7 @@ async fn check_warnings(snapshot: &GraphSnapshot) {
         ("MATCH (m:Movie {title: 'Gamma'})<-[:DIRECTED]-() RETURN m.released", vec![]),
         ("MATCH (m:movie) RETURN m.title", vec!["no vertex has the label `movie`; did you mean Movie?"]),
         ("MATCH (m:Movie) RETURN m.name", vec!["no Movie vertex has the property `name`"]),
-        // Only a survey could tell, and that would read more than the query.
+        // Only a survey could detect the mistake, and that would read more than the query.
         ("MATCH (m:Movie) RETURN m.name LIMIT 1", vec![]),
         ("MATCH ()-[:ACTS_IN]->() RETURN 1", vec!["no edge has the type `ACTS_IN`"]),
         ("MATCH (m:Movie {released: '1999'}) RETURN m", vec!["`released` has the type number"]),

@@ -39,7 +39,7 @@ pub struct Header {
     dialect: Dialect,
     cells: Vec<Cell>,
     columns: Vec<Column>,
-    /// The columns `Id` and `Label` are spelled as Gephi spells them.
+    /// The columns `Id` and `Label` have the same letter case as in Gephi's files.
     may_have_captions: bool,
     /// APOC writes a colon before each label.
     is_apoc: bool,

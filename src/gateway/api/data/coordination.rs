@@ -18,7 +18,7 @@ use nodenomad_client::{AcquireStep, Contender, LockGrant, RegisteredKey, StepOut
 use nodenomad_model::lock::SHORT_NAME_MAX_BYTES;
 
 const CANNOT_READ: &str = "cannot read the lock";
-/// The maximum number of changes to a lock that one read of its holder answers.
+/// The maximum number of changes to a lock that one read of its holder covers.
 const COALESCED_MAX: usize = 1024;
 
 pub async fn acquire(call: Call, request: proto::AcquireLockRequest) -> Result<proto::LockResponse, Problem> {

@@ -58,7 +58,7 @@ pub async fn subscribe(
 
 impl OpenStream {
     async fn next(&mut self) -> Result<proto::SubscribeResponse, Problem> {
-        // The server asks for a response only when it has sent the previous one.
+        // The server polls for a response only when it has sent the previous one.
         self.call.memory().shrink(0);
         let batch = match timeout(KEEPALIVE_INTERVAL, self.messages.next()).await {
             Ok(batch) => batch.map_err(|error| to_problem(ENDED, error))?,

@@ -24,7 +24,7 @@ use nodenomad_model::id::NodeId;
 use nodenomad_model::key::KeyRange;
 
 pub const NO_CLUSTER: &str = "ERR This instance has cluster support disabled";
-/// After this error, clients try again or ask another node.
+/// After this error, clients retry on this node or another.
 const CLUSTER_DOWN: &str = "CLUSTERDOWN this node cannot reach the cluster";
 
 const SUBCOMMANDS: &[&str] = &[

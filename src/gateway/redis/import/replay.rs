@@ -5,7 +5,7 @@
 //! ignores. A command that it cannot reproduce is an error.
 //!
 //! `FLUSHDB`, `FLUSHALL` and `SWAPDB` do not fit in a transaction, and a key that arrives from a database that is not
-//! copied has no value here. In these cases the translation asks for a new copy.
+//! copied has no value here. In these cases the translation requests a new copy.
 
 use bytes::Bytes;
 

@@ -67,7 +67,7 @@ impl Read for Chunks {
 }
 
 impl<'a> Replica<'a> {
-    /// Asks a primary for everything after `resumed`, or for everything.
+    /// Requests a primary's changes after `resumed`, or else all its data.
     pub async fn connect(
         server: &Server,
         (index, primary): (usize, &Primary),

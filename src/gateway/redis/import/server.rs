@@ -66,7 +66,7 @@ impl Server {
         self.primaries_from(&self.address).await
     }
 
-    /// Like [`Server::primaries`], but asks this node.
+    /// Like [`Server::primaries`], but queries this node.
     pub(super) async fn primaries_from(&self, node: &str) -> Result<Vec<Primary>, ImportError> {
         let mut connection = self.connect(node).await?;
         let refusal = match connection.request(&command(&["CLUSTER", "SLOTS"])).await {
@@ -140,7 +140,7 @@ impl Primary {
         Ok(fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
     }
 
-    /// The number of keys in each database that has any. `None` if the server does not tell.
+    /// The number of keys in each database that has any. `None` if the server does not report it.
     pub async fn databases(&mut self) -> Result<Option<BTreeMap<u64, u64>>, RespClientError> {
         // Unlike the section `keyspace`, this one is never empty.
         if self.info("server").await?.is_empty() {

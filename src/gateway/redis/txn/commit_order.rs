@@ -92,7 +92,7 @@ pub struct Ticket {
     group: Arc<TicketGroup>,
 }
 
-/// The tickets of one node for one transaction. No ticket of another node lies between them, so they share one barrier.
+/// The tickets of one node for one transaction. No ticket of another node is between them, so they share one barrier.
 struct TicketGroup {
     kind: TicketKind,
     keys: KeyHashes,

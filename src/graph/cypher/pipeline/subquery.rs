@@ -1,7 +1,7 @@
 //! Runs a subquery for a whole batch of matches at once, so that its reads are batched too.
 //!
 //! The matches that agree in what the subquery reads share one input row. Each input row has its number in the
-//! subquery's slot, and enters a pipeline of its own. That number tells to which input each result belongs.
+//! subquery's slot, and enters a pipeline of its own. That number identifies the input of each result.
 
 use std::collections::BTreeMap;
 use std::vec::IntoIter;

@@ -27,7 +27,7 @@ use nodenomad_model::key::Key;
 /// The fields that commands have named in hashes with expiring fields.
 #[derive(Default)]
 pub struct NamedFields {
-    /// Set when a hash asks for the time, which only a hash with expiring fields does.
+    /// Set when a hash reads the time, which only a hash with expiring fields does.
     is_time_used: AtomicBool,
     by_key: BTreeMap<Bytes, BTreeSet<Bytes>>,
 }

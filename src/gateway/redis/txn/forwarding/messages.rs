@@ -132,7 +132,7 @@ pub struct JobResult {
     /// The error reply, if a script was stopped.
     #[prost(string, optional, tag = "7")]
     pub stop_error: Option<String>,
-    /// The written keys as they are stored, if the origin has asked for them.
+    /// The written keys as they are stored, if the origin has requested them.
     #[prost(bytes = "bytes", repeated, tag = "1120")]
     pub written: Vec<Bytes>,
 }

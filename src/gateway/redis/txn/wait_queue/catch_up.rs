@@ -5,7 +5,7 @@
 //! push do not count, so a busy queue cannot hold the connection.
 //!
 //! A node that yields to an older client of another node says so instead of waiting, because it may never start a round.
-//! The connection then asks all nodes again, unless one of them has found that no element is left.
+//! The connection then queries all nodes again, unless one of them has found that no element is left.
 //!
 //! ## Invariants and what guards each
 //!
@@ -28,7 +28,7 @@ use nodenomad_model::key::Key;
 
 /// A connection waits for blocked clients until this long after its push.
 pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
-/// The pause before the nodes are asked again, in which they announce their next clients to each other.
+/// The pause before the nodes are queried again, in which they announce their next clients to each other.
 const RETRY_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The awaited keys that a connection has written.

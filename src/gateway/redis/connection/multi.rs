@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use tokio::task::yield_now;
 
 use crate::cluster_errors::to_error_reply;
 use crate::collections;
@@ -30,6 +31,8 @@ pub const QUEUED_MAX_BYTES: usize = 64 << 20;
 pub const WATCHED_MAX: usize = 10_000;
 /// The number of keys that `WATCH` reads concurrently.
 const WATCH_CONCURRENCY: usize = 32;
+/// `EXEC` yields after it has built a reply of this size.
+const YIELD_AFTER_BYTES: usize = 1 << 10;
 
 const ABORTED: &str = "EXECABORT Transaction discarded because of previous errors.";
 
@@ -153,6 +156,10 @@ impl Session {
                         Command::Pubsub => subscriber_counts::run(args, &self.caller).await,
                         _ => self.server_command(*command, args).await.unwrap_or(Reply::OK),
                     };
+                    // Thousands of large replies take seconds to build, and other tasks need this thread too.
+                    if reply.memory_bytes() >= YIELD_AFTER_BYTES {
+                        yield_now().await;
+                    }
                     let reply = self.reserve_for_reply(reply, held_bytes);
                     held_bytes += reply.memory_bytes();
                     reply

@@ -7,6 +7,7 @@
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use tokio::task::yield_now;
 
 use crate::RedisGateway;
 use crate::collections;
@@ -28,6 +29,9 @@ use nodenomad_gateway::{Caller, CommandKind, ReadPurpose};
 use nodenomad_model::key::{Database, KeyRange};
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::fault::{Bug, planted};
+
+/// A job yields once in this many commands.
+const YIELD_INTERVAL: usize = 128;
 
 /// The commands that one connection runs in a transaction.
 #[derive(Clone)]
@@ -236,6 +240,10 @@ impl Job {
         self.scripts.iter().for_each(ScriptPlan::begin);
         let mut replies = Vec::with_capacity(self.commands.len());
         for (number, (command, args)) in self.commands.iter().enumerate() {
+            // A transaction can have thousands of commands that never wait.
+            if number % YIELD_INTERVAL == YIELD_INTERVAL - 1 {
+                yield_now().await;
+            }
             let script_reply = match &self.scripts {
                 Some(scripts) => scripts.run(number, keyspace).await?,
                 None => None,

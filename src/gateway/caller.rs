@@ -205,8 +205,18 @@ impl Caller {
 
     /// Publishes a message to the whole cluster, and returns how many subscribers received it.
     pub async fn publish(&self, channel: Bytes, message: Bytes) -> Result<u64, Denied> {
+        Ok(self.enqueue_message(channel, message)?.await)
+    }
+
+    /// Like [`Caller::publish`], but the message has its place in the channel's order as soon as this returns.
+    #[doc(hidden)]
+    pub fn enqueue_message(
+        &self,
+        channel: Bytes,
+        message: Bytes,
+    ) -> Result<impl Future<Output = u64> + use<>, Denied> {
         match self.is_allowed_on_channel(Verb::Write, &channel) {
-            true => Ok(self.0.requests.messages.publish(channel, message).await),
+            true => Ok(self.0.requests.messages.enqueue(channel, message)),
             false => Err(self.deny("publish a message")),
         }
     }

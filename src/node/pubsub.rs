@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Each channel has a sequencer node, chosen by rendezvous hashing, so all nodes with the same map choose the
-//! same one. The sequencer broadcasts one message at a time. Because every message goes to all members, a
+//! same one. The sequencer broadcasts one batch of messages (`outgoing`) at a time. Because every message goes to all members, a
 //! subscription is local to the subscriber's node, and takes effect as soon as it is acknowledged.
 //!
 //! A sequencer that does not respond may have delivered the message to all members, some, or none. The
@@ -38,6 +38,7 @@
 //! bounded.
 
 mod dedup;
+mod outgoing;
 mod subscribers;
 mod peers;
 mod turns;
@@ -51,18 +52,20 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use prost::Message as _;
-use tokio::sync::{Notify, broadcast};
+use tokio::sync::{Notify, broadcast, oneshot};
 use tokio::time::Instant;
 
 use nodenomad_model::id::NodeId;
 use nodenomad_model::key::VALUE_MAX_BYTES;
+use nodenomad_model::version::ClusterVersion;
 use nodenomad_net::wire::{
     GatewayCall, KeyNotice, KeyTurn, ListenersReply, MessageReply, MessageRequest, MissedMessage, Publish,
     message_request::Body,
 };
 
 use dedup::{SeenMessages, SequenceAllocator};
-use peers::{NoResponse, PubSubPeers};
+use outgoing::{BATCH_MAX, OutgoingQueues};
+use peers::{NoResponse, PubSubPeers, PublishTrailer};
 
 pub use peers::{CONTROL_MAX_BYTES, PubSubDeps};
 pub use subscribers::{
@@ -79,6 +82,8 @@ pub const CHANNEL_MAX_BYTES: usize = 128 << 10;
 const NOTICES_MAX: usize = 1024;
 /// Number of locks that serialize broadcasts. Channels that hash to the same lock wait for each other.
 const LOCK_STRIPES: usize = 64;
+/// An older member would deliver only the first message of a batch.
+const BATCHES_SINCE: ClusterVersion = ClusterVersion(4);
 
 /// Handles a call from the gateway of another node. `None` means that the gateway has stopped.
 pub type GatewayHandler = Arc<dyn Fn(GatewayCall) -> BoxFuture<'static, Option<Bytes>> + Send + Sync>;
@@ -89,6 +94,7 @@ pub struct PubSub {
     remote: Arc<PubSubPeers>,
     subscribers: Arc<subscribers::Subscribers>,
     sequence: SequenceAllocator,
+    outgoing: OutgoingQueues,
     seen: Mutex<SeenMessages>,
     broadcast_locks: [tokio::sync::Mutex<()>; LOCK_STRIPES],
     notices: broadcast::Sender<KeyNotice>,
@@ -115,6 +121,7 @@ impl PubSub {
             remote: PubSubPeers::new(deps),
             subscribers: subscribers::Subscribers::new(budget_bytes),
             sequence: SequenceAllocator::new(incarnation),
+            outgoing: OutgoingQueues::default(),
             seen: Mutex::default(),
             broadcast_locks: std::array::from_fn(|_| tokio::sync::Mutex::default()),
             notices: broadcast::Sender::new(NOTICES_MAX),
@@ -131,14 +138,48 @@ impl PubSub {
 
     /// Publishes a message to all subscribers of its channel, and returns their number.
     pub async fn publish(&self, channel: Bytes, message: Bytes) -> u64 {
+        self.publish_batch(channel, message, &PublishTrailer::default()).await
+    }
+
+    /// Like [`PubSub::publish`], but concurrent messages share a request. The message has its place among the queued
+    /// messages of its channel as soon as this returns.
+    pub fn enqueue(self: &Arc<PubSub>, channel: Bytes, message: Bytes) -> impl Future<Output = u64> + use<> {
+        let (responder, receivers) = oneshot::channel();
+        if self.outgoing.push(channel.clone(), (message, responder)) {
+            // A task of its own, because a batch must not end when one of its publishers is cancelled.
+            self.remote.exec.spawn(Arc::clone(self).send_queued(channel));
+        }
+        // The task is dropped only when the node stops.
+        async { receivers.await.unwrap_or(0) }
+    }
+
+    async fn send_queued(self: Arc<PubSub>, channel: Bytes) {
+        loop {
+            let max_messages = if self.remote.cluster_version() >= BATCHES_SINCE { BATCH_MAX } else { 1 };
+            let (mut further, responders): (Vec<Bytes>, Vec<oneshot::Sender<u64>>) =
+                self.outgoing.next_batch(&channel, max_messages).into_iter().unzip();
+            if further.is_empty() {
+                return;
+            }
+            let first = further.remove(0);
+            let receivers = self.publish_batch(channel.clone(), first, &PublishTrailer { further }).await;
+            for responder in responders {
+                let _ = responder.send(receivers); // the publisher may have disconnected
+            }
+        }
+    }
+
+    /// A batch has one sequence number, and is delivered and resent as a whole.
+    async fn publish_batch(&self, channel: Bytes, message: Bytes, trailer: &PublishTrailer) -> u64 {
         let number = self.sequence.next().await;
         let (incarnation, number) = (self.sequence.incarnation, number.value);
         let members = self.members().into_iter().collect();
         let publish = Publish { channel, message, passed_on: false, life: incarnation, number, members };
-        let MessageReply { mut receivers, missed, .. } = self.send_to_sequencer(publish.clone()).await;
+        let MessageReply { mut receivers, missed, .. } =
+            self.send_to_sequencer(publish.clone(), trailer).await;
         for node in missed.into_iter().map(NodeId) {
             match node == self.node {
-                true => receivers += self.deliver(&publish),
+                true => receivers += self.deliver(&publish, trailer),
                 false => self.remote.record_missed(node),
             }
         }
@@ -154,17 +195,18 @@ impl PubSub {
         members.iter().all(|node| known.contains(node))
     }
 
-    async fn send_to_sequencer(&self, publish: Publish) -> MessageReply {
+    async fn send_to_sequencer(&self, publish: Publish, trailer: &PublishTrailer) -> MessageReply {
         for sequencer in self.sequencers(&publish.channel) {
             // A sequencer that did not respond may have reached some members. The next candidate reaches the
             // rest.
-            if let Ok(reply) = self.remote.request(sequencer, Body::Publish(publish.clone())).await
+            if let Ok(reply) =
+                self.remote.request_with(sequencer, Body::Publish(publish.clone()), trailer).await
                 && !reply.declined
             {
                 return reply;
             }
         }
-        self.broadcast_message(publish).await
+        self.broadcast_message(publish, trailer).await
     }
 
     /// Sends a notice to the gateways of all other members. Delivery is best-effort, and does not wait for
@@ -235,14 +277,15 @@ impl PubSub {
     /// Handles a request from another member.
     pub async fn handle_request(&self, body: Bytes) -> MessageReply {
         let empty = MessageReply::default();
-        match MessageRequest::decode(body).unwrap_or_default().body {
+        let trailer = || PublishTrailer::decode(body.clone()).unwrap_or_default();
+        match MessageRequest::decode(body.clone()).unwrap_or_default().body {
             Some(Body::Publish(publish)) if publish.passed_on => {
-                MessageReply { receivers: self.deliver(&publish), ..empty }
+                MessageReply { receivers: self.deliver(&publish, &trailer()), ..empty }
             }
             Some(Body::Publish(publish)) if !self.knows_all_members(&publish.members) => {
                 MessageReply { declined: true, ..empty }
             }
-            Some(Body::Publish(publish)) => self.broadcast_message(publish).await,
+            Some(Body::Publish(publish)) => self.broadcast_message(publish, &trailer()).await,
             Some(Body::Listeners(query)) => {
                 MessageReply { listeners: Some(self.local_subscriptions(&query)), ..empty }
             }
@@ -274,14 +317,16 @@ impl PubSub {
     }
 
     /// Broadcasts a message to all members, acting as the channel's sequencer.
-    async fn broadcast_message(&self, publish: Publish) -> MessageReply {
+    async fn broadcast_message(&self, publish: Publish, trailer: &PublishTrailer) -> MessageReply {
         let _guard = self.broadcast_locks
             [rendezvous_hash(&publish.channel, NodeId(0)) as usize % LOCK_STRIPES]
             .lock()
             .await;
         let publish = Publish { passed_on: true, members: Vec::new(), ..publish };
         let remote = self.remote.all();
-        let requests = remote.iter().map(|node| self.remote.request(*node, Body::Publish(publish.clone())));
+        let requests = remote
+            .iter()
+            .map(|node| self.remote.request_with(*node, Body::Publish(publish.clone()), trailer));
         let mut sum = MessageReply::default();
         for (node, requests) in remote.iter().zip(join_all(requests).await) {
             match requests {
@@ -290,17 +335,21 @@ impl PubSub {
                 Err(NoResponse::Silent) => sum.missed.push(node.0),
             }
         }
-        sum.receivers += self.deliver(&publish);
+        sum.receivers += self.deliver(&publish, trailer);
         sum
     }
 
-    /// Delivers a message to this node's subscribers, unless it is a duplicate.
-    fn deliver(&self, publish: &Publish) -> u64 {
+    /// Delivers a batch to this node's subscribers, unless it is a duplicate. Returns the receivers of its first message.
+    fn deliver(&self, publish: &Publish, trailer: &PublishTrailer) -> u64 {
         let is_new = publish.number == 0 || self.seen.lock().insert(publish.life, publish.number);
-        match is_new {
-            true => self.subscribers.deliver(&publish.channel, &publish.message),
-            false => self.subscribers.count(&publish.channel),
+        if !is_new {
+            return self.subscribers.count(&publish.channel);
         }
+        let receivers = self.subscribers.deliver(&publish.channel, &publish.message);
+        for message in &trailer.further {
+            self.subscribers.deliver(&publish.channel, message);
+        }
+        receivers
     }
 
     fn local_subscriptions(&self, query: &nodenomad_net::wire::Listeners) -> ListenersReply {

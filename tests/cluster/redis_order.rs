@@ -83,6 +83,27 @@ fn messages_arrive_in_commit_order() {
 }
 
 #[test]
+fn messages_on_changing_channels_arrive_in_commit_order() {
+    for_first("messages_on_changing_channels_arrive_in_commit_order", 1..=4, |world| async move {
+        let cluster = Cluster::start(world).await;
+        let mut subscriber = cluster.connect(2).await;
+        ask(&mut subscriber, "PSUBSCRIBE *").await;
+        // The channel changes between scripts and within them, and the channels have different sequencers.
+        let publish =
+            "redis.call('publish',math.floor(redis.call('incr',KEYS[1])/3),redis.call('get',KEYS[1]))";
+        let count = async |n: usize| {
+            let mut connection = cluster.connect(n).await;
+            for _ in 0..2 {
+                assert_eq!(ask(&mut connection, &format!("EVAL {publish}{publish} 1 n")).await, "nil");
+            }
+        };
+        join_all((0..15).map(count)).await;
+        let expected = Vec::from_iter((1..=60).map(|number: u32| number.to_string()));
+        assert_eq!(payloads(&mut subscriber, 60).await, expected.join(" "));
+    });
+}
+
+#[test]
 fn the_messages_of_a_block_keep_the_order_of_its_commands() {
     for_first("the_messages_of_a_block_keep_the_order_of_its_commands", [1], |world| async move {
         let cluster = Cluster::start(world).await;
@@ -116,6 +137,8 @@ fn keyspace_events_arrive_in_commit_order() {
         join_all((0..9).map(write)).await;
         let log = ask(&mut cluster.connect(0).await, "LRANGE log 0 -1").await;
         assert_eq!(payloads(&mut subscriber, 45).await, log);
+        let forwarded = |n: usize| cluster.world.machine(n).node().requests.counts.redis.forwarded.get();
+        assert!(forwarded(1) + forwarded(2) > 0, "the leader has executed some of the transactions");
         // The events of one connection also keep their order on keys of different shards.
         let names = Vec::from_iter((0..30).map(|n| format!("{}{n}", ["text", "clock", "list"][n % 3])));
         let mut connection = cluster.connect(2).await;

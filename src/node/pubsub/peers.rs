@@ -23,10 +23,12 @@ use crate::failover::{Failover, PROBE_DELAY};
 use crate::meta::view::ClusterView;
 use crate::relay::Relays;
 use nodenomad_model::id::NodeId;
+use nodenomad_model::version::ClusterVersion;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::kind;
 use nodenomad_net::peers::Peers;
 use nodenomad_net::rpc::CallError;
+use nodenomad_net::trailer;
 use nodenomad_net::transport::Class;
 use nodenomad_net::wire::{MessageReply, MessageRequest, MissedMessage, message_request::Body};
 
@@ -52,6 +54,14 @@ pub enum NoResponse {
     Silent,
 }
 
+/// The [trailer] of a request that publishes.
+#[derive(prost::Message)]
+pub struct PublishTrailer {
+    /// The messages that follow the request's own on its channel.
+    #[prost(bytes = "bytes", repeated, tag = "1000")]
+    pub further: Vec<Bytes>,
+}
+
 /// What publish/subscribe needs to reach the other members.
 pub struct PubSubDeps {
     pub node: NodeId,
@@ -69,7 +79,7 @@ pub struct PubSubPeers {
     peers: Peers,
     relays: Relays,
     failover: Failover,
-    exec: Exec,
+    pub exec: Exec,
     retrying: Mutex<BTreeMap<NodeId, RetryState>>,
 }
 
@@ -92,11 +102,24 @@ impl PubSubPeers {
         members.into_iter().filter(|node| *node != self.node).collect()
     }
 
+    pub fn cluster_version(&self) -> ClusterVersion {
+        self.view.current().map.cluster_version()
+    }
+
     /// Sends a request to a member. The member may receive it more than once.
     pub async fn request(
         self: &Arc<PubSubPeers>,
         node: NodeId,
         body: Body,
+    ) -> Result<MessageReply, NoResponse> {
+        self.request_with(node, body, &PublishTrailer::default()).await
+    }
+
+    pub async fn request_with(
+        self: &Arc<PubSubPeers>,
+        node: NodeId,
+        body: Body,
+        trailer: &PublishTrailer,
     ) -> Result<MessageReply, NoResponse> {
         if self.is_silent(node) {
             return Err(NoResponse::Silent);
@@ -109,7 +132,7 @@ impl PubSubPeers {
         };
         tokio::select! {
             biased;
-            response = self.call(node, Some(body)) => return response,
+            response = self.call_with(node, Some(body), trailer) => return response,
             () = give_up => {}
         }
         self.start_retrying(node, |retrying| retrying.is_silent = true);
@@ -180,8 +203,17 @@ impl PubSubPeers {
     }
 
     async fn call(&self, node: NodeId, body: Option<Body>) -> Result<MessageReply, NoResponse> {
+        self.call_with(node, body, &PublishTrailer::default()).await
+    }
+
+    async fn call_with(
+        &self,
+        node: NodeId,
+        body: Option<Body>,
+        trailer: &PublishTrailer,
+    ) -> Result<MessageReply, NoResponse> {
         let has_large_response = matches!(body, Some(Body::Gateway(_)));
-        let body: Bytes = MessageRequest { body }.encode_to_vec().into();
+        let body: Bytes = trailer::encode(&MessageRequest { body }, trailer).into();
         let is_large = has_large_response || body.len() > CONTROL_MAX_BYTES;
         let class = if is_large { Class::Append } else { Class::Control };
         for _ in 0..ATTEMPTS {

@@ -17,6 +17,7 @@ use crate::error_replies::oversized_message;
 use crate::memory_usage::WRITE_COPIES;
 use crate::reply::{Protocol, Reply};
 use crate::request::ARG_OVERHEAD_BYTES;
+use crate::txn::commit_order::Ticket;
 use nodenomad_gateway::channels::{shard_channel, shard_channel_name};
 use nodenomad_gateway::memory::WAIT_MAX;
 use nodenomad_gateway::{Denied, SubscribeError, Subscription};
@@ -156,7 +157,7 @@ impl Session {
             return error_reply;
         }
         let found = self.caller.subscribers(&channel, None).await;
-        match self.publish(&channel[0], message).await {
+        match self.publish(&channel[0], message, None).await {
             Reply::Integer(_) => {
                 Reply::Integer(found.map_or(0, |found| found.counts.iter().sum::<u64>() as i64))
             }
@@ -164,7 +165,8 @@ impl Session {
         }
     }
 
-    pub(crate) async fn publish(&self, channel: &Bytes, message: &Bytes) -> Reply {
+    /// `PUBLISH`. `ticket` is set if this is the last message of a transaction.
+    pub(crate) async fn publish(&self, channel: &Bytes, message: &Bytes, ticket: Option<&Ticket>) -> Reply {
         if let Some(error_reply) = oversized_message(channel, message) {
             return error_reply;
         }
@@ -173,10 +175,22 @@ impl Session {
         {
             return to_error_reply(&exhausted.into());
         }
-        match self.caller.publish(channel.clone(), message.clone()).await {
+        match self.send_message(channel.clone(), message.clone(), ticket).await {
             Ok(receivers) => Reply::Integer(receivers as i64),
             Err(Denied) => no_permission(&self.caller, "publish"),
         }
+    }
+
+    /// Publishes a message whose size has been checked. Once it is queued, the transactions after `ticket` can follow it.
+    pub(crate) async fn send_message(
+        &self,
+        channel: Bytes,
+        message: Bytes,
+        ticket: Option<&Ticket>,
+    ) -> Result<u64, Denied> {
+        let receivers = self.caller.enqueue_message(channel.clone(), message)?;
+        ticket.inspect(|ticket| ticket.set_queued(&channel));
+        Ok(receivers.await)
     }
 }
 

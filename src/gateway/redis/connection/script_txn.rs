@@ -55,23 +55,36 @@ impl Session {
     /// Publishes the messages of a job that has committed, and fills in the replies to its `PUBLISH` commands.
     async fn publish_messages(&self, job: &Job, effects: &SideEffects, replies: &mut [Option<Reply>]) {
         let ticket = effects.ticket.lock().take();
-        if let Some(ticket) = &ticket {
-            self.gateway.contention_queues.order().wait_for_turn(ticket, &self.caller).await;
-        }
         let from_scripts = job.scripts.as_ref().map(ScriptPlan::take_published).unwrap_or_default();
-        let mut from_scripts = from_scripts.into_iter().peekable();
-        for (number, ((command, args), reply)) in job.commands.iter().zip(replies).enumerate() {
-            while let Some(next) = from_scripts.next_if(|next| next.command <= number) {
-                // If the permission was revoked after the script ran, the message is dropped and the denial
-                // is audited.
-                let _ = self.caller.publish(next.channel, next.message).await;
-            }
-            match command {
-                Command::Publish => *reply = Some(self.publish(&args[1], &args[2]).await),
-                Command::Spublish => *reply = Some(self.publish_to_shard_channel(&args[1], &args[2]).await),
-                _ => {}
+        let commands = job.commands.iter().enumerate();
+        let from_commands =
+            commands.filter(|(_, (command, _))| matches!(command, Command::Publish | Command::Spublish));
+        let mut messages =
+            Vec::from_iter(from_scripts.into_iter().map(|message| (message.command, Some(message))));
+        messages.extend(from_commands.map(|(number, _)| (number, None)));
+        // The sort is stable, so the messages of a script keep their order.
+        messages.sort_by_key(|(number, _)| *number);
+        if let (Some(ticket), Some((number, from_script))) = (&ticket, messages.first()) {
+            let channel = match (from_script, &job.commands[*number]) {
+                (Some(message), _) => Some(&message.channel),
+                (None, (Command::Publish, args)) => Some(&args[1]),
+                (None, _) => None,
+            };
+            self.gateway.contention_queues.order().wait_for_turn(ticket, channel, &self.caller).await;
+        }
+        let count = messages.len();
+        for (position, (number, from_script)) in (1..).zip(messages) {
+            let ticket = ticket.as_ref().filter(|_| position == count);
+            match (from_script, &job.commands[number]) {
+                // If the permission was revoked after the script ran, the message is dropped and the denial is audited.
+                (Some(message), _) => _ = self.send_message(message.channel, message.message, ticket).await,
+                (None, (Command::Publish, args)) => {
+                    replies[number] = Some(self.publish(&args[1], &args[2], ticket).await)
+                }
+                (None, (_, args)) => {
+                    replies[number] = Some(self.publish_to_shard_channel(&args[1], &args[2]).await)
+                }
             }
         }
-        drop(ticket);
     }
 }

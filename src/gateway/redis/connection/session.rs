@@ -399,7 +399,7 @@ impl Session {
             Sunsubscribe => self.unsubscribe(&args[1..], SubscriptionKind::ShardChannel),
             Command::Monitor => self.monitor(),
             Spublish => Box::pin(self.publish_to_shard_channel(&args[1], &args[2])).await,
-            Publish => Box::pin(self.publish(&args[1], &args[2])).await,
+            Publish => Box::pin(self.publish(&args[1], &args[2], None)).await,
             Pubsub => self.reserve_for_reply(Box::pin(subscriber_counts::run(&args, &self.caller)).await, 0),
             Select => self.select(&args[1]),
             Hello => Box::pin(self.hello(&args[1..])).await,

@@ -92,6 +92,16 @@ impl Journal {
         self.writes.clear();
     }
 
+    /// Removes and returns the encoded events after a position.
+    pub fn split_off(&mut self, position: usize) -> Vec<u8> {
+        self.records.split_off(position)
+    }
+
+    /// Adds events that another node has encoded.
+    pub fn append(&mut self, records: &[u8]) {
+        self.records.extend_from_slice(records);
+    }
+
     /// Publishes the events, and drops `guard` once all nodes have them. The transaction must have committed.
     pub fn publish(&self, guard: Box<dyn Any + Send>) {
         self.publisher.publish(&self.records, guard);

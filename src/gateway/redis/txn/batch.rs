@@ -7,13 +7,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tokio::sync::Semaphore;
 
 use crate::commands::keyspace::read_ahead::is_point_command;
 use crate::commands::keyspace::{Keyspace, PostCommit};
 use crate::commands::page_cache::PageCache;
-use crate::notifications::journal::Journal;
-use crate::txn::commit_order::{CommitOrder, Ticket, TicketKind};
+use crate::txn::commit_order::{CommitOrder, PendingEvents, Ticket, TicketKind};
 use crate::txn::job::{Job, JobOutcome, JobSource};
 use crate::txn::side_effects::SideEffects;
 use crate::txn::small_reads::SmallReads;
@@ -22,7 +20,7 @@ use crate::txn::strict_reads;
 use crate::txn::wait_queue::WaitQueues;
 use nodenomad_client::{Client, Draft, Error, Txn};
 use nodenomad_gateway::memory::Exhausted;
-use nodenomad_gateway::{Caller, Host, ReadPurpose, SharedWrites, page_gc};
+use nodenomad_gateway::{Host, ReadPurpose, SharedWrites, page_gc};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::ABSOLUTE_EXPIRY_SINCE;
 use nodenomad_model::wire::Owner;
@@ -34,9 +32,6 @@ pub type Outcomes = Vec<Option<JobOutcome>>;
 /// Reading ahead executes some commands twice. It pays off if a batch reads at least this many pages, and at least one
 /// page for this many commands.
 const READ_AHEAD_THRESHOLD: usize = 4;
-/// The keyspace events of this many transactions, each up to this size, can wait for their turn in the background.
-const DEFERRED_JOURNALS: usize = 64;
-const DEFERRED_JOURNAL_BYTES: usize = 64 << 10;
 
 /// What the transactions of one gateway share.
 pub struct BatchRunner {
@@ -44,7 +39,6 @@ pub struct BatchRunner {
     rng: Rng,
     waiters: Arc<WaitQueues>,
     order: Arc<CommitOrder>,
-    deferred_journals: Arc<Semaphore>,
     pages: Arc<PageCache>,
     small_reads: SmallReads,
 }
@@ -55,8 +49,7 @@ pub(super) struct Executed {
     pub outcomes: Outcomes,
     post_commit: PostCommit,
     message_tickets: MessageTickets,
-    /// Set if the transaction has keyspace events. The caller is that of its jobs.
-    event_ticket: Option<(Ticket, Caller)>,
+    events: Option<PendingEvents>,
     report: BatchReport,
     is_speculative: bool,
     /// The jobs have written nothing, and the commit validates their reads.
@@ -120,8 +113,7 @@ impl MessageTickets {
 impl BatchRunner {
     pub fn new(waiters: Arc<WaitQueues>, order: Arc<CommitOrder>, host: Host, rng: Rng) -> BatchRunner {
         let (pages, small_reads) = Default::default();
-        let deferred_journals = Arc::new(Semaphore::new(DEFERRED_JOURNALS));
-        BatchRunner { host, rng, waiters, order, deferred_journals, pages, small_reads }
+        BatchRunner { host, rng, waiters, order, pages, small_reads }
     }
 
     /// Tries a job in its own transaction. Only a strict read is retried after a conflict.
@@ -254,16 +246,19 @@ impl BatchRunner {
         }
         let has_events = keyspace.journal.as_ref().is_some_and(|journal| journal.position() > 0);
         let event_keys = has_events.then(|| keyspace.written_keys());
-        let post_commit = keyspace.finish().await?;
+        let mut post_commit = keyspace.finish().await?;
         let message_tickets = MessageTickets::issue(&self.order, jobs, &outcomes, 0);
-        let event_ticket =
-            event_keys.and_then(|keys| self.order.issue(TicketKind::KeyspaceEvents, &[(0, keys)]).pop());
+        let first_own = jobs.iter().position(|job| matches!(job.source, JobSource::Own(_))).unwrap_or(0);
+        let events = post_commit.journal.take().zip(event_keys);
+        let events = events.map(|(journal, keys)| {
+            self.order.prepare_events(journal, first_own as u32, keys, &jobs[0].caller)
+        });
         Ok(Executed {
             txn,
             outcomes,
             post_commit,
             message_tickets,
-            event_ticket: event_ticket.map(|ticket| (ticket, jobs[0].caller.clone())),
+            events,
             report,
             is_speculative,
             is_strict_read,
@@ -273,12 +268,11 @@ impl BatchRunner {
     /// Updates the caches, wakes blocked clients, starts garbage-collecting the pages of overwritten collections, and
     /// publishes keyspace events.
     pub(super) async fn after_commit(&self, executed: Executed, history: Option<&QueueHistory>) -> Outcomes {
-        let Executed { txn, outcomes, post_commit, message_tickets, event_ticket, report, .. } = executed;
+        let Executed { txn, outcomes, post_commit, message_tickets, events, report, .. } = executed;
         let client = txn.client().clone();
-        let PostCommit { garbage: garbage_list, ready_keys, page_writes, journal } = post_commit;
+        let PostCommit { garbage: garbage_list, ready_keys, page_writes, .. } = post_commit;
         if let Some(committed_at) = txn.committed_at() {
             message_tickets.hand_over(committed_at);
-            event_ticket.iter().for_each(|(ticket, _)| ticket.set_committed(committed_at));
             page_writes.into_iter().for_each(|writes| self.pages.commit(writes, committed_at));
             if let Some(history) = history {
                 history.record_success(report, committed_at, &client.classes());
@@ -296,30 +290,10 @@ impl BatchRunner {
                 }
             });
         }
-        if let (Some(journal), Some((ticket, caller))) = (journal, event_ticket) {
-            self.publish_events(journal, ticket, caller).await;
+        if let Some(events) = events {
+            self.order.publish_events(events, txn.committed_at()).await;
         }
         outcomes
-    }
-
-    /// Publishes a transaction's events in their turn. The replies and the next batch wait for that only as backpressure.
-    async fn publish_events(&self, journal: Box<Journal>, ticket: Ticket, caller: Caller) {
-        let is_small = journal.position() <= DEFERRED_JOURNAL_BYTES;
-        let order = Arc::clone(&self.order);
-        let publish = Box::pin(async move {
-            order.wait_for_turn(&ticket, &caller).await;
-            ticket.queue_events(&journal);
-        });
-        // Waiting for a permit could deadlock, because the holders may be waiting for this ticket.
-        match Arc::clone(&self.deferred_journals).try_acquire_owned().ok().filter(|_| is_small) {
-            Some(permit) => {
-                self.host.exec().spawn(async move {
-                    publish.await;
-                    drop(permit);
-                });
-            }
-            None => publish.await,
-        }
     }
 }
 

@@ -13,6 +13,9 @@
 //! whose commit is in progress has no position yet, so the job waits for that outcome too. There is no deadlock, because
 //! no commit depends on a ticket, and all other waits lead to earlier positions.
 //!
+//! A node sends the messages of one channel in the order in which they were queued. So a job that continues on the channel
+//! of an earlier job of its node waits only until that job's last message is queued, and both can share a broadcast.
+//!
 //! The order does not depend on which node executes a job, and tickets need no recovery: a node that fails loses them
 //! together with its messages.
 //!
@@ -30,16 +33,22 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures_util::future::join;
 use parking_lot::Mutex;
-use tokio::sync::{OnceCell, watch};
+use tokio::sync::{OnceCell, Semaphore, watch};
 
 use crate::fault::{Bug, planted};
 use crate::notifications::journal::Journal;
 use crate::txn::barrier::{self, Condition, Published};
+use nodenomad_gateway::channels::RELAY_CHANNEL;
 use nodenomad_gateway::{Caller, Host};
 use nodenomad_model::key::Key;
 use nodenomad_model::time::Timestamp;
+
+/// The keyspace events of this many transactions, each up to this size, can wait for their turn in the background.
+const DEFERRED_JOURNALS: usize = 64;
+const DEFERRED_JOURNAL_BYTES: usize = 64 << 10;
 
 /// A collision only costs time, but it must be rare even between large batches. Otherwise a commit on a shard without a
 /// quorum would hold up the writers of other shards.
@@ -55,18 +64,11 @@ pub enum TicketKind {
     KeyspaceEvents,
 }
 
-/// How far an earlier ticket must have come.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Phase {
-    /// Its events are in the relay's queue, which keeps the order of one node. Messages skip this phase.
-    Queued,
-    Delivered,
-}
-
-#[derive(Clone, Copy, Default)]
+#[derive(Default)]
 struct TicketState {
     committed_at: Option<Timestamp>,
-    is_queued: bool,
+    /// The channel in whose queue the last message is. All earlier ones have been delivered.
+    queued_on: Option<Bytes>,
 }
 
 /// The tickets of one gateway.
@@ -74,6 +76,14 @@ pub struct CommitOrder {
     host: Host,
     /// Each connection has one job at a time. The relay's queue and the limit on deferred batches bound the others.
     issued: Mutex<Vec<IssuedTicket>>,
+    deferred_journals: Arc<Semaphore>,
+}
+
+/// The keyspace events of this node's clients in a transaction whose commit is in progress.
+pub struct PendingEvents {
+    journal: Box<Journal>,
+    ticket: Ticket,
+    caller: Caller,
 }
 
 struct IssuedTicket {
@@ -105,17 +115,23 @@ impl Ticket {
         self.state.send_modify(|state| state.committed_at = Some(at));
     }
 
+    /// Records that the ticket's last message has been queued.
+    pub fn set_queued(&self, channel: &Bytes) {
+        self.state.send_modify(|state| state.queued_on = Some(channel.clone()));
+    }
+
     /// Passes the ticket's events to the relay, which drops the ticket once all nodes have them.
-    pub fn queue_events(self, journal: &Journal) {
+    fn queue_events(self, journal: &Journal) {
         let state = self.state.clone();
         journal.publish(Box::new(self));
-        state.send_modify(|state| state.is_queued = true);
+        state.send_modify(|state| state.queued_on = Some(RELAY_CHANNEL));
     }
 }
 
 impl CommitOrder {
     pub fn new(host: Host) -> Arc<CommitOrder> {
-        Arc::new(CommitOrder { host, issued: Mutex::default() })
+        let deferred_journals = Arc::new(Semaphore::new(DEFERRED_JOURNALS));
+        Arc::new(CommitOrder { host, issued: Mutex::default(), deferred_journals })
     }
 
     /// Issues the tickets for a transaction whose commit has not been sent. `jobs` has the index and the written keys of
@@ -137,13 +153,53 @@ impl CommitOrder {
         tickets
     }
 
-    /// Waits until all nodes have published the messages that precede those of a committed ticket.
-    pub async fn wait_for_turn(&self, ticket: &Ticket, caller: &Caller) {
+    /// Takes the ticket for the keyspace events of a transaction whose commit has not been sent. `index` is that of its
+    /// first job from this node.
+    pub fn prepare_events(
+        &self,
+        journal: Box<Journal>,
+        index: u32,
+        written: Vec<Key>,
+        caller: &Caller,
+    ) -> PendingEvents {
+        let ticket = self.issue(TicketKind::KeyspaceEvents, &[(index, written)]).pop();
+        PendingEvents { journal, ticket: ticket.expect("each job gets a ticket"), caller: caller.clone() }
+    }
+
+    /// Publishes a transaction's events in their turn. The replies and the next batch wait for that only as backpressure.
+    pub async fn publish_events(
+        self: &Arc<CommitOrder>,
+        events: PendingEvents,
+        committed_at: Option<Timestamp>,
+    ) {
+        let PendingEvents { journal, ticket, caller } = events;
+        committed_at.into_iter().for_each(|at| ticket.set_committed(at));
+        let is_small = journal.position() <= DEFERRED_JOURNAL_BYTES;
+        let order = Arc::clone(self);
+        let publish = Box::pin(async move {
+            order.wait_for_turn(&ticket, Some(&RELAY_CHANNEL), &caller).await;
+            ticket.queue_events(&journal);
+        });
+        // Waiting for a permit could deadlock, because the holders may be waiting for this ticket.
+        match Arc::clone(&self.deferred_journals).try_acquire_owned().ok().filter(|_| is_small) {
+            Some(permit) => {
+                self.host.exec().spawn(async move {
+                    publish.await;
+                    drop(permit);
+                });
+            }
+            None => publish.await,
+        }
+    }
+
+    /// Waits until the first message of a committed ticket can no longer overtake an earlier one on any node. `channel` is
+    /// the channel of that message, if the caller knows it.
+    pub async fn wait_for_turn(&self, ticket: &Ticket, channel: Option<&Bytes>, caller: &Caller) {
         let Some(at) = ticket.state.borrow().committed_at else { return };
         let group = &ticket.group;
         let own_node = async {
             if !planted(Bug::OwnNodeOvertaken) {
-                wait_for_earlier(self.local_candidates(ticket), (at, ticket.index), Phase::Queued).await;
+                wait_for_earlier(self.local_candidates(ticket), (at, ticket.index), channel).await;
             }
         };
         let other_nodes = group.barrier.get_or_init(|| async move {
@@ -163,7 +219,7 @@ impl CommitOrder {
     pub async fn handle_barrier(&self, Published { key_hashes, committed_at, index }: Published) {
         let keys = KeyHashes::from_iter(key_hashes);
         let candidates = self.select(|other| !other.keys.is_disjoint(&keys));
-        wait_for_earlier(candidates, (Timestamp(committed_at), index), Phase::Delivered).await;
+        wait_for_earlier(candidates, (Timestamp(committed_at), index), None).await;
     }
 
     /// The tickets of this node that a ticket must follow if they have an earlier position.
@@ -184,17 +240,20 @@ impl CommitOrder {
     }
 }
 
-/// Waits until the candidates before a position have reached a phase.
-async fn wait_for_earlier(mut candidates: Vec<Candidate>, position: (Timestamp, u32), phase: Phase) {
+/// Waits until the messages of the candidates before a position are delivered, or queued on `channel`.
+async fn wait_for_earlier(
+    mut candidates: Vec<Candidate>,
+    position: (Timestamp, u32),
+    channel: Option<&Bytes>,
+) {
     // The newest comes first, because the older ones are usually gone by the time it is.
     while let Some((index, mut receiver)) = candidates.pop() {
-        loop {
-            let TicketState { committed_at, is_queued } = *receiver.borrow_and_update();
-            let is_later = committed_at.is_some_and(|at| (at, index) >= position);
-            if is_later || (is_queued && phase == Phase::Queued) || receiver.changed().await.is_err() {
-                break;
-            }
-        }
+        let cannot_be_overtaken = |state: &TicketState| {
+            state.committed_at.is_some_and(|at| (at, index) >= position)
+                || channel.is_some() && state.queued_on.as_ref() == channel
+        };
+        // An error means that the ticket has been dropped.
+        let _ = receiver.wait_for(cannot_be_overtaken).await;
     }
 }
 

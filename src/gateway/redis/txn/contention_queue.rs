@@ -44,7 +44,7 @@ use crate::txn::batch::{BatchRunner, may_be_job_specific};
 use crate::txn::commit_order::CommitOrder;
 use crate::txn::forwarding::ARGUMENTS_MAX_BYTES;
 use crate::txn::forwarding::executor::Executor;
-use crate::txn::forwarding::origin::{Origin, is_portable};
+use crate::txn::forwarding::origin::Origin;
 use crate::txn::job::{Job, JobOutcome};
 use crate::txn::speculation::{QueueHistory, RowBudget};
 use crate::txn::wait_queue::WaitQueues;
@@ -236,7 +236,7 @@ impl ContentionQueues {
     }
 
     fn is_forwarded(&self, job: &Job, key: &Key) -> bool {
-        is_portable(job) && self.origin.executor_for(key).is_some()
+        self.origin.is_portable(job) && self.origin.executor_for(key).is_some()
     }
 
     fn record_conflict(&self, key: Key) {

@@ -185,19 +185,30 @@ impl Job {
 
     /// Executes the job in a transaction, without committing it. The keyspace must have a new savepoint.
     pub async fn run(&self, keyspace: &mut Keyspace) -> Result<JobOutcome, Error> {
+        let first_event = keyspace.journal.as_ref().map_or(0, |journal| journal.position());
         let outcome = self.run_commands(keyspace).await?;
-        let mut key_bytes = 0;
+        let mut effect_bytes = 0;
         if let Some(effects) = &self.effects {
             let is_wanted = effects.wants_writes || self.publishes();
             let written = if is_wanted { keyspace.keys_written_since_savepoint() } else { Vec::new() };
-            key_bytes = written.iter().map(|key| key.as_bytes().len()).sum::<usize>();
+            effect_bytes = written.iter().map(|key| key.as_bytes().len()).sum::<usize>();
             *effects.written.lock() = written;
+            // The origin publishes them, so that they survive a failure of this node.
+            if let (JobSource::Forwarded { .. }, Some(_), Some(journal)) =
+                (&self.source, &self.journal, &mut keyspace.journal)
+            {
+                let events = journal.split_off(first_event);
+                effect_bytes += events.len();
+                *effects.events.lock() = events;
+            }
         }
         if let (JobSource::Forwarded { reply_max_bytes }, JobOutcome::Done(replies)) =
             (&self.source, &outcome)
         {
             let published_bytes = self.scripts.as_ref().map_or(0, ScriptPlan::published_bytes);
-            if key_bytes + published_bytes + replies.iter().flatten().map(Reply::memory_bytes).sum::<usize>()
+            if effect_bytes
+                + published_bytes
+                + replies.iter().flatten().map(Reply::memory_bytes).sum::<usize>()
                 > *reply_max_bytes
             {
                 return Err(Error::Invalid(Cause::TransactionBytes { max: *reply_max_bytes }));

@@ -15,12 +15,19 @@ pub struct SideEffects {
     pub wants_writes: bool,
     /// By the last attempt.
     pub written: Mutex<Vec<Key>>,
+    /// The encoded keyspace events of the last attempt, if another node has forwarded the job.
+    pub events: Mutex<Vec<u8>>,
     /// Set by the commit, if the job writes and publishes.
     pub ticket: Mutex<Option<Ticket>>,
 }
 
 impl SideEffects {
     pub fn new(wants_writes: bool) -> Arc<SideEffects> {
-        Arc::new(SideEffects { wants_writes, written: Mutex::default(), ticket: Mutex::default() })
+        Arc::new(SideEffects {
+            wants_writes,
+            written: Mutex::default(),
+            events: Mutex::default(),
+            ticket: Mutex::default(),
+        })
     }
 }

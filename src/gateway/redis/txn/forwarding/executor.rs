@@ -15,6 +15,7 @@ use super::messages::{Execute, JobRequest, JobResult, Publication, Request, Resp
 use super::{CONFIRM_TIMEOUT, REPLIES_MAX_BYTES, reply_encoding};
 use crate::command_table::{Command, CommandEntry};
 use crate::commands::catalog::find;
+use crate::notifications::journal::Journal;
 use crate::script::{ScriptMessage, ScriptPlan, ScriptResults, ScriptRuntime};
 use crate::txn::batch::{BatchRunner, Outcomes, can_share};
 use crate::txn::job::{Job, JobOutcome, JobSource};
@@ -22,7 +23,7 @@ use crate::txn::round::{BlockedClient, Round};
 use crate::txn::side_effects::SideEffects;
 use crate::txn::speculation::QueueHistory;
 use nodenomad_client::{Cause, Error, FinalizedTxn};
-use nodenomad_gateway::{Caller, Host};
+use nodenomad_gateway::{Caller, Host, ReadPurpose};
 use nodenomad_model::key::{Database, Key};
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::rng::Rng;
@@ -112,6 +113,7 @@ impl Executor {
         let database = Database::new(u8::try_from(execute.database).ok()?)?;
         let source =
             JobSource::Forwarded { reply_max_bytes: REPLIES_MAX_BYTES.checked_div(execute.jobs.len())? };
+        caller.client(ReadPurpose::ForUpdate).observe(Timestamp(execute.seen));
         let mut jobs = Vec::with_capacity(execute.jobs.len());
         for request in execute.jobs {
             jobs.push(self.rebuild(caller, database, source.clone(), request).await?);
@@ -125,7 +127,7 @@ impl Executor {
         response.await.ok()
     }
 
-    /// Returns `None` if this node lacks one of the job's commands or scripts.
+    /// Returns `None` if this node lacks one of the job's commands or scripts, or cannot record its events.
     async fn rebuild(
         &self,
         caller: &Caller,
@@ -142,6 +144,10 @@ impl Executor {
         });
         let clients = clients.collect::<Option<Vec<_>>>()?;
         let scripts = ScriptPlan::plan(&self.scripts, caller, &commands).await.ok()?;
+        let journal = match request.wants_events {
+            true => Some(Journal::new(&self.host.keyspace_events().publisher, database)?),
+            false => None,
+        };
         scripts.as_ref().is_none_or(ScriptPlan::is_portable).then(|| Job {
             caller: caller.clone(),
             memory,
@@ -151,8 +157,8 @@ impl Executor {
             scripts,
             round: (!clients.is_empty()).then(|| Round::new(clients, request.source)),
             source,
-            journal: None,
-            effects: request.wants_writes.map(SideEffects::new),
+            journal,
+            effects: request.wants_events.then_some(true).or(request.wants_writes).map(SideEffects::new),
             is_plain_write: false,
         })
     }
@@ -298,5 +304,11 @@ fn describe(job: &Job, outcome: Option<&JobOutcome>) -> JobResult {
         may_be_stale,
         stop_error,
         written: written.unwrap_or_default(),
+        events: job
+            .effects
+            .as_ref()
+            .map(|it| std::mem::take(&mut *it.events.lock()))
+            .unwrap_or_default()
+            .into(),
     }
 }

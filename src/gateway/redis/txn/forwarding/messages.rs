@@ -30,6 +30,9 @@ pub struct Execute {
     pub key: Bytes,
     #[prost(message, repeated, tag = "3")]
     pub jobs: Vec<JobRequest>,
+    /// The highest timestamp that the origin has seen. The commit timestamp exceeds it.
+    #[prost(uint64, tag = "1120")]
+    pub seen: u64,
 }
 
 #[derive(Message)]
@@ -47,6 +50,9 @@ pub struct JobRequest {
     /// If set, the result has the written keys of a job that publishes. If true, it has those of any job.
     #[prost(bool, optional, tag = "1120")]
     pub wants_writes: Option<bool>,
+    /// Keyspace notifications are on. The result then has the job's events and written keys.
+    #[prost(bool, tag = "1121")]
+    pub wants_events: bool,
 }
 
 #[derive(Message)]
@@ -135,6 +141,9 @@ pub struct JobResult {
     /// The written keys as they are stored, if the origin has requested them.
     #[prost(bytes = "bytes", repeated, tag = "1120")]
     pub written: Vec<Bytes>,
+    /// The encoded keyspace events, if the origin has requested them.
+    #[prost(bytes = "bytes", tag = "1121")]
+    pub events: Bytes,
 }
 
 #[derive(Clone, Message)]

@@ -19,7 +19,7 @@
 //! If an origin does not confirm within [`CONFIRM_TIMEOUT`], the transaction is never sent, and all origins run their
 //! jobs themselves. Correctness does not depend on the executor being the leader, because the commit is validated.
 //!
-//! The origin publishes the messages of its jobs. It takes their [tickets](super::commit_order) before it confirms.
+//! The origin publishes the messages and keyspace events of its jobs. It takes their [tickets](super::commit_order) before it confirms.
 //!
 //! ## Invariants and what guards each
 //!

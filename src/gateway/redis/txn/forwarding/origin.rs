@@ -18,7 +18,7 @@ use super::{ARGUMENTS_MAX_BYTES, BATCHES_MAX, reply_encoding};
 use crate::reply::Reply;
 use crate::script::{ScriptMessage, ScriptPlan, ScriptResults};
 use crate::txn::batch::{MessageTickets, Outcomes, client_for};
-use crate::txn::commit_order::CommitOrder;
+use crate::txn::commit_order::{CommitOrder, PendingEvents};
 use crate::txn::job::{Job, JobOutcome};
 use crate::txn::wait_queue::WaitQueues;
 use nodenomad_client::{Cause, Error, FinalizedTxn};
@@ -26,6 +26,7 @@ use nodenomad_gateway::{Caller, Host};
 use nodenomad_model::id::NodeId;
 use nodenomad_model::key::Key;
 use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::ClusterVersion;
 use nodenomad_net::fault::{Point, fault};
 use nodenomad_net::wire::FailureCode;
 
@@ -33,6 +34,8 @@ use nodenomad_net::wire::FailureCode;
 const AVOID_FOR: Duration = Duration::from_secs(2);
 /// A finished batch is reported with the next request, or after this long.
 const REPORT_AFTER: Duration = Duration::from_millis(20);
+/// The results of an older executor have no keyspace events.
+const EVENTS_SINCE: ClusterVersion = ClusterVersion(4);
 
 /// Forwards batches of jobs to other nodes.
 pub struct Origin {
@@ -43,14 +46,6 @@ pub struct Origin {
     avoided_until: Mutex<BTreeMap<NodeId, Instant>>,
     /// The tokens of the finished batches that their executors still keep.
     unreported: Mutex<BTreeMap<NodeId, Vec<u64>>>,
-}
-
-/// Whether another node can execute a job.
-pub fn is_portable(job: &Job) -> bool {
-    // A result has no keyspace events, and they must not be lost with the executor.
-    job.journal.is_none()
-        && job.scripts.as_ref().is_none_or(ScriptPlan::is_portable)
-        && job.bytes() <= ARGUMENTS_MAX_BYTES
 }
 
 impl Origin {
@@ -64,6 +59,13 @@ impl Origin {
             avoided_until: Mutex::default(),
             unreported: Mutex::default(),
         })
+    }
+
+    /// Whether another node can execute a job.
+    pub fn is_portable(&self, job: &Job) -> bool {
+        (job.journal.is_none() || self.host.cluster_version() >= EVENTS_SINCE)
+            && job.scripts.as_ref().is_none_or(ScriptPlan::is_portable)
+            && job.bytes() <= ARGUMENTS_MAX_BYTES
     }
 
     /// The other node that should execute the jobs on a key, if there is one.
@@ -103,33 +105,49 @@ impl Origin {
         jobs: &[Job],
     ) -> Result<Option<(Timestamp, Outcomes)>, Error> {
         let (caller, database) = (&jobs[0].caller, jobs[0].database.number().into());
-        let execute = Execute { database, key: key.to_name(), jobs: jobs.iter().map(describe).collect() };
+        let seen = client_for(jobs).seen().0;
+        let execute =
+            Execute { database, key: key.to_name(), jobs: jobs.iter().map(describe).collect(), seen };
         let response = self.call(node, caller, Some(Step::Execute(execute))).await;
         let (status, Response { results, token, transaction, at, first_index, .. }) =
             (response.status(), response);
+        let events = self.prepare_events(jobs, &results, first_index);
         let adopted = jobs.iter().zip(results).map(|(job, result)| adopt(job, result));
         let outcomes = adopted.collect::<Option<Outcomes>>().filter(|outcomes| outcomes.len() == jobs.len());
-        match (status, outcomes, FinalizedTxn::from_bytes(&transaction)) {
-            (Status::Done, Some(outcomes), _) => Ok(Some((Timestamp(at), outcomes))),
+        let (at, outcomes) = match (status, outcomes, FinalizedTxn::from_bytes(&transaction)) {
+            (Status::Done, Some(outcomes), _) => (Timestamp(at), outcomes),
             (Status::Prepared, Some(outcomes), Ok(transaction)) => {
                 let tickets = MessageTickets::issue(&self.order, jobs, &outcomes, first_index);
                 let committed_at = self.confirm(node, token, &transaction, jobs).await;
                 self.report_finished(node, caller, token, REPORT_AFTER);
                 let Some(at) = committed_at? else { return Ok(None) };
                 tickets.hand_over(at);
-                Ok(Some((at, outcomes)))
+                (at, outcomes)
             }
             (Status::Prepared, ..) => {
                 self.report_finished(node, caller, token, Duration::ZERO);
-                Ok(None)
+                return Ok(None);
             }
-            (Status::Unavailable, ..) => Err(Error::Unreachable(Cause::NoRoute)),
+            (Status::Unavailable, ..) => return Err(Error::Unreachable(Cause::NoRoute)),
             (Status::Unspecified, ..) => {
                 self.avoided_until.lock().insert(node, Instant::now() + AVOID_FOR);
-                Ok(None)
+                return Ok(None);
             }
-            (Status::Done | Status::Declined | Status::Unknown, ..) => Ok(None),
+            (Status::Done | Status::Declined | Status::Unknown, ..) => return Ok(None),
+        };
+        if let Some(events) = events {
+            self.order.publish_events(events, Some(at)).await;
         }
+        Ok(Some((at, outcomes)))
+    }
+
+    /// Collects the keyspace events of the results, if they have any.
+    fn prepare_events(&self, jobs: &[Job], results: &[JobResult], first_index: u32) -> Option<PendingEvents> {
+        let mut journal = jobs.iter().find_map(|job| job.journal.clone())?;
+        results.iter().for_each(|result| journal.append(&result.events));
+        let written = || results.iter().flat_map(|result| decode_keys(&result.written)).collect();
+        (journal.position() > 0)
+            .then(|| self.order.prepare_events(journal, first_index, written(), &jobs[0].caller))
     }
 
     /// Lets a prepared batch commit. Returns its commit timestamp, or `None` if it has aborted.
@@ -199,7 +217,13 @@ fn describe(job: &Job) -> JobRequest {
         clients: clients.collect(),
         source: job.round.as_ref().and_then(|round| round.source.clone()),
         wants_writes: job.effects.as_ref().map(|effects| effects.wants_writes),
+        wants_events: job.journal.is_some(),
     }
+}
+
+/// Copies the keys, because they share a buffer with the rest of the response.
+fn decode_keys(keys: &[Bytes]) -> Vec<Key> {
+    keys.iter().filter_map(|key| Key::from_internal(Bytes::copy_from_slice(key)).ok()).collect()
 }
 
 /// Puts a job into the state that it would have if this node had executed it, and returns its outcome. The outer `None`
@@ -214,6 +238,7 @@ fn adopt(job: &Job, result: JobResult) -> Option<Option<JobOutcome>> {
         may_be_stale,
         stop_error,
         written,
+        events: _,
     } = result;
     let message = |Publication { channel, message, command }| ScriptMessage {
         command: command as usize,
@@ -226,9 +251,7 @@ fn adopt(job: &Job, result: JobResult) -> Option<Option<JobOutcome>> {
         scripts.adopt(ScriptResults { published, may_be_stale, stop_error });
     }
     if let Some(effects) = &job.effects {
-        // Copy the keys, because they share a buffer with the rest of the response.
-        let keys = written.iter().filter_map(|key| Key::from_internal(Bytes::copy_from_slice(key)).ok());
-        *effects.written.lock() = keys.collect();
+        *effects.written.lock() = decode_keys(&written);
     }
     if !is_executed {
         return Some(None);

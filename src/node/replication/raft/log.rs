@@ -135,7 +135,8 @@ impl RaftLogReader<Types> for RaftLog {
     ) -> impl Stream<Item = io::Result<Entry>> + OptionalSend {
         let cursor = EntryCursor::new(&self.0, range);
         let batches = unfold((cursor, false), |(mut cursor, has_begun)| async move {
-            if has_begun {
+            // A yield makes the runtime poll for I/O, which is a system call.
+            if has_begun && !cursor.range.is_empty() {
                 tokio::task::yield_now().await;
             }
             let batch = match cursor.next_batch() {
@@ -213,6 +214,7 @@ mod tests {
     use std::path::Path;
     use std::time::Duration;
 
+    use futures_util::FutureExt;
     use openraft::EntryPayload;
 
     use super::super::types::Proposal;
@@ -249,6 +251,9 @@ mod tests {
                 }
             }
             assert_eq!(next, ENTRIES - 2);
+            drop(chunks);
+            let one_batch = log.entries_stream(3..5).await.count().now_or_never();
+            assert_eq!(one_batch, Some(2), "the stream must not yield after its last batch");
         });
     }
 }

@@ -20,7 +20,7 @@ use nodenomad_wal::{AppendPermit, GroupLog, GroupState, LogPoint, LogRecord, NoH
 use super::metrics::RaftMetricSet;
 use super::transfers::OutgoingTransfers;
 use super::types::{
-    Entry, LogId, Types, Vote, decode_entry, encode_entry, log_id, vote_from_wire, vote_to_wire,
+    Entry, LogId, Types, Vote, decode_entry, encode_for_log, log_id, vote_from_wire, vote_to_wire,
 };
 
 /// Maximum bytes of entries read at once for applying. A single larger entry is still read.
@@ -189,7 +189,7 @@ impl RaftLogStorage<Types> for RaftLog {
     {
         let records: Vec<LogRecord> = entries
             .into_iter()
-            .map(|entry| LogRecord { point: point(&entry.log_id), bytes: encode_entry(&entry) })
+            .map(|entry| LogRecord { point: point(&entry.log_id), bytes: encode_for_log(&entry) })
             .collect();
         let index = records.last().map_or(0, |record| record.point.index);
         let tracker = self.3.appended(index).then(|| self.3.clone());
@@ -237,7 +237,7 @@ mod tests {
             for index in 0..ENTRIES {
                 let payload = EntryPayload::Normal(Proposal::new(vec![index as u8; ENTRY_BYTES].into()));
                 let entry = Entry { log_id: log_id(1, index), payload };
-                let record = LogRecord { point: point(&entry.log_id), bytes: encode_entry(&entry) };
+                let record = LogRecord { point: point(&entry.log_id), bytes: encode_for_log(&entry) };
                 group.append(vec![record], Box::new(|_| {})).await.unwrap();
             }
             let mut log = RaftLog::new(group, Arc::default(), OutgoingTransfers::default());

@@ -22,10 +22,9 @@ use super::runtime::Runtime;
 const ENTRY_HEADER_BYTES_MAX: u64 = 64;
 /// An upper bound on the size of a membership change and the entry that follows it, in bytes.
 pub const MEMBERSHIP_BYTES_MAX: u64 = 4 << 10;
-/// An encoded entry of at least this size is kept with its decoded form. A smaller one is cheap to encode
-/// again, and keeping it in a follower's log cache would pin the whole message it arrived in, which may be
-/// much larger.
-const CACHED_ENCODING_MIN_BYTES: usize = 16 << 10;
+/// A received entry of at least this size enters the log cache without a copy. A smaller one is cheap to copy,
+/// and would pin the whole message it arrived in, which may be much larger.
+const SHARED_ENCODING_MIN_BYTES: usize = 16 << 10;
 
 openraft::declare_raft_types!(
     /// openraft's type parameters.
@@ -49,7 +48,7 @@ pub type Term = <LeaderId as RaftLeaderId>::Committed;
 #[derive(Clone)]
 pub struct Proposal {
     pub entry: Bytes,
-    /// The encoded log entry that this was decoded from, if it is large. It avoids encoding the entry again
+    /// The encoded log entry that this was decoded from. It avoids encoding the entry again
     /// when it is forwarded or copied to another log.
     stored: Option<Bytes>,
 }
@@ -154,7 +153,7 @@ pub fn stored_membership(stored: &wire::Membership) -> io::Result<StoredMembersh
     Ok(StoredMembership::new(stored.log_id.as_ref().map(log_id_from_wire), membership_from_wire(stored)?))
 }
 
-/// Encodes an entry for the log and the network.
+/// Encodes an entry. The result may share memory with the buffer that the entry was decoded from.
 pub fn encode_entry(entry: &Entry) -> Bytes {
     let payload = match &entry.payload {
         EntryPayload::Blank => wire::log_entry::Payload::Blank(true),
@@ -171,6 +170,18 @@ pub fn encode_entry(entry: &Entry) -> Bytes {
     stored.encode_to_vec().into()
 }
 
+/// Encodes an entry for the log, whose cache may keep the result for a long time.
+pub fn encode_for_log(entry: &Entry) -> Bytes {
+    match &entry.payload {
+        EntryPayload::Normal(Proposal { stored: Some(stored), .. })
+            if stored.len() < SHARED_ENCODING_MIN_BYTES =>
+        {
+            Bytes::copy_from_slice(&encode_entry(entry))
+        }
+        _ => encode_entry(entry),
+    }
+}
+
 /// An upper bound on the encoded size of an entry, in bytes.
 pub fn entry_bytes_max(entry: &Entry) -> u64 {
     match &entry.payload {
@@ -183,7 +194,7 @@ pub fn entry_bytes_max(entry: &Entry) -> u64 {
 /// Decodes an entry. The payload shares memory with `bytes`.
 pub fn decode_entry(bytes: Bytes) -> io::Result<Entry> {
     let bad = |what: &str| io::Error::new(io::ErrorKind::InvalidData, format!("a log entry {what}"));
-    let whole = (bytes.len() >= CACHED_ENCODING_MIN_BYTES).then(|| bytes.clone());
+    let whole = Some(bytes.clone());
     let stored = wire::LogEntry::decode(bytes).map_err(|_| bad("cannot be decoded"))?;
     let id = log_id_from_wire(&stored.id.ok_or_else(|| bad("has no id"))?);
     let payload = match stored.payload.ok_or_else(|| bad("has no payload"))? {
@@ -216,7 +227,7 @@ mod tests {
         for payload in [
             EntryPayload::Blank,
             EntryPayload::Normal(Proposal::new(Bytes::from_static(b"abc"))),
-            EntryPayload::Normal(Proposal::new(vec![7; CACHED_ENCODING_MIN_BYTES].into())),
+            EntryPayload::Normal(Proposal::new(vec![7; SHARED_ENCODING_MIN_BYTES].into())),
             EntryPayload::Membership(joint),
         ] {
             let entry = Entry::new(log_id(3, 17), payload);
@@ -224,6 +235,19 @@ mod tests {
             let copy = decode_entry(stored.clone()).unwrap();
             assert_eq!(encode_entry(&copy), stored);
             assert_eq!((copy.log_id, copy.payload), (entry.log_id, entry.payload));
+        }
+    }
+
+    #[test]
+    fn received_entry_is_not_encoded_again_and_a_small_one_pins_no_buffer() {
+        for (bytes, is_shared) in [(3, false), (SHARED_ENCODING_MIN_BYTES, true)] {
+            let payload = EntryPayload::Normal(Proposal::new(vec![7; bytes].into()));
+            let received = encode_entry(&Entry::new(log_id(3, 17), payload));
+            let entry = decode_entry(received.clone()).unwrap();
+            assert_eq!(encode_entry(&entry).as_ptr(), received.as_ptr(), "{bytes} bytes");
+            let logged = encode_for_log(&entry);
+            assert_eq!(logged, received);
+            assert_eq!(logged.as_ptr() == received.as_ptr(), is_shared, "{bytes} bytes");
         }
     }
 

@@ -61,6 +61,9 @@ use watchdog::Watchdog;
 /// Minimum and maximum election timeout, in milliseconds. A follower that hears nothing from a leader for a
 /// random time in this range requests votes.
 const ELECTION_TIMEOUT_MS: (u64, u64) = (500, 1000);
+/// No periodic heartbeat goes to a follower that has acknowledged a request of at most this age, in milliseconds.
+/// Appends therefore replace heartbeats. When the writes stop, a follower waits at most this much longer.
+const HEARTBEAT_SKIP_MS: u64 = 50;
 /// The first term in which a group has a leader.
 pub const FIRST_TERM: u64 = 1;
 /// Maximum entries in one append request. The log reader limits the bytes.
@@ -174,10 +177,17 @@ pub struct Group {
     transfers_in_progress: watch::Sender<u32>,
 }
 
+/// Returns [`HEARTBEAT_SKIP_MS`], or zero if the interval is so long that a skipped heartbeat could cause an election.
+fn heartbeat_skip_ms(heartbeat_ms: u64) -> u64 {
+    if 2 * heartbeat_ms <= ELECTION_TIMEOUT_MS.0 { HEARTBEAT_SKIP_MS } else { 0 }
+}
+
 fn config(shard: ShardId, leads: bool, heartbeat_ms: u64) -> Config {
     Config {
         cluster_name: shard.to_string(),
         heartbeat_interval: heartbeat_ms,
+        // The ReadIndex round that renews the lease of a woken leader ignores this.
+        heartbeat_min_interval: Some(heartbeat_skip_ms(heartbeat_ms)),
         election_timeout_min: ELECTION_TIMEOUT_MS.0,
         election_timeout_max: ELECTION_TIMEOUT_MS.1,
         max_payload_entries: knob(Knob::AppendEntries, APPEND_MAX_ENTRIES as usize) as u64,
@@ -585,5 +595,21 @@ fn confirm_error(error: RaftError<Types, LinearizableReadError<Types>>) -> Confi
         }
         RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)) => ConfirmError::NoQuorum,
         RaftError::Fatal(error) => ConfirmError::Stopped(error.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use nodenomad_model::config::{HEARTBEAT_MAX_MS, HEARTBEAT_MIN_MS};
+
+    /// openraft checks that the interval, the skip and one tick total less than the election timeout.
+    #[test]
+    fn skipped_heartbeat_never_outlasts_the_election_timeout() {
+        assert_eq!(heartbeat_skip_ms(HEARTBEAT_MIN_MS), HEARTBEAT_SKIP_MS);
+        for heartbeat_ms in HEARTBEAT_MIN_MS..=HEARTBEAT_MAX_MS {
+            let error = config(ShardId(1), false, heartbeat_ms).validate().err();
+            assert!(error.is_none(), "{heartbeat_ms} ms: {error:?}");
+        }
     }
 }

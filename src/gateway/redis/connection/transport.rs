@@ -5,12 +5,12 @@
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
-use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -42,14 +42,18 @@ impl Transport {
 
     fn poll_read(&mut self, context: &mut Context<'_>, input: &mut BytesMut) -> Poll<io::Result<usize>> {
         match self {
-            Transport::Plain(stream) => loop {
+            Transport::Plain(stream) => {
                 ready!(stream.poll_read_ready(context))?;
+                let had_buffer = input.capacity() > 0;
                 input.reserve(READ_BYTES);
-                match stream.try_read_buf(input) {
-                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                    read => return Poll::Ready(read),
+                // Unlike `try_read_buf`, this takes a short read as proof that the socket is drained, which saves
+                // a second system call.
+                let read = pin!(stream.read_buf(input)).poll(context);
+                if read.is_pending() && !had_buffer {
+                    *input = BytesMut::new();
                 }
-            },
+                read
+            }
             Transport::Buffered(stream) => {
                 let received = ready!(Pin::new(&mut *stream).poll_fill_buf(context))?;
                 let length = received.len();
@@ -129,5 +133,37 @@ impl Transport {
             Transport::Plain(stream) => stream,
             Transport::Buffered(stream) => stream,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn drained_socket_is_not_read_again_and_holds_no_buffer() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let mut transport = Transport::Plain(listener.accept().await.unwrap().0);
+        client.write_all(b"PING").await.unwrap();
+        assert_eq!(transport.read(&mut BytesMut::new()).await.unwrap(), 4);
+        let Transport::Plain(stream) = &transport else { unreachable!("the transport is plain") };
+        assert!(stream.readable().now_or_never().is_none(), "the socket still counts as readable");
+
+        // A read that fills the buffer leaves the socket readable, although nothing follows.
+        client.write_all(&[0; READ_BYTES]).await.unwrap();
+        let mut received = 0;
+        while received < READ_BYTES {
+            received += transport.read(&mut BytesMut::new()).await.unwrap();
+        }
+        let mut input = BytesMut::new();
+        assert!(transport.read(&mut input).now_or_never().is_none());
+        assert_eq!(input.capacity(), 0);
+
+        drop(client);
+        assert_eq!(transport.read(&mut input).await.unwrap(), 0);
     }
 }

@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use nodenomad_client::{Client, ErrorOutcome};
 use nodenomad_model::history::{Action, Operation, Verdict, check_linearizability};
+use nodenomad_model::id::ShardId;
 use nodenomad_net::fault::{Armed, Point, arm, disarm};
 use nodenomad_net::rng::Rng;
 use tokio::time::{Instant, sleep};
@@ -190,6 +191,50 @@ fn reads_of_many_shards_are_never_stale() {
         }
         let operations = histories.assert_linearizable();
         assert!(operations > 1000, "only {operations}");
+    });
+}
+
+/// Runs `count` read rounds in sequence. Returns the number of rounds that took longer than one round trip.
+async fn count_delayed_rounds(world: &World, leader: usize, count: u64) -> u64 {
+    let replica = world.replica(leader, ShardId(1)).unwrap();
+    let mut delayed = 0;
+    for _ in 0..count {
+        let begin = Instant::now();
+        let confirmed = replica.rounds.join().await;
+        let took = begin.elapsed();
+        assert!(matches!(confirmed, Some(Ok(_))), "{confirmed:?}");
+        assert!(took < Duration::from_millis(20), "a round took {took:?}");
+        delayed += u64::from(took > Duration::from_millis(5));
+    }
+    delayed
+}
+
+#[test]
+fn vote_check_asks_a_quorum_and_waits_once_for_a_lost_peer() {
+    const ROUNDS: u64 = 100;
+    for_seeds("vote_check_asks_a_quorum_and_waits_once_for_a_lost_peer", [1], |world| async move {
+        let client = world.start_cluster(3).await;
+        world.configure(&client, "balance_leaders", "0").await;
+        client.put(b"a", "1").await.unwrap();
+        let leader = world.wait_for_leader(ShardId(1)).await;
+        world.net.set_latency(Duration::from_millis(1), Duration::from_millis(1));
+        let node = world.machine(leader).node();
+        let requests = || node.shards.metrics().check_shards.read().count;
+        let before = requests();
+        assert_eq!(count_delayed_rounds(&world, leader, ROUNDS).await, 0);
+        let sent = requests() - before;
+        assert!((ROUNDS..ROUNDS * 5 / 4).contains(&sent), "{sent} requests for {ROUNDS} rounds");
+
+        let first = (leader + 1) % 3;
+        world.partition(leader, first, true);
+        let delayed = count_delayed_rounds(&world, leader, ROUNDS / 4).await;
+        assert!(delayed <= 1, "{delayed} rounds waited for the first lost peer");
+        // The ranking expires, and the next check finds that only the second peer is prompt.
+        sleep(Duration::from_millis(100)).await;
+        assert_eq!(count_delayed_rounds(&world, leader, 2).await, 0);
+        world.partition(leader, first, false);
+        world.partition(leader, (leader + 2) % 3, true);
+        assert_eq!(count_delayed_rounds(&world, leader, ROUNDS).await, 1);
     });
 }
 

@@ -17,13 +17,23 @@
 //!
 //! 1. Take all shards that have waiting reads. Reads that arrive later wait for the next check.
 //! 2. For each shard, record the leader's *claim*: its term, its membership and the index that it must apply.
-//! 3. Ask each peer about all the shards that it replicates. A shard is confirmed as soon as it has its own
-//!    majority.
+//! 3. Ask enough voters of each shard for a quorum, with one request per peer. A shard is confirmed as soon as it
+//!    has its own majority.
 //! 4. Each read proceeds once the recorded index is applied.
 //!
 //! The next check starts when the first response arrives, or after [`CHECK_INTERVAL`]. Under load, each check
 //! thus carries the reads of one round trip, and an unresponsive peer delays no reads. A peer with
 //! [`IN_FLIGHT_MAX`] unanswered requests is sent no more. No checks run while there are no reads.
+//!
+//! ## Which peers are asked
+//!
+//! A peer is *prompt* if it confirmed all votes of its last request within [`CHECK_INTERVAL`]. If prompt peers
+//! suffice for a shard's quorum, only the fastest of them are asked, and the other voters are *spare*. Otherwise all
+//! voters are asked at once, as they always are over long links.
+//!
+//! The spare voters are asked as soon as a peer fails or lacks a vote, or after [`CHECK_INTERVAL`]. That peer is then no
+//! longer prompt, so it delays only the checks that have already begun. Every [`RANKING_LIFETIME`], a check asks all
+//! voters to find the fastest again. The choice affects only latency, because the quorum is counted from responses.
 //!
 //! ## Rules
 //!
@@ -61,6 +71,8 @@
 //!   `node::replication::raft::group::claim::tests::non_voting_leader_does_not_count_itself`.
 //! - Requests are bounded in size and number: guarded by `tests::largest_request_fits_the_size_limit`,
 //!   `tests::requests_to_an_unresponsive_peer_are_bounded`.
+//! - A check asks only a quorum, and an unresponsive peer delays one check: guarded by
+//!   `cluster::many_shards::vote_check_asks_a_quorum_and_waits_once_for_a_lost_peer`.
 //! - No read returns stale data: guarded by `cluster::many_shards::reads_of_many_shards_are_never_stale`.
 //!
 //! The simulation breaks each rule that can be broken on its own, and verifies that a stale read is detected
@@ -105,6 +117,8 @@ pub const VOTE_CHECK_MAX_BYTES: usize = INLINE_MAX_BYTES;
 /// The next check starts after this long even without a response. It is much less than a round trip between
 /// distant nodes, and more than one to a busy node nearby.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
+/// How long the order of the prompt peers is kept.
+const RANKING_LIFETIME: Duration = Duration::from_millis(100);
 /// The timeout of a request, equal to the longest heartbeat timeout.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(HEARTBEAT_MAX_MS);
 /// Maximum unanswered requests to one peer: a few more than are sent at [`CHECK_INTERVAL`] during one
@@ -128,6 +142,32 @@ struct Shared {
     next: Mutex<NextCheck>,
     /// The number of unanswered requests to each peer. Peers with none are omitted.
     in_flight: Mutex<BTreeMap<NodeId, usize>>,
+    prompt: Mutex<PromptPeers>,
+}
+
+/// The prompt peers, in the order of their first responses.
+#[derive(Default)]
+struct PromptPeers {
+    nodes: Vec<NodeId>,
+    expires_at: Option<Instant>,
+}
+
+impl PromptPeers {
+    fn ranking(&mut self, now: Instant) -> Vec<NodeId> {
+        if self.expires_at.is_none_or(|expires_at| expires_at <= now) {
+            self.nodes.clear();
+            self.expires_at = Some(now + RANKING_LIFETIME);
+        }
+        self.nodes.clone()
+    }
+
+    fn record(&mut self, node: NodeId, is_prompt: bool) {
+        if !is_prompt {
+            self.nodes.retain(|other| *other != node);
+        } else if !self.nodes.contains(&node) {
+            self.nodes.push(node);
+        }
+    }
 }
 
 #[derive(Default)]
@@ -151,8 +191,10 @@ struct Round {
     claim: LeaderClaim,
     readers: Vec<Responder>,
     is_answered: bool,
-    /// The number of peers that may still respond.
+    /// The number of peers that may still respond, including the spare ones.
     awaited: usize,
+    /// The voters that have not been asked yet.
+    spare: Vec<(u64, NodeId)>,
 }
 
 /// The request to one peer, with the index of the round that each vote belongs to.
@@ -162,6 +204,8 @@ struct PeerRequest {
     votes: Vec<HeldVote>,
     reads: usize,
 }
+
+type PeerRequests = BTreeMap<NodeId, PeerRequest>;
 
 impl WaitingReads {
     pub fn new(group: Group, checks: VoteChecks) -> Arc<WaitingReads> {
@@ -197,6 +241,16 @@ impl WaitingReads {
 }
 
 impl Round {
+    /// Adds a voter to the request for its node. `index` is the position of this round in its check.
+    fn add_vote(&self, index: usize, (replica, node): (u64, NodeId), requests: &mut PeerRequests) {
+        let shard = self.shard.group.shard().0;
+        let vote = self.claim.vote;
+        let request = requests.entry(node).or_default();
+        request.rounds.push(index);
+        request.votes.push(HeldVote { shard, replica, term: vote.term, leader: vote.replica });
+        request.reads += self.readers.len();
+    }
+
     /// Responds to the readers if the claim has a quorum, or if no more responses can arrive.
     fn try_complete(&mut self, begin: Instant, metrics: &ReplicaMetrics) {
         let has_quorum = self.claim.has_quorum();
@@ -270,7 +324,14 @@ impl Drop for InFlightPermit {
 impl VoteChecks {
     pub fn new(peers: Peers, exec: Exec, metrics: Arc<ReplicaMetrics>) -> VoteChecks {
         let (next, asked) = Default::default();
-        VoteChecks(Arc::new(Shared { peers, exec, metrics, next, in_flight: asked }))
+        VoteChecks(Arc::new(Shared {
+            peers,
+            exec,
+            metrics,
+            next,
+            in_flight: asked,
+            prompt: Mutex::default(),
+        }))
     }
 
     fn add(&self, shard: Arc<WaitingReads>) {
@@ -296,7 +357,9 @@ impl VoteChecks {
         };
         let begin = Instant::now();
         let mut rounds: Vec<Round> = shards.into_iter().filter_map(|shard| self.open(shard)).collect();
-        let requests = build_requests(&mut rounds);
+        let ranking = self.0.prompt.lock().ranking(begin);
+        let requests = first_requests(&mut rounds, &ranking);
+        let mut unanswered: Vec<NodeId> = requests.keys().copied().collect();
         rounds.iter_mut().for_each(|round| round.try_complete(begin, &self.0.metrics));
         let mut answers: FuturesUnordered<_> =
             requests.into_iter().map(|(node, request)| self.ask(node, request)).collect();
@@ -304,10 +367,13 @@ impl VoteChecks {
         let mut is_late = false;
         // Continue even after all reads are confirmed, to keep track of unresponsive peers.
         loop {
-            tokio::select! {
+            let needs_spares = tokio::select! {
                 biased;
                 answered = answers.next() => {
-                    let Some((asked, held)) = answered else { break };
+                    let Some((node, asked, held)) = answered else { break };
+                    let holds_all = held.as_ref().is_some_and(|held| held.len() == asked.votes.len());
+                    self.0.prompt.lock().record(node, holds_all && !is_late);
+                    unanswered.retain(|other| *other != node);
                     // Only a real response starts the next check. A failure to reach a peer is immediate,
                     // before any new reads have arrived.
                     if held.is_some() {
@@ -317,13 +383,23 @@ impl VoteChecks {
                     for round in asked.rounds {
                         rounds[round].try_complete(begin, &self.0.metrics);
                     }
+                    !holds_all
                 }
                 () = &mut timer => {
+                    for node in unanswered.drain(..) {
+                        self.0.prompt.lock().record(node, false);
+                    }
                     guard.end();
                     if std::mem::replace(&mut is_late, true) {
                         break;
                     }
                     timer.as_mut().reset(begin + RESPONSE_TIMEOUT);
+                    true
+                }
+            };
+            if needs_spares {
+                for (node, request) in spare_requests(&mut rounds) {
+                    answers.push(self.ask(node, request));
                 }
             }
         }
@@ -344,14 +420,14 @@ impl VoteChecks {
             respond(if stays_open { shard.close() } else { readers }, None);
             return None;
         };
-        Some(Round { shard, claim, readers, is_answered: false, awaited: 0 })
+        Some(Round { shard, claim, readers, is_answered: false, awaited: 0, spare: Vec::new() })
     }
 
-    /// Returns the request together with the indexes of the votes that the peer holds, or `None` if it did
+    /// Returns the arguments together with the indexes of the votes that the peer holds, or `None` if it did
     /// not respond.
-    async fn ask(&self, node: NodeId, request: PeerRequest) -> (PeerRequest, Option<Vec<u32>>) {
+    async fn ask(&self, node: NodeId, request: PeerRequest) -> (NodeId, PeerRequest, Option<Vec<u32>>) {
         let held = self.request_held_votes(node, &request).await;
-        (request, held)
+        (node, request, held)
     }
 
     /// Returns `None` if that peer already has too many unanswered requests.
@@ -378,21 +454,29 @@ impl VoteChecks {
     }
 }
 
-/// Builds the request for each peer.
-fn build_requests(rounds: &mut [Round]) -> BTreeMap<NodeId, PeerRequest> {
-    let mut requests = BTreeMap::<NodeId, PeerRequest>::new();
+/// Builds the requests for all voters that are not spare.
+fn first_requests(rounds: &mut [Round], ranking: &[NodeId]) -> PeerRequests {
+    let mut requests = PeerRequests::new();
     for (index, round) in rounds.iter_mut().enumerate() {
         // A sole voter needs no peers.
         if round.claim.has_quorum() {
             continue;
         }
-        let (shard, vote) = (round.shard.group.shard().0, round.claim.vote);
-        for (replica, node) in round.claim.other_voters() {
-            let request = requests.entry(node).or_default();
-            request.rounds.push(index);
-            request.votes.push(HeldVote { shard, replica, term: vote.term, leader: vote.replica });
-            request.reads += round.readers.len();
-            round.awaited += 1;
+        round.spare = round.claim.spare_voters(ranking);
+        round.awaited = round.claim.other_voters().count();
+        for voter in round.claim.other_voters().filter(|voter| !round.spare.contains(voter)) {
+            round.add_vote(index, voter, &mut requests);
+        }
+    }
+    requests
+}
+
+/// Builds the requests for the spare voters of the rounds that still lack a quorum.
+fn spare_requests(rounds: &mut [Round]) -> PeerRequests {
+    let mut requests = PeerRequests::new();
+    for (index, round) in rounds.iter_mut().enumerate().filter(|(_, round)| !round.is_answered) {
+        for voter in std::mem::take(&mut round.spare) {
+            round.add_vote(index, voter, &mut requests);
         }
     }
     requests
@@ -431,6 +515,19 @@ mod tests {
         assert!(checks.try_acquire(silent).is_some());
         drop(permits);
         assert!(checks.0.in_flight.lock().is_empty(), "peers without requests are not kept");
+    }
+
+    #[test]
+    fn ranking_follows_the_first_responses_until_it_expires() {
+        let start = Instant::now();
+        let mut prompt = PromptPeers::default();
+        assert!(prompt.ranking(start).is_empty());
+        for node in [3, 2, 4, 3] {
+            prompt.record(NodeId(node), true);
+        }
+        prompt.record(NodeId(2), false);
+        assert_eq!(prompt.ranking(start + RANKING_LIFETIME / 2), [NodeId(3), NodeId(4)]);
+        assert!(prompt.ranking(start + RANKING_LIFETIME).is_empty());
     }
 
     #[test]

@@ -35,14 +35,30 @@ impl LeaderClaim {
 
     /// Returns true once a majority of each voter set has acknowledged the claim.
     pub fn has_quorum(&self) -> bool {
+        self.is_quorum(&self.acked_by)
+    }
+
+    /// Returns the voters that a quorum does not need if the first nodes of `preferred` acknowledge the claim.
+    /// Returns none if all of `preferred` together are too few.
+    pub fn spare_voters(&self, preferred: &[NodeId]) -> Vec<(u64, NodeId)> {
+        let mut needed = self.acked_by.clone();
+        for next in preferred {
+            needed.extend(self.other_voters().filter(|(_, node)| node == next).map(|(replica, _)| replica));
+            if self.is_quorum(&needed) {
+                return self.other_voters().filter(|(replica, _)| !needed.contains(replica)).collect();
+            }
+        }
+        Vec::new()
+    }
+
+    fn is_quorum(&self, replicas: &[u64]) -> bool {
         let counts = |voters: &std::collections::BTreeSet<u64>, replica: &u64| {
             voters.contains(replica) || planted(Bug::LearnerCounts) && *replica == self.vote.replica
         };
         let sets = self.members.membership().get_joint_config();
         !sets.is_empty()
             && sets.iter().all(|voters| {
-                let acked_by = self.acked_by.iter().filter(|replica| counts(voters, replica));
-                acked_by.count() > voters.len() / 2
+                replicas.iter().filter(|replica| counts(voters, replica)).count() > voters.len() / 2
             })
     }
 
@@ -169,6 +185,21 @@ mod tests {
     fn non_voting_leader_does_not_count_itself() {
         assert_eq!(needed(claim(1, &[&[2, 3, 4]]), &[2, 3]), 2);
         assert_eq!(needed(claim(1, &[&[1, 2, 3], &[2, 3, 4]]), &[2, 3]), 2);
+    }
+
+    #[test]
+    fn voters_are_spare_only_if_the_preferred_ones_are_a_quorum() {
+        let spare = |sets: &[&[u64]], preferred: &[u64]| -> Vec<u64> {
+            let preferred: Vec<NodeId> = preferred.iter().map(|replica| NodeId(100 + replica)).collect();
+            claim(1, sets).spare_voters(&preferred).into_iter().map(|(replica, _)| replica).collect()
+        };
+        assert_eq!(spare(&[&[1, 2, 3]], &[3, 2]), [2]);
+        assert_eq!(spare(&[&[1, 2, 3]], &[9, 2]), [3], "a non-voter does not count");
+        assert_eq!(spare(&[&[1, 2, 3, 4, 5]], &[5, 2, 3]), [3, 4]);
+        assert_eq!(spare(&[&[1, 2, 3], &[1, 4, 5]], &[2, 4, 3]), [3, 5]);
+        assert!(spare(&[&[1, 2, 3]], &[]).is_empty());
+        assert!(spare(&[&[1, 2, 3, 4, 5]], &[2]).is_empty());
+        assert!(spare(&[&[2, 3, 4]], &[2]).is_empty(), "the leader is not a voter");
     }
 
     #[test]

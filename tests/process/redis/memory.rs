@@ -129,6 +129,31 @@ fn a_hundred_greedy_connections_stay_within_the_limit() {
 }
 
 #[test]
+fn long_transactions_do_not_stall_other_connections() {
+    let _load = LOAD_LOCK.blocking_lock();
+    let (_cluster, port) = start_gateway_with("admin", &["--memory", "1GiB"]);
+    let threads = std::thread::available_parallelism().unwrap().get().min(8);
+    let mut greedy = Vec::from_iter((0..2 * threads).map(|_| RespConnection::open(port)));
+    let commands = format!("MULTI\r\n{}", "COMMAND\r\n".repeat(2000));
+    for connection in &mut greedy {
+        connection.stream.write_all(commands.as_bytes()).unwrap();
+        (0..=2000).for_each(|_| drop(connection.reply()));
+    }
+    let mut line = RespConnection::open(port);
+    greedy.iter_mut().for_each(|connection| connection.send(&[b"EXEC"]));
+    for _ in 0..5 {
+        assert_eq!(line.request("PING"), r"+PONG\r\n");
+    }
+    for connection in greedy {
+        connection.stream.set_nonblocking(true).unwrap();
+        assert!(
+            connection.stream.peek(&mut [0]).is_err(),
+            "a transaction ended before the other connection was served"
+        );
+    }
+}
+
+#[test]
 fn a_client_that_never_reads_is_not_buffered_without_bound() {
     let (_cluster, port) = start_gateway_with("admin", &["--memory", "4GiB"]);
     let (line, command) = (RespConnection::open(port), format!("ECHO {}\r\n", "x".repeat(60_000)));

@@ -58,9 +58,12 @@ impl Store {
         // The guard moves into the closure, so that the lock stays held even if this future is dropped.
         let writes_runs = kind == FlushKind::Conversion || matches!(writer.engine, Some(Engine::Runs(_)));
         let write = move || shared.write_frozen(writer, kind, &frozen);
-        // Writes wait for a flush that falls behind. A B-tree is the exception, because its flush needs so much CPU
-        // time that a normal priority lowers the write rate.
-        match writes_runs {
+        // Writes wait for a flush that falls behind, so one that starts late or during an overload gets normal priority. A
+        // B-tree is the exception, because its flush needs so much CPU time that a normal priority lowers the write rate.
+        let memory = &self.shared.options.memory;
+        let is_urgent =
+            kind == FlushKind::Conversion || memory.is_flush_due() || memory.throttled_for().is_some();
+        match writes_runs && is_urgent {
             true => self.shared.exec.blocking(write).await,
             false => self.shared.exec.low_priority(write).await,
         }

@@ -352,8 +352,6 @@ impl ConnectionIo<'_> {
 
     /// Whether the client has sent input beyond the commands executed so far.
     fn has_input(&mut self) -> bool {
-        !self.input.is_empty()
-            || self.parser.pending_bytes() > 0
-            || matches!(self.stream.read(&mut self.input).now_or_never(), Some(Ok(1..)))
+        !self.input.is_empty() || self.parser.pending_bytes() > 0 || self.stream.read_arrived(&mut self.input)
     }
 }

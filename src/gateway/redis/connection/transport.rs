@@ -10,6 +10,8 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
+use futures_util::FutureExt;
+use socket2::SockRef;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -38,6 +40,19 @@ impl Transport {
     /// Appends the available bytes to `input`. Returns 0 at the end of the stream.
     pub async fn read(&mut self, input: &mut BytesMut) -> io::Result<usize> {
         poll_fn(|context| self.poll_read(context, input)).await
+    }
+
+    /// Appends the bytes that have already arrived to `input`, and returns whether there were any.
+    pub fn read_arrived(&mut self, input: &mut BytesMut) -> bool {
+        let Transport::Plain(stream) = self else {
+            return matches!(self.read(input).now_or_never(), Some(Ok(1..)));
+        };
+        // Bypasses the runtime, which considers a drained socket empty until it next polls for I/O.
+        let socket = SockRef::from(&*stream);
+        let mut received = [0; READ_BYTES];
+        let length = io::Read::read(&mut &*socket, &mut received).unwrap_or(0);
+        input.extend_from_slice(&received[..length]);
+        length > 0
     }
 
     fn poll_read(&mut self, context: &mut Context<'_>, input: &mut BytesMut) -> Poll<io::Result<usize>> {
@@ -138,7 +153,6 @@ impl Transport {
 
 #[cfg(test)]
 mod tests {
-    use futures_util::FutureExt;
     use tokio::net::TcpListener;
 
     use super::*;
@@ -165,5 +179,26 @@ mod tests {
 
         drop(client);
         assert_eq!(transport.read(&mut input).await.unwrap(), 0);
+    }
+
+    #[tokio::test]
+    async fn input_is_found_before_the_runtime_has_noticed_it() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let mut transport = Transport::Plain(listener.accept().await.unwrap().0);
+        let mut input = BytesMut::new();
+        io::Write::write_all(&mut client, b"a").unwrap();
+        transport.read(&mut input).await.unwrap();
+        assert!(!transport.read_arrived(&mut input));
+
+        // The test does not yield, so the runtime cannot poll for I/O.
+        io::Write::write_all(&mut client, b"b").unwrap();
+        let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
+        while !transport.read_arrived(&mut input) {
+            assert!(tokio::time::Instant::now() < deadline, "the second byte was not found");
+        }
+        io::Write::write_all(&mut client, b"c").unwrap();
+        transport.read(&mut input).await.unwrap();
+        assert_eq!(&input[..], b"abc");
     }
 }

@@ -22,8 +22,8 @@
 //! 4. Each read proceeds once the recorded index is applied.
 //!
 //! The next check starts when the first response arrives, or after [`CHECK_INTERVAL`]. Under load, each check
-//! thus carries the reads of one round trip, and an unresponsive peer delays no reads. A peer with
-//! [`IN_FLIGHT_MAX`] unanswered requests is sent no more. No checks run while there are no reads.
+//! thus carries the reads of one round trip. A peer with [`IN_FLIGHT_MAX`] unanswered requests is sent no more.
+//! No checks run while there are no reads.
 //!
 //! ## Which peers are asked
 //!

@@ -30,6 +30,8 @@ pub type Scenario = fn(Rc<World>) -> LocalBoxFuture<'static, ()>;
 const SHARD: ShardId = ShardId(1);
 /// Messages in flight arrive within this time.
 const DELIVERY_TIME: Duration = Duration::from_millis(2);
+/// A vote check has asked all voters after this time.
+const SPARE_VOTER_DELAY: Duration = Duration::from_millis(6);
 /// Commit index updates reach all replicas within this time.
 const COMMIT_PROPAGATION_TIME: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -167,7 +169,7 @@ pub fn late_reader(world: Rc<World>) -> LocalBoxFuture<'static, ()> {
         fixture.block(fixture.voter, fixture.leader, true);
         let early = fixture.clone();
         let early = tokio::task::spawn_local(async move { early.read_linearizable(early.leader).await });
-        sleep(DELIVERY_TIME).await;
+        sleep(SPARE_VOTER_DELAY + DELIVERY_TIME).await;
         replace_leader_unnoticed(&fixture).await;
         let late = fixture.clone();
         let late = tokio::task::spawn_local(async move { late.assert_not_stale(late.leader, 2).await });

@@ -606,7 +606,10 @@ mod tests {
     /// openraft checks that the interval, the skip and one tick total less than the election timeout.
     #[test]
     fn skipped_heartbeat_never_outlasts_the_election_timeout() {
-        assert_eq!(heartbeat_skip_ms(HEARTBEAT_MIN_MS), HEARTBEAT_SKIP_MS);
+        assert_eq!(
+            config(ShardId(1), false, HEARTBEAT_MIN_MS).heartbeat_min_interval,
+            Some(HEARTBEAT_SKIP_MS)
+        );
         for heartbeat_ms in HEARTBEAT_MIN_MS..=HEARTBEAT_MAX_MS {
             let error = config(ShardId(1), false, heartbeat_ms).validate().err();
             assert!(error.is_none(), "{heartbeat_ms} ms: {error:?}");

@@ -22,6 +22,7 @@ mod keys;
 mod limits;
 mod locks;
 mod model;
+mod multiplex;
 mod openapi;
 mod outages;
 mod pubsub;

@@ -8,7 +8,9 @@ use axum::http::request::Parts;
 use serde::Serialize;
 use tokio::time::Instant;
 
+use super::leader_hint;
 use super::problem::{Code, Problem};
+use super::proto::LeaderHint;
 use nodenomad_client::{Client, TraceParent};
 use nodenomad_gateway::memory::{Reservation, WAIT_MAX};
 use nodenomad_gateway::{Caller, Host, ReadPurpose};
@@ -29,6 +31,14 @@ pub enum Via {
     Insecure,
 }
 
+/// What the headers of a request ask for.
+pub struct CallOptions {
+    pub timeout: Duration,
+    pub request_id: String,
+    pub trace: Option<TraceParent>,
+    pub wants_leader_hint: bool,
+}
+
 /// One authenticated request. Its memory is reserved until the last clone is dropped. The server keeps a clone until
 /// the response has been sent.
 #[derive(Clone)]
@@ -39,35 +49,35 @@ struct CallState {
     caller: Caller,
     via: Via,
     client: Client,
-    timeout: Duration,
-    request_id: String,
-    trace: Option<TraceParent>,
+    options: CallOptions,
+    leader_hint: OnceLock<LeaderHint>,
     body_memory: Reservation,
     decompression_memory: OnceLock<Reservation>,
     memory: Reservation,
 }
 
 impl Call {
-    pub fn new(
-        host: &Host,
-        caller: Caller,
-        via: Via,
-        timeout: Duration,
-        request_id: String,
-        trace: Option<TraceParent>,
-    ) -> Call {
+    pub fn new(host: &Host, caller: Caller, via: Via, options: CallOptions) -> Call {
         Call(Arc::new(CallState {
-            client: traced(caller.client(ReadPurpose::ForCaller).with_timeout(timeout), trace),
+            client: traced(
+                caller.client(ReadPurpose::ForCaller).with_timeout(options.timeout),
+                options.trace,
+            ),
             body_memory: host.request_memory().reservation(),
             decompression_memory: OnceLock::new(),
             memory: host.execution_memory().reservation(),
             host: host.clone(),
             caller,
             via,
-            timeout,
-            request_id,
-            trace,
+            options,
+            leader_hint: OnceLock::new(),
         }))
+    }
+
+    /// The context of one of the independent calls that this request carries. It has its own time limit and memory.
+    pub fn part(&self, timeout: Duration) -> Call {
+        let options = CallOptions { timeout, request_id: self.request_id().to_owned(), ..self.0.options };
+        Call::new(self.host(), self.caller().clone(), self.via(), options)
     }
 
     pub fn host(&self) -> &Host {
@@ -90,16 +100,33 @@ impl Call {
 
     /// Like [`Call::client`], for reads that only serve to compute a write.
     pub fn client_for_update(&self) -> Client {
-        traced(self.caller().client(ReadPurpose::ForUpdate).with_timeout(self.timeout()), self.0.trace)
+        traced(
+            self.caller().client(ReadPurpose::ForUpdate).with_timeout(self.timeout()),
+            self.0.options.trace,
+        )
     }
 
     /// The time limit of each operation of this request.
     pub fn timeout(&self) -> Duration {
-        self.0.timeout
+        self.0.options.timeout
     }
 
     pub fn request_id(&self) -> &str {
-        &self.0.request_id
+        &self.0.options.request_id
+    }
+
+    /// Notes the leader of the key that this request has read or written, if the client has asked for a hint.
+    pub(super) fn note_leader(&self, key: &[u8]) {
+        if self.0.options.wants_leader_hint
+            && let Some(hint) = leader_hint::find(self.host(), self.caller(), key)
+        {
+            let _ = self.0.leader_hint.set(hint);
+        }
+    }
+
+    /// The hint that the response should carry.
+    pub fn leader_hint(&self) -> Option<&LeaderHint> {
+        self.0.leader_hint.get()
     }
 
     /// The reservation for the request's body.

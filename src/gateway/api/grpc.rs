@@ -15,6 +15,8 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use axum::response::Response;
 use axum::routing::{MethodRouter, post};
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD_NO_PAD;
 use bytes::{BufMut, Bytes};
 use futures_util::stream::{self, BoxStream, StreamExt};
 use http_body_util::StreamBody;
@@ -34,6 +36,9 @@ use nodenomad_gateway::memory::FREE_BYTES;
 pub const CONTENT_TYPE_GRPC: &str = "application/grpc";
 /// The header in which a client or server lists the compression formats that it can read.
 pub const GRPC_ACCEPT_ENCODING: HeaderName = HeaderName::from_static("grpc-accept-encoding");
+/// The metadata with which a client asks for leader hints.
+pub const LEADER_HINTS: HeaderName = HeaderName::from_static("nomad-leader-hints");
+const LEADER: HeaderName = HeaderName::from_static("nomad-leader-bin");
 const GRPC_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 /// A message starts with a compression flag and its length.
 const PREFIX_BYTES: usize = 5;
@@ -53,6 +58,18 @@ struct RichStatus {
     message: String,
     #[prost(message, repeated, tag = "3")]
     details: Vec<prost_types::Any>,
+}
+
+/// An encoded message, and what must be kept until it has been sent.
+struct Guarded<G> {
+    framed: Bytes,
+    _guard: G,
+}
+
+impl<G> AsRef<[u8]> for Guarded<G> {
+    fn as_ref(&self) -> &[u8] {
+        &self.framed
+    }
 }
 
 /// The compression of a call's messages in one direction.
@@ -124,8 +141,13 @@ where
     post(move |call: Call, request: Request| async move {
         let encoding = Encoding::of_responses(request.headers());
         let message = read_message(&call, request, max_bytes).await?;
-        let framed = encode(&method(call, message).await?);
-        let frames = [Frame::data(encoding.apply(framed)), Frame::trailers(success())];
+        let framed = encode(&method(call.clone(), message).await?);
+        let mut trailers = success();
+        if let Some(hint) = call.leader_hint() {
+            let text = BASE64_STANDARD_NO_PAD.encode(hint.encode_to_vec());
+            trailers.insert(LEADER, HeaderValue::try_from(text).expect("base64 is a valid header value"));
+        }
+        let frames = [Frame::data(encoding.apply(framed)), Frame::trailers(trailers)];
         Ok::<_, Problem>(
             encoding.response(Body::new(StreamBody::new(stream::iter(frames.map(Ok::<_, Infallible>))))),
         )
@@ -156,6 +178,23 @@ where
         });
         Ok::<_, Problem>(encoding.response(Body::new(StreamBody::new(frames.map(Ok::<_, Infallible>)))))
     })
+}
+
+/// Serves a method whose stream cannot fail. Each response comes with a guard, which is dropped once it has been sent.
+pub async fn serve_guarded<Q, R, G, M>(call: Call, request: Request, method: M) -> Result<Response, Problem>
+where
+    Q: Message + Default + 'static,
+    R: Message + 'static,
+    G: Send + 'static,
+    M: FnOnce(Call, Q) -> Result<BoxStream<'static, (R, G)>, Problem> + 'static,
+{
+    let encoding = Encoding::of_responses(request.headers());
+    let message = read_message(&call, request, BODY_DEFAULT_MAX_BYTES).await?;
+    let data = method(call, message)?.map(move |(message, guard)| {
+        Frame::data(Bytes::from_owner(Guarded { framed: encoding.apply(encode(&message)), _guard: guard }))
+    });
+    let frames = data.chain(stream::iter([Frame::trailers(success())]));
+    Ok(encoding.response(Body::new(StreamBody::new(frames.map(Ok::<_, Infallible>)))))
 }
 
 /// The trailers of a failed call.

@@ -7,6 +7,7 @@
 //! |---|---|
 //! | [`proto`] | the public gRPC messages, which are also the arguments and results of [`data`] |
 //! | [`problem`] | errors, and their statuses in both protocols |
+//! | `leader_hint` | which node leads a key, as far as the caller is allowed to know |
 //! | [`call`] | the context of one request: its caller, time limit and memory |
 //! | [`upload_queue`] | the bound on the uploads of a connection that wait for memory |
 //! | [`extract`] | strict extractors for query strings, paths and bodies |
@@ -20,6 +21,7 @@
 
 pub mod proto;
 pub mod problem;
+mod leader_hint;
 pub mod call;
 pub mod upload_queue;
 pub mod extract;

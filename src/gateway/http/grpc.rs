@@ -49,6 +49,7 @@ const FEATURES: &[&str] = &[
     "get_many",
     "gzip",
     "incr_ttl",
+    "multiplex",
     "skip_renewal",
 ];
 
@@ -121,7 +122,7 @@ where
     Router::new().route_service(&format!("/{}/{{method}}", S::NAME), service)
 }
 
-async fn get(call: Call, request: proto::GetRequest) -> Result<proto::GetResponse, Problem> {
+pub async fn get(call: Call, request: proto::GetRequest) -> Result<proto::GetResponse, Problem> {
     let (row, pending) = read::get_with_pending(&call, request, |value| 2 * value.len()).await?;
     Ok(proto::GetResponse { row, pending_writes: pending.unwrap_or(0) })
 }
@@ -139,7 +140,7 @@ fn for_client(
     if id.is_none() || allow_accepted { Ok(written) } else { written.refuse_accepted() }
 }
 
-async fn put(call: Call, request: proto::PutRequest) -> Result<proto::PutResponse, Problem> {
+pub async fn put(call: Call, request: proto::PutRequest) -> Result<proto::PutResponse, Problem> {
     let proto::PutRequest { key, value, ttl_ms, condition, id, allow_accepted } = request;
     let operation = proto::Operation { key, kind: Some(Kind::Put(proto::PutOperation { value, ttl_ms })) };
     let written = write::write(&call, operation, condition, id).await?;
@@ -152,7 +153,7 @@ async fn put(call: Call, request: proto::PutRequest) -> Result<proto::PutRespons
     })
 }
 
-async fn delete(call: Call, request: proto::DeleteRequest) -> Result<proto::DeleteResponse, Problem> {
+pub async fn delete(call: Call, request: proto::DeleteRequest) -> Result<proto::DeleteResponse, Problem> {
     let operation =
         proto::Operation { key: request.key, kind: Some(Kind::Delete(proto::DeleteOperation {})) };
     let written = write::write(&call, operation, request.condition, request.id).await?;
@@ -167,7 +168,7 @@ async fn delete(call: Call, request: proto::DeleteRequest) -> Result<proto::Dele
     })
 }
 
-async fn incr(call: Call, request: proto::IncrRequest) -> Result<proto::IncrResponse, Problem> {
+pub async fn incr(call: Call, request: proto::IncrRequest) -> Result<proto::IncrResponse, Problem> {
     let operation = proto::Operation {
         key: request.key,
         kind: Some(Kind::Incr(proto::IncrOperation { by: request.by, ttl_ms: request.ttl_ms })),

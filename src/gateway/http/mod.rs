@@ -7,9 +7,9 @@
 //! | [`connection`] | detects TLS and the HTTP version, and closes slow and idle connections |
 //! | `origin` | finds the client behind a proxy, and refuses plaintext, foreign hosts and foreign origins |
 //! | `authenticate` | identifies the caller by token, certificate, cookie or guest user |
-//! | `rate_limit` | applies the rate limit of the caller's roles |
+//! | `admission` | applies the `rate_limit` of the caller's roles, and bounds the open requests |
 //! | `preconditions` | refuses a precondition, `Content-Range` or `Idempotency-Key` that the route does not declare |
-//! | `routes` | runs the endpoint: [`rest`], `grpc`, `console`, or one of `nodenomad-operator` |
+//! | `routes` | runs the endpoint: [`rest`], `grpc`, `multiplex`, `console`, or one of `nodenomad-operator` |
 //! | `respond` | renders an error, adds the common headers and compresses |
 //! | [`sending`] | keeps the request's memory reserved until the client has read the response |
 //!
@@ -22,16 +22,20 @@
 //! - Credentials do not cross a network in plaintext: guarded by `origin::tests::plaintext_needs_loopback_or_a_proxy`.
 
 #![forbid(unsafe_code)]
+// The future of a request nests deeply, and the compiler recurses to compute its layout.
+#![recursion_limit = "256"]
 
 pub mod options;
 mod origin;
 mod cookie;
 mod authenticate;
 mod rate_limit;
+mod admission;
 pub mod sending;
 pub mod respond;
 pub mod rest;
 mod grpc;
+mod multiplex;
 mod console;
 mod openapi;
 mod preconditions;
@@ -43,9 +47,11 @@ use std::sync::Arc;
 
 use nodenomad_gateway::Host;
 
+pub use admission::ANONYMOUS_REQUESTS_MAX;
+pub use multiplex::MULTIPLEXED_CALLS_MAX;
 pub use openapi::description;
 pub use options::HttpOptions;
-pub use pipeline::{ANONYMOUS_REQUESTS_MAX, REQUEST_ID_MAX_BYTES};
+pub use pipeline::REQUEST_ID_MAX_BYTES;
 
 /// Starts the gateway on the node's HTTP port.
 pub fn open(host: &Host, options: HttpOptions) {

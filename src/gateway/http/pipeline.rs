@@ -14,15 +14,15 @@ use hyper::body::Body as _;
 use tokio::sync::Semaphore;
 use tower_service::Service;
 
+use super::admission::Admission;
 use super::authenticate::{Peer, authenticate};
 use super::options::HttpOptions;
 use super::origin::Origin;
 use super::preconditions::Preconditions;
-use super::rate_limit::RateLimiter;
 use super::sending::{Exchange, TrackedBody};
 use super::{respond, routes};
-use nodenomad_api::call::{Authentication, TIMEOUT_DEFAULT, TIMEOUT_MAX, Via};
-use nodenomad_api::grpc::{CONTENT_TYPE_GRPC, GRPC_ACCEPT_ENCODING};
+use nodenomad_api::call::{Authentication, CallOptions, TIMEOUT_DEFAULT, TIMEOUT_MAX, Via};
+use nodenomad_api::grpc::{CONTENT_TYPE_GRPC, GRPC_ACCEPT_ENCODING, LEADER_HINTS};
 use nodenomad_api::upload_queue::NODE_WAITING_UPLOADS_MAX;
 use nodenomad_api::{Call, Code, Problem};
 use nodenomad_client::TraceParent;
@@ -32,8 +32,6 @@ use nodenomad_net::event_stream::EventSource;
 
 /// The maximum length of a request ID that the gateway adopts from a client.
 pub const REQUEST_ID_MAX_BYTES: usize = 64;
-/// The maximum number of requests in progress that have no caller, such as logins and gRPC health checks.
-pub const ANONYMOUS_REQUESTS_MAX: usize = 512;
 const PROBES: [&str; 4] = ["/healthz", "/readyz", "/servingz", "/metrics"];
 const REQUEST_ID: &str = "x-request-id";
 /// How much earlier than a gRPC deadline an operation ends, so that its error still reaches the client.
@@ -48,26 +46,22 @@ pub struct Gateway {
     router: Router,
     preconditions: Preconditions,
     probes: Router,
-    rate_limiter: RateLimiter,
-    /// One HTTP/2 connection carries many requests, so the connection limit does not bound them.
-    requests: Arc<Semaphore>,
-    anonymous_requests: Arc<Semaphore>,
+    admission: Arc<Admission>,
     pub waiting_uploads: Arc<Semaphore>,
 }
 
 impl Gateway {
     pub fn new(host: &Host, mut options: HttpOptions) -> Gateway {
         options.hosts.extend(host.address().rsplit_once(':').map(|(name, _)| name.to_owned()));
-        let (router, preconditions) = routes::router(host);
+        let admission = Arc::new(Admission::new(host));
+        let (router, preconditions) = routes::router(host, Arc::clone(&admission));
         Gateway {
             host: host.clone(),
             options,
             router,
             preconditions,
             probes: host.probes(),
-            rate_limiter: RateLimiter::default(),
-            requests: Arc::new(Semaphore::new(host.budgets().gateway_connections)),
-            anonymous_requests: Arc::new(Semaphore::new(ANONYMOUS_REQUESTS_MAX)),
+            admission,
             waiting_uploads: Arc::new(Semaphore::new(NODE_WAITING_UPLOADS_MAX)),
         }
     }
@@ -103,11 +97,7 @@ impl Gateway {
         let problem = respond::take_problem(&mut response);
         self.host.http_counts().record_response(response.status().as_u16());
         if let Some(problem) = &problem {
-            let (code, error, because) = (problem.code.name(), &problem.error, &problem.because);
-            match problem.code {
-                Code::Internal => tracing::warn!(request_id, code, ?error, ?because, "request failed"),
-                _ => tracing::debug!(request_id, code, ?error, ?because, "request failed"),
-            }
+            respond::log_problem(problem, &request_id);
         }
         // The rest of the body may be unread, in which case the connection cannot carry another request.
         if is_http1_upload && problem.is_some() {
@@ -169,24 +159,18 @@ impl Gateway {
             origin.check_host(&self.options)?;
         }
         if let Some(caller) = caller {
-            let timeout = timeout(&request.headers)?;
-            let trace =
-                request.headers.get("traceparent").and_then(|it| TraceParent::parse(it.to_str().ok()?));
-            let call = caller.map(|(caller, via)| {
-                Call::new(&self.host, caller, via, timeout, request_id.to_owned(), trace)
-            });
+            let headers = &request.headers;
+            let options = CallOptions {
+                timeout: timeout(headers)?,
+                request_id: request_id.to_owned(),
+                trace: headers.get("traceparent").and_then(|it| TraceParent::parse(it.to_str().ok()?)),
+                wants_leader_hint: is_grpc && headers.get(LEADER_HINTS).is_some_and(|flag| flag == "1"),
+            };
+            let call = caller.map(|(caller, via)| Call::new(&self.host, caller, via, options));
             exchange.call = call.as_ref().ok().cloned();
             request.extensions.insert(Authentication(call));
         }
-        if let Some(caller) = exchange.call.as_ref().map(Call::caller)
-            && let Some((user, limit)) = caller.name().zip(caller.rate_limit())
-        {
-            self.rate_limiter.admit(user, limit)?;
-        }
-        let permits = if exchange.call.is_some() { &self.requests } else { &self.anonymous_requests };
-        let permit = Arc::clone(permits).try_acquire_owned();
-        exchange.permit =
-            Some(permit.map_err(|_| Problem::new(Code::Overloaded, "the node has too many open requests"))?);
+        exchange.permit = Some(self.admission.admit(exchange.call.as_ref().map(Call::caller))?);
         if !is_grpc {
             self.preconditions.check(&request.method, request.uri.path(), &request.headers)?;
             request.extensions.insert(origin);

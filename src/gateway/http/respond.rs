@@ -51,6 +51,17 @@ pub(super) fn take_problem(response: &mut Response) -> Option<Problem> {
     })
 }
 
+/// Only an internal error is logged by default.
+pub(super) fn log_problem(problem: &Problem, request_id: &str) {
+    let code = problem.code.name();
+    let error = &problem.error;
+    let because = &problem.because;
+    match problem.code {
+        Code::Internal => tracing::warn!(request_id, code, ?error, ?because, "request failed"),
+        _ => tracing::debug!(request_id, code, ?error, ?because, "request failed"),
+    }
+}
+
 /// Adds the headers that an endpoint has not set itself. A cache must revalidate, or it would serve stale reads.
 pub(super) fn add_common_headers(headers: &mut HeaderMap) {
     for (name, value) in [

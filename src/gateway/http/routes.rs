@@ -1,16 +1,19 @@
 //! All routes of the gateway.
 
+use std::sync::Arc;
+
 use axum::http::header::CONTENT_TYPE;
 use axum::routing::get;
 use axum::{Extension, Router};
 use bytes::Bytes;
 
+use super::admission::Admission;
 use super::preconditions::Preconditions;
-use super::{console, grpc, openapi};
+use super::{console, grpc, multiplex, openapi};
 use nodenomad_gateway::Host;
 
 /// Returns the routes, and the headers that they declare.
-pub fn router(host: &Host) -> (Router, Preconditions) {
+pub fn router(host: &Host, admission: Arc<Admission>) -> (Router, Preconditions) {
     let (rest, generated) = openapi::endpoints().split_for_parts();
     let description = openapi::complete(&generated);
     let preconditions = Preconditions::new(&description);
@@ -22,6 +25,7 @@ pub fn router(host: &Host) -> (Router, Preconditions) {
         .merge(console::router())
         .route_layer(Extension(host.clone()))
         .merge(grpc::router(host))
+        .merge(multiplex::router(admission))
         .merge(nodenomad_operator::grpc())
         // Otherwise axum would convert each handler to a service again for every request.
         .with_state(());

@@ -4,7 +4,7 @@ use nodenomad::gateway::changes;
 use nodenomad::gateway::ticket::TICKET_LIFETIME;
 use nodenomad_api::data::{batch, collections, idempotent, read};
 use nodenomad_api::{call, etag, extract, gzip, upload_queue};
-use nodenomad_http::{ANONYMOUS_REQUESTS_MAX, connection, rest, sending};
+use nodenomad_http::{ANONYMOUS_REQUESTS_MAX, MULTIPLEXED_CALLS_MAX, connection, rest, sending};
 
 use super::{NO_TEST, Row, bytes, duration};
 
@@ -106,6 +106,12 @@ fn requests() -> Vec<Row> {
             batch::BATCH_OPERATIONS_MAX.to_string(),
             "the error `too_large`",
             "http::everyday_calls::a_batch_writes_every_kind_of_key_and_an_accepted_write_is_definite",
+        ),
+        (
+            "calls in a gRPC `Multiplex` request",
+            MULTIPLEXED_CALLS_MAX.to_string(),
+            "the error `too_large`",
+            "http::multiplex::calls_have_their_own_results_and_share_write_ids_with_unary_calls",
         ),
         (
             "elements in a page of a collection; size of a page",

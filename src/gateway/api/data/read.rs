@@ -112,6 +112,9 @@ async fn get(
     let client = reader(call, request.skip_renewal);
     let found =
         get_rows(call, &client, &keys, options, memory_for).await.or_problem("cannot read the key")?;
+    if options.consistency != Consistency::Stale {
+        call.note_leader(&request.key);
+    }
     match found.into_values().next().flatten() {
         Some(FoundRow { kind: RowKind::Value, value }) => Ok(Some(convert::row(request.key, value))),
         Some(FoundRow { kind: RowKind::Collection, .. }) => {

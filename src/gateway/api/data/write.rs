@@ -101,7 +101,9 @@ pub async fn write(
         problem.is_final = problem.is_outcome_unknown() && call.client().has_available_writes(&operation.key);
         problem
     });
-    match outcome? {
+    let outcome = outcome?;
+    call.note_leader(&operation.key);
+    match outcome {
         WriteOutcome::Applied { stamp, results } => {
             let result = results.into_iter().next().unwrap_or_default();
             Ok(Written::Applied { ts: stamp.0, result: operation_result(&operation, result) })

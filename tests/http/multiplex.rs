@@ -1,0 +1,203 @@
+//! `Kv.Multiplex`, and leader hints.
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD_NO_PAD;
+use nodenomad::model::key::Key;
+use nodenomad_api::proto::single_call::Request;
+use nodenomad_api::proto::single_result::Result as Outcome;
+use nodenomad_api::proto::{self, LeaderHint, MultiplexRequest, MultiplexResponse, SingleCall};
+use nodenomad_http::MULTIPLEXED_CALLS_MAX;
+use prost::Message;
+
+use crate::support::grpc::{Messages, Status, frame};
+use crate::support::process::commands::succeeds;
+use crate::support::{Cluster, Http, eventually};
+
+fn get(key: &'static str) -> Request {
+    Request::Get(proto::GetRequest { key: key.into(), ..Default::default() })
+}
+
+fn put(key: &'static str) -> Request {
+    Request::Put(proto::PutRequest { key: key.into(), value: "1".into(), ..Default::default() })
+}
+
+fn single(request: Request) -> SingleCall {
+    SingleCall { request: Some(request), timeout_ms: 0 }
+}
+
+async fn start(http: &Http, calls: Vec<SingleCall>) -> Messages<MultiplexResponse> {
+    http.call_streaming("Kv/Multiplex", &MultiplexRequest { calls }).await.unwrap()
+}
+
+/// Returns the results in the order of the calls, and the hints.
+async fn multiplex(http: &Http, requests: Vec<Request>) -> Result<(Vec<Outcome>, Vec<LeaderHint>), Status> {
+    let count = requests.len() as u32;
+    let responses = start(http, requests.into_iter().map(single).collect()).await.collect().await?;
+    let hints: Vec<LeaderHint> = responses.iter().flat_map(|response| response.leaders.clone()).collect();
+    let mut results: Vec<_> = responses.into_iter().flat_map(|response| response.results).collect();
+    results.sort_by_key(|result| result.index);
+    assert!(results.iter().map(|result| result.index).eq(0..count), "{results:?}");
+    Ok((results.into_iter().map(|result| result.result.unwrap()).collect(), hints))
+}
+
+/// The code of each error, and `ok` for each success.
+fn codes(results: &[Outcome]) -> Vec<&str> {
+    let mut codes = Vec::new();
+    for result in results {
+        codes.push(if let Outcome::Error(error) = result { error.code.as_str() } else { "ok" });
+    }
+    codes
+}
+
+/// Calls a unary method, and returns the hint in its trailers.
+async fn unary_hint(http: &Http, method: &str, request: &impl Message) -> Option<LeaderHint> {
+    let reply = http.grpc(method).body(frame(request)).await.expect(200);
+    assert_eq!(reply.header("grpc-status"), "0", "{reply:?}");
+    let hint = BASE64_STANDARD_NO_PAD.decode(reply.headers.get("nomad-leader-bin")?.as_bytes()).unwrap();
+    Some(LeaderHint::decode(&hint[..]).unwrap())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn calls_have_their_own_results_and_share_write_ids_with_unary_calls() {
+    let cluster = Cluster::single();
+    let http = Http::admin(&cluster, 0).await;
+    for key in ["read", "deleted", "text"] {
+        http.put(&format!("/v1/kv?key={key}")).body("old").await.ok();
+    }
+    let gateways: proto::GatewaysResponse =
+        http.call("Kv/Gateways", &proto::GatewaysRequest {}).await.unwrap();
+    assert!(gateways.features.iter().any(|name| name == "multiplex"), "{gateways:?}");
+    let incr = |key: &'static str, sequence, retry| {
+        let id = proto::WriteId { client: 7, sequence, lowest_awaited: 1, first_seen: gateways.seen, retry };
+        proto::IncrRequest { key: key.into(), by: 1, id: Some(id), ..Default::default() }
+    };
+    let if_absent = Some(proto::Condition { test: Some(proto::condition::Test::Exists(false)) });
+    let requests = vec![
+        get("read"),
+        put("new"),
+        Request::Put(proto::PutRequest { key: "read".into(), condition: if_absent, ..Default::default() }),
+        Request::Delete(proto::DeleteRequest { key: "deleted".into(), ..Default::default() }),
+        Request::Incr(incr("n", 1, false)),
+        Request::Incr(incr("text", 2, false)),
+        put(""),
+    ];
+    let (results, _) = multiplex(&http, requests).await.unwrap();
+    let [
+        Outcome::Get(read),
+        Outcome::Put(written),
+        Outcome::Put(skipped),
+        Outcome::Delete(deleted),
+        Outcome::Incr(first),
+        Outcome::Error(refused),
+        Outcome::Error(malformed),
+    ] = &results[..]
+    else {
+        panic!("{results:?}")
+    };
+    assert_eq!(read.row.as_ref().unwrap().value, "old");
+    assert!(written.done && !skipped.done && deleted.existed && first.value == 1, "{results:?}");
+    assert!(refused.code == "not_a_number" && refused.conclusive, "{refused:?}");
+    assert_eq!(malformed.code, "invalid");
+    assert_eq!(http.get("/v1/kv?key=new").await.expect(200).text(), "1");
+
+    let retried: proto::IncrResponse = http.call("Kv/Incr", &incr("n", 1, true)).await.unwrap();
+    assert_eq!(retried, *first);
+    let second: proto::IncrResponse = http.call("Kv/Incr", &incr("n", 3, false)).await.unwrap();
+    let retries = vec![Request::Incr(incr("n", 1, true)), Request::Incr(incr("n", 3, true))];
+    assert_eq!(multiplex(&http, retries).await.unwrap().0, [Outcome::Incr(*first), Outcome::Incr(second)]);
+    assert_eq!(http.get("/v1/kv?key=n").await.expect(200).text(), "2");
+
+    // Two such values in one response could exceed a client's limit.
+    http.put("/v1/kv?key=large").body(vec![b'v'; 100_000]).await.ok();
+    let responses = start(&http, vec![single(get("large")); 3]).await.collect().await.unwrap();
+    assert_eq!(responses.iter().map(|response| response.results.len()).collect::<Vec<_>>(), [1, 1, 1]);
+
+    multiplex(&http, Vec::new()).await.unwrap_err().expect(3, "invalid");
+    multiplex(&http, vec![put("many"); MULTIPLEXED_CALLS_MAX + 1]).await.unwrap_err().expect(8, "too_large");
+    http.get("/v1/kv?key=many").await.problem(404, "not_found");
+    let (results, _) = multiplex(&http, vec![put("many"); MULTIPLEXED_CALLS_MAX]).await.unwrap();
+    assert_eq!(codes(&results), ["ok"; MULTIPLEXED_CALLS_MAX]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_call_needs_its_permission_a_valid_token_and_a_share_of_the_rate() {
+    let cluster = Cluster::single();
+    succeeds(&cluster, "role add shop read:shop/ write:shop/");
+    succeeds(&cluster, "user add ann --role shop");
+    let ann = Http::user(&cluster, 0, "ann").await;
+    let brief_token = cluster.nomad(&["user", "token", "ann", "--ttl", "1s", "-o", "raw"]);
+    let brief = Http::anonymous(&cluster, 0).with_token(brief_token.trim());
+    let is_refused = async |http: &Http| {
+        let result = multiplex(http, vec![get("shop/a")]).await;
+        result.is_err_and(|status| status.error.code == "unauthenticated")
+    };
+    // The connection has used the token before it expires.
+    eventually("the token has expired", async || is_refused(&brief).await).await;
+
+    let requests = vec![put("secret"), put("shop/a"), get("secret"), get("shop/b")];
+    let (results, _) = multiplex(&ann, requests).await.unwrap();
+    assert_eq!(codes(&results), ["forbidden", "ok", "forbidden", "ok"]);
+    assert!(cluster.nomad(&["audit"]).lines().any(|line| line.contains("ann") && line.contains("forbidden")));
+
+    succeeds(&cluster, "role add throttled --rate-limit 2");
+    succeeds(&cluster, "user grant ann throttled");
+    // The command has returned once the node obeys it, and the user's bucket is still full.
+    let (results, _) = multiplex(&ann, vec![get("shop/a"); 4]).await.unwrap();
+    assert_eq!(codes(&results), ["ok", "ok", "rate_limited", "rate_limited"]);
+
+    succeeds(&cluster, "cert revoke ann --yes");
+    eventually("the token is revoked", async || is_refused(&ann).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hints_name_readable_ranges_and_a_stuck_shard_delays_only_its_keys() {
+    let mut cluster = Cluster::new(2);
+    cluster.start_all_with_settings("g/secret,t/secret", &[("replicas", "1"), ("rebalance", "0")]);
+    let client = cluster.client().await;
+    let shard = client.refresh().await.unwrap().route(&Key::from_name(b"m/1").unwrap()).unwrap().shard;
+    succeeds(&cluster, &format!("migrate --shard {shard} --to n2 --timeout 60s"));
+    succeeds(&cluster, "role add shop read:m/ write:m/ write:p/");
+    succeeds(&cluster, "user add ann --role shop");
+    let plain = Http::admin(&cluster, 0).await;
+    let admin = plain.with_header("nomad-leader-hints", "1");
+    let ann = Http::user(&cluster, 0, "ann").await.with_header("nomad-leader-hints", "1");
+    let hint = |start: &'static str, end: &'static str| LeaderHint {
+        start: start.into(),
+        end: end.into(),
+        node: "n2".to_owned(),
+    };
+    let write = |key: &'static str| proto::PutRequest { key: key.into(), ..Default::default() };
+    let whole = hint("g/secret", "t/secret");
+    eventually("n1 knows the new leader", async || {
+        unary_hint(&admin, "Kv/Put", &write("m/1")).await.as_ref() == Some(&whole)
+    })
+    .await;
+    let read = proto::GetRequest { key: "m/1".into(), ..Default::default() };
+    assert_eq!(unary_hint(&ann, "Kv/Get", &read).await, Some(hint("m/", "m0")));
+    assert_eq!(unary_hint(&ann, "Kv/Put", &write("p/1")).await, None, "the key is not readable");
+    assert_eq!(unary_hint(&plain, "Kv/Put", &write("m/1")).await, None, "the client has not asked");
+    assert_eq!(unary_hint(&admin, "Kv/Put", &write("a")).await, None, "n1 is the leader");
+    let (results, hints) = multiplex(&ann, vec![put("m/1"), put("p/1"), get("m/2")]).await.unwrap();
+    assert_eq!(codes(&results), ["ok"; 3]);
+    assert_eq!(hints, [hint("m/", "m0")]);
+
+    // A client that follows the hint is not sent on, and forwarding serves the keys that it has sent there wrongly.
+    let at_leader = admin.at(&cluster, 1).accepted().await;
+    assert_eq!(unary_hint(&at_leader, "Kv/Put", &write("m/1")).await, None);
+    assert_eq!(codes(&multiplex(&at_leader, vec![put("a"), put("z")]).await.unwrap().0), ["ok"; 2]);
+
+    cluster.nodes[1].pause(true);
+    let hasty = SingleCall { timeout_ms: 200, ..single(get("m/3")) };
+    let calls = vec![single(put("m/4")), single(put("a")), hasty];
+    let mut responses = start(&admin.with_header("nomad-timeout-ms", "60000"), calls).await;
+    let mut results = Vec::new();
+    while results.len() < 2 {
+        results.extend(responses.next().await.unwrap().unwrap().results);
+    }
+    results.sort_by_key(|result| result.index);
+    let early: Vec<Outcome> = results.iter().map(|result| result.result.clone().unwrap()).collect();
+    assert!(results[0].index == 1 && codes(&early) == ["ok", "unavailable"], "{results:?}");
+    cluster.nodes[1].pause(false);
+    let last = responses.collect().await.unwrap().remove(0).results.remove(0);
+    assert!(last.index == 0 && matches!(last.result, Some(Outcome::Put(_))), "{last:?}");
+}

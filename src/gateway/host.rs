@@ -359,6 +359,12 @@ impl Host {
         self.authenticate(from, proof()).await.map(Some)
     }
 
+    /// Whether [`Host::verify_token`] would return this caller again for the same token.
+    pub fn still_accepts(&self, caller: &Caller) -> bool {
+        let access = &self.0.node.requests.view.current().access;
+        caller.is_authenticated() && caller.name().is_some_and(|name| access.user(name).is_some())
+    }
+
     /// After a restart, the metadata is that of the last flush until the meta shard has a leader and has applied its log.
     pub fn may_lack_credentials(&self) -> bool {
         self.0.node.requests.metadata_caught_up.get().is_none()

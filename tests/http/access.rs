@@ -71,6 +71,21 @@ async fn tokens_and_certificates_authenticate_until_they_are_revoked() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_requests_of_one_connection_can_have_different_tokens() {
+    let cluster = Cluster::single();
+    succeeds(&cluster, "user add ann --role writer");
+    let admin = Http::admin(&cluster, 0).await;
+    let ann = admin.with_token(&token(&cluster, "ann")).accepted().await;
+    for (http, user) in [(&ann, "ann"), (&ann, "ann"), (&admin, "admin"), (&ann, "ann")] {
+        assert_eq!(who(http).await, json!([user, "token"]));
+    }
+    admin.with_token("wrong").get("/v1/whoami").await.problem(401, "unauthenticated");
+    succeeds(&cluster, "user rm ann --yes");
+    wait_until_refused(&ann).await;
+    assert_eq!(who(&admin).await, json!(["admin", "token"]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_login_lasts_until_its_credential_changes() {
     let cluster = Cluster::single();
     succeeds(&cluster, "user add ann --role writer");

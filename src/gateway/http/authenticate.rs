@@ -2,9 +2,23 @@
 //!
 //! The first credential that is present decides: a token, a client certificate, a cookie. A wrong credential never
 //! falls back to the guest user, except for an expired cookie, which the browser sends on its own.
+//!
+//! A connection keeps the caller of its latest token. That saves parsing the token and building the caller's clients,
+//! but revocation and expiry are still checked for every request.
+//!
+//! ## Invariants and what guards each
+//!
+//! - An open connection outlasts no token: guarded by
+//!   `access::tokens_and_certificates_authenticate_until_they_are_revoked`,
+//!   `multiplex::each_call_needs_its_permission_a_valid_token_and_a_share_of_the_rate`.
+//! - Each request of a connection acts with its own token: guarded by
+//!   `access::the_requests_of_one_connection_can_have_different_tokens`.
 
-use axum::http::HeaderMap;
+use std::net::SocketAddr;
+
 use axum::http::header::AUTHORIZATION;
+use axum::http::{HeaderMap, HeaderValue};
+use parking_lot::Mutex;
 
 use super::cookie;
 use super::options::HttpOptions;
@@ -14,11 +28,26 @@ use nodenomad_api::{Code, Problem};
 use nodenomad_gateway::{AuthError, Caller, Host};
 use nodenomad_net::identity::UserToken;
 
-/// What is known about the client when its connection is established.
+/// What is known about the client of a connection.
 pub struct Peer {
     pub transport: Transport,
     /// The caller of the client certificate, or why the certificate is not valid.
-    pub certificate: Option<Result<Caller, &'static str>>,
+    certificate: Option<Result<Caller, &'static str>>,
+    /// The hash of the latest valid `Authorization` header, and its caller. Hashes are compared in constant time, which
+    /// matters because the users of a proxy share its connections.
+    last_token: Mutex<Option<(blake3::Hash, Caller)>>,
+}
+
+impl Peer {
+    pub fn new(transport: Transport, certificate: Option<Result<Caller, &'static str>>) -> Peer {
+        Peer { transport, certificate, last_token: Mutex::new(None) }
+    }
+
+    /// Returns the caller of the latest token, if the same client presents it again and it is still valid.
+    fn token_caller(&self, host: &Host, digest: blake3::Hash, client: SocketAddr) -> Option<Caller> {
+        let (known, caller) = self.last_token.lock().clone()?;
+        (known == digest && caller.address() == client && host.still_accepts(&caller)).then_some(caller)
+    }
 }
 
 pub async fn authenticate(
@@ -32,14 +61,14 @@ pub async fn authenticate(
         return Ok((host.anonymous(origin.client, peer.transport.local, None).await, Via::Insecure));
     }
     if let Some(header) = headers.get(AUTHORIZATION) {
-        let token = header.to_str().ok().and_then(|header| header.split_once(' '));
-        let token = token.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
-        let token = parse_token(token.map_or("", |(_, token)| token))?;
-        let caller = host.verify_token(origin.client, &token).await.map_err(refusal)?;
-        return caller.map(|caller| (caller, Via::Token)).ok_or_else(|| {
-            Problem::new(Code::Unavailable, "cannot verify the token")
-                .because("this node has restarted, and may not know all credentials yet")
-        });
+        let digest = blake3::hash(header.as_bytes());
+        if let Some(caller) = peer.token_caller(host, digest, origin.client) {
+            return Ok((caller, Via::Token));
+        }
+        // Boxed, so that the other requests don't each carry this future.
+        let caller = Box::pin(verify_token(host, origin.client, header)).await?;
+        *peer.last_token.lock() = Some((digest, caller.clone()));
+        return Ok((caller, Via::Token));
     }
     match &peer.certificate {
         Some(Ok(caller)) if caller.is_authenticated() => return Ok((caller.clone(), Via::Certificate)),
@@ -62,6 +91,16 @@ pub async fn authenticate(
         }
         None => Err(Problem::new(Code::Unauthenticated, "the request has no credential")),
     }
+}
+
+async fn verify_token(host: &Host, client: SocketAddr, header: &HeaderValue) -> Result<Caller, Problem> {
+    let token = header.to_str().ok().and_then(|header| header.split_once(' '));
+    let token = token.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
+    let token = parse_token(token.map_or("", |(_, token)| token))?;
+    host.verify_token(client, &token).await.map_err(refusal)?.ok_or_else(|| {
+        Problem::new(Code::Unavailable, "cannot verify the token")
+            .because("this node has restarted, and may not know all credentials yet")
+    })
 }
 
 pub fn parse_token(text: &str) -> Result<UserToken, Problem> {

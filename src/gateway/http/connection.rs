@@ -106,7 +106,7 @@ async fn negotiate(gateway: &Gateway, stream: TcpStream) -> Option<(Box<dyn Stre
     remote.set_ip(remote.ip().to_canonical());
     let transport = Transport { remote, local: stream.local_addr().ok()?, is_tls };
     if !is_tls {
-        return Some((Box::new(stream), Peer { transport, certificate: None }, start == *HTTP2_PREFACE));
+        return Some((Box::new(stream), Peer::new(transport, None), start == *HTTP2_PREFACE));
     }
     let (stream, certificate) = match gateway.host.accept_tls(stream, transport.remote, PROTOCOLS).await {
         Ok((stream, caller)) => (stream, caller.map(Ok)),
@@ -117,7 +117,7 @@ async fn negotiate(gateway: &Gateway, stream: TcpStream) -> Option<(Box<dyn Stre
         }
     };
     let is_http2 = stream.get_ref().1.alpn_protocol() == Some(PROTOCOLS[0]);
-    Some((Box::new(stream), Peer { transport, certificate }, is_http2))
+    Some((Box::new(stream), Peer::new(transport, certificate), is_http2))
 }
 
 /// Returns enough of the first bytes to tell the protocols apart, without consuming them.

@@ -138,20 +138,31 @@ where
     R: Message + 'static,
     F: Future<Output = Result<R, Problem>> + Send + 'static,
 {
-    post(move |call: Call, request: Request| async move {
-        let encoding = Encoding::of_responses(request.headers());
-        let message = read_message(&call, request, max_bytes).await?;
-        let framed = encode(&method(call.clone(), message).await?);
-        let mut trailers = success();
-        if let Some(hint) = call.leader_hint() {
-            let text = BASE64_STANDARD_NO_PAD.encode(hint.encode_to_vec());
-            trailers.insert(LEADER, HeaderValue::try_from(text).expect("base64 is a valid header value"));
-        }
-        let frames = [Frame::data(encoding.apply(framed)), Frame::trailers(trailers)];
-        Ok::<_, Problem>(
-            encoding.response(Body::new(StreamBody::new(stream::iter(frames.map(Ok::<_, Infallible>))))),
-        )
-    })
+    post(move |call: Call, request: Request| serve_unary(call, request, max_bytes, method))
+}
+
+/// Serves a unary method whose request has at most `max_bytes`.
+pub async fn serve_unary<Q, R, F>(
+    call: Call,
+    request: Request,
+    max_bytes: usize,
+    method: fn(Call, Q) -> F,
+) -> Result<Response, Problem>
+where
+    Q: Message + Default + 'static,
+    R: Message + 'static,
+    F: Future<Output = Result<R, Problem>> + Send + 'static,
+{
+    let encoding = Encoding::of_responses(request.headers());
+    let message = read_message(&call, request, max_bytes).await?;
+    let framed = encode(&method(call.clone(), message).await?);
+    let mut trailers = success();
+    if let Some(hint) = call.leader_hint() {
+        let text = BASE64_STANDARD_NO_PAD.encode(hint.encode_to_vec());
+        trailers.insert(LEADER, HeaderValue::try_from(text).expect("base64 is a valid header value"));
+    }
+    let frames = [Frame::data(encoding.apply(framed)), Frame::trailers(trailers)];
+    Ok(encoding.response(Body::new(StreamBody::new(stream::iter(frames.map(Ok::<_, Infallible>))))))
 }
 
 /// The route of a method with a stream of responses.

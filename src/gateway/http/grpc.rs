@@ -29,6 +29,8 @@ use super::rest::{BODY_MAX_BYTES, TXN_BODY_MAX_BYTES, query_graph, write_graph};
 
 /// The maximum size of a request to the standard services, which need no credential.
 const STANDARD_REQUEST_MAX_BYTES: usize = 4096;
+/// A put can have two values: the new one, and that of its condition.
+pub const PUT_MAX_BYTES: usize = 2 * BODY_MAX_BYTES;
 /// How often a health watch checks the node.
 const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 const SERVICES: [&str; 6] = [
@@ -66,7 +68,7 @@ pub fn router(host: &Host) -> Router {
     };
     Router::new()
         .route("/nomad.v1.Kv/Get", unary(get))
-        .route("/nomad.v1.Kv/Put", unary_with_limit(2 * BODY_MAX_BYTES, put))
+        .route("/nomad.v1.Kv/Put", unary_with_limit(PUT_MAX_BYTES, put))
         .route("/nomad.v1.Kv/Delete", unary_with_limit(BODY_MAX_BYTES, delete))
         .route("/nomad.v1.Kv/Incr", unary(incr))
         .route("/nomad.v1.Kv/GetMany", unary(get_many))

@@ -91,7 +91,7 @@ impl Gateway {
             && body.size_hint().exact().is_none_or(|bytes| bytes > FREE_BYTES as u64);
         let event_source = EventSource::of(&parts.method, &parts.headers);
         let mut response = match self.admit(peer, &mut exchange, &mut parts, &request_id, is_grpc).await {
-            Ok(()) => call(&self.router, Request::from_parts(parts, body)).await,
+            Ok(()) => self.route(exchange.call.as_ref(), Request::from_parts(parts, body)).await,
             Err(problem) => problem.into_response(),
         };
         let problem = respond::take_problem(&mut response);
@@ -176,6 +176,15 @@ impl Gateway {
             request.extensions.insert(origin);
         }
         Ok(())
+    }
+
+    /// Runs the request's endpoint.
+    async fn route(&self, authenticated: Option<&Call>, request: Request) -> Response {
+        let shortcut = routes::shortcut(request.method(), request.uri().path());
+        match shortcut.zip(authenticated) {
+            Some((endpoint, call)) => endpoint(call.clone(), request).await.into_response(),
+            None => call(&self.router, request).await,
+        }
     }
 
     /// A node that has just restarted may not know a valid cookie or a user's permissions yet.

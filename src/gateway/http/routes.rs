@@ -1,16 +1,25 @@
-//! All routes of the gateway.
+//! All routes of the gateway, and shortcuts past the router for the most frequent requests.
 
 use std::sync::Arc;
 
+use axum::extract::Request;
+use axum::http::Method;
 use axum::http::header::CONTENT_TYPE;
+use axum::response::Response;
 use axum::routing::get;
 use axum::{Extension, Router};
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 
 use super::admission::Admission;
 use super::preconditions::Preconditions;
-use super::{console, grpc, multiplex, openapi};
+use super::{console, grpc, multiplex, openapi, rest};
+use nodenomad_api::extract::{BODY_DEFAULT_MAX_BYTES, parse_query};
+use nodenomad_api::grpc::serve_unary;
+use nodenomad_api::{Call, Problem, Query};
 use nodenomad_gateway::Host;
+
+type Responding = BoxFuture<'static, Result<Response, Problem>>;
 
 /// Returns the routes, and the headers that they declare.
 pub fn router(host: &Host, admission: Arc<Admission>) -> (Router, Preconditions) {
@@ -30,4 +39,31 @@ pub fn router(host: &Host, admission: Arc<Admission>) -> (Router, Preconditions)
         // Otherwise axum would convert each handler to a service again for every request.
         .with_state(());
     (router, preconditions)
+}
+
+/// Returns the endpoint that the router would choose, for the most frequent requests. The router would box a service
+/// for each of its layers, and copy the endpoint's large future several times.
+pub fn shortcut(method: &Method, path: &str) -> Option<fn(Call, Request) -> Responding> {
+    match (method.as_str(), path) {
+        ("PUT", "/v1/kv") => Some(rest_put),
+        ("POST", "/nomad.v1.Kv/Get") => Some(grpc_get),
+        ("POST", "/nomad.v1.Kv/Put") => Some(grpc_put),
+        _ => None,
+    }
+}
+
+fn rest_put(call: Call, request: Request) -> Responding {
+    let query = parse_query(request.uri().query().unwrap_or_default());
+    match query {
+        Ok(query) => Box::pin(rest::put_key(call, Query(query), request)),
+        Err(problem) => Box::pin(std::future::ready(Err(problem))),
+    }
+}
+
+fn grpc_get(call: Call, request: Request) -> Responding {
+    Box::pin(serve_unary(call, request, BODY_DEFAULT_MAX_BYTES, grpc::get))
+}
+
+fn grpc_put(call: Call, request: Request) -> Responding {
+    Box::pin(serve_unary(call, request, grpc::PUT_MAX_BYTES, grpc::put))
 }

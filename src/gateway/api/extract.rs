@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::body::Body;
 use axum::extract::{FromRequest, FromRequestParts, Request};
+use axum::http::HeaderValue;
 use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
@@ -25,6 +27,8 @@ pub const BODY_DEFAULT_MAX_BYTES: usize = 1 << 20;
 pub const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The lowest average rate at which a body must arrive.
 pub const BODY_MIN_BYTES_PER_S: usize = 64 << 10;
+/// The room for headers in a JSON response, including those that the server adds.
+const RESPONSE_HEADERS: usize = 12;
 
 /// The parameters of the query string.
 pub struct Query<T>(pub T);
@@ -93,7 +97,10 @@ impl<T: Serialize> IntoResponse for Json<T> {
             Ok(mut body) => {
                 // The newline keeps the shell's prompt off the output of curl.
                 body.push(b'\n');
-                ([(CONTENT_TYPE, "application/json")], body).into_response()
+                let mut response = Response::new(Body::from(body));
+                response.headers_mut().reserve(RESPONSE_HEADERS);
+                response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+                response
             }
             Err(error) => {
                 Problem::new(Code::Internal, "cannot encode the response").because(error).into_response()
@@ -124,7 +131,12 @@ fn describe<E: std::fmt::Display>(error: &serde_path_to_error::Error<E>) -> Stri
 }
 
 /// Receives a body of at most `max_bytes`. An unauthenticated client can send only a small one.
-pub async fn read_body(request: Request, max_bytes: usize) -> Result<Bytes, Problem> {
+pub async fn read_body(mut request: Request, max_bytes: usize) -> Result<Bytes, Problem> {
+    take_body(&mut request, max_bytes).await
+}
+
+/// Like [`read_body`], for an endpoint that needs the headers afterwards.
+pub async fn take_body(request: &mut Request, max_bytes: usize) -> Result<Bytes, Problem> {
     if request.headers().get(CONTENT_ENCODING).is_some_and(|encoding| encoding != "identity") {
         return Err(Problem::new(Code::UnsupportedMediaType, "a request body cannot be compressed")
             .hint("send the body without Content-Encoding"));
@@ -139,13 +151,13 @@ pub async fn read_body(request: Request, max_bytes: usize) -> Result<Bytes, Prob
 /// Receives a body. `declared` returns its length from its first bytes, if they state it. The whole length is reserved
 /// at once, so that concurrent uploads do not each hold a part of the budget and wait for the rest.
 pub(super) async fn receive(
-    request: Request,
+    request: &mut Request,
     max_bytes: usize,
     memory: Option<&Reservation>,
     declared: &(dyn Fn(&[u8]) -> Option<usize> + Sync),
 ) -> Result<Bytes, Problem> {
     let queue = request.extensions().get::<Arc<UploadQueue>>().cloned();
-    let mut body = request.into_body();
+    let mut body = std::mem::take(request.body_mut());
     let (mut received, began) = (BytesMut::new(), Instant::now());
     let mut data = Bytes::new();
     loop {
@@ -165,6 +177,9 @@ pub(super) async fn receive(
         }
         received.reserve(bytes - received.len());
         received.extend_from_slice(&data);
+        if body.is_end_stream() {
+            return Ok(received.freeze());
+        }
         let allowed = BODY_TIMEOUT + Duration::from_secs((received.len() / BODY_MIN_BYTES_PER_S) as u64);
         data = match timeout_at(began + allowed, body.frame()).await {
             Ok(None) => return Ok(received.freeze()),
@@ -200,7 +215,6 @@ fn no_memory(bytes: usize, exhausted: Exhausted) -> Problem {
 
 #[cfg(test)]
 mod tests {
-    use axum::body::Body;
     use futures_util::StreamExt;
     use serde::Deserialize;
 
@@ -237,7 +251,7 @@ mod tests {
         let chunks = |count: usize| {
             futures_util::stream::repeat(Ok::<_, std::fmt::Error>(vec![0_u8; 100])).take(count)
         };
-        let receive = async |body: Body| receive(Request::new(body), 1000, None, &|_| None).await;
+        let receive = async |body: Body| receive(&mut Request::new(body), 1000, None, &|_| None).await;
         assert_eq!(receive(Body::from_stream(chunks(10))).await.unwrap().len(), 1000);
         assert_eq!(receive(Body::from_stream(chunks(11))).await.unwrap_err().code, Code::TooLarge);
         let stalled = chunks(1).chain(futures_util::stream::pending());

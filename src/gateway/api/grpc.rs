@@ -246,7 +246,7 @@ fn encode(message: &impl Message) -> Bytes {
 
 async fn read_message<Q: Message + Default>(
     call: &Call,
-    request: Request,
+    mut request: Request,
     max_bytes: usize,
 ) -> Result<Q, Problem> {
     let content_type = request.headers().get(CONTENT_TYPE);
@@ -254,7 +254,7 @@ async fn read_message<Q: Message + Default>(
         return Err(Problem::new(Code::UnsupportedMediaType, "this endpoint serves only gRPC with protobuf"));
     }
     let encoding = Encoding::of_request(request.headers());
-    let body = receive(request, max_bytes, Some(call.body_memory()), &framed_length).await?;
+    let body = receive(&mut request, max_bytes, Some(call.body_memory()), &framed_length).await?;
     let (message, is_compressed) = unframe(body, encoding)?;
     decode(if is_compressed { Box::pin(decompress(call, message, max_bytes)).await? } else { message })
 }

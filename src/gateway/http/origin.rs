@@ -6,12 +6,16 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use axum::http::HeaderName;
 use axum::http::header::{FORWARDED, HOST, ORIGIN};
 use axum::http::request::Parts;
 use axum::http::uri::Authority;
 
 use super::options::HttpOptions;
 use nodenomad_api::{Code, Problem};
+
+const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
 /// The two ends of a connection.
 #[derive(Clone, Copy, Debug)]
@@ -39,12 +43,12 @@ impl Origin {
         let is_trusted = options.proxies.contains(&transport.remote.ip().to_canonical());
         // Only the last entry is the proxy's own. The client can have sent the others.
         let forwarded = |name: &str| {
-            let value = request.headers.get_all(name).iter().next_back().filter(|_| is_trusted)?;
+            let value = is_trusted.then(|| request.headers.get_all(name))?.into_iter().next_back()?;
             Some(value.to_str().ok()?.rsplit(',').next()?.trim())
         };
         let host = forwarded("x-forwarded-host").or_else(|| request.headers.get(HOST)?.to_str().ok());
         let is_forwarded =
-            request.headers.contains_key("x-forwarded-for") || request.headers.contains_key(FORWARDED);
+            request.headers.contains_key(FORWARDED_FOR) || request.headers.contains_key(FORWARDED);
         let is_loopback = transport.local.ip().to_canonical().is_loopback();
         let client = forwarded("x-forwarded-for").and_then(|address| address.parse::<IpAddr>().ok());
         Origin {
@@ -81,7 +85,7 @@ impl Origin {
 
     /// Refuses a request that a page of another origin has made, unless its method changes nothing.
     pub fn check_site(&self, request: &Parts) -> Result<(), Problem> {
-        let is_own = match (request.headers.get("sec-fetch-site"), request.headers.get(ORIGIN)) {
+        let is_own = match (request.headers.get(SEC_FETCH_SITE), request.headers.get(ORIGIN)) {
             _ if request.method.is_safe() => true,
             (Some(site), _) => site == "same-origin" || site == "none",
             // Browsers omit `Sec-Fetch-Site` on plain HTTP.

@@ -8,7 +8,7 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::http::header::{CONNECTION, CONTENT_TYPE, ORIGIN};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue, Version};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Version};
 use axum::response::{IntoResponse, Response};
 use hyper::body::Body as _;
 use tokio::sync::Semaphore;
@@ -33,7 +33,11 @@ use nodenomad_net::event_stream::EventSource;
 /// The maximum length of a request ID that the gateway adopts from a client.
 pub const REQUEST_ID_MAX_BYTES: usize = 64;
 const PROBES: [&str; 4] = ["/healthz", "/readyz", "/servingz", "/metrics"];
-const REQUEST_ID: &str = "x-request-id";
+// A name that is given as a string would be validated for every lookup.
+const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+const TRACE_PARENT: HeaderName = HeaderName::from_static("traceparent");
+const NOMAD_TIMEOUT: HeaderName = HeaderName::from_static("nomad-timeout-ms");
+const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 /// How much earlier than a gRPC deadline an operation ends, so that its error still reaches the client.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 /// When an event stream that was refused reconnects, unless the refusal has its own delay.
@@ -85,8 +89,8 @@ impl Gateway {
         let content_type = parts.headers.get(CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
         let is_grpc =
             content_type.starts_with(CONTENT_TYPE_GRPC.as_bytes()) && !parts.uri.path().starts_with("/v1/");
-        let (request_id, accepts_gzip) =
-            (self.request_id(&parts.headers), respond::accepts_gzip(&parts.headers));
+        let request_id = self.request_id(&parts.headers);
+        let accepts_gzip = !is_grpc && respond::accepts_gzip(&parts.headers);
         let is_http1_upload = parts.version < Version::HTTP_2
             && body.size_hint().exact().is_none_or(|bytes| bytes > FREE_BYTES as u64);
         let event_source = EventSource::of(&parts.method, &parts.headers);
@@ -163,7 +167,7 @@ impl Gateway {
             let options = CallOptions {
                 timeout: timeout(headers)?,
                 request_id: request_id.to_owned(),
-                trace: headers.get("traceparent").and_then(|it| TraceParent::parse(it.to_str().ok()?)),
+                trace: headers.get(TRACE_PARENT).and_then(|it| TraceParent::parse(it.to_str().ok()?)),
                 wants_leader_hint: is_grpc && headers.get(LEADER_HINTS).is_some_and(|flag| flag == "1"),
             };
             let call = caller.map(|(caller, via)| Call::new(&self.host, caller, via, options));
@@ -210,7 +214,7 @@ async fn call(router: &Router, request: Request<Body>) -> Response {
 
 /// The time limit that a request asks for.
 fn timeout(headers: &HeaderMap) -> Result<Duration, Problem> {
-    if let Some(header) = headers.get("nomad-timeout-ms") {
+    if let Some(header) = headers.get(NOMAD_TIMEOUT) {
         let asked = header.to_str().ok().and_then(|ms| ms.parse().ok()).map(Duration::from_millis);
         return asked.filter(|asked| !asked.is_zero() && *asked <= TIMEOUT_MAX).ok_or_else(|| {
             Problem::invalid(format!(
@@ -219,7 +223,7 @@ fn timeout(headers: &HeaderMap) -> Result<Duration, Problem> {
             ))
         });
     }
-    let Some(header) = headers.get("grpc-timeout") else { return Ok(TIMEOUT_DEFAULT) };
+    let Some(header) = headers.get(GRPC_TIMEOUT) else { return Ok(TIMEOUT_DEFAULT) };
     let left = header
         .to_str()
         .ok()

@@ -14,7 +14,7 @@ use super::headers::{self, ByteRange, entity_tag};
 use super::row::Row;
 use nodenomad_api::data::read;
 use nodenomad_api::data::write::Written;
-use nodenomad_api::extract::{NoParameters, read_body};
+use nodenomad_api::extract::{NoParameters, take_body};
 use nodenomad_api::json::{Base64, Text, integer, memory_for, required};
 use nodenomad_api::proto::{self, operation::Kind};
 use nodenomad_api::{Call, Code, Json, Problem, Query, Ts};
@@ -245,10 +245,11 @@ fn raw_value(row: proto::Row, version: Option<u64>, request: &HeaderMap) -> Resp
 pub async fn put(
     call: Call,
     Query(query): Query<PutParameters>,
-    request: Request,
+    mut request: Request,
 ) -> Result<Response, Problem> {
-    let (key, headers) = (required("key", query.key, query.key_b64)?, request.headers().clone());
-    let value = read_body(request, BODY_MAX_BYTES).await?;
+    let key = required("key", query.key, query.key_b64)?;
+    let value = take_body(&mut request, BODY_MAX_BYTES).await?;
+    let headers = request.into_parts().0.headers;
     let kind = Kind::Put(proto::PutOperation { value, ttl_ms: query.ttl_ms.map_or(0, NonZeroU64::get) });
     let respond = |ts, _| ([(ETAG, entity_tag(ts))], Json(PutResult { ts: Ts(ts) })).into_response();
     apply(&call, proto::Operation { key, kind: Some(kind) }, &headers, respond).await

@@ -55,6 +55,7 @@ mod overload;
 mod query;
 mod query_warnings;
 mod placement;
+mod proposal_rounds;
 mod quorum;
 mod readiness;
 mod redis_classes;

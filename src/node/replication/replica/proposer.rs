@@ -241,7 +241,7 @@ impl Worker {
                 received.push_back(job);
             }
             let led = self.ready().await;
-            let _slot = if led.is_ok() { self.slots.acquire().await } else { None };
+            let _slot = if led.is_ok() { Some(self.slots.acquire().await) } else { None };
             let mut pending = PendingBatch::default();
             let mut bytes = received.pop_front().map_or(0, |first| pending.add(first));
             while bytes < max_bytes && pending.len() < knob(Knob::ProposalWrites, BATCH_MAX_WRITES) {

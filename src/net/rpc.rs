@@ -45,6 +45,7 @@
 
 mod counts;
 mod frame;
+mod gather;
 mod stream;
 mod caller;
 mod output;

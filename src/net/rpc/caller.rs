@@ -14,12 +14,13 @@ use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::frame::{CALLS, FRAME_HEAD_BYTES, FrameBatch, ONE_CALL, PayloadReader};
+use super::gather::gather;
 use super::{
     CALLS_IN_FLIGHT_MAX, CALLS_QUEUED_MAX_BYTES, CallError, FRAME_MAX_BYTES, LARGE_CALLS_MAX, ServeLimits,
     call_max_bytes, inline_max_bytes,
 };
 use crate::exec::Exec;
-use crate::transport::Connection;
+use crate::transport::{Class, Connection};
 
 /// The maximum number of calls that are taken from the queue at once.
 const BATCH_MAX: usize = 256;
@@ -187,7 +188,7 @@ async fn run(
     let end = tokio::select! {
         biased;
         error = read(&mut input, &calls) => Err(error),
-        end = write(&mut *writer, &mut queued, &calls) => end,
+        end = write(&mut *writer, &mut queued, &calls, connection.class()) => end,
     };
     let Err(error) = end else {
         let _ = writer.shutdown().await;
@@ -235,10 +236,15 @@ async fn write(
     writer: &mut (dyn AsyncWrite + Send + Unpin),
     queued: &mut mpsc::Receiver<QueuedCall>,
     calls: &Mutex<CallTable>,
+    class: Class,
 ) -> io::Result<()> {
     let mut batch = Vec::with_capacity(BATCH_MAX);
     let mut frames = FrameBatch::default();
     while queued.recv_many(&mut batch, BATCH_MAX).await > 0 {
+        let is_busy = class == Class::Append && calls.lock().waiting.len() > batch.len();
+        if is_busy {
+            gather(queued, &mut batch, BATCH_MAX).await;
+        }
         let mut rest = batch.drain(..).peekable();
         while rest.peek().is_some() {
             {

@@ -25,6 +25,7 @@ use super::counts::ServeCounts;
 use super::frame::{
     CALLS, FRAME_HEAD_BYTES, Frame, FrameBatch, FrameError, ONE_CALL, PayloadReader, ReadEvent, STREAM,
 };
+use super::gather::gather;
 use super::output::{OutputGuard, PendingOutput};
 use super::stream::{FrameStream, split_head};
 use super::{INLINE_MAX_BYTES, ServeLimits, Service, inline_max_bytes};
@@ -292,6 +293,12 @@ impl ConnectionServer {
         let mut batches = Vec::with_capacity(BATCHES_MAX);
         let mut frames = FrameBatch::default();
         while queue.recv_many(&mut batches, BATCHES_MAX).await > 0 {
+            let in_flight = self.limits.calls_in_flight - self.calls.available_permits();
+            if self.connection.class() == Class::Append
+                && in_flight > batches.iter().map(Vec::len).sum::<usize>()
+            {
+                gather(&mut queue, &mut batches, BATCHES_MAX).await;
+            }
             let mut responses = batches.drain(..).flatten().peekable();
             while responses.peek().is_some() {
                 let mut held = Vec::new();

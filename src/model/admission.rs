@@ -5,6 +5,9 @@
 //! log and the runtime. [`ServiceEstimate`] measures how long an admitted request takes, adapts the limit, and decides
 //! whether a new request can still meet its deadline. A request that cannot is refused before it costs anything.
 //!
+//! Under overload, slots become free only when a log entry or a read round ends, so even the next request in line waits
+//! for a whole round. A request of a light caller ([`is_light`]) therefore starts at once, on one of a few reserved slots.
+//!
 //! ## Invariants and what guards each
 //!
 //! - A waiting request is passed by at most one request of each other user, and of each other connection of its own
@@ -34,6 +37,8 @@ pub const CONCURRENCY_GROWTH_MAX: usize = 8;
 pub const WAITING_MAX: usize = 8192;
 /// Once half of [`WAITING_MAX`] is used, one connection can have this many requests in a queue.
 pub const LIGHT_WAITING_MAX: usize = 8;
+/// The slots beyond the limit that only light callers can use.
+pub const LIGHT_RESERVE: usize = 16;
 /// With fewer requests than this in progress, a new one is always admitted, and its latency counts as unloaded.
 const UNLOADED_BELOW: usize = 8;
 /// The limit grows while latency is at most this multiple of the unloaded latency. A write under load waits for the
@@ -174,10 +179,17 @@ fn average(average: &mut Option<u64>, sample_us: u64, weight: u64) -> u64 {
     *average.insert(average.map_or(sample_us, updated))
 }
 
+/// Whether a request comes from a light caller: its turn would come early in a long queue of `waiting` requests, none of
+/// which is from its connection. A user with many busy connections is not light, because those take turns first.
+pub fn is_light(class: TrafficClass, position: Position, waiting: usize) -> bool {
+    let is_early = position.turns <= LIGHT_RESERVE && waiting > LIGHT_RESERVE;
+    is_early && position.of_connection == 0 && class != TrafficClass::Background
+}
+
 /// Every caller can wait until the node's queues are half full. The other half is kept for light callers.
 fn has_space(position: Position, node_waiting: usize) -> bool {
-    let is_light = position.of_connection < LIGHT_WAITING_MAX && position.of_user < WAITING_MAX / 4 * 3;
-    node_waiting < WAITING_MAX / 2 || (is_light && node_waiting < WAITING_MAX)
+    let has_share = position.of_connection < LIGHT_WAITING_MAX && position.of_user < WAITING_MAX / 4 * 3;
+    node_waiting < WAITING_MAX / 2 || (has_share && node_waiting < WAITING_MAX)
 }
 
 #[cfg(test)]
@@ -229,6 +241,25 @@ mod tests {
         assert_eq!(check(waiting(1, WAITING_MAX - 2, 0), WAITING_MAX - 2), Err(Overload::Share));
         assert_eq!(check(waiting(1, 0, 0), WAITING_MAX - 1), Ok(()));
         assert_eq!(check(waiting(1, 0, 0), WAITING_MAX), Err(Overload::Share));
+    }
+
+    #[test]
+    fn only_a_foreground_caller_that_overtakes_a_long_queue_is_light() {
+        let caller = |user, connection| CallerId { class: TrafficClass::Client, user, connection };
+        let finds_light =
+            |queue: &FairQueue<()>, it: CallerId| is_light(it.class, queue.position(it), queue.len());
+        let mut queue = FairQueue::default();
+        for _ in 0..=LIGHT_RESERVE {
+            assert!(!finds_light(&queue, caller(2, 1)), "the queue is short");
+            queue.push(caller(1, 1), ());
+        }
+        assert!(finds_light(&queue, caller(2, 1)) && finds_light(&queue, caller(1, 2)));
+        assert!(!finds_light(&queue, caller(1, 1)));
+        assert!(!finds_light(&queue, CallerId { class: TrafficClass::Background, ..caller(2, 1) }));
+        (2..100).for_each(|connection| _ = queue.push(caller(1, connection), ()));
+        assert!(finds_light(&queue, caller(2, 1)) && !finds_light(&queue, caller(1, 100)));
+        queue.push(caller(2, 1), ());
+        assert!(!finds_light(&queue, caller(2, 1)), "a request does not overtake its own connection");
     }
 
     #[test]

@@ -7,6 +7,8 @@
 //!
 //! - A permit is never lost, even if its waiter is cancelled just as the permit is granted: guarded by
 //!   `tests::cancelled_waiters_pass_their_permits_on`.
+//! - Reserved permits are bounded, and take no permit from a waiter: guarded by
+//!   `tests::light_callers_use_the_reserve_and_delay_no_waiter`.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -15,14 +17,18 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use nodenomad_model::admission::{CallerId, FairQueue, Load};
+use nodenomad_model::admission::{CallerId, FairQueue, Load, is_light};
 
 pub struct FairSemaphore(Mutex<State>);
 
-/// Requests wait only while `running` is at least `limit`.
+/// Requests wait only while [`State::is_full`].
 struct State {
     limit: usize,
+    /// The number of further permits for light callers.
+    reserve: usize,
+    /// All permits in use, and (below) how many of them are from the reserve.
     running: usize,
+    reserved: usize,
     queue: FairQueue<Waiter>,
 }
 
@@ -37,11 +43,18 @@ pub struct Permit {
     semaphore: Arc<FairSemaphore>,
     waiting: Option<(CallerId, u64, oneshot::Receiver<usize>)>,
     others_running: usize,
+    is_reserved: bool,
 }
 
 impl FairSemaphore {
     pub fn new(limit: usize) -> Arc<FairSemaphore> {
-        Arc::new(FairSemaphore(Mutex::new(State { limit, running: 0, queue: FairQueue::default() })))
+        FairSemaphore::with_reserve(limit, 0)
+    }
+
+    /// A semaphore with `reserve` further permits, which a caller that [`is_light`] gets without waiting.
+    pub fn with_reserve(limit: usize, reserve: usize) -> Arc<FairSemaphore> {
+        let state = State { limit, reserve, running: 0, reserved: 0, queue: FairQueue::default() };
+        Arc::new(FairSemaphore(Mutex::new(state)))
     }
 
     /// Takes a free permit or joins the queue, unless `check` refuses. `caller` is called only if no permit is free.
@@ -54,17 +67,27 @@ impl FairSemaphore {
     ) -> Result<Permit, E> {
         let mut state = self.0.lock();
         let running = state.running;
-        let waiting = if running < state.limit {
-            check(Load { running, position: None })?;
-            state.running += 1;
-            None
-        } else {
-            let caller = caller();
-            check(Load { running, position: Some(state.queue.position(caller)) })?;
-            let (granted, receiver) = oneshot::channel();
-            Some((caller, state.queue.push(caller, Waiter { granted, stale_at }), receiver))
+        let permit = |waiting, is_reserved| Permit {
+            semaphore: Arc::clone(self),
+            waiting,
+            others_running: running,
+            is_reserved,
         };
-        Ok(Permit { semaphore: Arc::clone(self), waiting, others_running: running })
+        let is_full = state.is_full();
+        if is_full {
+            let caller = caller();
+            let position = state.queue.position(caller);
+            if state.reserved == state.reserve || !is_light(caller.class, position, state.queue.len()) {
+                check(Load { running, position: Some(position) })?;
+                let (granted, receiver) = oneshot::channel();
+                let ticket = state.queue.push(caller, Waiter { granted, stale_at });
+                return Ok(permit(Some((caller, ticket, receiver)), false));
+            }
+        }
+        check(Load { running, position: None })?;
+        state.running += 1;
+        state.reserved += usize::from(is_full);
+        Ok(permit(None, is_full))
     }
 
     /// Waits for a permit. Once half of the time until `deadline` has passed, newer requests of the same caller go
@@ -91,9 +114,13 @@ impl FairSemaphore {
 }
 
 impl State {
+    fn is_full(&self) -> bool {
+        self.running - self.reserved >= self.limit
+    }
+
     fn grant(&mut self) {
         let is_stale = |waiter: &Waiter| waiter.stale_at.is_some_and(|at| at <= Instant::now());
-        while self.running < self.limit
+        while !self.is_full()
             && let Some(waiter) = self.queue.pop(is_stale)
         {
             // A permit leaves the queue before it drops its receiver, so this cannot fail.
@@ -134,6 +161,7 @@ impl Drop for Permit {
             self.waiting.as_ref().and_then(|(caller, ticket, _)| state.queue.remove(*caller, *ticket));
         if dequeued.is_none() {
             state.running -= 1;
+            state.reserved -= usize::from(self.is_reserved);
             state.grant();
         }
     }
@@ -164,6 +192,21 @@ mod tests {
         drop(last);
         assert!(semaphore.request(CallerId::default, None, |_| Err(())).is_err());
         assert!(!request(&semaphore, 5).is_waiting(), "a refused request takes no permit");
+    }
+
+    #[test]
+    fn light_callers_use_the_reserve_and_delay_no_waiter() {
+        let semaphore = FairSemaphore::with_reserve(1, 1);
+        let first = request(&semaphore, 1);
+        let mut backlog: Vec<Permit> = (0..100).map(|_| request(&semaphore, 1)).collect();
+        assert!(backlog.iter().all(Permit::is_waiting), "the heavy caller cannot use the reserve");
+        let light = request(&semaphore, 2);
+        assert!(!light.is_waiting());
+        assert!(request(&semaphore, 3).is_waiting(), "the reserve is used up");
+        drop(first);
+        assert!(is_granted(&mut backlog[0]) && semaphore.running() == 2);
+        drop(light);
+        assert!(!is_granted(&mut backlog[1]) && !request(&semaphore, 3).is_waiting());
     }
 
     #[test]

@@ -11,7 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-use nodenomad_model::admission::{CONCURRENCY_MIN, CallerId, Overload, ServiceEstimate};
+use nodenomad_model::admission::{CONCURRENCY_MIN, CallerId, LIGHT_RESERVE, Overload, ServiceEstimate};
 use nodenomad_net::fair_semaphore::{FairSemaphore, Permit};
 
 /// Clones are cheap and share state.
@@ -42,7 +42,7 @@ impl Default for AdmissionGate {
 impl AdmissionGate {
     pub fn new(limit_min: usize) -> AdmissionGate {
         let estimate = Arc::new(Mutex::new(ServiceEstimate::new(limit_min)));
-        AdmissionGate { slots: FairSemaphore::new(limit_min), estimate }
+        AdmissionGate { slots: FairSemaphore::with_reserve(limit_min, LIGHT_RESERVE), estimate }
     }
 
     /// Waits for a request's turn. `node_waiting` counts the waiting requests of all gates of the node.

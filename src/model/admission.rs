@@ -5,8 +5,10 @@
 //! log and the runtime. [`ServiceEstimate`] measures how long an admitted request takes, adapts the limit, and decides
 //! whether a new request can still meet its deadline. A request that cannot is refused before it costs anything.
 //!
-//! Under overload, slots become free only when a log entry or a read round ends, so even the next request in line waits
-//! for a whole round. A request of a light caller ([`is_light`]) therefore starts at once, on one of a few reserved slots.
+//! Under overload, slots become free only when a log entry or a read round ends, so even the next request in line
+//! waits for a whole round. A request of a light caller ([`is_light`]) therefore starts at once, on one of a few
+//! reserved slots. It still shares its rounds with the running requests, so the limit also falls by up to half while
+//! there are light callers, if the smaller rounds cost little throughput.
 //!
 //! ## Invariants and what guards each
 //!
@@ -15,6 +17,8 @@
 //! - No traffic class starves: guarded by `fair_queue::tests::classes_share_the_turns_by_weight`.
 //! - A wrong estimate corrects itself, because a few requests are always admitted: guarded by
 //!   `tests::a_few_requests_are_always_admitted`.
+//! - Light callers cost a heavy one at most a tenth of its throughput through the lower limit: guarded by
+//!   `tests::light_callers_lower_the_limit_only_where_that_costs_little`.
 //! - One user cannot take all the space for waiting requests: guarded by
 //!   `tests::a_half_full_queue_keeps_its_space_for_light_callers`.
 //!
@@ -28,7 +32,8 @@ use crate::reason;
 pub use fair_queue::{CallerId, FairQueue, Position, TrafficClass, address_id, user_id};
 pub use send_window::{SEND_WINDOW_MIN, SendWindow};
 
-/// The lowest limit on concurrent requests. Group commit needs about this many writes to reach its throughput.
+/// The lowest limit on concurrent requests while there are no light callers. Group commit needs about this many
+/// writes to reach its throughput.
 pub const CONCURRENCY_MIN: usize = 256;
 /// The limit can grow to this multiple of its minimum.
 pub const CONCURRENCY_GROWTH_MAX: usize = 8;
@@ -44,6 +49,12 @@ const UNLOADED_BELOW: usize = 8;
 /// The limit grows while latency is at most this multiple of the unloaded latency. A write under load waits for the
 /// log entry in flight and then for its own, so a factor of 2 is normal.
 const LATENCY_FACTOR_MAX: u64 = 3;
+/// For light callers, the limit falls until latency is this multiple of the unloaded latency, but at most by half. A
+/// request spans two rounds, whose fixed costs are about twice the unloaded latency. Halving the limit from a factor
+/// of 18 to 10 is thus the worst case, and it costs a tenth of the throughput.
+const LIGHT_LATENCY_FACTOR: u64 = 10;
+/// A light caller counts as present until this many further requests have ended.
+const LIGHT_PRESENCE_SAMPLES: usize = 100_000;
 /// The shortest time after which a running request stops counting against the limit.
 const LEASE_MIN_US: u64 = 250_000;
 
@@ -93,6 +104,8 @@ pub struct ServiceEstimate {
     /// Samples since the limit was last reviewed, and whether any of them ran at the limit.
     samples: usize,
     was_saturated: bool,
+    /// For how many more samples a light caller counts as present.
+    light_samples_left: usize,
 }
 
 impl ServiceEstimate {
@@ -106,6 +119,7 @@ impl ServiceEstimate {
             unloaded_us,
             samples: 0,
             was_saturated: false,
+            light_samples_left: 0,
         }
     }
 
@@ -147,6 +161,11 @@ impl ServiceEstimate {
         if needed_us > left_us { Err(Overload::Deadline { needed_us }) } else { Ok(()) }
     }
 
+    /// Records that a request of a caller that [`is_light`] has started.
+    pub fn record_light_caller(&mut self) {
+        self.light_samples_left = LIGHT_PRESENCE_SAMPLES;
+    }
+
     /// Records the latency of a request that found `running` others when it started, and `remaining` when it ended.
     ///
     /// The limit is reviewed once per `limit` samples. It grows while more concurrency costs little latency, as on a
@@ -163,7 +182,12 @@ impl ServiceEstimate {
         if self.samples < self.limit {
             return;
         }
-        if service_us > LATENCY_FACTOR_MAX * self.unloaded_us.unwrap_or(0) {
+        let unloaded_us = self.unloaded_us.unwrap_or(0);
+        let for_light = (self.limit as u64 * LIGHT_LATENCY_FACTOR * unloaded_us / service_us.max(1)) as usize;
+        self.light_samples_left = self.light_samples_left.saturating_sub(self.samples);
+        if self.light_samples_left > 0 && for_light < self.limit_min {
+            self.limit = for_light.max(self.limit_min.div_ceil(2));
+        } else if service_us > LATENCY_FACTOR_MAX * unloaded_us {
             self.limit = (self.limit - self.limit / 8).max(self.limit_min);
         } else if self.was_saturated {
             self.limit = (self.limit + self.limit / 4).min(self.limit_min * CONCURRENCY_GROWTH_MAX);
@@ -179,8 +203,8 @@ fn average(average: &mut Option<u64>, sample_us: u64, weight: u64) -> u64 {
     *average.insert(average.map_or(sample_us, updated))
 }
 
-/// Whether a request comes from a light caller: its turn would come early in a long queue of `waiting` requests, none of
-/// which is from its connection. A user with many busy connections is not light, because those take turns first.
+/// Whether a request comes from a light caller: its turn would come early in a long queue of `waiting` requests, none
+/// of which is from its connection. A user with many busy connections is not light, because those take turns first.
 pub fn is_light(class: TrafficClass, position: Position, waiting: usize) -> bool {
     let is_early = position.turns <= LIGHT_RESERVE && waiting > LIGHT_RESERVE;
     is_early && position.of_connection == 0 && class != TrafficClass::Background
@@ -265,6 +289,8 @@ mod tests {
     #[test]
     fn the_limit_grows_on_a_long_link_and_shrinks_on_a_busy_processor() {
         let mut estimate = measured(80 * MS);
+        // A light caller changes nothing while a lower limit would cost throughput.
+        estimate.record_light_caller();
         (0..20_000).for_each(|_| estimate.record(160 * MS, LIMIT / 2, LIMIT));
         assert_eq!(estimate.limit(), LIMIT, "a limit that is not reached does not grow");
         (0..20_000).for_each(|_| estimate.record(160 * MS, estimate.limit() - 1, LIMIT));
@@ -275,6 +301,27 @@ mod tests {
         assert!((400..=600).contains(&estimate.limit()), "{estimate:?}");
         (0..20_000).for_each(|_| estimate.record(1000 * MS, estimate.limit() - 1, LIMIT));
         assert_eq!(estimate.limit(), LIMIT);
+    }
+
+    #[test]
+    fn light_callers_lower_the_limit_only_where_that_costs_little() {
+        // A round takes a millisecond, and `each_us` more for each of its requests. Two rounds hold all requests.
+        for (each_us, expected) in [(20, 256..=256), (40, 195..=215), (70, 128..=128), (1000, 128..=128)] {
+            let service_us = |limit: usize| 2 * MS + limit as u64 * each_us;
+            let per_s = |limit: usize| limit as u64 * 1000 * MS / service_us(limit);
+            let run = |estimate: &mut ServiceEstimate, samples: usize| {
+                (0..samples)
+                    .for_each(|_| estimate.record(service_us(estimate.limit()), estimate.limit(), LIMIT));
+                estimate.limit()
+            };
+            let mut estimate = measured(MS);
+            let alone = run(&mut estimate, 20_000);
+            estimate.record_light_caller();
+            let shared = run(&mut estimate, 20_000);
+            assert!(expected.contains(&shared), "{each_us} µs: {estimate:?}");
+            assert!(per_s(shared) >= per_s(alone) * 9 / 10, "{each_us} µs: {alone} became {shared}");
+            assert_eq!(run(&mut estimate, LIGHT_PRESENCE_SAMPLES), alone, "the light caller has left");
+        }
     }
 
     #[test]

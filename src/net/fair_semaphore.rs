@@ -136,6 +136,11 @@ impl Permit {
         self.waiting.is_some()
     }
 
+    /// Whether the permit is from the reserve for light callers.
+    pub fn is_reserved(&self) -> bool {
+        self.is_reserved
+    }
+
     /// Waits for this request's turn. Can be cancelled and called again.
     pub async fn granted(&mut self) {
         if let Some((_, _, receiver)) = &mut self.waiting {
@@ -201,7 +206,7 @@ mod tests {
         let mut backlog: Vec<Permit> = (0..100).map(|_| request(&semaphore, 1)).collect();
         assert!(backlog.iter().all(Permit::is_waiting), "the heavy caller cannot use the reserve");
         let light = request(&semaphore, 2);
-        assert!(!light.is_waiting());
+        assert!(!light.is_waiting() && light.is_reserved());
         assert!(request(&semaphore, 3).is_waiting(), "the reserve is used up");
         drop(first);
         assert!(is_granted(&mut backlog[0]) && semaphore.running() == 2);

@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use nodenomad_client::{Client, Error};
 use nodenomad_gateway::{Host, ReadPurpose};
+use nodenomad_model::admission::CONCURRENCY_MIN;
 use nodenomad_model::reason::Reason;
 use nodenomad_model::wire::Write;
 use nodenomad_net::fault::{Armed, Knob, arm, disarm};
@@ -106,6 +107,67 @@ fn ten_times_the_load_keeps_throughput_and_a_light_clients_latency() {
         sleep(3 * SECOND).await;
         assert_eq!(world.machine(0).node().requests.admission.waiting(), 0);
         assert!(slowest_put(&heavy, SECOND).await <= 2 * idle, "the cluster has recovered");
+    });
+}
+
+/// The requests come from inside the leader, so that no client slows down.
+#[test]
+fn a_light_caller_skips_the_queue_and_halves_the_running_writes() {
+    for_seeds("a_light_caller_skips_the_queue_and_halves_the_running_writes", [1], |world| async move {
+        const SMALL_ENTRY: usize = 8;
+        let (heavy, light) = (1, 2);
+        let (client, _capacity) = start(&world).await;
+        world.pin_leaders(&client).await;
+        arm(Armed::generate(Rng::from_seed(1)).without_points().with_knob(Knob::ProposalWrites, SMALL_ENTRY));
+        let map = client.newest_map().await.unwrap();
+        let route = map.route(&wire_client::key("/0")).unwrap();
+        let put_as = async |user: u64| {
+            let operations = vec![wire_client::put("/0", "v")];
+            let write = Write { operations, epoch: route.epoch, ..Write::default() };
+            let body = Some(request::Body::Write(WriteRequest { shard: route.shard.0, write: Some(write) }));
+            let request = Request { timeout_ms: 60_000, body, ..Request::default() };
+            let context = RequestContext { user, connection: user, ..RequestContext::default() };
+            let begin = Instant::now();
+            let served = world
+                .machine(0)
+                .spawn(|node| node.requests.clone().serve_in_process(node.member.node, request, context));
+            let reply = served.await.unwrap().body;
+            assert!(matches!(reply, Some(reply::Body::Write(_))), "{reply:?}");
+            begin.elapsed()
+        };
+        // The leader needs these writes to learn the unloaded latency, which is that of one entry.
+        let mut entry = Duration::ZERO;
+        for _ in 0..40 {
+            entry = put_as(light).await;
+        }
+
+        let written = Cell::new(0_usize);
+        let is_done = Cell::new(false);
+        let flood = join_all((0..CONCURRENCY_MIN + 64).map(async |_| {
+            while !is_done.get() {
+                put_as(heavy).await;
+                written.set(written.get() + 1);
+            }
+        }));
+        let measure = async {
+            sleep(15 * SECOND).await;
+            let before = written.get();
+            sleep(10 * SECOND).await;
+            let alone = written.get() - before;
+            let mut latencies = Vec::new();
+            for _ in 0..5 {
+                latencies.push(put_as(light).await);
+            }
+            let before = written.get();
+            let last = tokio::join!(biased; put_as(light), sleep(10 * SECOND)).0;
+            let shared = written.get() - before;
+            println!("{alone} writes alone and {shared} shared; {entry:?} became {latencies:?} and {last:?}");
+            assert!(shared >= alone * 9 / 10, "{alone} writes became {shared}");
+            let entries_of_full_limit = (CONCURRENCY_MIN / SMALL_ENTRY) as u32;
+            assert!(last <= entry * entries_of_full_limit * 3 / 4, "{entry:?} became {last:?}");
+            is_done.set(true);
+        };
+        tokio::join!(biased; flood, measure);
     });
 }
 

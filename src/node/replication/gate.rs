@@ -61,6 +61,9 @@ impl AdmissionGate {
         let left_us = deadline.saturating_duration_since(now).as_micros() as u64;
         let check = |load| known.check(load, node_waiting.load(Ordering::Relaxed), left_us);
         let mut permit = slots.request(caller, None, check)?;
+        if permit.is_reserved() {
+            estimate.lock().record_light_caller();
+        }
         if permit.is_waiting() {
             let _guard = WaitingGuard::new(node_waiting);
             let latest_start = now + Duration::from_micros(left_us.saturating_sub(known.start_margin_us()));

@@ -9,7 +9,7 @@ pub fn rows() -> Vec<Row> {
     vec![
         (
             "running reads, and running writes, per shard; running commits per processor",
-            format!("{CONCURRENCY_MIN} to {}, by latency", CONCURRENCY_MIN * CONCURRENCY_GROWTH_MAX),
+            format!("{} to {}, by latency", CONCURRENCY_MIN / 2, CONCURRENCY_MIN * CONCURRENCY_GROWTH_MAX),
             "further requests wait for their turn, or get a busy error if they would miss their deadline",
             "cluster::overload::a_request_that_cannot_meet_its_deadline_is_refused_at_once",
         ),

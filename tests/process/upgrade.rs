@@ -8,13 +8,15 @@
 //! each release from its commit, and records the data that these tests expect.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::redis::RespConnection;
 use crate::support::commands::{eventually, fails, run, succeeds};
 use crate::support::writers::{Writers, verify};
 use crate::support::{Cluster, NOMAD, Node, free_port};
+use futures_util::future::join_all;
+use nodenomad::client::Client;
 use nodenomad::cmd::cluster::context_file::Context;
 use nodenomad::cmd::cluster::session;
 use nodenomad::model::version::SUPPORTED;
@@ -428,6 +430,64 @@ async fn rolling_upgrade(release: u32) {
     let output = Command::new(&old).args(all).arg("-c").arg(cluster.context()).output().unwrap();
     assert_rows_unchanged(&rows(cluster.nomad(&all).as_bytes()), &rows(&output.stdout));
     assert!(output.status.success() && !output.stdout.is_empty());
+}
+
+/// Each node leads two shards, so that leaders of both releases replicate to followers of both, and serve clients of both.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs NODENOMAD_RELEASES"]
+async fn a_cluster_mixed_with_release_3_loses_and_repeats_no_concurrent_write() {
+    const PREFIXES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
+    const CLIENTS_PER_SHARD: usize = 24;
+    const ROUNDS: usize = 25;
+    let mut cluster = Cluster::new(3);
+    let old = released_program(&cluster, 3);
+    cluster.nodes.iter_mut().for_each(|node| node.program = Some(old.clone()));
+    cluster.start_all_with_settings(&PREFIXES[1..].join(","), &[("balance_leaders", "0")]);
+    let client = cluster.client().await;
+    cluster.wait_until_replicated(&client, 3).await;
+    for node in &mut cluster.nodes[1..] {
+        assert_eq!(node.terminate(), Some(0));
+        node.program = None;
+        node.restart();
+    }
+    for (shard, node) in (1..=PREFIXES.len()).zip(cluster.nodes.iter().cycle()) {
+        // A replica that has just restarted cannot lead until it has caught up.
+        eventually(|| run(&cluster, &format!("shard lead {shard} --to {}", node.id())).code == 0);
+    }
+
+    // The released client checks its own history, on a shard that this release leads.
+    let mut bench = Command::new(&old);
+    bench.args("bench mixed --check --prefix b/ --clients 8 --keys 100 --seconds 1 --warm-up 0".split(' '));
+    let bench =
+        bench.arg("-c").arg(cluster.context()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let shards = PREFIXES.map(|prefix| {
+        join_all((0..CLIENTS_PER_SHARD).map(|number| put_get_and_increment(&client, prefix, number, ROUNDS)))
+    });
+    let counts = join_all(shards).await;
+    let bench = bench.wait_with_output().unwrap();
+    assert!(bench.status.success(), "{bench:?}");
+    for (prefix, counts) in PREFIXES.into_iter().zip(counts) {
+        let mut counts = counts.concat();
+        counts.push(client.incr(format!("{prefix}/counter").as_bytes(), 1).await.unwrap());
+        counts.sort_unstable();
+        let expected = Vec::from_iter(1..=(CLIENTS_PER_SHARD * ROUNDS + 1) as i64);
+        assert_eq!(counts, expected, "an increment of {prefix}/counter was lost or repeated");
+    }
+    cluster.wait_for_equal_digests(&client, TIMEOUT).await;
+}
+
+/// In each round, writes a key of its own, increments the prefix's counter, and reads the key. Returns the counter's values.
+async fn put_get_and_increment(client: &Client, prefix: &str, number: usize, rounds: usize) -> Vec<i64> {
+    let key = format!("{prefix}/client-{number}");
+    let mut counts = Vec::new();
+    for round in 0..rounds {
+        let value = format!("{key} {round}");
+        client.put(key.as_bytes(), value.clone().into_bytes()).await.unwrap();
+        counts.push(client.incr(format!("{prefix}/counter").as_bytes(), 1).await.unwrap());
+        let found = client.get(key.as_bytes()).await.unwrap().expect("the key was just written");
+        assert_eq!(String::from_utf8_lossy(&found.value), value);
+    }
+    counts
 }
 
 /// Splits a shard while `leader` leads both that shard and the meta shard, whose leader runs the split job.

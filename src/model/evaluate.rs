@@ -131,6 +131,14 @@ pub trait Rows {
     /// Returns the newest version of `key`, even if it is deleted or expired.
     fn newest(&self, key: &Key) -> Result<Option<Version>, Self::Error>;
 
+    /// A shortcut for existence checks, which a store can serve from a cache. It may return true only if the newest
+    /// version of `key` has a value and does not expire. False is always correct.
+    #[doc(hidden)]
+    fn exists_permanently(&self, key: &Key) -> Result<bool, Self::Error> {
+        let _ = key;
+        Ok(false)
+    }
+
     /// Returns the first key in `range` that has a version newer than `since`. `since` must not be below the
     /// watermark.
     fn changed_since(&self, range: &KeyRange, since: Timestamp) -> Result<Option<Key>, Self::Error>;

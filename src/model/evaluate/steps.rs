@@ -444,6 +444,9 @@ impl ShardState {
                 if let Some(blocker) = self.txns.conflicting_lock(key, KeyAccess::Look, Some(id)) {
                     return Ok(Err(conflict(key, Some(&blocker))));
                 }
+                if matches!(need, KeyRequirement::There) && rows.exists_permanently(key)? {
+                    return Ok(Ok(u64::MAX));
+                }
                 let newest = rows.newest(key)?;
                 match need {
                     KeyRequirement::There => {

@@ -147,6 +147,10 @@ impl Applier {
                 };
                 rows.has_new_bounds |=
                     matches!(entry.kind, Some(wire::entry::Kind::Split(_) | wire::entry::Kind::TakeOver(_)));
+                if !matches!(entry.kind, Some(wire::entry::Kind::Batch(_))) {
+                    // Keys can leave the shard or the tier without a write.
+                    rows.shared.permanent_keys.clear();
+                }
                 let versions = &rows.shared.options.versions;
                 let outcomes = self
                     .state
@@ -330,6 +334,10 @@ impl Shared {
     }
 }
 
+fn is_permanent(version: &Version) -> bool {
+    version.value.is_some() && version.expires_at.is_none()
+}
+
 impl Rows for WriteBuffer<'_> {
     type Error = EngineError;
 
@@ -354,6 +362,18 @@ impl Rows for WriteBuffer<'_> {
         self.shared.read_for_apply(&snapshot, key)
     }
 
+    fn exists_permanently(&self, key: &Key) -> Result<bool, EngineError> {
+        let known = &self.shared.permanent_keys;
+        if known.contains(key.as_bytes()) {
+            return Ok(true);
+        }
+        let exists = self.newest(key)?.as_ref().is_some_and(is_permanent);
+        if exists {
+            known.insert(key.as_bytes());
+        }
+        Ok(exists)
+    }
+
     fn changed_since(&self, range: &KeyRange, since: Timestamp) -> Result<Option<Key>, EngineError> {
         let unpublished =
             self.written.iter().filter(|(key, version)| version.stamp > since && range.contains(key));
@@ -376,6 +396,9 @@ impl Rows for WriteBuffer<'_> {
     }
 
     fn write(&mut self, key: Key, version: Version) {
+        if !is_permanent(&version) {
+            self.shared.permanent_keys.remove(key.as_bytes());
+        }
         self.written.push((key, version));
     }
 

@@ -204,6 +204,7 @@ impl Shared {
             ReadView::from_snapshot(engine.snapshot(), MemtableStack::new(inherited), &state, reservation);
         let durable = durable_state_of(&*view.snapshot);
         *applier = state;
+        self.permanent_keys.clear();
         // Until readers see the new file, either file may have locks.
         self.has_locks.store(true, Ordering::Release);
         self.notify_split(&mut applier);

@@ -38,6 +38,7 @@ use super::legacy::file::ShardFile;
 use super::lsm::directory::{RunDirectory, RunOptions};
 use super::lsm::transfer::StagedRuns;
 use super::memtable_stack::MemtableStack;
+use super::permanent_keys::PermanentKeys;
 use super::record::{BadRecord, FileHeader};
 use super::writer::{Engine, OpenFile, Snapshot, SweepProgress, WriterState};
 
@@ -133,6 +134,7 @@ pub(super) struct Shared {
     pub written_bytes: AtomicU64,
     /// How many more batches of entries are prefetched ([`super::prefetch`]).
     pub prefetch_batches: AtomicU32,
+    pub permanent_keys: PermanentKeys,
     /// This is the child of a split, and its file is incomplete and has a temporary name. The file is rebuilt
     /// if it is lost.
     pub is_unfinished: AtomicBool,
@@ -236,6 +238,7 @@ impl Store {
         let is_unfinished = AtomicBool::new(engine.is_none());
         let writer = WriterState { engine, sweep_progress: SweepProgress::Due };
         let feed = ChangeFeed::new(options.feeds.clone());
+        let permanent_keys = PermanentKeys::new(options.runs.permanent_keys.clone());
         let shared = Shared {
             exec,
             disk: directory.disk.clone(),
@@ -254,6 +257,7 @@ impl Store {
             has_new_pages: AtomicBool::new(false),
             written_bytes: AtomicU64::new(0),
             prefetch_batches: AtomicU32::new(0),
+            permanent_keys,
             is_unfinished,
             is_converting: AtomicBool::new(false),
             directory,

@@ -108,6 +108,7 @@ pub mod record;
 mod order_key;
 mod memtable;
 mod memtable_stack;
+mod permanent_keys;
 
 mod dirty;
 mod block_checksums;

@@ -37,9 +37,10 @@ impl Store {
         let mut keys: Vec<Key> = Vec::new();
         for entry in entries {
             if let CommittedPayload::Normal(bytes) = &entry.payload
-                && let Ok(wire::Entry { kind: Some(wire::entry::Kind::Batch(batch)), .. }) =
+                && let Ok(wire::Entry { kind: Some(wire::entry::Kind::Batch(mut batch)), .. }) =
                     wire::Entry::decode(bytes.clone())
             {
+                batch.steps.iter_mut().for_each(|step| self.shared.drop_cached_checks(step));
                 keys.extend(keys_read_by(&batch));
             }
         }
@@ -49,6 +50,20 @@ impl Store {
 }
 
 impl Shared {
+    /// Removes the existence checks that will read no row from a copy of a step.
+    fn drop_cached_checks(&self, step: &mut wire::Step) {
+        let part = match &mut step.kind {
+            Some(wire::step::Kind::Prepare(prepare)) => prepare.part.as_mut(),
+            Some(wire::step::Kind::Decide(decide)) => decide.part.as_mut(),
+            _ => None,
+        };
+        let Some(part) = part else { return };
+        part.relies_on.retain(|read| match &read.what {
+            Some(wire::read_set_entry::What::Key(key)) if read.there => !self.permanent_keys.contains(key),
+            _ => true,
+        });
+    }
+
     /// Reads the newest version of `key` for `apply`, and starts prefetching if that waits for the disk. Blocks.
     pub(super) fn read_for_apply(&self, file: &Snapshot, key: &Key) -> Result<Option<Version>, EngineError> {
         if let Some(runs) = file.runs() {

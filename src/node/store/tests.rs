@@ -25,6 +25,7 @@ mod crash;
 mod damage;
 mod encrypted;
 mod engines;
+mod existence;
 mod feeds;
 mod flushing;
 mod interruptions;

@@ -22,11 +22,15 @@ use nodenomad_runs::{
 
 use crate::backend::CorruptionFlag;
 use crate::engine::EngineError;
+use crate::permanent_keys::PermanentKeyTable;
 
 /// The suffix of run files.
 pub const RUN_SUFFIX: &str = ".run";
 /// Indexes and filters get the cache size divided by this.
 const INDEX_SHARE_DIVISOR: u64 = 2;
+/// The cache of permanent keys gets the cache size divided by this, out of the share of the indexes.
+const KEY_SHARE_DIVISOR: u64 = 16;
+const KEY_SHARE_MAX_BYTES: u64 = 32 << 20;
 /// Client reads that wait for the disk at the same time, per node. Prefetching has the same limit.
 const DISK_READS_MAX: usize = 64;
 
@@ -34,6 +38,7 @@ const DISK_READS_MAX: usize = 64;
 #[derive(Clone, Debug)]
 pub struct RunOptions {
     pub cache: Arc<RunCache>,
+    pub permanent_keys: Arc<PermanentKeyTable>,
     /// Bounds the threads on which client reads wait for the disk.
     pub disk_reads: Arc<Semaphore>,
     /// The same for prefetching, which must not queue behind client reads, because writes wait for it.
@@ -84,12 +89,15 @@ pub struct Reservation {
 }
 
 impl RunOptions {
-    /// Options with a block cache of `cache_bytes`, and at most `descriptors` open run files.
+    /// Options with caches of `cache_bytes` in all, and at most `descriptors` open run files.
     pub fn new(cache_bytes: u64, descriptors: usize) -> RunOptions {
-        let index_bytes = cache_bytes / INDEX_SHARE_DIVISOR;
-        let cache = CacheOptions { data_bytes: cache_bytes - index_bytes, index_bytes, descriptors };
+        let key_bytes = (cache_bytes / KEY_SHARE_DIVISOR).min(KEY_SHARE_MAX_BYTES);
+        let index_bytes = cache_bytes / INDEX_SHARE_DIVISOR - key_bytes;
+        let data_bytes = cache_bytes - index_bytes - key_bytes;
+        let cache = CacheOptions { data_bytes, index_bytes, descriptors };
         RunOptions {
             cache: RunCache::new(cache),
+            permanent_keys: PermanentKeyTable::new(key_bytes),
             disk_reads: Arc::new(Semaphore::new(DISK_READS_MAX)),
             prefetch_reads: Arc::new(Semaphore::new(DISK_READS_MAX)),
             layout: RunLayout::default(),

@@ -257,12 +257,12 @@ impl Client {
 
     pub(crate) async fn commit_wire<E: From<Error>>(
         &self,
-        transaction: Transaction,
+        mut transaction: Transaction,
         mut on_finalize: impl FnMut(&FinalizedTxn) -> Result<(), E>,
     ) -> Result<Committed, E> {
         let mut retry = self.0.write_retry(|| transaction.encoded_len());
         loop {
-            let finalized = self.0.finalize(&mut retry, transaction.clone()).await?;
+            let finalized = self.0.finalize(&mut retry, transaction).await?;
             on_finalize(&finalized)?;
             if let CommitResult::Committed(committed) = self.0.send(&mut retry, &finalized).await? {
                 return Ok(committed);
@@ -272,6 +272,7 @@ impl Client {
                 return Err(retry.give_up().into());
             }
             retry.back_off(&self.0.rng).await;
+            transaction = finalized.transaction;
         }
     }
 }

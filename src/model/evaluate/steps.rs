@@ -501,9 +501,13 @@ impl ShardState {
         stamp: Timestamp,
         rows: &mut R,
     ) {
-        let before: BTreeMap<Key, PendingVersion> = self.release(id, rows).into_iter().collect();
-        for (key, draft) in before.into_iter().chain(drafts).collect::<BTreeMap<_, _>>() {
-            rows.write(key, draft.version(stamp));
+        let before = self.release(id, rows);
+        let write = |(key, draft): (Key, PendingVersion)| rows.write(key, draft.version(stamp));
+        // Rows are written in key order. Most transactions have one part, which the client has sorted.
+        if before.is_empty() && drafts.is_sorted_by(|one, next| one.0 < next.0) {
+            drafts.into_iter().for_each(write);
+        } else {
+            before.into_iter().chain(drafts).collect::<BTreeMap<_, _>>().into_iter().for_each(write);
         }
     }
 

@@ -98,14 +98,16 @@ pub fn is_single_part(map: &ShardMap, txn: &Transaction, primary: &Key) -> Resul
     let Some(shard) = map.shard_of(primary) else { return Ok(false) };
     let operations = || txn.conditions.iter().chain(&txn.then).chain(&txn.otherwise);
     let count = operations().count() + txn.relies_on.len();
-    let is_inside = |operation: &Operation| {
-        Key::from_internal(operation.key.clone()).is_ok_and(|key| shard.range.contains(&key))
-    };
+    let is_inside = |operation: &Operation| shard.range.contains_stored(&operation.key);
     if count > PART_OPERATIONS_MAX || !operations().all(is_inside) || txn.encoded_len() > PART_MAX_BYTES * 4 {
         return Ok(false);
     }
     for dependency in &txn.relies_on {
-        if split_dependency(map, dependency)?.iter().any(|(of, ..)| *of != Some(shard.id)) {
+        let is_local = match &dependency.what {
+            Some(read_set_entry::What::Key(key)) => shard.range.contains_stored(key),
+            _ => split_dependency(map, dependency)?.iter().all(|(of, ..)| *of == Some(shard.id)),
+        };
+        if !is_local {
             return Ok(false);
         }
     }

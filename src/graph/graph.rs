@@ -14,6 +14,7 @@ use futures_util::{FutureExt, TryStreamExt};
 use parking_lot::Mutex;
 use serde_json::{Value as Json, json};
 
+use crate::blind_write::{BlindWrite, GroupCommit};
 use crate::element::{Edge, EdgeId, GraphOptions, Properties, Vertex, validate_name};
 use crate::error::GraphError;
 use crate::layout::{Layout, RowKey};
@@ -41,6 +42,7 @@ struct Handle {
     definition: Mutex<Arc<Definition>>,
     timestamps: Rounds<Result<Present, Error>>,
     reloads: Rounds<Result<Option<Arc<Definition>>, Error>>,
+    commits: GroupCommit,
 }
 
 /// What the `C` and `D` rows say at one timestamp.
@@ -117,6 +119,7 @@ impl Graph {
             definition: Mutex::new(Arc::new(definition)),
             timestamps: Rounds::new(),
             reloads: Rounds::new(),
+            commits: GroupCommit::default(),
         }))
     }
 
@@ -236,6 +239,15 @@ impl Graph {
             }
         }
         Ok(Header::Deletions(Arc::new(deleted)))
+    }
+
+    /// Commits the write of one vertex or edge together with concurrent ones. See [`BlindWrite::commit`].
+    pub(crate) async fn commit_in_group(
+        &self,
+        write: BlindWrite,
+        definition: &Definition,
+    ) -> Result<bool, Error> {
+        self.0.commits.commit(write, &definition.writer, definition.schema.record.since).await
     }
 
     /// Runs a write, and repeats it if the schema has changed.

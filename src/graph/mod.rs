@@ -40,6 +40,8 @@
 
 mod budget;
 mod rounds;
+mod batches;
+mod blind_write;
 mod error;
 mod element;
 mod record;

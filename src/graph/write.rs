@@ -6,6 +6,8 @@
 //!
 //! A vertex cannot be written while its ID is being deleted. A single write makes that a condition on the tombstone,
 //! which is next to the vertex. A batch instead has the `D` rows in its read set, which costs nothing per vertex.
+//!
+//! Writes that need no read first try the shortcut of [`crate::blind_write`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,11 +17,12 @@ use futures_util::future::{BoxFuture, try_join};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 
-use crate::element::{Edge, EdgeId, Element, Properties, Vertex, validate_id};
+use crate::blind_write::BlindWrite;
+use crate::element::{EDGE_MAX_BYTES, Edge, EdgeId, Element, Properties, Vertex, validate_id};
 use crate::error::GraphError;
-use crate::graph::{Definition, Graph};
+use crate::graph::{Definition, Graph, Header, Present};
 use crate::layout::{List, RowKey, encode_edge, encode_vertex};
-use nodenomad_client::{BranchOperation, Branches, Effects, Expected, RangeQuery, ScanRange, Txn};
+use nodenomad_client::{BranchOperation, Branches, Effects, Error, Expected, RangeQuery, ScanRange, Txn};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::RowKind;
 
@@ -51,6 +54,9 @@ impl Graph {
     /// Creates a vertex, or replaces its label and all its properties. Its edges stay.
     pub async fn put_vertex(&self, vertex: &Vertex) -> Outcome {
         let value = encode_vertex(vertex)?;
+        if self.put_vertex_in_group(&vertex.id, &value).await? {
+            return Ok(());
+        }
         let branches = &Branches {
             conditions: vec![(self.layout().tombstone(&vertex.id).to_name(), Expected::Absent)],
             then: vec![BranchOperation::Put {
@@ -64,6 +70,20 @@ impl Graph {
             Ok(definition.writer.if_then_else(branches.clone()).await?.held)
         });
         if write.await? { Ok(()) } else { Err(self.being_deleted(&vertex.id).await) }
+    }
+
+    async fn put_vertex_in_group(&self, id: &str, value: &Bytes) -> Outcome<bool> {
+        let definition = self.definition();
+        // The limit on the value bounds the size of a shared commit.
+        if value.len() > EDGE_MAX_BYTES || !definition.schema.record.indexes.is_empty() {
+            return Ok(false);
+        }
+        let write = BlindWrite {
+            rows: vec![(self.layout().vertex(id), value.clone())],
+            absent: vec![self.layout().tombstone(id)],
+            ..BlindWrite::default()
+        };
+        Ok(self.commit_in_group(write, &definition).await?)
     }
 
     /// Changes some properties of a vertex, and returns the result. A null value removes its property.
@@ -109,7 +129,27 @@ impl Graph {
         Ok(run_all(writes).await?.into_iter().sum())
     }
 
+    /// Applies only while no deletion is pending. Concurrent chunks share their read of the header.
+    async fn put_vertices_blindly(&self, rows: &[VertexRow<'_>]) -> Outcome<bool> {
+        let Present { at, header } = self.present().await?;
+        match header.await {
+            Ok(Header::Deletions(deleted)) if deleted.is_empty() => {}
+            Ok(_) | Err(Error::TooOld(_)) => return Ok(false),
+            Err(error) => return Err(error.into()),
+        }
+        let write = BlindWrite {
+            rows: rows.iter().map(|row| (row.key.clone(), row.value.clone())).collect(),
+            unchanged: Some((self.layout().header(), at)),
+            ..BlindWrite::default()
+        };
+        let definition = self.definition();
+        Ok(write.commit(&definition.writer).await?)
+    }
+
     async fn write_vertex_chunk(&self, rows: &[VertexRow<'_>], replace: bool) -> Outcome<u64> {
+        if replace && self.put_vertices_blindly(rows).await? {
+            return Ok(rows.len() as u64);
+        }
         self.transact(|txn, _, _| async move {
             self.snapshot_for(&txn).await?;
             for marker in txn.range(RangeQuery::new(self.layout().header())).await? {
@@ -150,6 +190,12 @@ impl Graph {
 
     /// Creates an edge, or replaces its properties and its expiry time. Both vertices must exist.
     pub async fn put_edge(&self, edge: &Edge) -> Outcome {
+        let definition = self.definition();
+        if let Some(write) = self.blind_write_of(&[edge], &definition)
+            && self.commit_in_group(write, &definition).await?
+        {
+            return Ok(());
+        }
         self.write_edge_chunk(&[edge], None).await
     }
 
@@ -168,8 +214,37 @@ impl Graph {
         let latest: BTreeMap<&EdgeId, &Edge> = edges.iter().map(|edge| (&edge.id, edge)).collect();
         let edges: Vec<&Edge> = latest.into_values().collect();
         let chunks = chunks(&edges, |edge| edge.bytes()).into_iter();
-        let writes: Vec<_> = chunks.map(|chunk| self.write_edge_chunk(chunk, None).boxed()).collect();
+        let writes: Vec<_> = chunks.map(|chunk| self.put_edge_chunk(chunk).boxed()).collect();
         run_all(writes).await.map(drop)
+    }
+
+    async fn put_edge_chunk(&self, edges: &[&Edge]) -> Outcome {
+        let definition = self.definition();
+        if let Some(write) = self.blind_write_of(edges, &definition)
+            && write.commit(&definition.writer).await?
+        {
+            return Ok(());
+        }
+        self.write_edge_chunk(edges, None).await
+    }
+
+    /// Returns `None` if one of the edges needs a read, or is invalid.
+    fn blind_write_of(&self, edges: &[&Edge], definition: &Definition) -> Option<BlindWrite> {
+        let needs_read = |edge: &&Edge| {
+            edge.expires_at_ms.is_some()
+                || definition.options.order.contains_key(&edge.id.edge_type)
+                || definition.constrains_ends(&edge.id.edge_type)
+        };
+        if edges.iter().any(needs_read) {
+            return None;
+        }
+        let mut write = BlindWrite::default();
+        for edge in edges {
+            let (keys, value) = self.edge_rows(edge, definition).ok()?;
+            write.rows.extend(keys.into_iter().map(|key| (key, value.clone())));
+            write.present.extend([self.layout().vertex(&edge.id.from), self.layout().vertex(&edge.id.to)]);
+        }
+        Some(write)
     }
 
     async fn write_edge_chunk(&self, edges: &[&Edge], ttl: Option<Duration>) -> Outcome {

@@ -117,12 +117,17 @@ impl Client {
         )
     }
 
-    fn start_scan(
-        &self,
-        scan: Scan,
-        observed: Option<Arc<Mutex<Observations>>>,
-    ) -> BoxStream<'static, Result<ScanPage, Error>> {
-        let Scan { ranges, program, reverse, options, parallel } = scan;
+    /// Returns the rows of the first page of a scan, and what remains of its ranges. `parallel` is ignored.
+    #[doc(hidden)]
+    pub async fn first_scan_page(&self, scan: Scan) -> Result<(Vec<ScannedRow>, Vec<ScanRange>), Error> {
+        let mut cursor = self.scan_cursor(scan, None);
+        let rows = cursor.next_page().await?.map(|page| page.rows).unwrap_or_default();
+        Ok((rows, cursor.remaining.into()))
+    }
+
+    /// Returns one cursor for all ranges.
+    fn scan_cursor(&self, scan: Scan, observed: Option<Arc<Mutex<Observations>>>) -> ScanCursor {
+        let Scan { ranges, program, reverse, options, .. } = scan;
         let mut encoded = program.encode();
         if observed.is_some() {
             encoded.insert(0, OBSERVE);
@@ -139,10 +144,19 @@ impl Client {
             options,
         });
         let ranges = ranges.into_iter().map(|it| ScanRange { range: it.range.within_keyspace(), ..it });
-        let ranges = ranges.filter(|range| !range.is_finished());
+        ScanCursor { settings, remaining: ranges.filter(|range| !range.is_finished()).collect() }
+    }
+
+    fn start_scan(
+        &self,
+        scan: Scan,
+        observed: Option<Arc<Mutex<Observations>>>,
+    ) -> BoxStream<'static, Result<ScanPage, Error>> {
+        let parallel = scan.parallel;
+        let ScanCursor { settings, remaining } = self.scan_cursor(scan, observed);
         let cursors = match parallel {
-            0 | 1 => vec![ranges.collect()],
-            _ => group_by_shard(&self.0.map(), ranges),
+            0 | 1 => vec![remaining],
+            _ => group_by_shard(&self.0.map(), remaining.into_iter()),
         };
         let streams = cursors.into_iter().map(move |remaining| {
             let cursor = ScanCursor { settings: settings.clone(), remaining };

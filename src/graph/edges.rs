@@ -12,7 +12,7 @@ use crate::element::{Direction, Edge, validate_id, validate_name};
 use crate::error::GraphError;
 use crate::filter::Filter;
 use crate::layout::{EdgeKey, List, RowKey, decode_edge, key_of};
-use crate::snapshot::{GraphSnapshot, Pages, document_of, rows_output};
+use crate::snapshot::{GraphSnapshot, RowPages, document_of, rows_of, rows_output};
 use nodenomad_client::ScanRange;
 use nodenomad_model::key::KeyRange;
 use nodenomad_query::{Aggregate, Grouping, Groups, Output, Program, ScannedRow};
@@ -57,7 +57,7 @@ pub(crate) struct EdgeCursor {
     needs_properties: bool,
     /// The ranges of the current scan, by their tags. Empty unless some of them may have to be continued.
     ranges: Vec<RangeProgress>,
-    pages: Option<Pages>,
+    pages: Option<RowPages>,
     rows: VecDeque<ScannedRow>,
 }
 
@@ -228,7 +228,7 @@ impl EdgeCursor {
         while self.rows.is_empty() {
             match &mut self.pages {
                 Some(pages) => match meter.wait(pages.try_next()).await?? {
-                    Some(page) => self.rows = page.rows.into(),
+                    Some(rows) => self.rows = rows.into(),
                     None => self.pages = None,
                 },
                 None => {
@@ -281,8 +281,17 @@ impl EdgeCursor {
                 ranges.iter().map(|range| RangeProgress { rest: range.clone(), hidden: 0 }).collect();
         }
         let program = self.selection.program(rows_output(self.needs_properties));
-        self.pages =
-            Some(self.snapshot.scan(ranges, program, reverse, if count > 1 { PARALLEL_SHARDS } else { 1 }));
+        // A shared scan needs the tags, and a filter could make it slow for the other callers.
+        let can_share = count == 1 && self.ranges.is_empty() && self.selection.filter.is_none();
+        self.pages = Some(match can_share {
+            true => self.snapshot.shared_scan(ranges, program, reverse),
+            false => rows_of(self.snapshot.scan(
+                ranges,
+                program,
+                reverse,
+                if count > 1 { PARALLEL_SHARDS } else { 1 },
+            )),
+        });
         true
     }
 }

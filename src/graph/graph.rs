@@ -4,7 +4,8 @@
 //! refuses an outdated one. The handle then reloads the schema and repeats the write, so all writers agree on which edge
 //! types are ordered, and none can write to a graph that has been dropped.
 //!
-//! The clones of a handle share their concurrent requests for a timestamp, for the header and for the schema.
+//! The clones of a handle share their concurrent requests for a timestamp, for the header and for the schema. They
+//! also share commits ([`crate::blind_write`]) and scans of single lists ([`crate::shared_scan`]).
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -19,6 +20,7 @@ use crate::element::{Edge, EdgeId, GraphOptions, Properties, Vertex, validate_na
 use crate::error::GraphError;
 use crate::layout::{Layout, RowKey};
 use crate::rounds::{Rounds, SharedFuture};
+use crate::shared_scan::SharedScans;
 use nodenomad_client::schema::{ApplyOptions, GraphSchema, SchemaError, StoredSchema, Violation};
 use nodenomad_client::{BatchOperation, Client, Effects, Error, RangeQuery, Snapshot, Txn};
 use nodenomad_model::access::Verb;
@@ -43,6 +45,7 @@ struct Handle {
     timestamps: Rounds<Result<Present, Error>>,
     reloads: Rounds<Result<Option<Arc<Definition>>, Error>>,
     commits: GroupCommit,
+    scans: SharedScans,
 }
 
 /// What the `C` and `D` rows say at one timestamp.
@@ -120,6 +123,7 @@ impl Graph {
             timestamps: Rounds::new(),
             reloads: Rounds::new(),
             commits: GroupCommit::default(),
+            scans: SharedScans::default(),
         }))
     }
 
@@ -194,6 +198,10 @@ impl Graph {
 
     pub(crate) fn layout(&self) -> &Layout {
         &self.0.layout
+    }
+
+    pub(crate) fn shared_scans(&self) -> &SharedScans {
+        &self.0.scans
     }
 
     pub(crate) fn definition(&self) -> Arc<Definition> {

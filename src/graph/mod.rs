@@ -42,6 +42,7 @@ mod budget;
 mod rounds;
 mod batches;
 mod blind_write;
+mod shared_scan;
 mod error;
 mod element;
 mod record;

@@ -6,7 +6,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use futures_util::stream::BoxStream;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{FutureExt, StreamExt, TryStreamExt};
 use serde_json::Value as Json;
 
 use crate::budget::{Budget, Meter, ReadCounter};
@@ -14,6 +15,7 @@ use crate::element::{Edge, EdgeId, Element, Properties, Vertex, to_json, validat
 use crate::error::GraphError;
 use crate::graph::{Definition, Graph, Header, Present};
 use crate::layout::Layout;
+use crate::shared_scan::ScanStart;
 use nodenomad_client::{Error, ReadOptions, Scan, ScanPage, ScanRange, Snapshot};
 use nodenomad_model::key::Key;
 use nodenomad_model::time::Timestamp;
@@ -23,6 +25,8 @@ use nodenomad_query::{Expr, Output, Program, ScannedRow};
 const FIRST_BATCH: usize = 32;
 
 pub(crate) type Pages = BoxStream<'static, Result<ScanPage, Error>>;
+/// The rows of each page.
+pub(crate) type RowPages = BoxStream<'static, Result<Vec<ScannedRow>, Error>>;
 
 /// A read-only view of a graph at one timestamp. It is cheap to clone, and stays readable for as long as the cluster
 /// retains history.
@@ -82,6 +86,10 @@ pub(crate) fn rows_output(needs_values: bool) -> Output {
 /// Takes the value of a row from [`rows_output`]. A value that was not requested is an empty object.
 pub(crate) fn document_of(row: &mut ScannedRow) -> Json {
     row.values.pop().map_or_else(|| Json::Object(Properties::new()), to_json)
+}
+
+pub(crate) fn rows_of(pages: Pages) -> RowPages {
+    pages.map_ok(|page| page.rows).boxed()
 }
 
 impl Layout {
@@ -167,5 +175,24 @@ impl GraphSnapshot {
     ) -> Pages {
         let options = ReadOptions { at: Some(self.at()), ..ReadOptions::default() };
         self.graph.client().scan_pages(Scan { ranges, program, reverse, options, parallel })
+    }
+
+    /// Like [`GraphSnapshot::scan`] on one shard at a time. The first request is shared with concurrent calls.
+    pub(crate) fn shared_scan(&self, ranges: Vec<ScanRange>, program: Program, reverse: bool) -> RowPages {
+        let options = ReadOptions { at: Some(self.at()), ..ReadOptions::default() };
+        let scan = Scan { ranges, program, reverse, options, parallel: 1 };
+        let graph = self.graph.clone();
+        let pages = async move {
+            let start = graph.shared_scans().start(graph.client(), scan.clone()).await;
+            let Some(ScanStart { rows, rest }) = start else {
+                return rows_of(graph.client().scan_pages(scan));
+            };
+            let first = stream::iter([Ok::<_, Error>(rows)]);
+            if rest.is_empty() {
+                return first.boxed();
+            }
+            first.chain(rows_of(graph.client().scan_pages(Scan { ranges: rest, ..scan }))).boxed()
+        };
+        pages.flatten_stream().boxed()
     }
 }

@@ -5,6 +5,7 @@ mod faults;
 mod large;
 mod lifecycle;
 mod model;
+mod sharing;
 mod shortcuts;
 mod star;
 

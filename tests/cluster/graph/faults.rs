@@ -57,6 +57,11 @@ async fn write_randomly(
             acknowledged.borrow_mut().insert(id);
             Ok(())
         }
+        8 => {
+            // Concurrent writes to the same shards share a commit.
+            let edges = [edge(), edge(), edge()];
+            join_all(edges.iter().map(|edge| graph.put_edge(edge))).await.into_iter().collect()
+        }
         _ => graph.put_edge(&edge()).await,
     }
 }

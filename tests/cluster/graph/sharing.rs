@@ -1,0 +1,195 @@
+//! Concurrent operations on one handle share their requests, and each still has the result that it would have alone.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::future::{join, join_all};
+use nodenomad_client::{Client, Error};
+use nodenomad_graph::{Deletion, Direction, Edge, EdgeSelection, Graph, GraphError, GraphSnapshot, Vertex};
+use nodenomad_model::id::ShardId;
+use nodenomad_model::key::Key;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::Owner;
+use nodenomad_net::wire::ShardSplit;
+use nodenomad_net::wire::admin_request::Body;
+use nodenomad_simulation::resharder::Resharder;
+use nodenomad_simulation::{for_first, for_seeds};
+use serde_json::json;
+use tokio::time::sleep;
+
+use super::{PREFIX, assert_consistent, create, start};
+use crate::query::restricted_client;
+
+type Outcome<T = ()> = Result<T, GraphError>;
+
+async fn put_concurrently(graph: &Graph, ids: &[&str]) -> Vec<Outcome> {
+    let vertices = Vec::from_iter(ids.iter().map(|id| Vertex::new(*id)));
+    join_all(vertices.iter().map(|vertex| graph.put_vertex(vertex))).await
+}
+
+async fn link_concurrently(graph: &Graph, pairs: &[(&str, &str)]) -> Vec<Outcome> {
+    let edges = Vec::from_iter(pairs.iter().map(|(from, to)| Edge::new(*from, "plain", *to)));
+    join_all(edges.iter().map(|edge| graph.put_edge(edge))).await
+}
+
+fn assert_written(outcomes: &[Outcome]) {
+    assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+}
+
+/// The number of different transactions that last wrote these vertices.
+async fn commits_of(client: &Client, ids: &[&str]) -> usize {
+    let mut stamps = BTreeSet::<Timestamp>::new();
+    for id in ids {
+        let row = client.get(format!("{PREFIX}V{id}\0\x01").as_bytes()).await.unwrap();
+        stamps.insert(row.unwrap_or_else(|| panic!("{id} was not written")).stamp);
+    }
+    stamps.len()
+}
+
+async fn list(snapshot: &GraphSnapshot, id: &str, selection: &EdgeSelection) -> Outcome<Vec<Edge>> {
+    let neighbors = snapshot.neighbors(id, selection)?.all().await?;
+    Ok(neighbors.into_iter().map(|neighbor| neighbor.edge).collect())
+}
+
+/// Reads lists of several kinds all at once, and compares each with a read of its own. Returns the number of edges.
+async fn compare_lists(snapshot: &GraphSnapshot, ids: &[&str]) -> usize {
+    let selections = [
+        EdgeSelection::new(Direction::Both, &[]),
+        EdgeSelection::new(Direction::Out, &["plain"]),
+        EdgeSelection::new(Direction::Out, &["ordered"]).newest(2),
+    ];
+    let reads = Vec::from_iter(ids.iter().flat_map(|id| selections.iter().map(move |edges| (*id, edges))));
+    let together = join_all(reads.iter().map(|&(id, edges)| list(snapshot, id, edges))).await;
+    let mut count = 0;
+    for (&(id, edges), found) in reads.iter().zip(together) {
+        let alone = list(snapshot, id, edges).await.unwrap();
+        assert_eq!(found.unwrap(), alone, "{id}, {edges:?}");
+        count += alone.len();
+    }
+    count
+}
+
+#[test]
+fn concurrent_operations_share_requests_but_not_failures() {
+    for_first("concurrent_operations_share_requests_but_not_failures", 0..2, |world| async move {
+        let (client, graph) = start(&world, 3).await;
+        // A shard boundary divides the lists of `v3`, and `v8` is in a further shard.
+        let ids = ["v2-a", "v3", "v2-b", "v2-c", "v8"];
+        assert_written(&put_concurrently(&graph, &ids).await);
+        assert_eq!(commits_of(&client, &["v2-a", "v2-b", "v2-c"]).await, 1);
+        assert_eq!(commits_of(&client, &["v2-a", "v8"]).await, 2);
+        assert_written(&put_concurrently(&graph, &["v2-a", "v2-b", "v2-a"]).await);
+        assert_eq!(commits_of(&client, &["v2-a", "v2-b"]).await, 2, "each write has its own version");
+
+        let pairs = Vec::from_iter(ids.into_iter().flat_map(|from| ids.map(|to| (from, to))));
+        assert_written(&link_concurrently(&graph, &pairs).await);
+        let ordered =
+            pairs.iter().zip(0..).map(|(&(from, to), n)| Edge::new(from, "ordered", to).with("w", n));
+        graph.put_edges(&Vec::from_iter(ordered)).await.unwrap();
+        let before = graph.snapshot().await.unwrap();
+        // Of each type, a vertex has a self-loop and four edges in each direction.
+        assert_eq!(compare_lists(&before, &ids).await, 5 * (18 + 5 + 2));
+
+        let linked = link_concurrently(&graph, &[("v2-a", "v2-absent"), ("v2-b", "v2-c")]).await;
+        assert!(matches!(&linked[..], [Err(GraphError::NoVertex(_)), Ok(())]), "{linked:?}");
+
+        // The rows that the deletion of a vertex with many edges writes first.
+        let owner = client.with_claim(Owner::Graph, 0);
+        owner.put(b"/g/Dv2-c\0\x01", "").await.unwrap();
+        owner.put(b"/g/Vv2-c\0\x01x", "").await.unwrap();
+        owner.delete(b"/g/Vv2-c\0\x01").await.unwrap();
+        let written = put_concurrently(&graph, &["v2-c", "v2-d"]).await;
+        assert!(matches!(&written[..], [Err(GraphError::BeingDeleted { .. }), Ok(())]), "{written:?}");
+        let refused = graph.put_vertices(&[Vertex::new("v2-c")]).await;
+        assert!(matches!(refused, Err(GraphError::BeingDeleted { .. })), "{refused:?}");
+        let refused = graph.put_edges(&[Edge::new("v2-d", "plain", "v2-c")]).await;
+        assert!(matches!(refused, Err(GraphError::NoVertex(_))), "{refused:?}");
+        let after = graph.snapshot().await.unwrap();
+        let counts = join(compare_lists(&before, &ids), compare_lists(&after, &["v2-a", "v3", "v2-b", "v8"]));
+        assert_eq!(counts.await, (5 * (18 + 5 + 2), 4 * (14 + 4 + 2)));
+        graph.finish_deletion("v2-c", |_| ()).await.unwrap();
+
+        // A deletion across shards holds locks while shared commits add edges to its vertex.
+        let links = async {
+            for round in 0..10 {
+                let outcomes = link_concurrently(&graph, &[("v2-d", "v2-a"), ("v2-d", "v2-b")]).await;
+                let is_expected = matches!(&outcomes[..], [Ok(()) | Err(GraphError::NoVertex(_)), Ok(())]);
+                assert!(is_expected, "round {round}: {outcomes:?}");
+            }
+        };
+        let (deletion, ()) = join(graph.delete_vertex("v2-a"), links).await;
+        if deletion.unwrap() == Deletion::Pending {
+            graph.finish_deletion("v2-a", |_| ()).await.unwrap();
+        }
+        assert_eq!(graph.stored_edges("v2-a").await.unwrap(), 0);
+        assert_consistent(&graph).await;
+    });
+}
+
+#[test]
+fn shared_requests_follow_a_split() {
+    for_seeds("shared_requests_follow_a_split", [1], |world| async move {
+        let client = world.start_single_node().await;
+        let writer = create(&client).await;
+        let reader = Graph::open(&world.client("reader").await, PREFIX).await.unwrap();
+        let ids = ["a", "y", "b", "z"];
+        assert_written(&put_concurrently(&writer, &ids).await);
+
+        let resharder = Resharder::new(&world).await;
+        let at = Key::from_name(b"/g/Vm").unwrap();
+        let shard = client.map().route(&at).unwrap().shard;
+        let split = ShardSplit { shard: shard.0, at: at.to_bytes() };
+        resharder.client.admin(Body::ShardSplit(split)).await.unwrap();
+        resharder.wait_until_settled(ShardId::META).await;
+
+        // Both handles still have the old shard map.
+        sleep(Duration::from_secs(2)).await;
+        assert_written(&put_concurrently(&writer, &ids).await);
+        assert_written(&put_concurrently(&writer, &ids).await);
+        assert_eq!(commits_of(&resharder.client, &ids).await, 2, "each shard has its own commit");
+        assert_written(&link_concurrently(&writer, &[("a", "y"), ("y", "b"), ("b", "z"), ("z", "a")]).await);
+        assert_eq!(compare_lists(&reader.snapshot().await.unwrap(), &ids).await, 4 * (2 + 1));
+        assert_consistent(&reader).await;
+    });
+}
+
+#[test]
+fn shared_requests_obey_permissions_and_schemas() {
+    for_seeds("shared_requests_obey_permissions_and_schemas", [1], |world| async move {
+        let client = world.start_single_node().await;
+        let stale = create(&client).await;
+        assert_written(&put_concurrently(&stale, &["a", "b"]).await);
+        assert_written(&link_concurrently(&stale, &[("a", "b"), ("b", "a")]).await);
+
+        let schema = json!({ "title": "g", "x-prefix": PREFIX, "x-graph": {
+            "open": true,
+            "vertices": { "person": { "properties": { "age": { "type": "integer" } } } },
+            "edges": { "ordered": { "x-order-by": "w" } },
+        } });
+        client.apply_schema(&schema.to_string()).await.unwrap();
+        let valid = Vertex::new("a").labeled("person").with("age", 7);
+        let invalid = Vertex::new("b").labeled("person").with("age", "old");
+        // In the first round, the handle has the old schema.
+        for round in 0..2 {
+            let written = join(stale.put_vertex(&invalid), stale.put_vertex(&valid)).await;
+            let is_expected = matches!(written, (Err(GraphError::Client(Error::Invalid(_))), Ok(())));
+            assert!(is_expected, "round {round}: {written:?}");
+        }
+
+        let user = restricted_client(&world, "writer", &[("read", PREFIX), ("write", "/g/Va")]).await;
+        let graph = Graph::open(&user, PREFIX).await.unwrap();
+        let written = put_concurrently(&graph, &["b", "a"]).await;
+        assert!(
+            matches!(&written[..], [Err(GraphError::Client(Error::Forbidden(_))), Ok(())]),
+            "{written:?}"
+        );
+
+        let rules = [("write", PREFIX), ("read", "/g/C"), ("read", "/g/D"), ("read", "/g/Va")];
+        let graph = Graph::open(&restricted_client(&world, "reader", &rules).await, PREFIX).await.unwrap();
+        let snapshot = graph.snapshot().await.unwrap();
+        let outgoing = EdgeSelection::default();
+        let (refused, allowed) = join(list(&snapshot, "b", &outgoing), list(&snapshot, "a", &outgoing)).await;
+        assert!(matches!(refused, Err(GraphError::Client(Error::Forbidden(_)))), "{refused:?}");
+        assert_eq!(allowed.unwrap(), [Edge::new("a", "plain", "b")]);
+    });
+}

@@ -1577,6 +1577,454 @@ func (x *BatchResult) GetAcceptedCopies() uint32 {
 	return 0
 }
 
+// Lets the concurrent calls of one client share the cost of a gRPC call. The node executes them concurrently and in no
+// order, each exactly as if it had arrived alone: with its own `WriteId`, permission check, rate limit, result and
+// error. A write can therefore be retried alone or in any other `Multiplex` call, at any node.
+//
+// If the stream ends with a node's error, such as `no_endpoint` from a node without the feature, the node has executed
+// none of the calls. That error is then the error of this attempt of each call, and is never `conclusive`. If the
+// stream breaks or is cancelled, the results that have arrived are valid, and each other write is in doubt.
+type MultiplexRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// 1 to 256 calls, in a request of at most 1 MiB.
+	Calls         []*SingleCall `protobuf:"bytes,1,rep,name=calls,proto3" json:"calls,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MultiplexRequest) Reset() {
+	*x = MultiplexRequest{}
+	mi := &file_nomad_v1_kv_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MultiplexRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MultiplexRequest) ProtoMessage() {}
+
+func (x *MultiplexRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_nomad_v1_kv_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MultiplexRequest.ProtoReflect.Descriptor instead.
+func (*MultiplexRequest) Descriptor() ([]byte, []int) {
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *MultiplexRequest) GetCalls() []*SingleCall {
+	if x != nil {
+		return x.Calls
+	}
+	return nil
+}
+
+type SingleCall struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Required. A kind that the node does not know gets the error `invalid`.
+	//
+	// Types that are valid to be assigned to Request:
+	//
+	//	*SingleCall_Get
+	//	*SingleCall_Put
+	//	*SingleCall_Delete
+	//	*SingleCall_Incr
+	Request isSingleCall_Request `protobuf_oneof:"request"`
+	// The time limit of this call, in milliseconds. The deadline of the `Multiplex` call applies if it is earlier, or if
+	// this is 0.
+	TimeoutMs     uint32 `protobuf:"varint,5,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SingleCall) Reset() {
+	*x = SingleCall{}
+	mi := &file_nomad_v1_kv_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SingleCall) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SingleCall) ProtoMessage() {}
+
+func (x *SingleCall) ProtoReflect() protoreflect.Message {
+	mi := &file_nomad_v1_kv_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SingleCall.ProtoReflect.Descriptor instead.
+func (*SingleCall) Descriptor() ([]byte, []int) {
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *SingleCall) GetRequest() isSingleCall_Request {
+	if x != nil {
+		return x.Request
+	}
+	return nil
+}
+
+func (x *SingleCall) GetGet() *GetRequest {
+	if x != nil {
+		if x, ok := x.Request.(*SingleCall_Get); ok {
+			return x.Get
+		}
+	}
+	return nil
+}
+
+func (x *SingleCall) GetPut() *PutRequest {
+	if x != nil {
+		if x, ok := x.Request.(*SingleCall_Put); ok {
+			return x.Put
+		}
+	}
+	return nil
+}
+
+func (x *SingleCall) GetDelete() *DeleteRequest {
+	if x != nil {
+		if x, ok := x.Request.(*SingleCall_Delete); ok {
+			return x.Delete
+		}
+	}
+	return nil
+}
+
+func (x *SingleCall) GetIncr() *IncrRequest {
+	if x != nil {
+		if x, ok := x.Request.(*SingleCall_Incr); ok {
+			return x.Incr
+		}
+	}
+	return nil
+}
+
+func (x *SingleCall) GetTimeoutMs() uint32 {
+	if x != nil {
+		return x.TimeoutMs
+	}
+	return 0
+}
+
+type isSingleCall_Request interface {
+	isSingleCall_Request()
+}
+
+type SingleCall_Get struct {
+	Get *GetRequest `protobuf:"bytes,1,opt,name=get,proto3,oneof"`
+}
+
+type SingleCall_Put struct {
+	Put *PutRequest `protobuf:"bytes,2,opt,name=put,proto3,oneof"`
+}
+
+type SingleCall_Delete struct {
+	Delete *DeleteRequest `protobuf:"bytes,3,opt,name=delete,proto3,oneof"`
+}
+
+type SingleCall_Incr struct {
+	Incr *IncrRequest `protobuf:"bytes,4,opt,name=incr,proto3,oneof"`
+}
+
+func (*SingleCall_Get) isSingleCall_Request() {}
+
+func (*SingleCall_Put) isSingleCall_Request() {}
+
+func (*SingleCall_Delete) isSingleCall_Request() {}
+
+func (*SingleCall_Incr) isSingleCall_Request() {}
+
+// The results that are ready. A result never waits for another call, so a slow shard delays only its own keys. A stream
+// that ends without an error has delivered exactly one result for each call.
+type MultiplexResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// At least one result. All but the last of them add up to less than 64 KiB.
+	Results []*SingleResult `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
+	// The leaders of shards to which the node has forwarded calls, if the client has asked for hints. A stream has each
+	// hint at most once.
+	Leaders       []*LeaderHint `protobuf:"bytes,2,rep,name=leaders,proto3" json:"leaders,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MultiplexResponse) Reset() {
+	*x = MultiplexResponse{}
+	mi := &file_nomad_v1_kv_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MultiplexResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MultiplexResponse) ProtoMessage() {}
+
+func (x *MultiplexResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_nomad_v1_kv_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MultiplexResponse.ProtoReflect.Descriptor instead.
+func (*MultiplexResponse) Descriptor() ([]byte, []int) {
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *MultiplexResponse) GetResults() []*SingleResult {
+	if x != nil {
+		return x.Results
+	}
+	return nil
+}
+
+func (x *MultiplexResponse) GetLeaders() []*LeaderHint {
+	if x != nil {
+		return x.Leaders
+	}
+	return nil
+}
+
+type SingleResult struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The position of the call in `MultiplexRequest.calls`, from 0.
+	Index uint32 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
+	// The response of the call's own kind, or the error that its method would have reported.
+	//
+	// Types that are valid to be assigned to Result:
+	//
+	//	*SingleResult_Get
+	//	*SingleResult_Put
+	//	*SingleResult_Delete
+	//	*SingleResult_Incr
+	//	*SingleResult_Error
+	Result        isSingleResult_Result `protobuf_oneof:"result"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SingleResult) Reset() {
+	*x = SingleResult{}
+	mi := &file_nomad_v1_kv_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SingleResult) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SingleResult) ProtoMessage() {}
+
+func (x *SingleResult) ProtoReflect() protoreflect.Message {
+	mi := &file_nomad_v1_kv_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SingleResult.ProtoReflect.Descriptor instead.
+func (*SingleResult) Descriptor() ([]byte, []int) {
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *SingleResult) GetIndex() uint32 {
+	if x != nil {
+		return x.Index
+	}
+	return 0
+}
+
+func (x *SingleResult) GetResult() isSingleResult_Result {
+	if x != nil {
+		return x.Result
+	}
+	return nil
+}
+
+func (x *SingleResult) GetGet() *GetResponse {
+	if x != nil {
+		if x, ok := x.Result.(*SingleResult_Get); ok {
+			return x.Get
+		}
+	}
+	return nil
+}
+
+func (x *SingleResult) GetPut() *PutResponse {
+	if x != nil {
+		if x, ok := x.Result.(*SingleResult_Put); ok {
+			return x.Put
+		}
+	}
+	return nil
+}
+
+func (x *SingleResult) GetDelete() *DeleteResponse {
+	if x != nil {
+		if x, ok := x.Result.(*SingleResult_Delete); ok {
+			return x.Delete
+		}
+	}
+	return nil
+}
+
+func (x *SingleResult) GetIncr() *IncrResponse {
+	if x != nil {
+		if x, ok := x.Result.(*SingleResult_Incr); ok {
+			return x.Incr
+		}
+	}
+	return nil
+}
+
+func (x *SingleResult) GetError() *Error {
+	if x != nil {
+		if x, ok := x.Result.(*SingleResult_Error); ok {
+			return x.Error
+		}
+	}
+	return nil
+}
+
+type isSingleResult_Result interface {
+	isSingleResult_Result()
+}
+
+type SingleResult_Get struct {
+	Get *GetResponse `protobuf:"bytes,2,opt,name=get,proto3,oneof"`
+}
+
+type SingleResult_Put struct {
+	Put *PutResponse `protobuf:"bytes,3,opt,name=put,proto3,oneof"`
+}
+
+type SingleResult_Delete struct {
+	Delete *DeleteResponse `protobuf:"bytes,4,opt,name=delete,proto3,oneof"`
+}
+
+type SingleResult_Incr struct {
+	Incr *IncrResponse `protobuf:"bytes,5,opt,name=incr,proto3,oneof"`
+}
+
+type SingleResult_Error struct {
+	Error *Error `protobuf:"bytes,6,opt,name=error,proto3,oneof"`
+}
+
+func (*SingleResult_Get) isSingleResult_Result() {}
+
+func (*SingleResult_Put) isSingleResult_Result() {}
+
+func (*SingleResult_Delete) isSingleResult_Result() {}
+
+func (*SingleResult_Incr) isSingleResult_Result() {}
+
+func (*SingleResult_Error) isSingleResult_Result() {}
+
+// Names the node that leads a range of keys. A call that goes to that node's gateway need not be forwarded. The hint
+// can be out of date at any time, which is harmless, because every node serves all keys.
+//
+// A client asks for hints with the request metadata `nomad-leader-hints: 1`, which is safe to send to every node. A
+// successful `Get`, `Put`, `Delete` or `Incr` then has this message in the trailer `nomad-leader-bin` if another node
+// leads its key. `Multiplex` has it in its responses. A stale read and a failed call get no hint.
+//
+// A shard's bounds are derived from stored keys. The user therefore gets a hint only for a key that the user is allowed
+// to read, and the range is cut to the prefix of that permission.
+type LeaderHint struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The first key, inclusive. Empty means the lowest key.
+	Start []byte `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"`
+	// The end, exclusive. Empty means unbounded. The hint replaces what earlier hints have said about this range.
+	End []byte `protobuf:"bytes,2,opt,name=end,proto3" json:"end,omitempty"`
+	// The leader's name, as in `Gateway.node`.
+	Node          string `protobuf:"bytes,3,opt,name=node,proto3" json:"node,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LeaderHint) Reset() {
+	*x = LeaderHint{}
+	mi := &file_nomad_v1_kv_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LeaderHint) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LeaderHint) ProtoMessage() {}
+
+func (x *LeaderHint) ProtoReflect() protoreflect.Message {
+	mi := &file_nomad_v1_kv_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LeaderHint.ProtoReflect.Descriptor instead.
+func (*LeaderHint) Descriptor() ([]byte, []int) {
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *LeaderHint) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *LeaderHint) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
+func (x *LeaderHint) GetNode() string {
+	if x != nil {
+		return x.Node
+	}
+	return ""
+}
+
 // The node scans the keys without their values, so a large range needs a long deadline. It is always safe to retry.
 type CountRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1587,7 +2035,7 @@ type CountRequest struct {
 
 func (x *CountRequest) Reset() {
 	*x = CountRequest{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[19]
+	mi := &file_nomad_v1_kv_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1599,7 +2047,7 @@ func (x *CountRequest) String() string {
 func (*CountRequest) ProtoMessage() {}
 
 func (x *CountRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[19]
+	mi := &file_nomad_v1_kv_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1612,7 +2060,7 @@ func (x *CountRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CountRequest.ProtoReflect.Descriptor instead.
 func (*CountRequest) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{19}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *CountRequest) GetRange() *KeyRange {
@@ -1633,7 +2081,7 @@ type CountResponse struct {
 
 func (x *CountResponse) Reset() {
 	*x = CountResponse{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[20]
+	mi := &file_nomad_v1_kv_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1645,7 +2093,7 @@ func (x *CountResponse) String() string {
 func (*CountResponse) ProtoMessage() {}
 
 func (x *CountResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[20]
+	mi := &file_nomad_v1_kv_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1658,7 +2106,7 @@ func (x *CountResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CountResponse.ProtoReflect.Descriptor instead.
 func (*CountResponse) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{20}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *CountResponse) GetCount() uint64 {
@@ -1685,7 +2133,7 @@ type DeletePrefixRequest struct {
 
 func (x *DeletePrefixRequest) Reset() {
 	*x = DeletePrefixRequest{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[21]
+	mi := &file_nomad_v1_kv_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1697,7 +2145,7 @@ func (x *DeletePrefixRequest) String() string {
 func (*DeletePrefixRequest) ProtoMessage() {}
 
 func (x *DeletePrefixRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[21]
+	mi := &file_nomad_v1_kv_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1710,7 +2158,7 @@ func (x *DeletePrefixRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletePrefixRequest.ProtoReflect.Descriptor instead.
 func (*DeletePrefixRequest) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{21}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *DeletePrefixRequest) GetPrefix() []byte {
@@ -1734,7 +2182,7 @@ type DeletePrefixResponse struct {
 
 func (x *DeletePrefixResponse) Reset() {
 	*x = DeletePrefixResponse{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[22]
+	mi := &file_nomad_v1_kv_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1746,7 +2194,7 @@ func (x *DeletePrefixResponse) String() string {
 func (*DeletePrefixResponse) ProtoMessage() {}
 
 func (x *DeletePrefixResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[22]
+	mi := &file_nomad_v1_kv_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1759,7 +2207,7 @@ func (x *DeletePrefixResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletePrefixResponse.ProtoReflect.Descriptor instead.
 func (*DeletePrefixResponse) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{22}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *DeletePrefixResponse) GetDeleted() uint64 {
@@ -1806,7 +2254,7 @@ type TxnRequest struct {
 
 func (x *TxnRequest) Reset() {
 	*x = TxnRequest{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[23]
+	mi := &file_nomad_v1_kv_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1818,7 +2266,7 @@ func (x *TxnRequest) String() string {
 func (*TxnRequest) ProtoMessage() {}
 
 func (x *TxnRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[23]
+	mi := &file_nomad_v1_kv_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1831,7 +2279,7 @@ func (x *TxnRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnRequest.ProtoReflect.Descriptor instead.
 func (*TxnRequest) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{23}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *TxnRequest) GetConditions() []*TxnCondition {
@@ -1886,7 +2334,7 @@ type TxnCondition struct {
 
 func (x *TxnCondition) Reset() {
 	*x = TxnCondition{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[24]
+	mi := &file_nomad_v1_kv_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1898,7 +2346,7 @@ func (x *TxnCondition) String() string {
 func (*TxnCondition) ProtoMessage() {}
 
 func (x *TxnCondition) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[24]
+	mi := &file_nomad_v1_kv_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1911,7 +2359,7 @@ func (x *TxnCondition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnCondition.ProtoReflect.Descriptor instead.
 func (*TxnCondition) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{24}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *TxnCondition) GetKey() []byte {
@@ -1942,7 +2390,7 @@ type Read struct {
 
 func (x *Read) Reset() {
 	*x = Read{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[25]
+	mi := &file_nomad_v1_kv_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1954,7 +2402,7 @@ func (x *Read) String() string {
 func (*Read) ProtoMessage() {}
 
 func (x *Read) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[25]
+	mi := &file_nomad_v1_kv_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1967,7 +2415,7 @@ func (x *Read) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Read.ProtoReflect.Descriptor instead.
 func (*Read) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{25}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Read) GetWhat() isRead_What {
@@ -2028,7 +2476,7 @@ type Operation struct {
 
 func (x *Operation) Reset() {
 	*x = Operation{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[26]
+	mi := &file_nomad_v1_kv_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2040,7 +2488,7 @@ func (x *Operation) String() string {
 func (*Operation) ProtoMessage() {}
 
 func (x *Operation) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[26]
+	mi := &file_nomad_v1_kv_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2053,7 +2501,7 @@ func (x *Operation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operation.ProtoReflect.Descriptor instead.
 func (*Operation) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{26}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *Operation) GetKey() []byte {
@@ -2142,7 +2590,7 @@ type GetOperation struct {
 
 func (x *GetOperation) Reset() {
 	*x = GetOperation{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[27]
+	mi := &file_nomad_v1_kv_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2154,7 +2602,7 @@ func (x *GetOperation) String() string {
 func (*GetOperation) ProtoMessage() {}
 
 func (x *GetOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[27]
+	mi := &file_nomad_v1_kv_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2167,7 +2615,7 @@ func (x *GetOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOperation.ProtoReflect.Descriptor instead.
 func (*GetOperation) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{27}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{32}
 }
 
 type PutOperation struct {
@@ -2180,7 +2628,7 @@ type PutOperation struct {
 
 func (x *PutOperation) Reset() {
 	*x = PutOperation{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[28]
+	mi := &file_nomad_v1_kv_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2192,7 +2640,7 @@ func (x *PutOperation) String() string {
 func (*PutOperation) ProtoMessage() {}
 
 func (x *PutOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[28]
+	mi := &file_nomad_v1_kv_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2205,7 +2653,7 @@ func (x *PutOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutOperation.ProtoReflect.Descriptor instead.
 func (*PutOperation) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{28}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *PutOperation) GetValue() []byte {
@@ -2230,7 +2678,7 @@ type DeleteOperation struct {
 
 func (x *DeleteOperation) Reset() {
 	*x = DeleteOperation{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[29]
+	mi := &file_nomad_v1_kv_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2242,7 +2690,7 @@ func (x *DeleteOperation) String() string {
 func (*DeleteOperation) ProtoMessage() {}
 
 func (x *DeleteOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[29]
+	mi := &file_nomad_v1_kv_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2255,7 +2703,7 @@ func (x *DeleteOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteOperation.ProtoReflect.Descriptor instead.
 func (*DeleteOperation) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{29}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{34}
 }
 
 type IncrOperation struct {
@@ -2269,7 +2717,7 @@ type IncrOperation struct {
 
 func (x *IncrOperation) Reset() {
 	*x = IncrOperation{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[30]
+	mi := &file_nomad_v1_kv_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2281,7 +2729,7 @@ func (x *IncrOperation) String() string {
 func (*IncrOperation) ProtoMessage() {}
 
 func (x *IncrOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[30]
+	mi := &file_nomad_v1_kv_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2294,7 +2742,7 @@ func (x *IncrOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IncrOperation.ProtoReflect.Descriptor instead.
 func (*IncrOperation) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{30}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *IncrOperation) GetBy() int64 {
@@ -2327,7 +2775,7 @@ type TxnResponse struct {
 
 func (x *TxnResponse) Reset() {
 	*x = TxnResponse{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[31]
+	mi := &file_nomad_v1_kv_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2339,7 +2787,7 @@ func (x *TxnResponse) String() string {
 func (*TxnResponse) ProtoMessage() {}
 
 func (x *TxnResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[31]
+	mi := &file_nomad_v1_kv_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2352,7 +2800,7 @@ func (x *TxnResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnResponse.ProtoReflect.Descriptor instead.
 func (*TxnResponse) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{31}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *TxnResponse) GetDone() bool {
@@ -2397,7 +2845,7 @@ type OperationResult struct {
 
 func (x *OperationResult) Reset() {
 	*x = OperationResult{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[32]
+	mi := &file_nomad_v1_kv_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2409,7 +2857,7 @@ func (x *OperationResult) String() string {
 func (*OperationResult) ProtoMessage() {}
 
 func (x *OperationResult) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[32]
+	mi := &file_nomad_v1_kv_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2422,7 +2870,7 @@ func (x *OperationResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperationResult.ProtoReflect.Descriptor instead.
 func (*OperationResult) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{32}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *OperationResult) GetRow() *Row {
@@ -2456,7 +2904,7 @@ type SnapshotRequest struct {
 
 func (x *SnapshotRequest) Reset() {
 	*x = SnapshotRequest{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[33]
+	mi := &file_nomad_v1_kv_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2468,7 +2916,7 @@ func (x *SnapshotRequest) String() string {
 func (*SnapshotRequest) ProtoMessage() {}
 
 func (x *SnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[33]
+	mi := &file_nomad_v1_kv_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2481,7 +2929,7 @@ func (x *SnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotRequest.ProtoReflect.Descriptor instead.
 func (*SnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{33}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *SnapshotRequest) GetRanges() []*KeyRange {
@@ -2500,7 +2948,7 @@ type SnapshotResponse struct {
 
 func (x *SnapshotResponse) Reset() {
 	*x = SnapshotResponse{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[34]
+	mi := &file_nomad_v1_kv_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2512,7 +2960,7 @@ func (x *SnapshotResponse) String() string {
 func (*SnapshotResponse) ProtoMessage() {}
 
 func (x *SnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[34]
+	mi := &file_nomad_v1_kv_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2525,7 +2973,7 @@ func (x *SnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotResponse.ProtoReflect.Descriptor instead.
 func (*SnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{34}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *SnapshotResponse) GetAt() uint64 {
@@ -2552,7 +3000,7 @@ type RangeRequest struct {
 
 func (x *RangeRequest) Reset() {
 	*x = RangeRequest{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[35]
+	mi := &file_nomad_v1_kv_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2564,7 +3012,7 @@ func (x *RangeRequest) String() string {
 func (*RangeRequest) ProtoMessage() {}
 
 func (x *RangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[35]
+	mi := &file_nomad_v1_kv_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2577,7 +3025,7 @@ func (x *RangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeRequest.ProtoReflect.Descriptor instead.
 func (*RangeRequest) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{35}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *RangeRequest) GetRange() *KeyRange {
@@ -2631,7 +3079,7 @@ type RangeResponse struct {
 
 func (x *RangeResponse) Reset() {
 	*x = RangeResponse{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[36]
+	mi := &file_nomad_v1_kv_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2643,7 +3091,7 @@ func (x *RangeResponse) String() string {
 func (*RangeResponse) ProtoMessage() {}
 
 func (x *RangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[36]
+	mi := &file_nomad_v1_kv_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2656,7 +3104,7 @@ func (x *RangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeResponse.ProtoReflect.Descriptor instead.
 func (*RangeResponse) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{36}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *RangeResponse) GetRows() []*Row {
@@ -2701,7 +3149,7 @@ type QueryRequest struct {
 
 func (x *QueryRequest) Reset() {
 	*x = QueryRequest{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[37]
+	mi := &file_nomad_v1_kv_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2713,7 +3161,7 @@ func (x *QueryRequest) String() string {
 func (*QueryRequest) ProtoMessage() {}
 
 func (x *QueryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[37]
+	mi := &file_nomad_v1_kv_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2726,7 +3174,7 @@ func (x *QueryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueryRequest.ProtoReflect.Descriptor instead.
 func (*QueryRequest) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{37}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *QueryRequest) GetQuery() string {
@@ -2786,7 +3234,7 @@ type QueryWarning struct {
 
 func (x *QueryWarning) Reset() {
 	*x = QueryWarning{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[38]
+	mi := &file_nomad_v1_kv_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2798,7 +3246,7 @@ func (x *QueryWarning) String() string {
 func (*QueryWarning) ProtoMessage() {}
 
 func (x *QueryWarning) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[38]
+	mi := &file_nomad_v1_kv_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2811,7 +3259,7 @@ func (x *QueryWarning) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueryWarning.ProtoReflect.Descriptor instead.
 func (*QueryWarning) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{38}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *QueryWarning) GetKind() string {
@@ -2859,7 +3307,7 @@ type QueryResponse struct {
 
 func (x *QueryResponse) Reset() {
 	*x = QueryResponse{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[39]
+	mi := &file_nomad_v1_kv_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2871,7 +3319,7 @@ func (x *QueryResponse) String() string {
 func (*QueryResponse) ProtoMessage() {}
 
 func (x *QueryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[39]
+	mi := &file_nomad_v1_kv_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2884,7 +3332,7 @@ func (x *QueryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueryResponse.ProtoReflect.Descriptor instead.
 func (*QueryResponse) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{39}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *QueryResponse) GetColumns() []string {
@@ -2949,7 +3397,7 @@ type GraphVertex struct {
 
 func (x *GraphVertex) Reset() {
 	*x = GraphVertex{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[40]
+	mi := &file_nomad_v1_kv_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2961,7 +3409,7 @@ func (x *GraphVertex) String() string {
 func (*GraphVertex) ProtoMessage() {}
 
 func (x *GraphVertex) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[40]
+	mi := &file_nomad_v1_kv_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2974,7 +3422,7 @@ func (x *GraphVertex) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GraphVertex.ProtoReflect.Descriptor instead.
 func (*GraphVertex) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{40}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *GraphVertex) GetId() string {
@@ -3014,7 +3462,7 @@ type GraphEdgeId struct {
 
 func (x *GraphEdgeId) Reset() {
 	*x = GraphEdgeId{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[41]
+	mi := &file_nomad_v1_kv_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3026,7 +3474,7 @@ func (x *GraphEdgeId) String() string {
 func (*GraphEdgeId) ProtoMessage() {}
 
 func (x *GraphEdgeId) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[41]
+	mi := &file_nomad_v1_kv_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3039,7 +3487,7 @@ func (x *GraphEdgeId) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GraphEdgeId.ProtoReflect.Descriptor instead.
 func (*GraphEdgeId) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{41}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *GraphEdgeId) GetSource() string {
@@ -3083,7 +3531,7 @@ type GraphEdge struct {
 
 func (x *GraphEdge) Reset() {
 	*x = GraphEdge{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[42]
+	mi := &file_nomad_v1_kv_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3095,7 +3543,7 @@ func (x *GraphEdge) String() string {
 func (*GraphEdge) ProtoMessage() {}
 
 func (x *GraphEdge) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[42]
+	mi := &file_nomad_v1_kv_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3108,7 +3556,7 @@ func (x *GraphEdge) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GraphEdge.ProtoReflect.Descriptor instead.
 func (*GraphEdge) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{42}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *GraphEdge) GetId() *GraphEdgeId {
@@ -3150,7 +3598,7 @@ type GraphWriteRequest struct {
 
 func (x *GraphWriteRequest) Reset() {
 	*x = GraphWriteRequest{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[43]
+	mi := &file_nomad_v1_kv_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3162,7 +3610,7 @@ func (x *GraphWriteRequest) String() string {
 func (*GraphWriteRequest) ProtoMessage() {}
 
 func (x *GraphWriteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[43]
+	mi := &file_nomad_v1_kv_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3175,7 +3623,7 @@ func (x *GraphWriteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GraphWriteRequest.ProtoReflect.Descriptor instead.
 func (*GraphWriteRequest) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{43}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *GraphWriteRequest) GetGraph() string {
@@ -3271,7 +3719,7 @@ type GraphWriteResponse struct {
 
 func (x *GraphWriteResponse) Reset() {
 	*x = GraphWriteResponse{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[44]
+	mi := &file_nomad_v1_kv_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3283,7 +3731,7 @@ func (x *GraphWriteResponse) String() string {
 func (*GraphWriteResponse) ProtoMessage() {}
 
 func (x *GraphWriteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[44]
+	mi := &file_nomad_v1_kv_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3296,7 +3744,7 @@ func (x *GraphWriteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GraphWriteResponse.ProtoReflect.Descriptor instead.
 func (*GraphWriteResponse) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{44}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *GraphWriteResponse) GetDeleted() bool {
@@ -3328,7 +3776,7 @@ type ChangesRequest struct {
 
 func (x *ChangesRequest) Reset() {
 	*x = ChangesRequest{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[45]
+	mi := &file_nomad_v1_kv_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3340,7 +3788,7 @@ func (x *ChangesRequest) String() string {
 func (*ChangesRequest) ProtoMessage() {}
 
 func (x *ChangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[45]
+	mi := &file_nomad_v1_kv_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3353,7 +3801,7 @@ func (x *ChangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangesRequest.ProtoReflect.Descriptor instead.
 func (*ChangesRequest) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{45}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ChangesRequest) GetRange() *KeyRange {
@@ -3390,7 +3838,7 @@ type ChangesResponse struct {
 
 func (x *ChangesResponse) Reset() {
 	*x = ChangesResponse{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[46]
+	mi := &file_nomad_v1_kv_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3402,7 +3850,7 @@ func (x *ChangesResponse) String() string {
 func (*ChangesResponse) ProtoMessage() {}
 
 func (x *ChangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[46]
+	mi := &file_nomad_v1_kv_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3415,7 +3863,7 @@ func (x *ChangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangesResponse.ProtoReflect.Descriptor instead.
 func (*ChangesResponse) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{46}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ChangesResponse) GetTs() uint64 {
@@ -3446,7 +3894,7 @@ type Change struct {
 
 func (x *Change) Reset() {
 	*x = Change{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[47]
+	mi := &file_nomad_v1_kv_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3458,7 +3906,7 @@ func (x *Change) String() string {
 func (*Change) ProtoMessage() {}
 
 func (x *Change) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[47]
+	mi := &file_nomad_v1_kv_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3471,7 +3919,7 @@ func (x *Change) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Change.ProtoReflect.Descriptor instead.
 func (*Change) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{47}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *Change) GetKey() []byte {
@@ -3510,7 +3958,7 @@ type GatewaysRequest struct {
 
 func (x *GatewaysRequest) Reset() {
 	*x = GatewaysRequest{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[48]
+	mi := &file_nomad_v1_kv_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3522,7 +3970,7 @@ func (x *GatewaysRequest) String() string {
 func (*GatewaysRequest) ProtoMessage() {}
 
 func (x *GatewaysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[48]
+	mi := &file_nomad_v1_kv_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3535,7 +3983,7 @@ func (x *GatewaysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GatewaysRequest.ProtoReflect.Descriptor instead.
 func (*GatewaysRequest) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{48}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{53}
 }
 
 type GatewaysResponse struct {
@@ -3551,7 +3999,7 @@ type GatewaysResponse struct {
 	// |---|---|
 	// | `gzip` | requests and responses can have `grpc-encoding: gzip` |
 	// | `allow_accepted`, `incr_ttl`, `skip_renewal` | the node obeys the fields whose comments name the feature |
-	// | `batch`, `count`, `delete_prefix`, `expire`, `get_many` | the node has that method |
+	// | `batch`, `count`, `delete_prefix`, `expire`, `get_many`, `multiplex` | the node has that method |
 	Features      []string `protobuf:"bytes,4,rep,name=features,proto3" json:"features,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3559,7 +4007,7 @@ type GatewaysResponse struct {
 
 func (x *GatewaysResponse) Reset() {
 	*x = GatewaysResponse{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[49]
+	mi := &file_nomad_v1_kv_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3571,7 +4019,7 @@ func (x *GatewaysResponse) String() string {
 func (*GatewaysResponse) ProtoMessage() {}
 
 func (x *GatewaysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[49]
+	mi := &file_nomad_v1_kv_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3584,7 +4032,7 @@ func (x *GatewaysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GatewaysResponse.ProtoReflect.Descriptor instead.
 func (*GatewaysResponse) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{49}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *GatewaysResponse) GetClusterId() string {
@@ -3628,7 +4076,7 @@ type Gateway struct {
 
 func (x *Gateway) Reset() {
 	*x = Gateway{}
-	mi := &file_nomad_v1_kv_proto_msgTypes[50]
+	mi := &file_nomad_v1_kv_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3640,7 +4088,7 @@ func (x *Gateway) String() string {
 func (*Gateway) ProtoMessage() {}
 
 func (x *Gateway) ProtoReflect() protoreflect.Message {
-	mi := &file_nomad_v1_kv_proto_msgTypes[50]
+	mi := &file_nomad_v1_kv_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3653,7 +4101,7 @@ func (x *Gateway) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Gateway.ProtoReflect.Descriptor instead.
 func (*Gateway) Descriptor() ([]byte, []int) {
-	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{50}
+	return file_nomad_v1_kv_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *Gateway) GetNode() string {
@@ -3773,7 +4221,34 @@ const file_nomad_v1_kv_proto_rawDesc = "" +
 	"\x05error\x18\x02 \x01(\v2\x0f.nomad.v1.ErrorR\x05error\"b\n" +
 	"\vBatchResult\x12*\n" +
 	"\x05state\x18\x01 \x01(\x0e2\x14.nomad.v1.BatchStateR\x05state\x12'\n" +
-	"\x0faccepted_copies\x18\x02 \x01(\rR\x0eacceptedCopies\"8\n" +
+	"\x0faccepted_copies\x18\x02 \x01(\rR\x0eacceptedCopies\">\n" +
+	"\x10MultiplexRequest\x12*\n" +
+	"\x05calls\x18\x01 \x03(\v2\x14.nomad.v1.SingleCallR\x05calls\"\xea\x01\n" +
+	"\n" +
+	"SingleCall\x12(\n" +
+	"\x03get\x18\x01 \x01(\v2\x14.nomad.v1.GetRequestH\x00R\x03get\x12(\n" +
+	"\x03put\x18\x02 \x01(\v2\x14.nomad.v1.PutRequestH\x00R\x03put\x121\n" +
+	"\x06delete\x18\x03 \x01(\v2\x17.nomad.v1.DeleteRequestH\x00R\x06delete\x12+\n" +
+	"\x04incr\x18\x04 \x01(\v2\x15.nomad.v1.IncrRequestH\x00R\x04incr\x12\x1d\n" +
+	"\n" +
+	"timeout_ms\x18\x05 \x01(\rR\ttimeoutMsB\t\n" +
+	"\arequest\"u\n" +
+	"\x11MultiplexResponse\x120\n" +
+	"\aresults\x18\x01 \x03(\v2\x16.nomad.v1.SingleResultR\aresults\x12.\n" +
+	"\aleaders\x18\x02 \x03(\v2\x14.nomad.v1.LeaderHintR\aleaders\"\x8f\x02\n" +
+	"\fSingleResult\x12\x14\n" +
+	"\x05index\x18\x01 \x01(\rR\x05index\x12)\n" +
+	"\x03get\x18\x02 \x01(\v2\x15.nomad.v1.GetResponseH\x00R\x03get\x12)\n" +
+	"\x03put\x18\x03 \x01(\v2\x15.nomad.v1.PutResponseH\x00R\x03put\x122\n" +
+	"\x06delete\x18\x04 \x01(\v2\x18.nomad.v1.DeleteResponseH\x00R\x06delete\x12,\n" +
+	"\x04incr\x18\x05 \x01(\v2\x16.nomad.v1.IncrResponseH\x00R\x04incr\x12'\n" +
+	"\x05error\x18\x06 \x01(\v2\x0f.nomad.v1.ErrorH\x00R\x05errorB\b\n" +
+	"\x06result\"H\n" +
+	"\n" +
+	"LeaderHint\x12\x14\n" +
+	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x02 \x01(\fR\x03end\x12\x12\n" +
+	"\x04node\x18\x03 \x01(\tR\x04node\"8\n" +
 	"\fCountRequest\x12(\n" +
 	"\x05range\x18\x01 \x01(\v2\x12.nomad.v1.KeyRangeR\x05range\"%\n" +
 	"\rCountResponse\x12\x14\n" +
@@ -3923,7 +4398,7 @@ const file_nomad_v1_kv_proto_rawDesc = "" +
 	"\x0fCHANGE_KIND_PUT\x10\x01\x12\x17\n" +
 	"\x13CHANGE_KIND_DELETED\x10\x02\x12\x17\n" +
 	"\x13CHANGE_KIND_EXPIRED\x10\x03\x12\x1a\n" +
-	"\x16CHANGE_KIND_COLLECTION\x10\x042\xdd\a\n" +
+	"\x16CHANGE_KIND_COLLECTION\x10\x042\xa5\b\n" +
 	"\x02Kv\x122\n" +
 	"\x03Get\x12\x14.nomad.v1.GetRequest\x1a\x15.nomad.v1.GetResponse\x12>\n" +
 	"\aGetMany\x12\x18.nomad.v1.GetManyRequest\x1a\x19.nomad.v1.GetManyResponse\x122\n" +
@@ -3931,7 +4406,8 @@ const file_nomad_v1_kv_proto_rawDesc = "" +
 	"\x06Delete\x12\x17.nomad.v1.DeleteRequest\x1a\x18.nomad.v1.DeleteResponse\x125\n" +
 	"\x04Incr\x12\x15.nomad.v1.IncrRequest\x1a\x16.nomad.v1.IncrResponse\x12;\n" +
 	"\x06Expire\x12\x17.nomad.v1.ExpireRequest\x1a\x18.nomad.v1.ExpireResponse\x128\n" +
-	"\x05Batch\x12\x16.nomad.v1.BatchRequest\x1a\x17.nomad.v1.BatchResponse\x128\n" +
+	"\x05Batch\x12\x16.nomad.v1.BatchRequest\x1a\x17.nomad.v1.BatchResponse\x12F\n" +
+	"\tMultiplex\x12\x1a.nomad.v1.MultiplexRequest\x1a\x1b.nomad.v1.MultiplexResponse0\x01\x128\n" +
 	"\x05Count\x12\x16.nomad.v1.CountRequest\x1a\x17.nomad.v1.CountResponse\x12M\n" +
 	"\fDeletePrefix\x12\x1d.nomad.v1.DeletePrefixRequest\x1a\x1e.nomad.v1.DeletePrefixResponse\x122\n" +
 	"\x03Txn\x12\x14.nomad.v1.TxnRequest\x1a\x15.nomad.v1.TxnResponse\x12A\n" +
@@ -3956,7 +4432,7 @@ func file_nomad_v1_kv_proto_rawDescGZIP() []byte {
 }
 
 var file_nomad_v1_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_nomad_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 51)
+var file_nomad_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 56)
 var file_nomad_v1_kv_proto_goTypes = []any{
 	(Consistency)(0),             // 0: nomad.v1.Consistency
 	(BatchState)(0),              // 1: nomad.v1.BatchState
@@ -3980,39 +4456,44 @@ var file_nomad_v1_kv_proto_goTypes = []any{
 	(*BatchRequest)(nil),         // 19: nomad.v1.BatchRequest
 	(*BatchResponse)(nil),        // 20: nomad.v1.BatchResponse
 	(*BatchResult)(nil),          // 21: nomad.v1.BatchResult
-	(*CountRequest)(nil),         // 22: nomad.v1.CountRequest
-	(*CountResponse)(nil),        // 23: nomad.v1.CountResponse
-	(*DeletePrefixRequest)(nil),  // 24: nomad.v1.DeletePrefixRequest
-	(*DeletePrefixResponse)(nil), // 25: nomad.v1.DeletePrefixResponse
-	(*TxnRequest)(nil),           // 26: nomad.v1.TxnRequest
-	(*TxnCondition)(nil),         // 27: nomad.v1.TxnCondition
-	(*Read)(nil),                 // 28: nomad.v1.Read
-	(*Operation)(nil),            // 29: nomad.v1.Operation
-	(*GetOperation)(nil),         // 30: nomad.v1.GetOperation
-	(*PutOperation)(nil),         // 31: nomad.v1.PutOperation
-	(*DeleteOperation)(nil),      // 32: nomad.v1.DeleteOperation
-	(*IncrOperation)(nil),        // 33: nomad.v1.IncrOperation
-	(*TxnResponse)(nil),          // 34: nomad.v1.TxnResponse
-	(*OperationResult)(nil),      // 35: nomad.v1.OperationResult
-	(*SnapshotRequest)(nil),      // 36: nomad.v1.SnapshotRequest
-	(*SnapshotResponse)(nil),     // 37: nomad.v1.SnapshotResponse
-	(*RangeRequest)(nil),         // 38: nomad.v1.RangeRequest
-	(*RangeResponse)(nil),        // 39: nomad.v1.RangeResponse
-	(*QueryRequest)(nil),         // 40: nomad.v1.QueryRequest
-	(*QueryWarning)(nil),         // 41: nomad.v1.QueryWarning
-	(*QueryResponse)(nil),        // 42: nomad.v1.QueryResponse
-	(*GraphVertex)(nil),          // 43: nomad.v1.GraphVertex
-	(*GraphEdgeId)(nil),          // 44: nomad.v1.GraphEdgeId
-	(*GraphEdge)(nil),            // 45: nomad.v1.GraphEdge
-	(*GraphWriteRequest)(nil),    // 46: nomad.v1.GraphWriteRequest
-	(*GraphWriteResponse)(nil),   // 47: nomad.v1.GraphWriteResponse
-	(*ChangesRequest)(nil),       // 48: nomad.v1.ChangesRequest
-	(*ChangesResponse)(nil),      // 49: nomad.v1.ChangesResponse
-	(*Change)(nil),               // 50: nomad.v1.Change
-	(*GatewaysRequest)(nil),      // 51: nomad.v1.GatewaysRequest
-	(*GatewaysResponse)(nil),     // 52: nomad.v1.GatewaysResponse
-	(*Gateway)(nil),              // 53: nomad.v1.Gateway
-	(*Error)(nil),                // 54: nomad.v1.Error
+	(*MultiplexRequest)(nil),     // 22: nomad.v1.MultiplexRequest
+	(*SingleCall)(nil),           // 23: nomad.v1.SingleCall
+	(*MultiplexResponse)(nil),    // 24: nomad.v1.MultiplexResponse
+	(*SingleResult)(nil),         // 25: nomad.v1.SingleResult
+	(*LeaderHint)(nil),           // 26: nomad.v1.LeaderHint
+	(*CountRequest)(nil),         // 27: nomad.v1.CountRequest
+	(*CountResponse)(nil),        // 28: nomad.v1.CountResponse
+	(*DeletePrefixRequest)(nil),  // 29: nomad.v1.DeletePrefixRequest
+	(*DeletePrefixResponse)(nil), // 30: nomad.v1.DeletePrefixResponse
+	(*TxnRequest)(nil),           // 31: nomad.v1.TxnRequest
+	(*TxnCondition)(nil),         // 32: nomad.v1.TxnCondition
+	(*Read)(nil),                 // 33: nomad.v1.Read
+	(*Operation)(nil),            // 34: nomad.v1.Operation
+	(*GetOperation)(nil),         // 35: nomad.v1.GetOperation
+	(*PutOperation)(nil),         // 36: nomad.v1.PutOperation
+	(*DeleteOperation)(nil),      // 37: nomad.v1.DeleteOperation
+	(*IncrOperation)(nil),        // 38: nomad.v1.IncrOperation
+	(*TxnResponse)(nil),          // 39: nomad.v1.TxnResponse
+	(*OperationResult)(nil),      // 40: nomad.v1.OperationResult
+	(*SnapshotRequest)(nil),      // 41: nomad.v1.SnapshotRequest
+	(*SnapshotResponse)(nil),     // 42: nomad.v1.SnapshotResponse
+	(*RangeRequest)(nil),         // 43: nomad.v1.RangeRequest
+	(*RangeResponse)(nil),        // 44: nomad.v1.RangeResponse
+	(*QueryRequest)(nil),         // 45: nomad.v1.QueryRequest
+	(*QueryWarning)(nil),         // 46: nomad.v1.QueryWarning
+	(*QueryResponse)(nil),        // 47: nomad.v1.QueryResponse
+	(*GraphVertex)(nil),          // 48: nomad.v1.GraphVertex
+	(*GraphEdgeId)(nil),          // 49: nomad.v1.GraphEdgeId
+	(*GraphEdge)(nil),            // 50: nomad.v1.GraphEdge
+	(*GraphWriteRequest)(nil),    // 51: nomad.v1.GraphWriteRequest
+	(*GraphWriteResponse)(nil),   // 52: nomad.v1.GraphWriteResponse
+	(*ChangesRequest)(nil),       // 53: nomad.v1.ChangesRequest
+	(*ChangesResponse)(nil),      // 54: nomad.v1.ChangesResponse
+	(*Change)(nil),               // 55: nomad.v1.Change
+	(*GatewaysRequest)(nil),      // 56: nomad.v1.GatewaysRequest
+	(*GatewaysResponse)(nil),     // 57: nomad.v1.GatewaysResponse
+	(*Gateway)(nil),              // 58: nomad.v1.Gateway
+	(*Error)(nil),                // 59: nomad.v1.Error
 }
 var file_nomad_v1_kv_proto_depIdxs = []int32{
 	0,  // 0: nomad.v1.GetRequest.consistency:type_name -> nomad.v1.Consistency
@@ -4025,73 +4506,87 @@ var file_nomad_v1_kv_proto_depIdxs = []int32{
 	3,  // 7: nomad.v1.DeleteRequest.id:type_name -> nomad.v1.WriteId
 	4,  // 8: nomad.v1.DeleteResponse.current:type_name -> nomad.v1.Row
 	3,  // 9: nomad.v1.IncrRequest.id:type_name -> nomad.v1.WriteId
-	29, // 10: nomad.v1.BatchRequest.operations:type_name -> nomad.v1.Operation
+	34, // 10: nomad.v1.BatchRequest.operations:type_name -> nomad.v1.Operation
 	21, // 11: nomad.v1.BatchResponse.results:type_name -> nomad.v1.BatchResult
-	54, // 12: nomad.v1.BatchResponse.error:type_name -> nomad.v1.Error
+	59, // 12: nomad.v1.BatchResponse.error:type_name -> nomad.v1.Error
 	1,  // 13: nomad.v1.BatchResult.state:type_name -> nomad.v1.BatchState
-	5,  // 14: nomad.v1.CountRequest.range:type_name -> nomad.v1.KeyRange
-	27, // 15: nomad.v1.TxnRequest.conditions:type_name -> nomad.v1.TxnCondition
-	29, // 16: nomad.v1.TxnRequest.then:type_name -> nomad.v1.Operation
-	29, // 17: nomad.v1.TxnRequest.otherwise:type_name -> nomad.v1.Operation
-	28, // 18: nomad.v1.TxnRequest.reads:type_name -> nomad.v1.Read
-	3,  // 19: nomad.v1.TxnRequest.id:type_name -> nomad.v1.WriteId
-	6,  // 20: nomad.v1.TxnCondition.condition:type_name -> nomad.v1.Condition
-	5,  // 21: nomad.v1.Read.range:type_name -> nomad.v1.KeyRange
-	30, // 22: nomad.v1.Operation.get:type_name -> nomad.v1.GetOperation
-	31, // 23: nomad.v1.Operation.put:type_name -> nomad.v1.PutOperation
-	32, // 24: nomad.v1.Operation.delete:type_name -> nomad.v1.DeleteOperation
-	33, // 25: nomad.v1.Operation.incr:type_name -> nomad.v1.IncrOperation
-	35, // 26: nomad.v1.TxnResponse.results:type_name -> nomad.v1.OperationResult
-	4,  // 27: nomad.v1.OperationResult.row:type_name -> nomad.v1.Row
-	5,  // 28: nomad.v1.SnapshotRequest.ranges:type_name -> nomad.v1.KeyRange
-	5,  // 29: nomad.v1.RangeRequest.range:type_name -> nomad.v1.KeyRange
-	4,  // 30: nomad.v1.RangeResponse.rows:type_name -> nomad.v1.Row
-	41, // 31: nomad.v1.QueryResponse.warnings:type_name -> nomad.v1.QueryWarning
-	44, // 32: nomad.v1.GraphEdge.id:type_name -> nomad.v1.GraphEdgeId
-	43, // 33: nomad.v1.GraphWriteRequest.put_vertex:type_name -> nomad.v1.GraphVertex
-	45, // 34: nomad.v1.GraphWriteRequest.put_edge:type_name -> nomad.v1.GraphEdge
-	44, // 35: nomad.v1.GraphWriteRequest.delete_edge:type_name -> nomad.v1.GraphEdgeId
-	5,  // 36: nomad.v1.ChangesRequest.range:type_name -> nomad.v1.KeyRange
-	50, // 37: nomad.v1.ChangesResponse.changes:type_name -> nomad.v1.Change
-	2,  // 38: nomad.v1.Change.kind:type_name -> nomad.v1.ChangeKind
-	53, // 39: nomad.v1.GatewaysResponse.gateways:type_name -> nomad.v1.Gateway
-	7,  // 40: nomad.v1.Kv.Get:input_type -> nomad.v1.GetRequest
-	9,  // 41: nomad.v1.Kv.GetMany:input_type -> nomad.v1.GetManyRequest
-	11, // 42: nomad.v1.Kv.Put:input_type -> nomad.v1.PutRequest
-	13, // 43: nomad.v1.Kv.Delete:input_type -> nomad.v1.DeleteRequest
-	15, // 44: nomad.v1.Kv.Incr:input_type -> nomad.v1.IncrRequest
-	17, // 45: nomad.v1.Kv.Expire:input_type -> nomad.v1.ExpireRequest
-	19, // 46: nomad.v1.Kv.Batch:input_type -> nomad.v1.BatchRequest
-	22, // 47: nomad.v1.Kv.Count:input_type -> nomad.v1.CountRequest
-	24, // 48: nomad.v1.Kv.DeletePrefix:input_type -> nomad.v1.DeletePrefixRequest
-	26, // 49: nomad.v1.Kv.Txn:input_type -> nomad.v1.TxnRequest
-	36, // 50: nomad.v1.Kv.Snapshot:input_type -> nomad.v1.SnapshotRequest
-	38, // 51: nomad.v1.Kv.Range:input_type -> nomad.v1.RangeRequest
-	40, // 52: nomad.v1.Kv.Query:input_type -> nomad.v1.QueryRequest
-	46, // 53: nomad.v1.Kv.GraphWrite:input_type -> nomad.v1.GraphWriteRequest
-	48, // 54: nomad.v1.Kv.Changes:input_type -> nomad.v1.ChangesRequest
-	51, // 55: nomad.v1.Kv.Gateways:input_type -> nomad.v1.GatewaysRequest
-	8,  // 56: nomad.v1.Kv.Get:output_type -> nomad.v1.GetResponse
-	10, // 57: nomad.v1.Kv.GetMany:output_type -> nomad.v1.GetManyResponse
-	12, // 58: nomad.v1.Kv.Put:output_type -> nomad.v1.PutResponse
-	14, // 59: nomad.v1.Kv.Delete:output_type -> nomad.v1.DeleteResponse
-	16, // 60: nomad.v1.Kv.Incr:output_type -> nomad.v1.IncrResponse
-	18, // 61: nomad.v1.Kv.Expire:output_type -> nomad.v1.ExpireResponse
-	20, // 62: nomad.v1.Kv.Batch:output_type -> nomad.v1.BatchResponse
-	23, // 63: nomad.v1.Kv.Count:output_type -> nomad.v1.CountResponse
-	25, // 64: nomad.v1.Kv.DeletePrefix:output_type -> nomad.v1.DeletePrefixResponse
-	34, // 65: nomad.v1.Kv.Txn:output_type -> nomad.v1.TxnResponse
-	37, // 66: nomad.v1.Kv.Snapshot:output_type -> nomad.v1.SnapshotResponse
-	39, // 67: nomad.v1.Kv.Range:output_type -> nomad.v1.RangeResponse
-	42, // 68: nomad.v1.Kv.Query:output_type -> nomad.v1.QueryResponse
-	47, // 69: nomad.v1.Kv.GraphWrite:output_type -> nomad.v1.GraphWriteResponse
-	49, // 70: nomad.v1.Kv.Changes:output_type -> nomad.v1.ChangesResponse
-	52, // 71: nomad.v1.Kv.Gateways:output_type -> nomad.v1.GatewaysResponse
-	56, // [56:72] is the sub-list for method output_type
-	40, // [40:56] is the sub-list for method input_type
-	40, // [40:40] is the sub-list for extension type_name
-	40, // [40:40] is the sub-list for extension extendee
-	0,  // [0:40] is the sub-list for field type_name
+	23, // 14: nomad.v1.MultiplexRequest.calls:type_name -> nomad.v1.SingleCall
+	7,  // 15: nomad.v1.SingleCall.get:type_name -> nomad.v1.GetRequest
+	11, // 16: nomad.v1.SingleCall.put:type_name -> nomad.v1.PutRequest
+	13, // 17: nomad.v1.SingleCall.delete:type_name -> nomad.v1.DeleteRequest
+	15, // 18: nomad.v1.SingleCall.incr:type_name -> nomad.v1.IncrRequest
+	25, // 19: nomad.v1.MultiplexResponse.results:type_name -> nomad.v1.SingleResult
+	26, // 20: nomad.v1.MultiplexResponse.leaders:type_name -> nomad.v1.LeaderHint
+	8,  // 21: nomad.v1.SingleResult.get:type_name -> nomad.v1.GetResponse
+	12, // 22: nomad.v1.SingleResult.put:type_name -> nomad.v1.PutResponse
+	14, // 23: nomad.v1.SingleResult.delete:type_name -> nomad.v1.DeleteResponse
+	16, // 24: nomad.v1.SingleResult.incr:type_name -> nomad.v1.IncrResponse
+	59, // 25: nomad.v1.SingleResult.error:type_name -> nomad.v1.Error
+	5,  // 26: nomad.v1.CountRequest.range:type_name -> nomad.v1.KeyRange
+	32, // 27: nomad.v1.TxnRequest.conditions:type_name -> nomad.v1.TxnCondition
+	34, // 28: nomad.v1.TxnRequest.then:type_name -> nomad.v1.Operation
+	34, // 29: nomad.v1.TxnRequest.otherwise:type_name -> nomad.v1.Operation
+	33, // 30: nomad.v1.TxnRequest.reads:type_name -> nomad.v1.Read
+	3,  // 31: nomad.v1.TxnRequest.id:type_name -> nomad.v1.WriteId
+	6,  // 32: nomad.v1.TxnCondition.condition:type_name -> nomad.v1.Condition
+	5,  // 33: nomad.v1.Read.range:type_name -> nomad.v1.KeyRange
+	35, // 34: nomad.v1.Operation.get:type_name -> nomad.v1.GetOperation
+	36, // 35: nomad.v1.Operation.put:type_name -> nomad.v1.PutOperation
+	37, // 36: nomad.v1.Operation.delete:type_name -> nomad.v1.DeleteOperation
+	38, // 37: nomad.v1.Operation.incr:type_name -> nomad.v1.IncrOperation
+	40, // 38: nomad.v1.TxnResponse.results:type_name -> nomad.v1.OperationResult
+	4,  // 39: nomad.v1.OperationResult.row:type_name -> nomad.v1.Row
+	5,  // 40: nomad.v1.SnapshotRequest.ranges:type_name -> nomad.v1.KeyRange
+	5,  // 41: nomad.v1.RangeRequest.range:type_name -> nomad.v1.KeyRange
+	4,  // 42: nomad.v1.RangeResponse.rows:type_name -> nomad.v1.Row
+	46, // 43: nomad.v1.QueryResponse.warnings:type_name -> nomad.v1.QueryWarning
+	49, // 44: nomad.v1.GraphEdge.id:type_name -> nomad.v1.GraphEdgeId
+	48, // 45: nomad.v1.GraphWriteRequest.put_vertex:type_name -> nomad.v1.GraphVertex
+	50, // 46: nomad.v1.GraphWriteRequest.put_edge:type_name -> nomad.v1.GraphEdge
+	49, // 47: nomad.v1.GraphWriteRequest.delete_edge:type_name -> nomad.v1.GraphEdgeId
+	5,  // 48: nomad.v1.ChangesRequest.range:type_name -> nomad.v1.KeyRange
+	55, // 49: nomad.v1.ChangesResponse.changes:type_name -> nomad.v1.Change
+	2,  // 50: nomad.v1.Change.kind:type_name -> nomad.v1.ChangeKind
+	58, // 51: nomad.v1.GatewaysResponse.gateways:type_name -> nomad.v1.Gateway
+	7,  // 52: nomad.v1.Kv.Get:input_type -> nomad.v1.GetRequest
+	9,  // 53: nomad.v1.Kv.GetMany:input_type -> nomad.v1.GetManyRequest
+	11, // 54: nomad.v1.Kv.Put:input_type -> nomad.v1.PutRequest
+	13, // 55: nomad.v1.Kv.Delete:input_type -> nomad.v1.DeleteRequest
+	15, // 56: nomad.v1.Kv.Incr:input_type -> nomad.v1.IncrRequest
+	17, // 57: nomad.v1.Kv.Expire:input_type -> nomad.v1.ExpireRequest
+	19, // 58: nomad.v1.Kv.Batch:input_type -> nomad.v1.BatchRequest
+	22, // 59: nomad.v1.Kv.Multiplex:input_type -> nomad.v1.MultiplexRequest
+	27, // 60: nomad.v1.Kv.Count:input_type -> nomad.v1.CountRequest
+	29, // 61: nomad.v1.Kv.DeletePrefix:input_type -> nomad.v1.DeletePrefixRequest
+	31, // 62: nomad.v1.Kv.Txn:input_type -> nomad.v1.TxnRequest
+	41, // 63: nomad.v1.Kv.Snapshot:input_type -> nomad.v1.SnapshotRequest
+	43, // 64: nomad.v1.Kv.Range:input_type -> nomad.v1.RangeRequest
+	45, // 65: nomad.v1.Kv.Query:input_type -> nomad.v1.QueryRequest
+	51, // 66: nomad.v1.Kv.GraphWrite:input_type -> nomad.v1.GraphWriteRequest
+	53, // 67: nomad.v1.Kv.Changes:input_type -> nomad.v1.ChangesRequest
+	56, // 68: nomad.v1.Kv.Gateways:input_type -> nomad.v1.GatewaysRequest
+	8,  // 69: nomad.v1.Kv.Get:output_type -> nomad.v1.GetResponse
+	10, // 70: nomad.v1.Kv.GetMany:output_type -> nomad.v1.GetManyResponse
+	12, // 71: nomad.v1.Kv.Put:output_type -> nomad.v1.PutResponse
+	14, // 72: nomad.v1.Kv.Delete:output_type -> nomad.v1.DeleteResponse
+	16, // 73: nomad.v1.Kv.Incr:output_type -> nomad.v1.IncrResponse
+	18, // 74: nomad.v1.Kv.Expire:output_type -> nomad.v1.ExpireResponse
+	20, // 75: nomad.v1.Kv.Batch:output_type -> nomad.v1.BatchResponse
+	24, // 76: nomad.v1.Kv.Multiplex:output_type -> nomad.v1.MultiplexResponse
+	28, // 77: nomad.v1.Kv.Count:output_type -> nomad.v1.CountResponse
+	30, // 78: nomad.v1.Kv.DeletePrefix:output_type -> nomad.v1.DeletePrefixResponse
+	39, // 79: nomad.v1.Kv.Txn:output_type -> nomad.v1.TxnResponse
+	42, // 80: nomad.v1.Kv.Snapshot:output_type -> nomad.v1.SnapshotResponse
+	44, // 81: nomad.v1.Kv.Range:output_type -> nomad.v1.RangeResponse
+	47, // 82: nomad.v1.Kv.Query:output_type -> nomad.v1.QueryResponse
+	52, // 83: nomad.v1.Kv.GraphWrite:output_type -> nomad.v1.GraphWriteResponse
+	54, // 84: nomad.v1.Kv.Changes:output_type -> nomad.v1.ChangesResponse
+	57, // 85: nomad.v1.Kv.Gateways:output_type -> nomad.v1.GatewaysResponse
+	69, // [69:86] is the sub-list for method output_type
+	52, // [52:69] is the sub-list for method input_type
+	52, // [52:52] is the sub-list for extension type_name
+	52, // [52:52] is the sub-list for extension extendee
+	0,  // [0:52] is the sub-list for field type_name
 }
 
 func init() { file_nomad_v1_kv_proto_init() }
@@ -4109,17 +4604,30 @@ func file_nomad_v1_kv_proto_init() {
 		(*ExpireRequest_TtlMs)(nil),
 		(*ExpireRequest_Persist)(nil),
 	}
-	file_nomad_v1_kv_proto_msgTypes[25].OneofWrappers = []any{
+	file_nomad_v1_kv_proto_msgTypes[20].OneofWrappers = []any{
+		(*SingleCall_Get)(nil),
+		(*SingleCall_Put)(nil),
+		(*SingleCall_Delete)(nil),
+		(*SingleCall_Incr)(nil),
+	}
+	file_nomad_v1_kv_proto_msgTypes[22].OneofWrappers = []any{
+		(*SingleResult_Get)(nil),
+		(*SingleResult_Put)(nil),
+		(*SingleResult_Delete)(nil),
+		(*SingleResult_Incr)(nil),
+		(*SingleResult_Error)(nil),
+	}
+	file_nomad_v1_kv_proto_msgTypes[30].OneofWrappers = []any{
 		(*Read_Key)(nil),
 		(*Read_Range)(nil),
 	}
-	file_nomad_v1_kv_proto_msgTypes[26].OneofWrappers = []any{
+	file_nomad_v1_kv_proto_msgTypes[31].OneofWrappers = []any{
 		(*Operation_Get)(nil),
 		(*Operation_Put)(nil),
 		(*Operation_Delete)(nil),
 		(*Operation_Incr)(nil),
 	}
-	file_nomad_v1_kv_proto_msgTypes[43].OneofWrappers = []any{
+	file_nomad_v1_kv_proto_msgTypes[48].OneofWrappers = []any{
 		(*GraphWriteRequest_PutVertex)(nil),
 		(*GraphWriteRequest_PutEdge)(nil),
 		(*GraphWriteRequest_DeleteVertex)(nil),
@@ -4131,7 +4639,7 @@ func file_nomad_v1_kv_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_nomad_v1_kv_proto_rawDesc), len(file_nomad_v1_kv_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   51,
+			NumMessages:   56,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -54,6 +54,7 @@ const (
 	Kv_Incr_FullMethodName         = "/nomad.v1.Kv/Incr"
 	Kv_Expire_FullMethodName       = "/nomad.v1.Kv/Expire"
 	Kv_Batch_FullMethodName        = "/nomad.v1.Kv/Batch"
+	Kv_Multiplex_FullMethodName    = "/nomad.v1.Kv/Multiplex"
 	Kv_Count_FullMethodName        = "/nomad.v1.Kv/Count"
 	Kv_DeletePrefix_FullMethodName = "/nomad.v1.Kv/DeletePrefix"
 	Kv_Txn_FullMethodName          = "/nomad.v1.Kv/Txn"
@@ -85,6 +86,8 @@ type KvClient interface {
 	Expire(ctx context.Context, in *ExpireRequest, opts ...grpc.CallOption) (*ExpireResponse, error)
 	// Writes and deletes many keys of any kind, not atomically. Feature `batch`.
 	Batch(ctx context.Context, in *BatchRequest, opts ...grpc.CallOption) (*BatchResponse, error)
+	// Carries many independent single-key calls, and streams their results as they end. Feature `multiplex`.
+	Multiplex(ctx context.Context, in *MultiplexRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[MultiplexResponse], error)
 	// Counts the keys of a range. Feature `count`.
 	Count(ctx context.Context, in *CountRequest, opts ...grpc.CallOption) (*CountResponse, error)
 	// Deletes all keys with a prefix, not atomically. Feature `delete_prefix`.
@@ -183,6 +186,25 @@ func (c *kvClient) Batch(ctx context.Context, in *BatchRequest, opts ...grpc.Cal
 	return out, nil
 }
 
+func (c *kvClient) Multiplex(ctx context.Context, in *MultiplexRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[MultiplexResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Kv_ServiceDesc.Streams[0], Kv_Multiplex_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[MultiplexRequest, MultiplexResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Kv_MultiplexClient = grpc.ServerStreamingClient[MultiplexResponse]
+
 func (c *kvClient) Count(ctx context.Context, in *CountRequest, opts ...grpc.CallOption) (*CountResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(CountResponse)
@@ -225,7 +247,7 @@ func (c *kvClient) Snapshot(ctx context.Context, in *SnapshotRequest, opts ...gr
 
 func (c *kvClient) Range(ctx context.Context, in *RangeRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[RangeResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Kv_ServiceDesc.Streams[0], Kv_Range_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &Kv_ServiceDesc.Streams[1], Kv_Range_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -244,7 +266,7 @@ type Kv_RangeClient = grpc.ServerStreamingClient[RangeResponse]
 
 func (c *kvClient) Query(ctx context.Context, in *QueryRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[QueryResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Kv_ServiceDesc.Streams[1], Kv_Query_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &Kv_ServiceDesc.Streams[2], Kv_Query_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -273,7 +295,7 @@ func (c *kvClient) GraphWrite(ctx context.Context, in *GraphWriteRequest, opts .
 
 func (c *kvClient) Changes(ctx context.Context, in *ChangesRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ChangesResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Kv_ServiceDesc.Streams[2], Kv_Changes_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &Kv_ServiceDesc.Streams[3], Kv_Changes_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -320,6 +342,8 @@ type KvServer interface {
 	Expire(context.Context, *ExpireRequest) (*ExpireResponse, error)
 	// Writes and deletes many keys of any kind, not atomically. Feature `batch`.
 	Batch(context.Context, *BatchRequest) (*BatchResponse, error)
+	// Carries many independent single-key calls, and streams their results as they end. Feature `multiplex`.
+	Multiplex(*MultiplexRequest, grpc.ServerStreamingServer[MultiplexResponse]) error
 	// Counts the keys of a range. Feature `count`.
 	Count(context.Context, *CountRequest) (*CountResponse, error)
 	// Deletes all keys with a prefix, not atomically. Feature `delete_prefix`.
@@ -368,6 +392,9 @@ func (UnimplementedKvServer) Expire(context.Context, *ExpireRequest) (*ExpireRes
 }
 func (UnimplementedKvServer) Batch(context.Context, *BatchRequest) (*BatchResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Batch not implemented")
+}
+func (UnimplementedKvServer) Multiplex(*MultiplexRequest, grpc.ServerStreamingServer[MultiplexResponse]) error {
+	return status.Error(codes.Unimplemented, "method Multiplex not implemented")
 }
 func (UnimplementedKvServer) Count(context.Context, *CountRequest) (*CountResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Count not implemented")
@@ -542,6 +569,17 @@ func _Kv_Batch_Handler(srv interface{}, ctx context.Context, dec func(interface{
 	}
 	return interceptor(ctx, in, info, handler)
 }
+
+func _Kv_Multiplex_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(MultiplexRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(KvServer).Multiplex(m, &grpc.GenericServerStream[MultiplexRequest, MultiplexResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Kv_MultiplexServer = grpc.ServerStreamingServer[MultiplexResponse]
 
 func _Kv_Count_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(CountRequest)
@@ -745,6 +783,11 @@ var Kv_ServiceDesc = grpc.ServiceDesc{
 		},
 	},
 	Streams: []grpc.StreamDesc{
+		{
+			StreamName:    "Multiplex",
+			Handler:       _Kv_Multiplex_Handler,
+			ServerStreams: true,
+		},
 		{
 			StreamName:    "Range",
 			Handler:       _Kv_Range_Handler,

@@ -696,6 +696,172 @@ class BatchResult(google.protobuf.message.Message):
 global___BatchResult = BatchResult
 
 @typing.final
+class MultiplexRequest(google.protobuf.message.Message):
+    """Lets the concurrent calls of one client share the cost of a gRPC call. The node executes them concurrently and in no
+    order, each exactly as if it had arrived alone: with its own `WriteId`, permission check, rate limit, result and
+    error. A write can therefore be retried alone or in any other `Multiplex` call, at any node.
+
+    If the stream ends with a node's error, such as `no_endpoint` from a node without the feature, the node has executed
+    none of the calls. That error is then the error of this attempt of each call, and is never `conclusive`. If the
+    stream breaks or is cancelled, the results that have arrived are valid, and each other write is in doubt.
+    """
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    CALLS_FIELD_NUMBER: builtins.int
+    @property
+    def calls(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___SingleCall]:
+        """1 to 256 calls, in a request of at most 1 MiB."""
+
+    def __init__(
+        self,
+        *,
+        calls: collections.abc.Iterable[global___SingleCall] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["calls", b"calls"]) -> None: ...
+
+global___MultiplexRequest = MultiplexRequest
+
+@typing.final
+class SingleCall(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    GET_FIELD_NUMBER: builtins.int
+    PUT_FIELD_NUMBER: builtins.int
+    DELETE_FIELD_NUMBER: builtins.int
+    INCR_FIELD_NUMBER: builtins.int
+    TIMEOUT_MS_FIELD_NUMBER: builtins.int
+    timeout_ms: builtins.int
+    """The time limit of this call, in milliseconds. The deadline of the `Multiplex` call applies if it is earlier, or if
+    this is 0.
+    """
+    @property
+    def get(self) -> global___GetRequest: ...
+    @property
+    def put(self) -> global___PutRequest: ...
+    @property
+    def delete(self) -> global___DeleteRequest: ...
+    @property
+    def incr(self) -> global___IncrRequest: ...
+    def __init__(
+        self,
+        *,
+        get: global___GetRequest | None = ...,
+        put: global___PutRequest | None = ...,
+        delete: global___DeleteRequest | None = ...,
+        incr: global___IncrRequest | None = ...,
+        timeout_ms: builtins.int = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["delete", b"delete", "get", b"get", "incr", b"incr", "put", b"put", "request", b"request"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["delete", b"delete", "get", b"get", "incr", b"incr", "put", b"put", "request", b"request", "timeout_ms", b"timeout_ms"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["request", b"request"]) -> typing.Literal["get", "put", "delete", "incr"] | None: ...
+
+global___SingleCall = SingleCall
+
+@typing.final
+class MultiplexResponse(google.protobuf.message.Message):
+    """The results that are ready. A result never waits for another call, so a slow shard delays only its own keys. A stream
+    that ends without an error has delivered exactly one result for each call.
+    """
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RESULTS_FIELD_NUMBER: builtins.int
+    LEADERS_FIELD_NUMBER: builtins.int
+    @property
+    def results(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___SingleResult]:
+        """At least one result. All but the last of them add up to less than 64 KiB."""
+
+    @property
+    def leaders(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___LeaderHint]:
+        """The leaders of shards to which the node has forwarded calls, if the client has asked for hints. A stream has each
+        hint at most once.
+        """
+
+    def __init__(
+        self,
+        *,
+        results: collections.abc.Iterable[global___SingleResult] | None = ...,
+        leaders: collections.abc.Iterable[global___LeaderHint] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["leaders", b"leaders", "results", b"results"]) -> None: ...
+
+global___MultiplexResponse = MultiplexResponse
+
+@typing.final
+class SingleResult(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    INDEX_FIELD_NUMBER: builtins.int
+    GET_FIELD_NUMBER: builtins.int
+    PUT_FIELD_NUMBER: builtins.int
+    DELETE_FIELD_NUMBER: builtins.int
+    INCR_FIELD_NUMBER: builtins.int
+    ERROR_FIELD_NUMBER: builtins.int
+    index: builtins.int
+    """The position of the call in `MultiplexRequest.calls`, from 0."""
+    @property
+    def get(self) -> global___GetResponse: ...
+    @property
+    def put(self) -> global___PutResponse: ...
+    @property
+    def delete(self) -> global___DeleteResponse: ...
+    @property
+    def incr(self) -> global___IncrResponse: ...
+    @property
+    def error(self) -> nodenomad._proto.error_pb2.Error: ...
+    def __init__(
+        self,
+        *,
+        index: builtins.int = ...,
+        get: global___GetResponse | None = ...,
+        put: global___PutResponse | None = ...,
+        delete: global___DeleteResponse | None = ...,
+        incr: global___IncrResponse | None = ...,
+        error: nodenomad._proto.error_pb2.Error | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["delete", b"delete", "error", b"error", "get", b"get", "incr", b"incr", "put", b"put", "result", b"result"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["delete", b"delete", "error", b"error", "get", b"get", "incr", b"incr", "index", b"index", "put", b"put", "result", b"result"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["result", b"result"]) -> typing.Literal["get", "put", "delete", "incr", "error"] | None: ...
+
+global___SingleResult = SingleResult
+
+@typing.final
+class LeaderHint(google.protobuf.message.Message):
+    """Names the node that leads a range of keys. A call that goes to that node's gateway need not be forwarded. The hint
+    can be out of date at any time, which is harmless, because every node serves all keys.
+
+    A client asks for hints with the request metadata `nomad-leader-hints: 1`, which is safe to send to every node. A
+    successful `Get`, `Put`, `Delete` or `Incr` then has this message in the trailer `nomad-leader-bin` if another node
+    leads its key. `Multiplex` has it in its responses. A stale read and a failed call get no hint.
+
+    A shard's bounds are derived from stored keys. The user therefore gets a hint only for a key that the user is allowed
+    to read, and the range is cut to the prefix of that permission.
+    """
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    START_FIELD_NUMBER: builtins.int
+    END_FIELD_NUMBER: builtins.int
+    NODE_FIELD_NUMBER: builtins.int
+    start: builtins.bytes
+    """The first key, inclusive. Empty means the lowest key."""
+    end: builtins.bytes
+    """The end, exclusive. Empty means unbounded. The hint replaces what earlier hints have said about this range."""
+    node: builtins.str
+    """The leader's name, as in `Gateway.node`."""
+    def __init__(
+        self,
+        *,
+        start: builtins.bytes = ...,
+        end: builtins.bytes = ...,
+        node: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["end", b"end", "node", b"node", "start", b"start"]) -> None: ...
+
+global___LeaderHint = LeaderHint
+
+@typing.final
 class CountRequest(google.protobuf.message.Message):
     """The node scans the keys without their values, so a large range needs a long deadline. It is always safe to retry."""
 
@@ -1487,7 +1653,7 @@ class GatewaysResponse(google.protobuf.message.Message):
         |---|---|
         | `gzip` | requests and responses can have `grpc-encoding: gzip` |
         | `allow_accepted`, `incr_ttl`, `skip_renewal` | the node obeys the fields whose comments name the feature |
-        | `batch`, `count`, `delete_prefix`, `expire`, `get_many` | the node has that method |
+        | `batch`, `count`, `delete_prefix`, `expire`, `get_many`, `multiplex` | the node has that method |
         """
 
     def __init__(

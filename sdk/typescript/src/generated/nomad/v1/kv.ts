@@ -341,6 +341,78 @@ export interface BatchResult {
   acceptedCopies: number;
 }
 
+/**
+ * Lets the concurrent calls of one client share the cost of a gRPC call. The node executes them concurrently and in no
+ * order, each exactly as if it had arrived alone: with its own `WriteId`, permission check, rate limit, result and
+ * error. A write can therefore be retried alone or in any other `Multiplex` call, at any node.
+ *
+ * If the stream ends with a node's error, such as `no_endpoint` from a node without the feature, the node has executed
+ * none of the calls. That error is then the error of this attempt of each call, and is never `conclusive`. If the
+ * stream breaks or is cancelled, the results that have arrived are valid, and each other write is in doubt.
+ */
+export interface MultiplexRequest {
+  /** 1 to 256 calls, in a request of at most 1 MiB. */
+  calls: SingleCall[];
+}
+
+export interface SingleCall {
+  get?: GetRequest | undefined;
+  put?: PutRequest | undefined;
+  delete?: DeleteRequest | undefined;
+  incr?:
+    | IncrRequest
+    | undefined;
+  /**
+   * The time limit of this call, in milliseconds. The deadline of the `Multiplex` call applies if it is earlier, or if
+   * this is 0.
+   */
+  timeoutMs: number;
+}
+
+/**
+ * The results that are ready. A result never waits for another call, so a slow shard delays only its own keys. A stream
+ * that ends without an error has delivered exactly one result for each call.
+ */
+export interface MultiplexResponse {
+  /** At least one result. All but the last of them add up to less than 64 KiB. */
+  results: SingleResult[];
+  /**
+   * The leaders of shards to which the node has forwarded calls, if the client has asked for hints. A stream has each
+   * hint at most once.
+   */
+  leaders: LeaderHint[];
+}
+
+export interface SingleResult {
+  /** The position of the call in `MultiplexRequest.calls`, from 0. */
+  index: number;
+  get?: GetResponse | undefined;
+  put?: PutResponse | undefined;
+  delete?: DeleteResponse | undefined;
+  incr?: IncrResponse | undefined;
+  error?: Error | undefined;
+}
+
+/**
+ * Names the node that leads a range of keys. A call that goes to that node's gateway need not be forwarded. The hint
+ * can be out of date at any time, which is harmless, because every node serves all keys.
+ *
+ * A client asks for hints with the request metadata `nomad-leader-hints: 1`, which is safe to send to every node. A
+ * successful `Get`, `Put`, `Delete` or `Incr` then has this message in the trailer `nomad-leader-bin` if another node
+ * leads its key. `Multiplex` has it in its responses. A stale read and a failed call get no hint.
+ *
+ * A shard's bounds are derived from stored keys. The user therefore gets a hint only for a key that the user is allowed
+ * to read, and the range is cut to the prefix of that permission.
+ */
+export interface LeaderHint {
+  /** The first key, inclusive. Empty means the lowest key. */
+  start: Buffer;
+  /** The end, exclusive. Empty means unbounded. The hint replaces what earlier hints have said about this range. */
+  end: Buffer;
+  /** The leader's name, as in `Gateway.node`. */
+  node: string;
+}
+
 /** The node scans the keys without their values, so a large range needs a long deadline. It is always safe to retry. */
 export interface CountRequest {
   range: KeyRange | undefined;
@@ -649,7 +721,7 @@ export interface GatewaysResponse {
    * |---|---|
    * | `gzip` | requests and responses can have `grpc-encoding: gzip` |
    * | `allow_accepted`, `incr_ttl`, `skip_renewal` | the node obeys the fields whose comments name the feature |
-   * | `batch`, `count`, `delete_prefix`, `expire`, `get_many` | the node has that method |
+   * | `batch`, `count`, `delete_prefix`, `expire`, `get_many`, `multiplex` | the node has that method |
    */
   features: string[];
 }
@@ -2321,6 +2393,433 @@ export const BatchResult: MessageFns<BatchResult> = {
     const message = createBaseBatchResult();
     message.state = object.state ?? 0;
     message.acceptedCopies = object.acceptedCopies ?? 0;
+    return message;
+  },
+};
+
+function createBaseMultiplexRequest(): MultiplexRequest {
+  return { calls: [] };
+}
+
+export const MultiplexRequest: MessageFns<MultiplexRequest> = {
+  encode(message: MultiplexRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    for (const v of message.calls) {
+      SingleCall.encode(v!, writer.uint32(10).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): MultiplexRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseMultiplexRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.calls.push(SingleCall.decode(reader, reader.uint32()));
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<MultiplexRequest>): MultiplexRequest {
+    return MultiplexRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<MultiplexRequest>): MultiplexRequest {
+    const message = createBaseMultiplexRequest();
+    message.calls = object.calls?.map((e) => SingleCall.fromPartial(e)) || [];
+    return message;
+  },
+};
+
+function createBaseSingleCall(): SingleCall {
+  return { get: undefined, put: undefined, delete: undefined, incr: undefined, timeoutMs: 0 };
+}
+
+export const SingleCall: MessageFns<SingleCall> = {
+  encode(message: SingleCall, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.get !== undefined) {
+      GetRequest.encode(message.get, writer.uint32(10).fork()).join();
+    }
+    if (message.put !== undefined) {
+      PutRequest.encode(message.put, writer.uint32(18).fork()).join();
+    }
+    if (message.delete !== undefined) {
+      DeleteRequest.encode(message.delete, writer.uint32(26).fork()).join();
+    }
+    if (message.incr !== undefined) {
+      IncrRequest.encode(message.incr, writer.uint32(34).fork()).join();
+    }
+    if (message.timeoutMs !== 0) {
+      writer.uint32(40).uint32(message.timeoutMs);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): SingleCall {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseSingleCall();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.get = GetRequest.decode(reader, reader.uint32());
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.put = PutRequest.decode(reader, reader.uint32());
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.delete = DeleteRequest.decode(reader, reader.uint32());
+            continue;
+          }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.incr = IncrRequest.decode(reader, reader.uint32());
+            continue;
+          }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.timeoutMs = reader.uint32();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<SingleCall>): SingleCall {
+    return SingleCall.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<SingleCall>): SingleCall {
+    const message = createBaseSingleCall();
+    message.get = (object.get !== undefined && object.get !== null) ? GetRequest.fromPartial(object.get) : undefined;
+    message.put = (object.put !== undefined && object.put !== null) ? PutRequest.fromPartial(object.put) : undefined;
+    message.delete = (object.delete !== undefined && object.delete !== null)
+      ? DeleteRequest.fromPartial(object.delete)
+      : undefined;
+    message.incr = (object.incr !== undefined && object.incr !== null)
+      ? IncrRequest.fromPartial(object.incr)
+      : undefined;
+    message.timeoutMs = object.timeoutMs ?? 0;
+    return message;
+  },
+};
+
+function createBaseMultiplexResponse(): MultiplexResponse {
+  return { results: [], leaders: [] };
+}
+
+export const MultiplexResponse: MessageFns<MultiplexResponse> = {
+  encode(message: MultiplexResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    for (const v of message.results) {
+      SingleResult.encode(v!, writer.uint32(10).fork()).join();
+    }
+    for (const v of message.leaders) {
+      LeaderHint.encode(v!, writer.uint32(18).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): MultiplexResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseMultiplexResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.results.push(SingleResult.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.leaders.push(LeaderHint.decode(reader, reader.uint32()));
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<MultiplexResponse>): MultiplexResponse {
+    return MultiplexResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<MultiplexResponse>): MultiplexResponse {
+    const message = createBaseMultiplexResponse();
+    message.results = object.results?.map((e) => SingleResult.fromPartial(e)) || [];
+    message.leaders = object.leaders?.map((e) => LeaderHint.fromPartial(e)) || [];
+    return message;
+  },
+};
+
+function createBaseSingleResult(): SingleResult {
+  return { index: 0, get: undefined, put: undefined, delete: undefined, incr: undefined, error: undefined };
+}
+
+export const SingleResult: MessageFns<SingleResult> = {
+  encode(message: SingleResult, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.index !== 0) {
+      writer.uint32(8).uint32(message.index);
+    }
+    if (message.get !== undefined) {
+      GetResponse.encode(message.get, writer.uint32(18).fork()).join();
+    }
+    if (message.put !== undefined) {
+      PutResponse.encode(message.put, writer.uint32(26).fork()).join();
+    }
+    if (message.delete !== undefined) {
+      DeleteResponse.encode(message.delete, writer.uint32(34).fork()).join();
+    }
+    if (message.incr !== undefined) {
+      IncrResponse.encode(message.incr, writer.uint32(42).fork()).join();
+    }
+    if (message.error !== undefined) {
+      Error.encode(message.error, writer.uint32(50).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): SingleResult {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseSingleResult();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.index = reader.uint32();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.get = GetResponse.decode(reader, reader.uint32());
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.put = PutResponse.decode(reader, reader.uint32());
+            continue;
+          }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.delete = DeleteResponse.decode(reader, reader.uint32());
+            continue;
+          }
+          case 5: {
+            if (tag !== 42) {
+              break;
+            }
+
+            message.incr = IncrResponse.decode(reader, reader.uint32());
+            continue;
+          }
+          case 6: {
+            if (tag !== 50) {
+              break;
+            }
+
+            message.error = Error.decode(reader, reader.uint32());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<SingleResult>): SingleResult {
+    return SingleResult.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<SingleResult>): SingleResult {
+    const message = createBaseSingleResult();
+    message.index = object.index ?? 0;
+    message.get = (object.get !== undefined && object.get !== null) ? GetResponse.fromPartial(object.get) : undefined;
+    message.put = (object.put !== undefined && object.put !== null) ? PutResponse.fromPartial(object.put) : undefined;
+    message.delete = (object.delete !== undefined && object.delete !== null)
+      ? DeleteResponse.fromPartial(object.delete)
+      : undefined;
+    message.incr = (object.incr !== undefined && object.incr !== null)
+      ? IncrResponse.fromPartial(object.incr)
+      : undefined;
+    message.error = (object.error !== undefined && object.error !== null) ? Error.fromPartial(object.error) : undefined;
+    return message;
+  },
+};
+
+function createBaseLeaderHint(): LeaderHint {
+  return { start: Buffer.alloc(0), end: Buffer.alloc(0), node: "" };
+}
+
+export const LeaderHint: MessageFns<LeaderHint> = {
+  encode(message: LeaderHint, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.start.length !== 0) {
+      writer.uint32(10).bytes(message.start);
+    }
+    if (message.end.length !== 0) {
+      writer.uint32(18).bytes(message.end);
+    }
+    if (message.node !== "") {
+      writer.uint32(26).string(message.node);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): LeaderHint {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseLeaderHint();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.start = Buffer.from(reader.bytes());
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.end = Buffer.from(reader.bytes());
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.node = reader.string();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<LeaderHint>): LeaderHint {
+    return LeaderHint.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<LeaderHint>): LeaderHint {
+    const message = createBaseLeaderHint();
+    message.start = object.start ?? Buffer.alloc(0);
+    message.end = object.end ?? Buffer.alloc(0);
+    message.node = object.node ?? "";
     return message;
   },
 };
@@ -4965,6 +5464,16 @@ export const KvService = {
     responseSerialize: (value: BatchResponse): Buffer => Buffer.from(BatchResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): BatchResponse => BatchResponse.decode(value),
   },
+  /** Carries many independent single-key calls, and streams their results as they end. Feature `multiplex`. */
+  multiplex: {
+    path: "/nomad.v1.Kv/Multiplex" as const,
+    requestStream: false as const,
+    responseStream: true as const,
+    requestSerialize: (value: MultiplexRequest): Buffer => Buffer.from(MultiplexRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): MultiplexRequest => MultiplexRequest.decode(value),
+    responseSerialize: (value: MultiplexResponse): Buffer => Buffer.from(MultiplexResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): MultiplexResponse => MultiplexResponse.decode(value),
+  },
   /** Counts the keys of a range. Feature `count`. */
   count: {
     path: "/nomad.v1.Kv/Count" as const,
@@ -5073,6 +5582,8 @@ export interface KvServer extends UntypedServiceImplementation {
   expire: handleUnaryCall<ExpireRequest, ExpireResponse>;
   /** Writes and deletes many keys of any kind, not atomically. Feature `batch`. */
   batch: handleUnaryCall<BatchRequest, BatchResponse>;
+  /** Carries many independent single-key calls, and streams their results as they end. Feature `multiplex`. */
+  multiplex: handleServerStreamingCall<MultiplexRequest, MultiplexResponse>;
   /** Counts the keys of a range. Feature `count`. */
   count: handleUnaryCall<CountRequest, CountResponse>;
   /** Deletes all keys with a prefix, not atomically. Feature `delete_prefix`. */

@@ -24,6 +24,7 @@ type Client struct {
 	settings settings
 	pool     *pool
 	session  session
+	leaders  leaders
 	// refreshing holds a value while a write fetches a recent timestamp, so that concurrent writes do not all fetch one.
 	refreshing chan struct{}
 	closed     <-chan struct{}
@@ -38,8 +39,16 @@ type settings struct {
 	breakerCooldown  time.Duration
 	discovery        bool
 	compression      bool
+	multiplexing     *bool
 	hooks            hookList
 	dialOptions      []grpc.DialOption
+}
+
+func (s *settings) multiplexes() bool {
+	if s.multiplexing != nil {
+		return *s.multiplexing
+	}
+	return len(s.dialOptions) == 0
 }
 
 // Option configures a [Client].
@@ -79,13 +88,19 @@ func WithoutCompression() Option {
 	return func(s *settings) { s.compression = false }
 }
 
+// WithMultiplexing sets whether concurrent calls of Get, Put, Delete and Incr can share an RPC. The default is true,
+// unless the client has [WithDialOptions]: a shared RPC bypasses unary interceptors, and has no caller's context.
+func WithMultiplexing(enabled bool) Option {
+	return func(s *settings) { s.multiplexing = &enabled }
+}
+
 // WithHooks adds hooks. It can be given more than once.
 func WithHooks(hooks Hooks) Option {
 	return func(s *settings) { s.hooks = append(s.hooks, hooks) }
 }
 
 // WithDialOptions adds gRPC options, such as a dialer. Do not add an interceptor that retries, because the client must
-// know about every attempt of a write.
+// know about every attempt of a write. See also [WithMultiplexing].
 func WithDialOptions(options ...grpc.DialOption) Option {
 	return func(s *settings) { s.dialOptions = append(s.dialOptions, options...) }
 }
@@ -164,6 +179,7 @@ func (c *Client) refresh(ctx context.Context) error {
 			addresses = append(addresses, g.Address)
 		}
 		c.pool.update(addresses)
+		c.leaders.setNodes(response.Gateways)
 	}
 	return nil
 }

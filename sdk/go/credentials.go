@@ -39,7 +39,8 @@ func (h handshaker) Clone() credentials.TransportCredentials { return h }
 
 // binding ties the RPCs of one attempt to a token, and optionally to a connection.
 type binding struct {
-	token string
+	token      string
+	wantsHints bool
 	// pinned makes an RPC fail, without being sent, unless it uses the connection with this number.
 	pinned     bool
 	connection uint64
@@ -59,17 +60,21 @@ type bearer struct {
 
 func (b bearer) GetRequestMetadata(ctx context.Context, _ ...string) (map[string]string, error) {
 	token := b.pool.config.Load().Token
+	headers := map[string]string{}
 	if bound, ok := ctx.Value(bindingKey{}).(*binding); ok {
 		connection := b.gateway.connections.Load()
 		if bound.pinned && bound.connection != connection {
 			return nil, errReconnected
 		}
 		token, bound.connection = bound.token, connection
+		if bound.wantsHints {
+			headers["nomad-leader-hints"] = "1"
+		}
 	}
-	if token == "" {
-		return nil, nil
+	if token != "" {
+		headers["authorization"] = "Bearer " + token
 	}
-	return map[string]string{"authorization": "Bearer " + token}, nil
+	return headers, nil
 }
 
 // RequireTransportSecurity leaves that check to Config.checkAddress, which exempts loopback addresses.

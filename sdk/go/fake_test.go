@@ -30,12 +30,14 @@ const nodeA, nodeB = "127.0.0.1:1", "127.0.0.1:2"
 type fakeCluster struct {
 	t *testing.T
 
-	get     func(context.Context, *pb.GetRequest) (*pb.GetResponse, error)
-	txn     func(context.Context, *pb.TxnRequest) (*pb.TxnResponse, error)
-	graph   func(*pb.GraphWriteRequest) (*pb.GraphWriteResponse, error)
-	rows    func(*pb.RangeRequest, grpc.ServerStreamingServer[pb.RangeResponse]) error
-	query   func(*pb.QueryRequest, grpc.ServerStreamingServer[pb.QueryResponse]) error
-	changes func(*pb.ChangesRequest, grpc.ServerStreamingServer[pb.ChangesResponse]) error
+	get       func(context.Context, *pb.GetRequest) (*pb.GetResponse, error)
+	txn       func(context.Context, *pb.TxnRequest) (*pb.TxnResponse, error)
+	put       func(context.Context, *pb.PutRequest) (*pb.PutResponse, error)
+	multiplex func(*pb.MultiplexRequest, grpc.ServerStreamingServer[pb.MultiplexResponse]) error
+	graph     func(*pb.GraphWriteRequest) (*pb.GraphWriteResponse, error)
+	rows      func(*pb.RangeRequest, grpc.ServerStreamingServer[pb.RangeResponse]) error
+	query     func(*pb.QueryRequest, grpc.ServerStreamingServer[pb.QueryResponse]) error
+	changes   func(*pb.ChangesRequest, grpc.ServerStreamingServer[pb.ChangesResponse]) error
 	// These take effect when a node starts.
 	serverOptions []grpc.ServerOption
 	register      func(grpc.ServiceRegistrar)
@@ -227,7 +229,7 @@ func (n fakeNode) Gateways(ctx context.Context, _ *pb.GatewaysRequest) (*pb.Gate
 	n.cluster.locked(func() {
 		response.Features = n.cluster.features[n.address]
 		for _, address := range n.cluster.members {
-			response.Gateways = append(response.Gateways, &pb.Gateway{Address: address})
+			response.Gateways = append(response.Gateways, &pb.Gateway{Node: "n" + address, Address: address})
 		}
 	})
 	return response, n.blockIfHanging(ctx)
@@ -249,6 +251,14 @@ func (n fakeNode) Get(ctx context.Context, request *pb.GetRequest) (*pb.GetRespo
 		return nil, err
 	}
 	return n.cluster.get(ctx, request)
+}
+
+func (n fakeNode) Put(ctx context.Context, request *pb.PutRequest) (*pb.PutResponse, error) {
+	return n.cluster.put(ctx, request)
+}
+
+func (n fakeNode) Multiplex(request *pb.MultiplexRequest, out grpc.ServerStreamingServer[pb.MultiplexResponse]) error {
+	return n.cluster.multiplex(request, out)
 }
 
 func (n fakeNode) Txn(ctx context.Context, request *pb.TxnRequest) (*pb.TxnResponse, error) {

@@ -47,21 +47,16 @@ func requiredFeature(request proto.Message) string {
 // for its features only if they matter, and once for each connection.
 func (a *attempts) negotiate(ctx context.Context, request proto.Message) (context.Context, []grpc.CallOption, error) {
 	g := a.gateway
-	bound := &binding{token: a.token}
+	bound := &binding{token: a.token, wantsHints: a.key != nil}
 	ctx = withBinding(ctx, bound)
 	required := requiredFeature(request)
 	isLarge := a.client.settings.compression && proto.Size(request) >= compressedMinBytes
 	if required == "" && !isLarge {
 		return ctx, nil, nil
 	}
-	known := g.features.Load()
-	if known == nil || known.connection != g.connections.Load() || g.conn.GetState() != connectivity.Ready {
-		response, err := g.kv.Gateways(ctx, &pb.GatewaysRequest{})
-		if err != nil {
-			return ctx, nil, err
-		}
-		known = &features{bound.connection, response.Features}
-		g.features.Store(known)
+	known, err := g.currentFeatures(ctx, bound)
+	if err != nil {
+		return ctx, nil, err
 	}
 	bound.pinned, bound.connection = true, known.connection
 	switch {
@@ -71,6 +66,20 @@ func (a *attempts) negotiate(ctx context.Context, request proto.Message) (contex
 		return ctx, []grpc.CallOption{grpc.UseCompressor(gzip.Name)}, nil
 	}
 	return ctx, nil, nil
+}
+
+// currentFeatures asks the node, unless it has answered on the current connection. The context must have the binding.
+func (g *gateway) currentFeatures(ctx context.Context, bound *binding) (*features, error) {
+	known := g.features.Load()
+	if known == nil || known.connection != g.connections.Load() || g.conn.GetState() != connectivity.Ready {
+		response, err := g.kv.Gateways(ctx, &pb.GatewaysRequest{})
+		if err != nil {
+			return nil, err
+		}
+		known = &features{bound.connection, response.Features}
+		g.features.Store(known)
+	}
+	return known, nil
 }
 
 func unsupported(method string, g *gateway) *Error {

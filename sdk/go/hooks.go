@@ -22,7 +22,7 @@ type Hooks struct {
 	Reload func(err error)
 }
 
-// Attempt describes one finished RPC.
+// Attempt describes one finished RPC. Calls that have shared an RPC each report their own attempt.
 type Attempt struct {
 	// Method is the RPC's name without its service, such as "Put" or "AcquireLock".
 	Method string

@@ -50,6 +50,7 @@ type gateway struct {
 	// connections counts the handshakes, and so identifies the latest connection.
 	connections atomic.Uint64
 	features    atomic.Pointer[features]
+	multiplexer multiplexer
 }
 
 func (g *gateway) recordResponse() {
@@ -107,6 +108,7 @@ func (p *pool) add(address string) error {
 		return invalid("cannot create a connection to %s: %v", address, err)
 	}
 	g.conn = conn
+	g.multiplexer.inFlight = new(0)
 	g.kv = stubs{pb.NewKvClient(conn), pb.NewCollectionsClient(conn), pb.NewCoordinationClient(conn), pb.NewPubSubClient(conn)}
 	p.gateways = append(p.gateways, g)
 	return nil
@@ -173,6 +175,11 @@ func (p *pool) retire(g *gateway) {
 // pick returns a random one of the best gateways, or nil if the pool is closed. It also starts the probes that are
 // due. A gateway whose breaker is open is chosen only if all breakers are open.
 func (p *pool) pick(previous *gateway, outdated ...*gateway) *gateway {
+	return p.pickPreferring("", previous, outdated)
+}
+
+// pickPreferring is like pick, but returns the gateway at an address if that gateway has no defect.
+func (p *pool) pickPreferring(address string, previous *gateway, outdated []*gateway) *gateway {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	var best *gateway
@@ -186,6 +193,9 @@ func (p *pool) pick(previous *gateway, outdated ...*gateway) *gateway {
 			g.conn.Connect()
 		}
 		penalty := penalty(g.breaker.health(), slices.Contains(outdated, g), g == previous, state == connectivity.Ready)
+		if penalty == 0 && g.address == address {
+			penalty = -1
+		}
 		switch {
 		case penalty < lowest:
 			best, lowest, ties = g, penalty, 1

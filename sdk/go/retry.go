@@ -11,6 +11,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
@@ -43,6 +44,8 @@ type attempts struct {
 	detached bool
 	// keepToken makes the next attempt use the token of the previous one.
 	keepToken bool
+	// key is not nil if the request goes to the leader of that key.
+	key []byte
 
 	token string
 	// outdated lists the gateways that do not support the request.
@@ -62,7 +65,7 @@ func (a *attempts) begin(ctx context.Context) *Error {
 	if ctx.Err() != nil || waits && !c.sleep(ctx, max(backoffDelay(a.failures), a.last.retryAfter)) {
 		return c.interrupted(ctx, a.last)
 	}
-	if a.gateway = c.pool.pick(a.gateway, a.outdated...); a.gateway == nil {
+	if a.gateway = c.pool.pickPreferring(a.leader(), a.gateway, a.outdated); a.gateway == nil {
 		return c.interrupted(ctx, a.last)
 	}
 	if slices.Contains(a.outdated, a.gateway) {
@@ -74,6 +77,25 @@ func (a *attempts) begin(ctx context.Context) *Error {
 	a.began = time.Now()
 	a.count++
 	return nil
+}
+
+// route makes the request use leader hints, if it has a single key and the client knows the nodes.
+func (a *attempts) route(request proto.Message) {
+	if a.client.settings.discovery {
+		a.key = routingKey(request)
+	}
+}
+
+// leader returns the address that the next attempt prefers. A retry drops the hint, which may have caused the failure.
+func (a *attempts) leader() string {
+	switch {
+	case a.key == nil:
+	case a.count == 0:
+		return a.client.leaders.address(a.key)
+	case a.count == 1:
+		a.client.leaders.forget(a.key)
+	}
+	return ""
 }
 
 // end reports the result of an attempt to the breaker and the hooks, and returns its failure, if any.
@@ -143,7 +165,7 @@ func (c *Client) withDeadline(ctx context.Context) (context.Context, context.Can
 // send makes one attempt at the gateway that begin has picked.
 func send[Request proto.Message, Response any](
 	ctx context.Context, a *attempts, timeout time.Duration, call rpc[Request, Response], request Request,
-) (response Response, _ *Error) {
+) (Response, *Error) {
 	attemptCtx := ctx
 	if a.detached {
 		attemptCtx = context.WithoutCancel(ctx)
@@ -153,16 +175,40 @@ func send[Request proto.Message, Response any](
 	if !a.patient {
 		a.client.pool.track(a, cancel)
 	}
-	// gRPC sets the peer if and only if it has opened a stream. Without one, the request never left this process.
-	var to peer.Peer
-	attemptCtx, options, err := a.negotiate(attemptCtx, request)
-	if err == nil {
-		response, err = call(a.gateway.kv, attemptCtx, request, append(options, grpc.Peer(&to))...)
-	}
+	response, sent, err := transmit(attemptCtx, a, call, request)
 	if !a.patient && a.client.pool.untrack(a) && status.Code(err) == codes.Canceled {
 		a.patient, err = true, errSilent
 	}
-	return response, a.end(ctx, err, to.Addr != nil)
+	return response, a.end(ctx, err, sent)
+}
+
+// transmit sends a request in a group or alone, and reports whether the request may have left this process.
+func transmit[Request proto.Message, Response any](
+	ctx context.Context, a *attempts, call rpc[Request, Response], request Request,
+) (response Response, sent bool, _ error) {
+	if a.canShare(ctx, request) {
+		if shared, counter := a.join(ctx, request); counter != nil {
+			defer a.gateway.multiplexer.release(counter, 1)
+		} else if shared != nil {
+			if end := shared.wait(ctx); end.sent || end.err != nil {
+				response, _ = end.response.(Response)
+				return response, end.sent, end.err
+			}
+		}
+	}
+	ctx, options, err := a.negotiate(ctx, request)
+	if err != nil {
+		return response, false, err
+	}
+	var trailer metadata.MD
+	if a.key != nil {
+		options = append(options, grpc.Trailer(&trailer))
+	}
+	// gRPC sets the peer if and only if it has opened a stream. Without one, the request never left this process.
+	var to peer.Peer
+	response, err = call(a.gateway.kv, ctx, request, append(options, grpc.Peer(&to))...)
+	a.client.leaders.learnFrom(trailer)
+	return response, to.Addr != nil, err
 }
 
 // attemptTimeoutFor returns the time that one gateway gets for a request of a size.
@@ -183,6 +229,7 @@ func repeat[Request proto.Message, Response any](
 ) (none Response, _ error) {
 	ctx, cancel := a.client.withDeadline(ctx)
 	defer cancel()
+	a.route(request)
 	inDoubt := false
 	for {
 		if failure := a.begin(ctx); failure != nil {
@@ -252,6 +299,7 @@ func (w write[Request, Response]) run(ctx context.Context, c *Client) (none Resp
 	ctx, cancel := c.withDeadline(ctx)
 	defer cancel()
 	a := attempts{client: c, method: w.method, isWrite: true}
+	a.route(w.request)
 	for {
 		if err := c.ensureRecentTimestamp(ctx); err != nil {
 			return none, err

@@ -20,6 +20,10 @@ export class Breaker {
     return this.#failures >= this.#threshold;
   }
 
+  get failing(): boolean {
+    return this.#failures > 0;
+  }
+
   needsProbe(now: number): boolean {
     return this.open && now - this.#failedAt >= this.#cooldownMs;
   }

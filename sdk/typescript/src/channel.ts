@@ -40,6 +40,11 @@ export class Channel {
       this.#features = undefined;
     });
   }
+
+  /** For a feature that the node has refused. A load balancer can send one connection's requests to several releases. */
+  unlearn(feature: string): void {
+    this.#features = this.#features?.filter((name) => name !== feature);
+  }
 }
 
 /** Tests a sample first, because compressing images or encrypted values would only cost time. */

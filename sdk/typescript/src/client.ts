@@ -83,7 +83,8 @@ export class Client {
     source: string | URL | Context = defaultContextPath(),
     options: ClientOptions & { signal?: AbortSignal | undefined } = {},
   ): Promise<Client> {
-    checkOptions("connect", options, "discovery", "breakerThreshold", "breakerCooldownMs", "gzip", "hooks");
+    const own = ["discovery", "breakerThreshold", "breakerCooldownMs", "gzip", "multiplexing", "hooks"] as const;
+    checkOptions("connect", options, ...own);
     const context = await openContext(source);
     const retrier = new Retrier({
       context,

@@ -11,8 +11,11 @@ import { type Context, usesTls } from "./context.js";
 import { ClosedError, NomadError } from "./errors.js";
 import { type Failure, Interruption, missingFeature, NodeFailure, TransportFailure } from "./failure.js";
 import { Error as ErrorReport } from "./generated/nomad/v1/error.js";
+import { LeaderHint, type MultiplexRequest, type MultiplexResponse } from "./generated/nomad/v1/kv.js";
 import type { Liveness, Ping } from "./liveness.js";
-import { type Method, type Request, requiredFeature, type Response, RPCS } from "./rpc.js";
+import { Multiplexer, SHARED_CALL_MAX_BYTES } from "./multiplex.js";
+import type { ClientOptions } from "./options.js";
+import { isSingleKey, type Method, type Request, requiredFeature, type Response, RPCS } from "./rpc.js";
 
 export type { Request, Response };
 
@@ -24,10 +27,14 @@ export interface Limits {
   liveness?: Liveness | undefined;
   /** Replaces the token of the current context. */
   token?: string | undefined;
+  /** Marks the first attempt of a call, which can share an RPC with other calls. */
+  isFirst?: boolean | undefined;
+  /** Asks the node for leader hints, and receives them. */
+  onHint?: ((hint: LeaderHint) => void) | undefined;
 }
 
 /** The limits of the requests of one attempt, which share a deadline in the form that gRPC takes. */
-type Attempt = Limits & { deadline: number };
+export type Attempt = Limits & { deadline: number };
 
 type Encoded<M extends Method> = ReturnType<typeof encode<M>>;
 
@@ -53,23 +60,73 @@ const CHANNEL_MIN_AGE_MS = 5000;
 export class GrpcConnection implements Connection {
   readonly #address: string;
   readonly #gzip: boolean;
+  readonly #multiplexer: Multiplexer | undefined;
   /** The calls in progress, each with whether it is a stream. */
   readonly #calls = new Map<grpc.Call, boolean>();
   readonly #channels = new Map<Encoding, Channel>();
   #context: Context;
   #closed: { reason: ClosedError | undefined } | undefined;
 
-  constructor(address: string, context: Context, { gzip = true }: { gzip?: boolean | undefined } = {}) {
+  constructor(address: string, context: Context, { gzip = true, multiplexing = true }: ClientOptions = {}) {
     this.#address = address;
     this.#context = context;
     this.#gzip = gzip;
+    if (multiplexing) this.#multiplexer = new Multiplexer(address, this.#sendGroup.bind(this));
   }
 
   async unary<M extends Method>(method: M, request: Request<M>, limits: Limits): Promise<Response<M>> {
     const attempt = { ...limits, deadline: Date.now() + limits.timeoutMs };
     if (method === "gateways") return (await this.#gateways(this.#channel("identity", limits), attempt)) as Response<M>;
     const encoded = encode(method, request);
-    const feature = requiredFeature(method, request);
+    const alone = (): Promise<Response<M>> => this.#sendAlone(encoded, requiredFeature(method, request), attempt);
+    const canShare = limits.isFirst && encoded.bytes.length <= SHARED_CALL_MAX_BYTES && this.#sharedChannel;
+    return canShare && this.#multiplexer && isSingleKey(method)
+      ? this.#multiplexer.call(method, request, attempt, alone)
+      : alone();
+  }
+
+  /** The connected channel whose node has `Multiplex`. Such a node obeys all fields of a single-key call. */
+  get #sharedChannel(): Channel | undefined {
+    const channel = this.#channels.get("identity");
+    return channel?.features?.includes("multiplex") && channel.ready ? channel : undefined;
+  }
+
+  async #sendGroup(
+    request: MultiplexRequest,
+    attempt: Attempt,
+    onResponse: (response: MultiplexResponse) => void,
+  ): Promise<boolean> {
+    const channel = this.#sharedChannel;
+    if (!channel) return false;
+    const { path, bytes, decode } = encode("multiplex", request);
+    const options = { deadline: attempt.deadline };
+    const call = channel.client.makeServerStreamRequest(
+      path,
+      identity,
+      decode,
+      bytes,
+      this.#metadata(attempt),
+      options,
+    );
+    const untrack = this.#track(call, undefined);
+    // Unlike an iterator, the events deliver the results that arrive just before an error. The stream ends either way.
+    let error = undefined as grpc.ServiceError | undefined;
+    call.on("data", onResponse).on("error", (cause: grpc.ServiceError) => (error = cause));
+    await new Promise((resolve) => call.on("end", resolve));
+    untrack();
+    if (!error) return true;
+    const failure = this.#classify(error, undefined);
+    if (error.code !== grpc.status.UNIMPLEMENTED) throw failure;
+    channel.unlearn("multiplex");
+    if (failure instanceof NodeFailure) return false;
+    throw failure;
+  }
+
+  async #sendAlone<M extends Method>(
+    encoded: Encoded<M>,
+    feature: string | undefined,
+    attempt: Attempt,
+  ): Promise<Response<M>> {
     const compress = this.#gzip && isWorthCompressing(encoded.bytes);
     const plain = await this.#connect("identity", attempt, compress || feature !== undefined);
     const compressing = compress && plain.features?.includes("gzip") && (await this.#connect("gzip", attempt, true));
@@ -183,7 +240,7 @@ export class GrpcConnection implements Connection {
 
   async #call<M extends Method>(channel: Channel, encoded: Encoded<M>, attempt: Attempt): Promise<Response<M>> {
     const { path, bytes, decode } = encoded;
-    const { deadline, signal, liveness } = attempt;
+    const { deadline, signal, liveness, onHint } = attempt;
     const client = this.#client(channel, attempt);
     let untrack = (): void => undefined;
     let unmonitor: (() => void) | undefined;
@@ -201,6 +258,7 @@ export class GrpcConnection implements Connection {
             else reject(this.#classify(error, signal));
           },
         );
+        if (onHint) call.on("status", ({ metadata }: grpc.StatusObject) => decodeHints(metadata).forEach(onHint));
         untrack = this.#track(call, signal);
         unmonitor = liveness?.track(() => {
           reject(new TransportFailure(`${this.#address} did not answer a liveness probe`, true, true));
@@ -233,9 +291,10 @@ export class GrpcConnection implements Connection {
     if (this.#closed) throw this.#closed.reason ?? new TransportFailure(`${this.#address} left the cluster`, false);
   }
 
-  #metadata({ token = this.#context.token }: Limits): grpc.Metadata {
+  #metadata({ token = this.#context.token, onHint }: Limits): grpc.Metadata {
     const metadata = new grpc.Metadata();
     if (token !== undefined) metadata.set("authorization", `Bearer ${token}`);
+    if (onHint) metadata.set("nomad-leader-hints", "1");
     return metadata;
   }
 
@@ -280,6 +339,14 @@ function notSent(error: unknown): unknown {
 
 function identity(bytes: Buffer): Buffer {
   return bytes;
+}
+
+function decodeHints(trailers: grpc.Metadata): LeaderHint[] {
+  try {
+    return trailers.get("nomad-leader-bin").map((bytes) => LeaderHint.decode(bytes as Buffer));
+  } catch {
+    return [];
+  }
 }
 
 function decodeReport(trailers: grpc.Metadata | undefined): ErrorReport | undefined {

@@ -14,6 +14,7 @@ import { ClosedError } from "./errors.js";
 import { NodeFailure, TransportFailure } from "./failure.js";
 import type { GatewaysResponse } from "./generated/nomad/v1/kv.js";
 import type { Hooks, Method } from "./hooks.js";
+import { Leaders } from "./leaders.js";
 import { Liveness } from "./liveness.js";
 import type { Settings } from "./options.js";
 
@@ -38,6 +39,7 @@ export interface Gateway {
 }
 
 export class GatewayPool {
+  readonly leaders = new Leaders();
   readonly #env: Environment;
   readonly #closing = new AbortController();
   #gateways: Gateway[] = [];
@@ -89,11 +91,15 @@ export class GatewayPool {
     if (!settings.discovery || this.closed.aborted || response.gateways.length === 0) return;
     this.#refreshedAt = clock.now();
     this.#members = response.gateways.map(({ address }) => address);
+    this.leaders.setNodes(response.gateways);
     this.#updateGateways();
   }
 
-  /** Chooses a gateway that the call has not `tried` yet, if possible. If none is healthy, it considers all. */
-  pick(tried: Set<Gateway>): Gateway {
+  /**
+   * Chooses a gateway that the call has not `tried` yet, if possible. If none is healthy, it considers all. It prefers
+   * the address of the `leader`, unless the last attempt there has failed.
+   */
+  pick(tried: Set<Gateway>, leader?: string): Gateway {
     if (this.closed.aborted) throw new ClosedError();
     this.#env.context.poll();
     const now = this.#env.clock.now();
@@ -105,7 +111,8 @@ export class GatewayPool {
     const usable = healthy.length > 0 ? healthy : this.#gateways;
     if (usable.every((gateway) => tried.has(gateway))) tried.clear();
     const candidates = usable.filter((gateway) => !tried.has(gateway));
-    const gateway = candidates[this.#turn++ % candidates.length];
+    const preferred = healthy.find(({ address, breaker }) => address === leader && !breaker.failing);
+    const gateway = preferred ?? candidates[this.#turn++ % candidates.length];
     if (gateway === undefined) throw new Error("the pool always has the context's gateways");
     tried.add(gateway);
     if (this.#env.settings.discovery && now - this.#refreshedAt >= REFRESH_MS) {

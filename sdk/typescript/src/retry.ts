@@ -9,6 +9,7 @@ import { UnavailableError } from "./errors.js";
 import { Interruption, isFailure, NodeFailure, publicError, TransportFailure, unknownOutcome } from "./failure.js";
 import { type Environment, type Gateway, GatewayPool } from "./gateway-pool.js";
 import { Outcome } from "./generated/nomad/v1/error.js";
+import { routingKey } from "./leaders.js";
 import type { CallOptions } from "./options.js";
 import type { Method, Request, Response } from "./rpc.js";
 import { WriteWindow } from "./write-window.js";
@@ -221,7 +222,11 @@ export class Retrier {
   }
 
   async #attempt<M extends Method>(call: Call<M>, request: Request<M>, deadline: Deadline): Promise<Response<M>> {
-    const gateway = this.#pick(call, deadline);
+    const { leaders } = this.pool;
+    const key = this.#env.settings.discovery ? routingKey(call.method, request) : undefined;
+    // A retry drops the hint, which may have caused the failure.
+    if (key && call.attempts === 1) leaders.forget(key);
+    const gateway = this.#pick(call, deadline, key && call.attempts === 0 ? leaders.address(key) : undefined);
     const startedAt = this.#env.clock.now();
     try {
       const liveness = call.patient ? undefined : gateway.liveness;
@@ -230,6 +235,8 @@ export class Retrier {
         signal: deadline.signal,
         liveness,
         token: call.last?.context.token,
+        isFirst: call.attempts === 1,
+        onHint: key && leaders.learn,
       };
       const response = await gateway.connection.unary(call.method, request, limits);
       this.pool.record(gateway, call.method, startedAt);
@@ -241,10 +248,10 @@ export class Retrier {
     }
   }
 
-  #pick(call: Call<Method>, deadline: Deadline): Gateway {
+  #pick(call: Call<Method>, deadline: Deadline, leader?: string): Gateway {
     deadline.signal?.throwIfAborted();
     if (deadline.remainingMs <= 0) throw new UnavailableError(`the timeout passed before ${call.method} could be sent`);
-    const gateway = this.pool.pick(call.tried);
+    const gateway = this.pool.pick(call.tried, leader);
     call.attempts += 1;
     call.last = { gateway, context: call.pinned ?? this.#env.context.current };
     return gateway;

@@ -12,6 +12,12 @@ export type Method = keyof typeof RPCS;
 export type Request<M extends Method> = Parameters<(typeof RPCS)[M]["requestSerialize"]>[0];
 export type Response<M extends Method> = ReturnType<(typeof RPCS)[M]["responseDeserialize"]>;
 
+export type SingleKeyMethod = "get" | "put" | "delete" | "incr";
+
+export function isSingleKey(method: Method): method is SingleKeyMethod {
+  return method === "get" || method === "put" || method === "delete" || method === "incr";
+}
+
 /** The feature without which a node would ignore a field of the request. See `GatewaysResponse` in kv.proto. */
 export function requiredFeature<M extends Method>(method: M, request: Request<M>): string | undefined {
   const fields = request as { skipRenewal?: boolean; ttlMs?: bigint; then?: Operation[]; otherwise?: Operation[] };

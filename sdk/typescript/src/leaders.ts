@@ -1,0 +1,63 @@
+// A cache of leader hints, which lets a single-key call go to a node that need not forward it.
+//
+// A hint only chooses among the discovered gateways, and only for a first attempt. Every node serves all keys, so a
+// wrong hint costs one hop, and the response corrects it.
+
+import { Consistency, type Gateway, type LeaderHint } from "./generated/nomad/v1/kv.js";
+import { isSingleKey, type Method } from "./rpc.js";
+
+export const HINTS_MAX = 4096;
+
+/** The key whose leader executes a request, if there is one. */
+export function routingKey(method: Method, request: unknown): Buffer | undefined {
+  const { key, consistency } = request as { key?: Buffer; consistency?: Consistency };
+  return isSingleKey(method) && consistency !== Consistency.CONSISTENCY_STALE ? key : undefined;
+}
+
+export class Leaders {
+  /** Sorted, and without overlaps. */
+  readonly #hints: LeaderHint[] = [];
+  /** The gateways of the discovered nodes, by name. */
+  #addresses = new Map<string, string>();
+
+  setNodes(gateways: readonly Pick<Gateway, "node" | "address">[]): void {
+    this.#addresses = new Map(gateways.map(({ node, address }) => [node, address]));
+  }
+
+  /** The gateway of the key's leader. */
+  address(key: Buffer): string | undefined {
+    const hint = this.#hints[this.#firstEndingAfter(key)];
+    return hint && hint.start.compare(key) <= 0 ? this.#addresses.get(hint.node) : undefined;
+  }
+
+  /** Replaces the hints that overlap the new one. A full cache drops a random hint. */
+  readonly learn = (hint: LeaderHint): void => {
+    if (!endsAfter(hint, hint.start)) return;
+    const first = this.#firstEndingAfter(hint.start);
+    let end = first;
+    for (let next = this.#hints[end]; next && endsAfter(hint, next.start); next = this.#hints[end]) end += 1;
+    // The bounds are copied, because they are views of a whole response.
+    this.#hints.splice(first, end - first, { ...hint, start: Buffer.from(hint.start), end: Buffer.from(hint.end) });
+    if (this.#hints.length > HINTS_MAX) this.#hints.splice(Math.floor(Math.random() * this.#hints.length), 1);
+  };
+
+  forget(key: Buffer): void {
+    if (this.address(key) !== undefined) this.#hints.splice(this.#firstEndingAfter(key), 1);
+  }
+
+  #firstEndingAfter(key: Buffer): number {
+    let low = 0;
+    let high = this.#hints.length;
+    while (low < high) {
+      const middle = (low + high) >>> 1;
+      const hint = this.#hints[middle];
+      if (hint && endsAfter(hint, key)) high = middle;
+      else low = middle + 1;
+    }
+    return low;
+  }
+}
+
+function endsAfter(hint: LeaderHint, key: Buffer): boolean {
+  return hint.end.length === 0 || hint.end.compare(key) > 0;
+}

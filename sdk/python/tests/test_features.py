@@ -108,7 +108,7 @@ def test_gzip_needs_a_large_compressible_write_and_the_feature(node: Node, monke
     def spy(call: Any) -> Any:
         def record(channel: object, method: Any, *arguments: Any) -> Any:
             if method.name == "Put":
-                compressed.append(arguments[-1])
+                compressed.append(arguments[3])
             return call(channel, method, *arguments)
 
         return record

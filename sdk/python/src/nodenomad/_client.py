@@ -43,6 +43,7 @@ class Client(Session[ThreadRuntime]):
         breaker_threshold: The number of consecutive transport failures that opens a gateway's circuit breaker.
         breaker_cooldown: The time between probes of a gateway whose breaker is open, while another gateway works.
         gzip: Whether to compress writes of 64 KiB or more for the nodes that support it.
+        multiplexing: Whether concurrent single-key calls can share an RPC.
         hooks: Callbacks for metrics and tracing.
     """
 

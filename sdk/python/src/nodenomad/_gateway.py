@@ -8,7 +8,9 @@ import grpc
 from ._breaker import Breaker
 from ._context import Context, is_loopback
 from ._errors import AttemptError
+from ._leaders import Leaders
 from ._liveness import Liveness
+from ._multiplex import Multiplexer
 from ._runtime import ChannelOptions, Metadata, Runtime
 
 MAX_MESSAGE_BYTES = 80 << 20
@@ -44,6 +46,7 @@ class Gateway:
         context: Context,
         breaker: Breaker,
         *,
+        leaders: Leaders | None,
         other_than: Callable[["Gateway"], "Gateway | None"],
         withdraw: Callable[["Gateway"], object],
     ) -> None:
@@ -58,6 +61,7 @@ class Gateway:
         self.metadata: Metadata = (("authorization", f"Bearer {context.token}"),) if context.token else ()
         self.breaker = breaker
         self.liveness = Liveness(runtime, self, lambda: other_than(self), lambda: withdraw(self))
+        self.multiplexer = Multiplexer(runtime, self, leaders)
         # What the node has announced in its last response to a probe.
         self.features: frozenset[str] = frozenset()
         self.ready = False
@@ -76,3 +80,4 @@ class Gateway:
     def close(self) -> None:
         self._closed = True
         self.channel.close()
+        self.multiplexer.close()

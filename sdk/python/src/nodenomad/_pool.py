@@ -28,6 +28,7 @@ from ._context import Context, ContextFile
 from ._errors import AttemptError, ClosedError, Error, UnavailableError, UnsupportedError
 from ._gateway import Gateway
 from ._hooks import Attempt, Hooks, notify
+from ._leaders import Leaders
 from ._methods import GATEWAYS
 from ._proto import kv_pb2
 from ._runtime import Runtime, log
@@ -59,6 +60,7 @@ class Pool:
     ) -> None:
         self._runtime = runtime
         self._discovery = discovery
+        self.leaders = Leaders() if discovery else None
         self._probe_timeout = probe_timeout
         self._new_breaker = new_breaker
         self._observe = observe
@@ -140,6 +142,9 @@ class Pool:
             was_ready, gateway.ready = gateway.ready, False
         return was_ready
 
+    def at(self, address: str) -> Gateway | None:
+        return self._gateways.get(address)
+
     def other_than(self, gateway: Gateway) -> Gateway | None:
         """Returns a gateway at another address whose last probe, if any, has not failed."""
         with self._lock:
@@ -167,6 +172,7 @@ class Pool:
                 address,
                 context,
                 self._new_breaker(),
+                leaders=self.leaders,
                 other_than=lambda gateway: self.other_than(gateway),
                 withdraw=self.withdraw,
             )
@@ -312,6 +318,8 @@ class Pool:
             if not self._discovery or not response.gateways:
                 return
             self._discovered = [gateway.address for gateway in response.gateways]
+            if self.leaders:
+                self.leaders.set_nodes(response.gateways)
             listed = set(self._addresses(self._context))
             self._gateways |= self._connect(self._context, listed - self._gateways.keys())
             # A lagging node may not list a new one, so an unlisted gateway stays for as long as it works.

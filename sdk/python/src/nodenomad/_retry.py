@@ -20,6 +20,7 @@ from ._breaker import backoff
 from ._errors import AttemptError, ConflictError, Error, ResourceExhaustedError, UnknownOutcomeError
 from ._gateway import MAX_MESSAGE_BYTES, Gateway
 from ._hooks import Call, Hooks, notify
+from ._leaders import WANTS_HINTS, routing_key
 from ._methods import GATEWAYS, SNAPSHOT
 from ._pool import Pool
 from ._proto import error_pb2, kv_pb2
@@ -62,7 +63,14 @@ class _Attempts:
     """The attempts of one call. The end of its `with` block reports the call to the hooks."""
 
     def __init__(
-        self, retrier: "Retrier", method: str, deadline: Deadline, *, feature: str = "", prefer: Gateway | None = None
+        self,
+        retrier: "Retrier",
+        method: str,
+        deadline: Deadline,
+        *,
+        feature: str = "",
+        prefer: Gateway | None = None,
+        request: object = None,
     ) -> None:
         # Whether each attempt waits for its timeout, even at a silent gateway.
         self.patient = False
@@ -70,6 +78,8 @@ class _Attempts:
         self.gzip = False
         self._feature = feature
         self._prefer = prefer
+        self._key = routing_key(request)
+        self._leaders = None if self._key is None else retrier.pool.leaders
         # The gateways whose release lacks the method.
         self._outdated: list[Gateway] = []
         self._count = 0
@@ -89,15 +99,40 @@ class _Attempts:
 
     def select_gateway(self) -> Awaitable[Gateway]:
         prefer = None if self._count else self._prefer
+        if self._leaders and self._key is not None:
+            if self._count == 0:
+                prefer = self._retrier.pool.at(self._leaders.address(self._key))
+            elif self._count == 1:
+                # The hint may have caused the failure.
+                self._leaders.forget(self._key)
         return self._retrier.pool.acquire(
             self._deadline.at, self._gateway, prefer=prefer, feature=self._feature, outdated=self._outdated
         )
 
-    def write(
+    def send(
         self, gateway: Gateway, method: Method[Request, Response], request: Request, metadata: Metadata
     ) -> Awaitable[Response]:
         gzip = self.gzip and "gzip" in gateway.features
-        return self.make(gateway, lambda g, limit: g.channel.call(method, request, limit, metadata, gzip))
+        on_trailers = self._leaders.learn_from if self._leaders else None
+        if on_trailers:
+            metadata += WANTS_HINTS
+
+        def alone(limit: float) -> Awaitable[Response]:
+            return gateway.channel.call(method, request, limit, metadata, gzip, on_trailers)
+
+        if self._count or not self._retrier.multiplexing:
+            return self.make(gateway, lambda _, limit: alone(limit))
+        return self.make(gateway, lambda g, limit: g.multiplexer.call(method, request, limit, alone))
+
+    async def repeat(self, attempt: Callable[[Gateway], Awaitable[T]]) -> T:
+        """Makes attempts that are always safe to repeat."""
+        with self:
+            while True:
+                try:
+                    return await attempt(await self.select_gateway())
+                except AttemptError as error:
+                    if not error.retryable or not await self.back_off(error):
+                        raise error.public() from None
 
     async def make(self, gateway: Gateway, send: Send[T]) -> T:
         self._count += 1
@@ -148,10 +183,12 @@ class Retrier:
         attempt_timeout: float | None,
         *,
         gzip: bool,
+        multiplexing: bool,
     ) -> None:
         self.runtime = runtime
         self.pool = pool
         self.hooks = hooks
+        self.multiplexing = multiplexing
         self._ids = ids
         self._timeout = timeout
         self._attempt_timeout = attempt_timeout
@@ -173,20 +210,14 @@ class Retrier:
         self, method: Method[Request, Response], request: Request, deadline: Deadline, *, feature: str = ""
     ) -> Awaitable[Response]:
         """Sends a request that is always safe to repeat."""
-        return self.repeat(
-            method.name, lambda g, limit: g.channel.call(method, request, limit, g.metadata), deadline, feature=feature
-        )
+        attempts = _Attempts(self, method.name, deadline, feature=feature, request=request)
+        return attempts.repeat(lambda gateway: attempts.send(gateway, method, request, gateway.metadata))
 
     async def repeat(
         self, method: str, send: Send[T], deadline: Deadline, *, feature: str = "", prefer: Gateway | None = None
     ) -> T:
-        with _Attempts(self, method, deadline, feature=feature, prefer=prefer) as attempts:
-            while True:
-                try:
-                    return await attempts.make(await attempts.select_gateway(), send)
-                except AttemptError as error:
-                    if not error.retryable or not await attempts.back_off(error):
-                        raise error.public() from None
+        attempts = _Attempts(self, method, deadline, feature=feature, prefer=prefer)
+        return await attempts.repeat(lambda gateway: attempts.make(gateway, send))
 
     async def snapshot(self, deadline: Deadline) -> int:
         at = (await self.read(SNAPSHOT, kv_pb2.SnapshotRequest(), deadline)).at
@@ -207,7 +238,7 @@ class Retrier:
         If the response has a field `ts`, it must be 0 or the timestamp of the write.
         """
         gzip = self._check_size(request)
-        with _Attempts(self, method.name, deadline, feature=feature) as attempts:
+        with _Attempts(self, method.name, deadline, feature=feature, request=request) as attempts:
             attempts.gzip = gzip
             while True:
                 gateway = await attempts.select_gateway()
@@ -242,7 +273,7 @@ class Retrier:
             while True:
                 gateway = await attempts.select_gateway()
                 try:
-                    return await attempts.write(gateway, method, request, gateway.metadata)
+                    return await attempts.send(gateway, method, request, gateway.metadata)
                 except AttemptError as error:
                     if not error.changed_nothing:
                         raise _unknown_outcome(error, error.report.transaction if error.report else "") from None
@@ -288,7 +319,7 @@ class Retrier:
         metadata = gateway.metadata
         while True:
             try:
-                return await attempts.write(gateway, method, request, metadata)
+                return await attempts.send(gateway, method, request, metadata)
             except AttemptError as error:
                 failure = error
             if report := failure.report:

@@ -16,7 +16,7 @@ use `Runtime.spawn` (see `Pool._drain`).
 
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Generic, Protocol, TypeAlias, TypeVar
 
 import grpc
@@ -34,6 +34,7 @@ T_co = TypeVar("T_co", covariant=True)
 Request = TypeVar("Request", bound=Serializable)
 Response = TypeVar("Response", bound=Message)
 Metadata: TypeAlias = tuple[tuple[str, str], ...]
+Trailers: TypeAlias = Iterable[tuple[str, str | bytes]]
 ChannelOptions: TypeAlias = Sequence[tuple[str, int]]
 
 log = logging.getLogger("nodenomad")
@@ -69,9 +70,12 @@ class Channel(Protocol):
         timeout: float,
         metadata: Metadata,
         gzip: bool = False,
+        on_trailers: Callable[[Trailers], None] | None = None,
     ) -> Response: ...
 
-    def stream(self, method: Method[Request, Response], request: Request, metadata: Metadata) -> Reader[Response]: ...
+    def stream(
+        self, method: Method[Request, Response], request: Request, metadata: Metadata, timeout: float | None = None
+    ) -> Reader[Response]: ...
 
     def close(self) -> None:
         """Ends all RPCs in progress."""

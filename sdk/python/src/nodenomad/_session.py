@@ -24,6 +24,7 @@ class Options(TypedDict, total=False):
     breaker_threshold: int
     breaker_cooldown: float
     gzip: bool
+    multiplexing: bool
     hooks: Sequence[Hooks]
 
 
@@ -38,6 +39,7 @@ class Session(ABC, Generic[R]):
         breaker_threshold: int = 3,
         breaker_cooldown: float = 5.0,
         gzip: bool = True,
+        multiplexing: bool = True,
         hooks: Sequence[Hooks] = (),
     ) -> None:
         if breaker_threshold < 1 or breaker_cooldown <= 0 or (attempt_timeout is not None and attempt_timeout <= 0):
@@ -53,7 +55,9 @@ class Session(ABC, Generic[R]):
             observe=ids.observe,
             hooks=tuple(hooks),
         )
-        self._retrier = Retrier(self._runtime, self._pool, ids, tuple(hooks), timeout, attempt_timeout, gzip=gzip)
+        self._retrier = Retrier(
+            self._runtime, self._pool, ids, tuple(hooks), timeout, attempt_timeout, gzip=gzip, multiplexing=multiplexing
+        )
         self._leases = Leases(self._retrier)
 
     @abstractmethod

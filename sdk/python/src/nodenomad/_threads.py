@@ -9,7 +9,7 @@ from typing import Any, Generic, Self, TypeVar
 import grpc
 
 from ._errors import AttemptError
-from ._runtime import ChannelOptions, Metadata, Method, Request, Response, Runtime, supervise, target
+from ._runtime import ChannelOptions, Metadata, Method, Request, Response, Runtime, Trailers, supervise, target
 from ._stream import Cursor
 
 T = TypeVar("T")
@@ -121,12 +121,21 @@ class _Channel:
         timeout: float,
         metadata: Metadata,
         gzip: bool = False,
+        on_trailers: Callable[[Trailers], None] | None = None,
     ) -> Response:
-        response: Response = self._invoke(self._channel.unary_unary, method, request, timeout, metadata, gzip)
+        response: Response
+        response, rpc = self._invoke(self._unary_stub, method, request, timeout, metadata, gzip)
+        if on_trailers:
+            on_trailers(rpc.trailing_metadata() or ())
         return response
 
-    def stream(self, method: Method[Request, Response], request: Request, metadata: Metadata) -> _Reader[Response]:
-        return _Reader(self._address, self._invoke(self._channel.unary_stream, method, request, None, metadata))
+    def stream(
+        self, method: Method[Request, Response], request: Request, metadata: Metadata, timeout: float | None = None
+    ) -> _Reader[Response]:
+        return _Reader(self._address, self._invoke(self._channel.unary_stream, method, request, timeout, metadata))
+
+    def _unary_stub(self, *method: Any) -> Any:
+        return self._channel.unary_unary(*method).with_call
 
     def _invoke(
         self,

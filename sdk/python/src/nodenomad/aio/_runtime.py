@@ -11,7 +11,7 @@ import grpc
 import grpc.aio
 
 from .._errors import AttemptError, ClosedError
-from .._runtime import ChannelOptions, Metadata, Method, Request, Response, Runtime, supervise, target
+from .._runtime import ChannelOptions, Metadata, Method, Request, Response, Runtime, Trailers, supervise, target
 
 T = TypeVar("T")
 
@@ -73,14 +73,21 @@ class _Channel:
         timeout: float,
         metadata: Metadata,
         gzip: bool = False,
+        on_trailers: Callable[[Trailers], None] | None = None,
     ) -> Response:
         stub = self._open().unary_unary(method.path, method.serialize, method.parse)
         rpc = stub(request, timeout=timeout, metadata=metadata, compression=grpc.Compression.Gzip if gzip else None)
-        return await _complete(self._address, rpc)
+        response: Response = await _complete(self._address, rpc)
+        if on_trailers:
+            trailers: Any = await _complete(self._address, rpc.trailing_metadata())
+            on_trailers(trailers or ())
+        return response
 
-    def stream(self, method: Method[Request, Response], request: Request, metadata: Metadata) -> _Reader[Response]:
+    def stream(
+        self, method: Method[Request, Response], request: Request, metadata: Metadata, timeout: float | None = None
+    ) -> _Reader[Response]:
         stub = self._open().unary_stream(method.path, method.serialize, method.parse)
-        reader = _Reader(self._address, stub(request, metadata=metadata))
+        reader = _Reader(self._address, stub(request, timeout=timeout, metadata=metadata))
         self._streams.add(reader)
         return reader
 

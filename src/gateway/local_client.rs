@@ -9,6 +9,7 @@ use nodenomad_client::local_node::{LocalNode, RequestHandler};
 use nodenomad_client::{Client, Options};
 use nodenomad_model::class::Classes;
 use nodenomad_model::id::NodeId;
+use nodenomad_net::future::boxed;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::trailer::{ReplyTrailer, RequestTrailer};
 use nodenomad_net::transport::Address;
@@ -27,7 +28,7 @@ impl RequestHandler for LocalMember {
     }
 
     fn answer_in_context(&self, request: Request, context: RequestContext) -> BoxFuture<'static, Reply> {
-        Box::pin(Arc::clone(&self.1).serve_in_process(self.0, request, context))
+        boxed(|| Arc::clone(&self.1).serve_in_process(self.0, request, context))
     }
 
     fn answer_with_trailer(
@@ -36,7 +37,7 @@ impl RequestHandler for LocalMember {
         context: RequestContext,
         trailer: RequestTrailer,
     ) -> BoxFuture<'static, (Reply, ReplyTrailer)> {
-        Box::pin(Arc::clone(&self.1).serve_in_process_with_trailer(self.0, request, context, trailer))
+        boxed(|| Arc::clone(&self.1).serve_in_process_with_trailer(self.0, request, context, trailer))
     }
 
     fn classes(&self) -> Option<Classes> {

@@ -87,6 +87,7 @@
 pub mod rng;
 pub mod backoff;
 pub mod error_chain;
+pub mod future;
 pub mod io_digest;
 pub mod fault;
 pub mod exec;

@@ -20,7 +20,8 @@ use nodenomad_model::map::{Shard, ShardMap};
 use nodenomad_model::placement::Policy;
 use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::wire::{NodeRecord, ShardRecord};
-use nodenomad_net::trailer;
+use nodenomad_net::future::boxed;
+use nodenomad_net::trailer::{self, RequestTrailer};
 use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::{self, Failure, FailureCode, Reply, Request, RequestContext, reply, request};
 use nodenomad_replication::stages::{self, Timeline};
@@ -39,19 +40,17 @@ pub const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 const LEADER_WAIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl NodeRequestHandler {
-    /// Serves one client request.
-    pub(super) async fn serve_client(
-        &self,
-        from: &dyn Connection,
-        body: Bytes,
-        trailers: &mut Trailers,
-    ) -> Reply {
+    /// Serves one encoded client request, and returns the encoded reply.
+    pub(super) async fn serve_client(&self, from: &dyn Connection, body: Bytes) -> Bytes {
+        self.sample_encoded_origin(from.peer(), &body);
+        let mut trailers = Trailers::new(RequestTrailer::decode(&body[..]).unwrap_or_default());
         let bytes = body.len();
         let decode = move || {
             let context = RequestContext::decode(&body[..])?;
             Ok((Request::decode(body)?, context))
         };
-        self.admit_and_serve(from, bytes, decode, trailers).await
+        let reply = self.admit_and_serve(from, bytes, decode, &mut trailers).await;
+        self.encode_reply(reply, trailers)
     }
 
     /// Serves a client request if the node has capacity for it. `decode` is called only after the request was
@@ -104,10 +103,9 @@ impl NodeRequestHandler {
                 || caller_of(from, &context),
                 move || self.serve(from, id, deadline, body, trailers, context.peek),
             );
-            let recorded = pin!(stages::record(
-                Timeline::new(start),
-                self.serve_in_turn(gate, caller, deadline, serve).instrument(span.clone())
-            ));
+            // Pinned first, because each wrapper would copy this large future.
+            let served = pin!(self.serve_in_turn(gate, caller, deadline, serve));
+            let recorded = pin!(stages::record(Timeline::new(start), served.instrument(span.clone())));
             stages::finish(recorded).await
         };
         let result = result.unwrap_or_else(|| match proposes {
@@ -122,10 +120,10 @@ impl NodeRequestHandler {
             // leader.
             Err(failure) if failure.code() == FailureCode::FailureNotLeader => {
                 let limit = LEADER_WAIT_TIMEOUT.min(timeout.saturating_sub(start.elapsed()));
-                Err(Box::pin(self.with_leader(shard, failure, limit)).await)
+                Err(boxed(|| self.with_leader(shard, failure, limit)).await)
             }
             result if is_redirect(&result) => {
-                Box::pin(self.wait_for_map(shard, timeout.saturating_sub(start.elapsed()))).await;
+                boxed(|| self.wait_for_map(shard, timeout.saturating_sub(start.elapsed()))).await;
                 // Return the new map version. With the old map, the client would send the request here again.
                 result.map_err(|refusal| Failure { map_version: self.map_version(), ..refusal })
             }
@@ -171,7 +169,7 @@ impl NodeRequestHandler {
 
     /// Encodes a reply, with the answer to its request's trailer. If too many large responses are already buffered, the reply to a read is replaced
     /// with a refusal.
-    pub(super) fn encode_reply(&self, reply: Reply, trailers: Trailers) -> Bytes {
+    fn encode_reply(&self, reply: Reply, trailers: Trailers) -> Bytes {
         let encoded = trailer::encode(&reply, &self.reply_trailer(trailers, &reply));
         // The result of a change must always be delivered.
         if matches!(&reply.body, Some(reply::Body::Outbox(it)) if it.overlay.is_none() && it.dead_letters.is_empty())
@@ -216,40 +214,46 @@ impl NodeRequestHandler {
         trailers: &mut Trailers,
         peek: bool,
     ) -> HandlerResult {
-        // Rare and expensive handlers are boxed, to keep the futures of single-key requests small.
-        match body {
-            request::Body::Get(get) => self.get(get, peek).await,
-            request::Body::Range(range) => Box::pin(self.range(range)).await,
-            request::Body::Write(write) => self.write(write, deadline).await,
-            request::Body::Memory(req) => Box::pin(self.memory_request(req)).await,
-            request::Body::Tier(req) => Box::pin(self.change_tier(req)).await,
-            request::Body::Map(map) => Box::pin(self.map(map)).await,
+        let needs_quorum = trailers.needs_quorum();
+        // The other handlers are boxed, to keep the future and the stack frame of a single-key request small.
+        let handler = match body {
+            request::Body::Get(get) => return self.get(get, peek).await,
+            request::Body::Write(write) => return self.write(write, deadline).await,
+            request::Body::Range(range) => boxed(move || self.range(range)),
+            request::Body::Memory(req) => boxed(move || self.memory_request(req)),
+            request::Body::Tier(req) => boxed(move || self.change_tier(req)),
+            request::Body::Map(map) => boxed(move || self.map(map)),
             request::Body::Status(status) if !status.cluster && trailers.asks_for_stop_evidence() => {
-                Box::pin(self.status_with_stop_evidence(trailers)).await
+                boxed(move || self.status_with_stop_evidence(trailers))
             }
-            request::Body::Status(status) => self.status(status.cluster, trailers.needs_quorum()).await,
-            request::Body::Digest(digest) => Box::pin(self.digest(ShardId(digest.shard))).await,
+            request::Body::Status(status) => boxed(move || self.status(status.cluster, needs_quorum)),
+            request::Body::Digest(digest) => boxed(move || self.digest(ShardId(digest.shard))),
             request::Body::Admin(admin) => {
-                Box::pin(self.serve_admin(from, id, deadline, admin, trailers)).await
+                boxed(move || self.serve_admin(from, id, deadline, admin, trailers))
             }
-            request::Body::Outbox(req) => Box::pin(self.serve_outbox(from, id, *req)).await,
-            request::Body::Monitor(req) => self.monitor(&req, trailers.needs_quorum()).await,
-            request::Body::History(req) => Box::pin(self.read_history(from.peer(), req)).await,
-            request::Body::Fresh(req) => Box::pin(self.snapshot_time(req)).await,
-            request::Body::Commit(commit) => self.commit_audited(from, id, deadline, commit).await,
-            request::Body::Outcome(req) => Box::pin(self.outcome(req)).await,
-            request::Body::Changes(req) => Box::pin(self.watch(from, id, req)).await,
-            request::Body::Versions(req) => Box::pin(self.versions(req)).await,
-            request::Body::Scan(req) => Box::pin(self.scan(req)).await,
-            request::Body::Checksum(req) => Box::pin(self.checksum(req)).await,
+            request::Body::Outbox(req) => boxed(move || self.serve_outbox(from, id, *req)),
+            request::Body::Monitor(req) => {
+                boxed(move || async move { self.monitor(&req, needs_quorum).await })
+            }
+            request::Body::History(req) => boxed(move || self.read_history(from.peer(), req)),
+            request::Body::Fresh(req) => boxed(move || self.snapshot_time(req)),
+            request::Body::Commit(commit) => self.commit_audited(from, id, deadline, commit),
+            request::Body::Outcome(req) => boxed(move || self.outcome(req)),
+            request::Body::Changes(req) => boxed(move || self.watch(from, id, req)),
+            request::Body::Versions(req) => boxed(move || self.versions(req)),
+            request::Body::Scan(req) => boxed(move || self.scan(req)),
+            request::Body::Checksum(req) => boxed(move || self.checksum(req)),
             request::Body::Debug(req) => {
-                Box::pin(self.debug(from, id, req, trailers.slow_log_reader())).await
+                let reader = trailers.slow_log_reader();
+                boxed(move || self.debug(from, id, req, reader))
             }
-            request::Body::Audit(req) => {
-                let lines = Box::pin(self.audit.last(req.limit as usize)).await;
-                Ok(reply::Body::Audit(wire::AuditReply { lines }))
-            }
-        }
+            request::Body::Audit(req) => boxed(move || self.last_audit_lines(req.limit as usize)),
+        };
+        handler.await
+    }
+
+    async fn last_audit_lines(&self, limit: usize) -> HandlerResult {
+        Ok(reply::Body::Audit(wire::AuditReply { lines: self.audit.last(limit).await }))
     }
 
     pub(super) fn shard(&self, shard: u64) -> Result<Arc<Replica>, Failure> {

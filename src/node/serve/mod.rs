@@ -80,9 +80,10 @@ use nodenomad_model::map::{Replica, Role};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::JobPhase;
 use nodenomad_net::exec::Exec;
+use nodenomad_net::future::boxed;
 use nodenomad_net::kind::{self, RpcShape};
 use nodenomad_net::rpc::{FrameStream, Service};
-use nodenomad_net::trailer::{ReportTrailer, RequestTrailer};
+use nodenomad_net::trailer::ReportTrailer;
 use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::{
     FailureCode, JoinReply, NodeHeartbeat, NodeHeartbeatReply, NodeStatus, Report, ReportReply,
@@ -113,7 +114,6 @@ use super::slow_log::SlowLog;
 use super::store::MemoryBudget;
 use super::txn::TxnCoordinator;
 use request_limiter::RequestLimiter;
-use trailer::Trailers;
 
 /// The node's request handlers and the components that they need.
 pub struct NodeRequestHandler {
@@ -175,7 +175,14 @@ impl Service for NodeService {
             from.close("no longer a member of the cluster");
             return Box::pin(ready(Bytes::new()));
         }
-        Box::pin(async move { handler.dispatch(&*from, kind, body).await })
+        if !handler.accept_call(&*from, kind) {
+            return Box::pin(ready(Bytes::new()));
+        }
+        match kind {
+            // Client requests are by far the most numerous, so they bypass the dispatch and its second allocation.
+            kind::CLIENT_REQUEST => boxed(move || async move { handler.serve_client(&*from, body).await }),
+            _ => boxed(move || async move { handler.dispatch(&*from, kind, body).await }),
+        }
     }
 
     fn stream(
@@ -217,51 +224,49 @@ impl NodeRequestHandler {
         !gets_explanation && (self.handshake.is_expelled() || self.is_released(caller))
     }
 
-    async fn dispatch(&self, from: &dyn Connection, kind: u16, body: Bytes) -> Bytes {
-        let (class, caller) = (from.class(), from.peer());
-        // Check this first, so that no handler below needs to check the kind of peer.
-        if !kind::allows(RpcShape::Call, kind, class, caller) {
-            self.refuse(&AuditCaller::from_connection(from), kind);
-            return Bytes::new();
+    /// Counts a call, and returns true if the peer is allowed to make it. No handler checks the kind of peer again.
+    fn accept_call(&self, from: &dyn Connection, kind: u16) -> bool {
+        let is_allowed = kind::allows(RpcShape::Call, kind, from.class(), from.peer());
+        match is_allowed {
+            true => self.counts.record_call(kind),
+            false => self.refuse(&AuditCaller::from_connection(from), kind),
         }
-        self.counts.record_call(kind);
-        // Client requests are by far the most numerous, and each keeps its future in memory until it
-        // completes. All other handlers are boxed, because otherwise every future would be as large as the
-        // largest of them (6 KiB).
+        is_allowed
+    }
+
+    /// Serves a call that has passed [`Self::accept_call`].
+    async fn dispatch(&self, from: &dyn Connection, kind: u16, body: Bytes) -> Bytes {
+        let caller = from.peer();
+        // The handlers are boxed, because otherwise every call's future would be as large as the largest of them.
         match kind {
-            kind::CLIENT_REQUEST => {
-                self.sample_encoded_origin(caller, &body);
-                let mut trailers = Trailers::new(RequestTrailer::decode(&body[..]).unwrap_or_default());
-                let reply = self.serve_client(from, body, &mut trailers).await;
-                self.encode_reply(reply, trailers)
-            }
-            kind::JOIN => encode(&Box::pin(self.join(from, body)).await),
-            kind::FORMATION => encode(&Box::pin(self.serve_formation(from, body)).await),
+            kind::CLIENT_REQUEST => boxed(|| self.serve_client(from, body)).await,
+            kind::JOIN => encode(&boxed(|| self.join(from, body)).await),
+            kind::FORMATION => encode(&boxed(|| self.serve_formation(from, body)).await),
             kind::CERTIFICATE => encode(&self.certificate(body)),
-            kind::LOGIN => encode(&Box::pin(self.login(from, body)).await),
-            kind::APPEND => Box::pin(self.append(Some(body))).await,
+            kind::LOGIN => encode(&boxed(|| self.login(from, body)).await),
+            kind::APPEND => boxed(|| self.append(Some(body))).await,
             kind::COMPRESSED_APPEND => {
-                Box::pin(self.append(crate::raft::compression::decompress(&body))).await
+                boxed(|| self.append(crate::raft::compression::decompress(&body))).await
             }
-            kind::BALLOT => encode(&Box::pin(self.vote_request(body)).await),
-            kind::LEADER_TRANSFER => encode(&Box::pin(self.leader_transfer(body)).await),
-            kind::READ_INDEX => encode(&Box::pin(self.read_index(body)).await),
+            kind::BALLOT => encode(&boxed(|| self.vote_request(body)).await),
+            kind::LEADER_TRANSFER => encode(&boxed(|| self.leader_transfer(body)).await),
+            kind::READ_INDEX => encode(&boxed(|| self.read_index(body)).await),
             kind::VOTE_CHECK => encode(&self.vote_check(body)),
-            kind::PLACEMENT => encode(&Box::pin(self.placement(body)).await),
+            kind::PLACEMENT => encode(&boxed(|| self.placement(body)).await),
             kind::REPORT => encode(&self.report(caller, body)),
-            kind::TRANSACTION => encode(&Box::pin(self.transactions.handle_request(body)).await),
-            kind::MESSAGE => encode(&Box::pin(self.messages.handle_request(body)).await),
+            kind::TRANSACTION => encode(&boxed(|| self.transactions.handle_request(body)).await),
+            kind::MESSAGE => encode(&boxed(|| self.messages.handle_request(body)).await),
             kind::PULSE => {
-                let reply = Box::pin(self.heartbeat(caller, body.clone())).await;
+                let reply = boxed(|| self.heartbeat(caller, body.clone())).await;
                 self.heartbeats.encode_reply(caller, &body, &reply).into()
             }
-            kind::AWAIT_METADATA => encode(&Box::pin(self.serve_await_metadata(body)).await),
-            kind::RELAY => Box::pin(self.serve_relay(from, body)).await,
+            kind::AWAIT_METADATA => encode(&boxed(|| self.serve_await_metadata(body)).await),
+            kind::RELAY => boxed(|| self.serve_relay(from, body)).await,
             kind::RELAYED => self.serve_relayed(from, body).await,
-            kind::AWAIT_LEADER => encode(&Box::pin(self.failover.handle_await_leader(body)).await),
-            kind::SCRUB => encode(&Box::pin(self.serve_scrub_step(body)).await),
-            kind::RECOVERY => encode(&Box::pin(self.serve_recovery_call(body)).await),
-            kind::PUBLISH => encode(&Box::pin(self.serve_publish(from, body)).await),
+            kind::AWAIT_LEADER => encode(&boxed(|| self.failover.handle_await_leader(body)).await),
+            kind::SCRUB => encode(&boxed(|| self.serve_scrub_step(body)).await),
+            kind::RECOVERY => encode(&boxed(|| self.serve_recovery_call(body)).await),
+            kind::PUBLISH => encode(&boxed(|| self.serve_publish(from, body)).await),
             _ => unreachable!("call kind {kind} is allowed but has no handler"),
         }
     }

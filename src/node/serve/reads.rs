@@ -17,6 +17,7 @@ use nodenomad_model::time::{CLOCK_BOUND_MS, Timestamp};
 use nodenomad_model::txn::range_of;
 use nodenomad_model::wire::Span;
 use nodenomad_net::fault::{Knob, Point, fault, knob};
+use nodenomad_net::future::boxed;
 use nodenomad_net::wire::{self, Failure, FailureCode, reply, request};
 use nodenomad_schema::index::described_rows;
 
@@ -77,17 +78,25 @@ impl NodeRequestHandler {
     /// Reads the first key, and as many of the additional keys as fit in a page.
     pub(super) async fn get(&self, get: wire::Get, peek: bool) -> HandlerResult {
         if let Some(replica) = self.memory_replica(get.shard)
-            && let Some(found) = Box::pin(self.get_from_memory(&replica, &get, peek)).await?
+            && let Some(found) = boxed(|| self.get_from_memory(&replica, &get, peek)).await?
         {
             return Ok(reply::Body::Get(found));
         }
-        let (shard, options, collections) = (get.shard, get.options, get.collections);
-        let get_one = |key: &Bytes| self.get_one(shard, key.clone(), options, collections);
-        let first = get_one(&get.key).await?;
+        let row = self.get_one(get.shard, get.key.clone(), get.options, get.collections).await?;
+        let more = match get.more.is_empty() {
+            true => Vec::new(),
+            false => boxed(|| self.get_more(&get, value_bytes(&row))).await?,
+        };
+        Ok(reply::Body::Get(wire::GetReply { row, more }))
+    }
+
+    /// Reads the additional keys that fit in a page after a first value of `first_bytes`.
+    async fn get_more(&self, get: &wire::Get, first_bytes: usize) -> Result<Vec<wire::GetReply>, Failure> {
+        let get_one = |key: &Bytes| self.get_one(get.shard, key.clone(), get.options, get.collections);
         let (max_rows, max_bytes) =
             (knob(Knob::ReplyRows, PAGE_MAX_ROWS), knob(Knob::ReplyBytes, PAGE_MAX_BYTES));
         let (mut more, mut remaining) = (Vec::new(), &get.more[..get.more.len().min(max_rows)]);
-        let (mut bytes, mut largest) = (value_bytes(&first), value_bytes(&first));
+        let (mut bytes, mut largest) = (first_bytes, first_bytes);
         while !remaining.is_empty() && bytes < max_bytes {
             // Rows that are read beyond the end of the page must be read again for the next page, so limit
             // the concurrency.
@@ -97,7 +106,7 @@ impl NodeRequestHandler {
                 .min(remaining.len());
             let keys = &remaining[..concurrency];
             remaining = &remaining[concurrency..];
-            if let Some(rows) = self.get_many_at(&get, keys, max_bytes - bytes).await? {
+            if let Some(rows) = self.get_many_at(get, keys, max_bytes - bytes).await? {
                 for row in rows {
                     (bytes, largest) = (bytes + value_bytes(&row), largest.max(value_bytes(&row)));
                     more.push(wire::GetReply { row, more: Vec::new() });
@@ -113,7 +122,7 @@ impl NodeRequestHandler {
                 more.push(wire::GetReply { row, more: Vec::new() });
             }
         }
-        Ok(reply::Body::Get(wire::GetReply { row: first, more }))
+        Ok(more)
     }
 
     /// Reads keys of a snapshot in one pass, until their values reach `max_bytes`. Returns `None` if they must be read

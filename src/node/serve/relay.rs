@@ -86,6 +86,9 @@ impl NodeRequestHandler {
                     "the origin or the target is no longer a member".to_owned(),
                 ));
             }
+            if !self.accept_call(&origin, kind) {
+                return encode_outcome(Outcome::Response(Bytes::new()));
+            }
             encode_outcome(Outcome::Response(self.dispatch(&origin, kind, call.body).await))
         })
     }

@@ -32,6 +32,7 @@ use crate::reply::{Protocol, Reply, SHARED_MIN_BYTES};
 use crate::request::{AuthState, ProtocolError, RequestParser};
 use nodenomad_gateway::CommandKind;
 use nodenomad_gateway::memory::{FREE_BYTES, Reservation, WAIT_MAX};
+use nodenomad_net::future::boxed;
 
 /// A client on another machine must authenticate within this time.
 pub const AUTH_TIMEOUT: Duration = Duration::from_secs(30);
@@ -97,21 +98,21 @@ pub async fn run(session: &mut Session, stream: &mut Transport) -> io::Result<Cl
             Ok(Some(args)) => match session.batchable(&args) {
                 Some((command, route)) => {
                     if route != conn.batch.route && !conn.batch.commands.is_empty() {
-                        Box::pin(conn.execute_batch(session, true)).await?;
+                        boxed(|| conn.execute_batch(session, true)).await?;
                     }
                     conn.batch.push(command, route, args);
                     if conn.batch.is_full() {
-                        Box::pin(conn.execute_batch(session, false)).await?;
+                        boxed(|| conn.execute_batch(session, false)).await?;
                     }
                 }
                 None => {
-                    if Box::pin(conn.execute(session, args)).await? == NextAction::Close {
+                    if boxed(|| conn.execute(session, args)).await? == NextAction::Close {
                         return Ok(CloseReason::Closed);
                     }
                 }
             },
             Ok(None) if !conn.batch.commands.is_empty() => {
-                Box::pin(conn.execute_batch(session, false)).await?
+                boxed(|| conn.execute_batch(session, false)).await?
             }
             Ok(None) if conn.output.has_remaining() => {
                 // The invalidations for a client's own writes go out with the replies. Redirected ones must follow them.
@@ -131,7 +132,7 @@ pub async fn run(session: &mut Session, stream: &mut Transport) -> io::Result<Cl
                 }
             }
             Err(error) => {
-                Box::pin(conn.execute_batch(session, false)).await?;
+                boxed(|| conn.execute_batch(session, false)).await?;
                 conn.write().await?;
                 return Ok(CloseReason::ProtocolViolation(error));
             }

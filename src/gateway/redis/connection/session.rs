@@ -41,6 +41,7 @@ use nodenomad_model::access::Verb;
 use nodenomad_model::glob;
 use nodenomad_model::key::{Database, KeyRange};
 use nodenomad_model::time::Timestamp;
+use nodenomad_net::future::boxed;
 
 /// The number of arguments that the error for an unknown command repeats.
 const ECHOED_ARGS: usize = 8;
@@ -410,7 +411,7 @@ impl Session {
                     Box::pin(self.execute_blocking(entry, args, blocking)).await
                 }
                 Some(Err(error_reply)) => error_reply,
-                None => Box::pin(self.execute_non_blocking(entry, args)).await,
+                None => boxed(|| self.execute_non_blocking(entry, args)).await,
             },
         }
     }

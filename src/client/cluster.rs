@@ -34,11 +34,12 @@ use nodenomad_model::reason::{Reason, recognize};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::FenceMark;
 use nodenomad_net::exec::Exec;
+use nodenomad_net::future::boxed;
 use nodenomad_net::happy_eyeballs::first_of;
 use nodenomad_net::kind;
 use nodenomad_net::relay::CallPath;
 use nodenomad_net::rng::Rng;
-use nodenomad_net::rpc::CallError;
+use nodenomad_net::rpc::{CallError, Caller};
 use nodenomad_net::trailer::{ReplyTrailer, RequestTrailer};
 use nodenomad_net::transport::{Address, Transport};
 use nodenomad_net::wire::{
@@ -96,6 +97,10 @@ fn most_relevant_cause(causes: Vec<Cause>) -> Cause {
     causes
         .into_iter()
         .fold(Cause::NoEndpoint, |chosen, cause| if chosen.is_permanent() { cause } else { chosen })
+}
+
+fn no_response(node: NodeId, waited: Duration) -> Cause {
+    Cause::NoAnswer { who: node.to_string(), waited_ms: waited.as_millis() as u64 }
 }
 
 /// State that the clones of a client share.
@@ -432,13 +437,9 @@ impl Cluster {
         let relay = self.local_node.as_ref().and_then(|local_node| local_node.member.relay_to(node));
         let path = CallPath { target: node, relay };
         let hop = path.first_hop();
-        let Some(address) = self.map.load().member(hop).map(|member| member.address.clone()) else {
+        if self.map.load().member(hop).is_none() {
             return Err(AttemptError::Unsent(Cause::NoMember { node: hop }));
-        };
-        let no_response = |waited: Duration| Cause::NoAnswer {
-            who: node.to_string(),
-            waited_ms: waited.as_millis() as u64,
-        };
+        }
         if let Some(local_node) = self.local_node.as_ref().filter(|local_node| local_node.node == node) {
             let request = self.build_request(body, within);
             let member = &local_node.member;
@@ -448,22 +449,21 @@ impl Cluster {
                     timeout_at(end, member.answer_with_trailer(request, self.context, self.trailer.clone()))
                         .await
                 }
+                None if member.enforces_timeouts() => {
+                    Ok((member.answer_in_context(request, self.context).await, ReplyTrailer::default()))
+                }
                 None => timeout_at(end, member.answer_in_context(request, self.context))
                     .await
                     .map(|reply| (reply, ReplyTrailer::default())),
             };
             return match reply {
                 Ok((reply, trailer)) => Ok((self.handle_reply(node, reply)?, trailer)),
-                Err(_) => Err(self.mark_suspect(node, AttemptError::Lost(no_response(within)))),
+                Err(_) => Err(self.mark_suspect(node, AttemptError::Lost(no_response(node, within)))),
             };
         }
-        let connecting =
-            (within / 4).clamp(Duration::from_millis(CONNECT_MS), Duration::from_millis(CONNECT_MAX_MS));
-        let connect_within = within.min(connecting);
-        let caller = match timeout(connect_within, self.pool.caller(hop, &address)).await {
-            Ok(Ok(caller)) => caller,
-            Ok(Err(cause)) => return Err(self.mark_suspect(node, AttemptError::Unsent(cause))),
-            Err(_) => return Err(self.mark_suspect(node, AttemptError::Unsent(no_response(connect_within)))),
+        let caller = match self.pool.open_caller(hop) {
+            Some(caller) => caller,
+            None => boxed(|| self.connect(path, within)).await?,
         };
         let turns = self.pool.turns(hop);
         let Ok(_turn) = timeout_at(end, turns.acquire(self.turn_of(&body), end)).await else {
@@ -475,7 +475,7 @@ impl Cluster {
             progress.is_sent.store(true, Ordering::Relaxed);
         }
         match timeout_at(end, path.call(&caller, kind::CLIENT_REQUEST, request, left)).await {
-            Err(_) => Err(self.mark_suspect(node, AttemptError::Lost(no_response(within)))),
+            Err(_) => Err(self.mark_suspect(node, AttemptError::Lost(no_response(node, within)))),
             Ok(Err(source @ CallError::Lost(_))) => {
                 Err(self.mark_suspect(node, AttemptError::Lost(Cause::Call { node, source })))
             }
@@ -487,6 +487,23 @@ impl Cluster {
             }
             Ok(Ok(response)) => self.decode_reply(node, response),
         }
+    }
+
+    /// Opens the connection for an attempt that has `within` left.
+    async fn connect(&self, path: CallPath, within: Duration) -> Result<Caller, AttemptError> {
+        let hop = path.first_hop();
+        let Some(address) = self.map.load().member(hop).map(|member| member.address.clone()) else {
+            return Err(AttemptError::Unsent(Cause::NoMember { node: hop }));
+        };
+        let connecting =
+            (within / 4).clamp(Duration::from_millis(CONNECT_MS), Duration::from_millis(CONNECT_MAX_MS));
+        let connect_within = within.min(connecting);
+        let cause = match timeout(connect_within, self.pool.caller(hop, &address)).await {
+            Ok(Ok(caller)) => return Ok(caller),
+            Ok(Err(cause)) => cause,
+            Err(_) => no_response(path.target, connect_within),
+        };
+        Err(self.mark_suspect(path.target, AttemptError::Unsent(cause)))
     }
 
     fn build_request(&self, body: request::Body, left: Duration) -> Request {
@@ -536,7 +553,7 @@ impl Cluster {
     fn held_back(&self, node: NodeId, waited: Duration) -> AttemptError {
         AttemptError::Unsent(match self.has_responded(node, waited.max(Duration::from_millis(ATTEMPT_MS))) {
             true => Cause::Call { node, source: CallError::Busy },
-            false => Cause::NoAnswer { who: node.to_string(), waited_ms: waited.as_millis() as u64 },
+            false => no_response(node, waited),
         })
     }
 
@@ -563,7 +580,8 @@ impl Cluster {
         if self.fetches.load(Ordering::SeqCst) != fetches && self.map.load().version >= at_least {
             return Ok(());
         }
-        let fetched = self.fetch_from_any(at_least, first, deadline).await;
+        // Boxed, because every operation can fetch the map, and would otherwise carry this future.
+        let fetched = boxed(|| self.fetch_from_any(at_least, first, deadline)).await;
         self.fetches.fetch_add(1, Ordering::SeqCst);
         fetched
     }

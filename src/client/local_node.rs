@@ -39,6 +39,12 @@ pub trait RequestHandler: Send + Sync + 'static {
         Box::pin(async move { (reply.await, ReplyTrailer::default()) })
     }
 
+    /// Whether every response arrives within the request's `timeout_ms`, so that the client needs no timer of its own.
+    #[doc(hidden)]
+    fn enforces_timeouts(&self) -> bool {
+        false
+    }
+
     /// The node's current data classes, which the client then prefers to those of its cached shard map.
     fn classes(&self) -> Option<Classes> {
         None

@@ -92,6 +92,11 @@ impl Pool {
         }
     }
 
+    /// The connection to a member, if one is open.
+    pub(super) fn open_caller(&self, node: NodeId) -> Option<Caller> {
+        self.slots.lock().get(&node)?.ready()
+    }
+
     /// The semaphore that limits the calls in progress to a member.
     pub(super) fn turns(&self, node: NodeId) -> Arc<FairSemaphore> {
         Arc::clone(&self.slots.lock().entry(node).or_default().turns.0)

@@ -40,6 +40,10 @@ impl RequestHandler for LocalMember {
         boxed(|| Arc::clone(&self.1).serve_in_process_with_trailer(self.0, request, context, trailer))
     }
 
+    fn enforces_timeouts(&self) -> bool {
+        true
+    }
+
     fn classes(&self) -> Option<Classes> {
         Some(self.1.view.classes())
     }

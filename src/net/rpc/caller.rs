@@ -24,6 +24,8 @@ use crate::transport::{Class, Connection};
 
 /// The maximum number of calls that are taken from the queue at once.
 const BATCH_MAX: usize = 256;
+/// With this many calls in progress, the writer of a client connection gathers the calls of the other ready tasks.
+const GATHER_MIN_CLIENT_CALLS: usize = 8;
 
 /// Makes calls over one connection. Clones share one stream, which is closed when the last clone is dropped.
 #[derive(Clone)]
@@ -241,7 +243,11 @@ async fn write(
     let mut batch = Vec::with_capacity(BATCH_MAX);
     let mut frames = FrameBatch::default();
     while queued.recv_many(&mut batch, BATCH_MAX).await > 0 {
-        let is_busy = class == Class::Append && calls.lock().waiting.len() > batch.len();
+        let is_busy = match class {
+            Class::Append => calls.lock().waiting.len() > batch.len(),
+            Class::Client => calls.lock().waiting.len() >= GATHER_MIN_CLIENT_CALLS,
+            _ => false,
+        };
         if is_busy {
             gather(queued, &mut batch, BATCH_MAX).await;
         }
@@ -275,5 +281,35 @@ impl Caller {
 
     pub fn knows(&self, kind: u16) -> bool {
         self.supports(kind)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    /// The number of calls that are sent after each of two polls of the writer. One call is queued before each poll.
+    fn sent_per_poll(class: Class, in_progress: usize) -> [usize; 2] {
+        let waiting = (0..in_progress as u64).map(|id| (id, PendingCall { responder: None, sent: false }));
+        let calls = Mutex::new(CallTable { waiting: waiting.collect(), ..CallTable::default() });
+        let (queue, mut queued) = mpsc::channel(2);
+        let mut output = tokio::io::sink();
+        let mut writer = pin!(write(&mut output, &mut queued, &calls, class));
+        [0, 1].map(|id| {
+            assert!(queue.try_send(QueuedCall { id, kind: 1, body: Bytes::new() }).is_ok());
+            assert!(writer.as_mut().now_or_never().is_none());
+            calls.lock().waiting.values().filter(|call| call.sent).count()
+        })
+    }
+
+    #[test]
+    fn a_client_connection_gathers_calls_only_while_it_is_busy() {
+        assert_eq!(sent_per_poll(Class::Client, GATHER_MIN_CLIENT_CALLS), [0, 2]);
+        assert_eq!(sent_per_poll(Class::Client, GATHER_MIN_CLIENT_CALLS - 1), [1, 2]);
+        assert_eq!(sent_per_poll(Class::Control, GATHER_MIN_CLIENT_CALLS), [1, 2]);
     }
 }

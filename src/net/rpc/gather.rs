@@ -4,7 +4,8 @@
 //! response at the same time, each would wake the writer, and the writer would send a datagram for each frame. A writer
 //! that first moves to the end of the run queue finds the frames of all those groups.
 //!
-//! Yielding can wake another worker thread, so a writer yields only if other appends are in flight on its connection.
+//! Yielding can wake another worker thread, so a writer yields only if other appends are in flight on its connection, or
+//! several client requests, such as the commands that a gateway forwards from the tasks of its connections.
 
 use std::future::poll_fn;
 use std::task::Poll;

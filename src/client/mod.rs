@@ -155,7 +155,7 @@ pub mod map;
 mod session;
 mod pool;
 mod congestion;
-mod write_queue;
+mod request_queue;
 mod retry;
 mod cert_renewal;
 pub mod local_node;

@@ -23,7 +23,7 @@ use super::error::{Cause, Error};
 use super::local_node::{CallerWriteId, Delegation, LocalNode};
 use super::map::{ClusterMap, Route};
 use super::pool::Pool;
-use super::request_queue::WriteQueues;
+use super::request_queue::{QueuedGet, RequestQueues};
 use super::retry::{ATTEMPT_MS, AttemptError};
 use super::session::Session;
 use super::warnings::Warnings;
@@ -32,7 +32,7 @@ use nodenomad_model::class::Classes;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::reason::{Reason, recognize};
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::FenceMark;
+use nodenomad_model::wire::{FenceMark, Operation};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::future::boxed;
 use nodenomad_net::happy_eyeballs::first_of;
@@ -119,7 +119,9 @@ pub(super) struct Cluster {
     /// The component whose guarded keys this client writes.
     pub(super) claim: Option<Box<FenceMark>>,
     /// Allocated by the first write to the memory tier, because a gateway creates a client for each request.
-    pub(super) write_queues: OnceLock<Arc<WriteQueues>>,
+    pub(super) write_queues: OnceLock<Arc<RequestQueues<Operation>>>,
+    /// Allocated by the first get that could share a request.
+    pub(super) get_queues: OnceLock<Arc<RequestQueues<QueuedGet>>>,
 }
 
 impl Deref for Cluster {
@@ -223,6 +225,7 @@ impl Cluster {
             warnings: None,
             claim: None,
             write_queues: OnceLock::new(),
+            get_queues: OnceLock::new(),
         }
     }
 
@@ -239,6 +242,7 @@ impl Cluster {
             warnings: None,
             claim: None,
             write_queues: OnceLock::new(),
+            get_queues: OnceLock::new(),
         }
     }
 
@@ -258,6 +262,7 @@ impl Cluster {
             warnings: self.warnings.clone(),
             claim: self.claim.clone(),
             write_queues: OnceLock::new(),
+            get_queues: OnceLock::new(),
         }
     }
 
@@ -301,6 +306,11 @@ impl Cluster {
     pub(super) fn classes(&self) -> Classes {
         let local = self.local_node.as_ref().and_then(|local| local.member.classes());
         local.unwrap_or_else(|| self.map.load().classes().clone())
+    }
+
+    /// Whether this client acts for a gateway's caller.
+    pub(super) fn is_delegated(&self) -> bool {
+        self.delegation.is_some()
     }
 
     /// The gateway's caller for whom this client acts, if any.

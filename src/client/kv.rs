@@ -16,6 +16,7 @@ use super::error::{Cause, Error};
 use super::local_node::{Delegation, LocalNode};
 use super::retry::{Retry, RetryKind};
 use super::routing::ReplicaChoice;
+use super::shared_get::Sharing;
 use super::write::WriteOutcome;
 use nodenomad_model::key::{Database, Key, VALUE_MAX_BYTES};
 use nodenomad_model::row::RowKind;
@@ -219,6 +220,13 @@ impl Client {
     ) -> Result<Vec<Option<FoundRow>>, Error> {
         let (first, others) = keys.split_first().expect("`keys` is not empty");
         let mut retry = Retry::new(RetryKind::Read, self.0.timeout);
+        let can_share = others.is_empty() && !collections && *options == ReadOptions::default();
+        let sharing =
+            if can_share { self.0.share_get(first, retry.deadline()).await } else { Sharing::Alone(None) };
+        let _guard = match sharing {
+            Sharing::Done(row) => return Ok(vec![row?.map(FoundRow::from_wire)]),
+            Sharing::Alone(guard) => guard,
+        };
         let options = Some(self.read_options(options));
         let make_request = |route: &super::map::Route| {
             let more = others

@@ -41,6 +41,8 @@ use nodenomad_net::wire::{
 
 /// Maximum size of the operations in one request, in bytes. A single operation may be larger.
 const REQUEST_BYTES: usize = 1 << 20;
+/// A larger write shares no request. It would gain little, and delay the others.
+const SHARED_WRITE_MAX_BYTES: usize = 16 << 10;
 
 /// The result of one operation of [`Client::memory_pipeline`].
 #[doc(hidden)]
@@ -185,7 +187,11 @@ impl Cluster {
         let key = Key::from_internal(operation.key.clone())?;
         let shard = self.map().route(&key).map_or(ShardId::META, |route| route.shard);
         let queues = self.write_queues.get_or_init(Arc::default);
-        let (mut write, sender) = match queues.enter(shard, operation) {
+        let entry = match operation.encoded_len() > SHARED_WRITE_MAX_BYTES {
+            true => Entry::Direct(None),
+            false => queues.enter(shard, || operation.clone()),
+        };
+        let (mut write, sender) = match entry {
             Entry::Queued(write, sender) => (write, sender),
             Entry::Direct(_guard) => {
                 let executed = self.execute_in_memory(std::slice::from_ref(operation), true).await?;
@@ -205,7 +211,7 @@ impl Cluster {
         Err(Error::Unknown(Cause::NoAnswer { who, waited_ms }))
     }
 
-    async fn send_queued(self, mut sender: Sender) {
+    async fn send_queued(self, mut sender: Sender<Operation>) {
         while let Some((operations, callers)) = sender.next_batch() {
             let mut callers = callers.into_iter();
             let respond = |_: &Operation, result: WriteResult| {

@@ -162,6 +162,7 @@ pub mod local_node;
 mod cluster;
 mod failover;
 mod routing;
+mod shared_get;
 mod write;
 mod kv;
 mod claim;

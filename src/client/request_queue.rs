@@ -1,128 +1,167 @@
-//! The queues in which concurrent writes to the memory tier wait to share a request.
+//! The queues in which the concurrent operations of one client wait to share a request.
 //!
-//! A request costs much more than an operation on a table in memory. The first write to a shard is sent at once. Writes
-//! that arrive while it is in progress join the shard's queue, and a few background senders empty that queue, each with
-//! one request at a time. No write waits for a timer, so the requests grow only with the load.
+//! A request costs much more than a get, or than a write to the memory tier. The first operations on a shard are sent at
+//! once. Those that arrive while they are in progress join the shard's queue, which background senders empty. No
+//! operation waits for a timer, so the requests grow only with the load.
 //!
-//! This module sends nothing; see [`super::memory_tier`].
+//! This module sends nothing; see [`super::shared_get`] and [`super::memory_tier`].
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use prost::Message;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use super::error::Error;
 use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::key::Key;
 use nodenomad_model::wire::Operation;
-use nodenomad_net::wire::MemoryResult;
+use nodenomad_net::wire::{MemoryResult, Row};
 
-/// Maximum number of senders of one shard. With more than one, the client and the node work at the same time.
-const SENDERS_MAX: usize = 3;
-/// Maximum number of writes in one queue. Further writes are sent on their own.
+/// Maximum number of operations in one queue. Further operations are sent on their own.
 const QUEUED_MAX: usize = 8192;
-/// A larger write is sent on its own. It would gain little, and delay the others.
-const OPERATION_MAX_BYTES: usize = 16 << 10;
-/// Maximum number of writes that a sender takes at a time.
-const BATCH_MAX: usize = 256;
+
+/// A kind of operation that can share a request.
+pub(super) trait Shareable {
+    type Result;
+    /// How many operations on one shard are sent on their own before further ones are queued.
+    const DIRECT_MAX: usize;
+    /// Maximum number of senders of one shard.
+    const SENDERS_MAX: usize;
+    /// Maximum number of operations that a sender takes at a time.
+    const BATCH_MAX: usize;
+}
 
 /// The result of a write and the node that executed it, or `None` if its shard is not in the memory tier.
 pub(super) type WriteResult = Result<Option<(NodeId, MemoryResult)>, Error>;
 
+/// A write to the memory tier. Each sender has one request in progress.
+impl Shareable for Operation {
+    type Result = WriteResult;
+    const DIRECT_MAX: usize = 1;
+    /// With more than one, the client and the node work at the same time.
+    const SENDERS_MAX: usize = 3;
+    const BATCH_MAX: usize = 256;
+}
+
+/// A linearizable get of the newest value. Its sender does not wait for responses.
+pub(super) struct QueuedGet {
+    pub(super) key: Key,
+    pub(super) deadline: Instant,
+}
+
+impl Shareable for QueuedGet {
+    type Result = Result<Option<Row>, Error>;
+    /// With fewer concurrent gets, the requests would be too small to pay for the sender's task.
+    const DIRECT_MAX: usize = 8;
+    const SENDERS_MAX: usize = 1;
+    /// As many keys as a node reads concurrently.
+    const BATCH_MAX: usize = 64;
+}
+
+/// Delivers the result of one operation to its caller.
+pub(super) type Responder<T> = oneshot::Sender<<T as Shareable>::Result>;
+
 /// The queues of a client and its clones, which have the same timeout and the same permissions.
-#[derive(Default)]
-pub(super) struct WriteQueues {
-    queues: Mutex<BTreeMap<ShardId, Queue>>,
+pub(super) struct RequestQueues<T: Shareable> {
+    queues: Mutex<BTreeMap<ShardId, Queue<T>>>,
     next_ticket: AtomicU64,
 }
 
-#[derive(Default)]
-struct Queue {
-    has_direct_write: bool,
+struct Queue<T: Shareable> {
+    direct: usize,
     senders: usize,
     /// In the order of their tickets.
-    writes: VecDeque<(u64, Operation, oneshot::Sender<WriteResult>)>,
+    waiting: VecDeque<(u64, T, Responder<T>)>,
 }
 
-/// How a write reaches its shard.
-pub(super) enum Entry {
-    /// The caller sends the write, and holds the guard until it has ended.
-    Direct(Option<DirectWrite>),
-    /// The write is in the queue. If there is a new sender, the caller must start it.
-    Queued(QueuedWrite, Option<Sender>),
+/// How an operation reaches its shard.
+pub(super) enum Entry<T: Shareable> {
+    /// The caller sends the operation, and holds the guard until it has ended.
+    Direct(Option<DirectGuard<T>>),
+    /// The operation is in the queue. If there is a new sender, the caller must start it.
+    Queued(Queued<T>, Option<Sender<T>>),
 }
 
-/// Marks a shard as busy, so that further writes are queued.
-pub(super) struct DirectWrite(Arc<WriteQueues>, ShardId);
+/// Counts an operation that its caller sends.
+pub(super) struct DirectGuard<T: Shareable>(Arc<RequestQueues<T>>, ShardId);
 
-/// A write that has joined a queue. A sender skips it if this is dropped first.
-pub(super) struct QueuedWrite {
+/// An operation that has joined a queue. A sender skips it if this is dropped first.
+pub(super) struct Queued<T: Shareable> {
     ticket: u64,
-    pub(super) result: oneshot::Receiver<WriteResult>,
+    pub(super) result: oneshot::Receiver<T::Result>,
 }
 
 /// The duty to empty a queue.
-pub(super) struct Sender {
-    queues: Arc<WriteQueues>,
+pub(super) struct Sender<T: Shareable> {
+    queues: Arc<RequestQueues<T>>,
     shard: ShardId,
     is_counted: bool,
 }
 
-impl WriteQueues {
-    pub(super) fn enter(self: &Arc<Self>, shard: ShardId, operation: &Operation) -> Entry {
-        if operation.encoded_len() > OPERATION_MAX_BYTES {
-            return Entry::Direct(None);
-        }
+impl<T: Shareable> Default for RequestQueues<T> {
+    fn default() -> Self {
+        RequestQueues { queues: Mutex::default(), next_ticket: AtomicU64::new(0) }
+    }
+}
+
+impl<T: Shareable> RequestQueues<T> {
+    /// `operation` is called only if the operation joins the queue.
+    pub(super) fn enter(self: &Arc<Self>, shard: ShardId, operation: impl FnOnce() -> T) -> Entry<T> {
         self.update(shard, |queue| {
-            if !queue.has_direct_write && queue.senders == 0 {
-                queue.has_direct_write = true;
-                return Entry::Direct(Some(DirectWrite(Arc::clone(self), shard)));
+            if queue.direct < T::DIRECT_MAX && queue.senders == 0 {
+                queue.direct += 1;
+                return Entry::Direct(Some(DirectGuard(Arc::clone(self), shard)));
             }
-            if queue.writes.len() >= QUEUED_MAX {
+            if queue.waiting.len() >= QUEUED_MAX {
                 return Entry::Direct(None);
             }
             let (respond, result) = oneshot::channel();
             let ticket = self.next_ticket.fetch_add(1, Ordering::Relaxed);
-            queue.writes.push_back((ticket, operation.clone(), respond));
-            let sender = (queue.senders < SENDERS_MAX).then(|| {
+            queue.waiting.push_back((ticket, operation(), respond));
+            let sender = (queue.senders < T::SENDERS_MAX).then(|| {
                 queue.senders += 1;
                 Sender { queues: Arc::clone(self), shard, is_counted: true }
             });
-            Entry::Queued(QueuedWrite { ticket, result }, sender)
+            Entry::Queued(Queued { ticket, result }, sender)
         })
     }
 
-    /// Gives up a write. Returns true if it was never sent.
-    pub(super) fn withdraw(&self, shard: ShardId, write: QueuedWrite) -> bool {
+    /// Gives up an operation. Returns true if it was still in the queue, and therefore never sent.
+    pub(super) fn withdraw(&self, shard: ShardId, queued: Queued<T>) -> bool {
         self.update(shard, |queue| {
-            let index = queue.writes.binary_search_by_key(&write.ticket, |(ticket, ..)| *ticket);
-            index.is_ok_and(|index| queue.writes.remove(index).is_some())
+            let index = queue.waiting.binary_search_by_key(&queued.ticket, |(ticket, ..)| *ticket);
+            index.is_ok_and(|index| queue.waiting.remove(index).is_some())
         })
     }
 
-    fn update<T>(&self, shard: ShardId, change: impl FnOnce(&mut Queue) -> T) -> T {
+    fn update<R>(&self, shard: ShardId, change: impl FnOnce(&mut Queue<T>) -> R) -> R {
         let mut queues = self.queues.lock();
-        let queue = queues.entry(shard).or_default();
+        let queue =
+            queues.entry(shard).or_insert_with(|| Queue { direct: 0, senders: 0, waiting: VecDeque::new() });
         let result = change(queue);
-        if !queue.has_direct_write && queue.senders == 0 && queue.writes.is_empty() {
-            queues.remove(&shard);
+        if queue.senders == 0 {
+            // A sender that was cancelled may have left operations behind. Their callers must stop waiting.
+            queue.waiting.clear();
+            if queue.direct == 0 {
+                queues.remove(&shard);
+            }
         }
         result
     }
 }
 
-impl Sender {
-    /// Takes the oldest writes. After `None`, the sender has ended, and a later write starts another one.
-    pub(super) fn next_batch(&mut self) -> Option<(Vec<Operation>, Vec<oneshot::Sender<WriteResult>>)> {
+impl<T: Shareable> Sender<T> {
+    /// Takes the oldest operations. After `None`, the sender has ended, and a later operation starts another one.
+    pub(super) fn next_batch(&mut self) -> Option<(Vec<T>, Vec<Responder<T>>)> {
         assert!(self.is_counted, "a sender ends only once");
         self.queues.update(self.shard, |queue| {
-            let awaited =
-                std::iter::from_fn(|| queue.writes.pop_front()).filter(|write| !write.2.is_closed());
+            let awaited = std::iter::from_fn(|| queue.waiting.pop_front()).filter(|it| !it.2.is_closed());
             let batch: (Vec<_>, Vec<_>) =
-                awaited.take(BATCH_MAX).map(|(_, operation, respond)| (operation, respond)).unzip();
-            // Under the same lock, so that no write joins the queue and counts on this sender.
+                awaited.take(T::BATCH_MAX).map(|(_, operation, respond)| (operation, respond)).unzip();
+            // Under the same lock, so that no operation joins the queue and counts on this sender.
             if batch.0.is_empty() {
                 (queue.senders, self.is_counted) = (queue.senders - 1, false);
             }
@@ -131,7 +170,7 @@ impl Sender {
     }
 }
 
-impl Drop for Sender {
+impl<T: Shareable> Drop for Sender<T> {
     fn drop(&mut self) {
         if self.is_counted {
             self.queues.update(self.shard, |queue| queue.senders -= 1);
@@ -139,9 +178,9 @@ impl Drop for Sender {
     }
 }
 
-impl Drop for DirectWrite {
+impl<T: Shareable> Drop for DirectGuard<T> {
     fn drop(&mut self) {
-        self.0.update(self.1, |queue| queue.has_direct_write = false);
+        self.0.update(self.1, |queue| queue.direct -= 1);
     }
 }
 
@@ -151,18 +190,20 @@ mod tests {
 
     const SHARD: ShardId = ShardId(1);
 
-    fn enter(queues: &Arc<WriteQueues>, key: u8) -> Entry {
-        queues.enter(SHARD, &Operation { key: vec![key].into(), ..Operation::default() })
+    type WriteQueues = Arc<RequestQueues<Operation>>;
+
+    fn enter(queues: &WriteQueues, key: u8) -> Entry<Operation> {
+        queues.enter(SHARD, || Operation { key: vec![key].into(), ..Operation::default() })
     }
 
-    fn enqueue(queues: &Arc<WriteQueues>, key: u8) -> (QueuedWrite, Option<Sender>) {
+    fn enqueue(queues: &WriteQueues, key: u8) -> (Queued<Operation>, Option<Sender<Operation>>) {
         let Entry::Queued(write, sender) = enter(queues, key) else { panic!("the shard is busy") };
         (write, sender)
     }
 
     #[test]
     fn withdrawn_and_cancelled_writes_are_never_sent() {
-        let queues = Arc::default();
+        let queues = WriteQueues::default();
         let direct = enter(&queues, 0);
         let [(sent, sender), (withdrawn, _), (cancelled, _), (_last, _)] =
             [1, 2, 3, 4].map(|n| enqueue(&queues, n));
@@ -176,14 +217,23 @@ mod tests {
     }
 
     #[test]
+    fn callers_stop_waiting_when_the_last_sender_is_cancelled() {
+        let queues = WriteQueues::default();
+        let _direct = enter(&queues, 0);
+        let (mut write, sender) = enqueue(&queues, 1);
+        drop(sender);
+        assert!(matches!(write.result.try_recv(), Err(oneshot::error::TryRecvError::Closed)));
+    }
+
+    #[test]
     fn senders_and_queued_writes_are_bounded() {
-        let queues = Arc::default();
+        let queues = WriteQueues::default();
         let direct = enter(&queues, 0);
         let (_writes, senders): (Vec<_>, Vec<_>) = (0..QUEUED_MAX).map(|_| enqueue(&queues, 1)).unzip();
         assert!(matches!(enter(&queues, 2), Entry::Direct(None)));
         let mut senders: Vec<_> = senders.into_iter().flatten().collect();
-        assert_eq!(senders.len(), SENDERS_MAX);
-        assert_eq!(std::iter::from_fn(|| senders[0].next_batch()).count(), QUEUED_MAX / BATCH_MAX);
+        assert_eq!(senders.len(), Operation::SENDERS_MAX);
+        assert_eq!(std::iter::from_fn(|| senders[0].next_batch()).count(), QUEUED_MAX / Operation::BATCH_MAX);
         drop((direct, senders));
         assert!(queues.queues.lock().is_empty());
     }

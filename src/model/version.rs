@@ -187,6 +187,10 @@ pub const QUERY_BUILTINS_SINCE: ClusterVersion = ClusterVersion(4);
 #[doc(hidden)]
 pub const SCHEMA_KEYWORDS_SINCE: ClusterVersion = ClusterVersion(4);
 
+/// From this version on, the concurrent gets of a client can share a request, in which the leader skips locked keys.
+#[doc(hidden)]
+pub const SHARED_GETS_SINCE: ClusterVersion = ClusterVersion(4);
+
 /// A cluster version, which determines the behavior and the formats that all members use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterVersion(pub u32);

@@ -68,6 +68,7 @@ mod scale;
 mod schema;
 mod scrub;
 mod shard_recovery;
+mod shared_gets;
 mod slow_requests;
 mod sole_voter;
 mod split;

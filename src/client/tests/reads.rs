@@ -266,6 +266,15 @@ async fn calls_to_a_member_share_a_connection() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn gets_share_no_request_before_cluster_version_4() {
+    let fake = FakeCluster::new(&[]);
+    let client = populated_client(&fake).await;
+    let gets = futures_util::future::join_all((0..50).map(|_| client.get(b"a"))).await;
+    assert!(gets.iter().all(Result::is_ok));
+    assert_eq!(fake.take_requests().len(), 50);
+}
+
+#[tokio::test(start_paused = true)]
 async fn member_requests_go_to_that_member() {
     let fake = FakeCluster::new(&[]);
     let client = fake.client().await;

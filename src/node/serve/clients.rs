@@ -217,6 +217,14 @@ impl NodeRequestHandler {
         let needs_quorum = trailers.needs_quorum();
         // The other handlers are boxed, to keep the future and the stack frame of a single-key request small.
         let handler = match body {
+            // The memory tier has no locks, and there an ordinary get confirms leadership once for all its keys.
+            request::Body::Get(get)
+                if trailers.is_shared_get()
+                    && get.options.is_none()
+                    && self.memory_replica(get.shard).is_none() =>
+            {
+                boxed(move || self.serve_shared_get(get, trailers))
+            }
             request::Body::Get(get) => return self.get(get, peek).await,
             request::Body::Write(write) => return self.write(write, deadline).await,
             request::Body::Range(range) => boxed(move || self.range(range)),

@@ -15,6 +15,7 @@ use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{Request, RequestOrigin, request::Body};
 
 use super::NodeRequestHandler;
+use super::reads::PARALLEL_READS_MAX;
 
 /// Larger requests are not counted, because a sampled request is decoded before it is admitted.
 const SAMPLED_MAX_BYTES: usize = 256 << 10;
@@ -57,8 +58,13 @@ impl NodeRequestHandler {
             _ if map.members().any(|node| map.region(node.id) == named) => named,
             _ => "",
         };
+        // A get of several plain values stands for the gets that share it.
+        let requests = match body {
+            Body::Get(get) if !get.collections => (1 + get.more.len()).min(PARALLEL_READS_MAX),
+            _ => 1,
+        };
         for shard in self.served_shards(map, body) {
-            self.counts.origins.record(shard, region);
+            (0..requests).for_each(|_| self.counts.origins.record(shard, region));
         }
     }
 

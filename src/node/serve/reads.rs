@@ -35,7 +35,7 @@ pub const PAGE_MAX_BYTES: usize = 1 << 20;
 /// other requests wait while a page is built and sent.
 const COPY_PAGE_BYTES: usize = 128 << 10;
 /// Maximum number of keys of one request that are read concurrently.
-const PARALLEL_READS_MAX: usize = 64;
+pub(super) const PARALLEL_READS_MAX: usize = 64;
 /// How far a read may advance the clock without waiting. The snapshot of a transaction comes from the fastest of
 /// several clocks, which normally differ by less than this.
 const READ_LEAD_MAX_MS: u64 = 10;
@@ -88,6 +88,39 @@ impl NodeRequestHandler {
             false => boxed(|| self.get_more(&get, value_bytes(&row))).await?,
         };
         Ok(reply::Body::Get(wire::GetReply { row, more }))
+    }
+
+    /// Reads the leading keys of a get that several callers share, until a page is full. Also returns the positions of
+    /// the keys that it has skipped, because they are locked or would cause an error.
+    pub(super) async fn get_each(&self, get: &wire::Get) -> Result<(wire::GetReply, Vec<u32>), Failure> {
+        let mut keys = vec![self.readable_key(get.key.clone())?];
+        for key in get.more.iter().take(PARALLEL_READS_MAX - 1) {
+            keys.push(self.readable_key(key.clone())?);
+        }
+        let replica = self.shard(get.shard)?;
+        let confirmed = replica.confirm_reads().await.map_err(|error| self.read_failure(error))?;
+        let reads: Vec<_> = keys.iter().map(|key| confirmed.get(key)).collect();
+        let mut results = stream::iter(reads).buffered(PARALLEL_READS_MAX);
+        let mut rows = Vec::with_capacity(keys.len());
+        let mut skipped = Vec::new();
+        let mut bytes = 0;
+        while let Some(result) = results.next().await {
+            let found = match result {
+                Ok(None) => None,
+                Ok(Some(version)) if version.kind == RowKind::Value => Some(row(&keys[rows.len()], version)),
+                Ok(Some(_)) | Err(_) => {
+                    skipped.push(rows.len() as u32);
+                    None
+                }
+            };
+            bytes += value_bytes(&found);
+            rows.push(wire::GetReply { row: found, more: Vec::new() });
+            if bytes >= knob(Knob::ReplyBytes, PAGE_MAX_BYTES) {
+                break;
+            }
+        }
+        let first = rows.remove(0);
+        Ok((wire::GetReply { row: first.row, more: rows }, skipped))
     }
 
     /// Reads the additional keys that fit in a page after a first value of `first_bytes`.

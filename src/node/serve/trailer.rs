@@ -10,7 +10,7 @@ use nodenomad_model::data_job::JobClaim;
 use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::wire::CredentialRecord;
 use nodenomad_net::trailer::{ReplyTrailer, RequestTrailer, request_trailer};
-use nodenomad_net::wire::{AdminReply, MonitorReply, Reply, StatusReply, reply};
+use nodenomad_net::wire::{AdminReply, Get, MonitorReply, Reply, StatusReply, reply};
 
 use super::NodeRequestHandler;
 use super::data_jobs::describe_job_request;
@@ -38,6 +38,10 @@ impl Trailers {
 
     pub fn asks_for_stop_evidence(&self) -> bool {
         matches!(self.request.body, Some(request_trailer::Body::StopEvidence(_)))
+    }
+
+    pub fn is_shared_get(&self) -> bool {
+        matches!(self.request.body, Some(request_trailer::Body::SharedGet(true)))
     }
 
     /// The user for whom a member's gateway reads the slow-request log.
@@ -107,6 +111,13 @@ impl NodeRequestHandler {
         let stop_evidence = Some(Box::new(self.stop_evidence().await));
         trailers.reply = Some(Box::new(ReplyTrailer { stop_evidence, ..ReplyTrailer::default() }));
         Ok(reply::Body::Status(status))
+    }
+
+    /// Serves a get whose keys have separate callers.
+    pub(super) async fn serve_shared_get(&self, get: Get, trailers: &mut Trailers) -> HandlerResult {
+        let (found, skipped_keys) = self.get_each(&get).await?;
+        trailers.reply = Some(Box::new(ReplyTrailer { skipped_keys, ..ReplyTrailer::default() }));
+        Ok(reply::Body::Get(found))
     }
 
     /// Returns the trailer of `reply`.

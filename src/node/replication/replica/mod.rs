@@ -95,7 +95,7 @@ pub use proposer::PROPOSAL_QUEUE_MAX;
 pub use proposer::newest_timestamp;
 pub use proposer::{Proposer, WriteError};
 pub use read_rounds::ReadRounds;
-pub use reads::{PageRequest, ReadError, ReadRequest};
+pub use reads::{ConfirmedReads, PageRequest, ReadError, ReadRequest};
 use sole_voter::SoleVoterMarker;
 pub use sole_voter::{is_sole_voter, list_markers as list_sole_voter_markers};
 pub use split_child::starts_at_split;

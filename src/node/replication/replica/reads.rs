@@ -102,7 +102,33 @@ pub enum ReadError {
     Locked(Box<LockHolder>),
 }
 
+/// Linearizable reads of the newest data that share one confirmation of leadership.
+pub struct ConfirmedReads<'a> {
+    replica: &'a Replica,
+    begin: Instant,
+}
+
+const NEWEST: ReadRequest =
+    ReadRequest { consistency: Consistency::Linearizable, at: None, seen: Timestamp::ZERO };
+
+impl ConfirmedReads<'_> {
+    /// Like [`Replica::get`]. The read must have arrived before the call of [`Replica::confirm_reads`].
+    pub async fn get(&self, key: &Key) -> Result<Option<Version>, ReadError> {
+        self.replica.key_sample.record(1, |_| key.as_bytes());
+        let found = self.replica.read_prepared(key, NEWEST).await;
+        self.replica.counts.read_seconds.observe_time(self.begin.elapsed());
+        found
+    }
+}
+
 impl Replica {
+    /// Waits until this replica may serve the linearizable reads that have arrived so far.
+    pub async fn confirm_reads(&self) -> Result<ConfirmedReads<'_>, ReadError> {
+        let begin = Instant::now();
+        self.prepare(NEWEST).await?;
+        Ok(ConfirmedReads { replica: self, begin })
+    }
+
     /// Returns the version of `key` that `request` selects, unless it is missing, deleted or expired.
     pub async fn get(&self, key: &Key, request: ReadRequest) -> Result<Option<Version>, ReadError> {
         let begin = Instant::now();
@@ -255,6 +281,10 @@ impl Replica {
 
     async fn read_key(&self, key: &Key, request: ReadRequest) -> Result<Option<Version>, ReadError> {
         self.prepare(request).await?;
+        self.read_prepared(key, request).await
+    }
+
+    async fn read_prepared(&self, key: &Key, request: ReadRequest) -> Result<Option<Version>, ReadError> {
         self.check_bounds(|range| range.contains(key))?;
         let Some(version) = self.read_version(key, &request).await? else { return Ok(None) };
         let Some(expires_at) = version.expires_at else {

@@ -37,6 +37,14 @@ async fn multiplex(http: &Http, requests: Vec<Request>) -> Result<(Vec<Outcome>,
     let mut results: Vec<_> = responses.into_iter().flat_map(|response| response.results).collect();
     results.sort_by_key(|result| result.index);
     assert!(results.iter().map(|result| result.index).eq(0..count), "{results:?}");
+    for result in &results {
+        let expected = match &result.result {
+            Some(Outcome::Error(error)) if error.code == "invalid" => result.status == 3,
+            Some(Outcome::Error(_)) => result.status != 0,
+            _ => result.status == 0,
+        };
+        assert!(expected, "the status does not match the result: {result:?}");
+    }
     Ok((results.into_iter().map(|result| result.result.unwrap()).collect(), hints))
 }
 

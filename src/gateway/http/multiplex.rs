@@ -107,13 +107,14 @@ async fn run(
         }
         Err(refusal) => (None, Err(refusal)),
     };
-    let status = result.as_ref().err().map_or(200, |problem| problem.code.info().status.as_u16());
-    call.host().http_counts().record_response(status);
+    let failure = result.as_ref().err().map(|problem| problem.code.info());
+    call.host().http_counts().record_response(failure.as_ref().map_or(200, |info| info.status.as_u16()));
+    let status = failure.map_or(0, |info| i32::from(info.grpc));
     let result = result.unwrap_or_else(|problem| {
         respond::log_problem(&problem, call.request_id());
         Outcome::Error(problem.to_proto(call.request_id(), call.client().seen().0))
     });
-    (proto::SingleResult { index, result: Some(result) }, Resources { call, _permit: permit })
+    (proto::SingleResult { index, result: Some(result), status }, Resources { call, _permit: permit })
 }
 
 /// Groups the results that are ready into responses.

@@ -9,6 +9,7 @@
 //!   `tests::cancelled_waiters_pass_their_permits_on`.
 //! - Reserved permits are bounded, and take no permit from a waiter: guarded by
 //!   `tests::light_callers_use_the_reserve_and_delay_no_waiter`.
+//! - One user cannot take the whole reserve: guarded by `tests::one_user_gets_half_of_the_reserve`.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -26,9 +27,10 @@ struct State {
     limit: usize,
     /// The number of further permits for light callers.
     reserve: usize,
-    /// All permits in use, and (below) how many of them are from the reserve.
+    /// All permits in use, including those from the reserve.
     running: usize,
-    reserved: usize,
+    /// The user of each permit in use that is from the reserve.
+    reserved: Vec<u64>,
     queue: FairQueue<Waiter>,
 }
 
@@ -43,7 +45,8 @@ pub struct Permit {
     semaphore: Arc<FairSemaphore>,
     waiting: Option<(CallerId, u64, oneshot::Receiver<usize>)>,
     others_running: usize,
-    is_reserved: bool,
+    /// The user, if the permit is from the reserve.
+    reserved_for: Option<u64>,
 }
 
 impl FairSemaphore {
@@ -53,7 +56,7 @@ impl FairSemaphore {
 
     /// A semaphore with `reserve` further permits, which a caller that [`is_light`] gets without waiting.
     pub fn with_reserve(limit: usize, reserve: usize) -> Arc<FairSemaphore> {
-        let state = State { limit, reserve, running: 0, reserved: 0, queue: FairQueue::default() };
+        let state = State { limit, reserve, running: 0, reserved: Vec::new(), queue: FairQueue::default() };
         Arc::new(FairSemaphore(Mutex::new(state)))
     }
 
@@ -67,27 +70,28 @@ impl FairSemaphore {
     ) -> Result<Permit, E> {
         let mut state = self.0.lock();
         let running = state.running;
-        let permit = |waiting, is_reserved| Permit {
+        let permit = |waiting, reserved_for| Permit {
             semaphore: Arc::clone(self),
             waiting,
             others_running: running,
-            is_reserved,
+            reserved_for,
         };
-        let is_full = state.is_full();
-        if is_full {
+        let mut reserved_for = None;
+        if state.is_full() {
             let caller = caller();
             let position = state.queue.position(caller);
-            if state.reserved == state.reserve || !is_light(caller.class, position, state.queue.len()) {
+            if !state.has_reserve_for(caller.user) || !is_light(caller.class, position, state.queue.len()) {
                 check(Load { running, position: Some(position) })?;
                 let (granted, receiver) = oneshot::channel();
                 let ticket = state.queue.push(caller, Waiter { granted, stale_at });
-                return Ok(permit(Some((caller, ticket, receiver)), false));
+                return Ok(permit(Some((caller, ticket, receiver)), None));
             }
+            reserved_for = Some(caller.user);
         }
         check(Load { running, position: None })?;
         state.running += 1;
-        state.reserved += usize::from(is_full);
-        Ok(permit(None, is_full))
+        state.reserved.extend(reserved_for);
+        Ok(permit(None, reserved_for))
     }
 
     /// Waits for a permit. Once half of the time until `deadline` has passed, newer requests of the same caller go
@@ -115,7 +119,13 @@ impl FairSemaphore {
 
 impl State {
     fn is_full(&self) -> bool {
-        self.running - self.reserved >= self.limit
+        self.running - self.reserved.len() >= self.limit
+    }
+
+    /// A user gets half of the reserve, because each connection of a heavy user looks light until it has a waiter.
+    fn has_reserve_for(&self, user: u64) -> bool {
+        let of_user = self.reserved.iter().filter(|holder| **holder == user).count();
+        self.reserved.len() < self.reserve && 2 * of_user < self.reserve
     }
 
     fn grant(&mut self) {
@@ -138,7 +148,7 @@ impl Permit {
 
     /// Whether the permit is from the reserve for light callers.
     pub fn is_reserved(&self) -> bool {
-        self.is_reserved
+        self.reserved_for.is_some()
     }
 
     /// Waits for this request's turn. Can be cancelled and called again.
@@ -166,7 +176,9 @@ impl Drop for Permit {
             self.waiting.as_ref().and_then(|(caller, ticket, _)| state.queue.remove(*caller, *ticket));
         if dequeued.is_none() {
             state.running -= 1;
-            state.reserved -= usize::from(self.is_reserved);
+            if let Some(index) = state.reserved.iter().position(|user| Some(*user) == self.reserved_for) {
+                state.reserved.swap_remove(index);
+            }
             state.grant();
         }
     }
@@ -212,6 +224,21 @@ mod tests {
         assert!(is_granted(&mut backlog[0]) && semaphore.running() == 2);
         drop(light);
         assert!(!is_granted(&mut backlog[1]) && !request(&semaphore, 3).is_waiting());
+    }
+
+    #[test]
+    fn one_user_gets_half_of_the_reserve() {
+        let semaphore = FairSemaphore::with_reserve(1, 4);
+        let _backlog: Vec<Permit> = (0..100).map(|_| request(&semaphore, 1)).collect();
+        let on_connection = |connection| {
+            let caller = || CallerId { user: 1, connection, ..CallerId::default() };
+            semaphore.request(caller, None, |_| Ok::<(), Infallible>(())).unwrap()
+        };
+        let burst = [7, 7, 8].map(on_connection);
+        assert_eq!(burst.each_ref().map(Permit::is_reserved), [true, true, false]);
+        assert!(request(&semaphore, 2).is_reserved());
+        drop(burst);
+        assert!(on_connection(7).is_reserved());
     }
 
     #[test]

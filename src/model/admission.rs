@@ -17,7 +17,7 @@
 //! - No traffic class starves: guarded by `fair_queue::tests::classes_share_the_turns_by_weight`.
 //! - A wrong estimate corrects itself, because a few requests are always admitted: guarded by
 //!   `tests::a_few_requests_are_always_admitted`.
-//! - Light callers cost a heavy one at most a tenth of its throughput through the lower limit: guarded by
+//! - Light callers lower the limit only where latency is far above its unloaded value: guarded by
 //!   `tests::light_callers_lower_the_limit_only_where_that_costs_little`.
 //! - One user cannot take all the space for waiting requests: guarded by
 //!   `tests::a_half_full_queue_keeps_its_space_for_light_callers`.
@@ -185,8 +185,10 @@ impl ServiceEstimate {
         let unloaded_us = self.unloaded_us.unwrap_or(0);
         let for_light = (self.limit as u64 * LIGHT_LATENCY_FACTOR * unloaded_us / service_us.max(1)) as usize;
         self.light_samples_left = self.light_samples_left.saturating_sub(self.samples);
-        if self.light_samples_left > 0 && for_light < self.limit_min {
+        if self.light_samples_left > 0 && self.unloaded_us.is_some() && for_light < self.limit_min {
             self.limit = for_light.max(self.limit_min.div_ceil(2));
+        } else if self.limit < self.limit_min {
+            self.limit = self.limit_min;
         } else if service_us > LATENCY_FACTOR_MAX * unloaded_us {
             self.limit = (self.limit - self.limit / 8).max(self.limit_min);
         } else if self.was_saturated {
@@ -322,6 +324,19 @@ mod tests {
             assert!(per_s(shared) >= per_s(alone) * 9 / 10, "{each_us} µs: {alone} became {shared}");
             assert_eq!(run(&mut estimate, LIGHT_PRESENCE_SAMPLES), alone, "the light caller has left");
         }
+    }
+
+    #[test]
+    fn a_light_caller_lowers_the_limit_only_while_latency_is_known_to_be_high() {
+        let mut unmeasured = ServiceEstimate::new(LIMIT);
+        let mut estimate = measured(MS);
+        for estimate in [&mut unmeasured, &mut estimate] {
+            estimate.record_light_caller();
+            (0..1000).for_each(|_| estimate.record(100 * MS, LIMIT, LIMIT));
+        }
+        assert_eq!((unmeasured.limit(), estimate.limit()), (LIMIT, LIMIT / 2));
+        (0..1000).for_each(|_| estimate.record(MS, 0, 0));
+        assert_eq!(estimate.limit(), LIMIT, "the overload has ended");
     }
 
     #[test]

@@ -193,7 +193,7 @@ fn a_request_that_cannot_meet_its_deadline_is_refused_at_once() {
         };
         let probes = async {
             sleep(SECOND).await;
-            let (refusal, waited) = send("/refused", 300).await;
+            let (refusal, waited) = send("/refused", 200).await;
             let reply::Body::Failure(failure) = refusal else { panic!("{refusal:?}") };
             assert_eq!(waited, Duration::ZERO);
             assert!(failure.code() == FailureCode::FailureBusy && failure.message.contains("overloaded"));

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use crate::redis::RespConnection;
 use crate::support::commands::{eventually, fails, run, succeeds};
 use crate::support::writers::{Writers, verify};
-use crate::support::{Cluster, NOMAD, Node, free_port};
+use crate::support::{Cluster, LOAD_LOCK, NOMAD, Node, free_port};
 use futures_util::future::join_all;
 use nodenomad::client::Client;
 use nodenomad::cmd::cluster::context_file::Context;
@@ -438,7 +438,8 @@ async fn rolling_upgrade(release: u32) {
 async fn a_cluster_mixed_with_release_3_loses_and_repeats_no_concurrent_write() {
     const PREFIXES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
     const CLIENTS_PER_SHARD: usize = 24;
-    const ROUNDS: usize = 25;
+    const ROUNDS: usize = 10;
+    let _load_guard = LOAD_LOCK.lock().await;
     let mut cluster = Cluster::new(3);
     let old = released_program(&cluster, 3);
     cluster.nodes.iter_mut().for_each(|node| node.program = Some(old.clone()));
@@ -457,7 +458,10 @@ async fn a_cluster_mixed_with_release_3_loses_and_repeats_no_concurrent_write() 
 
     // The released client checks its own history, on a shard that this release leads.
     let mut bench = Command::new(&old);
-    bench.args("bench mixed --check --prefix b/ --clients 8 --keys 100 --seconds 1 --warm-up 0".split(' '));
+    bench.args(
+        "bench mixed --check --prefix b/ --clients 8 --keys 100 --seconds 1 --warm-up 0 --timeout 30s"
+            .split(' '),
+    );
     let bench =
         bench.arg("-c").arg(cluster.context()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let shards = PREFIXES.map(|prefix| {

@@ -1,6 +1,8 @@
 //! Limits of admission control and of a node's diagnostics.
 
-use nodenomad::model::admission::{CONCURRENCY_GROWTH_MAX, CONCURRENCY_MIN, LIGHT_WAITING_MAX, WAITING_MAX};
+use nodenomad::model::admission::{
+    CONCURRENCY_GROWTH_MAX, CONCURRENCY_MIN, LIGHT_RESERVE, LIGHT_WAITING_MAX, WAITING_MAX,
+};
 use nodenomad::node::{profiler, serve, slow_log};
 
 use super::{NO_TEST, Row, duration};
@@ -9,7 +11,11 @@ pub fn rows() -> Vec<Row> {
     vec![
         (
             "running reads, and running writes, per shard; running commits per processor",
-            format!("{} to {}, by latency", CONCURRENCY_MIN / 2, CONCURRENCY_MIN * CONCURRENCY_GROWTH_MAX),
+            format!(
+                "{} to {}, by latency, and {LIGHT_RESERVE} more for light callers",
+                CONCURRENCY_MIN / 2,
+                CONCURRENCY_MIN * CONCURRENCY_GROWTH_MAX
+            ),
             "further requests wait for their turn, or get a busy error if they would miss their deadline",
             "cluster::overload::a_request_that_cannot_meet_its_deadline_is_refused_at_once",
         ),

@@ -11,7 +11,7 @@ use prost::Message;
 
 use crate::support::grpc::{Messages, Status, frame};
 use crate::support::process::commands::succeeds;
-use crate::support::{Cluster, Http, eventually};
+use crate::support::{Cluster, Http, eventually, single_with};
 
 fn get(key: &'static str) -> Request {
     Request::Get(proto::GetRequest { key: key.into(), ..Default::default() })
@@ -63,6 +63,19 @@ async fn unary_hint(http: &Http, method: &str, request: &impl Message) -> Option
     assert_eq!(reply.header("grpc-status"), "0", "{reply:?}");
     let hint = BASE64_STANDARD_NO_PAD.decode(reply.headers.get("nomad-leader-bin")?.as_bytes()).unwrap();
     Some(LeaderHint::decode(&hint[..]).unwrap())
+}
+
+/// Returns a client whose connection has made a call with a token that expires soon.
+async fn connection_with_expiring_token(cluster: &Cluster, user: &str) -> Http {
+    // On a slow machine, a token can expire before its first use.
+    for ttl in ["1s", "5s", "30s"] {
+        let token = cluster.nomad(&["user", "token", user, "--ttl", ttl, "-o", "raw"]);
+        let http = Http::anonymous(cluster, 0).with_token(token.trim());
+        if multiplex(&http, vec![get("shop/a")]).await.is_ok() {
+            return http;
+        }
+    }
+    panic!("no new token was accepted")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -133,13 +146,11 @@ async fn each_call_needs_its_permission_a_valid_token_and_a_share_of_the_rate() 
     succeeds(&cluster, "role add shop read:shop/ write:shop/");
     succeeds(&cluster, "user add ann --role shop");
     let ann = Http::user(&cluster, 0, "ann").await;
-    let brief_token = cluster.nomad(&["user", "token", "ann", "--ttl", "1s", "-o", "raw"]);
-    let brief = Http::anonymous(&cluster, 0).with_token(brief_token.trim());
     let is_refused = async |http: &Http| {
         let result = multiplex(http, vec![get("shop/a")]).await;
         result.is_err_and(|status| status.error.code == "unauthenticated")
     };
-    // The connection has used the token before it expires.
+    let brief = connection_with_expiring_token(&cluster, "ann").await;
     eventually("the token has expired", async || is_refused(&brief).await).await;
 
     let requests = vec![put("secret"), put("shop/a"), get("secret"), get("shop/b")];
@@ -147,14 +158,46 @@ async fn each_call_needs_its_permission_a_valid_token_and_a_share_of_the_rate() 
     assert_eq!(codes(&results), ["forbidden", "ok", "forbidden", "ok"]);
     assert!(cluster.nomad(&["audit"]).lines().any(|line| line.contains("ann") && line.contains("forbidden")));
 
-    succeeds(&cluster, "role add throttled --rate-limit 2");
+    succeeds(&cluster, "role add throttled --rate-limit 1");
     succeeds(&cluster, "user grant ann throttled");
-    // The command has returned once the node obeys it, and the user's bucket is still full.
-    let (results, _) = multiplex(&ann, vec![get("shop/a"); 4]).await.unwrap();
-    assert_eq!(codes(&results), ["ok", "ok", "rate_limited", "rate_limited"]);
+    // The user's bucket is still full. Within the time limit of a test, it is refilled for fewer than half of the calls.
+    let (results, _) = multiplex(&ann, vec![get("shop/a"); MULTIPLEXED_CALLS_MAX]).await.unwrap();
+    let outcomes = codes(&results);
+    let limited = outcomes.iter().filter(|code| **code == "rate_limited").count();
+    assert!(outcomes[0] == "ok" && limited > MULTIPLEXED_CALLS_MAX / 2, "{outcomes:?}");
 
     succeeds(&cluster, "cert revoke ann --yes");
     eventually("the token is revoked", async || is_refused(&ann).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unread_results_are_charged_to_the_memory_budget() {
+    let cluster = single_with("--memory 512MiB");
+    let http = Http::admin(&cluster, 0).await.with_header("nomad-timeout-ms", "50000");
+    http.put("/v1/kv?key=large").body(vec![7; 2 << 20]).await.ok();
+    let refusals = || cluster.nodes[0].metric(r#"nodenomad_http_responses_total{status="503"}"#);
+    let before = refusals();
+
+    // The values exceed the budget of 72 MiB. The calls end although the client reads none of their results.
+    let unread = start(&http, vec![single(get("large")); 64]).await;
+    eventually("a call is refused", async || refusals() > before).await;
+    let responses = unread.collect().await.unwrap();
+    let results = responses.into_iter().flat_map(|response| response.results);
+    let results: Vec<Outcome> = results.map(|result| result.result.unwrap()).collect();
+    let mut outcomes = codes(&results);
+    assert_eq!(outcomes.len(), 64);
+    outcomes.sort_unstable();
+    outcomes.dedup();
+    assert_eq!(outcomes, ["ok", "overloaded"]);
+
+    // Results that were sent have released their memory, and so has a call that its client has cancelled.
+    let mut cancelled = start(&http, vec![single(get("large")); 64]).await;
+    cancelled.next().await.unwrap().unwrap();
+    drop(cancelled);
+    eventually("the memory is free again", async || {
+        codes(&multiplex(&http, vec![get("large"); 4]).await.unwrap().0) == ["ok"; 4]
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -175,19 +218,19 @@ async fn hints_name_readable_ranges_and_a_stuck_shard_delays_only_its_keys() {
         node: "n2".to_owned(),
     };
     let write = |key: &'static str| proto::PutRequest { key: key.into(), ..Default::default() };
-    let whole = hint("g/secret", "t/secret");
-    eventually("n1 knows the new leader", async || {
-        unary_hint(&admin, "Kv/Put", &write("m/1")).await.as_ref() == Some(&whole)
+    let read = proto::GetRequest { key: "m/1".into(), ..Default::default() };
+    // While n1 removes its replica of the shard, it can know no leader.
+    eventually("each user gets the range that the user can read", async || {
+        let (results, hints) = multiplex(&ann, vec![put("m/1"), put("p/1"), get("m/2")]).await.unwrap();
+        codes(&results) == ["ok"; 3]
+            && hints == [hint("m/", "m0")]
+            && unary_hint(&ann, "Kv/Get", &read).await == Some(hint("m/", "m0"))
+            && unary_hint(&admin, "Kv/Put", &write("m/1")).await == Some(hint("g/secret", "t/secret"))
     })
     .await;
-    let read = proto::GetRequest { key: "m/1".into(), ..Default::default() };
-    assert_eq!(unary_hint(&ann, "Kv/Get", &read).await, Some(hint("m/", "m0")));
     assert_eq!(unary_hint(&ann, "Kv/Put", &write("p/1")).await, None, "the key is not readable");
     assert_eq!(unary_hint(&plain, "Kv/Put", &write("m/1")).await, None, "the client has not asked");
     assert_eq!(unary_hint(&admin, "Kv/Put", &write("a")).await, None, "n1 is the leader");
-    let (results, hints) = multiplex(&ann, vec![put("m/1"), put("p/1"), get("m/2")]).await.unwrap();
-    assert_eq!(codes(&results), ["ok"; 3]);
-    assert_eq!(hints, [hint("m/", "m0")]);
 
     // A client that follows the hint is not sent on, and forwarding serves the keys that it has sent there wrongly.
     let at_leader = admin.at(&cluster, 1).accepted().await;

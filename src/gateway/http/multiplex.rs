@@ -10,6 +10,8 @@
 //!   `multiplex::calls_have_their_own_results_and_share_write_ids_with_unary_calls`.
 //! - Each call is authorized, audited and rate-limited: guarded by
 //!   `multiplex::each_call_needs_its_permission_a_valid_token_and_a_share_of_the_rate`.
+//! - The values that a client has not read yet count toward the node's memory budget: guarded by
+//!   `multiplex::unread_results_are_charged_to_the_memory_budget`.
 //! - A result does not wait for another shard: guarded by
 //!   `multiplex::hints_name_readable_ranges_and_a_stuck_shard_delays_only_its_keys`.
 
@@ -26,7 +28,8 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use super::admission::Admission;
 use super::{grpc, respond};
 use nodenomad_api::grpc::serve_guarded;
-use nodenomad_api::proto::{self, single_call, single_result};
+use nodenomad_api::proto::single_result::Result as Outcome;
+use nodenomad_api::proto::{self, single_call};
 use nodenomad_api::{Call, Code, Problem};
 
 /// The maximum number of calls in one request.
@@ -40,7 +43,8 @@ struct Resources {
     _permit: Option<OwnedSemaphorePermit>,
 }
 
-type Ended = (proto::SingleResult, Resources);
+/// A call that was not admitted has no resources, because no permit would bound them.
+type Ended = (proto::SingleResult, Option<Resources>);
 type Responses = BoxStream<'static, (proto::MultiplexResponse, Vec<Resources>)>;
 
 pub fn router(admission: Arc<Admission>) -> Router {
@@ -59,6 +63,7 @@ fn start(admission: &Admission, shared: &Call, calls: Vec<proto::SingleCall>) ->
         let code = if calls.is_empty() { Code::Invalid } else { Code::TooLarge };
         return Err(Problem::new(code, format!("a request must have 1 to {MULTIPLEXED_CALLS_MAX} calls")));
     }
+    // The channel has a slot for each result, so sending fails only if the client has gone.
     let (sender, receiver) = mpsc::channel(calls.len());
     let mut running = FuturesUnordered::new();
     for (index, single) in (0..).zip(calls) {
@@ -67,13 +72,19 @@ fn start(admission: &Admission, shared: &Call, calls: Vec<proto::SingleCall>) ->
             ms => shared.timeout().min(Duration::from_millis(ms.into())),
         };
         // The admission of the request itself counts for its first call.
-        let permit = (index > 0).then(|| admission.admit(Some(shared.caller()))).transpose();
-        running.push(run(index, shared.part(timeout), permit, single.request));
+        match (index > 0).then(|| admission.admit(Some(shared.caller()))).transpose() {
+            Ok(permit) => {
+                let resources = Resources { call: shared.part(timeout), _permit: permit };
+                running.push(run(index, single.request, resources));
+            }
+            Err(refusal) => {
+                let _ = sender.try_send((report(shared, index, Err(refusal)), None));
+            }
+        }
     }
     drop(shared.host().exec().spawn(async move {
         let deliver = async {
             while let Some(ended) = running.next().await {
-                // The channel has room for all results, so this fails only if the client has gone.
                 let _ = sender.try_send(ended);
             }
         };
@@ -86,27 +97,21 @@ fn start(admission: &Admission, shared: &Call, calls: Vec<proto::SingleCall>) ->
     Ok(responses(receiver))
 }
 
-async fn run(
-    index: u32,
-    call: Call,
-    permit: Result<Option<OwnedSemaphorePermit>, Problem>,
-    request: Option<single_call::Request>,
-) -> Ended {
+async fn run(index: u32, request: Option<single_call::Request>, resources: Resources) -> Ended {
     use single_call::Request as Kind;
-    use single_result::Result as Outcome;
-    let (permit, result) = match permit {
-        Ok(permit) => {
-            let result = match request {
-                Some(Kind::Get(get)) => grpc::get(call.clone(), get).await.map(Outcome::Get),
-                Some(Kind::Put(put)) => grpc::put(call.clone(), put).await.map(Outcome::Put),
-                Some(Kind::Delete(delete)) => grpc::delete(call.clone(), delete).await.map(Outcome::Delete),
-                Some(Kind::Incr(incr)) => grpc::incr(call.clone(), incr).await.map(Outcome::Incr),
-                None => Err(Problem::invalid("a call has no request of a kind that this node knows")),
-            };
-            (permit, result)
-        }
-        Err(refusal) => (None, Err(refusal)),
+    let call = resources.call.clone();
+    let result = match request {
+        Some(Kind::Get(get)) => grpc::get(call, get).await.map(Outcome::Get),
+        Some(Kind::Put(put)) => grpc::put(call, put).await.map(Outcome::Put),
+        Some(Kind::Delete(delete)) => grpc::delete(call, delete).await.map(Outcome::Delete),
+        Some(Kind::Incr(incr)) => grpc::incr(call, incr).await.map(Outcome::Incr),
+        None => Err(Problem::invalid("a call has no request of a kind that this node knows")),
     };
+    (report(&resources.call, index, result), Some(resources))
+}
+
+/// Counts and logs the result of a call like the response to a unary call, and converts it for the client.
+fn report(call: &Call, index: u32, result: Result<Outcome, Problem>) -> proto::SingleResult {
     let failure = result.as_ref().err().map(|problem| problem.code.info());
     call.host().http_counts().record_response(failure.as_ref().map_or(200, |info| info.status.as_u16()));
     let status = failure.map_or(0, |info| i32::from(info.grpc));
@@ -114,7 +119,7 @@ async fn run(
         respond::log_problem(&problem, call.request_id());
         Outcome::Error(problem.to_proto(call.request_id(), call.client().seen().0))
     });
-    (proto::SingleResult { index, result: Some(result), status }, Resources { call, _permit: permit })
+    proto::SingleResult { index, result: Some(result), status }
 }
 
 /// Groups the results that are ready into responses.
@@ -127,13 +132,15 @@ fn responses(mut receiver: mpsc::Receiver<Ended>) -> Responses {
             let mut held = Vec::new();
             let mut bytes = 0;
             for (result, resources) in ready {
-                if let Some(hint) = resources.call.leader_hint().filter(|hint| !sent_hints.contains(hint)) {
+                let hint = resources.as_ref().and_then(|resources| resources.call.leader_hint());
+                if let Some(hint) = hint.filter(|hint| !sent_hints.contains(hint)) {
+                    bytes += hint.encoded_len();
                     sent_hints.push(hint.clone());
                     response.leaders.push(hint.clone());
                 }
                 bytes += result.encoded_len();
                 response.results.push(result);
-                held.push(resources);
+                held.extend(resources);
                 if bytes >= RESPONSE_BYTES {
                     break;
                 }

@@ -8,7 +8,7 @@
 //!
 //! ## Invariants and what guards each
 //!
-//! - An open connection outlasts no token: guarded by
+//! - A revoked or expired token is refused on the connections that have used it: guarded by
 //!   `access::tokens_and_certificates_authenticate_until_they_are_revoked`,
 //!   `multiplex::each_call_needs_its_permission_a_valid_token_and_a_share_of_the_rate`.
 //! - Each request of a connection acts with its own token: guarded by

@@ -43,6 +43,8 @@ pub fn router(host: &Host, admission: Arc<Admission>) -> (Router, Preconditions)
 
 /// Returns the endpoint that the router would choose, for the most frequent requests. The router would box a service
 /// for each of its layers, and copy the endpoint's large future several times.
+///
+/// These requests pass through no layer of the router. A check that every request needs belongs in `pipeline`.
 pub fn shortcut(method: &Method, path: &str) -> Option<fn(Call, Request) -> Responding> {
     match (method.as_str(), path) {
         ("PUT", "/v1/kv") => Some(rest_put),

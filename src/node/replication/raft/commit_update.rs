@@ -3,63 +3,38 @@
 //! openraft sends a follower a separate request whenever the commit index advances and there is no entry to
 //! send. With sequential writes that is every second request, and each costs a message, a response and a turn
 //! of the Raft core on both nodes. A request that only updates the commit index is therefore delayed briefly.
-//! If entries follow in the meantime, their request is newer and carries the update. While the node's shards take turns
-//! to propose, the next entry of each comes later, so the delay is longer ([`CommitUpdateDelay`]).
+//! If entries follow in the meantime, their request is newer and carries the update.
 //!
 //! The delay does not affect correctness. A write that the leader acknowledges is committed whether or not
 //! the followers know it. A follower that needs the commit index immediately, for a session read, requests a
 //! read index, and that round delivers the update. If no more writes arrive, the follower applies
-//! after the delay, or at the next heartbeat if the stream breaks first.
+//! `COMMIT_UPDATE_DELAY` later, or at the next heartbeat if the stream breaks first.
 //!
 //! ## Invariants and what guards each
 //!
 //! - Entries are never delayed, dropped or reordered: guarded by
 //!   `tests::entries_are_sent_immediately_and_carry_the_update`.
 //! - A commit index update is sent within a bounded time, even if no entry follows: guarded by
-//!   `tests::update_is_sent_when_no_entry_follows`, `tests::last_update_of_a_stream_is_sent`,
-//!   `tests::update_waits_longer_only_while_the_node_is_busy`.
+//!   `tests::update_is_sent_when_no_entry_follows`, `tests::last_update_of_a_stream_is_sent`.
 //! - The first request of a stream, which may be a probe, is sent immediately: guarded by
 //!   `tests::probe_is_sent_immediately`.
 //! - A request that a commit may depend on is never delayed: guarded by
 //!   `tests::partial_commit_update_is_sent_immediately`.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{Fuse, Stream, StreamExt, unfold};
 use openraft::raft::AppendEntriesRequest;
-use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
 use super::pipeline::RequestEnds;
 use super::types::{LogId, Types};
 
-/// How long a commit index update waits for an entry to carry it.
+/// How long a commit index update waits for an entry to carry it. It is longer than the gap between two
+/// entries of one shard among many busy shards.
 const COMMIT_UPDATE_DELAY: Duration = Duration::from_millis(20);
-/// The same on a busy node. It is longer than the gap between two entries of one shard among many busy shards.
-const BUSY_DELAY: Duration = Duration::from_millis(100);
 
 type Request = AppendEntriesRequest<Types>;
-
-/// The delay of the commit index updates of one node. Clones are cheap and share state.
-#[derive(Clone, Default)]
-pub struct CommitUpdateDelay {
-    busy_until: Arc<Mutex<Option<Instant>>>,
-}
-
-impl CommitUpdateDelay {
-    /// Records that shards have had to wait for their turn to propose, which lengthens the delay for a short time.
-    pub fn record_busy(&self) {
-        *self.busy_until.lock() = Some(Instant::now() + BUSY_DELAY);
-    }
-
-    /// The time at which an update that is created now must be sent.
-    fn deadline(&self) -> Instant {
-        let now = Instant::now();
-        let is_busy = self.busy_until.lock().is_some_and(|until| now < until);
-        now + if is_busy { BUSY_DELAY } else { COMMIT_UPDATE_DELAY }
-    }
-}
 
 /// A request and its sequence number among those that openraft has created for this stream.
 pub struct NumberedRequest {
@@ -71,7 +46,6 @@ struct Coalescer<S> {
     requests: Fuse<S>,
     /// The end positions of all requests taken from openraft, which considers them sent.
     ends: RequestEnds,
-    delay: CommitUpdateDelay,
     taken: u64,
     /// The end position of the last request that was forwarded.
     sent: Option<Option<LogId>>,
@@ -80,16 +54,12 @@ struct Coalescer<S> {
 }
 
 /// Forwards the requests of one stream, merging commit index updates into later requests.
-pub fn coalesce<S>(
-    requests: S,
-    ends: RequestEnds,
-    delay: CommitUpdateDelay,
-) -> impl Stream<Item = NumberedRequest>
+pub fn coalesce<S>(requests: S, ends: RequestEnds) -> impl Stream<Item = NumberedRequest>
 where
     S: Stream<Item = Request> + Unpin,
 {
     unfold(
-        Coalescer { requests: requests.fuse(), ends, delay, taken: 0, sent: None, delayed: None },
+        Coalescer { requests: requests.fuse(), ends, taken: 0, sent: None, delayed: None },
         Coalescer::next,
     )
 }
@@ -111,7 +81,8 @@ impl<S: Stream<Item = Request> + Unpin> Coalescer<S> {
             self.ends.record(self.taken, last);
             let request = NumberedRequest { number: self.taken, request };
             if is_commit_update {
-                let until = self.delayed.take().map_or_else(|| self.delay.deadline(), |(_, until)| until);
+                let until =
+                    self.delayed.map_or_else(|| Instant::now() + COMMIT_UPDATE_DELAY, |(_, until)| until);
                 self.delayed = Some((request, until));
             } else {
                 self.delayed = None;
@@ -163,16 +134,10 @@ mod tests {
         (index(request.prev_log_id), index(last_log_id(&request)), index(request.leader_commit))
     }
 
-    type Ends = (mpsc::UnboundedSender<Request>, std::pin::Pin<Box<dyn Stream<Item = NumberedRequest>>>);
-
-    fn stream() -> Ends {
-        stream_with(CommitUpdateDelay::default())
-    }
-
-    fn stream_with(delay: CommitUpdateDelay) -> Ends {
+    fn stream() -> (mpsc::UnboundedSender<Request>, std::pin::Pin<Box<dyn Stream<Item = NumberedRequest>>>) {
         let (sender, mut receiver) = mpsc::unbounded_channel();
         let requests = futures_util::stream::poll_fn(move |context| receiver.poll_recv(context));
-        (sender, Box::pin(coalesce(requests, RequestEnds::default(), delay)))
+        (sender, Box::pin(coalesce(requests, RequestEnds::default())))
     }
 
     #[tokio::test(start_paused = true)]
@@ -203,21 +168,6 @@ mod tests {
         assert_eq!(begin.elapsed(), COMMIT_UPDATE_DELAY, "a later update does not extend the delay");
         sender.send(request(3, 5, 3)).unwrap();
         assert_eq!(indexes(stream.next().await), (3, 5, 3));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn update_waits_longer_only_while_the_node_is_busy() {
-        let delay = CommitUpdateDelay::default();
-        let (sender, mut stream) = stream_with(delay.clone());
-        delay.record_busy();
-        for (index, expected) in [(1, BUSY_DELAY), (2, COMMIT_UPDATE_DELAY)] {
-            let begin = Instant::now();
-            sender.send(request(index - 1, index, index - 1)).unwrap();
-            sender.send(request(index, index, index)).unwrap();
-            assert_eq!(indexes(stream.next().await), (index - 1, index, index - 1));
-            assert_eq!(indexes(stream.next().await), (index, index, index));
-            assert_eq!(begin.elapsed(), expected);
-        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -36,7 +36,7 @@ use nodenomad_store::Store;
 
 use super::backoff::AppendBackoff;
 use super::catch_up::{CatchUp, CopyPaused};
-use super::commit_update::{self, CommitUpdateDelay};
+use super::commit_update;
 use super::compression;
 use super::heartbeat::HeartbeatInterval;
 use super::metrics::RaftMetricSet;
@@ -75,7 +75,6 @@ pub struct Network {
     pub transfers: OutgoingTransfers,
     pub rate_limiter: RateLimiter,
     pub heartbeat: HeartbeatInterval,
-    pub commit_update_delay: CommitUpdateDelay,
     /// The highest commit index that this replica has ever sent to another. The receiver may already have
     /// served that entry to a client, even if this replica has not applied it yet.
     pub announced_commit: Arc<AtomicU64>,
@@ -273,9 +272,8 @@ impl RaftNetworkV2<Types> for ReplicaConnection {
     {
         let connection: &'s ReplicaConnection = self;
         let (request_ends, mut router) = (RequestEnds::default(), Router::new(self.class));
-        let delay = connection.network.commit_update_delay.clone();
         let admitted =
-            commit_update::coalesce(input, request_ends.clone(), delay).then(move |numbered| async move {
+            commit_update::coalesce(input, request_ends.clone()).then(move |numbered| async move {
                 let Network { store, transfers, rate_limiter, .. } = &connection.network;
                 let admitted =
                     connection.catch_up.admit(&numbered.request, store, (transfers, rate_limiter)).await;

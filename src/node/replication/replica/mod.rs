@@ -274,7 +274,6 @@ impl Replica {
             transfers: transfers.clone(),
             rate_limiter: parts.rate_limiter.clone(),
             heartbeat: parts.heartbeat.clone(),
-            commit_update_delay: parts.proposal_slots.commit_update_delay(),
             announced_commit: Arc::default(),
             tracker: raft_log.entry_tracker().clone(),
         };

@@ -31,7 +31,6 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-use crate::raft::commit_update::CommitUpdateDelay;
 use nodenomad_net::exec::Exec;
 
 /// The slots of a round, per processor. Smaller rounds make larger entries, but leave the processors idle while the
@@ -68,7 +67,6 @@ struct Rounds {
     deadline: Instant,
     /// Each shard is sent the number of its round. A shard has one proposer, so it is listed at most once.
     waiting: VecDeque<oneshot::Sender<u64>>,
-    commit_update_delay: CommitUpdateDelay,
 }
 
 enum Turn {
@@ -86,13 +84,7 @@ impl ProposalSlots {
             stragglers: slots / STRAGGLER_DIVISOR,
             deadline: Instant::now(),
             waiting: VecDeque::new(),
-            commit_update_delay: CommitUpdateDelay::default(),
         })))
-    }
-
-    /// The node's delay of commit index updates, which is longer while shards take turns.
-    pub(super) fn commit_update_delay(&self) -> CommitUpdateDelay {
-        self.0.lock().commit_update_delay.clone()
     }
 
     /// Waits for the shard's turn. Hold the slot until the entry has an outcome.
@@ -153,7 +145,6 @@ impl Rounds {
         self.current = round;
         self.stragglers = self.in_flight.max(self.slots) / STRAGGLER_DIVISOR;
         self.deadline = Instant::now() + ROUND_MAX;
-        self.commit_update_delay.record_busy();
     }
 }
 

@@ -14,8 +14,8 @@ use tokio::time::{Instant, sleep};
 const SHARDS: usize = 32;
 /// Enough shards to fill a round.
 const STALLED_SHARDS: usize = 10;
-/// The longest wait for a round.
-const WAIT_MAX: Duration = Duration::from_millis(50);
+/// The longest wait for a slot, and a margin for the resolution of timers.
+const WAIT_MAX: Duration = Duration::from_millis(20 + 5);
 
 /// Starts a cluster in which machine 0 leads all user shards. Returns its replicas.
 async fn start(world: &World) -> Vec<Arc<Replica>> {
@@ -54,11 +54,19 @@ fn set_followers_stalled(world: &World, leaders: &[Arc<Replica>], is_stalled: bo
 }
 
 #[test]
-fn stalled_shards_and_followers_do_not_slow_the_other_shards() {
-    for_seeds("stalled_shards_and_followers_do_not_slow_the_other_shards", [1], |world| async move {
+fn slow_shards_followers_and_links_add_a_bounded_wait() {
+    for_seeds("slow_shards_followers_and_links_add_a_bounded_wait", [1], |world| async move {
         let leaders = start(&world).await;
         let (stalled, healthy) = leaders.split_at(STALLED_SHARDS);
+        world.net.set_latency(Duration::from_millis(7), Duration::from_millis(7));
         // Wakes the groups.
+        latency(&leaders, 2).await;
+        let distant = latency(&leaders[..1], 10).await;
+        // Waiting for three other rounds would take about twice the limit.
+        let together = latency(&leaders, 10).await;
+        assert!(together < distant + WAIT_MAX, "{together:?} over long links, against {distant:?} alone");
+
+        world.net.set_latency(Duration::from_millis(1), Duration::from_millis(1));
         latency(&leaders, 2).await;
         let alone = latency(&healthy[..1], 10).await;
         assert!(alone < Duration::from_millis(10), "an entry of an idle node took {alone:?}");

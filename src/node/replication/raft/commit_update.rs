@@ -3,24 +3,29 @@
 //! openraft sends a follower a separate request whenever the commit index advances and there is no entry to
 //! send. With sequential writes that is every second request, and each costs a message, a response and a turn
 //! of the Raft core on both nodes. A request that only updates the commit index is therefore delayed briefly.
-//! If entries follow in the meantime, their request is newer and carries the update.
+//! If entries follow in the meantime, their request is newer and carries the update. If the shard's next entry is
+//! still waiting for its proposal slot when the delay ends ([`NextEntry`]), the update waits once more.
 //!
 //! The delay does not affect correctness. A write that the leader acknowledges is committed whether or not
 //! the followers know it. A follower that needs the commit index immediately, for a session read, requests a
-//! read index, and that round delivers the update. If no more writes arrive, the follower applies
-//! `COMMIT_UPDATE_DELAY` later, or at the next heartbeat if the stream breaks first.
+//! read index. That round delivers the update, unless the follower's last response is withheld because it arrived
+//! after the commit ([`super::pipeline`]). The read then waits for the rest of the delay. If no more writes arrive, the
+//! follower applies `COMMIT_UPDATE_DELAY` later, or at the next heartbeat if the stream breaks first.
 //!
 //! ## Invariants and what guards each
 //!
 //! - Entries are never delayed, dropped or reordered: guarded by
 //!   `tests::entries_are_sent_immediately_and_carry_the_update`.
 //! - A commit index update is sent within a bounded time, even if no entry follows: guarded by
-//!   `tests::update_is_sent_when_no_entry_follows`, `tests::last_update_of_a_stream_is_sent`.
+//!   `tests::update_is_sent_when_no_entry_follows`, `tests::last_update_of_a_stream_is_sent`,
+//!   `tests::update_waits_once_more_for_an_expected_entry`.
 //! - The first request of a stream, which may be a probe, is sent immediately: guarded by
 //!   `tests::probe_is_sent_immediately`.
 //! - A request that a commit may depend on is never delayed: guarded by
 //!   `tests::partial_commit_update_is_sent_immediately`.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::stream::{Fuse, Stream, StreamExt, unfold};
@@ -30,11 +35,24 @@ use tokio::time::{Instant, timeout_at};
 use super::pipeline::RequestEnds;
 use super::types::{LogId, Types};
 
-/// How long a commit index update waits for an entry to carry it. It is longer than the gap between two
-/// entries of one shard among many busy shards.
+/// How long a commit index update waits for an entry to carry it.
 const COMMIT_UPDATE_DELAY: Duration = Duration::from_millis(20);
 
 type Request = AppendEntriesRequest<Types>;
+
+/// Whether the proposer of a shard has writes for another entry. Clones share state.
+#[derive(Clone, Default)]
+pub struct NextEntry(Arc<AtomicBool>);
+
+impl NextEntry {
+    pub fn set_expected(&self, is_expected: bool) {
+        self.0.store(is_expected, Ordering::Relaxed);
+    }
+
+    fn is_expected(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+}
 
 /// A request and its sequence number among those that openraft has created for this stream.
 pub struct NumberedRequest {
@@ -46,6 +64,7 @@ struct Coalescer<S> {
     requests: Fuse<S>,
     /// The end positions of all requests taken from openraft, which considers them sent.
     ends: RequestEnds,
+    next_entry: NextEntry,
     taken: u64,
     /// The end position of the last request that was forwarded.
     sent: Option<Option<LogId>>,
@@ -54,12 +73,16 @@ struct Coalescer<S> {
 }
 
 /// Forwards the requests of one stream, merging commit index updates into later requests.
-pub fn coalesce<S>(requests: S, ends: RequestEnds) -> impl Stream<Item = NumberedRequest>
+pub fn coalesce<S>(
+    requests: S,
+    ends: RequestEnds,
+    next_entry: NextEntry,
+) -> impl Stream<Item = NumberedRequest>
 where
     S: Stream<Item = Request> + Unpin,
 {
     unfold(
-        Coalescer { requests: requests.fuse(), ends, taken: 0, sent: None, delayed: None },
+        Coalescer { requests: requests.fuse(), ends, next_entry, taken: 0, sent: None, delayed: None },
         Coalescer::next,
     )
 }
@@ -67,11 +90,17 @@ where
 impl<S: Stream<Item = Request> + Unpin> Coalescer<S> {
     async fn next(mut self) -> Option<(NumberedRequest, Self)> {
         loop {
-            let next = self.requests.next();
+            let mut next = self.requests.next();
             let received = match &self.delayed {
                 None => next.await,
-                // Treat a timeout like the end of the stream: forward the delayed update.
-                Some((_, until)) => timeout_at(*until, next).await.unwrap_or(None),
+                Some((_, until)) => {
+                    let mut received = timeout_at(*until, &mut next).await;
+                    if received.is_err() && self.next_entry.is_expected() {
+                        received = timeout_at(*until + COMMIT_UPDATE_DELAY, next).await;
+                    }
+                    // Treat a timeout like the end of the stream: forward the delayed update.
+                    received.unwrap_or(None)
+                }
             };
             let Some(request) = received else {
                 return self.delayed.take().map(|(request, _)| (request, self));
@@ -134,10 +163,16 @@ mod tests {
         (index(request.prev_log_id), index(last_log_id(&request)), index(request.leader_commit))
     }
 
-    fn stream() -> (mpsc::UnboundedSender<Request>, std::pin::Pin<Box<dyn Stream<Item = NumberedRequest>>>) {
+    type Channel = (mpsc::UnboundedSender<Request>, std::pin::Pin<Box<dyn Stream<Item = NumberedRequest>>>);
+
+    fn stream() -> Channel {
+        stream_with(NextEntry::default())
+    }
+
+    fn stream_with(next_entry: NextEntry) -> Channel {
         let (sender, mut receiver) = mpsc::unbounded_channel();
         let requests = futures_util::stream::poll_fn(move |context| receiver.poll_recv(context));
-        (sender, Box::pin(coalesce(requests, RequestEnds::default())))
+        (sender, Box::pin(coalesce(requests, RequestEnds::default(), next_entry)))
     }
 
     #[tokio::test(start_paused = true)]
@@ -168,6 +203,25 @@ mod tests {
         assert_eq!(begin.elapsed(), COMMIT_UPDATE_DELAY, "a later update does not extend the delay");
         sender.send(request(3, 5, 3)).unwrap();
         assert_eq!(indexes(stream.next().await), (3, 5, 3));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn update_waits_once_more_for_an_expected_entry() {
+        let next_entry = NextEntry::default();
+        let (sender, mut stream) = stream_with(next_entry.clone());
+        next_entry.set_expected(true);
+        sender.send(request(0, 3, 0)).unwrap();
+        sender.send(request(3, 3, 3)).unwrap();
+        assert_eq!(indexes(stream.next().await), (0, 3, 0));
+        let early = tokio::time::timeout(COMMIT_UPDATE_DELAY * 3 / 2, stream.next()).await;
+        assert!(early.is_err(), "the update did not wait for the entry");
+        sender.send(request(3, 4, 3)).unwrap();
+        assert_eq!(indexes(stream.next().await), (3, 4, 3));
+
+        let begin = Instant::now();
+        sender.send(request(4, 4, 4)).unwrap();
+        assert_eq!(indexes(stream.next().await), (4, 4, 4));
+        assert_eq!(begin.elapsed(), 2 * COMMIT_UPDATE_DELAY);
     }
 
     #[tokio::test(start_paused = true)]

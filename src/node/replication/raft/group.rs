@@ -38,6 +38,7 @@ use nodenomad_net::fault::{Knob, knob};
 use nodenomad_store::Store;
 use nodenomad_wal::NoHeadroom;
 
+use super::commit_update::NextEntry;
 use super::log::RaftLog;
 use super::network::Network;
 use super::silence::{Silence, SilenceCause};
@@ -264,6 +265,11 @@ impl Group {
     /// The progress of the proposer's entry in flight.
     pub fn entry_tracker(&self) -> &EntryTracker {
         self.log.entry_tracker()
+    }
+
+    /// Lets the proposer announce an entry that can carry a commit index update.
+    pub fn next_entry(&self) -> &NextEntry {
+        &self.core.network().next_entry
     }
 
     /// Makes this replica the first and only voter of a new group. Does nothing if the group is already

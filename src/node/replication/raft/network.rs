@@ -36,7 +36,7 @@ use nodenomad_store::Store;
 
 use super::backoff::AppendBackoff;
 use super::catch_up::{CatchUp, CopyPaused};
-use super::commit_update;
+use super::commit_update::{self, NextEntry};
 use super::compression;
 use super::heartbeat::HeartbeatInterval;
 use super::metrics::RaftMetricSet;
@@ -75,6 +75,7 @@ pub struct Network {
     pub transfers: OutgoingTransfers,
     pub rate_limiter: RateLimiter,
     pub heartbeat: HeartbeatInterval,
+    pub next_entry: NextEntry,
     /// The highest commit index that this replica has ever sent to another. The receiver may already have
     /// served that entry to a client, even if this replica has not applied it yet.
     pub announced_commit: Arc<AtomicU64>,
@@ -272,13 +273,15 @@ impl RaftNetworkV2<Types> for ReplicaConnection {
     {
         let connection: &'s ReplicaConnection = self;
         let (request_ends, mut router) = (RequestEnds::default(), Router::new(self.class));
-        let admitted =
-            commit_update::coalesce(input, request_ends.clone()).then(move |numbered| async move {
+        let next_entry = connection.network.next_entry.clone();
+        let admitted = commit_update::coalesce(input, request_ends.clone(), next_entry).then(
+            move |numbered| async move {
                 let Network { store, transfers, rate_limiter, .. } = &connection.network;
                 let admitted =
                     connection.catch_up.admit(&numbered.request, store, (transfers, rate_limiter)).await;
                 (admitted, numbered)
-            });
+            },
+        );
         let appends = admitted.map(move |(admitted, commit_update::NumberedRequest { number, request })| {
             let (previous, last) = (request.prev_log_id, commit_update::last_log_id(&request));
             let entries = request.entries.len() as u64;

@@ -274,6 +274,7 @@ impl Replica {
             transfers: transfers.clone(),
             rate_limiter: parts.rate_limiter.clone(),
             heartbeat: parts.heartbeat.clone(),
+            next_entry: Default::default(),
             announced_commit: Arc::default(),
             tracker: raft_log.entry_tracker().clone(),
         };

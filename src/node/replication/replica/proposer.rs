@@ -241,6 +241,7 @@ impl Worker {
                 received.push_back(job);
             }
             let led = self.ready().await;
+            self.group.next_entry().set_expected(led.is_ok());
             let _slot = if led.is_ok() { Some(self.slots.acquire().await) } else { None };
             let mut pending = PendingBatch::default();
             let mut bytes = received.pop_front().map_or(0, |first| pending.add(first));
@@ -256,6 +257,7 @@ impl Worker {
                 Ok(term) => {
                     let (began, count) = (Instant::now(), pending.len());
                     self.propose(term, pending).await;
+                    self.group.next_entry().set_expected(false);
                     // A full entry gains nothing from more writes.
                     if received.is_empty() {
                         delay.after_commit(began, count, queue.len());

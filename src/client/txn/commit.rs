@@ -119,6 +119,10 @@ impl FinalizedTxn {
     /// Like [`FinalizedTxn::to_bytes`], with only what [`Client::resolve_commit`] needs: the ID and the primary key.
     #[doc(hidden)]
     pub fn to_query_bytes(&self) -> Vec<u8> {
+        self.to_query().to_bytes()
+    }
+
+    fn to_query(&self) -> FinalizedTxn {
         let delete = wire::operation::Change::Delete(wire::Delete {});
         let primary =
             wire::Operation { key: self.primary.to_bytes(), change: Some(delete), ..Default::default() };
@@ -127,8 +131,7 @@ impl FinalizedTxn {
             fence: self.transaction.fence.clone(),
             ..Transaction::default()
         };
-        CommitRequest { identity: Some(self.identity), transaction: Some(transaction), again: true }
-            .encode_to_vec()
+        FinalizedTxn { identity: self.identity, transaction, primary: self.primary.clone(), _ticket: None }
     }
 
     /// Decodes the output of [`FinalizedTxn::to_bytes`].
@@ -253,6 +256,34 @@ impl Client {
             (_, reply::Body::Outcome(response)) => Ok(response),
             (node, _) => Err(unexpected_response(node)),
         }
+    }
+
+    /// Commits a transaction under one ID only, and tries to abort it if it has no outcome after `abort_after`. Returns
+    /// `None` after that abort or a transient rejection: nothing was changed, and nothing will be.
+    #[doc(hidden)]
+    pub async fn try_commit(
+        &self,
+        transaction: Transaction,
+        abort_after: Option<Duration>,
+    ) -> Result<Option<Committed>, Error> {
+        let mut retry = self.0.write_retry(|| transaction.encoded_len());
+        let finalized = self.0.finalize(&mut retry, transaction).await?;
+        let is_aborted = async {
+            let Some(delay) = abort_after else { return false };
+            sleep(delay).await;
+            let query = finalized.to_query();
+            matches!(Box::pin(self.resolve_commit(&query)).await, Ok(None))
+        };
+        // If the abort comes too late or fails, the commit's own response is the result.
+        let result = tokio::select! {
+            biased;
+            sent = self.0.send(&mut retry, &finalized) => sent?,
+            true = is_aborted => CommitResult::Aborted,
+        };
+        Ok(match result {
+            CommitResult::Committed(committed) => Some(committed),
+            CommitResult::Aborted => None,
+        })
     }
 
     pub(crate) async fn commit_wire<E: From<Error>>(

@@ -8,11 +8,16 @@
 //! same row, and none of them can make the requirement of another one false: they only put vertices and edges. The unique
 //! indexes of a graph would break this argument, so callers must not pass indexed vertices to [`GroupCommit`].
 //!
+//! Whatever stops a shared commit may concern only one of its writes: a permission, the schema, a lock or a frozen range.
+//! It is therefore never retried, and is aborted if it waits too long. All its callers then continue alone.
+//!
 //! ## Invariants and what guards each
 //!
 //! - A write fails only for a reason of its own, unless the cluster is unavailable, and a shared commit skips no check:
 //!   guarded by `cluster::graph::sharing::concurrent_operations_share_requests_but_not_failures`,
 //!   `cluster::graph::sharing::shared_requests_obey_permissions_and_schemas`.
+//! - A locked key delays the other writes only briefly: guarded by
+//!   `cluster::graph::sharing::a_locked_vertex_does_not_block_the_other_writes_of_its_commit`.
 //! - After a split, writes to different shards stop sharing a commit: guarded by
 //!   `cluster::graph::sharing::shared_requests_follow_a_split`.
 
@@ -26,7 +31,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use crate::batches::{Batches, Results};
-use nodenomad_client::{Client, Error};
+use nodenomad_client::{Cause, Client, Error};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
@@ -35,6 +40,9 @@ use nodenomad_model::wire::operation::Change;
 use nodenomad_model::wire::read_set_entry::What;
 use nodenomad_model::wire::{Check, Condition, Operation, Put, ReadSetEntry, Transaction, condition};
 
+/// How long a shared commit within one shard can wait for a lock. A commit across shards does not wait for locks, and its
+/// two phases can take longer than this.
+const LOCK_WAIT_TIMEOUT: Duration = Duration::from_millis(200);
 /// How often shared commits fetch the shard map. No commit reports a split, and after one, writes that need one shard
 /// each would keep sharing a two-phase commit.
 const MAP_REFRESH_INTERVAL: Duration = Duration::from_secs(2);
@@ -79,6 +87,23 @@ impl BlindWrite {
         }
     }
 
+    /// Like [`BlindWrite::commit`], for the merged writes of several callers.
+    async fn commit_shared(self, writer: &Client, abort_after: Option<Duration>) -> Result<bool, Error> {
+        let has_conditions = !self.absent.is_empty();
+        match writer.try_commit(self.into_transaction(), abort_after).await {
+            Ok(committed) => Ok(committed.is_some_and(|committed| !committed.otherwise)),
+            // The transaction also counts as committed if another caller's condition has failed, and nothing was
+            // written. Its ID would therefore mislead a caller that queries the outcome.
+            Err(Error::Unknown(Cause::Undecided { source, .. })) if has_conditions => {
+                Err(Error::Unknown(*source))
+            }
+            Err(
+                error @ (Error::Unknown(_) | Error::Internal(_) | Error::TimedOut(_) | Error::Unreachable(_)),
+            ) => Err(error),
+            Err(_) => Ok(false),
+        }
+    }
+
     fn into_transaction(mut self) -> Transaction {
         self.rows.sort_unstable_by(|one, other| one.0.cmp(&other.0));
         self.present.sort_unstable();
@@ -117,9 +142,13 @@ impl GroupCommit {
     /// Like [`BlindWrite::commit`]. `schema_since` is the version of the schema that `writer` names.
     pub async fn commit(&self, write: BlindWrite, writer: &Client, schema_since: u64) -> Result<bool, Error> {
         let key = GroupKey { schema_since, shards: write.shards(writer) };
+        let abort_after = (key.shards.len() == 1).then_some(LOCK_WAIT_TIMEOUT);
         let send = |writes: Vec<BlindWrite>| {
-            let refreshes_map = writes.len() > 1 && self.take_map_refresh();
-            commit_together(writes, writer.clone(), refreshes_map).boxed()
+            let writer = writer.clone();
+            match <[BlindWrite; 1]>::try_from(writes) {
+                Ok([only]) => async move { vec![Some(only.commit(&writer).await)] }.boxed(),
+                Err(writes) => commit_together(writes, writer, abort_after, self.take_map_refresh()).boxed(),
+            }
         };
         self.batches.join(key, write, send).await.unwrap_or(Ok(false))
     }
@@ -138,9 +167,9 @@ impl GroupCommit {
 async fn commit_together(
     writes: Vec<BlindWrite>,
     writer: Client,
+    abort_after: Option<Duration>,
     refreshes_map: bool,
 ) -> Results<Result<bool, Error>> {
-    let is_shared = writes.len() > 1;
     let (merged, included) = merge(writes);
     let refresh = async {
         if refreshes_map {
@@ -148,12 +177,7 @@ async fn commit_together(
             let _ = Box::pin(timeout(MAP_REFRESH_TIMEOUT, writer.refresh())).await;
         }
     };
-    let (result, ()) = join(merged.commit(&writer), refresh).await;
-    let result = match result {
-        // The cause may be in another caller's write.
-        Err(Error::Invalid(_) | Error::Forbidden(_) | Error::Full(_)) if is_shared => Ok(false),
-        result => result,
-    };
+    let (result, ()) = join(merged.commit_shared(&writer, abort_after), refresh).await;
     included.into_iter().map(|is_included| is_included.then(|| result.clone())).collect()
 }
 

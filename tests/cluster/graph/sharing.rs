@@ -9,13 +9,14 @@ use nodenomad_graph::{Deletion, Direction, Edge, EdgeSelection, Graph, GraphErro
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::Key;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::Owner;
+use nodenomad_model::wire::{Owner, Prepare, Resolve, Transaction, outcome, step};
 use nodenomad_net::wire::ShardSplit;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_simulation::resharder::Resharder;
+use nodenomad_simulation::wire_client::{WireClient, execute_step, key, put};
 use nodenomad_simulation::{for_first, for_seeds};
 use serde_json::json;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{PREFIX, assert_consistent, create, start};
 use crate::query::restricted_client;
@@ -123,6 +124,39 @@ fn concurrent_operations_share_requests_but_not_failures() {
         }
         assert_eq!(graph.stored_edges("v2-a").await.unwrap(), 0);
         assert_consistent(&graph).await;
+    });
+}
+
+#[test]
+fn a_locked_vertex_does_not_block_the_other_writes_of_its_commit() {
+    for_seeds("a_locked_vertex_does_not_block_the_other_writes_of_its_commit", [1], |world| async move {
+        let client = world.start_single_node().await;
+        let graph = create(&client).await;
+        assert_written(&put_concurrently(&graph, &["a", "b"]).await);
+
+        let name = "/g/Va\0\x01";
+        let coordinator = WireClient::new(&world, "coordinator");
+        let identity = coordinator.identity(coordinator.snapshot().await);
+        let fence = world.machine(0).node().view.current().fences.mark();
+        let part = Some(Transaction { then: vec![put(name, "{}")], fence, ..Transaction::default() });
+        let prepare = step::Kind::Prepare(Prepare { part, home: key("z").to_bytes() });
+        let locked = execute_step(&world, name, identity, prepare).await;
+        assert!(matches!(locked.kind, Some(outcome::Kind::Prepared(_))), "{locked:?}");
+
+        let vertices = ["a", "b"].map(|id| Vertex::new(id).with("n", 1));
+        let unrelated = async {
+            let start = Instant::now();
+            graph.put_vertex(&vertices[1]).await.unwrap();
+            let waited = start.elapsed();
+            execute_step(&world, name, identity, step::Kind::Resolve(Resolve { committed_at: 0 })).await;
+            waited
+        };
+        let (written, waited) = join(graph.put_vertex(&vertices[0]), unrelated).await;
+        written.unwrap();
+        assert!(waited < Duration::from_millis(700), "{waited:?}");
+        for vertex in vertices {
+            assert_eq!(graph.vertex(&vertex.id).await.unwrap(), Some(vertex));
+        }
     });
 }
 

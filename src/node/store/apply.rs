@@ -148,7 +148,7 @@ impl Applier {
                 rows.has_new_bounds |=
                     matches!(entry.kind, Some(wire::entry::Kind::Split(_) | wire::entry::Kind::TakeOver(_)));
                 if !matches!(entry.kind, Some(wire::entry::Kind::Batch(_))) {
-                    // Keys can leave the shard or the tier without a write.
+                    // A split removes keys without a write. The other kinds are too rare to deserve an exception.
                     rows.shared.permanent_keys.clear();
                 }
                 let versions = &rows.shared.options.versions;

@@ -7,10 +7,24 @@
 //! hash collision. It also has the *generation* of its store, which forgets all its keys by taking a new generation. The
 //! hash function is fixed, as the simulation requires. Keys that collide only evict each other.
 //!
+//! Replicas cache different keys and must still reach the same result, so a hit must always agree with the rows. A key is
+//! added only after a lookup within the shard's bounds. Its newest version can then change only in these ways:
+//!
+//! | change | effect on the cache |
+//! |---|---|
+//! | a write: a plain one, a commit, the resolution of a lock, or a row of a merge | `Rows::write` removes the key, unless it stays permanent |
+//! | a split, after which the rows of the child are discarded | every entry other than a batch empties the cache |
+//! | the installation of a snapshot | empties the cache |
+//! | the creation of a replica, a restart, or the salvage of a damaged one | the new store starts without a generation |
+//!
+//! Range deletes and data jobs consist of writes. Flushes, compactions and sweeps never remove a newest version that is
+//! permanent and within the bounds. Locks and the shard's tier are checked before the cache.
+//!
 //! ## Invariants and what guards each
 //!
 //! - A key leaves the cache when it is deleted or gets a TTL: guarded by
-//!   `node::store::tests::existence::existence_checks_follow_deletes_and_expiry`.
+//!   `node::store::tests::existence::existence_checks_follow_deletes_and_expiry`,
+//!   `node::store::tests::existence::existence_checks_follow_locks_and_their_resolution`.
 //! - A store forgets its keys when its rows change in any other way than by a batch: guarded by
 //!   `node::store::tests::existence::splits_and_installed_files_empty_the_cache`.
 

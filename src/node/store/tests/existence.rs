@@ -2,20 +2,27 @@
 
 use super::*;
 
+/// The identity of a transaction that starts at the log's next timestamp.
+fn next_identity(log: &Log, client: u64) -> wire::Identity {
+    let sequence = log.stamp.plus(1).0;
+    wire::Identity { client, sequence, first_seen: log.stamp.0, lowest_awaited: sequence }
+}
+
+fn append_step(log: &mut Log, identity: wire::Identity, kind: wire::step::Kind) {
+    log.stamp = log.stamp.plus(1);
+    let steps = vec![wire::Step { identity: Some(identity), kind: Some(kind) }];
+    log.entry(wire::entry::Kind::Batch(wire::Batch { stamp: log.stamp.0, steps, ..Default::default() }));
+}
+
 /// Appends a transaction that only requires a key to exist, applies all new entries together, and returns whether the
 /// transaction committed.
 fn passes_check(log: &mut Log, store: &Store, name: &str) -> bool {
-    log.stamp = log.stamp.plus(1);
-    let stamp = log.stamp.0;
     let home = key(name).to_bytes();
     let what = Some(wire::read_set_entry::What::Key(home.clone()));
     let relies_on = vec![wire::ReadSetEntry { what, there: true, ends_at_ms: 0 }];
     let part = Some(wire::Transaction { relies_on, ..Default::default() });
-    let kind = Some(wire::step::Kind::Decide(wire::Decide { part, home, ..Default::default() }));
-    let identity =
-        wire::Identity { client: 9, sequence: stamp, first_seen: stamp - 1, lowest_awaited: stamp };
-    let steps = vec![wire::Step { identity: Some(identity), kind }];
-    log.entry(wire::entry::Kind::Batch(wire::Batch { stamp, steps, ..Default::default() }));
+    let identity = next_identity(log, 9);
+    append_step(log, identity, wire::step::Kind::Decide(wire::Decide { part, home, ..Default::default() }));
 
     let from = store.applied().0.map_or(0, |id| id.index as usize + 1);
     let outcomes = store.apply(log.entries[from..].to_vec()).unwrap();
@@ -54,6 +61,25 @@ async fn existence_checks_follow_deletes_and_expiry() {
             log.stamp = Timestamp::from_ms(log.stamp.ms() + 100);
             assert_eq!(passes_check(&mut log, &store, "k"), stays, "long after {change:?}");
         }
+    }
+}
+
+#[tokio::test]
+async fn existence_checks_follow_locks_and_their_resolution() {
+    let store = open(&RamDisk::default(), "store");
+    let mut log = Log::new();
+    log.write(vec![put("k", "1", 0)]);
+    for commits in [false, true] {
+        assert!(passes_check(&mut log, &store, "k") && is_cached(&store, "k"));
+        let identity = next_identity(&log, 8);
+        let part = Some(wire::Transaction { then: vec![delete("k")], ..Default::default() });
+        let prepare = wire::Prepare { part, home: key("primary").to_bytes() };
+        append_step(&mut log, identity, wire::step::Kind::Prepare(prepare));
+        assert!(!passes_check(&mut log, &store, "k"), "the key is locked for its deletion");
+
+        let resolve = wire::Resolve { committed_at: if commits { log.stamp.0 } else { 0 } };
+        append_step(&mut log, identity, wire::step::Kind::Resolve(resolve));
+        assert_eq!(passes_check(&mut log, &store, "k"), !commits);
     }
 }
 

@@ -19,7 +19,7 @@ use nodenomad_model::key::Key;
 use nodenomad_model::map::{Shard, ShardMap};
 use nodenomad_model::placement::Policy;
 use nodenomad_model::reason::UNKNOWN_REQUEST;
-use nodenomad_model::wire::{NodeRecord, ShardRecord};
+use nodenomad_model::wire::{NodeRecord, ShardRecord, outcome};
 use nodenomad_net::future::boxed;
 use nodenomad_net::trailer::{self, RequestTrailer};
 use nodenomad_net::transport::{Connection, Peer};
@@ -31,6 +31,7 @@ use super::admission::caller_of;
 use super::diagnostics::Summary;
 use super::failures::{HandlerResult, failure, invalid, not_leader};
 use super::range_move_wait::is_redirect;
+use super::request_limiter::SMALL_RESPONSE_BYTES;
 use super::trailer::Trailers;
 
 /// Upper bound on a request's timeout, whatever the client specifies.
@@ -49,7 +50,14 @@ impl NodeRequestHandler {
             let context = RequestContext::decode(&body[..])?;
             Ok((Request::decode(body)?, context))
         };
-        let reply = self.admit_and_serve(from, bytes, decode, &mut trailers).await;
+        let mut reply = self.admit_and_serve(from, bytes, decode, &mut trailers).await;
+        // Encoding copies the value, which many small writes can have found at once.
+        if let Some(reply::Body::Write(written)) = &mut reply.body
+            && let Some(outcome::Kind::ConditionFailed(failed)) = &mut written.kind
+            && failed.value.len() > SMALL_RESPONSE_BYTES
+        {
+            Box::pin(self.limiter.wait_or_omit_value(failed)).await;
+        }
         self.encode_reply(reply, trailers)
     }
 
@@ -178,7 +186,7 @@ impl NodeRequestHandler {
         }
         if matches!(reply.body, Some(reply::Body::Write(_) | reply::Body::Commit(_) | reply::Body::Admin(_)))
         {
-            return encoded.into();
+            return self.limiter.count_response(encoded);
         }
         // A request to the memory tier may have written, and its retry gets the same results.
         let is_memory = matches!(reply.body, Some(reply::Body::Memory(_)));

@@ -5,21 +5,28 @@
 //! is decoded. Nothing has changed at that point, and the client retries. Messages between members are not
 //! counted, so client load cannot block an election.
 //!
-//! Responses also count while they wait for a client that requested a lot of data and reads slowly.
+//! Responses also count while they wait for a client that requested a lot of data and reads slowly. Beyond that limit, a
+//! read is refused. A write has been executed by then, so the large value of its failed condition waits instead.
 //!
 //! A request's share is released when its [`RequestPermit`] is dropped. Requests do not wait here.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::sync::Notify;
+use tokio::time::timeout;
 
 use nodenomad_model::memory::Budgets;
+use nodenomad_model::wire::ConditionFailed;
 
 /// Maximum number of client requests in progress.
 pub const REQUESTS_MAX: usize = 16 * 1024;
 /// Responses up to this size are not counted, because they are copied into a shared buffer and freed at once.
 pub const SMALL_RESPONSE_BYTES: usize = 64 << 10;
+/// How long the value of a failed condition waits for other responses to be sent.
+const RESPONSE_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Counts the client requests in progress and the buffered responses, and enforces their limits.
 pub struct RequestLimiter {
@@ -28,6 +35,7 @@ pub struct RequestLimiter {
     requests: AtomicUsize,
     bytes: AtomicUsize,
     response_bytes: AtomicUsize,
+    response_dropped: Notify,
 }
 
 /// A large response, which is counted until its last reference is dropped.
@@ -50,6 +58,7 @@ impl RequestLimiter {
             requests: AtomicUsize::new(0),
             bytes: AtomicUsize::new(0),
             response_bytes: AtomicUsize::new(0),
+            response_dropped: Notify::new(),
         }
     }
 
@@ -91,19 +100,43 @@ impl RequestLimiter {
     ///
     /// A message for the client, if too many response bytes are already buffered. The response is discarded.
     pub fn track_response(self: &Arc<RequestLimiter>, response: Vec<u8>) -> Result<Bytes, String> {
-        if response.len() <= SMALL_RESPONSE_BYTES {
-            return Ok(response.into());
-        }
-        let before = self.response_bytes.fetch_add(response.len(), Ordering::Relaxed);
-        // From here on, dropping the wrapper undoes the addition.
-        let counted = CountedResponse { response, limiter: Arc::clone(self) };
-        if before.saturating_add(counted.response.len()) > self.responses_max_bytes {
+        let is_large = response.len() > SMALL_RESPONSE_BYTES;
+        let counted = self.count_response(response);
+        if is_large && self.buffered_response_bytes() > self.responses_max_bytes {
             let limit = self.responses_max_bytes >> 20;
             return Err(format!(
                 "this node has reached its limit of {limit} MiB of responses that clients have not read yet"
             ));
         }
-        Ok(Bytes::from_owner(counted))
+        Ok(counted)
+    }
+
+    /// Like [`RequestLimiter::track_response`], for a response that must be sent even if it exceeds the limit.
+    pub(super) fn count_response(self: &Arc<RequestLimiter>, response: Vec<u8>) -> Bytes {
+        if response.len() <= SMALL_RESPONSE_BYTES {
+            return response.into();
+        }
+        self.response_bytes.fetch_add(response.len(), Ordering::Relaxed);
+        Bytes::from_owner(CountedResponse { response, limiter: Arc::clone(self) })
+    }
+
+    /// Waits until a response with the value of a failed condition fits within the limit. If that takes too long, omits
+    /// the value, as the response to a retried write does.
+    pub(super) async fn wait_or_omit_value(&self, failed: &mut ConditionFailed) {
+        let bytes = failed.value.len();
+        let fits = async {
+            loop {
+                let dropped = self.response_dropped.notified();
+                if self.buffered_response_bytes() + bytes <= self.responses_max_bytes {
+                    break;
+                }
+                dropped.await;
+            }
+        };
+        if timeout(RESPONSE_WAIT_TIMEOUT, fits).await.is_err() {
+            failed.value = Bytes::new();
+            failed.value_left_out = true;
+        }
     }
 }
 
@@ -116,6 +149,7 @@ impl AsRef<[u8]> for CountedResponse {
 impl Drop for CountedResponse {
     fn drop(&mut self) {
         self.limiter.response_bytes.fetch_sub(self.response.len(), Ordering::Relaxed);
+        self.limiter.response_dropped.notify_waiters();
     }
 }
 
@@ -170,6 +204,27 @@ mod tests {
         );
         drop(part);
         assert!(limiter.track_response(vec![0; RESPONSES_MAX_BYTES]).is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_value_of_a_failed_condition_waits_for_other_responses() {
+        let limiter = Arc::new(limiter());
+        for (unread_for, is_omitted) in
+            [(RESPONSE_WAIT_TIMEOUT / 2, false), (RESPONSE_WAIT_TIMEOUT * 2, true)]
+        {
+            let unread = limiter.count_response(vec![0; RESPONSES_MAX_BYTES]);
+            let send = async move {
+                tokio::time::sleep(unread_for).await;
+                drop(unread);
+            };
+            let mut failed = ConditionFailed { value: vec![7; 1 << 20].into(), ..Default::default() };
+            let wait = async {
+                limiter.wait_or_omit_value(&mut failed).await;
+                limiter.buffered_response_bytes()
+            };
+            let ((), buffered) = tokio::join!(send, wait);
+            assert_eq!([failed.value_left_out, failed.value.is_empty(), buffered > 0], [is_omitted; 3]);
+        }
     }
 
     #[test]

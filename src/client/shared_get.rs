@@ -14,6 +14,8 @@
 //!   `cluster::shared_gets::gets_share_requests_and_keep_their_own_results`.
 //! - A get joins only a request that is sent after its arrival, and ends by its deadline: guarded by
 //!   `cluster::shared_gets::shared_gets_are_never_stale_and_end_by_their_deadline`.
+//! - A get does not fail at the deadline of an older one: guarded by
+//!   `client::tests::reads::a_shared_get_outlives_the_deadline_of_an_older_get`.
 //! - A shard that does not respond delays no other: guarded by `cluster::shared_gets::a_stalled_shard_delays_no_other`.
 //! - A key that its caller may not read fails only its own get: guarded by
 //!   `cluster::shared_gets::each_key_is_authorized_and_a_gateways_callers_share_nothing`.
@@ -21,6 +23,7 @@
 //!   `client::tests::reads::gets_share_no_request_before_cluster_version_4`.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::time::Instant;
 
@@ -35,6 +38,9 @@ use nodenomad_model::key::Key;
 use nodenomad_model::version::SHARED_GETS_SINCE;
 use nodenomad_net::trailer::{RequestTrailer, request_trailer};
 use nodenomad_net::wire::{Get, GetReply, Row, reply, request};
+
+/// After a shared request has timed out, a get with less time left gets that error instead of sending its own request.
+const OWN_REQUEST_MIN: Duration = Duration::from_millis(10);
 
 /// What became of a get that could share a request.
 pub(super) enum Sharing {
@@ -97,7 +103,13 @@ impl Cluster {
                 }
             }
             Err(error @ (Error::TimedOut(_) | Error::Unreachable(_))) => {
-                callers.into_iter().for_each(|caller| _ = caller.send(Err(error.clone())));
+                // The request had the deadline of the oldest get, which is much earlier if the runtime was blocked.
+                let limit = Instant::now() + OWN_REQUEST_MIN;
+                for (caller, get) in callers.into_iter().zip(&gets) {
+                    if get.deadline < limit {
+                        let _ = caller.send(Err(error.clone()));
+                    }
+                }
             }
             Ok(_) | Err(_) => {}
         }

@@ -73,6 +73,7 @@ struct ClusterState {
     rng: Rng,
     stamp: u64,
     version: u64,
+    cluster_version: u32,
     shards: BTreeMap<ShardId, Shard>,
     rule: Rule,
     requests: Vec<(u64, Request)>,
@@ -124,6 +125,7 @@ impl FakeCluster {
             rng: Rng::from_seed(1),
             stamp: 1_000,
             version: 1,
+            cluster_version: 0,
             shards: BTreeMap::new(),
             rule: Box::new(|_, _| None),
             requests: Vec::new(),
@@ -168,6 +170,10 @@ impl FakeCluster {
             request::Body::Map(_) => None,
             _ => faults.next(),
         });
+    }
+
+    pub fn set_cluster_version(&self, version: u32) {
+        self.state.lock().cluster_version = version;
     }
 
     pub fn no_hints(&self) {
@@ -297,6 +303,7 @@ impl ClusterState {
         net::MapReply {
             version: self.version,
             cluster_id: "c".to_owned(),
+            cluster_version: self.cluster_version,
             nodes: (1..=NODES).map(node).collect(),
             shards: self.shards.iter().map(record).collect(),
             ..net::MapReply::default()

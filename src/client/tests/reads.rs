@@ -2,16 +2,17 @@
 
 use std::time::Duration;
 
-use futures_util::{StreamExt, TryStreamExt};
+use futures_util::{FutureExt, StreamExt, TryStreamExt};
 use tokio::time::Instant;
 
 use super::fake::{FakeCluster, Fault, failure, key, nodes};
 use super::network::{ALL, MemberState};
-use crate::cluster::MAP_ATTEMPT_MS;
+use crate::cluster::{MAP_ATTEMPT_MS, TIMEOUT_DEFAULT_MS};
 use crate::{Cause, Client, Consistency, Error, Options, RangeQuery, ReadOptions};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::SHARED_GETS_SINCE;
 use nodenomad_net::transport::Address;
 use nodenomad_net::wire::{self as net, FailureCode, reply, request};
 
@@ -272,6 +273,18 @@ async fn gets_share_no_request_before_cluster_version_4() {
     let gets = futures_util::future::join_all((0..50).map(|_| client.get(b"a"))).await;
     assert!(gets.iter().all(Result::is_ok));
     assert_eq!(fake.take_requests().len(), 50);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_shared_get_outlives_the_deadline_of_an_older_get() {
+    let fake = FakeCluster::new(&[]);
+    fake.set_cluster_version(SHARED_GETS_SINCE.0);
+    let client = populated_client(&fake).await;
+    let mut older = Box::pin(futures_util::future::join_all((0..10).map(|_| client.get(b"a"))));
+    assert!(older.as_mut().now_or_never().is_none());
+    // The time passes while no other task runs, so the next get joins the same request.
+    let _ = tokio::time::advance(Duration::from_millis(TIMEOUT_DEFAULT_MS)).now_or_never();
+    assert_eq!(client.get(b"b").await.unwrap().unwrap().value, "B");
 }
 
 #[tokio::test(start_paused = true)]

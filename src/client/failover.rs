@@ -64,11 +64,14 @@ impl Cluster {
         retry: &Retry,
     ) -> Result<(reply::Body, ReplyTrailer), AttemptError> {
         let Attempt { node, shard, within } = attempt;
+        if self.local_member() == Some(node) {
+            return self.exchange(node, body, within).await;
+        }
         let begin = Instant::now();
         let progress = Progress::default();
         let mut exchange = pin!(self.exchange_tracked(node, body, within, Some(&progress)));
         let successor = pin!(async {
-            if self.local_member() == Some(node) || self.map().cluster_version < FAILOVER_SINCE.0 {
+            if self.map().cluster_version < FAILOVER_SINCE.0 {
                 return pending().await;
             }
             if retry.failed_attempts == 0 || !self.is_suspect(node) {

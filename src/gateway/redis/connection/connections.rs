@@ -162,9 +162,9 @@ impl Drop for Registration<'_> {
 
 impl Connection {
     /// Records that the client has sent a command.
-    pub fn record_command(&self, command: &'static str) {
+    pub fn record_command(&self, command: &'static str, started_at: Instant) {
         *self.last_command.lock() = Some(command);
-        self.last_ms.store(self.opened_at.elapsed().as_millis() as u64, Ordering::Relaxed);
+        self.last_ms.store(started_at.duration_since(self.opened_at).as_millis() as u64, Ordering::Relaxed);
     }
 
     /// The connection's age and idle time.

@@ -89,8 +89,9 @@ impl Session {
 
     /// Executes a batch. Returns `None` if its commands must be executed one by one.
     pub async fn execute_batch(&self, batch: &Batch) -> Option<Vec<Response>> {
-        let (started_at, [_, .., (_, last)]) = (Instant::now(), &batch.commands[..]) else { return None };
-        self.connection.record_command(find(&last[0])?.name);
+        let [_, .., (_, last)] = &batch.commands[..] else { return None };
+        let started_at = Instant::now();
+        self.connection.record_command(find(&last[0])?.name, started_at);
         if let Some(pushes) = self.take_pushes_before_all(&batch.commands) {
             Box::pin(self.gateway.waiters.catch_up(&self.caller, pushes)).await;
         }

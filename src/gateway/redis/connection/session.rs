@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use crate::RedisGateway;
 use crate::cluster_errors::to_error_reply;
 use crate::collections::arguments::{echoed, is_flush_mode};
-use crate::command_table::{Command, CommandEntry};
+use crate::command_table::{Command, CommandEntry, KeyAccess};
 use crate::commands::blocking::BlockingCommand;
 use crate::commands::catalog::find;
 use crate::commands::command_docs::full_name;
@@ -199,7 +199,7 @@ impl Session {
         };
         let (name, arg_count) = (full_name(entry, &args), args.len());
         let first_args = args[..arg_count.min(slow_log::ARGS_MAX)].to_vec();
-        self.connection.record_command(name);
+        self.connection.record_command(name, started_at);
         if let Some(pushes) = self.take_pushes_before(entry.command, &args) {
             Box::pin(self.gateway.waiters.catch_up(&self.caller, pushes)).await;
         }
@@ -417,7 +417,9 @@ impl Session {
     }
 
     async fn execute_non_blocking(&mut self, entry: &CommandEntry, args: Vec<Bytes>) -> Reply {
-        if let Some(reply) = self.server_command(entry.command, &args).await {
+        if entry.access == KeyAccess::None
+            && let Some(reply) = self.server_command(entry.command, &args).await
+        {
             return self.reserve_for_reply(reply, 0);
         }
         let watched = self.watched_among(entry, &args);
@@ -451,7 +453,7 @@ impl Session {
         entry: &CommandEntry,
         args: Vec<Bytes>,
     ) -> Result<Reply, Error> {
-        let (memory, all) = (&self.memory, self.database.range());
+        let memory = &self.memory;
         let scan = match entry.command {
             Command::Scan => match ScanArgs::parse(&args[1..]) {
                 Ok(scan) => Some(scan),
@@ -462,11 +464,11 @@ impl Session {
         let (verb, range) = match (entry.command, &scan) {
             (_, Some(scan)) => (Verb::Read, scan.range(self.database)),
             (Command::Keys, _) => (Verb::Read, glob::range(self.database, &args[1])),
-            (Command::Dbsize | Command::Randomkey, _) => (Verb::Read, all),
+            (Command::Dbsize | Command::Randomkey, _) => (Verb::Read, self.database.range()),
             (Command::Flushdb | Command::Flushall, _) if !is_flush_mode(&args[1..]) => {
                 return Ok(Reply::error(SYNTAX));
             }
-            (Command::Flushdb, _) => (Verb::Write, all),
+            (Command::Flushdb, _) => (Verb::Write, self.database.range()),
             (Command::Flushall, _) => (Verb::Write, KeyRange::user()),
             _ => {
                 let client = self.cluster(permissions::read_purpose(entry, &args));

@@ -164,6 +164,10 @@ impl ContentionQueues {
     /// Whether the plain writes of a key must take their turn in its queue.
     pub fn queues_plain_writes(&self, key: &Key) -> bool {
         let queues = self.queues.lock();
+        // The first clone of a key allocates.
+        if queues.is_empty() {
+            return false;
+        }
         let conflicted_at = queues.get(&QueueName::Key(key.clone())).and_then(|queue| queue.conflicted_at);
         conflicted_at.is_some_and(|at| at.elapsed() < QUEUE_PLAIN_WRITES_FOR)
     }

@@ -1,15 +1,14 @@
 #!/usr/bin/env python3
-"""Measures the cost of shards and replicas, disk use, and splits under load, on local clusters of three nodes.
+"""Measures disk use, latency and splits under load, on local clusters of three nodes.
 
     cargo build --release
     benches/core.py --nomad target/release/nomad [ROW ...]
 
-Repeat `--nomad` to compare builds. Needs Linux. The rows `disk`, `latency` and `split` take minutes each.
+Repeat `--nomad` to compare builds. Needs Linux. Each row takes minutes.
 """
 
 import argparse
 import contextlib
-import statistics
 import subprocess
 import time
 from collections.abc import Callable, Iterator
@@ -20,7 +19,6 @@ from local_cluster import Cluster, start_cluster
 MIB = 1 << 20
 KEYS = 100_000
 LATENCY_KEYS = 5_000_000
-ROUNDS = 3
 # The setting `split_bytes` during the bulk load.
 SPLIT_BYTES = 64 * MIB
 
@@ -28,37 +26,6 @@ SPLIT_BYTES = 64 * MIB
 def split_at(shards: int, keys: int = KEYS) -> list[str]:
     """The flags that divide the keys of `nomad bench` evenly."""
     return [f"--split-at=bench/k{keys * part // shards:012}" for part in range(1, shards)]
-
-
-def measure(cluster: Cluster, workload: str) -> tuple[float, float, float]:
-    """Returns the operations per second, and the nodes' CPU microseconds and network bytes per operation."""
-
-    def used() -> tuple[float, float]:
-        return cluster.cpu_seconds() * 1e6, cluster.metric('nodenomad_network_bytes_total{direction="sent"')
-
-    before = used()
-    result = cluster.run("bench", workload, "--clients", 256, "--keys", KEYS, "--seconds", 3, "--warm-up", 0)
-    cpu, network = ((now - then) / result["ops"] for now, then in zip(used(), before))
-    return result["ops_per_s"], cpu, network
-
-
-def compare(builds: list[str], shapes: list[tuple[int, int]], profile: bool) -> None:
-    """Alternates between clusters of the given numbers of nodes and shards. Ratios refer to the first shape."""
-    with contextlib.ExitStack() as stack:
-        cases = [(nomad, nodes, shards) for nomad in builds for nodes, shards in shapes]
-        clusters = [start_cluster(stack, nomad, nodes, *split_at(shards)) for nomad, nodes, shards in cases]
-        for cluster in clusters:
-            cluster.run("bench", "get", "--keys", KEYS, "--load-only")
-        for workload in ["put", "get"]:
-            rounds = [[measure(cluster, workload) for cluster in clusters] for _ in range(ROUNDS)]
-            medians = [[statistics.median(values) for values in zip(*runs)] for runs in zip(*rounds)]
-            for number, ((nomad, nodes, shards), (rate, cpu, network)) in enumerate(zip(cases, medians)):
-                ratio = rate / medians[number - number % len(shapes)][0]
-                print(f"{nomad}, nodes {nodes}, shards {shards:2}: {rate:7,.0f} {workload}s/s ({ratio:.2f}), ", end="")
-                print(f"{cpu:.0f} µs of CPU and {network:.0f} B sent by nodes per {workload}", flush=True)
-            for cluster in clusters[-len(shapes) :] if profile else []:
-                with cpu_profile(cluster.pids):
-                    measure(cluster, workload)
 
 
 def while_running(cluster: Cluster, interval: float, *args: object) -> Iterator[float]:
@@ -125,23 +92,19 @@ def split(nomad: str, _options: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    shapes = {"shards": [(3, 1), (3, 64)], "replicas": [(1, 1), (3, 1)]}
-    long_rows: dict[str, Callable[[str, argparse.Namespace], None]] = {"disk": disk, "latency": latency, "split": split}
+    rows: dict[str, Callable[[str, argparse.Namespace], None]] = {"disk": disk, "latency": latency, "split": split}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--nomad", action="append", required=True)
     parser.add_argument("--seconds", type=int, default=300, help="duration of the load in `disk` and `latency`")
-    parser.add_argument("--profile", action="store_true", help="profile `shards`, `replicas` and `latency` with `perf`")
-    parser.add_argument("rows", nargs="*", metavar="ROW", help=", ".join([*shapes, *long_rows]))
+    parser.add_argument("--profile", action="store_true", help="profile `latency` with `perf`")
+    parser.add_argument("rows", nargs="*", metavar="ROW", help=", ".join(rows))
     options = parser.parse_args()
-    if unknown := set(options.rows) - {*shapes, *long_rows}:
+    if unknown := set(options.rows) - set(rows):
         parser.error(f"unknown rows: {', '.join(sorted(unknown))}")
-    for row in options.rows or [*shapes, *long_rows]:
-        if row in shapes:
-            compare(options.nomad, shapes[row], options.profile)
-            continue
+    for row in options.rows or rows:
         for nomad in options.nomad:
             print(f"{row}, {nomad}:", flush=True)
-            long_rows[row](nomad, options)
+            rows[row](nomad, options)
 
 
 if __name__ == "__main__":

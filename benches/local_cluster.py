@@ -9,6 +9,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import tomllib
 import urllib.request
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -89,10 +90,18 @@ class Cluster:
             total += sum(float(line.split()[-1]) for line in lines if line.startswith(name))
         return total
 
-    def cpu_seconds(self) -> float:
-        """The user and system time of all nodes so far."""
-        fields = [Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in self.pids]
-        return sum(int(stat[11]) + int(stat[12]) for stat in fields) / os.sysconf("SC_CLK_TCK")
+    def cpu_seconds(self, node: int | None = None) -> float:
+        """The user and system time of all nodes so far, or of the node with this number."""
+        # This is the clock ID of `clock_getcpuclockid`, which Python lacks. The times in /proc advance in steps of 10 ms.
+        return sum(time.clock_gettime(~pid << 3 | 2) for pid in (self.pids if node is None else [self.pids[node]]))
+
+    def plaintext_context(self) -> Path:
+        """The file of an SDK context without TLS."""
+        path = self.folder / "sdk.toml"
+        if not path.exists():
+            exported = tomllib.loads(subprocess.check_output(self.command("context", "export", "--sdk"), text=True))
+            path.write_text("".join(f"{name} = {json.dumps(exported[name])}\n" for name in ["gateways", "token"]))
+        return path
 
     def disk_bytes(self, part: str) -> float:
         """The average size of the folder `part` in the data directories."""

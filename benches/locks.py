@@ -22,21 +22,13 @@ import signal
 import subprocess
 import sys
 import tempfile
-import tomllib
 from pathlib import Path
 
 from failover import NODES, Etcd
-from local_cluster import LOOPBACK, Cluster, start_cluster
+from local_cluster import LOOPBACK, start_cluster
 from storage import Figures, Run, compare
 
 CONTENDERS = Path(__file__).resolve().parent / "contenders"
-
-
-def plaintext_context(cluster: Cluster) -> Path:
-    exported = tomllib.loads(subprocess.check_output(cluster.command("context", "export", "--sdk"), text=True))
-    path = cluster.folder / "sdk.toml"
-    path.write_text("".join(f"{name} = {json.dumps(exported[name])}\n" for name in ["gateways", "token"]))
-    return path
 
 
 def contend(command: list[str], _: contextlib.ExitStack) -> Figures:
@@ -65,7 +57,7 @@ def main() -> None:
         etcd.leader()
         runs: dict[str, Run] = {etcd.name: functools.partial(contend, [*command, f"-etcd={','.join(etcd.clients)}"])}
         for nomad in executables:
-            context = plaintext_context(start_cluster(stack, nomad, NODES, memory="1GiB"))
+            context = start_cluster(stack, nomad, NODES, memory="1GiB").plaintext_context()
             runs[nomad] = functools.partial(contend, [*command, f"-context={context}"])
         compare(f"{options.contenders} contenders", runs, options.rounds)
 

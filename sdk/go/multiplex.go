@@ -238,7 +238,7 @@ func outcomeOf(call *pb.SingleCall, result *pb.SingleResult) outcome {
 	end := outcome{sent: true}
 	switch {
 	case result.GetError() != nil:
-		end.err = statusOf(result.GetError())
+		end.err = statusOf(result)
 	case call.GetGet() != nil && result.GetGet() != nil:
 		end.response = result.GetGet()
 	case call.GetPut() != nil && result.GetPut() != nil:
@@ -253,30 +253,9 @@ func outcomeOf(call *pb.SingleCall, result *pb.SingleResult) outcome {
 	return end
 }
 
-// statusOf returns the error that the call would have got alone. docs/http.md lists the status of each code.
-func statusOf(report *pb.Error) error {
-	code := codes.Internal
-	switch report.Code {
-	case "invalid":
-		code = codes.InvalidArgument
-	case "unauthenticated":
-		code = codes.Unauthenticated
-	case "forbidden":
-		code = codes.PermissionDenied
-	case "conflict":
-		code = codes.Aborted
-	case "refused", "collection", "wrong_type", "not_a_number", "overflow", "cluster_version":
-		code = codes.FailedPrecondition
-	case "too_old":
-		code = codes.OutOfRange
-	case "too_large", "rate_limited", "disk_full":
-		code = codes.ResourceExhausted
-	case "unavailable", "overloaded":
-		code = codes.Unavailable
-	case "unknown_outcome":
-		code = codes.Unknown
-	}
-	withReport, err := status.New(code, report.Error).WithDetails(report)
+// statusOf returns the error that the call would have got alone.
+func statusOf(result *pb.SingleResult) error {
+	withReport, err := status.New(codes.Code(result.Status), result.GetError().Error).WithDetails(result.GetError())
 	if err != nil {
 		return err
 	}

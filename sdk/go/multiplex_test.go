@@ -96,8 +96,8 @@ func written(index uint32) *pb.SingleResult {
 	return &pb.SingleResult{Index: index, Result: &pb.SingleResult_Put{Put: &pb.PutResponse{Done: true, Ts: 2}}}
 }
 
-func failed(index uint32, report *pb.Error) *pb.SingleResult {
-	return &pb.SingleResult{Index: index, Result: &pb.SingleResult_Error{Error: report}}
+func failed(index uint32, code codes.Code, report *pb.Error) *pb.SingleResult {
+	return &pb.SingleResult{Index: index, Status: int32(code), Result: &pb.SingleResult_Error{Error: report}}
 }
 
 var canMultiplex = []string{multiplexFeature}
@@ -108,10 +108,10 @@ func TestGroupLeavesAtTheNextResponseAndEachCallHasItsOwnResult(t *testing.T) {
 		puts := s.startPuts(4)
 		s.unstall <- struct{}{}
 		group := <-s.groups
-		group.answer(written(3), failed(1, &pb.Error{Code: "forbidden", Outcome: unchanged}))
+		group.answer(written(3), failed(1, codes.PermissionDenied, &pb.Error{Code: "forbidden", Outcome: unchanged}))
 		succeeds(t, <-puts[3])
 		failsWith(t, <-puts[1], ErrForbidden)
-		group.answer(failed(0, &pb.Error{Code: "unknown_outcome", Outcome: pb.Outcome_OUTCOME_UNKNOWN}))
+		group.answer(failed(0, codes.Unknown, &pb.Error{Code: "unknown_outcome", Outcome: pb.Outcome_OUTCOME_UNKNOWN}))
 		equal(t, len(puts[0])+len(puts[2]), 0)
 		equal(t, s.count("Put", nodeA), 1+3)
 

@@ -77,10 +77,13 @@ def test_each_shared_call_has_its_own_error_and_hooks(sharing: Sharing) -> None:
         b"a": error_pb2.Error(code="forbidden", outcome=error_pb2.OUTCOME_NOTHING_CHANGED),
         b"b": error_pb2.Error(code="unknown_outcome", outcome=error_pb2.OUTCOME_UNKNOWN),
     }
-    sharing.on_group = lambda group: [
-        kv_pb2.MultiplexResponse(results=[kv_pb2.SingleResult(index=index, error=errors[call.put.key])])
-        for index, call in enumerate(group.calls)
-    ]
+    statuses = {b"a": grpc.StatusCode.PERMISSION_DENIED, b"b": grpc.StatusCode.UNKNOWN}
+
+    def failed(index: int, key: bytes) -> kv_pb2.MultiplexResponse:
+        result = kv_pb2.SingleResult(index=index, status=statuses[key].value[0], error=errors[key])
+        return kv_pb2.MultiplexResponse(results=[result])
+
+    sharing.on_group = lambda group: [failed(index, call.put.key) for index, call in enumerate(group.calls)]
     attempts = Attempts()
     with sharing.connect(hooks=[attempts]) as client:
         failures = [type(put.exception()) for put in sharing.put(client, "ab")]

@@ -8,8 +8,6 @@
 // accepts no call once it is being sent, so a read never gets a result from before its start. multiplex.test.ts guards
 // these rules.
 
-import { status as Status } from "@grpc/grpc-js";
-
 import type { Attempt } from "./connection.js";
 import { Interruption, NodeFailure, TransportFailure } from "./failure.js";
 import type { MultiplexRequest, MultiplexResponse, SingleResult } from "./generated/nomad/v1/kv.js";
@@ -20,18 +18,6 @@ const HOLD_LIMIT_MS = 2;
 /** Together with the next limit, this keeps a request below the node's limit of 1 MiB. */
 export const GROUP_MAX_CALLS = 128;
 export const SHARED_CALL_MAX_BYTES = 7 * 1024;
-
-/** The statuses that decide the class of an error. docs/http.md lists the status of each code. */
-const STATUSES: Partial<Record<string, Status>> = {
-  invalid: Status.INVALID_ARGUMENT,
-  unauthenticated: Status.UNAUTHENTICATED,
-  forbidden: Status.PERMISSION_DENIED,
-  conflict: Status.ABORTED,
-  too_old: Status.OUT_OF_RANGE,
-  unavailable: Status.UNAVAILABLE,
-  overloaded: Status.UNAVAILABLE,
-  unknown_outcome: Status.UNKNOWN,
-};
 
 /** Resolves to false if the node has executed nothing because `Multiplex` is not available. */
 export type SendGroup = (
@@ -152,7 +138,7 @@ export class Multiplexer {
 }
 
 function deliver(call: SharedCall | undefined, result: SingleResult): void {
-  if (result.error) call?.reject(new NodeFailure(STATUSES[result.error.code] ?? Status.INTERNAL, result.error));
+  if (result.error) call?.reject(new NodeFailure(result.status, result.error));
   else if (call && result[call.method]) call.resolve(result[call.method]);
 }
 

@@ -7,7 +7,7 @@ import { test, type TestContext } from "node:test";
 import * as grpc from "@grpc/grpc-js";
 
 import { GrpcConnection } from "../src/connection.js";
-import { Error as ErrorReport, Outcome } from "../src/generated/nomad/v1/error.js";
+import { type Error as ErrorReport, Outcome } from "../src/generated/nomad/v1/error.js";
 import * as wire from "../src/generated/nomad/v1/kv.js";
 import * as nomad from "../src/index.js";
 import { HINTS_MAX, Leaders } from "../src/leaders.js";
@@ -48,6 +48,7 @@ async function sharing(t: TestContext, features = ["multiplex"], options: nomad.
 }
 
 const written = (index: number) => ({ index, put: { done: true, ts: 2n } });
+const failed = (index: number, status: grpc.status, error: Partial<ErrorReport>) => ({ index, status, error });
 
 function answer(group: Group, ...results: wire.DeepPartial<wire.SingleResult>[]): void {
   group.write(wire.MultiplexResponse.create({ results }));
@@ -66,8 +67,8 @@ test("each shared call has its own result and hooks, and a stalled one holds bac
   answer(
     await nextGroup(),
     { index: 1, incr: { value: 5n, ts: 2n } },
-    { index: 2, error: ErrorReport.create({ code: "forbidden", outcome: Outcome.OUTCOME_NOTHING_CHANGED }) },
-    { index: 3, error: ErrorReport.create({ code: "unknown_outcome", outcome: Outcome.OUTCOME_UNKNOWN }) },
+    failed(2, grpc.status.PERMISSION_DENIED, { code: "forbidden", outcome: Outcome.OUTCOME_NOTHING_CHANGED }),
+    failed(3, grpc.status.UNKNOWN, { code: "unknown_outcome", outcome: Outcome.OUTCOME_UNKNOWN }),
   );
   assert.equal((await calls)[0].value, 5n);
   assert.deepEqual(attempts.sort(), ["delete forbidden", "gateways ok", "incr ok", "put unknown_outcome"]);

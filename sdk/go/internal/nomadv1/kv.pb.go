@@ -1825,7 +1825,9 @@ type SingleResult struct {
 	//	*SingleResult_Delete
 	//	*SingleResult_Incr
 	//	*SingleResult_Error
-	Result        isSingleResult_Result `protobuf_oneof:"result"`
+	Result isSingleResult_Result `protobuf_oneof:"result"`
+	// The gRPC status code with which the call's own method would have ended: 0 unless the result is an `error`.
+	Status        int32 `protobuf:"varint,7,opt,name=status,proto3" json:"status,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1917,6 +1919,13 @@ func (x *SingleResult) GetError() *Error {
 		}
 	}
 	return nil
+}
+
+func (x *SingleResult) GetStatus() int32 {
+	if x != nil {
+		return x.Status
+	}
+	return 0
 }
 
 type isSingleResult_Result interface {
@@ -4235,14 +4244,15 @@ const file_nomad_v1_kv_proto_rawDesc = "" +
 	"\arequest\"u\n" +
 	"\x11MultiplexResponse\x120\n" +
 	"\aresults\x18\x01 \x03(\v2\x16.nomad.v1.SingleResultR\aresults\x12.\n" +
-	"\aleaders\x18\x02 \x03(\v2\x14.nomad.v1.LeaderHintR\aleaders\"\x8f\x02\n" +
+	"\aleaders\x18\x02 \x03(\v2\x14.nomad.v1.LeaderHintR\aleaders\"\xa7\x02\n" +
 	"\fSingleResult\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\rR\x05index\x12)\n" +
 	"\x03get\x18\x02 \x01(\v2\x15.nomad.v1.GetResponseH\x00R\x03get\x12)\n" +
 	"\x03put\x18\x03 \x01(\v2\x15.nomad.v1.PutResponseH\x00R\x03put\x122\n" +
 	"\x06delete\x18\x04 \x01(\v2\x18.nomad.v1.DeleteResponseH\x00R\x06delete\x12,\n" +
 	"\x04incr\x18\x05 \x01(\v2\x16.nomad.v1.IncrResponseH\x00R\x04incr\x12'\n" +
-	"\x05error\x18\x06 \x01(\v2\x0f.nomad.v1.ErrorH\x00R\x05errorB\b\n" +
+	"\x05error\x18\x06 \x01(\v2\x0f.nomad.v1.ErrorH\x00R\x05error\x12\x16\n" +
+	"\x06status\x18\a \x01(\x05R\x06statusB\b\n" +
 	"\x06result\"H\n" +
 	"\n" +
 	"LeaderHint\x12\x14\n" +

@@ -33,22 +33,7 @@ SHARED_CALL_MAX_BYTES = 7 << 10
 _FEATURE = "multiplex"
 # The fields of `SingleCall` and `SingleResult`.
 _FIELDS: dict[object, str] = {GET: "get", PUT: "put", DELETE: "delete", INCR: "incr"}
-# The status that a call would have got alone. docs/http.md lists the status of each code.
-_STATUSES = {
-    code: status
-    for status, codes in {
-        grpc.StatusCode.INVALID_ARGUMENT: "invalid",
-        grpc.StatusCode.UNAUTHENTICATED: "unauthenticated",
-        grpc.StatusCode.PERMISSION_DENIED: "forbidden",
-        grpc.StatusCode.ABORTED: "conflict",
-        grpc.StatusCode.FAILED_PRECONDITION: "refused collection wrong_type not_a_number overflow cluster_version",
-        grpc.StatusCode.OUT_OF_RANGE: "too_old",
-        grpc.StatusCode.RESOURCE_EXHAUSTED: "too_large rate_limited disk_full",
-        grpc.StatusCode.UNAVAILABLE: "unavailable overloaded",
-        grpc.StatusCode.UNKNOWN: "unknown_outcome",
-    }.items()
-    for code in codes.split()
-}
+_STATUSES = {status.value[0]: status for status in grpc.StatusCode}
 
 
 class _Gateway(Protocol):
@@ -210,7 +195,7 @@ class Multiplexer:
     def _deliver(self, call: _Call, result: kv_pb2.SingleResult) -> None:
         kind = result.WhichOneof("result")
         if kind == "error":
-            status = _STATUSES.get(result.error.code, grpc.StatusCode.INTERNAL)
+            status = _STATUSES.get(result.status, grpc.StatusCode.UNKNOWN)
             self._finish(call, AttemptError(self._gateway.address, status, result.error.error, result.error))
         elif kind == call.field:
             self._finish(call, getattr(result, call.field))

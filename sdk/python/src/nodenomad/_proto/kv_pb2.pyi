@@ -798,8 +798,11 @@ class SingleResult(google.protobuf.message.Message):
     DELETE_FIELD_NUMBER: builtins.int
     INCR_FIELD_NUMBER: builtins.int
     ERROR_FIELD_NUMBER: builtins.int
+    STATUS_FIELD_NUMBER: builtins.int
     index: builtins.int
     """The position of the call in `MultiplexRequest.calls`, from 0."""
+    status: builtins.int
+    """The gRPC status code with which the call's own method would have ended: 0 unless the result is an `error`."""
     @property
     def get(self) -> global___GetResponse: ...
     @property
@@ -819,9 +822,10 @@ class SingleResult(google.protobuf.message.Message):
         delete: global___DeleteResponse | None = ...,
         incr: global___IncrResponse | None = ...,
         error: nodenomad._proto.error_pb2.Error | None = ...,
+        status: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["delete", b"delete", "error", b"error", "get", b"get", "incr", b"incr", "put", b"put", "result", b"result"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["delete", b"delete", "error", b"error", "get", b"get", "incr", b"incr", "index", b"index", "put", b"put", "result", b"result"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["delete", b"delete", "error", b"error", "get", b"get", "incr", b"incr", "index", b"index", "put", b"put", "result", b"result", "status", b"status"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["result", b"result"]) -> typing.Literal["get", "put", "delete", "incr", "error"] | None: ...
 
 global___SingleResult = SingleResult

@@ -390,7 +390,11 @@ export interface SingleResult {
   put?: PutResponse | undefined;
   delete?: DeleteResponse | undefined;
   incr?: IncrResponse | undefined;
-  error?: Error | undefined;
+  error?:
+    | Error
+    | undefined;
+  /** The gRPC status code with which the call's own method would have ended: 0 unless the result is an `error`. */
+  status: number;
 }
 
 /**
@@ -2627,7 +2631,7 @@ export const MultiplexResponse: MessageFns<MultiplexResponse> = {
 };
 
 function createBaseSingleResult(): SingleResult {
-  return { index: 0, get: undefined, put: undefined, delete: undefined, incr: undefined, error: undefined };
+  return { index: 0, get: undefined, put: undefined, delete: undefined, incr: undefined, error: undefined, status: 0 };
 }
 
 export const SingleResult: MessageFns<SingleResult> = {
@@ -2649,6 +2653,9 @@ export const SingleResult: MessageFns<SingleResult> = {
     }
     if (message.error !== undefined) {
       Error.encode(message.error, writer.uint32(50).fork()).join();
+    }
+    if (message.status !== 0) {
+      writer.uint32(56).int32(message.status);
     }
     return writer;
   },
@@ -2714,6 +2721,14 @@ export const SingleResult: MessageFns<SingleResult> = {
             message.error = Error.decode(reader, reader.uint32());
             continue;
           }
+          case 7: {
+            if (tag !== 56) {
+              break;
+            }
+
+            message.status = reader.int32();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2741,6 +2756,7 @@ export const SingleResult: MessageFns<SingleResult> = {
       ? IncrResponse.fromPartial(object.incr)
       : undefined;
     message.error = (object.error !== undefined && object.error !== null) ? Error.fromPartial(object.error) : undefined;
+    message.status = object.status ?? 0;
     return message;
   },
 };

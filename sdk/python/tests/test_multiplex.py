@@ -5,7 +5,7 @@ import queue
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from typing import Any
 
 import grpc
@@ -44,10 +44,13 @@ class Sharing:
     def connect(self, **options: Any) -> nn.Client:
         """Returns a client whose next calls form a group."""
         client = nn.Client(nn.Context([self.node.address]), timeout=30, **options)
+        self.stall(client)
+        return client
+
+    def stall(self, client: nn.Client) -> None:
         for _ in range(_multiplex.ALONE_MAX):
             self.start(client.put, "stalled", "")
             assert self.stalled.acquire(timeout=30)
-        return client
 
     def put(self, client: nn.Client, keys: str) -> list[Future[Any]]:
         return [self.start(lambda key: client.put(key, ""), key) for key in keys]
@@ -89,6 +92,19 @@ def test_each_shared_call_has_its_own_error_and_hooks(sharing: Sharing) -> None:
         failures = [type(put.exception()) for put in sharing.put(client, "ab")]
         assert failures == [nn.PermissionDeniedError, nn.UnknownOutcomeError]
         assert attempts.counts["Put", sharing.node.address] == 2
+
+
+@both
+def test_only_the_first_response_of_a_group_lets_further_calls_go_alone(sharing: Sharing) -> None:
+    stalled_again = threading.Event()
+    sharing.on_group = lambda _: [written(0), lambda _: stalled_again.wait(30) and written(1)]
+    with sharing.connect() as client:
+        puts = sharing.put(client, "ab")
+        wait(puts, return_when=FIRST_COMPLETED)
+        sharing.stall(client)
+        stalled_again.set()
+        wait(puts)
+        assert [put.result().ts for put in sharing.put(client, "cd")] == [2, 2]
 
 
 @both

@@ -108,8 +108,11 @@ export class Multiplexer {
   }
 
   async #run(calls: SharedCall[], token: string | undefined, counter: { calls: number }): Promise<void> {
+    let holds = true;
     const release = (): void => {
-      if (counter.calls > 0) this.#release(counter, counter.calls);
+      if (!holds) return;
+      holds = false;
+      this.#release(counter, ALONE_MAX);
     };
     const now = Date.now();
     const deadline = Math.max(...calls.map(({ attempt }) => attempt.deadline));

@@ -76,6 +76,22 @@ test("each shared call has its own result and hooks, and a stalled one holds bac
   assert.equal(alone.length, 2);
 });
 
+test("only the first response of a group lets further calls go alone", async (t) => {
+  const { client, alone, stall, nextGroup } = await sharing(t);
+  const first = client.put("a", "");
+  const second = client.put("b", "");
+  const group = await nextGroup();
+  answer(group, written(0));
+  await first;
+  stall();
+  answer(group, written(1));
+  await second;
+  const puts = Promise.all([client.put("c", ""), client.put("d", "")]);
+  void nextGroup().then((next) => answer(next, written(0), written(1)));
+  await puts;
+  assert.deepEqual(alone, []);
+});
+
 test("a broken group retries its unanswered writes with their IDs", async (t) => {
   for (const code of [grpc.status.UNAVAILABLE, grpc.status.UNIMPLEMENTED, grpc.status.OK]) {
     const { client, alone, nextGroup } = await sharing(t);

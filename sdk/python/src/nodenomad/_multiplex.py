@@ -134,7 +134,7 @@ class Multiplexer:
     def _release(self, counter: _Counter, calls: int) -> None:
         with self._lock:
             counter.calls -= calls
-            if calls and counter is self._in_flight and self._filling:
+            if counter is self._in_flight and self._filling:
                 self._filling.leave.set()
 
     def _finish(self, call: _Call, outcome: object) -> None:
@@ -151,10 +151,18 @@ class Multiplexer:
                 self._filling = None
             calls = [call for call in group.calls if call in self._waiting]
             counter = self._in_flight = _Counter(ALONE_MAX)
+        holds = True
+
+        def release() -> None:
+            nonlocal holds
+            if holds:
+                holds = False
+                self._release(counter, ALONE_MAX)
+
         error = None
         try:
             if len(calls) > 1:
-                await self._send(calls, counter)
+                await self._send(calls, release)
         except AttemptError as cause:
             error = cause
             if cause.status == grpc.StatusCode.UNIMPLEMENTED:
@@ -162,12 +170,12 @@ class Multiplexer:
                 self._gateway.features -= {_FEATURE}
                 error = None if cause.report else cause
         finally:
-            self._release(counter, counter.calls)
+            release()
         for call in calls:
             # Each retry loop changes its own error.
             self._finish(call, error and error.copy())
 
-    async def _send(self, calls: list[_Call], counter: _Counter) -> None:
+    async def _send(self, calls: list[_Call], on_response: Callable[[], None]) -> None:
         """Delivers results as they arrive, and then raises the error of the calls that got none."""
         gateway = self._gateway
         now = time.monotonic()
@@ -181,13 +189,13 @@ class Multiplexer:
         reader = gateway.channel.stream(MULTIPLEX, request, metadata, timeout)
         try:
             while (response := await reader.read(timeout)) is not None:
+                on_response()
                 if self._leaders:
                     for hint in response.leaders:
                         self._leaders.learn(hint)
                 for result in response.results:
                     if result.index < len(calls):
                         self._deliver(calls[result.index], result)
-                self._release(counter, counter.calls)
         finally:
             reader.cancel()
         raise AttemptError(gateway.address, grpc.StatusCode.UNAVAILABLE, "the response has no result for this call")

@@ -36,8 +36,7 @@ export class Leaders {
     const first = this.#firstEndingAfter(hint.start);
     let end = first;
     for (let next = this.#hints[end]; next && endsAfter(hint, next.start); next = this.#hints[end]) end += 1;
-    // The bounds are copied, because they are views of a whole response.
-    this.#hints.splice(first, end - first, { ...hint, start: Buffer.from(hint.start), end: Buffer.from(hint.end) });
+    this.#hints.splice(first, end - first, hint);
     if (this.#hints.length > HINTS_MAX) this.#hints.splice(Math.floor(Math.random() * this.#hints.length), 1);
   };
 

@@ -141,6 +141,7 @@ export class Multiplexer {
 }
 
 function deliver(call: SharedCall | undefined, result: SingleResult): void {
+  // eslint-disable-next-line @typescript-eslint/no-unsafe-enum-assignment -- the field holds a gRPC status code
   if (result.error) call?.reject(new NodeFailure(result.status, result.error));
   else if (call && result[call.method]) call.resolve(result[call.method]);
 }

@@ -297,14 +297,15 @@ fn more_contended_keys_than_forwarded_batches_all_make_progress() {
             }
             replies
         };
-        for replies in join_all((0..KEYS).map(|key| join_all([1, 2].map(|n| increment(n, key))))).await {
+        // A node forwards only after it has lost a conflict. The leader takes part, so that both followers lose.
+        for replies in join_all((0..KEYS).map(|key| join_all([0, 1, 2].map(|n| increment(n, key))))).await {
             let mut replies = replies.concat();
             replies.sort_unstable();
-            assert_eq!(replies, Vec::from_iter(1..=2 * INCREMENTS));
+            assert_eq!(replies, Vec::from_iter(1..=3 * INCREMENTS));
         }
-        // A node forwards only after it has lost a conflict, so the shares of the two nodes depend on the seed.
-        let forwarded = cluster.forwarded(1) + cluster.forwarded(2);
-        assert!(forwarded > KEYS as u64 * INCREMENTS as u64 / 2, "{forwarded} commands were forwarded");
+        for forwarded in [cluster.forwarded(1), cluster.forwarded(2)] {
+            assert!(forwarded > KEYS as u64 * INCREMENTS as u64 / 2, "{forwarded} commands were forwarded");
+        }
     });
 }
 

@@ -10,5 +10,5 @@ use futures_util::future::BoxFuture;
 #[inline(never)]
 pub fn boxed<'a, F: Future + Send + 'a>(make: impl FnOnce() -> F) -> BoxFuture<'a, F::Output> {
     let memory = Box::<F>::new_uninit();
-    Box::<F>::into_pin(Box::<F>::write(memory, make()))
+    Box::into_pin(Box::write(memory, make()))
 }

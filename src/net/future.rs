@@ -10,5 +10,6 @@ use futures_util::future::BoxFuture;
 #[inline(never)]
 pub fn boxed<'a, F: Future + Send + 'a>(make: impl FnOnce() -> F) -> BoxFuture<'a, F::Output> {
     let memory = Box::<F>::new_uninit();
-    Box::into_pin(Box::write(memory, make()))
+    let future: Box<F> = Box::write(memory, make());
+    Box::<F>::into_pin(future)
 }

@@ -26,7 +26,7 @@ use nodenomad_redis::import::{FollowOptions, Import, ImportError, Source};
 pub enum Redis {
     /// Copy keys from Redis or from RDB files, once or continuously
     ///
-    /// The source is only read and can keep serving. A single copy may miss changes that are made meanwhile; with
+    /// The source is only read and can keep serving. A single copy may miss concurrent changes; with
     /// --follow, the cluster keeps up with the source until you switch. Keys that already exist in this cluster are
     /// overwritten. Exits with 1 if a key was left out.
     Import(ImportArgs),

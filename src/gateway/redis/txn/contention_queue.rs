@@ -64,7 +64,7 @@ pub const BATCH_MAX_BYTES: usize = 1 << 20;
 pub const QUEUE_PLAIN_WRITES_FOR: Duration = Duration::from_secs(1);
 /// A queue is removed after it has been idle for this long.
 const QUEUE_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
-/// A shard's queue waits at most this long for a batch before it starts the next one, so that a slow script or a
+/// A queue waits at most this long for a batch before it starts the next one, so that a slow script or a
 /// distant leader does not hold up unrelated keys.
 const OVERLAP_AFTER: Duration = Duration::from_millis(20);
 /// The jobs that arrive within this time are forwarded together. They would wait for the leader's current commit anyway.
@@ -344,10 +344,15 @@ impl ContentionQueues {
                     for batch in backlog.take_batches(BATCH_MAX, ARGUMENTS_MAX_BYTES) {
                         let (origin, key, permit) =
                             (Arc::clone(&self.origin), key.clone(), self.origin.acquire().await);
-                        self.host.exec().spawn(async move {
+                        let has_events = batch.jobs[0].journal.is_some();
+                        let forwarded = self.host.exec().spawn(async move {
                             forward_batch(&origin, &key, batch).await;
                             drop(permit);
                         });
+                        // The events of each batch cost a barrier and a broadcast, so fewer and larger batches are faster.
+                        if has_events && timeout(OVERLAP_AFTER, forwarded).await.is_ok() {
+                            backlog.record_commit();
+                        }
                     }
                     sleep(FORWARD_INTERVAL).await;
                 }

@@ -29,6 +29,9 @@ const CASTS: &[(&str, &str)] = &[
 const WORD_OPERATORS: &[&str] = &["BETWEEN", "LIKE", "ILIKE", "XOR", "CONTAINS"];
 /// The aggregates that join texts.
 pub const TEXT_AGGREGATES: [&str; 2] = ["group_concat", "string_agg"];
+const WINDOW_FUNCTIONS: &[&str] = &["row_number", "rank", "dense_rank", "ntile", "lag", "lead"];
+const WINDOW_HINT: &str =
+    "ORDER BY with LIMIT for the first rows, or pipe `nomad query` into DuckDB or SQLite";
 
 fn is_one_of(word: &str, known: &[&str]) -> bool {
     known.iter().any(|known| known.eq_ignore_ascii_case(word))
@@ -61,10 +64,14 @@ impl Grammar<'_, '_> {
         if is_one_of(name, &TEXT_AGGREGATES) {
             return self.group_concat(name);
         }
+        if is_one_of(name, WINDOW_FUNCTIONS) {
+            return Err(self.parser.unsupported("a window function").with_hint(WINDOW_HINT));
+        }
         let is_extract = name.eq_ignore_ascii_case("extract");
         if !is_extract && Callable::named(name).is_none() {
             let aggregates = AggregateKind::ALL.iter().map(|kind| kind.name()).chain(TEXT_AGGREGATES);
             let hint = match nearest(name, Callable::names().chain(aggregates)) {
+                _ if is_one_of(name, &["if", "iif"]) => "CASE WHEN ... THEN ... ELSE ... END".to_owned(),
                 Some(known) => format!("did you mean {known}?"),
                 None => format!("the functions are {}", Callable::names().collect::<Vec<_>>().join(", ")),
             };
@@ -180,7 +187,7 @@ impl Grammar<'_, '_> {
     fn aggregate_end(&mut self, aggregate: Aggregate) -> Parsed {
         self.parser.expect(")")?;
         if self.parser.is_at("OVER") {
-            return Err(self.parser.unsupported("a window function"));
+            return Err(self.parser.unsupported("a window function").with_hint(WINDOW_HINT));
         }
         if self.parser.is_at("FILTER (") {
             return Err(self.parser.unsupported("FILTER").with_hint("aggregate CASE WHEN ... THEN ... END"));

@@ -221,6 +221,10 @@ impl Grammar<'_, '_> {
             return Err(self.parser.unsupported("a chain of comparisons").with_hint("join them with AND"));
         }
         match UNSUPPORTED_OPERATORS.iter().find(|operator| self.parser.is_at(operator)) {
+            Some(operator @ &("REGEXP" | "GLOB" | "SIMILAR")) => Err(self
+                .parser
+                .unsupported(&format!("the operator {operator}"))
+                .with_hint("LIKE or ILIKE, with % for any text")),
             Some(operator) => Err(self.parser.unsupported(&format!("the operator {operator}"))),
             None => Ok(expr),
         }

@@ -18,7 +18,7 @@ pub(super) async fn schema_prefix(client: &Client, name: &str) -> Result<String,
             match nearest(name, schemas.iter().map(|stored| stored.schema.name.as_str())) {
                 Some(near) => format!("there is no schema named {name}; did you mean {near}?"),
                 None => format!(
-                    "there is no schema named {name}; write a key prefix in single quotes, as in FROM '/user/'"
+                    "there is no schema named {name}; write a key prefix in single quotes, as in FROM '/{name}/'"
                 ),
             }
         }

@@ -52,7 +52,7 @@ class Node:
                 handlers[method.name] = grpc.unary_unary_rpc_method_handler(self._unary, parse, _serialize)
         services["grpc.health.v1.Health"] = {"Check": grpc.unary_unary_rpc_method_handler(self._check)}
         self.server = grpc.server(
-            ThreadPoolExecutor(16), [grpc.method_handlers_generic_handler(*service) for service in services.items()]
+            ThreadPoolExecutor(64), [grpc.method_handlers_generic_handler(*service) for service in services.items()]
         )
         if certificate:
             credentials = grpc.ssl_server_credentials([(key.encode(), certificate.encode())])

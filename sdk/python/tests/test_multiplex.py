@@ -65,7 +65,7 @@ def sharing(node: Node, monkeypatch: pytest.MonkeyPatch) -> Iterator[Sharing]:
     """A group leaves when it has two calls, and never because of the time."""
     monkeypatch.setattr(_multiplex, "HOLD_LIMIT", 30)
     monkeypatch.setattr(_multiplex, "GROUP_MAX_CALLS", 2)
-    with ThreadPoolExecutor(16) as threads:
+    with ThreadPoolExecutor(2 * _multiplex.ALONE_MAX + 8) as threads:
         yield Sharing(node, threads)
 
 

@@ -24,7 +24,8 @@ from ._methods import DELETE, GET, INCR, MULTIPLEX, PUT
 from ._proto import kv_pb2
 from ._runtime import Channel, Metadata, Method, Request, Response, Runtime, Signal
 
-ALONE_MAX = 4
+# Higher than in the other SDKs: with fewer callers, a group costs a Python client more CPU time than it saves.
+ALONE_MAX = 16
 HOLD_LIMIT = 0.002
 # Together, these keep a request below the node's limit of 1 MiB.
 GROUP_MAX_CALLS = 128

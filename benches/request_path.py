@@ -17,6 +17,7 @@ import statistics
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -25,11 +26,16 @@ from pathlib import Path
 
 import request_loads as loads
 from cpu_profile import cpu_profile
+from local_cluster import Cluster
 from request_loads import CLIENTS, CPU, MANY_SHARDS, ONE_NODE, ONE_SHARD, PINNED, RATE, Build, Figures, Run, Shape
 from system_calls import counting_system_calls
 
 REPOSITORY = Path(__file__).resolve().parent.parent
 LOAD_PACKAGE = Path("sdk/go/internal/load")
+# A cluster is idle if it uses less than this share of one processor during a sample.
+IDLE_SHARE = 0.1
+IDLE_SAMPLE_S = 0.25
+IDLE_TIMEOUT_S = 5
 
 
 @dataclass(frozen=True)
@@ -104,6 +110,16 @@ def start_clusters(stack: contextlib.ExitStack, builds: list[Build], shapes: set
     return stacks
 
 
+def wait_until_idle(clusters: list[Cluster]) -> None:
+    """Waits for the flushes and compactions of the previous run, which would slow down the next one."""
+    deadline = time.monotonic() + IDLE_TIMEOUT_S
+    while clusters and time.monotonic() < deadline:
+        before = [cluster.cpu_seconds() for cluster in clusters]
+        time.sleep(IDLE_SAMPLE_S)
+        if all(cluster.cpu_seconds() - used < IDLE_SHARE * IDLE_SAMPLE_S for cluster, used in zip(clusters, before)):
+            return
+
+
 def run_rounds(row: Row, builds: list[Build], options: argparse.Namespace, can_count: bool) -> list[list[Figures]]:
     """Returns the figures by build and then by round."""
     results: list[list[Figures]] = [[] for _ in builds]
@@ -114,6 +130,7 @@ def run_rounds(row: Row, builds: list[Build], options: argparse.Namespace, can_c
         for build, figures in cases[first:] + cases[:first]:
             for shape in row.shapes:
                 loads.place_leaders(build.clusters[shape])
+            wait_until_idle([other.clusters[shape] for other in builds for shape in row.shapes])
             # Counting costs the nodes a little time, which must not shift the medians.
             figures.append(row.load(Run(build, options.seconds, can_count and number == options.rounds - 1)))
     return results

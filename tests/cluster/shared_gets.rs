@@ -56,7 +56,7 @@ fn gets_share_requests_and_keep_their_own_results() {
         assert!(join_all(puts).await.iter().all(Result::is_ok));
 
         // One response holds only a few of these values.
-        let large = "v".repeat(200 << 10);
+        let large = "v".repeat(150 << 10);
         client.put(b"b", large.clone()).await.unwrap();
         assert!(get_all(&client, &["b"; 20]).await.iter().all(|found| has_value(found, &large)));
 

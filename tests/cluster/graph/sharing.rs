@@ -210,7 +210,7 @@ fn shared_requests_obey_permissions_and_schemas() {
             assert!(is_expected, "round {round}: {written:?}");
         }
 
-        let user = restricted_client(&world, "writer", &[("read", PREFIX), ("write", "/g/Va")]).await;
+        let user = restricted_client(&world, "ann", &[("read", PREFIX), ("write", "/g/Va")]).await;
         let graph = Graph::open(&user, PREFIX).await.unwrap();
         let written = put_concurrently(&graph, &["b", "a"]).await;
         assert!(
@@ -219,7 +219,7 @@ fn shared_requests_obey_permissions_and_schemas() {
         );
 
         let rules = [("write", PREFIX), ("read", "/g/C"), ("read", "/g/D"), ("read", "/g/Va")];
-        let graph = Graph::open(&restricted_client(&world, "reader", &rules).await, PREFIX).await.unwrap();
+        let graph = Graph::open(&restricted_client(&world, "bob", &rules).await, PREFIX).await.unwrap();
         let snapshot = graph.snapshot().await.unwrap();
         let outgoing = EdgeSelection::default();
         let (refused, allowed) = join(list(&snapshot, "b", &outgoing), list(&snapshot, "a", &outgoing)).await;

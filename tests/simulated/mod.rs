@@ -133,7 +133,8 @@ pub fn simulate_with_limit<F: Future>(
         let done = tokio::select! {
             biased;
             () = wait_for_panic() => panic!("a task has panicked"),
-            done = tokio::time::timeout(limit, body(world.clone())) => done,
+            // Boxed, because each unoptimized frame above the test would hold several copies of its future.
+            done = tokio::time::timeout(limit, Box::pin(body(world.clone()))) => done,
         };
         let done = done.unwrap_or_else(|_| panic!("not finished after {limit:?} of simulated time"));
         world.end();

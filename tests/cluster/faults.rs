@@ -181,9 +181,10 @@ fn the_logs_of_all_shards_share_one_budget() {
         let client = world.start_cluster(3).await;
         world.configure(&client, "log_keep_bytes", "1MiB").await;
         let ledger = Ledger::new(world.now_ms());
-        ledger.value_bytes.set(20_000);
+        // Logs are purged only after flushes, so the writes between a few flushes must be small against the budget.
+        ledger.value_bytes.set(5_000);
         let workers = ledger.start(&client, &world.rng, 6, 0);
-        for round in 0..60 {
+        for round in 0..240 {
             ledger.wait_for(10, Duration::from_secs(30)).await;
             for n in 0..3 {
                 let held: u64 = world.machine(n).node().shards.all().iter().map(|one| one.log_bytes()).sum();

@@ -242,7 +242,7 @@ pub static PLANS: [BugPlan;
         kinds: &[FaultKind::Blackout],
         points: &[],
         bounds_ms: (10_000, 150),
-        quick_seed: 8,
+        quick_seed: 31,
         ..BugPlan::BASE
     },
     BugPlan {

@@ -27,7 +27,7 @@ pub const BODY_DEFAULT_MAX_BYTES: usize = 1 << 20;
 pub const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The lowest average rate at which a body must arrive.
 pub const BODY_MIN_BYTES_PER_S: usize = 64 << 10;
-/// The room for headers in a JSON response, including those that the server adds.
+/// The header capacity of a JSON response, including the headers that the server adds.
 const RESPONSE_HEADERS: usize = 12;
 
 /// The parameters of the query string.

@@ -200,6 +200,16 @@ impl Exec {
         }
     }
 
+    /// Runs blocking work on the calling thread, while another thread takes over that thread's other tasks.
+    pub fn blocking_in_place<R>(&self, work: impl FnOnce() -> R) -> R {
+        use tokio::runtime::{Handle, RuntimeFlavor};
+        let flavor = Handle::try_current().map(|runtime| runtime.runtime_flavor());
+        match (self, flavor) {
+            (Exec::Threads, Ok(RuntimeFlavor::MultiThread)) => tokio::task::block_in_place(work),
+            _ => work(),
+        }
+    }
+
     /// Runs long blocking work at low priority, so that client requests get the processors first. The work
     /// gets a new thread, because a thread that has lowered its priority is not allowed to raise it again. A
     /// panic in `work` is propagated to the caller.

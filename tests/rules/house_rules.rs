@@ -83,6 +83,7 @@ const EXEC_ALLOWED: &[&str] = &["src/net/exec.rs", "src/node/replication/raft/ru
 /// directory. `private_file.rs` reads and writes a user's context files, and `build.rs` runs at compile time.
 const DISK_ALLOWED: &[&str] = &[
     "src/node/machine/disk/real.rs",
+    "src/node/machine/disk/direct.rs",
     "src/node/machine/disk/removal.rs",
     "src/node/machine/disk/overlay.rs",
     "src/node/machine/process.rs",

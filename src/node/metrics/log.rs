@@ -7,7 +7,7 @@ pub(super) const METRICS: &[Metric] = &[
     unlabeled(
         Histogram,
         "nodenomad_wal_sync_seconds",
-        "Duration of each disk sync of the write-ahead log",
+        "Duration of each write and sync of the write-ahead log",
         "check the disk: no write is acknowledged faster than this, and values above 0.1 s can cause elections",
         |scrape, out| out.value(&scrape.wal.metrics().sync_seconds),
     ),

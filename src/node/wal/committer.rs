@@ -283,8 +283,9 @@ impl Committer {
         let groups = batch.batch_groups();
         let bytes = batch.finish(self.current().header.seed);
         let segment = self.current();
-        segment.file.write_at(self.end, &bytes)?;
+        // With direct I/O, the write waits for the device too.
         let begin = Instant::now();
+        segment.file.write_at(self.end, &bytes)?;
         if !planted(Bug::AckBeforeFsync) {
             segment.file.sync_data()?;
         }

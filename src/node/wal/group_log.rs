@@ -139,8 +139,21 @@ impl GroupLog {
     /// Reads consecutive entries starting at `indexes.start`, up to `max_bytes` in total but at least one.
     /// Entries read from disk are verified against their checksums.
     pub fn read(&self, indexes: Range<u64>, max_bytes: usize) -> Result<Vec<LogRecord>, WalError> {
+        let slots = self.slots(&indexes, max_bytes)?;
+        let is_cached = slots.iter().all(|(_, slot)| slot.bytes.is_some());
+        let read = || self.read_slots(slots, indexes, max_bytes);
+        // Direct writes leave nothing in the page cache, so a follower's catch-up waits for the device. That must not
+        // delay the tasks of other groups.
+        if is_cached { read() } else { self.wal.shared.exec.blocking_in_place(read) }
+    }
+
+    fn read_slots(
+        &self,
+        mut slots: Vec<(u64, groups::EntrySlot)>,
+        indexes: Range<u64>,
+        max_bytes: usize,
+    ) -> Result<Vec<LogRecord>, WalError> {
         for _ in 0..READ_ATTEMPTS {
-            let slots = self.slots(&indexes, max_bytes)?;
             let mut corrupt_at = None;
             let mut records = Vec::with_capacity(slots.len());
             for (expected, (index, slot)) in (indexes.start..).zip(&slots) {
@@ -167,7 +180,7 @@ impl GroupLog {
                     self.wal.shared.mark_damaged(self.id, segment, offset);
                     return Err(WalError::Damaged { group: GroupId(self.id) });
                 }
-                (false, _) => {}
+                (false, _) => slots = self.slots(&indexes, max_bytes)?,
             }
         }
         Err(WalError::NoSuchEntry { index: indexes.start })

@@ -58,7 +58,8 @@
 //!
 //! Operations wait in a single queue. The committer takes all queued operations, writes them to a segment as
 //! one batch, syncs once and acknowledges them. Segments are usually prefilled with zeros, because
-//! overwriting costs half as much as growing a file. [`frame`] defines the format, `spares` provides the file
+//! overwriting costs half as much as growing a file. Batches consist of whole sectors, so they can bypass the
+//! page cache ([`Disk::open_direct`]). [`frame`] defines the format, `spares` provides the file
 //! for the next segment, `ballast` reserves space for starting on a full disk, and `headroom` limits the
 //! entries admitted on a nearly full disk.
 //!

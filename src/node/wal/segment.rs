@@ -38,7 +38,7 @@ pub fn parse(name: &str) -> Option<u64> {
 /// The header is written first, under the old name, and then the file is renamed. A file whose name and
 /// header disagree counts as a spare. Batches are written only after both steps are durable.
 pub fn begin(disk: &dyn Disk, dir: &Path, from: &Path, header: SegmentHeader) -> io::Result<Segment> {
-    let file = disk.open(from, false)?;
+    let file = disk.open_direct(from, false)?;
     let bytes = file.len()?;
     file.write_at(0, &header.encode())?;
     file.sync_data()?;

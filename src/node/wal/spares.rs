@@ -188,7 +188,7 @@ impl Preallocator {
     async fn preallocate(&self, requests: &mpsc::Receiver<()>) -> io::Result<Option<PathBuf>> {
         let path = self.dir.join(PREALLOCATED_FILE);
         let (disk, name) = (self.disk.clone(), path.clone());
-        let file = self.exec.blocking(move || disk.open(&name, true)).await?;
+        let file = self.exec.blocking(move || disk.open_direct(&name, true)).await?;
         let (mut at, bytes) = (0, self.bytes);
         while at < bytes {
             if requests.is_closed() {

@@ -10,7 +10,7 @@ const CHUNK_BYTES: u64 = 1 << 20;
 
 /// Creates a zero-filled file. On return its contents are durable, but its directory entry is not.
 pub fn create(disk: &dyn Disk, path: &Path, bytes: u64) -> io::Result<()> {
-    let file = disk.open(path, true)?;
+    let file = disk.open_direct(path, true)?;
     let mut at = 0;
     while at < bytes {
         at += fill_chunk(&*file, at, bytes)?;

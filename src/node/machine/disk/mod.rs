@@ -24,10 +24,15 @@
 //!   intact: guarded by the assertions in `conformance::check_links` and in `conformance::check_creation`.
 //! - After a power cut, a link to a synced file is complete or missing, even if it had to be copied: guarded by
 //!   `sim::tests::link_is_complete_or_missing_after_a_power_cut`.
+//! - A direct write changes no other bytes, and later reads see it: guarded by
+//!   `direct::tests::aligned_and_unaligned_writes_change_only_their_own_bytes`,
+//!   `direct::tests::readahead_during_a_write_leaves_no_stale_page`.
 
 pub mod fault;
 mod removal;
 mod link;
+#[cfg(target_os = "linux")]
+mod direct;
 pub mod real;
 pub mod overlay;
 pub mod sim;
@@ -84,6 +89,12 @@ pub trait Disk: Send + Sync + 'static {
     /// Opens a file for reading and writing. With `create`, a missing file is created; its directory must
     /// exist.
     fn open(&self, path: &Path, create: bool) -> io::Result<Arc<dyn DiskFile>>;
+
+    /// Like [`Disk::open`], for a file whose writes are each synced at once. Writes of whole sectors may then bypass
+    /// the page cache.
+    fn open_direct(&self, path: &Path, create: bool) -> io::Result<Arc<dyn DiskFile>> {
+        self.open(path, create)
+    }
 
     /// Creates an empty file and opens it. Fails with `AlreadyExists` if the name is taken.
     fn create_new(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;

@@ -84,6 +84,11 @@ impl Disk for RealDisk {
         Ok(Arc::new(RealFile(file)))
     }
 
+    #[cfg(target_os = "linux")]
+    fn open_direct(&self, path: &Path, create: bool) -> io::Result<Arc<dyn DiskFile>> {
+        Ok(super::direct::add_to(self.open(path, create)?, &self.resolve(path)?))
+    }
+
     fn create_new(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         Ok(Arc::new(RealFile::create_new(&self.resolve(path)?)?))
     }

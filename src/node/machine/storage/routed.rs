@@ -44,6 +44,10 @@ impl Disk for RoutedDisk {
         self.route(path).open(path, create)
     }
 
+    fn open_direct(&self, path: &Path, create: bool) -> io::Result<Arc<dyn DiskFile>> {
+        self.route(path).open_direct(path, create)
+    }
+
     fn create_new(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         self.route(path).create_new(path)
     }

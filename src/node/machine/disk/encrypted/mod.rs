@@ -76,6 +76,10 @@ impl Disk for EncryptedDisk {
         Ok(Arc::new(EncryptedFile::open(self.stored.open(path, create)?, self.state.clone())?))
     }
 
+    fn open_direct(&self, path: &Path, create: bool) -> io::Result<Arc<dyn DiskFile>> {
+        Ok(Arc::new(EncryptedFile::open(self.stored.open_direct(path, create)?, self.state.clone())?))
+    }
+
     fn create_new(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         Ok(Arc::new(EncryptedFile::open(self.stored.create_new(path)?, self.state.clone())?))
     }

@@ -9,7 +9,7 @@ use nodenomad_model::txn::{BYTES_MAX, KEYS_MAX, LOCK_LIMIT_MS, TxnId};
 use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
 use nodenomad_model::wire::{Identity, Resolve, Transaction, condition, outcome, step};
 use nodenomad_net::wire::{
-    CommitRequest, FailureCode, OutcomeRequest, OutcomeState, ReadTimestampRequest, ShardSplit,
+    CommitRequest, FailureCode, OutcomeRequest, OutcomeState, Range, ReadTimestampRequest, ShardSplit,
     TxnStatusRequest, admin_request, reply, request,
 };
 use tokio::time::{Instant, sleep};
@@ -71,6 +71,56 @@ fn a_snapshot_sees_all_that_was_acknowledged() {
             // A read of the latest value also sees the write immediately.
             assert_eq!(other.get("b", 0).await, Some(Some(n.to_string().into())));
         }
+    });
+}
+
+/// The lock on `a` is undecided. The transaction that has locked `b` commits ahead of the reading leader's clock. The
+/// delays let its resolution arrive at each stage of the read.
+#[test]
+fn a_range_read_sees_a_commit_that_is_resolved_while_it_checks_another_lock() {
+    let name = "a_range_read_sees_a_commit_that_is_resolved_while_it_checks_another_lock";
+    for_seeds(name, [1], |world| async move {
+        let client = world.start_cluster(3).await;
+        let (one, other) = (WireClient::new(&world, "one"), WireClient::new(&world, "other"));
+        let cluster = world.machine(0).node().view.current();
+        let shard_of = |name: &str| cluster.map.shard_of(&key(name)).unwrap().id;
+        world.pin_leaders(&client).await;
+        world.transfer_all_leaders(&client, 0).await;
+        world.transfer_leader(shard_of("z"), 1).await;
+        world.net.set_latency(Duration::from_millis(5), Duration::from_millis(5));
+        let range = Range {
+            shard: shard_of("a").0,
+            start: key("a").to_bytes(),
+            end: key("c").to_bytes(),
+            ..Range::default()
+        };
+        let mut pages = 0;
+        for delay_ms in (20..=160).step_by(20) {
+            client.put(b"b", "old").await.unwrap();
+            let begin = one.snapshot().await;
+            let (undecided, committed) = (one.identity(begin), other.identity(begin));
+            prepare(&world, undecided, "a", "k").await;
+            let locked_at = Timestamp(prepare(&world, committed, "b", "z").await);
+            // As a follower of the primary shard, node 0 would advance its clock past the commit.
+            world.partition(0, 1, true);
+            let above = Timestamp::from_ms(locked_at.ms() + 300);
+            let committed_at = decide(&world, committed, "z", &["b"], above.0).await;
+            let resolve = async {
+                sleep(Duration::from_millis(delay_ms)).await;
+                execute_step(&world, "b", committed, step::Kind::Resolve(Resolve { committed_at })).await;
+                world.partition(0, 1, false);
+            };
+            let (response, ()) = tokio::join!(one.send(0, request::Body::Range(range.clone())), resolve);
+            // The read is allowed to fail while it cannot reach the primary shard.
+            if let Some(reply::Body::Range(page)) = response {
+                let values = Vec::from_iter(page.rows.into_iter().map(|row| row.value));
+                assert_eq!(values, ["new"], "resolved after {delay_ms} ms");
+                pages += 1;
+            }
+            execute_step(&world, "a", undecided, step::Kind::Resolve(Resolve { committed_at: 0 })).await;
+            sleep(Duration::from_secs(1)).await;
+        }
+        assert!(pages > 0, "every read has failed");
     });
 }
 

@@ -20,6 +20,7 @@ use nodenomad_net::fault::{Knob, Point, fault, knob};
 use nodenomad_net::future::boxed;
 use nodenomad_net::wire::{self, Failure, FailureCode, reply, request};
 use nodenomad_schema::index::described_rows;
+use nodenomad_store::ScanPage;
 
 use super::NodeRequestHandler;
 use super::failures::{HandlerResult, failure, forbidden, invalid};
@@ -259,10 +260,7 @@ impl NodeRequestHandler {
             return Ok(reply::Body::Range(page));
         }
         let found = match replica.range(page.clone(), request).await {
-            Err(ReadError::Locked(_)) => {
-                let read = |request| replica.range(page.clone(), request).boxed();
-                Box::pin(self.read_past_locks(&replica, request, read)).await?
-            }
+            Err(ReadError::Locked(_)) => Box::pin(self.range_past_locks(&replica, &page, request)).await?,
             found => found.map_err(|error| self.read_failure(error))?,
         };
         let (page, evaluated_at) = found;
@@ -289,6 +287,21 @@ impl NodeRequestHandler {
             next: page.next.map(|key| key.to_bytes()).unwrap_or_default(),
             at: request.at.unwrap_or(evaluated_at).0,
         }))
+    }
+
+    /// Reads a page that has locked keys. Without a timestamp, it takes one that covers every acknowledged write.
+    async fn range_past_locks(
+        &self,
+        replica: &Replica,
+        page: &PageRequest,
+        mut request: ReadRequest,
+    ) -> Result<(ScanPage, Timestamp), Failure> {
+        if request.at.is_none() {
+            let fresh = self.transactions.shard_timestamp(replica, &page.range).await;
+            let (at, _) = fresh.map_err(|error| self.read_failure(error))?;
+            request.at = Some(at);
+        }
+        self.read_past_locks(replica, request, |request| replica.range(page.clone(), request).boxed()).await
     }
 
     pub(super) async fn checksum(&self, req: wire::ChecksumRequest) -> HandlerResult {

@@ -14,6 +14,8 @@
 //!   guarded by `cluster::transactions::transactions_are_serializable_despite_crashes`.
 //! - The timestamp of a fresh snapshot is at or above every acknowledged write: guarded by
 //!   `cluster::transactions::a_snapshot_sees_all_that_was_acknowledged`.
+//! - A range read sees an acknowledged transaction whose lock is resolved during the read: guarded by
+//!   `cluster::transactions::a_range_read_sees_a_commit_that_is_resolved_while_it_checks_another_lock`.
 //! - The locks of a crashed coordinator are released promptly: guarded by
 //!   `cluster::transactions::locks_of_a_crashed_coordinator_are_resolved_soon_and_consistently`,
 //!   `cluster::failover::writer_does_not_wait_for_the_locks_of_a_failed_coordinator`.
@@ -53,7 +55,7 @@ use tokio::time::Instant;
 use nodenomad_model::data_job::is_progress_key;
 use nodenomad_model::evaluate::{self, LockHolder, from_row, to_row};
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::Key;
+use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::Version;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::{TxnId, range_of};
@@ -197,13 +199,27 @@ impl TxnCoordinator {
     async fn handle_leader_time(&self, shard: ShardId, span: Span) -> Result<step_reply::Body, StepError> {
         let replica = self.replica(shard)?;
         let range = range_of(span).map_err(|error| StepError::new(PeerFailureCode::PeerFailed, error))?;
-        let newest = ReadRequest { consistency: Consistency::Linearizable, at: None, seen: Timestamp::ZERO };
-        let response = self.read_resolving_locks(&replica, newest, |request| {
-            Box::pin(replica.snapshot_timestamp(&range, request))
-        });
-        let (time, end) = response.await?;
+        let (time, end) = self.shard_timestamp(&replica, &range).await?;
         let end = end.as_ref().map(Key::to_bytes).unwrap_or_default();
         Ok(step_reply::Body::LeaderTime(LeaderTime { time: time.0, end }))
+    }
+
+    /// Like [`Replica::snapshot_timestamp`], and handles the locks in `range`.
+    pub(crate) async fn shard_timestamp(
+        &self,
+        replica: &Replica,
+        range: &KeyRange,
+    ) -> Result<(Timestamp, Option<Key>), ReadError> {
+        let bounds = || replica.store.state(|state| state.range.clone());
+        let before = bounds();
+        let newest = ReadRequest { consistency: Consistency::Linearizable, at: None, seen: Timestamp::ZERO };
+        let attempts = self.read_resolving_locks(replica, newest, |request| {
+            Box::pin(replica.snapshot_timestamp(range, request))
+        });
+        let found = attempts.await?;
+        // A split takes locks away unchecked. A merge adds locks that can be above the timestamp of a retry, which
+        // ignores them, although their transactions were acknowledged before this call.
+        if bounds() == before { Ok(found) } else { Err(ReadError::WrongShard) }
     }
 
     /// Reads the newest version of a key as of `at`, unless the key was deleted or expired by then.
@@ -223,7 +239,10 @@ impl TxnCoordinator {
 
     /// Reads keys that transactions may have locked. For each lock that it encounters, the read looks up the
     /// transaction's status and retries. A linearizable read that encounters a lock continues at a single
-    /// timestamp, at or above every write acknowledged before the read began.
+    /// timestamp, at or above the commit of each transaction that it has looked up.
+    ///
+    /// Meanwhile, another lock can be resolved above that timestamp, although its commit was acknowledged before the
+    /// read began. To read several keys at one timestamp, first obtain it from `shard_timestamp`.
     pub async fn read_resolving_locks<'a, T>(
         &self,
         replica: &'a Replica,

@@ -41,6 +41,9 @@ impl Client {
     ///
     /// This rewrites the key, so it needs permission to read and write it, changes its timestamp, and is seen by watches.
     ///
+    /// Under `writes=available`, a change that is only accepted has no effect if the key does not exist at its delivery,
+    /// or if a write that the accepting node had not observed gave the key a longer time to live, or none.
+    ///
     /// # Errors
     /// [`Error::Conflict`] if other clients kept changing the key until the timeout.
     pub async fn expire(&self, key: &[u8], ttl: Duration) -> Result<bool, Error> {

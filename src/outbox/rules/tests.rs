@@ -253,6 +253,22 @@ fn the_fields_of_a_map_merge_separately() {
 }
 
 #[test]
+fn a_late_time_to_live_applies_only_to_a_put_that_it_has_observed() {
+    let mut store = Store::new("keep");
+    let expire = |store: &mut Store, observed: u64| {
+        store
+            .write_with(Origin(2, observed, NOW_MS), Change::Expire(true), 500, LaneOperation::default())
+            .unwrap();
+        store.rows.get(&key()).map(|row| row.expires_at_ms)
+    };
+    assert_eq!(expire(&mut store, 0), None, "before the put");
+    store.write(Origin(1, 0, NOW_MS), put("v")).unwrap();
+    assert_eq!(expire(&mut store, 1), Some(None), "concurrent with the put");
+    assert_eq!(expire(&mut store, 2), Some(Some(NOW_MS + 500)), "after the put");
+    assert!(store.letters().is_empty());
+}
+
+#[test]
 fn the_longer_of_concurrent_times_to_live_wins() {
     let mut store = Store::new("last");
     store.write(Origin(1, 0, NOW_MS), put("v")).unwrap();

@@ -137,6 +137,9 @@ impl PubSub {
     }
 
     /// Publishes a message to all subscribers of its channel, and returns their number.
+    ///
+    /// The message can overtake those that [`PubSub::enqueue`] has queued, so a channel must use only one of the two. The
+    /// channels of clients use the queue.
     pub async fn publish(&self, channel: Bytes, message: Bytes) -> u64 {
         self.publish_batch(channel, message, &PublishTrailer::default()).await
     }

@@ -112,6 +112,11 @@ fn the_messages_of_a_block_keep_the_order_of_its_commands() {
         let block = "MULTI; PUBLISH c 1; EVAL redis.call('publish','c',2)redis.call('publish','c',3) 0; PUBLISH c 4; EXEC";
         assert_eq!(ask(&mut cluster.connect(0).await, block).await, "1 nil 1");
         assert_eq!(payloads(&mut subscriber, 4).await, "1 2 3 4");
+        // So do the commands of a pipeline.
+        let pipeline = "PUBLISH c 5; EVAL redis.call('publish','c',redis.call('incrby',KEYS[1],6)) 1 n; PUBLISH c 7; \
+                        MULTI; PUBLISH c 8; EXEC; PUBLISH c 9";
+        assert_eq!(ask(&mut cluster.connect(2).await, pipeline).await, "1");
+        assert_eq!(payloads(&mut subscriber, 5).await, "5 6 7 8 9");
     });
 }
 

@@ -43,7 +43,7 @@ func Strict() QueryOption {
 
 // QueryWarning is a probable mistake in a query, such as a field that no row has. It does not change the rows.
 type QueryWarning struct {
-	// Kind is unknown_field, hidden_field, type_mismatch or never_true. Later releases can add kinds.
+	// Kind is unknown_field, hidden_field, type_mismatch, never_true or empty_prefix. Later releases can add kinds.
 	Kind string
 	// Message says what was found. The wording can change between releases.
 	Message string

@@ -20,6 +20,8 @@ pub enum WarningKind {
     TypeMismatch,
     /// A condition cannot be true for any row.
     NeverTrue,
+    /// The prefix in `FROM` has neither rows nor a schema.
+    EmptyPrefix,
 }
 
 /// A probable mistake in a query. The query's result is the same with and without it.
@@ -42,6 +44,7 @@ impl WarningKind {
             WarningKind::HiddenField => "hidden_field",
             WarningKind::TypeMismatch => "type_mismatch",
             WarningKind::NeverTrue => "never_true",
+            WarningKind::EmptyPrefix => "empty_prefix",
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Derives the warnings of a query from its text, its schema and what the shards have observed.
 //!
 //! A correct query must not get a warning. A field that no row had is therefore reported only if the schema does not
-//! declare it, and either the query has read its whole prefix or the rows have a field of almost the same name.
+//! declare it, and either the query has read its whole prefix or the rows have a field of almost the same name. A
+//! prefix without rows is reported only if no schema describes it.
 
 use std::collections::BTreeSet;
 use std::sync::PoisonError;
@@ -37,25 +38,38 @@ struct Evidence<'a> {
 pub(super) async fn diagnose(
     plan: &Plan,
     has_finished: bool,
+    read_rows: u64,
     on_groups: Option<&(String, &'static str)>,
 ) -> Vec<Warning> {
     let query = &plan.query;
     let observed = plan.observed.lock().unwrap_or_else(PoisonError::into_inner).clone();
     let unconfirmed =
         if observed.rows == 0 { paths_in(query.program.exprs()) } else { observed.missing.clone() };
-    // Most queries find all their fields, and need no request for the schema.
-    let mut schema = None;
-    if !unconfirmed.is_empty() {
-        let client = plan.client.with_timeout(SCHEMA_TIMEOUT);
-        schema = client.schema_of(query.prefix.as_bytes()).await.ok().flatten();
-    }
-    let rows_schema = schema.as_ref().filter(|stored| stored.schema.graph().is_none());
-    let shape = rows_schema.and_then(|stored| stored.schema.shapes().pop()).map(|(_, shape)| shape);
     let has_read_all = has_finished
         && matches!(plan.access, Access::Scan)
         && query.ranges == [with_prefix(query.prefix.as_bytes())];
-    Evidence { query, observed: &observed, unconfirmed: &unconfirmed, shape, has_read_all, on_groups }
-        .warnings()
+    let is_empty = has_read_all && read_rows == 0 && !query.is_explain && !query.prefix.is_empty();
+    // Most queries find all their fields, and need no request for the schema.
+    let mut response = None;
+    if is_empty || !unconfirmed.is_empty() {
+        let client = plan.client.with_timeout(SCHEMA_TIMEOUT);
+        response = client.schema_of(query.prefix.as_bytes()).await.ok();
+    }
+    let is_unknown_prefix = is_empty && matches!(response, Some(None));
+    let schema = response.flatten();
+    let rows_schema = schema.as_ref().filter(|stored| stored.schema.graph().is_none());
+    let shape = rows_schema.and_then(|stored| stored.schema.shapes().pop()).map(|(_, shape)| shape);
+    let mut warnings = Vec::from_iter(is_unknown_prefix.then(|| empty_prefix(&query.prefix)));
+    let evidence =
+        Evidence { query, observed: &observed, unconfirmed: &unconfirmed, shape, has_read_all, on_groups };
+    warnings.extend(evidence.warnings());
+    warnings.truncate(WARNINGS_MAX);
+    warnings
+}
+
+fn empty_prefix(prefix: &str) -> Warning {
+    let message = format!("no row has the prefix {}", Expr::literal(prefix));
+    Warning::new(WarningKind::EmptyPrefix, message, Some("check its spelling, case and slashes".to_owned()))
 }
 
 fn shape_at<'a>(shape: Option<&'a Shape>, path: &[String]) -> Option<&'a Shape> {
@@ -101,7 +115,6 @@ impl Evidence<'_> {
             warnings.push(mismatch(format!("in {}, {message}", counted(*rows, "row", "rows")), hint));
         }
         warnings.extend(self.on_groups.map(|(message, hint)| mismatch(message.clone(), hint)));
-        warnings.truncate(WARNINGS_MAX);
         warnings
     }
 

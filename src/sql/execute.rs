@@ -150,7 +150,7 @@ impl Rows {
     /// most warnings depend on the rows that were read. It may read the schema of the prefix.
     pub async fn warnings(&mut self) -> Vec<Warning> {
         let has_finished = matches!(self.phase, Phase::Returning(_));
-        diagnose(&self.plan, has_finished, self.mismatch.as_ref()).await
+        diagnose(&self.plan, has_finished, self.stats.read_rows, self.mismatch.as_ref()).await
     }
 
     /// Estimates the bytes of groups and rows that the query holds.

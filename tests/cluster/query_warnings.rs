@@ -86,6 +86,8 @@ fn mistakes_cause_warnings_and_correct_queries_do_not() {
             ),
             ("SELECT n FROM 'plain/' WHERE city = NULL", "`city = null` is never true"),
             ("SELECT n FROM 'plain/' WHERE key = '07'", "`key = '07'` is never true"),
+            ("SELECT anything FROM 'plian/' WHERE other > 1", "no row has the prefix 'plian/'; check"),
+            ("SELECT count(*) FROM '/plain/'", "no row has the prefix '/plain/'"),
         ] {
             let found = warnings(&client, text).await;
             assert!(found.starts_with(expected), "{text}: {found}");
@@ -97,7 +99,10 @@ fn mistakes_cause_warnings_and_correct_queries_do_not() {
             "SELECT nickname FROM 'plain/' WHERE key = 'plain/01'",
             "SELECT n, coalesce(phone, '') FROM 'plain/' WHERE deleted_at IS NULL AND date(city) IS NULL",
             "SELECT n / 0, tags[5] FROM 'plain/' WHERE $z IS NULL OR n = $z",
-            "SELECT anything FROM 'empty/' WHERE other > 1",
+            "SELECT n FROM 'plain/' WHERE n > 700",
+            "SELECT n FROM 'plain/' WHERE key = 'plain/700'",
+            "SELECT n FROM 'person/700'",
+            "EXPLAIN SELECT n FROM 'plain/'",
             "SELECT nickname, phone FROM person WHERE n = 7",
             "SELECT phone FROM person WHERE n = 700",
         ] {

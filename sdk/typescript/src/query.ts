@@ -12,7 +12,7 @@ export type Json = null | boolean | number | bigint | string | Json[] | { [field
 
 /** A probable mistake in a query, such as a field that no row has. It does not change the rows. */
 export interface QueryWarning {
-  /** `unknown_field`, `hidden_field`, `type_mismatch` or `never_true`. Later releases can add kinds. */
+  /** `unknown_field`, `hidden_field`, `type_mismatch`, `never_true` or `empty_prefix`. Later releases can add kinds. */
   kind: string;
   /** What was found. The wording can change between releases. */
   message: string;

@@ -16,8 +16,8 @@ from ._stream import Stream
 class QueryWarning:
     """A probable mistake in a query, such as a field that no row has. It does not change the rows.
 
-    `kind` is `unknown_field`, `hidden_field`, `type_mismatch` or `never_true`, and later releases can add kinds. The
-    wording of `message` can change. `hint` says what to write instead, and can be empty.
+    `kind` is `unknown_field`, `hidden_field`, `type_mismatch`, `never_true` or `empty_prefix`, and later releases can
+    add kinds. The wording of `message` can change. `hint` says what to write instead, and can be empty.
     """
 
     kind: str

@@ -47,7 +47,7 @@ pub struct QueryRequest {
 /// A probable mistake in a query.
 #[derive(Serialize, ToSchema)]
 pub struct QueryWarning {
-    /// `unknown_field`, `hidden_field`, `type_mismatch` or `never_true`. Later releases can add kinds.
+    /// `unknown_field`, `hidden_field`, `type_mismatch`, `never_true` or `empty_prefix`. Later releases can add kinds.
     kind: String,
     /// What was found. The wording can change between releases.
     message: String,

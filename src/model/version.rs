@@ -175,6 +175,18 @@ pub const DEGRADED_LEADERS_SINCE: ClusterVersion = ClusterVersion(4);
 #[doc(hidden)]
 pub const NATIVE_PUBSUB_SINCE: ClusterVersion = ClusterVersion(4);
 
+/// From this version on, published messages can share a broadcast. An older member would deliver only the first.
+#[doc(hidden)]
+pub const MESSAGE_BATCHES_SINCE: ClusterVersion = ClusterVersion(4);
+
+/// From this version on, a Redis gateway can wait for the side effects of the other gateways.
+#[doc(hidden)]
+pub const BARRIERS_SINCE: ClusterVersion = ClusterVersion(4);
+
+/// From this version on, the results of a forwarded Redis transaction include its keyspace events.
+#[doc(hidden)]
+pub const FORWARDED_EVENTS_SINCE: ClusterVersion = ClusterVersion(4);
+
 /// From this version on, the fields of a hash can have expiry times.
 #[doc(hidden)]
 pub const FIELD_EXPIRY_SINCE: ClusterVersion = ClusterVersion(4);

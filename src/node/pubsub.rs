@@ -57,7 +57,7 @@ use tokio::time::Instant;
 
 use nodenomad_model::id::NodeId;
 use nodenomad_model::key::VALUE_MAX_BYTES;
-use nodenomad_model::version::ClusterVersion;
+use nodenomad_model::version::MESSAGE_BATCHES_SINCE;
 use nodenomad_net::wire::{
     GatewayCall, KeyNotice, KeyTurn, ListenersReply, MessageReply, MessageRequest, MissedMessage, Publish,
     message_request::Body,
@@ -82,8 +82,6 @@ pub const CHANNEL_MAX_BYTES: usize = 128 << 10;
 const NOTICES_MAX: usize = 1024;
 /// Number of locks that serialize broadcasts. Channels that hash to the same lock wait for each other.
 const LOCK_STRIPES: usize = 64;
-/// An older member would deliver only the first message of a batch.
-const BATCHES_SINCE: ClusterVersion = ClusterVersion(4);
 
 /// Handles a call from the gateway of another node. `None` means that the gateway has stopped.
 pub type GatewayHandler = Arc<dyn Fn(GatewayCall) -> BoxFuture<'static, Option<Bytes>> + Send + Sync>;
@@ -158,7 +156,8 @@ impl PubSub {
 
     async fn send_queued(self: Arc<PubSub>, channel: Bytes) {
         loop {
-            let max_messages = if self.remote.cluster_version() >= BATCHES_SINCE { BATCH_MAX } else { 1 };
+            let max_messages =
+                if self.remote.cluster_version() >= MESSAGE_BATCHES_SINCE { BATCH_MAX } else { 1 };
             let (mut further, responders): (Vec<Bytes>, Vec<oneshot::Sender<u64>>) =
                 self.outgoing.next_batch(&channel, max_messages).into_iter().unzip();
             if further.is_empty() {

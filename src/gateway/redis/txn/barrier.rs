@@ -9,9 +9,7 @@ use prost::{Message, Oneof};
 
 use nodenomad_gateway::{Caller, Host};
 use nodenomad_model::id::NodeId;
-use nodenomad_model::version::ClusterVersion;
-
-const BARRIERS_SINCE: ClusterVersion = ClusterVersion(4);
+use nodenomad_model::version::BARRIERS_SINCE;
 
 #[derive(Message)]
 pub struct Barrier {

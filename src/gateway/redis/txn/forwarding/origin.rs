@@ -26,7 +26,7 @@ use nodenomad_gateway::{Caller, Host};
 use nodenomad_model::id::NodeId;
 use nodenomad_model::key::Key;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::ClusterVersion;
+use nodenomad_model::version::FORWARDED_EVENTS_SINCE;
 use nodenomad_net::fault::{Point, fault};
 use nodenomad_net::wire::FailureCode;
 
@@ -34,8 +34,6 @@ use nodenomad_net::wire::FailureCode;
 const AVOID_FOR: Duration = Duration::from_secs(2);
 /// A finished batch is reported with the next request, or after this long.
 const REPORT_AFTER: Duration = Duration::from_millis(20);
-/// The results of an older executor have no keyspace events.
-const EVENTS_SINCE: ClusterVersion = ClusterVersion(4);
 
 /// Forwards batches of jobs to other nodes.
 pub struct Origin {
@@ -63,7 +61,7 @@ impl Origin {
 
     /// Whether another node can execute a job.
     pub fn is_portable(&self, job: &Job) -> bool {
-        (job.journal.is_none() || self.host.cluster_version() >= EVENTS_SINCE)
+        (job.journal.is_none() || self.host.cluster_version() >= FORWARDED_EVENTS_SINCE)
             && job.scripts.as_ref().is_none_or(ScriptPlan::is_portable)
             && job.bytes() <= ARGUMENTS_MAX_BYTES
     }

@@ -1,4 +1,5 @@
 //! A soak test: a cluster serves a steady open-loop load for an hour, while its shards migrate, split and merge.
+//! An index, views, jobs and scrubs run throughout ([`background`]).
 //!
 //! In the first half, every node is restarted twice and one is killed. No node restarts in the second half, because a
 //! restart would hide a leak. The last quarter must then need about as much as the quarter before it.
@@ -9,6 +10,8 @@
 //!
 //! `NODENOMAD_SOAK_S` sets another duration. The resources do not level off within less than half an hour.
 
+mod background;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -17,6 +20,7 @@ use std::time::Duration;
 use nodenomad::client::Client;
 use nodenomad::net::rng::Rng;
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval};
 
@@ -30,6 +34,8 @@ const VALUE_BYTES: usize = 1536;
 const COUNTER: &[u8] = b"counter";
 /// The time between two operations on shards, and between two samples of the resources.
 const STEP_INTERVAL: Duration = Duration::from_secs(10);
+/// Unoptimized code copies its nested futures onto the stack.
+const BACKGROUND_STACK_BYTES: usize = 16 << 20;
 const RESOURCES: [&str; 3] = ["MiB of memory", "open files", "MiB on disk"];
 
 #[derive(Debug, Default)]
@@ -108,9 +114,19 @@ async fn requests_stay_fast_and_resources_level_off() {
     cluster.start_all_with_settings("k05000,k10000,k15000", &settings);
     let client = cluster.client().await;
     cluster.wait_until_replicated(&client, 3).await;
+    let undo_window_ms = background::UNDO_WINDOW.as_millis().to_string();
+    cluster.nomad(&["config", "set", "data_undo_window_ms", &undo_window_ms]);
+    let views = background::prepare(&client).await;
 
     let (begin, duration) = (Instant::now(), Duration::from_secs(seconds));
     let load = tokio::spawn(load(client.clone(), begin, begin + duration));
+    let background = {
+        let client = client.clone();
+        let runtime = Handle::current();
+        // The loop below blocks this thread, and the background work is not `Send`.
+        let work = move || runtime.block_on(background::run(client, views, begin, begin + duration));
+        std::thread::Builder::new().stack_size(BACKGROUND_STACK_BYTES).spawn(work).unwrap()
+    };
     let (mut resharder, mut steps) = (Resharder::new(Rng::from_seed(60)), interval(STEP_INTERVAL));
     let (mut peaks, mut faults) = ([[0; RESOURCES.len()]; 4], 0);
     loop {
@@ -136,11 +152,14 @@ async fn requests_stay_fast_and_resources_level_off() {
 
     let tally = load.await.unwrap();
     println!("{tally:?}\n{:?}\npeaks of {RESOURCES:?} by quarter: {peaks:?}", resharder.done);
+    let background = background.join().inspect(|report| println!("{report:?}"));
     assert_eq!(faults, 2 * NODES + 1);
     assert!(resharder.done.contains_key("moved"));
     let applied = client.incr(COUNTER, 0).await.unwrap();
     assert!((0..=tally.increments_failed).contains(&(applied - tally.increments_acknowledged)), "{applied}");
     cluster.wait_for_equal_digests(&client, Duration::from_secs(60)).await;
+    background.expect("the background work has panicked; see above").assert_complete();
+    println!("the increments, the digests and the background work are right");
     assert!(1000 * tally.missed <= tally.requests);
     for (n, name) in RESOURCES.iter().enumerate() {
         assert!(peaks[3][n] <= peaks[2][n] + peaks[2][n] / 10, "the {name} keep growing");

@@ -41,7 +41,11 @@ fn shards(cluster: &Cluster) -> Vec<Value> {
     let mut all = succeeds(cluster, "shard ls -o json").json();
     let mut all = std::mem::take(all.as_array_mut().expect("a list"));
     all.retain(|shard| shard["id"] != 0);
-    all.sort_by_key(|shard| shard["start"].as_str().unwrap_or("").to_owned());
+    // The hidden keys, such as index entries, follow all user keys.
+    all.sort_by_key(|shard| {
+        let start = shard["start"].as_str().unwrap_or("");
+        (start.starts_with("_/"), start.to_owned())
+    });
     all
 }
 

@@ -1,10 +1,12 @@
 //! The executable. It passes its arguments to [`nodenomad::cmd`], which determines the exit code.
 
+use nodenomad::node::heap;
+
 /// Memory is often allocated on one thread and freed on another, which mimalloc handles efficiently.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: heap::Allocator = heap::Allocator;
 
 fn main() -> std::process::ExitCode {
-    nodenomad::node::heap::disable_auto_purge();
+    heap::disable_auto_purge();
     nodenomad::cmd::main(std::env::args_os())
 }

@@ -1,4 +1,4 @@
-//! Controls when the allocator purges freed memory, that is, returns it to the operating system.
+//! The global allocator, mimalloc, and when it purges freed memory, that is, returns it to the operating system.
 //!
 //! By default, the allocator purges memory that was freed a second ago as soon as any thread requests more.
 //! That thread was often the one that applies writes. After a flush there are hundreds of MiB to purge, so
@@ -10,14 +10,18 @@
 //! memory that they found.
 //!
 //! Guarantees: after [`disable_auto_purge`], memory is returned only by [`purge`]. Relies on `main`
-//! installing mimalloc as the global allocator; with another allocator this module has no effect. The caller
+//! installing [`Allocator`]; with an allocator other than mimalloc this module has no effect. The caller
 //! decides when to purge.
 
+use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
 use std::ffi::c_long;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use libmimalloc_sys::{mi_collect, mi_option_set, mi_option_t};
+use libmimalloc_sys::{
+    mi_collect, mi_free, mi_malloc, mi_malloc_aligned, mi_option_set, mi_option_t, mi_realloc_aligned,
+    mi_zalloc_aligned,
+};
 
 /// `mi_option_purge_delay` in mimalloc.h of version 3; the bindings do not name it.
 const PURGE_DELAY: mi_option_t = 15;
@@ -30,6 +34,46 @@ static PURGE_COUNT: AtomicU64 = AtomicU64::new(0);
 thread_local! {
     /// The value of `PURGE_COUNT` when this thread last collected.
     static LAST_COLLECTED: Cell<u64> = const { Cell::new(0) };
+}
+
+/// mimalloc as a global allocator.
+///
+/// The `mimalloc` crate passes every request to `mi_malloc_aligned`. Unless a free block is at hand or the size class
+/// is a power of two, that function takes a slow path and pads the size, often into the next class. Most requests need
+/// only the alignment of a word, which every block has.
+pub struct Allocator;
+
+// SAFETY: mimalloc is thread-safe, and returns null or a block of at least the requested size. Each block is aligned to
+// a word, or to the alignment that is passed. Blocks of either kind can be resized and freed by the same functions.
+unsafe impl GlobalAlloc for Allocator {
+    #[inline]
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: both functions accept any size, and the alignment of a layout is a power of two.
+        unsafe {
+            match layout.align() <= align_of::<usize>() {
+                true => mi_malloc(layout.size()).cast(),
+                false => mi_malloc_aligned(layout.size(), layout.align()).cast(),
+            }
+        }
+    }
+
+    #[inline]
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: as in `alloc`.
+        unsafe { mi_zalloc_aligned(layout.size(), layout.align()).cast() }
+    }
+
+    #[inline]
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
+        // SAFETY: the caller guarantees that the block came from this allocator and has not been freed.
+        unsafe { mi_realloc_aligned(block.cast(), new_size, layout.align()).cast() }
+    }
+
+    #[inline]
+    unsafe fn dealloc(&self, block: *mut u8, _: Layout) {
+        // SAFETY: as in `realloc`.
+        unsafe { mi_free(block.cast()) }
+    }
 }
 
 /// Keeps freed memory in the process until [`purge`] is called. Call this before starting any thread.
@@ -62,8 +106,36 @@ mod tests {
 
     use super::*;
 
-    /// Options are identified by number, and another version of mimalloc may number them differently.
+    /// One test, because an allocation reads the options.
     #[test]
+    fn allocator_aligns_blocks_and_takes_the_purge_delay() {
+        option_number_selects_the_purge_delay();
+        for align in [1, 8, 16, 64, 4096] {
+            for size in [1, 8, 24, 40, 100, 1032, 70_000] {
+                let small = Layout::from_size_align(size, align).unwrap();
+                let large = Layout::from_size_align(3 * size, align).unwrap();
+                let is_aligned = |block: *mut u8| !block.is_null() && block.addr().is_multiple_of(align);
+                // SAFETY: no size is zero. Each block is accessed within its size, and freed once with its layout.
+                unsafe {
+                    // Several at once, because the first block of a page is aligned by chance.
+                    for block in [(); 4].map(|()| Allocator.alloc(small)) {
+                        assert!(is_aligned(block), "{block:?} for {small:?}");
+                        block.write(7);
+                        let block = Allocator.realloc(block, small, large.size());
+                        assert!(is_aligned(block), "{block:?} for {large:?}");
+                        assert_eq!(block.read(), 7);
+                        Allocator.dealloc(block, large);
+                    }
+                    let zeroed = Allocator.alloc_zeroed(large);
+                    assert!(is_aligned(zeroed), "{zeroed:?} for {large:?}");
+                    assert_eq!(zeroed.read(), 0);
+                    Allocator.dealloc(zeroed, large);
+                }
+            }
+        }
+    }
+
+    /// Options are identified by number, and another version of mimalloc may number them differently.
     fn option_number_selects_the_purge_delay() {
         // SAFETY: no other test of this process reads or sets options.
         let delay_ms = || unsafe { mi_option_get(PURGE_DELAY) };

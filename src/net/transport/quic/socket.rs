@@ -13,6 +13,8 @@
 //! - A closed port costs other peers no datagram, and does not stop the endpoint: guarded by
 //!   `tests::error_of_an_earlier_datagram_does_not_drop_the_next`,
 //!   `net::transport::quic::tests::closed_port_is_reported_and_other_peers_stay_connected`.
+//! - No datagram stays in the queue until another arrives: guarded by
+//!   `tests::only_a_full_batch_is_followed_by_another_receive`.
 
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
@@ -21,7 +23,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 
-use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
+use quinn::udp::{BATCH_SIZE, RecvMeta, Transmit, UdpSocketState};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use socket2::SockRef;
 use tokio::io::Interest;
@@ -32,6 +34,10 @@ use super::TransportCounts;
 
 /// How often a failed send is repeated. Further errors can arrive between the attempts.
 const SEND_RETRIES: usize = 2;
+/// Whether a receive that leaves buffers unused makes another receive needless until the next readiness event.
+/// `recvmmsg` ends a batch early only if the queue is empty, or if an error has arrived during the call. The event of
+/// such an error also reports the datagrams that are left.
+const SHORT_BATCH_EMPTIES_QUEUE: bool = cfg!(target_os = "linux");
 
 #[derive(Debug)]
 pub(super) struct CountingSocket {
@@ -106,9 +112,17 @@ impl AsyncUdpSocket for CountingSocket {
     ) -> Poll<io::Result<usize>> {
         loop {
             ready!(self.io.poll_recv_ready(cx))?;
-            let received =
-                self.io.try_io(Interest::READABLE, || self.state.recv((&self.io).into(), buffers, meta));
-            if let Ok(received) = received {
+            let mut received = None;
+            let _ = self.io.try_io(Interest::READABLE, || -> io::Result<()> {
+                let count = self.state.recv((&self.io).into(), buffers, meta)?;
+                received = Some(count);
+                // This error makes tokio clear the readiness, unless another event has arrived in the meantime.
+                match SHORT_BATCH_EMPTIES_QUEUE && count < buffers.len().min(BATCH_SIZE) {
+                    true => Err(io::ErrorKind::WouldBlock.into()),
+                    false => Ok(()),
+                }
+            });
+            if let Some(received) = received {
                 let bytes = meta[..received].iter().map(|one| one.len as u64).sum();
                 self.counts.received_bytes.inc_by(bytes);
                 return Poll::Ready(Ok(received));
@@ -164,6 +178,28 @@ mod tests {
 
     fn datagram(destination: SocketAddr) -> Transmit<'static> {
         Transmit { destination, ecn: None, contents: b"x", segment_size: None, src_ip: None }
+    }
+
+    #[tokio::test]
+    async fn only_a_full_batch_is_followed_by_another_receive() {
+        let socket = CountingSocket::new(bind(), Arc::default()).unwrap();
+        let peer = bind();
+        let mut memory = [[0; 8]; 2];
+        let mut buffers = memory.each_mut().map(|buffer| IoSliceMut::new(buffer));
+        let mut meta = [RecvMeta::default(); 2];
+        // Three datagrams fill one batch and start another.
+        for sent in [3, 1, 3] {
+            for _ in 0..sent {
+                peer.send_to(b"x", socket.local_addr().unwrap()).unwrap();
+            }
+            let mut received = 0;
+            while received < sent {
+                let count = poll_fn(|cx| socket.poll_recv(cx, &mut buffers, &mut meta)).await.unwrap();
+                received += count;
+                let is_readable = socket.io.try_io(Interest::READABLE, || Ok(())).is_ok();
+                assert_eq!(is_readable, count == 2, "{received} of {sent} datagrams, {count} in this batch");
+            }
+        }
     }
 
     #[tokio::test]

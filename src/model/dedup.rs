@@ -36,10 +36,13 @@
 //!   `tests::stored_form_round_trips`,
 //!   `node::store::tests::versions::digest_does_not_depend_on_flush_timing`.
 
+mod window;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::time::Timestamp;
 use super::wire::{self, Identity, Outcome, Refusal};
+use window::OutcomeWindow;
 
 /// Maximum number of clients in a shard's table.
 pub const CLIENTS_MAX: usize = 4096;
@@ -75,7 +78,7 @@ struct ClientRows {
     lowest_awaited: u64,
     touched: Timestamp,
     since: Timestamp,
-    outcomes: BTreeMap<u64, Outcome>,
+    outcomes: OutcomeWindow,
 }
 
 /// The size of a deduplication table.
@@ -102,7 +105,7 @@ impl DedupTable {
     /// Checks whether a write is a duplicate, using only its identity.
     pub fn check(&self, identity: &Identity) -> DedupVerdict {
         let client = self.clients.get(&identity.client);
-        if let Some(outcome) = client.and_then(|rows| rows.outcomes.get(&identity.sequence)) {
+        if let Some(outcome) = client.and_then(|rows| rows.outcomes.get(identity.sequence)) {
             return DedupVerdict::Repeat(outcome.clone());
         }
         if identity.sequence < identity.lowest_awaited
@@ -127,7 +130,7 @@ impl DedupTable {
 
     /// Returns the stored outcome of a write, if the table still has it.
     pub fn outcome(&self, client: u64, sequence: u64) -> Option<&Outcome> {
-        self.clients.get(&client)?.outcomes.get(&sequence)
+        self.clients.get(&client)?.outcomes.get(sequence)
     }
 
     /// Records the outcome of the write `identity`, which was evaluated at `stamp`. Evicts clients if the
@@ -140,18 +143,12 @@ impl DedupTable {
         });
         rows.touched = rows.touched.max(stamp);
         rows.lowest_awaited = rows.lowest_awaited.max(identity.lowest_awaited);
-        while let Some(oldest) = rows.outcomes.first_entry() {
-            if *oldest.key() >= rows.lowest_awaited {
-                break;
-            }
-            oldest.remove();
-            self.outcomes -= 1;
+        self.outcomes -= rows.outcomes.len();
+        rows.outcomes.drop_below(rows.lowest_awaited);
+        if let Some(kept) = final_outcome(outcome) {
+            rows.outcomes.insert(identity.sequence, kept);
         }
-        if let Some(kept) = final_outcome(outcome)
-            && rows.outcomes.insert(identity.sequence, kept).is_none()
-        {
-            self.outcomes += 1;
-        }
+        self.outcomes += rows.outcomes.len();
         self.evict();
     }
 
@@ -192,11 +189,10 @@ impl DedupTable {
     pub fn from_wire(clients: Vec<wire::Client>, forgotten: Timestamp) -> DedupTable {
         let mut table = DedupTable { forgotten, ..DedupTable::default() };
         for stored in clients {
-            let outcomes: BTreeMap<_, _> = stored
-                .remembered
-                .into_iter()
-                .map(|row| (row.sequence, row.outcome.unwrap_or_default()))
-                .collect();
+            let mut outcomes = OutcomeWindow::default();
+            for row in stored.remembered {
+                outcomes.insert(row.sequence, row.outcome.unwrap_or_default());
+            }
             let touched = Timestamp(stored.touched);
             table.outcomes += outcomes.len();
             table.by_touch.insert((touched, stored.client));
@@ -221,10 +217,12 @@ impl DedupTable {
             rows.lowest_awaited = rows.lowest_awaited.max(theirs.lowest_awaited);
             rows.touched = rows.touched.max(theirs.touched);
             rows.since = rows.since.max(theirs.since);
-            for (sequence, outcome) in &theirs.outcomes {
-                rows.outcomes.entry(*sequence).or_insert_with(|| outcome.clone());
+            for (sequence, outcome) in theirs.outcomes.iter() {
+                if rows.outcomes.get(*sequence).is_none() {
+                    rows.outcomes.insert(*sequence, outcome.clone());
+                }
             }
-            rows.outcomes = rows.outcomes.split_off(&rows.lowest_awaited);
+            rows.outcomes.drop_below(rows.lowest_awaited);
         }
         self.forgotten = self.forgotten.max(other.forgotten);
         self.outcomes = self.clients.values().map(|rows| rows.outcomes.len()).sum();

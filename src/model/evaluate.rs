@@ -463,9 +463,7 @@ impl ShardState {
         if check(write).is_err() {
             return Some(Refusal::Invalid);
         }
-        let inside = |operation: &Operation| {
-            Key::from_internal(operation.key.clone()).is_ok_and(|key| range.contains(&key))
-        };
+        let inside = |operation: &Operation| range.contains_stored(&operation.key);
         (!write.operations.iter().all(inside)).then_some(Refusal::OutOfBounds)
     }
 

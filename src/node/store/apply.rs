@@ -147,7 +147,9 @@ impl Applier {
                 };
                 rows.has_new_bounds |=
                     matches!(entry.kind, Some(wire::entry::Kind::Split(_) | wire::entry::Kind::TakeOver(_)));
-                if !matches!(entry.kind, Some(wire::entry::Kind::Batch(_))) {
+                if let Some(wire::entry::Kind::Batch(batch)) = &entry.kind {
+                    rows.written.reserve(batch.writes.len());
+                } else {
                     // A split removes keys without a write. The other kinds are too rare to deserve an exception.
                     rows.shared.permanent_keys.clear();
                 }

@@ -28,6 +28,16 @@ fn unsupported_syntax_is_refused_by_name() {
         ("SELECT sum(a) ^OVER () FROM '/u/'", "a window function is not supported"),
         ("SELECT a FROM '/u/'; ^SELECT 1", "a second statement is not supported"),
     ]);
+    for (column, refused, alternative) in [
+        ("sum(a) OVER ()", "a window function", "ORDER BY with LIMIT"),
+        ("ROW_NUMBER() OVER (ORDER BY a)", "a window function", "ORDER BY with LIMIT"),
+        ("IIF(a > 1, 1, 0)", "the function IIF", "CASE WHEN"),
+        ("a GLOB 'x*'", "the operator GLOB", "LIKE or ILIKE"),
+    ] {
+        let error = parse(&format!("SELECT {column} FROM '/u/'")).unwrap_err();
+        assert_eq!(error.message, format!("{refused} is not supported"));
+        assert!(error.hint.as_deref().is_some_and(|hint| hint.starts_with(alternative)), "{error:?}");
+    }
 }
 
 #[test]

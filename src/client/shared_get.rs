@@ -14,6 +14,7 @@
 //!   `cluster::shared_gets::gets_share_requests_and_keep_their_own_results`.
 //! - A get joins only a request that is sent after its arrival, and ends by its deadline: guarded by
 //!   `cluster::shared_gets::shared_gets_are_never_stale_and_end_by_their_deadline`.
+//! - Sharing adds no wait: guarded by `client::tests::reads::shared_gets_wait_for_no_timer_and_no_response`.
 //! - A get does not fail at the deadline of an older one: guarded by
 //!   `client::tests::reads::a_shared_get_outlives_the_deadline_of_an_older_get`.
 //! - A shard that does not respond delays no other: guarded by `cluster::shared_gets::a_stalled_shard_delays_no_other`.

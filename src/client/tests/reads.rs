@@ -276,6 +276,24 @@ async fn gets_share_no_request_before_cluster_version_4() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn shared_gets_wait_for_no_timer_and_no_response() {
+    let fake = FakeCluster::new(&[]);
+    fake.set_cluster_version(SHARED_GETS_SINCE.0);
+    let client = populated_client(&fake).await;
+    fake.rule(|_, _| Some(Fault::Slow(10)));
+    let mut durations = Vec::new();
+    // Of ten gets, the last two share a request.
+    for (count, requests) in [(1, 1), (10, 9)] {
+        let begin = Instant::now();
+        let gets = futures_util::future::join_all((0..count).map(|_| client.get(b"a"))).await;
+        assert!(gets.iter().all(Result::is_ok), "{gets:?}");
+        assert_eq!(fake.take_requests().len(), requests);
+        durations.push(begin.elapsed());
+    }
+    assert!(durations[1] <= durations[0], "{durations:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_shared_get_outlives_the_deadline_of_an_older_get() {
     let fake = FakeCluster::new(&[]);
     fake.set_cluster_version(SHARED_GETS_SINCE.0);

@@ -18,6 +18,8 @@
 //!   `cluster::graph::sharing::shared_requests_obey_permissions_and_schemas`.
 //! - A locked key delays the other writes only briefly: guarded by
 //!   `cluster::graph::sharing::a_locked_vertex_does_not_block_the_other_writes_of_its_commit`.
+//! - A frozen key is not written, and delays no other write: guarded by
+//!   `cluster::graph::sharing::a_lock_or_a_freeze_holds_back_only_its_own_caller`.
 //! - After a split, writes to different shards stop sharing a commit: guarded by
 //!   `cluster::graph::sharing::shared_requests_follow_a_split`.
 

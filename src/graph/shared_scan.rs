@@ -8,6 +8,8 @@
 //!
 //! - A caller gets the rows that its own scan would return, in the same order: guarded by
 //!   `cluster::graph::sharing::concurrent_operations_share_requests_but_not_failures`.
+//! - A lock in one list delays the others only briefly: guarded by
+//!   `cluster::graph::sharing::a_lock_or_a_freeze_holds_back_only_its_own_caller`.
 
 use std::time::Duration;
 

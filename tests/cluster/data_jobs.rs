@@ -4,7 +4,7 @@ mod default_ttl;
 mod deletions;
 mod pages;
 mod permissions;
-mod reservations;
+pub mod reservations;
 mod undo;
 
 use std::collections::BTreeMap;

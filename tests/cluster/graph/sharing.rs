@@ -1,24 +1,27 @@
 //! Concurrent operations on one handle share their requests, and each still has the result that it would have alone.
 
 use std::collections::BTreeSet;
+use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 use nodenomad_client::{Client, Error};
 use nodenomad_graph::{Deletion, Direction, Edge, EdgeSelection, Graph, GraphError, GraphSnapshot, Vertex};
+use nodenomad_model::data_job::JobOrder;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::Key;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::{Owner, Prepare, Resolve, Transaction, outcome, step};
+use nodenomad_model::wire::{Identity, Owner, Prepare, Resolve, Transaction, outcome, step};
 use nodenomad_net::wire::ShardSplit;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_simulation::resharder::Resharder;
 use nodenomad_simulation::wire_client::{WireClient, execute_step, key, put};
-use nodenomad_simulation::{for_first, for_seeds};
+use nodenomad_simulation::{World, for_first, for_seeds};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::{PREFIX, assert_consistent, create, start};
+use crate::data_jobs::reservations::frozen;
 use crate::query::restricted_client;
 
 type Outcome<T = ()> = Result<T, GraphError>;
@@ -127,6 +130,22 @@ fn concurrent_operations_share_requests_but_not_failures() {
     });
 }
 
+/// Locks a row of the graph for a transaction that stays undecided until [`unlock`].
+async fn lock(world: &Rc<World>, name: &str) -> Identity {
+    let coordinator = WireClient::new(world, "coordinator");
+    let identity = coordinator.identity(coordinator.snapshot().await);
+    let fence = world.machine(0).node().view.current().fences.mark();
+    let part = Some(Transaction { then: vec![put(name, "{}")], fence, ..Transaction::default() });
+    let prepare = step::Kind::Prepare(Prepare { part, home: key("z").to_bytes() });
+    let locked = execute_step(world, name, identity, prepare).await;
+    assert!(matches!(locked.kind, Some(outcome::Kind::Prepared(_))), "{locked:?}");
+    identity
+}
+
+async fn unlock(world: &World, name: &str, identity: Identity) {
+    execute_step(world, name, identity, step::Kind::Resolve(Resolve { committed_at: 0 })).await;
+}
+
 #[test]
 fn a_locked_vertex_does_not_block_the_other_writes_of_its_commit() {
     for_seeds("a_locked_vertex_does_not_block_the_other_writes_of_its_commit", [1], |world| async move {
@@ -135,25 +154,57 @@ fn a_locked_vertex_does_not_block_the_other_writes_of_its_commit() {
         assert_written(&put_concurrently(&graph, &["a", "b"]).await);
 
         let name = "/g/Va\0\x01";
-        let coordinator = WireClient::new(&world, "coordinator");
-        let identity = coordinator.identity(coordinator.snapshot().await);
-        let fence = world.machine(0).node().view.current().fences.mark();
-        let part = Some(Transaction { then: vec![put(name, "{}")], fence, ..Transaction::default() });
-        let prepare = step::Kind::Prepare(Prepare { part, home: key("z").to_bytes() });
-        let locked = execute_step(&world, name, identity, prepare).await;
-        assert!(matches!(locked.kind, Some(outcome::Kind::Prepared(_))), "{locked:?}");
-
+        let identity = lock(&world, name).await;
         let vertices = ["a", "b"].map(|id| Vertex::new(id).with("n", 1));
         let unrelated = async {
             let start = Instant::now();
             graph.put_vertex(&vertices[1]).await.unwrap();
             let waited = start.elapsed();
-            execute_step(&world, name, identity, step::Kind::Resolve(Resolve { committed_at: 0 })).await;
+            unlock(&world, name, identity).await;
             waited
         };
         let (written, waited) = join(graph.put_vertex(&vertices[0]), unrelated).await;
         written.unwrap();
         assert!(waited < Duration::from_millis(700), "{waited:?}");
+        for vertex in vertices {
+            assert_eq!(graph.vertex(&vertex.id).await.unwrap(), Some(vertex));
+        }
+    });
+}
+
+#[test]
+fn a_lock_or_a_freeze_holds_back_only_its_own_caller() {
+    for_seeds("a_lock_or_a_freeze_holds_back_only_its_own_caller", [1], |world| async move {
+        let client = world.start_single_node().await;
+        let graph = create(&client).await;
+        assert_written(&put_concurrently(&graph, &["a", "b"]).await);
+        assert_written(&link_concurrently(&graph, &[("a", "b"), ("b", "a")]).await);
+
+        // This row is among the outgoing edges of `a`.
+        let name = "/g/Va\0\x01oz";
+        let identity = lock(&world, name).await;
+        let snapshot = graph.snapshot().await.unwrap();
+        let outgoing = EdgeSelection::default();
+        let unrelated = async {
+            let start = Instant::now();
+            assert_eq!(list(&snapshot, "b", &outgoing).await.unwrap(), [Edge::new("b", "plain", "a")]);
+            let waited = start.elapsed();
+            unlock(&world, name, identity).await;
+            waited
+        };
+        let (edges, waited) = join(list(&snapshot, "a", &outgoing), unrelated).await;
+        assert_eq!(edges.unwrap(), [Edge::new("a", "plain", "b")]);
+        assert!(waited < Duration::from_millis(700), "{waited:?}");
+
+        let job = frozen(&world, &client, "/g/Va").await;
+        let vertices = ["a", "b"].map(|id| Vertex::new(id).with("n", 1));
+        let unrelated = async {
+            graph.put_vertex(&vertices[1]).await.unwrap();
+            assert_eq!(graph.vertex("a").await.unwrap(), Some(Vertex::new("a")), "the vertex is frozen");
+            client.order_job(job.id, JobOrder::Finish).await.unwrap();
+        };
+        let (written, ()) = join(graph.put_vertex(&vertices[0]), unrelated).await;
+        written.unwrap();
         for vertex in vertices {
             assert_eq!(graph.vertex(&vertex.id).await.unwrap(), Some(vertex));
         }

@@ -22,6 +22,12 @@ struct Cluster {
     gateways: Rc<RedisGateways>,
 }
 
+/// What the clients of a counter have seen.
+struct Counted {
+    increments: usize,
+    slowest: Duration,
+}
+
 impl Cluster {
     async fn start(world: &Rc<World>) -> Cluster {
         let (client, gateways) = (world.start_cluster(3).await, RedisGateways::new(world));
@@ -64,8 +70,8 @@ impl Cluster {
     }
 
     /// Increments a counter through these nodes while `disturb` runs. Checks that each increment took effect once and
-    /// got its own reply, and returns the longest wait.
-    async fn count_during(&self, nodes: &[usize], disturb: impl Future<Output = ()>) -> Duration {
+    /// got its own reply.
+    async fn count_during(&self, nodes: &[usize], disturb: impl Future<Output = ()>) -> Counted {
         let (stop, slowest) = (Cell::new(false), Cell::new(Duration::ZERO));
         self.contend("counter").await;
         let count = async |n: &usize| {
@@ -92,7 +98,7 @@ impl Cluster {
         let total = execute(&mut self.connect(nodes[0]).await, "HINCRBY counter field 0").await;
         assert_eq!(total, RespReply::Integer(replies.len() as i64));
         execute(&mut self.connect(nodes[0]).await, "DEL counter").await;
-        slowest.get()
+        Counted { increments: replies.len(), slowest: slowest.get() }
     }
 }
 
@@ -202,6 +208,37 @@ fn every_reply_survives_a_failure_of_the_leader() {
     });
 }
 
+#[test]
+fn every_event_survives_a_crash_of_the_leader() {
+    for_seeds("every_event_survives_a_crash_of_the_leader", [1], |world| async move {
+        let cluster = Cluster::start(&world).await;
+        for n in 0..3 {
+            execute(&mut cluster.connect(n).await, "CONFIG SET notify-keyspace-events Eh").await;
+        }
+        let mut subscriber = cluster.connect(2).await;
+        execute(&mut subscriber, "SUBSCRIBE __keyevent@0__:hincrby").await;
+        let event = |key: &'static str| {
+            let words = ["message", "__keyevent@0__:hincrby", key];
+            Some(RespReply::Array(Some(words.map(|text| RespReply::Bulk(Some(text.into()))).to_vec())))
+        };
+        // Only some crashes fall between a confirmation and its response.
+        while cluster.resolved() == 0 {
+            let increments =
+                cluster.count_during(&[1, 2], async { world.machine(0).crash() }).await.increments;
+            sleep(5 * SECOND).await;
+            execute(&mut cluster.connect(1).await, "HINCRBY end field 1").await;
+            // The read of the total is an increment too.
+            for n in 0..=increments {
+                assert_eq!(subscriber.receive().await, event("counter"), "event {n} of {increments} + 1");
+            }
+            assert_eq!(subscriber.receive().await, event("end"));
+            world.start_all().await;
+            sleep(5 * SECOND).await;
+            cluster.restore_leader().await;
+        }
+    });
+}
+
 /// The leader goes on committing, which would make the shard drop an outcome that is not kept for the origin.
 #[test]
 fn an_origin_learns_the_outcome_of_a_lost_response_from_the_shard() {
@@ -246,7 +283,7 @@ fn a_failed_origin_delays_the_other_nodes_only_briefly() {
             tokio::select! { biased; () = pause => {}, () = commands => {} }
             sleep(SECOND).await;
         };
-        let slowest = cluster.count_during(&[0, 1], fail).await;
+        let slowest = cluster.count_during(&[0, 1], fail).await.slowest;
         assert!(slowest < 2 * SECOND, "{slowest:?}");
         world.machine(2).resume();
     });

@@ -25,6 +25,8 @@
 //!
 //! - A forwarded job takes effect at most once, and its client gets the reply, when the executor fails or a response is
 //!   lost: guarded by `cluster::redis_forwarding::every_reply_survives_a_failure_of_the_leader`.
+//! - Its keyspace events are then published once: guarded by
+//!   `cluster::redis_forwarding::every_event_survives_a_crash_of_the_leader`.
 //! - The executor acts with the permissions of the origin's caller: guarded by
 //!   `redis::batches::a_forwarded_script_has_the_permissions_of_its_user`.
 

@@ -90,5 +90,11 @@ fn slow_shards_followers_and_links_add_a_bounded_wait() {
         let without_follower = latency(healthy, 10).await;
         assert!(without_follower < usual * 3 / 2, "{without_follower:?} with a hung disk, against {usual:?}");
         world.machine(2).gate.open();
+
+        // Unlike a hung disk, a paused process also leaves the shared connection unread.
+        world.machine(2).pause();
+        let without_peer = latency(healthy, 10).await;
+        assert!(without_peer < usual * 3 / 2, "{without_peer:?} with a paused follower, against {usual:?}");
+        world.machine(2).resume();
     });
 }

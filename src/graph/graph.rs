@@ -330,6 +330,12 @@ fn is_graph_at(stored: &StoredSchema, prefix: &str) -> bool {
     stored.record.prefix == prefix.as_bytes() && stored.schema.graph().is_some()
 }
 
+/// The properties as they are stored, without those that are null.
+fn value_of(properties: &Properties) -> Value {
+    let present = properties.iter().filter(|(_, value)| !value.is_null());
+    Value::Object(present.map(|(name, value)| (name.clone(), Json::clone(value).into())).collect())
+}
+
 /// Derives the name of a graph's schema from its prefix.
 fn schema_name(prefix: &str) -> String {
     let words: Vec<&str> =
@@ -379,27 +385,28 @@ impl Definition {
     /// Anticipates the validation of a vertex by the cluster.
     pub fn check_vertex(&self, vertex: &Vertex) -> Result<(), GraphError> {
         let label = vertex.label.as_deref().unwrap_or_default();
-        self.check("label", label, &vertex.properties, |value| self.schema.schema.validate_as(label, value))
+        let is_listed = self.rules().vertices.contains_key(label);
+        let checked = is_listed.then(|| self.schema.schema.validate_as(label, &value_of(&vertex.properties)));
+        self.explain("label", label, checked.flatten())
     }
 
     /// Anticipates the validation of an edge by the cluster, which does not check the labels of its ends.
     pub fn check_edge(&self, edge: &Edge) -> Result<(), GraphError> {
         let name = &edge.id.edge_type;
-        self.check("edge type", name, &edge.properties, |value| self.schema.schema.validate_edge(name, value))
+        let is_listed = self.rules().edges.contains_key(name);
+        let checked = is_listed.then(|| self.schema.schema.validate_edge(name, &value_of(&edge.properties)));
+        self.explain("edge type", name, checked.flatten())
     }
 
-    fn check(
+    /// `checked` is `None` if the schema does not list the label or the edge type.
+    fn explain(
         &self,
         kind: &str,
         name: &str,
-        properties: &Properties,
-        validate: impl FnOnce(&Value) -> Option<Result<(), Violation>>,
+        checked: Option<Result<(), Violation>>,
     ) -> Result<(), GraphError> {
         let refusal = |rule: &dyn Display| self.violation(kind, name, rule);
-        let present = properties.iter().filter(|(_, value)| !value.is_null());
-        let value =
-            Value::Object(present.map(|(name, value)| (name.clone(), Json::clone(value).into())).collect());
-        let Some(checked) = validate(&value) else {
+        let Some(checked) = checked else {
             let unlisted = || refusal(&format!("the schema does not list this {kind}"));
             return if self.rules().open { Ok(()) } else { Err(unlisted()) };
         };

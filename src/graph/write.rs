@@ -112,14 +112,22 @@ impl Graph {
         self.write_vertices(vertices, false).await
     }
 
-    async fn write_vertices(&self, vertices: &[Vertex], replace: bool) -> Outcome<u64> {
-        let latest: BTreeMap<&str, &Vertex> =
-            vertices.iter().map(|vertex| (vertex.id.as_str(), vertex)).collect();
+    /// Returns the row of the last vertex with each ID, sorted by ID.
+    fn vertex_rows<'v>(&self, vertices: &'v [Vertex]) -> Outcome<Vec<VertexRow<'v>>> {
+        // The cluster is idle until all vertices are encoded. In the order of their IDs, each would be a cache miss.
+        let mut values: Vec<Outcome<Bytes>> = vertices.iter().map(encode_vertex).collect();
+        let latest: BTreeMap<&str, usize> =
+            vertices.iter().map(|vertex| vertex.id.as_str()).zip(0..).collect();
         let mut rows = Vec::with_capacity(latest.len());
-        for (id, vertex) in latest {
-            let value = encode_vertex(vertex)?;
+        for (id, position) in latest {
+            let value = std::mem::replace(&mut values[position], Ok(Bytes::new()))?;
             rows.push(VertexRow { id, key: self.layout().vertex(id), value });
         }
+        Ok(rows)
+    }
+
+    async fn write_vertices(&self, vertices: &[Vertex], replace: bool) -> Outcome<u64> {
+        let rows = self.vertex_rows(vertices)?;
         // A transaction within one shard writes its rows in one step, without locking them first.
         let map = self.client().map();
         let shard = |row: &VertexRow<'_>| map.route(&row.key).map(|route| route.shard);
@@ -242,8 +250,12 @@ impl Graph {
         for edge in edges {
             let (keys, value) = self.edge_rows(edge, definition).ok()?;
             write.rows.extend(keys.into_iter().map(|key| (key, value.clone())));
-            write.present.extend([self.layout().vertex(&edge.id.from), self.layout().vertex(&edge.id.to)]);
         }
+        let mut ends =
+            Vec::from_iter(edges.iter().flat_map(|edge| [edge.id.from.as_str(), edge.id.to.as_str()]));
+        ends.sort_unstable();
+        ends.dedup();
+        write.present = ends.into_iter().map(|id| self.layout().vertex(id)).collect();
         Some(write)
     }
 

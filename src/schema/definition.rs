@@ -177,6 +177,11 @@ impl Schema {
     /// Validates a stored row. The labels at the ends of an edge are not checked.
     pub fn validate_row(&self, name: &[u8], stored: &[u8]) -> Result<(), Violation> {
         match (self.role(name), self.graph()) {
+            (RowRole::Document, Some(graph))
+                if graph.open && graph.vertices.is_empty() && is_small_object(stored) =>
+            {
+                Ok(())
+            }
             (RowRole::Document, _) => self.validate(&Schema::parse_document(stored)?),
             (RowRole::Edge(edge_type), Some(graph)) => match self.rules().edges.get(edge_type) {
                 Some(&id) if stored.is_empty() => self.rules().validate(id, &Value::Object(BTreeMap::new())),
@@ -206,6 +211,13 @@ impl Schema {
             ))),
         }
     }
+}
+
+/// If this returns true, [`Schema::parse_document`] accepts the value. Unlike that function, it builds nothing.
+fn is_small_object(stored: &[u8]) -> bool {
+    stored.starts_with(b"{")
+        && stored.len() <= json::VALUES_MAX / json::OBJECT_WEIGHT
+        && json::for_each_field(stored, |_, _| {})
 }
 
 /// Splits a graph key after its first name.

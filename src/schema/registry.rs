@@ -47,17 +47,22 @@ impl Schemas {
         self.iter().filter(move |schema| prefixes_overlap(&schema.record.prefix, prefix))
     }
 
-    /// If a key, given in its stored form, holds a plain row or a vertex, returns its schema and its name.
-    fn of_document<'k>(&self, stored: &'k [u8]) -> Option<(&StoredSchema, &'k [u8])> {
+    /// If a key, given in its stored form, holds a plain row or a vertex, returns its schema and its name. A schema
+    /// that is not relevant to the caller is skipped before the key is parsed.
+    fn of_document<'k>(
+        &self,
+        stored: &'k [u8],
+        is_relevant: impl FnOnce(&StoredSchema) -> bool,
+    ) -> Option<(&StoredSchema, &'k [u8])> {
         let name = governed_name(stored)?;
         let (_, found) = self.0.range::<[u8], _>((Bound::Unbounded, Bound::Included(name))).next_back()?;
-        (!found.record.dropped && found.schema.role(name) == RowRole::Document)
+        (!found.record.dropped && is_relevant(found.as_ref()) && found.schema.role(name) == RowRole::Document)
             .then_some((found.as_ref(), name))
     }
 
     /// Returns the schema of a key, given in its stored form, if writes of the key must update indexes.
     pub fn indexed(&self, stored: &[u8]) -> Option<&StoredSchema> {
-        self.of_document(stored).map(|(schema, _)| schema).filter(|schema| !schema.record.indexes.is_empty())
+        self.of_document(stored, |schema| !schema.record.indexes.is_empty()).map(|(schema, _)| schema)
     }
 
     /// Returns the schema and the index to which an entry belongs.
@@ -72,7 +77,7 @@ impl Schemas {
     #[doc(hidden)]
     pub fn validation_steps(&self, operation: &Operation) -> usize {
         let Some(operation::Change::Put(put)) = &operation.change else { return 0 };
-        let found = self.of_document(&operation.key);
+        let found = self.of_document(&operation.key, |stored| stored.schema.rules().steps_per_byte.is_some());
         found.and_then(|(stored, _)| stored.schema.rules().budget(|| put.value.len())).unwrap_or(0)
     }
 
@@ -84,7 +89,7 @@ impl Schemas {
         if parse_key(&operation.key).is_some_and(|(_, id)| id != PROGRESS_ID) {
             return Err("only the cluster can write index entries".to_owned());
         }
-        let Some((stored, name)) = self.of_document(&operation.key) else { return Ok(()) };
+        let Some((stored, name)) = self.of_document(&operation.key, |_| true) else { return Ok(()) };
         let checked = match &operation.change {
             Some(operation::Change::Put(put)) if put.kind == RowKind::Value.number() => {
                 stored.schema.validate_row(name, &put.value)

@@ -138,6 +138,23 @@ fn graph_rows_follow_their_label_or_type() {
 }
 
 #[test]
+fn a_graph_without_labels_accepts_exactly_the_objects_that_can_be_parsed() {
+    let open = schema_with(r#""x-graph": {"open": true}"#);
+    let nested = |depth: usize| format!(r#"{{"a":{}{}}}"#, "[".repeat(depth), "]".repeat(depth));
+    let deepest = nested(127);
+    let too_deep = nested(128);
+    let too_many = format!(r#"{{"a":[{}0]}}"#, "{},".repeat(110_000));
+    let valid = ["{}", " {}", r#"{"label": 1, "a": [1e999, "b"]}"#, deepest.as_str()];
+    let invalid = ["", "[]", "7", "{", "{} 1", r#"{"a": tru}"#, too_deep.as_str(), too_many.as_str()];
+    for row in valid.into_iter().chain(invalid) {
+        let checked = open.validate_row(b"/p/Va\0\x01", row.as_bytes());
+        assert_eq!(checked.is_ok(), valid.contains(&row), "{row:.40}: {checked:?}");
+    }
+    let closed = schema_with(r#""x-graph": {"open": false}"#);
+    assert!(closed.validate_row(b"/p/Va\0\x01", b"{}").is_err(), "a closed graph requires a listed label");
+}
+
+#[test]
 fn versions_keep_unchanged_indexes_and_remember_removed_fields() {
     let first = applied(None, PERSON);
     let second = applied(Some(&first), &PERSON.replace("\"age\"", "\"years\""));

@@ -1,22 +1,30 @@
-//! Request batching without a timer: callers that are ready to run at the same moment share one request.
+//! Request batching: concurrent callers share one request, which is sent after all of them have arrived.
 //!
 //! A caller adds its item to the open batch for its key, and yields to the other tasks once. The first caller that
-//! resumes closes the batch and sends it, so a request starts after all its callers have arrived, and never waits for
-//! another request. The callers of one response tend to return together, which keeps batches large under load.
+//! resumes closes the batch and sends it. On several threads this alone gives small batches, because an idle thread
+//! resumes its caller at once. So while [`IN_FLIGHT_MAX`] batches of a key are in progress, the next one stays open until
+//! all callers of one of them have their results, until it is full, or for [`WAIT_MAX`].
 //!
 //! Any waiting caller drives the request. The item of a cancelled caller is still sent, unless all are cancelled.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::time::sleep;
 
 use crate::rounds::SharedFuture;
 
 /// The maximum number of items in a batch.
 const ITEMS_MAX: usize = 64;
+/// The number of batches of one key that are sent without a wait. With two, the client and the node work in parallel.
+const IN_FLIGHT_MAX: usize = 2;
+/// The longest wait for an earlier batch, so that a slow link, a slow disk or a lock does not limit the throughput.
+const WAIT_MAX: Duration = Duration::from_millis(2);
 
 /// The results of a batch, in the order of its items. A caller whose result is missing must send its own request.
 pub(crate) type Results<T> = Vec<Option<T>>;
@@ -27,6 +35,11 @@ pub(crate) struct Batches<K, I, T>(Mutex<BTreeMap<K, Weak<Batch<I, T>>>>);
 struct Batch<I, T> {
     /// Empty once the batch is closed.
     items: Mutex<Vec<I>>,
+    /// Each batch inherits the semaphore of the previous one with its key.
+    in_flight: Arc<Semaphore>,
+    filled: Arc<Notify>,
+    /// Completes when the batch can be sent, and then holds its permit until the batch is dropped.
+    turn: SharedFuture<Option<Arc<OwnedSemaphorePermit>>>,
     results: OnceLock<SharedFuture<Arc<Mutex<Results<T>>>>>,
 }
 
@@ -46,6 +59,7 @@ impl<K: Ord, I, T: Send + 'static> Batches<K, I, T> {
     ) -> Option<T> {
         let (batch, position) = self.add(key, item);
         tokio::task::yield_now().await;
+        batch.turn.clone().await;
         let results = batch.close(send).await;
         results.lock().get_mut(position)?.take()
     }
@@ -53,18 +67,41 @@ impl<K: Ord, I, T: Send + 'static> Batches<K, I, T> {
     /// Returns the item's batch, and its position in that batch.
     fn add(&self, key: K, item: I) -> (Arc<Batch<I, T>>, usize) {
         let mut latest = self.0.lock();
-        if let Some(batch) = latest.get(&key).and_then(Weak::upgrade) {
+        let previous = latest.get(&key).and_then(Weak::upgrade);
+        if let Some(batch) = &previous {
             let mut items = batch.items.lock();
             let position = items.len();
             if (1..ITEMS_MAX).contains(&position) {
                 items.push(item);
+                if items.len() == ITEMS_MAX {
+                    batch.filled.notify_one();
+                }
                 return (batch.clone(), position);
             }
         }
-        let batch = Arc::new(Batch { items: Mutex::new(vec![item]), results: OnceLock::new() });
+        let in_flight =
+            previous.map_or_else(|| Arc::new(Semaphore::new(IN_FLIGHT_MAX)), |batch| batch.in_flight.clone());
+        let filled = Arc::new(Notify::new());
+        let turn = wait_for_turn(in_flight.clone(), filled.clone()).boxed().shared();
+        let batch = Arc::new(Batch {
+            items: Mutex::new(vec![item]),
+            in_flight,
+            filled,
+            turn,
+            results: OnceLock::new(),
+        });
         latest.retain(|_, other| other.strong_count() > 0);
         latest.insert(key, Arc::downgrade(&batch));
         (batch, 0)
+    }
+}
+
+async fn wait_for_turn(in_flight: Arc<Semaphore>, filled: Arc<Notify>) -> Option<Arc<OwnedSemaphorePermit>> {
+    tokio::select! {
+        biased;
+        permit = in_flight.acquire_owned() => permit.ok().map(Arc::new),
+        () = filled.notified() => None,
+        () = sleep(WAIT_MAX) => None,
     }
 }
 
@@ -86,6 +123,7 @@ mod tests {
     use std::future::{pending, ready};
 
     use futures_util::future::join_all;
+    use tokio::time::Instant;
 
     use super::*;
 
@@ -104,6 +142,36 @@ mod tests {
         assert_eq!(results, Vec::from_iter(sizes.enumerate().map(Some)));
         assert_eq!(batches.join(true, 7, echo).await, Some((7, 1)));
         assert_eq!(batches.0.lock().len(), 1, "finished batches are removed");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_batch_waits_until_an_earlier_one_ends_or_it_is_full_or_late() {
+        for (callers, ends_earlier, is_late) in
+            [(3, true, false), (ITEMS_MAX, false, false), (3, false, true)]
+        {
+            let batches = Numbers::default();
+            let mut stalled = Vec::new();
+            let mut waiting = Vec::new();
+            for n in 0..IN_FLIGHT_MAX + callers - 1 {
+                let send =
+                    move |items: Vec<usize>| if n < IN_FLIGHT_MAX { pending().boxed() } else { echo(items) };
+                let mut call = Box::pin(batches.join(true, n, send));
+                assert_eq!([call.as_mut().now_or_never(), call.as_mut().now_or_never()], [None, None]);
+                if n < IN_FLIGHT_MAX { stalled.push(call) } else { waiting.push(call) }
+            }
+            let start = Instant::now();
+            assert_eq!(batches.join(false, 0, echo).await, Some((0, 1)), "another key does not wait");
+            if ends_earlier {
+                stalled.clear();
+            }
+            assert_eq!(batches.join(true, 0, echo).await, Some((0, callers)));
+            assert_eq!(start.elapsed() >= WAIT_MAX, is_late, "{callers} callers: {:?}", start.elapsed());
+            let results = join_all(waiting).await;
+            assert!(
+                results.iter().all(|result| result.is_some_and(|(_, size)| size == callers)),
+                "{results:?}"
+            );
+        }
     }
 
     #[tokio::test]

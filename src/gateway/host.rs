@@ -29,6 +29,7 @@ use super::keyspace_events::subscribers::EventSubscribers;
 use super::local_client;
 use super::memory::Budget;
 use super::operator_certificate::OperatorCertificate;
+use super::schema_lookups::SchemaLookups;
 use super::ticket::{TICKET_LIFETIME, Ticket};
 use super::tls::{CertifiedUser, TlsAcceptor, TlsError, UNKNOWN_KEY_WAIT};
 use nodenomad_client::{Client, Consistency, Error, FoundRow, ReadOptions};
@@ -72,6 +73,7 @@ struct HostState {
     execution_memory: Budget,
     changes: Arc<ChangeHub>,
     events: Arc<EventSubscribers>,
+    schema_lookups: SchemaLookups,
 }
 
 /// Why a TLS connection was not accepted. The refusal is in the audit log.
@@ -106,6 +108,7 @@ impl Host {
             execution_memory: Budget::new(gateway_execution as usize),
             changes: ChangeHub::new(node.node, node.exec, gateway_execution as usize / 2),
             events: EventSubscribers::new(Arc::clone(&node.requests)),
+            schema_lookups: SchemaLookups::default(),
             node,
         }));
         let service = Arc::downgrade(&host.0);
@@ -271,6 +274,10 @@ impl Host {
     /// The node's keyspace notifications.
     pub fn keyspace_events(&self) -> &Arc<EventSubscribers> {
         &self.0.events
+    }
+
+    pub fn schema_lookups(&self) -> &SchemaLookups {
+        &self.0.schema_lookups
     }
 
     /// The storage of the Redis gateway's function libraries.

@@ -24,6 +24,7 @@
 //! | [`Subscription`] | a caller's channels, which end when its permission does |
 //! | [`MessageStream`] | a subscription of gRPC, REST or a native client, with its keyspace notifications |
 //! | `shared_writes` | which writes can share a commit under a schema |
+//! | [`schema_lookups`] | concurrent reads of a schema that share a request |
 //! | [`channels`] | shard channels, and the relay between gateways |
 //! | [`key_watch`] | the names of the keys that change |
 //! | [`keyspace_events`] | relays and delivers keyspace notifications |
@@ -55,6 +56,7 @@ pub mod keyspace_events;
 mod caller;
 pub mod function_store;
 mod shared_writes;
+pub mod schema_lookups;
 mod subscription;
 mod message_stream;
 pub mod changes;

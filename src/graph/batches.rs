@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::sleep;
 
-use crate::rounds::SharedFuture;
+use nodenomad_net::rounds::SharedFuture;
 
 /// The maximum number of items in a batch.
 const ITEMS_MAX: usize = 64;

@@ -19,7 +19,6 @@ use crate::blind_write::{BlindWrite, GroupCommit};
 use crate::element::{Edge, EdgeId, GraphOptions, Properties, Vertex, validate_name};
 use crate::error::GraphError;
 use crate::layout::{Layout, RowKey};
-use crate::rounds::{Rounds, SharedFuture};
 use crate::shared_scan::SharedScans;
 use nodenomad_client::schema::{ApplyOptions, GraphSchema, SchemaError, StoredSchema, Violation};
 use nodenomad_client::{BatchOperation, Client, Effects, Error, RangeQuery, Snapshot, Txn};
@@ -27,6 +26,7 @@ use nodenomad_model::access::Verb;
 use nodenomad_model::reason::violation_in;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::Owner;
+use nodenomad_net::rounds::{Rounds, SharedFuture};
 use nodenomad_query::Value;
 
 /// How often a write reloads the schema before it gives up.
@@ -66,7 +66,7 @@ pub(crate) struct Present {
 
 /// One version of a graph's schema.
 pub(crate) struct Definition {
-    pub schema: StoredSchema,
+    pub schema: Arc<StoredSchema>,
     pub options: GraphOptions,
     /// A client whose writes name this version.
     pub writer: Client,
@@ -105,14 +105,32 @@ impl Graph {
         let expected_version = Some(existing.map_or(0, |(_, it)| it.version));
         let options = ApplyOptions { expected_version, ..ApplyOptions::default() };
         let applied = client.apply_schema_with(&text, &options).await?;
-        Ok(Graph::new(client, layout, Definition::new(client, applied.schema)))
+        Ok(Graph::new(client, layout, Definition::new(client, Arc::new(applied.schema))))
     }
 
     /// Opens an existing graph.
     pub async fn open(client: &Client, prefix: &str) -> Result<Graph, GraphError> {
+        let lookup =
+            async move { client.schema_of(prefix.as_bytes()).await.map(|found| found.map(Arc::new)) };
+        Graph::open_with(client, prefix, Box::pin(lookup)).await
+    }
+
+    /// Like [`Graph::open`]. `lookup` must return what [`Client::schema_of`] would return for the prefix.
+    #[doc(hidden)]
+    pub async fn open_with(
+        client: &Client,
+        prefix: &str,
+        lookup: impl Future<Output = Result<Option<Arc<StoredSchema>>, Error>>,
+    ) -> Result<Graph, GraphError> {
         let layout = Layout::new(prefix)?;
-        let definition = Definition::load(client, prefix).await?;
-        Ok(Graph::new(client, layout, definition))
+        if let Some(schema) = lookup.await?.filter(|found| is_graph_at(found, prefix)) {
+            return Ok(Graph::new(client, layout, Definition::new(client, schema)));
+        }
+        // The cluster hides a schema from a user who is not allowed to use its keys.
+        match Box::pin(client.peeking().get(prefix.as_bytes())).await {
+            Err(denied @ Error::Forbidden(_)) => Err(denied.into()),
+            _ => Err(GraphError::NoGraph(prefix.to_owned())),
+        }
     }
 
     fn new(client: &Client, layout: Layout, definition: Definition) -> Graph {
@@ -120,8 +138,8 @@ impl Graph {
             client: client.clone(),
             layout,
             definition: Mutex::new(Arc::new(definition)),
-            timestamps: Rounds::new(),
-            reloads: Rounds::new(),
+            timestamps: Rounds::default(),
+            reloads: Rounds::default(),
             commits: GroupCommit::default(),
             scans: SharedScans::default(),
         }))
@@ -352,7 +370,7 @@ fn schema_name(prefix: &str) -> String {
 }
 
 impl Definition {
-    fn new(client: &Client, schema: StoredSchema) -> Definition {
+    fn new(client: &Client, schema: Arc<StoredSchema>) -> Definition {
         let edges = schema.schema.graph().into_iter().flat_map(|graph| &graph.edges);
         let order = edges.filter_map(|(name, edge)| Some((name.clone(), edge.order_by.clone()?))).collect();
         Definition {
@@ -362,20 +380,9 @@ impl Definition {
         }
     }
 
-    async fn load(client: &Client, prefix: &str) -> Result<Definition, GraphError> {
-        if let Some(definition) = Definition::find(client, prefix).await? {
-            return Ok(definition);
-        }
-        // The cluster hides a schema from a user who is not allowed to use its keys.
-        match Box::pin(client.peeking().get(prefix.as_bytes())).await {
-            Err(denied @ Error::Forbidden(_)) => Err(denied.into()),
-            _ => Err(GraphError::NoGraph(prefix.to_owned())),
-        }
-    }
-
     async fn find(client: &Client, prefix: &str) -> Result<Option<Definition>, Error> {
         let schema = client.schema_of(prefix.as_bytes()).await?.filter(|found| is_graph_at(found, prefix));
-        Ok(schema.map(|schema| Definition::new(client, schema)))
+        Ok(schema.map(|schema| Definition::new(client, Arc::new(schema))))
     }
 
     pub fn rules(&self) -> &GraphSchema {

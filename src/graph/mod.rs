@@ -39,7 +39,6 @@
 #![forbid(unsafe_code)]
 
 mod budget;
-mod rounds;
 mod batches;
 mod blind_write;
 mod shared_scan;

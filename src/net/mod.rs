@@ -106,6 +106,8 @@ pub mod relay;
 pub mod fair_semaphore;
 #[doc(hidden)]
 pub mod commit_delay;
+#[doc(hidden)]
+pub mod rounds;
 pub mod renewal;
 #[doc(hidden)]
 pub mod listener;

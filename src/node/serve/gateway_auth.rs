@@ -36,7 +36,7 @@ pub struct GatewayCaller {
 }
 
 /// How a gateway's client has authenticated.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum GatewayCredential {
     /// The client connects from the loopback interface, and the operator has configured a default user for
     /// such clients.

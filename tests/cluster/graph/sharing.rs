@@ -1,11 +1,14 @@
 //! Concurrent operations on one handle share their requests, and each still has the result that it would have alone.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 use nodenomad_client::{Client, Error};
+use nodenomad_gateway::Host;
 use nodenomad_graph::{Deletion, Direction, Edge, EdgeSelection, Graph, GraphError, GraphSnapshot, Vertex};
 use nodenomad_model::data_job::JobOrder;
 use nodenomad_model::id::ShardId;
@@ -276,5 +279,39 @@ fn shared_requests_obey_permissions_and_schemas() {
         let (refused, allowed) = join(list(&snapshot, "b", &outgoing), list(&snapshot, "a", &outgoing)).await;
         assert!(matches!(refused, Err(GraphError::Client(Error::Forbidden(_)))), "{refused:?}");
         assert_eq!(allowed.unwrap(), [Edge::new("a", "plain", "b")]);
+    });
+}
+
+#[test]
+fn concurrent_calls_of_one_user_share_a_schema_lookup() {
+    for_seeds("concurrent_calls_of_one_user_share_a_schema_lookup", [1], |world| async move {
+        let client = world.start_cluster(3).await;
+        world.transfer_all_leaders(&client, 0).await;
+        create(&client).await;
+        restricted_client(&world, "eve", &[("read", "/other/")]).await;
+        let rules = [("config", ""), ("read", PREFIX), ("write", PREFIX)];
+        let owner = restricted_client(&world, "ann", &rules).await;
+        // The gateway is not on the meta leader, so that each request takes time. Its node must learn of the users.
+        sleep(Duration::from_secs(2)).await;
+        let machine = world.machine(1);
+        let host = Host::start(machine.node().handle(machine.address.clone()), None, world.rng.fork());
+        let address = SocketAddr::from(([127, 0, 0, 1], 1));
+        let ann = host.anonymous(address, address, Some("ann")).await;
+        let eve = host.anonymous(address, address, Some("eve")).await;
+        let lookups = host.schema_lookups();
+        let limit = Duration::from_secs(10);
+
+        // The first call starts a request, and the later ones of its user wait for the next.
+        let calls =
+            [&ann, &ann, &eve, &ann].map(|caller| lookups.schema_of(caller, PREFIX.as_bytes(), limit));
+        let found = Vec::from_iter(join_all(calls).await.into_iter().map(Result::unwrap));
+        let [Some(first), Some(second), None, Some(third)] = &found[..] else { panic!("{found:?}") };
+        assert!(!Arc::ptr_eq(first, second), "a call must not get the result of an earlier request");
+        assert!(Arc::ptr_eq(second, third), "waiting calls share a request");
+
+        Graph::drop_all(&owner, PREFIX, |_| ()).await.unwrap();
+        let opened =
+            Graph::open_with(&owner, PREFIX, lookups.schema_of(&ann, PREFIX.as_bytes(), limit)).await;
+        assert!(matches!(opened, Err(GraphError::NoGraph(_))), "{:?}", opened.err());
     });
 }

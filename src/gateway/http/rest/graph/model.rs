@@ -96,7 +96,10 @@ impl From<Edge> for GraphEdge {
 }
 
 pub async fn open(call: &Call, prefix: &str) -> Result<Graph, Problem> {
-    Graph::open(call.client(), prefix).await.map_err(|error| problem("cannot open the graph", error))
+    let lookup = call.host().schema_lookups().schema_of(call.caller(), prefix.as_bytes(), call.timeout());
+    Graph::open_with(call.client(), prefix, lookup)
+        .await
+        .map_err(|error| problem("cannot open the graph", error))
 }
 
 pub fn problem(what: &str, error: GraphError) -> Problem {

@@ -16,21 +16,24 @@ use tokio::time::timeout;
 /// The longest time that a round waits for the previous one, so that a stalled request does not delay later callers.
 const WAIT_MAX: Duration = Duration::from_millis(20);
 
-pub(crate) type SharedFuture<T> = Shared<BoxFuture<'static, T>>;
+/// A future whose clones all receive its result.
+pub type SharedFuture<T> = Shared<BoxFuture<'static, T>>;
 
 /// The rounds of one kind of request.
-pub(crate) struct Rounds<T>(Mutex<Option<Round<T>>>);
+pub struct Rounds<T>(Mutex<Option<Round<T>>>);
 
 struct Round<T> {
     result: WeakShared<BoxFuture<'static, T>>,
     has_started: Arc<AtomicBool>,
 }
 
-impl<T: Clone + Send + Sync + 'static> Rounds<T> {
-    pub fn new() -> Rounds<T> {
+impl<T> Default for Rounds<T> {
+    fn default() -> Rounds<T> {
         Rounds(Mutex::new(None))
     }
+}
 
+impl<T: Clone + Send + Sync + 'static> Rounds<T> {
     /// Returns the result of a request that starts after this call. `request` is called only if the caller opens a
     /// round, and its future must do nothing until it is polled.
     pub fn join(&self, request: impl FnOnce() -> BoxFuture<'static, T>) -> SharedFuture<T> {
@@ -65,7 +68,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn callers_that_arrive_during_a_round_share_the_next_one() {
-        let (rounds, (respond, response)) = (Rounds::new(), oneshot::channel());
+        let (rounds, (respond, response)) = (Rounds::default(), oneshot::channel());
         let first = rounds.join(|| response.map(Result::unwrap).boxed());
         assert_eq!(first.clone().now_or_never(), None);
         let second = rounds.join(|| ready(2).boxed());
@@ -79,7 +82,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn stalled_and_cancelled_callers_do_not_block_others() {
-        let rounds = Rounds::new();
+        let rounds = Rounds::default();
         let stalled = rounds.join(|| pending().boxed());
         assert_eq!(stalled.clone().now_or_never(), None);
         let (opener, other) = (rounds.join(|| ready(2).boxed()), rounds.join(|| ready(3).boxed()));

@@ -490,6 +490,10 @@ impl Committer {
                 })
                 .collect()
         };
+        // Direct writes leave nothing in the page cache, and every commit would wait for one read after another.
+        for (_, _, location, len) in &live_entries {
+            location.file.prefetch(location.offset..location.offset + u64::from(*len));
+        }
         self.write_checkpoint()?;
         let mut batch = self.next_batch();
         let mut completion = BatchCompletion::default();

@@ -99,6 +99,10 @@ impl DiskFile for DirectFile {
         self.cached.drop_cache(bytes);
     }
 
+    fn prefetch(&self, bytes: Range<u64>) {
+        self.cached.prefetch(bytes);
+    }
+
     /// A sync covers the writes of every descriptor of the file.
     fn sync_data(&self) -> io::Result<()> {
         self.cached.sync_data()

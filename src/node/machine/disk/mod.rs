@@ -193,6 +193,10 @@ pub trait DiskFile: Send + Sync + 'static {
     /// reaches the device. It may do nothing.
     fn drop_cache(&self, _bytes: Range<u64>) {}
 
+    /// Asks the operating system to start reading this byte range into its cache, so that the device can serve many
+    /// ranges in parallel. It may do nothing.
+    fn prefetch(&self, _bytes: Range<u64>) {}
+
     /// Makes the file's contents and length durable.
     fn sync_data(&self) -> io::Result<()>;
 }

@@ -403,6 +403,15 @@ impl DiskFile for RealFile {
         }
     }
 
+    #[cfg(target_os = "linux")]
+    fn prefetch(&self, bytes: Range<u64>) {
+        use rustix::fs::{Advice, fadvise};
+        if let Some(len) = std::num::NonZeroU64::new(bytes.end - bytes.start) {
+            // After an error, the read merely waits for the device.
+            let _ = fadvise(&self.0, bytes.start, Some(len), Advice::WillNeed);
+        }
+    }
+
     fn sync_data(&self) -> io::Result<()> {
         self.0.sync_data()
     }

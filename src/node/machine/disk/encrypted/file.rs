@@ -280,6 +280,10 @@ impl DiskFile for EncryptedFile {
         self.stored.drop_cache(HEADER_BYTES + bytes.start..HEADER_BYTES + bytes.end);
     }
 
+    fn prefetch(&self, bytes: Range<u64>) {
+        self.stored.prefetch(HEADER_BYTES + bytes.start..HEADER_BYTES + bytes.end);
+    }
+
     fn sync_data(&self) -> io::Result<()> {
         self.stored.sync_data()
     }

@@ -3,6 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::{BYTES_MAX, KEYS_MAX, LOCK_LIMIT_MS, TxnId};
@@ -121,6 +122,40 @@ fn a_range_read_sees_a_commit_that_is_resolved_while_it_checks_another_lock() {
             sleep(Duration::from_secs(1)).await;
         }
         assert!(pages > 0, "every read has failed");
+    });
+}
+
+/// The shard keeps the keys of the reads, so only the change of its bounds can cause a refusal.
+#[test]
+fn a_split_during_the_check_of_a_lock_makes_the_reader_retry() {
+    for_seeds("a_split_during_the_check_of_a_lock_makes_the_reader_retry", [1], |world| async move {
+        let client = world.start_cluster(3).await;
+        let reader = WireClient::new(&world, "reader");
+        let cluster = world.machine(0).node().view.current();
+        let shard_of = |name: &str| cluster.map.shard_of(&key(name)).unwrap().id;
+        world.pin_leaders(&client).await;
+        world.transfer_all_leaders(&client, 0).await;
+        world.transfer_leader(shard_of("z"), 1).await;
+        world.net.set_latency(Duration::from_millis(5), Duration::from_millis(5));
+        prepare(&world, reader.identity(reader.snapshot().await), "a", "z").await;
+        let shard = shard_of("a").0;
+        let range = Range { shard, start: key("a").to_bytes(), end: key("c").to_bytes(), ..Range::default() };
+        let read_after = async |delay_ms: u64| {
+            sleep(Duration::from_millis(delay_ms)).await;
+            match reader.send(0, request::Body::Range(range.clone())).await {
+                Some(reply::Body::Failure(failure)) => Some(failure.code()),
+                _ => None,
+            }
+        };
+        let split = async {
+            sleep(Duration::from_millis(100)).await;
+            let request = ShardSplit { shard, at: key("e").to_bytes() };
+            client.admin(admin_request::Body::ShardSplit(request)).await.unwrap();
+        };
+        let (failures, ()) = tokio::join!(join_all((0..100).map(|n| read_after(10 * n))), split);
+        assert!(failures.contains(&Some(FailureCode::FailureWrongShard)), "{failures:?}");
+        let retry = reader.send(0, request::Body::Range(range.clone())).await;
+        assert!(matches!(&retry, Some(reply::Body::Range(page)) if page.rows.is_empty()), "{retry:?}");
     });
 }
 

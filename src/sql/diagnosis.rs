@@ -2,7 +2,7 @@
 //!
 //! A correct query must not get a warning. A field that no row had is therefore reported only if the schema does not
 //! declare it, and either the query has read its whole prefix or the rows have a field of almost the same name. A
-//! prefix without rows is reported only if no schema describes it.
+//! prefix without rows is reported only if the user can see neither a schema nor a view for it.
 
 use std::collections::BTreeSet;
 use std::sync::PoisonError;
@@ -19,6 +19,7 @@ use super::compile::Query;
 use super::index_lookup::{Access, SCHEMA_TIMEOUT};
 use super::key_ranges::with_prefix;
 use super::plan::Plan;
+use super::views::View;
 
 /// What is known about a query that has run.
 struct Evidence<'a> {
@@ -55,7 +56,7 @@ pub(super) async fn diagnose(
         let client = plan.client.with_timeout(SCHEMA_TIMEOUT);
         response = client.schema_of(query.prefix.as_bytes()).await.ok();
     }
-    let is_unknown_prefix = is_empty && matches!(response, Some(None));
+    let is_unknown_prefix = is_empty && matches!(response, Some(None)) && is_outside_views(plan).await;
     let schema = response.flatten();
     let rows_schema = schema.as_ref().filter(|stored| stored.schema.graph().is_none());
     let shape = rows_schema.and_then(|stored| stored.schema.shapes().pop()).map(|(_, shape)| shape);
@@ -65,6 +66,13 @@ pub(super) async fn diagnose(
     warnings.extend(evidence.warnings());
     warnings.truncate(WARNINGS_MAX);
     warnings
+}
+
+/// Whether the prefix is known not to be in the target of a view. The cluster lists only views that the user can see.
+async fn is_outside_views(plan: &Plan) -> bool {
+    let client = plan.client.with_timeout(SCHEMA_TIMEOUT);
+    let views = Box::pin(View::list(&client)).await;
+    views.is_ok_and(|views| !views.iter().any(|view| plan.query.prefix.starts_with(view.target.as_str())))
 }
 
 fn empty_prefix(prefix: &str) -> Warning {

@@ -108,6 +108,13 @@ fn mistakes_cause_warnings_and_correct_queries_do_not() {
         ] {
             assert_eq!(warnings(&client, text).await, "", "{text}");
         }
+
+        let none = "SELECT city, count(*) AS total FROM 'plain/' WHERE n > 700 GROUP BY city";
+        View::create(&client, "cities", &ViewQuery::parse(none).unwrap(), "cities/").await.unwrap();
+        assert_eq!(warnings(&client, "SELECT * FROM 'cities/'").await, "", "a view can be empty");
+        let bob = restricted_client(&world, "bob", &[("read", "person/7")]).await;
+        let found = warnings(&bob, "SELECT n FROM 'person/700'").await;
+        assert!(found.starts_with("no row has the prefix"), "a hidden schema must have no effect: {found}");
     });
 }
 

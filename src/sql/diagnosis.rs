@@ -10,6 +10,7 @@ use std::sync::PoisonError;
 use nodenomad_client::index_reader::intervals_of;
 use nodenomad_client::schema::{JsonType, Shape};
 use nodenomad_model::wording::counted;
+use nodenomad_net::wire::{ViewList, ViewRequest, admin_request, view_request};
 use nodenomad_query::{
     BinaryOp, Builtin, Expr, Function, Observations, Path, UnaryOp, Value, WARNINGS_MAX, Warning,
     WarningKind, nearest, nearest_within, path_of, paths_in, quoted, type_in_words,
@@ -19,7 +20,6 @@ use super::compile::Query;
 use super::index_lookup::{Access, SCHEMA_TIMEOUT};
 use super::key_ranges::with_prefix;
 use super::plan::Plan;
-use super::views::View;
 
 /// What is known about a query that has run.
 struct Evidence<'a> {
@@ -71,8 +71,11 @@ pub(super) async fn diagnose(
 /// Whether the prefix is known not to be in the target of a view. The cluster lists only views that the user can see.
 async fn is_outside_views(plan: &Plan) -> bool {
     let client = plan.client.with_timeout(SCHEMA_TIMEOUT);
-    let views = Box::pin(View::list(&client)).await;
-    views.is_ok_and(|views| !views.iter().any(|view| plan.query.prefix.starts_with(view.target.as_str())))
+    let list = ViewRequest { body: Some(view_request::Body::List(ViewList {})) };
+    let reply = Box::pin(client.admin(admin_request::Body::View(list))).await;
+    reply.is_ok_and(|reply| {
+        !reply.views.iter().any(|view| plan.query.prefix.starts_with(view.target.as_str()))
+    })
 }
 
 fn empty_prefix(prefix: &str) -> Warning {

@@ -59,6 +59,8 @@ struct Runner {
     has_redis: bool,
     /// False with a planted bug, which these checks could only mask.
     checks_health: bool,
+    /// False with a planted bug, none of which needs shared requests.
+    has_bursts: bool,
 }
 
 /// Executes the run. Panics on any violation.
@@ -94,6 +96,7 @@ pub async fn execute_run(world: Rc<World>, spec: RunSpec) -> RunStats {
         has_transactions,
         has_redis,
         checks_health,
+        has_bursts: spec.plan.is_none(),
     };
     let (mut stats, mut memory, begin) = (RunStats::default(), MemorySamples::default(), Instant::now());
     for (round, faults) in spec.rounds.iter().enumerate() {
@@ -124,7 +127,10 @@ impl Runner {
         let Runner { world, registers, times, lists, .. } = self;
         let injector = FaultInjector::new(world, &self.client);
         let supervisor = tokio::task::spawn_local(injector.clone().supervise());
-        let register_tasks = registers.start(CLIENTS).await;
+        let mut register_tasks = registers.start(CLIENTS).await;
+        if self.has_bursts {
+            register_tasks.push(registers.start_bursts().await);
+        }
         let time_tasks = times.start(world).await;
         let list_tasks = lists.start(world).await;
         let txn_workload = match self.has_transactions {

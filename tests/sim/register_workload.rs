@@ -11,6 +11,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
+use futures_util::future::join_all;
 use nodenomad_client::{Cas, Client, Error, ErrorOutcome, Expected, RangeQuery, Value};
 use nodenomad_model::history::{Action, CasOutcome, Operation, Verdict, check_linearizability};
 use nodenomad_model::key::{Key, KeyRange};
@@ -24,6 +25,10 @@ use nodenomad_simulation::World;
 const REGISTERS: u64 = 9;
 /// Number of counter keys.
 const COUNTERS: u64 = 3;
+/// Number of counters that a burst uses at once. It exceeds the operations that a client sends alone.
+const BURST_COUNTERS: u32 = 14;
+/// Maximum pause between bursts, in milliseconds.
+const BURST_PAUSE_MS: u64 = 800;
 /// Percentage of operations that are reads.
 const READ_PERCENT: u64 = 35;
 /// Maximum pause between a client's operations, in milliseconds.
@@ -85,6 +90,32 @@ impl RegisterWorkload {
         tasks
     }
 
+    /// Starts one more client, which increments or reads neighbouring counters in bursts, so that they share requests.
+    pub async fn start_bursts(self: &Rc<Self>) -> JoinHandle<()> {
+        let client = self.world.client("bursts").await;
+        let worker = |n: u32| Worker {
+            workload: self.clone(),
+            client: client.clone(),
+            number: 1000 + n,
+            rng: self.world.rng.fork(),
+            seen: BTreeMap::new(),
+        };
+        let mut workers: Vec<Worker> = (0..BURST_COUNTERS).map(worker).collect();
+        let workload = self.clone();
+        let rng = self.world.rng.fork();
+        tokio::task::spawn_local(async move {
+            while !workload.stop.get() {
+                let burst = workers.iter_mut().zip(workload.burst_counters());
+                if rng.between(0, 100) < READ_PERCENT {
+                    join_all(burst.map(|(worker, key)| worker.get(key))).await;
+                } else {
+                    join_all(burst.map(|(worker, key)| worker.incr(key))).await;
+                }
+                sleep(Duration::from_millis(rng.between(0, BURST_PAUSE_MS))).await;
+            }
+        })
+    }
+
     /// Stops the clients and waits for the operations in progress.
     pub async fn stop(&self, tasks: Vec<JoinHandle<()>>) {
         self.stop.set(true);
@@ -99,7 +130,8 @@ impl RegisterWorkload {
         let (workload, rng) = (self.clone(), self.world.rng.fork());
         let mut worker = Worker { workload, client, number: u32::MAX, rng, seen: BTreeMap::new() };
         let failed = self.failed.get();
-        for key in self.registers().chain(self.counters()) {
+        let used = self.burst_counters().filter(|key| self.histories.borrow().contains_key(key));
+        for key in self.registers().chain(self.counters()).chain(used) {
             worker.get(key).await;
         }
         worker.scan().await;
@@ -126,6 +158,11 @@ impl RegisterWorkload {
         let round = self.round.get();
         (0..REGISTERS)
             .map(move |n| format!("{}/register-{round}", char::from(b'a' + (n * 26 / REGISTERS) as u8)))
+    }
+
+    fn burst_counters(&self) -> impl Iterator<Item = String> + use<> {
+        let round = self.round.get();
+        (0..BURST_COUNTERS).map(move |n| format!("i/burst-{round}-{n}"))
     }
 
     fn counters(&self) -> impl Iterator<Item = String> + use<> {

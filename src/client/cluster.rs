@@ -23,7 +23,7 @@ use super::error::{Cause, Error};
 use super::local_node::{CallerWriteId, Delegation, LocalNode};
 use super::map::{ClusterMap, Route};
 use super::pool::Pool;
-use super::request_queue::{QueuedGet, RequestQueues};
+use super::request_queue::ClientQueues;
 use super::retry::{ATTEMPT_MS, AttemptError};
 use super::session::Session;
 use super::warnings::Warnings;
@@ -32,7 +32,7 @@ use nodenomad_model::class::Classes;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::reason::{Reason, recognize};
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::{FenceMark, Operation};
+use nodenomad_model::wire::FenceMark;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::future::boxed;
 use nodenomad_net::happy_eyeballs::first_of;
@@ -118,10 +118,7 @@ pub(super) struct Cluster {
     pub(super) warnings: Option<Warnings>,
     /// The component whose guarded keys this client writes.
     pub(super) claim: Option<Box<FenceMark>>,
-    /// Allocated by the first write to the memory tier, because a gateway creates a client for each request.
-    pub(super) write_queues: OnceLock<Arc<RequestQueues<Operation>>>,
-    /// Allocated by the first get that could share a request.
-    pub(super) get_queues: OnceLock<Arc<RequestQueues<QueuedGet>>>,
+    pub(super) queues: ClientQueues,
 }
 
 impl Deref for Cluster {
@@ -141,7 +138,7 @@ pub(super) struct SharedState {
     endpoints: Vec<Address>,
     local_node: Option<LocalNode>,
     pub(super) pool: Pool,
-    congestion: CongestionControl,
+    pub(super) congestion: CongestionControl,
     map: ArcSwap<ClusterMap>,
     hints: Mutex<RoutingHints>,
     /// For each shard of the memory tier: the ID of its last known table, and a timestamp of that table.
@@ -224,8 +221,7 @@ impl Cluster {
             trailer: RequestTrailer::default(),
             warnings: None,
             claim: None,
-            write_queues: OnceLock::new(),
-            get_queues: OnceLock::new(),
+            queues: ClientQueues::default(),
         }
     }
 
@@ -241,8 +237,7 @@ impl Cluster {
             trailer: RequestTrailer::default(),
             warnings: None,
             claim: None,
-            write_queues: OnceLock::new(),
-            get_queues: OnceLock::new(),
+            queues: ClientQueues::default(),
         }
     }
 
@@ -261,8 +256,7 @@ impl Cluster {
             trailer: self.trailer.clone(),
             warnings: self.warnings.clone(),
             claim: self.claim.clone(),
-            write_queues: OnceLock::new(),
-            get_queues: OnceLock::new(),
+            queues: ClientQueues::default(),
         }
     }
 

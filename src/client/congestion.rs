@@ -34,6 +34,8 @@ use nodenomad_net::wire::{Consistency, ReadOptions, request};
 const WINDOWS_MAX: usize = 4096;
 /// A window without a response for this long is dropped, because the load has probably changed.
 const WINDOW_IDLE: Duration = Duration::from_secs(10);
+/// How long writes share no requests after a node has skipped most writes of one.
+const SHARING_PAUSE: Duration = Duration::from_secs(1);
 
 /// The queue of a node in which a request waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,6 +61,7 @@ pub(super) struct CongestionControl {
     /// Spares the requests to a healthy cluster the lock.
     has_windows: AtomicBool,
     windows: Mutex<BTreeMap<Flow, Window>>,
+    sharing_resumes_at: Mutex<Option<Instant>>,
 }
 
 struct Window {
@@ -89,6 +92,16 @@ impl Flow {
 }
 
 impl CongestionControl {
+    /// Whether writes can share requests. A window counts requests, so it would not limit such writes.
+    pub(super) fn allows_shared_writes(&self) -> bool {
+        !self.has_windows.load(Ordering::Relaxed)
+            && self.sharing_resumes_at.lock().is_none_or(|at| at <= Instant::now())
+    }
+
+    pub(super) fn pause_shared_writes(&self) {
+        *self.sharing_resumes_at.lock() = Some(Instant::now() + SHARING_PAUSE);
+    }
+
     /// The semaphore from which a request needs a permit, if its flow has a window.
     pub(super) fn permits(&self, flow: Flow) -> Option<Arc<FairSemaphore>> {
         if !self.has_windows.load(Ordering::Relaxed) {

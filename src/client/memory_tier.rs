@@ -186,7 +186,7 @@ impl Cluster {
     async fn write_combined(&self, operation: &Operation) -> WriteResult {
         let key = Key::from_internal(operation.key.clone())?;
         let shard = self.map().route(&key).map_or(ShardId::META, |route| route.shard);
-        let queues = self.write_queues.get_or_init(Arc::default);
+        let queues = self.queues.memory_writes.get_or_init(Arc::default);
         let entry = match operation.encoded_len() > SHARED_WRITE_MAX_BYTES {
             true => Entry::Direct(None),
             false => queues.enter(shard, || operation.clone()),

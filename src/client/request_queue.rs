@@ -1,23 +1,26 @@
 //! The queues in which the concurrent operations of one client wait to share a request.
 //!
-//! A request costs much more than a get, or than a write to the memory tier. The first operations on a shard are sent at
-//! once. Those that arrive while they are in progress join the shard's queue, which background senders empty. No
-//! operation waits for a timer, so the requests grow only with the load.
+//! A request costs much more than a get or a small write. The first operations on a shard are sent at once. Those that
+//! arrive while they are in progress join the shard's queue, which background senders empty. No operation waits for a
+//! timer, so the requests grow only with the load.
 //!
-//! This module sends nothing; see [`super::shared_get`] and [`super::memory_tier`].
+//! This module sends nothing; see [`super::shared_get`], [`super::shared_write`] and [`super::memory_tier`].
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::error::Error;
+use super::retry::AttemptError;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::Key;
-use nodenomad_model::wire::Operation;
+use nodenomad_model::shared_write::SHARED_WRITES_MAX;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::{self, Operation, Write};
 use nodenomad_net::wire::{MemoryResult, Row};
 
 /// Maximum number of operations in one queue. Further operations are sent on their own.
@@ -59,6 +62,36 @@ impl Shareable for QueuedGet {
     const SENDERS_MAX: usize = 1;
     /// As many keys as a node reads concurrently.
     const BATCH_MAX: usize = 64;
+}
+
+/// The first attempt of a write to the disk tier. Its sender does not wait for responses.
+pub(super) struct QueuedWrite {
+    pub(super) write: Write,
+    pub(super) deadline: Instant,
+}
+
+/// The result of a [`QueuedWrite`].
+pub(super) enum SharedAttempt {
+    Applied(Timestamp, Vec<wire::Result>),
+    /// The attempt has not changed the key, and never will.
+    Skipped,
+    /// The whole request to this node has failed.
+    Failed(NodeId, AttemptError),
+}
+
+impl Shareable for QueuedWrite {
+    type Result = SharedAttempt;
+    const DIRECT_MAX: usize = QueuedGet::DIRECT_MAX;
+    const SENDERS_MAX: usize = 1;
+    const BATCH_MAX: usize = SHARED_WRITES_MAX;
+}
+
+/// The queues of each kind are allocated on their first use, because a gateway creates a client for each request.
+#[derive(Default)]
+pub(super) struct ClientQueues {
+    pub(super) gets: OnceLock<Arc<RequestQueues<QueuedGet>>>,
+    pub(super) disk_writes: OnceLock<Arc<RequestQueues<QueuedWrite>>>,
+    pub(super) memory_writes: OnceLock<Arc<RequestQueues<Operation>>>,
 }
 
 /// Delivers the result of one operation to its caller.
@@ -181,6 +214,13 @@ impl<T: Shareable> Drop for Sender<T> {
 impl<T: Shareable> Drop for DirectGuard<T> {
     fn drop(&mut self) {
         self.0.update(self.1, |queue| queue.direct -= 1);
+    }
+}
+
+/// Completes once no caller waits any more.
+pub(super) async fn abandoned<R>(callers: &mut [oneshot::Sender<R>]) {
+    for caller in callers {
+        caller.closed().await;
     }
 }
 

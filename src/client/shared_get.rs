@@ -31,7 +31,7 @@ use tokio::time::Instant;
 use super::cluster::Cluster;
 use super::error::Error;
 use super::map::Route;
-use super::request_queue::{DirectGuard, Entry, QueuedGet, Responder, Sender};
+use super::request_queue::{DirectGuard, Entry, QueuedGet, Responder, Sender, abandoned};
 use super::retry::{Retry, RetryKind};
 use super::routing::{ReplicaChoice, ShardResponse};
 use nodenomad_model::id::ShardId;
@@ -54,7 +54,7 @@ impl Cluster {
     /// Reads the newest value of a key linearizably, if the get can share a request.
     pub(super) async fn share_get(&self, key: &Key, deadline: Instant) -> Sharing {
         let Some(shard) = self.shard_for_sharing(key) else { return Sharing::Alone(None) };
-        let queues = self.get_queues.get_or_init(Arc::default);
+        let queues = self.queues.gets.get_or_init(Arc::default);
         let (get, sender) = match queues.enter(shard, || QueuedGet { key: key.clone(), deadline }) {
             Entry::Queued(get, sender) => (get, sender),
             Entry::Direct(guard) => return Sharing::Alone(guard),
@@ -136,12 +136,5 @@ impl Cluster {
             make_request,
         )
         .await
-    }
-}
-
-/// Completes once no caller waits any more.
-async fn abandoned(callers: &mut [Responder<QueuedGet>]) {
-    for caller in callers {
-        caller.closed().await;
     }
 }

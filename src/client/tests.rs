@@ -4,5 +4,6 @@ mod network;
 mod fake;
 mod batches;
 mod reads;
+mod shared_writes;
 mod txns;
 mod writes;

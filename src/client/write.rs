@@ -19,6 +19,7 @@ use super::map::Route;
 use super::retry::{AttemptError, Retry, RetryKind};
 use super::routing::{ReplicaChoice, ShardResponse};
 use super::session::Ticket;
+use super::shared_write::SharedWrite;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::Key;
 use nodenomad_model::reason::Reason;
@@ -64,6 +65,10 @@ impl Cluster {
     async fn write_to_disk(&self, first: &Key, operations: &[Operation]) -> Result<WriteOutcome, Error> {
         let mut retry = self.write_retry(|| operations.iter().map(Message::encoded_len).sum());
         let (mut identity, mut ticket) = self.identity(&mut retry, first).await?;
+        let _guard = match self.share_write(&mut retry, identity, first, operations).await? {
+            SharedWrite::Applied(stamp, results) => return Ok(WriteOutcome::Applied { stamp, results }),
+            SharedWrite::Alone(guard) => guard,
+        };
         loop {
             let make_request = |route: &Route| self.write_request(identity, route, operations);
             let response = self
@@ -135,14 +140,18 @@ impl Cluster {
             1 => 1, // The route was chosen by this key.
             _ => operations.iter().take_while(inside).count(),
         };
-        let operations = operations[..count].to_vec();
-        let write = Write {
+        let write = self.write_for(identity, route, &operations[..count]);
+        request::Body::Write(WriteRequest { shard: route.shard.0, write: Some(write) })
+    }
+
+    /// One attempt to write `operations`, which must all belong to the shard of `route`.
+    pub(super) fn write_for(&self, identity: Identity, route: &Route, operations: &[Operation]) -> Write {
+        Write {
             identity: Some(identity),
             epoch: self.epoch(route),
-            operations,
+            operations: operations.to_vec(),
             fence: self.claim.clone(),
-        };
-        request::Body::Write(WriteRequest { shard: route.shard.0, write: Some(write) })
+        }
     }
 
     /// Interprets the response to a write. The outer error ends the write, and the inner error is a failed

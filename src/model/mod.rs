@@ -21,7 +21,7 @@
 //! | rolling restarts | [`can_stop`] |
 //! | memory budgets of a node | [`memory`] |
 //! | status reports and diagnostics | [`state`], [`why`], [`latency`], [`capacity`] |
-//! | latency and overload of requests | [`stages`], [`trace_parent`], [`admission`] |
+//! | latency and overload of requests | [`stages`], [`trace_parent`], [`admission`], [`shared_write`] |
 //! | records of past operation | [`load_history`], [`timeline`], [`setting_history`], [`backup_runs`] |
 //! | transaction scripts and name patterns | [`script`], [`glob`] |
 //! | encoding of text files | [`text`] |
@@ -100,6 +100,7 @@ pub mod latency;
 pub mod stages;
 pub mod trace_parent;
 pub mod admission;
+pub mod shared_write;
 pub mod load_history;
 pub mod capacity;
 pub mod timeline;

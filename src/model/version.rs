@@ -203,6 +203,10 @@ pub const SCHEMA_KEYWORDS_SINCE: ClusterVersion = ClusterVersion(4);
 #[doc(hidden)]
 pub const SHARED_GETS_SINCE: ClusterVersion = ClusterVersion(4);
 
+/// From this version on, a client's concurrent writes to the disk tier can share a request.
+#[doc(hidden)]
+pub const SHARED_WRITES_SINCE: ClusterVersion = ClusterVersion(4);
+
 /// A cluster version, which determines the behavior and the formats that all members use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterVersion(pub u32);

@@ -94,6 +94,22 @@ impl FairSemaphore {
         Ok(permit(None, reserved_for))
     }
 
+    /// Takes a free permit, unless `check` returns false. Neither waits nor uses the reserve.
+    pub fn try_acquire(self: &Arc<Self>, check: impl FnOnce(Load) -> bool) -> Option<Permit> {
+        let mut state = self.0.lock();
+        let running = state.running;
+        if state.is_full() || !check(Load { running, position: None }) {
+            return None;
+        }
+        state.running += 1;
+        Some(Permit {
+            semaphore: Arc::clone(self),
+            waiting: None,
+            others_running: running,
+            reserved_for: None,
+        })
+    }
+
     /// Waits for a permit. Once half of the time until `deadline` has passed, newer requests of the same caller go
     /// first. The caller enforces the deadline.
     pub async fn acquire(self: &Arc<Self>, caller: CallerId, deadline: Instant) -> Permit {
@@ -239,6 +255,17 @@ mod tests {
         assert!(request(&semaphore, 2).is_reserved());
         drop(burst);
         assert!(on_connection(7).is_reserved());
+    }
+
+    #[test]
+    fn try_acquire_passes_no_waiter_and_leaves_the_reserve() {
+        let semaphore = FairSemaphore::with_reserve(1, 4);
+        assert!(semaphore.try_acquire(|_| false).is_none());
+        let first = semaphore.try_acquire(|_| true).expect("the permit is free");
+        let mut backlog: Vec<Permit> = (0..100).map(|_| request(&semaphore, 1)).collect();
+        assert!(semaphore.try_acquire(|_| true).is_none());
+        drop(first);
+        assert!(semaphore.try_acquire(|_| true).is_none() && is_granted(&mut backlog[0]));
     }
 
     #[test]

@@ -69,6 +69,7 @@ mod schema;
 mod scrub;
 mod shard_recovery;
 mod shared_gets;
+mod shared_writes;
 mod slow_requests;
 mod sole_voter;
 mod split;

@@ -73,6 +73,19 @@ impl AdmissionGate {
         }
         Ok(Slot { permit, estimate, admitted: now, expires: now + Duration::from_micros(known.lease_us()) })
     }
+
+    /// Returns a slot for each of `count` requests, or for as many as can start at once and meet `deadline`.
+    pub fn admit_without_waiting(&self, count: usize, deadline: Instant) -> Vec<Slot> {
+        let known = *self.estimate.lock();
+        let admitted = Instant::now();
+        let left_us = deadline.saturating_duration_since(admitted).as_micros() as u64;
+        let expires = admitted + Duration::from_micros(known.lease_us());
+        let permits =
+            (0..count).map_while(|_| self.slots.try_acquire(|load| known.check(load, 0, left_us).is_ok()));
+        permits
+            .map(|permit| Slot { permit, estimate: Arc::clone(&self.estimate), admitted, expires })
+            .collect()
+    }
 }
 
 impl Slot {

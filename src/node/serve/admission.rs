@@ -3,6 +3,7 @@
 //! | request | gate |
 //! |---|---|
 //! | write | the shard's gate for writes |
+//! | writes that share a request | the same gate, with one slot each; see [`super::shared_writes`] |
 //! | read or scan that needs the leader; checksum; versions; memory tier | the shard's gate for reads |
 //! | commit | the node's gate for commits |
 //! | scan with a program | the node's gate for scans, so that long pages do not delay point reads |
@@ -81,7 +82,9 @@ impl NodeRequestHandler {
         };
         let reads = |shard| self.shards.get(ShardId(shard)).map(|replica| replica.read_gate.clone());
         match body {
-            request::Body::Write(write) => Some(self.shards.get(ShardId(write.shard))?.write_gate.clone()),
+            request::Body::Write(req) if req.write.is_some() => {
+                Some(self.shards.get(ShardId(req.shard))?.write_gate.clone())
+            }
             request::Body::Memory(req) => reads(req.shard),
             request::Body::Get(get) if needs_leader(get.options) => reads(get.shard),
             request::Body::Range(range) if needs_leader(range.options) => reads(range.shard),

@@ -19,6 +19,7 @@ use nodenomad_model::key::Key;
 use nodenomad_model::map::{Shard, ShardMap};
 use nodenomad_model::placement::Policy;
 use nodenomad_model::reason::UNKNOWN_REQUEST;
+use nodenomad_model::shared_write::SHARED_WRITES_MAX;
 use nodenomad_model::wire::{NodeRecord, ShardRecord, outcome};
 use nodenomad_net::future::boxed;
 use nodenomad_net::trailer::{self, RequestTrailer};
@@ -43,8 +44,8 @@ const LEADER_WAIT_TIMEOUT: Duration = Duration::from_millis(500);
 impl NodeRequestHandler {
     /// Serves one encoded client request, and returns the encoded reply.
     pub(super) async fn serve_client(&self, from: &dyn Connection, body: Bytes) -> Bytes {
-        self.sample_encoded_origin(from.peer(), &body);
-        let mut trailers = Trailers::new(RequestTrailer::decode(&body[..]).unwrap_or_default());
+        let mut trailers = Trailers::new(RequestTrailer::decode(body.clone()).unwrap_or_default());
+        self.sample_encoded_origin(from.peer(), &body, trailers.shared_writes().len());
         let bytes = body.len();
         let decode = move || {
             let context = RequestContext::decode(&body[..])?;
@@ -105,8 +106,11 @@ impl NodeRequestHandler {
         if let Err(refusal) = self.wait_for_read_time(&body, deadline).await {
             return self.reply(Err(refusal));
         }
-        let (summary, gate) = (Summary::of(id, shard, bytes, &body), self.gate(&body));
+        let summary = Summary::of(id, shard, bytes, &body, trailers.shared_writes());
+        let gate = self.gate(&body);
+        let requests = trailers.shared_writes().len().clamp(1, SHARED_WRITES_MAX);
         let (result, timeline) = {
+            let trailers = &mut *trailers;
             let (caller, serve) = (
                 || caller_of(from, &context),
                 move || self.serve(from, id, deadline, body, trailers, context.peek),
@@ -146,7 +150,10 @@ impl NodeRequestHandler {
             self.renew_read_keys(found);
         }
         let end = Instant::now();
-        self.counts.record_request(operation, end - start, &result);
+        // Each write of a shared request counts as a request. A skipped one is counted when it is sent again.
+        for _ in trailers.skipped_writes()..requests {
+            self.counts.record_request(operation, end - start, &result);
+        }
         if let Some(summary) = summary {
             self.record_if_slow((from, &context), summary, (timeline, end), &result);
         }
@@ -234,6 +241,11 @@ impl NodeRequestHandler {
                 boxed(move || self.serve_shared_get(get, trailers))
             }
             request::Body::Get(get) => return self.get(get, peek).await,
+            request::Body::Write(wire::WriteRequest { shard, write: None })
+                if !trailers.shared_writes().is_empty() =>
+            {
+                boxed(move || self.serve_shared_writes(from.peer(), shard, deadline, trailers))
+            }
             request::Body::Write(write) => return self.write(write, deadline).await,
             request::Body::Range(range) => boxed(move || self.range(range)),
             request::Body::Memory(req) => boxed(move || self.memory_request(req)),

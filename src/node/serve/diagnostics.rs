@@ -23,7 +23,7 @@ use nodenomad_model::admission::user_id;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::Key;
 use nodenomad_model::stages::Milestone;
-use nodenomad_model::wire::Operation;
+use nodenomad_model::wire::{Operation, Write};
 use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::{
     DebugReply, DebugRequest, Failure, FailureCode, Profile, RequestContext, SlowQuery, SlowRequest,
@@ -50,12 +50,20 @@ pub(super) struct Summary {
 
 impl Summary {
     /// Returns `None` for requests that do not read or write keys, and for watches, which are meant to wait.
-    pub(super) fn of(id: u64, shard: ShardId, bytes: usize, body: &request::Body) -> Option<Summary> {
+    pub(super) fn of(
+        id: u64,
+        shard: ShardId,
+        bytes: usize,
+        body: &request::Body,
+        shared_writes: &[Write],
+    ) -> Option<Summary> {
         let first = |operations: &[Operation]| operations.first().map(|operation| operation.key.clone());
         let (operation, key) = match body {
             request::Body::Get(get) => ("get", Some(get.key.clone())),
             request::Body::Range(range) => ("range", Some(range.start.clone())),
-            request::Body::Write(req) => ("write", req.write.as_ref().and_then(|it| first(&it.operations))),
+            request::Body::Write(req) => {
+                ("write", req.write.as_ref().or(shared_writes.first()).and_then(|it| first(&it.operations)))
+            }
             request::Body::Commit(req) => ("commit", req.transaction.as_ref().and_then(|it| first(&it.then))),
             request::Body::Memory(req) => ("memory", first(&req.operations)),
             request::Body::Fresh(_) => ("snapshot", None),

@@ -30,6 +30,7 @@ mod classes;
 pub mod function_rows;
 mod reads;
 mod writes;
+mod shared_writes;
 mod admission;
 mod scan;
 mod data_jobs;

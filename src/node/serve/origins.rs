@@ -11,6 +11,7 @@ use prost::Message;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::Key;
 use nodenomad_model::map::ShardMap;
+use nodenomad_model::shared_write::SHARED_WRITES_MAX;
 use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{Request, RequestOrigin, request::Body};
 
@@ -24,7 +25,7 @@ const COMMIT_KEYS_MAX: usize = 16;
 
 impl NodeRequestHandler {
     /// Counts a request that arrived over the network.
-    pub(super) fn sample_encoded_origin(&self, from: &Peer, encoded: &Bytes) {
+    pub(super) fn sample_encoded_origin(&self, from: &Peer, encoded: &Bytes, shared_writes: usize) {
         if encoded.len() <= SAMPLED_MAX_BYTES
             && self.samples_origin()
             && let Ok(request) = Request::decode(encoded.clone())
@@ -33,6 +34,7 @@ impl NodeRequestHandler {
                 from,
                 &RequestOrigin::decode(encoded.clone()).unwrap_or_default().region,
                 &request,
+                shared_writes,
             );
         }
     }
@@ -40,7 +42,7 @@ impl NodeRequestHandler {
     /// Counts a request of one of this node's own gateways.
     pub(super) fn sample_own_origin(&self, request: &Request) {
         if self.samples_origin() && request.encoded_len() <= SAMPLED_MAX_BYTES {
-            self.record_origin(&Peer::Node(self.reports.node()), "", request);
+            self.record_origin(&Peer::Node(self.reports.node()), "", request, 0);
         }
     }
 
@@ -48,7 +50,7 @@ impl NodeRequestHandler {
         self.counts.origins.is_sampled() && !self.view.current().map.region(self.reports.node()).is_empty()
     }
 
-    fn record_origin(&self, from: &Peer, named: &str, request: &Request) {
+    fn record_origin(&self, from: &Peer, named: &str, request: &Request, shared_writes: usize) {
         let Some(body) = request.body.as_ref().filter(|body| self.check_request(from, body).is_ok()) else {
             return;
         };
@@ -61,6 +63,7 @@ impl NodeRequestHandler {
         // A get of several plain values stands for the gets that share it.
         let requests = match body {
             Body::Get(get) if !get.collections => (1 + get.more.len()).min(PARALLEL_READS_MAX),
+            Body::Write(_) => shared_writes.clamp(1, SHARED_WRITES_MAX),
             _ => 1,
         };
         for shard in self.served_shards(map, body) {

@@ -8,8 +8,9 @@ use tokio::time::Instant;
 
 use nodenomad_model::data_job::JobClaim;
 use nodenomad_model::reason::UNKNOWN_REQUEST;
-use nodenomad_model::wire::CredentialRecord;
+use nodenomad_model::wire::{CredentialRecord, Outcome, Write};
 use nodenomad_net::trailer::{ReplyTrailer, RequestTrailer, request_trailer};
+use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{AdminReply, Get, MonitorReply, Reply, StatusReply, reply};
 
 use super::NodeRequestHandler;
@@ -42,6 +43,19 @@ impl Trailers {
 
     pub fn is_shared_get(&self) -> bool {
         matches!(self.request.body, Some(request_trailer::Body::SharedGet(true)))
+    }
+
+    /// The writes that share the request. Empty for any other request.
+    pub fn shared_writes(&self) -> &[Write] {
+        match &self.request.body {
+            Some(request_trailer::Body::SharedWrites(shared)) => &shared.writes,
+            _ => &[],
+        }
+    }
+
+    /// How many writes of a shared request the reply reports as skipped.
+    pub fn skipped_writes(&self) -> usize {
+        self.reply.iter().flat_map(|reply| &reply.write_outcomes).filter(|it| it.kind.is_none()).count()
     }
 
     /// The user for whom a member's gateway reads the slow-request log.
@@ -118,6 +132,22 @@ impl NodeRequestHandler {
         let (found, skipped_keys) = self.get_each(&get).await?;
         trailers.reply = Some(Box::new(ReplyTrailer { skipped_keys, ..ReplyTrailer::default() }));
         Ok(reply::Body::Get(found))
+    }
+
+    /// Serves a write request whose writes are in its trailer.
+    pub(super) async fn serve_shared_writes(
+        &self,
+        caller: &Peer,
+        shard: u64,
+        deadline: Instant,
+        trailers: &mut Trailers,
+    ) -> HandlerResult {
+        let Some(request_trailer::Body::SharedWrites(shared)) = trailers.request.body.take() else {
+            return Err(invalid(UNKNOWN_REQUEST));
+        };
+        let write_outcomes = self.write_each(caller, shard, shared.writes, deadline).await?;
+        trailers.reply = Some(Box::new(ReplyTrailer { write_outcomes, ..ReplyTrailer::default() }));
+        Ok(reply::Body::Write(Outcome::default()))
     }
 
     /// Returns the trailer of `reply`.

@@ -33,31 +33,7 @@ const SETTING_WAIT_TIMEOUT: Duration = Duration::from_millis(500);
 impl NodeRequestHandler {
     pub(super) async fn write(&self, request: wire::WriteRequest, deadline: Instant) -> HandlerResult {
         let mut write = request.write.ok_or_else(|| invalid("the write request contains no write"))?;
-        if planted(Bug::RetryAppliedTwice) {
-            write.identity = None;
-        }
-        check(&write).map_err(invalid)?;
-        self.apply_classes(&mut write.operations)?;
-        let bytes = write.encoded_len();
-        if bytes > WRITE_MAX_BYTES {
-            let message = format!("the write has {bytes} bytes; at most {WRITE_MAX_BYTES} are allowed");
-            return Err(invalid(message));
-        }
-        let limit = self.value_limit(&write).await;
-        for operation in &write.operations {
-            self.check_writable_key(&operation.key)?;
-            let Some(operation::Change::Put(put)) = &operation.change else { continue };
-            if put.kind != RowKind::Value.number() {
-                let message = "a collection can only be written in a transaction";
-                return Err(invalid(message));
-            }
-            if put.value.len() as u64 > limit {
-                return Err(value_too_large(put.value.len(), limit));
-            }
-        }
-        if write.fence.is_some() || self.view.current().fences.number() != 0 {
-            Box::pin(self.admit_write(ShardId(request.shard), &mut write)).await?;
-        }
+        let bytes = self.prepare_write(ShardId(request.shard), &mut write).await?;
         let replica = self.shard(request.shard)?;
         if !replica.store.state(|state| state.tier.is_disk()) {
             Box::pin(self.check_logged_write(&replica, &write)).await?;
@@ -103,6 +79,36 @@ impl NodeRequestHandler {
             return Err(failure(FailureCode::FailureUnknown, "the response was lost"));
         }
         Ok(reply::Body::Write(outcome.map_err(|rejected| self.write_failure(rejected))?))
+    }
+
+    /// Validates a write, and applies the classes, guards and schemas to it. Returns its size in bytes.
+    pub(super) async fn prepare_write(&self, shard: ShardId, write: &mut Write) -> Result<usize, Failure> {
+        if planted(Bug::RetryAppliedTwice) {
+            write.identity = None;
+        }
+        check(write).map_err(invalid)?;
+        self.apply_classes(&mut write.operations)?;
+        let bytes = write.encoded_len();
+        if bytes > WRITE_MAX_BYTES {
+            let message = format!("the write has {bytes} bytes; at most {WRITE_MAX_BYTES} are allowed");
+            return Err(invalid(message));
+        }
+        let limit = self.value_limit(write).await;
+        for operation in &write.operations {
+            self.check_writable_key(&operation.key)?;
+            let Some(operation::Change::Put(put)) = &operation.change else { continue };
+            if put.kind != RowKind::Value.number() {
+                let message = "a collection can only be written in a transaction";
+                return Err(invalid(message));
+            }
+            if put.value.len() as u64 > limit {
+                return Err(value_too_large(put.value.len(), limit));
+            }
+        }
+        if write.fence.is_some() || self.view.current().fences.number() != 0 {
+            Box::pin(self.admit_write(shard, write)).await?;
+        }
+        Ok(bytes)
     }
 
     /// Applies write backpressure: waits for the turn of a write, or refuses it before anything is proposed.

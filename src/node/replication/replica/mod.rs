@@ -379,6 +379,22 @@ impl Replica {
         outcome
     }
 
+    /// Proposes independent writes and returns their outcomes, in order.
+    pub async fn write_each(&self, writes: Vec<Write>) -> Vec<Result<Outcome, WriteError>> {
+        let begin = Instant::now();
+        for write in &writes {
+            self.key_sample.record(write.operations.len(), |n| &write.operations[n].key);
+            self.counts.add_written(write.operations.len());
+        }
+        let outcomes = self.proposer.write_each(writes).await;
+        let took = begin.elapsed();
+        for _ in &outcomes {
+            self.counts.write_seconds.observe_time(took);
+        }
+        self.write_pause.record_wait(begin);
+        outcomes
+    }
+
     /// Waits for a leader change in progress and returns the new leader's node, so that a rejected request
     /// can be redirected. Returns `None` immediately if the leader is not changing.
     pub async fn next_leader(&self, limit: Duration) -> Option<NodeId> {

@@ -153,6 +153,36 @@ impl Proposer {
         self.submit(|responder| Job::Write { write, responder }).await
     }
 
+    /// Proposes independent writes and returns their outcomes, in order. Each is a job of its own, so the limits of the
+    /// queue and of an entry apply as usual.
+    pub async fn write_each(&self, writes: Vec<Write>) -> Vec<Result<Outcome, WriteError>> {
+        stages::update(|timeline| timeline.reach(Milestone::Queued, Instant::now()));
+        let enqueue = |write| {
+            let (responder, receiver) = oneshot::channel();
+            let job = Job::Write { write, responder: JobResponder(responder) };
+            self.jobs.try_send(job).is_ok().then_some(receiver)
+        };
+        let receivers: Vec<_> = writes.into_iter().map(enqueue).collect();
+        let mut results = Vec::with_capacity(receivers.len());
+        let mut last_entry = None;
+        // The last write gets its outcome last, so in this order the task is woken only once.
+        for receiver in receivers.into_iter().rev() {
+            let (result, entry) = match receiver {
+                Some(receiver) => {
+                    receiver.await.unwrap_or_else(|_| (Err(ProposeError::Unknown.into()), None))
+                }
+                None => (Err(WriteError::Busy), None),
+            };
+            last_entry = last_entry.or(entry);
+            results.push(result);
+        }
+        if let Some(entry) = last_entry {
+            stages::update(|timeline| timeline.add_entry(entry));
+        }
+        results.reverse();
+        results
+    }
+
     /// Proposes one step of a transaction and returns its outcome.
     pub async fn step(&self, step: Step) -> Result<Outcome, WriteError> {
         let step = Box::new(step);

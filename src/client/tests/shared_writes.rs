@@ -1,0 +1,96 @@
+//! Tests of how writes continue after a shared attempt. The fake cluster executes no shared request.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::join_all;
+
+use super::fake::{FakeCluster, Fault, failure, identities};
+use crate::cluster::TIMEOUT_DEFAULT_MS;
+use crate::{Client, Error};
+use nodenomad_model::version::SHARED_WRITES_SINCE;
+use nodenomad_model::wire::Outcome;
+use nodenomad_net::wire::{FailureCode, WriteRequest, reply, request};
+
+const DIRECT: usize = 8;
+
+/// Returns a client that knows the leader.
+async fn start(cluster_version: u32) -> (Arc<FakeCluster>, Client) {
+    let fake = FakeCluster::new(&[]);
+    fake.set_cluster_version(cluster_version);
+    let client = fake.client().await;
+    client.put(b"a", "0").await.unwrap();
+    fake.take_requests();
+    (fake, client)
+}
+
+fn is_shared(body: &request::Body) -> bool {
+    matches!(body, request::Body::Write(WriteRequest { write: None, .. }))
+}
+
+#[tokio::test(start_paused = true)]
+async fn writes_share_no_request_before_cluster_version_4() {
+    let (fake, client) = start(SHARED_WRITES_SINCE.0 - 1).await;
+    let written = join_all((0..50).map(|_| client.incr(b"a", 1))).await;
+    assert!(written.iter().all(Result::is_ok), "{written:?}");
+    let requests = fake.take_requests();
+    assert_eq!([requests.len(), identities(&requests).len()], [50, 50]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_an_attempt_that_may_be_applied_puts_its_writes_in_doubt() {
+    let cases = [
+        (Some(FailureCode::FailureInvalid), false),
+        (Some(FailureCode::FailureBusy), false),
+        (Some(FailureCode::FailureNotLeader), false),
+        (Some(FailureCode::FailureWrongShard), false),
+        (Some(FailureCode::FailureUnknown), true),
+        (Some(FailureCode::FailureInternal), true),
+        // The response lacks the outcomes.
+        (None, true),
+    ];
+    for (code, is_in_doubt) in cases {
+        let (fake, client) = start(SHARED_WRITES_SINCE.0).await;
+        fake.rule(move |_, body| match (body, code) {
+            (request::Body::Map(_), _) => None,
+            _ if !is_shared(body) => Some(Fault::Fail(failure(FailureCode::FailureFull))),
+            (_, Some(code)) => Some(Fault::Fail(failure(code))),
+            (_, None) => Some(Fault::Respond(Box::new(reply::Body::Write(Outcome::default())))),
+        });
+        let written = join_all((0..20).map(|_| client.incr(b"a", 1))).await;
+        for (n, result) in written.iter().enumerate() {
+            let is_right = match is_in_doubt && n >= DIRECT {
+                true => matches!(result, Err(Error::Unknown(_))),
+                false => matches!(result, Err(Error::Full(_))),
+            };
+            assert!(is_right, "{code:?}, write {n}: {result:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn sharing_pauses_after_skipped_writes_and_then_resumes() {
+    let (fake, client) = start(SHARED_WRITES_SINCE.0).await;
+    fake.rule(|_, body| is_shared(body).then(|| Fault::Fail(failure(FailureCode::FailureInvalid))));
+    for expected in [21, 20, 21] {
+        let written = join_all((0..20).map(|_| client.incr(b"a", 1))).await;
+        assert!(written.iter().all(Result::is_ok), "{written:?}");
+        assert_eq!(fake.take_requests().len(), expected);
+        tokio::time::sleep(Duration::from_millis(600)).await;
+    }
+    assert_eq!(fake.value("a").as_deref(), Some("60"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_that_is_short_of_time_shares_no_request() {
+    let (fake, client) = start(SHARED_WRITES_SINCE.0).await;
+    fake.rule(|_, body| is_shared(body).then_some(Fault::Hang));
+    let mut older = Box::pin(join_all((0..DIRECT + 2).map(|_| client.put(b"a", "1"))));
+    assert!(older.as_mut().now_or_never().is_none());
+    // The time passes while no other task runs, so the next write finds the older ones in the queue.
+    let _ = tokio::time::advance(Duration::from_millis(TIMEOUT_DEFAULT_MS - 100)).now_or_never();
+    client.put(b"b", "2").await.unwrap();
+    let requests = fake.take_requests();
+    assert_eq!(identities(&requests).len(), requests.len(), "no request is shared");
+}

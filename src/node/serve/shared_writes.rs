@@ -1,0 +1,128 @@
+//! Serves a request with several independent writes to one shard. `src/client/shared_write.rs` describes the protocol.
+//!
+//! Each write is authorized, admitted and validated by itself. A write that is refused, or that would have to wait for
+//! anything but write backpressure, is *skipped*: its client sends it again alone, and [`super::writes`] then waits,
+//! audits and reports the error. So this module has no rule of its own for locks, splits, full queues or refusals.
+//!
+//! ## Invariants and what guards each
+//!
+//! - A write that may still be applied is never reported as skipped: guarded by
+//!   `cluster::shared_writes::writes_in_doubt_are_applied_at_most_once_and_end_by_their_deadline`.
+//! - Each write holds a slot of the shard's gate, and passes no waiting request: guarded by
+//!   `cluster::shared_writes::each_write_takes_a_slot_and_a_full_gate_ends_the_sharing`,
+//!   `net::fair_semaphore::tests::try_acquire_passes_no_waiter_and_leaves_the_reserve`.
+//! - A forbidden write fails alone, and is audited once: guarded by
+//!   `cluster::shared_writes::each_write_is_authorized_and_traced_or_delegated_writes_share_nothing`.
+
+use std::pin::pin;
+
+use futures_util::FutureExt;
+use tokio::time::{Instant, timeout_at};
+
+use crate::disk_space::may_grow;
+use crate::replica::{Replica, WriteError};
+use nodenomad_model::shared_write::{SHARED_WRITES_MAX, is_shareable};
+use nodenomad_model::wire::{Outcome, Write, outcome};
+use nodenomad_net::fault::{Point, fault};
+use nodenomad_net::transport::Peer;
+use nodenomad_net::wire::{Failure, FailureCode, WriteRequest, request};
+use nodenomad_replication::gate::Slot;
+
+use super::NodeRequestHandler;
+use super::failures::{failure, invalid, not_leader};
+
+impl NodeRequestHandler {
+    /// Returns one outcome per write, which is empty if the write was skipped. An error applies to all writes.
+    pub(super) async fn write_each(
+        &self,
+        caller: &Peer,
+        shard: u64,
+        writes: Vec<Write>,
+        deadline: Instant,
+    ) -> Result<Vec<Outcome>, Failure> {
+        if writes.len() > SHARED_WRITES_MAX {
+            return Err(invalid(format!("at most {SHARED_WRITES_MAX} writes can share a request")));
+        }
+        let replica = self.shard(shard)?;
+        let leadership = replica.group.leadership();
+        if !leadership.here {
+            return Err(not_leader(leadership.node));
+        }
+        let mut outcomes = vec![Outcome::default(); writes.len()];
+        if !replica.store.state(|state| state.tier.is_disk()) {
+            return Ok(outcomes);
+        }
+
+        let mut slots = replica.write_gate.admit_without_waiting(writes.len(), deadline);
+        let mut positions = Vec::with_capacity(slots.len());
+        let mut accepted = Vec::with_capacity(slots.len());
+        let mut total_bytes = 0;
+        for (position, write) in writes.into_iter().enumerate().take(slots.len()) {
+            if let Some((write, bytes)) = self.accept_shared_write(caller, &replica, write) {
+                positions.push(position);
+                accepted.push(write);
+                total_bytes += bytes;
+            }
+        }
+        slots.truncate(accepted.len());
+        let Some(lease_end) = slots.first().map(|slot| slot.expires.min(deadline)) else {
+            return Ok(outcomes);
+        };
+
+        let mut proposed = pin!(async {
+            self.throttle(accepted.len(), total_bytes, deadline).await?;
+            Ok::<_, Failure>(replica.write_each(accepted).await)
+        });
+        let results = match timeout_at(lease_end, &mut proposed).await {
+            Ok(results) => results?,
+            Err(_) => {
+                std::mem::take(&mut slots).into_iter().for_each(Slot::abandon);
+                proposed.await?
+            }
+        };
+        for (slot, result) in slots.into_iter().zip(&results) {
+            if result.is_ok() {
+                slot.complete();
+            }
+        }
+        for (position, result) in positions.into_iter().zip(results) {
+            match result {
+                Ok(applied @ Outcome { kind: Some(outcome::Kind::Applied(_)), .. }) => {
+                    outcomes[position] = applied;
+                }
+                // The shard has refused the write, or has found a lock.
+                Ok(_) => {}
+                Err(error) => self.check_has_no_effect(error)?,
+            }
+        }
+        if fault(Point::LostAnswer) {
+            return Err(failure(FailureCode::FailureUnknown, "the response was lost"));
+        }
+        Ok(outcomes)
+    }
+
+    /// Returns the write as it must be proposed, and its size in bytes, or `None` if it must be skipped.
+    fn accept_shared_write(&self, caller: &Peer, replica: &Replica, write: Write) -> Option<(Write, usize)> {
+        if !is_shareable(&write.operations) {
+            return None;
+        }
+        let body = request::Body::Write(WriteRequest { shard: replica.shard.0, write: Some(write) });
+        self.check_request(caller, &body).ok()?;
+        let request::Body::Write(WriteRequest { write: Some(mut write), .. }) = body else { return None };
+        // A timeout can cancel this future too, so it is safe to drop where it would wait.
+        let bytes = self.prepare_write(replica.shard, &mut write).now_or_never()?.ok()?;
+        let lacks_space = may_grow(&write) && self.disk_space.check_growing(replica.shard).is_err();
+        (!lacks_space && replica.reject_if_split_off(&write).is_none()).then_some((write, bytes))
+    }
+
+    /// Fails the whole request with an unknown outcome, unless the write that got `error` can never be applied. Other
+    /// writes of the request may have been applied, so no other code would be true.
+    fn check_has_no_effect(&self, error: WriteError) -> Result<(), Failure> {
+        use FailureCode::{FailureBusy, FailureFull, FailureInvalid, FailureNotLeader, FailureUnknown};
+        let refusal = self.write_failure(error);
+        match refusal.code() {
+            FailureBusy | FailureFull | FailureInvalid | FailureNotLeader => Ok(()),
+            _ => Err(failure(FailureUnknown, refusal.message)),
+        }
+    }
+}

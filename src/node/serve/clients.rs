@@ -19,7 +19,6 @@ use nodenomad_model::key::Key;
 use nodenomad_model::map::{Shard, ShardMap};
 use nodenomad_model::placement::Policy;
 use nodenomad_model::reason::UNKNOWN_REQUEST;
-use nodenomad_model::shared_write::SHARED_WRITES_MAX;
 use nodenomad_model::wire::{NodeRecord, ShardRecord, outcome};
 use nodenomad_net::future::boxed;
 use nodenomad_net::trailer::{self, RequestTrailer};
@@ -108,7 +107,7 @@ impl NodeRequestHandler {
         }
         let summary = Summary::of(id, shard, bytes, &body, trailers.shared_writes());
         let gate = self.gate(&body);
-        let requests = trailers.shared_writes().len().clamp(1, SHARED_WRITES_MAX);
+        let callers = trailers.callers(&body);
         let (result, timeline) = {
             let trailers = &mut *trailers;
             let (caller, serve) = (
@@ -150,8 +149,8 @@ impl NodeRequestHandler {
             self.renew_read_keys(found);
         }
         let end = Instant::now();
-        // Each write of a shared request counts as a request. A skipped one is counted when it is sent again.
-        for _ in trailers.skipped_writes()..requests {
+        // Each get or write of a shared request counts as a request. A skipped one is counted when it is sent again.
+        for _ in 0..trailers.answered(callers, &result) {
             self.counts.record_request(operation, end - start, &result);
         }
         if let Some(summary) = summary {

@@ -8,14 +8,16 @@ use tokio::time::Instant;
 
 use nodenomad_model::data_job::JobClaim;
 use nodenomad_model::reason::UNKNOWN_REQUEST;
+use nodenomad_model::shared_write::SHARED_WRITES_MAX;
 use nodenomad_model::wire::{CredentialRecord, Outcome, Write};
 use nodenomad_net::trailer::{ReplyTrailer, RequestTrailer, request_trailer};
 use nodenomad_net::transport::Peer;
-use nodenomad_net::wire::{AdminReply, Get, MonitorReply, Reply, StatusReply, reply};
+use nodenomad_net::wire::{AdminReply, Get, MonitorReply, Reply, StatusReply, reply, request};
 
 use super::NodeRequestHandler;
 use super::data_jobs::describe_job_request;
 use super::failures::{HandlerResult, invalid};
+use super::reads::PARALLEL_READS_MAX;
 use super::recovery::describe_recover_request;
 
 /// The trailers of one request and of its reply.
@@ -53,9 +55,25 @@ impl Trailers {
         }
     }
 
-    /// How many writes of a shared request the reply reports as skipped.
-    pub fn skipped_writes(&self) -> usize {
-        self.reply.iter().flat_map(|reply| &reply.write_outcomes).filter(|it| it.kind.is_none()).count()
+    /// How many gets or writes share the request, or 1 for any other request.
+    pub fn callers(&self, body: &request::Body) -> usize {
+        match body {
+            request::Body::Get(get) if self.is_shared_get() => (1 + get.more.len()).min(PARALLEL_READS_MAX),
+            request::Body::Write(_) => self.shared_writes().len().clamp(1, SHARED_WRITES_MAX),
+            _ => 1,
+        }
+    }
+
+    /// How many of the request's `callers` get `result`. The others were skipped, or did not fit in the response.
+    pub fn answered(&self, callers: usize, result: &HandlerResult) -> usize {
+        let included = match result {
+            Ok(reply::Body::Get(found)) => callers.min(1 + found.more.len()),
+            _ => callers,
+        };
+        let skipped = self.reply.as_ref().map_or(0, |reply| {
+            reply.skipped_keys.len() + reply.write_outcomes.iter().filter(|it| it.kind.is_none()).count()
+        });
+        included.saturating_sub(skipped)
     }
 
     /// The user for whom a member's gateway reads the slow-request log.

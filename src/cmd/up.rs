@@ -35,6 +35,7 @@ use crate::{private_file, status};
 use nodenomad_client::Client;
 use nodenomad_model::access::ADMIN;
 use nodenomad_model::wording::counted;
+use nodenomad_node::disk::real::is_in_use;
 
 /// The maximum number of nodes in a local cluster.
 pub const NODES_MAX: u64 = 9;
@@ -112,6 +113,12 @@ impl Up {
         let mut signals = Signals::stop()?;
         let mut nodes: Vec<LocalNode> =
             (1..=node_count(&dir, self.nodes.unwrap_or(3))).map(|n| new_node(&dir, n)).collect();
+        // A node reports a directory that cannot be checked when it starts.
+        if let Some(running) = nodes.iter().find(|node| is_in_use(node.data_dir()).unwrap_or(false)) {
+            return Err(Failure::new(Exit::Unreachable, "this cluster is already running")
+                .because(format!("another process uses {}", running.data_dir().display()))
+                .hint("stop the other nomad up with Ctrl-C, or start a second cluster with --dir"));
+        }
         if !self.split_at.is_empty() && nodes.iter().any(LocalNode::has_started_before) {
             return Err(Failure::usage(format!("{} already contains a cluster", dir.display()))
                 .because("--split-at applies only when a cluster is created")
@@ -159,9 +166,13 @@ async fn supervise(
         ContextSelector::ByFile => format!("{name} -c {}", dir.join("admin.toml").display()),
     };
     let mut keys = KeypressReader::open();
-    print_next_steps(ui, dir, &files, &command_prefix, keys.is_some());
+    print_next_steps(ui, dir, &files, &command_prefix);
     if let Some(port) = redis {
         ui.note(&format!("Redis clients can connect to 127.0.0.1:{port} without a password."));
+    }
+    ui.note("\nCtrl-C stops the nodes; nomad up restarts them with their data.");
+    if keys.is_some() {
+        ui.note(controls::KEY_HELP);
     }
     let mut controls = controls::Controls::new(ui, dir, &command_prefix);
     while nodes.iter().any(LocalNode::is_running) {
@@ -324,7 +335,7 @@ fn is_deleted(context: &Context) -> bool {
     })
 }
 
-fn print_next_steps(ui: &Ui, dir: &Path, files: &[NodeFile], command_prefix: &str, is_interactive: bool) {
+fn print_next_steps(ui: &Ui, dir: &Path, files: &[NodeFile], command_prefix: &str) {
     ui.note(&format!(
         "\n{} data in {}.\nIn another terminal, try:\n",
         counted(files.len(), "node is running, with its", "nodes are running, with their"),
@@ -337,10 +348,6 @@ fn print_next_steps(ui: &Ui, dir: &Path, files: &[NodeFile], command_prefix: &st
         ui.note(&format!("  curl 'http://{http}/v1/kv?key=hello'"));
         ui.note(&format!("\nThe web console is at http://{http}/ and needs no password."));
     }
-    if is_interactive {
-        ui.note(&format!("\nKeys in this terminal: {}.", controls::KEY_HELP));
-    }
-    ui.note("Ctrl-C stops the nodes; nomad up restarts them with their data.");
 }
 
 /// Returns the requested number of nodes, or the number that already exist if that is larger.

@@ -229,6 +229,10 @@ fn up_serves_http_without_a_password_on_every_node() {
     command.args(["up", "-n", "2", "--no-context", "--dir"]).arg(home.path());
     let mut up = Terminal::start(command, 120, 60);
     up.wait_for(&["Ctrl-C stops the nodes"]);
+    let second = Command::new(NOMAD).args(["up", "--no-context", "--dir"]).arg(home.path()).output().unwrap();
+    let refusal = String::from_utf8_lossy(&second.stderr);
+    assert!(refusal.starts_with("error: this cluster is already running"), "{refusal}");
+    assert_eq!(second.status.code(), Some(3), "{refusal}");
     up.press("+");
     up.wait_for(&["n3 is ready"]);
     let address = |node: &str| NodeFile::read(&home.path().join(node)).unwrap().http;

@@ -18,7 +18,7 @@ use nodenomad_model::id::NodeId;
 use super::{NODES_MAX, join_credentials, new_node};
 
 /// The help line that lists the keys.
-pub const KEY_HELP: &str = "+ adds a node (or restarts a killed one), - drains one, k kills one";
+pub const KEY_HELP: &str = "Keys: + adds a node (or restarts a killed one), - drains one, k kills one.";
 
 /// The state of the keyboard controls.
 pub struct Controls<'a> {

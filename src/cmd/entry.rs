@@ -110,7 +110,8 @@ fn report_parse_error(error: &clap::Error, args: &[OsString]) -> Exit {
     let mut parts = text.split("\n\n");
     let first = parts.next().unwrap_or_default().trim().trim_start_matches("error: ");
     let what = first.split_whitespace().collect::<Vec<_>>().join(" ");
-    let mut failure = Failure::usage(what).hint(format!("{} --help", command_path(args)));
+    let path = command_path(args);
+    let mut failure = Failure::usage(what).hint(format!("{path} --help"));
     if let Some(usage) = error.get(ContextKind::Usage) {
         let usage = usage.to_string();
         let forms = usage.trim_start_matches("Usage:").lines();
@@ -120,12 +121,32 @@ fn report_parse_error(error: &clap::Error, args: &[OsString]) -> Exit {
             failure = failure.because(format!("usage: {}", forms.join(", or ")));
         }
     }
-    if let Some(tip) = parts.find_map(|part| part.trim().strip_prefix("tip: ")) {
+    let unknown = error.get(ContextKind::InvalidSubcommand).map(ToString::to_string);
+    if let Some(hint) = unknown.and_then(|name| intended_command(&path, &name)) {
+        failure = failure.hint(hint);
+    } else if let Some(tip) = parts.find_map(|part| part.trim().strip_prefix("tip: ")) {
         let tip = tip.split_whitespace().collect::<Vec<_>>().join(" ");
         failure = failure.because(tip);
     }
     Ui::new(requested_format(args), ColorChoice::Auto, false, false).failure(&failure);
     Exit::Usage
+}
+
+/// Returns the command that does what `name` does in other databases. The parser would suggest one with a similar
+/// spelling instead, such as `set` for `get`.
+fn intended_command(path: &str, name: &str) -> Option<&'static str> {
+    match (path, name) {
+        ("nomad", "get") => Some("nomad kv get KEY"),
+        ("nomad", "put") | ("nomad kv", "set") => Some("nomad kv put KEY VALUE"),
+        ("nomad", "del" | "delete") | ("nomad kv", "delete") => Some("nomad kv del KEY"),
+        ("nomad", "watch") => Some("nomad kv watch KEY"),
+        ("nomad", "keys" | "scan") | ("nomad kv", "ls" | "list" | "keys" | "scan" | "range") => {
+            Some("nomad range --prefix PREFIX")
+        }
+        ("nomad", "start") => Some("nomad up for a local cluster, or nomad serve for one node"),
+        ("nomad", "down" | "stop") => Some("press Ctrl-C in the terminal of nomad up or nomad serve"),
+        _ => None,
+    }
 }
 
 /// Returns the subcommand path in `args`, for the hint `... --help`.
@@ -244,6 +265,19 @@ mod tests {
         assert_eq!(requested_format(&args("nomad kv ge -o json")), Some(Format::Json));
         assert_eq!(requested_format(&args("nomad --output=jsonl nope")), Some(Format::Json));
         assert_eq!(requested_format(&args("nomad kv put -- json")), None);
+    }
+
+    #[test]
+    fn commands_of_other_databases_lead_to_their_equivalents() {
+        let hint = |line: &str| {
+            let error = cli::command().try_get_matches_from(args(line)).unwrap_err();
+            let name = error.get(ContextKind::InvalidSubcommand).expect("an unknown subcommand").to_string();
+            intended_command(&command_path(&args(line)), &name)
+        };
+        assert_eq!(hint("nomad get k"), Some("nomad kv get KEY"));
+        assert_eq!(hint("nomad -q kv set k v"), Some("nomad kv put KEY VALUE"));
+        assert_eq!(hint("nomad kv list"), Some("nomad range --prefix PREFIX"));
+        assert_eq!(hint("nomad node get n1"), None);
     }
 
     #[test]

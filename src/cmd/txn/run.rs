@@ -62,7 +62,14 @@ impl Run {
         let ui = global.ui();
         let what = || format!("cannot read {}", self.file.display());
         // Read one byte more than the limit, so that the parser reports a script that is too long.
-        let saved = source::read(&self.file, SCRIPT_MAX_BYTES as u64 + 1).or_fail(what)?;
+        let saved =
+            source::read(&self.file, SCRIPT_MAX_BYTES as u64 + 1).or_fail(what).map_err(|failure| {
+                // An argument with a space is probably the script itself.
+                match self.file.to_string_lossy().contains(' ') && !self.file.exists() {
+                    true => failure.hint("name a script file, or use: echo 'SCRIPT' | nomad txn run -"),
+                    false => failure,
+                }
+            })?;
         // Decoding could shrink a truncated UTF-16 script below the limit.
         let text =
             if saved.len() > SCRIPT_MAX_BYTES { Ok(saved.as_slice().into()) } else { text::decode(&saved) };

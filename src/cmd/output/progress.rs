@@ -13,6 +13,8 @@ use crate::output::ui::Ui;
 
 /// The delay before progress is first shown.
 const INITIAL_DELAY: Duration = Duration::from_millis(250);
+/// The age at which a bar first shows a rate. Operations often finish in bursts, which inflate an earlier estimate.
+const RATE_DELAY: Duration = Duration::from_secs(1);
 /// The interval between plain lines.
 const LINE_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum number of redraws per second.
@@ -43,6 +45,7 @@ pub struct Progress {
     done: u64,
     started: Instant,
     line_due: Instant,
+    rate_due: Instant,
     bar: Option<ProgressBar>,
 }
 
@@ -58,6 +61,7 @@ impl Progress {
             done: 0,
             started: now,
             line_due: now + LINE_INTERVAL,
+            rate_due: now,
             bar: None,
         }
     }
@@ -77,13 +81,17 @@ impl Progress {
         }
         if self.bar.is_none() && self.started.elapsed() >= INITIAL_DELAY {
             self.bar = Some(self.draw());
+            self.rate_due = Instant::now() + RATE_DELAY;
         }
         if let Some(bar) = &self.bar {
             bar.set_position(done);
             let format = |count| self.unit.format(count);
             let left = self.total.map(|_| bar.eta());
             let total = self.total.map(format);
-            bar.set_message(message(&format(done), total.as_deref(), &format(bar.per_sec() as u64), left));
+            bar.set_message(match Instant::now() < self.rate_due {
+                true => amount(&format(done), total.as_deref()),
+                false => message(&format(done), total.as_deref(), &format(bar.per_sec() as u64), left),
+            });
         }
     }
 
@@ -139,8 +147,11 @@ pub fn style(label: LabelPosition) -> ProgressStyle {
 
 /// Formats the amount completed, the rate and the estimated time remaining.
 pub fn message(done: &str, total: Option<&str>, per_s: &str, left: Option<Duration>) -> String {
-    let total = total.map_or(String::new(), |total| format!(" of {total}"));
     let left = left
         .map_or(String::new(), |left| format!("  {} left", format::format_duration(left.as_secs() * 1000)));
-    format!("{done}{total}  {per_s}/s{left}")
+    format!("{}  {per_s}/s{left}", amount(done, total))
+}
+
+fn amount(done: &str, total: Option<&str>) -> String {
+    total.map_or_else(|| done.to_owned(), |total| format!("{done} of {total}"))
 }

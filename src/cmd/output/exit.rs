@@ -14,7 +14,7 @@ pub enum Exit {
     No = 1,
     /// The arguments or the input are invalid. Nothing changed.
     Usage = 2,
-    /// No node could be reached, or the request timed out. Nothing changed.
+    /// No node could be reached, the request timed out, or a disk is full. Nothing changed.
     Unreachable = 3,
     /// Permission denied. Nothing changed.
     Forbidden = 4,
@@ -35,7 +35,7 @@ pub const DESCRIPTIONS: [(Exit, &str); 10] = [
     (Exit::Done, "success"),
     (Exit::No, "negative result: absent key, failed condition, unhealthy"),
     (Exit::Usage, "invalid usage; nothing changed"),
-    (Exit::Unreachable, "unreachable or timed out; nothing changed"),
+    (Exit::Unreachable, "unreachable, timed out or disk full; nothing changed"),
     (Exit::Forbidden, "permission denied; nothing changed"),
     (Exit::Conflict, "conflict, try again; nothing changed"),
     (Exit::Unknown, "outcome unknown: the change may or may not have been applied"),

@@ -176,8 +176,8 @@ impl LocalNode {
     /// Creates a failure for this node that includes the end of its log.
     pub fn failed(&self, what: &str) -> Failure {
         let mut failure = Failure::new(Exit::Unreachable, format!("node {} {what}", self.name));
-        for line in self.last_lines() {
-            failure = failure.because(line);
+        for cause in causes(&self.last_lines()) {
+            failure = failure.because(cause);
         }
         failure.hint(format!("read {}", self.log.display()))
     }
@@ -189,6 +189,19 @@ impl LocalNode {
 
     fn file(&self) -> Result<NodeFile, Failure> {
         NodeFile::read(&self.data_dir).ok_or_else(|| self.failed("is ready but its node.json cannot be read"))
+    }
+}
+
+/// Returns the node's own error report without its labels if the log ends with one, and otherwise all lines.
+fn causes(lines: &[String]) -> Vec<&str> {
+    let ends_with_report = lines.last().is_some_and(|line| line.starts_with("try: "));
+    let start = lines.iter().rposition(|line| line.starts_with("error: ")).filter(|_| ends_with_report);
+    match start {
+        Some(start) => lines[start..]
+            .iter()
+            .map(|line| line.split_once(": ").map_or(line.as_str(), |parts| parts.1))
+            .collect(),
+        None => lines.iter().map(String::as_str).collect(),
     }
 }
 
@@ -253,5 +266,19 @@ pub fn remove_nomad_env(command: &mut Command) {
     let is_setting = |name: &str| name.starts_with("NODENOMAD_") && name != "NODENOMAD_LOG_LEVEL";
     for name in names.filter(|name| is_setting(&name.to_string_lossy())) {
         command.env_remove(name);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_report_at_the_end_of_the_log_replaces_the_other_lines() {
+        let log = ["INFO opened", "error: cannot start", "because: a: b", "try: c", "INFO opened"]
+            .map(String::from);
+        assert_eq!(causes(&log[..4]), ["cannot start", "a: b", "c"]);
+        assert_eq!(causes(&log[3..]), ["try: c", "INFO opened"]);
+        assert_eq!(causes(&log).len(), log.len(), "the report is from an earlier start");
     }
 }

@@ -100,7 +100,7 @@ fn add_to_bodies(schemas: &mut Value) {
 fn add_to_leases(description: &mut Value) {
     let restrict_name = |schema: &mut Value| {
         schema["pattern"] = r"^[^\x00]+$".into();
-        schema["maxLength"] = lock::NAME_MAX_BYTES.into();
+        schema["maxLength"] = lock::SHORT_NAME_MAX_BYTES.into();
     };
     for path in ["/v1/lock", "/v1/lock/observe"] {
         restrict_name(&mut description["paths"][path]["get"]["parameters"][0]["schema"]);

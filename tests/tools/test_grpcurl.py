@@ -4,7 +4,8 @@ import base64
 import json
 import re
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -28,8 +29,15 @@ def listing(cluster: Cluster, *service: str) -> set[str]:
     return set(result.stdout.split())
 
 
-def messages(output: str) -> list[Any]:
-    return [json.loads(message) for message in re.split(r"^(?=\{)", output, flags=re.MULTILINE) if message]
+def messages(lines: Iterable[str]) -> Iterator[Any]:
+    """Parses the output of grpcurl, which indents everything but the braces around each message."""
+    message = ""
+    for line in lines:
+        message += line
+        if line.rstrip() in ("}", "{}"):
+            yield json.loads(message)
+            message = ""
+    assert not message, f"incomplete message: {message}"
 
 
 def b64(text: str) -> str:
@@ -49,16 +57,33 @@ class Service:
         options = ["-plaintext", "-emit-defaults", "-d", json.dumps(request)]
         result = run(self._cluster, f"{self._name}/{method}", options=options)
         assert result.returncode == 0, f"{method}: {result.stderr}"
-        return messages(result.stdout)
+        return list(messages(result.stdout.splitlines()))
 
     def call(self, method: str, **request: object) -> Any:
         (response,) = self.stream(method, **request)
         return response
 
+    @contextmanager
+    def follow(self, method: str, **request: object) -> Iterator[Iterator[Any]]:
+        """Yields the messages of a stream that never ends."""
+        self.uncalled.discard(method)
+        options = ["-plaintext", "-emit-defaults", f"-max-time={TIMEOUT}", "-d", json.dumps(request)]
+        line = ["grpcurl", *options, self._cluster.address, f"{self._name}/{method}"]
+        with subprocess.Popen(line, env=self._cluster.environment, stdout=subprocess.PIPE, text=True) as process:
+            assert process.stdout is not None
+            try:
+                yield messages(process.stdout)
+            finally:
+                process.kill()
+
 
 def test_reflection_lists_the_methods_of_the_proto_files(cluster: Cluster) -> None:
-    assert listing(cluster) >= {"nomad.v1.Kv", "nomad.v1.Cluster", HEALTH}
-    for service in ("Kv", "Cluster"):
+    services = {"Kv", "Collections", "Coordination", "PubSub", "Cluster"}
+    assert {name for name in listing(cluster) if not name.startswith("grpc.reflection.")} == {
+        HEALTH,
+        *(f"nomad.v1.{service}" for service in services),
+    }
+    for service in services:
         source = (ROOT / f"proto/nomad/v1/{service.lower()}.proto").read_text(encoding="utf-8")
         methods = re.findall(r"^ *rpc (\w+)", source, re.MULTILINE)
         assert listing(cluster, f"nomad.v1.{service}") == {f"nomad.v1.{service}.{method}" for method in methods}
@@ -105,6 +130,34 @@ def test_every_collections_method(cluster: Cluster) -> None:
     assert not service.uncalled
 
 
+def test_every_coordination_method(cluster: Cluster) -> None:
+    service = Service(cluster, "nomad.v1.Coordination")
+    name, ttl_ms = b64("/coordination/lock"), 600_000
+    token = service.call("AcquireLock", name=name, holder="ann", ttl_ms=ttl_ms)["token"]
+    assert service.call("RenewLock", name=name, holder="ann", ttl_ms=ttl_ms, value=b64("new"))["token"] == token
+    lock = service.call("GetLock", name=name)
+    assert (lock["holder"], lock["token"], lock["value"]) == ("ann", token, b64("new"))
+    with service.follow("ObserveLock", name=name) as states:
+        assert next(states)["holder"] == "ann"
+        service.call("ReleaseLock", name=name, holder="ann")
+        assert not next(states)["held"]
+    key, value = b64("/coordination/workers/1"), b64("here")
+    assert service.call("Register", key=key, value=value, ttl_ms=ttl_ms)["registered"]
+    assert cluster.rows("/coordination/workers/") == {b"/coordination/workers/1": b"here"}
+    service.call("Deregister", key=key, value=value)
+    assert cluster.rows("/coordination/workers/") == {}
+    assert not service.uncalled
+
+
+def test_every_pubsub_method(cluster: Cluster) -> None:
+    service = Service(cluster, "nomad.v1.PubSub")
+    with service.follow("Subscribe", channels=[b64("news")]) as responses:
+        assert next(responses)["subscribed"]
+        assert service.call("Publish", channel=b64("news"), message=b64("hello"))["receivers"] == "1"
+        assert next(responses)["messages"] == [{"channel": b64("news"), "message": b64("hello"), "pattern": ""}]
+    assert not service.uncalled
+
+
 def test_every_cluster_method(cluster: Cluster) -> None:
     service = Service(cluster, "nomad.v1.Cluster")
     # With these settings, the second node gets a replica of a data shard only through the migration below.
@@ -136,14 +189,9 @@ def test_every_health_method(cluster: Cluster) -> None:
     health = Service(cluster, HEALTH)
     for service in ("", "nomad.v1.Kv", "nomad.v1.Cluster"):
         assert health.call("Check", service=service) == {"status": "SERVING"}
-    # A watch never ends, so the test reads only its first message.
-    line = ["grpcurl", "-plaintext", f"-max-time={TIMEOUT}", cluster.address, f"{HEALTH}/Watch"]
-    with subprocess.Popen(line, env=cluster.environment, stdout=subprocess.PIPE, text=True) as watch:
-        assert watch.stdout is not None
-        first = "".join(watch.stdout.readline() for _ in range(3))
-        watch.kill()
-    assert messages(first) == [{"status": "SERVING"}]
-    assert health.uncalled == {"Watch"}
+    with health.follow("Watch") as states:
+        assert next(states) == {"status": "SERVING"}
+    assert not health.uncalled
 
 
 def test_a_token_over_tls_has_the_permissions_of_its_user(cluster: Cluster, tmp_path: Path) -> None:
@@ -155,7 +203,7 @@ def test_a_token_over_tls_has_the_permissions_of_its_user(cluster: Cluster, tmp_
     options = [f"-cacert={ca}", "-H", f"Authorization: Bearer {token}", "-d", json.dumps({"key": b64("/tls")})]
     read = run(cluster, "nomad.v1.Kv/Get", options=options)
     assert read.returncode == 0, read.stderr
-    assert messages(read.stdout)[0]["row"]["value"] == b64("secret")
+    assert json.loads(read.stdout)["row"]["value"] == b64("secret")
     # The guest would be allowed to delete the key. grpcurl decodes the error's details through reflection.
     refusal = run(cluster, "nomad.v1.Kv/Delete", options=options).stderr
     assert "Code: PermissionDenied" in refusal

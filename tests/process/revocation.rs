@@ -98,3 +98,26 @@ async fn an_early_copy_of_the_first_node_refuses_to_serve() {
     let endpoints = format!("{},{}", cluster.quic(0), cluster.quic(1));
     assert_eq!(cluster.nomad(&["kv", "get", "/k", "-e", &endpoints]), "real");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_killed_node_accepts_members_that_joined_after_its_last_flush() {
+    let mut cluster = Cluster::new(3);
+    cluster.nodes[0].start(&["--bootstrap"]);
+    // A clean stop flushes the metadata, which has only the first node's key.
+    cluster.nodes[0].terminate();
+    cluster.nodes[0].restart();
+    let token = cluster.nomad(&["token", "new", "--uses", "2", "-o", "raw"]);
+    cluster.restart_all_with(&["--join", &cluster.quic(0), "--token", token.trim()]);
+    cluster.wait_until_replicated(&cluster.client().await, 3).await;
+
+    // Every quorum now needs the first node, which must accept the third.
+    cluster.nodes[0].kill();
+    cluster.nodes[1].kill();
+    let endpoints = format!("{},{}", cluster.quic(0), cluster.quic(2));
+    let _output = cluster.nodes[0].spawn(&[]);
+    eventually(|| {
+        let log = cluster.nodes[0].log();
+        assert!(log.matches("never registered").count() < 10, "the node refuses a member:\n{log}");
+        cluster.nomad_with(&["kv", "put", "/k", "v", "--timeout", "2s", "-e", &endpoints], b"").0 == Some(0)
+    });
+}

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use futures_util::stream::{Stream, StreamExt, iter, unfold};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
-use openraft::{OptionalSend, RaftLogReader};
+use openraft::{EntryPayload, OptionalSend, RaftLogReader};
 
 use crate::stages::EntryTracker;
 use nodenomad_net::fault::{Knob, Point, fault, knob};
@@ -62,6 +62,23 @@ impl RaftLog {
         self.0.synced().await.map_err(to_io)
     }
 
+    /// Returns the entries from `start` on that the log itself proves to be committed. They end with the second-last
+    /// membership entry, because a leader appends a membership only after the previous one is committed.
+    pub(super) fn proven_committed(&self, start: u64) -> io::Result<EntryCursor> {
+        let mut cursor = EntryCursor::new(&self.0, start..);
+        let mut committed_end = start;
+        let mut membership_end = start;
+        while !cursor.is_done() {
+            for entry in cursor.next_batch()? {
+                if matches!(entry.payload, EntryPayload::Membership(_)) {
+                    committed_end = membership_end;
+                    membership_end = entry.log_id.index + 1;
+                }
+            }
+        }
+        Ok(EntryCursor::new(&self.0, start..committed_end))
+    }
+
     /// Purges the entries up to `index`. Used while the Raft core is parked.
     pub async fn purge_to(&self, index: u64) -> Result<(), WalError> {
         match self.0.read(index..index + 1, 1)?.first() {
@@ -80,7 +97,7 @@ fn to_io(error: WalError) -> io::Error {
 }
 
 /// Reads a range of log entries in order, one batch at a time.
-struct EntryCursor {
+pub(super) struct EntryCursor {
     log: GroupLog,
     range: Range<u64>,
 }
@@ -101,8 +118,12 @@ impl EntryCursor {
         EntryCursor { log: log.clone(), range: start..end }
     }
 
+    pub(super) fn is_done(&self) -> bool {
+        self.range.is_empty()
+    }
+
     /// Reads the next batch. An empty batch marks the end.
-    fn next_batch(&mut self) -> io::Result<Vec<Entry>> {
+    pub(super) fn next_batch(&mut self) -> io::Result<Vec<Entry>> {
         if self.range.is_empty() {
             return Ok(Vec::new());
         }
@@ -215,7 +236,6 @@ mod tests {
     use std::time::Duration;
 
     use futures_util::FutureExt;
-    use openraft::EntryPayload;
 
     use super::super::types::Proposal;
     use super::*;
@@ -223,6 +243,31 @@ mod tests {
     use nodenomad_machine::disk::sim::SimDisk;
     use nodenomad_net::exec::Exec;
     use nodenomad_wal::{GroupId, Wal, WalOptions};
+
+    #[test]
+    fn log_proves_the_commit_of_its_second_last_membership() {
+        simulate(async {
+            let exec = Exec::Inline { delay: Duration::ZERO, gate: None };
+            let disk = Arc::new(SimDisk::new());
+            let wal = Wal::open(disk, Path::new("wal"), exec, WalOptions::default()).unwrap();
+            let group = wal.group(GroupId(7));
+            for index in 0..8 {
+                let payload = match index {
+                    0 | 3 | 6 => EntryPayload::Membership(openraft::Membership::default()),
+                    _ => EntryPayload::Blank,
+                };
+                let entry = Entry { log_id: log_id(1, index), payload };
+                let record = LogRecord { point: point(&entry.log_id), bytes: encode_for_log(&entry) };
+                group.append(vec![record], Box::new(|_| {})).await.unwrap();
+            }
+            let log = RaftLog::new(group, Arc::default(), OutgoingTransfers::default());
+            assert_eq!(log.proven_committed(0).unwrap().range, 0..4);
+            assert_eq!(log.proven_committed(3).unwrap().range, 3..4);
+            for start in 4..10 {
+                assert!(log.proven_committed(start).unwrap().is_done(), "from {start}");
+            }
+        });
+    }
 
     /// openraft's default implementation reads the whole range first.
     #[test]

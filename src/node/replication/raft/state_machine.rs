@@ -23,6 +23,7 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_net::fault::{Knob, Point, fault, knob};
 use nodenomad_store::{CommittedEntry, CommittedPayload, Store, StoreError};
 
+use super::log::RaftLog;
 use super::types::{
     Entry, LogId, ProposalOutcomes, StoredMembership, Types, log_id_from_wire, log_id_to_wire,
     membership_to_wire, stored_membership,
@@ -107,6 +108,19 @@ impl StateMachine {
     /// Makes the state machine report commits to `tracker`.
     pub fn with_tracker(self, tracker: EntryTracker) -> StateMachine {
         StateMachine { tracker, ..self }
+    }
+
+    /// Applies the entries that `log` proves to be committed, without waiting for a leader.
+    pub(super) async fn apply_proven(&self, log: &RaftLog) -> io::Result<()> {
+        let start = self.store.applied().0.map_or(0, |id| id.index + 1);
+        let mut cursor = log.proven_committed(start)?;
+        while !cursor.is_done() {
+            self.wait().await;
+            let entries: Vec<EntryResponder<Types>> =
+                cursor.next_batch()?.into_iter().map(|entry| (entry, None)).collect();
+            self.apply_batch(entries).await?;
+        }
+        Ok(())
     }
 
     /// Waits until the next entries may be applied. This backpressure bounds the memory of a replica whose

@@ -49,7 +49,7 @@ use crate::raft::log::RaftLog;
 use crate::raft::network::Network;
 use crate::raft::state_machine::{Applied, ApplyWait, StateMachine};
 use crate::raft::types::Types;
-use nodenomad_model::id::ReplicaId;
+use nodenomad_model::id::{ReplicaId, ShardId};
 use nodenomad_net::exec::Exec;
 
 use super::{Group, ProposeError, config};
@@ -123,6 +123,13 @@ impl CoreParts {
         let machine = StateMachine::new(network.store.clone(), network.clock.clone(), applied);
         let machine = machine.with_apply_lock(apply_lock, self.waiting.clone());
         let machine = machine.with_tracker(log.entry_tracker().clone());
+        // The commit index is not persisted, and a node accepts it only from a leader whose key is in the applied
+        // metadata. A failure is left to the running replica, which reports it or is set aside as damaged.
+        if network.shard == ShardId::META
+            && let Err(error) = machine.apply_proven(log).await
+        {
+            tracing::warn!(%error, "cannot apply the committed entries of the meta shard");
+        }
         let raft = Raft::new(replica.0, Arc::new(config), network.clone(), log.clone(), machine).await?;
         let metrics = raft.metrics();
         Ok((Arc::new(raft), metrics))

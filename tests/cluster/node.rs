@@ -149,6 +149,8 @@ fn cluster_becomes_fully_replicated_despite_power_cuts() {
 #[test]
 fn a_disk_that_fails_stops_its_node_and_loses_nothing() {
     for_first("a_disk_that_fails_stops_its_node_and_loses_nothing", 1..=2, |world| async move {
+        // A conversion could take the one failure. It discards its new file and starts again, so the node keeps running.
+        world.on_new_machine(|machine| machine.set_converts(false));
         let client = world.start_cluster(3).await;
         let ledger = Ledger::new(world.now_ms());
         let workers = ledger.start(&client, &world.rng, 3, 40);

@@ -317,7 +317,7 @@ def fairness(run: Run) -> dict[str, float]:
     # The load starts before the light user's measurement, and ends after it.
     load = cluster.command(*puts, "--clients", 4096, "--connections", 2, "--warm-up", 0, "--seconds", run.seconds + 1.25)
     with on_processors(CLIENT_PROCESSORS):
-        # For about ten seconds after the previous round's overload, syncs stall now and then.
+        # For about ten seconds after the previous round's overload, syncs stall intermittently.
         alone = light_p99(warm_up=12)
         # With `nice`, the light user does not wait for a processor behind the load generator.
         with ThreadPoolExecutor(1) as pool:

@@ -117,7 +117,7 @@ mod tests {
                 let is_aligned = |block: *mut u8| !block.is_null() && block.addr().is_multiple_of(align);
                 // SAFETY: no size is zero. Each block is accessed within its size, and freed once with its layout.
                 unsafe {
-                    // Several at once, because the first block of a page is aligned by chance.
+                    // Allocate several blocks, because the first block of a page is aligned in any case.
                     for block in [(); 4].map(|()| Allocator.alloc(small)) {
                         assert!(is_aligned(block), "{block:?} for {small:?}");
                         block.write(7);

@@ -241,8 +241,8 @@ impl TxnCoordinator {
     /// transaction's status and retries. A linearizable read that encounters a lock continues at a single
     /// timestamp, at or above the commit of each transaction that it has looked up.
     ///
-    /// Meanwhile, another lock can be resolved above that timestamp, although its commit was acknowledged before the
-    /// read began. To read several keys at one timestamp, first obtain it from `shard_timestamp`.
+    /// During the read, another lock can be resolved above that timestamp, although its commit was acknowledged before
+    /// the read began. To read several keys at one timestamp, first obtain it from `shard_timestamp`.
     pub async fn read_resolving_locks<'a, T>(
         &self,
         replica: &'a Replica,

@@ -134,7 +134,7 @@ pub trait Disk: Send + Sync + 'static {
     /// Available space, in bytes.
     fn free_bytes(&self) -> io::Result<u64>;
 
-    /// Total capacity, in bytes.
+    /// Used plus available space, in bytes. Blocks that the file system reserves, for example for root, are neither.
     fn size_bytes(&self) -> io::Result<u64>;
 
     /// The disk that holds `wal/`, if that is a separate one with its own free space.

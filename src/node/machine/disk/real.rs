@@ -198,7 +198,7 @@ impl Disk for RealDisk {
     }
 
     fn size_bytes(&self) -> io::Result<u64> {
-        self.statvfs().map(|stats| stats.f_blocks * stats.f_frsize)
+        self.statvfs().map(|stats| usable_size_bytes(&stats))
     }
 }
 
@@ -219,6 +219,11 @@ impl RealDisk {
     fn statvfs(&self) -> io::Result<rustix::fs::StatVfs> {
         Ok(rustix::fs::statvfs(&self.root)?)
     }
+}
+
+/// The used space plus the available space, which is also the base of the percentage in `df`.
+fn usable_size_bytes(stats: &rustix::fs::StatVfs) -> u64 {
+    (stats.f_blocks.saturating_sub(stats.f_bfree) + stats.f_bavail) * stats.f_frsize
 }
 
 /// Returns the type and metadata of the file system entry at `path`.
@@ -510,6 +515,17 @@ mod tests {
             let mode = std::fs::metadata(dir.path().join(name)).unwrap().permissions().mode();
             assert_eq!(mode & 0o777, 0o600, "{name}");
         }
+    }
+
+    #[test]
+    fn reserved_blocks_are_not_part_of_the_size() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut stats = rustix::fs::statvfs(dir.path()).unwrap();
+        stats.f_frsize = 4096;
+        stats.f_blocks = 252;
+        stats.f_bfree = 252 - 58;
+        stats.f_bavail = 34;
+        assert_eq!(usable_size_bytes(&stats), (58 + 34) * 4096);
     }
 
     #[test]

@@ -6,8 +6,10 @@
 
 use std::sync::Arc;
 
+use tokio::time::Instant;
+
 use super::cluster::Cluster;
-use super::error::Error;
+use super::error::{Cause, Error};
 use super::failover::Attempt;
 use super::map::{ClusterMap, Route};
 use super::retry::{AttemptError, Retry, RetryAction};
@@ -90,13 +92,17 @@ impl Cluster {
         node: NodeId,
         body: request::Body,
     ) -> Result<(reply::Body, ReplyTrailer), Error> {
+        let mut silent_since = Instant::now();
         loop {
+            match &mut retry.last_cause {
+                // All attempts go to one member, so the error gives its whole silence instead of the last attempt.
+                Cause::NoAnswer { waited_ms, .. } => *waited_ms = silent_since.elapsed().as_millis() as u64,
+                _ => silent_since = Instant::now(),
+            }
             let within = retry.attempt()?;
             match self.exchange(node, body.clone(), within).await {
                 Ok(response) => return Ok(response),
-                Err(AttemptError::Unsent(cause @ super::error::Cause::NoMember { .. }))
-                    if retry.failed_attempts > 0 =>
-                {
+                Err(AttemptError::Unsent(cause @ Cause::NoMember { .. })) if retry.failed_attempts > 0 => {
                     return Err(Error::NotFound(cause));
                 }
                 Err(error) => match retry.on_error(error)? {

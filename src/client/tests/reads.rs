@@ -306,6 +306,15 @@ async fn a_shared_get_outlives_the_deadline_of_an_older_get() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn error_of_a_silent_member_gives_the_whole_wait() {
+    let fake = FakeCluster::new(&[]);
+    let client = fake.client().await.with_timeout(Duration::from_secs(3));
+    fake.rule(|_, body| matches!(body, request::Body::Status(_)).then_some(Fault::Hang));
+    let error = client.node_status(NodeId(3)).await.unwrap_err();
+    assert!(matches!(error.cause(), Cause::NoAnswer { waited_ms: 2_990..=3_010, .. }), "{error:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn member_requests_go_to_that_member() {
     let fake = FakeCluster::new(&[]);
     let client = fake.client().await;

@@ -30,7 +30,7 @@ use nodenomad_tui::humanize;
 use nodenomad_tui::theme::Severity;
 use nodenomad_tui::view_model;
 use nodenomad_view::cluster::problems::checks;
-use nodenomad_view::probe::Probe;
+use nodenomad_view::probe::{self, Probe};
 use nodenomad_view::{advice, capacity, observation};
 
 /// A member that takes longer than this to respond is reported as slow.
@@ -93,7 +93,7 @@ impl Doctor {
                     findings.extend(client.certificate().map(certificate));
                     // In parallel, because each of them times out if the cluster has no quorum.
                     let (cluster, permission_finding, backups, placement) = tokio::join!(
-                        cluster(&client),
+                        cluster(&client, target.timeout.min(probe::TIMEOUT)),
                         permissions(&client),
                         backups(&client),
                         placement(&client)
@@ -115,13 +115,14 @@ fn failure_finding(severity: Severity, failure: &Failure) -> Finding {
     Finding::new(severity, format!("{}{because}", failure.error), failure.hint.clone())
 }
 
-/// Checks connectivity to every member, and the cluster's own status.
-async fn cluster(client: &Client) -> Vec<Finding> {
+/// Checks that every member responds within `member_timeout`, and checks the cluster's own status.
+async fn cluster(client: &Client, member_timeout: Duration) -> Vec<Finding> {
     let (mut findings, mut responses) = (Vec::new(), Probe::default());
     let members = client.members();
+    let prober = &client.with_timeout(member_timeout);
     let requests = members.iter().map(|(node, address)| async move {
         let begin = Instant::now();
-        (*node, address, client.node_status_with_trailer(*node).await, begin.elapsed())
+        (*node, address, prober.node_status_with_trailer(*node).await, begin.elapsed())
     });
     for (node, address, answer, took) in futures_util::future::join_all(requests).await {
         let ms = humanize::short_ms(took.as_micros() as u64);

@@ -12,7 +12,7 @@ use nodenomad_net::trailer::{
 use nodenomad_net::wire::{NodeStatus, StatusReply};
 
 /// How long a member has to respond.
-const TIMEOUT: Duration = Duration::from_secs(3);
+pub const TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of shards to list by name. Beyond that, only the count is shown.
 const NAMED_MAX: usize = 3;
 

@@ -14,3 +14,4 @@ pub mod interruption;
 pub mod results;
 pub mod log;
 pub mod program_name;
+mod wrap;

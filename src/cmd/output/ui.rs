@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use crate::output::exit::Exit;
 use crate::output::failure::Failure;
-use crate::output::{stdio, table};
+use crate::output::{stdio, table, wrap};
 
 /// The output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -213,7 +213,7 @@ impl Ui {
 
     /// Prints a warning to stderr, even with `--quiet`.
     pub fn warn(&self, text: &str) {
-        self.print_stderr(&format!("{} {text}", self.paint("warning:", "33")));
+        self.print_wrapped(&format!("{} {text}", self.paint("warning:", "33")));
     }
 
     /// Prints a failure to stderr.
@@ -229,7 +229,7 @@ impl Ui {
                     "try:" => self.paint(label, "36"),
                     _ => label.to_owned(),
                 };
-                self.print_stderr(failure.render(paint).trim_end());
+                self.print_wrapped(failure.render(paint).trim_end());
             }
         }
     }
@@ -263,6 +263,17 @@ impl Ui {
 
     fn paint(&self, text: &str, code: &str) -> String {
         if self.colored { format!("\x1b[{code}m{text}\x1b[0m") } else { text.to_owned() }
+    }
+
+    /// Writes an error or a warning to stderr, with word wrapping if that is a terminal.
+    fn print_wrapped(&self, text: &str) {
+        if !self.stderr_terminal {
+            return self.print_stderr(text);
+        }
+        // A terminal that does not know its size reports 0.
+        let known = crossterm::terminal::window_size().ok().filter(|size| size.columns > 0);
+        let columns = known.map_or_else(table::terminal_columns, |size| size.columns);
+        self.print_stderr(&wrap::labeled_lines(text, columns.into()));
     }
 
     /// Writes a line to stderr, and ignores errors.

@@ -199,7 +199,7 @@ fn row(node: &NodeView, has_regions: bool) -> Vec<String> {
         // No longer than "draining", so that the list fits into 80 columns.
         if node.address_failure.is_some() { "bad addr".to_owned() } else { node.state.to_string() },
         node.leaders.to_string(),
-        node.replicas.to_string(),
+        node.shown_replicas().to_string(),
         format::size(node.bytes),
         free_space(node),
         node.version.clone(),
@@ -232,7 +232,7 @@ fn page(node: &NodeView) -> String {
         ("uptime", format::format_duration(node.uptime_ms)),
         ("version", node.version.clone()),
         ("leaders", node.leaders.to_string()),
-        ("replicas", node.replicas.to_string()),
+        ("replicas", node.shown_replicas().to_string()),
         ("size", format::size(node.bytes)),
         ("log", format::size(node.wal_bytes)),
         ("memtable", format::size(node.memtable_bytes)),

@@ -87,7 +87,7 @@ pub fn compare_nodes(a: &NodeRow, b: &NodeRow, column: usize) -> Ordering {
         4 => a.cpu_permille.cmp(&b.cpu_permille),
         5 => a.memory_bytes.cmp(&b.memory_bytes),
         6 => a.disk_used.cmp(&b.disk_used),
-        7 => a.view.replicas.cmp(&b.view.replicas),
+        7 => a.view.shown_replicas().cmp(&b.view.shown_replicas()),
         8 => a.view.leaders.cmp(&b.view.leaders),
         9 => a.redis_per_s.cmp(&b.redis_per_s),
         10 => a.clock_ahead_ms.abs().cmp(&b.clock_ahead_ms.abs()),

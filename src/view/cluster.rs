@@ -87,6 +87,10 @@ pub struct NodeView {
     pub state: NodeCondition,
     pub leaders: u64,
     pub replicas: u64,
+    /// The replicas that a drain has yet to move. Absent unless the node is draining. Every member keeps a replica of
+    /// the meta shard until it is removed, so that one counts only while it votes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replicas_to_drain: Option<u64>,
     pub bytes: u64,
     pub weight: u32,
     /// The labels, as `KEY=VALUE`.
@@ -413,6 +417,7 @@ impl<'a> Cluster<'a> {
         let stored = status.map_or(0, |status| status.replicas.iter().map(|replica| replica.bytes).sum());
         let mut labelled = self.map.placement.iter().flat_map(|placement| &placement.nodes);
         let Locality { region, zone } = Locality::parse(&record.zone);
+        let replicas = counts.replicas.get(&record.node).copied().unwrap_or(0);
         NodeView {
             id: record.node,
             addr: record.quic.clone(),
@@ -422,7 +427,9 @@ impl<'a> Cluster<'a> {
             zone: zone.to_owned(),
             state,
             leaders: counts.leaders.get(&record.node).copied().unwrap_or(0),
-            replicas: counts.replicas.get(&record.node).copied().unwrap_or(0),
+            replicas,
+            replicas_to_drain: (record.state == NodeState::Draining.name())
+                .then(|| replicas - u64::from(counts.meta_learners.contains(&record.node))),
             bytes: stored,
             weight: record.weight,
             labels: labelled
@@ -463,6 +470,8 @@ impl<'a> Cluster<'a> {
 struct ReplicaCounts {
     replicas: BTreeMap<u64, u64>,
     leaders: BTreeMap<u64, u64>,
+    /// The nodes whose replica of the meta shard does not vote.
+    meta_learners: HashSet<u64>,
 }
 
 impl ReplicaCounts {
@@ -471,6 +480,10 @@ impl ReplicaCounts {
         for shard in shards {
             shard.replicas.iter().for_each(|replica| *counts.replicas.entry(replica.node).or_default() += 1);
             shard.leader.into_iter().for_each(|leader| *counts.leaders.entry(leader).or_default() += 1);
+            if shard.id == 0 {
+                let learners = shard.replicas.iter().filter(|replica| replica.role == "learner");
+                counts.meta_learners.extend(learners.map(|replica| replica.node));
+            }
         }
         counts
     }
@@ -487,6 +500,11 @@ impl NodeView {
     /// The zone, or `REGION/ZONE` if the node has a region.
     pub fn locality(&self) -> String {
         Locality { region: self.region.as_deref().unwrap_or_default(), zone: &self.zone }.to_string()
+    }
+
+    /// The number of replicas in tables and messages, which is 0 for a drained node.
+    pub fn shown_replicas(&self) -> u64 {
+        self.replicas_to_drain.unwrap_or(self.replicas)
     }
 
     /// Whether the node is serving requests.

@@ -430,7 +430,7 @@ impl NodeRow {
             add_message(Topic::RoundTrip(id), Severity::Warning, text, format!("nomad why node {far}"));
         }
         if view.state == NodeCondition::Draining {
-            match view.replicas {
+            match view.shown_replicas() {
                 0 if pending + copies > 0 => add_message(
                     Topic::Drain(id),
                     Severity::Busy,

@@ -136,7 +136,7 @@ impl Outlook {
                 Some("the other nodes reject it once the certificate has expired".to_owned())
             }),
             Topic::Drain(id) => of_node(id, "drain", &|node| {
-                (node.view.replicas > 0)
+                (node.view.shown_replicas() > 0)
                     .then(|| format!("about {} remain to be moved", size(node.view.bytes)))
             }),
             Topic::Shards(status) => {

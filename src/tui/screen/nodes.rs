@@ -34,7 +34,7 @@ fn row(node: &NodeRow) -> Vec<Span<'static>> {
         plain(format!("{}%", node.cpu_permille.div_ceil(10))),
         plain(humanize::short_size(node.memory_bytes)),
         plain(disk),
-        plain(view.replicas.to_string()),
+        plain(view.shown_replicas().to_string()),
         plain(view.leaders.to_string()),
         plain(node.redis_per_s.map_or_else(dash, humanize::short_count)),
         plain(format!("{:+}ms", node.clock_ahead_ms)),

@@ -254,7 +254,7 @@ fn node_line(node: &NodeRow) -> Line<'static> {
     let condition =
         if node.view.state == NodeCondition::Up { String::new() } else { format!("  {}", node.view.state) };
     // The spaces keep the columns aligned.
-    let replicas = counted(node.view.replicas, "replica ", "replicas");
+    let replicas = counted(node.view.shown_replicas(), "replica ", "replicas");
     let leaders = counted(node.view.leaders, "leader ", "leaders");
     Line::from(vec![
         styled(

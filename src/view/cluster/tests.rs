@@ -87,6 +87,26 @@ fn shard_without_a_quorum_has_no_leader() {
 }
 
 #[test]
+fn meta_learner_does_not_keep_a_drained_node_from_being_empty() {
+    let (mut map, status) = cluster();
+    let counts = |map: &MapReply| {
+        let nodes = Cluster::new(map, &status).nodes();
+        (nodes[2].replicas, nodes[2].shown_replicas())
+    };
+    map.shards[0].replicas.pop();
+    map.nodes[2].state = NodeState::Draining.name().to_owned();
+    assert_eq!(counts(&map), (1, 1), "a voter has yet to give up its vote");
+    map.shards[1].replicas[2].set_role(ReplicaRole::RoleLearner);
+    assert_eq!(counts(&map), (1, 0));
+    let response =
+        nodenomad_net::wire::MonitorReply { nodes: status.nodes.clone(), replicas: 3, ..Default::default() };
+    let messages = crate::view_model::ViewModel::new(&map, &response).messages;
+    assert!(messages.iter().any(|message| message.text == "n3 is drained"), "{messages:?}");
+    map.nodes[2].state.clear();
+    assert_eq!(counts(&map), (1, 1), "the node is no longer draining");
+}
+
+#[test]
 fn full_disk_makes_the_cluster_unhealthy() {
     let (map, mut status) = cluster();
     (status.nodes[1].free_bytes, status.nodes[1].reserve_bytes) = (5, 6);

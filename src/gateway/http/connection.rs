@@ -23,6 +23,7 @@ use nodenomad_api::upload_queue::{UploadQueue, WAITING_UPLOADS_MAX};
 use nodenomad_api::{Code, Problem};
 use nodenomad_gateway::{TlsRefusal, tls};
 use nodenomad_net::exec::Exec;
+use nodenomad_net::future::boxed;
 use nodenomad_net::listener::ConnectionPermit;
 
 /// The time within which the head of a connection's first request must arrive.
@@ -252,7 +253,9 @@ impl hyper::service::Service<Request<Incoming>> for Connection {
         }
         let (gateway, peer, exchange) =
             (Arc::clone(&self.gateway), Arc::clone(&self.peer), self.activity.begin());
-        Box::pin(async move { Ok(gateway.handle(&peer, exchange, request.map(Body::new)).await) })
+        boxed(move || async move {
+            Ok::<_, Infallible>(gateway.handle(&peer, exchange, request.map(Body::new)).await)
+        })
     }
 }
 

@@ -18,6 +18,7 @@ use nodenomad_api::extract::{BODY_DEFAULT_MAX_BYTES, parse_query};
 use nodenomad_api::grpc::serve_unary;
 use nodenomad_api::{Call, Problem, Query};
 use nodenomad_gateway::Host;
+use nodenomad_net::future::boxed;
 
 type Responding = BoxFuture<'static, Result<Response, Problem>>;
 
@@ -57,15 +58,15 @@ pub fn shortcut(method: &Method, path: &str) -> Option<fn(Call, Request) -> Resp
 fn rest_put(call: Call, request: Request) -> Responding {
     let query = parse_query(request.uri().query().unwrap_or_default());
     match query {
-        Ok(query) => Box::pin(rest::put_key(call, Query(query), request)),
+        Ok(query) => boxed(|| rest::put_key(call, Query(query), request)),
         Err(problem) => Box::pin(std::future::ready(Err(problem))),
     }
 }
 
 fn grpc_get(call: Call, request: Request) -> Responding {
-    Box::pin(serve_unary(call, request, BODY_DEFAULT_MAX_BYTES, grpc::get))
+    boxed(|| serve_unary(call, request, BODY_DEFAULT_MAX_BYTES, grpc::get))
 }
 
 fn grpc_put(call: Call, request: Request) -> Responding {
-    Box::pin(serve_unary(call, request, grpc::PUT_MAX_BYTES, grpc::put))
+    boxed(|| serve_unary(call, request, grpc::PUT_MAX_BYTES, grpc::put))
 }

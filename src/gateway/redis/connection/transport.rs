@@ -5,6 +5,7 @@
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
+use std::mem::MaybeUninit;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -12,7 +13,7 @@ use std::time::Duration;
 use bytes::{Buf, BytesMut};
 use futures_util::FutureExt;
 use socket2::SockRef;
-use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -59,15 +60,13 @@ impl Transport {
         match self {
             Transport::Plain(stream) => {
                 ready!(stream.poll_read_ready(context))?;
-                let had_buffer = input.capacity() > 0;
+                if input.capacity() == 0 {
+                    return poll_first_read(stream, context, input);
+                }
                 input.reserve(READ_BYTES);
                 // Unlike `try_read_buf`, this takes a short read as proof that the socket is drained, which saves
                 // a second system call.
-                let read = pin!(stream.read_buf(input)).poll(context);
-                if read.is_pending() && !had_buffer {
-                    *input = BytesMut::new();
-                }
-                read
+                pin!(stream.read_buf(input)).poll(context)
             }
             Transport::Buffered(stream) => {
                 let received = ready!(Pin::new(&mut *stream).poll_fill_buf(context))?;
@@ -151,6 +150,21 @@ impl Transport {
     }
 }
 
+/// Reads for a connection that has no buffer, and allocates only what has arrived. That is usually one short command.
+/// Not inlined, to keep the array out of its callers' stack frames.
+#[inline(never)]
+fn poll_first_read(
+    stream: &mut TcpStream,
+    context: &mut Context<'_>,
+    input: &mut BytesMut,
+) -> Poll<io::Result<usize>> {
+    let mut space = [MaybeUninit::<u8>::uninit(); READ_BYTES];
+    let mut received = ReadBuf::uninit(&mut space);
+    ready!(Pin::new(stream).poll_read(context, &mut received))?;
+    input.extend_from_slice(received.filled());
+    Poll::Ready(Ok(received.filled().len()))
+}
+
 #[cfg(test)]
 mod tests {
     use tokio::net::TcpListener;
@@ -163,7 +177,10 @@ mod tests {
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let mut transport = Transport::Plain(listener.accept().await.unwrap().0);
         client.write_all(b"PING").await.unwrap();
-        assert_eq!(transport.read(&mut BytesMut::new()).await.unwrap(), 4);
+        let mut command = BytesMut::new();
+        assert_eq!(transport.read(&mut command).await.unwrap(), 4);
+        assert_eq!(&command[..], b"PING");
+        assert!(command.capacity() < 64, "a short command has a buffer of {} bytes", command.capacity());
         let Transport::Plain(stream) = &transport else { unreachable!("the transport is plain") };
         assert!(stream.readable().now_or_never().is_none(), "the socket still counts as readable");
 

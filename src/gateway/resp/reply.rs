@@ -48,6 +48,8 @@ pub enum Reply {
 
 /// Strings of at least this size are sent without being copied.
 pub const SHARED_MIN_BYTES: usize = 64 << 10;
+/// Enough for the type, the length and the line ends of an encoded string.
+const ENCODED_HEADER_BYTES: usize = 16;
 
 /// A destination for encoded replies.
 pub trait Sink {
@@ -107,7 +109,6 @@ impl Reply {
 
     /// An estimate of the memory that the reply and its encoding take together.
     pub fn memory_bytes(&self) -> usize {
-        const ENCODED_HEADER_BYTES: usize = 16;
         let content_bytes = match self {
             Reply::Bulk(bytes) if bytes.len() >= SHARED_MIN_BYTES => bytes.len(),
             Reply::Bulk(bytes) => 2 * bytes.len(),
@@ -193,6 +194,8 @@ fn line(out: &mut BytesMut, kind: u8, text: &str) {
 }
 
 fn bulk(out: &mut BytesMut, bytes: &[u8]) {
+    // The buffer of an idle connection is empty, and would otherwise grow three times.
+    out.reserve(ENCODED_HEADER_BYTES + bytes.len());
     line(out, b'$', &bytes.len().to_string());
     out.put_slice(bytes);
     out.put_slice(b"\r\n");

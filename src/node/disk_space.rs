@@ -32,8 +32,8 @@
 //! The log cannot be truncated while its entries cannot be flushed for lack of space. The only way out of the
 //! last level is therefore to free space on the disk; deletes free none at that level.
 //!
-//! Restarts use the log's ballast. This module recreates the ballast as soon as there is space, and only
-//! startup consumes it.
+//! Restarts use the log's ballast. This module recreates the ballast as soon as there is space. A running log
+//! consumes it only if the file system needs space to rename a segment.
 //!
 //! ## Invariants and what guards each
 //!

@@ -7,13 +7,19 @@
 //! written at startup (a repaired shard file, `member.json`, `node.json`). If the log has its own disk, those
 //! files are on the other one, so the data directory has a ballast too.
 //!
+//! On XFS, a rename can itself need free blocks. If the rename that starts a segment fails for that reason, the
+//! second ballast file is removed early, and the rename is repeated. A running log does the same, because it has
+//! admitted entries for that segment.
+//!
 //! Guarantees: with a complete ballast and no free space, the node can start [`STARTS_WITHOUT_SPACE`] times,
 //! or more often if the log's oldest segments can be compacted. Used files are recreated once there is space
-//! ([`super::Wal::replenish_ballast`]). Only startup uses the ballast: a running log that runs out of space
-//! stops, and the ballast lets it start again. A ballast file counts only once it is complete and durable.
+//! ([`super::Wal::replenish_ballast`]). Only startup turns a ballast file into a segment: a running log that runs
+//! out of space stops, and the ballast lets it start again. A ballast file counts only once it is complete and
+//! durable.
 //!
-//! Relies on written zeros occupying blocks. On a compressing or copy-on-write file system, neither the
-//! ballast nor prefilled segments help. This module does not monitor disk space; `node::disk_space` does.
+//! Relies on written zeros occupying blocks. On a compressing or copy-on-write file system, or while a reflinked
+//! copy shares those blocks, neither the ballast nor prefilled segments help. Also relies on the process being
+//! allowed to use the blocks that it frees. This module does not monitor disk space; `node::disk_space` does.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -77,13 +83,19 @@ impl Ballast {
 
     /// Removes one ballast file if there may not be enough space for the other files written at startup.
     pub fn free_space_for_startup(&self) -> io::Result<()> {
-        if self.disk.free_bytes()? >= self.startup_files_bytes() {
-            return Ok(());
+        if self.disk.free_bytes()? < self.startup_files_bytes() {
+            self.remove_piece()?;
         }
-        let Some(number) = self.pieces.lock().pop_last() else { return Ok(()) };
+        Ok(())
+    }
+
+    /// Frees the space of one ballast file. Returns false if none is left.
+    pub fn remove_piece(&self) -> io::Result<bool> {
+        let Some(number) = self.pieces.lock().pop_last() else { return Ok(false) };
         self.disk.remove(&self.path(number))?;
         // The file's blocks may not be reusable until its removal is durable.
-        self.disk.sync_dir(&self.dir)
+        self.disk.sync_dir(&self.dir)?;
+        Ok(true)
     }
 
     /// Creates one missing ballast file if there is space for it and for the files written at startup.

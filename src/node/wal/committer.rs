@@ -419,7 +419,7 @@ impl Committer {
         let spare = self.spares.take(self.small_segment_bytes(bytes), is_bulk)?;
         let previous_end = if self.segments.is_empty() { 0 } else { self.end };
         let header = SegmentHeader::new(number, previous_end, self.shared.versions.write_version());
-        let segment = segment::begin(disk, dir, &spare, header)?;
+        let segment = segment::begin(disk, dir, &spare, header, &shared.ballast)?;
         self.highest = number;
         self.end = SECTOR;
         self.filled = SegmentFill::default();

@@ -48,6 +48,8 @@
 //!   `cluster::disk::full_follower_blocks_no_write_and_catches_up`.
 //! - Startup needs no free disk space while ballast files remain: guarded by
 //!   `tests::ballast::log_opens_with_no_free_space`, `full_disk::a_node_starts_with_no_free_space`.
+//! - A segment can be started on a full disk even if a rename needs space: guarded by
+//!   `tests::ballast::ballast_provides_the_space_to_rename_a_segment`.
 //! - A missing log is not mistaken for an empty log: guarded by
 //!   `cluster::node::a_node_whose_data_is_gone_does_not_start`.
 //! - Every admitted write fits in a segment: guarded by

@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use nodenomad_machine::disk::{Disk, DiskFile, newer_format_error};
+use nodenomad_machine::disk::{Disk, DiskFile, is_out_of_space, newer_format_error};
 use nodenomad_model::version::ClusterVersion;
 
+use super::ballast::Ballast;
 use super::frame::{SECTOR, SegmentHeader};
 use super::spares::SpareFile;
 
@@ -37,12 +38,23 @@ pub fn parse(name: &str) -> Option<u64> {
 ///
 /// The header is written first, under the old name, and then the file is renamed. A file whose name and
 /// header disagree counts as a spare. Batches are written only after both steps are durable.
-pub fn begin(disk: &dyn Disk, dir: &Path, from: &Path, header: SegmentHeader) -> io::Result<Segment> {
+pub fn begin(
+    disk: &dyn Disk,
+    dir: &Path,
+    from: &Path,
+    header: SegmentHeader,
+    ballast: &Ballast,
+) -> io::Result<Segment> {
     let file = disk.open_direct(from, false)?;
     let bytes = file.len()?;
     file.write_at(0, &header.encode())?;
     file.sync_data()?;
-    disk.rename(from, &path(dir, header.number))?;
+    let to = path(dir, header.number);
+    match disk.rename(from, &to) {
+        // XFS can need a free block for the new directory entry.
+        Err(error) if is_out_of_space(&error) && ballast.remove_piece()? => disk.rename(from, &to)?,
+        renamed => renamed?,
+    }
     disk.sync_dir(dir)?;
     Ok(Segment { header, file, bytes })
 }

@@ -92,6 +92,7 @@ struct State {
     /// Decides which nonblocking reads miss the cache. Without it, none does.
     misses: Option<Rng>,
     lacks_links: bool,
+    renames_need_space: bool,
 }
 
 impl SimDisk {
@@ -196,6 +197,11 @@ impl SimDisk {
     /// Simulates a file system without hard links, on which [`Disk::link`] copies.
     pub fn disable_links(&self) {
         self.state.lock().lacks_links = true;
+    }
+
+    /// Simulates a file system such as XFS, on which [`Disk::rename`] fails if no space is free.
+    pub fn require_space_for_renames(&self) {
+        self.state.lock().renames_need_space = true;
     }
 
     /// Makes the next `count` operations of this kind fail with `EIO`.
@@ -394,6 +400,9 @@ impl Disk for SimDisk {
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut state = self.lock_if_current()?;
+        if state.renames_need_space {
+            state.check_space(1)?;
+        }
         let id = state.names.remove(from).ok_or(io::ErrorKind::NotFound)?;
         let replaced = state.names.insert(to.to_owned(), id);
         state.unlinked.extend(replaced);

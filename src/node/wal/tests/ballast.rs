@@ -37,8 +37,22 @@ async fn open_with_pinned_segment(disk: &SimDisk) -> Wal {
 
 #[test]
 fn log_opens_with_no_free_space() {
+    open_until_the_ballast_is_used_up(SimDisk::new());
+}
+
+#[test]
+fn renames_that_need_space_do_not_reduce_the_number_of_starts() {
+    open_until_the_ballast_is_used_up(disk_whose_renames_need_space());
+}
+
+fn disk_whose_renames_need_space() -> SimDisk {
+    let disk = SimDisk::new();
+    disk.require_space_for_renames();
+    disk
+}
+
+fn open_until_the_ballast_is_used_up(disk: SimDisk) {
     simulate(async {
-        let disk = SimDisk::new();
         let mut wal = open_with_pinned_segment(&disk).await;
         assert_eq!(fill_ballast(&wal), 6);
         for n in 0..3 {
@@ -68,6 +82,34 @@ fn log_opens_with_no_free_space() {
         let wal = open_large(&disk).unwrap();
         assert_eq!(read_all(&wal.group(GroupId(1))).len(), 4, "no entries were lost");
         assert_eq!(fill_ballast(&wal), 6, "the ballast is recreated");
+    });
+}
+
+#[test]
+fn ballast_provides_the_space_to_rename_a_segment() {
+    // At startup, the new segment takes the last free byte.
+    simulate(async {
+        let disk = disk_whose_renames_need_space();
+        let wal = open_with_pinned_segment(&disk).await;
+        fill_ballast(&wal);
+        drop(wal);
+        disk.leave_free(SMALL);
+        let wal = open_large(&disk).unwrap();
+        assert_eq!(read_all(&wal.group(GroupId(1))).len(), 1);
+        assert_eq!(names(&disk, "ballast-").len(), 5);
+    });
+    // A running log rolls over to its preallocated segment.
+    simulate(async {
+        let disk = disk_whose_renames_need_space();
+        let wal = open_with_pinned_segment(&disk).await;
+        fill_ballast(&wal);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert_eq!(names(&disk, "spare-"), ["spare-ahead"]);
+        disk.leave_free(0);
+        let log = wal.group(GroupId(1));
+        append(&log, vec![record(1, 1, 100 << 10)]).await;
+        assert_eq!(read_all(&log).len(), 2);
+        assert_eq!((names(&disk, "spare-").len(), names(&disk, "ballast-").len()), (0, 5));
     });
 }
 

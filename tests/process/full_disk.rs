@@ -1,4 +1,7 @@
-//! Behavior on a full disk, tested with a small tmpfs as one node's data directory.
+//! Behavior on a full disk, tested with a small file system as one node's data directory.
+//!
+//! The tests that leave no free byte prefer XFS or ext4 in an image file, where the log uses direct I/O and metadata
+//! needs space too. The tests that write hundreds of megabytes use tmpfs, which is faster.
 //!
 //! Mounting requires root. Without it, the tests print a notice and pass. `cluster/node.rs` covers full disks
 //! in the simulation.
@@ -7,26 +10,49 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use rustix::fs::{FallocateFlags, fallocate};
+
 use crate::support::commands::{eventually, run, succeeds};
 use crate::support::{Cluster, LOAD_LOCK, incompressible};
 use nodenomad::client::{Client, Error};
 use nodenomad::node::wal::BALLAST_PIECES;
 
 /// Enough space for the log segments and the same amount of data.
-const SIZE: &str = "size=768m";
+const SIZE_BYTES: u64 = 768 << 20;
 const VALUE_BYTES: usize = 1 << 20;
 /// More puts than fit on the file system.
 const PUTS_MAX: usize = 2000;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A tmpfs mount, which is unmounted when dropped.
+/// A mounted file system, which is unmounted when dropped.
 struct SmallFs(PathBuf);
 
 impl SmallFs {
-    /// Prints a notice and returns `None` if mounting is not allowed.
-    fn mount(at: &Path) -> Option<SmallFs> {
+    /// Mounts the first of XFS, ext4 and tmpfs that this machine provides.
+    fn mount_image(at: &Path) -> Option<SmallFs> {
         std::fs::create_dir_all(at).unwrap();
-        let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", SIZE, "tmpfs"]).arg(at).output();
+        let has_succeeded =
+            |command: &mut Command| command.output().is_ok_and(|output| output.status.success());
+        // Without `-m0`, ext4 has free blocks that only root can use.
+        for (mkfs, option) in [("mkfs.xfs", "-q"), ("mkfs.ext4", "-m0")] {
+            // The loop device keeps the image open after its name is removed.
+            let image = tempfile::NamedTempFile::new().unwrap();
+            image.as_file().set_len(SIZE_BYTES).unwrap();
+            if has_succeeded(Command::new(mkfs).arg(option).arg(image.path()))
+                && has_succeeded(Command::new("mount").args(["-o", "loop"]).arg(image.path()).arg(at))
+            {
+                return Some(SmallFs(at.to_owned()));
+            }
+        }
+        SmallFs::mount_tmpfs(at)
+    }
+
+    /// Prints a notice and returns `None` if mounting is not allowed.
+    fn mount_tmpfs(at: &Path) -> Option<SmallFs> {
+        std::fs::create_dir_all(at).unwrap();
+        let size = format!("size={SIZE_BYTES}");
+        let mounted =
+            Command::new("mount").args(["-t", "tmpfs", "-o", size.as_str(), "tmpfs"]).arg(at).output();
         match mounted {
             Ok(output) if output.status.success() => Some(SmallFs(at.to_owned())),
             other => {
@@ -67,7 +93,11 @@ impl FillerFile {
     fn fill_disk(&self) {
         use std::io::Write;
         let mut file = std::fs::OpenOptions::new().create(true).append(true).open(&self.0).unwrap();
-        for piece in [1 << 20, 4 << 10, 1] {
+        // Allocating spares an image file hundreds of megabytes of writes.
+        for piece in [16 << 20, 1 << 20, 4 << 10] {
+            while fallocate(&file, FallocateFlags::empty(), file.metadata().unwrap().len(), piece).is_ok() {}
+        }
+        for piece in [4 << 10, 1] {
             while file.write_all(&vec![b'f'; piece]).is_ok() {}
         }
     }
@@ -115,7 +145,7 @@ async fn assert_other_node_takes_over(cluster: &Cluster, client: &Client) {
 
 async fn run_full_node_scenario(count: usize) {
     let mut cluster = Cluster::new(count);
-    let Some(_small_fs) = SmallFs::mount(&cluster.nodes[0].dir) else { return };
+    let Some(_small_fs) = SmallFs::mount_tmpfs(&cluster.nodes[0].dir) else { return };
     // Disable splits, so that one shard holds all keys.
     cluster.start_all_with_settings("", &[("split_bytes", "0"), ("split_per_s", "0")]);
     let client = cluster.client().await;
@@ -171,7 +201,7 @@ async fn a_node_starts_with_no_free_space() {
     let mut cluster = Cluster::new(1);
     let dir = cluster.nodes[0].dir.clone();
     let log = dir.join("wal");
-    let Some(_small_fs) = SmallFs::mount(&dir) else { return };
+    let Some(_small_fs) = SmallFs::mount_image(&dir) else { return };
     // Disable splits, so that one shard holds all keys.
     cluster.start_all_with_settings("", &[("split_bytes", "0"), ("split_per_s", "0")]);
     let client = cluster.client().await;
@@ -215,7 +245,7 @@ async fn a_node_with_a_separate_log_starts_on_a_full_data_disk() {
     let _load_guard = LOAD_LOCK.lock().await;
     let mut cluster = Cluster::new(1);
     let dir = cluster.nodes[0].dir.clone();
-    let Some(_small_fs) = SmallFs::mount(&dir) else { return };
+    let Some(_small_fs) = SmallFs::mount_image(&dir) else { return };
     cluster.nodes[0].env = vec![("NODENOMAD_WAL_DIR", cluster.dir().join("log").display().to_string())];
     cluster.restart_all_with(&["--bootstrap"]);
     succeeds(&cluster, "kv put kept 1");

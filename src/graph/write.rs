@@ -25,6 +25,7 @@ use crate::layout::{List, RowKey, encode_edge, encode_vertex};
 use nodenomad_client::{BranchOperation, Branches, Effects, Error, Expected, RangeQuery, ScanRange, Txn};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::RowKind;
+use nodenomad_model::time::Timestamp;
 
 /// The maximum number of vertices or edges in one transaction of a batch, and their approximate size.
 pub const CHUNK_ELEMENTS: usize = 1024;
@@ -128,23 +129,31 @@ impl Graph {
 
     async fn write_vertices(&self, vertices: &[Vertex], replace: bool) -> Outcome<u64> {
         let rows = self.vertex_rows(vertices)?;
+        // All chunks share one timestamp, because a new one would have to wait for the chunks that are being committed.
+        let blind_at =
+            if replace && !rows.is_empty() { self.timestamp_without_deletions().await? } else { None };
         // A transaction within one shard writes its rows in one step, without locking them first.
         let map = self.client().map();
         let shard = |row: &VertexRow<'_>| map.route(&row.key).map(|route| route.shard);
         let by_shard = rows.chunk_by(|a, b| shard(a) == shard(b));
         let chunks = by_shard.flat_map(|rows| chunks(rows, |row| row.value.len()));
-        let writes: Vec<_> = chunks.map(|chunk| self.write_vertex_chunk(chunk, replace).boxed()).collect();
+        let writes: Vec<_> =
+            chunks.map(|chunk| self.write_vertex_chunk(chunk, replace, blind_at).boxed()).collect();
         Ok(run_all(writes).await?.into_iter().sum())
     }
 
-    /// Applies only while no deletion is pending. Concurrent chunks share their read of the header.
-    async fn put_vertices_blindly(&self, rows: &[VertexRow<'_>]) -> Outcome<bool> {
+    /// Returns a fresh timestamp at which the graph exists and no deletion is pending, if there is one.
+    async fn timestamp_without_deletions(&self) -> Outcome<Option<Timestamp>> {
         let Present { at, header } = self.present().await?;
         match header.await {
-            Ok(Header::Deletions(deleted)) if deleted.is_empty() => {}
-            Ok(_) | Err(Error::TooOld(_)) => return Ok(false),
-            Err(error) => return Err(error.into()),
+            Ok(Header::Deletions(deleted)) if deleted.is_empty() => Ok(Some(at)),
+            Ok(_) | Err(Error::TooOld(_)) => Ok(None),
+            Err(error) => Err(error.into()),
         }
+    }
+
+    /// Commits only if the header is still as empty as it was at `at`.
+    async fn put_vertices_blindly(&self, rows: &[VertexRow<'_>], at: Timestamp) -> Outcome<bool> {
         let write = BlindWrite {
             rows: rows.iter().map(|row| (row.key.clone(), row.value.clone())).collect(),
             unchanged: Some((self.layout().header(), at)),
@@ -154,8 +163,16 @@ impl Graph {
         Ok(write.commit(&definition.writer).await?)
     }
 
-    async fn write_vertex_chunk(&self, rows: &[VertexRow<'_>], replace: bool) -> Outcome<u64> {
-        if replace && self.put_vertices_blindly(rows).await? {
+    /// With `blind_at`, first tries [`Graph::put_vertices_blindly`].
+    async fn write_vertex_chunk(
+        &self,
+        rows: &[VertexRow<'_>],
+        replace: bool,
+        blind_at: Option<Timestamp>,
+    ) -> Outcome<u64> {
+        if let Some(at) = blind_at
+            && self.put_vertices_blindly(rows, at).await?
+        {
             return Ok(rows.len() as u64);
         }
         self.transact(|txn, _, _| async move {

@@ -6,10 +6,14 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::{join, join_all};
 use nodenomad_client::{Client, Error};
 use nodenomad_gateway::Host;
-use nodenomad_graph::{Deletion, Direction, Edge, EdgeSelection, Graph, GraphError, GraphSnapshot, Vertex};
+use nodenomad_graph::{
+    CHUNK_ELEMENTS, CHUNKS_IN_FLIGHT, Deletion, Direction, Edge, EdgeSelection, Graph, GraphError,
+    GraphSnapshot, Vertex,
+};
 use nodenomad_model::data_job::JobOrder;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::Key;
@@ -313,5 +317,35 @@ fn concurrent_calls_of_one_user_share_a_schema_lookup() {
         let opened =
             Graph::open_with(&owner, PREFIX, lookups.schema_of(&ann, PREFIX.as_bytes(), limit)).await;
         assert!(matches!(opened, Err(GraphError::NoGraph(_))), "{:?}", opened.err());
+    });
+}
+
+#[test]
+fn late_chunks_of_a_batch_notice_a_deletion() {
+    for_seeds("late_chunks_of_a_batch_notice_a_deletion", [1], |world| async move {
+        let (client, graph) = start(&world, 3).await;
+        // The chunk of the last vertex starts only after more than `CHUNKS_IN_FLIGHT` others have ended.
+        let count = 2 * CHUNKS_IN_FLIGHT * CHUNK_ELEMENTS + 1;
+        let vertices = Vec::from_iter((0..count).map(|n| Vertex::new(format!("a{n:05}"))));
+        let last = &vertices[count - 1].id;
+        let mut write = Box::pin(graph.put_vertices(&vertices));
+        // The batch advances only when it is polled, so it stops after its first commits.
+        let mut has_begun = false;
+        while !has_begun {
+            let outcome = write.as_mut().now_or_never();
+            assert!(outcome.is_none(), "the batch ended early: {outcome:?}");
+            sleep(Duration::from_millis(20)).await;
+            for chunk in vertices.chunks(CHUNK_ELEMENTS).take(CHUNKS_IN_FLIGHT) {
+                has_begun |= graph.vertex(&chunk[0].id).await.unwrap().is_some();
+            }
+        }
+        let owner = client.with_claim(Owner::Graph, 0);
+        owner.put(format!("{PREFIX}D{last}\0\x01").as_bytes(), "").await.unwrap();
+
+        let outcome = write.await;
+        let Err(GraphError::Partial(cause)) = &outcome else { panic!("{outcome:?}") };
+        assert!(matches!(&**cause, GraphError::BeingDeleted { id, .. } if id == last), "{cause:?}");
+        assert_eq!(graph.vertex(last).await.unwrap(), None);
+        assert!(graph.vertex(&vertices[count - 2].id).await.unwrap().is_some(), "other chunks are written");
     });
 }

@@ -19,8 +19,6 @@ use tokio::time::sleep;
 
 use nodenomad_net::rounds::SharedFuture;
 
-/// The maximum number of items in a batch.
-const ITEMS_MAX: usize = 64;
 /// The number of batches of one key that are sent without a wait. With two, the client and the node work in parallel.
 const IN_FLIGHT_MAX: usize = 2;
 /// The longest wait for an earlier batch, so that a slow link, a slow disk or a lock does not limit the throughput.
@@ -29,8 +27,8 @@ const WAIT_MAX: Duration = Duration::from_millis(2);
 /// The results of a batch, in the order of its items. A caller whose result is missing must send its own request.
 pub(crate) type Results<T> = Vec<Option<T>>;
 
-/// The latest batch for each key.
-pub(crate) struct Batches<K, I, T>(Mutex<BTreeMap<K, Weak<Batch<I, T>>>>);
+/// The latest batch for each key. A batch has at most `ITEMS_MAX` items.
+pub(crate) struct Batches<K, I, T, const ITEMS_MAX: usize>(Mutex<BTreeMap<K, Weak<Batch<I, T>>>>);
 
 struct Batch<I, T> {
     /// Empty once the batch is closed.
@@ -43,13 +41,13 @@ struct Batch<I, T> {
     results: OnceLock<SharedFuture<Arc<Mutex<Results<T>>>>>,
 }
 
-impl<K, I, T> Default for Batches<K, I, T> {
-    fn default() -> Batches<K, I, T> {
+impl<K, I, T, const ITEMS_MAX: usize> Default for Batches<K, I, T, ITEMS_MAX> {
+    fn default() -> Batches<K, I, T, ITEMS_MAX> {
         Batches(Mutex::new(BTreeMap::new()))
     }
 }
 
-impl<K: Ord, I, T: Send + 'static> Batches<K, I, T> {
+impl<K: Ord, I, T: Send + 'static, const ITEMS_MAX: usize> Batches<K, I, T, ITEMS_MAX> {
     /// Returns the result for `item`. Only one caller's `send` is used, so it must be equivalent for equal keys.
     pub async fn join(
         &self,
@@ -127,7 +125,9 @@ mod tests {
 
     use super::*;
 
-    type Numbers = Batches<bool, usize, (usize, usize)>;
+    const ITEMS_MAX: usize = 16;
+
+    type Numbers = Batches<bool, usize, (usize, usize), ITEMS_MAX>;
 
     /// Returns each item with the size of its batch.
     fn echo(items: Vec<usize>) -> BoxFuture<'static, Results<(usize, usize)>> {

@@ -42,6 +42,8 @@ use nodenomad_model::wire::operation::Change;
 use nodenomad_model::wire::read_set_entry::What;
 use nodenomad_model::wire::{Check, Condition, Operation, Put, ReadSetEntry, Transaction, condition};
 
+/// The maximum number of writes in a shared commit.
+const WRITES_MAX: usize = 64;
 /// How long a shared commit within one shard can wait for a lock. A commit across shards does not wait for locks, and its
 /// two phases can take longer than this.
 const LOCK_WAIT_TIMEOUT: Duration = Duration::from_millis(200);
@@ -67,7 +69,7 @@ pub(crate) struct BlindWrite {
 /// Merges concurrent writes of one vertex or edge each.
 #[derive(Default)]
 pub(crate) struct GroupCommit {
-    batches: Batches<GroupKey, BlindWrite, Result<bool, Error>>,
+    batches: Batches<GroupKey, BlindWrite, Result<bool, Error>, WRITES_MAX>,
     map_refreshed_at: Mutex<Option<Instant>>,
 }
 

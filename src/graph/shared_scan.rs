@@ -22,12 +22,15 @@ use nodenomad_model::id::ShardId;
 use nodenomad_model::time::Timestamp;
 use nodenomad_query::ScannedRow;
 
+/// The maximum number of callers of a shared scan. A node reads this many short ranges on the request's task. More
+/// would move the scan to another thread, which delays all its callers if the processors are busy.
+const CALLERS_MAX: usize = 16;
 /// How long callers wait for a shared scan.
 const SHARED_SCAN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The shared scans of one client.
 #[derive(Default)]
-pub(crate) struct SharedScans(Batches<ScanKey, Vec<ScanRange>, ScanStart>);
+pub(crate) struct SharedScans(Batches<ScanKey, Vec<ScanRange>, ScanStart, CALLERS_MAX>);
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct ScanKey {

@@ -146,6 +146,8 @@ class Api:
         while self._pending:
             item = self._pending.popleft()
             self._crate = item.crate
+            # A literal, a pattern and an exhaustive `match` all name the type, so an unexported type can grow.
+            self._can_be_named = item in self._exported
             self._describe(item, self.names[item])
 
     def _describe(self, item: Item, name: str) -> None:
@@ -197,7 +199,8 @@ class Api:
         for one in self._visible(public):
             self._describe(one, f"{name}.{one.name}")
         if public == fields and "non_exhaustive" not in item.json["attrs"]:
-            self.facts[f"fields of {name}"] = f"{form}: {listed(fields)}"
+            if self._can_be_named:
+                self.facts[f"fields of {name}"] = f"{form}: {listed(fields)}"
             if item.kind == "struct":
                 self.exhaustive[name] = item
 
@@ -209,7 +212,8 @@ class Api:
         if "non_exhaustive" in item.json["attrs"]:
             return
         self.exhaustive[name] = item
-        self.facts[f"variants of {name}"] = listed(variants)
+        if self._can_be_named:
+            self.facts[f"variants of {name}"] = listed(variants)
         if not any(self.fields(variant)[1] for variant in variants):
             # A program can read these numbers with `as`.
             number = -1

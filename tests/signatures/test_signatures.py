@@ -71,6 +71,14 @@ COMPATIBLE = [
     ("pub struct S; pub fn f(_: S) {}", "pub struct R; #[doc(hidden)] pub use R as S; pub fn f(_: R) {}"),
     ("pub struct S; pub fn f(_: S) {}", "mod m { pub struct S; } pub use m::*; pub fn f(_: S) {}"),
     ("mod m { pub struct Later; } pub fn f(_: m::Later) {}", "pub struct Later; pub fn f(_: Later) {}"),
+    (
+        "mod m { pub enum Unexported { A(u8) } } pub fn f(_: m::Unexported) {}",
+        "mod m { pub enum Unexported { A(u8, u8), B } } pub fn f(_: m::Unexported) {}",
+    ),
+    (
+        "mod m { pub struct Unexported { pub a: u8 } } pub fn f(_: m::Unexported) {}",
+        "mod m { pub struct Unexported { pub a: u8, pub b: u8 } } pub fn f(_: m::Unexported) {}",
+    ),
     ("pub struct S; struct P; impl From<P> for S { fn from(_: P) -> S { S } }", "pub struct S;"),
     ("", "#[non_exhaustive] pub enum E { A } #[doc(hidden)] pub enum F { A }"),
 ]

@@ -167,6 +167,7 @@ def run(program, gateways, scratch, cluster=None, victim=None):
         return None
     start = time.monotonic()
     environment = dict(os.environ, GATEWAYS=",".join(gateways), DOOMED=victim.gateway if victim else gateways[0])
+    environment["PYTHONFAULTHANDLER"] = "1"
     if cluster:
         environment |= {"CA": str(cluster.ca), "NAME": NAME, "PASSWORD": PASSWORD}
     child = subprocess.Popen(
@@ -186,7 +187,8 @@ def run(program, gateways, scratch, cluster=None, victim=None):
     try:
         rest, _ = child.communicate(timeout=TIMEOUT)
     except subprocess.TimeoutExpired:
-        child.kill()
+        # Python and Go programs print their stacks on this signal.
+        child.send_signal(signal.SIGABRT)
         rest = child.communicate()[0] + "\nthe program did not exit in time"
     output.append(rest)
     text, passed = "".join(output).strip(), child.returncode == 0

@@ -25,6 +25,7 @@ try:
         assert [result.return_value for result in job.results()] == [2 * n], "each job must run exactly once"
     assert queue.count == queue.failed_job_registry.count == 0
 finally:
-    worker.terminate()
+    # An orderly shutdown can take a minute: RQ unsubscribes before it stops its listener, which may then wait again.
+    worker.kill()
     worker.wait()
 print(f"{len(jobs)} jobs")

@@ -6,7 +6,7 @@
 //! | step | where | result |
 //! |---|---|---|
 //! | choose shards that were requested, are marked, or are due | this worker | Each node scrubs one replica at a time. |
-//! | verify the files, and compare the digests | [`shard`], through `ScrubStep` calls | Damaged replicas are *marked*. |
+//! | verify the files, and compare the digests | `shard`, through `ScrubStep` calls | Damaged replicas are *marked*. |
 //! | record the time | `MetaKey::Scrub` | Only a shard whose replicas are all sound gets a record. |
 //! | transfer leadership, and set marked replicas aside | [`super::meta::controller::damage`] | Placement replaces them. |
 //!

@@ -38,7 +38,7 @@ pub fn is_damage(integrity: Integrity) -> bool {
     matches!(integrity, Integrity::Corrupt | Integrity::Diverged)
 }
 
-/// The records of one node. A change is durable after [`DamageLog::save`].
+/// The records of one node. A change is durable after `DamageLog::save`.
 pub struct DamageLog {
     disk: Arc<dyn Disk>,
     clock: Clock,

@@ -187,7 +187,7 @@ impl Table {
     }
 }
 
-/// Parses `table.field` as a member of the row's value, so that no alias replaces it. See [`Term::unqualified`].
+/// Parses `table.field` as a member of the row's value, so that no alias replaces it. See `Term::unqualified`.
 impl Extension for &Table {
     fn operand(&mut self, parser: &mut Parser<'_>) -> Parsed<Option<Expr>> {
         if !self.accept(parser) {

@@ -244,6 +244,8 @@ def reads(load: Load, nomad: str, stack: contextlib.ExitStack) -> Figures:
 
 def peak_memory_mib(pid: int) -> float:
     fields = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
+    if "VmHWM" not in fields:
+        sys.exit("the node has exited; it may have exceeded the memory limit of its control group")
     return int(fields["VmHWM"].split()[0]) / 1024
 
 
@@ -259,7 +261,13 @@ def beyond_memory(load: Load, nomad: str, stack: contextlib.ExitStack) -> Figure
         _, with_tenth = load_and_overwrite(smaller, load.shard_keys(memory_mib))
     keys = load.shard_keys(10 * memory_mib)
     cluster, result = load_and_overwrite(stack, keys)
-    peak_mib, started = peak_memory_mib(cluster.pids[0]), time.monotonic()
+    # Reads from the disk add threads, each of which holds memory of its own.
+    flags = ["--clients", 256, "--warm-up", 0, "--seconds", min(load.seconds, 30)]
+    with ThreadPoolExecutor() as threads:
+        commands = [load.command(cluster, workload, keys, SHARD_VALUE_BYTES, *flags) for workload in ["get", "put"]]
+        mixed = list(threads.map(report, commands))
+    peak_mib = peak_memory_mib(cluster.pids[0])
+    started = time.monotonic()
     cluster.kill_and_restart(stack, 0)
     for shard in range(shards):
         read = cluster.command("kv", "get", f"bench/k{keys * shard // shards:012}", "--timeout", "2m")
@@ -269,7 +277,8 @@ def beyond_memory(load: Load, nomad: str, stack: contextlib.ExitStack) -> Figure
         "peak resident memory / limit": peak_mib / memory_mib,
         "puts/s": result["ops_per_s"],
         "share of the rate with a tenth of the data": result["ops_per_s"] / with_tenth["ops_per_s"],
-        "failed puts": result["errors"] + result["unknown"],
+        "gets/s beside puts": mixed[0]["ops_per_s"],
+        "failed operations": sum(one["errors"] + one["unknown"] for one in [result, *mixed]),
         "seconds from a kill until all shards serve reads": time.monotonic() - started,
     }
 

@@ -51,7 +51,8 @@ fn run(tree: Cli) -> CommandResult {
         true => tokio::runtime::Builder::new_multi_thread(),
         false => tokio::runtime::Builder::new_current_thread(),
     };
-    builder.on_thread_park(heap::collect_on_idle);
+    builder.on_thread_park(heap::collect_on_idle).thread_keep_alive(heap::THREAD_KEEP_ALIVE);
+    nodenomad_net::exec::AFTER_BLOCKING_JOB.get_or_init(|| heap::collect_on_idle);
     // Uses one thread per CPU, unless `TOKIO_WORKER_THREADS` is set.
     let runtime = builder.enable_all().build().map_err(|error| {
         Failure::new(Exit::Unreachable, "cannot start the async runtime")

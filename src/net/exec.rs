@@ -9,7 +9,7 @@
 
 use std::fmt;
 use std::future::Future;
-use std::sync::mpsc as blocking;
+use std::sync::{OnceLock, mpsc as blocking};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -23,6 +23,11 @@ use super::rng::Rng;
 
 /// Extra delay of a consumer when the `SlowConsumer` fault point fires.
 const SLOW_CONSUMER_DELAY: Duration = Duration::from_millis(60);
+
+/// Runs on a thread of the blocking pool after each job, because the runtime has no such hook. The executable sets it,
+/// so that the allocator can take back the memory that the thread no longer uses.
+#[doc(hidden)]
+pub static AFTER_BLOCKING_JOB: OnceLock<fn()> = OnceLock::new();
 
 /// The nice value of low-priority threads. When they compete for a processor, they get a ninth of the time of
 /// a normal thread (see sched(7)).
@@ -190,7 +195,7 @@ impl Exec {
         match self {
             Exec::Threads => {
                 let (job, result) = erased(work);
-                tokio::task::spawn_blocking(job);
+                spawn_blocking(job);
                 outcome(result.await)
             }
             Exec::Inline { delay, gate } => {
@@ -382,6 +387,16 @@ fn outcome<R>(received: Result<std::thread::Result<R>, oneshot::error::RecvError
     result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
+/// Runs a job on the runtime's pool of blocking threads.
+fn spawn_blocking(job: Job) {
+    tokio::task::spawn_blocking(move || {
+        job();
+        if let Some(hook) = AFTER_BLOCKING_JOB.get() {
+            hook();
+        }
+    });
+}
+
 /// Runs a job on a new thread of low priority.
 fn spawn_low_priority(job: Job) {
     let body = move || {
@@ -452,6 +467,17 @@ mod tests {
         let work =
             |send_request: &mut dyn FnMut(u64) -> Option<u64>| (1..=10).map(send_request).last().flatten();
         exec.blocking_with_requests(work, &mut Sum(0)).await
+    }
+
+    #[test]
+    fn hook_runs_on_the_thread_of_each_blocking_job() {
+        static HOOKED: Mutex<Vec<std::thread::ThreadId>> = Mutex::new(Vec::new());
+        AFTER_BLOCKING_JOB.set(|| HOOKED.lock().push(std::thread::current().id())).unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let thread = runtime.block_on(Exec::Threads.blocking(|| std::thread::current().id()));
+        // This waits for the pool's threads.
+        drop(runtime);
+        assert!(HOOKED.lock().contains(&thread));
     }
 
     #[test]

@@ -24,7 +24,8 @@
 //! - The memory budget follows its setting, also when the setting changes: guarded by
 //!   `cluster::metrics::memtable_limit_follows_the_setting`.
 //! - Memory freed by a flush is returned to the operating system, on a background thread, unless writes will
-//!   need it soon: guarded by `cluster::node::memory_freed_by_a_flush_is_released`.
+//!   need it soon: guarded by `cluster::node::memory_freed_by_a_flush_is_released`. Near the memory limit, it is
+//!   returned even then: guarded by `tests::freed_memory_is_released_near_the_limit`.
 //! - Memory is bounded, because applying entries waits for a flush: guarded by
 //!   `node::store::tests::flushing::waiting_for_memory_ends_after_a_flush_or_close`.
 
@@ -43,6 +44,7 @@ use nodenomad_net::fault::{Point, fault};
 use super::disk_space::DiskSpace;
 use super::histogram::Histogram;
 use super::meta::view::ClusterView;
+use super::process::UsageSample;
 use super::replica::Replica;
 use super::shards::Shards;
 use super::space_reclaimer::SpaceReclaimer;
@@ -92,6 +94,10 @@ const RELEASE_INTERVAL: Duration = Duration::from_secs(10);
 /// hypervisors pause the virtual machine meanwhile (30 to 80 ms at a time, for half a minute after a flush of
 /// 600 MiB).
 const LOW_RATE_BYTES_PER_S: u64 = (1 << 30) / 3600;
+/// Free memory is returned at any write rate while the process uses more than this share of its memory limit. The
+/// flusher checks that at the given interval.
+const RESIDENT_MAX_PERCENT: u64 = 75;
+const RESIDENT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A memtable on top of runs is flushed at this size, or as the largest one once the budget divided by
 /// `RUNS_FLUSH_DIVISOR` is used.
@@ -146,6 +152,8 @@ pub struct Flusher {
     pub reclaimer: SpaceReclaimer,
     pub exec: Exec,
     pub release_memory: fn(),
+    pub resource_usage: fn() -> UsageSample,
+    pub memory_limit_bytes: u64,
 }
 
 impl Flusher {
@@ -155,7 +163,8 @@ impl Flusher {
         let start = Instant::now();
         let (mut scanned, mut swept, mut trimmed, mut parked) = (start, start, start, start);
         let (mut held_bytes, mut table_peak_bytes) = (0, 0);
-        let mut freed = FreedMemory { has_freed: false, checked_at: start, ingested_bytes: 0 };
+        let mut freed =
+            FreedMemory { has_freed: false, checked_at: start, sampled_at: start, ingested_bytes: 0 };
         let mut has_flushed = false;
         loop {
             let before = std::mem::replace(&mut held_bytes, self.memory.used_bytes());
@@ -204,7 +213,10 @@ impl Flusher {
             if table_bytes < table_peak_bytes / 4 * 3 {
                 (freed.has_freed, table_peak_bytes) = (true, table_bytes);
             }
-            if freed.should_release(self.ingested_bytes()) {
+            let resident_bytes = || (self.resource_usage)().memory_bytes;
+            if freed.should_release(self.ingested_bytes())
+                || freed.must_release(resident_bytes, self.memory_limit_bytes)
+            {
                 self.exec.low_priority(self.release_memory).await;
             }
         }
@@ -405,6 +417,8 @@ impl MemoryUse {
 struct FreedMemory {
     has_freed: bool,
     checked_at: Instant,
+    /// When the resident memory was last read.
+    sampled_at: Instant,
     ingested_bytes: u64,
 }
 
@@ -422,6 +436,15 @@ impl FreedMemory {
         };
         let is_low_rate = new_bytes < elapsed.as_secs() * LOW_RATE_BYTES_PER_S;
         is_low_rate && std::mem::take(&mut self.has_freed)
+    }
+
+    /// Whether to return the freed memory now, because the process is near its limit.
+    fn must_release(&mut self, resident_bytes: impl FnOnce() -> u64, limit_bytes: u64) -> bool {
+        if !self.has_freed || self.sampled_at.elapsed() < RESIDENT_CHECK_INTERVAL {
+            return false;
+        }
+        self.sampled_at = Instant::now();
+        resident_bytes() > limit_bytes / 100 * RESIDENT_MAX_PERCENT && std::mem::take(&mut self.has_freed)
     }
 }
 
@@ -561,9 +584,26 @@ mod tests {
         assert!(is_log_long(0.0, after + UNFLUSHED_MAX_ENTRIES / MIN_ENTRIES_DIVISOR, || before));
     }
 
+    fn freed_memory() -> FreedMemory {
+        let now = Instant::now();
+        FreedMemory { has_freed: true, checked_at: now, sampled_at: now, ingested_bytes: 0 }
+    }
+
+    #[test]
+    fn freed_memory_is_released_near_the_limit() {
+        let mut freed = freed_memory();
+        let mut later = |resident_bytes| {
+            freed.sampled_at -= RESIDENT_CHECK_INTERVAL;
+            freed.must_release(|| resident_bytes, 1000)
+        };
+        assert!(!later(750));
+        assert!(later(751));
+        assert!(!later(751), "no more memory has been freed");
+    }
+
     #[test]
     fn freed_memory_is_kept_while_the_write_rate_is_high() {
-        let mut freed = FreedMemory { has_freed: true, checked_at: Instant::now(), ingested_bytes: 0 };
+        let mut freed = freed_memory();
         let mut later = |ingested_bytes| {
             freed.checked_at -= RELEASE_INTERVAL;
             freed.should_release(ingested_bytes)

@@ -69,6 +69,8 @@ pub struct NodeDeps {
     pub release_memory: fn(),
     /// Reads the resource usage of the process.
     pub resource_usage: fn() -> UsageSample,
+    /// The memory that the process may use.
+    pub memory_limit_bytes: u64,
 }
 
 /// Why a node failed to start.

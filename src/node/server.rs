@@ -350,7 +350,8 @@ fn node_deps(
     advertise: &str,
 ) -> NodeDeps {
     let pinned = ready.identity.as_ref().map(|identity| fingerprint(&identity.ca_der));
-    let budgets = Budgets::of(options.memory_bytes.unwrap_or_else(memory_bytes));
+    let memory_limit_bytes = options.memory_bytes.unwrap_or_else(memory_bytes);
+    let budgets = Budgets::of(memory_limit_bytes);
     let open_files_max = process::usage().max_fds.unwrap_or(u64::MAX);
     let descriptors = (open_files_max / RUN_DESCRIPTORS_DIVISOR).clamp(1, RUN_DESCRIPTORS_MAX);
     NodeDeps {
@@ -381,6 +382,7 @@ fn node_deps(
         budgets,
         release_memory: heap::purge,
         resource_usage: process::sample_usage,
+        memory_limit_bytes,
     }
 }
 

@@ -544,6 +544,8 @@ fn start_maintenance(
         reclaimer: SpaceReclaimer::new(requests.shards.clone(), requests.disk_space.clone(), wal, deps.exec),
         exec: deps.exec,
         release_memory: deps.release_memory,
+        resource_usage: deps.resource_usage,
+        memory_limit_bytes: deps.memory_limit_bytes,
     };
     let compactor = Compactor {
         shards: requests.shards.clone(),

@@ -94,8 +94,12 @@ const DISK_ALLOWED: &[&str] = &[
 /// Calls that must go through an abstraction: the call, the paths where it is allowed, and what to use
 /// instead.
 const RESTRICTED_CALLS: &[(&str, &[&str], &str)] = &[
-    // quinn's `Controller` trait passes the time in this type.
-    ("std::time::Instant", &["src/net/transport/quic/congestion.rs"], "use `tokio::time::Instant`"),
+    // quinn's `Controller` trait passes the time in this type. The allocator's hooks never run in a simulation.
+    (
+        "std::time::Instant",
+        &["src/net/transport/quic/congestion.rs", "src/node/machine/heap.rs"],
+        "use `tokio::time::Instant`",
+    ),
     ("std::time::SystemTime", WALL_CLOCK_ALLOWED, "use `node::wall_clock::WallClock`"),
     ("SystemTime::now", WALL_CLOCK_ALLOWED, "use `node::wall_clock::WallClock`"),
     ("std::thread", EXEC_ALLOWED, "use `net::exec::Exec`"),

@@ -218,6 +218,7 @@ impl Machine {
             release_memory: || MEMORY_RELEASES.set(MEMORY_RELEASES.get() + 1),
             // Real CPU usage does not depend on the seed.
             resource_usage: UsageSample::default,
+            memory_limit_bytes: u64::MAX,
         }
     }
 

@@ -5,9 +5,10 @@
 //! the thread stalled for up to 171 ms (traced with uprobes during puts on five million keys). Worker threads
 //! therefore never purge. A lowest-priority thread purges when the flusher requests it.
 //!
-//! Memory that one thread allocated and another thread freed becomes free only after the allocating thread
-//! has collected it. Idle threads therefore collect once after each purge, and the next purge returns the
-//! memory that they found.
+//! Each thread owns pages of up to 4 MiB for every block size that it has used. Other threads can reuse an emptied
+//! page, and a purge can return it, only after its owner has collected it. A thread that does not collect keeps about
+//! 16 MiB after some flushes and compactions, and the blocking pool can have over a hundred threads. Threads therefore
+//! call [`collect_on_idle`] between their jobs, and leave the pool after [`THREAD_KEEP_ALIVE`].
 //!
 //! Guarantees: after [`disable_auto_purge`], memory is returned only by [`purge`]. Relies on `main`
 //! installing [`Allocator`]; with an allocator other than mimalloc this module has no effect. The caller
@@ -16,7 +17,7 @@
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
 use std::ffi::c_long;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use libmimalloc_sys::{
     mi_collect, mi_free, mi_malloc, mi_malloc_aligned, mi_option_set, mi_option_t, mi_realloc_aligned,
@@ -28,12 +29,14 @@ const PURGE_DELAY: mi_option_t = 15;
 /// One week, in milliseconds. With a delay of "never", the allocator would not track purgeable memory.
 const PURGE_DELAY_MS: c_long = 7 * 24 * 3600 * 1000;
 
-/// Number of purges so far.
-static PURGE_COUNT: AtomicU64 = AtomicU64::new(0);
+/// The shortest time between two collections of a thread. A collection visits all pages that the thread owns.
+const COLLECT_INTERVAL: Duration = Duration::from_millis(50);
+/// How long an idle thread stays in the blocking pool. The threads take turns, so with tokio's default of 10 s, the
+/// periodic jobs of an idle node would keep the pool at its peak size.
+pub const THREAD_KEEP_ALIVE: Duration = Duration::from_secs(1);
 
 thread_local! {
-    /// The value of `PURGE_COUNT` when this thread last collected.
-    static LAST_COLLECTED: Cell<u64> = const { Cell::new(0) };
+    static COLLECTED_AT: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
 /// mimalloc as a global allocator.
@@ -85,16 +88,15 @@ pub fn disable_auto_purge() {
 /// Returns free memory to the operating system. This takes hundreds of milliseconds for hundreds of MiB,
 /// during which other threads keep running.
 pub fn purge() {
-    PURGE_COUNT.fetch_add(1, Ordering::Relaxed);
     // SAFETY: any thread may call `mi_collect` at any time.
     unsafe { mi_collect(true) }
 }
 
-/// Collects this thread's allocations that other threads have freed. Each thread calls this before it goes
-/// idle.
+/// Gives up this thread's empty pages, unless it has done so recently. Each thread calls this before it goes idle.
 pub fn collect_on_idle() {
-    let purge_count = PURGE_COUNT.load(Ordering::Relaxed);
-    if LAST_COLLECTED.replace(purge_count) != purge_count {
+    let now = Instant::now();
+    if COLLECTED_AT.get().is_none_or(|at| now - at >= COLLECT_INTERVAL) {
+        COLLECTED_AT.set(Some(now));
         // SAFETY: any thread may call `mi_collect` at any time.
         unsafe { mi_collect(false) }
     }

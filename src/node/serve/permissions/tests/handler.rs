@@ -54,6 +54,7 @@ async fn with_handler(test: impl AsyncFnOnce(&NodeRequestHandler)) {
         budgets: Budgets::of(16 << 30),
         release_memory: || {},
         resource_usage: UsageSample::default,
+        memory_limit_bytes: u64::MAX,
     };
     LocalSet::new().run_until(async { test(&Node::start(deps).await.unwrap().requests).await }).await;
 }

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures disk use, latency and splits under load, on local clusters of three nodes.
 
-    cargo build --release
+    cargo build --release --package nodenomad
     benches/core.py --nomad target/release/nomad [ROW ...]
 
 Repeat `--nomad` to compare builds. Needs Linux. Each row takes minutes.

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures how long writers wait after their shard's leader fails, and counts elections that have no reason.
 
-    cargo build --release
+    cargo build --release --package nodenomad
     benches/failover.py --nomad OLD --nomad target/release/nomad [--etcd PATH] [MODE]
 
 waits         the longest wait of closed-loop writers after SIGKILL, SIGSTOP and SIGTERM, against etcd (the default)

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures data jobs on real nodes, and checks a migration that loses its client, its leader and a replica.
 
-    cargo build --release
+    cargo build --release --package nodenomad
     benches/jobs.py --nomad OLD --nomad target/release/nomad [--scale 0.1] [ROW ...]
 
 flush    three nodes: FLUSHDB of a million keys and its undo, with the latency of a light client

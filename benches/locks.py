@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures the hand-overs per second and the fairness of one contended lock, against etcd.
 
-    cargo build --release
+    cargo build --release --package nodenomad
     benches/locks.py --nomad target/release/nomad --etcd PATH
 
 Both systems have three nodes with default settings, and their runs alternate. The program in `contenders/` gives each

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Compares the memory tier with the disk tier and with Redis, on one node each and in one run.
 
-    cargo build --release
+    cargo build --release --package nodenomad
     benches/memory_tier.py --nomad target/release/nomad --redis-server redis-server
 
 Every measurement uses new servers on loopback ports, and the same client for all of them. Redis runs without

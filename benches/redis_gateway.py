@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Compares the Redis gateway with one Redis server that runs with `appendfsync always`, in alternating runs.
 
-    cargo build --release
+    cargo build --release --package nodenomad
     benches/redis_gateway.py --nomad target/release/nomad [--nodes 1] [ROW ...]
 
 Needs `redis-server` and `redis-benchmark` on the path. Repeat `--nomad` to compare builds. With three nodes,

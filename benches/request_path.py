@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Compares the nodes' CPU time per operation between executables, in alternating runs. The first is the baseline.
 
-    cargo build --release
+    cargo build --release --package nodenomad
     benches/request_path.py --nomad path/to/release --sdk REVISION --nomad target/release/nomad [ROW ...]
 
 docs/performance.md describes the method. An executable can be a script that ends with `exec`. The nodes run under TMPDIR,

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures sustained writes, migrations and splits with more data than the memtables hold, in alternating runs.
 
-    cargo build --release
+    cargo build --release --package nodenomad
     benches/storage.py --nomad OLD --nomad target/release/nomad [--scale 0.1] [ROW ...]
 
 sustained      three nodes, five million keys, puts at a fixed rate for three minutes

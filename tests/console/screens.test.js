@@ -94,6 +94,21 @@ test('an empty cluster shows the first commands', async (t) => {
   for (const screen of SCREENS) await visit(page, screen).then(() => assertSound(page, screen));
 });
 
+test('a drained node shows no replicas, although it keeps a learner of the meta shard', async (t) => {
+  const { page } = await start(t, 'healthy', '', ({ scenario }) => {
+    const { nodes } = scenario.replies['v1/monitor'].body;
+    // A node of an earlier release omits the field.
+    Object.assign(nodes[2], { replicas: 7, replicas_to_drain: undefined });
+    Object.assign(nodes[3], { replicas: 5, replicas_to_drain: null });
+    Object.assign(nodes[4], { state: 'draining', replicas: 1, replicas_to_drain: 0 });
+  });
+  const table = page.getByRole('table', { name: 'Nodes' });
+  await table.getByText('Draining').waitFor();
+  const column = (await table.locator('thead th').allTextContents()).indexOf('Replicas') + 1;
+  const shown = await table.locator(`tbody tr > :nth-child(${column})`).allTextContents();
+  assert.deepEqual(shown.slice(2), ['7', '5', '0']);
+});
+
 test('a user without permissions learns what is missing and who can grant it', async (t) => {
   const { page, mock } = await start(t, 'no-permissions');
   for (const screen of SCREENS) {

@@ -129,6 +129,11 @@ async fn plan_is_applied_and_a_node_is_drained_and_removed() {
         http.delete(&format!("{path}?dry_run=true")).await.status == 200
     })
     .await;
+    eventually("only the learner of the meta shard remains", async || {
+        let drained = http.get(&path).await.ok();
+        drained["replicas"] == 1 && drained["replicas_to_drain"] == 0
+    })
+    .await;
     assert_eq!(items(&cli(&cluster, "node ls")).len(), 4);
     http.delete(&path).await.ok();
     assert_eq!(items(&cli(&cluster, "node ls")).len(), 3);

@@ -33,6 +33,9 @@ pub struct Node {
     /// The number of shards that the node leads.
     pub leaders: u64,
     pub replicas: u64,
+    /// The replicas that a drain has yet to move. Null unless the node is draining. Unlike `replicas`, this omits the
+    /// learner of the meta shard, which a node keeps until it is removed.
+    pub replicas_to_drain: Option<u64>,
     /// The estimated size of its replicas.
     pub bytes: u64,
     /// The node's relative share of the replicas.
@@ -249,6 +252,7 @@ impl From<&NodeRow> for Node {
             severity: row.state.into(),
             leaders: view.leaders,
             replicas: view.replicas,
+            replicas_to_drain: view.replicas_to_drain,
             bytes: view.bytes,
             weight: view.weight,
             labels: view.labels,

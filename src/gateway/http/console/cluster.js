@@ -94,7 +94,7 @@ function toNode(node) {
     cpu: current(node.cpu_permille / 1000),
     memoryBytes: current(node.memory_bytes),
     uptimeMs: current(node.uptime_ms),
-    replicas: Number(node.replicas),
+    replicas: Number(node.replicas_to_drain ?? node.replicas),
     leaders: Number(node.leaders),
   };
 }

@@ -109,7 +109,8 @@ pub struct DiskSpace {
     free_bytes: AtomicU64,
     /// The same for the disk that holds the log.
     log_free_bytes: AtomicU64,
-    disk_bytes: u64,
+    /// The size of the data disk at the last poll. A volume can be enlarged while the node runs.
+    disk_bytes: AtomicU64,
     /// The sum of all [`SpaceAllocation`]s.
     allocated_bytes: AtomicU64,
     /// Reusable bytes inside each B-tree file. Tracked only while the disk is full.
@@ -158,7 +159,8 @@ impl DiskSpace {
         exec: Exec,
         settings: watch::Receiver<Settings>,
     ) -> io::Result<Arc<DiskSpace>> {
-        let (free_bytes, disk_bytes) = (AtomicU64::new(disk.free_bytes()?), disk.size_bytes()?);
+        let free_bytes = AtomicU64::new(disk.free_bytes()?);
+        let disk_bytes = AtomicU64::new(disk.size_bytes()?);
         let log_free_bytes = AtomicU64::new(disk.log_disk().as_ref().unwrap_or(&disk).free_bytes()?);
         let reusable_bytes = RwLock::default();
         Ok(Arc::new(DiskSpace {
@@ -198,8 +200,11 @@ impl DiskSpace {
     }
 
     async fn poll(&self) -> io::Result<()> {
-        let free_bytes = self.query_free_bytes().await?;
+        let disk = self.disk.clone();
+        let (free_bytes, disk_bytes) =
+            self.exec.blocking(move || io::Result::Ok((disk.free_bytes()?, disk.size_bytes()?))).await?;
         self.free_bytes.store(free_bytes, Ordering::Relaxed);
+        self.disk_bytes.store(disk_bytes, Ordering::Relaxed);
         let log_free_bytes = match self.disk.log_disk() {
             Some(disk) => self.exec.blocking(move || disk.free_bytes()).await?,
             None => free_bytes,
@@ -237,9 +242,9 @@ impl DiskSpace {
         }
     }
 
-    /// The size of the disk at startup, in bytes.
+    /// The size of the disk at the last poll, in bytes.
     pub fn disk_bytes(&self) -> u64 {
-        self.disk_bytes
+        self.disk_bytes.load(Ordering::Relaxed)
     }
 
     /// The configured reserve, in bytes.
@@ -355,11 +360,15 @@ mod tests {
     fn disk_space(capacity_bytes: u64) -> Arc<DiskSpace> {
         let disk = SimDisk::new();
         disk.set_capacity(capacity_bytes);
+        disk_space_of(Arc::new(disk))
+    }
+
+    fn disk_space_of(disk: Arc<SimDisk>) -> Arc<DiskSpace> {
         let settings = Settings { disk_reserve_bytes: 100 << 20, ..Settings::default() };
         let wal_disk = Arc::new(SimDisk::new());
         let options = WalOptions { segment_bytes: 1 << 20, ..WalOptions::default() };
         let wal = Wal::open(wal_disk, Path::new("wal"), Exec::Threads, options).unwrap();
-        DiskSpace::new(Arc::new(disk), wal, EXEC, watch::channel(settings).1).unwrap()
+        DiskSpace::new(disk, wal, EXEC, watch::channel(settings).1).unwrap()
     }
 
     #[tokio::test]
@@ -374,6 +383,18 @@ mod tests {
         let write = |operations| Write { operations, ..Write::default() };
         assert!(!may_grow(&write(vec![operation(delete.clone())])));
         assert!(may_grow(&write(vec![operation(delete), operation(put)])));
+    }
+
+    #[tokio::test]
+    async fn an_enlarged_disk_reports_its_new_size_and_accepts_writes() {
+        let disk = Arc::new(SimDisk::new());
+        disk.set_capacity(50 << 20);
+        let disk_space = disk_space_of(disk.clone());
+        assert!(disk_space.check().is_err());
+        disk.set_capacity(1 << 30);
+        disk_space.poll().await.unwrap();
+        assert_eq!((disk_space.disk_bytes(), disk_space.free_bytes()), (1 << 30, 1 << 30));
+        assert_eq!(disk_space.check(), Ok(()));
     }
 
     #[tokio::test]

@@ -9,6 +9,7 @@ libraries. A program whose libraries are missing is reported as skipped.
 """
 
 import argparse
+import contextlib
 import json
 import os
 import shutil
@@ -189,6 +190,9 @@ def run(program, gateways, scratch, cluster=None, victim=None):
     except subprocess.TimeoutExpired:
         # Python and Go programs print their stacks on this signal.
         child.send_signal(signal.SIGABRT)
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            child.wait(timeout=10)
+        child.kill()
         rest = child.communicate()[0] + "\nthe program did not exit in time"
     output.append(rest)
     text, passed = "".join(output).strip(), child.returncode == 0

@@ -338,7 +338,7 @@ fn prepare_requests(
         failover: failover.clone(),
         exec: deps.exec,
     };
-    let keys = TrustedKeys::new(view.clone(), clock.clone(), membership.clone());
+    let keys = TrustedKeys::new(view.clone(), clock.clone());
     deps.transport.believe_only(keys.watch());
     deps.exec.spawn(keys.clone().follow());
     let addresses =

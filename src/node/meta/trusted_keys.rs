@@ -12,7 +12,7 @@
 //!   `revocation::a_killed_node_accepts_members_that_joined_after_its_last_flush`.
 //! - A new replica of the meta shard replays states that lack the keys of current members. Until the metadata mentions
 //!   that replica, a node that has not enforced keys yet accepts every valid certificate, as it does without metadata:
-//!   guarded by `tests::only_metadata_from_before_the_own_replica_is_history`.
+//!   guarded by `node::meta::view::tests::only_metadata_from_before_the_own_replica_is_history`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,10 +22,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::clock::Clock;
-use crate::member::MembershipStore;
 use nodenomad_model::access::directory::CredentialOwner;
-use nodenomad_model::id::{NodeId, ReplicaId};
-use nodenomad_model::map::{NodeState, ShardMap};
+use nodenomad_model::id::NodeId;
 use nodenomad_net::identity::KnownKeys;
 
 use super::view::{ClusterMetadata, ClusterView};
@@ -39,20 +37,13 @@ const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 pub struct TrustedKeys {
     view: ClusterView,
     clock: Clock,
-    membership: Arc<MembershipStore>,
     vouched: Mutex<BTreeMap<NodeId, [u8; 32]>>,
     known: watch::Sender<Arc<KnownKeys>>,
 }
 
 impl TrustedKeys {
-    pub fn new(view: ClusterView, clock: Clock, membership: Arc<MembershipStore>) -> Arc<TrustedKeys> {
-        let keys = TrustedKeys {
-            view,
-            clock,
-            membership,
-            vouched: Mutex::default(),
-            known: watch::Sender::default(),
-        };
+    pub fn new(view: ClusterView, clock: Clock) -> Arc<TrustedKeys> {
+        let keys = TrustedKeys { view, clock, vouched: Mutex::default(), known: watch::Sender::default() };
         keys.publish();
         Arc::new(keys)
     }
@@ -107,12 +98,10 @@ impl TrustedKeys {
     /// Publishes the keys of the current metadata, unless they are unchanged.
     pub fn publish(&self) {
         let (cluster, now_ms) = (self.view.current(), self.clock.wall_ms());
-        let own = self.membership.current();
-        let is_replaying = is_history(&cluster.map, own.node, own.meta_replica);
         let mut vouched = self.vouched.lock();
         vouched.retain(|node, _| cluster.map.node(*node).is_none());
         self.known.send_if_modified(|known| {
-            if is_replaying && !known.access.is_enforced() {
+            if cluster.is_history && !known.access.is_enforced() {
                 return false;
             }
             let has_expired = known.next_end_ms.is_some_and(|end_ms| end_ms <= now_ms);
@@ -126,16 +115,6 @@ impl TrustedKeys {
     }
 }
 
-/// Whether `map` is from before `meta_replica` was assigned to the node `own`.
-fn is_history(map: &ShardMap, own: NodeId, meta_replica: ReplicaId) -> bool {
-    let Some(node) = map.node(own) else { return true };
-    // The node's record names only its first replica.
-    let is_mentioned = node.meta_replica == meta_replica
-        || map.is_retired(meta_replica)
-        || map.replicas_on(own).any(|(_, replica)| replica == meta_replica);
-    !is_mentioned && node.state != NodeState::Left
-}
-
 /// Returns the key hash of each node in the cluster metadata.
 pub fn node_key_hashes(cluster: &ClusterMetadata) -> BTreeMap<NodeId, &[u8]> {
     let credentials = cluster.access.credentials();
@@ -144,35 +123,4 @@ pub fn node_key_hashes(cluster: &ClusterMetadata) -> BTreeMap<NodeId, &[u8]> {
         CredentialOwner::User(_) => None,
     });
     of_node.collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use prost::Message;
-
-    use super::*;
-    use nodenomad_model::id::ShardId;
-    use nodenomad_model::system::SystemKey;
-    use nodenomad_model::time::Timestamp;
-    use nodenomad_model::wire::{JobRecord, NodeRecord, ReplicaRecord, ReplicaRole};
-
-    #[test]
-    fn only_metadata_from_before_the_own_replica_is_history() {
-        let mut map = ShardMap::default();
-        let mut set = |key: SystemKey, value: Vec<u8>| {
-            map.set(&key.key(), Some(value.as_slice()), Timestamp(1)).unwrap();
-            [10, 20, 30].map(|replica| is_history(&map, NodeId(4), ReplicaId(replica)))
-        };
-        let record = |node: u64, state: &str| {
-            NodeRecord { node, state: state.to_owned(), meta_replica: node + 6, ..NodeRecord::default() }
-                .encode_to_vec()
-        };
-        assert_eq!(set(SystemKey::Node(NodeId(1)), record(1, "member")), [true; 3]);
-        assert_eq!(set(SystemKey::Node(NodeId(4)), record(4, "member")), [false, true, true]);
-        let add = ReplicaRecord { replica: 20, node: 4, role: ReplicaRole::RoleLearner.into() };
-        let job = JobRecord { id: 1, shard: 0, add: Some(add), ..JobRecord::default() };
-        assert_eq!(set(SystemKey::Job(ShardId::META), job.encode_to_vec()), [false, false, true]);
-        assert_eq!(set(SystemKey::Retired(ReplicaId(20)), Vec::new()), [false, false, true]);
-        assert_eq!(set(SystemKey::Node(NodeId(4)), record(4, "left")), [false; 3]);
-    }
 }

@@ -5,6 +5,17 @@
 //!
 //! Every node updates its view on every change, so updates are incremental. All rows are read again only if a
 //! change may have been flushed to the file before the view saw it.
+//!
+//! A node that starts with a new or damaged replica has no metadata, and then replays old states of the cluster. These
+//! snapshots are marked as history. The view never goes back, even if the replica is replaced, so history ends once
+//! in each process. It ends on every member that receives the log, because a record names each replica before the
+//! replica joins the shard, and the metadata then lists it or retires it permanently.
+//!
+//! ## Invariants and what guards each
+//!
+//! - A snapshot is history only until the metadata mentions this node's replica: guarded by
+//!   `tests::only_metadata_from_before_the_own_replica_is_history`,
+//!   `cluster::replay::node_without_its_metadata_serves_no_user_until_it_has_replayed_it`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,9 +33,9 @@ use nodenomad_model::class::Classes;
 use nodenomad_model::config::Settings;
 use nodenomad_model::data_job::DataJobs;
 use nodenomad_model::fence::Fences;
-use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::map::ShardMap;
+use nodenomad_model::map::{NodeState, ShardMap};
 use nodenomad_model::membership;
 use nodenomad_model::meta_key::MetaKey;
 use nodenomad_model::row::Version;
@@ -63,6 +74,9 @@ pub struct ClusterMetadata {
     pub lost_nodes: Arc<BTreeSet<NodeId>>,
     /// `None` if the cluster has no shared secret.
     pub formation: Option<Arc<FormationRecord>>,
+    /// Whether the snapshot is empty, or from before this node's replica of the meta shard was created. Its credentials
+    /// and permissions can then be arbitrarily old.
+    pub is_history: bool,
 }
 
 /// A handle to this node's latest snapshot of the cluster metadata. Cheap to clone; clones share their state.
@@ -73,8 +87,10 @@ impl ClusterView {
     /// Follows the local replica of the meta shard, or its replacement if the replica is lost, until `stop`
     /// becomes true.
     pub fn follow(shards: Shards, exec: Exec, mut stop: watch::Receiver<bool>) -> ClusterView {
-        let found = shards.get(ShardId::META).and_then(|replica| read_all(&replica).ok());
-        let (cluster, mut known) = found.unwrap_or_default();
+        let meta = shards.get(ShardId::META);
+        let found = meta.as_ref().and_then(|replica| read_all(replica).ok());
+        let (mut cluster, mut known) = found.unwrap_or_default();
+        cluster.is_history = meta.is_none_or(|meta| is_history(&cluster.map, shards.parts().node, meta.id));
         let _ = shards.versions().observe(cluster.map.cluster_version());
         let (sender, receiver) = watch::channel(Arc::new(cluster));
         exec.spawn(async move {
@@ -130,8 +146,10 @@ async fn publish(
     };
     match newer {
         Ok(None) => {}
-        Ok(Some((cluster, highest))) => {
+        Ok(Some((mut cluster, highest))) => {
             *known = highest;
+            let was_history = sender.borrow().is_history;
+            cluster.is_history = was_history && is_history(&cluster.map, shards.parts().node, replica.id);
             // If this binary does not support the cluster version, the task that runs the node stops it.
             let _ = shards.versions().observe(cluster.map.cluster_version());
             sender.send_replace(Arc::new(cluster));
@@ -142,6 +160,16 @@ async fn publish(
     if applied.changed().await.is_err() {
         tokio::time::sleep(REPLICA_POLL_INTERVAL).await;
     }
+}
+
+/// Whether `map` is from before `meta_replica` was assigned to the node `own`.
+fn is_history(map: &ShardMap, own: NodeId, meta_replica: ReplicaId) -> bool {
+    let Some(node) = map.node(own) else { return true };
+    // The node's record names only its first replica.
+    let is_mentioned = node.meta_replica == meta_replica
+        || map.is_retired(meta_replica)
+        || map.replicas_on(own).any(|(_, replica)| replica == meta_replica);
+    !is_mentioned && node.state != NodeState::Left
 }
 
 /// Returns a copy of `known` with `changes` applied.
@@ -252,5 +280,31 @@ impl ClusterMetadata {
             tracing::warn!(%error, "cannot parse a setting; using its default");
         }
         ClusterMetadata { settings, ..self }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use nodenomad_model::wire::{JobRecord, NodeRecord, ReplicaRecord, ReplicaRole};
+
+    #[test]
+    fn only_metadata_from_before_the_own_replica_is_history() {
+        let mut map = ShardMap::default();
+        let mut set = |key: SystemKey, value: Vec<u8>| {
+            map.set(&key.key(), Some(value.as_slice()), Timestamp(1)).unwrap();
+            [10, 20, 30].map(|replica| is_history(&map, NodeId(4), ReplicaId(replica)))
+        };
+        let record = |node: u64, state: &str| {
+            NodeRecord { node, state: state.to_owned(), meta_replica: node + 6, ..NodeRecord::default() }
+                .encode_to_vec()
+        };
+        assert_eq!(set(SystemKey::Node(NodeId(1)), record(1, "member")), [true; 3]);
+        assert_eq!(set(SystemKey::Node(NodeId(4)), record(4, "member")), [false, true, true]);
+        let add = ReplicaRecord { replica: 20, node: 4, role: ReplicaRole::RoleLearner.into() };
+        let job = JobRecord { id: 1, shard: 0, add: Some(add), ..JobRecord::default() };
+        assert_eq!(set(SystemKey::Job(ShardId::META), job.encode_to_vec()), [false, false, true]);
+        assert_eq!(set(SystemKey::Retired(ReplicaId(20)), Vec::new()), [false, false, true]);
+        assert_eq!(set(SystemKey::Node(NodeId(4)), record(4, "left")), [false; 3]);
     }
 }

@@ -377,6 +377,11 @@ impl Host {
         self.0.node.requests.metadata_caught_up.get().is_none()
     }
 
+    /// Whether the node accepts no credential yet, because it is replaying the cluster metadata.
+    pub fn is_replaying(&self) -> bool {
+        self.0.node.requests.is_replaying()
+    }
+
     /// Issues a login ticket ([`super::ticket`]) for a caller that has presented a password or token.
     pub fn issue_ticket(&self, caller: &Caller) -> Option<String> {
         let Some((user, GatewayCredential::Secret { id, created_at_ms })) = caller.identity().user.clone()

@@ -1,7 +1,7 @@
 //! Authentication without a certificate: by token, or by user name and password.
 //!
 //! This is the only place where users' secrets are verified, for all gateways. Every node can authenticate
-//! users, because it replicates the cluster metadata.
+//! users, because it replicates the cluster metadata. A node whose metadata is history accepts no secret.
 //!
 //! Verifying a password takes tens of milliseconds of CPU time. At most [`CHECKS_MAX`] checks therefore run
 //! at once, at background priority. A few more can wait, and further attempts are told to retry. Unknown user
@@ -60,6 +60,9 @@ pub enum AuthError {
     Invalid,
     #[error("too many password checks are in progress on this node; try again shortly")]
     Busy,
+    /// See [`ClusterMetadata::is_history`].
+    #[error("this node has not received the current users and permissions yet")]
+    Replaying,
 }
 
 /// Verifies tokens and passwords.
@@ -85,8 +88,11 @@ impl Authenticator {
     ///
     /// # Errors
     ///
-    /// Fails if the secret is invalid, or if too many checks are in progress.
+    /// Fails if the secret is invalid, or if this node cannot check it now.
     pub async fn authenticate(&self, presented: PresentedSecret) -> Result<CredentialRecord, AuthError> {
+        if self.cluster.borrow().is_history {
+            return Err(AuthError::Replaying);
+        }
         match presented {
             PresentedSecret::Token { id, secret } => {
                 let found = self.valid_credential(&id, CredentialKind::CredentialToken);

@@ -64,6 +64,7 @@ mod redis_gateways;
 mod redis_order;
 mod regions;
 mod relay;
+mod replay;
 mod scale;
 mod schema;
 mod scrub;

@@ -61,7 +61,7 @@ impl Host {
     }
 
     /// Passes the calls of other gateways to `serve`, with the caller that their node has authenticated. This node
-    /// authorizes that caller's requests like those of its own callers.
+    /// authorizes that caller's requests like those of its own callers, so it accepts no call while it cannot do that.
     pub async fn serve_gateway_calls<F>(&self, serve: F)
     where
         F: Fn(Caller, Bytes) -> BoxFuture<'static, Option<Bytes>> + Send + Sync + 'static,
@@ -70,7 +70,7 @@ impl Host {
         // The node keeps the handler, so a strong reference would keep the node alive.
         let host = Arc::downgrade(&self.0);
         self.0.node.requests.messages.set_gateway_handler(Arc::new(move |call: GatewayCall| {
-            let caller = host.upgrade().and_then(|host| {
+            let caller = host.upgrade().filter(|host| !host.node.requests.is_replaying()).and_then(|host| {
                 Some(Caller::new(&host.node.requests, host.client.get()?, GatewayCaller::from_call(&call)?))
             });
             match caller {

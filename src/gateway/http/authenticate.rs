@@ -72,6 +72,7 @@ pub async fn authenticate(
     }
     match &peer.certificate {
         Some(Ok(caller)) if caller.is_authenticated() => return Ok((caller.clone(), Via::Certificate)),
+        _ if host.is_replaying() => return Err(refusal(AuthError::Replaying)),
         Some(certificate) => {
             let reason = certificate.as_ref().err().unwrap_or(&"it has been revoked or has expired");
             return Err(Problem::new(Code::Unauthenticated, "the client certificate is not valid")
@@ -111,6 +112,10 @@ pub fn parse_token(text: &str) -> Result<UserToken, Problem> {
 }
 
 pub fn refusal(error: AuthError) -> Problem {
-    let code = if error == AuthError::Busy { Code::Overloaded } else { Code::Unauthenticated };
+    let code = match error {
+        AuthError::Invalid => Code::Unauthenticated,
+        AuthError::Busy => Code::Overloaded,
+        AuthError::Replaying => Code::Unavailable,
+    };
     Problem::new(code, "authentication failed").because(error)
 }

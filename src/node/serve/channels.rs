@@ -19,7 +19,7 @@ use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::{Failure, FailureCode, MapRequest, request};
 
 use super::NodeRequestHandler;
-use super::failures::{failure, forbidden, invalid};
+use super::failures::{failure, forbidden, invalid, replaying};
 use super::gateway_auth::{GatewayCaller, GatewayCredential};
 
 /// Publishes and subscribes with the permissions of a native client.
@@ -91,6 +91,9 @@ impl NodeRequestHandler {
         };
         // A node that refuses even the shard map is outdated, and so is its copy of the permissions.
         self.check_request(from.peer(), &request::Body::Map(MapRequest::default()))?;
+        if self.is_replaying() {
+            return Err(replaying());
+        }
         // Only the transport of an insecure cluster has no keys.
         let credential = match from.key_hash() {
             Some(hash) => GatewayCredential::Certificate(key_id(&hash)),

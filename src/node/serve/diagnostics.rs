@@ -163,7 +163,9 @@ impl NodeRequestHandler {
         let cluster = self.view.current();
         let mut records = self.slow_log.newest(query);
         for record in &mut records {
-            if !is_permitted(&cluster.access, reader, RequiredPermission::Key(Verb::Read, &record.key)) {
+            if self.lacks_permissions(&cluster)
+                || !is_permitted(&cluster.access, reader, RequiredPermission::Key(Verb::Read, &record.key))
+            {
                 record.key = Bytes::new();
             }
         }

@@ -1,6 +1,7 @@
 //! Maps internal errors to the failures that clients receive. A failure tells the client whether anything
 //! changed and where to retry.
 
+use crate::authentication::AuthError;
 use crate::meta::controller::admin::AdminError;
 use crate::meta::metadata::MetaError;
 use crate::raft::group::{ConfirmError, ProposeError};
@@ -32,6 +33,11 @@ pub(super) fn invalid(error: impl ToString) -> Failure {
 
 pub(super) fn forbidden(message: impl ToString) -> Failure {
     failure(FailureCode::FailureForbidden, message)
+}
+
+/// The refusal of a node whose metadata is history. This failure code makes the client try another node.
+pub(super) fn replaying() -> Failure {
+    failure(FailureCode::FailureNotLeader, AuthError::Replaying)
 }
 
 pub(super) fn value_too_large(bytes: usize, limit: u64) -> Failure {

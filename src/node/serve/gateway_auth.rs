@@ -2,7 +2,8 @@
 //!
 //! A gateway's client connects to other nodes with this node's certificate, so this node authorizes each request
 //! before it is sent, by the same rules as a native request ([`super::permissions`]). The credential is checked with every
-//! request, so a revocation also ends transactions that are in progress.
+//! request, so a revocation also ends transactions that are in progress. No credential is valid while the node's
+//! metadata is history.
 //!
 //! Unlike a native client, a gateway's caller can read and write the idempotency keys of its own user, whatever its
 //! roles are. Gateways build those keys themselves and never accept one from a client.
@@ -12,6 +13,7 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 
 use crate::audit::{AuditCaller, AuditOutcome};
+use crate::meta::view::ClusterMetadata;
 use nodenomad_model::access::{Directory, Verb};
 use nodenomad_model::key::Key;
 use nodenomad_model::system::SystemKey;
@@ -125,13 +127,14 @@ impl GatewayCredential {
 impl NodeRequestHandler {
     /// Whether the caller's credential is still valid, or the cluster requires none.
     pub fn is_authenticated(&self, caller: &GatewayCaller) -> bool {
-        self.has_valid_credential(caller, &self.view.current().access)
+        self.has_valid_credential(caller, &self.view.current())
     }
 
     /// Whether the caller has a permission. A refusal is not audited.
     pub fn permits(&self, caller: &GatewayCaller, permission: RequiredPermission<'_>) -> bool {
-        let access = &self.view.current().access;
-        self.has_valid_credential(caller, access) && is_permitted(access, caller.name(), permission)
+        let cluster = self.view.current();
+        self.has_valid_credential(caller, &cluster)
+            && is_permitted(&cluster.access, caller.name(), permission)
     }
 
     /// Whether the caller has every permission that a request needs. A refusal is not audited.
@@ -162,7 +165,9 @@ impl NodeRequestHandler {
         if matches!(body, request::Body::Map(_)) {
             return Ok(());
         }
-        let (access, name) = (&self.view.current().access, caller.name());
+        let cluster = self.view.current();
+        let access = &cluster.access;
+        let name = caller.name();
         let mut check = |permission: RequiredPermission<'_>| {
             let is_enough = |permission| is_permitted(access, name, permission);
             match is_own_idempotency_key(name, permission)
@@ -173,7 +178,7 @@ impl NodeRequestHandler {
                 false => Err(forbidden(denial_message(permission, body, name.unwrap_or("nobody")))),
             }
         };
-        let checked = match self.has_valid_credential(caller, access) {
+        let checked = match self.has_valid_credential(caller, &cluster) {
             true if self.is_own_password_change(name, body) => Ok(()),
             true => gateway_permissions(body, &mut check),
             false => Err(forbidden("the connection has no valid credential")),
@@ -204,9 +209,9 @@ impl NodeRequestHandler {
             && self.view.current().map.cluster_version() >= OPERATION_HISTORY_SINCE
     }
 
-    fn has_valid_credential(&self, caller: &GatewayCaller, access: &Directory) -> bool {
+    fn has_valid_credential(&self, caller: &GatewayCaller, cluster: &ClusterMetadata) -> bool {
         let is_valid = |(_, credential): &(String, GatewayCredential)| {
-            credential.is_valid(access, || self.clock.wall_ms())
+            !cluster.is_history && credential.is_valid(&cluster.access, || self.clock.wall_ms())
         };
         self.join_handler.insecure || caller.user.as_ref().is_some_and(is_valid)
     }

@@ -35,7 +35,7 @@ impl NodeRequestHandler {
         let proof =
             PresentedSecret::Password { user: set.user.clone(), password: current.text.clone().into() };
         let verified = self.sign_in.authenticate(proof).await.map_err(|error| match error {
-            AuthError::Busy => failure(FailureCode::FailureBusy, error),
+            AuthError::Busy | AuthError::Replaying => failure(FailureCode::FailureBusy, error),
             AuthError::Invalid => {
                 self.counts.forbidden.inc();
                 forbidden("the current password is wrong, or none is set")
@@ -71,7 +71,7 @@ impl NodeRequestHandler {
         };
         let known = match self.authenticate(&AuditCaller::from_connection(from), proof).await {
             Ok(known) => known,
-            Err(error) => return refused(error, error == AuthError::Busy),
+            Err(error) => return refused(error, error != AuthError::Invalid),
         };
         match self.controller.log_in(&known, &csr_der).await {
             Ok(issued) => {
@@ -116,7 +116,7 @@ impl NodeRequestHandler {
                 let refused = AuditOutcome::Refused(code_name(FailureCode::FailureForbidden));
                 self.audit.record_limited(from, &description, &refused, None);
             }
-            Err(AuthError::Busy) => {}
+            Err(AuthError::Busy | AuthError::Replaying) => {}
         }
         known
     }

@@ -14,7 +14,7 @@ use nodenomad_net::wire::outbox_request::Body;
 use nodenomad_net::wire::{ClassChange, Failure, FailureCode, OutboxRequest, reply};
 
 use super::NodeRequestHandler;
-use super::failures::{HandlerResult, failure, forbidden, invalid};
+use super::failures::{HandlerResult, failure, forbidden, invalid, replaying};
 use super::function_rows::merge_function_key;
 use super::permissions::{RequiredPermission, is_permitted};
 
@@ -31,6 +31,8 @@ impl NodeRequestHandler {
         }
         let body = request.body.ok_or_else(|| invalid(UNKNOWN_REQUEST))?;
         let (user, caller) = match (from.peer(), request.on_behalf_of) {
+            // The outbox checks the user's permission for the key of each dead letter.
+            (Peer::Node(_), Some(_)) if self.is_replaying() => return Err(replaying()),
             (Peer::Node(_), Some(caller)) => {
                 (Some(caller.user.clone()).filter(|user| !user.is_empty()), AuditCaller::from(&caller))
             }

@@ -10,7 +10,19 @@
 //! No user has a permission for hidden keys, even while permissions are not enforced. Index entries are an exception:
 //! reading them is like reading all rows of their schema, and deleting them is a change of the configuration. So
 //! are the rows of functions ([`super::function_rows`]).
+//!
+//! Empty metadata enforces nothing, and old metadata has revoked permissions. While its metadata is history
+//! ([`ClusterMetadata::is_history`]), a node therefore sends users to another node. It cannot recognize an
+//! administrator either, so it returns its own diagnostics to every user. An insecure cluster authenticates no user, and
+//! is exempt.
+//!
+//! ## Invariants and what guards each
+//!
+//! - A node whose metadata is history serves users only its map and its diagnostics: guarded by
+//!   `node::serve::permissions::tests::handler::node_without_metadata_serves_users_only_diagnostics`,
+//!   `cluster::replay::node_without_its_metadata_serves_no_user_until_it_has_replayed_it`.
 
+use crate::meta::view::ClusterMetadata;
 use nodenomad_model::access::{Directory, Permissions, Verb};
 use nodenomad_model::class::{Class, PrefixClass};
 use nodenomad_model::data_job::JobClaim;
@@ -29,7 +41,7 @@ use nodenomad_net::wire::{
 use nodenomad_schema::index;
 
 use super::NodeRequestHandler;
-use super::failures::{failure, forbidden, invalid};
+use super::failures::{failure, forbidden, invalid, replaying};
 use super::function_rows::{is_function_row, is_source_range};
 
 /// A permission that a request requires. Keys are in their stored form.
@@ -83,6 +95,10 @@ impl NodeRequestHandler {
     }
 
     fn check_user_request(&self, name: &str, body: &request::Body) -> Result<(), Failure> {
+        let cluster = self.view.current();
+        if self.lacks_permissions(&cluster) && !is_diagnostic(body) {
+            return Err(replaying());
+        }
         // The current password takes the place of the permission. `NodeRequestHandler::serve_admin` verifies
         // it.
         if let request::Body::Admin(admin) = body
@@ -90,11 +106,21 @@ impl NodeRequestHandler {
         {
             return Ok(());
         }
-        let access = &self.view.current().access;
+        let access = &cluster.access;
         required_permissions(body, &mut |permission| match is_permitted(access, Some(name), permission) {
             true => Ok(()),
             false => Err(forbidden(permission.denial_message(name))),
         })
+    }
+
+    /// Whether a snapshot is too old to authorize users.
+    pub(super) fn lacks_permissions(&self, cluster: &ClusterMetadata) -> bool {
+        cluster.is_history && !self.join_handler.insecure
+    }
+
+    /// Whether this node cannot authorize users yet. Once false, it stays false.
+    pub fn is_replaying(&self) -> bool {
+        self.metadata_caught_up.get().is_none() && self.lacks_permissions(&self.view.current())
     }
 
     /// Returns true for a former member whose replicas no shard depends on any more. Its certificate is still
@@ -106,6 +132,16 @@ impl NodeRequestHandler {
     fn has_left(&self, caller: &Peer) -> bool {
         let Peer::Node(node) = caller else { return false };
         self.view.current().map.node(*node).is_some_and(|node| node.state == NodeState::Left)
+    }
+}
+
+/// Whether an operator needs the request to find out why a node is stuck. Such a request changes nothing, returns no
+/// value, and needs at most `monitor`.
+fn is_diagnostic(body: &request::Body) -> bool {
+    match body {
+        request::Body::Map(_) | request::Body::Status(_) | request::Body::History(_) => true,
+        request::Body::Debug(req) => matches!(req.query, Some(debug_request::Query::Slow(_))),
+        _ => false,
     }
 }
 

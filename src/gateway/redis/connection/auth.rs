@@ -5,12 +5,13 @@
 
 use bytes::Bytes;
 
-use crate::connection::session::{NO_AUTH, Session};
+use crate::connection::session::Session;
 use crate::error_replies::SYNTAX;
 use crate::reply::{Protocol, Reply};
 use nodenomad_gateway::{AuthError, PresentedSecret};
 use nodenomad_net::identity::user_token::UserToken;
 
+const NO_AUTH: &str = "NOAUTH Authentication required.";
 const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
 
 impl Session {
@@ -46,7 +47,7 @@ impl Session {
             }
         }
         if !self.caller.is_authenticated() {
-            return Reply::error(NO_AUTH);
+            return self.unauthenticated_error();
         }
         self.protocol = protocol;
         self.hello_reply()
@@ -74,8 +75,18 @@ impl Session {
                 self.caller = caller;
                 Reply::OK
             }
-            Err(AuthError::Busy) => Reply::error(format!("TRYAGAIN {}", AuthError::Busy)),
+            Err(error @ (AuthError::Busy | AuthError::Replaying)) => {
+                Reply::error(format!("TRYAGAIN {error}"))
+            }
             Ok(_) | Err(AuthError::Invalid) => Reply::error(WRONG_PASSWORD),
+        }
+    }
+
+    /// The reply to a connection that has no valid credential.
+    pub(crate) fn unauthenticated_error(&self) -> Reply {
+        match self.gateway.host.is_replaying() {
+            true => Reply::error(format!("TRYAGAIN {}", AuthError::Replaying)),
+            false => Reply::error(NO_AUTH),
         }
     }
 

@@ -46,8 +46,6 @@ use nodenomad_net::future::boxed;
 /// The number of arguments that the error for an unknown command repeats.
 const ECHOED_ARGS: usize = 8;
 
-pub(crate) const NO_AUTH: &str = "NOAUTH Authentication required.";
-
 /// Whether the connection stays open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NextAction {
@@ -332,7 +330,7 @@ impl Session {
         let needs_no_auth =
             matches!(entry.command, Command::Auth | Command::Hello | Command::Quit | Command::Reset);
         if !needs_no_auth && !self.caller.is_authenticated() {
-            return Err(Reply::error(NO_AUTH));
+            return Err(self.unauthenticated_error());
         }
         if !self.pubsub_mode_allows(entry.command) {
             return Err(Reply::error(format!(

@@ -6,12 +6,14 @@ use std::time::Duration;
 use tokio::task::LocalSet;
 
 use super::*;
+use crate::authentication::{AuthError, PresentedSecret};
 use crate::disk::sim::SimDisk;
 use crate::member::{Bootstrap, Member};
 use crate::meta::bootstrap::{FIRST_NODE, FIRST_REPLICA};
 use crate::meta::metadata::MetadataBatch;
 use crate::process::UsageSample;
 use crate::running::{Node, NodeDeps};
+use crate::serve::{GatewayCaller, GatewayCredential, ReadPurpose};
 use crate::store::{MemoryBudget, StoreOptions};
 use crate::wal::WalOptions;
 use crate::wall_clock::SimWallClock;
@@ -23,8 +25,24 @@ use nodenomad_net::identity::Secrets;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::sim::SimNet;
 
+fn founder() -> Member {
+    Member {
+        cluster_id: "simulated".to_owned(),
+        node: FIRST_NODE,
+        meta_replica: FIRST_REPLICA,
+        insecure: true,
+        seeds: Vec::new(),
+        opened: false,
+        bootstrap: Some(Bootstrap::default()),
+    }
+}
+
 /// Bootstraps a cluster of one node, and runs `test` with that node's request handler.
 async fn with_handler(test: impl AsyncFnOnce(&NodeRequestHandler)) {
+    with_handler_of(founder(), test).await;
+}
+
+async fn with_handler_of(member: Member, test: impl AsyncFnOnce(&NodeRequestHandler)) {
     let (rng, address) = (Rng::from_seed(1), "first:7300");
     let deps = NodeDeps {
         disk: Arc::new(SimDisk::new()),
@@ -32,15 +50,7 @@ async fn with_handler(test: impl AsyncFnOnce(&NodeRequestHandler)) {
         exec: Exec::Inline { delay: Duration::ZERO, gate: None },
         wall_clock: Arc::new(SimWallClock::new(1_700_000_000_000)),
         rng: rng.fork(),
-        member: Member {
-            cluster_id: "simulated".to_owned(),
-            node: FIRST_NODE,
-            meta_replica: FIRST_REPLICA,
-            insecure: true,
-            seeds: Vec::new(),
-            opened: false,
-            bootstrap: Some(Bootstrap::default()),
-        },
+        member,
         advertise: address.to_owned(),
         zone: String::new(),
         weight: 100,
@@ -96,6 +106,63 @@ async fn user_is_limited_to_their_roles_once_permissions_are_enforced() {
         assert_eq!(handler.check_request(&Peer::Node(FIRST_NODE), &put_request()), Ok(()));
     })
     .await;
+}
+
+fn gateway_caller(credential: GatewayCredential) -> GatewayCaller {
+    GatewayCaller { user: Some(("ann".to_owned(), credential)), address: ([127, 0, 0, 1], 1).into() }
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_without_metadata_serves_users_only_diagnostics() {
+    with_handler_of(Member { insecure: false, bootstrap: None, ..founder() }, async |handler| {
+        let debug = |query| request::Body::Debug(wire::DebugRequest { query: Some(query) });
+        let current = Some(Secret { text: "old".to_owned() });
+        let own_password = PasswordSet { user: "ann".to_owned(), current, ..PasswordSet::default() };
+        for body in [
+            put_request(),
+            request::Body::Get(wire::Get { key: key("app/x"), ..Default::default() }),
+            request::Body::Changes(Default::default()),
+            request::Body::Audit(Default::default()),
+            debug(debug_request::Query::Profile(Default::default())),
+            access(access_request::Body::PasswordSet(own_password)),
+        ] {
+            assert_eq!(handler.check_request(&ann(), &body), Err(replaying()), "{body:?}");
+            assert_eq!(handler.check_request(&Peer::Node(NodeId(2)), &body), Ok(()), "{body:?}");
+        }
+        for body in [
+            request::Body::Map(Default::default()),
+            request::Body::Status(Default::default()),
+            request::Body::History(Default::default()),
+            debug(debug_request::Query::Slow(Default::default())),
+        ] {
+            assert_eq!(handler.check_request(&ann(), &body), Ok(()), "{body:?}");
+        }
+        assert_eq!(handler.readable_hot_keys(&ann(), &vec![Key::from_name(b"app/x").unwrap(); 200]), []);
+
+        for credential in [GatewayCredential::Guest, GatewayCredential::Certificate("c".to_owned())] {
+            let caller = gateway_caller(credential);
+            assert!(!handler.permits_request(&caller, &put_request()), "{caller:?}");
+            assert!(
+                handler.authorize(&caller, ReadPurpose::ForCaller, &put_request()).is_err(),
+                "{caller:?}"
+            );
+        }
+        let token = PresentedSecret::Token { id: "t".to_owned(), secret: Bytes::new() };
+        assert_eq!(handler.sign_in.authenticate(token).await.err(), Some(AuthError::Replaying));
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn founder_and_insecure_node_serve_users_at_once() {
+    for member in [Member { insecure: false, ..founder() }, Member { bootstrap: None, ..founder() }] {
+        with_handler_of(member.clone(), async |handler| {
+            assert_eq!(handler.check_request(&ann(), &put_request()), Ok(()), "{member:?}");
+            let guest = gateway_caller(GatewayCredential::Guest);
+            assert!(handler.permits_request(&guest, &put_request()), "{member:?}");
+        })
+        .await;
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -289,6 +289,11 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
+        // A killed process writes no coverage profile.
+        if self.is_running() && std::env::var_os("LLVM_PROFILE_FILE").is_some() {
+            self.request_stop();
+            self.wait_for_exit();
+        }
         self.kill();
     }
 }

@@ -23,7 +23,11 @@
 //! 3. A known time moves backward only if a majority of all members are behind it, which means that this
 //!    machine's counter is fast. Timestamps do not move backward with it ([`super::time::Hlc`]): they wait
 //!    until the time catches up.
-//! 4. All other wall clock readings are ignored.
+//! 4. If too few members report a time for rule 3, this machine's wall clock counts in place of one of them.
+//!    Without this, the two survivors of three members could never resolve a disagreement: the slower one would
+//!    reject the timestamps of the faster one, and no write would reach a quorum. If the wall clocks have also
+//!    been set back, a slow survivor thus holds back the time of the others until it has caught up.
+//! 5. All other wall clock readings are ignored.
 //!
 //! The age of a sample is known within bounds, because the peer read its time between the sending of the
 //! request and the arrival of the response. Once the time is known, forward jumps assume the later of those
@@ -32,10 +36,12 @@
 //!
 //! ## Invariants and what guards each
 //!
-//! - One faulty clock or member does not change the time of any other member: guarded by
-//!   `tests::one_faulty_member_does_not_move_the_time`.
+//! - One faulty clock or member does not change the time of another member whose own clocks are correct:
+//!   guarded by `tests::one_faulty_member_does_not_move_the_time`.
 //! - Members that can communicate agree on the time regardless of their wall clocks, and the time keeps
 //!   advancing: guarded by `tests::members_agree_despite_clock_steps`.
+//! - While a minority is down, correct wall clocks correct one faulty counter: guarded by
+//!   `tests::wall_clock_replaces_a_silent_member`.
 //! - The time is never earlier than a write that a majority accepted, minus the clock bound: guarded by
 //!   `tests::time_resumes_from_the_newest_write`.
 //!
@@ -134,7 +140,7 @@ impl ClusterTime {
             ClusterTime::Known { .. } => {
                 let times = samples.iter().filter_map(|sample| sample.lower_bound(now));
                 let by_others = others.and_then(|others| reached_by(majority(others), times));
-                let latest = majority_upper_bound(now, others, samples).unwrap_or(u64::MAX);
+                let latest = latest_plausible_time(now, others, samples).unwrap_or(u64::MAX);
                 let earliest = [by_others, by_clocks, newest_ms.checked_sub(CLOCK_BOUND_MS)];
                 self.at(now).min(latest).max(earliest.into_iter().flatten().max().unwrap_or(0))
             }
@@ -146,9 +152,22 @@ impl ClusterTime {
 /// Returns a time that a majority of all members have certainly not passed, or `None` if there are too few
 /// samples.
 pub fn majority_upper_bound(now: ClockReading, others: Option<usize>, samples: &[TimeSample]) -> Option<u64> {
-    let mut latest: Vec<u64> = samples.iter().filter_map(|sample| sample.upper_bound(now)).collect();
-    latest.sort_unstable();
-    latest.get(majority(others? + 1) - 1).copied()
+    not_passed_by(majority(others? + 1), samples.iter().filter_map(|sample| sample.upper_bound(now)))
+}
+
+/// Returns the time to which rules 3 and 4 limit this member. Unlike [`majority_upper_bound`], it counts the
+/// local wall clock if too few members report a time.
+pub fn latest_plausible_time(
+    now: ClockReading,
+    others: Option<usize>,
+    samples: &[TimeSample],
+) -> Option<u64> {
+    let members = others? + 1;
+    majority_upper_bound(now, others, samples).or_else(|| {
+        let times = samples.iter().filter_map(|sample| sample.upper_bound(now));
+        let is_any_silent = times.clone().count() + 1 < members;
+        not_passed_by(majority(members), times.chain(is_any_silent.then_some(now.wall_ms)))
+    })
 }
 
 fn majority(members: usize) -> usize {
@@ -159,6 +178,13 @@ fn majority(members: usize) -> usize {
 fn reached_by(count: usize, times: impl IntoIterator<Item = u64>) -> Option<u64> {
     let mut times: Vec<u64> = times.into_iter().collect();
     times.sort_unstable_by(|one, other| other.cmp(one));
+    times.get(count - 1).copied()
+}
+
+/// Returns the earliest time that at least `count` of `times` have not passed.
+fn not_passed_by(count: usize, times: impl IntoIterator<Item = u64>) -> Option<u64> {
+    let mut times: Vec<u64> = times.into_iter().collect();
+    times.sort_unstable();
     times.get(count - 1).copied()
 }
 
@@ -272,6 +298,24 @@ mod tests {
             NOON_MS,
             "the other members will catch up soon"
         );
+    }
+
+    #[test]
+    fn wall_clock_replaces_a_silent_member() {
+        let now = ClockReading { counter_ms: 7, wall_ms: NOON_MS };
+        let fast = known(now, NOON_MS + 7_000);
+        let right = samples(now, &[(Some(NOON_MS + 3), NOON_MS); 2]);
+        for (others, responding) in [(2, 1), (3, 2), (4, 2)] {
+            let adjusted = fast.adjust(now, Some(others), &right[..responding], 0);
+            assert_eq!(adjusted.at(now), NOON_MS + 3, "{responding} of {others} other members respond");
+        }
+        assert_eq!(fast.adjust(now, Some(4), &right[..1], 0), fast, "two of five are no majority");
+        assert_eq!(fast.adjust(now, Some(2), &[], 0), fast, "the wall clock alone is no majority");
+        assert_eq!(fast.adjust(now, Some(0), &[], 0), fast, "a single node has no silent member");
+        assert_eq!(fast.adjust(now, Some(1), &right[..1], 0), fast, "the other of two members moves forward");
+        let set_back = ClockReading { wall_ms: NOON_MS - HOUR_MS, ..now };
+        let peer = samples(now, &[(Some(NOON_MS), set_back.wall_ms)]);
+        assert_eq!(fast.adjust(set_back, Some(2), &peer, 0).at(now), NOON_MS, "not behind the other member");
     }
 
     proptest! {

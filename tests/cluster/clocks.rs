@@ -57,6 +57,27 @@ fn leader_with_a_slow_clock_refuses_no_write() {
     });
 }
 
+/// The two survivors of three nodes need each other for every write, so their times must not diverge.
+#[test]
+fn fast_monotonic_clock_is_corrected_while_a_voter_is_down() {
+    for_first("fast_monotonic_clock_is_corrected_while_a_voter_is_down", 1..=2, |world| async move {
+        let client = world.start_cluster(3).await;
+        world.transfer_all_leaders(&client, 0).await;
+        world.machine(2).cut_power();
+        let leader = world.machine(0);
+        leader.wall.set_counter_rate_permille(100);
+        write_for(&world, &client, Duration::from_secs(12)).await;
+        leader.wall.set_counter_rate_permille(0);
+        // The leader's timestamps cannot decrease, so writes resume once the time has reached them.
+        leader.wall.skip_ms(3_000);
+        let resumed = client.put(KEYS[0], "1").await;
+        resumed.unwrap_or_else(|error| panic!("{error}\n{}", world.describe()));
+        sleep(Duration::from_secs(3)).await;
+        write_for(&world, &client, Duration::from_secs(2)).await;
+        assert_time_advances(&client).await;
+    });
+}
+
 /// A node refuses appends from the future, including those that would give it the voters, which are its time sources.
 #[test]
 fn node_without_metadata_corrects_its_time_and_is_repaired() {

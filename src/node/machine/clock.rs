@@ -25,7 +25,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 
-use nodenomad_model::cluster_time::{ClockReading, ClusterTime, TimeSample, majority_upper_bound};
+use nodenomad_model::cluster_time::{ClockReading, ClusterTime, TimeSample, latest_plausible_time};
 use nodenomad_model::id::NodeId;
 use nodenomad_model::time::{CLOCK_BOUND_MS, ClockTooFarAhead, Hlc, Timestamp};
 
@@ -216,7 +216,7 @@ impl Clock {
             state.samples.iter().filter(|(node, _)| counts(node)).map(|(_, sample)| *sample).collect();
         let (before, others) = (state.time, others.map(<[NodeId]>::len));
         state.time = before.adjust(now, others, &sample, state.newest.ms());
-        let majority = majority_upper_bound(now, others, &sample);
+        let majority = latest_plausible_time(now, others, &sample);
         state.ahead_ms =
             majority.map_or(0, |majority_ms| state.hlc.latest().ms().saturating_sub(majority_ms));
         state.jump_ms = majority.map_or(0, |majority_ms| state.time.at(now).saturating_sub(majority_ms));

@@ -40,7 +40,7 @@
 //!   guarded by `tests::one_faulty_member_does_not_move_the_time`.
 //! - Members that can communicate agree on the time regardless of their wall clocks, and the time keeps
 //!   advancing: guarded by `tests::members_agree_despite_clock_steps`.
-//! - While a minority is down, correct wall clocks correct one faulty counter: guarded by
+//! - While a minority is down, a member with a fast counter and an accurate wall clock is corrected: guarded by
 //!   `tests::wall_clock_replaces_a_silent_member`.
 //! - The time is never earlier than a write that a majority accepted, minus the clock bound: guarded by
 //!   `tests::time_resumes_from_the_newest_write`.

@@ -225,7 +225,7 @@ impl Clock {
 
     /// How far this node's timestamps are ahead of the time of a majority of the members, which reject
     /// timestamps that are too far ahead. This node cannot adopt their time, because its timestamps never
-    /// decrease.
+    /// decrease. If too few members report a time, the local wall clock counts as one of them.
     pub fn ahead_ms(&self) -> u64 {
         self.state.lock().ahead_ms
     }

@@ -28,6 +28,8 @@ use nodenomad_net::wire::{self as net, reply, request};
 
 /// Maximum number of rows in one page. A page has fewer rows if they fill a frame.
 pub const PAGE_ROWS_MAX: u32 = 4096;
+/// The factor by which the limit of a request grows after a short page.
+const LIMIT_GROWTH: u32 = 8;
 
 /// The parameters of a range scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -128,6 +130,10 @@ struct RangeCursor {
     query: RangeQuery,
     remaining: KeyRange,
     rows_left: Option<u64>,
+    /// The lowest limit of a request. A node applies the limit before it drops the rows that the scan does not return,
+    /// such as the pages of a collection. The limit therefore grows with each short page, or a scan for one key would
+    /// need a request for each of those rows.
+    min_limit: u32,
     projection: Projection,
 }
 
@@ -210,8 +216,10 @@ impl Client {
         projection: Projection,
     ) -> impl Stream<Item = Result<Vec<StoredRow>, Error>> + Send + use<> {
         // A range without an end extends to the end of its keyspace.
-        let (left, rows_left) = (query.range.clone().within_keyspace(), query.limit);
-        let cursor = RangeCursor { client: self.clone(), query, remaining: left, rows_left, projection };
+        let remaining = query.range.clone().within_keyspace();
+        let rows_left = query.limit;
+        let cursor =
+            RangeCursor { client: self.clone(), query, remaining, rows_left, min_limit: 1, projection };
         stream::try_unfold(cursor, |mut cursor| async move {
             let page = cursor.next_page().await?;
             Ok::<_, Error>(page.map(|rows| (rows, cursor)))
@@ -233,7 +241,7 @@ impl RangeCursor {
         while !self.remaining.is_empty() && self.rows_left != Some(0) {
             let mut retry = Retry::new(RetryKind::Read, self.client.0.timeout);
             let options = Some(self.client.read_options(&self.query.options));
-            let limit = self.rows_left.map_or(PAGE_ROWS_MAX, |left| left.min(PAGE_ROWS_MAX.into()) as u32);
+            let limit = self.request_limit();
             let make_request = |route: &Route| {
                 let part = self.remaining.intersection(&route.range);
                 let (shard, start, end) = (route.shard.0, part.start.to_bytes(), part.end_to_wire());
@@ -270,6 +278,11 @@ impl RangeCursor {
         Ok(None)
     }
 
+    fn request_limit(&self) -> u32 {
+        let wanted = self.rows_left.unwrap_or(u64::MAX).max(self.min_limit.into());
+        wanted.min(PAGE_ROWS_MAX.into()) as u32
+    }
+
     fn find<'m>(&self, map: &'m ClusterMap) -> Option<&'m std::sync::Arc<Route>> {
         match self.query.reverse {
             false => map.route(&self.remaining.start),
@@ -286,7 +299,8 @@ impl RangeCursor {
     ) -> Result<Vec<StoredRow>, Error> {
         let malformed = |what| Error::Internal(Cause::Garbled { node, what });
         let requested = self.remaining.intersection(&route.range);
-        if self.rows_left.is_some_and(|left| page.rows.len() as u64 > left) {
+        let limit = self.request_limit();
+        if page.rows.len() > limit as usize {
             return Err(malformed("it has more rows than requested"));
         }
         let mut last: Option<Key> = None;
@@ -304,8 +318,14 @@ impl RangeCursor {
         }
         let next = Some(page.next).filter(|next| !next.is_empty()).map(Key::from_internal).transpose();
         let next = next.map_err(|_| malformed("the continuation key is invalid"))?;
+        if rows.len() < limit as usize && next.is_some() {
+            self.min_limit = limit * LIMIT_GROWTH;
+        }
         self.advance(&requested, last, next).map_err(malformed)?;
-        self.rows_left = self.rows_left.map(|left| left - rows.len() as u64);
+        if let Some(left) = &mut self.rows_left {
+            rows.truncate((*left).min(rows.len() as u64) as usize);
+            *left -= rows.len() as u64;
+        }
         Ok(rows)
     }
 

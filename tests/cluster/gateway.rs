@@ -90,6 +90,51 @@ fn dbsize_counts_a_key_once_while_it_is_renamed_between_shards() {
     });
 }
 
+/// Each of these list elements has its own page, which a node reads but does not return.
+#[test]
+fn scan_with_a_small_limit_crosses_a_long_list_in_few_requests() {
+    for_seeds("scan_with_a_small_limit_crosses_a_long_list_in_few_requests", [1], |world| async move {
+        let client = world.start_cluster(3).await;
+        let mut redis = RedisGateways::new(&world).connect(0).await.unwrap();
+        let push = format!("RPUSH k5{}", format!(" {}", "v".repeat(300)).repeat(500));
+        for pushes in 1..=4 {
+            assert_eq!(execute(&mut redis, &push).await, RespReply::Integer(500 * pushes));
+        }
+        let names: Vec<String> = (0..10).map(|n| format!("k{n}")).collect();
+        for name in names.iter().filter(|name| *name != "k5") {
+            client.put(name.as_bytes(), "1").await.unwrap();
+        }
+        let begin = Instant::now();
+        for _ in 0..100 {
+            client.get(b"k0").await.unwrap();
+        }
+        let hundred_requests = begin.elapsed();
+        for (limit, reverse) in (1..=11).flat_map(|limit| [(limit, false), (limit, true)]) {
+            let query =
+                RangeQuery { limit: Some(limit as u64), reverse, ..RangeQuery::new(KeyRange::user()) };
+            let mut expected = names.clone();
+            if reverse {
+                expected.reverse();
+            }
+            let begin = Instant::now();
+            let keys: Vec<Bytes> =
+                client.keys(query.clone()).map_ok(|it| it.key).try_collect().await.unwrap();
+            assert_eq!(keys, expected[..limit.min(expected.len())], "{query:?}");
+            let rows: Vec<Bytes> =
+                client.range(query.clone()).map_ok(|it| it.key).try_collect().await.unwrap();
+            expected.retain(|name| name != "k5");
+            assert_eq!(rows, expected[..limit.min(expected.len())], "{query:?}");
+            let took = begin.elapsed();
+            assert!(took < hundred_requests, "{query:?} took {took:?}, and 100 reads {hundred_requests:?}");
+            let order = if reverse { "DESC" } else { "ASC" };
+            let text = format!("SELECT key FROM '' ORDER BY key {order} LIMIT {limit}");
+            let selected: serde_json::Value =
+                expected.iter().take(limit).map(|name| serde_json::json!([name])).collect();
+            assert_eq!(crate::query::query(&client, &text).await, selected, "{text}");
+        }
+    });
+}
+
 #[test]
 fn a_write_that_is_stuck_on_one_shard_does_not_stall_another() {
     for_seeds("a_write_that_is_stuck_on_one_shard_does_not_stall_another", [1], |world| async move {

@@ -81,6 +81,8 @@ struct PageScan {
     class_expiry: Option<(Classes, Timestamp)>,
     builder: PageBuilder,
     reply: wire::ScanReply,
+    /// Rows that the store returned but that no query can see, such as the pages of a collection.
+    hidden_rows: u64,
     program_bytes: usize,
     bytes_since_clock: usize,
     deadline: Instant,
@@ -128,6 +130,7 @@ impl NodeRequestHandler {
                 PageBuilder::new(program)
             },
             reply: wire::ScanReply::default(),
+            hidden_rows: 0,
             program_bytes: req.program.len(),
             bytes_since_clock: 0,
             deadline: Instant::now() + PAGE_TIME,
@@ -227,9 +230,9 @@ impl PageScan {
     /// Takes the first range, and returns it with the options for its next batch.
     fn next_batch(&mut self, (rows, max_bytes): (usize, usize)) -> Option<(PendingRange, ScanOptions)> {
         let pending = self.ranges.pop_front()?;
-        // Read no more than the limit needs, unless the filter has already rejected rows.
+        // Read no more than the limit needs, unless rows have already been rejected or hidden.
         let rejected = self.reply.rows_read - self.reply.matched.iter().sum::<u64>() - pending.matched;
-        let wanted = (pending.limit - pending.matched).saturating_add(rejected);
+        let wanted = (pending.limit - pending.matched).saturating_add(rejected + self.hidden_rows);
         let options = ScanOptions { limit: wanted.min(rows as u64) as usize, max_bytes, ..self.options };
         Some((pending, options))
     }
@@ -284,6 +287,7 @@ impl PageScan {
     fn add_row(&mut self, tag: u64, key: &Key, version: &Version) -> Result<bool, ScanError> {
         let is_visible = version.kind == RowKind::Value && !self.has_outlived_class_ttl(key, version);
         let Some(value) = version.value.as_ref().filter(|_| is_visible) else {
+            self.hidden_rows += 1;
             return Ok(false);
         };
         let matched = self.builder.add(tag, key.name(), value, version.expires_at.map(Timestamp::ms));

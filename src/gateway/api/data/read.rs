@@ -29,9 +29,6 @@ pub const GET_MANY_KEYS_MAX: usize = 1024;
 pub const GET_MANY_MAX_BYTES: usize = VALUE_MAX_BYTES;
 /// How many rows of one folder a scan passes over before it restarts behind the folder.
 const FOLDER_ROWS_SKIPPED_MAX: usize = 32;
-/// The fewest rows that a scan of all kinds of keys requests. A node counts the pages of collections toward the limit, so
-/// a lower one would take many requests to pass a large collection.
-const ALL_KINDS_ROWS_MIN: u64 = 256;
 
 /// How much memory a response needs for a value.
 pub type MemoryFor = fn(&[u8]) -> usize;
@@ -292,7 +289,6 @@ impl Scan {
         loop {
             // One more row shows whether another page follows.
             let wanted = limit + 1 - (page.rows.len() + page.folders.len()) as u64;
-            let wanted = if all_kinds { wanted.max(ALL_KINDS_ROWS_MIN) } else { wanted };
             let options = ReadOptions {
                 at: Some(self.at).filter(|at| *at != Timestamp::ZERO),
                 ..ReadOptions::default()

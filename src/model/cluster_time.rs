@@ -318,6 +318,18 @@ mod tests {
         assert_eq!(fast.adjust(set_back, Some(2), &peer, 0).at(now), NOON_MS, "not behind the other member");
     }
 
+    /// One of three members is down, all wall clocks were set back, and one survivor has been suspended.
+    #[test]
+    fn slow_survivor_holds_back_the_time_no_further_than_the_newest_write() {
+        let now = ClockReading { counter_ms: 7, wall_ms: NOON_MS - HOUR_MS };
+        let slow = samples(now, &[(Some(NOON_MS - 30_000), now.wall_ms)]);
+        let held_back = known(now, NOON_MS).adjust(now, Some(2), &slow, NOON_MS);
+        assert_eq!(held_back.at(now), NOON_MS - CLOCK_BOUND_MS);
+        // The slow survivor catches up as soon as it learns of that write.
+        let peer = samples(now, &[(Some(held_back.at(now)), now.wall_ms)]);
+        assert_eq!(known(now, NOON_MS - 30_000).adjust(now, Some(2), &peer, NOON_MS), held_back);
+    }
+
     proptest! {
         /// Members whose wall clocks are stepped arbitrarily sample each other over a slow network.
         #[test]

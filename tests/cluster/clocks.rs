@@ -14,19 +14,23 @@ const HOUR_MS: i64 = 3_600_000;
 const KEYS: [&[u8]; 3] = [b"a", b"k", b"z"];
 
 /// Writes to all shards for `how_long`, from one client that has seen the timestamps of every shard. No write
-/// may be refused, and every timestamp must be close to true time.
-async fn write_for(world: &World, client: &Client, how_long: Duration) {
+/// may be refused, and every timestamp must be close to true time. Returns the latency of the slowest write.
+async fn write_for(world: &World, client: &Client, how_long: Duration) -> Duration {
     let begin = Instant::now();
+    let mut slowest = Duration::ZERO;
     while begin.elapsed() < how_long {
         for key in KEYS {
+            let sent = Instant::now();
             let timestamp = client.put(key, "1").await.unwrap_or_else(|error| {
                 panic!("refused after {:?}: {error}\n{}", begin.elapsed(), world.describe())
             });
             let off_ms = timestamp.ms().abs_diff(world.now_ms());
             assert!(off_ms < 700, "a write's timestamp is {off_ms} ms from true time");
+            slowest = slowest.max(sent.elapsed());
         }
         sleep(Duration::from_millis(100)).await;
     }
+    slowest
 }
 
 /// Checks that a key with a TTL of two seconds exists after one second and is gone after three.
@@ -66,7 +70,8 @@ fn fast_monotonic_clock_is_corrected_while_a_voter_is_down() {
         world.machine(2).cut_power();
         let leader = world.machine(0);
         leader.wall.set_counter_rate_permille(100);
-        write_for(&world, &client, Duration::from_secs(12)).await;
+        let slowest = write_for(&world, &client, Duration::from_secs(12)).await;
+        assert!(slowest < Duration::from_millis(500), "a write took {slowest:?} during the drift");
         leader.wall.set_counter_rate_permille(0);
         // The leader's timestamps cannot decrease, so writes resume once the time has reached them.
         leader.wall.skip_ms(3_000);

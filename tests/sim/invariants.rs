@@ -35,6 +35,9 @@ const READ_MAX_BYTES: usize = 1 << 20;
 /// Identifies a process: the machine, and the number of times it has been started.
 type Process = (usize, u64);
 
+/// A replica's applied index, and whether the shard is frozen for a merge at that index.
+type Progress = (u64, bool);
+
 /// Checks the invariants periodically.
 #[derive(Default)]
 pub struct InvariantChecker {
@@ -46,8 +49,8 @@ pub struct InvariantChecker {
     applied: RefCell<HashMap<(Process, ReplicaId), (u64, u64)>>,
     terms: RefCell<HashMap<(Process, ReplicaId), u64>>,
     epochs: EpochChecker,
-    /// For each shard, the newest epoch seen, its range in that epoch, and whether it was frozen for a merge.
-    newest: RefCell<BTreeMap<ShardId, (u64, KeyRange, bool)>>,
+    /// For each shard, the newest epoch seen, its range in that epoch, and its furthest progress there.
+    newest: RefCell<BTreeMap<ShardId, (u64, KeyRange, Progress)>>,
     /// Shards that have appeared in a shard map. `merged` holds those that have since disappeared from it.
     listed: RefCell<BTreeSet<ShardId>>,
     merged: RefCell<BTreeSet<ShardId>>,
@@ -134,7 +137,7 @@ impl InvariantChecker {
 
 impl InvariantChecker {
     fn check_ranges(&self, world: &World) {
-        let mut ranges: BTreeMap<(ShardId, u64), (KeyRange, bool)> = BTreeMap::new();
+        let mut ranges: BTreeMap<(ShardId, u64), (KeyRange, Progress)> = BTreeMap::new();
         let (mut newest_map, mut is_stable) = (None, true);
         for n in (0..world.count()).filter(|n| world.machine(*n).is_running()) {
             let node = world.machine(n).node();
@@ -152,14 +155,15 @@ impl InvariantChecker {
                 });
                 is_stable &= !is_changing;
                 let Some(range) = range else { continue };
-                let known = ranges.entry((replica.shard, epoch)).or_insert_with(|| (range.clone(), frozen));
+                let progress = (replica.group.status().applied.index, frozen);
+                let known = ranges.entry((replica.shard, epoch)).or_insert_with(|| (range.clone(), progress));
                 assert!(
                     known.0 == range,
                     "ranges: {} of {} has {range:?} in epoch {epoch}, others {known:?}",
                     replica.id,
                     replica.shard
                 );
-                known.1 |= frozen;
+                known.1 = known.1.max(progress);
             }
         }
         let present: BTreeSet<ShardId> = ranges.keys().map(|(shard, _)| *shard).collect();
@@ -169,18 +173,19 @@ impl InvariantChecker {
         let listed = map.iter().flat_map(|map| map.shards()).map(|shard| shard.id);
         let all = is_stable && !present.is_empty() && listed.collect::<BTreeSet<_>>() == present;
         // Use each shard's newest known epoch. The replica that reached that epoch may be down, and the
-        // others may not have reached it yet.
+        // others may not have reached it yet. The same holds for a freeze, which does not change the epoch:
+        // after a blackout, every replica may have to replay it.
         let mut newest = self.newest.borrow_mut();
-        for ((shard, epoch), (range, frozen)) in ranges {
-            if newest.get(&shard).is_none_or(|(known, _, _)| *known <= epoch) {
-                newest.insert(shard, (epoch, range, frozen));
+        for ((shard, epoch), (range, progress)) in ranges {
+            if newest.get(&shard).is_none_or(|(known, _, reached)| (*known, *reached) <= (epoch, progress)) {
+                newest.insert(shard, (epoch, range, progress));
             }
         }
         newest.retain(|shard, _| !self.merged.borrow().contains(shard));
         let mut sorted: Vec<_> = newest.iter().collect();
         sorted.sort_by(|(_, (_, one, _)), (_, (_, other, _))| one.start.cmp(&other.start));
         for pair in sorted.windows(2) {
-            let [(one, (epoch, range, _)), (other, (_, next, frozen))] = pair else { continue };
+            let [(one, (epoch, range, _)), (other, (_, next, (_, frozen)))] = pair else { continue };
             let end = range.end.as_ref();
             let fits = end.is_some_and(|end| *end == next.start || !all && *end < next.start);
             // The shard has been absorbed by a merge, and the map does not show that yet.

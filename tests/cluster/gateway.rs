@@ -90,14 +90,15 @@ fn dbsize_counts_a_key_once_while_it_is_renamed_between_shards() {
     });
 }
 
-/// Each of these list elements has its own page, which a node reads but does not return.
+/// Each list element has its own page, which a node reads but does not return. The pages fill several of the largest
+/// requests.
 #[test]
 fn scan_with_a_small_limit_crosses_a_long_list_in_few_requests() {
     for_seeds("scan_with_a_small_limit_crosses_a_long_list_in_few_requests", [1], |world| async move {
         let client = world.start_cluster(3).await;
         let mut redis = RedisGateways::new(&world).connect(0).await.unwrap();
         let push = format!("RPUSH k5{}", format!(" {}", "v".repeat(300)).repeat(500));
-        for pushes in 1..=4 {
+        for pushes in 1..=20 {
             assert_eq!(execute(&mut redis, &push).await, RespReply::Integer(500 * pushes));
         }
         let names: Vec<String> = (0..10).map(|n| format!("k{n}")).collect();

@@ -308,6 +308,8 @@ fn follower_survives_a_failover_and_keeps_its_copy_if_the_source_is_replaced() {
     execute(&mut source, "MULTI, CLIENT KILL TYPE replica, FLUSHALL, DEBUG CHANGE-REPL-ID, EXEC");
     let (code, error) = follower.wait();
     assert!(code == Some(1) && error.contains("has restarted"), "{code:?} {error}");
+    // The follower's last `PSYNC` has started a snapshot, and Redis refuses `SAVE` until that has ended.
+    eventually(|| source.request("INFO persistence").contains("rdb_bgsave_in_progress:0"));
     execute(&mut source, "SAVE, CONFIG RESETSTAT");
     let refused = fails(&cluster, &format!("redis import {from} --follow --delete-missing"), 2);
     assert!(refused.err.contains("no keys"), "{refused:?}");

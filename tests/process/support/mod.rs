@@ -14,7 +14,6 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -49,6 +48,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const LOG_LINES: usize = 60;
 /// The ports that [`free_port`] returns. They are below the range from which the kernel assigns ports.
 const TEST_PORTS: Range<u16> = 20_000..30_000;
+const PORTS_PER_BLOCK: u16 = 100;
 
 /// A node's process and data directory.
 pub struct Node {
@@ -106,20 +106,29 @@ fn spawn_redis_server_with(program: &str, options: &[&str]) -> (Child, u16) {
 }
 
 /// Returns a port that is free for TCP and UDP. Unlike a port from a bind to port 0, it stays free until its server
-/// starts: the kernel assigns it to no socket, and no other test of this process gets it.
+/// starts: the kernel assigns it to no socket, and no other test gets it.
 pub fn free_port() -> u16 {
-    static CANDIDATES_TRIED: AtomicUsize = AtomicUsize::new(0);
-    // Test processes that run at the same time start at different ports.
-    let first = std::process::id() as usize % 97 * 103;
-    let next_candidate = || {
-        let offset = (first + CANDIDATES_TRIED.fetch_add(1, Ordering::Relaxed)) % TEST_PORTS.len();
-        TEST_PORTS.start + offset as u16
-    };
+    static UNUSED: parking_lot::Mutex<Range<u16>> = parking_lot::Mutex::new(0..0);
     let is_free = |port: &u16| {
         let address = (Ipv4Addr::LOCALHOST, *port);
         TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok()
     };
-    std::iter::repeat_with(next_candidate).take(TEST_PORTS.len()).find(is_free).expect("a port is free")
+    let mut unused = UNUSED.lock();
+    loop {
+        match unused.find(is_free) {
+            Some(port) => return port,
+            None => *unused = reserve_ports(),
+        }
+    }
+}
+
+/// Reserves a block of ports against other test processes, by listening on its first port until this process exits.
+fn reserve_ports() -> Range<u16> {
+    let listen = |port| Some((port, TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok()?));
+    let (first, listener) =
+        TEST_PORTS.step_by(PORTS_PER_BLOCK.into()).find_map(listen).expect("a block of ports is free");
+    std::mem::forget(listener);
+    first + 1..first + PORTS_PER_BLOCK
 }
 
 /// Returns bytes that depend only on `seed`, and that the storage engine cannot compress.

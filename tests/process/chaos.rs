@@ -10,6 +10,8 @@ use std::process::{Child, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use rustix::process::{Pid, Signal, kill_process};
+
 use crate::support::namespaces::Namespaces;
 use crate::support::{Cluster, LOAD_LOCK};
 
@@ -27,6 +29,8 @@ const KEYS: usize = 200;
 const FAULT_DURATION: Duration = Duration::from_secs(3);
 /// The first write after a fault must succeed within this time.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The test stops its clients after the last fault. They end by themselves only if the test has failed.
+const CLIENT_TIME_MAX: Duration = Duration::from_secs(180);
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
@@ -100,12 +104,12 @@ fn prefix(shard: usize) -> String {
     format!("s{shard:02}/")
 }
 
-/// Starts clients that work on one shard for `time` and then check their history. The total load does not
+/// Starts clients that work on one shard until SIGINT and then check their history. The total load does not
 /// depend on the number of shards.
-fn clients(cluster: &Cluster, shard: usize, shards: usize, time: Duration) -> Child {
+fn clients(cluster: &Cluster, shard: usize, shards: usize) -> Child {
     let text = |number: usize| number.to_string();
     let (clients, keys, rate) = (text((8 / shards).max(2)), text(KEYS / shards), text(RATE / shards));
-    let (prefix, seconds) = (prefix(shard), time.as_secs().to_string());
+    let (prefix, seconds) = (prefix(shard), CLIENT_TIME_MAX.as_secs().to_string());
     let workload = ["bench", "mixed", "--check", "--prefix", &prefix, "--clients", &clients, "--keys", &keys];
     let options = ["--rate", &rate, "--seconds", &seconds, "--warm-up", "0", "--timeout", "5s", "-o", "json"];
     let mut command = cluster.command(&[&workload[..], &options].concat());
@@ -125,8 +129,10 @@ fn wait_until_connected(clients: &mut Child) {
 fn finish_clients(clients: Child) -> u64 {
     let output = clients.wait_with_output().unwrap();
     let (stdout, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    assert!(output.status.success(), "{stdout}\n{errors}");
+    // Any finding of the check takes precedence over the exit code for an interruption.
+    assert_eq!(output.status.code(), Some(130), "{stdout}\n{errors}");
     let stdout: serde_json::Value = serde_json::from_str(&stdout).unwrap();
+    assert_eq!(stdout["checked"]["wrong"], 0, "{stdout}");
     let (ops, unknown) = (stdout["ops"].as_u64().unwrap(), stdout["unknown"].as_u64().unwrap());
     println!("{ops} operations, {} errors, {unknown} unknown: {}", stdout["errors"], stdout["checked"]);
     ops
@@ -144,7 +150,7 @@ fn run_with_faults(mut cluster: Cluster, shards: usize, faults: &[Fault]) {
     }
     let time = (FAULT_DURATION + Duration::from_secs(3)) * faults.len() as u32;
     let begin = Instant::now();
-    let mut workers: Vec<_> = (0..shards).map(|shard| clients(&cluster, shard, shards, time)).collect();
+    let mut workers: Vec<_> = (0..shards).map(|shard| clients(&cluster, shard, shards)).collect();
     workers.iter_mut().for_each(wait_until_connected);
     for fault in faults {
         inject(&mut cluster, *fault);
@@ -155,8 +161,9 @@ fn run_with_faults(mut cluster: Cluster, shards: usize, faults: &[Fault]) {
             healed.elapsed()
         );
     }
-    let any_finished = workers.iter_mut().any(|clients| clients.try_wait().unwrap().is_some());
-    assert!(!any_finished || begin.elapsed() > time, "the clients stopped early");
+    // The history must include the recovery from the last fault, however long the faults took.
+    sleep(time.saturating_sub(begin.elapsed()).max(FAULT_DURATION));
+    workers.iter().for_each(|clients| kill_process(Pid::from_child(clients), Signal::INT).unwrap());
     let ops: u64 = workers.into_iter().map(finish_clients).sum();
     assert!(ops > 1000, "{ops} operations are too few for a meaningful check");
 }

@@ -74,14 +74,15 @@ fn an_undelivered_write_is_encrypted_is_reported_and_delays_a_drain() {
     // The first node has no key, so its copy shows that the search would find the marker.
     eventually(|| has_marker(0));
     assert!(cluster.nodes[1].dir.join("outbox").exists() && !has_marker(1));
+    // A node reports its copy only after the fsync.
+    for (line, text) in [("status", "2 undelivered"), ("doctor", "outbox undelivered")] {
+        eventually(|| run(&cluster, line).text().contains(text));
+    }
     let listed = succeeds(&cluster, "outbox ls -o json").json();
     assert_eq!(
         (listed["lanes"].as_array().unwrap().len(), &listed["unreachable_nodes"]),
         (2, &json!([owner]))
     );
-    for (line, text) in [("status", "2 undelivered"), ("doctor", "outbox undelivered")] {
-        eventually(|| run(&cluster, line).text().contains(text));
-    }
 
     let mut drain = cluster.command(&["node", "drain", &drained.to_string(), "--wait"]);
     let mut drain = drain.stderr(Stdio::piped()).spawn().unwrap();

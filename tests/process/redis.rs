@@ -118,6 +118,15 @@ fn reply_end(input: &[u8], at: usize) -> Option<usize> {
     (0..parts).try_fold(line + 2, |at, _| (at < input.len()).then(|| reply_end(input, at)).flatten())
 }
 
+fn parse_integer(reply: &str) -> Option<i64> {
+    reply.strip_prefix(':')?.strip_suffix(r"\r\n")?.parse().ok()
+}
+
+fn integer(connection: &mut RespConnection, command: &str) -> i64 {
+    let reply = connection.request(command);
+    parse_integer(&reply).unwrap_or_else(|| panic!("{command}: {reply}"))
+}
+
 /// Asserts that `reply` is what remains of a TTL of `seconds` that was set after `before_set`. `TTL` rounds to the
 /// nearest second.
 #[track_caller]
@@ -582,7 +591,6 @@ fn import_copies_the_keys_of_a_redis_server() {
     let (cluster, port) = start_gateway("admin");
     let (mut source, mut target) = (RespConnection::open(redis.1), RespConnection::open(port));
     source.request("SELECT 3");
-    let before_set = Instant::now();
     for n in 0..3000 {
         source.send(&[b"SET", format!("k{n}").as_bytes(), n.to_string().as_bytes(), b"EX", b"1000"]);
     }
@@ -619,7 +627,9 @@ fn import_copies_the_keys_of_a_redis_server() {
         (r"$4\r\n2999\r\n".into(), r":3009\r\n".into())
     );
     assert_eq!(target.request("TTL forever"), r":-1\r\n");
-    assert_ttl(&target.request("TTL k7"), 1000, before_set);
+    // The source reports the remaining time, so the copy expires earlier by the latency of that request.
+    let [copy, original] = [&mut target, &mut source].map(|line| integer(line, "PEXPIRETIME k7"));
+    assert!(copy.abs_diff(original) < 1000, "{copy} instead of {original}");
 }
 
 /// Returns a random command, which may be invalid. The commands use few keys, so that they interact.
@@ -664,6 +674,14 @@ fn random_command(rng: &Rng) -> Vec<String> {
         28 => named("PUBLISH", &[key(), value()]),
         29 => named("PUBSUB", &[pick(&["NUMPAT", "CHANNELS"])]),
         _ => args(&[pick(&["PING", "ECHO", "GET", "nope", "SELECT", "MULTIX"])]),
+    }
+}
+
+/// The servers execute each command at different times, so they can round a remaining TTL differently.
+fn is_same_reply(args: &[String], ours: &str, theirs: &str) -> bool {
+    match (args[0].as_str(), parse_integer(ours), parse_integer(theirs)) {
+        ("TTL", Some(ours @ 1..), Some(theirs @ 1..)) => ours.abs_diff(theirs) <= 1,
+        _ => ours == theirs,
     }
 }
 
@@ -722,7 +740,7 @@ fn replies_match_redis() {
             });
             let begin = history.len();
             history.extend(burst.iter().map(|args| args.join(" ")));
-            let differs = (0..burst.len()).find(|n| ours[*n] != theirs[*n]);
+            let differs = (0..burst.len()).find(|n| !is_same_reply(&burst[*n], &ours[*n], &theirs[*n]));
             if let Some(n) = differs {
                 let (args, ours, theirs) = (&burst[n], &ours[n], &theirs[n]);
                 history.truncate(begin + n + 1);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
-use super::{RedisServer, RespConnection, start_gateway};
+use super::{RedisServer, RespConnection, integer, start_gateway};
 use crate::support::commands::{eventually, fails, run, run_with_input, succeeds};
 use crate::support::{Cluster, free_port, start_redis_server_with};
 
@@ -36,15 +36,6 @@ fn load_library(connection: &mut RespConnection) {
         b"#!lua name=one\nredis.register_function('one', function() return 1 end)",
     ]);
     assert!(connection.reply().contains("one"));
-}
-
-fn integer(connection: &mut RespConnection, command: &str) -> i64 {
-    let reply = connection.request(command);
-    reply
-        .trim_start_matches(':')
-        .trim_end_matches(r"\r\n")
-        .parse()
-        .unwrap_or_else(|_| panic!("{command}: {reply}"))
 }
 
 /// Runs an import with JSON output, and checks its exit code. Also returns its warnings.

@@ -1,6 +1,7 @@
 //! Commands that a client sends without waiting for earlier replies, and what arrives while a command blocks.
 
 use super::*;
+use crate::support::commands::eventually;
 
 #[test]
 fn a_pipeline_larger_than_the_socket_buffers_is_answered() {
@@ -45,8 +46,8 @@ fn a_blocked_command_withholds_no_replies_or_messages() {
 fn a_blocked_command_outlasts_a_key_of_another_type() {
     let (_cluster, port) = start_gateway("admin");
     let (mut line, mut other) = (RespConnection::open(port), RespConnection::open(port));
-    line.send(&[b"XREAD", b"BLOCK", b"1500", b"STREAMS", b"log", b"$"]);
-    while !other.request("INFO clients").contains("blocked_clients:1") {}
+    line.send(&[b"XREAD", b"BLOCK", b"4000", b"STREAMS", b"log", b"$"]);
+    eventually(|| other.request("INFO clients").contains("blocked_clients:1"));
     other.request("RPUSH log a");
     assert_eq!(line.reply(), r"*-1\r\n");
     assert!(line.request("XREAD BLOCK 1500 STREAMS log 0").starts_with("-WRONGTYPE"));
@@ -64,7 +65,7 @@ fn a_blocked_command_is_served_by_its_other_keys_when_one_changes_its_type() {
         line.send(&waiting.split(' ').map(str::as_bytes).collect::<Vec<_>>());
         // The command blocks once it has checked its keys for the first time, which takes less time than
         // these round trips.
-        while !other.request("INFO clients").contains("blocked_clients:1") {}
+        eventually(|| other.request("INFO clients").contains("blocked_clients:1"));
         (0..5).for_each(|_| _ = other.request("HSET elsewhere f v"));
         other.request(replacement);
         other.request(arrival);

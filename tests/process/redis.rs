@@ -30,6 +30,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::process::Child;
 use std::time::{Duration, Instant};
 
+use crate::support::commands::eventually;
 use crate::support::{Cluster, free_port, read_uninterrupted};
 use nodenomad::gateway::redis::connection::multi::{QUEUED_MAX, WATCHED_MAX};
 use nodenomad::gateway::redis::memory_usage::READ_MAX_BYTES;
@@ -118,13 +119,16 @@ fn reply_end(input: &[u8], at: usize) -> Option<usize> {
     (0..parts).try_fold(line + 2, |at, _| (at < input.len()).then(|| reply_end(input, at)).flatten())
 }
 
-fn parse_integer(reply: &str) -> Option<i64> {
-    reply.strip_prefix(':')?.strip_suffix(r"\r\n")?.parse().ok()
-}
-
 fn integer(connection: &mut RespConnection, command: &str) -> i64 {
     let reply = connection.request(command);
-    parse_integer(&reply).unwrap_or_else(|| panic!("{command}: {reply}"))
+    let digits = reply.trim_start_matches(':').trim_end_matches(r"\r\n");
+    digits.parse().unwrap_or_else(|_| panic!("{command}: {reply}"))
+}
+
+/// Waits until the key's remaining time is far from a half second. Near it, two servers whose expiry times differ by
+/// milliseconds would round `TTL` to different seconds.
+fn wait_for_stable_ttl(connection: &mut RespConnection, key: &str) {
+    eventually(|| !(400..800).contains(&(integer(connection, &format!("PTTL {key}")) % 1000)));
 }
 
 /// Asserts that `reply` is what remains of a TTL of `seconds` that was set after `before_set`. `TTL` rounds to the
@@ -591,6 +595,7 @@ fn import_copies_the_keys_of_a_redis_server() {
     let (cluster, port) = start_gateway("admin");
     let (mut source, mut target) = (RespConnection::open(redis.1), RespConnection::open(port));
     source.request("SELECT 3");
+    let before_set = Instant::now();
     for n in 0..3000 {
         source.send(&[b"SET", format!("k{n}").as_bytes(), n.to_string().as_bytes(), b"EX", b"1000"]);
     }
@@ -627,6 +632,8 @@ fn import_copies_the_keys_of_a_redis_server() {
         (r"$4\r\n2999\r\n".into(), r":3009\r\n".into())
     );
     assert_eq!(target.request("TTL forever"), r":-1\r\n");
+    wait_for_stable_ttl(&mut source, "k7");
+    assert_ttl(&target.request("TTL k7"), 1000, before_set);
     // The source reports the remaining time, so the copy expires earlier by the latency of that request.
     let [copy, original] = [&mut target, &mut source].map(|line| integer(line, "PEXPIRETIME k7"));
     assert!(copy.abs_diff(original) < 1000, "{copy} instead of {original}");
@@ -677,14 +684,6 @@ fn random_command(rng: &Rng) -> Vec<String> {
     }
 }
 
-/// The servers execute each command at different times, so they can round a remaining TTL differently.
-fn is_same_reply(args: &[String], ours: &str, theirs: &str) -> bool {
-    match (args[0].as_str(), parse_integer(ours), parse_integer(theirs)) {
-        ("TTL", Some(ours @ 1..), Some(theirs @ 1..)) => ours.abs_diff(theirs) <= 1,
-        _ => ours == theirs,
-    }
-}
-
 /// Returns whether two replies differ in a known and accepted way.
 fn is_known_to_differ(args: &[String], history: &[String], ours: &str, theirs: &str) -> bool {
     // NodeNomad computes with decimals. Redis uses 80-bit binary floats, whose rounding shows in the last
@@ -713,6 +712,7 @@ fn replies_match_redis() {
         Err(_) => (1..=5).collect(),
     };
     let mut differences = std::collections::BTreeMap::new();
+    let mut observer = RespConnection::open(redis.1);
     for seed in seeds {
         let rng = Rng::from_seed(seed);
         let mut both = [RespConnection::open(port), RespConnection::open(redis.1)];
@@ -732,6 +732,9 @@ fn replies_match_redis() {
             queued = if args[0] == "MULTI" { 5 } else { u64::max(queued, 1) - 1 };
             let others = if queued == 0 { others } else { 0 };
             let burst: Vec<_> = [args].into_iter().chain((0..others).map(|_| random_command(&rng))).collect();
+            for args in burst.iter().filter(|args| args[0] == "TTL") {
+                wait_for_stable_ttl(&mut observer, &args[1]);
+            }
             let [ours, theirs] = both.each_mut().map(|line| {
                 for args in &burst {
                     line.send(&args.iter().map(String::as_bytes).collect::<Vec<_>>());
@@ -740,7 +743,7 @@ fn replies_match_redis() {
             });
             let begin = history.len();
             history.extend(burst.iter().map(|args| args.join(" ")));
-            let differs = (0..burst.len()).find(|n| !is_same_reply(&burst[*n], &ours[*n], &theirs[*n]));
+            let differs = (0..burst.len()).find(|n| ours[*n] != theirs[*n]);
             if let Some(n) = differs {
                 let (args, ours, theirs) = (&burst[n], &ours[n], &theirs[n]);
                 history.truncate(begin + n + 1);

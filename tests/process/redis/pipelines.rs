@@ -1,7 +1,6 @@
 //! Commands that a client sends without waiting for earlier replies, and what arrives while a command blocks.
 
 use super::*;
-use crate::support::commands::eventually;
 
 #[test]
 fn a_pipeline_larger_than_the_socket_buffers_is_answered() {

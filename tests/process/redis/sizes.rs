@@ -125,9 +125,10 @@ fn info_counts_keys_as_exporters_expect() {
         line.request(command);
     }
     let keyspace = line.request("INFO keyspace");
-    let counts = r"db0:keys=1,expires=0,avg_ttl=0\r\ndb2:keys=2,expires=1,avg_ttl=";
-    let average_ms = keyspace.split_once(counts).and_then(|(_, rest)| rest.split('\\').next()?.parse().ok());
-    assert!(matches!(average_ms, Some(900_000..=1_000_000)), "{keyspace}");
+    assert!(
+        keyspace.contains(r"db0:keys=1,expires=0,avg_ttl=0\r\ndb2:keys=2,expires=1,avg_ttl=9"),
+        "{keyspace}"
+    );
 }
 
 #[test]

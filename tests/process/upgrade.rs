@@ -19,7 +19,7 @@ use futures_util::future::join_all;
 use nodenomad::client::Client;
 use nodenomad::cmd::cluster::context_file::Context;
 use nodenomad::cmd::cluster::session;
-use nodenomad::model::version::SUPPORTED;
+use nodenomad::model::version::{SORTED_RUNS_SINCE, SUPPORTED};
 use serde_json::{Value, json};
 
 /// The number of writes that must succeed between two steps.
@@ -57,6 +57,11 @@ fn assert_rows_unchanged(now: &[Value], before: &[Value]) {
     }
 }
 
+/// Whether the replicas of a cluster at this version have yet to be converted.
+fn has_b_trees(version: u32) -> bool {
+    version < SORTED_RUNS_SINCE.0
+}
+
 /// Asserts that all rows of a running node are in B-trees, which earlier releases can read.
 fn assert_unconverted(node: &Node) {
     assert_eq!((node.current_metric(RUNS), node.run_files()), (0.0, Vec::new()), "{}", node.dir.display());
@@ -83,7 +88,7 @@ fn assert_equal_digests(cluster: &Cluster) {
 /// last one postpones its conversion until the others have finished.
 fn assert_data_survives_upgrade(cluster: &mut Cluster, version: u32, prefix: &str, before: &[Value]) {
     let last = cluster.nodes.len() - 1;
-    let postpones = last > 0;
+    let postpones = last > 0 && has_b_trees(version);
     if postpones {
         cluster.nodes[last].env.push(("NODENOMAD_POSTPONE_CONVERSION", "true".to_owned()));
     }
@@ -95,7 +100,9 @@ fn assert_data_survives_upgrade(cluster: &mut Cluster, version: u32, prefix: &st
         assert_equal_digests(cluster);
     };
     assert_all_rows(cluster);
-    assert_unconverted(&cluster.nodes[0]);
+    if has_b_trees(version) {
+        assert_unconverted(&cluster.nodes[0]);
+    }
     let upgrade = |subcommand: &[&str]| -> Value {
         let output = cluster.nomad(&[&["upgrade"], subcommand, &["-o", "json", "-e", &address]].concat());
         serde_json::from_str(&output).unwrap()
@@ -181,7 +188,7 @@ fn cluster_of_release(release: u32) -> Cluster {
     let mut cluster = Cluster::new(3);
     shell("tar -xJf $1 -C $2", &[&released(&format!("{release}/three.tar.xz")), cluster.dir()]);
     if release >= 3 {
-        cluster.nodes[2].env.push(("NODENOMAD_ENCRYPTION_KEY_COMMAND", "printf %064d 3".to_owned()));
+        cluster.nodes[2].env.push(("NODENOMAD_ENCRYPTION_KEY_COMMAND", format!("printf %064d {release}")));
     }
     cluster
 }
@@ -292,8 +299,8 @@ fn resp(reply: &Value) -> String {
     }
 }
 
-/// Restarts the cluster with a Redis gateway, and checks all that release 3 recorded.
-fn assert_contents_of_release_3(cluster: &mut Cluster, recorded: &Value, counter: &str) {
+/// Restarts the cluster with a Redis gateway, and checks all that release 3 or later recorded.
+fn assert_recorded_contents(cluster: &mut Cluster, recorded: &Value, counter: &str) {
     cluster.nodes.iter_mut().for_each(Node::kill);
     let port = free_port();
     cluster.nodes[0].env.push(("NODENOMAD_REDIS", format!("127.0.0.1:{port}")));
@@ -317,12 +324,22 @@ fn assert_contents_of_release_3(cluster: &mut Cluster, recorded: &Value, counter
 #[test]
 #[ignore = "needs NODENOMAD_RELEASES"]
 fn directories_and_backups_of_release_3_keep_all_data() {
-    let recorded = recorded_contents(3);
-    let expected = redis_contents_in_release(3, &recorded["redis"]);
-    let mut cluster = cluster_of_release(3);
+    assert_directories_and_backups_keep_all_data(3);
+}
+
+#[test]
+#[ignore = "needs NODENOMAD_RELEASES"]
+fn directories_and_backups_of_release_4_keep_all_data() {
+    assert_directories_and_backups_keep_all_data(4);
+}
+
+fn assert_directories_and_backups_keep_all_data(release: u32) {
+    let recorded = recorded_contents(release);
+    let expected = redis_contents_in_release(release, &recorded["redis"]);
+    let mut cluster = cluster_of_release(release);
     assert!(redis_contents(&mut cluster, &recorded["redis"]) == expected, "the Redis keys differ");
     // The outbox of n1 holds an increment that the backup lacks.
-    assert_contents_of_release_3(&mut cluster, &recorded, "2");
+    assert_recorded_contents(&mut cluster, &recorded, "2");
     assert_rows_unchanged(
         &succeeds(&cluster, "range --prefix /k/ -o jsonl").lines(),
         recorded["rows"].as_array().unwrap(),
@@ -333,27 +350,29 @@ fn directories_and_backups_of_release_3_keep_all_data() {
     assert_eq!(as_ann(&["kv", "put", "/k/0", "1"]).status.code(), Some(4));
 
     // A rollback: the release opens the directories that this program has used.
-    assert_eq!(succeeds(&cluster, "upgrade -o json").json()["version"], 3);
-    cluster.nodes.iter().for_each(assert_unconverted);
-    let old = released_program(&cluster, 3);
+    assert_eq!(succeeds(&cluster, "upgrade -o json").json()["version"], release);
+    if has_b_trees(release) {
+        cluster.nodes.iter().for_each(assert_unconverted);
+    }
+    let old = released_program(&cluster, release);
     cluster.nodes.iter_mut().for_each(|node| node.program = Some(old.clone()));
-    assert_contents_of_release_3(&mut cluster, &recorded, "2");
+    assert_recorded_contents(&mut cluster, &recorded, "2");
     cluster.nodes.iter_mut().for_each(Node::kill);
 
     // The node that postpones its conversion is the encrypted one.
     cluster.nodes.iter_mut().for_each(|node| node.program = None);
-    assert_data_survives_upgrade(&mut cluster, 3, "/k/", recorded["rows"].as_array().unwrap());
-    assert_contents_of_release_3(&mut cluster, &recorded, "2");
+    assert_data_survives_upgrade(&mut cluster, release, "/k/", recorded["rows"].as_array().unwrap());
+    assert_recorded_contents(&mut cluster, &recorded, "2");
     cluster.nodes.iter_mut().for_each(Node::kill);
     assert!(
         redis_contents(&mut cluster, &recorded["redis"]) == expected,
-        "the Redis keys differ after the conversion"
+        "the Redis keys differ after the upgrade"
     );
 
     let mut restored = Cluster::single();
     succeeds(&restored, &format!("restore {}", cluster.dir().join("backup").display()));
     eventually(|| succeeds(&restored, "range --prefix /ages/ -o jsonl").lines().len() == 9);
-    assert_contents_of_release_3(&mut restored, &recorded, "1");
+    assert_recorded_contents(&mut restored, &recorded, "1");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -372,6 +391,12 @@ async fn a_rolling_upgrade_from_release_2_loses_and_refuses_no_write() {
 #[ignore = "needs NODENOMAD_RELEASES"]
 async fn a_rolling_upgrade_from_release_3_loses_and_refuses_no_write() {
     rolling_upgrade(3).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs NODENOMAD_RELEASES"]
+async fn a_rolling_upgrade_from_release_4_loses_and_refuses_no_write() {
+    rolling_upgrade(4).await;
 }
 
 /// Upgrades a cluster from the released program to this one, downgrades it, and upgrades it again, one node
@@ -395,8 +420,8 @@ async fn rolling_upgrade(release: u32) {
             // Status reports and admin changes work in each mix of releases, and leave nothing that prevents a rollback.
             eventually(|| run(&cluster, "status").code == 0);
             succeeds(&cluster, &format!("config set retention_ms {}m", 6 + n));
-            if (release, pass, n) == (3, 0, 1) {
-                // Only the last node still runs the release, whose leaders copy the new shard before a split.
+            if release >= 3 && (pass, n) == (0, 1) {
+                // Only the last node still runs the release. Leaders of release 3 copy the new shard before a split.
                 succeeds(&cluster, "config set balance_leaders 0");
                 split_with_leader(&cluster, &cluster.nodes[2], 1, "g");
                 split_with_leader(&cluster, &cluster.nodes[0], 2, "t");
@@ -408,7 +433,9 @@ async fn rolling_upgrade(release: u32) {
         assert_eq!(upgrade["version"], release);
     }
     eventually(|| succeeds(&cluster, "upgrade -o json").json()["state"] == "ready");
-    cluster.nodes.iter().for_each(assert_unconverted);
+    if has_b_trees(release) {
+        cluster.nodes.iter().for_each(assert_unconverted);
+    }
     assert_eq!(succeeds(&cluster, "upgrade finish -o json").json()["version"], SUPPORTED.highest.0);
     wait_until_converted(&cluster.nodes);
     writers.wait_for(WRITES, TIMEOUT).await;
@@ -432,16 +459,26 @@ async fn rolling_upgrade(release: u32) {
     assert!(output.status.success() && !output.stdout.is_empty());
 }
 
-/// Each node leads two shards, so that leaders of both releases replicate to followers of both, and serve clients of both.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs NODENOMAD_RELEASES"]
 async fn a_cluster_mixed_with_release_3_loses_and_repeats_no_concurrent_write() {
+    concurrent_writes_in_a_mixed_cluster(3).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs NODENOMAD_RELEASES"]
+async fn a_cluster_mixed_with_release_4_loses_and_repeats_no_concurrent_write() {
+    concurrent_writes_in_a_mixed_cluster(4).await;
+}
+
+/// Each node leads two shards, so that leaders of both releases replicate to followers of both, and serve clients of both.
+async fn concurrent_writes_in_a_mixed_cluster(release: u32) {
     const PREFIXES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
     const CLIENTS_PER_SHARD: usize = 24;
     const ROUNDS: usize = 10;
     let _load_guard = LOAD_LOCK.lock().await;
     let mut cluster = Cluster::new(3);
-    let old = released_program(&cluster, 3);
+    let old = released_program(&cluster, release);
     cluster.nodes.iter_mut().for_each(|node| node.program = Some(old.clone()));
     cluster.start_all_with_settings(&PREFIXES[1..].join(","), &[("balance_leaders", "0")]);
     let client = cluster.client().await;

@@ -27,7 +27,7 @@ from servers import server, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 # A release is numbered by its highest cluster version.
-COMMITS = {1: "b858b0a", 2: "9e0303c", 3: "7691ae3"}
+COMMITS = {1: "b858b0a", 2: "9e0303c", 3: "7691ae3", 4: "70e2800f"}
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 # The commands with which upgrade.rs reads a whole Redis key of each type.
 REDIS_READS = {
@@ -108,7 +108,7 @@ class ReleasedCluster:
             self._options["n1"] += [f"--redis=127.0.0.1:{self.redis_port}", "--redis-user=admin"]
         if release >= 3:
             self._env["NODENOMAD_MEMORY"] = "1GiB"
-            self._options["n3"].append("--encryption-key-command=printf %064d 3")
+            self._options["n3"].append(f"--encryption-key-command=printf %064d {release}")
         self._start("n1", "--bootstrap", "--split-at=/k/01000")
         self.address: str = self._node_file("n1")["quic"]
         for name in list(self.nodes)[1:]:
@@ -264,6 +264,19 @@ def load_release_3(cluster: ReleasedCluster, redis: Redis) -> dict[str, Any]:
     }
 
 
+def load_release_4(cluster: ReleasedCluster, redis: Redis) -> list[Any]:
+    """Leaves an expiring field, a finished job and a recent split. Returns a Redis command with its reply."""
+    redis.request("HSET r:fields a 1 b 2")
+    redis.request("HEXPIREAT r:fields 4000000000 FIELDS 1 a")
+    cluster.put({"key": f"/deleted/{n}", "value": "x"} for n in range(100))
+    cluster.nomad("kv", "del", "--prefix", "/deleted/")
+    shards = json.loads(cluster.nomad("shard", "ls", "-o", "json"))
+    parent = next(shard["id"] for shard in shards if shard.get("start") == "/k/01000")
+    cluster.nomad("shard", "split", str(parent), "--at=/k/04000")
+    request = "HEXPIRETIME r:fields FIELDS 2 a b"
+    return [request.split(), redis.request(request)]
+
+
 def record(release: int, cluster: ReleasedCluster, output: Path) -> None:
     """Loads the cluster, and writes its contents and its archive to `output`."""
     name = cluster.directory.name
@@ -276,7 +289,11 @@ def record(release: int, cluster: ReleasedCluster, output: Path) -> None:
     cluster.nomad("user", "add", "ann", "--role=k-reader")
     cluster.nomad("user", "cert", "ann", "--file=ann.toml")
     with connect(cluster.redis_port) as redis:
-        contents = {"redis": load_redis(release, redis)} | (load_release_3(cluster, redis) if release >= 3 else {})
+        contents: dict[str, Any] = {"redis": load_redis(release, redis)}
+        if release >= 3:
+            contents |= load_release_3(cluster, redis)
+        if release >= 4:
+            contents["redis_commands"].append(load_release_4(cluster, redis))
     # The second backup is incremental, and adds a transaction across two shards.
     cluster.nomad("backup", "now", str(cluster.directory / "backup"))
     cluster.nomad("txn", "run", "-", stdin="incr /k/0 -5; incr /k/z 5")

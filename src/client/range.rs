@@ -191,6 +191,14 @@ impl Client {
         self.scan(query, Projection::keys(net::Rows::All)).map_ok(ListedKey::from_row).boxed()
     }
 
+    /// Returns the first rows of [`Client::keys_and_pages`] that one response holds, with their kinds and expiry times.
+    /// The result is empty only if the range is.
+    #[doc(hidden)]
+    pub async fn first_stored_keys(&self, query: RangeQuery) -> Result<Vec<StoredRow>, Error> {
+        let mut pages = self.pages(query, Projection::keys(net::Rows::All)).boxed();
+        Ok(pages.try_next().await?.unwrap_or_default())
+    }
+
     /// Scans all stored rows of a range, page by page. Omits the values of rows that were written at or
     /// before `known`.
     pub(super) fn stored(

@@ -155,3 +155,19 @@ fn the_topology_follows_the_live_gateways() {
         assert!(info.starts_with("cluster_state:fail"), "{info}");
     });
 }
+
+#[test]
+fn info_reports_no_empty_keyspace_without_a_quorum() {
+    for_seeds("info_reports_no_empty_keyspace_without_a_quorum", [1], |world| async move {
+        world.start_cluster(3).await;
+        let gateways = RedisGateways::new(&world);
+        let connection = &mut gateways.connect(0).await.unwrap();
+        execute(connection, "SET a 1").await;
+        assert!(text(&execute(connection, "INFO keyspace").await).contains("db0:keys=1,"));
+        (1..3).for_each(|n| world.machine(n).crash());
+        let named = connection.pipeline_with_timeout(120 * SECOND, &[split_args("INFO keyspace")]).await;
+        assert_error(&named.unwrap()[0], "LOADING");
+        let plain = text(&execute(connection, "INFO").await);
+        assert!(plain.contains("# Server") && !plain.contains("# Keyspace"), "{plain}");
+    });
+}

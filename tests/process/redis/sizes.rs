@@ -1,7 +1,7 @@
 //! Large values and messages, names that no key can have, and the replies that tools parse.
 
 use super::*;
-use crate::support::commands::eventually;
+use crate::support::commands::{eventually, succeeds};
 use nodenomad::model::key::{KEY_MAX_BYTES, VALUE_MAX_BYTES};
 
 const OK: &str = r"+OK\r\n";
@@ -129,6 +129,26 @@ fn info_counts_keys_as_exporters_expect() {
         keyspace.contains(r"db0:keys=1,expires=0,avg_ttl=0\r\ndb2:keys=2,expires=1,avg_ttl=9"),
         "{keyspace}"
     );
+}
+
+#[test]
+fn info_lists_every_database_with_keys_and_counts_no_pages() {
+    let (cluster, port) = start_gateway("admin");
+    succeeds(&cluster, "class set cache: ephemeral storage=memory max=1MiB -y");
+    let mut line = RespConnection::open(port);
+    line.request("SELECT 1");
+    let push = format!("RPUSH backlog{}", format!(" {}", "x".repeat(1000)).repeat(1000));
+    (0..10).for_each(|_| _ = line.request(&push));
+    for (command, expected) in [
+        ("MSET user:1 a user:2 b", "db1:keys=3,"),
+        ("DEL backlog", "db1:keys=2,"),
+        ("SELECT 0", r"Keyspace\r\ndb1:"),
+        ("SET cache:1 a", "db0:keys=1,"),
+    ] {
+        line.request(command);
+        let keyspace = line.request("INFO keyspace");
+        assert!(keyspace.contains(expected), "{command}: {keyspace}");
+    }
 }
 
 #[test]

@@ -8,20 +8,18 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::TryStreamExt;
-use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::RedisGateway;
+use crate::cluster_errors::to_error_reply;
 use crate::collections::arguments::is_keyword;
+use crate::connection::key_counts;
 use crate::connection::session::Session;
-use nodenomad_client::{Error, Snapshot};
+use crate::reply::Reply;
 use nodenomad_gateway::{ReadPurpose, cpu_times, usage};
 use nodenomad_model::access::Verb;
-use nodenomad_model::key::{Database, KeyRange};
-use nodenomad_model::row::RowKind;
-use nodenomad_model::time::Timestamp;
+use nodenomad_model::key::KeyRange;
 use nodenomad_net::rng::Rng;
 
 /// The Redis release whose behavior the supported commands follow.
@@ -29,16 +27,12 @@ pub use nodenomad_resp::REDIS_VERSION;
 /// How long the key counts are cached.
 const KEY_COUNTS_TTL: Duration = Duration::from_secs(2);
 
-/// The number of result pages read from each database. If it has more, its key count is estimated.
-const COUNTED_PAGES: usize = 4;
-
 /// The state that `INFO` keeps between calls.
 pub struct Statistics {
     /// Differs after each restart.
     run_id: String,
     rate: CommandRate,
-    /// The last lines of the keyspace section, and when they were computed.
-    keyspace: tokio::sync::Mutex<Option<(Instant, Fields)>>,
+    keyspace: tokio::sync::Mutex<Option<CachedKeyspace>>,
     /// The counters at the last `CONFIG RESETSTAT`. The node's metrics are never reset.
     baseline: Mutex<[u64; COUNTERS.len()]>,
 }
@@ -66,13 +60,11 @@ const COUNTERS: [&str; 8] = [
     "evicted_keys",
 ];
 
-/// The key counts of one database.
-#[derive(Default)]
-struct KeyCounts {
-    keys: u64,
-    expiring: u64,
-    ttl_sum_ms: u128,
-    is_complete: bool,
+/// The result of the last count of all databases.
+struct CachedKeyspace {
+    started_at: Instant,
+    ended_at: Instant,
+    lines: Result<Fields, Reply>,
 }
 
 impl CommandRate {
@@ -247,71 +239,38 @@ impl RedisGateway {
 
 impl Session {
     /// `INFO [section ...]`
-    pub(crate) async fn info(&self, requested: &[Bytes]) -> String {
-        let keyspace = if is_requested("Keyspace", requested) { Some(self.keyspace().await) } else { None };
-        self.gateway.info(requested, keyspace)
+    pub(crate) async fn info(&self, requested: &[Bytes]) -> Reply {
+        if !is_requested("Keyspace", requested) {
+            return Reply::Text(self.gateway.info(requested, None));
+        }
+        // A tool that names the section relies on it. Clients send a plain `INFO` when they connect, which must be cheap,
+        // and must succeed while a shard is unavailable.
+        let is_named = requested.iter().any(|arg| is_keyword(arg, "Keyspace"));
+        match self.keyspace(is_named).await {
+            Err(error) if is_named => error,
+            lines => Reply::Text(self.gateway.info(requested, lines.ok())),
+        }
     }
 
     /// One line for each non-empty database. Returned only to a user who is allowed to read all keys.
-    async fn keyspace(&self) -> Fields {
+    async fn keyspace(&self, must_be_current: bool) -> Result<Fields, Reply> {
         if !self.caller.is_allowed_on_range(Verb::Read, &KeyRange::user()) {
-            return Fields::new();
+            return Ok(Fields::new());
         }
+        let requested_at = Instant::now();
         let mut last = self.gateway.statistics.keyspace.lock().await;
-        if last.as_ref().is_none_or(|(at, _)| at.elapsed() > KEY_COUNTS_TTL) {
-            // While a shard is unavailable, this section is empty and the other sections are still shown.
-            let lines = self.count_databases().await.unwrap_or_default();
-            *last = Some((Instant::now(), lines));
-        }
-        last.as_ref().map(|(_, lines)| lines.clone()).unwrap_or_default()
-    }
-
-    async fn count_databases(&self) -> Result<Fields, Error> {
-        let snapshot = self.caller.client(ReadPurpose::ForCaller).fresh_snapshot().await?;
-        let databases: Vec<Database> = (0..Database::COUNT).filter_map(Database::new).collect();
-        let counted = join_all(databases.iter().map(|database| count(&snapshot, *database))).await;
-        let counted = databases.into_iter().zip(counted.into_iter().collect::<Result<Vec<_>, _>>()?);
-        let used: Vec<_> = counted.filter(|(_, counts)| counts.keys > 0).collect();
-        let large: Vec<KeyRange> =
-            used.iter().filter(|(_, it)| !it.is_complete).map(|(database, _)| database.range()).collect();
-        let shards = if large.is_empty() { Vec::new() } else { self.gateway.host.estimated_keys().await? };
-        let line = |(database, counts): (Database, KeyCounts)| {
-            let estimate = if counts.is_complete { 0 } else { estimate(&database.range(), &large, &shards) };
-            let keys = counts.keys.max(estimate);
-            let average_ms = counts.ttl_sum_ms.checked_div(counts.expiring.into()).unwrap_or(0);
-            let expires = counts.expiring * keys / counts.keys;
-            (
-                format!("db{}", database.number()),
-                format!("keys={keys},expires={expires},avg_ttl={average_ms}"),
-            )
+        let is_usable = |cached: &&CachedKeyspace| match must_be_current {
+            true => cached.started_at > requested_at,
+            false => cached.ended_at.elapsed() <= KEY_COUNTS_TTL,
         };
-        Ok(used.into_iter().map(line).collect())
-    }
-}
-
-/// Counts the first keys of a database.
-async fn count(snapshot: &Snapshot, database: Database) -> Result<KeyCounts, Error> {
-    let (mut pages, mut counts) = (snapshot.stored(database.range(), Timestamp::MAX), KeyCounts::default());
-    for _ in 0..=COUNTED_PAGES {
-        let Some(rows) = pages.try_next().await? else {
-            return Ok(KeyCounts { is_complete: true, ..counts });
-        };
-        for row in rows.iter().filter(|row| row.kind != RowKind::Page) {
-            counts.keys += 1;
-            counts.expiring += u64::from(row.expires_at_ms.is_some());
-            counts.ttl_sum_ms +=
-                u128::from(row.expires_at_ms.unwrap_or(0).saturating_sub(snapshot.at().ms()));
+        if let Some(cached) = last.as_ref().filter(is_usable) {
+            return cached.lines.clone();
         }
+        let started_at = Instant::now();
+        let lines = key_counts::lines(self.caller.client(ReadPurpose::ForCaller), &self.gateway.host).await;
+        let lines = lines.map_err(|error| to_error_reply(&error));
+        last.insert(CachedKeyspace { started_at, ended_at: Instant::now(), lines }).lines.clone()
     }
-    Ok(counts)
-}
-
-/// Estimates the rows of one large database, assuming that each shard's rows are spread evenly over the large
-/// databases that overlap it.
-fn estimate(database: &KeyRange, large: &[KeyRange], shards: &[(KeyRange, u64)]) -> u64 {
-    let overlaps = |shard: &KeyRange, range: &KeyRange| !shard.intersection(range).is_empty();
-    let own = shards.iter().filter(|(shard, _)| overlaps(shard, database));
-    own.map(|(shard, rows)| rows / large.iter().filter(|range| overlaps(shard, range)).count() as u64).sum()
 }
 
 /// Formats a size as Redis does.

@@ -18,6 +18,7 @@ pub(crate) mod client_command;
 pub(crate) mod cluster_command;
 pub(crate) mod config_command;
 pub(crate) mod diagnostics;
+pub(crate) mod key_counts;
 pub(crate) mod info;
 pub(crate) mod server_commands;
 pub(crate) mod pubsub;

@@ -32,7 +32,7 @@ impl Session {
                 let (seconds, micros) = (now_ms / 1000, now_ms % 1000 * 1000);
                 Reply::Array(vec![Reply::bulk(seconds.to_string()), Reply::bulk(micros.to_string())])
             }
-            Info => Reply::Text(self.info(&args[1..]).await),
+            Info => self.info(&args[1..]).await,
             Client => {
                 let reply = Box::pin(self.client_command(args)).await;
                 // Inside `MULTI`, too, other connections must see the new state.

@@ -132,6 +132,8 @@ impl Primary {
     pub async fn info(&mut self, section: &str) -> Result<BTreeMap<String, String>, RespClientError> {
         let text = match self.connection.request(&command(&["INFO", section])).await {
             Ok(RespValue::Text(text)) => text,
+            // An empty section would mean that the source has no keys.
+            Err(error) if section == "keyspace" => return Err(error),
             Ok(_) | Err(RespClientError::Refused(_)) => Bytes::new(),
             Err(error) => return Err(error),
         };

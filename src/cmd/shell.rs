@@ -2,12 +2,13 @@
 //!
 //! Each line is a separate transaction, or one step of a transaction between `begin` and `commit`. If a line
 //! that may have been a write fails, the transaction can no longer be committed, because the remaining lines
-//! may have been pasted.
+//! may have been pasted. If the terminal marks a paste, the paste is one input and stops at its first error.
 //!
 //! Ctrl-C interrupts the running command and not the shell. Without a terminal, the shell exits at the first
 //! line that fails, with that line's exit code. The commands are defined in [`nodenomad_model::script`].
 
 mod line_editor;
+mod paste;
 
 use std::io::IsTerminal;
 
@@ -114,10 +115,11 @@ impl ShellSession {
             let ui = self.ui.clone();
             // Discard any ctrl-C that was pressed while no command was running.
             while interrupt.next().now_or_never().is_some() {}
+            let mut commands = paste::commands(&line).into_iter();
             let done = tokio::select! {
                 biased;
                 _ = interrupt.next() => Err(Failure::new(Exit::Interrupted, "interrupted")),
-                done = self.handle_line(line.as_bytes()) => done,
+                done = self.handle_commands(&mut commands) => done,
             };
             crate::job::follow::pause_interrupted(&ui).await;
             match done {
@@ -125,11 +127,28 @@ impl ShellSession {
                 Ok(Next::Quit) => break,
                 Err(failure) => ui.failure(&failure),
             }
+            if commands.any(|command| !command.trim().is_empty()) {
+                // An open transaction may lack some of its writes.
+                self.has_failed = true;
+                ui.warn("the remaining lines were not run");
+            }
         }
         if self.open.is_some() {
             self.ui.note("the transaction was not committed");
         }
         Ok(Exit::Done)
+    }
+
+    /// Runs the commands of one input, up to the first that fails.
+    async fn handle_commands(&mut self, commands: &mut std::vec::IntoIter<&str>) -> Result<Next, Failure> {
+        self.lines_before = 0;
+        for command in commands {
+            if let Next::Quit = self.handle_line(command.as_bytes()).await? {
+                return Ok(Next::Quit);
+            }
+            self.lines_before += command.lines().count() as u32;
+        }
+        Ok(Next::Continue(Exit::Done))
     }
 
     async fn run_from_stdin(mut self) -> CommandResult {
@@ -203,11 +222,10 @@ impl ShellSession {
                 .hint("commit or rollback first, or read with range"));
         }
         let text = str::from_utf8(line).map_err(|_| Failure::usage("the query is not valid UTF-8"))?;
-        let text = text.replace("\\\r\n", "\n").replace("\\\n", "\n");
         query::execute(
             &self.ui,
             &self.client,
-            &query::parse(&text, &Parameters::new())?,
+            &query::parse(&query_text(text), &Parameters::new())?,
             QueryOptions::default(),
             false,
         )
@@ -250,13 +268,23 @@ fn shell_command(line: &[u8]) -> Option<&'static str> {
     let line = String::from_utf8_lossy(line);
     let command = line.split_once(" #").map_or(&*line, |(command, _comment)| command);
     let word = command.trim_matches(|c: char| c.is_whitespace() || c == ';').to_ascii_lowercase();
-    let word = if word == "quit" { "exit" } else { &word };
+    let word = match word.split_whitespace().collect::<Vec<_>>()[..] {
+        ["quit"] => "exit",
+        ["start", "transaction"] => "begin",
+        [verb @ ("begin" | "commit" | "rollback"), "transaction" | "work"] => verb,
+        _ => word.as_str(),
+    };
     SHELL_COMMANDS.iter().map(|(known, _)| *known).find(|known| *known == word && !is_query(known.as_bytes()))
 }
 
 /// Returns true if the text is an incomplete command that further lines could complete.
 fn is_unfinished(text: &[u8]) -> bool {
     if is_query(text) { text.trim_ascii_end().ends_with(b"\\") } else { script::is_incomplete(text) }
+}
+
+/// Removes the backslashes that continue the lines of a query.
+fn query_text(lines: &str) -> String {
+    lines.replace("\\\r\n", "\n").replace("\\\n", "\n")
 }
 
 fn is_query(line: &[u8]) -> bool {

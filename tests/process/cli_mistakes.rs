@@ -84,6 +84,27 @@ fn the_shell_rolls_back_after_a_failed_write() {
 }
 
 #[test]
+fn a_paste_is_one_input_and_stops_at_its_first_error() {
+    let c = &Cluster::single();
+    succeeds(c, "kv put /acct 100");
+    for (text, expected) in [
+        ("BEGIN TRANSACTION;\nincr /acct -5;\nROLLBACK;\n", "/acct  95"),
+        ("BEGIN IMMEDIATE;\nincr /acct -5;\nROLLBACK;\n", "the remaining lines were not run"),
+        ("begin\nincr /acct -5\nSELECT 1;\nincr /other 5\n", "rolled back"),
+        ("put /tab 'a\tb'\nSELECT key FROM '/'\n\tWHERE key = '/none'\n", "0 rows"),
+    ] {
+        let mut shell = Terminal::start(c.command(&["shell"]), 80, 50);
+        shell.wait_for(&["nomad> "]);
+        shell.paste(text);
+        shell.press("\rcommit\rexit\r");
+        shell.wait_for(&[expected]);
+        assert_eq!(shell.wait(), Some(0));
+        assert_eq!(succeeds(c, "kv get /acct").text(), "100", "{text}");
+    }
+    assert_eq!(succeeds(c, "kv get /tab").text(), "a\tb");
+}
+
+#[test]
 fn a_repeated_commit_reports_the_first_outcome() {
     let c = &Cluster::single();
     let t = succeeds(c, "txn begin").text().trim().to_owned();

@@ -23,7 +23,7 @@ use tokio::sync::oneshot;
 
 use crate::output::failure::{Failure, OrFail};
 use crate::private_file;
-use crate::shell::{SHELL_COMMANDS, is_unfinished};
+use crate::shell::{SHELL_COMMANDS, is_unfinished, paste};
 use crate::txn::state::state_folder;
 use nodenomad_client::{Client, RangeQuery};
 use nodenomad_model::key::KeyRange;
@@ -110,8 +110,6 @@ fn editor(helper: ShellCompleter) -> rustyline::Result<Editor<ShellCompleter, Fi
         .max_history_size(HISTORY_MAX)?
         .history_ignore_space(true)
         .completion_type(CompletionType::List)
-        // Treat pasted text as typed, so that each line is handled separately.
-        .bracketed_paste(false)
         .build();
     let mut editor = Editor::with_config(config)?;
     editor.set_helper(Some(helper));
@@ -130,7 +128,8 @@ impl Helper for ShellCompleter {}
 
 impl Validator for ShellCompleter {
     fn validate(&self, typed: &mut ValidationContext) -> rustyline::Result<ValidationResult> {
-        Ok(match is_unfinished(typed.input().as_bytes()) {
+        let last = paste::commands(typed.input()).pop().unwrap_or_default();
+        Ok(match is_unfinished(last.as_bytes()) {
             true => ValidationResult::Incomplete,
             false => ValidationResult::Valid(None),
         })

@@ -68,6 +68,13 @@ impl Terminal {
         self.input.write_all(keys.as_bytes()).unwrap();
     }
 
+    /// Pastes text as a terminal does, with markers only if the program has requested them.
+    pub fn paste(&mut self, text: &str) {
+        let text = text.replace('\n', "\r");
+        let is_marked = self.screen.lock().unwrap().screen().bracketed_paste();
+        self.press(&if is_marked { format!("\x1b[200~{text}\x1b[201~") } else { text });
+    }
+
     /// Presses a key repeatedly until the text is on the screen.
     pub fn press_until(&mut self, key: &str, text: &str) {
         let begin = Instant::now();

@@ -1,13 +1,12 @@
 //! A short, deterministic fuzz test of every decoder, using random bytes and mutations of valid inputs. The
 //! targets in `fuzz/` run the same decoders for as long as you like.
 
-use std::alloc::{GlobalAlloc, Layout, System};
-use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use data_encoding::HEXLOWER;
 use nodenomad::cmd::decoders::{DECODERS, Decoder};
 use nodenomad::net::rng::Rng;
+use nodenomad_features::memory::{CountingAllocator, PeakMemory};
 use nodenomad_runs::fuzzing as runs;
 
 /// Number of random inputs per decoder.
@@ -22,36 +21,8 @@ const ALLOWANCE_PER_INPUT_BYTE: usize = 256;
 /// Not in `DECODERS`, because the executable does not depend on this crate.
 const RUN_FILE: Decoder = Decoder { name: "run_file", run: runs::run, samples: runs::samples };
 
-thread_local! {
-    static ALLOCATED: Cell<usize> = const { Cell::new(0) };
-    static PEAK: Cell<usize> = const { Cell::new(0) };
-}
-
-/// An allocator that tracks the bytes allocated by each thread.
-struct CountingAllocator;
-
 #[global_allocator]
 static ALLOCATOR: CountingAllocator = CountingAllocator;
-
-// SAFETY: all calls are delegated to the system allocator.
-unsafe impl GlobalAlloc for CountingAllocator {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        // A thread can still allocate while its thread-local variables are being destroyed.
-        let _ = ALLOCATED.try_with(|held| {
-            held.set(held.get() + layout.size());
-            let _ = PEAK.try_with(|most| most.set(most.get().max(held.get())));
-        });
-        // SAFETY: the caller upholds the contract of `alloc`.
-        unsafe { System.alloc(layout) }
-    }
-
-    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        // This thread may free memory that another thread allocated.
-        let _ = ALLOCATED.try_with(|held| held.set(held.get().saturating_sub(layout.size())));
-        // SAFETY: the caller upholds the contract of `dealloc`.
-        unsafe { System.dealloc(pointer, layout) }
-    }
-}
 
 /// Scripts and compressed blocks may expand a short input, up to a limit of their own.
 fn fixed_bytes(decoder: &Decoder) -> usize {
@@ -60,10 +31,9 @@ fn fixed_bytes(decoder: &Decoder) -> usize {
 
 /// Runs a decoder on one input. Panics with the input if the decoder panics or uses too much memory.
 fn feed(decoder: &Decoder, input: &[u8]) {
-    let before = ALLOCATED.get();
-    PEAK.set(before);
+    let memory = PeakMemory::start();
     let ended = catch_unwind(AssertUnwindSafe(|| (decoder.run)(input)));
-    let taken = PEAK.get() - before;
+    let taken = memory.bytes();
     let bound = fixed_bytes(decoder) + ALLOWANCE_PER_INPUT_BYTE * input.len();
     if ended.is_err() || taken > bound {
         let hex = HEXLOWER.encode(input);

@@ -56,7 +56,7 @@ use super::wire::{self, Operation, Outcome, Refusal, Write, outcome};
 pub use fencing::uses_fence;
 pub use merging::{MergeIngest, from_row, to_row};
 use operations::evaluate_operations;
-pub use operations::{check_operations, condition_holds, keys_read_by};
+pub use operations::{check_operations, condition_holds, keys_read_by, reads_of};
 pub use steps::{TxnStatus, access_kind, committed_at, part_of};
 #[doc(hidden)]
 pub use {operations::EvaluationFailure, tiers::evaluate_unlogged};
@@ -130,6 +130,12 @@ pub trait Rows {
 
     /// Returns the newest version of `key`, even if it is deleted or expired.
     fn newest(&self, key: &Key) -> Result<Option<Version>, Self::Error>;
+
+    /// Like [`Rows::newest`], for a caller that ignores the bytes of the value. A store may leave them out.
+    #[doc(hidden)]
+    fn newest_without_value(&self, key: &Key) -> Result<Option<Version>, Self::Error> {
+        self.newest(key)
+    }
 
     /// A shortcut for existence checks, which a store can serve from a cache. It may return true only if the newest
     /// version of `key` has a value and does not expire. False is always correct.

@@ -77,7 +77,7 @@ mod tests {
     fn the_budgets_leave_a_fifth_of_the_limit_free() {
         for gib in [1, 2, 3, 4, 8, 64, 1024] {
             let (limit, it) = (gib << 30, Budgets::of(gib << 30));
-            let storage = 2 * it.memtables + it.page_cache + it.log_cache + it.change_feeds;
+            let storage = 2 * it.memtables + it.page_cache + it.log_cache + 2 * it.change_feeds;
             let native = it.requests + it.responses + it.messages;
             let gateways = it.gateway_requests + it.gateway_execution + it.gateway_scripts;
             assert!(storage + native + gateways <= limit / 5 * 4, "{gib} GiB: {it:?}");

@@ -207,6 +207,10 @@ pub const SHARED_GETS_SINCE: ClusterVersion = ClusterVersion(4);
 #[doc(hidden)]
 pub const SHARED_WRITES_SINCE: ClusterVersion = ClusterVersion(4);
 
+/// From this version on, the indexes of new runs outline large rows, so that work on keys reads no large values.
+#[doc(hidden)]
+pub const ROW_OUTLINES_SINCE: ClusterVersion = ClusterVersion(5);
+
 /// A cluster version, which determines the behavior and the formats that all members use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterVersion(pub u32);

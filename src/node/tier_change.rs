@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::meta::view::ClusterView;
 use super::replica::{DiscardProgress, PageRequest, ReadError, ReadRequest, Replica};
 use super::shards::Shards;
+use super::store::Projection;
 use nodenomad_memory_table::Policy;
 use nodenomad_model::class::{Classes, Storage};
 use nodenomad_model::evaluate::OPERATIONS_MAX;
@@ -199,8 +200,9 @@ async fn first_keys(
         return Ok((Vec::new(), None));
     }
     let request = ReadRequest { consistency: Consistency::Linearizable, at: None, seen: Timestamp::ZERO };
-    let (page, _) =
-        replica.range(PageRequest { range, limit, max_bytes: 1 << 20, reverse: false }, request).await?;
+    let page =
+        PageRequest { range, limit, max_bytes: 1 << 20, reverse: false, projection: Projection::NO_VALUES };
+    let (page, _) = replica.range(page, request).await?;
     Ok((page.rows.into_iter().map(|(key, _)| key).collect(), page.next))
 }
 

@@ -14,7 +14,7 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::Owner;
 use nodenomad_node::meta::view::ClusterMetadata;
 use nodenomad_node::replica::Replica;
-use nodenomad_node::store::{Deletion, ScanOptions};
+use nodenomad_node::store::{Deletion, Projection, ScanOptions};
 use nodenomad_node::worker::{Step, Task, Worker, WorkerError};
 
 /// Together with [`PAGE_AGE_MIN_MS`], this interval removes garbage within an hour.
@@ -100,7 +100,9 @@ impl PageScan {
         let (mut remaining, mut seen, mut last) = (KeyRange::user(), 0, None);
         while replica.group.leadership().here {
             replica.store.ensure_open().await;
-            let rows = replica.store.range(&remaining, &ScanOptions::newest(SCAN_ROWS, SCAN_BYTES)).ok()?;
+            let options =
+                ScanOptions { projection: Projection::KEYS, ..ScanOptions::newest(SCAN_ROWS, SCAN_BYTES) };
+            let rows = replica.store.range(&remaining, &options).ok()?;
             let now = self.0.node.clock.agreed();
             let live = rows.rows.iter().filter(|(_, version)| !version.expired_at(now));
             seen += live.filter(|(key, version)| self.0.node.expiring_hashes.note(key, version)).count();

@@ -1,1 +1,3 @@
-//! Empty: this package exists for its dependencies. See its `Cargo.toml`.
+//! What the tests of several crates share. This package exists mainly for its dependencies; see its `Cargo.toml`.
+
+pub mod memory;

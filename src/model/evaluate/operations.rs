@@ -63,10 +63,12 @@ pub fn evaluate_operations<R: Rows>(
     let mut found_bytes = 0;
     for (n, operation) in operations.iter().enumerate() {
         let key = Key::from_internal(operation.key.clone()).expect("the operations have been validated");
-        let found = match needs_old_value(operation) {
-            true => rows.newest(&key)?.filter(|version| version.live_at(stamp).is_some()),
+        let found = match needs_old_version(operation) {
+            true if needs_old_value(operation) => rows.newest(&key)?,
+            true => rows.newest_without_value(&key)?,
             false => None,
         };
+        let found = found.filter(|version| version.live_at(stamp).is_some());
         if !condition_holds(operation.condition.as_ref(), found.as_ref()) {
             return Ok(Err(EvaluationFailure::Condition(condition_failed(n, found))));
         }
@@ -105,23 +107,35 @@ pub fn check_operations(operations: &[Operation]) -> Result<(), WriteError> {
     Ok(())
 }
 
-/// A blind put must not cost a read.
+/// Any condition needs the value, because its failure reports the value.
 fn needs_old_value(operation: &Operation) -> bool {
+    operation.condition.is_some()
+        || matches!(operation.change, Some(operation::Change::Get(_) | operation::Change::Increment(_)))
+}
+
+/// A blind put must not cost a read.
+fn needs_old_version(operation: &Operation) -> bool {
     operation.condition.is_some() || !matches!(operation.change, Some(operation::Change::Put(_)))
 }
 
 /// The keys whose stored versions the evaluation of `batch` may read, with duplicates. Ranges are not included.
 pub fn keys_read_by(batch: &wire::Batch) -> impl Iterator<Item = Key> {
+    reads_of(batch).map(|(key, _)| key)
+}
+
+/// Like [`keys_read_by`], but each key comes with whether its value is needed too.
+#[doc(hidden)]
+pub fn reads_of(batch: &wire::Batch) -> impl Iterator<Item = (Key, bool)> {
     let parts = || batch.steps.iter().filter_map(part_of);
     let of_writes = batch.writes.iter().flat_map(|write| &write.operations);
     let of_parts = parts().flat_map(|part| part.conditions.iter().chain(&part.then).chain(&part.otherwise));
-    let operations = of_writes.chain(of_parts).filter(|operation| needs_old_value(operation));
+    let operations = of_writes.chain(of_parts).filter(|operation| needs_old_version(operation));
     let read_set = parts().flat_map(|part| &part.relies_on).filter_map(|entry| match &entry.what {
-        Some(wire::read_set_entry::What::Key(key)) => Some(key),
+        Some(wire::read_set_entry::What::Key(key)) => Some((key, false)),
         _ => None,
     });
-    let keys = operations.map(|operation| &operation.key).chain(read_set);
-    keys.filter_map(|key| Key::from_internal(key.clone()).ok())
+    let keys = operations.map(|operation| (&operation.key, needs_old_value(operation))).chain(read_set);
+    keys.filter_map(|(key, needs_value)| Some((Key::from_internal(key.clone()).ok()?, needs_value)))
 }
 
 /// Returns whether `condition` holds for a key. `found` is the key's live version, if it has one.

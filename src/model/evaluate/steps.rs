@@ -447,7 +447,7 @@ impl ShardState {
                 if matches!(need, KeyRequirement::There) && rows.exists_permanently(key)? {
                     return Ok(Ok(u64::MAX));
                 }
-                let newest = rows.newest(key)?;
+                let newest = rows.newest_without_value(key)?;
                 match need {
                     KeyRequirement::There => {
                         let live = newest.filter(|version| version.live_at(stamp).is_some());

@@ -53,6 +53,11 @@ impl Block {
         &self.bytes
     }
 
+    /// Returns a part of the block's bytes without copying it.
+    pub fn share(&self, part: &[u8]) -> Bytes {
+        self.bytes.slice_ref(part)
+    }
+
     pub fn rows(&self) -> usize {
         self.rows
     }

@@ -14,7 +14,7 @@ use super::cursor::{Cursor, Direction};
 use super::error::RunError;
 use super::filter::KeyHash;
 use super::format::Section;
-use super::row::Row;
+use super::lazy::LazyVersion;
 use super::run::{ReadMode, Run};
 
 /// The rows of a run that are within a key range. Clones share the run.
@@ -44,6 +44,19 @@ pub fn get<'a>(
     at: Timestamp,
     mode: ReadMode,
 ) -> Result<Option<Version>, RunError> {
+    get_lazy(stack, key, at, mode)?.map(|version| Ok(version.load()?.into_owned())).transpose()
+}
+
+/// Like [`get`], but leaves a large value on the disk.
+///
+/// # Errors
+/// Those of [`get`].
+pub fn get_lazy<'a>(
+    stack: impl IntoIterator<Item = &'a BoundedRun>,
+    key: &Key,
+    at: Timestamp,
+    mode: ReadMode,
+) -> Result<Option<LazyVersion<'static>>, RunError> {
     let hash = KeyHash::of(key.as_bytes());
     for BoundedRun { run, bounds } in stack {
         if bounds.contains(key)
@@ -138,8 +151,14 @@ impl BoundedRun {
 
 impl BoundedCursor {
     #[inline]
-    pub fn row(&self) -> Option<Row<'_>> {
-        self.cursor.as_ref().filter(|_| !self.has_ended).map(Cursor::row)
+    pub fn key(&self) -> Option<&[u8]> {
+        self.cursor.as_ref().filter(|_| !self.has_ended).map(Cursor::key)
+    }
+
+    /// The cursor, if it is at a row within the bounds.
+    #[inline]
+    pub fn current(&mut self) -> Option<&mut Cursor> {
+        self.cursor.as_mut().filter(|_| !self.has_ended)
     }
 
     /// Moves to the next row. After an error, the cursor is still at the same row.
@@ -156,9 +175,9 @@ impl BoundedCursor {
 
     /// Checks only the end that the cursor moves towards, because it started within the other end.
     fn is_past_range(&self) -> bool {
-        self.row().is_none_or(|row| match self.direction {
-            Direction::Forward => self.range.end.as_ref().is_some_and(|end| row.key >= end.as_bytes()),
-            Direction::Reverse => row.key < self.range.start.as_bytes(),
+        self.key().is_none_or(|key| match self.direction {
+            Direction::Forward => self.range.end.as_ref().is_some_and(|end| key >= end.as_bytes()),
+            Direction::Reverse => key < self.range.start.as_bytes(),
         })
     }
 }

@@ -2,6 +2,9 @@
 //!
 //! The cursor is a path from the root through an index to a row. It ignores key bounds (see `bounded`). A step changes
 //! the path only after all its reads have succeeded, so an error never makes the cursor skip rows.
+//!
+//! The cursor does not read the block of a large row when it arrives there, because the index has the row's key. A row
+//! that is out of range, or hidden by a newer run, thus costs no read.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -12,7 +15,8 @@ use nodenomad_model::time::Timestamp;
 
 use super::block::Block;
 use super::error::RunError;
-use super::format::Section;
+use super::format::{Section, has_single_row};
+use super::lazy::LazyVersion;
 use super::row::Row;
 use super::run::{ReadMode, Run};
 
@@ -31,7 +35,8 @@ pub struct Cursor {
     reader: DataReader,
     root: Position,
     index: Position,
-    data: Position,
+    /// `None` at the only row of a block that has not been read.
+    data: Option<Position>,
     blocks_read: u64,
 }
 
@@ -73,15 +78,36 @@ impl Cursor {
         let mut reader =
             DataReader { run: run.clone(), direction, mode, window: Bytes::new(), window_offset: 0 };
         let index = seek_in(run.index_block(root.row(), mode)?);
-        let data = seek_in(reader.read(&index)?);
+        let data = reader.read_shared(&index)?.map(seek_in);
         let mut cursor = Cursor { reader, root, index, data, blocks_read: 1 };
         let is_at_row = direction == Direction::Forward || are_all_before || cursor.step()?;
         Ok(is_at_row.then_some(cursor))
     }
 
     #[inline]
-    pub fn row(&self) -> Row<'_> {
-        self.data.row()
+    pub fn key(&self) -> &[u8] {
+        self.data.as_ref().unwrap_or(&self.index).row().key
+    }
+
+    /// The current row, whose block is read if necessary.
+    #[inline]
+    pub fn row(&mut self) -> Result<Row<'_>, RunError> {
+        match &mut self.data {
+            Some(data) => Ok(data.row()),
+            unread => Ok(unread.insert(Position { block: self.reader.read(&self.index)?, row: 0 }).row()),
+        }
+    }
+
+    /// The current key and version, without a read if the index outlines the row.
+    #[inline]
+    pub fn lazy_row(&mut self) -> Result<(&[u8], LazyVersion<'static>), RunError> {
+        let DataReader { run, mode, .. } = &self.reader;
+        if self.data.is_none()
+            && let Some(version) = LazyVersion::outlined(run, &self.index.block, self.index.row, *mode)
+        {
+            return Ok((self.key(), version));
+        }
+        self.row().map(|row| (row.key, row.to_version().into()))
     }
 
     /// The number of data blocks that the cursor has visited.
@@ -92,8 +118,10 @@ impl Cursor {
     /// Moves to the next row. Returns false, and stays, if there is none.
     pub fn step(&mut self) -> Result<bool, RunError> {
         let direction = self.reader.direction;
-        if let Some(row) = self.data.next_row(direction) {
-            self.data.row = row;
+        if let Some(data) = &mut self.data
+            && let Some(row) = data.next_row(direction)
+        {
+            data.row = row;
             return Ok(true);
         }
         let (root_row, index) = match self.index.next_row(direction) {
@@ -104,7 +132,7 @@ impl Cursor {
                 (row, Position::first(block, direction))
             }
         };
-        self.data = Position::first(self.reader.read(&index)?, direction);
+        self.data = self.reader.read_shared(&index)?.map(|block| Position::first(block, direction));
         self.index = index;
         self.root.row = root_row;
         self.blocks_read += 1;
@@ -135,6 +163,11 @@ impl Position {
 }
 
 impl DataReader {
+    /// Reads the block that `index` is at, unless the block is known to have only one row.
+    fn read_shared(&mut self, index: &Position) -> Result<Option<Block>, RunError> {
+        (!has_single_row(index.row())).then(|| self.read(index)).transpose()
+    }
+
     /// Reads the block that `index` is at.
     fn read(&mut self, index: &Position) -> Result<Block, RunError> {
         let run = &self.run;
@@ -151,6 +184,6 @@ impl DataReader {
         }
         let in_window = |offset: u64| (offset - self.window_offset) as usize;
         let stored = self.window.slice(in_window(range.start)..in_window(range.end));
-        run.check_child(entry, run.decode(range.start, stored)?)
+        run.check_data(entry, run.decode(range.start, stored)?)
     }
 }

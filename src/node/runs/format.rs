@@ -19,12 +19,15 @@
 //! | block | one row per | the row's key and timestamp | the row's value |
 //! |---|---|---|---|
 //! | data | version | those of the version | that of the version |
-//! | index | data block | those of that block's last row | that block's handle |
+//! | index | data block | those of that block's last row | that block's handle, and any outline |
 //! | root | group | those of the group's last row | the handles of the index block and of any filter block |
 //! | filter | group | empty, and 0 | a Bloom filter of the group's keys (see `filter`) |
 //!
 //! Indexes include timestamps, so a read finds any version of a key with one data block per section. A row that
 //! exceeds the block size gets a data block of its own.
+//!
+//! Format 2 differs from format 1 only in the index entry of such a block. After the handle, the entry has an *outline*
+//! of the row: the row itself with an empty key, and with the length of its value, a u32, in place of the value.
 //!
 //! Codec 0 stores the contents as they are. Codec 1 stores their length as a u32, followed by an LZ4 block. A block's
 //! checksum covers the file's random salt, the block's offset as a u64, the stored contents and the codec. It thus
@@ -41,7 +44,11 @@ use super::block::Block;
 use super::error::Malformed;
 use super::row::Row;
 
-pub const FORMAT: u32 = 1;
+/// The latest format.
+pub const FORMAT: u32 = 2;
+pub const FORMAT_WITHOUT_OUTLINES: u32 = 1;
+/// A larger data block has only one row, in every format.
+pub const SHARED_BLOCK_MAX_BYTES: usize = 16 << 10;
 pub const FOOTER_BYTES: usize = 48;
 /// Bounds what a reader allocates for one block, whether stored or decompressed. It is part of the format.
 pub const BLOCK_MAX_BYTES: usize = 32 << 20;
@@ -70,6 +77,14 @@ pub enum Section {
 pub struct Handle {
     pub offset: u64,
     pub bytes: u32,
+}
+
+/// A row without the bytes of its value. Tombstones have no outline.
+#[derive(PartialEq)]
+pub struct Outline<'a> {
+    /// The row with an empty value.
+    pub head: Row<'a>,
+    pub value_bytes: usize,
 }
 
 /// The end of a file.
@@ -104,6 +119,31 @@ impl Handle {
     fn decode(stored: &mut &[u8]) -> Handle {
         Handle { offset: stored.get_u64_le(), bytes: stored.get_u32_le() }
     }
+}
+
+impl<'a> Outline<'a> {
+    pub fn of(row: Row<'a>) -> Option<Outline<'a>> {
+        Some(Outline { head: Row { value: Some(&[]), ..row }, value_bytes: row.value?.len() })
+    }
+
+    /// The outline in an entry of an index.
+    pub fn in_entry(entry: Row<'a>) -> Option<Outline<'a>> {
+        let stored = Row::decode(entry.value?.get(HANDLE_BYTES..)?)?;
+        let value_bytes = u32::from_le_bytes(stored.value?.try_into().ok()?) as usize;
+        let head = Row { key: entry.key, stamp: entry.stamp, value: Some(&[]), ..stored };
+        Some(Outline { head, value_bytes })
+    }
+
+    pub fn encode(&self, to: &mut Vec<u8>) {
+        let length = (self.value_bytes as u32).to_le_bytes();
+        Row { key: &[], value: Some(&length), ..self.head }.encode(to);
+    }
+}
+
+/// Whether an entry of an index shows that its data block has only one row, whose key is then that of the entry.
+pub fn has_single_row(entry: Row<'_>) -> bool {
+    let is_large = |handle: Handle| handle.bytes as usize > SHARED_BLOCK_MAX_BYTES + TRAILER_BYTES;
+    Outline::in_entry(entry).is_some() || Handle::all_in(entry).next().is_some_and(is_large)
 }
 
 impl Footer {

@@ -11,9 +11,10 @@ use std::cmp::Ordering;
 use nodenomad_model::key::KeyRange;
 
 use super::bounded::{BoundedCursor, BoundedRun};
-use super::cursor::Direction;
+use super::cursor::{Cursor, Direction};
 use super::error::RunError;
 use super::format::Section;
+use super::lazy::LazyVersion;
 use super::row::Row;
 use super::run::ReadMode;
 
@@ -25,7 +26,8 @@ pub struct Merge {
     order: Vec<usize>,
     sections: &'static [Section],
     direction: Direction,
-    has_started: bool,
+    /// Whether the caller has received the current row.
+    is_row_returned: bool,
 }
 
 impl Merge {
@@ -67,8 +69,8 @@ impl Merge {
                 cursors.push(run.cursor(*section, range, direction, mode)?);
             }
         }
-        let mut order = Vec::from_iter((0..cursors.len()).filter(|n| cursors[*n].row().is_some()));
-        let merge = Merge { cursors, order: Vec::new(), sections, direction, has_started: false };
+        let mut order = Vec::from_iter((0..cursors.len()).filter(|n| cursors[*n].key().is_some()));
+        let merge = Merge { cursors, order: Vec::new(), sections, direction, is_row_returned: false };
         order.sort_by(|a, b| merge.compare(*a, *b));
         Ok(Merge { order, ..merge })
     }
@@ -78,15 +80,32 @@ impl Merge {
     /// # Errors
     /// Those of [`Merge::newest`]. A call after an error attempts the same step again.
     pub fn next_row(&mut self) -> Result<Option<Row<'_>>, RunError> {
-        if let Some(&current) = self.order.first().filter(|_| self.has_started) {
+        self.next_with(Cursor::row)
+    }
+
+    /// Like [`Merge::next_row`], but leaves a large value on the disk.
+    ///
+    /// # Errors
+    /// Those of [`Merge::next_row`].
+    pub fn next_lazy(&mut self) -> Result<Option<(&[u8], LazyVersion<'static>)>, RunError> {
+        self.next_with(Cursor::lazy_row)
+    }
+
+    fn next_with<'a, T>(
+        &'a mut self,
+        read: impl FnOnce(&'a mut Cursor) -> Result<T, RunError>,
+    ) -> Result<Option<T>, RunError> {
+        if let Some(&current) = self.order.first().filter(|_| self.is_row_returned) {
             let skips_older = self.sections == [Section::Newest];
             while skips_older && self.order.get(1).is_some_and(|next| self.key(*next) == self.key(current)) {
                 self.advance(1)?;
             }
             self.advance(0)?;
         }
-        self.has_started = true;
-        Ok(self.order.first().and_then(|current| self.cursors[*current].row()))
+        let Some(&current) = self.order.first() else { return Ok(None) };
+        let row = self.cursors[current].current().map(read).transpose();
+        self.is_row_returned = row.is_ok();
+        row
     }
 
     /// The data blocks read so far from all runs but the last, which a full compaction would have saved.
@@ -98,7 +117,7 @@ impl Merge {
     fn advance(&mut self, position: usize) -> Result<(), RunError> {
         let moved = self.order[position];
         self.cursors[moved].advance()?;
-        if self.cursors[moved].row().is_none() {
+        if self.cursors[moved].key().is_none() {
             self.order.remove(position);
             return Ok(());
         }
@@ -117,6 +136,6 @@ impl Merge {
     }
 
     fn key(&self, cursor: usize) -> Option<&[u8]> {
-        self.cursors[cursor].row().map(|row| row.key)
+        self.cursors[cursor].key()
     }
 }

@@ -9,6 +9,7 @@
 //! | open it | [`Run::open`], with the node's [`RunCache`] |
 //! | restrict it to a key range | [`BoundedRun`] |
 //! | read a stack | [`get`], [`Merge`] |
+//! | pass over large values | [`get_lazy`], [`Merge::next_lazy`] |
 //! | copy or scrub a file | [`RunStream`], [`HashCheck`] |
 //! | read the intact blocks of a damaged run | [`SalvagedRun`] |
 //! | decide what to compact | [`policy`] |
@@ -50,6 +51,7 @@ mod format;
 mod description;
 mod cache;
 mod run;
+mod lazy;
 mod writer;
 mod cursor;
 mod bounded;
@@ -59,12 +61,13 @@ mod salvage;
 pub mod policy;
 pub mod fuzzing;
 
-pub use bounded::{BoundedRun, get};
+pub use bounded::{BoundedRun, get, get_lazy};
 pub use cache::{CacheOptions, CacheUsage, RunCache};
 pub use cursor::Direction;
 pub use description::{RunDescription, SectionStats};
 pub use error::RunError;
 pub use format::Section;
+pub use lazy::LazyVersion;
 pub use merge::Merge;
 pub use row::Row;
 pub use run::{ReadContext, ReadMode, Run, RunSource};

@@ -13,7 +13,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 
 use nodenomad_machine::disk::{Disk, DiskFile, is_out_of_descriptors, newer_format_error};
-use nodenomad_model::row::Version;
 use nodenomad_model::time::Timestamp;
 
 use super::block::Block;
@@ -21,7 +20,8 @@ use super::cache::{BlockCache, RunCache, RunId};
 use super::description::RunDescription;
 use super::error::{Malformed, RunError};
 use super::filter::{self, KeyHash};
-use super::format::{self, FOOTER_BYTES, FORMAT, Footer, Handle, Section};
+use super::format::{self, FOOTER_BYTES, FORMAT, Footer, Handle, Outline, Section};
+use super::lazy::LazyVersion;
 use super::row::{Row, SortKey};
 
 /// Where the bytes of a run are.
@@ -122,7 +122,7 @@ impl Run {
         let footer = Footer::decode(&stored).map_err(|why| self.malformed(offset, why))?;
         match footer.format {
             _ if footer.salt != self.description.salt => Err(self.damaged("it holds a different run")),
-            FORMAT => Ok(footer),
+            1..=FORMAT => Ok(footer),
             0 => Err(self.damaged("it has no format number")),
             _ => Err(RunError::Io(newer_format_error())),
         }
@@ -130,30 +130,24 @@ impl Run {
 
     /// The newest version of `key` at or below `at`.
     pub(crate) fn get(
-        &self,
+        self: &Arc<Run>,
         key: &[u8],
         hash: KeyHash,
         at: Timestamp,
         mode: ReadMode,
-    ) -> Result<Option<Version>, RunError> {
+    ) -> Result<Option<LazyVersion<'static>>, RunError> {
         let any_version = (key, Reverse(Timestamp::MAX));
         let Some(group) = self.group_of(Section::Newest, any_version) else { return Ok(None) };
         if !self.may_contain(group, hash, mode)? {
             return Ok(None);
         }
-        let block = self.data_block_of(group, any_version, mode)?;
-        let newest = block.row(block.seek(any_version));
-        if newest.key != key {
-            return Ok(None);
-        }
-        if newest.stamp <= at {
-            return Ok(Some(newest.to_version()));
+        let newest = self.version_in(group, any_version, mode)?;
+        if newest.as_ref().is_none_or(|newest| newest.head().stamp <= at) {
+            return Ok(newest);
         }
         let target = (key, Reverse(at));
         let Some(group) = self.group_of(Section::Older, target) else { return Ok(None) };
-        let block = self.data_block_of(group, target, mode)?;
-        let older = block.row(block.seek(target));
-        Ok((older.key == key).then(|| older.to_version()))
+        self.version_in(group, target, mode)
     }
 
     /// The root's entry for the first group that has a row at or after `target`.
@@ -169,9 +163,22 @@ impl Run {
         filter::may_contain(bits, hash).map_err(|why| self.malformed(handle.offset, why))
     }
 
-    fn data_block_of(&self, group: Row<'_>, target: SortKey<'_>, mode: ReadMode) -> Result<Block, RunError> {
+    /// The first row of a group at or after `target`, if that row has the target's key.
+    fn version_in(
+        self: &Arc<Run>,
+        group: Row<'_>,
+        target: SortKey<'_>,
+        mode: ReadMode,
+    ) -> Result<Option<LazyVersion<'static>>, RunError> {
         let index = self.index_block(group, mode)?;
-        self.data_block(index.row(index.seek(target)), mode)
+        let position = index.seek(target);
+        let entry = index.row(position);
+        if let Some(version) = LazyVersion::outlined(self, &index, position, mode) {
+            return Ok((entry.key == target.0).then_some(version));
+        }
+        let block = self.data_block(entry, mode)?;
+        let row = block.row(block.seek(target));
+        Ok((row.key == target.0).then(|| row.to_version().into()))
     }
 
     pub(crate) fn root(&self, section: Section) -> Option<&Block> {
@@ -185,11 +192,22 @@ impl Run {
 
     /// The block that an entry of an index refers to.
     pub(crate) fn data_block(&self, entry: Row<'_>, mode: ReadMode) -> Result<Block, RunError> {
-        self.check_child(entry, self.block(self.handle(entry)?, &self.context.cache.data, mode)?)
+        self.check_data(entry, self.block(self.handle(entry)?, &self.context.cache.data, mode)?)
+    }
+
+    /// Checks what readers conclude from an index entry without reading its data block.
+    pub(crate) fn check_data(&self, entry: Row<'_>, block: Block) -> Result<Block, RunError> {
+        let differs = |outline| Outline::of(block.last_row()) != Some(outline);
+        if format::has_single_row(entry)
+            && (block.rows() > 1 || Outline::in_entry(entry).is_some_and(differs))
+        {
+            return Err(self.damaged("a large row does not match its index entry"));
+        }
+        self.check_child(entry, block)
     }
 
     /// Checks that a block ends as its parent's entry says, which every seek relies on.
-    pub(crate) fn check_child(&self, entry: Row<'_>, child: Block) -> Result<Block, RunError> {
+    fn check_child(&self, entry: Row<'_>, child: Block) -> Result<Block, RunError> {
         match child.last_row().sort_key() == entry.sort_key() {
             true => Ok(child),
             false => Err(self.damaged("a block does not match its index entry")),

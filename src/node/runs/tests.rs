@@ -25,8 +25,16 @@ mod golden;
 type Model = BTreeMap<Key, Vec<Version>>;
 
 /// Blocks of a few rows, in a file.
-const SMALL: WriterOptions =
-    WriterOptions { block_bytes: 128, group_blocks: 2, compress: false, inline_bytes: 0, write_bytes: 512 };
+const SMALL: WriterOptions = WriterOptions {
+    block_bytes: 128,
+    group_blocks: 2,
+    compress: false,
+    outlines: false,
+    inline_bytes: 0,
+    write_bytes: 512,
+};
+/// Format 2, in which every row counts as large.
+const OUTLINED: WriterOptions = WriterOptions { block_bytes: 1, outlines: true, ..SMALL };
 const LARGE_CACHE: CacheOptions = CacheOptions { data_bytes: 1 << 20, index_bytes: 1 << 20, descriptors: 16 };
 
 struct Rig {
@@ -105,7 +113,17 @@ fn owned(row: Row<'_>) -> (Key, Version) {
 
 fn drain(merge: Result<Merge, RunError>) -> Result<Vec<(Key, Version)>, RunError> {
     let mut merge = merge?;
-    std::iter::from_fn(|| merge.next_row().map(|row| row.map(owned)).transpose()).collect()
+    let mut rows = Vec::new();
+    // Both ways to read a row take turns.
+    while let Some(row) = merge.next_row()? {
+        rows.push(owned(row));
+        let Some((key, lazy)) = merge.next_lazy()? else { break };
+        let bytes = lazy.value_bytes();
+        let version = lazy.load()?.into_owned();
+        assert_eq!(bytes, version.value.as_ref().map_or(0, Bytes::len));
+        rows.push((Key::from_internal(Bytes::copy_from_slice(key)).unwrap(), version));
+    }
+    Ok(rows)
 }
 
 fn all_rows(stack: &[BoundedRun], mode: ReadMode) -> Result<Vec<(Key, Version)>, RunError> {

@@ -18,7 +18,10 @@ use super::block::{Block, BlockBuilder};
 use super::description::RunDescription;
 use super::error::RunError;
 use super::filter::{self, KeyHash};
-use super::format::{self, BLOCK_MAX_BYTES, FORMAT, Footer, Handle, Section, TRAILER_BYTES};
+use super::format::{
+    self, BLOCK_MAX_BYTES, FORMAT, FORMAT_WITHOUT_OUTLINES, Footer, Handle, Outline, SHARED_BLOCK_MAX_BYTES,
+    Section, TRAILER_BYTES,
+};
 use super::row::Row;
 use super::run::RunSource;
 
@@ -31,6 +34,8 @@ pub struct WriterOptions {
     pub group_blocks: usize,
     /// Whether to compress data blocks.
     pub compress: bool,
+    /// Whether to write format 2, whose indexes outline the large rows.
+    pub outlines: bool,
     /// A run below this size gets no file.
     pub inline_bytes: usize,
     /// The file is written in multiples of this size. Aligned pieces are faster to hash and to encrypt.
@@ -81,6 +86,7 @@ impl Default for WriterOptions {
             block_bytes: 4 << 10,
             group_blocks: 128,
             compress: false,
+            outlines: false,
             inline_bytes: 64 << 10,
             write_bytes: 256 << 10,
         }
@@ -90,6 +96,7 @@ impl Default for WriterOptions {
 impl RunWriter {
     /// Starts a run. `path` must not exist, and `salt` must be a new random number.
     pub fn new(disk: Arc<dyn Disk>, path: PathBuf, salt: u64, options: WriterOptions) -> RunWriter {
+        assert!(options.block_bytes <= SHARED_BLOCK_MAX_BYTES, "readers expect one row in a larger block");
         let hasher = blake3::Hasher::new();
         RunWriter {
             options,
@@ -139,7 +146,7 @@ impl RunWriter {
         if writer.block.bytes_with(&row) > self.options.block_bytes {
             writer.end_block();
             if writer.is_group_full(&self.options) {
-                writer.end_group(&mut self.output, self.options.compress)?;
+                writer.end_group(&mut self.output, &self.options)?;
                 self.output.write_aligned(&self.options)?;
             }
         }
@@ -180,9 +187,10 @@ impl RunWriter {
         let RunWriter { options, mut sections, mut output, mut description, last_key, .. } = self;
         for section in &mut sections {
             section.end_block();
-            section.end_group(&mut output, options.compress)?;
+            section.end_group(&mut output, &options)?;
         }
-        let mut footer = Footer { roots: Default::default(), salt: output.salt, format: FORMAT };
+        let format = if options.outlines { FORMAT } else { FORMAT_WITHOUT_OUTLINES };
+        let mut footer = Footer { roots: Default::default(), salt: output.salt, format };
         for (section, handle) in sections.iter_mut().zip(&mut footer.roots) {
             if let Some(root) = section.root.finish() {
                 *handle = output.append(&root, false)?;
@@ -219,10 +227,12 @@ impl SectionWriter {
     }
 
     /// Appends the finished blocks, their index and their filter to the output.
-    fn end_group(&mut self, output: &mut Output, compress: bool) -> Result<(), RunError> {
+    fn end_group(&mut self, output: &mut Output, options: &WriterOptions) -> Result<(), RunError> {
         let mut builder = BlockBuilder::default();
         for block in self.group.drain(..) {
-            add_entry(&mut builder, &block, &[output.append(&block, compress)?]);
+            let is_outlined = options.outlines && block.as_bytes().len() > options.block_bytes;
+            let outline = Outline::of(block.last_row()).filter(|_| is_outlined);
+            add_entry(&mut builder, &block, &[output.append(&block, options.compress)?], outline);
             self.blocks_written += 1;
         }
         self.group_bytes = 0;
@@ -233,15 +243,18 @@ impl SectionWriter {
             handles.push(output.append(&builder.finish().expect("a row was added"), false)?);
             self.keys.clear();
         }
-        add_entry(&mut self.root, &index, &handles);
+        add_entry(&mut self.root, &index, &handles, None);
         Ok(())
     }
 }
 
 /// Adds the entry for `child` to an index or a root.
-fn add_entry(parent: &mut BlockBuilder, child: &Block, handles: &[Handle]) {
+fn add_entry(parent: &mut BlockBuilder, child: &Block, handles: &[Handle], outline: Option<Outline<'_>>) {
     let mut value = Vec::new();
     handles.iter().for_each(|handle| handle.encode(&mut value));
+    if let Some(outline) = outline {
+        outline.encode(&mut value);
+    }
     let last = child.last_row();
     parent.add(&Row::plain(last.key, last.stamp, &value));
 }

@@ -27,6 +27,7 @@ use crate::meta::controller::data_jobs::may_read;
 use crate::meta::controller::schemas::is_visible;
 use crate::meta::view::ClusterMetadata;
 use crate::replica::{PageRequest, ReadRequest};
+use crate::store::Projection;
 use nodenomad_model::access::{Directory, Rule, Verb};
 use nodenomad_model::bulk::needs;
 use nodenomad_model::data_job::{DataJob, grants};
@@ -149,6 +150,7 @@ impl NodeRequestHandler {
             limit: PAGE_MAX_ROWS,
             max_bytes: PAGE_MAX_BYTES,
             reverse: false,
+            projection: Projection::ALL,
         };
         let (page, _) = meta.range(page, request).await.map_err(|error| self.read_failure(error))?;
         Ok(VersionPage { versions: page.rows, next: page.next.map(|key| (key, Timestamp::ZERO)) })

@@ -20,7 +20,7 @@ use nodenomad_net::fault::{Knob, Point, fault, knob};
 use nodenomad_net::future::boxed;
 use nodenomad_net::wire::{self, Failure, FailureCode, reply, request};
 use nodenomad_schema::index::described_rows;
-use nodenomad_store::ScanPage;
+use nodenomad_store::{Projection, ScanPage};
 
 use super::NodeRequestHandler;
 use super::failures::{HandlerResult, failure, forbidden, invalid};
@@ -246,6 +246,7 @@ impl NodeRequestHandler {
             },
             max_bytes: knob(Knob::ReplyBytes, max_bytes),
             reverse: req.reverse,
+            projection: Projection { keys_only: req.keys_only, known: Some(Timestamp(req.known)) },
         };
         let replica = self.shard(req.shard)?;
         if which == wire::Rows::All {
@@ -273,12 +274,8 @@ impl NodeRequestHandler {
             !is_secret(key) && is_wanted(found.kind) && !self.has_outlived_class_ttl(key, found, &request)
         });
         let to_wire = |(key, version): (Key, Version)| {
-            let value_len = match version.kind {
-                _ if version.stamp.0 <= req.known => 0,
-                _ if !req.keys_only => usize::MAX,
-                RowKind::Collection => 1,
-                RowKind::Value | RowKind::Page => 0,
-            };
+            // The first byte of a collection's head states its type.
+            let value_len = if req.keys_only { 1 } else { usize::MAX };
             let value = version.value.map(|value| value.slice(..value.len().min(value_len)));
             row(&key, Version { value, ..version })
         };

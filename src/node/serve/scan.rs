@@ -122,7 +122,12 @@ impl NodeRequestHandler {
         let mut scan = PageScan {
             replica,
             ranges,
-            options: ScanOptions { at: request.at, live_at, limit: 0, max_bytes: 0, reverse: req.reverse },
+            options: ScanOptions {
+                at: request.at,
+                live_at,
+                reverse: req.reverse,
+                ..ScanOptions::newest(0, 0)
+            },
             class_expiry: is_weak.then(|| (self.view.classes(), self.clock.peek())),
             builder: if observed.is_some() {
                 PageBuilder::observing(program)

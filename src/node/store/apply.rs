@@ -26,6 +26,7 @@ use super::error::{FailedEarlier, StoreError};
 use super::fault;
 use super::handle::{Applier, ReadView, Shared, Store, holders, summary};
 use super::memtable::Memtable;
+use super::read::Projection;
 
 /// Maximum number of rows that are published at once, unless a single entry has more. Bounds how long readers
 /// wait.
@@ -340,10 +341,9 @@ fn is_permanent(version: &Version) -> bool {
     version.value.is_some() && version.expires_at.is_none()
 }
 
-impl Rows for WriteBuffer<'_> {
-    type Error = EngineError;
-
-    fn newest(&self, key: &Key) -> Result<Option<Version>, EngineError> {
+impl WriteBuffer<'_> {
+    /// The newest version of `key`. The projection applies only to a version that is not in memory.
+    fn read(&self, key: &Key, projection: Projection) -> Result<Option<Version>, EngineError> {
         let mut index = self.index.borrow_mut();
         while let Some((written, _)) = self.written.get(index.indexed) {
             let n = index.indexed;
@@ -361,7 +361,19 @@ impl Rows for WriteBuffer<'_> {
             }
             view.snapshot.clone()
         };
-        self.shared.read_for_apply(&snapshot, key)
+        self.shared.read_for_apply(&snapshot, key, projection)
+    }
+}
+
+impl Rows for WriteBuffer<'_> {
+    type Error = EngineError;
+
+    fn newest(&self, key: &Key) -> Result<Option<Version>, EngineError> {
+        self.read(key, Projection::ALL)
+    }
+
+    fn newest_without_value(&self, key: &Key) -> Result<Option<Version>, EngineError> {
+        self.read(key, Projection::NO_VALUES)
     }
 
     fn exists_permanently(&self, key: &Key) -> Result<bool, EngineError> {
@@ -369,7 +381,7 @@ impl Rows for WriteBuffer<'_> {
         if known.contains(key.as_bytes()) {
             return Ok(true);
         }
-        let exists = self.newest(key)?.as_ref().is_some_and(is_permanent);
+        let exists = self.newest_without_value(key)?.as_ref().is_some_and(is_permanent);
         if exists {
             known.insert(key.as_bytes());
         }

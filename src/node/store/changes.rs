@@ -1,25 +1,29 @@
 //! Change feed queries, answered from the change cache or, if the cache does not reach back far enough, by
-//! scanning all versions.
+//! scanning all versions into a `backlog`.
 //!
 //! A query returns all changes of a key range between two timestamps, or the earliest of them. The caller
 //! supplies the resolved timestamp, which this module does not know.
 
+use std::collections::VecDeque;
 use std::convert::Infallible;
-use std::ops::ControlFlow;
 
 use nodenomad_model::feed::{
     Change, ChangeKind, ChangePage, ChangePageBuilder, VersionPage, VersionPageBuilder, VersionQuery,
-    changes_of,
+    changes_of, version_bytes,
 };
 use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::row::Version;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::fault::{Knob, knob};
+use nodenomad_runs::LazyVersion;
 
-use super::engine::EngineError;
+use super::backlog::BacklogScope;
+use super::engine::{EngineError, HistoryScan, load};
 use super::error::StoreError;
 use super::feed::{ChangeCache, ChangeListener, FeedPosition, is_single_key};
 use super::handle::{ReadView, Store};
 use super::memtable::Memtable;
+use super::read::Projection;
 use super::store_snapshot::{StoreSnapshot, has_expiries, has_newer};
 use super::writer::Snapshot;
 
@@ -74,7 +78,8 @@ impl Store {
             CacheLookup::Hit(mut earliest, expiries) => {
                 for (end, key) in expiries {
                     // The version may have been replaced before it expired.
-                    if self.get(&key, Some(end))?.is_some_and(|version| version.expires_at == Some(end)) {
+                    let version = self.get_with(&key, Some(end), Projection::NO_VALUES)?;
+                    if version.is_some_and(|version| version.expires_at == Some(end)) {
                         earliest.add(Change::expired(&key, end));
                     }
                 }
@@ -91,12 +96,12 @@ impl Store {
     /// The same as for [`Store::changes`].
     pub async fn versions_between(&self, query: VersionQuery) -> Result<VersionPage, StoreError> {
         self.shared.check_usable()?;
-        let mut first =
-            VersionPageBuilder::new(query.clone(), knob(Knob::ChangePageBytes, SCANNED_PAGE_BYTES));
+        let page_bytes = knob(Knob::ChangePageBytes, SCANNED_PAGE_BYTES);
+        let mut first = VersionPageBuilder::new(query.clone(), page_bytes);
         let Some(file) = self.versions_in_memory(&query, &mut first)? else { return Ok(first.page()) };
         let page = self.shared.exec.blocking(move || {
-            for rows in file.versions(&query.range, Some(query.after))? {
-                first.walk(rows.map(|row| row.map(|(key, version, _)| (key, version))))?;
+            for rows in file.versions_lazy(&query.range, Some(query.after))? {
+                first.walk(page_candidates(rows, &query, page_bytes))?;
             }
             Ok(first.page())
         });
@@ -154,8 +159,9 @@ impl Store {
         };
         let mut pending_changes = self.shared.feed.with_active_cache(inspect).unwrap_or_default();
         if is_single_key(range) {
-            let newest = self.get(&range.start, None)?.and_then(|version| version.expires_at);
-            pending_changes.next_expiry = newest.filter(|end| *end > resolved);
+            let newest = self.get_with(&range.start, None, Projection::NO_VALUES)?;
+            pending_changes.next_expiry =
+                newest.and_then(|version| version.expires_at).filter(|end| *end > resolved);
         }
         Ok(pending_changes)
     }
@@ -215,33 +221,105 @@ impl Store {
         Ok(())
     }
 
-    /// Answers `query` by scanning all versions in its range.
+    /// Answers `query` from a backlog, for which it scans all versions in the range if necessary.
     async fn scan_changes(&self, query: &ChangeQuery) -> Result<ChangePage, StoreError> {
-        let snapshot = self.snapshot()?;
-        if query.after < Timestamp(snapshot.state.watermark) {
-            return Err(StoreError::BelowWatermark { watermark: Timestamp(snapshot.state.watermark) });
-        }
+        let store = self.clone();
         let query = query.clone();
-        let page = self.shared.exec.blocking(move || snapshot.changes(&query));
-        page.await.map_err(|error| self.shared.classify_error(error))
+        self.shared.exec.blocking(move || store.with_values(store.backlog_page(&query)?, query.after)).await
+    }
+
+    fn backlog_page(&self, query: &ChangeQuery) -> Result<ChangePage, StoreError> {
+        let ChangeQuery { after, upto, .. } = *query;
+        let backlogs = &self.shared.feed.budget.backlogs;
+        let page_bytes = knob(Knob::ChangePageBytes, SCANNED_PAGE_BYTES);
+        let scope =
+            BacklogScope { store: self.shared.feed.store_id, range: query.range.clone(), after, upto };
+        self.shared.check_usable()?;
+        self.shared.view.read().check_watermark(Some(after))?;
+        if let Some(page) = backlogs.page(&scope, page_bytes) {
+            return Ok(page);
+        }
+        let snapshot = self.snapshot()?;
+        let watermark = Timestamp(snapshot.state.watermark);
+        if after < watermark {
+            return Err(StoreError::BelowWatermark { watermark });
+        }
+        let Some(own) = &snapshot.range else { return Ok(ChangePage { changes: Vec::new(), settled: upto }) };
+        // The backlog must not claim keys that the shard gains later.
+        let mut backlog = backlogs.builder(BacklogScope { range: own.intersection(&query.range), ..scope });
+        snapshot
+            .for_each_change(&query.range, (after, upto), |change, value_bytes| {
+                backlog.add(&change, value_bytes)
+            })
+            .map_err(|error| self.shared.classify_error(error))?;
+        Ok(backlogs.start(backlog.finish(), page_bytes))
+    }
+
+    /// Looks up the values for the puts of a backlog's page, which starts after `after`.
+    fn with_values(&self, mut page: ChangePage, after: Timestamp) -> Result<ChangePage, StoreError> {
+        for change in page.changes.iter_mut().filter(|change| matches!(change.kind, ChangeKind::Put { .. })) {
+            match self.get(&change.key, Some(change.stamp))? {
+                Some(version) if version.stamp == change.stamp => *change = Change::of(&change.key, &version),
+                // The key has moved to another shard, which the caller finds when it checks the bounds.
+                _ => return Ok(ChangePage { changes: Vec::new(), settled: after }),
+            }
+        }
+        Ok(page)
     }
 }
 
-impl StoreSnapshot {
-    /// Returns the changes that `query` selects.
-    fn changes(&self, query: &ChangeQuery) -> Result<ChangePage, EngineError> {
-        let mut earliest =
-            ChangePageBuilder::new(query.upto, knob(Knob::ChangePageBytes, SCANNED_PAGE_BYTES));
-        self.for_each_change(&query.range, (query.after, query.upto), |change| earliest.add(change))?;
-        Ok(earliest.page())
-    }
+/// The versions of `rows` that can belong on the first page of `query`, with their values.
+///
+/// A page has the oldest versions of a key, but the file has the newest first. Only the oldest matching versions of each
+/// key are loaded: enough to overflow the page, so that the page ends before the omitted ones. Versions that do not match
+/// pass without their large values, because the page counts them to bound its work.
+fn page_candidates<'a>(
+    rows: HistoryScan<'a, LazyVersion<'static>>,
+    query: &'a VersionQuery,
+    page_bytes: usize,
+) -> impl Iterator<Item = Result<(Key, Version), EngineError>> + 'a {
+    let size = |(key, version): &(Key, LazyVersion<'_>)| {
+        version_bytes(key, &version.without_value()) + version.value_bytes()
+    };
+    let mut rows = rows.peekable();
+    // The matching versions of one key, newest first.
+    let mut oldest: VecDeque<(Key, LazyVersion<'static>)> = VecDeque::new();
+    let mut bytes = 0;
+    std::iter::from_fn(move || {
+        while let Some(row) = rows
+            .next_if(|row| row.as_ref().ok().zip(oldest.front()).is_none_or(|(row, held)| row.0 == held.0))
+        {
+            let (key, version, _) = match row {
+                Ok(row) => row,
+                Err(error) => return Some(Err(error)),
+            };
+            let stamp = version.head().stamp;
+            if stamp <= query.after
+                || stamp > query.upto
+                || (&key, stamp) < (&query.range.start, query.start_stamp)
+            {
+                return Some(Ok((key, version.head().clone())));
+            }
+            let row = (key, version);
+            bytes += size(&row);
+            oldest.push_back(row);
+            while oldest.len() > 2 && bytes - size(&oldest[0]) > page_bytes {
+                bytes -= size(&oldest[0]);
+                oldest.pop_front();
+            }
+        }
+        let (key, version) = oldest.pop_back().inspect(|row| bytes -= size(row))?;
+        Some(load(version).map(|version| (key, version)))
+    })
+}
 
+impl StoreSnapshot {
     /// Returns the earliest expirations later than `after`.
     fn expiries(&self, after: Timestamp) -> Result<ChangePage, EngineError> {
         let mut earliest =
             ChangePageBuilder::new(Timestamp::MAX, knob(Knob::ExpiryPageBytes, EXPIRY_PAGE_BYTES));
         let all = KeyRange::new(Key::FIRST, None);
-        self.for_each_change(&all, (after, Timestamp::MAX), |change| {
+        self.for_each_change(&all, (after, Timestamp::MAX), |change, _| {
             if change.kind == ChangeKind::Expired {
                 earliest.add(change);
             }
@@ -249,18 +327,22 @@ impl StoreSnapshot {
         Ok(earliest.page())
     }
 
+    /// Emits each change without its value, but with the size of that value.
     fn for_each_change(
         &self,
         range: &KeyRange,
         stamps: (Timestamp, Timestamp),
-        mut emit: impl FnMut(Change),
+        mut emit: impl FnMut(Change, usize),
     ) -> Result<(), EngineError> {
         let Some(own) = &self.range else { return Ok(()) };
-        self.for_each_newer(&own.intersection(range), stamps.0, |key, versions| {
-            let versions = versions.iter().map(|(version, until)| (&**version, *until));
-            changes_of(key, versions, stamps, &mut emit);
-            ControlFlow::Continue(())
-        })
+        let mut rows = self.change_cursor(&own.intersection(range), stamps.0)?;
+        while let Some(key) = rows.next_key()? {
+            while let Some((version, until)) = rows.next_version()? {
+                let emit = |change| emit(change, version.value_bytes());
+                changes_of(&key, std::iter::once((&version.without_value(), until)), stamps, emit);
+            }
+        }
+        Ok(())
     }
 }
 

@@ -4,10 +4,9 @@
 //! a bounded number of memtable keys and looks old versions up by key. The two share only the iterators over a single
 //! layer, so a fault in merging, paging or choosing a version makes them disagree.
 
-use std::ops::ControlFlow;
-
 use nodenomad_model::checksum::Checksum;
 use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::row::Version;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::fault::{Knob, knob};
 
@@ -62,23 +61,25 @@ impl StoreSnapshot {
     ) -> Result<ChecksumPage, EngineError> {
         let (mut page, mut keys_left, mut bytes) =
             (ChecksumPage::default(), knob(Knob::ChecksumKeys, KEYS_MAX), 0);
-        self.for_each_stored(range, at, |key, versions| {
+        let mut rows = self.cursor(range, at)?;
+        while let Some(key) = rows.next_key()? {
             if keys_left == 0 || bytes >= BYTES_MAX {
-                page.next = Some(key.clone());
-                return ControlFlow::Break(());
+                page.next = Some(key.into_owned());
+                break;
             }
             keys_left -= 1;
             bytes += key.as_bytes().len();
-            if let Some((version, _)) = versions.iter().find(|(version, _)| version.stamp <= at)
-                && let Some(value) = version.live_at(at)
-            {
-                bytes += value.len();
-                let value = (version.stamp > known).then_some(&value[..]);
-                let expires_at_ms = version.expires_at.map(Timestamp::ms);
-                page.checksum += Checksum::of_row(key, version.stamp, expires_at_ms, version.kind, value);
+            while let Some((version, _)) = rows.next_version()? {
+                let Version { stamp, expires_at, kind, .. } = *version.head();
+                if stamp <= at && version.head().live_at(at).is_some() {
+                    bytes += version.value_bytes();
+                    let loaded = (stamp > known).then(|| version.load()).transpose()?;
+                    let value = loaded.as_ref().and_then(|version| version.value.as_deref());
+                    page.checksum +=
+                        Checksum::of_row(&key, stamp, expires_at.map(Timestamp::ms), kind, value);
+                }
             }
-            ControlFlow::Continue(())
-        })?;
+        }
         Ok(page)
     }
 }

@@ -11,21 +11,26 @@
 //! A log entry can request a digest from all replicas, so that they hash the same log position
 //! ([`Store::digest_report`]).
 
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use prost::Message;
 
+use nodenomad_model::feed::version_bytes;
 use nodenomad_model::job::verify::DigestReport;
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire;
+use nodenomad_net::fault::{Knob, knob};
+use nodenomad_runs::LazyVersion;
 
 use super::engine::EngineError;
 use super::error::StoreError;
 use super::handle::{Applier, Shared, Store};
 use super::record::{self, VersionHeader};
 use super::store_snapshot::StoreSnapshot;
+
+/// Bytes of the versions of one key that a digest holds in memory while it counts them.
+const VERSION_BUFFER_BYTES: usize = 1 << 20;
 
 /// The digest of a shard's contents at one log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -117,16 +122,37 @@ impl StoreSnapshot {
         content: &mut BufferedHasher<'_>,
     ) -> Result<u64, EngineError> {
         let mut keys = 0;
-        self.for_each(range, watermark, |key, versions| {
+        let mut rows = self.cursor(range, watermark)?;
+        let mut buffered = Vec::new();
+        let buffer_bytes = knob(Knob::ScanBytes, VERSION_BUFFER_BYTES);
+        while let Some(key) = rows.next_key()? {
+            // The number of versions precedes them in the hash, so a history that exceeds the buffer is read twice.
+            let mut count = 0;
+            let mut bytes = 0;
+            while let Some((version, _)) = rows.next_version()? {
+                count += 1;
+                if bytes < buffer_bytes {
+                    bytes += version_bytes(&key, version.head());
+                    buffered.push(version);
+                }
+            }
+            if count == 0 {
+                continue;
+            }
             keys += 1;
             content.add(|to| to.extend_from_slice(key.as_bytes()));
-            content.bytes.extend_from_slice(&(versions.len() as u64).to_be_bytes());
-            for (version, _) in versions {
-                let value = version.value.as_deref().unwrap_or_default();
-                content.add(|to| record::encode(&VersionHeader::of(version), value, to));
+            content.bytes.extend_from_slice(&(count as u64).to_be_bytes());
+            if buffered.len() == count {
+                buffered.drain(..).try_for_each(|version| content.add_version(version))?;
+                continue;
             }
-            ControlFlow::Continue(())
-        })?;
+            buffered.clear();
+            let mut again = self.cursor(&KeyRange::of(&key), watermark)?;
+            again.next_key()?;
+            while let Some((version, _)) = again.next_version()? {
+                content.add_version(version)?;
+            }
+        }
         Ok(keys)
     }
 
@@ -170,6 +196,13 @@ impl BufferedHasher<'_> {
             self.bytes.drain(..whole);
             self.throttle.iter_mut().for_each(|throttle| throttle());
         }
+    }
+
+    fn add_version(&mut self, version: LazyVersion<'_>) -> Result<(), EngineError> {
+        let version = version.load()?;
+        let value = version.value.as_deref().unwrap_or_default();
+        self.add(|to| record::encode(&VersionHeader::of(&version), value, to));
+        Ok(())
     }
 
     fn finish(mut self) -> [u8; 32] {

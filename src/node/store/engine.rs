@@ -12,9 +12,10 @@ use nodenomad_machine::disk::{is_out_of_descriptors, is_out_of_space};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::Version;
 use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::ClusterVersion;
 use nodenomad_model::wire;
 use nodenomad_net::fault::ExtraBug;
-use nodenomad_runs::RunError;
+use nodenomad_runs::{LazyVersion, RunError};
 
 use super::memtable::Memtable;
 use super::record::{BadRecord, FileHeader, without_dedup_entries};
@@ -23,11 +24,11 @@ use super::record::{BadRecord, FileHeader, without_dedup_entries};
 pub type BoxError = Box<dyn Error + Send + Sync>;
 
 /// Rows in key order, read from a snapshot.
-pub type RowScan<'a> = Box<dyn Iterator<Item = Result<(Key, Version), EngineError>> + Send + 'a>;
+pub type RowScan<'a, V = Version> = Box<dyn Iterator<Item = Result<(Key, V), EngineError>> + Send + 'a>;
 /// Versions in key order, newest first within a key. Each comes with the timestamp at which it was replaced, or with
 /// `Timestamp::MAX` if that follows from the other versions.
-pub type HistoryScan<'a> =
-    Box<dyn Iterator<Item = Result<(Key, Version, Timestamp), EngineError>> + Send + 'a>;
+pub type HistoryScan<'a, V = Version> =
+    Box<dyn Iterator<Item = Result<(Key, V, Timestamp), EngineError>> + Send + 'a>;
 
 /// An error from reading or writing a shard's file.
 #[derive(Debug, thiserror::Error)]
@@ -65,6 +66,10 @@ impl FrozenState {
         Timestamp(self.state.highest_stamp)
     }
 
+    pub fn version(&self) -> ClusterVersion {
+        ClusterVersion::from_wire(self.state.version)
+    }
+
     /// Returns `header` with this state in place of its own.
     pub fn header(&self, header: FileHeader) -> FileHeader {
         FileHeader {
@@ -78,6 +83,8 @@ impl FrozenState {
 }
 
 /// A consistent read snapshot of the file.
+///
+/// The lazy form of each read leaves large values on the disk until they are needed, which only sorted runs can do.
 pub trait ReadSnapshot: Send + Sync + 'static {
     fn header(&self) -> &FileHeader;
 
@@ -94,9 +101,6 @@ pub trait ReadSnapshot: Send + Sync + 'static {
     /// The newest version of `key`, or the newest one at or below `at`.
     fn get(&self, key: &Key, at: Option<Timestamp>) -> Result<Option<Version>, EngineError>;
 
-    /// The replaced version of `key` that was current at `at`.
-    fn replaced(&self, key: &Key, at: Timestamp) -> Result<Option<Version>, EngineError>;
-
     /// The newest versions of the keys in `range`, in descending order if `reverse` is set.
     fn scan<'a>(&'a self, range: &KeyRange, reverse: bool) -> Result<RowScan<'a>, EngineError>;
 
@@ -110,6 +114,39 @@ pub trait ReadSnapshot: Send + Sync + 'static {
         range: &KeyRange,
         changed_after: Option<Timestamp>,
     ) -> Result<Vec<HistoryScan<'a>>, EngineError>;
+
+    fn get_lazy(
+        &self,
+        key: &Key,
+        at: Option<Timestamp>,
+    ) -> Result<Option<LazyVersion<'static>>, EngineError> {
+        Ok(self.get(key, at)?.map(LazyVersion::from))
+    }
+
+    fn scan_lazy<'a>(
+        &'a self,
+        range: &KeyRange,
+        reverse: bool,
+    ) -> Result<RowScan<'a, LazyVersion<'static>>, EngineError> {
+        Ok(Box::new(self.scan(range, reverse)?.map(|row| row.map(|(key, version)| (key, version.into())))))
+    }
+
+    fn versions_lazy<'a>(
+        &'a self,
+        range: &KeyRange,
+        changed_after: Option<Timestamp>,
+    ) -> Result<Vec<HistoryScan<'a, LazyVersion<'static>>>, EngineError> {
+        let lazy = |rows: HistoryScan<'a>| -> HistoryScan<'a, LazyVersion<'static>> {
+            Box::new(rows.map(|row| row.map(|(key, version, until)| (key, version.into(), until))))
+        };
+        Ok(self.versions(range, changed_after)?.into_iter().map(lazy).collect())
+    }
+}
+
+/// Reads the value of a version, unless it is in memory already.
+#[inline]
+pub fn load(version: LazyVersion<'_>) -> Result<Version, EngineError> {
+    Ok(version.load()?.into_owned())
 }
 
 impl From<RunError> for EngineError {

@@ -23,6 +23,8 @@ use nodenomad_model::row::{RowKind, Version};
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::fault::{Knob, knob};
 
+use super::backlog::Backlogs;
+
 /// Maximum size of one shard's change cache, in bytes.
 pub const CHANGE_CACHE_MAX_BYTES: usize = 8 << 20;
 /// The lower limit that applies while the node's caches together exceed their budget.
@@ -41,11 +43,13 @@ pub struct FeedBudget {
     used_bytes: Arc<AtomicUsize>,
     /// Past this total, each shard keeps only [`CHANGE_CACHE_REDUCED_BYTES`].
     limit_bytes: usize,
+    /// They have a limit of the same size.
+    pub(super) backlogs: Arc<Backlogs>,
 }
 
 impl FeedBudget {
     pub fn new(limit_bytes: usize) -> FeedBudget {
-        FeedBudget { used_bytes: Arc::default(), limit_bytes }
+        FeedBudget { used_bytes: Arc::default(), limit_bytes, backlogs: Arc::new(Backlogs::new(limit_bytes)) }
     }
 }
 
@@ -61,7 +65,9 @@ pub(super) struct ChangeFeed {
     state: Mutex<FeedState>,
     /// Held during a scan for expiry times.
     pub expiry_scan: tokio::sync::Mutex<()>,
-    budget: FeedBudget,
+    pub budget: FeedBudget,
+    /// Identifies this store's backlogs.
+    pub store_id: u64,
 }
 
 #[derive(Default)]
@@ -139,6 +145,7 @@ impl ChangeFeed {
             is_active: AtomicBool::new(false),
             state,
             expiry_scan: tokio::sync::Mutex::default(),
+            store_id: budget.backlogs.new_store_id(),
             budget,
         })
     }

@@ -155,7 +155,10 @@ impl Memtable {
     }
 
     /// The keys within `range`, in order.
-    pub fn range(&self, range: &KeyRange) -> impl DoubleEndedIterator<Item = (&Key, &VersionChain)> {
+    pub fn range<'a>(
+        &'a self,
+        range: &KeyRange,
+    ) -> impl DoubleEndedIterator<Item = (&'a Key, &'a VersionChain)> + use<'a> {
         // An empty range may have its start after its end, which makes `BTreeMap::range` panic.
         let bounds = (!range.is_empty()).then(|| {
             let end = range

@@ -5,51 +5,38 @@
 //! bounds, where reads do not see them and sweeps skip them. They must not mix with stale rows in the same
 //! range, so ingestion may start only after every replica has removed such rows (`replica::cleanup`).
 
-use std::ops::ControlFlow;
-
 use nodenomad_model::evaluate::to_row;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire;
 
+use super::engine::EngineError;
 use super::error::StoreError;
 use super::handle::{ReadView, Store};
 use super::record;
+use super::store_snapshot::StoreSnapshot;
+
+/// All versions of a key are exported in one log entry, and no entry is larger than this.
+const KEY_HISTORY_MAX_BYTES: usize = 32 << 20;
 
 impl Store {
     /// Exports about `chunk_bytes` of the rows after the key `after`, or from the first key if it is `None`.
     /// Returns at least one key if any remains. The last chunk also carries the rest of the replicated state.
     ///
     /// # Errors
-    /// The same as for [`Store::digest`].
+    /// `Mismatch` if the versions of one key exceed any log entry, and the errors of [`Store::digest`].
     pub async fn export_chunk(
         &self,
         after: Option<Key>,
         chunk_bytes: usize,
     ) -> Result<wire::Ingest, StoreError> {
         let snapshot = self.snapshot()?;
-        let shared = self.shared.clone();
-        let chunk = shared.exec.blocking(move || {
-            let version = snapshot.state.version;
-            let Some(own) = snapshot.range.clone() else { return Ok(wire::Ingest::default()) };
-            let start = after.as_ref().map_or(own.start, Key::successor);
-            let watermark = Timestamp(snapshot.state.watermark);
-            let (mut rows, mut bytes, mut is_last) = (Vec::new(), 0, true);
-            snapshot.for_each(&KeyRange::new(start, own.end), watermark, |key, versions| {
-                if bytes >= chunk_bytes {
-                    is_last = false;
-                    return ControlFlow::Break(());
-                }
-                let versions: Vec<_> = versions.iter().rev().map(|(version, _)| to_row(version)).collect();
-                bytes += versions.iter().map(|of| key.as_bytes().len() + of.value.len()).sum::<usize>();
-                rows.push(wire::Row { key: key.to_bytes(), versions });
-                ControlFlow::Continue(())
-            })?;
-            let after = after.map(|after| after.to_bytes()).unwrap_or_default();
-            let rest = is_last.then_some(snapshot.state);
-            Ok(wire::Ingest { attempt: 0, after, rows, rest, version })
-        });
-        chunk.await.map_err(|error| self.shared.classify_error(error))
+        let chunk = self.shared.exec.blocking(move || snapshot.export_chunk(after, chunk_bytes)).await;
+        chunk.map_err(|error| self.shared.classify_error(error))?.ok_or_else(|| {
+            StoreError::Mismatch(
+                "a key has too much history for one log entry, until its old versions expire".into(),
+            )
+        })
     }
 
     /// Computes a digest of the rows in `range`, including rows outside the shard's bounds, as reads at or
@@ -89,6 +76,43 @@ impl Store {
         let flushed = view.snapshot.header().state.as_ref();
         let is_behind = is_settled && !flushed.is_none_or(record::is_settled);
         is_behind || view.state.range.as_ref().is_some_and(|own| view.has_unflushed_bounds(own))
+    }
+}
+
+impl StoreSnapshot {
+    /// Returns `None` if a key has too much history.
+    fn export_chunk(
+        &self,
+        after: Option<Key>,
+        chunk_bytes: usize,
+    ) -> Result<Option<wire::Ingest>, EngineError> {
+        let Some(own) = self.range.clone() else { return Ok(Some(wire::Ingest::default())) };
+        let range = KeyRange::new(after.as_ref().map_or(own.start, Key::successor), own.end);
+        let after = after.map(|after| after.to_bytes()).unwrap_or_default();
+        let mut chunk = wire::Ingest { after, version: self.state.version, ..wire::Ingest::default() };
+        let mut rows = self.cursor(&range, Timestamp(self.state.watermark))?;
+        let mut bytes = 0;
+        while let Some(key) = rows.next_key()? {
+            let mut history = Vec::new();
+            let mut history_bytes = 0;
+            while let Some((version, _)) = rows.next_version()? {
+                if bytes >= chunk_bytes {
+                    return Ok(Some(chunk));
+                }
+                history_bytes += size_of::<Timestamp>() + version.value_bytes();
+                if history_bytes > KEY_HISTORY_MAX_BYTES {
+                    return Ok(None);
+                }
+                history.push(version);
+            }
+            let mut versions = Vec::with_capacity(history.len());
+            for version in history.into_iter().rev() {
+                bytes += key.as_bytes().len() + version.value_bytes();
+                versions.push(to_row(&*version.load()?));
+            }
+            chunk.rows.extend((!versions.is_empty()).then(|| wire::Row { key: key.to_bytes(), versions }));
+        }
+        Ok(Some(wire::Ingest { rest: Some(self.state.clone()), ..chunk }))
     }
 }
 

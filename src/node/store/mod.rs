@@ -57,6 +57,9 @@
 //!   `tests::large_values::pieces_are_removed_with_the_last_version_that_references_them`.
 //! - Keys outside the shard's bounds are invisible: guarded by
 //!   `tests::versions::keys_outside_the_shard_are_invisible`.
+//! - A reader loads only the large values that it needs, and its memory does not grow with the number of versions of a
+//!   key: guarded by `tests::read_costs::work_on_keys_reads_no_large_value`,
+//!   `tests::read_costs::no_readers_memory_grows_with_the_versions_of_a_key`.
 //! - The change feed delivers every change that a scan of all versions would find: guarded by
 //!   `tests::feeds::change_feed_matches_the_model`.
 //!
@@ -121,6 +124,7 @@ mod legacy;
 mod lsm;
 
 mod error;
+mod backlog;
 mod feed;
 mod deletions;
 mod expiring_hashes;
@@ -131,6 +135,7 @@ mod stats;
 mod apply;
 mod prefetch;
 mod copy;
+mod version_cursor;
 mod store_snapshot;
 mod changes;
 mod checksum;
@@ -168,7 +173,7 @@ pub use lsm::directory::{RUN_SUFFIX, RunLayout, RunOptions};
 pub use lsm::snapshot::RunStats;
 pub use nodenomad_runs::policy::Policy as CompactionPolicy;
 pub use nodenomad_runs::{CacheUsage, WriterOptions};
-pub use read::{RecentChanges, ScanOptions, ScanPage};
+pub use read::{Projection, RecentChanges, ScanOptions, ScanPage};
 pub use recovered_file::write_recovered_file;
 pub use rewrite::FlushKind;
 pub use scrub::ScrubbedPart;

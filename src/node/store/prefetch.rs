@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use futures_util::StreamExt;
 use prost::Message;
 
-use nodenomad_model::evaluate::keys_read_by;
+use nodenomad_model::evaluate::reads_of;
 use nodenomad_model::key::Key;
 use nodenomad_model::row::Version;
 use nodenomad_model::wire;
@@ -17,6 +17,7 @@ use nodenomad_model::wire;
 use super::apply::{CommittedEntry, CommittedPayload};
 use super::engine::{EngineError, ReadSnapshot};
 use super::handle::{Shared, Store};
+use super::read::Projection;
 use super::writer::Snapshot;
 
 /// How many batches are prefetched after one wait for the disk.
@@ -34,17 +35,20 @@ impl Store {
     /// Reads the keys that applying `entries` may read. Errors are left for [`Store::apply`] to report, but a
     /// corrupt block marks the store as damaged, as in any read.
     pub async fn prefetch(&self, entries: &[CommittedEntry]) {
-        let mut keys: Vec<Key> = Vec::new();
+        let mut keys: Vec<(Key, bool)> = Vec::new();
         for entry in entries {
             if let CommittedPayload::Normal(bytes) = &entry.payload
                 && let Ok(wire::Entry { kind: Some(wire::entry::Kind::Batch(mut batch)), .. }) =
                     wire::Entry::decode(bytes.clone())
             {
                 batch.steps.iter_mut().for_each(|step| self.shared.drop_cached_checks(step));
-                keys.extend(keys_read_by(&batch));
+                keys.extend(reads_of(&batch));
             }
         }
-        let read = |key: Key| async move { _ = self.prefetch_key(&key).await };
+        let read = |(key, needs_value): (Key, bool)| async move {
+            let projection = if needs_value { Projection::ALL } else { Projection::NO_VALUES };
+            _ = self.prefetch_key(&key, projection).await;
+        };
         futures_util::stream::iter(keys).for_each_concurrent(CONCURRENT_READS, read).await;
     }
 }
@@ -65,15 +69,23 @@ impl Shared {
     }
 
     /// Reads the newest version of `key` for `apply`, and starts prefetching if that waits for the disk. Blocks.
-    pub(super) fn read_for_apply(&self, file: &Snapshot, key: &Key) -> Result<Option<Version>, EngineError> {
+    pub(super) fn read_for_apply(
+        &self,
+        file: &Snapshot,
+        key: &Key,
+        projection: Projection,
+    ) -> Result<Option<Version>, EngineError> {
+        let read = |file: &dyn ReadSnapshot| {
+            file.get_lazy(key, None)?.map(|version| projection.apply(version)).transpose()
+        };
         if let Some(runs) = file.runs() {
-            match runs.nonblocking().get(key, None) {
+            match read(&runs.nonblocking()) {
                 Err(EngineError::WouldBlock) => {
                     self.prefetch_batches.store(BATCHES_AFTER_MISS, Ordering::Relaxed)
                 }
                 result => return result,
             }
         }
-        file.get(key, None)
+        read(&**file)
     }
 }

@@ -15,11 +15,12 @@ use std::sync::Arc;
 use tokio::sync::Semaphore;
 
 use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::Version;
+use nodenomad_model::row::{RowKind, Version};
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::fault::{Bug, Knob, knob, planted};
+use nodenomad_runs::LazyVersion;
 
-use super::engine::{EngineError, ReadSnapshot, RowScan};
+use super::engine::{EngineError, ReadSnapshot, RowScan, load};
 use super::error::StoreError;
 use super::feed::is_single_key;
 use super::handle::{ReadView, Store};
@@ -48,12 +49,43 @@ pub struct ScanOptions {
     pub max_bytes: usize,
     /// Scan backwards from the end of the range.
     pub reverse: bool,
+    pub projection: Projection,
+}
+
+/// Selects the values that a read needs. It returns the other values empty, and does not read large ones from the disk.
+#[derive(Clone, Copy, Debug)]
+pub struct Projection {
+    /// Only the heads of collections keep their values, which state the collection's type.
+    pub keys_only: bool,
+    /// The values that were written at or before this timestamp are not needed.
+    pub known: Option<Timestamp>,
+}
+
+impl Projection {
+    pub const ALL: Projection = Projection { keys_only: false, known: None };
+    pub const KEYS: Projection = Projection { keys_only: true, known: None };
+    pub const NO_VALUES: Projection = Projection { keys_only: true, known: Some(Timestamp::MAX) };
+
+    fn needs_value(self, version: &Version) -> bool {
+        Some(version.stamp) > self.known && (!self.keys_only || version.kind == RowKind::Collection)
+    }
+
+    pub(super) fn apply(self, version: LazyVersion<'_>) -> Result<Version, EngineError> {
+        if self.needs_value(version.head()) { load(version) } else { Ok(version.without_value()) }
+    }
 }
 
 impl ScanOptions {
     /// Options for a forward scan of the newest versions, including expired ones.
     pub fn newest(limit: usize, max_bytes: usize) -> ScanOptions {
-        ScanOptions { at: None, live_at: Timestamp::ZERO, limit, max_bytes, reverse: false }
+        ScanOptions {
+            at: None,
+            live_at: Timestamp::ZERO,
+            limit,
+            max_bytes,
+            reverse: false,
+            projection: Projection::ALL,
+        }
     }
 }
 
@@ -92,6 +124,7 @@ trait FileRead: Send + 'static {
 struct KeyRead {
     key: Key,
     at: Option<Timestamp>,
+    projection: Projection,
 }
 
 struct PageRead {
@@ -111,7 +144,16 @@ impl Store {
     /// `BelowWatermark` for a timestamp below the watermark. `Damaged` or `Failed` if the file cannot be
     /// read.
     pub fn get(&self, key: &Key, at: Option<Timestamp>) -> Result<Option<Version>, StoreError> {
-        self.finish_blocking(self.start_get(key, at)?)
+        self.get_with(key, at, Projection::ALL)
+    }
+
+    pub(super) fn get_with(
+        &self,
+        key: &Key,
+        at: Option<Timestamp>,
+        projection: Projection,
+    ) -> Result<Option<Version>, StoreError> {
+        self.finish_blocking(self.start_get(key, at, projection)?)
     }
 
     /// Like [`Store::get`], for a runtime thread.
@@ -119,12 +161,14 @@ impl Store {
     /// # Errors
     /// Those of [`Store::get`].
     pub async fn get_async(&self, key: &Key, at: Option<Timestamp>) -> Result<Option<Version>, StoreError> {
-        self.finish(self.start_get(key, at)?, &self.shared.options.runs.disk_reads).await
+        self.finish(self.start_get(key, at, Projection::ALL)?, &self.shared.options.runs.disk_reads).await
     }
 
     /// Loads the blocks that a read of the newest version of `key` needs into the cache.
-    pub(super) async fn prefetch_key(&self, key: &Key) -> Result<(), StoreError> {
-        self.finish(self.start_get(key, None)?, &self.shared.options.runs.prefetch_reads).await.map(drop)
+    pub(super) async fn prefetch_key(&self, key: &Key, projection: Projection) -> Result<(), StoreError> {
+        self.finish(self.start_get(key, None, projection)?, &self.shared.options.runs.prefetch_reads)
+            .await
+            .map(drop)
     }
 
     /// Returns the rows with a timestamp above `since`, or `None` if some of them may be only in the file.
@@ -153,7 +197,10 @@ impl Store {
     /// Those of [`Store::get`].
     pub fn range(&self, range: &KeyRange, options: &ScanOptions) -> Result<ScanPage, StoreError> {
         match is_single_key(range) {
-            true => Ok(page_of_key(&range.start, self.get(&range.start, options.at)?, options)),
+            true => {
+                let found = self.get_with(&range.start, options.at, options.projection)?;
+                Ok(page_of_key(&range.start, found, options))
+            }
             false => self.finish_blocking(self.start_page(range, options)?),
         }
     }
@@ -163,11 +210,13 @@ impl Store {
     /// # Errors
     /// Those of [`Store::get`].
     pub async fn range_async(&self, range: &KeyRange, options: &ScanOptions) -> Result<ScanPage, StoreError> {
+        let permits = &self.shared.options.runs.disk_reads;
         match is_single_key(range) {
-            true => Ok(page_of_key(&range.start, self.get_async(&range.start, options.at).await?, options)),
-            false => {
-                self.finish(self.start_page(range, options)?, &self.shared.options.runs.disk_reads).await
+            true => {
+                let started = self.start_get(&range.start, options.at, options.projection)?;
+                Ok(page_of_key(&range.start, self.finish(started, permits).await?, options))
             }
+            false => self.finish(self.start_page(range, options)?, permits).await,
         }
     }
 
@@ -202,15 +251,21 @@ impl Store {
         }
     }
 
-    fn start_get(&self, key: &Key, at: Option<Timestamp>) -> Result<Started<KeyRead>, StoreError> {
+    fn start_get(
+        &self,
+        key: &Key,
+        at: Option<Timestamp>,
+        projection: Projection,
+    ) -> Result<Started<KeyRead>, StoreError> {
         let view = self.shared.view.read();
         view.check_watermark(at)?;
         if !view.state.range.as_ref().is_some_and(|own| own.contains(key)) {
             return Ok(Started::Done(None));
         }
         Ok(match view.memory.get(key, at) {
-            Some(version) => Started::Done(Some(version.clone())),
-            None => Started::Pending(KeyRead { key: key.clone(), at }, view.snapshot.clone()),
+            Some(version) if projection.needs_value(version) => Started::Done(Some(version.clone())),
+            Some(version) => Started::Done(Some(LazyVersion::from(version).without_value())),
+            None => Started::Pending(KeyRead { key: key.clone(), at, projection }, view.snapshot.clone()),
         })
     }
 
@@ -263,7 +318,7 @@ impl FileRead for KeyRead {
     type Output = Option<Version>;
 
     fn read(&self, file: &dyn ReadSnapshot) -> Result<Option<Version>, EngineError> {
-        file.get(&self.key, self.at)
+        file.get_lazy(&self.key, self.at)?.map(|version| self.projection.apply(version)).transpose()
     }
 }
 
@@ -272,7 +327,7 @@ impl FileRead for PageRead {
 
     fn read(&self, snapshot: &dyn ReadSnapshot) -> Result<ScanPage, EngineError> {
         let PageRead { range, options, rows, beyond } = self;
-        let file = snapshot.scan(range, options.reverse)?.peekable();
+        let file = snapshot.scan_lazy(range, options.reverse)?.peekable();
         MergeScan { snapshot, memory: rows.iter().peekable(), file, beyond: beyond.clone(), options }.page()
     }
 }
@@ -329,7 +384,7 @@ fn scan_order(a: Option<&Key>, b: Option<&Key>, reverse: bool) -> Ordering {
 struct MergeScan<'a> {
     snapshot: &'a dyn ReadSnapshot,
     memory: Peekable<std::slice::Iter<'a, (Key, Option<Version>)>>,
-    file: Peekable<RowScan<'a>>,
+    file: Peekable<RowScan<'a, LazyVersion<'static>>>,
     beyond: Option<Key>,
     options: &'a ScanOptions,
 }
@@ -343,9 +398,13 @@ impl MergeScan<'_> {
         let keys_max = knob(Knob::ScanKeys, SCAN_KEYS_MAX);
         let bytes_max = knob(Knob::ScanBytes, SCAN_BYTES_MAX as usize) as u64;
         while let Some((key, version)) = self.step()? {
-            let row_bytes = |version| VersionHeader::of(version).row_bytes(key.as_bytes().len());
-            let bytes = version.as_ref().map_or(0, row_bytes);
-            let live = version.filter(|version| version.live_at(self.options.live_at).is_some());
+            let key_bytes = key.as_bytes().len();
+            let read_bytes =
+                version.as_ref().map_or(0, |version| key_bytes + version.resident_bytes()) as u64;
+            let live = version.filter(|version| version.head().live_at(self.options.live_at).is_some());
+            let needed = live.as_ref().filter(|version| self.options.projection.needs_value(version.head()));
+            // An omitted value counts if it was read anyway, because the size of a page also bounds its work.
+            let bytes = needed.map_or(read_bytes, |version| (key_bytes + version.value_bytes()) as u64);
             let full = page.rows.len() == limit || visited == keys_max || skipped_bytes > bytes_max;
             let over =
                 live.is_some() && !page.rows.is_empty() && page_bytes + bytes > self.options.max_bytes as u64;
@@ -357,7 +416,7 @@ impl MergeScan<'_> {
             match live {
                 Some(version) => {
                     page_bytes += bytes;
-                    page.rows.push((key.clone(), version));
+                    page.rows.push((key.clone(), self.options.projection.apply(version)?));
                 }
                 None => skipped_bytes += bytes,
             }
@@ -369,7 +428,7 @@ impl MergeScan<'_> {
     }
 
     /// Returns the next key and its version at the read timestamp.
-    fn step(&mut self) -> Result<Option<(Key, Option<Version>)>, EngineError> {
+    fn step(&mut self) -> Result<Option<(Key, Option<LazyVersion<'static>>)>, EngineError> {
         if let Some(Err(error)) = self.file.next_if(Result::is_err) {
             return Err(error);
         }
@@ -385,15 +444,15 @@ impl MergeScan<'_> {
             false => None,
         };
         match (in_memory, stored) {
-            (Some((key, Some(version))), _) => Ok(Some((key, Some(version)))),
+            (Some((key, Some(version))), _) => Ok(Some((key, Some(version.into())))),
             (_, Some((key, newest))) => {
                 let version = match self.options.at {
-                    Some(at) if newest.stamp > at => self.snapshot.replaced(&key, at)?,
+                    Some(at) if newest.head().stamp > at => self.snapshot.get_lazy(&key, Some(at))?,
                     _ => Some(newest),
                 };
                 Ok(Some((key, version)))
             }
-            (in_memory, None) => Ok(in_memory),
+            (in_memory, None) => Ok(in_memory.map(|(key, _)| (key, None))),
         }
     }
 

@@ -40,6 +40,7 @@ pub fn write_recovered_file(
     let build = BuildOptions {
         watermark: contents.state.watermark,
         now: contents.state.highest_stamp,
+        version: contents.state.version,
         is_bottom: true,
         compress: true,
         first_run_bytes: run_bytes,

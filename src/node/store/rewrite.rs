@@ -8,7 +8,6 @@
 //! A conversion reads its runs back, and compares their digest with that of the old file before the rename. Until the
 //! rename, the old file is unchanged. If the disk fills up by then, the store remains usable.
 
-use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -191,6 +190,7 @@ impl Shared {
         let options = BuildOptions {
             watermark,
             now: frozen.highest_stamp(),
+            version: frozen.version(),
             is_bottom: true,
             compress: true,
             first_run_bytes: policy.partition_bytes,
@@ -199,17 +199,14 @@ impl Shared {
         };
         let mut builder = RunBuilder::new(self.directory.clone(), options);
         let source = StoreSnapshot::of_rows(frozen.tables.clone(), old.clone());
-        let mut added = Ok(());
-        source.for_each(range, watermark, |key, versions| {
-            added = versions.iter().try_for_each(|(version, _)| builder.add(Row::new(key, version)));
-            match added.is_ok() && !self.closed.load(Ordering::Relaxed) {
-                true => ControlFlow::Continue(()),
-                false => ControlFlow::Break(()),
+        let mut rows = source.cursor(range, watermark)?;
+        while let Some(key) = rows.next_key()? {
+            while let Some((version, _)) = rows.next_version()? {
+                builder.add(Row::new(&key, &*version.load()?))?;
             }
-        })?;
-        added?;
-        if self.closed.load(Ordering::Relaxed) {
-            return Err(EngineError::Disk(StoreError::Closed.into()));
+            if self.closed.load(Ordering::Relaxed) {
+                return Err(EngineError::Disk(StoreError::Closed.into()));
+            }
         }
         let mut partitions: Vec<Arc<Partition>> = Vec::new();
         for run in builder.finish()?.runs {

@@ -40,8 +40,7 @@ impl Store {
         let mut samples = KeySamples::new(self.stats().live_bytes / SPLIT_KEY_SAMPLES);
         loop {
             let live_at = self.state(|state| state.highest_stamp);
-            let (limit, max_bytes) = (PAGE_ROWS, PAGE_BYTES);
-            let page = ScanOptions { at: None, live_at, limit, max_bytes, reverse: false };
+            let page = ScanOptions { live_at, ..ScanOptions::newest(PAGE_ROWS, PAGE_BYTES) };
             let page = self.range(&range, &page)?;
             for (key, version) in page.rows {
                 let bytes = VersionHeader::of(&version).row_bytes(key.as_bytes().len());

@@ -34,6 +34,7 @@ mod merges;
 mod model;
 mod partitions;
 mod ram_disk;
+mod read_costs;
 mod read_path;
 mod idle;
 mod safety_rules;
@@ -325,7 +326,7 @@ fn names(store: &Store) -> Vec<String> {
 }
 
 fn all(at: Option<Timestamp>, live_at: Timestamp) -> ScanOptions {
-    ScanOptions { at, live_at, limit: usize::MAX, max_bytes: usize::MAX, reverse: false }
+    ScanOptions { at, live_at, ..ScanOptions::newest(usize::MAX, usize::MAX) }
 }
 
 /// Reads all pages of a range.

@@ -54,7 +54,7 @@ use nodenomad_model::row::Version;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::fault::{Bug, planted};
 use nodenomad_net::wire::Consistency;
-use nodenomad_store::{ChecksumPage, ScanOptions, ScanPage, StoreError};
+use nodenomad_store::{ChecksumPage, Projection, ScanOptions, ScanPage, StoreError};
 
 use super::Replica;
 use super::proposer::WriteError;
@@ -76,6 +76,7 @@ pub struct PageRequest {
     pub limit: usize,
     pub max_bytes: usize,
     pub reverse: bool,
+    pub projection: Projection,
 }
 
 /// Why a read failed. Nothing was changed.
@@ -327,6 +328,7 @@ impl Replica {
             limit: page.limit,
             max_bytes: page.max_bytes,
             reverse: page.reverse,
+            projection: page.projection,
         };
         let rows = self.store.range_async(wanted, &bounds).await;
         self.check_history(request.at)?;

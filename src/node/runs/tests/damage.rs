@@ -22,10 +22,10 @@ fn get_all(stack: &[BoundedRun], model: &Model) -> Result<(), RunError> {
 /// The file has data, index, filter and root blocks in several groups, and a footer.
 #[test]
 fn every_corrupt_byte_is_detected() {
-    for compress in [false, true] {
+    for options in [SMALL, WriterOptions { compress: true, ..SMALL }, OUTLINED] {
         let rig = Rig::new(LARGE_CACHE);
         let model = two_versions(6);
-        let written = rig.write("1.run", &model, WriterOptions { compress, ..SMALL });
+        let written = rig.write("1.run", &model, options);
         for offset in 0..written.1.file_bytes {
             let flip = || rig.disk.flip_bit(Path::new("1.run"), offset, offset as u32 % 8);
             flip();
@@ -128,10 +128,11 @@ fn corruption_with_valid_checksums_never_panics() {
 fn a_merge_skips_no_row_after_an_error() {
     let newer = Model::from_iter(two_versions(40).into_keys().map(|key| (key, vec![version(30, "newer")])));
     let mut expected = rows_of(&newer);
-    for direction in [Direction::Forward, Direction::Reverse] {
+    let both_ways = |options| [(options, Direction::Forward), (options, Direction::Reverse)];
+    for (options, direction) in [SMALL, OUTLINED].into_iter().flat_map(both_ways) {
         let rig = Rig::new(LARGE_CACHE);
         let stack =
-            [rig.stack("2.run", &newer, SMALL), rig.stack("1.run", &two_versions(40), SMALL)].concat();
+            [rig.stack("2.run", &newer, options), rig.stack("1.run", &two_versions(40), SMALL)].concat();
         let mut merge = Merge::newest(&stack, &everything(), direction, ReadMode::NonBlocking).unwrap();
         let mut rows = Vec::new();
         let mut misses = 0;

@@ -47,3 +47,16 @@ fn the_golden_files_are_readable() {
         }
     }
 }
+
+/// Format 2 adds only these bytes, after the handle in an index entry.
+#[test]
+fn an_outline_keeps_its_encoding() {
+    let rig = Rig::new(LARGE_CACHE);
+    let large = Version { expires_at: Some(Timestamp(9)), kind: RowKind::Page, ..version(7, vec![0; 258]) };
+    let [run] = rig.stack("1.run", &Model::from([(key("k"), vec![large])]), OUTLINED);
+    let group = run.run().root(Section::Newest).unwrap().row(0);
+    let index = run.run().index_block(group, ReadMode::Bulk).unwrap();
+    let outline = [&[11, 0, 0][..], &7_u64.to_le_bytes(), &9_u64.to_le_bytes(), &[2, 1, 0, 0]].concat();
+    assert_eq!(index.row(0).value.unwrap()[12..], outline);
+    assert_eq!(format::Footer::decode(&rig.contents("1.run")).unwrap().format, 2);
+}

@@ -33,6 +33,7 @@ fn random_options(rng: &Rng) -> WriterOptions {
         block_bytes: pick(rng, &[1, 64, 200, 4096]),
         group_blocks: pick(rng, &[1, 2, 5, 128]),
         compress: rng.between(0, 2) == 0,
+        outlines: rng.between(0, 2) == 0,
         inline_bytes: pick(rng, &[0, 2000, 1 << 20]),
         write_bytes: pick(rng, &[1, 512, 1 << 20]),
     }

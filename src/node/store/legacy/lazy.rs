@@ -93,10 +93,6 @@ impl ReadSnapshot for LazySnapshot {
         self.open()?.get(key, at)
     }
 
-    fn replaced(&self, key: &Key, at: Timestamp) -> Result<Option<Version>, EngineError> {
-        self.open()?.replaced(key, at)
-    }
-
     fn scan<'a>(&'a self, range: &KeyRange, reverse: bool) -> Result<RowScan<'a>, EngineError> {
         self.open()?.scan(range, reverse)
     }

@@ -37,10 +37,6 @@ impl ReadSnapshot for ParentSnapshot {
         self.parent.get(key, at)
     }
 
-    fn replaced(&self, key: &Key, at: Timestamp) -> Result<Option<Version>, EngineError> {
-        self.parent.replaced(key, at)
-    }
-
     fn scan<'a>(&'a self, range: &KeyRange, reverse: bool) -> Result<RowScan<'a>, EngineError> {
         self.parent.scan(range, reverse)
     }

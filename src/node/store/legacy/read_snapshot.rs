@@ -166,6 +166,22 @@ impl FileSnapshot {
         Ok(Some(ReadableTable::range::<&[u8]>(&self.latest, (start, end))?))
     }
 
+    /// The replaced version of `key` that was current at `at`.
+    fn replaced(&self, key: &Key, at: Timestamp) -> Result<Option<Version>, EngineError> {
+        for run in self.runs.iter().filter(|run| run.replaced_max > at) {
+            let versions = (key.as_bytes(), !at.0)..=(key.as_bytes(), u64::MAX);
+            if let Some(row) = ReadableTable::range(&run.table, versions)?.next() {
+                let (_, replaced) = row?;
+                let (stored, until) = record::decode_replaced(replaced.value())?;
+                // Check `until`, because a tombstone between this version and `at` may have been swept.
+                if until > at {
+                    return self.version(stored).map(Some);
+                }
+            }
+        }
+        Ok(None)
+    }
+
     /// Decodes a stored version, and reads its overflow pieces if it has any.
     fn version(&self, stored: &[u8]) -> Result<Version, EngineError> {
         pieces::read_version(self.pieces.as_ref(), record::decode(stored)?)
@@ -184,21 +200,6 @@ impl ReadSnapshot for FileSnapshot {
             Some(at) if newest.0.stamp > at => self.replaced(key, at),
             _ => pieces::read_version(self.pieces.as_ref(), newest).map(Some),
         }
-    }
-
-    fn replaced(&self, key: &Key, at: Timestamp) -> Result<Option<Version>, EngineError> {
-        for run in self.runs.iter().filter(|run| run.replaced_max > at) {
-            let versions = (key.as_bytes(), !at.0)..=(key.as_bytes(), u64::MAX);
-            if let Some(row) = ReadableTable::range(&run.table, versions)?.next() {
-                let (_, replaced) = row?;
-                let (stored, until) = record::decode_replaced(replaced.value())?;
-                // Check `until`, because a tombstone between this version and `at` may have been swept.
-                if until > at {
-                    return self.version(stored).map(Some);
-                }
-            }
-        }
-        Ok(None)
     }
 
     fn scan<'a>(&'a self, range: &KeyRange, reverse: bool) -> Result<RowScan<'a>, EngineError> {

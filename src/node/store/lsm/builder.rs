@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
-use nodenomad_runs::{BoundedRun, Row, RunError, RunWriter};
+use nodenomad_model::version::{ClusterVersion, ROW_OUTLINES_SINCE};
+use nodenomad_runs::{BoundedRun, Row, RunError, RunWriter, WriterOptions};
 
 use super::directory::{Reservation, RunDirectory};
 use super::manifest::RunRef;
@@ -20,6 +21,8 @@ pub struct BuildOptions {
     pub watermark: Timestamp,
     /// The shard's highest timestamp.
     pub now: Timestamp,
+    /// The shard's cluster version, which determines the format of the runs.
+    pub version: ClusterVersion,
     /// Whether no other run has older versions of these keys.
     pub is_bottom: bool,
     pub compress: bool,
@@ -75,7 +78,7 @@ impl RunBuilder {
 
     /// Adds a version. Keys must ascend, and the timestamps of one key must descend.
     pub fn add(&mut self, row: Row<'_>) -> Result<(), RunError> {
-        let BuildOptions { watermark, now, is_bottom, compress, .. } = self.options;
+        let BuildOptions { watermark, now, version, is_bottom, compress, .. } = self.options;
         let replaced_at = (row.key == self.key).then_some(self.stamp);
         self.stamp = row.stamp;
         match replaced_at {
@@ -100,7 +103,9 @@ impl RunBuilder {
             self.end_run()?;
         }
         let open = self.open.get_or_insert_with(|| {
-            let (reservation, writer) = self.directory.create(now, compress);
+            let outlines = version >= ROW_OUTLINES_SINCE;
+            let options = WriterOptions { compress, outlines, ..self.directory.layout.writer };
+            let (reservation, writer) = self.directory.create(now, options);
             let live = Bucket::default();
             OpenRun { reservation, writer, live, replaced: Timeline::new(now), expiring: Timeline::new(now) }
         });

@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::ClusterVersion;
 use nodenomad_net::fault::ExtraBug;
 use nodenomad_runs::policy::{Compaction, PartitionStats, Policy, RunSize, Trigger};
 use nodenomad_runs::{Merge, ReadMode, RunError};
@@ -37,6 +38,7 @@ pub struct DueCompaction {
     is_full: bool,
     watermark: Timestamp,
     now: Timestamp,
+    version: ClusterVersion,
 }
 
 /// The durable state of a shard, as far as compactions depend on it.
@@ -45,6 +47,7 @@ pub struct CompactionRules {
     pub policy: Policy,
     pub watermark: Timestamp,
     pub now: Timestamp,
+    pub version: ClusterVersion,
     /// The shard's bounds, unless a split or merge needs rows outside them.
     pub own: Option<KeyRange>,
 }
@@ -117,9 +120,19 @@ impl CompactionRules {
         let input_bytes = inputs.iter().map(RunRef::stored_bytes).sum();
         let garbage = inputs.iter().filter(|_| is_full).map(|one| one.summary.garbage_bytes(self.watermark));
         let garbage_bytes = garbage.sum::<u64>().min(input_bytes);
-        let CompactionRules { watermark, now, .. } = *self;
+        let CompactionRules { watermark, now, version, .. } = *self;
         let depth = partition.stack.len();
-        DueCompaction { depth, is_urgent, input_bytes, garbage_bytes, inputs, is_full, watermark, now }
+        DueCompaction {
+            depth,
+            is_urgent,
+            input_bytes,
+            garbage_bytes,
+            inputs,
+            is_full,
+            watermark,
+            now,
+            version,
+        }
     }
 }
 
@@ -154,6 +167,7 @@ impl CompactionJob {
         let options = BuildOptions {
             watermark: due.watermark,
             now: due.now,
+            version: due.version,
             is_bottom: due.is_full || ExtraBug::TombstoneDroppedEarly.is_planted(),
             compress: due.is_full,
             first_run_bytes: run_bytes,

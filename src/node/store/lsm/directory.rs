@@ -161,14 +161,13 @@ impl RunDirectory {
     }
 
     /// Starts a new run. `now` distinguishes it from an earlier file with the same name.
-    pub fn create(&self, now: Timestamp, compress: bool) -> (Reservation, RunWriter) {
+    pub fn create(&self, now: Timestamp, options: WriterOptions) -> (Reservation, RunWriter) {
         let reservation = self.reserve();
         let path = self.path_of(reservation.number);
         let mut hasher = blake3::Hasher::new();
         hasher.update(path.as_os_str().as_encoded_bytes()).update(&now.0.to_le_bytes());
         let mut salt = [0; size_of::<u64>()];
         hasher.finalize_xof().fill(&mut salt);
-        let options = WriterOptions { compress, ..self.layout.writer };
         (reservation, RunWriter::new(self.disk.clone(), path, u64::from_le_bytes(salt), options))
     }
 

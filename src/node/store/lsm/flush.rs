@@ -124,6 +124,7 @@ fn build_options(directory: &RunDirectory, partition: &Partition, frozen: &Froze
     BuildOptions {
         watermark: Timestamp(frozen.state.watermark),
         now: frozen.highest_stamp(),
+        version: frozen.version(),
         is_bottom: partition.stack.is_empty(),
         compress: false,
         // A few keys in the gap after a full partition must not start a new one.
@@ -168,7 +169,7 @@ impl<'a> ReplacementSample<'a> {
             }
             self.sampled_puts += 1;
         }
-        let look_up = |mode| nodenomad_runs::get(self.partition.runs(), key, Timestamp::MAX, mode);
+        let look_up = |mode| nodenomad_runs::get_lazy(self.partition.runs(), key, Timestamp::MAX, mode);
         let stored = match look_up(ReadMode::NonBlocking) {
             Err(RunError::WouldBlock) => {
                 *self.disk_lookups_left = self.disk_lookups_left.saturating_sub(1);
@@ -181,8 +182,8 @@ impl<'a> ReplacementSample<'a> {
             Err(RunError::Damaged(_)) => None,
             stored => stored?,
         };
-        if let Some(value) = stored.and_then(|version| version.value) {
-            let row = Bucket::of_row(stamp, key.as_bytes().len() + value.len());
+        if let Some(version) = stored.filter(|version| version.head().value.is_some()) {
+            let row = Bucket::of_row(stamp, key.as_bytes().len() + version.value_bytes());
             self.counted.add(row);
             self.sizes.extend((!is_deleted).then_some(row.bytes));
         }

@@ -10,12 +10,12 @@ use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::Version;
 use nodenomad_model::time::Timestamp;
 use nodenomad_runs::policy::Policy;
-use nodenomad_runs::{Direction, Merge, ReadMode, RunError, Section};
+use nodenomad_runs::{Direction, LazyVersion, Merge, ReadMode, RunError, Section};
 
 use super::compaction::CompactionRules;
 use super::manifest::{Manifest, Partition, RunRef, stored_key};
 use super::summary::Timeline;
-use crate::engine::{EngineError, HistoryScan, ReadSnapshot, RowScan};
+use crate::engine::{EngineError, HistoryScan, ReadSnapshot, RowScan, load};
 use crate::record::{self, BadRecord, FileHeader, RunHeader, TableStats};
 
 /// A consistent view of a replica's runs. Clones share it.
@@ -63,7 +63,13 @@ impl RunSnapshot {
     pub fn new(header: FileHeader, manifest: Manifest, policy: Policy) -> Result<RunSnapshot, BadRecord> {
         let state = header.summary()?;
         let own = state.range.clone().filter(|_| state.is_settled());
-        let rules = CompactionRules { policy, watermark: state.watermark, now: state.highest_stamp, own };
+        let rules = CompactionRules {
+            policy,
+            watermark: state.watermark,
+            now: state.highest_stamp,
+            version: state.version,
+            own,
+        };
         let partitions = || manifest.partitions().iter();
         let history = |one: &RunRef| Vec::from_iter(one.summary.history(state.watermark));
         let buckets = Timeline::of(rules.now, manifest.runs().flat_map(history)).into_buckets();
@@ -168,15 +174,28 @@ impl ReadSnapshot for RunSnapshot {
     }
 
     fn get(&self, key: &Key, at: Option<Timestamp>) -> Result<Option<Version>, EngineError> {
-        let stack = self.manifest().partition_of(key).runs();
-        Ok(nodenomad_runs::get(stack, key, at.unwrap_or(Timestamp::MAX), self.mode)?)
+        self.get_lazy(key, at)?.map(load).transpose()
     }
 
-    fn replaced(&self, key: &Key, at: Timestamp) -> Result<Option<Version>, EngineError> {
-        self.get(key, Some(at))
+    fn get_lazy(
+        &self,
+        key: &Key,
+        at: Option<Timestamp>,
+    ) -> Result<Option<LazyVersion<'static>>, EngineError> {
+        let stack = self.manifest().partition_of(key).runs();
+        Ok(nodenomad_runs::get_lazy(stack, key, at.unwrap_or(Timestamp::MAX), self.mode)?)
     }
 
     fn scan<'a>(&'a self, range: &KeyRange, reverse: bool) -> Result<RowScan<'a>, EngineError> {
+        let rows = self.scan_lazy(range, reverse)?;
+        Ok(Box::new(rows.map(|row| row.and_then(|(key, version)| Ok((key, load(version)?))))))
+    }
+
+    fn scan_lazy<'a>(
+        &'a self,
+        range: &KeyRange,
+        reverse: bool,
+    ) -> Result<RowScan<'a, LazyVersion<'static>>, EngineError> {
         let partitions = self.manifest().overlapping(range).iter();
         let range = range.clone();
         let direction = if reverse { Direction::Reverse } else { Direction::Forward };
@@ -194,9 +213,9 @@ impl ReadSnapshot for RunSnapshot {
             // If a key has a newer version, its newest version is in one of these runs.
             let newer = partition.runs().filter(|run| run.run().description().stamp_max > Some(since.0));
             let mut rows = Merge::newest(newer, range, Direction::Forward, self.mode)?;
-            while let Some(row) = rows.next_row()? {
-                if row.stamp > since {
-                    return Ok(Some(stored_key(row.key)?));
+            while let Some((key, version)) = rows.next_lazy()? {
+                if version.head().stamp > since {
+                    return Ok(Some(stored_key(key)?));
                 }
             }
         }
@@ -208,6 +227,17 @@ impl ReadSnapshot for RunSnapshot {
         range: &KeyRange,
         changed_after: Option<Timestamp>,
     ) -> Result<Vec<HistoryScan<'a>>, EngineError> {
+        let rows = self.versions_lazy(range, changed_after)?.into_iter().flatten();
+        Ok(vec![Box::new(
+            rows.map(|row| row.and_then(|(key, version, until)| Ok((key, load(version)?, until)))),
+        )])
+    }
+
+    fn versions_lazy<'a>(
+        &'a self,
+        range: &KeyRange,
+        changed_after: Option<Timestamp>,
+    ) -> Result<Vec<HistoryScan<'a, LazyVersion<'static>>>, EngineError> {
         let has_changes = move |one: &RunRef| {
             let latest = one.description().stamp_max.max(one.description().expiry_max);
             changed_after.is_none_or(|after| latest > Some(after.0))
@@ -226,7 +256,7 @@ impl ReadSnapshot for RunSnapshot {
 fn rows_of(
     merge: Result<Merge, RunError>,
     counts_for: Option<&Partition>,
-) -> impl Iterator<Item = Result<(Key, Version), EngineError>> + Send {
+) -> impl Iterator<Item = Result<(Key, LazyVersion<'static>), EngineError>> + Send {
     let (rows, error) = match merge {
         Ok(merge) => (Some(PartitionRows { merge, counts_for }), None),
         Err(error) => (None, Some(Err(error.into()))),
@@ -235,11 +265,11 @@ fn rows_of(
 }
 
 impl Iterator for PartitionRows<'_> {
-    type Item = Result<(Key, Version), EngineError>;
+    type Item = Result<(Key, LazyVersion<'static>), EngineError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let row = self.merge.next_row().transpose()?;
-        Some(row.and_then(|row| Ok((stored_key(row.key)?, row.to_version()))).map_err(EngineError::from))
+        let row = self.merge.next_lazy().transpose()?;
+        Some(row.and_then(|(key, version)| Ok((stored_key(key)?, version))).map_err(EngineError::from))
     }
 }
 

@@ -149,14 +149,21 @@ impl Run {
         }
         for reverse in [false, true] {
             let (limit, max_bytes) = (self.pick(&[1, 3, 10, usize::MAX]), self.pick(&[0, 200, usize::MAX]));
-            let (range, bounds) = (self.range(), ScanOptions { at, live_at, limit, max_bytes, reverse });
+            let known = self.pick(&[None, None, Some(self.readable_time())]);
+            let projection = Projection { keys_only: false, known };
+            let (range, bounds) =
+                (self.range(), ScanOptions { at, live_at, limit, max_bytes, reverse, projection });
             let pages = pages(&self.store, &range, &bounds);
             prop_assert!(pages.iter().all(|page| page.rows.len() <= limit));
             let mut rows: Vec<_> = pages.into_iter().flat_map(|page| page.rows).collect();
             if reverse {
                 rows.reverse();
             }
-            prop_assert_eq!(rows, self.expected_rows(&range, live_at), "scan of {:?}, {:?}", range, bounds);
+            let mut expected = self.expected_rows(&range, live_at);
+            for (_, version) in expected.iter_mut().filter(|(_, version)| Some(version.stamp) <= known) {
+                version.value = Some(Bytes::new());
+            }
+            prop_assert_eq!(rows, expected, "scan of {:?}, {:?}", range, bounds);
         }
         Ok(())
     }

@@ -41,6 +41,7 @@ struct Faults {
     refused: Option<Access>,
     is_full: bool,
     is_uncached: bool,
+    read_bytes: usize,
 }
 
 /// A callback that runs at a specific point.
@@ -91,6 +92,11 @@ impl RamDisk {
     /// Makes every nonblocking read miss the operating system's cache.
     pub fn evict_cache(&self) {
         self.faults.lock().is_uncached = true;
+    }
+
+    /// The bytes that were read since the last call.
+    pub fn take_read_bytes(&self) -> usize {
+        std::mem::take(&mut self.faults.lock().read_bytes)
     }
 
     /// Ends all faults. Returns the operation at which the disk began to fail, if it did.
@@ -330,6 +336,7 @@ impl DiskFile for RamFile {
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        self.faults.lock().read_bytes += buffer.len();
         let content = self.content.lock();
         let start = usize::try_from(offset).unwrap();
         let part = content.now.get(start..start + buffer.len()).ok_or(io::ErrorKind::UnexpectedEof)?;

@@ -176,7 +176,11 @@ impl Run {
     pub fn report_failure(&self, error: &Error) {
         tracing::debug!(job = self.job.id, error = describe_step(error), "a data job cannot advance");
         let cause = match error.partial().map_or(error, |(_, step)| step) {
-            Error::Conflict(_) => "other clients keep writing its keys",
+            Error::Conflict(Cause::Changed { .. } | Cause::Held { .. }) => {
+                "other clients keep writing its keys"
+            }
+            Error::TooOld(_) => "a page takes longer than its shard keeps history",
+            Error::Full(_) => "a disk or a size limit is full",
             _ => "a shard of its keys or of its progress row is unavailable or overloaded",
         };
         self.activity(|activity| cause.clone_into(&mut activity.retry_cause));

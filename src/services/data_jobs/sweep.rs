@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::TryStreamExt;
 use prost::Message;
 use tokio::time::{Instant, sleep};
 
@@ -117,11 +118,24 @@ async fn next_page<S: Sweep>(run: &Run, pages: &mut S, rows: usize, failures: u3
         progress.receipts += 1;
     }
     add_progress(run, &mut writes, &progress, deadline_ms);
+    let first_key = writes.keys.first().cloned();
     match run.client.forward_commit(writes.transaction).await {
         // A deletion must be able to free the disk, so it goes on without receipts and history.
         Err(error @ Error::Full(_)) if has_receipt && run.job.is_deletion() => {
             run.update(&|job, _| job.give_up_undo("a disk was full, so no history was kept")).await?;
             Err(Interruption::Transient(Box::new(error)))
+        }
+        // A shard also reports a conflict if a page misses its deadline, or if the page's snapshot has expired.
+        Err(Error::Conflict(_)) if (1..=run.node.clock.peek().ms()).contains(&deadline_ms) => {
+            Err(Interruption::busy(&"the page missed its deadline"))
+        }
+        Err(conflict @ Error::Conflict(_)) => {
+            let read = match first_key {
+                Some(key) => now.first_rows(KeyRange::of(&key), 1, Timestamp::MAX).try_next().await,
+                None => Ok(None),
+            };
+            let expired = read.err().filter(|error| matches!(error, Error::TooOld(_)));
+            Err(Interruption::Transient(Box::new(expired.unwrap_or(conflict))))
         }
         committed => Ok(committed.map(|_| progress)?),
     }

@@ -119,6 +119,26 @@ fn an_awaited_deletion_spares_no_key_after_a_conflict() {
 }
 
 #[test]
+fn a_slow_deletion_does_not_blame_other_clients() {
+    for_seeds("a_slow_deletion_does_not_blame_other_clients", [1], |world| async move {
+        let client = start(&world, 1).await;
+        fill(&client).await;
+        // A page now takes longer than the caller's lease.
+        world.machine(0).slow_down(900);
+        let first_failure = async {
+            let node = world.machine(0).node();
+            let cause = || node.requests.controller.with_job_activity(1, |it| it.retry_cause.clone());
+            world.until("a page has failed", LIMIT, || async { !cause().is_empty() }).await;
+            world.machine(0).slow_down(0);
+            cause()
+        };
+        let (job, cause) = join(run(&client, deletion("p")), first_failure).await;
+        assert!(cause.ends_with("overloaded"), "{cause}");
+        assert_eq!(job.unwrap().counts().changed, ROWS);
+    });
+}
+
+#[test]
 fn a_deletion_works_on_a_full_disk_and_holds_no_history() {
     for_seeds("a_deletion_works_on_a_full_disk_and_holds_no_history", [1], |world| async move {
         let client = start(&world, 1).await;

@@ -15,6 +15,9 @@
 //! collection with a page in a gap is omitted as a whole. Indexes and views are not in a backup, so the restore
 //! derives them from the rows that survive.
 //!
+//! A replica with a [`Flaw`] does not count toward a majority, and its range is stale if the shard has no other kind.
+//! A corrupt manifest is used only if no other replica of its shard can be read.
+//!
 //! **Transactions** that were in progress have left locks. The writes of a committed transaction are
 //! included. If no surviving replica knows a transaction's status, its writes are omitted and the transaction
 //! is reported.
@@ -43,7 +46,7 @@ use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::TxnId;
 use nodenomad_net::error_chain;
-use nodenomad_node::salvage::{OfflineNode, SalvageError, SalvagedReplica};
+use nodenomad_node::salvage::{Flaw, OfflineNode, SalvageError, SalvagedReplica};
 use nodenomad_node::serve::catalog::recovered_value;
 use nodenomad_node::serve::function_rows::{catalog_key, source_ranges};
 use nodenomad_node::store::salvage::{Combination, Origin, collection_span, is_paged};
@@ -65,6 +68,8 @@ pub struct RecoveryPlan {
     pub set_aside: Vec<(NodeId, ShardId, ReplicaId, String)>,
     /// Replicas that were read although a scrub had found that their rows differ, and that finding.
     pub diverged: Vec<(NodeId, ShardId, ReplicaId, &'static str)>,
+    /// Replicas that were read despite damage of unknown extent.
+    pub flawed: Vec<(NodeId, ShardId, ReplicaId, Flaw)>,
     /// Whether damage may have cost definitions, users, settings or functions, or made them stale.
     pub has_catalog_gaps: bool,
     /// Adjacent ranges that cover all keys, each with its rows if a replica survived.
@@ -122,7 +127,7 @@ struct Candidate<'s> {
     is_superseded: bool,
 }
 
-/// The IDs of a shard's surviving replicas.
+/// The IDs of a shard's surviving replicas that have no flaw.
 type ReplicaSet = BTreeSet<ReplicaId>;
 
 impl RecoveredRange {
@@ -138,7 +143,7 @@ impl RecoveryPlan {
     /// # Errors
     /// `Failed` if a disk fails after its replicas have been read once.
     pub fn from_nodes(nodes: &[OfflineNode]) -> Result<RecoveryPlan, StoreError> {
-        let mut all = Vec::new();
+        let mut all: Vec<SalvagedReplica> = Vec::new();
         let mut unusable = Vec::new();
         for node in nodes {
             for (shard, replica, found) in node.salvage_all() {
@@ -148,8 +153,22 @@ impl RecoveryPlan {
                 }
             }
         }
+        let readable: BTreeSet<ShardId> =
+            all.iter().filter(|one| one.range.is_some()).map(|one| one.shard).collect();
+        unusable.retain(|(node, shard, replica, error)| {
+            let is_last_resort = !readable.contains(shard)
+                && matches!(error, SalvageError::DamagedManifest(_) | SalvageError::DamagedFile(_));
+            let node = nodes.iter().find(|one| is_last_resort && one.member.node == *node);
+            let Some(Ok(survivor)) = node.map(|node| node.salvage_unverified(*shard, *replica)) else {
+                return true;
+            };
+            all.push(survivor);
+            false
+        });
         // Among equal logs, rows that no scrub has doubted come first.
-        all.sort_by_key(|one| (Reverse(one.last), one.divergence.is_some(), one.set_aside.is_some()));
+        all.sort_by_key(|one| {
+            (Reverse(one.last), one.divergence.is_some(), one.flaw.is_some(), one.set_aside.is_some())
+        });
         let survivors = Survivors(all);
         let mut candidates = survivors.most_up_to_date();
         let mut assigned = assign_ranges(&candidates);
@@ -192,6 +211,7 @@ impl RecoveryPlan {
             .filter_map(|one| Some((one.node, one.shard, one.replica, one.set_aside.clone()?)));
         let diverged =
             survivors.0.iter().filter_map(|one| Some((one.node, one.shard, one.replica, one.divergence?)));
+        let flawed = survivors.0.iter().filter_map(|one| Some((one.node, one.shard, one.replica, one.flaw?)));
         let mut plan = RecoveryPlan {
             cluster: nodes.first().map_or(String::new(), |node| node.member.cluster_id.clone()),
             ranges,
@@ -199,6 +219,7 @@ impl RecoveryPlan {
             undecided,
             set_aside: set_aside.collect(),
             diverged: diverged.collect(),
+            flawed: flawed.collect(),
             has_catalog_gaps: false,
             contents,
             schemas: Vec::new(),
@@ -308,6 +329,7 @@ impl RecoveryPlan {
         range: &KeyRange,
     ) -> Result<Vec<(Key, Version)>, StoreError> {
         let combination = combine(&survivors.starting_with(first, range), range)?;
+        self.has_catalog_gaps |= survivors.0.iter().all(|one| one.shard != first.shard || one.flaw.is_some());
         self.has_catalog_gaps |=
             combination.pieces().iter().any(|piece| !matches!(piece.origin, Origin::Current(_)));
         let mut remaining = range.clone();
@@ -394,7 +416,12 @@ impl RecoveryPlan {
             self.unapplied.range(scanned.start.clone()..).take_while(|(key, _)| scanned.contains(key));
         let mut all: BTreeMap<Key, Version> = rows.into_iter().collect();
         let unapplied = unapplied.filter(|(key, version)| self.can_apply(key, version));
-        all.extend(unapplied.map(|(key, version)| (key.clone(), version.clone())));
+        for (key, version) in unapplied {
+            // The lock may be that of an outdated replica, whose keys another shard has since taken over.
+            if all.get(key).is_none_or(|stored| stored.stamp <= version.stamp) {
+                all.insert(key.clone(), version.clone());
+            }
+        }
         all.into_iter().map(to_stored_row).filter(|row| row.value.is_some()).collect()
     }
 }
@@ -413,7 +440,7 @@ impl Survivors {
                 replica,
                 is_superseded: false,
             });
-            candidate.found.insert(replica.replica);
+            candidate.found.extend(replica.flaw.is_none().then_some(replica.replica));
         }
         best.into_values().collect()
     }
@@ -450,7 +477,7 @@ impl Survivors {
         let combination = combine(&replicas, range)?;
         for piece in combination.pieces() {
             let source = match piece.origin {
-                Origin::Current(n) if !owner.is_superseded => {
+                Origin::Current(n) if !owner.is_superseded && !owner.found.is_empty() => {
                     source(owner, replicas[n], RangeCondition::Intact)
                 }
                 Origin::Current(n) | Origin::Stale(n) => source(owner, replicas[n], RangeCondition::Stale),
@@ -494,7 +521,15 @@ fn is_majority(found: &ReplicaSet, sets: &[Vec<ReplicaId>]) -> bool {
 /// The position of the candidate that `range` is recovered from.
 fn owner_of(candidates: &[Candidate<'_>], range: &KeyRange) -> Option<usize> {
     let claims = candidates.iter().enumerate().filter(|(_, candidate)| covers(candidate.replica, range));
-    let chosen = claims.max_by_key(|(_, candidate)| (!candidate.replica.is_frozen, candidate.replica.newest));
+    let chosen = claims.max_by_key(|(_, Candidate { replica, found, .. })| {
+        // The bounds and the timestamp in a corrupt manifest must not displace another shard.
+        (
+            replica.flaw != Some(Flaw::UnverifiedManifest),
+            !replica.is_frozen,
+            replica.newest,
+            !found.is_empty(),
+        )
+    });
     chosen.map(|(position, _)| position)
 }
 
@@ -528,6 +563,7 @@ fn resolve_locks(survivors: &[&SalvagedReplica]) -> (BTreeMap<Key, Version>, BTr
             let would_know = |other: &&SalvagedReplica| {
                 other.range.as_ref().is_some_and(|range| range.contains(&primary))
                     && !other.store.is_in_doubt(id)
+                    && other.flaw.is_none()
             };
             match survivors.iter().find_map(|other| other.txn_outcome(id)) {
                 Some(end) => {

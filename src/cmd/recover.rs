@@ -226,6 +226,9 @@ fn warn(global: &Global, remains: &RecoveryPlan) {
             "{replica} of {shard} on {node} has failed a scrub, so the keys that come from it may be wrong: {finding}"
         ));
     }
+    for (node, shard, replica, flaw) in &remains.flawed {
+        ui.warn(&format!("{replica} of {shard} on {node} is read as far as possible: {flaw}"));
+    }
     if remains.has_catalog_gaps {
         ui.warn("definitions, users or functions are damaged; check them after the restore");
     }

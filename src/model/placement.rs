@@ -486,6 +486,10 @@ impl<'a> Planner<'a> {
     }
 
     fn plan_user_shard(&self, shard: &Shard) -> Option<Proposal> {
+        // A new replica would have no source, and would be in the way if a sole voter opens again.
+        if shard.voters().map(|voter| self.liveness.damaged.contains(&voter.id)).eq([true]) {
+            return None;
+        }
         let healthy: Vec<&Replica> = self.healthy_replicas(shard).collect();
         let faults = self.faults(shard);
         if !faults.is_empty() {

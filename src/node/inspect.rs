@@ -12,9 +12,10 @@ use nodenomad_model::id::{ReplicaId, ShardId};
 
 use super::disk::Disk;
 use super::replica::directory;
+use super::salvage::log_options;
 use super::shards::{damage_reason, list_replicas};
 use super::store::{self, DurableState, FILE_NAME, StoreError};
-use super::wal::{self, GroupId, GroupState, WalError, WalReport};
+use super::wal::{self, GroupState, WalError, WalOptions, WalReport};
 
 /// A data directory opened for inspection.
 pub struct Inspection {
@@ -43,8 +44,7 @@ impl Inspection {
 
     /// Reads and checks the whole log.
     pub fn wal(&self) -> Result<WalReport, WalError> {
-        let known: Vec<GroupId> = self.replicas.iter().map(|(_, replica)| GroupId(replica.0)).collect();
-        wal::inspect(&*self.disk, Path::new("wal"), &known)
+        wal::inspect(&*self.disk, Path::new("wal"), &log_options(&self.disk, WalOptions::default())?)
     }
 
     /// Reads and checks every replica's file and the runs that it lists, except incomplete files that the next start recreates.

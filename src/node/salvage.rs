@@ -7,7 +7,7 @@
 //!
 //! Replicas that are damaged or were set aside are read too. A damaged replica is rebuilt from its log if that
 //! was never purged. Otherwise it keeps the rows of its intact blocks, and reports the ranges in which keys are
-//! unknown ([`super::store::salvage`]).
+//! unknown ([`super::store::salvage`]). A damaged log is applied up to the first entry that it has lost.
 //!
 //! Choosing among several replicas of a shard is left to `backup::recovery`.
 
@@ -32,13 +32,13 @@ use super::disk::real::is_in_use;
 use super::member::Member;
 use super::raft::state_machine::to_committed;
 use super::raft::types::decode_entry;
-use super::replica::directory;
+use super::replica::{directory, is_sole_voter};
 use super::shards::{damage_reason, list_replicas};
-use super::store::salvage::{Combination, SalvagedStore};
+use super::store::salvage::{Combination, ManifestCheck, SalvagedStore, flushed_entry};
 use super::store::{
     CommittedPayload, FILE_NAME, RUN_SUFFIX, RunOptions, ScanPage, StoreError, is_incomplete_child,
 };
-use super::wal::{GroupId, GroupState, LogPoint, LogRecord, WalError, WalReader};
+use super::wal::{GroupId, GroupState, LogPoint, LogRecord, WalError, WalOptions, WalReader};
 
 /// Bytes of log entries that are read at once.
 const BATCH_BYTES: usize = 4 << 20;
@@ -68,6 +68,17 @@ pub struct ClosedReplica<'a> {
     pub runs: &'a RunOptions,
     pub log: GroupState,
     pub read_log: ReadLog<'a>,
+    /// The damage that salvage accepts.
+    pub flaw: Option<Flaw>,
+}
+
+/// Damage whose extent is unknown, so that any key of a replica may be outdated or missing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Flaw {
+    #[error("its part of the write-ahead log is damaged, so later writes may be missing")]
+    CutLog,
+    #[error("its manifest in {FILE_NAME} is damaged, so keys may be missing, outdated or wrong")]
+    UnverifiedManifest,
 }
 
 /// A replica with its whole log applied.
@@ -93,6 +104,7 @@ pub struct SalvagedReplica {
     pub set_aside: Option<String>,
     /// What a scrub has found, if its rows differ from those of other replicas. No checksum shows such damage.
     pub divergence: Option<&'static str>,
+    pub flaw: Option<Flaw>,
     pub store: Arc<SalvagedStore>,
     /// `None` if the replica has no range.
     rows: Option<Combination>,
@@ -122,6 +134,22 @@ pub enum SalvageError {
     Io(#[from] io::Error),
 }
 
+/// Adds to `options` what the recovery of the log needs to know about the replicas in a data directory.
+pub fn log_options(disk: &Arc<dyn Disk>, mut options: WalOptions) -> io::Result<WalOptions> {
+    let replicas = list_replicas(&**disk)?;
+    for (shard, id) in &replicas {
+        options.known.push(GroupId(id.0));
+        options.sole.extend(is_sole_voter(&**disk, *shard, *id)?.then_some(GroupId(id.0)));
+    }
+    let disk = disk.clone();
+    options.flushed = Arc::new(move |group: GroupId| {
+        let (shard, id) = replicas.iter().find(|(_, id)| id.0 == group.0)?;
+        let flushed = flushed_entry(&*disk, &directory(*shard, *id))?;
+        Some(LogPoint { term: flushed.term, index: flushed.index })
+    });
+    Ok(options)
+}
+
 impl OfflineNode {
     /// Reads the log of the data directory `dir`, which [`super::storage::open_read_only`] has opened as
     /// `disk`. Returns `None` if `dir` is not a data directory.
@@ -131,8 +159,7 @@ impl OfflineNode {
             return Err(SalvageError::NodeRunning);
         }
         let replicas = list_replicas(&*disk)?;
-        let known: Vec<GroupId> = replicas.iter().map(|(_, replica)| GroupId(replica.0)).collect();
-        let log = WalReader::open(&*disk, Path::new("wal"), &known)?;
+        let log = WalReader::open(&*disk, Path::new("wal"), &log_options(&disk, WalOptions::default())?)?;
         let runs = RunOptions::new(RUN_CACHE_BYTES, RUN_DESCRIPTORS);
         Ok(Some(OfflineNode { member, disk, log, replicas, runs }))
     }
@@ -142,7 +169,12 @@ impl OfflineNode {
         let complete = self.replicas.iter().filter(|(shard, id)| {
             !is_incomplete_child(&*self.disk, &directory(*shard, *id)).is_ok_and(|is_half_made| is_half_made)
         });
-        complete.map(|(shard, id)| (*shard, *id, self.salvage(*shard, *id, None))).collect()
+        complete.map(|(shard, id)| (*shard, *id, self.salvage(*shard, *id, None, None))).collect()
+    }
+
+    /// Reconstructs a replica from a manifest that has failed its verification.
+    pub fn salvage_unverified(&self, shard: ShardId, id: ReplicaId) -> Result<SalvagedReplica, SalvageError> {
+        self.salvage(shard, id, None, Some(Flaw::UnverifiedManifest))
     }
 
     /// Reconstructs a replica as it was before the log index `entry`.
@@ -151,7 +183,7 @@ impl OfflineNode {
         salvaged: &SalvagedReplica,
         entry: u64,
     ) -> Result<SalvagedReplica, SalvageError> {
-        self.salvage(salvaged.shard, salvaged.replica, Some(entry))
+        self.salvage(salvaged.shard, salvaged.replica, Some(entry), salvaged.flaw)
     }
 
     fn salvage(
@@ -159,6 +191,7 @@ impl OfflineNode {
         shard: ShardId,
         replica: ReplicaId,
         end_index: Option<u64>,
+        flaw: Option<Flaw>,
     ) -> Result<SalvagedReplica, SalvageError> {
         let group = GroupId(replica.0);
         let read_log = |from: u64, max_bytes: usize| self.log.read(group, from, max_bytes);
@@ -170,6 +203,7 @@ impl OfflineNode {
             runs: &self.runs,
             log: self.log.state(group).ok_or(SalvageError::LogMismatch)?,
             read_log: &read_log,
+            flaw: flaw.or(self.log.is_cut(group).then_some(Flaw::CutLog)),
         };
         closed.salvage(end_index)
     }
@@ -182,7 +216,9 @@ impl ClosedReplica<'_> {
         let flushed = store.applied().map(|applied| applied.index);
         // A replica that has applied entries has also stored a vote.
         let is_log_lost = flushed.is_some() && self.log.vote.is_none() && self.log.last.is_none();
-        if is_log_lost || self.log.purged.is_some_and(|purged| purged.index > flushed.unwrap_or(0)) {
+        if is_log_lost && self.flaw.is_none()
+            || self.log.purged.is_some_and(|purged| purged.index > flushed.unwrap_or(0))
+        {
             return Err(SalvageError::LogMismatch);
         }
         let mut splits = Vec::new();
@@ -210,12 +246,13 @@ impl ClosedReplica<'_> {
         let set = |set: &wire::VoterSet| set.replicas.iter().copied().map(ReplicaId).collect();
         let rows =
             state.range.as_ref().map(|range| Combination::new(range, vec![store.clone()])).transpose()?;
+        let applied = store.applied().map(|id| LogPoint { term: id.term, index: id.index });
         let mark = stored_integrity(&**self.disk, self.replica);
         Ok(SalvagedReplica {
             node: self.node,
             shard: self.shard,
             replica: self.replica,
-            last: self.log.last.unwrap_or(LogPoint { term: 0, index: 0 }),
+            last: self.log.last.or(applied).unwrap_or(LogPoint { term: 0, index: 0 }),
             voters: store.membership().configs.iter().map(set).collect(),
             range: state.range.clone(),
             is_frozen: state.is_frozen(),
@@ -224,6 +261,7 @@ impl ClosedReplica<'_> {
             unknown: rows.iter().flat_map(|rows| rows.missing()).cloned().collect(),
             set_aside: damage_reason(&**self.disk, self.shard, self.replica)?,
             divergence: matches!(mark, Integrity::Diverged | Integrity::Disputed).then_some(describe(mark)),
+            flaw: self.flaw,
             store: store.clone(),
             rows,
         })
@@ -233,7 +271,11 @@ impl ClosedReplica<'_> {
     fn open_store(&self) -> Result<SalvagedStore, SalvageError> {
         let dir = directory(self.shard, self.replica);
         let whole_log_upto = self.log.last.filter(|_| self.log.purged.is_none()).map(|last| last.index);
-        match SalvagedStore::open(self.disk, &dir, self.shard, self.runs) {
+        let check = match self.flaw {
+            Some(Flaw::UnverifiedManifest) => ManifestCheck::Skip,
+            Some(Flaw::CutLog) | None => ManifestCheck::Verify,
+        };
+        match SalvagedStore::open_with(self.disk, &dir, self.shard, self.runs, check) {
             Ok(store) if store.gaps().is_empty() || whole_log_upto < store.applied().map(|id| id.index) => {
                 Ok(store)
             }

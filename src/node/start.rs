@@ -72,6 +72,7 @@ use super::relay::Relays;
 use super::replica::{self, ProposalSlots, ReplicaMetrics, ReplicaParts, VoteChecks};
 use super::request_metrics::RequestMetrics;
 use super::running::{Node, NodeDeps, NodeError, StopReason};
+use super::salvage::log_options;
 use super::scrubber::Scrubber;
 use super::serve::request_limiter::RequestLimiter;
 use super::serve::{Admission, NodeRequestHandler, NodeService, RANGE_MOVE_WAITERS_MAX, WATCHERS_MAX};
@@ -186,12 +187,14 @@ async fn open_log(deps: &mut NodeDeps, stopper: &Stopper) -> Result<Wal, NodeErr
     }
     let sole = replica::list_sole_voter_markers(&*deps.disk).map_err(WalError::from)?;
     deps.wal.sole = sole.iter().map(|(_, replica)| GroupId(replica.0)).collect();
-    deps.wal.known = listed.iter().chain(&sole).map(|(_, replica)| GroupId(replica.0)).collect();
+    // A marker counts even if the directory of its replica is lost.
+    deps.wal.known = deps.wal.sole.clone();
     deps.wal.reached = log_reached(&*deps.disk).map_err(WalError::from)?;
     deps.wal.data_disk = deps.disk.log_disk().map(|_| deps.disk.clone());
     // The log watches the free space of the disk that it is given.
     let disk = deps.disk.log_disk().unwrap_or_else(|| deps.disk.clone());
-    let (exec, options) = (deps.exec, deps.wal.clone());
+    let options = log_options(&deps.disk, deps.wal.clone()).map_err(WalError::from)?;
+    let exec = deps.exec;
     Ok(deps.exec.blocking(move || Wal::open(disk, Path::new("wal"), exec, options)).await?)
 }
 

@@ -3,6 +3,8 @@
 use std::path::Path;
 use std::time::Duration;
 
+use futures_util::FutureExt;
+use nodenomad_admin::recovery;
 use nodenomad_client::{Client, Error};
 use nodenomad_model::id::{ReplicaId, ShardId};
 use nodenomad_model::key::Key;
@@ -11,6 +13,7 @@ use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
 use nodenomad_net::trailer::Integrity::{self, Corrupt, Disputed, Diverged, Sound, Unchecked};
 use nodenomad_net::trailer::ShardScrub;
 use nodenomad_net::wire::Consistency;
+use nodenomad_node::disk::sim::DiskOp;
 use nodenomad_node::replica::{ReadError, ReadRequest, directory};
 use nodenomad_node::store::FILE_NAME;
 use nodenomad_node::store::fault::{Bug, plant};
@@ -301,7 +304,7 @@ fn corruption_of_the_only_copy_is_only_reported() {
             assert_scrub(&world, &client, &[Corrupt]).await;
             sleep(Duration::from_secs(5)).await;
             assert_eq!(damage_problems(&client).await, ["n1: damage in s1; no replica is sound"]);
-            assert!(!world.replica(0, SHARD).unwrap().is_damaged(), "the node would stop");
+            assert!(!world.replica(0, SHARD).unwrap().is_damaged(), "a scrub only marks the replica");
             assert!(client.get(b"b").await.unwrap().is_none());
 
             flip_bit(&world, 0, &rows);
@@ -309,6 +312,98 @@ fn corruption_of_the_only_copy_is_only_reported() {
             assert!(damage_problems(&client).await.is_empty(), "a scrub that passes removes the mark");
         });
     }
+}
+
+/// Checks that a read fails for good, and that its error names the recovery. Returns the cause.
+async fn assert_unreadable(client: &Client, key: &str) -> String {
+    let error = client.get(key.as_bytes()).await.unwrap_err();
+    let cause = error.cause().to_string();
+    assert!(matches!(error, Error::Damaged(_)) && cause.contains("nomad shard recover s1"), "{error:?}");
+    cause
+}
+
+#[test]
+fn a_read_of_a_damaged_leader_waits_for_a_sound_one() {
+    for damaged in [1, 3] {
+        for_seeds("a_read_of_a_damaged_leader_waits_for_a_sound_one", [1], |world| async move {
+            let (client, rows) = start(&world).await;
+            let client = client.with_timeout(Duration::from_secs(30));
+            (0..damaged).for_each(|n| flip_bit(&world, n, &rows));
+            match damaged {
+                1 => assert_eq!(client.get(b"a/0").await.unwrap().unwrap().value, rows[0].1),
+                _ => _ = assert_unreadable(&client, "a/0").await,
+            }
+            assert!(!world.machine(0).node().shards.damage().recent_events().is_empty());
+        });
+    }
+}
+
+#[test]
+fn a_damaged_sole_voter_leaves_its_node_serving() {
+    for_seeds("a_damaged_sole_voter_leaves_its_node_serving", [1], |world| async move {
+        let client = world.start_single_node().await.with_timeout(Duration::from_secs(30));
+        let rows = write_and_flush(&world, &client, &["a"]).await;
+        let machine = world.machine(0);
+        flip_bit(&world, 0, &rows);
+        let cause = assert_unreadable(&client, "a/0").await;
+        assert!(cause.contains(".run is damaged") && !cause.contains(FILE_NAME), "{cause}");
+        sleep(Duration::from_secs(40)).await;
+        assert!(machine.node().stopped().now_or_never().is_none());
+        assert_eq!(client.get(b"a/9").await.unwrap().unwrap().value, rows[9].1);
+        client.put(b"b", "the shard accepts writes").await.unwrap();
+
+        // This entry cannot be applied, neither now nor after a restart.
+        client.incr(b"a/0", 1).await.unwrap_err();
+        machine.crash();
+        assert!(machine.start().await);
+        sleep(Duration::from_secs(10)).await;
+        assert!(machine.node().stopped().now_or_never().is_none());
+        assert_unreadable(&client, "b").await;
+        client.put(b"z", "another shard").await.unwrap();
+        assert_eq!(damage_problems(&client).await, ["n1: damage in s1; no replica is sound"]);
+        assert!(machine.node().view.current().map.job(SHARD).is_none(), "nothing can be copied");
+
+        let plan = recovery::plan(&client, &[SHARD], &[]).await.unwrap();
+        recovery::start(&client, &plan, true).await.unwrap();
+        recovery::wait(&client, &plan, |_| ()).await.unwrap();
+        assert_rows(&world, &client, &rows[3..]).await;
+        assert!(client.get(b"b").await.unwrap().is_some());
+    });
+}
+
+#[test]
+fn a_damaged_sole_voter_stops_growing() {
+    for_seeds("a_damaged_sole_voter_stops_growing", [1], |world| async move {
+        let client = world.start_single_node().await;
+        let rows = write_and_flush(&world, &client, &["a"]).await;
+        flip_bit(&world, 0, &rows);
+        assert_unreadable(&client, "a/0").await;
+        for _ in 0..30 {
+            let _ = client.put(b"b", rows[1].1.clone()).await;
+            world.replica(0, SHARD).unwrap().flush().await.unwrap();
+        }
+        let refused = client.put(b"b", "more").await.unwrap_err();
+        assert!(refused.cause().to_string().contains("nomad shard recover s1"), "{refused:?}");
+        assert!(client.get(b"b").await.unwrap().is_some());
+        client.put(b"z", "another shard").await.unwrap();
+    });
+}
+
+#[test]
+fn a_sole_voter_heals_after_a_transient_read_error() {
+    for_seeds("a_sole_voter_heals_after_a_transient_read_error", [1], |world| async move {
+        let client = world.start_single_node().await;
+        let rows = write_and_flush(&world, &client, &["a"]).await;
+        let machine = world.machine(0);
+        machine.disk.borrow().fail(DiskOp::Read, 1);
+        assert_unreadable(&client, "a/0").await;
+        sleep(Duration::from_secs(5)).await;
+        assert!(machine.node().stopped().now_or_never().is_none());
+        assert_scrub(&world, &client, &[Sound]).await;
+        sleep(Duration::from_secs(5)).await;
+        assert!(damage_problems(&client).await.is_empty());
+        assert_rows(&world, &client, &rows).await;
+    });
 }
 
 #[test]

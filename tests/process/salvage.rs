@@ -1,6 +1,7 @@
 //! `nomad recover` on the data directory of a single node whose files are damaged.
 
 use std::fs;
+use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -24,8 +25,8 @@ fn bound(bound: &Value) -> Vec<u8> {
     BASE64_STANDARD.decode(bound["key_b64"].as_str().unwrap()).unwrap()
 }
 
-#[test]
-fn one_flipped_byte_costs_only_the_keys_of_its_block() {
+/// A node that has flushed [`KEYS`] keys, and has stopped.
+fn stopped_node() -> Cluster {
     let mut old = Cluster::single();
     // The log of a split's child starts after its first entry, so it cannot replace the files.
     succeeds(&old, "config set merge_after_ms 0");
@@ -38,7 +39,73 @@ fn one_flipped_byte_costs_only_the_keys_of_its_block() {
     let replicas = || fs::read_dir(dir.join("replicas")).unwrap().map(|entry| entry.unwrap().path());
     eventually(|| replicas().all(|replica| replica.join("shard.redb").exists()));
     assert_eq!(old.nodes[0].terminate(), Some(0));
+    old
+}
 
+fn files_in(dir: &Path) -> impl Iterator<Item = PathBuf> {
+    fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path())
+}
+
+/// Flips a bit at the end of each occurrence of `text` in the files.
+fn damage_text(files: impl Iterator<Item = PathBuf>, text: &str) {
+    let mut count = 0;
+    for file in files {
+        let mut bytes = fs::read(&file).unwrap();
+        let found: Vec<usize> =
+            (0..bytes.len()).filter(|at| bytes[*at..].starts_with(text.as_bytes())).collect();
+        found.iter().for_each(|at| bytes[at + text.len() - 1] ^= 1);
+        count += found.len();
+        fs::write(file, bytes).unwrap();
+    }
+    assert!(count > 0, "no file has {text}");
+}
+
+/// Checks that `recover` warns, needs consent, and saves this many rows.
+fn assert_saved_as_stale(old: &Cluster, warning: &str, rows: usize) {
+    let data = format!("--data {}", old.nodes[0].dir.display());
+    let plan = run(old, &format!("recover plan {data}"));
+    assert!(plan.code == 1 && plan.text().contains("(stale)") && plan.err.contains(warning), "{plan:?}");
+    let apply = format!("recover apply {} {data}", old.dir().join("rescue").display());
+    fails(old, &apply, 1);
+    let saved = succeeds(old, &format!("{apply} --accept-missing -o json")).json();
+    assert_eq!(saved["rows"], rows, "{saved}");
+}
+
+#[test]
+fn log_damage_costs_only_the_writes_that_follow_it_and_are_not_flushed() {
+    let mut old = Cluster::single();
+    let log = old.nodes[0].dir.join("wal");
+    let segments = || files_in(&log).filter(|file| file.extension().is_some_and(|kind| kind == "seg"));
+    let put = |old: &Cluster, n| _ = succeeds(old, &format!("kv put {} {}", name(n), value(n)));
+    put(&old, 0);
+    assert_eq!(old.nodes[0].terminate(), Some(0));
+    damage_text(segments(), &value(0));
+    succeeds(&old, &format!("recover plan --data {}", old.nodes[0].dir.display()));
+    old.nodes[0].restart();
+    assert_eq!(old.nomad(&["kv", "get", &name(0)]), value(0));
+
+    (1..4).for_each(|n| put(&old, n));
+    old.nodes[0].kill();
+    damage_text(segments(), &value(2));
+    let _output = old.nodes[0].spawn(&[]);
+    assert_eq!(old.nodes[0].wait_for_exit(), Some(7), "an acknowledged write is lost");
+    assert_saved_as_stale(&old, "write-ahead log is damaged", 2);
+}
+
+#[test]
+fn changed_keys_in_the_manifest_lose_no_run() {
+    let old = stopped_node();
+    let replicas = old.nodes[0].dir.join("replicas");
+    for n in [0, KEYS - 1] {
+        damage_text(files_in(&replicas).map(|replica| replica.join("shard.redb")), &name(n));
+    }
+    assert_saved_as_stale(&old, "manifest in shard.redb is damaged", KEYS);
+}
+
+#[test]
+fn one_flipped_byte_costs_only_the_keys_of_its_block() {
+    let old = stopped_node();
+    let dir = &old.nodes[0].dir;
     let files = old.nodes[0].run_files();
     let file = files
         .iter()

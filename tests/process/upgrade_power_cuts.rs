@@ -25,7 +25,7 @@ use nodenomad::node::store::{
     CommittedEntry, CommittedPayload, Digest, FILE_NAME, FlushKind, MemoryBudget, Store, StoreError,
     StoreOptions,
 };
-use nodenomad::node::wal::{GroupId, WalReader};
+use nodenomad::node::wal::{GroupId, WalOptions, WalReader};
 use prost::Message;
 use tempfile::TempDir;
 
@@ -187,7 +187,9 @@ async fn convert_archive(archive: &str, plain: &str, encrypted: &str) {
         let node = open_read_only(&home.path().join(name), &[key()], None).unwrap();
         let replicas = list_replicas(&*node).unwrap();
         let groups: Vec<GroupId> = replicas.iter().map(|(_, id)| GroupId(id.0)).collect();
-        let wal = WalReader::open(&*node, Path::new("wal"), &groups).unwrap();
+        let wal =
+            WalReader::open(&*node, Path::new("wal"), &WalOptions { known: groups, ..WalOptions::default() })
+                .unwrap();
         let mut keys = 0;
         for (shard, id) in replicas {
             println!("{id} of {shard} in {name}, encrypted: {is_encrypted}");

@@ -31,8 +31,9 @@ use nodenomad_model::wire;
 use nodenomad_node::disk::Disk;
 use nodenomad_node::disk::sim::SimDisk;
 use nodenomad_node::replica::{Replica, directory, is_sole_voter};
+use nodenomad_node::salvage::log_options;
 use nodenomad_node::store::{self, FILE_NAME, StoreError};
-use nodenomad_node::wal::{GroupId, GroupState, inspect};
+use nodenomad_node::wal::{GroupId, GroupState, WalOptions, inspect};
 use tokio::time::sleep;
 
 use crate::faults::FaultKind;
@@ -102,7 +103,11 @@ impl DurabilityChecker {
         let disks: Vec<DiskImage> = machines.iter().map(|machine| DiskImage::of(machine)).collect();
         let (mut logs, mut damage) = (Logs::new(), Vec::new());
         for (machine, image) in machines.iter().zip(&disks) {
-            let report = inspect(&image.disk, Path::new("wal"), &[]).expect("a simulated disk can be read");
+            let disk: Arc<dyn Disk> = Arc::new(image.disk.clone());
+            let options = log_options(&disk, WalOptions::default()).expect("a simulated disk can be read");
+            let options = WalOptions { known: Vec::new(), ..options };
+            let report =
+                inspect(&image.disk, Path::new("wal"), &options).expect("a simulated disk can be read");
             if image.corrupted_runs.is_empty() {
                 damage.extend(report.damage.iter().map(|damage| format!("{}: {damage}", machine.address)));
             }

@@ -264,7 +264,7 @@ fn stop_failure(stopped: &StopReason) -> Failure {
     let damaged = |cause: &str| {
         Failure::new(Exit::Damaged, "the node stopped unexpectedly")
             .because(cause)
-            .hint("fix the disk and restart the node; all acknowledged writes are on the disk")
+            .hint("fix the disk and restart the node; if its files are damaged, keep them and see nomad recover --help")
     };
     match stopped {
         StopReason::Disk(cause) => damaged(cause),
@@ -404,7 +404,7 @@ fn classify(error: &StartError) -> (Exit, &'static str) {
     const RETRY: &str = "fix the cause above and retry";
     const DAMAGED: &str =
         "keep the directory, and rejoin with an empty one; the other replicas have the data";
-    const LOST: &str = "keep the directory, because no other node has the lost data; nomad debug shard DIR shows what remains";
+    const LOST: &str = "keep the directory, because no other node has the lost data; nomad recover plan --data DIR shows what remains";
     const FULL: &str = "free some disk space and retry; no data is lost";
     const FILES: &str = "raise the open file limit (ulimit -n 65536, or LimitNOFILE= in the systemd unit) and retry; no \
          data is lost";

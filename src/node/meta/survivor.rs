@@ -80,6 +80,7 @@ fn salvage(
         runs: &parts.store.runs,
         log: log.state(),
         read_log: &read_log,
+        flaw: None,
     };
     match closed.salvage(None) {
         Ok(salvaged) => Ok(Some(salvaged.store)),

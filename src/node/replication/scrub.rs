@@ -4,8 +4,10 @@
 //! not wake a hibernating group.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::time::Instant;
 
 use nodenomad_model::id::{ReplicaId, ShardId};
 use nodenomad_model::version::SCRUB_SINCE;
@@ -20,6 +22,9 @@ use super::replica::{Replica, is_sole_voter};
 use super::shards::Shards;
 
 const CORRUPT: &str = "the data read from disk differs from the data that was written";
+/// How long a damaged leader expects to be replaced. Only the meta leader knows whether another voter is sound. This
+/// is below the clients' default timeout, so that a shard without a sound voter reports damage instead of a timeout.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The cause of a mark, for people.
 pub fn describe(integrity: Integrity) -> &'static str {
@@ -28,6 +33,37 @@ pub fn describe(integrity: Integrity) -> &'static str {
         Integrity::Corrupt => CORRUPT,
         Integrity::Diverged => "its data differs from that of the majority",
         Integrity::Disputed => "the replicas differ, and no majority of them agree",
+    }
+}
+
+impl Replica {
+    /// Records that a read has met damage. Returns true if a retry may reach a sound replica.
+    pub fn expects_successor(&self) -> bool {
+        let status = self.group.status();
+        if !status.leadership.here {
+            return true;
+        }
+        let term = status.leadership.term;
+        let mut first = self.first_failed_read.lock();
+        first.take_if(|(earlier, _)| *earlier != term);
+        let (_, since) = *first.get_or_insert((term, Instant::now()));
+        let mut voters = status.membership.configs.iter().flat_map(|set| &set.replicas);
+        since.elapsed() < SUCCESSOR_TIMEOUT && voters.any(|voter| *voter != self.id.0)
+    }
+
+    /// Refuses to let a damaged leader grow without compactions, because it would fill the disk of all shards.
+    pub fn check_growing(&self) -> Result<(), String> {
+        let shard = self.shard;
+        match self.store.is_full_through_damage() && self.group.leadership().here {
+            true => Err(format!(
+                "shard {shard} is damaged and cannot be compacted; run nomad shard recover {shard}"
+            )),
+            false => Ok(()),
+        }
+    }
+
+    fn is_alone(&self) -> bool {
+        is_sole_voter(&**self.store.disk(), self.shard, self.id).unwrap_or(true)
     }
 }
 
@@ -74,24 +110,30 @@ impl Shards {
     /// because it cannot wait for the meta leader or because the meta leader has decided so.
     pub async fn check_damage(&self, replica: &Replica) -> Option<&'static str> {
         let is_ordered = replica.must_close.load(Ordering::Acquire);
-        let is_alone = || is_sole_voter(&**replica.store.disk(), replica.shard, replica.id).unwrap_or(true);
         if !replica.is_damaged() {
-            return (is_ordered && !is_alone()).then(|| describe(self.damage().integrity(replica.id)));
+            return (is_ordered && !replica.is_alone())
+                .then(|| describe(self.damage().integrity(replica.id)));
         }
         self.mark(replica, Integrity::Corrupt, CORRUPT).await;
         // A node cannot follow the cluster metadata in a replica that it cannot read, and no quorum needs a learner.
         let can_wait = replica.can_apply()
             && replica.shard != ShardId::META
             && self.versions().cluster() >= SCRUB_SINCE
-            && replica.group.status().membership.votes(replica.id.0)
-            && !is_alone();
-        (is_ordered || !can_wait).then_some(CORRUPT)
+            && replica.group.status().membership.votes(replica.id.0);
+        (is_ordered && !replica.is_alone() || !can_wait).then_some(CORRUPT)
     }
 
     async fn verify_files(&self, replica: &Replica, position: ScrubPosition) -> ScrubStepReply {
-        let corruption = match replica.store.scrub(position).await {
+        let scrubbed = replica.store.scrub(position).await;
+        // Nothing can replace a sole voter, so intact files overrule a failed read. A scrub ends at a corrupt part.
+        let is_rechecked = replica.is_damaged() && replica.can_apply() && replica.is_alone();
+        let is_last = scrubbed.as_ref().is_ok_and(|part| part.next.is_none());
+        if is_rechecked && is_last {
+            replica.store.clear_damage();
+        }
+        let corruption = match scrubbed {
             Err(error @ StoreError::Damaged { .. }) => one_line(&error),
-            _ if replica.is_damaged() => CORRUPT.to_owned(),
+            _ if replica.is_damaged() && (is_last || !is_rechecked) => CORRUPT.to_owned(),
             Err(error) => return ScrubStepReply { failure: one_line(&error), ..ScrubStepReply::default() },
             Ok(part) => {
                 self.metrics().scrubbed_bytes.inc_by(part.bytes);

@@ -3,7 +3,8 @@
 //! A replica with corrupt or missing data is *set aside* (quarantined). It is closed, a file named `damaged`
 //! in its directory records the reason, and it is never opened again, even if its data later appears intact.
 //! Its data is kept until its id is retired, that is, until another replica has replaced it. A shard's only
-//! voter is never set aside, because nothing can replace it. A damaged replica that can still vote is only *marked*
+//! voter is never set aside, because nothing can replace it. If it cannot continue, it is *suspended*: closed until
+//! its shard is recovered or its node restarts. A damaged replica that can still vote is only *marked*
 //! ([`super::damage`]) until its shard can spare it ([`super::scrub`]).
 //!
 //! ## Invariants and what guards each
@@ -36,6 +37,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use nodenomad_model::id::{ReplicaId, ShardId};
+use nodenomad_model::version::SHARD_RECOVERY_SINCE;
 use nodenomad_net::error_chain;
 use nodenomad_net::trailer::Integrity;
 
@@ -63,6 +65,7 @@ pub const CHILD_WAIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The file in the directory of a replica that was set aside. It contains the reason.
 const DAMAGED_FILE: &str = "damaged";
+const SUSPENDED: &str = "the shard's only voter is damaged and has stopped";
 
 /// A replica that was set aside.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,6 +73,8 @@ pub struct DamagedReplica {
     pub shard: ShardId,
     pub id: ReplicaId,
     pub why: String,
+    /// The next start opens the replica again.
+    is_suspended: bool,
 }
 
 /// The replicas on this node. Clones are cheap and share state.
@@ -247,6 +252,9 @@ impl Shards {
             self.list_as_damaged(shard, id, &why);
             return Ok(None);
         }
+        if self.suspension(shard).is_some() {
+            return Ok(None);
+        }
         if let Some(replica) = self.get(shard) {
             return Ok(Some(replica).filter(|replica| replica.id == id));
         }
@@ -286,17 +294,37 @@ impl Shards {
         }
     }
 
-    /// Closes a damaged replica, which is never opened again. If it is its shard's only voter, leaves it
-    /// unchanged and returns false.
+    /// Closes a damaged replica, which is never opened again. A shard's only voter is suspended instead. If its shard
+    /// cannot be recovered in place, leaves it unchanged and returns false.
     pub async fn set_aside(&self, replica: &Arc<Replica>, why: &str) -> io::Result<bool> {
         let _guard = self.lifecycle_lock.lock().await;
         let Some(replica) = self.get_exact(replica.shard, replica.id) else { return Ok(true) };
-        if is_sole_voter(&*self.parts.disk, replica.shard, replica.id)? {
-            return Ok(false);
+        let Replica { shard, id, .. } = *replica;
+        // A log that stays open would recycle the intact entries of a damaged group.
+        let is_recoverable =
+            self.recovers_in_place(shard) && !self.parts.wal.group(GroupId(id.0)).is_damaged();
+        match is_sole_voter(&*self.parts.disk, shard, id)? {
+            false => self.record_damage(shard, id, why)?,
+            true if is_recoverable => {
+                tracing::error!(%shard, replica = %id, why, "{SUSPENDED}; run `nomad shard recover {shard}`");
+                self.damaged
+                    .write()
+                    .insert(id, DamagedReplica { shard, id, why: SUSPENDED.to_owned(), is_suspended: true });
+            }
+            true => return Ok(false),
         }
-        self.record_damage(replica.shard, replica.id, why)?;
         self.close_locked(&replica).await;
         Ok(true)
+    }
+
+    /// Whether `nomad shard recover` can rebuild the shard.
+    pub fn recovers_in_place(&self, shard: ShardId) -> bool {
+        shard != ShardId::META && self.versions().cluster() >= SHARD_RECOVERY_SINCE
+    }
+
+    /// Why the shard's only voter is suspended on this node, if it is.
+    pub fn suspension(&self, shard: ShardId) -> Option<&'static str> {
+        self.damaged.read().values().any(|one| one.shard == shard && one.is_suspended).then_some(SUSPENDED)
     }
 
     /// Closes an open replica without a flush. The caller must hold the lock.
@@ -333,7 +361,9 @@ impl Shards {
     }
 
     fn list_as_damaged(&self, shard: ShardId, id: ReplicaId, why: &str) {
-        self.damaged.write().insert(id, DamagedReplica { shard, id, why: why.to_owned() });
+        self.damaged
+            .write()
+            .insert(id, DamagedReplica { shard, id, why: why.to_owned(), is_suspended: false });
         let integrity = Integrity::Corrupt;
         let finding = Finding { shard, replica: id, integrity, cause: why, is_set_aside: true };
         if why != recovery::REASON && self.damage.add(finding) {
@@ -355,7 +385,7 @@ impl Shards {
             return;
         }
         if integrity != Integrity::Sound {
-            tracing::error!(%shard, replica = %replica.id, cause, "replica is damaged; `nomad doctor` shows its repair");
+            tracing::error!(%shard, replica = %replica.id, cause, "replica is damaged; `nomad doctor` shows its repair, or whether it needs `nomad shard recover`");
         }
         self.copy_mark(replica);
         let damage = self.damage.clone();

@@ -54,9 +54,20 @@ impl SalvagedRun {
         if description.newest.rows == 0 {
             return Ok(SalvagedRun { run: None, span: KeyRange::new(Key::FIRST, Some(Key::FIRST)) });
         }
-        let end = to_key(&description.last_key)?.successor();
-        let span = KeyRange::new(to_key(&description.first_key)?, Some(end)).intersection(bounds);
-        let run = if_intact(Run::open_sections(source, description, context, &[Section::Newest]))?;
+        let run = if_intact(Run::open_sections(source, description.clone(), context, &[Section::Newest]))?;
+        // The run's own keys are preferred, because the description may come from a corrupt manifest.
+        let mut first_block = None;
+        let mut last_key = &description.last_key[..];
+        if let Some(run) = &run
+            && let Some(root) = run.root(Section::Newest)
+        {
+            let index = run.index_block(root.row(0), ReadMode::Cached);
+            first_block = if_intact(index.and_then(|index| run.data_block(index.row(0), ReadMode::Cached)))?;
+            last_key = root.last_row().key;
+        }
+        let first_key = first_block.as_ref().map_or(&description.first_key[..], |block| block.row(0).key);
+        let span =
+            KeyRange::new(to_key(first_key)?, Some(to_key(last_key)?.successor())).intersection(bounds);
         Ok(SalvagedRun { run, span })
     }
 

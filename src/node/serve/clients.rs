@@ -284,9 +284,10 @@ impl NodeRequestHandler {
     }
 
     pub(super) fn shard(&self, shard: u64) -> Result<Arc<Replica>, Failure> {
-        self.shards
-            .get(ShardId(shard))
-            .ok_or_else(|| self.wrong_shard(format!("shard s{shard} has no replica on this node")))
+        self.shards.get(ShardId(shard)).ok_or_else(|| match self.shards.suspension(ShardId(shard)) {
+            Some(cause) => self.damage_failure(ShardId(shard), cause),
+            None => self.wrong_shard(format!("shard s{shard} has no replica on this node")),
+        })
     }
 
     async fn map(&self, req: wire::MapRequest) -> HandlerResult {

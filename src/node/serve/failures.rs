@@ -8,10 +8,11 @@ use crate::raft::group::{ConfirmError, ProposeError};
 use crate::replica::{ReadError, WriteError};
 use crate::store::StoreError;
 use crate::txn::CommitError;
-use nodenomad_model::id::NodeId;
+use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::reason;
 use nodenomad_model::time::ClockTooFarAhead;
 use nodenomad_model::version::ClusterVersion;
+use nodenomad_net::error_chain::one_line;
 use nodenomad_net::wire::{Failure, FailureCode, reply};
 
 use super::NodeRequestHandler;
@@ -115,8 +116,27 @@ impl NodeRequestHandler {
             ReadError::Clock(ahead) => failure(clock_ahead_code(ahead), error),
             // The replica was removed from this node during the read, so the client retries on another node.
             ReadError::Store(StoreError::Closed) => not_leader(None),
+            ReadError::Store(StoreError::Damaged { ref path, .. }) => {
+                let cause = one_line(&error);
+                match self.shards.all().iter().find(|replica| path.starts_with(replica.store.dir())) {
+                    Some(replica) if !replica.expects_successor() => {
+                        self.damage_failure(replica.shard, &cause)
+                    }
+                    // Clients of every release retry after this code, on another member.
+                    _ => failure(FailureCode::FailureTimeout, cause),
+                }
+            }
             ReadError::Store(_) => failure(FailureCode::FailureInternal, error),
         }
+    }
+
+    /// The final failure of a request that no sound replica can serve.
+    pub(super) fn damage_failure(&self, shard: ShardId, cause: &str) -> Failure {
+        let command = match self.shards.recovers_in_place(shard) {
+            true => format!("nomad shard recover {shard}"),
+            false => "nomad recover --help".to_owned(),
+        };
+        failure(FailureCode::FailureInternal, format!("{cause}; if no replica is sound, run {command}"))
     }
 
     pub(super) fn write_failure(&self, error: WriteError) -> Failure {

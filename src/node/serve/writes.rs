@@ -41,6 +41,7 @@ impl NodeRequestHandler {
         // A follower only redirects the client, and the leader may have both disk space and memory.
         if replica.group.leadership().here {
             if may_grow(&write) {
+                replica.check_growing().map_err(|full| failure(FailureCode::FailureFull, full))?;
                 self.disk_space
                     .check_growing(replica.shard)
                     .map_err(|full| failure(FailureCode::FailureFull, full))?;

@@ -102,7 +102,7 @@ impl Store {
                 }
                 Err(error) => {
                     // The child of a split may have read its parent's files, which set only the parent's flag.
-                    if matches!(error, ApplyError::Rows(EngineError::Damaged(_))) {
+                    if matches!(&error, ApplyError::Rows(cause) if cause.is_damage()) {
                         shared.corruption.set();
                     }
                     // The entry may have been applied partially.

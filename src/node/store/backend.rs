@@ -35,7 +35,7 @@ const WRITE_BACK_BYTES: usize = 256 << 10;
 /// batches would take longer.
 const SYNC_DIRECTLY_BYTES: usize = 4 << 20;
 
-/// Set when corruption is detected, and never cleared. Clones share the flag.
+/// Set when corruption is detected. Only a scrub clears it. Clones share the flag.
 #[derive(Clone, Default)]
 pub struct CorruptionFlag(Arc<AtomicBool>);
 
@@ -62,6 +62,10 @@ impl CorruptionFlag {
 
     pub fn set(&self) {
         self.0.store(true, Ordering::Release);
+    }
+
+    pub fn clear(&self) {
+        self.0.store(false, Ordering::Release);
     }
 
     /// The flag in the form that runs set.

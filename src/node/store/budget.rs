@@ -45,7 +45,7 @@ const WRITE_COST_DIVISOR: u64 = 32;
 /// With this many runs in a stack, writes are throttled.
 const STACK_THROTTLE_RUNS: u64 = 12;
 /// With this many runs in a stack, a replica applies no entries until a compaction finishes.
-const STACK_MAX_RUNS: u64 = 24;
+pub(super) const STACK_MAX_RUNS: u64 = 24;
 
 /// The memtable memory budget of a node. Shared by its stores, the flusher and write admission.
 #[derive(Debug)]

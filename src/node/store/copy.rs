@@ -242,7 +242,9 @@ impl Shared {
             Ok(found)
         });
         let (header, runs) = checked.map_err(|error| match error {
-            EngineError::Damaged(_) => StoreError::Damaged { path: path.to_owned(), source: error.into() },
+            EngineError::Damaged(_) | EngineError::DamagedRun(_) => {
+                StoreError::Damaged { path: path.to_owned(), source: error.into() }
+            }
             EngineError::Disk(source) => StoreError::Copy(source),
             error => StoreError::Copy(error.into()),
         })?;

@@ -89,7 +89,15 @@ impl OpenDatabase {
         cache: CacheShare,
         corruption: &CorruptionFlag,
     ) -> Result<OpenDatabase, EngineError> {
-        let file = disk.open(path, false)?;
+        OpenDatabase::verified(disk.open(path, false)?, cache, corruption)
+    }
+
+    /// Like [`OpenDatabase::open`], for a file that is open already.
+    pub fn verified(
+        file: Arc<dyn DiskFile>,
+        cache: CacheShare,
+        corruption: &CorruptionFlag,
+    ) -> Result<OpenDatabase, EngineError> {
         if file.is_empty()? {
             return Err(EngineError::Damaged("the file is empty".into()));
         }
@@ -100,7 +108,8 @@ impl OpenDatabase {
         }
     }
 
-    fn new(
+    /// Opens the file without verifying it.
+    pub fn new(
         file: Arc<dyn DiskFile>,
         cache: CacheShare,
         corruption: &CorruptionFlag,

@@ -36,6 +36,9 @@ pub enum EngineError {
     /// The file is corrupt.
     #[error("{0}")]
     Damaged(String),
+    /// A run is corrupt. The text names its file.
+    #[error("{0}")]
+    DamagedRun(String),
     /// A disk operation failed, and the file's contents are unknown.
     #[error("the disk failed")]
     Disk(#[source] BoxError),
@@ -149,11 +152,17 @@ pub fn load(version: LazyVersion<'_>) -> Result<Version, EngineError> {
     Ok(version.load()?.into_owned())
 }
 
+impl EngineError {
+    pub fn is_damage(&self) -> bool {
+        matches!(self, EngineError::Damaged(_) | EngineError::DamagedRun(_))
+    }
+}
+
 impl From<RunError> for EngineError {
     fn from(error: RunError) -> Self {
         match error {
             // Rows are out of order only if the stored ones contradict each other or the log.
-            RunError::Damaged(_) | RunError::InvalidInput(_) => EngineError::Damaged(error.to_string()),
+            RunError::Damaged(_) | RunError::InvalidInput(_) => EngineError::DamagedRun(error.to_string()),
             RunError::WouldBlock => EngineError::WouldBlock,
             RunError::Io(error) if ExtraBug::FullDiskStopsStore.is_planted() => {
                 EngineError::Disk(error.into())

@@ -1,6 +1,6 @@
 //! Errors of the store, classified by how the caller should react.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use nodenomad_model::evaluate::ApplyError;
 use nodenomad_model::time::Timestamp;
@@ -14,8 +14,8 @@ pub enum StoreError {
     /// The log has an entry that this replica cannot apply. The replica must stop.
     #[error("cannot apply a log entry")]
     Apply(#[source] ApplyError<EngineError>),
-    /// The file is corrupt. The replica must be replaced.
-    #[error("the shard file {path} is damaged")]
+    /// The file at `path` or one of its runs is corrupt. The replica must be replaced.
+    #[error("{} is damaged", damaged_part(path, source))]
     Damaged {
         path: PathBuf,
         #[source]
@@ -46,6 +46,14 @@ pub enum StoreError {
     /// The store was closed.
     #[error("the shard's storage is closed")]
     Closed,
+}
+
+/// Names the file at `path` only if the damage was found in that file.
+fn damaged_part(path: &Path, source: &BoxError) -> String {
+    match source.downcast_ref::<EngineError>() {
+        Some(EngineError::Damaged(_)) => format!("the shard file {}", path.display()),
+        _ => format!("the replica in {}", path.parent().unwrap_or(path).display()),
+    }
 }
 
 /// A write failed earlier.

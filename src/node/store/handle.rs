@@ -460,7 +460,7 @@ impl Shared {
 
     /// Converts an error from reading the file, and records any corruption.
     pub fn classify_error(&self, error: EngineError) -> StoreError {
-        if matches!(error, EngineError::Damaged(_)) {
+        if error.is_damage() {
             self.corruption.set();
         }
         match self.corruption.is_set() {
@@ -473,7 +473,7 @@ impl Shared {
     pub fn write_error(&self, error: EngineError) -> StoreError {
         match error {
             EngineError::Exhausted(source) => StoreError::Postponed(source),
-            EngineError::Damaged(_) => {
+            EngineError::Damaged(_) | EngineError::DamagedRun(_) => {
                 self.corruption.set();
                 self.fail(error)
             }
@@ -639,7 +639,9 @@ pub(super) fn parent(path: &Path) -> &Path {
 
 pub(super) fn classify_error(path: &Path, error: EngineError) -> StoreError {
     match error {
-        EngineError::Damaged(_) => StoreError::Damaged { path: path.to_owned(), source: error.into() },
+        EngineError::Damaged(_) | EngineError::DamagedRun(_) => {
+            StoreError::Damaged { path: path.to_owned(), source: error.into() }
+        }
         EngineError::Disk(source) => StoreError::Failed(source),
         EngineError::Exhausted(_) | EngineError::WouldBlock => StoreError::Failed(error.into()),
     }

@@ -72,7 +72,7 @@ impl Shared {
         // The error is expected if the store was closed or its file was replaced in the meantime.
         if !self.closed.load(Ordering::Acquire) && snapshot.is_same(&self.view.read().snapshot) {
             let error = match error {
-                EngineError::Damaged(_) => self.classify_error(error),
+                EngineError::Damaged(_) | EngineError::DamagedRun(_) => self.classify_error(error),
                 _ => self.fail(error),
             };
             tracing::error!(shard = %self.shard, %error, "cannot reopen the shard's file");

@@ -126,7 +126,7 @@ impl Shared {
                 let _ = self.disk.remove(&self.unfinished_path()); // otherwise the next start removes it
                 self.remove_unused_runs(writer)?;
                 self.check_usable()?;
-                if self.corruption.is_set() || matches!(error, EngineError::Damaged(_)) {
+                if self.corruption.is_set() || error.is_damage() {
                     return Err(self.classify_error(error));
                 }
                 tracing::warn!(shard = %self.shard, ?kind, ?error, "cannot rewrite the shard's file");

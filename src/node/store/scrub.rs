@@ -11,6 +11,7 @@ use nodenomad_machine::disk::Disk;
 use nodenomad_net::trailer::ScrubPosition;
 use nodenomad_runs::{ReadContext, Run, RunStream};
 
+use super::budget::STACK_MAX_RUNS;
 use super::copy::check_blocks;
 use super::dirty::BLOCK_BYTES;
 use super::engine::EngineError;
@@ -54,6 +55,19 @@ impl Store {
         self.shared.check_usable().is_ok()
     }
 
+    /// Whether damage has prevented compactions for so long that a stack of runs is full.
+    pub fn is_full_through_damage(&self) -> bool {
+        self.is_damaged() && self.own_runs().is_some_and(|runs| runs.stats().depth >= STACK_MAX_RUNS)
+    }
+
+    /// Forgets that a read has failed, after a scrub has found all files intact. A B-tree stays damaged, because redb
+    /// refuses all work after an I/O error.
+    pub fn clear_damage(&self) {
+        if self.own_runs().is_some() && self.is_usable() {
+            self.shared.corruption.clear();
+        }
+    }
+
     async fn scrub_redb_file(&self, offset: u64) -> Result<ScrubbedPart, EngineError> {
         let writer = self.shared.writer.clone().lock_owned().await;
         let shared = self.shared.clone();
@@ -82,9 +96,10 @@ impl Store {
         let context = ReadContext { cache, corruption: Default::default() };
         let verify = move || -> Result<ScrubbedPart, EngineError> {
             let bytes = run.description().file_bytes;
-            let file = directory.disk.open(&directory.path_of(run.number), false).map_err(read_error)?;
-            file.drop_cache(0..bytes);
-            drop(file);
+            // If this fails, so does `Run::open`, whose error names the file.
+            if let Ok(file) = directory.disk.open(&directory.path_of(run.number), false) {
+                file.drop_cache(0..bytes);
+            }
             let mut pacer = exec.duty_cycle();
             let reopened = Run::open(directory.file(run.number), run.description().clone(), &context)?;
             let mut stream = RunStream::new(reopened);

@@ -307,6 +307,7 @@ impl TxnCoordinator {
             return Ok(step_reply::Body::Outcome(replica.step(step).await?));
         }
         if evaluate::part_of(&step).is_some_and(may_grow) {
+            replica.check_growing().map_err(|full| StepError::new(PeerFailureCode::PeerFull, full))?;
             let space_check = self.deps.disk_space.check_growing(shard);
             space_check.map_err(|full| StepError::new(PeerFailureCode::PeerFull, full))?;
         }

@@ -212,6 +212,16 @@ impl Committer {
     /// Stops accepting jobs and records the end of the log, so that later damage cannot be mistaken for a
     /// torn tail.
     fn close(&mut self, done: oneshot::Sender<()>) -> io::Result<()> {
+        // The checkpoint proves that later damage hides no vote. It would also make the mark of a damaged group
+        // permanent, although the next recovery may find that the lost entry was flushed.
+        let is_intact = self.shared.groups.lock().groups.values().all(|group| !group.damaged);
+        let checkpoint = self.checkpoint();
+        if is_intact && checkpoint.len() <= self.remaining_bytes() {
+            // It stays beyond the recorded end, so that its own loss is only a torn tail.
+            let Segment { file, header, .. } = self.current();
+            file.write_at(self.end, &checkpoint.finish(header.seed))?;
+            file.sync_data()?;
+        }
         newest::write(&*self.shared.disk, &self.shared.dir, self.highest, self.end)?;
         self.shared.stop();
         // The caller may have stopped waiting.
@@ -434,11 +444,16 @@ impl Committer {
     /// already count, because those entries no longer pin their segments, even though the records may still
     /// be in the queue.
     fn write_checkpoint(&mut self) -> io::Result<()> {
+        let mut batch = self.checkpoint();
+        self.write(&mut batch, &mut BatchCompletion::default())
+    }
+
+    fn checkpoint(&self) -> BatchBuilder {
         let mut batch = BatchBuilder::checkpoint(self.end, self.last.0, self.last.1.clone());
         for (id, group) in self.shared.groups.lock().groups.iter().filter(|(_, group)| !group.destroyed) {
             batch.push(*id, FrameKind::State, &[&group.to_checkpoint().encode_to_vec()]);
         }
-        self.write(&mut batch, &mut BatchCompletion::default())
+        batch
     }
 
     /// Reclaims the oldest segments that have no live entries. Segments are reclaimed only from the front,

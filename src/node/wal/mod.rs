@@ -16,6 +16,9 @@
 //!   what was written: guarded by `tests::recovery_discards_only_the_torn_tail`,
 //!   `tests::damage::groups_not_marked_damaged_have_lost_nothing`,
 //!   `tests::damage::loss_of_the_newest_segment_is_detected`.
+//! - The only exception is the loss of flushed entries, which counts as a purge if the group's vote and all its later
+//!   entries are certain: guarded by `tests::damage::a_group_survives_only_with_its_vote_and_unflushed_entries`,
+//!   `tests::damage::damage_to_flushed_entries_costs_nothing`.
 //! - After a failed write or sync, the log acknowledges nothing more and does not retry, and the node stops:
 //!   guarded by `tests::after_a_failed_sync_nothing_is_acknowledged`,
 //!   `cluster::node::a_disk_that_fails_stops_its_node_and_loses_nothing`.
@@ -95,6 +98,7 @@
 //!   Damage therefore affects only the groups whose entries are damaged, or whose frames after the last
 //!   checkpoint are damaged. It affects all groups only if the affected groups cannot be identified (see
 //!   `recover`).
+//! - Closing the log writes a checkpoint too, so that every vote is stored twice.
 //! - An affected group is marked as damaged, and every checkpoint records that until the group is destroyed.
 //! - The file `newest` records a lower bound for the end of the log, so the loss of the newest segment is
 //!   detected.
@@ -140,7 +144,6 @@ use tokio::sync::oneshot;
 
 use nodenomad_machine::disk::Disk;
 use nodenomad_machine::versions::VersionTracker;
-use nodenomad_model::version::SUPPORTED;
 use nodenomad_model::wire::Vote;
 use nodenomad_net::exec::{Exec, Queue};
 
@@ -153,7 +156,7 @@ use groups::{DroppedEntries, WalIndex};
 use headroom::Headroom;
 pub use headroom::{AppendPermit, NoHeadroom};
 pub use metrics::WalMetrics;
-pub use options::{FailureHook, SEGMENT_BYTES, WalOptions};
+pub use options::{FailureHook, FlushedLookup, SEGMENT_BYTES, WalOptions};
 pub use reader::WalReader;
 pub use recover::ends_before;
 use spares::SparePool;
@@ -203,8 +206,8 @@ pub struct WalStats {
     pub waiting: usize,
 }
 
-/// A corrupt or missing part of the log, and the groups that lost data there. The list is empty if a later
-/// checkpoint shows that no needed data was lost.
+/// A corrupt or missing part of the log, and the groups that lost data there. The list is empty if later
+/// records show that no needed data was lost.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WalDamage {
     pub segment: u64,
@@ -287,8 +290,8 @@ pub fn segment_name(number: u64) -> String {
 }
 
 /// Reads and verifies the whole log in `dir`, as [`Wal::open`] does, but does not start a new segment.
-pub fn inspect(disk: &dyn Disk, dir: &Path, known: &[GroupId]) -> Result<WalReport, WalError> {
-    let recovered = recover::recover(disk, dir, known, SUPPORTED.highest)?;
+pub fn inspect(disk: &dyn Disk, dir: &Path, options: &WalOptions) -> Result<WalReport, WalError> {
+    let recovered = recover::recover(disk, dir, options)?;
     let state = |group: &groups::GroupIndex| (!group.damaged).then(|| group.state());
     let groups = recovered.groups.groups.iter().map(|(id, group)| (GroupId(*id), state(group)));
     Ok(WalReport {
@@ -376,8 +379,7 @@ impl Wal {
     /// Opens and recovers the log in `dir`. Damage is reported by [`Wal::damage`], and is an error only if it
     /// affects a group in [`WalOptions::sole`].
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, exec: Exec, options: WalOptions) -> Result<Wal, WalError> {
-        let mut recovered =
-            recover::recover(&*disk, dir, &options.known, options.versions.supported().highest)?;
+        let mut recovered = recover::recover(&*disk, dir, &options)?;
         let newest = recovered.segments.iter().map(|segment| segment.header.version).max();
         // This cannot fail, because recovery has already rejected segments with an unsupported version.
         let _ = options.versions.observe(newest.unwrap_or_default());

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use nodenomad_machine::disk::Disk;
 use nodenomad_machine::versions::VersionTracker;
 
-use super::GroupId;
+use super::{GroupId, LogPoint};
 
 /// Size of a segment, in bytes.
 pub const SEGMENT_BYTES: u64 = 64 << 20;
@@ -22,6 +22,9 @@ pub(super) const HEADERS_MAX_BYTES: usize = 64 << 10;
 
 /// A callback that receives the log's first failure.
 pub type FailureHook = Arc<dyn Fn(&io::Error) + Send + Sync>;
+
+/// Returns the last entry whose effect is durable in a group's store, if that is known.
+pub type FlushedLookup = Arc<dyn Fn(GroupId) -> Option<LogPoint> + Send + Sync>;
 
 /// The options for opening a log.
 #[derive(Clone)]
@@ -40,6 +43,8 @@ pub struct WalOptions {
     /// Groups whose data has no other replica. If damage affects one of them, opening the log fails and the
     /// files are left unchanged.
     pub sole: Vec<GroupId>,
+    /// Tells recovery which entries a group no longer needs. Called only for groups that damage has affected.
+    pub flushed: FlushedLookup,
     /// A position that the log is known to have reached ([`super::ends_before`]). If the whole log is lost, the new one
     /// starts after it, so that it is never taken for an older copy.
     pub reached: u64,
@@ -66,6 +71,7 @@ impl Default for WalOptions {
             spare_segments: 8,
             known: Vec::new(),
             sole: Vec::new(),
+            flushed: Arc::new(|_| None),
             reached: 0,
             data_disk: None,
             on_failure: None,

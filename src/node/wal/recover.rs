@@ -13,6 +13,10 @@
 //! resolves the doubt, because it records all state except the contents of the entries, and lists which
 //! entries must exist. A group that has all of its entries at the end of recovery has lost nothing. A group
 //! that is missing entries, or is still in doubt at the end, is marked as damaged.
+//!
+//! Flushed entries are not needed, so a group that lacks only those is purged up to its last flush. That requires a
+//! proof that the damage hides no newer vote or entry. A later checkpoint is such a proof. For a sole voter, so is a
+//! later entry: it appends only as the leader, so its vote at that time was for itself, in the term of that entry.
 
 use std::collections::VecDeque;
 use std::io;
@@ -28,14 +32,16 @@ use super::ballast;
 use super::frame::{BatchGroups, BatchHeader, ParsedBatch, SECTOR, read_batch};
 use super::groups::WalIndex;
 use super::newest::{self, EndMarker};
-use super::replay::Replay;
+use super::replay::{Remnant, Replay};
 use super::segment::{self, OpenedSegment, Segment};
 use super::spares::SpareFile;
-use super::{GroupId, WalDamage, WalError, log_position, segment_of, segment_start};
+use super::{WalDamage, WalError, WalOptions, log_position, segment_of, segment_start};
 
 /// The state of a log after recovery.
 pub struct RecoveredLog {
     pub groups: WalIndex,
+    /// What is left of the groups that this recovery has marked as damaged.
+    pub remnants: Vec<Remnant>,
     /// The segments in ascending order. The last one was being written.
     pub segments: Vec<Segment>,
     /// The end offset of the valid data in the last segment.
@@ -66,15 +72,10 @@ struct ScanResult {
     end: u64,
 }
 
-/// Recovers the log in `dir`. A group in `known` may be absent only if the log has lost no data. If a segment
-/// was written with a cluster version above `highest`, recovery fails and leaves the segment unchanged.
-pub fn recover(
-    disk: &dyn Disk,
-    dir: &Path,
-    known: &[GroupId],
-    highest: ClusterVersion,
-) -> Result<RecoveredLog, WalError> {
-    let mut files = list_files(disk, dir, highest)?;
+/// Recovers the log in `dir`. If a segment was written with an unsupported cluster version, recovery fails and
+/// leaves the segment unchanged.
+pub fn recover(disk: &dyn Disk, dir: &Path, options: &WalOptions) -> Result<RecoveredLog, WalError> {
+    let mut files = list_files(disk, dir, options.versions.supported().highest)?;
     let mut replay = Replay::default();
     let newest = match newest::read(disk, dir)? {
         EndMarker::Valid(number, end) => (number, end),
@@ -121,17 +122,17 @@ pub fn recover(
     let last_number = files.segments.last().map_or(0, |(segment, _)| segment.header.number);
     if newest.0 > last_number {
         replay.mark_all_in_doubt(newest.0, 0, "the newest segment is missing");
-    } else if last_number == 0 && !known.is_empty() {
+    } else if last_number == 0 && !options.known.is_empty() {
         replay.mark_all_in_doubt(0, 0, "the log has no segments");
     }
     remove_second_names(disk, dir, &mut files.spares)?;
     // The newest segment's directory entry may not be durable yet either.
     disk.sync_dir(dir)?;
-    let (groups, damage) = replay.finish(known);
+    let (groups, remnants, damage) = replay.finish(options);
     let segments = files.segments.into_iter().map(|(segment, _)| segment).collect();
     let (spares, highest) = (files.spares, files.highest);
     let end_position = log_position(last_number, end).max(log_position(newest.0, newest.1));
-    Ok(RecoveredLog { groups, segments, end, last, spares, highest, end_position, damage })
+    Ok(RecoveredLog { groups, remnants, segments, end, last, spares, highest, end_position, damage })
 }
 
 /// Whether the log in `dir` has never reached `position`, as is true of an older copy. Writes nothing, and reads at most

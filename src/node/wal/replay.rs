@@ -13,7 +13,7 @@ use super::frame::{BatchGroups, BatchHeader, Frame, FrameKind, parse_point};
 use super::groups::{EntryLocation, EntrySlot, WalIndex};
 use super::segment::Segment;
 use super::terms::TermMap;
-use super::{DAMAGE_MAX, GroupId, LogPoint, WalDamage};
+use super::{DAMAGE_MAX, GroupId, LogPoint, WalDamage, WalOptions};
 
 /// The state of a group replayed so far.
 #[derive(Default)]
@@ -29,6 +29,19 @@ struct ReplayedGroup {
     damaged: bool,
     /// Index of the damage that most recently put the group in doubt.
     suspect: Option<usize>,
+    /// The lowest index that was appended after the latest damage. The log is certain from there on.
+    resumed_at: Option<u64>,
+    /// Entries whose predecessors a lost record may have replaced.
+    breaks: BTreeSet<u64>,
+}
+
+/// The consecutive entries that follow the last flush of a group that damage has affected.
+pub struct Remnant {
+    pub group: u64,
+    pub flushed: Option<LogPoint>,
+    pub slots: BTreeMap<u64, EntrySlot>,
+    /// Whether the entries certainly reach the end of the group's log.
+    pub is_complete: bool,
 }
 
 /// The state of all groups replayed so far.
@@ -102,6 +115,7 @@ impl Replay {
         for (id, (state, terms)) in states {
             let group = self.groups.entry(id).or_default();
             group.in_doubt = false;
+            group.breaks.clear();
             (group.vote, group.purged, group.damaged) = (state.vote, state.purged(), state.damaged);
             group.terms = terms;
             group.drop_dead_entries();
@@ -110,7 +124,7 @@ impl Replay {
 
     fn group(&mut self, id: u64) -> &mut ReplayedGroup {
         let group = self.groups.entry(id).or_default();
-        if let Some(at) = self.all_in_doubt {
+        if let Some(at) = self.all_in_doubt.filter(|_| !group.in_doubt) {
             group.mark_in_doubt(at);
         }
         group
@@ -134,7 +148,9 @@ impl Replay {
                     if !group.terms.put(index, term) || !starts {
                         group.in_doubt = true;
                         group.suspect = group.suspect.or(suspect);
+                        group.resumed_at = None;
                     }
+                    group.resume_at(LogPoint { term, index });
                     group.slots.split_off(&index);
                     group.slots.insert(index, slot(segment, &frame, term, &bytes));
                 }
@@ -164,12 +180,13 @@ impl Replay {
         Some(())
     }
 
-    /// Finishes the replay. Returns the groups, and each damaged location with the groups that were marked as
-    /// damaged because of it.
-    pub fn finish(mut self, known: &[GroupId]) -> (WalIndex, Vec<WalDamage>) {
+    /// Finishes the replay. Returns the groups, the remnants of those that are now marked as damaged, and each
+    /// damaged location with the groups that were marked because of it.
+    pub fn finish(mut self, options: &WalOptions) -> (WalIndex, Vec<Remnant>, Vec<WalDamage>) {
         let mut groups = WalIndex::default();
-        if let Some(at) = self.all_in_doubt {
-            known.iter().for_each(|id| self.groups.entry(id.0).or_default().mark_in_doubt(at));
+        let mut remnants = Vec::new();
+        if self.all_in_doubt.is_some() {
+            options.known.iter().for_each(|id| _ = self.group(id.0));
         }
         let mut lost: BTreeMap<usize, BTreeSet<u64>> = BTreeMap::new();
         for (id, mut group) in std::mem::take(&mut self.groups) {
@@ -177,6 +194,12 @@ impl Replay {
             if group.damaged {
                 groups.mark_damaged(id);
             } else if group.in_doubt || !group.is_complete() {
+                let remnant = group.take_remnant(id, (options.flushed)(GroupId(id)));
+                if group.survives_with(&remnant, options.sole.contains(&GroupId(id))) {
+                    groups.insert_recovered(id, group.vote, remnant.flushed, remnant.slots);
+                    continue;
+                }
+                remnants.push(remnant);
                 let at = match group.suspect.or(self.damage.len().checked_sub(1)) {
                     Some(at) => at,
                     None => self.record_damage(0, 0, "entries are missing"),
@@ -192,7 +215,7 @@ impl Replay {
         for (at, ids) in lost {
             self.damage[at].groups = ids.into_iter().map(GroupId).collect();
         }
-        (groups, self.damage)
+        (groups, remnants, self.damage)
     }
 }
 
@@ -200,15 +223,57 @@ impl ReplayedGroup {
     fn mark_in_doubt(&mut self, at: usize) {
         self.in_doubt = true;
         self.suspect = Some(at);
+        self.resumed_at = None;
+    }
+
+    /// Records that an entry was appended.
+    fn resume_at(&mut self, entry: LogPoint) {
+        if self.in_doubt && self.resumed_at.is_none_or(|resumed| entry.index <= resumed) {
+            self.resumed_at = Some(entry.index);
+            // By Raft's log matching property, adjacent entries of one term belong to the same log.
+            if entry.index.checked_sub(1).and_then(|before| self.terms.get(before)) != Some(entry.term) {
+                self.breaks.insert(entry.index);
+            }
+        }
+    }
+
+    /// Takes the entries after `flushed`, up to the first one that is missing or may belong to another log.
+    fn take_remnant(&mut self, group: u64, flushed: Option<LogPoint>) -> Remnant {
+        let first = flushed.map_or(0, |flushed| flushed.index + 1);
+        let found = self.slots.split_off(&first);
+        let agrees = |index: u64, term: u64| self.terms.get(index).is_none_or(|listed| listed == term);
+        let consecutive = found.into_iter().zip(first..).take_while(|((index, slot), expected)| {
+            index == expected
+                && agrees(*index, slot.term)
+                && (*index == first || !self.breaks.contains(index))
+        });
+        let slots: BTreeMap<u64, EntrySlot> = consecutive.map(|(entry, _)| entry).collect();
+        let end = self.terms.end();
+        let is_end_certain = !self.in_doubt || self.resumed_at.is_some_and(|resumed| resumed < end);
+        let is_complete = is_end_certain
+            && self.terms.first().is_some()
+            && first + slots.len() as u64 == end
+            && flushed.is_none_or(|flushed| agrees(flushed.index, flushed.term));
+        Remnant { group, flushed, slots, is_complete }
+    }
+
+    /// Whether the group can continue with `remnant` as its log, without forgetting a vote or an entry.
+    fn survives_with(&self, remnant: &Remnant, is_sole: bool) -> bool {
+        let last_term = self.terms.runs().last().map(|run| run.term);
+        let leads =
+            self.vote.is_some_and(|vote| vote.replica == remnant.group && Some(vote.term) >= last_term);
+        remnant.is_complete && remnant.flushed.is_some() && (!self.in_doubt || is_sole && leads)
     }
 
     /// Drops the entries that were purged or truncated.
     fn drop_dead_entries(&mut self) {
         if let Some(purged) = self.purged {
             self.terms.drop_below(purged.index + 1);
+            self.slots = self.slots.split_off(&(purged.index + 1));
         }
         match self.terms.first() {
-            None if self.in_doubt => {}
+            // After a gap, `terms` lacks the earlier entries.
+            _ if self.in_doubt => {}
             None => self.slots.clear(),
             Some(first) => {
                 self.slots = self.slots.split_off(&first);

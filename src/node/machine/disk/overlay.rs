@@ -7,13 +7,12 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::real::entry_metadata;
+use super::real::{RealFile, entry_metadata};
 use super::{Disk, DiskFile, EntryMetadata};
 
 const PAGE: u64 = 4096;
@@ -22,7 +21,7 @@ const PAGE: u64 = 4096;
 pub struct OverlayDisk(pub PathBuf);
 
 struct OverlayFile {
-    file: File,
+    file: Arc<dyn DiskFile>,
     changes: Mutex<Changes>,
 }
 
@@ -35,16 +34,20 @@ struct Changes {
     pages: BTreeMap<u64, Box<[u8; PAGE as usize]>>,
 }
 
+/// Wraps one file of any disk, so that writes to it stay in memory.
+pub fn overlay_file(file: Arc<dyn DiskFile>) -> io::Result<Arc<dyn DiskFile>> {
+    let len = file.len()?;
+    let changes = Mutex::new(Changes { len, base_len: len, pages: BTreeMap::new() });
+    Ok(Arc::new(OverlayFile { file, changes }))
+}
+
 fn read_only_error() -> io::Error {
     io::Error::new(io::ErrorKind::ReadOnlyFilesystem, "the directory was opened read-only for inspection")
 }
 
 impl Disk for OverlayDisk {
     fn open(&self, path: &Path, _create: bool) -> io::Result<Arc<dyn DiskFile>> {
-        let file = File::open(self.0.join(path))?;
-        let len = file.metadata()?.len();
-        let changes = Mutex::new(Changes { len, base_len: len, pages: BTreeMap::new() });
-        Ok(Arc::new(OverlayFile { file, changes }))
+        overlay_file(Arc::new(RealFile(File::open(self.0.join(path))?)))
     }
 
     fn create_new(&self, _path: &Path) -> io::Result<Arc<dyn DiskFile>> {
@@ -112,7 +115,9 @@ impl OverlayFile {
         }
         let mut page = Box::new([0; PAGE as usize]);
         let valid_len = changes.base_len.saturating_sub(n * PAGE).min(PAGE) as usize;
-        self.file.read_exact_at(&mut page[..valid_len], n * PAGE)?;
+        if valid_len > 0 {
+            self.file.read_at(n * PAGE, &mut page[..valid_len])?;
+        }
         Ok(page)
     }
 }

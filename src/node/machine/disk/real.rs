@@ -321,7 +321,15 @@ fn try_reflink(_: &File, _: &File) -> bool {
 /// Size of the chunks in which a copy is written to the device, in bytes.
 const COPY_CHUNK_BYTES: usize = 1 << 20;
 
-struct RealFile(File);
+pub(super) struct RealFile(pub(super) File);
+
+/// Repeats a read once after `EIO`. Callers take that error for damage, but a cable or a network volume can cause it too.
+fn read_with_retry(mut read: impl FnMut() -> io::Result<()>) -> io::Result<()> {
+    match read() {
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::IO) => read(),
+        result => result,
+    }
+}
 
 impl RealFile {
     fn create_new(path: &Path) -> io::Result<RealFile> {
@@ -339,7 +347,7 @@ impl DiskFile for RealFile {
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        self.0.read_exact_at(buffer, offset)
+        read_with_retry(|| self.0.read_exact_at(buffer, offset))
     }
 
     #[cfg(target_os = "linux")]
@@ -426,6 +434,15 @@ impl DiskFile for RealFile {
 mod tests {
     use super::*;
     use crate::disk::conformance;
+
+    #[test]
+    fn a_read_survives_one_io_error() {
+        let read = |errors: &[Errno]| {
+            let mut errors = errors.iter();
+            read_with_retry(|| errors.next().map_or(Ok(()), |errno| Err((*errno).into()))).is_ok()
+        };
+        assert!(read(&[Errno::IO]) && !read(&[Errno::IO; 2]) && !read(&[Errno::BADF]));
+    }
 
     #[test]
     fn real_disk_conforms() {

@@ -165,6 +165,8 @@ pub struct Replica {
     pub(crate) is_marked: AtomicBool,
     /// The meta leader has ordered that the replica is set aside.
     pub(crate) must_close: AtomicBool,
+    /// The last term in which a read met damage on this leader, and when the first one did.
+    pub(crate) first_failed_read: Mutex<Option<(u64, Instant)>>,
     cleanup: Arc<CleanupState>,
     /// The operation count last seen during sleep, and when that value was first seen.
     last_activity: Mutex<Option<(u64, Instant)>>,
@@ -320,6 +322,7 @@ impl Replica {
             file_failure: OnceLock::new(),
             is_marked: AtomicBool::new(false),
             must_close: AtomicBool::new(false),
+            first_failed_read: Mutex::default(),
             cleanup: Arc::default(),
             last_activity: Mutex::default(),
             undecided: Mutex::default(),

@@ -44,7 +44,7 @@ impl Shards {
         disk.sync_dir(&dir)?;
         disk.sync_dir(dir.parent().unwrap_or(Path::new("")))?;
         let why = known.unwrap_or_else(|| REASON.to_owned());
-        self.damaged.write().insert(id, DamagedReplica { shard, id, why });
+        self.damaged.write().insert(id, DamagedReplica { shard, id, why, is_suspended: false });
         if let Some(replica) = self.get_exact(shard, id) {
             self.close_locked(&replica).await;
         }

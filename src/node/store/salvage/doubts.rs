@@ -99,7 +99,7 @@ impl Doubts {
     ) -> Result<(), ApplyError<EngineError>> {
         if !self.affects(&request, state) {
             match state.apply(entry, rows) {
-                Err(ApplyError::Rows(EngineError::Damaged(_))) => {}
+                Err(ApplyError::Rows(error)) if error.is_damage() => {}
                 applied => {
                     let is_resolved =
                         applied?.iter().any(|one| matches!(one.kind, Some(outcome::Kind::Resolved(_))));

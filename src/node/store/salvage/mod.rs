@@ -25,8 +25,8 @@
 //!
 //! ## Relies on
 //!
-//! The redb file must be intact. It is verified as a whole, so salvage cannot tell a damaged inline run or B-tree page
-//! from a damaged manifest. History is not salvaged. All calls block, and the replayed rows stay in memory.
+//! The invariants need an intact redb file, which is verified as a whole. [`ManifestCheck::Skip`] gives them up as a last
+//! resort. History is not salvaged. All calls block, and the replayed rows stay in memory.
 
 mod stored;
 mod replayed;
@@ -36,3 +36,4 @@ mod combination;
 
 pub use combination::{Combination, Origin, Piece, collection_span, is_paged};
 pub use replica::SalvagedStore;
+pub use stored::{ManifestCheck, flushed_entry};

@@ -17,7 +17,7 @@ use nodenomad_model::wire;
 
 use super::doubts::Doubts;
 use super::replayed::ReplayedRows;
-use super::stored::{StoredFile, StoredRows, push_merged};
+use super::stored::{ManifestCheck, StoredFile, StoredRows, push_merged};
 use crate::apply::{CommittedEntry, CommittedPayload};
 use crate::engine::EngineError;
 use crate::error::StoreError;
@@ -46,9 +46,20 @@ impl SalvagedStore {
         shard: ShardId,
         options: &RunOptions,
     ) -> Result<SalvagedStore, StoreError> {
+        SalvagedStore::open_with(disk, dir, shard, options, ManifestCheck::Verify)
+    }
+
+    /// Like [`SalvagedStore::open`], but can accept a corrupt manifest.
+    pub fn open_with(
+        disk: &Arc<dyn Disk>,
+        dir: &Path,
+        shard: ShardId,
+        options: &RunOptions,
+        check: ManifestCheck,
+    ) -> Result<SalvagedStore, StoreError> {
         let classify = |error| classify_error(&dir.join(FILE_NAME), error);
         let StoredFile { header, state, rows, inherited } =
-            StoredFile::open(disk, dir, options).map_err(classify)?;
+            StoredFile::open(disk, dir, options, check).map_err(classify)?;
         if state.shard != shard {
             return Err(classify(EngineError::Damaged(format!("it belongs to shard {}", state.shard))));
         }

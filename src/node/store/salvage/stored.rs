@@ -9,9 +9,11 @@ use prost::Message;
 use redb::{ReadableDatabase, ReadableTable};
 
 use nodenomad_machine::disk::Disk;
+use nodenomad_machine::disk::overlay::overlay_file;
 use nodenomad_model::evaluate::ShardState;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::Version;
+use nodenomad_model::wire::LogId;
 use nodenomad_runs::{Extent, ReadContext, RunSource, SalvagedRun};
 
 use crate::backend::CorruptionFlag;
@@ -52,7 +54,7 @@ pub enum StoredRows {
     Runs(Vec<(Key, Vec<SalvagedRun>)>),
 }
 
-/// The contents of a verified redb file.
+/// The contents of a redb file.
 pub struct StoredFile {
     pub header: FileHeader,
     pub state: ShardState,
@@ -61,17 +63,49 @@ pub struct StoredFile {
     pub inherited: Memtable,
 }
 
+/// Whether salvage requires an intact redb file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ManifestCheck {
+    Verify,
+    /// Uses a manifest that can still be decoded. Runs have their own checksums, so no stored row is altered, but rows
+    /// may be missing or outdated, and the replicated state may be wrong.
+    Skip,
+}
+
+/// The last entry that the closed store in `dir` has flushed, or `None` if its file cannot be verified. Changes nothing,
+/// but syncs the file, because the caller may drop the entries up to the result.
+pub fn flushed_entry(disk: &dyn Disk, dir: &Path) -> Option<LogId> {
+    let header = catch_corruption(|| {
+        let file = disk.open(&dir.join(FILE_NAME), false)?;
+        file.sync_data()?;
+        disk.sync_dir(dir)?;
+        let cache = CacheShare::temporary(FILE_MIN_BYTES);
+        let file = OpenDatabase::verified(overlay_file(file)?, cache, &CorruptionFlag::default())?;
+        read_header(&file.meta()?)
+    });
+    header.ok()?.applied
+}
+
 impl StoredFile {
     /// Fails with `Damaged` if the redb file is missing or corrupt, but not if a run is.
-    pub fn open(disk: &Arc<dyn Disk>, dir: &Path, options: &RunOptions) -> Result<StoredFile, EngineError> {
+    pub fn open(
+        disk: &Arc<dyn Disk>,
+        dir: &Path,
+        options: &RunOptions,
+        check: ManifestCheck,
+    ) -> Result<StoredFile, EngineError> {
         let path = dir.join(FILE_NAME);
         if !disk.exists(&path)? {
             return Err(EngineError::Damaged("it is missing".into()));
         }
         let corruption = CorruptionFlag::default();
         catch_corruption(|| {
-            let file =
-                OpenDatabase::open(&**disk, &path, CacheShare::temporary(FILE_MIN_BYTES), &corruption)?;
+            let file = overlay_file(disk.open(&path, false)?)?;
+            let cache = CacheShare::temporary(FILE_MIN_BYTES);
+            let file = match check {
+                ManifestCheck::Verify => OpenDatabase::verified(file, cache, &corruption)?,
+                ManifestCheck::Skip => OpenDatabase::new(file, cache, &corruption)?,
+            };
             let header = read_header(&file.meta()?)?;
             // An error counts only after the format has been recognized.
             let state = read_state(&file.meta()?);
@@ -80,6 +114,10 @@ impl StoredFile {
                 let directory = RunDirectory::new(disk.clone(), dir, options, &corruption)?;
                 let context = ReadContext { cache: options.cache.clone(), corruption: corruption.shared() };
                 open_runs(&file, &directory, &context)?
+            } else if check == ManifestCheck::Skip {
+                return Err(EngineError::Damaged(
+                    "the rows of a B-tree have no checksums of their own".into(),
+                ));
             } else {
                 let tree = ShardFile::new(file)?;
                 inherited = tree.inherited()?;
@@ -109,6 +147,8 @@ fn open_runs(
         let stack = partition.stack.into_iter().map(open).collect::<Result<Vec<_>, _>>()?;
         partitions.push((stored_key(&partition.start)?, stack));
     }
+    // A manifest that was not verified can be out of order.
+    partitions.sort_by(|one, other| one.0.cmp(&other.0));
     Ok(StoredRows::Runs(partitions))
 }
 

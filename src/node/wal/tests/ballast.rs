@@ -235,8 +235,7 @@ fn second_name_of_a_segment_is_not_reused() {
             drop(open_large(&disk).unwrap());
             disk.remove(&dir.join("ballast-5")).unwrap();
             disk.link(&dir.join(names(&disk, "wal-").pop().unwrap()), &old_name).unwrap();
-            let highest = nodenomad_model::version::SUPPORTED.highest;
-            assert!(recover::recover(&disk, dir, &[], highest).unwrap().spares.is_empty());
+            assert!(recover::recover(&disk, dir, &options()).unwrap().spares.is_empty());
             assert!(!disk.exists(&old_name).unwrap());
             assert_eq!(names(&disk, "ballast-").len(), 5, "the other ballast files are kept");
             let wal = open_large(&disk).unwrap();

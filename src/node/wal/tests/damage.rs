@@ -67,8 +67,11 @@ fn open_known(disk: &SimDisk) -> Wal {
 }
 
 fn open_with(disk: &SimDisk, sole: Vec<GroupId>) -> Result<Wal, WalError> {
+    open_as(disk, WalOptions { known: known(), sole, ..options() })
+}
+
+fn open_as(disk: &SimDisk, options: WalOptions) -> Result<Wal, WalError> {
     let exec = Exec::Inline { delay: Duration::from_micros(100), gate: None };
-    let options = WalOptions { known: known(), sole, ..options() };
     Wal::open(Arc::new(disk.clone()), Path::new("wal"), exec, options)
 }
 
@@ -226,6 +229,110 @@ proptest! {
     }
 }
 
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 128, ..ProptestConfig::default() })]
+
+    #[test]
+    fn a_group_survives_only_with_its_vote_and_unflushed_entries(
+        ops in ops(),
+        flips in prop::collection::vec(any::<[prop::sample::Index; 2]>(), 1..4),
+        unflushed in 0..4usize,
+        close_log in any::<bool>(),
+    ) {
+        simulate(async {
+            let disk = SimDisk::new();
+            let models = run_history(&disk, ops, close_log).await;
+            // Without the marker, damage to the last batch would pass for a torn tail.
+            let intact = recover::recover(&disk, Path::new("wal"), &options()).unwrap();
+            newest::write(&disk, Path::new("wal"), segment_of(intact.end_position), intact.end).unwrap();
+            for [segment, at] in flips {
+                disk.flip_bit(segment.get::<PathBuf>(&segments(&disk)), at.index(intact.end as usize) as u64, 0);
+            }
+            let flush = |model: &Model| model.records.iter().nth_back(unflushed).map(|it| it.point).or(model.purged);
+            let points: BTreeMap<u64, _> = models.iter().map(|(id, model)| (*id, flush(model))).collect();
+            let flushed: FlushedLookup = Arc::new(move |group: GroupId| points[&group.0]);
+            let options = WalOptions { known: known(), flushed, ..options() };
+            let reader = WalReader::open(&disk, Path::new("wal"), &options).unwrap();
+            for (id, model) in models.iter().filter(|(id, _)| !reader.is_cut(GroupId(**id))) {
+                let first = flush(model).map_or(0, |point| point.index + 1);
+                let expected = &model.records[model.records.len().saturating_sub(unflushed)..];
+                prop_assert_eq!(&reader.read(GroupId(*id), first, usize::MAX).unwrap()[..], expected);
+            }
+            let wal = open_as(&disk, options).unwrap();
+            for id in wal.groups() {
+                let found = Model::from_log(&wal.group(id));
+                let mut model = models[&id.0].clone();
+                if found.purged != model.purged {
+                    model.purged = flush(&model);
+                    model.records.drain(..model.records.len().saturating_sub(unflushed));
+                }
+                prop_assert_eq!(found, model);
+            }
+            Ok(())
+        })?;
+    }
+}
+
+/// Group 1 leads, has flushed up to entry 2, and has written each of six entries in its own batch.
+#[test]
+fn damage_to_flushed_entries_costs_nothing() {
+    const GROUP: GroupId = GroupId(1);
+    const FLUSHED: Option<LogPoint> = Some(LogPoint { term: 1, index: 2 });
+    let cases = [(true, true), (true, false), (false, true), (false, false)];
+    for (lost, (close_log, is_sole)) in (0..5).flat_map(|lost| cases.map(|case| (lost, case))) {
+        simulate(async {
+            let disk = SimDisk::new();
+            let ops = vec![Op::Append { group: 1, count: 1, len: 300 }; 6];
+            let written = &run_history(&disk, ops, close_log).await[&1];
+            disk.flip_bit(&segment_path(), (5 + lost as u64) * frame::SECTOR + 100, 0);
+            let sole = Vec::from_iter(is_sole.then_some(GROUP));
+            let options = WalOptions { sole, flushed: Arc::new(|_| FLUSHED), ..options() };
+            let case = format!("entry {lost}, closed {close_log}, sole {is_sole}");
+
+            let reader = WalReader::open(&disk, Path::new("wal"), &options).unwrap();
+            let readable = &written.records[3..if lost > 2 { lost } else { 6 }];
+            assert_eq!(reader.read(GROUP, 3, usize::MAX).unwrap(), readable, "{case}");
+            assert_eq!(reader.is_cut(GROUP), lost > 2, "{case}");
+
+            // After a crash, the lost batch of a replica with peers may have held a vote.
+            let wal = open_as(&disk, options).ok().filter(|wal| wal.damaged_groups().is_empty());
+            assert_eq!(wal.is_some(), lost <= 2 && (close_log || is_sole), "{case}");
+            if wal.is_some() {
+                drop(wal);
+                let expected = Model { vote: written.vote, purged: FLUSHED, records: readable.to_vec() };
+                assert_eq!(Model::from_log(&open_known(&disk).group(GROUP)), expected, "{case}");
+            }
+        });
+    }
+}
+
+#[test]
+fn damage_to_the_closing_checkpoint_costs_nothing() {
+    for at in [0, frame::BATCH_HEADER as u64] {
+        simulate(async {
+            let disk = SimDisk::new();
+            let models = run_history(&disk, Vec::new(), true).await;
+            disk.flip_bit(&segment_path(), 5 * frame::SECTOR + at, 0);
+            assert_eq!(check_groups(&open_known(&disk), &models).unwrap(), 0);
+        });
+    }
+}
+
+#[test]
+fn a_sole_voter_does_not_survive_the_loss_of_its_newest_vote() {
+    for has_later_entry in [false, true] {
+        simulate(async {
+            let disk = SimDisk::new();
+            let entry = |group| Op::Append { group, count: 1, len: 300 };
+            let ops = vec![entry(1), Op::Vote { group: 1 }, entry(if has_later_entry { 1 } else { 2 })];
+            let last = run_history(&disk, ops, false).await[&1].records.last().map(|it| it.point);
+            zero(&disk, &segment_path(), 6 * frame::SECTOR, frame::SECTOR);
+            let options = WalOptions { sole: known(), flushed: Arc::new(move |_| last), ..options() };
+            assert!(matches!(open_as(&disk, options), Err(WalError::Lost(_))));
+        });
+    }
+}
+
 /// Writes a log of at least two segments. All entries of group 1 are in the first segment.
 async fn write_two_segments(disk: &SimDisk) -> BTreeMap<u64, Model> {
     let mut ops = vec![Op::Append { group: 1, count: 3, len: 300 }];
@@ -309,7 +416,7 @@ fn unattributable_damage_affects_all_groups() {
     simulate(async {
         let disk = SimDisk::new();
         let ops = (1..3).flat_map(|group| [Op::Vote { group }, Op::Vote { group }]).collect();
-        run_history(&disk, ops, true).await;
+        run_history(&disk, ops, false).await;
         zero(&disk, &segment_path(), 2 * frame::SECTOR, 3 * frame::SECTOR);
         // No readable frame of group 3 remains.
         assert_eq!(open_known(&disk).damaged_groups(), known());

@@ -528,6 +528,8 @@ fn imports(source: &Source) -> Vec<Import> {
                 module.truncate(own.map_or(0, |(_, folder)| folder.len()));
                 rest = &rest[1..];
             }
+            // The shared test helpers are outside `src`, and import none of it.
+            Some("nodenomad_features") => continue,
             Some(name) if name.starts_with("nodenomad_") => {
                 let known = CRATES.iter().find(|(known, _)| name.strip_prefix("nodenomad_") == Some(known));
                 let (_, folder) = known.unwrap_or_else(|| panic!("add {name} to CRATES"));

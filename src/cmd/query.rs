@@ -123,7 +123,7 @@ pub(crate) async fn execute(
     is_strict: bool,
 ) -> CommandResult {
     let started = Instant::now();
-    let mut rows = query.run(client, options).await.map_err(failure)?;
+    let mut rows = query.plan(client, options).await.map_err(failure)?.verbatim().run();
     let mut printer = ResultPrinter::new(ui, rows.columns());
     let result = print_rows(ui, &mut rows, &mut printer).await;
     let stats = rows.stats();

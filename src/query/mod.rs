@@ -58,6 +58,8 @@ mod calls;
 mod grammar;
 mod call_grammar;
 mod observations;
+#[doc(hidden)]
+pub mod verbatim;
 mod program;
 
 pub use aggregate::{Accumulator, Grouping, Groups};

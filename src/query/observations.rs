@@ -48,6 +48,7 @@ pub(super) struct Observer {
     columns: Vec<Expr>,
     /// The fields that have not occurred yet, each with the slot of its first name.
     missing: Vec<(usize, Path)>,
+    has_value_field: bool,
     refusals: Vec<(Refusal, (String, &'static str), u64)>,
 }
 
@@ -130,7 +131,24 @@ impl Observations {
 
 impl Observer {
     pub(super) fn new(columns: Vec<Expr>, missing: Vec<(usize, Path)>) -> Observer {
-        Observer { found: Observations::default(), columns, missing, refusals: Vec::new() }
+        Observer {
+            found: Observations::default(),
+            columns,
+            missing,
+            has_value_field: false,
+            refusals: Vec::new(),
+        }
+    }
+
+    /// Looks for a field that the column `value` hides, because the sampled rows can lack it.
+    pub(super) fn add_document(&mut self, document: &Value) {
+        if !self.has_value_field
+            && let Value::Object(fields) = document
+            && let Some(name) = fields.keys().find(|name| name.eq_ignore_ascii_case("value"))
+        {
+            self.has_value_field = true;
+            self.found.add_present(&[], name);
+        }
     }
 
     /// Observes a row. `has_occurred` records for each slot whether a row had its field, even if that was null.

@@ -16,6 +16,7 @@ use super::expr::{Builtin, Expr, Function};
 use super::json;
 use super::observations::{Observer, paths_in};
 use super::value::Value;
+use super::verbatim::VerbatimColumns;
 
 const KEY_SLOT: usize = 0;
 const DOCUMENT_SLOT: usize = 1;
@@ -71,6 +72,7 @@ pub struct PageBuilder {
     program: Program,
     /// The slot of each field.
     fields: BTreeMap<String, usize>,
+    verbatim: VerbatimColumns,
     uses_key: bool,
     uses_document: bool,
     slots: Vec<Value>,
@@ -190,6 +192,10 @@ impl Program {
 impl PageBuilder {
     /// Starts an empty page.
     pub fn new(mut program: Program) -> PageBuilder {
+        let verbatim = match &mut program.output {
+            Output::Rows(columns) => VerbatimColumns::take(columns),
+            Output::Groups(_) => VerbatimColumns::default(),
+        };
         let (mut fields, mut is_used) = (BTreeMap::new(), [false; FIRST_FIELD_SLOT]);
         for expr in program.exprs_mut() {
             expr.rewrite(&mut |expr| {
@@ -213,6 +219,7 @@ impl PageBuilder {
             has_occurred: vec![false; FIRST_FIELD_SLOT + fields.len()],
             observer: None,
             fields,
+            verbatim,
             uses_key: is_used[KEY_SLOT],
             uses_document: is_used[DOCUMENT_SLOT],
             rows: Encoder::default(),
@@ -262,14 +269,16 @@ impl PageBuilder {
         match &self.program.output {
             _ if !passes => {}
             Output::Rows(columns) => {
-                let values = evaluate_all(columns, &self.slots, &mut budget)?;
+                let mut values = evaluate_all(columns, &self.slots, &mut budget)?;
                 self.rows_memory += values.iter().map(Value::size).sum::<usize>();
+                self.verbatim.apply(value, &mut values, &mut budget)?;
                 self.rows.number(tag).bytes(key).number(expires_at_ms.unwrap_or(0));
                 values.iter().fold(&mut self.rows, Encoder::value);
             }
             Output::Groups(grouping) => self.groups.add(grouping, &self.slots, &mut budget)?,
         }
         if let Some(observer) = &mut self.observer {
+            observer.add_document(&self.slots[DOCUMENT_SLOT]);
             observer.add_row(value, &self.slots, &self.has_occurred);
             if let Some(refusal) = budget.refusal {
                 observer.add_refusal(refusal, || self.program.exprs());

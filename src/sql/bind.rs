@@ -27,7 +27,7 @@ pub(super) async fn schema_prefix(client: &Client, name: &str) -> Result<String,
 }
 
 impl Query {
-    /// Takes the query's snapshot and plans it. No row is read yet.
+    /// Takes the query's snapshot and plans it. No row is read yet, except to find the fields of `value.*`.
     pub async fn plan(&self, client: &Client, options: QueryOptions) -> Result<Plan, QueryError> {
         let has_now = self.exprs().into_iter().any(|expr| Builtin::Now.is_in(expr));
         if self.schema.is_none() && !has_now && !self.program.has_builtins() {

@@ -10,7 +10,7 @@ use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_query::{Dialect, Expr, Grouping, Output, Parameters, Parser, Program, SyntaxError};
 
 use super::key_ranges;
-use super::select::{self, AsOf, Column, Direction, Select, Term};
+use super::select::{self, AsOf, Column, Direction, Naming, Select, Term};
 use super::written::Written;
 
 /// Maximum total memory of the expressions that replace aliases and column numbers, in bytes.
@@ -21,6 +21,8 @@ const EXPANSION_MAX_BYTES: usize = 4 << 20;
 pub struct Query {
     pub(super) is_explain: bool,
     pub(super) columns: Vec<String>,
+    /// The position of `value.*`, until the query is planned.
+    pub(super) all_fields: Option<usize>,
     pub(super) prefix: String,
     /// The schema that `FROM` names. Until the query is planned, its prefix is empty.
     pub(super) schema: Option<String>,
@@ -62,12 +64,21 @@ impl Query {
     /// Parses a statement. Each `$name` in it stands for the value of that parameter.
     pub fn parse(text: &str, parameters: &Parameters) -> Result<Query, SyntaxError> {
         let mut parser = Parser::new(text, Dialect::Sql)?.with_parameters(parameters).with_clock();
-        let select = select::parse(&mut parser)?;
+        let mut select = select::parse(&mut parser)?;
+        // After `AS Value`, `ORDER BY Value` means that column, although it is parsed as the built-in one.
+        for (term, _) in
+            select.order_by.iter_mut().filter(|(it, _)| matches!(it.expr, Expr::Key | Expr::Document))
+        {
+            let name = &text[term.span.clone()];
+            if select.columns.iter().any(|column| column.has_alias() && column.name == name) {
+                term.expr = Expr::Field(name.to_owned());
+            }
+        }
         let written = Written::new(&select, &mut parser);
         compile(text, select, written)
     }
 
-    /// The names of the result's columns.
+    /// The names of the result's columns. `value.*` is one name here, and is expanded in [`Rows`](crate::Rows).
     pub fn columns(&self) -> &[String] {
         &self.columns
     }
@@ -143,6 +154,11 @@ fn compile(text: &str, select: Select, written: Written) -> Result<Query, Syntax
 
     let mut outputs: Vec<Term> = select.columns.iter().map(|column| column.term.clone()).collect();
     let mut texts: Vec<String> = outputs.iter().map(|output| output.expr.to_string()).collect();
+    let all_fields = select.columns.iter().position(|column| column.naming == Naming::Fields);
+    if let Some(position) = all_fields {
+        // This output will be replaced, so no sort key can share it.
+        texts[position].clear();
+    }
     let mut sort_keys = Vec::new();
     for (term, direction) in &select.order_by {
         let term = resolver.reference(term)?;
@@ -164,6 +180,13 @@ fn compile(text: &str, select: Select, written: Written) -> Result<Query, Syntax
         group_by = outputs.iter().map(|output| output.expr.clone()).collect();
     }
     let is_grouped = aggregates || select.is_distinct;
+    if let Some(position) = all_fields {
+        let has_ordinal = select.order_by.iter().any(|(term, _)| term.ordinal > Some(position as u64));
+        if is_grouped || has_ordinal {
+            let message = "value.* cannot be combined with grouping, DISTINCT or column numbers".to_owned();
+            return Err(resolver.error(&outputs[position], message).with_hint("name the fields"));
+        }
+    }
     let order = match sort_keys.first() {
         None => Order::Unspecified,
         Some((position, _, direction)) if !is_grouped && matches!(outputs[*position].expr, Expr::Key) => {
@@ -188,6 +211,7 @@ fn compile(text: &str, select: Select, written: Written) -> Result<Query, Syntax
     Ok(Query {
         is_explain: select.is_explain,
         columns: select.columns.into_iter().map(|column| column.name).collect(),
+        all_fields,
         ranges: key_ranges::narrow(&select.source.prefix, filter.as_ref()),
         prefix: select.source.prefix,
         schema: select.source.schema,

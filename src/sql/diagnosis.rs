@@ -194,11 +194,14 @@ impl Evidence<'_> {
         let read = paths_in(self.query.program.exprs());
         let is_hidden = |name: &str| names.contains(&name) && !read.contains(&[name.to_owned()][..]);
         let warning = |message, hint| Warning::new(WarningKind::HiddenField, message, Some(hint));
-        let columns =
-            self.query.written.columns.iter().filter(|(name, _)| is_hidden(name)).map(|(name, what)| {
-                let message = format!("{name} is the row's {what}, not its field of that name");
-                warning(message, format!("for the field, write \"{name}\""))
-            });
+        let columns = self.query.written.columns.iter().filter_map(|(column, what)| {
+            let field = names.iter().find(|name| name.eq_ignore_ascii_case(column))?;
+            // Reading the field elsewhere does not make `ORDER BY value` right.
+            let is_sort_key = *column == "value" && self.query.written.sorts_by_value;
+            let message = format!("{field} is the row's {what}, not its field of that name");
+            (is_sort_key || is_hidden(field))
+                .then(|| warning(message, format!("for the field, write \"{field}\"")))
+        });
         let aliases = self.query.written.bare_aliases.iter().filter(|name| is_hidden(name)).map(|name| {
             let message = format!("{name} is read as an alias, although the rows have such a field");
             warning(message, format!("add a comma before {name}, or AS"))

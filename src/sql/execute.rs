@@ -171,7 +171,7 @@ impl Rows {
         self.rows_to_skip -= skipped;
         batch.drain(..skipped as usize);
         batch.truncate(usize::try_from(wanted).unwrap_or(usize::MAX));
-        batch.iter_mut().for_each(|row| row.truncate(self.plan.query.columns.len()));
+        batch.iter_mut().for_each(|row| self.plan.finish_row(row));
         self.stats.rows += batch.len() as u64;
         Ok(Some(batch))
     }
@@ -258,6 +258,7 @@ impl Rows {
         }
         self.matched += page.rows.len();
         for mut row in page.rows {
+            self.plan.parse_sort_keys(&mut row.values)?;
             // Ties are broken by the key, so that the result does not depend on which shard responds first.
             row.values.push(Value::Bytes(row.key.to_vec()));
             self.sort(row.values)?;

@@ -46,6 +46,7 @@ mod index_lookup;
 mod sorter;
 mod pacing;
 mod plan;
+mod projection;
 mod bind;
 mod diagnosis;
 mod execute;

@@ -9,7 +9,7 @@ use nodenomad_client::{Client, Consistency, Error, ReadOptions, Scan, ScanPage, 
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wording::counted;
-use nodenomad_query::{Expr, Observations, Output, Value};
+use nodenomad_query::{Expr, Observations, Output, Value, verbatim};
 
 use super::compile::{Order, Query};
 use super::error::QueryError;
@@ -47,6 +47,8 @@ pub struct Plan {
     pub(super) query: Query,
     pub(super) options: QueryOptions,
     pub(super) access: Access,
+    /// Whether the result columns carry their stored text.
+    pub(super) is_verbatim: bool,
     /// What the shards have noticed about the rows so far.
     pub(super) observed: Arc<Mutex<Observations>>,
 }
@@ -102,11 +104,15 @@ impl Query {
             query: self.clone(),
             options,
             access: Access::Scan,
+            is_verbatim: false,
             observed: Arc::default(),
         };
         // Without a snapshot, an index and the rows could disagree.
         if let Some(at) = options.read.at {
             plan.access = choose_access(client, &mut plan.query, at).await?;
+        }
+        if let Some(position) = plan.query.all_fields.take().filter(|_| !self.is_explain) {
+            Box::pin(plan.expand_fields(position)).await?;
         }
         Ok(plan)
     }
@@ -126,7 +132,12 @@ impl Plan {
                 || self.query.offset > 0)
     }
 
-    fn scan(&self, scan: Scan) -> BoxStream<'static, Result<ScanPage, Error>> {
+    fn scan(&self, mut scan: Scan) -> BoxStream<'static, Result<ScanPage, Error>> {
+        if self.is_verbatim
+            && let Output::Rows(outputs) = &mut scan.program.output
+        {
+            outputs[..self.query.columns.len()].iter_mut().for_each(verbatim::request);
+        }
         self.client.observed_scan_pages(scan, &self.observed)
     }
 

@@ -57,6 +57,8 @@ pub(super) struct Column {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Naming {
     Star,
+    /// `value.*`, which stands for the whole value until the query is planned.
+    Fields,
     Expression,
     Alias,
     /// An alias without `AS`.
@@ -233,6 +235,10 @@ fn term(parser: &mut Parser<'_>, mut table: &Table, scalar_clause: Option<&'stat
 fn columns(parser: &mut Parser<'_>, table: &Table) -> Parsed<Vec<Column>> {
     let mark = parser.mark();
     table.accept(parser);
+    if parser.accept("value . *") {
+        let term = Term { expr: Expr::Document, span: parser.span_since(mark), ordinal: None };
+        return Ok(vec![Column { name: "value.*".to_owned(), naming: Naming::Fields, term }]);
+    }
     if parser.accept("*") {
         let column = |expr: Expr| Column {
             name: expr.to_string(),

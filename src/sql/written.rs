@@ -18,6 +18,8 @@ pub(super) struct Written {
     pub(super) bare_aliases: Vec<String>,
     /// `key` and `value`, each with its meaning, if the statement may have meant a field.
     pub(super) columns: Vec<(&'static str, &'static str)>,
+    /// Whether the statement has `ORDER BY value`.
+    pub(super) sorts_by_value: bool,
 }
 
 impl Written {
@@ -30,7 +32,8 @@ impl Written {
                 quoted.insert(name);
             }
         }
-        let named = select.columns.iter().filter(|column| column.naming != Naming::Star);
+        let named =
+            select.columns.iter().filter(|column| !matches!(column.naming, Naming::Star | Naming::Fields));
         let terms = named.map(|column| &column.term).chain(&select.filter).chain(&select.group_by);
         let terms = terms.chain(&select.having).chain(select.order_by.iter().map(|(term, _)| term));
         let exprs: Vec<Expr> = terms.map(|term| term.clone().unqualified().expr).collect();
@@ -48,6 +51,8 @@ impl Written {
             .filter(|it| it.naming == Naming::BareAlias && matches!(it.term.expr, Expr::Field(_)));
         Written {
             quoted,
+            sorts_by_value: select.order_by.iter().any(|(term, _)| matches!(term.expr, Expr::Document))
+                && aliases.clone().all(|column| column.name != "value"),
             aliases: aliases.map(|column| (column.name.clone(), paths_in(vec![&column.term.expr]))).collect(),
             bare_aliases: bare.map(|column| column.name.clone()).collect(),
             columns: key.into_iter().chain(value).collect(),

@@ -6,7 +6,7 @@
 use serde_json::value::RawValue;
 
 use super::spreadsheet::{guard, quote, text_cell};
-use nodenomad_query::Value;
+use nodenomad_query::{Value, verbatim};
 use nodenomad_view::escape;
 
 /// Formats the lines of one result.
@@ -40,7 +40,11 @@ impl CsvLines {
                 self.quoted(&format!("'{text}"))
             }
             Value::Text(text) => self.quoted(text),
-            Value::Bytes(_) | Value::List(_) | Value::Object(_) => self.quoted(&value.to_string()),
+            Value::Bytes(_) | Value::List(_) | Value::Object(_) => match verbatim::text(value) {
+                Some(nested) if nested.starts_with(['[', '{']) => self.quoted(nested),
+                Some(number) => number.to_owned(),
+                None => self.quoted(&value.to_string()),
+            },
         });
         self.line(cells.collect())
     }

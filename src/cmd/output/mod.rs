@@ -6,6 +6,7 @@ pub mod format;
 pub mod table;
 pub mod spreadsheet;
 pub mod csv;
+pub mod json_text;
 pub mod stdio;
 mod wrap;
 pub mod ui;

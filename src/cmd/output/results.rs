@@ -8,8 +8,9 @@ use std::fmt::Write;
 use crate::output::csv::CsvLines;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
+use crate::output::json_text::{compact, would_be_rounded};
 use crate::output::ui::{Format, StdoutWriter, Ui, json};
-use nodenomad_query::{SyntaxError, Value, Warning};
+use nodenomad_query::{SyntaxError, Value, Warning, verbatim};
 use nodenomad_tui::escape;
 
 /// The rows and the bytes from which the widths of the columns are chosen.
@@ -59,7 +60,8 @@ impl ResultPrinter {
 
     pub fn rows(&mut self, rows: Vec<Vec<Value>>) -> Result<(), Failure> {
         let names: Vec<String> = self.columns.iter().map(|name| json(name, false)).collect();
-        for row in rows {
+        for mut row in rows {
+            row.iter_mut().for_each(|value| self.normalize(value));
             self.rows += 1;
             let text = match self.format {
                 Format::Jsonl => object(&names, &row) + "\n",
@@ -87,6 +89,14 @@ impl ResultPrinter {
             self.write_table()?;
         }
         self.out.flush()
+    }
+
+    /// CSV keeps the stored text of a value. The other formats keep it only to avoid rounding a number.
+    fn normalize(&self, value: &mut Value) {
+        let Some(text) = verbatim::text(value) else { return };
+        let is_kept = matches!(self.format, Format::Csv | Format::CsvRaw) || would_be_rounded(text);
+        let parsed = if is_kept { None } else { Value::from_stored(text.as_bytes()).ok() };
+        *value = parsed.unwrap_or_else(|| Value::Bytes(compact(text).into_bytes()));
     }
 
     /// Ends the output. With `-o json`, `summary` becomes the members that follow `rows`.
@@ -120,7 +130,7 @@ impl ResultPrinter {
                 let widths =
                     lines.iter().map(|line| width(&line[n])).filter(|width| *width <= COLUMN_WIDTH_MAX);
                 let mut values = rows.iter().map(|row| &row[n]).filter(|value| !value.is_null());
-                (widths.max().unwrap_or(0), values.all(|value| value.as_float().is_some()))
+                (widths.max().unwrap_or(0), values.all(is_number))
             };
             (0..self.columns.len()).map(column).collect()
         });
@@ -162,9 +172,14 @@ pub fn syntax_failure(what: &str, text: &str, error: &SyntaxError) -> Failure {
 fn object(quoted_names: &[String], row: &[Value]) -> String {
     let mut text = String::from("{");
     for (n, (name, value)) in quoted_names.iter().zip(row).enumerate() {
-        _ = write!(text, "{}{name}:{}", if n == 0 { "" } else { "," }, json(value, false));
+        let value = verbatim::text(value).map_or_else(|| json(value, false), str::to_owned);
+        _ = write!(text, "{}{name}:{value}", if n == 0 { "" } else { "," });
     }
     text + "}"
+}
+
+fn is_number(value: &Value) -> bool {
+    value.as_float().is_some() || verbatim::text(value).is_some_and(|text| !text.starts_with(['[', '{']))
 }
 
 fn raw(value: &Value) -> Vec<u8> {
@@ -179,7 +194,7 @@ fn raw(value: &Value) -> Vec<u8> {
 fn cell(value: &Value) -> String {
     match value {
         Value::Null => "NULL".to_owned(),
-        Value::Text(_) | Value::Bytes(_) => escape::cell(&raw(value)),
+        Value::Text(_) | Value::Bytes(_) if verbatim::text(value).is_none() => escape::cell(&raw(value)),
         // JSON has already escaped its backslashes and line breaks.
         other => escape::value(&raw(other)),
     }

@@ -7,6 +7,7 @@ use super::options::ColumnType;
 use super::table::{TextCell, shown};
 use crate::input::numbers::{DecimalMark, to_json};
 use crate::output::csv::is_nested_json;
+use crate::output::json_text::compact;
 use crate::output::ui::json;
 
 #[derive(Debug, Serialize)]
@@ -61,7 +62,7 @@ impl Column {
                 "false" | "f" | "no" | "n" | "0" => Some("false".to_owned()),
                 _ => None,
             },
-            _ => serde_json::from_str::<&RawValue>(trimmed).ok().map(compact),
+            _ => serde_json::from_str::<&RawValue>(trimmed).ok().map(|value| compact(value.get())),
         };
         converted.map(Some).ok_or_else(|| {
             format!(
@@ -84,16 +85,4 @@ fn to_integer(number: &str) -> Option<String> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let integer = whole.parse::<i64>().ok()?;
     fraction.bytes().all(|digit| digit == b'0').then(|| integer.to_string())
-}
-
-/// Removes the white space between tokens. Numbers keep their digits, and objects their order.
-pub fn compact(value: &RawValue) -> String {
-    let mut in_string = false;
-    let mut is_escaped = false;
-    let is_kept = |c: &char| {
-        in_string ^= *c == '"' && !is_escaped;
-        is_escaped = *c == '\\' && !is_escaped;
-        in_string || !c.is_ascii_whitespace()
-    };
-    value.get().chars().filter(is_kept).collect()
 }

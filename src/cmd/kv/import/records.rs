@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde_json::value::RawValue;
 use tokio::task::coop::consume_budget;
 
-use super::column::{Column, compact};
+use super::column::Column;
 use super::inference::Survey;
 use super::options::{ImportOptions, find_name};
 use super::table::{Stream, Table, TextCell, shown};
@@ -18,6 +18,7 @@ use crate::input::spool::Spool;
 use crate::input::windows_1252::Detector;
 use crate::output::failure::Failure;
 use crate::output::format::validate_user_key;
+use crate::output::json_text::compact;
 use crate::output::progress::{Progress, Unit};
 use crate::output::ui::{Ui, json};
 use nodenomad_client::schema::Shape;
@@ -249,7 +250,7 @@ impl Record {
                 .map_err(|_| format!("the key field {} must be text or a number", shown(key))),
         };
         let key_parts = keys.iter().map(key_part).collect::<Result<Vec<String>, String>>()?;
-        let fields = members.into_iter().map(|(name, value)| (name, Some(compact(value))));
+        let fields = members.into_iter().map(|(name, value)| (name, Some(compact(value.get()))));
         Ok(Record { key_parts, fields: fields.collect() })
     }
 }

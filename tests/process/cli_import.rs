@@ -69,3 +69,92 @@ fn invalid_input_is_listed_by_line_and_nothing_is_written() {
     }
     assert_eq!(succeeds(cluster, "range -o raw").text(), "/item/1\t{\"id\":1,\"n\":7}\n");
 }
+
+#[test]
+fn an_import_reports_replaced_keys_and_differing_types() {
+    let cluster = &Cluster::single();
+    let import = |rows: &str, flags: &str| {
+        let command = format!("kv import - --prefix /z/ --key id -o json{flags}");
+        let done = run_with_input(cluster, &command, format!("id,zip\n{rows}").as_bytes());
+        assert_eq!(done.code, 0, "{done:?}");
+        (done.json()["replaced"].as_u64(), done.err.to_owned())
+    };
+    assert_eq!(import("1,01067\n2,50667\n", "").1, "");
+    let (_, warning) = import("3,50667\n", " --dry-run");
+    assert!(warning.contains("`zip` has the type number in the input, but string"), "{warning}");
+    assert_eq!(import("3,50667\n4,\n", " --type zip=string"), (Some(0), String::new()));
+    // The existing keys are in two lookups.
+    let many: String = (4..1100).chain([1]).map(|id| format!("{id},x\n")).collect();
+    assert_eq!(import(&many, " --dry-run").0, Some(2));
+    let (replaced, warning) = import("1,x\n", "");
+    assert!(replaced == Some(1) && warning.contains("replaces 1 existing key: `/z/1`"), "{warning}");
+}
+
+#[test]
+fn an_export_keeps_the_digits_of_stored_numbers() {
+    let cluster = &Cluster::single();
+    let values = [
+        ("/n/1", r#"{"id":12345678901234567890,"zip":"50667","price":19.90}"#),
+        ("/n/2", r#"{"id":2,"price":100.0,"more":{"b":0.12345678901234567890123,"a":[1e2]}}"#),
+    ];
+    for (key, value) in values {
+        cluster.nomad(&["kv", "put", key, value]);
+    }
+    let query = |text: &str, format: &str| cluster.nomad(&["query", text, "-o", format, "--strict"]);
+    for (columns, format) in [("*", "csv"), ("*", "jsonl"), ("key, value.*", "csv")] {
+        let saved = query(&format!("SELECT {columns} FROM '/n/'"), format);
+        assert_eq!(run_with_input(cluster, "kv import - --prefix /n/ --key key", saved.as_bytes()).code, 0);
+        for (key, value) in values {
+            assert_eq!(cluster.nomad(&["kv", "get", key]), value, "{saved}");
+        }
+    }
+    // As text, the prices would sort the other way.
+    assert_eq!(
+        query("SELECT price, more.b FROM '/n/' ORDER BY price", "jsonl"),
+        "{\"price\":19.9,\"more.b\":null}\n{\"price\":100.0,\"more.b\":0.12345678901234567890123}\n"
+    );
+    assert_eq!(
+        query("SELECT value.*, price AS p FROM '/n/' ORDER BY p LIMIT 1", "csv-raw"),
+        "id,\"zip\",\"more\",\"p\"\n12345678901234567890,\"50667\",,19.90\n"
+    );
+    assert_eq!(
+        query("SELECT value.* FROM '/n/1' ORDER BY value", "raw"),
+        "12345678901234567890\t50667\t19.9\n"
+    );
+    // The budget has room for only one copy of a sort key.
+    cluster.nomad(&["kv", "put", "/long", &"x".repeat(40_000)]);
+    cluster.nomad(&["query", "SELECT value FROM '/long' ORDER BY value", "--max-memory", "64KiB"]);
+    succeeds(cluster, "kv put /n/3 plain");
+    for (text, expected) in [
+        ("SELECT value.* FROM '/n/'", "\"/n/3\" has no fields"),
+        ("SELECT key AS id, value.* FROM '/n/1'", "two columns are named id"),
+        ("SELECT DISTINCT value.* FROM '/n/1'", "cannot be combined"),
+        ("SELECT value.* FROM '/n/1' ORDER BY 1", "cannot be combined"),
+    ] {
+        let (code, _, error) = cluster.nomad_with(&["query", text], b"");
+        assert!(code == Some(2) && error.contains(expected), "{text}: {error}");
+    }
+}
+
+#[test]
+fn a_column_named_value_is_not_hidden_silently() {
+    let cluster = &Cluster::single();
+    let table = b"Code,KEY,Value\nABW,a,\nCHN,b,1400\nZWE,c,15\n";
+    assert_eq!(run_with_input(cluster, "kv import - --prefix /pop/ --key Code", table).code, 0);
+    for (text, field) in [
+        ("SELECT Code FROM '/pop/' ORDER BY Value DESC LIMIT 1", "Value"),
+        ("SELECT \"Value\" FROM '/pop/' p ORDER BY p.Value", "Value"),
+        ("SELECT value FROM '/pop/'", "Value"),
+        ("SELECT KEY FROM '/pop/'", "KEY"),
+    ] {
+        let (code, _, error) = cluster.nomad_with(&["query", text, "--strict"], b"");
+        assert!(code == Some(2) && error.contains(&format!("write \"{field}\"")), "{text}: {error}");
+    }
+    for text in [
+        "SELECT Code, \"Value\" FROM '/pop/' ORDER BY \"Value\" DESC LIMIT 1",
+        "SELECT Code, \"Value\" FROM '/pop/C' WHERE typeof(value) = 'object'",
+        "SELECT Code, value.Value AS Value FROM '/pop/' ORDER BY Value DESC LIMIT 1",
+    ] {
+        assert_eq!(cluster.nomad(&["query", text, "--strict", "-o", "raw"]), "CHN\t1400\n");
+    }
+}

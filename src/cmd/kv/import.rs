@@ -1,7 +1,8 @@
 //! `nomad kv import`: stores each record of a table or of JSON as a JSON value.
 //!
-//! The input is read up to four times: for its encoding, for the types of its columns (`inference`), to check every row
-//! (`check`), and to write the rows with the writer of `kv batch`. Memory use does not depend on the number of rows.
+//! The input is read up to five times: for its encoding, for the types of its columns (`inference`), to check every row
+//! (`check`), to compare the rows with those of the prefix (`existing`), and to write them with the writer of `kv batch`.
+//! Memory use does not depend on the number of rows.
 //!
 //! ## Invariants and what guards each
 //!
@@ -15,6 +16,7 @@ mod column;
 mod inference;
 mod records;
 mod check;
+mod existing;
 
 use std::path::PathBuf;
 
@@ -77,6 +79,8 @@ pub struct Import {
 #[derive(Serialize)]
 struct Summary<'c> {
     rows: u64,
+    /// The number of keys that existed before the import, if they could be read.
+    replaced: Option<u64>,
     columns: Vec<&'c Column>,
     dry_run: bool,
     duration_ms: u64,
@@ -102,6 +106,9 @@ impl Import {
         if rows == 0 {
             ui.warn("the input has no records");
         }
+        // An import does not need the permission to read.
+        let compared = existing::compare(&ui, &client, &input, prefix).await;
+        let replaced = compared.inspect_err(|failure| ui.warn(&failure.one_line())).ok();
         if !self.dry_run {
             let mut notice =
                 InterruptionNotice::new(&ui, "the import may be partial; run it again to complete it");
@@ -111,7 +118,7 @@ impl Import {
         }
         let columns = input.columns.iter().filter(|column| !column.name.is_empty()).collect();
         let duration_ms = started.elapsed().as_millis() as u64;
-        Summary { rows, columns, dry_run: self.dry_run, duration_ms }.show(&ui)
+        Summary { rows, replaced, columns, dry_run: self.dry_run, duration_ms }.show(&ui)
     }
 }
 

@@ -47,6 +47,8 @@ enum Kind {
     IdOrNumber,
     /// Digits that a number would not keep, such as `007` or `+4930123`.
     Id,
+    /// An IPv4 address that is also a number with grouped digits, such as `192.168.178.101`.
+    Address,
     /// A number or a date in a notation that is not converted, such as `12%` or `31/01/2026`.
     Numeral,
     Boolean,
@@ -86,6 +88,10 @@ struct Sample {
 struct Samples {
     kinds: BTreeMap<(Kind, bool), Sample>,
     evidence: BTreeMap<(Evidence, bool), Sample>,
+    /// The first number that has a point, and the first that has a comma.
+    marks: BTreeMap<(DecimalMark, bool), Sample>,
+    /// The number of addresses, less the number of other numbers with a point or a comma.
+    address_surplus: i64,
     /// A null as databases write it.
     null: Option<Sample>,
     /// The number of cells with text, less the number of other cells.
@@ -99,6 +105,8 @@ pub struct Survey {
     names: Vec<String>,
     delimiter: u8,
     columns: Vec<Samples>,
+    /// Whether all names but the first are in quotes, as `-o csv` writes them.
+    is_query_result: bool,
     has_unquoted_cell: bool,
     has_needless_quotes: bool,
 }
@@ -115,6 +123,11 @@ impl Survey {
             names: header.names.clone(),
             delimiter: header.dialect.delimiter,
             columns: header.names.iter().map(|_| Samples::default()).collect(),
+            is_query_result: header
+                .cells
+                .iter()
+                .enumerate()
+                .all(|(index, cell)| cell.is_quoted == (index > 0)),
             has_unquoted_cell: false,
             has_needless_quotes: false,
         };
@@ -130,13 +143,19 @@ impl Survey {
             if (cell.text.is_empty() || cell.is_null_text) && !cell.is_quoted {
                 continue;
             }
-            let (kind, evidence) = classify(cell);
+            let (kind, evidence) = classify(cell, self.is_query_result);
             let sample =
                 || Sample { line, shown: shown(&cell.text) + if cell.is_quoted { " in quotes" } else { "" } };
             let samples = &mut self.columns[index];
             samples.kinds.entry((kind, cell.is_quoted)).or_insert_with(sample);
             if let Some(evidence) = evidence {
                 samples.evidence.entry((evidence, cell.is_quoted)).or_insert_with(sample);
+                samples.address_surplus += if kind == Kind::Address { 1 } else { -1 };
+                for (character, mark) in [('.', DecimalMark::Point), (',', DecimalMark::Comma)] {
+                    if cell.text.contains(character) {
+                        samples.marks.entry((mark, cell.is_quoted)).or_insert_with(sample);
+                    }
+                }
             }
             if !cell.is_quoted && matches!(cell.text.as_str(), "NULL" | "\\N") {
                 samples.null.get_or_insert_with(sample);
@@ -156,10 +175,11 @@ impl Survey {
     }
 
     fn quoting(&self) -> Quoting {
-        let is_unquoted_text = |&(kind, is_quoted): &(Kind, bool)| {
+        let is_unquoted_text = |(kind, is_quoted, _): (Kind, bool, &Sample)| {
             !is_quoted && !matches!(kind, Kind::Number | Kind::IdOrNumber | Kind::Boolean | Kind::Placeholder)
         };
-        let has_unquoted_text = self.columns.iter().any(|samples| samples.kinds.keys().any(is_unquoted_text));
+        let has_unquoted_text =
+            self.columns.iter().any(|samples| samples.resolved_kinds().any(is_unquoted_text));
         match self.has_unquoted_cell {
             false => Quoting::All,
             true if self.has_needless_quotes && !has_unquoted_text => Quoting::Text,
@@ -178,6 +198,7 @@ impl Survey {
         let quoting = self.quoting();
         let mut columns = Vec::new();
         let mut evidence = Vec::new();
+        let mut marks = Vec::new();
         for (index, samples) in self.columns.iter().enumerate() {
             let name = self.field_name(index, shape);
             let field = shape.and_then(|shape| shape.properties.get(name));
@@ -198,6 +219,11 @@ impl Survey {
             };
             let found = samples.evidence.iter().filter(|((_, is_quoted), _)| is_number(*is_quoted));
             evidence.push(found.map(|((it, _), sample)| (*it, sample)).collect::<BTreeMap<_, _>>());
+            let found = samples
+                .marks
+                .iter()
+                .filter(|((_, is_quoted), _)| declared.is_none() && is_number(*is_quoted));
+            marks.push(found.map(|((it, _), sample)| (*it, sample)).collect::<BTreeMap<_, _>>());
             let is_nullable = field.is_some_and(|field| field.types.iter().any(|it| it.name() == "null"));
             columns.push(Column {
                 name: name.to_owned(),
@@ -212,8 +238,16 @@ impl Survey {
         if options.decimal.is_none() {
             let in_file = Vec::from_iter(evidence.iter().flat_map(certain_marks).collect::<BTreeSet<_>>());
             let usual = if self.delimiter == b';' { DecimalMark::Comma } else { DecimalMark::Point };
-            for (column, evidence) in columns.iter_mut().zip(&evidence) {
+            for ((column, evidence), marks) in columns.iter_mut().zip(&evidence).zip(&marks) {
                 column.mark = decimal_mark(&column.name, evidence, &in_file, usual, warn)?;
+                // Without a fraction in its column, `80,443` could also be a list or a code.
+                if let Some(sample) = marks.values().next().filter(|_| !marks.contains_key(&column.mark)) {
+                    warn(&format!(
+                        "in the column {}, {sample}, which is stored as one number without its separators; \
+                         --type COLUMN=string keeps the text, and --type COLUMN=number confirms the number",
+                        shown(&column.name)
+                    ));
+                }
             }
         }
         Ok(columns)
@@ -240,7 +274,7 @@ impl Survey {
     }
 }
 
-fn classify(cell: &TextCell) -> (Kind, Option<Evidence>) {
+fn classify(cell: &TextCell, is_query_result: bool) -> (Kind, Option<Evidence>) {
     if cell.is_null_text {
         return (Kind::Blank, None);
     }
@@ -255,12 +289,13 @@ fn classify(cell: &TextCell) -> (Kind, Option<Evidence>) {
     };
     let kind = match text.trim_start_matches(['-', '−']).as_bytes() {
         [b'+', ..] | [b'0', b'0'..=b'9', ..] => Kind::Id,
+        _ if text.split('.').map(|part| part.parse::<u8>().is_ok()).eq([true; 4]) => Kind::Address,
         // Telephone numbers have spaces too.
         _ if text.contains(' ') => Kind::Numeral,
         digits if digits.iter().all(u8::is_ascii_digit) => match text.parse::<i64>() {
             _ if digits.len() <= NUMBER_DIGITS_MAX => Kind::Number,
-            Ok(_) => Kind::IdOrNumber,
-            Err(_) => Kind::Id,
+            Err(_) if !is_query_result => Kind::Id,
+            _ => Kind::IdOrNumber,
         },
         digits if digits.iter().all(u8::is_ascii_alphanumeric) => Kind::IdOrNumber,
         _ => Kind::Number,
@@ -294,9 +329,19 @@ fn declared_type(field: &Shape) -> Option<ColumnType> {
 }
 
 impl Samples {
+    /// Addresses are text, unless the rest of their column shows that they are amounts such as `1.200.000.000`.
+    fn resolved_kinds(&self) -> impl Iterator<Item = (Kind, bool, &Sample)> {
+        let has_amounts =
+            self.address_surplus < 0 || self.marks.keys().any(|(mark, _)| *mark == DecimalMark::Comma);
+        let address = if has_amounts { Kind::Number } else { Kind::Numeral };
+        self.kinds.iter().map(move |(&(kind, is_quoted), sample)| {
+            (if kind == Kind::Address { address } else { kind }, is_quoted, sample)
+        })
+    }
+
     fn infer(&self, name: &str, quoting: Quoting, warn: &dyn Fn(&str)) -> Result<ColumnType, Failure> {
         let mut kinds: BTreeMap<Kind, &Sample> = BTreeMap::new();
-        for (&(kind, is_quoted), sample) in &self.kinds {
+        for (kind, is_quoted, sample) in self.resolved_kinds() {
             let kind = match (kind, quoting) {
                 (Kind::Nested, _) => kind,
                 (_, Quoting::Text) if is_quoted => Kind::Text,

@@ -181,6 +181,29 @@ async fn invalid_or_ambiguous_input_is_refused_with_its_line() {
 }
 
 #[tokio::test]
+async fn addresses_stay_text_and_grouped_digits_give_a_warning() {
+    const DROPPED: &str = "without its separators";
+    for (file, flags, value, warning) in [
+        ("id;v\na;192.168.178.101\n", "", r#""192.168.178.101""#, "stored as text"),
+        ("id,v\na,192.168.001.010\nb,0\n", "", r#""192.168.001.010""#, "stored as text"),
+        ("id;p;v\na;1,5;10.100.100.100\n", "--decimal comma", r#""10.100.100.100""#, "stored as text"),
+        ("id;v\na;1.200.000.000\n", "--type v=number", "1200000000", ""),
+        ("id;v\na;1.200.000.000\nb;0,5\n", "", "1200000000", ""),
+        ("id;v\na;1.200.000.000\nb;83.200.000\nc;9.000\n", "", "1200000000", DROPPED),
+        ("id,load,v\na,0.5,\"80,443\"\n", "", "80443", DROPPED),
+        ("id,v\na,\"80,443,808\"\n", "", "80443808", DROPPED),
+        ("id,load,v\na,0.5,\"80,443\"\n", "--type v=string", r#""80,443""#, ""),
+    ] {
+        let (rows, warnings) = import(file, &format!("--key id {flags}")).await.unwrap();
+        assert!(rows[0].ends_with(&format!(r#""v":{value}}}"#)), "{file}: {rows:?}");
+        assert!(
+            warnings.contains(warning) && warnings.is_empty() == warning.is_empty(),
+            "{file}: {warnings}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn null_spares_quoted_text_if_quotes_mark_text() {
     // As R writes Namibia and a missing country.
     let (rows, _) = import("\"id\",\"v\"\n1,\"NA\"\n2,NA\n", "--key id --null NA").await.unwrap();

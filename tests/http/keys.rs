@@ -65,20 +65,21 @@ async fn a_value_has_validators_ranges_and_conditions() {
 
     let text = "compressible ".repeat(1000);
     http.put(path).body(text.clone()).await.ok();
-    for refusing in [http.get(path), http.get(path).header("accept-encoding", "gzip;q=0")] {
-        assert_eq!(refusing.await.text(), text);
+    assert_eq!(http.get(path).header("accept-encoding", "gzip").await.text(), text);
+    let row = http.get(path).header("accept", "application/json");
+    for refusing in [row.clone(), row.clone().header("accept-encoding", "gzip;q=0")] {
+        assert_eq!(refusing.await.ok()["value"], text);
     }
-    let (compressed, mut inflated) =
-        (http.get(path).header("accept-encoding", "br, gzip").await, String::new());
+    let compressed = row.clone().header("accept-encoding", "br, gzip").await;
+    let mut inflated = String::new();
     flate2::read::GzDecoder::new(&compressed.body[..]).read_to_string(&mut inflated).unwrap();
-    assert!(
-        inflated == text && compressed.body.len() < 1000 && compressed.header("content-encoding") == "gzip"
-    );
+    assert_eq!(inflated, row.await.text());
+    assert!(compressed.body.len() < 1000 && compressed.header("content-encoding") == "gzip");
 
-    // Each representation has its own tag, and each tag names the version in a condition.
+    // The tag of a raw value is its timestamp, and each tag names the version in a condition.
     for (accept, encoding, suffix) in [
         ("*/*", "identity", ""),
-        ("*/*", "gzip", "-gzip"),
+        ("*/*", "gzip", ""),
         ("application/json", "identity", "-json"),
         ("application/json", "gzip", "-json-gzip"),
     ] {
@@ -89,11 +90,19 @@ async fn a_value_has_validators_ranges_and_conditions() {
         assert_eq!(read.clone().header("if-none-match", tag).await.expect(304).header("etag"), tag);
         read.header("if-none-match", &format!("\"{version}\"")).await.expect(304);
         let resumed = http.get(path).header("range", "bytes=1-").header("if-range", tag);
-        resumed.await.expect(if suffix.is_empty() { 206 } else { 200 });
+        resumed.header("accept-encoding", encoding).await.expect(if suffix.is_empty() { 206 } else { 200 });
         let write = http.put(path).header("if-match", tag).body(text.clone());
         write.clone().await.ok();
         write.await.problem(412, "condition_failed");
     }
+
+    // Release 0.4.0 gives this tag to a compressed raw value.
+    let released = format!("\"{}-gzip\"", http.get(path).await.header("nomad-ts"));
+    http.get(path).header("accept-encoding", "gzip").header("if-none-match", &released).await.expect(304);
+    http.get(path).header("range", "bytes=1-").header("if-range", &released).await.expect(200);
+    let write = http.put(path).header("if-match", &released).body(text.clone());
+    write.clone().await.ok();
+    write.await.problem(412, "condition_failed");
 
     // The matching tag of a list is neither its first nor its newest.
     let list =

@@ -2,6 +2,7 @@
 //!
 //! For example, `"7"` is the raw value that was written at timestamp 7, and `"7-json-gzip"` is its row as compressed
 //! JSON. A cache or a resumed download can thus distinguish the representations. `If-Match` compares only versions.
+//! Only release 0.4.0 sends `"7-gzip"`, for a compressed raw value. Conditions still accept that tag.
 
 use std::fmt;
 

@@ -109,7 +109,7 @@ impl Gateway {
         }
         let mut response = match (problem, is_grpc) {
             (None, true) => response,
-            (None, false) => respond::compress(&self.host, response, accepts_gzip).await,
+            (None, false) => respond::compress(response, accepts_gzip).await,
             (Some(problem), true) => {
                 let seen = exchange.call.as_ref().map_or(0, |call| call.client().seen().0);
                 respond::grpc_problem(&problem, &request_id, seen)

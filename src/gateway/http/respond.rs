@@ -11,8 +11,6 @@ use hyper::body::Body as _;
 
 use nodenomad_api::etag::EntityTag;
 use nodenomad_api::{Code, Problem, grpc, gzip};
-use nodenomad_gateway::Host;
-use nodenomad_model::version::REPRESENTATION_TAGS_SINCE;
 
 /// The policy of everything but the console's pages. A browser runs nothing in such a response.
 const SANDBOX: &str = "sandbox; default-src 'none'; frame-ancestors 'none'";
@@ -84,9 +82,14 @@ pub(super) fn accepts_gzip(headers: &HeaderMap) -> bool {
 }
 
 /// Compresses a complete response. Streams are not compressed, because each would need its own compressor.
-pub(super) async fn compress(host: &Host, mut response: Response, accepts_gzip: bool) -> Response {
+pub(super) async fn compress(mut response: Response, accepts_gzip: bool) -> Response {
     let length = response.body().size_hint().exact().and_then(|length| usize::try_from(length).ok());
     if response.status() != StatusCode::OK || !length.is_some_and(gzip::is_worthwhile) {
+        return response;
+    }
+    // Programs read the timestamp from a plain tag, and resume downloads with it. So it must name only one encoding.
+    let tag = response.headers().get(ETAG).and_then(|tag| EntityTag::parse(tag.to_str().ok()?));
+    if tag.is_some_and(|tag| !tag.is_json) {
         return response;
     }
     response.headers_mut().append(VARY, HeaderValue::from_static("accept-encoding"));
@@ -96,9 +99,7 @@ pub(super) async fn compress(host: &Host, mut response: Response, accepts_gzip: 
     let (mut parts, body) = response.into_parts();
     let body = axum::body::to_bytes(body, usize::MAX).await.expect("a body of known length is in memory");
     parts.headers.remove(CONTENT_LENGTH);
-    if let Some(tag) = parts.headers.get(ETAG).and_then(|tag| EntityTag::parse(tag.to_str().ok()?))
-        && host.cluster_version() >= REPRESENTATION_TAGS_SINCE
-    {
+    if let Some(tag) = tag {
         parts.headers.insert(ETAG, EntityTag { is_gzip: true, ..tag }.to_header());
     }
     parts.headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));

@@ -2,6 +2,8 @@
 //!
 //! `openapi-released.json` is the description of the last release. Replace it with `/openapi.json` at each release.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 
 use crate::support::{Cluster, Http};
@@ -17,6 +19,7 @@ const RESTRICTIONS: [&str; 7] =
 fn breaking_changes(path: &str, old: &Value, new: &Value, in_requests: &dyn Fn(&str) -> bool) -> Vec<String> {
     let mut found = Vec::new();
     match (old, new) {
+        _ if old == new => {}
         (Value::Object(members), Value::Object(new_members)) => {
             let is_names = path.ends_with("/properties");
             for (name, value) in
@@ -48,7 +51,6 @@ fn breaking_changes(path: &str, old: &Value, new: &Value, in_requests: &dyn Fn(&
                 items.iter().filter(|item| !is_kept(item)).map(|item| format!("{path} has lost {item}")),
             );
         }
-        _ if old == new => {}
         // A pattern that gains an alternative accepts more.
         (Value::String(old), Value::String(new))
             if path.ends_with("/pattern") && new.starts_with(&format!("{old}|")) => {}
@@ -61,18 +63,28 @@ fn elements(array: &Value) -> &[Value] {
     array.as_array().map_or(&[], Vec::as_slice)
 }
 
+/// The names of the schemas that a part of the description refers to.
+fn referenced_schemas(part: &Value) -> Vec<&str> {
+    match part {
+        Value::Object(members) => members.values().flat_map(referenced_schemas).collect(),
+        Value::Array(items) => items.iter().flat_map(referenced_schemas).collect(),
+        _ => Vec::from_iter(part.as_str().and_then(|text| text.strip_prefix("#/components/schemas/"))),
+    }
+}
+
 fn compare(old: &Value, new: &Value) -> Vec<String> {
     let operations =
         old["paths"].as_object().unwrap().values().flat_map(|path| path.as_object().unwrap().values());
-    let mut requests: String =
-        operations.map(|it| format!("{}{}", it["requestBody"], it["parameters"])).collect();
-    let mut unused: Vec<_> = old["components"]["schemas"].as_object().unwrap().iter().collect();
-    while let Some(at) = unused.iter().position(|(name, _)| requests.contains(&format!("/schemas/{name}\"")))
-    {
-        requests += &unused.swap_remove(at).1.to_string();
+    let requests = operations.flat_map(|it| [&it["requestBody"], &it["parameters"]]);
+    let mut pending: Vec<&str> = requests.flat_map(referenced_schemas).collect();
+    let mut used = BTreeSet::new();
+    while let Some(name) = pending.pop() {
+        if used.insert(name) {
+            pending.extend(referenced_schemas(&old["components"]["schemas"][name]));
+        }
     }
     let in_requests = |path: &str| match path.strip_prefix("/components/schemas/") {
-        Some(rest) => unused.iter().all(|(name, _)| rest.split('/').next() != Some(name)),
+        Some(rest) => rest.split('/').next().is_some_and(|name| used.contains(name)),
         None => !path.contains("/responses/"),
     };
     breaking_changes("", old, new, &in_requests)

@@ -32,8 +32,10 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::Ui;
 use crate::output::{format, log};
-use nodenomad_client::{Client, Lock as HeldLock, LockGrant, LockOptions};
-use nodenomad_model::lock::{PREFIX, TTL_MAX};
+use nodenomad_client::{
+    BranchOperation, Branches, Client, Expected, Lock as HeldLock, LockGrant, LockOptions,
+};
+use nodenomad_model::lock::{LockKeys, PREFIX, TTL_MAX};
 use nodenomad_tui::escape;
 
 /// The default for `--ttl`: how long a lock remains after its holder dies.
@@ -141,6 +143,7 @@ impl Lock {
             let leave = async {
                 if let Ok(held) = acquiring.await {
                     let _ = held.release().await;
+                    self.remove_floor(&client).await;
                 }
             };
             let _ = timeout(LEAVE_TIMEOUT, leave).await;
@@ -158,6 +161,9 @@ impl Lock {
             Ok(result) => result.map_err(|error| error.to_string()),
             Err(_) => Err("the cluster did not respond".to_owned()),
         };
+        if released.is_ok() {
+            let _ = timeout(self.ttl / 3, self.remove_floor(&client)).await;
+        }
         match ended? {
             CommandOutcome::LockLost(failure) => Err(failure),
             CommandOutcome::Exited(status) => {
@@ -168,6 +174,18 @@ impl Lock {
                 exit_like(status)
             }
         }
+    }
+
+    /// Deletes the last key of a free lock, because scripts list the prefix to find the held locks. The floor only speeds
+    /// up a busy queue, and expires by itself if this fails.
+    async fn remove_floor(&self, client: &Client) {
+        let Ok(keys) = LockKeys::new(self.name.as_encoded_bytes()) else { return };
+        let branches = Branches {
+            conditions: vec![(keys.lock().to_name(), Expected::Absent)],
+            then: vec![BranchOperation::Delete { key: keys.floor().to_name() }],
+            otherwise: Vec::new(),
+        };
+        let _ = client.if_then_else(branches).await;
     }
 
     /// Acquires the lock, or leaves its queue when the sender of `interrupted` is dropped.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use crate::support::commands::{assert_has_fields, fails, run, run_with_input, succeeds};
 use crate::support::terminal::Terminal;
-use crate::support::{Cluster, LOAD_LOCK, NOMAD};
+use crate::support::{Cluster, LOAD_LOCK, NOMAD, program};
 use serde_json::{Value, json};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -234,7 +234,7 @@ fn interactive_shell(c: &Cluster) {
 /// Builds a `nomad lock` command. Everything after `--` belongs to the locked command, so `-c` must come
 /// first.
 fn lock_command(c: &Cluster, lock: &[&str], command: &[&str]) -> Command {
-    let mut nomad = Command::new(NOMAD);
+    let mut nomad = Command::new(program());
     nomad.arg("-c").arg(c.context()).arg("lock").args(lock).arg("--").args(command);
     nomad.stdin(Stdio::null());
     nomad
@@ -263,6 +263,7 @@ fn locks(c: &Cluster) {
     drop(holder.stdin.take());
     assert!(holder.wait().unwrap().success());
     assert_eq!(run(c, "kv get /locks/night").code, 1, "the lock is released immediately");
+    assert_eq!(succeeds(c, "range --prefix /locks/night").text(), "", "a free lock has no keys");
 }
 
 /// When the holder is killed, nothing renews its lock, so the locked command must stop too.

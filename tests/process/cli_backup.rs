@@ -109,6 +109,8 @@ fn from_history(c: &Cluster) {
     assert_has_fields(&planned, "dry_run ts ts_text keys put_back removed transactions duration_ms");
     assert_eq!((planned["put_back"].as_u64(), planned["removed"].as_u64()), (Some(2), Some(1)));
     assert!(succeeds(c, &format!("{undo} --dry-run")).text().contains("restore  /shop/a"));
+    let everything = succeeds(c, &format!("restore --from history --prefix= --at {at} --dry-run"));
+    assert!(everything.err.contains("all databases"), "{everything:?}");
     assert_eq!(succeeds(c, "kv get /shop/a").text(), "wrong");
     let unconfirmed = run(c, &undo);
     assert!(

@@ -60,6 +60,9 @@ pub async fn run(global: &Global, range: KeyRange, when: TimeArg, options: Optio
             .because(format!("the cluster's time is {}", format::datetime(now.ms())))
             .hint("the same command with --at -3m for three minutes ago"));
     }
+    if range == KeyRange::user() {
+        ui.warn("an empty prefix restores all databases, not only database 0");
+    }
     let restore = |dry_run| HistoryRestore {
         client: client.clone(),
         range: range.clone(),

@@ -28,6 +28,7 @@ const JSON_INTERVAL: Duration = Duration::from_secs(1);
 const UNKNOWN_STATE: &str = "the import has not switched; rerun it to continue";
 const LOADING: &str = "the copy is incomplete; --follow loads it again";
 const FOLLOWING: &str = "not switched, and no key expires; --follow resumes, --finish switches";
+const STOPPED: &str = "not switched; --finish --force switches without that change and all later ones";
 const SWITCHED: &str = "switched, but some keys do not expire yet; --finish completes that";
 
 #[derive(Serialize)]
@@ -96,6 +97,11 @@ pub async fn run(ui: &Ui, import: &Import, server: &Server, options: FollowOptio
         // The checkpoint is no longer the one that this run wrote.
         let state =
             state.filter(|_| !matches!(error, ImportError::Superseded | ImportError::CheckpointDeleted));
+        let is_stuck = matches!(
+            error,
+            ImportError::Command { .. } | ImportError::Key { .. } | ImportError::Write { .. }
+        );
+        let state = state.map(|state| if is_stuck && state == FOLLOWING { STOPPED } else { state });
         state.into_iter().fold(failure, |failure, state| failure.because(state).after_changes())
     })?;
     let finished = StatusLine { state: "finished", ..StatusLine::new(&status) };

@@ -122,8 +122,18 @@ pub fn warn_about_databases(ui: &Ui, unselected: &BTreeMap<u64, u64>) {
     }
 }
 
-fn warn_about_unselected(ui: &Ui, tally: &Tally, copies_functions: bool) {
+fn warn_about_source(ui: &Ui, tally: &Tally) {
     warn_about_databases(ui, &tally.unselected);
+    if tally.has_log_base {
+        ui.warn(
+            "the base file of an append-only log lacks the writes since the log's last rewrite; \
+             start Redis on the whole log, and import from that server",
+        );
+    }
+}
+
+fn warn_about_unselected(ui: &Ui, tally: &Tally, copies_functions: bool) {
+    warn_about_source(ui, tally);
     if !copies_functions && !tally.libraries.is_empty() {
         let libraries = counted(tally.libraries.len(), "function library", "function libraries");
         ui.warn(&format!("only --all-databases copies the source's {libraries}"));
@@ -212,6 +222,6 @@ pub fn verification(ui: &Ui, verification: &Verification, duration: Duration) ->
         text
     };
     ui.show(&result, page, || total.to_string())?;
-    warn_about_databases(ui, &tally.unselected);
+    warn_about_source(ui, tally);
     exit(total == 0)
 }

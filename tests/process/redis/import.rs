@@ -168,6 +168,33 @@ fn files_of_all_releases_are_imported_unless_they_are_damaged() {
     }
 }
 
+#[test]
+fn append_only_files_do_not_pass_for_complete_snapshots() {
+    let cluster = Cluster::single();
+    let path = cluster.dir().join("appendonly.aof");
+    let snapshot = std::fs::read(format!("{FIXTURES}/redis-6.2.rdb")).unwrap();
+    // This command is as long as the mark that `redis-cli --rdb -` leaves.
+    let command: &[u8; 40] = b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$13\r\nafter-rewrite\r\n";
+    let modes = [" --dry-run", "", " --verify"];
+    for tail in [&command[..], &snapshot[..]] {
+        std::fs::write(&path, [&snapshot[..], tail].concat()).unwrap();
+        for mode in modes {
+            let refused = fails(&cluster, &format!("redis import {}{mode}", path.display()), 7);
+            assert!(refused.err.contains("append-only"), "{refused:?}");
+        }
+    }
+    for (is_base, mark) in [(true, &[][..]), (false, &[b'f'; 40][..])] {
+        let start = &b"REDIS0012\xfa\x08aof-base\xc0"[..];
+        let rest = &b"\x00\x01k\x01v\xff\0\0\0\0\0\0\0\0"[..];
+        std::fs::write(&path, [start, &[u8::from(is_base)][..], rest, mark].concat()).unwrap();
+        // The comparison also shows that the refused files have written nothing.
+        for mode in modes {
+            let (_, warnings) = import(&cluster, &format!("{}{mode}", path.display()), 0);
+            assert_eq!(warnings.contains("last rewrite"), is_base, "{mode}: {warnings}");
+        }
+    }
+}
+
 /// The source is the cluster's own gateway, which has TLS and expiring fields whichever Redis is installed.
 #[test]
 fn url_with_tls_and_a_password() {
@@ -304,6 +331,34 @@ fn follower_survives_a_failover_and_keeps_its_copy_if_the_source_is_replaced() {
     execute(&mut source, "SAVE, CONFIG RESETSTAT");
     let refused = fails(&cluster, &format!("redis import {from} --follow --delete-missing"), 2);
     assert!(refused.err.contains("no keys"), "{refused:?}");
+    import(&cluster, &format!("{from} --finish --force"), 0);
+    assert_eq!(target.request("GET n"), r"$1\r\n2\r\n");
+}
+
+#[test]
+fn follower_that_stops_at_a_command_keeps_its_copy_for_a_forced_switch() {
+    let (cluster, port) = start_gateway("admin");
+    let Some((redis, mut source)) = start_source(&cluster, &["--enable-debug-command", "local"]) else {
+        return;
+    };
+    let mut target = RespConnection::open(port);
+    let from = format!("127.0.0.1:{}", redis.1);
+    // The first command has a reserved name, and the second fails in the cluster. The second run loads a new snapshot.
+    for command in ["SET _/reserved 1", "INCR text"] {
+        execute(&mut source, "DEL _/reserved");
+        let mut follower = Follower::start(&cluster, &from);
+        execute(&mut target, "SET text x");
+        // The follower receives the increment and the command together.
+        follower.signal(Signal::STOP);
+        execute(&mut source, &format!("INCR n, {command}, PING"));
+        follower.signal(Signal::CONT);
+        assert_eq!(follower.wait().0, Some(1));
+    }
+
+    execute(&mut source, "FLUSHALL, DEBUG CHANGE-REPL-ID");
+    let refused = fails(&cluster, &format!("redis import {from} --finish"), 1);
+    assert!(refused.err.contains("has restarted"), "{refused:?}");
+    drop(redis);
     import(&cluster, &format!("{from} --finish --force"), 0);
     assert_eq!(target.request("GET n"), r"$1\r\n2\r\n");
 }

@@ -21,12 +21,15 @@ pub struct Checkpoint {
     /// `None` for all databases.
     #[prost(uint32, optional, tag = "3")]
     pub database: Option<u32>,
-    /// One for each primary, in the order of their slots. Empty if the next run must copy everything.
+    /// One for each primary, in the order of their slots.
     #[prost(message, repeated, tag = "4")]
     pub positions: Vec<Position>,
     /// Clients may have written to the cluster, so nothing may be taken from the source any more.
     #[prost(bool, tag = "5")]
     pub is_switched: bool,
+    /// The streams cannot be resumed. The positions still identify the source of the copy, and allow a forced switch.
+    #[prost(bool, tag = "6")]
+    pub needs_snapshot: bool,
 }
 
 /// How much of one primary's replication stream has been applied.

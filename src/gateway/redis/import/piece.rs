@@ -63,6 +63,8 @@ pub enum Found {
     },
     /// The code of a function library.
     Library(Bytes),
+    /// The source is only the base file of an append-only log.
+    LogBase,
 }
 
 /// What has been found and not yet passed on.
@@ -104,6 +106,8 @@ pub struct Tally {
     pub unselected: BTreeMap<u64, u64>,
     /// The code of the function libraries. Every node of a Redis Cluster has its own copy.
     pub libraries: BTreeSet<Bytes>,
+    /// A file is the base of an append-only log, and lacks the writes since the last rewrite of that log.
+    pub has_log_base: bool,
 }
 
 impl Scope {
@@ -147,7 +151,7 @@ impl Batch {
             Found::Abandoned(_, text) | Found::LeftOut { key: text, .. } | Found::Library(text) => {
                 text.len() + KEY_OVERHEAD_BYTES
             }
-            Found::Unselected { .. } => KEY_OVERHEAD_BYTES,
+            Found::Unselected { .. } | Found::LogBase => KEY_OVERHEAD_BYTES,
         };
         self.found.push(found);
     }
@@ -254,6 +258,7 @@ impl Tally {
         match found {
             Found::Piece(piece) => self.keys += u64::from(piece.is_last),
             Found::Abandoned(..) => {}
+            Found::LogBase => self.has_log_base = true,
             Found::LeftOut { database, key, why } => {
                 let count = if *why == Unfit::Module { &mut self.of_modules } else { &mut self.unfit };
                 *count += 1;

@@ -119,18 +119,25 @@ impl<'a> Replica<'a> {
         let mut replay = Replay::new(import.scope, self.position.database);
         let mut blocks = vec![self.ending_here(Block::default())];
         loop {
-            while let Some((command, bytes)) = self.connection.buffered_reply()? {
-                let block = replay.next(command.into_texts()?)?;
-                self.position.offset += bytes as u64;
-                self.position.database = replay.database;
-                blocks.extend(block.map(|block| self.ending_here(block)));
-            }
+            // A forced switch needs the changes before a command that cannot be replayed.
+            let replayed = self.replay_buffered(&mut replay, &mut blocks);
             if !blocks.is_empty() {
                 let sent = self.with_heartbeats(output.send(std::mem::take(&mut blocks))).await?;
                 sent.map_err(|_| ImportError::Stopped)?;
             }
+            replayed?;
             self.receive().await?;
         }
+    }
+
+    fn replay_buffered(&mut self, replay: &mut Replay, blocks: &mut Vec<Block>) -> Result<(), ImportError> {
+        while let Some((command, bytes)) = self.connection.buffered_reply()? {
+            let block = replay.next(command.into_texts()?)?;
+            self.position.offset += bytes as u64;
+            self.position.database = replay.database;
+            blocks.extend(block.map(|block| self.ending_here(block)));
+        }
+        Ok(())
     }
 
     fn ending_here(&self, block: Block) -> Block {
@@ -178,7 +185,7 @@ impl<'a> Replica<'a> {
                 tail.extend_from_slice(&chunk[chunk.len().saturating_sub(mark.len())..]);
                 tail.drain(..tail.len().saturating_sub(mark.len()));
             }
-            // The decoder stops at the checksum, which can be just before the last chunk, or at an error.
+            // The decoder stops at an error.
             let is_unread = self.with_heartbeats(decoder.send(chunk)).await?.is_err();
             if is_unread && has_failed.load(Ordering::Relaxed) {
                 return Ok(());

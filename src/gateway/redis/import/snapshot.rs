@@ -33,6 +33,7 @@ pub fn read(
                 value.finish(None, &mut batch);
             }),
             Record::Library(code) => batch.push(Found::Library(code)),
+            Record::LogBase => batch.push(Found::LogBase),
             Record::StreamDatabase(number) => stream_database = number,
         }
         if batch.is_full() {

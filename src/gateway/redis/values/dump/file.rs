@@ -28,6 +28,8 @@ const DATABASE: u8 = 254;
 const END: u8 = 255;
 /// The bytes from here on are reserved for opcodes.
 const FIRST_OPCODE: u8 = 240;
+/// The length of the random text after a snapshot that a primary has streamed. `redis-cli --rdb -` prints it too.
+const END_MARK_BYTES: usize = 40;
 
 /// What the reader finds, in order. The elements of a key come between its `Key` and its `End`.
 #[derive(Debug, PartialEq)]
@@ -46,6 +48,8 @@ pub enum Record {
     Library(Bytes),
     /// The database that is selected in the replication stream that follows the file.
     StreamDatabase(u64),
+    /// The file is the base of an append-only log, whose other files have the later writes.
+    LogBase,
 }
 
 #[derive(Debug, PartialEq)]
@@ -80,7 +84,7 @@ fn read_records(
     loop {
         reader.has_skipped = false;
         match reader.byte()? {
-            END => return verify_checksum(reader),
+            END => return verify_checksum(reader).and_then(|()| verify_end(reader)),
             DATABASE => database = reader.length()?,
             EXPIRY_SECONDS => expires_at_ms = Some(reader.little_endian(4)? * 1000),
             // A negative time has passed.
@@ -93,8 +97,10 @@ fn read_records(
             PROPERTY => {
                 let (name, value) = (reader.string(budget)?, reader.string(budget)?);
                 let number = parse_integer(&value).and_then(|number| u64::try_from(number).ok());
-                if let Some(number) = number.filter(|_| name == "repl-stream-db") {
-                    emit(Record::StreamDatabase(number))?;
+                match (&name[..], number) {
+                    (b"repl-stream-db", Some(number)) => emit(Record::StreamDatabase(number))?,
+                    (b"aof-base", Some(1)) => emit(Record::LogBase)?,
+                    _ => {}
                 }
             }
             rdb::LIBRARY => emit(Record::Library(reader.string(budget)?))?,
@@ -159,6 +165,15 @@ fn verify_checksum(reader: &mut Reader) -> Result<(), CommandError> {
     } else {
         Err(CommandError::reject("its checksum is wrong"))
     }
+}
+
+/// An append-only file of Redis 6.2 starts as an RDB file, and continues with the later writes as lines of commands.
+fn verify_end(reader: &mut Reader) -> Result<(), CommandError> {
+    let left = reader.remainder(END_MARK_BYTES as u64 + 1)?;
+    if left.is_empty() || left.len() == END_MARK_BYTES && left.iter().all(u8::is_ascii_graphic) {
+        return Ok(());
+    }
+    Err(CommandError::reject("more data follows its snapshot, as in an append-only file"))
 }
 
 /// Files that real servers have saved after the same commands. Redis 6.2 lacks functions, and field expiry needs 7.4.

@@ -178,6 +178,14 @@ impl Reader {
         Ok(taken)
     }
 
+    /// Ends the reading, and returns at most `bytes` of what is left.
+    pub fn remainder(&mut self, bytes: u64) -> Result<Vec<u8>, CommandError> {
+        let file = self.file.take().ok_or_else(malformed)?;
+        let mut left = Vec::new();
+        let read = Read::chain(&self.rest[..], file).take(bytes).read_to_end(&mut left);
+        read.map(|_| left).map_err(|error| CommandError::reject(error.to_string()))
+    }
+
     pub fn byte(&mut self) -> Result<u8, CommandError> {
         Ok(self.take(1)?[0])
     }

@@ -52,6 +52,7 @@ mod description;
 mod cache;
 mod run;
 mod lazy;
+mod lookup;
 mod writer;
 mod cursor;
 mod bounded;

@@ -1,8 +1,7 @@
-//! An open run: verified reads of its blocks through the caches, and point lookups.
+//! An open run: verified reads of its blocks through the caches.
 //!
-//! Only the two roots stay in memory. This module ignores key bounds, so its lookups are not public (see `bounded`).
+//! Only the two roots stay in memory.
 
-use std::cmp::Reverse;
 use std::fmt::Display;
 use std::io;
 use std::ops::Range;
@@ -13,7 +12,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 
 use nodenomad_machine::disk::{Disk, DiskFile, is_out_of_descriptors, newer_format_error};
-use nodenomad_model::time::Timestamp;
 
 use super::block::Block;
 use super::cache::{BlockCache, RunCache, RunId};
@@ -21,8 +19,7 @@ use super::description::RunDescription;
 use super::error::{Malformed, RunError};
 use super::filter::{self, KeyHash};
 use super::format::{self, FOOTER_BYTES, FORMAT, Footer, Handle, Outline, Section};
-use super::lazy::LazyVersion;
-use super::row::{Row, SortKey};
+use super::row::Row;
 
 /// Where the bytes of a run are.
 #[derive(Clone)]
@@ -128,57 +125,16 @@ impl Run {
         }
     }
 
-    /// The newest version of `key` at or below `at`.
-    pub(crate) fn get(
-        self: &Arc<Run>,
-        key: &[u8],
+    pub(crate) fn may_contain(
+        &self,
+        group: Row<'_>,
         hash: KeyHash,
-        at: Timestamp,
         mode: ReadMode,
-    ) -> Result<Option<LazyVersion<'static>>, RunError> {
-        let any_version = (key, Reverse(Timestamp::MAX));
-        let Some(group) = self.group_of(Section::Newest, any_version) else { return Ok(None) };
-        if !self.may_contain(group, hash, mode)? {
-            return Ok(None);
-        }
-        let newest = self.version_in(group, any_version, mode)?;
-        if newest.as_ref().is_none_or(|newest| newest.head().stamp <= at) {
-            return Ok(newest);
-        }
-        let target = (key, Reverse(at));
-        let Some(group) = self.group_of(Section::Older, target) else { return Ok(None) };
-        self.version_in(group, target, mode)
-    }
-
-    /// The root's entry for the first group that has a row at or after `target`.
-    fn group_of(&self, section: Section, target: SortKey<'_>) -> Option<Row<'_>> {
-        let root = self.root(section)?;
-        Some(root.row(root.seek(target))).filter(|group| group.sort_key() >= target)
-    }
-
-    fn may_contain(&self, group: Row<'_>, hash: KeyHash, mode: ReadMode) -> Result<bool, RunError> {
+    ) -> Result<bool, RunError> {
         let handle = Handle::all_in(group).nth(1).ok_or_else(|| self.damaged("a group has no filter"))?;
         let block = self.block(handle, &self.context.cache.indexes, mode)?;
         let bits = block.row(0).value.unwrap_or_default();
         filter::may_contain(bits, hash).map_err(|why| self.malformed(handle.offset, why))
-    }
-
-    /// The first row of a group at or after `target`, if that row has the target's key.
-    fn version_in(
-        self: &Arc<Run>,
-        group: Row<'_>,
-        target: SortKey<'_>,
-        mode: ReadMode,
-    ) -> Result<Option<LazyVersion<'static>>, RunError> {
-        let index = self.index_block(group, mode)?;
-        let position = index.seek(target);
-        let entry = index.row(position);
-        if let Some(version) = LazyVersion::outlined(self, &index, position, mode) {
-            return Ok((entry.key == target.0).then_some(version));
-        }
-        let block = self.data_block(entry, mode)?;
-        let row = block.row(block.seek(target));
-        Ok((row.key == target.0).then(|| row.to_version().into()))
     }
 
     pub(crate) fn root(&self, section: Section) -> Option<&Block> {

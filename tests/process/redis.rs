@@ -7,6 +7,8 @@
 mod edges;
 mod comparison;
 mod memory;
+#[cfg(target_os = "linux")]
+mod read_costs;
 mod sizes;
 mod permissions;
 mod pipelines;

@@ -92,6 +92,8 @@ struct ConnectionSlot {
     address: Address,
     /// The address at which the member was reached, which may differ from `address`.
     found_at: Mutex<Option<Address>>,
+    /// The latest connection, for readers that must not wait for a connection attempt.
+    latest: Mutex<Option<Caller>>,
     /// Set when the member has changed its address or left the cluster.
     retired: AtomicBool,
     /// Locked during a connection attempt.
@@ -239,6 +241,13 @@ impl Peers {
         is_open && slot.found_at.lock().as_ref() == Some(address)
     }
 
+    /// Returns the control connection to `node` if it is open.
+    #[doc(hidden)]
+    pub fn open_control(&self, node: NodeId) -> Option<Caller> {
+        let slot = self.0.state.lock().slots.get(&(node, Class::Control)).cloned()?;
+        slot.latest.lock().clone().filter(|caller| !caller.is_closed())
+    }
+
     /// Checks that `node` authenticates at `address`, with a new connection and without a fallback.
     #[doc(hidden)]
     pub async fn test_address(&self, node: NodeId, address: &Address) -> Result<(), ConnectError> {
@@ -265,7 +274,15 @@ impl Peers {
             return Err(ConnectError::Resolve { address: format!("node {node}"), source });
         };
         let (found_at, retired, slot_state) = (Mutex::default(), AtomicBool::new(false), Arc::default());
-        let slot = Arc::new(ConnectionSlot { node, class, address, found_at, retired, slot_state });
+        let slot = Arc::new(ConnectionSlot {
+            node,
+            class,
+            address,
+            found_at,
+            latest: Mutex::default(),
+            retired,
+            slot_state,
+        });
         state.slots.insert((node, class), Arc::clone(&slot));
         Ok(slot)
     }
@@ -278,6 +295,7 @@ impl Pool {
         mut slot_state: tokio::sync::OwnedMutexGuard<SlotState>,
     ) -> Result<Caller, ConnectError> {
         slot_state.caller = None;
+        *slot.latest.lock() = None;
         let result = self.attempt(&slot).await;
         match &result {
             Err(ConnectError::Refused { reason, .. })
@@ -313,6 +331,7 @@ impl Pool {
         match first_of(attempts).await {
             Ok((address, caller)) => {
                 *slot.found_at.lock() = Some(address.clone());
+                *slot.latest.lock() = Some(caller.clone());
                 Ok(caller)
             }
             // The error from the newest address is the most informative.

@@ -180,7 +180,7 @@ fn to_wire(life: Incarnation) -> wire::NodeIncarnation {
     wire::NodeIncarnation { number, drawn, log, began_at, reaches }
 }
 
-fn from_wire(life: wire::NodeIncarnation) -> Incarnation {
+pub(crate) fn from_wire(life: wire::NodeIncarnation) -> Incarnation {
     let wire::NodeIncarnation { number, drawn, log, began_at, reaches } = life;
     Incarnation { number, drawn, log, began_at, reaches }
 }

@@ -25,6 +25,9 @@
 //! node relies on them ([`super::wal`]). A node that has lost part of its log counts as having reached the
 //! end of the newest segment that it knows of.
 //!
+//! A copy of an idle node's disk is not behind, and looks like a restart. [`super::copies`] keeps it from replacing the
+//! running original.
+//!
 //! ## An older copy of the log
 //!
 //! If only the log is rolled back, the node detects that by itself ([`is_log_outdated`]). Every start begins a segment,
@@ -57,7 +60,7 @@
 //! for a single node, or if too many disks were rolled back together. Releases of cluster version 1 neither report nor
 //! remember incarnations.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -125,6 +128,8 @@ pub struct IncarnationTracker {
 #[derive(Default)]
 struct PeerIncarnations {
     seen: BTreeMap<NodeId, Incarnation>,
+    /// The nodes that this process has accepted.
+    met: BTreeSet<NodeId>,
     /// A new incarnation has been seen and not yet persisted.
     is_new: bool,
     has_changed: bool,
@@ -205,6 +210,12 @@ impl IncarnationTracker {
         self.peers.lock().seen.get(&node).copied()
     }
 
+    /// Whether `seen` is another process that has taken this node's place since this process met node `from`.
+    pub fn is_later_copy(&self, from: NodeId, seen: Incarnation) -> bool {
+        let is_later = self.own().is_some_and(|own| own.drawn != seen.drawn && own.number <= seen.number);
+        is_later && self.peers.lock().met.contains(&from)
+    }
+
     /// Compares this incarnation with what node `from` has seen of this node. If this node is behind,
     /// persists and returns the reason why it must never start again.
     pub fn check_own(&self, from: NodeId, seen: Incarnation) -> Result<(), String> {
@@ -212,10 +223,13 @@ impl IncarnationTracker {
         if own.number == 0 || !self.current(&own).is_behind(&seen) {
             return Ok(());
         }
-        let why = format!(
-            "{from} has seen a later state of this node than its disk holds: the disk was restored from an \
-             older copy, or a copy of it runs elsewhere"
-        );
+        let evidence = match own.number == seen.number && self.nonce != seen.drawn {
+            true => "another process with this node's identity: the disk is a copy",
+            false => {
+                "a later state of this node than its disk holds: the disk was restored from an older copy"
+            }
+        };
+        let why = format!("{from} has seen {evidence}, or a copy of it runs elsewhere");
         self.update_record(&mut own, |own| own.ended = Some(why.clone()));
         Err(why)
     }
@@ -240,6 +254,7 @@ impl IncarnationTracker {
         if !is_same && seen.is_some_and(|seen| incarnation.is_behind(&seen)) {
             return false;
         }
+        peers.met.insert(node);
         // Messages from one process can arrive out of order.
         if !is_same || seen.is_some_and(|seen| seen.reaches < incarnation.reaches) {
             peers.is_new |= !is_same;
@@ -315,6 +330,12 @@ impl IncarnationTracker {
             Err(error) => tracing::error!(%error, "cannot persist the node's incarnation record"),
         }
     }
+}
+
+/// Records why no node must ever start on this disk again. The reason is cut to fit the record.
+pub(crate) fn retire(disk: &dyn Disk, why: &str) -> io::Result<()> {
+    let ended = Some(why.chars().filter(char::is_ascii).take(SECTOR / 2).collect());
+    write(disk, &IncarnationRecord { ended, ..read(disk)?.unwrap_or_default() })
 }
 
 /// Returns a position that the log of this data directory has reached, or 0 if none is recorded.

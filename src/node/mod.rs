@@ -6,7 +6,7 @@
 //! | subject | modules |
 //! |---|---|
 //! | the machine | [`disk`], [`wall_clock`], [`process`], [`heap`]; [`clock`] issues timestamps; [`storage`] adds encryption and a separate log directory |
-//! | node identity | [`member`], [`versions`]; [`incarnation`] and [`handshake`] prevent a node with a rolled-back disk from voting |
+//! | node identity | [`member`], [`versions`]; [`incarnation`], [`handshake`] and [`copies`] prevent a node with a rolled-back or copied disk from voting |
 //! | durable storage | [`wal`], one write-ahead log for all shards; [`store`], a memtable and sorted runs per shard |
 //! | the memory tier | [`memory_table`] holds the rows of a shard; [`tier_change`] moves shards between the tiers |
 //! | replication | [`raft`]; a [`replica`] combines Raft, log and store for one shard; [`shards`] holds all replicas of the node |
@@ -64,6 +64,7 @@ pub mod incarnation;
 mod member_call;
 pub mod suspicion;
 pub mod handshake;
+pub mod copies;
 pub mod stall;
 pub mod quorum;
 pub mod isolation;

@@ -11,6 +11,7 @@ mod certificate;
 mod addresses;
 mod revocation;
 mod peers;
+mod previous_address;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -54,6 +55,7 @@ use certificate::CertificateRenewer;
 pub use data_dir::NodeFile;
 use data_dir::initialise;
 use lan::{Announcement, Lan, LanError, OtherClusters};
+use previous_address::check_previous_address;
 
 /// How long startup waits for the cluster before reporting the node as ready anyway.
 const READY_TIMEOUT: Duration = Duration::from_secs(15);
@@ -218,6 +220,9 @@ impl Server {
         starting.working("replaying the write-ahead log");
         let deps =
             NodeDeps { formation, ..node_deps(&options, &ready, &disk, transport.clone(), &advertise) };
+        if let Some(last) = last.as_ref().filter(|_| !ready.fresh) {
+            check_previous_address(&deps, &last.quic).await.map_err(NodeError::from)?;
+        }
         let node = Node::start(deps).await?;
         starting.working(STARTING);
         let (http, caught_up) = (probes.address(), node.catch_up(&options.readiness));

@@ -1,16 +1,18 @@
 //! Nodes that are no longer valid members but do not know it: the cluster rejects them, and they stop and
 //! report why.
 
+use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::select_all;
+use futures_util::future::{join_all, select_all};
 use nodenomad_client::Client;
 use nodenomad_net::wire::{NodeRequest, NodeRequestKind, admin_request};
 use nodenomad_node::incarnation::IncarnationError;
 use nodenomad_node::running::{NodeError, StopReason};
 use tokio::time::{sleep, timeout};
 
+use nodenomad_simulation::machine::Machine;
 use nodenomad_simulation::{World, for_first, for_seeds};
 
 const KEY: &[u8] = b"a";
@@ -103,5 +105,72 @@ fn one_of_two_clones_of_a_node_stops() {
         assert!(nodes[1 - first].stopped().now_or_never().is_none(), "the other clone keeps running");
         client.put(KEY, "1").await.unwrap();
         copy.cut_power();
+    });
+}
+
+/// Returns machines at other addresses with copies of all disks. The originals keep running.
+async fn copy_idle_cluster(world: &Rc<World>) -> Vec<Machine> {
+    sleep(DETECTION_LIMIT).await;
+    let copy = |n: usize| {
+        let copy = Machine::new(&world.net, world.rng.fork(), 100 + n, world.now_ms());
+        copy.disk.replace(world.machine(n).disk.borrow().deep_copy());
+        copy
+    };
+    (0..world.count()).map(copy).collect()
+}
+
+async fn assert_originals_serve(world: &World, client: &Client, count: usize) {
+    sleep(DETECTION_LIMIT).await;
+    client.put(KEY, "1").await.unwrap();
+    for machine in (0..count).map(|n| world.machine(n)) {
+        let node = machine.node();
+        assert!(node.stopped().now_or_never().is_none(), "{} has stopped", machine.address);
+        assert_eq!(node.view.current().map.node(machine.id()).unwrap().quic, machine.address);
+    }
+}
+
+#[test]
+fn copy_of_a_cluster_displaces_no_member() {
+    for_first("copy_of_a_cluster_displaces_no_member", 1..=3, |world| async move {
+        let client = world.start_cluster(3).await;
+        let copies = copy_idle_cluster(&world).await;
+        join_all(copies.iter().map(Machine::start)).await;
+        assert_originals_serve(&world, &client, 3).await;
+        for copy in copies {
+            let why = copy.node().stopped().now_or_never();
+            assert!(
+                matches!(&why, Some(StopReason::Outdated(why)) if why.contains("another process")),
+                "{why:?}"
+            );
+            copy.cut_power();
+            assert!(copy.try_start().await.is_err());
+        }
+    });
+}
+
+/// The copies meet behind a firewall, which opens while one original is down.
+#[test]
+fn report_of_a_copy_stops_no_original() {
+    for_first("report_of_a_copy_stops_no_original", 1..=2, |world| async move {
+        let client = world.start_cluster(3).await;
+        let copies = copy_idle_cluster(&world).await;
+        let block = |copy: &Machine, is_blocked| {
+            (0..3).for_each(|n| world.net.partition(&copy.address, &world.machine(n).address, is_blocked));
+        };
+        for copy in &copies {
+            block(copy, true);
+            assert!(copy.start().await);
+            for (n, other) in copies.iter().enumerate() {
+                copy.node().requests.addresses.learn(world.machine(n).id(), &other.address);
+            }
+        }
+        sleep(DETECTION_LIMIT).await;
+        world.machine(2).cut_power();
+        copies[..2].iter().for_each(Machine::cut_power);
+        // The last copy falls back to the earlier addresses of its peers.
+        block(&copies[2], false);
+        sleep(4 * DETECTION_LIMIT).await;
+        assert_originals_serve(&world, &client, 2).await;
+        copies[2].cut_power();
     });
 }

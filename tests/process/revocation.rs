@@ -99,6 +99,40 @@ async fn an_early_copy_of_the_first_node_refuses_to_serve() {
     assert_eq!(cluster.nomad(&["kv", "get", "/k", "-e", &endpoints]), "real");
 }
 
+#[test]
+fn copies_of_running_members_stop_and_can_become_a_separate_cluster() {
+    let mut cluster = Cluster::start(3, "/m");
+    cluster.nomad(&["kv", "put", "/k", "copied"]);
+    cluster.wait_until_healthy();
+    let mut copies = Cluster::new(3);
+    cluster.nodes.iter().for_each(|node| node.pause(true));
+    for (node, copy) in cluster.nodes.iter().zip(&copies.nodes) {
+        let status = Command::new("cp").arg("-a").arg(node.dir.join(".")).arg(&copy.dir).status();
+        assert!(status.unwrap().success());
+    }
+    cluster.nodes.iter().for_each(|node| node.pause(false));
+    let expect_refusal = |copies: &mut Cluster| {
+        let _outputs: Vec<_> = copies.nodes.iter_mut().map(|copy| copy.spawn(&[])).collect();
+        for copy in &mut copies.nodes {
+            assert_eq!(copy.wait_for_exit(), Some(7), "{}", copy.log());
+            assert!(copy.log().contains("nomad recover apply"), "{}", copy.log());
+        }
+    };
+    expect_refusal(&mut copies);
+    cluster.wait_until_healthy();
+    // The copies must not take over when the originals are down later.
+    cluster.nodes.iter_mut().for_each(|node| node.kill());
+    expect_refusal(&mut copies);
+
+    let separate = Cluster::single();
+    let backup = separate.dir().join("backup").display().to_string();
+    let mut recover = vec!["recover", "apply", &backup, "--yes"];
+    recover.extend(copies.nodes.iter().flat_map(|copy| ["--data", copy.dir.to_str().unwrap()]));
+    separate.nomad(&recover);
+    separate.nomad(&["restore", &backup, "--yes"]);
+    assert_eq!(separate.nomad(&["kv", "get", "/k"]), "copied");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_node_accepts_members_that_joined_after_its_last_flush() {
     let mut cluster = Cluster::new(3);

@@ -278,8 +278,10 @@ fn stop_failure(stopped: &StopReason) -> Failure {
         StopReason::Outdated(why) => Failure::new(Exit::Damaged, "this node's data directory is an outdated copy")
             .because(why)
             .hint(
-                "if a copy of this node runs elsewhere, do nothing; otherwise keep this directory, run \
-                 nomad node remove NODE, and then nomad serve --data AN_EMPTY_DIR --join HOST:PORT --token T",
+                "to make a separate cluster of copied directories, run nomad recover apply BACKUP --data DIR (one --data \
+                 for each), and nomad restore BACKUP in a new cluster; if this node runs nowhere else, keep this \
+                 directory, run nomad node remove NODE, and then \
+                 nomad serve --data AN_EMPTY_DIR --join HOST:PORT --token T",
             ),
         StopReason::Revoked => Failure::new(Exit::Forbidden, "this node's certificate was revoked")
             .because("the other members no longer accept its key")

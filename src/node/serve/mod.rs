@@ -93,6 +93,7 @@ use nodenomad_net::wire::{
 use super::audit::{AuditCaller, AuditLog, AuditOutcome};
 use super::authentication::Authenticator;
 use super::clock::{Clock, TimeReport};
+use super::copies::refuse_copy;
 use super::disk::Disk;
 use super::disk_space::DiskSpace;
 use super::failover::Failover;
@@ -258,7 +259,7 @@ impl NodeRequestHandler {
             kind::TRANSACTION => encode(&boxed(|| self.transactions.handle_request(body)).await),
             kind::MESSAGE => encode(&boxed(|| self.messages.handle_request(body)).await),
             kind::PULSE => {
-                let reply = boxed(|| self.heartbeat(caller, body.clone())).await;
+                let reply = boxed(|| self.heartbeat(from, body.clone())).await;
                 self.heartbeats.encode_reply(caller, &body, &reply).into()
             }
             kind::AWAIT_METADATA => encode(&boxed(|| self.serve_await_metadata(body)).await),
@@ -340,12 +341,17 @@ impl NodeRequestHandler {
         from_job.or(listed).filter(|replica| !cluster.map.is_retired(*replica))
     }
 
-    async fn heartbeat(&self, caller: &Peer, body: Bytes) -> NodeHeartbeatReply {
+    async fn heartbeat(&self, from: &dyn Connection, body: Bytes) -> NodeHeartbeatReply {
+        let caller = from.peer();
         if self.is_released(caller) {
             return NodeHeartbeatReply { removed: true, ..NodeHeartbeatReply::default() };
         }
         match (NodeHeartbeat::decode(body), caller) {
             (Ok(heartbeat), Peer::Node(node)) => {
+                let peers = self.addresses.peers();
+                if let Some(refusal) = refuse_copy(&self.handshake, peers, from, *node, &heartbeat).await {
+                    return refusal;
+                }
                 // Check both incarnations before either node relies on the other's heartbeat.
                 let is_accepted = self.handshake.verify_peer(*node, heartbeat.own, heartbeat.seen);
                 let reply = if is_accepted {

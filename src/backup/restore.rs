@@ -40,6 +40,7 @@ mod steps;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
@@ -57,7 +58,7 @@ use super::resume::already_restored;
 use super::rows::PartRows;
 pub use lease::Lease;
 use nodenomad_client::schema::{Phase, SchemaError};
-use nodenomad_client::{Batcher, Client, Effects, Error, StoredRow, Txn};
+use nodenomad_client::{BatchOperation, Batcher, Client, Effects, Error, StoredRow, Txn};
 use nodenomad_model::collection::field_expiry::has_expiring_fields;
 use nodenomad_model::collection::may_have_pages;
 use nodenomad_model::key::{Database, Key, KeyError, KeyRange};
@@ -135,6 +136,8 @@ struct RestoreRun<'r> {
     effects: Effects,
     /// Set after a failure. The other parts then end early.
     has_failed: AtomicBool,
+    /// How far the cluster time is ahead. Expiry times are shifted by that, because a restore must not be refused.
+    time_lead_ms: u64,
 }
 
 /// The result of restoring one part.
@@ -330,6 +333,10 @@ impl RestoreJob {
         {
             let now_ms = self.client.seen().ms();
             let mut progress = RestoreProgress::default();
+            // The expiry time of such a hash must match those of its fields.
+            for row in found.iter_mut().filter(|row| !is_hash_with_expiring_fields(row)) {
+                row.expires_at_ms = row.expires_at_ms.map(|end_ms| end_ms.saturating_add(run.time_lead_ms));
+            }
             found.retain(|row| {
                 selected.contains(&row.key)
                     && !self.mapping.maps_into(row, &run.plan.skipped)
@@ -409,12 +416,20 @@ async fn write_verbatim(txn: Txn, rows: Vec<StoredRow>) -> Result<(), Error> {
     for row in rows {
         let value = row.value.unwrap_or_default();
         match row.expires_at_ms {
+            // A cluster whose time is ahead would refuse a row that has expired during the restore.
+            Some(end_ms) if txn.client().time_lead_ms() > 0 => {
+                let end_ms = end_ms.max(txn.snapshot().await?.at().ms() + 1);
+                txn.write_until(row.key, value, row.kind, end_ms).await?
+            }
             Some(end_ms) => txn.write_until(row.key, value, row.kind, end_ms).await?,
             None => txn.update_permanent(row.key, value, row.kind)?,
         }
     }
     Ok(())
 }
+
+/// A value with less time to live may expire before its batch is written.
+const EXPIRES_SOON_MS: u64 = 60_000;
 
 /// Writes plain values in batches, one database at a time.
 struct ValueWriter<'c> {
@@ -434,6 +449,11 @@ impl ValueWriter<'_> {
             self.batcher.get_or_insert_with(|| (database, client.database(database).batcher()));
         let value = row.value.unwrap_or_default();
         match row.expires_at_ms {
+            // A cluster whose time is ahead would refuse an absolute time that passes on the way.
+            Some(end_ms) if client.time_lead_ms() > 0 && end_ms < client.seen().ms() + EXPIRES_SOON_MS => {
+                let ttl = Some(Duration::from_millis(end_ms.saturating_sub(client.seen().ms()).max(1)));
+                batcher.push(BatchOperation::Put { key: key.to_name(), value, ttl }).await
+            }
             Some(end_ms) => batcher.put_until(key.name(), value, end_ms).await,
             None => batcher.put_permanent(key.name(), value).await,
         }

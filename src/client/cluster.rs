@@ -136,7 +136,7 @@ pub(super) struct SharedState {
     pub(super) session: Session,
     name: String,
     endpoints: Vec<Address>,
-    local_node: Option<LocalNode>,
+    pub(super) local_node: Option<LocalNode>,
     pub(super) pool: Pool,
     pub(super) congestion: CongestionControl,
     map: ArcSwap<ClusterMap>,
@@ -539,6 +539,7 @@ impl Cluster {
     ) -> Result<(reply::Body, ReplyTrailer), AttemptError> {
         let garbled = |_| AttemptError::Lost(Cause::Garbled { node, what: "it cannot be decoded" });
         let trailer = ReplyTrailer::decode(&response[..]).map_err(garbled)?;
+        self.session.time_lead_ms.store(trailer.time_lead_ms, Ordering::Relaxed);
         Ok((self.handle_reply(node, Reply::decode(response).map_err(garbled)?)?, trailer))
     }
 

@@ -8,6 +8,7 @@
 //! - A change of the TTL never undoes a concurrent write: guarded by
 //!   `cluster::everyday_calls::a_change_of_the_ttl_loses_no_increment`.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -17,13 +18,14 @@ use super::error::{Cause, Error};
 use super::kv::{Client, Expected, FoundRow, ReadOptions, ttl_to_ms};
 use super::retry::{Retry, RetryKind};
 use super::write::WriteOutcome;
+use nodenomad_model::clock_steps::check_expiry;
 use nodenomad_model::collection::field_expiry;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::reason;
 use nodenomad_model::row::RowKind;
 use nodenomad_model::version::{CLASSES_SINCE, FIELD_EXPIRY_SINCE, PERMANENT_PUTS_SINCE};
 use nodenomad_model::wire::{Check, Increment, Operation, Put, Transaction, operation};
-use nodenomad_net::wire::{AvailableWrite, available_write};
+use nodenomad_net::wire::{AvailableWrite, FailureCode, available_write};
 
 impl FoundRow {
     /// The key's own expiry time. The row of a hash expires earlier if all its fields do.
@@ -70,6 +72,26 @@ impl Client {
     #[doc(hidden)]
     pub async fn require_expiring_counters(&self) -> Result<(), Error> {
         self.require_version("an increment with a TTL", CLASSES_SINCE).await
+    }
+
+    /// How far the cluster time is ahead of the nodes' wall clocks, in milliseconds. Normally 0.
+    #[doc(hidden)]
+    pub fn time_lead_ms(&self) -> u64 {
+        match &self.0.local_node {
+            Some(local_node) => local_node.member.time_lead_ms(),
+            None => self.0.session.time_lead_ms.load(Ordering::Relaxed),
+        }
+    }
+
+    /// Fails if the cluster time `now_ms` has passed one of these expiry times only because of its lead. Nodes check the
+    /// puts that they receive, so this is for code that drops expired data by itself.
+    #[doc(hidden)]
+    pub fn check_expiries(&self, times_ms: impl IntoIterator<Item = u64>, now_ms: u64) -> Result<(), Error> {
+        let lead_ms @ 1.. = self.time_lead_ms() else { return Ok(()) };
+        times_ms.into_iter().try_for_each(|at_ms| check_expiry(at_ms, now_ms, lead_ms)).map_err(|message| {
+            let node = self.0.nearest_member().unwrap_or_default();
+            Error::Invalid(Cause::Failure { node, code: FailureCode::FailureInvalid, message })
+        })
     }
 
     /// Fails if some nodes may be unable to read a hash with expiring fields.

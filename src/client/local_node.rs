@@ -45,6 +45,12 @@ pub trait RequestHandler: Send + Sync + 'static {
         false
     }
 
+    /// How far the cluster time is ahead of the wall clocks, in milliseconds.
+    #[doc(hidden)]
+    fn time_lead_ms(&self) -> u64 {
+        0
+    }
+
     /// The node's current data classes, which the client then prefers to those of its cached shard map.
     fn classes(&self) -> Option<Classes> {
         None

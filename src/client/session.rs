@@ -32,6 +32,8 @@ pub const IN_FLIGHT_MAX: usize = WINDOW_MAX as usize / 2;
 pub(super) struct Session {
     next_client: AtomicU64,
     seen: AtomicU64,
+    /// The lead of the cluster time, according to the latest reply from the network.
+    pub(super) time_lead_ms: AtomicU64,
     lanes: Mutex<BTreeMap<ShardId, Lane>>,
 }
 
@@ -61,6 +63,7 @@ impl Session {
         Session {
             next_client: AtomicU64::new(first_client),
             seen: AtomicU64::new(0),
+            time_lead_ms: AtomicU64::new(0),
             lanes: Mutex::default(),
         }
     }

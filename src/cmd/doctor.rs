@@ -179,7 +179,8 @@ async fn cluster(client: &Client, member_timeout: Duration) -> Vec<Finding> {
         }
         Ok(mut model) => {
             // The members' own reports are as old as the wait for the missing ones.
-            findings.extend(clock(model.now_ms).filter(|_| model.health.quorum));
+            let wall_ms = model.now_ms.saturating_sub(client.time_lead_ms());
+            findings.extend(clock(wall_ms).filter(|_| model.health.quorum));
             model.messages.retain(|remark| lost_quorum.as_ref() != Some(&remark.text));
             model.messages.retain(|remark| checked.iter().all(|known| known.topic != remark.topic));
             let (trends, hot_spots) =

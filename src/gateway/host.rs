@@ -149,6 +149,11 @@ impl Host {
         self.0.node.clock.wall_ms()
     }
 
+    /// The cluster time, by which keys expire, in milliseconds since 1970.
+    pub fn cluster_time_ms(&self) -> u64 {
+        self.0.node.clock.agreed().ms()
+    }
+
     /// Spawns a task that is dropped when the node stops.
     pub fn until_stopped(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.0.node.until_stopped(task);

@@ -44,6 +44,10 @@ impl RequestHandler for LocalMember {
         true
     }
 
+    fn time_lead_ms(&self) -> u64 {
+        self.1.clock.lead_ms()
+    }
+
     fn classes(&self) -> Option<Classes> {
         Some(self.1.view.classes())
     }

@@ -210,7 +210,8 @@ impl Graph {
         self.definition().options.clone()
     }
 
-    pub(crate) fn client(&self) -> &Client {
+    #[doc(hidden)]
+    pub fn client(&self) -> &Client {
         &self.0.client
     }
 

@@ -19,7 +19,8 @@
 //! 2. A known time jumps forward only if a majority of the *other* members have already reached the later
 //!    time (this machine was suspended, or its counter is slow), or if the wall clocks of a majority of *all*
 //!    members have reached it (the machines were suspended, or all their clocks were corrected). The member
-//!    of a single-node cluster is a majority.
+//!    of a single-node cluster is a majority. A node follows a large step of the wall clocks only once the step has
+//!    lasted (`clock_steps`).
 //! 3. A known time moves backward only if a majority of all members are behind it, which means that this
 //!    machine's counter is fast. Timestamps do not move backward with it ([`super::time::Hlc`]): they wait
 //!    until the time catches up.
@@ -27,7 +28,8 @@
 //!    Without this, the two survivors of three members could never resolve a disagreement: the slower one would
 //!    reject the timestamps of the faster one, and no write would reach a quorum. If the wall clocks have also
 //!    been set back, a slow survivor thus holds back the time of the others until it has caught up.
-//! 5. All other wall clock readings are ignored.
+//! 5. No other wall clock reading makes the time jump. A time that stays ahead of the wall clocks is slewed
+//!    (`clock_steps`).
 //!
 //! The age of a sample is known within bounds, because the peer read its time between the sending of the
 //! request and the arrival of the response. Once the time is known, forward jumps assume the later of those
@@ -92,7 +94,7 @@ impl TimeSample {
     }
 
     /// Returns an upper bound on the responder's current cluster time.
-    fn upper_bound(&self, now: ClockReading) -> Option<u64> {
+    pub(crate) fn upper_bound(&self, now: ClockReading) -> Option<u64> {
         Some(self.time_ms? + now.counter_ms.saturating_sub(self.asked_ms))
     }
 
@@ -128,8 +130,19 @@ impl ClusterTime {
         samples: &[TimeSample],
         newest_ms: u64,
     ) -> ClusterTime {
-        let clocks = samples.iter().map(|sample| sample.wall_lower_bound(now)).chain([now.wall_ms]);
-        let by_clocks = others.and_then(|others| reached_by(majority(others + 1), clocks));
+        let by_clocks = wall_clocks(now, others, samples).map(|clocks| clocks.reached_ms);
+        self.adjust_to(by_clocks, now, others, samples, newest_ms)
+    }
+
+    /// Like [`ClusterTime::adjust`]. `by_clocks` is the time of the wall clocks, or `None` to ignore them.
+    pub(crate) fn adjust_to(
+        self,
+        by_clocks: Option<u64>,
+        now: ClockReading,
+        others: Option<usize>,
+        samples: &[TimeSample],
+        newest_ms: u64,
+    ) -> ClusterTime {
         let time_ms = match self {
             ClusterTime::New => {
                 let times: Vec<u64> = samples.iter().filter_map(|sample| sample.estimate(now)).collect();
@@ -147,6 +160,27 @@ impl ClusterTime {
         };
         ClusterTime::Known { offset_ms: time_ms as i64 - now.counter_ms as i64 }
     }
+}
+
+/// The wall clocks of a majority of all members.
+#[derive(Clone, Copy)]
+pub(crate) struct WallClocks {
+    pub reached_ms: u64,
+    pub not_passed_ms: u64,
+}
+
+/// Returns `None` if there are too few samples.
+pub(crate) fn wall_clocks(
+    now: ClockReading,
+    others: Option<usize>,
+    samples: &[TimeSample],
+) -> Option<WallClocks> {
+    let count = majority(others? + 1);
+    let clocks = samples.iter().map(|sample| sample.wall_lower_bound(now)).chain([now.wall_ms]);
+    Some(WallClocks {
+        reached_ms: reached_by(count, clocks.clone())?,
+        not_passed_ms: not_passed_by(count, clocks)?,
+    })
 }
 
 /// Returns a time that a majority of all members have certainly not passed, or `None` if there are too few

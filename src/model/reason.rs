@@ -71,6 +71,8 @@ pub enum Reason {
         /// The ID of that job.
         job: u64,
     },
+    /// An absolute expiry time has passed by the cluster time, but only because that is ahead of the wall clocks.
+    TimeAhead,
 }
 
 impl Reason {
@@ -95,6 +97,7 @@ impl Reason {
             Reason::SubscriberTooSlow => "subscriber_too_slow",
             Reason::MessagesLost => "messages_lost",
             Reason::Reserved { .. } => "reserved",
+            Reason::TimeAhead => "time_ahead",
         }
     }
 
@@ -167,10 +170,14 @@ pub const LOGGED_WRITE_REFUSED: &str =
     "the key is in the memory tier, which this client cannot write to; upgrade the client";
 /// Takes the ID of a job, its state and the remedy.
 pub const RESERVED: &str = "job {} is {}, and reserves these keys; {}";
+/// Takes the lead of the cluster time, in seconds.
+pub const TIME_AHEAD: &str = "the cluster time is {} s ahead of the nodes' clocks, and has already passed this expiry \
+     time; use a relative TTL, or see nomad doctor";
 /// Separates the error of an expression from the key of the row on which it occurred.
 const AT_KEY: &str = ", at the key ";
 
-const TEMPLATES: [(&str, Reason); 15] = [
+const TEMPLATES: [(&str, Reason); 16] = [
+    (TIME_AHEAD, Reason::TimeAhead),
     (STALE_CLAIM, Reason::SchemaChanged),
     (VALUE_TOO_LARGE, Reason::ValueTooLarge),
     (CLASS_FULL, Reason::ClassFull),

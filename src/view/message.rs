@@ -43,6 +43,8 @@ pub enum Topic {
     Check(NodeId, &'static str),
     /// Another cluster has this cluster's secret.
     SecondCluster,
+    /// The cluster time is ahead of the wall clocks.
+    TimeAhead,
     /// The damaged replicas of a node whose repair is in this state.
     Damage(NodeId, &'static str),
     /// The age of the oldest scrub.

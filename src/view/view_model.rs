@@ -487,7 +487,10 @@ fn cluster_messages(health: &Health, nodes: &[NodeRow], shards: &[ShardRow]) -> 
     let mut all: Vec<HealthMessage> = health.problems.iter().filter_map(Problem::message).cloned().collect();
     // Only a lost quorum comes before the summary.
     all.insert(usize::from(!health.quorum), HealthMessage::new(Topic::Summary, state, first, ""));
-    all.extend(nodes.iter().flat_map(NodeRow::warnings));
+    // Clocks are compared with the cluster time, so its lead would put the blame on the correct ones.
+    let is_time_ahead = ProblemKind::TimeAhead.count_in(&health.problems) > 0;
+    let warnings = nodes.iter().flat_map(NodeRow::warnings);
+    all.extend(warnings.filter(|warning| !(is_time_ahead && matches!(warning.topic, Topic::Clock(_)))));
     all.extend(health.check_warnings.iter().cloned());
     // Group shards with the same problem. They usually share one cause, which a node's message reports.
     let mut same: BTreeMap<(std::cmp::Reverse<Severity>, &str), Vec<&ShardRow>> = BTreeMap::new();

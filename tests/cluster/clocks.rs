@@ -3,11 +3,24 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use nodenomad_client::{Client, PutOptions};
+use nodenomad_backup::create::BackupJob;
+use nodenomad_backup::log::overlay::SORT_BUFFER_BYTES;
+use nodenomad_backup::restore::{KeyMapping, RestoreJob};
+use nodenomad_client::{Client, PutOptions, Txn};
+use nodenomad_model::clock_steps::STEP_DELAY_MS;
 use nodenomad_model::id::ShardId;
+use nodenomad_model::key::Key;
+use nodenomad_model::reason::Reason;
+use nodenomad_model::row::RowKind;
+use nodenomad_view::cluster::problems::ProblemKind;
+use nodenomad_view::observation;
 use tokio::time::{Instant, sleep};
 
+use nodenomad_simulation::machine::EXEC;
+use nodenomad_simulation::resp::{RedisGateways, RespReply, split_args};
 use nodenomad_simulation::{World, for_first, for_seeds};
+
+use crate::backup::{overlay, repository};
 
 const HOUR_MS: i64 = 3_600_000;
 /// One key in each user shard.
@@ -168,4 +181,167 @@ fn joining_node_with_a_wrong_clock_blocks_nothing() {
             write_for(&world, &client, Duration::from_secs(5)).await;
         });
     }
+}
+
+fn set_all_clocks(world: &World, offset_ms: i64) {
+    (0..world.count()).for_each(|n| world.machine(n).wall.set_offset_ms(offset_ms));
+}
+
+async fn problems(client: &Client) -> Vec<ProblemKind> {
+    observation::health(client).await.unwrap().problems.iter().map(|problem| problem.kind).collect()
+}
+
+/// Restarts all nodes with clocks that are ahead, and then corrects the clocks.
+async fn put_time_ahead(world: &Rc<World>, lead_ms: i64) -> Client {
+    world.cut_all_power();
+    set_all_clocks(world, lead_ms);
+    world.start_all().await;
+    let client = world.client("ahead").await;
+    client.put(KEYS[0], "1").await.unwrap();
+    set_all_clocks(world, 0);
+    let is_reported = || async { problems(&client).await == [ProblemKind::TimeAhead] };
+    world.until("the lead is reported", Duration::from_secs(20), is_reported).await;
+    client
+}
+
+#[test]
+fn brief_jump_of_all_clocks_has_no_effect() {
+    for is_single in [true, false] {
+        for_seeds("brief_jump_of_all_clocks_has_no_effect", [1], |world| async move {
+            let client =
+                if is_single { world.start_single_node().await } else { world.start_cluster(3).await };
+            let options = PutOptions { ttl: Some(Duration::from_secs(1800)), ..PutOptions::default() };
+            client.put_with(b"session", "1", &options).await.unwrap();
+            for offset_ms in [0, HOUR_MS, 0] {
+                set_all_clocks(&world, offset_ms);
+                write_for(&world, &client, Duration::from_secs(4)).await;
+            }
+            assert!(client.get(b"session").await.unwrap().is_some());
+        });
+    }
+}
+
+/// The monotonic clocks miss the pause, so only the wall clocks show it.
+#[test]
+fn pause_of_all_machines_is_followed() {
+    for_seeds("pause_of_all_machines_is_followed", [1], |world| async move {
+        let client = world.start_cluster(3).await;
+        set_all_clocks(&world, HOUR_MS);
+        sleep(Duration::from_millis(STEP_DELAY_MS + 3_000)).await;
+        for key in KEYS {
+            let stamp = client.put(key, "1").await.unwrap();
+            assert!(stamp.ms().abs_diff(world.now_ms() + HOUR_MS as u64) < 700);
+        }
+    });
+}
+
+#[test]
+fn small_lead_ends_under_load() {
+    for_seeds("small_lead_ends_under_load", [1], |world| async move {
+        world.start_cluster(3).await;
+        let client = put_time_ahead(&world, 2_000).await;
+        sleep(Duration::from_millis(STEP_DELAY_MS)).await;
+        let mut last = client.seen();
+        for key in KEYS.iter().cycle().take(150) {
+            let stamp = client.put(key, "1").await.unwrap();
+            assert!(stamp > std::mem::replace(&mut last, stamp));
+            sleep(Duration::from_millis(300)).await;
+        }
+        write_for(&world, &client, Duration::from_secs(1)).await;
+        assert_eq!(problems(&client).await, []);
+    });
+}
+
+#[test]
+fn time_that_is_ahead_drops_no_acknowledged_key_and_ends_with_a_stop() {
+    for_seeds("time_that_is_ahead_drops_no_acknowledged_key_and_ends_with_a_stop", [1], |world| async move {
+        world.start_single_node().await;
+        let client = put_time_ahead(&world, HOUR_MS / 4).await;
+        let at_ms = world.now_ms() + 600_000;
+        let at_s = at_ms / 1000;
+
+        let mut batcher = client.batcher();
+        batcher.put_until(b"a", "2".into(), at_ms).await.unwrap();
+        let write = |txn: Txn| async move {
+            txn.write_until(Key::from_name(b"a").unwrap(), "2".into(), RowKind::Value, at_ms).await
+        };
+        let imported = client.check_expiries([at_ms], client.seen().ms());
+        for error in [batcher.finish().await.err(), client.txn(write).await.err(), imported.err()] {
+            assert_eq!(error.and_then(|error| error.reason()), Some(Reason::TimeAhead));
+        }
+
+        let gateways = RedisGateways::new(&world);
+        let mut connection = gateways.connect(0).await.unwrap();
+        let mut redis =
+            async |command: &str| connection.pipeline(&[split_args(command)]).await.unwrap().remove(0);
+        redis("HSET h f 1").await;
+        for command in [
+            format!("SET a 2 EXAT {at_s}"),
+            format!("SET a 2 XX pxat {at_ms}"),
+            format!("GETEX a EXAT {at_s}"),
+            format!("EXPIREAT a {at_s}"),
+            format!("PEXPIREAT h {at_ms}"),
+            format!("HEXPIREAT h {at_s} FIELDS 1 f"),
+            format!("HPEXPIREAT h {at_ms} FIELDS 1 f"),
+            format!("HGETEX h PXAT {at_ms} FIELDS 1 f"),
+            format!("HSETEX h EXAT {at_s} FIELDS 1 f 2"),
+            format!("RESTORE a {at_ms} payload REPLACE ABSTTL"),
+            format!("EVAL return(redis.call(ARGV[1],KEYS[1],ARGV[2])) 1 a EXPIREAT {at_s}"),
+        ] {
+            let reply = redis(&command).await;
+            assert!(
+                matches!(&reply, RespReply::Error(text) if text.contains("s ahead")),
+                "{command}: {reply:?}"
+            );
+        }
+        assert_eq!(redis("EXPIRE a 600").await, RespReply::Integer(1));
+        for command in ["GET a", "HGET h f"] {
+            assert_eq!(redis(command).await, RespReply::Bulk(Some("1".into())));
+        }
+        assert_eq!(
+            redis(&format!("EXPIREAT h {}", at_s - 700)).await,
+            RespReply::Integer(1),
+            "really in the past"
+        );
+
+        world.cut_all_power();
+        sleep(Duration::from_millis(HOUR_MS as u64 / 4)).await;
+        world.start_all().await;
+        let client = world.client("later").await;
+        write_for(&world, &client, Duration::from_secs(3)).await;
+        assert_eq!(problems(&client).await, []);
+    });
+}
+
+#[test]
+fn restore_keeps_the_remaining_ttls_although_the_time_is_ahead() {
+    for_seeds("restore_keeps_the_remaining_ttls_although_the_time_is_ahead", [1], |world| async move {
+        let client = world.start_single_node().await;
+        for (key, ttl_s) in [(b"k", 50), (b"z", 600)] {
+            let options = PutOptions { ttl: Some(Duration::from_secs(ttl_s)), ..PutOptions::default() };
+            client.put_with(key, "1", &options).await.unwrap();
+        }
+        let (repository, _disk) = repository().await;
+        let backup = BackupJob {
+            client,
+            repository: repository.clone(),
+            exec: EXEC,
+            full: false,
+            manual: false,
+            bytes_per_s: None,
+        };
+        let manifest = backup.run(|_| ()).await.unwrap();
+        let client = put_time_ahead(&world, HOUR_MS).await;
+        let restore = RestoreJob {
+            client: client.clone(),
+            repository,
+            mapping: KeyMapping::All,
+            overwrite: true,
+            salt: 1,
+        };
+        restore.run(&manifest, &overlay(SORT_BUFFER_BYTES), |_| ()).await.unwrap();
+        assert!(client.get(b"k").await.unwrap().is_some());
+        sleep(Duration::from_secs(55)).await;
+        assert!(client.get(b"k").await.unwrap().is_none() && client.get(b"z").await.unwrap().is_some());
+    });
 }

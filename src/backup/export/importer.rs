@@ -157,6 +157,8 @@ impl Import {
 
     /// Returns false for a key that is skipped, and fails for one that is refused.
     async fn needs_write(&mut self, record: &KeyRecord) -> Result<bool, Error> {
+        self.client
+            .check_expiries(record.field_expiries().chain(record.expires_at_ms), self.client.seen().ms())?;
         if record.expires_at_ms.is_some_and(|end_ms| end_ms <= self.client.seen().ms()) {
             self.collection = None;
             self.expired += u64::from(!record.has_more());

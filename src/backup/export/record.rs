@@ -207,8 +207,15 @@ impl KeyRecord {
     }
 
     pub fn has_expiring_fields(&self) -> bool {
-        let expires = |element: &Element| matches!(element, Element::Field(_, _, Some(_)));
-        matches!(&self.content, Content::Elements { elements, .. } if elements.iter().any(expires))
+        self.field_expiries().next().is_some()
+    }
+
+    pub(super) fn field_expiries(&self) -> impl Iterator<Item = u64> {
+        let elements =
+            if let Content::Elements { elements, .. } = &self.content { &elements[..] } else { &[] };
+        elements
+            .iter()
+            .filter_map(|element| if let Element::Field(_, _, at_ms) = element { *at_ms } else { None })
     }
 
     fn to_object(&self) -> Object {

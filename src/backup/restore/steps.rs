@@ -100,6 +100,7 @@ impl RestoreJob {
             progress: Mutex::default(),
             report,
             on_lease,
+            time_lead_ms: self.client.time_lead_ms(),
             effects: Effects::default(),
             has_failed: AtomicBool::new(false),
         };

@@ -24,7 +24,7 @@ use crate::input::path_arg::path_parser;
 use crate::input::source::{file_size, is_stdin, open};
 use crate::input::spool::Spool;
 use crate::output::exit::Exit;
-use crate::output::failure::{CommandResult, Failure};
+use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
 use crate::output::progress::{Progress, Unit};
 use crate::output::ui::Ui;
@@ -285,7 +285,12 @@ impl Importer<'_> {
                     content.has_vertices = true;
                     references.add_vertex(&vertex.id, location)?;
                 }
-                Element::Edge(edge) if self.has_expired(&edge) => content.expired += 1,
+                Element::Edge(edge) if self.has_expired(&edge) => {
+                    let checked = self.graph.client().check_expiries(edge.expires_at_ms, self.now_ms);
+                    let checked = checked.or_fail(|| "cannot import the edge".to_owned());
+                    checked.map_err(|failure| source.at_line(failure))?;
+                    content.expired += 1;
+                }
                 Element::Edge(edge) => {
                     content.has_edges = true;
                     content.has_edge_without_rank |= edge.id.rank == 0;

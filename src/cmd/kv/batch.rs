@@ -202,6 +202,10 @@ fn write(client: Client, time: Arc<ClusterTime>, changes: Vec<Change>) -> GroupF
     Box::pin(async move {
         let imported = changes.iter().any(|change| change.expires_at_ms.is_some());
         let now_ms = if imported { time.now_ms(&client).await? } else { 0 };
+        let expiries = changes.iter().filter_map(|change| change.expires_at_ms);
+        client
+            .check_expiries(expiries, now_ms)
+            .or_fail(|| "cannot write a key with `expires_at_ms`".to_owned())?;
         let count = changes.len();
         let unexpired = changes
             .into_iter()

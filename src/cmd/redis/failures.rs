@@ -50,6 +50,7 @@ pub fn describe(error: &ImportError, address: &str) -> Failure {
         ImportError::NotEmpty => failure(Exit::Usage)
             .because("the selected databases have keys, which clients may be using")
             .hint("to discard those keys and start over, run FLUSHDB in each database"),
+        ImportError::TimeAhead => failure(Exit::Usage).hint("see nomad doctor, then run the command again"),
         ImportError::OtherSource(_) => failure(Exit::Usage).hint("add --delete-missing to replace it"),
         ImportError::EmptySource => failure(Exit::Usage)
             .because("it shows no sign of a write, so it may be new or just restarted")

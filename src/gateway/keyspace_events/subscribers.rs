@@ -130,8 +130,7 @@ impl EventSubscribers {
         let flags = self.publisher.flags();
         let is_wanted = flags.is_on() && flags.contains(EventFlags::EXPIRED) && !registry.is_empty();
         if self.expirations_since.borrow().is_some() != is_wanted {
-            self.expirations_since
-                .send_replace(is_wanted.then(|| Timestamp::from_ms(self.requests.clock.wall_ms())));
+            self.expirations_since.send_replace(is_wanted.then(|| self.requests.clock.agreed()));
         }
     }
 
@@ -210,7 +209,7 @@ impl EventSubscribers {
         loop {
             let Err(error) = self.watch_expirations(client, since).await;
             tracing::warn!(%error, "cannot watch for expired keys; closing the subscribers of keyspace notifications");
-            since = Timestamp::from_ms(self.requests.clock.wall_ms());
+            since = self.requests.clock.agreed();
             self.close_all();
             tokio::time::sleep(RESTART_DELAY).await;
         }

@@ -124,6 +124,7 @@ impl Outlook {
             Topic::Outbox(id) => of_node(id, "outbox", &|_| None),
             Topic::Check(id, name) => of_node(id, name, &|_| None),
             Topic::SecondCluster => plain("second-cluster".to_owned()),
+            Topic::TimeAhead => plain("time-ahead".to_owned()),
             Topic::Damage(id, state) => of_node(id, &format!("damage/{state}"), &|_| None),
             Topic::Scrubs => plain("scrubs".to_owned()),
             Topic::Token(id) => plain(format!("tokens/{id}")),

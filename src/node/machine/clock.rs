@@ -25,6 +25,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 
+use nodenomad_model::clock_steps::StepFilter;
 use nodenomad_model::cluster_time::{ClockReading, ClusterTime, TimeSample, latest_plausible_time};
 use nodenomad_model::id::NodeId;
 use nodenomad_model::time::{CLOCK_BOUND_MS, ClockTooFarAhead, Hlc, Timestamp};
@@ -45,6 +46,8 @@ pub struct Clock {
     wall: Arc<dyn WallClock>,
     state: Arc<Mutex<State>>,
     applied: Arc<AtomicU64>,
+    /// Outside the lock, because every reply reads it.
+    lead_ms: Arc<AtomicU64>,
     rejected: Counter,
 }
 
@@ -52,6 +55,7 @@ pub struct Clock {
 struct State {
     hlc: Hlc,
     time: ClusterTime,
+    steps: StepFilter,
     /// Timestamp of the newest write in this node's logs and files.
     newest: Timestamp,
     /// The latest time sample from each node.
@@ -76,7 +80,13 @@ pub struct TimeReport {
 impl Clock {
     /// Creates a clock that reads `wall` and has not observed any timestamp yet.
     pub fn new(wall: Arc<dyn WallClock>) -> Clock {
-        Clock { wall, state: Arc::default(), applied: Arc::default(), rejected: Counter::default() }
+        Clock {
+            wall,
+            state: Arc::default(),
+            applied: Arc::default(),
+            lead_ms: Arc::default(),
+            rejected: Counter::default(),
+        }
     }
 
     fn read(&self) -> ClockReading {
@@ -215,12 +225,19 @@ impl Clock {
         let sample: Vec<TimeSample> =
             state.samples.iter().filter(|(node, _)| counts(node)).map(|(_, sample)| *sample).collect();
         let (before, others) = (state.time, others.map(<[NodeId]>::len));
-        state.time = before.adjust(now, others, &sample, state.newest.ms());
+        let newest_ms = state.newest.ms();
+        state.time = state.steps.adjust(before, now, others, &sample, newest_ms);
+        self.lead_ms.store(state.steps.lead_ms(), Ordering::Relaxed);
         let majority = latest_plausible_time(now, others, &sample);
         state.ahead_ms =
             majority.map_or(0, |majority_ms| state.hlc.latest().ms().saturating_sub(majority_ms));
         state.jump_ms = majority.map_or(0, |majority_ms| state.time.at(now).saturating_sub(majority_ms));
         (before != ClusterTime::New).then(|| state.time.at(now) as i64 - before.at(now) as i64)
+    }
+
+    /// How far the cluster time is ahead of the wall clocks of a majority. Normally 0.
+    pub fn lead_ms(&self) -> u64 {
+        self.lead_ms.load(Ordering::Relaxed)
     }
 
     /// How far this node's timestamps are ahead of the time of a majority of the members, which reject
@@ -235,6 +252,7 @@ impl Clock {
 mod tests {
     use super::*;
     use crate::wall_clock::SimWallClock;
+    use nodenomad_model::clock_steps::STEP_DELAY_MS;
 
     /// Regression test for a bug found by simulation: a snapshot taken just after a clock jump was unreadable
     /// for half an hour.
@@ -253,7 +271,10 @@ mod tests {
         };
         assert_eq!(clock.snapshot_time(), None, "the cluster time is not known yet");
         assert_eq!(sync_with(NOW_MS, NOW_MS), (NOW_MS, NOW_MS));
-        assert_eq!(sync_with(NOW_MS, LATER_MS), (LATER_MS, NOW_MS));
-        assert_eq!(sync_with(LATER_MS, LATER_MS), (LATER_MS, LATER_MS));
+        assert_eq!(sync_with(NOW_MS, LATER_MS), (NOW_MS, NOW_MS));
+        tokio::time::advance(std::time::Duration::from_millis(STEP_DELAY_MS)).await;
+        let [now_ms, later_ms] = [NOW_MS, LATER_MS].map(|ms| ms + STEP_DELAY_MS);
+        assert_eq!(sync_with(now_ms, later_ms), (later_ms, now_ms));
+        assert_eq!(sync_with(later_ms, later_ms), (later_ms, later_ms));
     }
 }

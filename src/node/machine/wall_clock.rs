@@ -1,9 +1,8 @@
 //! The wall clock and the monotonic clock, real or simulated. Only the hybrid logical clock reads them; all
 //! timers use `tokio::time`.
 
-use std::sync::LazyLock;
-
 use parking_lot::Mutex;
+use rustix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;
 
 /// A machine's time sources.
@@ -12,12 +11,16 @@ pub trait WallClock: Send + Sync + 'static {
     /// moment.
     fn now_ms(&self) -> u64;
 
-    /// The monotonic clock: milliseconds since an arbitrary earlier moment. This clock is never adjusted.
+    /// The monotonic clock: milliseconds since an arbitrary earlier moment. This clock is never adjusted. It includes the
+    /// time for which the machine was suspended, if the operating system knows of that.
     fn counter_ms(&self) -> u64;
 }
 
-/// The origin of the real monotonic clock.
-static MONOTONIC_ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+/// The monotonic clock that keeps running during a suspend. That of `Instant` stops, on Linux and on macOS.
+#[cfg(target_os = "linux")]
+const COUNTER: ClockId = ClockId::Boottime;
+#[cfg(not(target_os = "linux"))]
+const COUNTER: ClockId = ClockId::Monotonic;
 
 /// The operating system's clock.
 pub struct SystemWallClock;
@@ -46,7 +49,8 @@ impl WallClock for SystemWallClock {
     }
 
     fn counter_ms(&self) -> u64 {
-        MONOTONIC_ORIGIN.elapsed().as_millis() as u64
+        let now = clock_gettime(COUNTER);
+        now.tv_sec as u64 * 1000 + now.tv_nsec as u64 / 1_000_000
     }
 }
 

@@ -170,7 +170,7 @@ impl NodeRequestHandler {
 
     /// Returns the trailer of `reply`.
     pub(super) fn reply_trailer(&self, trailers: Trailers, reply: &Reply) -> ReplyTrailer {
-        match (trailers.request.body, &reply.body) {
+        let trailer = match (trailers.request.body, &reply.body) {
             (
                 Some(request_trailer::Body::Workers(_)),
                 Some(
@@ -183,6 +183,7 @@ impl NodeRequestHandler {
                 ..ReplyTrailer::default()
             },
             _ => trailers.reply.map(|reply| *reply).unwrap_or_default(),
-        }
+        };
+        ReplyTrailer { time_lead_ms: self.clock.lead_ms(), ..trailer }
     }
 }

@@ -65,6 +65,9 @@ impl NodeRequestHandler {
         self.clock.merge(seen).map_err(|ahead| failure(clock_ahead_code(ahead), ahead))?;
         self.check_transaction(txn)?;
         self.check_transaction_on_disk(txn)?;
+        let snapshot = (txn.snapshot != 0).then_some(Timestamp(txn.snapshot));
+        self.check_expiries(&txn.then, snapshot)?;
+        self.check_expiries(&txn.otherwise, snapshot)?;
         self.apply_classes(&mut txn.then)?;
         self.apply_classes(&mut txn.otherwise)?;
         exclude_hidden_keys_from_ranges(txn);

@@ -10,12 +10,14 @@ use tokio::time::Instant;
 
 use crate::disk_space::may_grow;
 use crate::txn::OUTDATED_RULES;
+use nodenomad_model::clock_steps::check_expiry;
 use nodenomad_model::evaluate::check;
 use nodenomad_model::fence::{claim, is_write};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, VALUE_MAX_BYTES};
 use nodenomad_model::reason::{NEEDS_TRANSACTION, OVERLOADED, fill};
 use nodenomad_model::row::RowKind;
+use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::{DATABASES_SINCE, HIDDEN_KEYSPACE_SINCE};
 use nodenomad_model::wire::{Operation, Outcome, Owner, Refusal, Write, operation, outcome};
 use nodenomad_net::fault::{Bug, Point, fault, planted};
@@ -88,6 +90,7 @@ impl NodeRequestHandler {
             write.identity = None;
         }
         check(write).map_err(invalid)?;
+        self.check_expiries(&write.operations, None)?;
         self.apply_classes(&mut write.operations)?;
         let bytes = write.encoded_len();
         if bytes > WRITE_MAX_BYTES {
@@ -110,6 +113,23 @@ impl NodeRequestHandler {
             Box::pin(self.admit_write(shard, write)).await?;
         }
         Ok(bytes)
+    }
+
+    /// Refuses a put that would expire at once only because the cluster time is ahead. A transaction is checked as of its
+    /// snapshot, because it may write back the expiry time of a row that it has read.
+    pub(super) fn check_expiries(
+        &self,
+        operations: &[Operation],
+        snapshot: Option<Timestamp>,
+    ) -> Result<(), Failure> {
+        let lead_ms @ 1.. = self.clock.lead_ms() else { return Ok(()) };
+        let now_ms = snapshot.unwrap_or_else(|| self.clock.peek()).ms();
+        operations.iter().try_for_each(|operation| match &operation.change {
+            Some(operation::Change::Put(put)) if put.ttl_ms > 0 => {
+                check_expiry(put.expires_at_ms, now_ms, lead_ms).map_err(invalid)
+            }
+            _ => Ok(()),
+        })
     }
 
     /// Applies write backpressure: waits for the turn of a write, or refuses it before anything is proposed.

@@ -109,7 +109,9 @@ fn parse_line(call: &Call, line: &[u8]) -> Result<Option<BatchOperation>, Proble
     }
     let change = json::parse(line.trim_ascii())
         .map_err(|invalid| Problem::invalid("invalid operation").because(invalid).hint(json::HINT))?;
-    match change.and_then(|change| change.into_operation(call.host().now_ms())) {
+    // Either time can be ahead, and a row must not be dropped for that.
+    let now_ms = || call.host().now_ms().min(call.host().cluster_time_ms());
+    match change.and_then(|change| change.into_operation(now_ms())) {
         Some(BatchOperation::Put { ttl: Some(ttl), .. }) if ttl.is_zero() => {
             Err(Problem::invalid("invalid operation").because(Cause::NoTimeToLive).hint(json::HINT))
         }

@@ -11,7 +11,7 @@ use crate::commands::blocking::BlockingCommand;
 use crate::commands::catalog::find;
 use crate::commands::command_docs::help;
 use crate::commands::keyspace::Keyspace;
-use crate::commands::{keys, scan_in_transaction, strings};
+use crate::commands::{absolute_expiry, keys, scan_in_transaction, strings};
 use crate::reply::Reply;
 use crate::values;
 use nodenomad_client::Error;
@@ -66,6 +66,11 @@ async fn execute(
         let message =
             "ERR field expiry needs cluster version 4; upgrade all nodes and run `nomad upgrade finish`";
         return Ok(Some(Reply::error(message)));
+    }
+    if keyspace.time_lead_ms() > 0
+        && let Some(refusal) = Box::pin(absolute_expiry::refusal(entry.command, args, keyspace)).await?
+    {
+        return Ok(Some(refusal));
     }
     if let Some(entry) = collections::find(&args[0]) {
         return keyspace.run_collection_command(entry, args).await.map(Some);

@@ -284,6 +284,11 @@ impl Keyspace {
         self.txn.client().has_version(version).await
     }
 
+    /// How far the cluster time is ahead of the wall clocks, in milliseconds.
+    pub fn time_lead_ms(&self) -> u64 {
+        self.txn.client().time_lead_ms()
+    }
+
     /// The current time for all commands of this transaction, in milliseconds since the Unix epoch.
     pub async fn now_ms(&self) -> Result<u64, Error> {
         if let Some(now_ms) = self.now_ms.get() {

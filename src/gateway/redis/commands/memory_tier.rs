@@ -214,7 +214,7 @@ pub async fn read_and_write(
             None => condition::Kind::Absent(true),
         };
         let row = found.map(|value| FoundRow { value, kind: RowKind::Value });
-        let now_ms = host.now_ms();
+        let now_ms = host.cluster_time_ms();
         let mut keyspace = Keyspace::new(client.begin(), Database::default(), Vec::new(), host.rng().fork())
             .with_only_row(key.clone(), row, now_ms);
         keyspace.usage.charge_to(memory);

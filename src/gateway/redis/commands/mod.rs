@@ -14,6 +14,7 @@ pub mod strings;
 pub mod keys;
 pub mod fast_path;
 mod random_key;
+mod absolute_expiry;
 pub mod scan;
 pub mod flush;
 pub mod scan_in_transaction;

@@ -29,6 +29,8 @@ pub enum ImportError {
     Command { command: String, why: String },
     #[error("a new import with --follow needs empty databases")]
     NotEmpty,
+    #[error("the cluster time is ahead of the clocks, so the switch would expire keys early")]
+    TimeAhead,
     /// Contains the address of that source.
     #[error("the cluster has an incomplete copy of another source, {0}")]
     OtherSource(String),

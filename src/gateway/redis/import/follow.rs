@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | loading | a position without an ID | deletes the keys, and loads new snapshots |
 //! | following | a position for each primary | resumes there, or loads if a primary refuses |
+//! | stopped at a change | the same, marked as needing a snapshot | loads if the source is still the same |
 //! | switched | marked as switched | only puts the expiry times into effect |
 //! | finished | absent | starts a new import, but only into empty databases |
 //!
@@ -137,6 +138,9 @@ impl Import {
             if !options.is_forced {
                 follower.follow_until_complete().await?;
             }
+            if self.client.time_lead_ms() > 0 {
+                return Err(ImportError::TimeAhead);
+            }
             let switched = Checkpoint { is_switched: true, ..follower.writer.checkpoint().clone() };
             follower.writer.save(switched).await?;
         }
@@ -195,12 +199,12 @@ impl Follower<'_> {
             };
             // Resuming would fail at the same place again. A new snapshot has the effect of that command.
             if is_unrepeatable && self.writer.checkpoint().exists() {
-                let unloaded = Checkpoint {
+                let stopped = Checkpoint {
                     source: self.server.address.clone(),
-                    positions: Vec::new(),
+                    needs_snapshot: true,
                     ..self.writer.checkpoint().clone()
                 };
-                self.writer.save(unloaded).await?;
+                self.writer.save(stopped).await?;
             }
             if !is_interruption(&error) && !matches!(error, ImportError::Resynchronize) {
                 return Err(error);
@@ -243,11 +247,13 @@ impl Follower<'_> {
             true => checkpoint.positions.iter().all(|position| ids.contains(&position.id)),
             false => checkpoint.source == self.server.address,
         };
-        if is_same_source || !self.import.has_keys().await? {
+        // Without the IDs, only its emptiness shows that the server at the same address has restarted.
+        let is_blank = is_source_empty && !has_been_written;
+        if is_same_source && (checkpoint.is_loaded() || !is_blank) || !self.import.has_keys().await? {
             return Ok(());
         }
-        match self.may_delete_foreign_keys {
-            true if is_source_empty && !has_been_written => Err(ImportError::EmptySource),
+        match self.may_delete_foreign_keys || is_same_source {
+            true if is_blank => Err(ImportError::EmptySource),
             true => Ok(()),
             false if checkpoint.is_loaded() => Err(ImportError::SourceReplaced),
             false if checkpoint.exists() => Err(ImportError::OtherSource(checkpoint.source.clone())),
@@ -259,7 +265,8 @@ impl Follower<'_> {
     async fn follow_connections(&mut self) -> Result<(), ImportError> {
         let mut primaries = self.primaries().await?;
         let checkpoint = self.writer.checkpoint().clone();
-        let can_resume = checkpoint.is_loaded() && has_same_slots(&checkpoint, &primaries);
+        let can_resume =
+            checkpoint.is_loaded() && !checkpoint.needs_snapshot && has_same_slots(&checkpoint, &primaries);
         let resumed = can_resume.then_some(&checkpoint.positions);
         let committed: Vec<AtomicU64> = primaries.iter().map(|_| AtomicU64::new(0)).collect();
         let connecting = primaries.iter().enumerate().map(|(index, primary)| {

@@ -169,6 +169,12 @@ impl<'a> Writer<'a> {
 
     /// Applies blocks in order.
     pub async fn write(&mut self, mut blocks: Vec<Block>) -> Result<(), ImportError> {
+        for change in blocks.iter().flat_map(|block| &block.changes) {
+            let Change::Piece(piece) = change else { continue };
+            let times_ms =
+                piece.elements.iter().filter_map(Element::expires_at_ms).chain(piece.expires_at_ms);
+            self.import.client.check_expiries(times_ms, self.import.clock.now_ms())?;
+        }
         if self.checkpoint.is_none() {
             self.write_without_transaction(&mut blocks).await?;
         }
@@ -187,6 +193,8 @@ impl<'a> Writer<'a> {
             match self.commit(first, next).await {
                 Ok(()) => rest = later,
                 Err(ImportError::Cluster(error)) if count > 1 && !is_outage(&error) => count_max = count / 2,
+                // A forced switch needs the changes before the command.
+                Err(ImportError::Command { .. }) if count > 1 => count_max = count / 2,
                 Err(ImportError::Cluster(error)) => return Err(name_first_key(first, error)),
                 Err(error) => return Err(error),
             }

@@ -30,6 +30,10 @@ impl NodeReports {
         for (check, texts) in self.own.findings.lock().iter() {
             all.extend(texts.iter().map(|text| CheckFinding { check: *check as i32, text: text.clone() }));
         }
+        if let lead_s @ 1.. = self.own.sources.clock.lead_ms().div_ceil(1000) {
+            let text = format!("the cluster time is {lead_s} s ahead of the clocks of most nodes");
+            all.push(CheckFinding { check: NodeCheck::Time as i32, text });
+        }
         all
     }
 

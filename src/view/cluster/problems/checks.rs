@@ -1,7 +1,8 @@
 //! Classifies what the nodes' checks of their own files, keys and peers have found.
 //!
-//! A finding is a problem if data is at risk: a node would lose its data at a restart, or clients may be writing to two
-//! clusters. The others are warnings, because they leave all data readable, and some occur during a planned rotation.
+//! A finding is a problem if data is at risk: a node would lose its data at a restart, keys expire early, or clients may be
+//! writing to two clusters. The others are warnings, because they leave all data readable, and some occur during a planned
+//! rotation.
 
 use nodenomad_model::id::NodeId;
 use nodenomad_net::trailer::{CheckFinding, NodeCheck, NodeEvidence};
@@ -54,6 +55,7 @@ fn classify(node: NodeId, finding: &CheckFinding) -> Classified {
         NodeCheck::Files => (Some(ProblemKind::FilesMissing), Topic::Check(node, "files")),
         NodeCheck::SecondCluster => (Some(ProblemKind::SecondCluster), Topic::SecondCluster),
         NodeCheck::KeyFile => (Some(ProblemKind::UnlockKeyMissing), Topic::Check(node, "key-file")),
+        NodeCheck::Time => (Some(ProblemKind::TimeAhead), Topic::TimeAhead),
         NodeCheck::KeyRotation => (None, Topic::Check(node, "key-rotation")),
         NodeCheck::Secret => (None, Topic::Check(node, "secret")),
         NodeCheck::PeerSecret => (None, Topic::Check(node, "peer-secret")),
@@ -87,6 +89,11 @@ fn hint(node: NodeId, check: NodeCheck) -> String {
             "copy the current secret to {node}, or register its file: nomad token secret --rotate --secret-file F"
         ),
         NodeCheck::PeerSecret => "give all nodes the same secret file, or correct --peers".to_owned(),
+        NodeCheck::Time => {
+            "if the clocks are right (timedatectl), wait: the lead shrinks by 3 s per minute; or keep all nodes \
+             stopped for as long as the lead"
+                .to_owned()
+        }
         NodeCheck::Unknown => format!("see the log of {node}"),
     }
 }

@@ -60,6 +60,11 @@ pub struct Pending {
 }
 
 impl Element {
+    /// The expiry time of a hash field.
+    pub fn expires_at_ms(&self) -> Option<u64> {
+        if let Element::Field(_, _, at_ms) = self { *at_ms } else { None }
+    }
+
     /// The type of the element's collection, or `None` for a string.
     pub fn kind(&self) -> Option<Kind> {
         match self {

@@ -33,6 +33,11 @@ pub fn dump(args: &[Bytes], keys: &WriteBuffer) -> Result<Reply, CommandError> {
     Ok(Reply::Bulk(encode::payload(&args[1], row.content, keys)?))
 }
 
+/// The expiry times of the hash fields in a payload. An invalid payload has none.
+pub fn field_expiries(payload: &Bytes) -> Vec<u64> {
+    decode::payload(payload).unwrap_or_default().iter().filter_map(element::Element::expires_at_ms).collect()
+}
+
 /// `RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds|FREQ frequency]`
 pub fn restore(args: &[Bytes], keys: &mut WriteBuffer, now_ms: u64) -> Result<Reply, CommandError> {
     let (mut replaces, mut is_absolute, mut has_idle_time, mut has_frequency) = (false, false, false, false);

@@ -50,7 +50,7 @@ use super::row::Version;
 use super::tier::TierState;
 use super::time::Timestamp;
 use super::txn::{TxnId, TxnTable};
-use super::version::{ClusterVersion, SUPPORTED, VersionRange};
+use super::version::{ClusterVersion, IDLE_WATERMARK_SINCE, SUPPORTED, VersionRange};
 use super::wire::{self, Operation, Outcome, Refusal, Write, outcome};
 
 pub use fencing::uses_fence;
@@ -77,7 +77,8 @@ pub struct ShardState {
     /// Increases with every change of bounds or membership. A command carries the epoch that it was routed
     /// with.
     pub epoch: u64,
-    /// The timestamp of the latest applied change. Every later write must have a higher timestamp.
+    /// The timestamp of the latest applied change, or the watermark if that is higher. Every later write must have a
+    /// higher timestamp.
     pub highest_stamp: Timestamp,
     /// An upper bound on read timestamps: no read was served above it.
     pub ceiling: Timestamp,
@@ -414,8 +415,12 @@ impl ShardState {
             return Ok(outcomes);
         }
         self.ceiling = self.ceiling.max(Timestamp(batch.ceiling));
-        // Cap the watermark at the newest version, so that reads at the current time remain possible.
         if self.birth.is_none() {
+            // Keys expire without a write, so an empty entry counts as a change at its watermark.
+            if outcomes.is_empty() && self.version >= IDLE_WATERMARK_SINCE {
+                self.highest_stamp = self.highest_stamp.max(Timestamp(batch.watermark.min(batch.stamp)));
+            }
+            // Cap the watermark at the latest change, so that reads at the current time remain possible.
             self.watermark = self.watermark.max(Timestamp(batch.watermark).min(self.highest_stamp));
         }
         Ok(outcomes)

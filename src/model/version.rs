@@ -211,6 +211,10 @@ pub const SHARED_WRITES_SINCE: ClusterVersion = ClusterVersion(4);
 #[doc(hidden)]
 pub const ROW_OUTLINES_SINCE: ClusterVersion = ClusterVersion(5);
 
+/// From this version on, an entry without writes can advance the watermark beyond the shard's last write.
+#[doc(hidden)]
+pub const IDLE_WATERMARK_SINCE: ClusterVersion = ClusterVersion(5);
+
 /// A cluster version, which determines the behavior and the formats that all members use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterVersion(pub u32);

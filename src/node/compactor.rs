@@ -229,6 +229,7 @@ impl Compactor {
         let (due, _space) = loop {
             let Some(due) = candidates.next() else { return Ok(!lacks_space) };
             let access = match due.garbage_bytes > 0 || self.is_deep(due.depth) {
+                true if due.garbage_bytes > due.output_bytes() => ReserveAccess::Reclaiming,
                 true => ReserveAccess::Allowed,
                 false => ReserveAccess::Denied,
             };

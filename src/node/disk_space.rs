@@ -5,6 +5,9 @@
 //! continue. Deletes, the log, flushes and restarts use the reserve until an operator frees space. A full
 //! node transfers its leaderships to nodes that have space ([`super::handover`]).
 //!
+//! Unflushed rows count as used space, because only their flush lets the log shrink. On a disk that is filling up,
+//! memtables are flushed early, so that they take little of the remaining space.
+//!
 //! ## What works at each level of free space
 //!
 //! | free space | growing writes | deletes | entries from other leaders | votes, heartbeats, reads | restart |
@@ -50,6 +53,8 @@
 //!   `cluster::disk::reads_and_some_deletes_succeed_when_all_disks_are_full`.
 //! - A flush that would not fit is not started, because it would take the log's headroom, and a failed flush of a
 //!   B-tree file stops the node: guarded by `tests::flush_needs_space_for_the_memtable_and_copied_pages`.
+//! - Admitted writes leave space for their flush, if the reserve exceeds the flush margin: guarded by
+//!   `tests::unflushed_rows_count_as_used_space`, `cluster::space::idle_nodes_free_the_space_of_any_workload`.
 //! - Compactions in progress never count on the same space, or on the log's headroom: guarded by
 //!   `tests::allocations_leave_the_margin_and_add_up`.
 //!
@@ -81,14 +86,20 @@ use nodenomad_model::wire::{Write, operation};
 use nodenomad_net::exec::Exec;
 
 use super::disk::Disk;
-use super::store::Store;
+use super::store::{Store, StoreOptions};
 use super::wal::{SEGMENT_BYTES, Wal};
 
 /// How often free space is polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Bytes that must be free in addition to the rows of a flush or a compaction: indexes or the upper pages of a tree,
 /// and one log segment for the next start.
-const FLUSH_MARGIN_BYTES: u64 = (16 << 20) + SEGMENT_BYTES;
+const FLUSH_MARGIN_BYTES: u64 = MARGIN_MIN_BYTES + SEGMENT_BYTES;
+const MARGIN_MIN_BYTES: u64 = 16 << 20;
+/// A flush is due once the memtables need the free space beyond the reserve divided by this number. The rest is for the
+/// new runs, which count twice until the flush ends, and for the writes that arrive meanwhile.
+const EARLY_FLUSH_DIVISOR: u64 = 4;
+/// Memtables are not flushed early while together they are smaller than this.
+const EARLY_FLUSH_MIN_BYTES: u64 = 8 << 20;
 
 /// A node takes over work from full nodes only if its free space exceeds the reserve by the reserve divided
 /// by this number. The margin keeps it from filling up next.
@@ -105,6 +116,9 @@ pub struct DiskSpace {
     wal: Wal,
     exec: Exec,
     settings: watch::Receiver<Settings>,
+    stores: StoreOptions,
+    /// The size of the memtables at the last poll.
+    memtable_bytes: AtomicU64,
     /// The result of the last poll.
     free_bytes: AtomicU64,
     /// The same for the disk that holds the log.
@@ -121,6 +135,8 @@ pub struct DiskSpace {
 /// Whether an allocation may take the free space below the reserve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReserveAccess {
+    /// For a compaction that frees more than it writes. It may also use part of the flush margin.
+    Reclaiming,
     Allowed,
     Denied,
 }
@@ -158,6 +174,7 @@ impl DiskSpace {
         wal: Wal,
         exec: Exec,
         settings: watch::Receiver<Settings>,
+        stores: StoreOptions,
     ) -> io::Result<Arc<DiskSpace>> {
         let free_bytes = AtomicU64::new(disk.free_bytes()?);
         let disk_bytes = AtomicU64::new(disk.size_bytes()?);
@@ -168,6 +185,8 @@ impl DiskSpace {
             wal,
             exec,
             settings,
+            memtable_bytes: AtomicU64::new(stores.memory.used_bytes()),
+            stores,
             free_bytes,
             log_free_bytes,
             disk_bytes,
@@ -201,9 +220,11 @@ impl DiskSpace {
 
     async fn poll(&self) -> io::Result<()> {
         let disk = self.disk.clone();
+        let memtable_bytes = self.stores.memory.used_bytes();
         let (free_bytes, disk_bytes) =
             self.exec.blocking(move || io::Result::Ok((disk.free_bytes()?, disk.size_bytes()?))).await?;
         self.free_bytes.store(free_bytes, Ordering::Relaxed);
+        self.memtable_bytes.store(memtable_bytes, Ordering::Relaxed);
         self.disk_bytes.store(disk_bytes, Ordering::Relaxed);
         let log_free_bytes = match self.disk.log_disk() {
             Some(disk) => self.exec.blocking(move || disk.free_bytes()).await?,
@@ -233,13 +254,30 @@ impl DiskSpace {
         self.log_free_bytes.load(Ordering::Relaxed)
     }
 
-    /// The free bytes that limit new data: those of the data disk, unless the log's disk is nearly full and has
-    /// fewer. A small log disk does not otherwise limit how much the node can store.
+    /// The free bytes that limit new data: those of the data disk, unless it is nearly full once the memtables are
+    /// flushed, or the log's disk is nearly full. A small log disk does not otherwise limit how much the node can store.
     pub fn usable_bytes(&self) -> u64 {
-        match has_spare_space(self.log_free_bytes(), self.reserve_bytes()) {
-            true => self.free_bytes(),
-            false => self.free_bytes().min(self.log_free_bytes()),
-        }
+        let lowest_bytes = self.lowest_free_bytes();
+        if has_spare_space(lowest_bytes, self.reserve_bytes()) { self.free_bytes() } else { lowest_bytes }
+    }
+
+    fn lowest_free_bytes(&self) -> u64 {
+        self.free_bytes().saturating_sub(self.pending_bytes()).min(self.log_free_bytes())
+    }
+
+    /// The space that applied writes take beyond what the last poll has seen.
+    fn pending_bytes(&self) -> u64 {
+        let polled_bytes = self.memtable_bytes.load(Ordering::Relaxed);
+        // Rows that were flushed since the poll still count, and newer rows have also extended the log.
+        let new_bytes = self.stores.memory.used_bytes().saturating_sub(polled_bytes);
+        let copies = if self.stores.creates_runs() { 1 } else { 2 };
+        copies * (polled_bytes + new_bytes) + new_bytes
+    }
+
+    /// Whether the memtables should be flushed now, because they and their log entries would soon fill a disk.
+    pub fn is_flush_due(&self) -> bool {
+        let spare_bytes = self.free_bytes().min(self.log_free_bytes()).saturating_sub(self.reserve_bytes());
+        self.stores.memory.used_bytes() > EARLY_FLUSH_MIN_BYTES.max(spare_bytes / EARLY_FLUSH_DIVISOR)
     }
 
     /// The size of the disk at the last poll, in bytes.
@@ -254,7 +292,7 @@ impl DiskSpace {
 
     /// Fails if free space is below the reserve.
     pub fn check(&self) -> Result<(), DiskFull> {
-        let (free_bytes, reserve_bytes) = (self.usable_bytes(), self.reserve_bytes());
+        let (free_bytes, reserve_bytes) = (self.lowest_free_bytes(), self.reserve_bytes());
         match free_bytes < reserve_bytes {
             true => Err(DiskFull { free_bytes, reserve_bytes }),
             false => Ok(()),
@@ -297,10 +335,10 @@ impl DiskSpace {
 
     /// Like [`DiskSpace::fits_flush`], for the memtable of this store. Runs need no more space than their rows.
     pub async fn fits_flush_of(&self, store: &Store) -> bool {
-        let stats = store.stats();
-        let needed_bytes = match stats.runs {
-            Some(_) => stats.memtable_bytes + FLUSH_MARGIN_BYTES,
-            None => flush_bytes(stats.memtable_bytes),
+        let bytes = store.flush_bytes();
+        let needed_bytes = match store.stats().runs {
+            Some(_) => bytes + reclaiming_margin_bytes(bytes),
+            None => flush_bytes(bytes),
         };
         self.unallocated_bytes().await.unwrap_or(u64::MAX) >= needed_bytes
     }
@@ -314,12 +352,13 @@ impl DiskSpace {
     /// Sets aside space for new runs of this size, if they fit.
     pub async fn allocate(&self, bytes: u64, access: ReserveAccess) -> Option<SpaceAllocation<'_>> {
         let free_bytes = self.query_free_bytes().await.unwrap_or(self.free_bytes());
+        let total_bytes = &self.allocated_bytes;
+        let other_bytes = total_bytes.fetch_add(bytes, Ordering::Relaxed);
         let kept_bytes = match access {
+            ReserveAccess::Reclaiming => reclaiming_margin_bytes(other_bytes + bytes),
             ReserveAccess::Allowed => FLUSH_MARGIN_BYTES,
             ReserveAccess::Denied => FLUSH_MARGIN_BYTES.max(self.reserve_bytes()),
         };
-        let total_bytes = &self.allocated_bytes;
-        let other_bytes = total_bytes.fetch_add(bytes, Ordering::Relaxed);
         let allocation = SpaceAllocation { total_bytes, bytes };
         (other_bytes + bytes + kept_bytes <= free_bytes).then_some(allocation)
     }
@@ -333,6 +372,12 @@ impl DiskSpace {
         let disk = self.disk.clone();
         self.exec.blocking(move || disk.free_bytes()).await
     }
+}
+
+/// The margin for new runs that free log entries or other runs. A follower appends far below its reserve, and must still
+/// be able to free space there. The runs then take at most a third of the free space, because the log counts on half.
+fn reclaiming_margin_bytes(run_bytes: u64) -> u64 {
+    FLUSH_MARGIN_BYTES.min(MARGIN_MIN_BYTES + 2 * run_bytes)
 }
 
 /// The space that a flush to a B-tree file may need. Changed pages are written alongside the old ones (copy-on-write).
@@ -352,7 +397,9 @@ mod tests {
 
     use super::*;
     use crate::disk::sim::SimDisk;
+    use crate::store::MemoryBudget;
     use crate::wal::WalOptions;
+    use nodenomad_model::version::SORTED_RUNS_SINCE;
     use nodenomad_model::wire::{Delete, Operation, Put};
 
     const EXEC: Exec = Exec::Inline { delay: Duration::ZERO, gate: None };
@@ -368,7 +415,20 @@ mod tests {
         let wal_disk = Arc::new(SimDisk::new());
         let options = WalOptions { segment_bytes: 1 << 20, ..WalOptions::default() };
         let wal = Wal::open(wal_disk, Path::new("wal"), Exec::Threads, options).unwrap();
-        DiskSpace::new(disk, wal, EXEC, watch::channel(settings).1).unwrap()
+        let stores = StoreOptions::new(MemoryBudget::new(1 << 20));
+        DiskSpace::new(disk, wal, EXEC, watch::channel(settings).1, stores).unwrap()
+    }
+
+    #[tokio::test]
+    async fn unflushed_rows_count_as_used_space() {
+        let disk_space = disk_space(500 << 20);
+        let with_memtables = |mib: u64| {
+            disk_space.memtable_bytes.store(mib << 20, Ordering::Relaxed);
+            (disk_space.check().is_ok(), disk_space.usable_bytes() >> 20)
+        };
+        assert_eq!([200, 201].map(with_memtables), [(true, 100), (false, 98)], "B-trees copy their pages");
+        disk_space.stores.versions.observe(SORTED_RUNS_SINCE).unwrap();
+        assert_eq!([300, 400, 401].map(with_memtables), [(true, 500), (true, 100), (false, 99)]);
     }
 
     #[tokio::test]

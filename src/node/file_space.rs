@@ -2,7 +2,7 @@
 //!
 //! Makes deletes free space while the disk is full ([`super::disk_space`]). Deleted rows stay readable as MVCC history
 //! for a while. Removing them takes three steps. This module drives the first two, because no other writes occur: the
-//! leader commits a timestamp ceiling, which advances the shard's watermark, and each replica persists the watermark
+//! leader commits an empty entry, which advances the shard's watermark, and each replica persists the watermark
 //! with a flush. The third step removes the versions below the persisted watermark:
 //!
 //! | the replica has | removal | the space goes to |
@@ -14,11 +14,16 @@
 //! tracked, so it is estimated. Stored data occupies at most twice its size, because tree pages are at least half full
 //! and a large value is rounded up to a power of two. The rest of the file is free.
 //!
+//! The write-ahead log returns its space too, as soon as the disk is nearly full. Flushed entries are purged regardless
+//! of `log_keep_bytes`, unless a follower needs them, and unused segments are removed.
+//!
 //! ## Invariants and what guards each
 //!
 //! - After deletes on a full disk, writes are accepted again automatically: guarded by
 //!   `cluster::disk::deletes_on_a_full_disk_free_space`,
 //!   `cluster::disk::deletes_on_a_full_disk_free_space_inside_a_tree_file`.
+//! - After any workload whose keys expire or are deleted, an idle node frees their space and accepts writes: guarded by
+//!   `cluster::space::idle_nodes_free_the_space_of_any_workload`.
 //! - A file without reusable space gets no growing writes: guarded by
 //!   `cluster::node::full_disk_allows_deletes_and_restarts`, `tests::stored_data_counts_twice_its_size`.
 //!
@@ -31,12 +36,13 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use nodenomad_model::id::ShardId;
+use nodenomad_model::time::Timestamp;
 
-use super::clock::Clock;
 use super::disk_space::DiskSpace;
 use super::replica::Replica;
 use super::shards::Shards;
 use super::store::StoreStats;
+use super::wal::Wal;
 
 /// How often reusable space is estimated on a full disk, and how often old versions are garbage-collected.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -45,12 +51,23 @@ const GC_INTERVAL: Duration = Duration::from_secs(10);
 const SWEEP_TIME_MAX: Duration = Duration::from_secs(1);
 /// Less reusable space than this, in bytes, counts as none, because even a new file has some.
 const REUSABLE_MIN_BYTES: u64 = 8 << 20;
+/// A Raft log of up to this size pins no segment of the write-ahead log, because trimming copies its entries.
+const SHORT_LOG_BYTES: u64 = 16 << 10;
 
 /// Collects garbage, and estimates the space inside B-tree files, whenever the disk is full. Runs forever.
-pub async fn watch(clock: Clock, disk_space: Arc<DiskSpace>, shards: Shards) {
+pub async fn watch(wal: Wal, disk_space: Arc<DiskSpace>, shards: Shards) {
     let mut collected_at = Instant::now();
     loop {
         sleep(CHECK_INTERVAL).await;
+        if !disk_space.has_spare_space() {
+            for replica in shards.all().iter().filter(|replica| replica.log_bytes() > SHORT_LOG_BYTES) {
+                // A follower does not know what the other replicas will need if it becomes their leader.
+                if replica.group.leadership().here || disk_space.check().is_err() {
+                    replica.purge_replicated_log().await;
+                }
+            }
+            wal.trim().await;
+        }
         if disk_space.check().is_ok() {
             disk_space.set_reusable_bytes(BTreeMap::new());
             continue;
@@ -59,7 +76,7 @@ pub async fn watch(clock: Clock, disk_space: Arc<DiskSpace>, shards: Shards) {
         let data_replicas = replicas.iter().filter(|replica| replica.shard != ShardId::META);
         if collected_at.elapsed() >= GC_INTERVAL {
             for replica in data_replicas.clone() {
-                collect_garbage(replica, &clock, &disk_space).await;
+                collect_garbage(replica, &disk_space).await;
             }
             collected_at = Instant::now();
         }
@@ -74,15 +91,23 @@ pub async fn watch(clock: Clock, disk_space: Arc<DiskSpace>, shards: Shards) {
 }
 
 /// Advances and persists a replica's watermark, and sweeps its files.
-async fn collect_garbage(replica: &Replica, clock: &Clock, disk_space: &DiskSpace) {
-    let stats = replica.store.stats();
-    let is_clean = stats.memtable_rows == 0 && stats.history_rows == 0 && stats.file_rows <= stats.keys;
-    if (is_clean && replica.expired_history_bytes() == 0) || !replica.store.can_flush() {
+async fn collect_garbage(replica: &Replica, disk_space: &DiskSpace) {
+    let store = &replica.store;
+    let stats = store.stats();
+    let watermark = replica.idle_watermark();
+    let advances = watermark > store.state(|state| state.watermark);
+    let has_long_log = replica.log_bytes() > SHORT_LOG_BYTES;
+    let may_have_garbage = stats.memtable_rows > 0
+        || stats.history_rows > 0
+        || stats.file_rows > stats.keys
+        || store.may_have_expired_rows(watermark);
+    if !(may_have_garbage || has_long_log) || !store.can_flush() {
         return;
     }
-    if replica.group.leadership().here {
+    let needs_entry = (may_have_garbage && advances) || (has_long_log && replica.has_only_last_entry());
+    if needs_entry && replica.group.leadership().here {
         // If the proposal fails, the next leader makes it.
-        let _ = replica.proposer.reserve(clock.now()).await;
+        let _ = replica.proposer.reserve(Timestamp::ZERO).await;
     }
     // A failed flush is detected by the next regular flush, which stops the node.
     if !disk_space.fits_flush_of(&replica.store).await || replica.flush().await.is_err() {

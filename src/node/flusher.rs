@@ -7,6 +7,8 @@
 //! should not all flush at once. A B-tree file waits for more of the budget, because the cost of its flush depends on
 //! the fraction of the file's rows that it touches.
 //!
+//! On a disk that is filling up, the largest memtable is flushed earlier ([`super::disk_space`]).
+//!
 //! A flush never waits for a compaction of runs ([`super::compactor`]). A store that is being converted, or whose file
 //! is incomplete after a split, is skipped.
 //!
@@ -168,7 +170,9 @@ impl Flusher {
         let mut has_flushed = false;
         loop {
             let before = std::mem::replace(&mut held_bytes, self.memory.used_bytes());
-            if !(std::mem::take(&mut has_flushed) && self.is_memory_short()) {
+            if !(std::mem::take(&mut has_flushed)
+                && (self.is_memory_short() || self.disk_space.is_flush_due()))
+            {
                 let is_idle = held_bytes == before && !self.memory.is_flush_due();
                 tokio::time::sleep(if is_idle { IDLE_CHECK_INTERVAL } else { CHECK_INTERVAL }).await;
             }
@@ -234,10 +238,11 @@ impl Flusher {
         self.memory.used_bytes() > staggered(threshold_bytes, stagger_offset(self.node))
     }
 
-    /// The flushable replica with the largest memtable, if its flush is due for the sake of memory.
+    /// The flushable replica with the largest memtable, if its flush is due for the sake of memory or disk space.
     fn due_for_memory(&self) -> Option<Arc<Replica>> {
         let is_early = fault(Point::EarlyFlush);
-        if !is_early && !self.is_memory_short() {
+        let is_disk_short = self.disk_space.is_flush_due();
+        if !is_early && !is_disk_short && !self.is_memory_short() {
             return None;
         }
         let all = self.shards.all();
@@ -254,7 +259,9 @@ impl Flusher {
             Some(_) => memory.is_flush_to_runs_due(stagger_offset(self.node)),
             None => self.memory.is_flush_due() && memory.is_flush_useful(),
         };
-        (is_early || is_due).then(|| largest.clone())
+        // Flushing the other stores gains little while a store that cannot be flushed holds the memory.
+        let frees_disk = is_disk_short && memory.flushable_bytes > memory.used_bytes / 2;
+        (is_early || is_due || frees_disk).then(|| largest.clone())
     }
 
     /// Returns false if the flush was not possible. The WAL then retains the data, and a later check tries again.

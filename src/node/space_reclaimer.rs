@@ -1,10 +1,10 @@
-//! Returns the disk space of overwritten and deleted data to the file system.
+//! Returns the disk space of overwritten, deleted and expired data to the file system.
 //!
 //! While a shard is written, its flushes make the watermark durable, and compactions discard the versions below it.
 //! After the writes have stopped, periodic rounds take the remaining steps:
 //!
-//! 1. The leader commits an empty entry when much of the history has expired, because only entries advance the
-//!    watermark.
+//! 1. The leader commits an empty entry when that makes much of the data garbage, because only entries advance the
+//!    watermark. From cluster version 5 on, that includes the keys that expired after the last write.
 //! 2. Each replica is flushed. For sorted runs, that makes the watermark durable, and [`super::compactor`] does the
 //!    rest. A B-tree file is compacted by the flush itself.
 //! 3. The node trims its write-ahead log.
@@ -19,6 +19,9 @@
 //! - The space of deleted data is returned without further writes: guarded by
 //!   `cluster::disk::deleted_data_is_returned_to_the_file_system`,
 //!   `cluster::disk::deleted_data_is_returned_from_a_tree_file`.
+//! - The same holds for expired keys, and the entries end once they would free nothing: guarded by
+//!   `cluster::space::expired_time_series_is_freed_and_its_shards_merge`,
+//!   `cluster::space::idle_shard_commits_only_entries_that_free_space`.
 //! - An idle shard with rows reaches the version of sorted runs: guarded by
 //!   `cluster::storage::replicas_are_converted_after_an_upgrade_unless_postponed`.
 
@@ -40,12 +43,12 @@ use super::wal::Wal;
 
 /// The time between the end of one round and the start of the next.
 const ROUND_INTERVAL: Duration = Duration::from_secs(20);
-/// An idle shard is woken to advance its watermark only if that frees this much history, and at least its live data
-/// divided by this number.
+/// An idle shard is woken to advance its watermark only if that frees this many bytes or half of its live data, and at
+/// least its live data divided by this number. Expired keys count as live data until they are compacted.
 const EXPIRED_MIN_BYTES: u64 = 4 << 20;
 const EXPIRED_MIN_DIVISOR: u64 = 8;
-/// Shards that one round wakes to raise their version. Thousands of groups must not wake at once.
-const UPGRADES_MAX: usize = 128;
+/// Shards that one round wakes. Thousands of groups must not wake at once.
+const WAKES_MAX: usize = 128;
 /// The log is trimmed only if it advanced by less than this since the previous round. A busier log reuses its files.
 const QUIET_LOG_BYTES: u64 = 4 << 20;
 
@@ -57,8 +60,8 @@ pub struct SpaceReclaimer {
     exec: Exec,
     /// The shards that this round has not checked yet, or `None` between rounds.
     unchecked: Option<Vec<ShardId>>,
-    /// The shards that this round has woken to raise their version.
-    upgrades: usize,
+    /// The shards that this round has woken.
+    wakes: usize,
     /// When the previous round ended, and the log's position at that time.
     ended_at: Instant,
     log_position: u64,
@@ -67,7 +70,7 @@ pub struct SpaceReclaimer {
 impl SpaceReclaimer {
     pub fn new(shards: Shards, disk_space: Arc<DiskSpace>, wal: Wal, exec: Exec) -> SpaceReclaimer {
         let (ended_at, log_position) = (Instant::now(), wal.durable_position());
-        SpaceReclaimer { shards, disk_space, wal, exec, unchecked: None, upgrades: 0, ended_at, log_position }
+        SpaceReclaimer { shards, disk_space, wal, exec, unchecked: None, wakes: 0, ended_at, log_position }
     }
 
     /// Decides whether the next flush of a shard compacts its B-tree file.
@@ -83,15 +86,17 @@ impl SpaceReclaimer {
     pub async fn next_flush(&mut self, is_being_written: impl Fn(ShardId) -> bool) -> Option<Arc<Replica>> {
         if self.unchecked.is_none() && self.ended_at.elapsed() >= ROUND_INTERVAL {
             self.unchecked = Some(self.shards.all().iter().map(|replica| replica.shard).collect());
-            self.upgrades = 0;
+            self.wakes = 0;
         }
         while let Some(shard) = self.unchecked.as_mut()?.pop() {
             let replica =
                 self.shards.get(shard).filter(|replica| !replica.is_damaged() && !is_being_written(shard));
             let Some(replica) = replica else { continue };
             if replica.group.leadership().here
-                && (has_expired_history(&replica) || self.begins_upgrade(&replica))
+                && self.wakes < WAKES_MAX
+                && (has_expired_history(&replica) || self.needs_upgrade(&replica))
             {
+                self.wakes += 1;
                 let proposer = replica.proposer.clone();
                 // If the proposal fails, the next round repeats it.
                 self.exec.spawn(async move { _ = proposer.reserve(Timestamp::ZERO).await });
@@ -110,20 +115,18 @@ impl SpaceReclaimer {
         None
     }
 
-    /// Whether this round raises the shard's version. A shard without rows gets the version with its first write.
-    fn begins_upgrade(&mut self, replica: &Replica) -> bool {
+    /// Whether the shard's version prevents a conversion. A shard without rows gets the version with its first write.
+    fn needs_upgrade(&self, replica: &Replica) -> bool {
         let stats = replica.store.stats();
-        let is_due = self.upgrades < UPGRADES_MAX
-            && stats.file_rows + stats.memtable_rows > 0
+        stats.file_rows + stats.memtable_rows > 0
             && self.shards.versions().cluster() >= SORTED_RUNS_SINCE
-            && replica.store.state(|state| state.version) < SORTED_RUNS_SINCE;
-        self.upgrades += usize::from(is_due);
-        is_due
+            && replica.store.state(|state| state.version) < SORTED_RUNS_SINCE
     }
 }
 
 /// Whether advancing the watermark would free enough to justify waking the shard.
 fn has_expired_history(replica: &Replica) -> bool {
-    let min_bytes = EXPIRED_MIN_BYTES.max(replica.store.stats().live_bytes / EXPIRED_MIN_DIVISOR);
-    replica.expired_history_bytes() >= min_bytes
+    let live_bytes = replica.store.stats().live_bytes;
+    let min_bytes = EXPIRED_MIN_BYTES.min(live_bytes / 2).max(live_bytes / EXPIRED_MIN_DIVISOR);
+    replica.store.history_bytes_up_to(replica.idle_watermark()) > min_bytes
 }

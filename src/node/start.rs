@@ -280,8 +280,14 @@ fn prepare_requests(
     stop: watch::Receiver<bool>,
 ) -> Result<NodeRequestHandler, NodeError> {
     let OpenedNode { clock, wal, shards, records, peers, handshake, .. } = opened;
-    let disk_space = DiskSpace::new(deps.disk.clone(), wal.clone(), deps.exec, opened.settings.clone())
-        .map_err(WalError::from)?;
+    let disk_space = DiskSpace::new(
+        deps.disk.clone(),
+        wal.clone(),
+        deps.exec,
+        opened.settings.clone(),
+        deps.store.clone(),
+    )
+    .map_err(WalError::from)?;
     deps.exec.spawn(disk_space.clone().watch());
     let counts = Arc::<RequestMetrics>::default();
     let heartbeats = NodeHeartbeats::new(HeartbeatDeps {
@@ -490,11 +496,11 @@ async fn accept(
 /// Starts the tasks that monitor the disk, the clock and other nodes, and that react on behalf of this node's
 /// shards.
 fn watch_health(opened: &OpenedNode, requests: &NodeRequestHandler) {
-    let OpenedNode { clock, wal, shards, peers, settings, .. } = opened;
+    let OpenedNode { wal, shards, peers, settings, .. } = opened;
     let NodeRequestHandler { exec, disk_space, heartbeats, .. } = requests;
     exec.spawn(stall::watch(wal.clone(), shards.clone()));
     exec.spawn(quorum::watch(shards.clone()));
-    exec.spawn(file_space::watch(clock.clone(), disk_space.clone(), shards.clone()));
+    exec.spawn(file_space::watch(wal.clone(), disk_space.clone(), shards.clone()));
     exec.spawn(handover::transfer_while_unfit(requests.view.clone(), shards.clone(), heartbeats.clone()));
     let addresses = requests.addresses.clone();
     exec.spawn(heartbeats.clone().run(peers.clone(), *exec, settings.clone(), move || addresses.members()));

@@ -285,6 +285,13 @@ mod tests {
     }
 
     #[test]
+    fn other_files_are_not_blamed_for_a_disk_that_the_log_fills() {
+        let model = cluster(1, 0, 0, |_, reply| reply.nodes[0].wal_bytes = 70 * GIB);
+        let hint = &model.messages[0].hint;
+        assert!(hint.contains("the log takes 70") && !hint.contains("other files"), "{hint}");
+    }
+
+    #[test]
     fn recommended_nodes_follow_the_load_with_a_margin() {
         let recommended = |count: u64, data_gib: u64, busy_processors: f64, change: Change| {
             let trends: Trends =

@@ -522,11 +522,18 @@ impl NodeView {
         self.free_bytes.saturating_sub(self.reserve_bytes)
     }
 
-    /// Whether the disk is nearly full, but not with replicas. Deleting keys or adding nodes then frees little.
+    /// Whether the disk is nearly full, but not with replicas or the log. Deleting keys or adding nodes frees little.
     pub fn is_filled_by_other_files(&self) -> bool {
         let percent = self.disk_bytes / 100;
         self.spare_bytes() < (100 - DISK_WARNING_PERCENT) * percent
             && self.bytes < SMALL_DATA_PERCENT * percent
+            && !self.is_filled_by_log()
+    }
+
+    /// Whether the write-ahead log takes more than a third of the used disk space. Its unflushed rows can count as
+    /// another third or more.
+    pub(crate) fn is_filled_by_log(&self) -> bool {
+        self.wal_bytes > self.disk_bytes.saturating_sub(self.free_bytes) / 3
     }
 }
 

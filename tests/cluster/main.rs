@@ -73,6 +73,7 @@ mod shared_gets;
 mod shared_writes;
 mod slow_requests;
 mod sole_voter;
+mod space;
 mod split;
 mod stalled_jobs;
 mod storage;

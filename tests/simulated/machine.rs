@@ -66,6 +66,8 @@ pub struct Machine {
     upkeep_start: Cell<u64>,
     /// The memory limit from which the node derives its budgets. A change takes effect at the next start.
     pub memory_bytes: Cell<u64>,
+    /// The memory budget for unflushed data. A change takes effect at the next start.
+    pub memtable_bytes: Cell<u64>,
     /// The size of a WAL segment, which also limits a log entry. A change takes effect at the next start.
     pub segment_bytes: Cell<u64>,
     /// The cluster versions that the machine's binary supports. A change takes effect at the next start.
@@ -130,6 +132,7 @@ impl Machine {
             services: RefCell::default(),
             upkeep_start: Cell::new(0),
             memory_bytes: Cell::new(16 << 30),
+            memtable_bytes: Cell::new(MEMORY_BYTES),
             segment_bytes: Cell::new(SEGMENT_BYTES),
             supports: Cell::new(SUPPORTED),
             zone: RefCell::default(),
@@ -158,6 +161,7 @@ impl Machine {
             services: self.services.clone(),
             upkeep_start: Cell::new(0),
             memory_bytes: self.memory_bytes.clone(),
+            memtable_bytes: self.memtable_bytes.clone(),
             segment_bytes: self.segment_bytes.clone(),
             supports: self.supports.clone(),
             zone: self.zone.clone(),
@@ -232,7 +236,7 @@ impl Machine {
                 converts: self.postponing_starts.get() == 0,
                 ..RunOptions::new(RUN_CACHE_BYTES, RUN_DESCRIPTORS)
             },
-            ..StoreOptions::new(MemoryBudget::new(MEMORY_BYTES))
+            ..StoreOptions::new(MemoryBudget::new(self.memtable_bytes.get()))
         }
     }
 

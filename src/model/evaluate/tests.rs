@@ -258,6 +258,17 @@ fn ceiling_watermark_and_highest_timestamp_never_decrease() {
     assert_eq!((before.watermark, rows.0.len()), (Timestamp(15), 1));
 }
 
+#[test]
+fn empty_entry_advances_the_watermark_beyond_the_last_write() {
+    for (rules, watermark, expected) in [(4, 50, 1), (5, 50, 50), (5, 70, 60)] {
+        let mut state = ShardState { version: ClusterVersion(4), ..shard() };
+        let batch = wire::Batch { stamp: 60, ceiling: 90, watermark, ..Default::default() };
+        let entry = wire::Entry { rules, kind: Some(wire::entry::Kind::Batch(batch)) };
+        state.apply(entry, &mut Table::default()).unwrap();
+        assert_eq!((state.watermark.0, state.highest_stamp.0), (expected, expected), "version {rules}");
+    }
+}
+
 fn split(epoch: u64, at: &str) -> wire::Entry {
     let at = if at.is_empty() { Bytes::new() } else { Key::from_name(at.as_bytes()).unwrap().to_bytes() };
     let members = vec![wire::Member { replica: 20, node: 4 }];

@@ -80,6 +80,11 @@ pub async fn create_cluster(
     authority: Option<AuthorityRecord>,
 ) -> Result<(), BootstrapError> {
     let ranges = initial_ranges(bootstrap)?;
+    // The version selects the replicas' storage engine. Another release may have begun an interrupted bootstrap, so only
+    // the metadata has the version in that case.
+    if shards.get(ShardId::META).is_none() {
+        let _ = shards.versions().observe(initial_version(member, &own));
+    }
     let meta = shards.open(ShardId::META, FIRST_REPLICA).await?.ok_or(BootstrapError::OtherReplica)?;
     let system = KeyRange::system();
     meta.initialize(FIRST_NODE, &system.start, system.end.as_ref()).await?;
@@ -104,6 +109,12 @@ fn initial_placement(n: usize) -> (ShardId, ReplicaId) {
     (ShardId(n as u64 + 1), ReplicaId(FIRST_REPLICA.0 + n as u64 + 1))
 }
 
+/// Returns the highest version that all founders support.
+fn initial_version(member: &Member, own: &NodeRecord) -> ClusterVersion {
+    let terms = member.bootstrap.as_ref().and_then(|bootstrap| bootstrap.founding.as_ref());
+    terms.map_or(VersionRange::from_wire(own.versions).highest, |terms| ClusterVersion(terms.version))
+}
+
 /// Returns the batches in the order in which they must be committed.
 fn initial_metadata(
     member: &Member,
@@ -119,12 +130,7 @@ fn initial_metadata(
         .put(&SystemKey::Next(Counter::Shard), (shards + 1).to_string(), None)
         .put(&SystemKey::Next(Counter::Replica), (FIRST_REPLICA.0 + shards + 1).to_string(), None)
         .put(&SystemKey::Node(FIRST_NODE), own.encode_to_vec(), None);
-    // A new cluster starts at the highest version that this binary supports. A missing record means the first
-    // version.
-    let mut version = VersionRange::from_wire(own.versions).highest;
     if let Some(terms) = member.bootstrap.as_ref().and_then(|bootstrap| bootstrap.founding.as_ref()) {
-        // The other founders may run an older release.
-        version = ClusterVersion(terms.version);
         let record = FormationRecord {
             founders: terms.founders,
             secret_key: terms.secret_key.clone().into(),
@@ -133,6 +139,8 @@ fn initial_metadata(
         };
         change = change.put(&SystemKey::Formation, record.encode_to_vec(), None);
     }
+    let version = initial_version(member, &own);
+    // A missing record means the first version.
     if version > ClusterVersion::FIRST {
         let record = VersionRecord { version: version.0, held: false };
         change = change.put(&SystemKey::ClusterVersion, record.encode_to_vec(), None);

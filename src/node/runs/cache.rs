@@ -90,6 +90,11 @@ impl RunCache {
         }
     }
 
+    /// Closes the cached descriptors. Runs reopen their files on demand.
+    pub fn close_files(&self) {
+        self.descriptors.clear();
+    }
+
     pub(crate) fn new_run_id(&self) -> RunId {
         RunId(self.next_run.fetch_add(1, Ordering::Relaxed))
     }

@@ -20,6 +20,7 @@ use nodenomad_model::job::verify::DigestReport;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::TxnTable;
+use nodenomad_model::version::SORTED_RUNS_SINCE;
 use nodenomad_model::wire;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::{Bug, ExtraBug, planted};
@@ -36,6 +37,8 @@ use super::feed::{ChangeFeed, FeedBudget};
 use super::legacy::compaction_policy::FileUsage;
 use super::legacy::file::ShardFile;
 use super::lsm::directory::{RunDirectory, RunOptions};
+use super::lsm::engine::RunEngine;
+use super::lsm::manifest::Manifest;
 use super::lsm::transfer::StagedRuns;
 use super::memtable_stack::MemtableStack;
 use super::permanent_keys::PermanentKeys;
@@ -88,6 +91,11 @@ impl StoreOptions {
             deletions: Arc::default(),
             expiring_hashes: Arc::default(),
         }
+    }
+
+    /// Whether a new replica stores its rows in sorted runs.
+    pub fn creates_runs(&self) -> bool {
+        self.runs.converts && self.versions.cluster() >= SORTED_RUNS_SINCE
     }
 }
 
@@ -472,7 +480,11 @@ impl Shared {
     /// Converts an error from writing runs or their manifest. Only a lack of resources leaves the store usable.
     pub fn write_error(&self, error: EngineError) -> StoreError {
         match error {
-            EngineError::Exhausted(source) => StoreError::Postponed(source),
+            EngineError::Exhausted(source) => {
+                // The cache may hold the descriptors that the next attempt needs.
+                self.options.runs.cache.close_files();
+                StoreError::Postponed(source)
+            }
             EngineError::Damaged(_) | EngineError::DamagedRun(_) => {
                 self.corruption.set();
                 self.fail(error)
@@ -673,7 +685,25 @@ fn prepare_dir(
         false if directory.has_files() => {
             return Err(EngineError::Damaged("it is missing, although the replica has run files".into()));
         }
+        false if options.creates_runs() => {
+            let state = ShardState::new(shard).to_wire();
+            write_manifest(&directory, corruption, (FileHeader::new(&state), &state), Manifest::default())?;
+        }
         false => ShardFile::create(&**disk, dir, FILE_NAME, shard)?,
     }
     Ok(directory)
+}
+
+/// Durably writes the shard file of a new replica with sorted runs.
+pub(super) fn write_manifest(
+    directory: &Arc<RunDirectory>,
+    corruption: &CorruptionFlag,
+    contents: (FileHeader, &wire::ShardState),
+    manifest: Manifest,
+) -> Result<(), EngineError> {
+    let unfinished = directory.path.join(format!("{FILE_NAME}{UNFINISHED_SUFFIX}"));
+    let location = (directory, unfinished.as_path());
+    drop(RunEngine::create(location, corruption, contents, manifest)?);
+    directory.disk.rename(&unfinished, &directory.path.join(FILE_NAME))?;
+    Ok(directory.disk.sync_dir(&directory.path)?)
 }

@@ -9,13 +9,11 @@ use nodenomad_model::row::Version;
 use nodenomad_runs::Row;
 
 use super::backend::CorruptionFlag;
-use super::database::UNFINISHED_SUFFIX;
 use super::engine::EngineError;
 use super::error::StoreError;
-use super::handle::{DurableState, FILE_NAME, classify_error};
+use super::handle::{DurableState, FILE_NAME, classify_error, write_manifest};
 use super::lsm::builder::{BuildOptions, RunBuilder};
 use super::lsm::directory::{RunDirectory, RunOptions};
-use super::lsm::engine::RunEngine;
 use super::lsm::manifest::{Manifest, Partition, stored_key};
 use super::record::{FileHeader, without_dedup_entries};
 
@@ -75,9 +73,5 @@ fn commit(
         uniform: Some(contents.membership),
         ..FileHeader::default()
     };
-    let unfinished = directory.path.join(format!("{FILE_NAME}{UNFINISHED_SUFFIX}"));
-    let location = (directory, unfinished.as_path());
-    drop(RunEngine::create(location, corruption, (header, &state), Manifest::new(partitions))?);
-    directory.disk.rename(&unfinished, &directory.path.join(FILE_NAME))?;
-    Ok(directory.disk.sync_dir(&directory.path)?)
+    write_manifest(directory, corruption, (header, &state), Manifest::new(partitions))
 }

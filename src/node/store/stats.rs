@@ -4,12 +4,18 @@ use std::io;
 
 use nodenomad_model::retention::overflow_watermark;
 use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::IDLE_WATERMARK_SINCE;
 
 use super::handle::Store;
 use super::lsm::snapshot::{RunSnapshot, RunStats};
+use super::memtable::Memtable;
+use super::store_snapshot::has_expiries;
+use super::writer::Snapshot;
 
 /// A flush is due for the sake of garbage collection if that would free the stored bytes divided by this.
 const RECLAIMABLE_DIVISOR: u64 = 10;
+/// The disk space that is assumed for a flushed row besides its key and value.
+const ROW_OVERHEAD_BYTES: u64 = 64;
 
 /// Statistics of a store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -85,6 +91,36 @@ impl Store {
             .await
     }
 
+    /// An upper bound of the size of the rows that a flush would write now.
+    pub fn flush_bytes(&self) -> u64 {
+        let view = self.shared.view.read();
+        if view.state.watermark < view.state.highest_stamp || !view.state.is_settled() {
+            return view.memory.bytes() as u64;
+        }
+        // A flush leaves out the history, so deletes can make it fit on a full disk.
+        let newest_bytes = |table: &Memtable| table.live_bytes() + table.rows() as u64 * ROW_OVERHEAD_BYTES;
+        view.memory.tables().map(newest_bytes).sum()
+    }
+
+    /// The watermark for an entry without writes, if the retention rules allow `limit`. It stops at the last write or
+    /// expiry. A higher one would free nothing, and would fail old snapshots and paused watches of an unchanged shard.
+    pub fn idle_watermark(&self, limit: Timestamp) -> Timestamp {
+        let view = self.shared.view.read();
+        let state = &view.state;
+        if state.is_frozen() || state.birth.is_some() {
+            return limit.min(state.watermark);
+        }
+        if limit <= state.highest_stamp || self.versions().cluster() < IDLE_WATERMARK_SINCE {
+            return limit.min(state.highest_stamp);
+        }
+        last_expiry(&view.snapshot, limit).unwrap_or_default().max(state.highest_stamp)
+    }
+
+    /// Whether any flushed row may have expired at `watermark`.
+    pub fn may_have_expired_rows(&self, watermark: Timestamp) -> bool {
+        last_expiry(&self.shared.view.read().snapshot, watermark).is_some()
+    }
+
     /// The size of the flushed versions that `watermark` makes obsolete, and the shard's watermark does not yet.
     pub fn history_bytes_up_to(&self, watermark: Timestamp) -> u64 {
         let view = self.shared.view.read();
@@ -115,5 +151,14 @@ impl Store {
         let unflushed_bytes = view.live_in_memory().1 * 1000u64.saturating_sub(stats.new_permille) / 1000;
         let runs = header.runs.iter().rev().map(|run| (run.bytes, Timestamp(run.replaced_max)));
         overflow_watermark(now_ms, live_bytes, unflushed_bytes, runs)
+    }
+}
+
+/// The latest time up to `limit` at which flushed rows may expire.
+fn last_expiry(snapshot: &Snapshot, limit: Timestamp) -> Option<Timestamp> {
+    match snapshot.runs() {
+        Some(runs) => runs.manifest().runs().filter_map(|one| one.summary.last_expiry(limit)).max(),
+        // A B-tree file does not record when its rows expire.
+        None => has_expiries(&**snapshot).then_some(limit),
     }
 }

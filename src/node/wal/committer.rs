@@ -361,11 +361,20 @@ impl Committer {
         let count = self.segments.len();
         // Every group keeps its last entry, so even an idle log has live entries in old segments.
         let live_bytes = self.oldest_live_bytes();
-        if count == 1
-            || live_bytes > self.shared.segment_bytes / SMALL_SEGMENT_DIVISOR
-            || !self.oldest_fits(0)
-        {
+        let small_bytes = self.shared.segment_bytes / SMALL_SEGMENT_DIVISOR;
+        if count == 1 || live_bytes > small_bytes {
             return Ok(false);
+        }
+        if !self.oldest_fits(0) {
+            // An idle log never rolls, so a nearly full current segment would pin all older ones.
+            let all_live_bytes: u64 = self.shared.groups.lock().live.values().sum();
+            let rolls = count > 2
+                && all_live_bytes <= small_bytes
+                && self.shared.disk.free_bytes()? > 6 * small_bytes;
+            if rolls {
+                self.begin_segment(3 * small_bytes as usize)?;
+            }
+            return Ok(rolls && self.oldest_fits(0));
         }
         if live_bytes > 0 {
             self.compact_oldest()?;

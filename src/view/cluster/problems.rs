@@ -170,8 +170,14 @@ fn disk_full(node: &NodeView) -> Option<Problem> {
     let text = format!("{id}: disk full, writes that add data are rejected; {free} free, {reserve} reserved");
     let hint = match node.is_filled_by_other_files() {
         true => format!(
-            "remove other files from the disk, or enlarge it; the replicas take only {}",
-            size(node.bytes)
+            "remove other files from the disk, or enlarge it; the replicas take only {} without their history, \
+             and the log {}",
+            size(node.bytes),
+            size(node.wal_bytes)
+        ),
+        false if node.is_filled_by_log() => format!(
+            "enlarge the disk, or delete keys; the log takes {}, and shrinks after a flush",
+            size(node.wal_bytes)
         ),
         false => "enlarge the disk, or delete keys".to_owned(),
     };

@@ -468,9 +468,9 @@ impl Replica {
         flush(kind, &self.store, &self.log, &self.group).await
     }
 
-    /// The size of the history that the next entry would make obsolete, if this replica were the leader.
-    pub fn expired_history_bytes(&self) -> u64 {
-        self.store.history_bytes_up_to(self.retention.watermark(&self.store, self.clock.now().ms()))
+    /// The watermark that an empty entry would carry, if this replica were the leader.
+    pub fn idle_watermark(&self) -> Timestamp {
+        self.store.idle_watermark(self.retention.watermark(&self.store, self.clock.now().ms()))
     }
 
     /// Returns true once corruption has been detected in the store or the log.

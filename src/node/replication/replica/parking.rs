@@ -38,6 +38,23 @@ impl Replica {
         }
     }
 
+    /// Like [`Replica::purge_log`], but a leader keeps the entries that a follower may need. The follower's disk may be
+    /// too full for a snapshot.
+    pub async fn purge_replicated_log(&self) {
+        let Some(index) = self.purgeable_index() else { return };
+        let status = self.group.status();
+        let has_entries = |replica: u64| replica == self.id.0 || status.matched.get(&replica) >= Some(&index);
+        if !status.leadership.here || status.membership.members.iter().all(|one| has_entries(one.replica)) {
+            self.purge_log().await;
+        }
+    }
+
+    /// Whether the log consists of its last entry, which can be purged only once another entry follows.
+    pub fn has_only_last_entry(&self) -> bool {
+        let log = self.log.state();
+        log.last.zip(log.purged).is_some_and(|(last, purged)| last.index == purged.index + 1)
+    }
+
     /// The index up to which the log may be purged, or `None` if there is nothing to purge.
     fn purgeable_index(&self) -> Option<u64> {
         let (applied, log) = (self.store.durable_state().applied?, self.log.state());

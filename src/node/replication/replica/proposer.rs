@@ -346,10 +346,12 @@ impl Worker {
         let stamp = self.clock.take(pending.len().max(1) as u64);
         self.in_flight.send_replace(Some(stamp));
         let ahead = Timestamp::from_ms(stamp.ms() + CEILING_AHEAD_MS);
+        let limit = self.retention.watermark(&self.store, stamp.ms());
+        let watermark = if pending.len() == 0 { self.store.idle_watermark(limit) } else { limit };
         let batch = wire::Batch {
             stamp: stamp.0,
             ceiling: ahead.max(pending.ceiling).0,
-            watermark: self.retention.watermark(&self.store, stamp.ms()).0,
+            watermark: watermark.0,
             writes: std::mem::take(&mut pending.writes),
             steps: std::mem::take(&mut pending.steps),
         };

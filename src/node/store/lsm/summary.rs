@@ -58,6 +58,11 @@ impl Summary {
         buckets.filter(|bucket| bucket.stamp <= watermark.0).map(|bucket| bucket.bytes).sum()
     }
 
+    /// The latest time up to `watermark` at which versions end.
+    pub fn last_expiry(&self, watermark: Timestamp) -> Option<Timestamp> {
+        self.expiring.iter().map(|bucket| Timestamp(bucket.stamp)).filter(|end| *end <= watermark).max()
+    }
+
     /// The replaced versions that reads at or above the watermark need.
     pub fn history(&self, watermark: Timestamp) -> impl Iterator<Item = Bucket> {
         self.replaced.iter().copied().filter(move |bucket| bucket.stamp > watermark.0)

@@ -27,6 +27,45 @@ async fn unconverted(disk: &RamDisk) -> (Store, Log) {
 }
 
 #[test]
+fn new_store_starts_with_runs_unless_the_version_or_the_setting_forbids_them() {
+    simulate(small_layout(), async {
+        for (version, options, expected) in
+            [(3, options(), false), (4, options(), true), (4, tree_options(), false)]
+        {
+            options.versions.observe(nodenomad_model::version::ClusterVersion(version)).unwrap();
+            let disk = RamDisk::default();
+            open_with(&disk, "s", SHARD, options).close().await;
+            let store = open(&disk, "s");
+            assert_eq!((has_runs(&store), store.flushed()), (expected, None));
+            let mut log = Log::new();
+            put_rows(&mut log, 0..40, "1");
+            log.flush_into(&store).await;
+            assert_eq!(store.digest().await.unwrap(), log.digest().await);
+        }
+    });
+}
+
+#[test]
+fn flush_without_descriptors_closes_the_cached_ones() {
+    simulate(super::engines::single_stack_layout(), async {
+        let disk = RamDisk::default();
+        let store = open(&disk, "s");
+        let mut log = Log::new();
+        put_rows(&mut log, 0..40, "1");
+        log.flush_into(&store).await;
+        assert_eq!(names(&store).len(), 40);
+        let open_files = || store.shared.options.runs.cache.usage().descriptors;
+        assert_eq!(open_files(), 1);
+        put_rows(&mut log, 40..80, "1");
+        log.replay(&store);
+        disk.fail_once_after(0, libc::EMFILE);
+        assert!(matches!(flush(&store).await, Err(StoreError::Postponed(_))));
+        assert_eq!(open_files(), 0);
+        flush(&store).await.unwrap();
+    });
+}
+
+#[test]
 fn conversion_waits_for_the_setting_and_for_a_pending_split() {
     simulate(small_layout(), async {
         let disk = RamDisk::default();

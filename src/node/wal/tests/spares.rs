@@ -142,3 +142,23 @@ fn trimming_leaves_one_segment_and_one_spare() {
         assert_eq!(read_all(&wal.group(GroupId(2))), [record(1, next - 1, 32 << 10)]);
     });
 }
+
+#[test]
+fn trimming_frees_old_segments_however_full_the_current_one_is() {
+    for steps in 1..=5 {
+        simulate(async move {
+            let disk = SimDisk::new();
+            let wal = open_large(&disk);
+            let (idle, busy) = (wal.group(GroupId(1)), wal.group(GroupId(2)));
+            append(&idle, vec![record(1, 0, 100 << 10)]).await;
+            let next = append_bytes(&busy, 0, 2 * LARGE - (steps << 16)).await;
+            busy.purge(LogPoint { term: 1, index: next - 2 }).await.unwrap();
+            // A background task releases the purged entries.
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            wal.trim().await;
+            assert_eq!(wal.stats().segments, 1, "{steps}");
+            let wal = open_large(&disk.power_cut(&Rng::from_seed(1)));
+            assert_eq!(read_all(&wal.group(GroupId(1))), [record(1, 0, 100 << 10)]);
+        });
+    }
+}

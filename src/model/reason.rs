@@ -298,6 +298,12 @@ mod tests {
             ),
             (STALE_CLAIM.into(), "the schema has changed since the client read it", "schema_changed"),
             (
+                fill(TIME_AHEAD, &[&9]),
+                "the cluster time is 9 s ahead of the nodes' clocks, and has already passed this expiry time; use a \
+                 relative TTL, or see nomad doctor",
+                "time_ahead",
+            ),
+            (
                 fill(VALUE_TOO_LARGE, &[&9, &8]),
                 "the value has 9 bytes, but the setting value_max_bytes allows at most 8",
                 "value_too_large",

@@ -7,8 +7,8 @@
 //! Ctrl-C interrupts the running command and not the shell. Without a terminal, the shell exits at the first
 //! line that fails, with that line's exit code. The commands are defined in [`nodenomad_model::script`].
 
-mod line_editor;
 mod paste;
+mod line_editor;
 
 use std::io::IsTerminal;
 

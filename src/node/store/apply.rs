@@ -26,7 +26,7 @@ use super::error::{FailedEarlier, StoreError};
 use super::fault;
 use super::handle::{Applier, ReadView, Shared, Store, holders, summary};
 use super::memtable::Memtable;
-use super::read::Projection;
+use super::projection::Projection;
 
 /// Maximum number of rows that are published at once, unless a single entry has more. Bounds how long readers
 /// wait.

@@ -23,7 +23,7 @@ use super::error::StoreError;
 use super::feed::{ChangeCache, ChangeListener, FeedPosition, is_single_key};
 use super::handle::{ReadView, Store};
 use super::memtable::Memtable;
-use super::read::Projection;
+use super::projection::Projection;
 use super::store_snapshot::{StoreSnapshot, has_expiries, has_newer};
 use super::writer::Snapshot;
 

@@ -118,6 +118,7 @@ mod block_checksums;
 
 mod backend;
 mod engine;
+mod projection;
 mod database;
 
 mod legacy;
@@ -131,12 +132,12 @@ mod expiring_hashes;
 mod writer;
 mod handle;
 
-mod stats;
 mod apply;
 mod prefetch;
 mod copy;
 mod version_cursor;
 mod store_snapshot;
+mod stats;
 mod changes;
 mod checksum;
 mod digest;
@@ -173,7 +174,8 @@ pub use lsm::directory::{RUN_SUFFIX, RunLayout, RunOptions};
 pub use lsm::snapshot::RunStats;
 pub use nodenomad_runs::policy::Policy as CompactionPolicy;
 pub use nodenomad_runs::{CacheUsage, WriterOptions};
-pub use read::{Projection, RecentChanges, ScanOptions, ScanPage};
+pub use projection::Projection;
+pub use read::{RecentChanges, ScanOptions, ScanPage};
 pub use recovered_file::write_recovered_file;
 pub use rewrite::FlushKind;
 pub use scrub::ScrubbedPart;

@@ -17,7 +17,7 @@ use nodenomad_model::wire;
 use super::apply::{CommittedEntry, CommittedPayload};
 use super::engine::{EngineError, ReadSnapshot};
 use super::handle::{Shared, Store};
-use super::read::Projection;
+use super::projection::Projection;
 use super::writer::Snapshot;
 
 /// How many batches are prefetched after one wait for the disk.

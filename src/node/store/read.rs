@@ -15,16 +15,17 @@ use std::sync::Arc;
 use tokio::sync::Semaphore;
 
 use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::{RowKind, Version};
+use nodenomad_model::row::Version;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::fault::{Bug, Knob, knob, planted};
 use nodenomad_runs::LazyVersion;
 
-use super::engine::{EngineError, ReadSnapshot, RowScan, load};
+use super::engine::{EngineError, ReadSnapshot, RowScan};
 use super::error::StoreError;
 use super::feed::is_single_key;
 use super::handle::{ReadView, Store};
 use super::memtable::Memtable;
+use super::projection::Projection;
 use super::record::VersionHeader;
 use super::version_chain::VersionChain;
 use super::writer::Snapshot;
@@ -50,29 +51,6 @@ pub struct ScanOptions {
     /// Scan backwards from the end of the range.
     pub reverse: bool,
     pub projection: Projection,
-}
-
-/// Selects the values that a read needs. It returns the other values empty, and does not read large ones from the disk.
-#[derive(Clone, Copy, Debug)]
-pub struct Projection {
-    /// Only the heads of collections keep their values, which state the collection's type.
-    pub keys_only: bool,
-    /// The values that were written at or before this timestamp are not needed.
-    pub known: Option<Timestamp>,
-}
-
-impl Projection {
-    pub const ALL: Projection = Projection { keys_only: false, known: None };
-    pub const KEYS: Projection = Projection { keys_only: true, known: None };
-    pub const NO_VALUES: Projection = Projection { keys_only: true, known: Some(Timestamp::MAX) };
-
-    fn needs_value(self, version: &Version) -> bool {
-        Some(version.stamp) > self.known && (!self.keys_only || version.kind == RowKind::Collection)
-    }
-
-    pub(super) fn apply(self, version: LazyVersion<'_>) -> Result<Version, EngineError> {
-        if self.needs_value(version.head()) { load(version) } else { Ok(version.without_value()) }
-    }
 }
 
 impl ScanOptions {

@@ -38,10 +38,11 @@ planned_pages! {
 const SHARED_CLUSTER_PAGES: [&str; 2] = ["README.md", "docs/moving-shards.md"];
 
 /// The pages with commands that this module does not run, and why.
-const OTHER_PAGES: [(&str, &str); 14] = [
+const OTHER_PAGES: [(&str, &str); 15] = [
     ("docs/transactions.md", "cli_txn.rs runs it"),
     ("docs/http.md", "tests/tools/test_manual.py runs it"),
     ("docs/shard-recovery.md", "membership_mistakes.rs runs its steps"),
+    ("docs/lost-node.md", "revocation.rs runs its steps"),
     ("docs/graphql.md", "tests/tools/test_manual.py and test_graphql.py run it"),
     ("docs/tables.md", "tests/tools/test_tables.py runs it, with PostgreSQL and SQLite"),
     ("docs/rust.md", "its commands compile the programs that examples.rs runs"),

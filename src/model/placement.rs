@@ -486,7 +486,7 @@ impl<'a> Planner<'a> {
     }
 
     fn plan_user_shard(&self, shard: &Shard) -> Option<Proposal> {
-        // A new replica would have no source, and would be in the way if a sole voter opens again.
+        // A new replica would have no source, and would conflict with a sole voter that opens again.
         if shard.voters().map(|voter| self.liveness.damaged.contains(&voter.id)).eq([true]) {
             return None;
         }

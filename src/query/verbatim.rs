@@ -22,7 +22,7 @@ pub fn stored_path(column: &Expr) -> Option<Path> {
     if matches!(column, Expr::Document) { Some(Path::new()) } else { path_of(column) }
 }
 
-/// Requests the stored text of a column, unless the column is computed. No query can spell the wrapper.
+/// Requests the stored text of a column, unless the column is computed. The wrapper has no query syntax.
 pub fn request(column: &mut Expr) {
     if stored_path(column).is_some() {
         let null = Expr::Call(Function::NullIf, vec![Expr::Tag, Expr::Tag]);

@@ -314,7 +314,7 @@ fn corruption_of_the_only_copy_is_only_reported() {
     }
 }
 
-/// Checks that a read fails for good, and that its error names the recovery. Returns the cause.
+/// Checks that a read fails permanently, and that its error names the recovery. Returns the cause.
 async fn assert_unreadable(client: &Client, key: &str) -> String {
     let error = client.get(key.as_bytes()).await.unwrap_err();
     let cause = error.cause().to_string();

@@ -166,7 +166,7 @@ pub static PLANS: [BugPlan;
         kinds: &[FaultKind::Crash],
         points: &[],
         bounds_ms: (10_000, 2_000),
-        quick_seed: 62,
+        quick_seed: 84,
         ..BugPlan::BASE
     },
     BugPlan {
@@ -242,7 +242,7 @@ pub static PLANS: [BugPlan;
         kinds: &[FaultKind::Blackout],
         points: &[],
         bounds_ms: (10_000, 150),
-        quick_seed: 31,
+        quick_seed: 53,
         ..BugPlan::BASE
     },
     BugPlan {

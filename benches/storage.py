@@ -9,6 +9,8 @@ overwrite      one node with 1 GiB and six million keys, against Kvrocks: rate, 
 reads          the same node: gets and scans of ten rows, directly after overwrites
 beyond_memory  one node with 512 MiB and ten times as much data: memory, puts against a tenth of the data, restart
 overload       one node with 1 GiB and values of 8 KiB, offered twice the put rate that it sustains
+hot_values     four nodes with 512 MiB: memory while a 4 MiB value changes beside backups, scrubs, a watch and migrations
+catch_up       one node with 512 MiB: CPU time of a watch that catches up on 20,000 and on 200,000 changes
 migration      a verified migration of 500 MiB on loopback, against Valkey 9's CLUSTER MIGRATESLOTS
 link           a migration of 200 MiB over 200 Mbit/s with a round trip of 30 ms, without and with 0.1% loss
 split          a split of 500 MiB
@@ -26,6 +28,7 @@ import functools
 import itertools
 import json
 import os
+import random
 import shutil
 import socket
 import statistics
@@ -339,6 +342,80 @@ def overload(load: Load, nomad: str, stack: contextlib.ExitStack) -> Figures:
     }
 
 
+def limit_memory(groups: contextlib.ExitStack, parent: Path, pid: int, limit_bytes: int) -> None:
+    """Moves a process to a new control group of version 1 or 2. The process must end before `groups` does."""
+    group = parent / f"nodenomad-{pid}"
+    group.mkdir()
+    groups.callback(group.rmdir)
+    name = "memory.max" if (group / "memory.max").exists() else "memory.limit_in_bytes"
+    (group / name).write_text(str(limit_bytes))
+    (group / "cgroup.procs").write_text(str(pid))
+
+
+def hot_values(load: Load, cgroup: Path | None, nomad: str, stack: contextlib.ExitStack) -> Figures:
+    groups = stack.enter_context(contextlib.ExitStack())
+    cluster = start_fixed(stack, nomad, 3, memory="512MiB")
+    cluster.start_node(stack)
+    if cgroup:
+        for pid in cluster.pids:
+            limit_memory(groups, cgroup, pid, 512 * MIB)
+    command = cluster.command("kv", "watch", "hot", "-o", "raw")
+    watch = stack.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL))
+    stack.callback(watch.kill)
+    redis = stack.enter_context(socket.create_connection(("127.0.0.1", cluster.redis_ports[0])))
+    replies = stack.enter_context(redis.makefile("rb"))
+    deadline = time.monotonic() + load.seconds
+
+    def write() -> bool:
+        redis.sendall(f"SETBIT hot {32 * MIB - 1 - random.randrange(MIB)} 1\r\n".encode())
+        return replies.readline().startswith(b":")
+
+    def succeeds(*args: object) -> bool:
+        return subprocess.run(cluster.command(*args), stdout=subprocess.DEVNULL).returncode == 0
+
+    def migrate() -> bool:
+        holders = {replica["node"] for replica in cluster.run("shard", "ls")[1]["replicas"]}
+        return succeeds("migrate", "--shard", 1, "--to", min({1, 2, 3, 4} - holders), "--wait")
+
+    def repeat(name: str, interval: float, action: Callable[[], bool]) -> Figures:
+        results = []
+        due = time.monotonic() + interval
+        while max(due, time.monotonic()) < deadline:
+            time.sleep(max(0, due - time.monotonic()))
+            due = time.monotonic() + interval
+            results.append(action())
+        return {name: results.count(True), f"failed {name}": results.count(False)}
+
+    with ThreadPoolExecutor(4) as pool:
+        tasks = [
+            pool.submit(repeat, "writes", 1 / 8, write),
+            pool.submit(repeat, "backups", 30, lambda: succeeds("backup", "now", cluster.folder / "backup")),
+            pool.submit(repeat, "scrubs", 50, lambda: succeeds("shard", "scrub", 1)),
+            pool.submit(repeat, "migrations", load.seconds * 0.35, migrate),
+        ]
+    figures = {"peak resident MiB": max(map(peak_memory_mib, cluster.pids)), "failed watches": watch.poll() is not None}
+    return figures | {name: count for task in tasks for name, count in task.result().items()}
+
+
+def catch_up(load: Load, nomad: str, stack: contextlib.ExitStack) -> Figures:
+    def cpu_seconds(changes: int) -> float:
+        cluster = start_fixed(stack, nomad, 1, memory="512MiB")
+        start = cluster.run("kv", "put", "/start", "")["ts_text"]
+        rng = random.Random(1)
+        rows = ({"key": f"/d/{n:08}", "value": rng.randbytes(500).hex()} for n in rng.sample(range(changes), changes))
+        lines = "".join(f"{json.dumps(row)}\n" for row in rows)
+        subprocess.run(cluster.command("kv", "batch"), input=lines, text=True, check=True, stdout=subprocess.DEVNULL)
+        flush_and_compact(cluster)
+        before = cluster.cpu_seconds()
+        watch = cluster.command("kv", "watch", "--prefix", "/d/", "--from", start, "--limit", changes)
+        subprocess.run(watch, check=True, stdout=subprocess.DEVNULL)
+        return cluster.cpu_seconds() - before
+
+    few = cpu_seconds(load.scaled(20_000))
+    many = cpu_seconds(load.scaled(200_000))
+    return {"CPU seconds": few, "CPU seconds for ten times the changes": many, "factor": many / few}
+
+
 def timed_migration(cluster: Cluster, keys: int) -> Figures:
     """Moves a replica to the newest node, and measures the time until the cutover."""
     command = cluster.command("migrate", "--shard", 1, "--to", len(cluster.pids), "-o", "jsonl")
@@ -467,7 +544,8 @@ def find_driver(executables: list[str]) -> str:
 
 
 def main() -> None:
-    names = ["sustained", "overwrite", "reads", "beyond_memory", "overload", "migration", "link", "split"]
+    names = ["sustained", "overwrite", "reads", "beyond_memory", "overload", "hot_values", "catch_up"]
+    names += ["migration", "link", "split"]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--nomad", action="append", required=True, help="PATH or PATH:btree to measure; can be repeated")
     parser.add_argument("--driver", help="the executable that generates the load [default: the last one that can]")
@@ -475,6 +553,7 @@ def main() -> None:
     parser.add_argument("--scale", type=float, default=1.0, help="a factor for all data sizes and durations")
     parser.add_argument("--seconds", type=float, help=f"the duration of each load [default: {SECONDS} times the scale]")
     parser.add_argument("--rate", type=float, help="puts/s in `sustained` [default: half the first executable's peak]")
+    parser.add_argument("--cgroup", type=Path, help="a control group under which `hot_values` limits each node")
     parser.add_argument("rows", nargs="*", metavar="ROW", help=", ".join(names))
     options = parser.parse_args()
     if unknown := set(options.rows) - {*names}:
@@ -501,9 +580,11 @@ def main() -> None:
         compare(f"sustained, {rate:,.0f} puts/s offered", builds(sustained, load, rate), options.rounds)
     if "overwrite" in rows:
         compare("overwrite", peer("Kvrocks", "kvrocks", overwrite_kvrocks) | builds(overwrite, load), options.rounds)
-    for row in [reads, beyond_memory, overload]:
+    for row in [reads, beyond_memory, overload, catch_up]:
         if row.__name__ in rows:
             compare(row.__name__, builds(row, load), options.rounds)
+    if "hot_values" in rows:
+        compare("hot_values", builds(hot_values, load, options.cgroup), options.rounds)
     if "migration" in rows:
         compare("migration", peer("Valkey", "valkey-server", migration_valkey) | builds(migration, load), options.rounds)
     if "link" in rows:

@@ -20,7 +20,6 @@
 //! | what restores share with the undo of a data job | [`catalog`], [`row_writes`], [`size_limit`], [`graphs`] |
 //! | restoring keys from the cluster's own MVCC history | [`history_restore`] |
 //! | complete exports as JSON lines, and their import | [`export`] |
-//! | planted bugs for tests | [`fault`] |
 //!
 //! A backup lists every key that existed, and either contains its value or refers to a chunk that does. Each
 //! backup can therefore be restored on its own, and a reader detects missing data. The cluster need not
@@ -28,7 +27,6 @@
 
 #![forbid(unsafe_code)]
 
-pub mod fault;
 pub mod location;
 pub mod encryption;
 pub mod chunk;

@@ -49,7 +49,6 @@ use parking_lot::Mutex;
 
 use super::collections::CollectionHead;
 use super::error::BackupError;
-use super::fault::{Bug, take_planted};
 use super::history_hold::send_backup_request;
 use super::log::overlay::LogOverlay;
 use super::manifest::{BackupPart, Manifest};
@@ -66,6 +65,7 @@ use nodenomad_model::row::RowKind;
 use nodenomad_model::txn::span_of;
 use nodenomad_model::version::RESTORE_RECORD_SINCE;
 use nodenomad_net::fault::{Knob, knob};
+use nodenomad_net::planted_bug::{Bug, take_planted};
 use nodenomad_net::wire::backup_request;
 pub use plan::{Freeze, RestoreOptions, RestorePlan};
 pub use steps::RestoreOutcome;

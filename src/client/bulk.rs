@@ -6,7 +6,6 @@
 use futures_util::future::{try_join, try_join_all};
 
 use super::error::{Cause, Error};
-use super::fault::{Bug, planted};
 use super::kv::Client;
 use nodenomad_model::access::{Permissions, Rule, Verb};
 use nodenomad_model::bulk::{self, Catalog, Plan, Refusal, Request};
@@ -15,6 +14,7 @@ use nodenomad_model::id::NodeId;
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::wire::{Guard, Owner};
+use nodenomad_net::planted_bug::{Bug, planted};
 use nodenomad_net::trailer::CatalogRequest;
 use nodenomad_net::wire::{
     AccessRequest, AccessWhy, FailureCode, ViewList, ViewRequest, access_request, admin_request, view_request,

@@ -7,7 +7,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::error::{Cause, Error};
-use super::fault::{Bug, planted};
+use nodenomad_net::planted_bug::{Bug, planted};
 
 /// The numbers of committed and uncertain writes of one operation, in a unit of its choice, such as rows.
 #[derive(Debug, Default)]

@@ -147,8 +147,6 @@
 #![warn(missing_docs)]
 #![forbid(unsafe_code)]
 pub mod error;
-#[doc(hidden)]
-pub mod fault;
 mod effects;
 mod warnings;
 pub mod map;

@@ -196,7 +196,9 @@ listed! {
 }
 
 listed! {
-    /// More bugs that a simulation can plant. [`Bug`] is exhaustive and released, so it cannot get new variants.
+    /// A bug in the handling of run files. The tests of the store require a scenario for each variant.
+    ///
+    /// [`Bug`] is exhaustive and released, so any other new bug belongs in [`crate::planted_bug`].
     #[non_exhaustive]
     pub enum ExtraBug {
         /// A manifest is committed before the directory entries of its runs are durable.

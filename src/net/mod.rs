@@ -90,6 +90,7 @@ pub mod error_chain;
 pub mod future;
 pub mod io_digest;
 pub mod fault;
+pub mod planted_bug;
 pub mod exec;
 pub mod identity;
 pub mod tls;

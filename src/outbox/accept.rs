@@ -14,7 +14,6 @@ use prost::Message;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::fault::{Bug, planted};
 use crate::keys;
 use crate::lanes::{Lane, Pending};
 use crate::rows::Rows;
@@ -28,6 +27,7 @@ use nodenomad_model::key::Key;
 use nodenomad_model::map::NodeState;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::Transaction;
+use nodenomad_net::planted_bug::{Bug, planted};
 use nodenomad_net::wire::available_write::Change;
 use nodenomad_net::wire::{
     AcceptRequest, AcceptResult, AcceptState, AvailableWrite, Failure, FailureCode, LaneOperation,

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use crate::fault::{Bug, planted};
 use crate::keys;
 use crate::lane_file::LaneName;
 use crate::lanes::{Lane, Pending};
@@ -22,6 +21,7 @@ use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::HORIZON_MS;
 use nodenomad_net::backoff::Backoff;
+use nodenomad_net::planted_bug::{Bug, planted};
 use nodenomad_net::wire::{DeadLetterReason, LaneLength};
 use nodenomad_node::worker::WorkerError;
 

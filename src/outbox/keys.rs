@@ -11,8 +11,8 @@
 
 use bytes::Bytes;
 
-use crate::fault::{Bug, planted};
 use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_net::planted_bug::{Bug, planted};
 use nodenomad_node::serve::function_rows::merge_function_key;
 
 const FLOORS: u8 = 0x30;

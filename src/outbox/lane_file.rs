@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use prost::Message;
 
-use crate::fault::{Bug, planted};
+use nodenomad_net::planted_bug::{Bug, planted};
 use nodenomad_net::wire::{LaneFrame, LaneHeader, LaneId, LaneOperation};
 use nodenomad_node::disk::{Disk, DiskFile};
 

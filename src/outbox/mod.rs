@@ -51,7 +51,6 @@
 // The future of a request nests deeply, and the compiler recurses to compute its layout.
 #![recursion_limit = "256"]
 
-pub mod fault;
 pub mod keys;
 pub mod write;
 mod vector;

@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::fault::{Bug, planted};
 use crate::lanes::Pending;
 use crate::rows::{Need, Row, Rows};
 use crate::rules::{self, Execution};
@@ -22,6 +21,7 @@ use nodenomad_model::collection::{Collection, CollectionError, Kind, PageNumber,
 use nodenomad_model::key::Key;
 use nodenomad_model::row::{RowKind, Version};
 use nodenomad_model::time::Timestamp;
+use nodenomad_net::planted_bug::{Bug, planted};
 use nodenomad_net::wire::available_write::Change;
 use nodenomad_net::wire::{self, Failure, FailureCode, OverlayRows};
 use nodenomad_node::replica::Replica;

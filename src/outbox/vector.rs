@@ -10,8 +10,8 @@
 use bytes::Bytes;
 use prost::Message;
 
-use crate::fault::{Bug, planted};
 use nodenomad_model::time::Timestamp;
+use nodenomad_net::planted_bug::{Bug, planted};
 use nodenomad_net::wire::{VersionEntry, VersionKind, VersionVector};
 
 /// The timestamp of rows and entries that the current transaction writes.

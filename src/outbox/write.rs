@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use prost::Message;
 
-use crate::fault::{Bug, planted};
 use nodenomad_model::class::Class;
 use nodenomad_model::key::Key;
 use nodenomad_model::reason;
+use nodenomad_net::planted_bug::{Bug, planted};
 use nodenomad_net::wire::available_write::Change;
 use nodenomad_net::wire::{AvailableWrite, DeadLetterReason, LaneOperation};
 

@@ -37,7 +37,7 @@ mod shards;
 mod pending;
 mod export;
 
-use nodenomad_client::fault::{Bug, plant};
+use nodenomad_net::planted_bug::{Bug, plant};
 
 use cases::{Case, Outcome, Variant};
 use operation::Operation;

@@ -21,13 +21,13 @@ use nodenomad_model::key::Key;
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::fault::{Armed, Point, arm, disarm};
+use nodenomad_net::planted_bug::{Bug, plant};
 use nodenomad_net::wire::available_write::Change;
 use nodenomad_net::wire::outbox_request::Body;
 use nodenomad_net::wire::{
     AcceptRequest, AcceptResult, AcceptState, AvailableWrite, DeadLetter, DeadLetterReason, Elements,
     OutboxReply, OutboxStatus,
 };
-use nodenomad_outbox::fault::{Bug, plant};
 use nodenomad_outbox::keys;
 use nodenomad_simulation::{World, for_seeds};
 use tokio::time::{Instant, sleep};

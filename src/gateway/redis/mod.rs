@@ -52,7 +52,6 @@ pub mod fuzzing {
     pub use crate::values::dump::fuzzing as rdb;
 }
 
-pub mod fault;
 pub mod error_replies;
 mod cluster_errors;
 mod peer_query;

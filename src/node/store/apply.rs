@@ -19,11 +19,11 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::ClusterVersion;
 use nodenomad_model::wire;
 use nodenomad_net::fault::{Bug, Knob, knob, planted};
+use nodenomad_net::planted_bug;
 
 use super::deletions::Deletion;
 use super::engine::EngineError;
 use super::error::{FailedEarlier, StoreError};
-use super::fault;
 use super::handle::{Applier, ReadView, Shared, Store, holders, summary};
 use super::memtable::Memtable;
 use super::projection::Projection;
@@ -326,9 +326,9 @@ impl Shared {
     /// Whether a planted bug makes this replica diverge: as a learner of a user shard, or by its ID.
     fn stores_wrong_values(&self, membership: &wire::Membership) -> bool {
         let own = || self.dir.file_name()?.to_str()?.rsplit_once("-r")?.1.parse::<u64>().ok();
-        match fault::planted() {
-            Some(fault::Bug::WritesDiffer(replica)) => own() == Some(replica.0),
-            None => {
+        match planted_bug::current() {
+            Some(planted_bug::Bug::WritesDiffer(replica)) => own() == Some(replica.0),
+            _ => {
                 planted(Bug::CopyDiffers)
                     && self.shard != ShardId::META
                     && own().is_some_and(|own| !membership.votes(own))

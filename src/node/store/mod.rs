@@ -99,7 +99,6 @@
 
 #![forbid(unsafe_code)]
 
-pub mod fault;
 mod budget;
 mod cache;
 

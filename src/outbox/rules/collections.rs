@@ -7,7 +7,6 @@ use bytes::Bytes;
 
 use super::execution::{Done, Execution};
 use super::registers::{self, Replacement};
-use crate::fault::{Bug, planted};
 use crate::keys;
 use crate::rows::{Row, Rows, Stop};
 use crate::vector::Vector;
@@ -18,6 +17,7 @@ use nodenomad_model::collection::stream::{Id, Stream};
 use nodenomad_model::collection::{Changes, Collection, CollectionError, End, Kind, PageNumber, Pages};
 use nodenomad_model::key::Key;
 use nodenomad_model::row::RowKind;
+use nodenomad_net::planted_bug::{Bug, planted};
 use nodenomad_net::wire::{DeadLetterReason, VersionKind};
 
 /// The collection at the operation's key, which may not exist yet.

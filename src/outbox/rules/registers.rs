@@ -3,13 +3,13 @@
 use bytes::Bytes;
 
 use super::execution::{Done, Execution};
-use crate::fault::{Bug, planted};
 use crate::keys;
 use crate::rows::{MergeCall, Need, Row, Rows, Stop};
 use crate::vector::{Context, Vector, Verdict};
 use crate::write::Refusal;
 use nodenomad_model::class::Conflict;
 use nodenomad_model::row::RowKind;
+use nodenomad_net::planted_bug::{Bug, planted};
 use nodenomad_net::wire::available_write::Change;
 use nodenomad_net::wire::{AvailableWrite, DeadLetter, DeadLetterReason, Elements, VersionKind};
 

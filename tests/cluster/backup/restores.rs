@@ -2,13 +2,13 @@
 
 use futures_util::future::join;
 use nodenomad_backup::export::{Export, ExportOptions, Import, ImportError, ImportOptions};
-use nodenomad_backup::fault;
 use nodenomad_backup::history_restore::{HistoryRestore, HistoryRestoreProgress};
 use nodenomad_backup::restore::{Freeze, RestoreOptions, RestoreOutcome, RestoreStep};
 use nodenomad_graph::{Edge, Graph, GraphOptions, Vertex};
 use nodenomad_model::access::Verb;
 use nodenomad_model::data_job::{JobState, RESTORE_LEASE_MS};
 use nodenomad_model::id::ShardId;
+use nodenomad_net::planted_bug::{Bug, plant};
 use nodenomad_net::trailer::CatalogRequest;
 use nodenomad_net::wire::outbox_request::Body;
 use nodenomad_net::wire::{MergeFunction, SchemaGet, SchemaRequest, admin_request, schema_request};
@@ -125,7 +125,7 @@ fn verification_finds_a_dropped_batch() {
         let saved = save(&client).await;
         arm(Armed::generate(Rng::from_seed(1)).without_points().with_knob(Knob::RestoreRows, 5));
 
-        fault::plant(fault::Bug::BatchDropped);
+        plant(Some(Bug::BatchDropped));
         let frozen = saved.restore("a/", "b/").await;
         assert!(
             matches!(&frozen, Err(BackupError::Unverified { rows: 5, example }) if example == "b/00"),
@@ -136,7 +136,7 @@ fn verification_finds_a_dropped_batch() {
         assert_eq!(job_states(&client).await, [JobState::Forgotten, JobState::Done]);
 
         // Without a freeze, another client could have deleted the keys.
-        fault::plant(fault::Bug::BatchDropped);
+        plant(Some(Bug::BatchDropped));
         let options = RestoreOptions { freeze: Freeze::Never, ..RestoreOptions::default() };
         let online = saved.run(saved.job("a/", "c/"), options).await.unwrap();
         assert!(!online.is_verified && online.warnings[0].starts_with("5 rows differ"), "{online:?}");

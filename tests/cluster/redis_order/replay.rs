@@ -19,8 +19,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use nodenomad_net::planted_bug::{Bug, plant};
 use nodenomad_net::rng::Rng;
-use nodenomad_redis::fault::{Bug, plant};
 use nodenomad_simulation::resp::{RespConnection, RespReply, encode, parse, split_args};
 use nodenomad_simulation::{SEED_VARIABLE, run};
 use tempfile::TempDir;

@@ -38,13 +38,13 @@ use futures_util::future::join;
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, Semaphore, watch};
 
-use crate::fault::{Bug, planted};
 use crate::notifications::journal::Journal;
 use crate::txn::barrier::{self, Condition, Published};
 use nodenomad_gateway::channels::RELAY_CHANNEL;
 use nodenomad_gateway::{Caller, Host};
 use nodenomad_model::key::Key;
 use nodenomad_model::time::Timestamp;
+use nodenomad_net::planted_bug::{Bug, planted};
 
 /// The keyspace events of this many transactions, each up to this size, can wait for their turn in the background.
 const DEFERRED_JOURNALS: usize = 64;

@@ -28,7 +28,6 @@
 //!   `direct::tests::aligned_and_unaligned_writes_change_only_their_own_bytes`,
 //!   `direct::tests::readahead_during_a_write_leaves_no_stale_page`.
 
-pub mod fault;
 mod removal;
 mod link;
 #[cfg(target_os = "linux")]

@@ -14,8 +14,8 @@ use parking_lot::MutexGuard;
 use super::header::{self, COPIES, Header};
 use super::rotation::{Duty, Operation};
 use super::shared::DiskState;
-use crate::disk::fault::{Bug, planted};
 use crate::disk::{Disk, DiskFile, EntryMetadata};
+use nodenomad_net::planted_bug::{Bug, planted};
 
 /// The directory that a file system keeps at its root, and that only the superuser can read.
 pub const LOST_AND_FOUND: &str = "lost+found";

@@ -10,9 +10,9 @@ use super::super::rotation::QUEUE_MAX;
 use super::super::tests::{contents, node_key};
 use super::super::{EncryptedDisk, Keyring};
 use super::*;
-use crate::disk::fault::plant;
 use crate::disk::sim::{DiskOp, SimDisk};
 use nodenomad_net::identity::Secrets;
+use nodenomad_net::planted_bug::plant;
 use nodenomad_net::rng::Rng;
 
 const DIRS: [&str; 3] = ["a", "m", "z"];

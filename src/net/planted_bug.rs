@@ -1,15 +1,45 @@
-//! Planted bugs, each of which switches off one rule of the outbox, so that a test can show that it would notice.
+//! Mutation testing: each planted bug disables one rule, so that the test of that rule can show that it would fail.
 //!
-//! As in [`nodenomad_net::fault`], they exist only in builds with debug assertions, and only on the thread of the test
-//! that plants them.
+//! As in [`crate::fault`], the bugs exist only in builds with debug assertions, and only on the thread of the test that
+//! plants them. They are independent of that module's fault points, so planting one draws no random number.
+//!
+//! The library does not export this module, so [`Bug`] can gain variants.
 
 use std::cell::Cell;
 
-use nodenomad_net::fault::ENABLED;
+use super::fault::ENABLED;
+use nodenomad_model::id::ReplicaId;
 
 /// A rule that a test can break.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
+    // Bulk operations
+    /// The error of an operation's last step is reported as that of the whole operation.
+    EffectsForgotten,
+    /// An operation starts without checking its permissions.
+    PermissionsNotPlanned,
+
+    // Encryption
+    /// A key rotation ignores the files that get a new name while it runs.
+    NewNamesNotRewrapped,
+    /// A key rotation ends while files are still queued for rewrapping.
+    RewrapQueueNotDrained,
+
+    // Store
+    /// This replica stores wrong values, with valid checksums.
+    WritesDiffer(ReplicaId),
+
+    // Restores
+    /// A restore counts a batch of rows without writing it.
+    BatchDropped,
+
+    // Redis gateway
+    /// Messages do not wait for earlier ones on their own node.
+    OwnNodeOvertaken,
+    /// Messages do not wait for earlier ones on other nodes.
+    OtherNodesOvertaken,
+
+    // Outbox
     /// A node tries to commit a write before it stores it.
     LeaderFirst,
     /// A progress row expires with the transaction horizon.
@@ -54,12 +84,25 @@ thread_local! {
     static PLANTED: Cell<Option<Bug>> = const { Cell::new(None) };
 }
 
-/// Plants a bug on this thread, or removes it.
+/// Plants a bug on this thread in place of the previous one, or removes it.
 pub fn plant(bug: Option<Bug>) {
     PLANTED.set(bug);
 }
 
+/// Returns the bug that is planted on this thread.
 #[inline(always)]
-pub(crate) fn planted(bug: Bug) -> bool {
+pub fn current() -> Option<Bug> {
+    if ENABLED { PLANTED.get() } else { None }
+}
+
+/// Returns `true` if `bug` is planted on this thread.
+#[inline(always)]
+pub fn planted(bug: Bug) -> bool {
     ENABLED && PLANTED.get() == Some(bug)
+}
+
+/// Like [`planted`], but removes `bug`, so that it takes effect once.
+#[inline(always)]
+pub fn take_planted(bug: Bug) -> bool {
+    planted(bug) && PLANTED.take().is_some()
 }

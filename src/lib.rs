@@ -38,7 +38,7 @@
 //! Dependencies point one way:
 //! `model <- net <- {client | node} <- view <- admin <- {gateway | backup | tui} <- services <- cmd <- main`.
 //! `client` and `node` never import each other. Inside a crate, a file imports only the modules that `mod.rs` lists
-//! above it. A test reads the imports and checks both rules.
+//! above it. The tests in `tests/rules` check both rules.
 //!
 //! Nondeterminism enters through five abstractions, each with a real and a simulated implementation: the
 //! network ([`net::transport`]), the disk (`node::disk`), time (`tokio::time` and `node::wall_clock`),

@@ -1,6 +1,6 @@
 //! A lint for the project's coding conventions, applied to all of `src/`.
 //!
-//! It checks the direction of dependencies between top-level modules, the import order within a module, each
+//! `workspace.rs` checks the dependencies between crates. This lint checks the import order within a module, each
 //! file's opening comment and length, vague names, calls that must go through an abstraction, leftover
 //! debugging code, and that every guard named in a module's list of invariants exists. Other text in comments
 //! and strings is ignored. Test code is exempt where a rule says so. The lint scans lines instead of parsing
@@ -14,64 +14,10 @@ use std::fmt;
 use std::fs;
 use std::path::Path;
 
-/// Maximum lines of code in one file.
+/// Maximum lines of code in one file, without its tests.
 const LINES_MAX: usize = 600;
 /// A file with more lines of code than this gets a warning.
 const LINES_WARNING: usize = 400;
-/// The top-level modules and their ranks. A module may import only from itself and from modules of lower
-/// rank.
-const LAYERS: &[(&str, u8)] = &[
-    ("model", 0),
-    ("query", 0),
-    ("net", 1),
-    ("schema", 1),
-    ("client", 2),
-    ("node", 2),
-    ("sql", 3),
-    ("graph", 3),
-    ("view", 3),
-    ("admin", 4),
-    ("gateway", 5),
-    ("backup", 5),
-    ("tui", 5),
-    ("outbox", 6),
-    ("services", 7),
-    ("cmd", 8),
-    ("main", 9),
-];
-/// The crates, named without `nodenomad_`, and their folders under `src`. A folder is listed before its
-/// subfolders.
-const CRATES: &[(&str, &[&str])] = &[
-    ("model", &["model"]),
-    ("query", &["query"]),
-    ("net", &["net"]),
-    ("schema", &["schema"]),
-    ("client", &["client"]),
-    ("node", &["node"]),
-    ("machine", &["node", "machine"]),
-    ("wal", &["node", "wal"]),
-    ("runs", &["node", "runs"]),
-    ("store", &["node", "store"]),
-    ("memory_table", &["node", "memory_table"]),
-    ("replication", &["node", "replication"]),
-    ("gateway", &["gateway"]),
-    ("resp", &["gateway", "resp"]),
-    ("lua", &["gateway", "lua"]),
-    ("redis", &["gateway", "redis"]),
-    ("api", &["gateway", "api"]),
-    ("operator", &["gateway", "operator"]),
-    ("graphql", &["gateway", "graphql"]),
-    ("http", &["gateway", "http"]),
-    ("outbox", &["outbox"]),
-    ("backup", &["backup"]),
-    ("sql", &["sql"]),
-    ("graph", &["graph"]),
-    ("view", &["view"]),
-    ("admin", &["admin"]),
-    ("tui", &["tui"]),
-    ("services", &["services"]),
-    ("cmd", &["cmd"]),
-];
 /// Names that are too vague to describe anything.
 const VAGUE_NAMES: &[&str] =
     &["util", "utils", "common", "helper", "helpers", "manager", "managers", "misc", "inner", "base"];
@@ -163,7 +109,7 @@ struct Source {
     test: Vec<bool>,
 }
 
-/// A path that a file refers to: the line number, the path relative to `src`, and whether it is in test code.
+/// A path that a file refers to: the line number, the names in the path, and whether it is in test code.
 type Import = (usize, Vec<String>, bool);
 
 impl Source {
@@ -193,7 +139,7 @@ impl Source {
     }
 
     fn length(&self) -> usize {
-        self.code.iter().filter(|line| !line.trim().is_empty()).count()
+        self.lines().filter(|(_, code, test)| !test && !code.trim().is_empty()).count()
     }
 
     fn violation(&self, line: usize, rule: &'static str, message: impl Into<String>) -> Violation {
@@ -221,11 +167,8 @@ fn check(files: &[(String, String)]) -> Vec<Violation> {
         violations.extend(check_leftovers(source));
         violations.extend(check_select(source));
         violations.extend(check_error_text(source));
-        for (line, path, test) in imports(source) {
-            violations.extend(check_layering(source, line, &path));
-            if !test {
-                violations.extend(check_order(source, line, &path, &children));
-            }
+        for (line, path) in imports(source) {
+            violations.extend(check_order(source, line, &path, &children));
         }
     }
     violations
@@ -239,10 +182,7 @@ fn check_module_doc(source: &Source) -> Option<Violation> {
 
 fn check_length(source: &Source) -> Option<Violation> {
     let lines = source.length();
-    let message = format!(
-        "{lines} lines of code, but the limit is {LINES_MAX}: split the file by concept, or move its \
-             tests to another file"
-    );
+    let message = format!("{lines} lines of code, but the limit is {LINES_MAX}: split the file by concept");
     (lines > LINES_MAX).then(|| source.violation(1, "length", message))
 }
 
@@ -368,24 +308,6 @@ fn check_select(source: &Source) -> Vec<Violation> {
     violations
 }
 
-fn check_layering(source: &Source, line: usize, path: &[String]) -> Option<Violation> {
-    let rank = |layer: &str| LAYERS.iter().find(|(name, _)| *name == layer).map(|(_, rank)| *rank);
-    let module = source.module();
-    let (from, to) = (module.first()?, path.first()?);
-    let Some(from_rank) = rank(from) else {
-        let message = format!(
-            "`{from}` is not a known top-level module: move it into model, net, client, node, tui or cmd"
-        );
-        return Some(source.violation(line, "arrow", message));
-    };
-    let allowed = from == to || rank(to).is_none_or(|to_rank| to_rank < from_rank);
-    let message = format!(
-        "{from} imports {to}, but dependencies must follow model <- net <- client|node <- tui <- cmd <- main"
-    );
-    (!allowed)
-        .then(|| source.violation(line, "arrow", format!("{message}: move shared code into model or net")))
-}
-
 /// Within a module, a file may import only the siblings that `mod.rs` declares before it.
 fn check_order(
     source: &Source,
@@ -396,8 +318,7 @@ fn check_order(
     let module = source.module();
     let shared = module.iter().zip(path).take_while(|(a, b)| a == b).count();
     let (from, to) = (module.get(shared)?, path.get(shared)?);
-    // Imports between top-level modules are checked by `check_layering`.
-    let listed = children.get(&module[..shared]).filter(|_| shared > 0)?;
+    let listed = children.get(&module[..shared])?;
     let position = |name: &String| listed.iter().position(|other| other == name);
     let (from_position, to_position) = (position(from)?, position(to)?);
     let parent = module[..shared].join("/");
@@ -509,34 +430,26 @@ fn declared(source: &Source) -> Vec<String> {
     source.lines().filter(|(_, _, test)| !test).filter_map(|(_, line, _)| name(line)).collect()
 }
 
-/// Returns every workspace path that a file refers to, as folder and file names under `src`.
-fn imports(source: &Source) -> Vec<Import> {
+/// Returns the paths into its own crate that a file uses outside tests: the line number, and the names under `src`.
+fn imports(source: &Source) -> Vec<(usize, Vec<String>)> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let crate_folder =
+        Path::new(&source.path).ancestors().find(|folder| root.join(folder).join("Cargo.toml").exists());
+    let crate_depth = crate_folder.unwrap().components().skip(1).count();
     let mut all = uses(source);
     for (line, code, test) in source.lines().filter(|(_, code, _)| !is_use(code)) {
         all.extend(inline_paths(code).into_iter().map(|path| (line, path, test)));
     }
     let mut found = Vec::new();
-    for (line, path, test) in all {
+    for (line, path, _) in all.into_iter().filter(|(_, _, test)| !test) {
         let mut module = source.module();
         let mut rest = path.as_slice();
         match rest.first().map(String::as_str) {
-            Some("nodenomad") => (module, rest) = (Vec::new(), &rest[1..]),
             Some("crate") => {
-                let contains_file =
-                    |folder: &[&str]| module.get(..folder.len()).is_some_and(|own| own == folder);
-                let own = CRATES.iter().rfind(|(_, folder)| contains_file(folder));
-                module.truncate(own.map_or(0, |(_, folder)| folder.len()));
+                module.truncate(crate_depth);
                 rest = &rest[1..];
             }
-            // The shared test helpers are outside `src`, and import none of it.
-            Some("nodenomad_features") => continue,
-            Some(name) if name.starts_with("nodenomad_") => {
-                let known = CRATES.iter().find(|(known, _)| name.strip_prefix("nodenomad_") == Some(known));
-                let (_, folder) = known.unwrap_or_else(|| panic!("add {name} to CRATES"));
-                (module, rest) = (folder.iter().map(|name| (*name).to_owned()).collect(), &rest[1..]);
-            }
-            // In an inline test module, `super` is the file itself, so it cannot violate the import order.
-            Some("super") if !test || is_test_file(&source.path) => {
+            Some("super") => {
                 while rest.first().is_some_and(|name| name == "super") {
                     module.pop();
                     rest = &rest[1..];
@@ -545,7 +458,7 @@ fn imports(source: &Source) -> Vec<Import> {
             _ => continue,
         }
         module.extend(rest.iter().cloned());
-        found.push((line, module, test));
+        found.push((line, module));
     }
     found
 }
@@ -593,10 +506,10 @@ fn expand_use_tree(tree: &str) -> Vec<Vec<String>> {
     parts.flat_map(|part| expand_use_tree(part)).map(|rest| [prefix.clone(), rest].concat()).collect()
 }
 
-/// Returns the paths outside `use` declarations that start with `crate`, `super` or a workspace crate.
+/// Returns the paths outside `use` declarations that start with `crate` or `super`.
 fn inline_paths(code: &str) -> Vec<Vec<String>> {
     let starts = identifiers(code).filter(|(at, word)| {
-        let is_root = ["crate", "super"].contains(word) || word.starts_with("nodenomad_");
+        let is_root = ["crate", "super"].contains(word);
         let begins = is_root && code[at + word.len()..].starts_with("::");
         begins && !code[..*at].ends_with("::")
     });
@@ -784,37 +697,11 @@ fn broken(path: &str, text: &str) -> Vec<(&'static str, usize)> {
 }
 
 #[test]
-fn dependency_direction_is_checked() {
-    for (path, line) in [
-        ("src/model/key.rs", "use nodenomad_net::exec::Exec;"),
-        ("src/model/key.rs", "fn f() { nodenomad_node::run() }"),
-        ("src/model/key.rs", "use nodenomad_net::{exec::Exec};"),
-        ("src/net/rpc.rs", "use nodenomad_node::wall_clock::Wall;"),
-        ("src/client/mod.rs", "use nodenomad_node::wall_clock::Wall;"),
-        ("src/node/raft.rs", "use nodenomad_client::Client;"),
-        ("src/node/raft.rs", "use super::super::client::Client;"),
-        ("src/tui/mod.rs", "use nodenomad_cmd::Out;"),
-        ("src/node/raft/tests.rs", "use nodenomad_client::Client;"),
-        ("src/extra/mod.rs", "use nodenomad_model::key::Key;"),
-    ] {
-        assert_eq!(broken(path, line), [("arrow", 2)], "{path}: {line}");
-    }
-    for (path, line) in [
-        ("src/net/rpc.rs", "use nodenomad_model::key::Key;"),
-        ("src/node/raft.rs", "use nodenomad_net::{exec::Exec, rpc};"),
-        ("src/cmd/top.rs", "use nodenomad_tui::Monitor;"),
-        ("src/main.rs", "fn main() { nodenomad::cmd::run() }"),
-        ("src/model/key.rs", "// use nodenomad_net::exec::Exec;\nconst A: &str = \"nodenomad_net::x\";"),
-    ] {
-        assert_eq!(broken(path, line), [], "{path}: {line}");
-    }
-}
-
-#[test]
 fn import_order_within_a_module_is_checked() {
     for (path, line) in [
         ("src/node/wal.rs", "use super::store::Store;"),
-        ("src/node/wal/frame.rs", "use nodenomad_node::store::Store;"),
+        ("src/node/disk/real.rs", "use crate::store::Store;"),
+        ("src/node/wal/frame.rs", "use crate::segment::Segment;"),
         ("src/node/wal/frame.rs", "use super::segment::Segment;"),
         ("src/node/wal/frame.rs", "use super::{\n    Wal,\n    segment::Segment,\n};"),
         ("src/node/wal/frame.rs", "fn f() -> super::super::store::Store {}"),
@@ -829,9 +716,10 @@ fn import_order_within_a_module_is_checked() {
         ),
         (
             "src/node/wal/frame.rs",
-            "#[cfg(test)]\nmod tests {\n    use super::*;\n    use nodenomad_node::store::S;\n}",
+            "#[cfg(test)]\nmod tests {\n    use super::*;\n    use crate::segment::S;\n}",
         ),
-        ("src/node/wal/tests.rs", "use nodenomad_node::store::Store;"),
+        ("src/node/disk/tests.rs", "use crate::store::Store;"),
+        ("src/node/wal/frame.rs", "// use crate::segment::S;\nconst A: &str = \"crate::segment::S\";"),
         ("src/node/disk/mod.rs", "pub mod real;\npub use real::RealDisk;"),
     ] {
         assert_eq!(broken(path, line), [], "{path}: {line}");
@@ -846,6 +734,8 @@ fn module_doc_length_and_names_are_checked() {
     let long = |lines| "fn f() {}\n\n// no code\n".repeat(lines);
     assert_eq!(broken("src/net/rpc.rs", &long(LINES_MAX)), []);
     assert_eq!(broken("src/net/rpc.rs", &long(LINES_MAX + 1)), [("length", 1)]);
+    let with_tests = format!("{0}#[cfg(test)]\nmod tests {{\n{0}}}", long(LINES_MAX));
+    assert_eq!(broken("src/net/rpc.rs", &with_tests), []);
     assert_eq!(broken("src/net/util.rs", ""), [("name", 1)]);
     assert_eq!(broken("src/net/common/mod.rs", ""), [("name", 1)]);
     for line in ["struct ClientManager;", "pub enum Inner {}", "type BaseKey = u8;", "mod helpers {}"] {

@@ -1,9 +1,23 @@
 //! Properties of the Cargo workspace that a change to a manifest could break without failing any build.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::process::Command;
 
 use serde_json::Value;
+
+/// The folders of `src`, from the lowest layer to the highest.
+const LAYERS: &[&[&str]] = &[
+    &["model", "query"],
+    &["net", "schema"],
+    &["client", "node"],
+    &["sql", "graph", "view"],
+    &["admin"],
+    &["gateway", "backup", "tui"],
+    &["outbox"],
+    &["services"],
+    &["cmd"],
+];
 
 /// Runs Cargo in the workspace and returns its output.
 fn cargo(arguments: &str) -> String {
@@ -31,6 +45,51 @@ fn compiled(selection: &str) -> BTreeSet<String> {
 
 fn names(packages: &BTreeSet<String>) -> BTreeSet<&str> {
     packages.iter().filter_map(|package| package.split(' ').next()).collect()
+}
+
+fn layer(folder: &str) -> Option<usize> {
+    LAYERS.iter().position(|layer| layer.contains(&folder))
+}
+
+fn is_allowed_dependency(from: &str, to: &str) -> bool {
+    from == to || layer(from).zip(layer(to)).is_some_and(|(from, to)| to < from)
+}
+
+/// A crate can import only what its manifest lists. The rule includes the dependencies of tests and build scripts.
+#[test]
+fn crates_depend_only_on_lower_layers() {
+    let metadata = metadata();
+    let src = Path::new(metadata["workspace_root"].as_str().unwrap()).join("src");
+    for entry in src.read_dir().unwrap().map(Result::unwrap).filter(|entry| entry.path().is_dir()) {
+        let name = entry.file_name().into_string().unwrap();
+        assert!(layer(&name).is_some(), "add src/{name} to LAYERS");
+    }
+    let folder = |path: &Value| -> Option<String> {
+        let inside = Path::new(path.as_str()?).strip_prefix(&src).ok()?;
+        inside.iter().next()?.to_str().map(str::to_owned)
+    };
+    let mut edges: Vec<(String, String)> = Vec::new();
+    for package in metadata["packages"].as_array().unwrap() {
+        for dependency in package["dependencies"].as_array().unwrap() {
+            // Cargo allows a cycle through the dependencies of tests, and the root package exports every layer.
+            let is_root = dependency["name"] == "nodenomad";
+            let to = if is_root { Some("nodenomad".to_owned()) } else { folder(&dependency["path"]) };
+            edges.extend(folder(&package["manifest_path"]).zip(to));
+        }
+    }
+    assert!(edges.contains(&("net".to_owned(), "model".to_owned())), "the dependencies were not found");
+    edges.retain(|(from, to)| !is_allowed_dependency(from, to));
+    assert!(edges.is_empty(), "the dependencies {edges:?} violate LAYERS: move shared code to a lower layer");
+}
+
+#[test]
+fn dependency_direction_is_checked() {
+    for (from, to) in [("model", "net"), ("client", "node"), ("node", "client"), ("extra", "model")] {
+        assert!(!is_allowed_dependency(from, to), "{from} on {to}");
+    }
+    for (from, to) in [("net", "model"), ("node", "net"), ("node", "node"), ("cmd", "tui")] {
+        assert!(is_allowed_dependency(from, to), "{from} on {to}");
+    }
 }
 
 #[test]

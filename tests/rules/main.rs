@@ -4,6 +4,7 @@
 mod cli_reference;
 mod house_rules;
 mod limits;
+mod links;
 mod placement_scale;
 mod public_api;
 mod redis_commands;

@@ -1,5 +1,5 @@
 //! The HTTP monitoring endpoints: `/healthz` (liveness), `/readyz` (readiness), `/servingz` and `/metrics` (see
-//! `METRICS.md`).
+//! `docs/reference/metrics.md`).
 //!
 //! The port opens before the node joins a cluster or replays its log, so that a probe can tell a node that is waiting
 //! from one that is dead. `/healthz` depends on nothing but the process. `/readyz` fails while a hold exists

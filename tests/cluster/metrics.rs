@@ -1,5 +1,5 @@
-//! Generates `METRICS.md` from the node's own metric definitions, and checks that a busy simulated cluster
-//! exports every metric and that the values reflect its work.
+//! Generates `docs/reference/metrics.md` from the node's own metric definitions, and checks that a busy
+//! simulated cluster exports every metric and that the values reflect its work.
 //!
 //! `NODENOMAD_TEST_WRITE=1 cargo test --test cluster metrics` regenerates the file.
 
@@ -22,7 +22,7 @@ use tokio::io::AsyncWriteExt;
 use nodenomad_simulation::machine::{EXEC, MEMORY_BYTES};
 use nodenomad_simulation::{World, for_seeds};
 
-const FILE: &str = "METRICS.md";
+const FILE: &str = "docs/reference/metrics.md";
 
 const HEAD: &str = "\
 # Metrics

@@ -1,4 +1,4 @@
-"""Evaluates the alert rules with promtool, and compares them with METRICS.md and the manual."""
+"""Evaluates the alert rules with promtool, and compares them with the manual."""
 
 import json
 import re
@@ -324,7 +324,8 @@ def test_the_manual_lists_every_alert_with_its_command() -> None:
 
 def test_alerts_and_panels_use_only_documented_metrics() -> None:
     documented = {"up"}
-    for name, kind in re.findall(r"^\| `(\w+)` \| (\w+) \|", (ROOT / "METRICS.md").read_text(), re.MULTILINE):
+    page = (ROOT / "docs/reference/metrics.md").read_text()
+    for name, kind in re.findall(r"^\| `(\w+)` \| (\w+) \|", page, re.MULTILINE):
         documented |= {f"{name}_bucket", f"{name}_sum", f"{name}_count"} if kind == "histogram" else {name}
     variables = [variable["query"] for variable in dashboard()["templating"]["list"]]
     queries = "\n".join([*(rule["expr"] for rule in rules()), *dashboard_queries(), *variables])

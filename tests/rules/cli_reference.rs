@@ -126,8 +126,8 @@ const NODE_SETTINGS_HEADER: &str = "\
 ## Node settings
 
 A node reads these settings when it starts. In order of precedence, a value comes from the command-line flag, the environment
-variable, the `--config` file, or the default. The file is in TOML format and uses the flag names as keys; see
-[running a cluster](running.md#as-a-service) for an example.
+variable, the `--config` file, or the default. The file is in TOML format and uses the flag names as keys, as in
+`data = '/var/lib/nodenomad'` or `no-context = true`.
 
 | flag | environment variable | description |
 |---|---|---|
@@ -173,13 +173,13 @@ fn allowed(setting: &Setting) -> String {
 
 #[test]
 fn settings_page_is_up_to_date() {
-    let file = root().join("docs/settings.md");
+    let file = root().join("docs/reference/settings.md");
     if std::env::var_os("NODENOMAD_TEST_WRITE").is_some() {
         std::fs::write(&file, settings_page()).expect("the settings page is writable");
     }
     let committed = std::fs::read_to_string(&file).unwrap_or_default();
     let how = "refresh with NODENOMAD_TEST_WRITE=1 cargo test --test rules cli_reference";
-    assert!(committed == settings_page(), "docs/settings.md differs; {how}");
+    assert!(committed == settings_page(), "docs/reference/settings.md differs; {how}");
 }
 
 /// Readers copy examples, so every `nomad …` command in the documentation's shell blocks must parse.

@@ -1,8 +1,8 @@
 //! A read-only subset of Cypher: `MATCH`, `OPTIONAL MATCH`, `UNWIND`, `WITH` and `RETURN`.
 //!
 //! A query reads one snapshot and stays within that snapshot's [`Budget`](crate::Budget). As in Cypher, the patterns of
-//! one `MATCH` never use an edge twice. Syntax outside the subset is an error that names it. `docs/graphs.md` defines
-//! the subset.
+//! one `MATCH` never use an edge twice. Syntax outside the subset is an error that names it.
+//! `docs/reference/query-languages.md` defines the subset.
 //!
 //! The lexer and the expression grammar are those of SQL queries. The values and the evaluator are Cypher's own,
 //! because vertices, edges and paths are values here, and because type errors and the sort order differ.

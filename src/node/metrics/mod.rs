@@ -2,8 +2,8 @@
 //!
 //! Each component of a node counts events in its own plain structs, such as [`crate::wal::WalMetrics`]. An
 //! event costs one atomic addition, or two for a histogram, with no lock and no lookup by name. This module
-//! only defines each metric's name, its meaning and how to read it, as one row of [`all`]. `METRICS.md` is
-//! generated from the same rows.
+//! only defines each metric's name, its meaning and how to read it, as one row of [`all`].
+//! `docs/reference/metrics.md` is generated from the same rows.
 //!
 //! `benches/observe` measured 17 ns per histogram observation, 8 ns per counter increment and 26 ns per clock
 //! read. On a leader, each write makes one observation, one increment and two clock reads (77 ns), in
@@ -23,7 +23,7 @@
 //!
 //! ## Invariants and what guards each
 //!
-//! - Every metric has a conventional name, a description, and a row in `METRICS.md`: guarded by
+//! - Every metric has a conventional name, a description, and a row in `docs/reference/metrics.md`: guarded by
 //!   `cluster::metrics::names_follow_the_conventions`, `cluster::metrics::the_page_is_up_to_date`.
 //! - Every metric is exported, and changes with the activity that it measures: guarded by
 //!   `cluster::metrics::metrics_reflect_the_work_of_a_cluster`.

@@ -48,7 +48,7 @@ pub(super) const METRICS: &[Metric] = &[
         "Incoming connections and requests that were rejected, by reason",
         "`forbidden`, `frame`, `identity`, `handshake`, `join`: an unauthorized peer or an incompatible \
          version, which the node's log names; `redis`: the same, or a remote connection without TLS; \
-         `overload`, `connections`, `http`: a limit in LIMITS.md was reached",
+         `overload`, `connections`, `http`: a limit in limits.md was reached",
         |scrape, out| {
             let (counts, served, transport) = (&scrape.requests.counts, &scrape.served, &scrape.transport);
             out.with_label("handshake", transport.handshake.get())?;
@@ -137,7 +137,7 @@ pub(super) const METRICS: &[Metric] = &[
         Gauge,
         ("nodenomad_connections", "class"),
         "Open incoming connections, by class",
-        "at the limit (see LIMITS.md), new connections are rejected",
+        "at the limit (see limits.md), new connections are rejected",
         |scrape, out| {
             Class::ALL.into_iter().try_for_each(|class| {
                 let open = scrape.served.open(class).get();
@@ -167,14 +167,14 @@ pub(super) const METRICS: &[Metric] = &[
         Gauge,
         "nodenomad_requests_in_flight",
         "Client requests in progress",
-        "at the limit (see LIMITS.md), new requests fail with `busy`; find out which requests are slow",
+        "at the limit (see limits.md), new requests fail with `busy`; find out which requests are slow",
         |scrape, out| out.value(scrape.requests.limiter.in_progress().0),
     ),
     unlabeled(
         Gauge,
         "nodenomad_requests_in_flight_bytes",
         "Total body size of the client requests in progress",
-        "at the limit (see LIMITS.md), new requests fail with `busy`; find out which requests are slow",
+        "at the limit (see limits.md), new requests fail with `busy`; find out which requests are slow",
         |scrape, out| out.value(scrape.requests.limiter.in_progress().1),
     ),
     unlabeled(
@@ -227,7 +227,7 @@ pub(super) const METRICS: &[Metric] = &[
         Gauge,
         "nodenomad_redis_connections",
         "Open connections to the Redis gateway",
-        "at the limit (see LIMITS.md), new connections are rejected",
+        "at the limit (see limits.md), new connections are rejected",
         |scrape, out| out.value(scrape.requests.counts.redis.open()),
     ),
     labeled(

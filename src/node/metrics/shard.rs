@@ -25,7 +25,7 @@ pub(super) const METRICS: &[Metric] = &[
         Gauge,
         ("nodenomad_shard_queue_writes", "shard"),
         "Writes waiting to be batched into a log entry",
-        "at the limit (see LIMITS.md), writes fail with `busy`; the memtable may be full, or the followers \
+        "at the limit (see limits.md), writes fail with `busy`; the memtable may be full, or the followers \
          slow",
         |scrape, out| out.per_shard(scrape, |replica, _| replica.proposer.queue_len()),
     ),
@@ -104,7 +104,7 @@ pub(super) const METRICS: &[Metric] = &[
         Gauge,
         ("nodenomad_shard_repeat_clients", "shard"),
         "Clients tracked by the shard to deduplicate retried writes",
-        "at the limit (see LIMITS.md), the least recently active client is evicted",
+        "at the limit (see limits.md), the least recently active client is evicted",
         |scrape, out| out.per_shard(scrape, |replica, _| replica.store.dedup_size().clients),
     ),
     labeled(

@@ -19,7 +19,7 @@ pub fn rows() -> Vec<Row> {
             ACCESS,
         ),
         (
-            "expiring tokens that a node reports",
+            "internal: expiring tokens that a node reports",
             token_use::REPORTED_MAX.to_string(),
             "those that expire first are reported",
             NO_TEST,
@@ -39,7 +39,7 @@ pub fn rows() -> Vec<Row> {
         ("roles per user", access::ROLES_OF_USER_MAX.to_string(), "rejected", NO_TEST),
         ("length of a user or role name", bytes(access::NAME_MAX_BYTES), "rejected", NO_TEST),
         (
-            "concurrent password checks; queued password checks",
+            "internal: concurrent password checks; queued password checks",
             format!("{}; {}", authentication::CHECKS_MAX, authentication::WAITING_MAX),
             "the client is asked to retry",
             PASSWORDS,

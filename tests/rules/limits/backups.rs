@@ -51,7 +51,7 @@ pub fn rows() -> Vec<Row> {
             "cluster::backup::log::log_restarts_after_its_history_has_expired",
         ),
         (
-            "size of a backup file; length of its name",
+            "internal: size of a backup file; length of its name",
             format!("{}; {}", bytes(location::FILE_MAX_BYTES), bytes(location::NAME_MAX_BYTES)),
             "rejected",
             "backup::location::tests::folder_rejects_invalid_paths_and_oversized_files",
@@ -63,7 +63,7 @@ pub fn rows() -> Vec<Row> {
             "backup::location::tests::listing_size_is_limited",
         ),
         (
-            "time for one file operation at a backup location",
+            "internal: time for one file operation at a backup location",
             duration(location::OPERATION_TIMEOUT),
             "the location is reported as temporarily unavailable",
             "backup::location::tests::write_to_hung_disk_times_out",
@@ -75,21 +75,26 @@ pub fn rows() -> Vec<Row> {
             NO_TEST,
         ),
         (
-            "time for a node to test the location of a new schedule or log",
+            "internal: time for a node to test the location of a new schedule or log",
             duration(backups::PROBE_TIMEOUT),
             "the schedule or log is rejected",
             "cluster::backup::log::a_log_to_an_unresponsive_location_is_refused",
         ),
-        ("queued tests of backup locations", backups::PROBES_MAX.to_string(), "busy error", NO_TEST),
+        (
+            "internal: queued tests of backup locations",
+            backups::PROBES_MAX.to_string(),
+            "busy error",
+            NO_TEST,
+        ),
         ("length of the location of a schedule or log", bytes(backups::TEXT_MAX_BYTES), "rejected", NO_TEST),
         (
-            "keys per checksum request, with which a backup verifies its scan; bytes per such request",
+            "internal: keys per checksum request, with which a backup verifies its scan; bytes per such request",
             format!("{}; {}", store::CHECKSUM_KEYS_MAX, bytes(store::CHECKSUM_MAX_BYTES)),
             "the result is paginated",
             NO_TEST,
         ),
         (
-            "consecutive restarts of a backup at a later timestamp without progress",
+            "internal: consecutive restarts of a backup at a later timestamp without progress",
             create::RESTARTS_WITHOUT_PROGRESS_MAX.to_string(),
             "the backup fails",
             NO_TEST,

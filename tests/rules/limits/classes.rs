@@ -20,7 +20,7 @@ pub fn rows() -> Vec<Row> {
             "model::class::refusals_give_the_reason",
         ),
         (
-            "keys per node that wait for a renewal of their TTL",
+            "internal: keys per node that wait for a renewal of their TTL",
             class_activity::RENEWALS_MAX.to_string(),
             "further keys are renewed by their next read",
             NO_TEST,

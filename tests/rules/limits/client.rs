@@ -9,19 +9,19 @@ use super::{NO_TEST, Row, bytes};
 pub fn rows() -> Vec<Row> {
     vec![
         (
-            "writes in progress per client and shard",
+            "internal: writes in progress per client and shard",
             IN_FLIGHT_MAX.to_string(),
             "further writes wait until their timeout",
             "client::session::writes_in_progress_are_bounded_per_shard",
         ),
         (
-            "requests in progress per client and node",
+            "internal: requests in progress per client and node",
             ServeLimits::for_class(Class::Client).calls_in_flight.to_string(),
             "further requests wait until their timeout; shards and a gateway's callers take turns",
             "client::tests::writes::writes_in_progress_are_bounded",
         ),
         (
-            "pending watch requests per client",
+            "internal: pending watch requests per client",
             PENDING_WATCHES_MAX.to_string(),
             "further watches poll at short intervals instead of waiting on the node",
             "cluster::feed::many_watches_do_not_block_a_clients_other_requests",

@@ -26,13 +26,13 @@ pub fn rows() -> Vec<Row> {
             TRANSACTIONS,
         ),
         (
-            "bytes locked by transactions per shard",
+            "internal: bytes locked by transactions per shard",
             bytes(txn::HELD_MAX_BYTES),
             "busy error; the client retries",
             "model::txn::locked_bytes_are_bounded",
         ),
         (
-            "finished transactions whose status a shard retains",
+            "internal: finished transactions whose status a shard retains",
             txn::ENDED_MAX.to_string(),
             "the oldest by start time is pruned; its status is then reported as unknown",
             "model::txn::horizon_advances_when_too_many_outcomes_are_recorded",
@@ -52,7 +52,7 @@ pub fn rows() -> Vec<Row> {
             "model::dedup::evicted_client_gets_unknown_and_new_client_does_not",
         ),
         (
-            "unacknowledged writes per client ID",
+            "internal: unacknowledged writes per client ID",
             dedup::WINDOW_MAX.to_string(),
             "the oldest write is rejected; the NodeNomad client switches to a new ID",
             "model::dedup::the_window_is_bounded",

@@ -63,7 +63,7 @@ pub fn rows() -> Vec<Row> {
             "graph::cypher::loops_take_bounded_time_and_memory",
         ),
         (
-            "edge rows that are deleted together with their vertex",
+            "internal: edge rows that are deleted together with their vertex",
             DELETION_ROWS.to_string(),
             "the edges disappear at once, and are removed from storage afterwards",
             "cluster::graph::large::a_high_degree_vertex_is_read_extended_and_deleted",

@@ -32,25 +32,25 @@ pub fn rows() -> Vec<Row> {
             "process::history::malformed_queries_are_rejected",
         ),
         (
-            "open alerts per node",
+            "internal: open alerts per node",
             timeline::ALERTS_MAX.to_string(),
             "further problems are not recorded",
             "model::timeline::lasting_problem_becomes_one_alert_with_a_start_and_an_end",
         ),
         (
-            "free disk space that the history leaves unused",
+            "internal: free disk space that the history leaves unused",
             bytes(files::FREE_MIN_BYTES),
             "the history has a gap",
             "node::history::nothing_is_written_to_a_nearly_full_disk",
         ),
         (
-            "history updates waiting for the disk",
+            "internal: history updates waiting for the disk",
             recorder::QUEUE_MAX.to_string(),
             "the history has a gap",
             NO_TEST,
         ),
         (
-            "history queries that a node executes at once",
+            "internal: history queries that a node executes at once",
             READERS_MAX.to_string(),
             "further queries wait",
             NO_TEST,
@@ -62,7 +62,7 @@ pub fn rows() -> Vec<Row> {
             "process::history::setting_history_is_bounded_and_names_the_user",
         ),
         (
-            "backups and restores whose progress is listed",
+            "internal: backups and restores whose progress is listed",
             backup_runs::RUNS_MAX.to_string(),
             "the oldest ended run is dropped; if none has ended, the new run is not listed",
             "model::backup_runs::full_list_drops_only_ended_runs",

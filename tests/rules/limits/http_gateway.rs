@@ -54,13 +54,13 @@ fn connections() -> Vec<Row> {
             "gateway::http::connection::a_stalled_stream_is_reset_and_its_connection_stays_open",
         ),
         (
-            "HTTP/2 uploads that wait for memory: per connection; per node, besides the first of each connection",
+            "internal: HTTP/2 uploads that wait for memory: per connection; per node, besides the first of each connection",
             format!("{}; {}", upload_queue::WAITING_UPLOADS_MAX, upload_queue::NODE_WAITING_UPLOADS_MAX),
             "status 503",
             UPLOADS,
         ),
         (
-            "rest of a refused HTTP/1 request that is read and discarded: size; time; longest pause",
+            "internal: rest of a refused HTTP/1 request that is read and discarded: size; time; longest pause",
             format!(
                 "{}; {}; {}",
                 bytes(connection::LINGER_MAX_BYTES),
@@ -126,7 +126,7 @@ fn requests() -> Vec<Row> {
             "http::collections::refusals_change_nothing_and_name_their_cause",
         ),
         (
-            "part of a plain value that `/v1/browse/key` returns",
+            "internal: part of a plain value that `/v1/browse/key` returns",
             bytes(rest::PREVIEW_MAX_BYTES),
             "the rest is omitted",
             "http::browse::every_kind_of_key_is_listed_and_paged_without_renewal",
@@ -149,7 +149,7 @@ fn requests() -> Vec<Row> {
             "gateway::api::etag::if_match_names_versions_in_any_representation",
         ),
         (
-            "size of a compressed response or gRPC message from the node",
+            "internal: size of a compressed response or gRPC message from the node",
             bytes(gzip::COMPRESSED_MAX_BYTES),
             "it is sent uncompressed",
             NO_TEST,
@@ -166,19 +166,19 @@ fn requests() -> Vec<Row> {
 fn streams() -> Vec<Row> {
     vec![
         (
-            "watched ranges with a feed of their own; feeds; polls of feeds that span shards",
+            "internal: watched ranges with a feed of their own; feeds; polls of feeds that span shards",
             format!("{}; {}; {}", changes::EXACT_FEEDS_MAX, changes::FEEDS_MAX, changes::WIDE_FEED_POLLS_MAX),
             "a new stream shares the feed of its shards, or else of all keys, and waits while one of them has no quorum",
             "http::changes::hundreds_of_distinct_ranges_each_get_only_their_changes",
         ),
         (
-            "changes queued for one stream; for all streams",
+            "internal: changes queued for one stream; for all streams",
             format!("{}; half the budget for gateway execution", bytes(changes::QUEUE_MAX_BYTES)),
             "the stream continues from the history",
             "http::changes::slow_and_resumed_streams_deliver_every_change_once",
         ),
         (
-            "streams that read from the history at a time",
+            "internal: streams that read from the history at a time",
             changes::CATCH_UPS_MAX.to_string(),
             "the others wait",
             "http::changes::more_streams_resume_than_can_read_the_history_at_once",

@@ -41,13 +41,13 @@ pub fn rows() -> Vec<Row> {
             NO_TEST,
         ),
         (
-            "kept keys that a job's status names",
+            "internal: kept keys that a job's status names",
             KEPT_EXAMPLES_MAX.to_string(),
             "`nomad job show ID --kept` lists all",
             NO_TEST,
         ),
         (
-            "kept keys in one response of `/v1/jobs/ID/kept`",
+            "internal: kept keys in one response of `/v1/jobs/ID/kept`",
             KEPT_KEYS_MAX.to_string(),
             "the result is paginated",
             "http::jobs::an_undo_restores_deleted_keys_and_lists_those_written_since",

@@ -21,7 +21,7 @@ pub fn rows() -> Vec<Row> {
         ("uses per join token", token::USES_MAX.to_string(), "rejected", TOKENS),
         ("lifetime of a join token", ms(tokens::TOKEN_MAX_MS), "rejected", TOKENS),
         (
-            "size of each name in a join request; size of its certificate signing request",
+            "internal: size of each name in a join request; size of its certificate signing request",
             format!(
                 "{}; {} to be accepted, {} to be signed",
                 bytes(join::NAME_MAX_BYTES),
@@ -38,7 +38,7 @@ pub fn rows() -> Vec<Row> {
             "cmd::serve::options::list_of_founders_is_bounded",
         ),
         (
-            "addresses that one lookup of `--peers lan` returns",
+            "internal: addresses that one lookup of `--peers lan` returns",
             lan::ADDRESSES_MAX.to_string(),
             "further announcements are ignored",
             NO_TEST,
@@ -55,7 +55,7 @@ pub fn rows() -> Vec<Row> {
             "cmd::serve::peer_command::addresses_are_bounded",
         ),
         (
-            "revoked secrets that cannot be registered again",
+            "internal: revoked secrets that cannot be registered again",
             REVOKED_MAX.to_string(),
             "the oldest is forgotten",
             "model::formation::tests::revocation_ends_both_secrets",

@@ -44,7 +44,7 @@ pub fn rows() -> Vec<Row> {
             "node::meta::controller::scripts::oldest_scripts_are_evicted_first",
         ),
         (
-            "scripts cached per node",
+            "internal: scripts cached per node",
             format!("{}, {}", cache::CACHED_MAX, bytes(cache::CACHED_MAX_BYTES)),
             "the least recently used script is evicted",
             "gateway::redis::script::cache::least_recently_used_script_is_evicted_first",
@@ -68,12 +68,17 @@ pub fn rows() -> Vec<Row> {
             "process::redis::scripts::messages_of_a_script_are_published_on_commit",
         ),
         (
-            "log lines written per script run",
+            "internal: log lines written per script run",
             library::LOG_LINES_MAX.to_string(),
             "further lines are dropped",
             "gateway::lua::tests::exceeding_the_log_line_limit_is_not_an_error",
         ),
-        ("length of a log line", bytes(library::LOG_LINE_MAX_BYTES), "the line is truncated", NO_TEST),
+        (
+            "internal: length of a log line",
+            bytes(library::LOG_LINE_MAX_BYTES),
+            "the line is truncated",
+            NO_TEST,
+        ),
         (
             "nesting depth of tables; repetitions and captures in a pattern",
             format!("{}; {}", value::DEPTH_MAX, pattern::DEPTH_MAX),

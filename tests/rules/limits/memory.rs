@@ -3,7 +3,7 @@
 use nodenomad::model::memory::Budgets;
 use nodenomad::node::store;
 
-use super::{Row, bytes};
+use super::{BACKLOG_FILE, Row, bytes, private_constant};
 
 pub fn rows() -> Vec<Row> {
     const BUSY: &str = "busy error; the client retries";
@@ -30,7 +30,7 @@ pub fn rows() -> Vec<Row> {
             "node::serve::request_limiter::requests_beyond_the_byte_limit_are_refused",
         ),
         (
-            "large native responses that clients have not read yet",
+            "internal: large native responses that clients have not read yet",
             of(|it| it.responses),
             BUSY,
             "node::serve::request_limiter::large_responses_are_counted_until_dropped",
@@ -54,5 +54,11 @@ pub fn rows() -> Vec<Row> {
             STRESS,
         ),
         ("running scripts", of(|it| it.gateway_scripts), "the next script waits", STRESS),
+        (
+            "backlogs (indexes of the old changes that watches have yet to receive)",
+            of(|it| it.change_feeds.min(private_constant(BACKLOG_FILE, "BUDGET_MAX_BYTES"))),
+            "the watch scans its range again",
+            "node::store::backlog::pages_have_every_change_once_and_in_order_within_the_budget",
+        ),
     ]
 }

@@ -20,13 +20,13 @@ pub fn rows() -> Vec<Row> {
             "model::job::plan::invalid_or_outdated_plans_are_rejected",
         ),
         (
-            "concurrent automatic jobs on user shards",
+            "internal: concurrent automatic jobs on user shards",
             placement::JOBS_MAX.to_string(),
             "further jobs wait",
             NO_TEST,
         ),
         (
-            "concurrent automatic jobs that copy to the same node",
+            "internal: concurrent automatic jobs that copy to the same node",
             placement::JOBS_PER_NODE_MAX.to_string(),
             "further jobs wait",
             "model::placement::running_jobs_count_toward_the_limits",

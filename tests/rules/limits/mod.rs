@@ -1,6 +1,6 @@
-//! Generates `LIMITS.md`, the table of the limits of a node and of the command line. The values come from the
-//! constants themselves, and each row names the test that reaches the limit, if there is one. Each section of
-//! the page has its own module.
+//! Generates `docs/reference/limits.md`, the table of the limits of a node and of the command line. The values
+//! come from the constants themselves. Each section of the page has its own module, where each row also names the
+//! test that reaches the limit, if there is one.
 //!
 //! Run `NODENOMAD_TEST_WRITE=1 cargo test --test rules limits` to regenerate the file.
 
@@ -35,15 +35,15 @@ mod command_line;
 use std::path::Path;
 use std::time::Duration;
 
-const FILE: &str = "LIMITS.md";
+const FILE: &str = "docs/reference/limits.md";
+const BACKLOG_FILE: &str = "src/node/store/backlog.rs";
 
 const HEAD: &str = "\
 # Limits
 
-NodeNomad checks all external input against a limit before it stores or decodes the input, and reports when a limit is
-exceeded. This page lists the limits. They are constants unless a row names a setting (see `nomad config ls`). A test generates
-the tables from those constants, and each row names the test that reaches the limit (in `tests/`, or in the named module),
-or says \"no test\". Where a row lists several limits separated by semicolons, the values are in the same order.
+Limits are constants, unless a row names a [setting](settings.md) or an option. Where a row lists several limits
+separated by semicolons, the values are in the same order. This page is generated from
+[`tests/rules/limits`](../../tests/rules/limits), which also lists the bounds of internal queues, caches and protocols.
 ";
 
 /// What is limited, the limit, what happens when it is exceeded, and the test that reaches it.
@@ -51,6 +51,19 @@ type Row = (&'static str, String, &'static str, &'static str);
 
 /// Replaces the name of the test in a row whose limit no test reaches.
 const NO_TEST: &str = "no test";
+
+/// Starts the description of a bound that applications need not plan for. The page omits such a row.
+const INTERNAL: &str = "internal: ";
+
+/// Reads a constant that its crate does not export. Its value has one decimal number, or the form `N << M`.
+fn private_constant(file: &str, name: &str) -> u64 {
+    let source = std::fs::read_to_string(root().join(file)).unwrap();
+    let line = source.lines().find(|line| line.starts_with(&format!("const {name}:"))).expect(name);
+    let value = line.split_once(" = ").unwrap().1.trim_start_matches("Duration::from_secs(");
+    let numbers =
+        value.trim_end_matches([')', ';']).split(" << ").map(|text| text.parse::<u64>().expect(line));
+    numbers.reduce(|number, shift| number << shift).unwrap()
+}
 
 fn bytes(bytes: impl TryInto<u64>) -> String {
     let bytes = bytes.try_into().unwrap_or(u64::MAX);
@@ -107,12 +120,13 @@ fn table() -> Vec<(&'static str, Vec<Row>)> {
 
 fn page() -> String {
     let mut page = HEAD.to_owned();
-    for (title, rows) in table() {
-        page +=
-            &format!("\n## {title}\n\n| limit | maximum | when exceeded | tested by |\n|---|---|---|---|\n");
-        for (what, bound, when_exceeded, test) in rows {
-            let test = if test == NO_TEST { test.to_owned() } else { format!("`{test}`") };
-            page += &format!("| {what} | {bound} | {when_exceeded} | {test} |\n");
+    for (title, mut rows) in table() {
+        rows.retain(|(what, ..)| !what.starts_with(INTERNAL));
+        if !rows.is_empty() {
+            page += &format!("\n## {title}\n\n| limit | maximum | when exceeded |\n|---|---|---|\n");
+        }
+        for (what, bound, when_exceeded, _) in rows {
+            page += &format!("| {what} | {bound} | {when_exceeded} |\n");
         }
     }
     page

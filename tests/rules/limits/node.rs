@@ -4,7 +4,7 @@ use nodenomad::node::raft::group::QUORUM_TIMEOUT;
 use nodenomad::node::serve::{self, request_limiter};
 use nodenomad::node::{clock, failover, replica, stall, store, txn, wal};
 
-use super::{NO_TEST, Row, bytes, duration, ms};
+use super::{BACKLOG_FILE, NO_TEST, Row, bytes, duration, ms, private_constant};
 
 pub fn rows() -> Vec<Row> {
     const BUSY: &str = "busy error; the client retries";
@@ -20,55 +20,55 @@ pub fn rows() -> Vec<Row> {
         ("queued writes per shard", replica::PROPOSAL_QUEUE_MAX.to_string(), BUSY, SHARD),
         ("queued reads per shard", replica::READERS_MAX.to_string(), BUSY, SHARD),
         (
-            "requests waiting for a shard's leader to be known",
+            "internal: requests waiting for a shard's leader to be known",
             replica::LEADER_WAITERS_MAX.to_string(),
             REDIRECTED,
             "cluster::access::requests_waiting_for_a_leader_are_bounded",
         ),
         (
-            "requests waiting for the successor of a failed leader",
+            "internal: requests waiting for the successor of a failed leader",
             failover::WAITERS_MAX.to_string(),
             "refused; the client tries another voter",
             NO_TEST,
         ),
         (
-            "requests waiting for keys that are moving to another shard",
+            "internal: requests waiting for keys that are moving to another shard",
             serve::RANGE_MOVE_WAITERS_MAX.to_string(),
             REDIRECTED,
             "cluster::split::requests_wait_for_a_child_replica_that_is_being_created",
         ),
         (
-            "pending watch requests per node",
+            "internal: pending watch requests per node",
             serve::WATCHERS_MAX.to_string(),
             "the request returns immediately; the client polls again shortly afterwards",
             "cluster::feed::watch_delivers_changes_when_all_wait_slots_are_taken",
         ),
         (
-            "bytes of recent changes that a shard buffers for watchers",
+            "internal: bytes of recent changes that a shard buffers for watchers",
             bytes(store::CHANGE_CACHE_MAX_BYTES),
             "older changes are read from history, as far back as it is retained",
             "node::store::tests::feeds::listener_behind_the_cache_misses_no_change",
         ),
         (
-            "bytes of a node's schedule of hashes with expiring fields",
+            "internal: bytes of a node's schedule of hashes with expiring fields",
             bytes(store::EXPIRING_HASHES_MAX_BYTES),
             "the hashes that are due last wait for their next access or the page scan; readers still hide expired fields",
             "node::store::expiring_hashes::a_full_schedule_keeps_the_earliest_hashes",
         ),
         (
-            "bytes of the write-ahead log waiting to be written to disk",
+            "internal: bytes of the write-ahead log waiting to be written to disk",
             bytes(wal::BACKLOG_MAX_BYTES),
             "further appends wait",
             "node::wal::stalled_log_bounds_its_backlog_and_resumes",
         ),
         (
-            "node starts on a disk that other programs fill completely each time",
+            "internal: node starts on a disk that other programs fill completely each time",
             wal::STARTS_WITHOUT_SPACE.to_string(),
             "the node refuses to start until space is freed; no data is lost",
             "node::wal::tests::ballast::log_opens_with_no_free_space",
         ),
         (
-            "time for which a running leader is not acknowledged by a quorum",
+            "internal: time for which a running leader is not acknowledged by a quorum",
             duration(QUORUM_TIMEOUT),
             "the leader sends nothing for the same period, so that another replica can be elected",
             "node::replication::raft::group::quorum::leader_without_quorum_is_silent_for_a_while",
@@ -86,7 +86,7 @@ pub fn rows() -> Vec<Row> {
             "cluster::access::request_timeout_is_capped",
         ),
         (
-            "total size of the transactions that a node is committing",
+            "internal: total size of the transactions that a node is committing",
             bytes(txn::IN_PROGRESS_MAX_KIB << 10),
             BUSY,
             NO_TEST,
@@ -96,6 +96,17 @@ pub fn rows() -> Vec<Row> {
             ms(clock::AHEAD_MAX_MS),
             "the node gives up all leaderships",
             "node::meta::reports::fitness::stopping_full_or_clock_skewed_node_is_unfit_to_lead",
+        ),
+        (
+            "backlogs of watches; idle time of one; size of one that is built during another scan",
+            format!(
+                "{}; {} s; {}",
+                private_constant(BACKLOG_FILE, "BACKLOGS_MAX"),
+                private_constant(BACKLOG_FILE, "IDLE_TIMEOUT"),
+                bytes(private_constant(BACKLOG_FILE, "CONCURRENT_SCAN_BYTES"))
+            ),
+            "the watch scans its range again",
+            NO_TEST,
         ),
     ]
 }

@@ -13,19 +13,19 @@ pub fn rows() -> Vec<Row> {
             "http::operator::wrong_requests_get_exact_statuses",
         ),
         (
-            "versions of the shard table that a node keeps for `/v1/monitor` cursors",
+            "internal: versions of the shard table that a node keeps for `/v1/monitor` cursors",
             VERSIONS_MAX.to_string(),
             "an older cursor gets the whole table",
             "gateway::operator::cursor::only_changed_rows_remain_until_the_version_is_evicted",
         ),
         (
-            "age of the samples and events in `/v1/monitor`; number of its ended migrations",
+            "internal: age of the samples and events in `/v1/monitor`; number of its ended migrations",
             format!("{}; {ENDED_MIGRATIONS_MAX}", ms(RECENT_MS)),
             "older ones are in `/v1/history`, `/v1/events` and `/v1/migrations`",
             NO_TEST,
         ),
         (
-            "new passwords that a node hashes at a time",
+            "internal: new passwords that a node hashes at a time",
             PASSWORD_HASHES_MAX.to_string(),
             "requests wait",
             NO_TEST,

@@ -50,7 +50,7 @@ pub fn rows() -> Vec<Row> {
             NO_TEST,
         ),
         (
-            "matching entries of an index",
+            "internal: matching entries of an index",
             INDEX_ENTRIES_MAX.to_string(),
             "the query scans its prefix instead",
             NO_TEST,

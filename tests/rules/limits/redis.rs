@@ -21,7 +21,7 @@ pub fn rows() -> Vec<Row> {
     const TLS_HANDSHAKES: &str = "gateway::tls::one_address_cannot_take_all_handshake_permits";
     vec![
         (
-            "TLS handshakes in progress; the same per IP address",
+            "internal: TLS handshakes in progress; the same per IP address",
             format!("{}; {}", tls::HANDSHAKES_MAX, tls::HANDSHAKES_PER_ADDRESS_MAX),
             "further handshakes wait",
             TLS_HANDSHAKES,
@@ -36,7 +36,7 @@ pub fn rows() -> Vec<Row> {
             "process::redis::tools::connections_beyond_the_limit_are_refused_with_an_error",
         ),
         (
-            "arguments per command before authentication; size of one such argument",
+            "internal: arguments per command before authentication; size of one such argument",
             format!(
                 "{} arguments; {}",
                 request::UNAUTHENTICATED_ARGS_MAX,
@@ -69,7 +69,7 @@ pub fn rows() -> Vec<Row> {
             "gateway::memory::growing_requests_do_not_deadlock",
         ),
         (
-            "size of an inline command",
+            "internal: size of an inline command",
             bytes(request::LINE_MAX_BYTES),
             "the connection is closed with the same error as in Redis",
             REQUEST,
@@ -105,37 +105,37 @@ pub fn rows() -> Vec<Row> {
             "node::pubsub::subscribers::patterns_on_one_node_are_bounded",
         ),
         (
-            "time for which other nodes wait for a node's turn on a contended key; keys for which a node arbitrates",
+            "internal: time for which other nodes wait for a node's turn on a contended key; keys for which a node arbitrates",
             format!("{}; {}", duration(pubsub::TURN_MAX), pubsub::TURN_KEYS_MAX),
             "the nodes compete without turns, and retry after conflicts",
             "node::pubsub::turns::turns_on_too_many_keys_are_granted_without_a_queue",
         ),
         (
-            "arguments of a batch that is forwarded to the shard's leader; its replies",
+            "internal: arguments of a batch that is forwarded to the shard's leader; its replies",
             format!("{}; {}", bytes(forwarding::ARGUMENTS_MAX_BYTES), bytes(forwarding::REPLIES_MAX_BYTES)),
             "a command that exceeds its share runs on the node that received it",
             "cluster::redis_forwarding::forwarded_commands_reply_like_local_ones",
         ),
         (
-            "forwarded batches in progress per node; time for which the leader waits for a node to confirm one",
+            "internal: forwarded batches in progress per node; time for which the leader waits for a node to confirm one",
             format!("{}; {}", forwarding::BATCHES_MAX, duration(forwarding::CONFIRM_TIMEOUT)),
             "further batches wait; each node runs its commands itself",
             "cluster::redis_forwarding::an_origin_that_confirms_too_late_runs_its_commands_itself",
         ),
         (
-            "blocked clients that one commit serves; the size of their arguments or replies",
+            "internal: blocked clients that one commit serves; the size of their arguments or replies",
             format!("{}; {}", round::ROUND_CLIENTS, bytes(round::ROUND_BYTES)),
             "the next commit serves the others",
             "process::redis::blocked_clients::many_blocked_clients_share_a_commit_and_keep_their_order",
         ),
         (
-            "time for which a node leaves elements to an older blocked client of an unresponsive node",
+            "internal: time for which a node leaves elements to an older blocked client of an unresponsive node",
             duration(remote_waiters::YIELD_TIMEOUT),
             "the node serves its own clients",
             "process::redis::blocked_clients::the_clients_of_all_nodes_get_their_share",
         ),
         (
-            "time after a push for which a connection's next command waits for blocked clients; keys that it waits for",
+            "internal: time after a push for which a connection's next command waits for blocked clients; keys that it waits for",
             format!(
                 "{}; {}",
                 duration(redis::txn::wait_queue::catch_up::CATCH_UP_TIMEOUT),
@@ -185,7 +185,7 @@ pub fn rows() -> Vec<Row> {
             "gateway::redis::collections::reply_budget::large_stream_entries_are_returned_in_parts",
         ),
         (
-            "pages that a trim or range removal changes in place",
+            "internal: pages that a trim or range removal changes in place",
             range_removal::IN_PLACE_MAX.to_string(),
             "the remaining entries are copied instead",
             "process::redis_types::large::long_removals_from_lists_and_streams_leave_the_right_entries",
@@ -221,7 +221,7 @@ pub fn rows() -> Vec<Row> {
             NO_TEST,
         ),
         (
-            "duration of a TLS handshake",
+            "internal: duration of a TLS handshake",
             duration(tls::HANDSHAKE_TIMEOUT),
             "the connection is closed",
             NO_TEST,
@@ -233,7 +233,7 @@ pub fn rows() -> Vec<Row> {
             NO_TEST,
         ),
         (
-            "time for which a large command stops arriving",
+            "internal: time for which a large command stops arriving",
             duration(redis::STALLED_INPUT_TIMEOUT),
             "the connection is closed",
             NO_TEST,
@@ -245,7 +245,7 @@ pub fn rows() -> Vec<Row> {
             "gateway::mailbox::an_overflow_closes_the_connection_and_nothing_follows_the_gap",
         ),
         (
-            "keyspace events that a node has not relayed yet",
+            "internal: keyspace events that a node has not relayed yet",
             bytes(publisher::QUEUED_MAX_BYTES),
             "the subscribers' connections are closed",
             "process::redis::notifications::a_blocked_pop_has_events_and_lost_events_close_the_subscribers",
@@ -257,7 +257,7 @@ pub fn rows() -> Vec<Row> {
             "process::redis::tracking::tracked_keys_and_prefixes_are_bounded",
         ),
         (
-            "length of a `MONITOR` line",
+            "internal: length of a `MONITOR` line",
             bytes(monitors::LINE_MAX_BYTES),
             "the line is cut off",
             "gateway::redis::connection::monitors::arguments_are_escaped_and_long_lines_are_cut_off",
@@ -269,13 +269,13 @@ pub fn rows() -> Vec<Row> {
             "process::redis::server_commands::monitor_and_slow_log_show_no_credentials_and_no_commands_of_other_users",
         ),
         (
-            "keys that `nomad redis import` names as left out, or as different",
+            "internal: keys that `nomad redis import` names as left out, or as different",
             redis::import::NAMED_KEYS_MAX.to_string(),
             "further keys are only counted",
             NO_TEST,
         ),
         (
-            "time for a client to accept pending replies",
+            "internal: time for a client to accept pending replies",
             duration(redis::WRITE_TIMEOUT),
             "the connection is closed",
             NO_TEST,

@@ -7,7 +7,7 @@ use nodenomad::node::raft::snapshot;
 use nodenomad::node::{request_origins, shards, store};
 use nodenomad_model::recovery;
 
-use super::{NO_TEST, Row, bytes, ms};
+use super::{NO_TEST, Row, bytes, ms, private_constant};
 
 pub fn rows() -> Vec<Row> {
     vec![
@@ -24,25 +24,25 @@ pub fn rows() -> Vec<Row> {
             NO_TEST,
         ),
         (
-            "rows and history of a B-tree replica whose file is compacted",
+            "internal: rows and history of a B-tree replica whose file is compacted",
             bytes(store::COMPACTION_MAX_BYTES),
             "the file does not shrink, but its free space is reused",
             "node::store::legacy::compaction_policy::only_a_large_share_of_many_wasted_bytes_causes_a_compaction",
         ),
         (
-            "pairs of shard and region whose requests a node counts",
+            "internal: pairs of shard and region whose requests a node counts",
             request_origins::ORIGINS_MAX.to_string(),
             "further requests do not attract leaders",
             "node::request_origins::number_of_origins_is_bounded",
         ),
         (
-            "hot shards in capacity advice, and hot keys of each",
+            "internal: hot shards in capacity advice, and hot keys of each",
             capacity::HOT_MAX.to_string(),
             "only the hottest are named",
             "model::capacity::hot_keys_are_the_few_with_a_large_share",
         ),
         (
-            "findings of damage that a node keeps",
+            "internal: findings of damage that a node keeps",
             shards::DAMAGE_EVENTS_MAX.to_string(),
             "the oldest is dropped",
             "node::replication::damage::events_are_bounded_survive_a_restart_and_expire",
@@ -60,7 +60,7 @@ pub fn rows() -> Vec<Row> {
             "node::replication::raft::snapshot::transfer_that_differs_from_the_offer_is_rejected",
         ),
         (
-            "size of a snapshot's manifest, with the deduplication table and the locks",
+            "internal: size of a snapshot's manifest, with the deduplication table and the locks",
             bytes(snapshot::runs::MANIFEST_MAX_BYTES),
             "the receiving node rejects the snapshot",
             "node::replication::raft::snapshot::runs_that_differ_from_the_offer_are_rejected",
@@ -72,10 +72,16 @@ pub fn rows() -> Vec<Row> {
             "model::job::merge::freeze_waits_until_all_replicas_are_clean",
         ),
         (
-            "time for which a merge freezes a shard",
+            "internal: time for which a merge freezes a shard",
             ms(merge::FROZEN_MAX_MS),
             "the merge is aborted",
             "model::job::merge::merge_aborts_when_frozen_too_long",
+        ),
+        (
+            "history of one key in a shard that is merged",
+            bytes(private_constant("src/node/store/merge.rs", "KEY_HISTORY_MAX_BYTES")),
+            "the merge cannot finish until the old versions expire",
+            "node::store::tests::read_costs::a_long_history_of_large_values_is_read_only_as_far_as_needed",
         ),
     ]
 }

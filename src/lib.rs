@@ -168,7 +168,7 @@ pub mod gateway {
     pub use nodenomad_redis as redis;
 }
 
-/// Compiles the README's code examples as doctests.
+/// Compiles the manual's example of a transaction as a doctest.
 #[cfg(doctest)]
-#[doc = include_str!("../README.md")]
-struct Readme;
+#[doc = include_str!("../docs/transactions.md")]
+struct TransactionsPage;

@@ -66,55 +66,23 @@ async fn every_screen_at_every_size() {
     }
 }
 
-const MONITOR_HEAD: &str = "# The monitor\n\n`nomad top` shows the state of the whole cluster and refreshes it once per second \
-     (`--every`). It queries only the leader of\nthe meta shard, which already receives reports from all \
-     nodes, so monitoring adds almost no load. While no leader has a\nquorum, it shows what each member reports \
-     about itself, and `--once` exits with 3. The monitor changes nothing\nunless you start it with \
-     `--allow-changes`.\n\n- Press `1` to `6` to choose a screen, and the arrow keys or `j` and `k` to \
-     select a row. `enter` shows details and `esc` goes back. You can also use the mouse.\n- `/` filters \
-     rows, `s` and `S` sort them, `space` freezes the display, `?` lists all keys, and `q` quits.\n- With \
-     `--allow-changes`, `p` pauses a migration, `r` resumes it, `x` cancels it, and `u` undoes it. Each \
-     asks for confirmation.\n- `y` copies a `nomad` command for the selected row to your clipboard.\n- \
-     `nomad top --once` prints a screen as text and exits. `--screen shards` starts on that screen. \
-     `--ascii` uses only ASCII characters.\n\nEvery state has a symbol as well as a colour: `●` healthy, \
-     `▶` in progress, `▲` needs attention, `✖` failed.\n\n\
-     The Nodes screen shows the [links](health.md#links) from each node, one row per node. A cell has the round trip in ms,\n\
-     `▲ 3%` for lost heartbeats, `✖ down`, or `?` if the node has not reported the link. Nodes that share no shard may show\n\
-     only `up`. If the matrix does not fit, it keeps the nodes with the most faulty links. `e` enlarges it.\n";
-
 /// Checks that the screens in the documentation are current. `NODENOMAD_TEST_WRITE=1` regenerates them.
 #[tokio::test(start_paused = true)]
 async fn screens_in_the_documentation_are_current() {
     let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let (readme, monitor) = (root.join("README.md"), root.join("docs/monitor.md"));
-    let page = Screen::ALL.into_iter().enumerate().fold(MONITOR_HEAD.to_owned(), |page, (n, screen)| {
+    for (page, screen_key) in [("README.md", "1"), ("docs/monitor.md", "4")] {
         let mut app = populated_app(false);
-        press(&mut app, &(n + 1).to_string());
-        format!(
-            "{page}\n## {}. {}\n\n```text\n{}\n```\n",
-            n + 1,
-            screen.name(),
-            frame(&app, (100, 30)).trim_end()
-        )
-    });
-
-    let current = std::fs::read_to_string(&readme).unwrap();
-    let (before, rest) = current.split_once("```text\nnomad top").expect("the README shows the monitor");
-    let (_, after) = rest.split_once("\n```\n").expect("the picture ends");
-    let overview = frame(&populated_app(false), (80, 24));
-    let fresh = format!("{before}```text\n{}\n```\n{after}", overview.trim_end());
-
-    if std::env::var_os("NODENOMAD_TEST_WRITE").is_some() {
-        std::fs::write(&readme, &fresh).unwrap();
-        std::fs::write(&monitor, &page).unwrap();
-        return;
+        press(&mut app, screen_key);
+        let current = std::fs::read_to_string(root.join(page)).unwrap();
+        let (before, rest) = current.split_once("```text\nnomad top").expect("the page shows the monitor");
+        let (_, after) = rest.split_once("\n```\n").expect("the block ends");
+        let fresh = format!("{before}```text\n{}\n```\n{after}", frame(&app, (80, 24)).trim_end());
+        if std::env::var_os("NODENOMAD_TEST_WRITE").is_some() {
+            std::fs::write(root.join(page), &fresh).unwrap();
+        } else {
+            assert!(fresh == current, "{page} is out of date; refresh with NODENOMAD_TEST_WRITE=1");
+        }
     }
-    let refresh = "refresh with NODENOMAD_TEST_WRITE=1";
-    assert!(fresh == current, "the overview in README.md is out of date; {refresh}");
-    assert!(
-        page == std::fs::read_to_string(&monitor).unwrap_or_default(),
-        "docs/monitor.md is out of date; {refresh}"
-    );
 }
 
 #[tokio::test(start_paused = true)]

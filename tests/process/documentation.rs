@@ -1,7 +1,7 @@
 //! Runs the examples of the manual.
 //!
-//! Each page with a plan in `documentation/` is one test, with its own cluster; [`plan`] describes the format. The README
-//! and the page on moving shards share a cluster of four nodes, because their examples depend on where the replicas are.
+//! Each page with a plan in `documentation/` is one test, with its own cluster; [`plan`] describes the format. The README,
+//! the benchmarks and the page on moving shards share four nodes, because their examples must be adapted to the cluster.
 
 mod page;
 mod plan;
@@ -35,7 +35,7 @@ planned_pages! {
     tutorial upgrading views watching
 }
 
-const SHARED_CLUSTER_PAGES: [&str; 2] = ["README.md", "docs/moving-shards.md"];
+const SHARED_CLUSTER_PAGES: [&str; 3] = ["README.md", "docs/reference/terminal.md", "docs/moving-shards.md"];
 
 /// The pages with commands that this module does not run, and why.
 const OTHER_PAGES: [(&str, &str); 15] = [
@@ -215,12 +215,14 @@ fn run_in_shell(cluster: &Cluster, line: &str) -> Output {
 }
 
 /// Adapts a command to this cluster, whose replica placement and migration IDs differ from the
-/// documentation's. Also shortens benchmarks.
+/// documentation's. Also shortens benchmarks, and runs the monitor without a terminal.
 async fn adapt(cluster: &Cluster, client: &Client, command: &str) -> String {
     let mut args: Vec<String> = command.split(' ').map(str::to_owned).collect();
     if command.starts_with("nomad bench") {
         set_option(&mut args, "--keys", "1000");
         set_option(&mut args, "--seconds", "1");
+    } else if command == "nomad top" {
+        args.push("--once".to_owned());
     } else if command.starts_with("nomad migrate undo") {
         let all = succeeds(cluster, "migrate ls -o raw");
         args[3] = all.text().lines().last().unwrap().to_owned();

@@ -2,6 +2,7 @@
 //! source and committed.
 
 mod cli_reference;
+mod commands_page;
 mod house_rules;
 mod limits;
 mod links;

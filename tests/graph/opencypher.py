@@ -1,7 +1,7 @@
 """Runs the read scenarios of the openCypher Technology Compatibility Kit, and classifies each.
 
 - right: the result is the expected one. A scenario that expects an error passes with an error of any kind.
-- documented difference: the scenario depends on a rule in which docs/graphs.md differs from Neo4j.
+- documented difference: the scenario depends on a difference from Neo4j in docs/reference/query-languages.md.
 - refused: the node names a part of the query as not supported.
 - skipped: the setup is more than constant CREATE statements.
 - wrong: anything else. The script prints these scenarios, and then fails.

@@ -53,6 +53,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// A cache of the plain values under one prefix. Clones share the entries, and dropping the last clone ends the
 /// subscription.
+///
+/// The cache confirms its staleness bound four times per bound, with two requests for each shard of the prefix. It measures
+/// the bound with the monotonic clock, so it can serve old values for up to one bound after the machine was suspended.
 #[derive(Clone)]
 pub struct Cache {
     shared: Arc<Shared>,

@@ -2,7 +2,8 @@
 //! token.
 //!
 //! The client library queues for the lock and renews it; [`nodenomad_model::lock`] describes how. This module ties the
-//! lifetime of the command to the lock.
+//! lifetime of the command to the lock. The command receives forwarded signals, and inherits `-c` and `-e` through its
+//! environment.
 //!
 //! Guarantees: by the cluster's clock, the lock never has two holders at once. If renewal fails or another
 //! holder has taken the lock, the command is stopped before the lease expires: it gets SIGTERM after two

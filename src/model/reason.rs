@@ -393,9 +393,9 @@ mod tests {
 
     #[test]
     fn the_manual_lists_every_reason() {
-        let page = include_str!("../../docs/errors.md");
+        let page = include_str!("../../docs/reference/errors.md");
         for (.., name) in snapshot() {
-            assert!(page.contains(&format!("\n| `{name}` |")), "add {name} to docs/errors.md");
+            assert!(page.contains(&format!("\n| `{name}` |")), "add {name} to docs/reference/errors.md");
         }
     }
 

@@ -1,5 +1,5 @@
-//! Generates the table of missing commands in `docs/redis.md`, by comparing the gateway's commands with those of Redis
-//! 7.4 in `redis_commands.txt`.
+//! Generates the table of missing commands in `docs/reference/redis.md`, by comparing the gateway's commands with those
+//! of Redis 7.4 in `redis_commands.txt`.
 //!
 //! Run `NODENOMAD_TEST_WRITE=1 cargo test --test rules redis_commands` to regenerate the table.
 
@@ -7,7 +7,7 @@ use std::path::Path;
 
 use nodenomad::gateway::redis::commands::catalog;
 
-const FILE: &str = "docs/redis.md";
+const FILE: &str = "docs/reference/redis.md";
 const TABLE_HEAD: &str = "| group | missing commands |\n|---|---|\n";
 const REDIS_COMMANDS: &str = include_str!("redis_commands.txt");
 /// The command table has no subcommands, but the source of `COMMAND DOCS` has a line for each.

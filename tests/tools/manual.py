@@ -6,6 +6,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 HTTP_PAGE = ROOT / "docs/http.md"
+HTTP_REFERENCE = ROOT / "docs/reference/http.md"
 
 
 def pages() -> list[Path]:

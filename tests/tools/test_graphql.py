@@ -80,7 +80,7 @@ def test_the_client_understands_errors(social: SyncClientSession) -> None:
 
 
 def test_the_examples_of_the_manual_run(cluster: Cluster, social: SyncClientSession) -> None:
-    graph, rows = manual.code_blocks(manual.ROOT / "docs/graphql.md", "graphql")
+    graph, rows = manual.code_blocks(manual.HTTP_REFERENCE, "graphql")
     (alice,) = social.execute(GraphQLRequest(graph, variable_values={"name": "Alice"}))["allPerson"]["nodes"]
     assert alice["knows"]["edges"][0] == {"properties": {"since": 44}, "node": {"name": "P44"}}
     assert alice["knowsIn"] == {"totalCount": 0}

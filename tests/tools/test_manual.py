@@ -117,7 +117,7 @@ def test_the_change_stream_starts_settled_and_ends(transcript: Transcript) -> No
 
 
 def test_the_table_lists_exactly_the_codes_of_the_api(cluster: Cluster) -> None:
-    table = manual.HTTP_PAGE.read_text(encoding="utf-8").split("| `code` |")[1].split("\n\n")[0]
+    table = manual.HTTP_REFERENCE.read_text(encoding="utf-8").split("| `code` |")[1].split("\n\n")[0]
     listed = [code for row in table.splitlines()[2:] for code in re.findall(r"`(\w+)`", row.split("|")[1])]
     described = cluster.http.request("GET", "/openapi.json").json()["components"]["schemas"]["Code"]["enum"]
     assert sorted(listed) == sorted(described)

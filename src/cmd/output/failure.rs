@@ -336,7 +336,8 @@ mod tests {
          possibly a [reason](#reasons).\nThe table lists the errors that a cluster or the network can cause, each with a\ntypical cause.\n\n| \
          code | error | because | try |\n|---|---|---|---|\n";
 
-    /// Checks that the first table of `docs/errors.md` is up to date. Regenerates it if `NODENOMAD_TEST_WRITE=1` is set.
+    /// Checks that the first table of `docs/reference/errors.md` is up to date. Regenerates it if
+    /// `NODENOMAD_TEST_WRITE=1` is set.
     #[test]
     fn error_documentation_is_up_to_date() {
         let errors = typical_errors();
@@ -348,14 +349,17 @@ mod tests {
             let (because, hint) = (failure.because[1..].join(": "), failure.hint);
             format!("| {} | {} | {because} | {hint} |\n", failure.exit.code(), failure.because[0])
         });
-        let file = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/errors.md");
+        let file = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/errors.md");
         let old = std::fs::read_to_string(&file).unwrap();
         let page = HEAD.to_owned() + &rows.collect::<String>() + &old[old.find("\n## Reasons").unwrap()..];
         if std::env::var_os("NODENOMAD_TEST_WRITE").is_some() {
             std::fs::write(&file, &page).unwrap();
         }
         let actual = std::fs::read_to_string(&file).unwrap_or_default();
-        assert!(actual == page, "docs/errors.md is out of date; regenerate it with NODENOMAD_TEST_WRITE=1");
+        assert!(
+            actual == page,
+            "docs/reference/errors.md is out of date; regenerate it with NODENOMAD_TEST_WRITE=1"
+        );
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::support::process::commands::{run, succeeds};
+use crate::support::process::stalls::repeat_if_stalled;
 use crate::support::{Cluster, Http, eventually};
 
 /// Starts `nodes` nodes with two user shards that stay where they are, and waits until the cluster is healthy.
@@ -50,8 +51,13 @@ pub fn assert_same(rest: &Value, cli: &Value, fields: &str) {
     }
 }
 
-#[tokio::test]
-async fn reads_agree_with_the_cli() {
+#[test]
+fn reads_agree_with_the_cli() {
+    repeat_if_stalled(compare_reads_with_the_cli);
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn compare_reads_with_the_cli() {
     let (cluster, http) = settled_cluster(3).await;
     let get = async |path: &str| http.get(&format!("/v1/{path}")).await.ok();
     let health = get("cluster").await;

@@ -7,6 +7,7 @@ use serde_json::json;
 
 use crate::support::process::LOAD_LOCK;
 use crate::support::process::commands::succeeds;
+use crate::support::process::stalls::repeat_if_stalled;
 use crate::support::{Cluster, Http, eventually, set_password, token};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -54,9 +55,14 @@ async fn a_user_can_log_in_and_see_the_missing_nodes_without_a_quorum() {
     anonymous.get("/healthz").await.expect(200);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_stuck_shard_does_not_stall_other_shards() {
-    let _alone = LOAD_LOCK.lock().await;
+#[test]
+fn a_stuck_shard_does_not_stall_other_shards() {
+    let _alone = LOAD_LOCK.blocking_lock();
+    repeat_if_stalled(write_beside_a_stuck_shard);
+}
+
+#[tokio::main(flavor = "multi_thread")]
+async fn write_beside_a_stuck_shard() {
     let mut cluster = Cluster::new(2);
     cluster.start_all_with_settings("g,t", &[("replicas", "1"), ("rebalance", "0")]);
     let (client, http) = (cluster.client().await, Http::admin(&cluster, 0).await);

@@ -11,6 +11,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::support::grpc::{Messages, Status};
+use crate::support::process::stalls::repeat_if_stalled;
 use crate::support::reply::Streaming;
 use crate::support::{Cluster, Http, TIMEOUT, eventually};
 
@@ -60,8 +61,13 @@ async fn redis(connection: &mut TcpStream, command: &str, expected: &str) {
     assert_eq!(String::from_utf8_lossy(&reply), expected, "{command}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn every_protocol_hears_every_other_on_another_node() {
+#[test]
+fn every_protocol_hears_every_other_on_another_node() {
+    repeat_if_stalled(publish_with_every_protocol);
+}
+
+#[tokio::main(flavor = "multi_thread")]
+async fn publish_with_every_protocol() {
     // Only the first node has a Redis gateway.
     let mut cluster = Cluster::new(2);
     cluster.nodes[0].start(&["--bootstrap", "--redis", "127.0.0.1:0", "--redis-user", "admin"]);

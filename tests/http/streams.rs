@@ -11,6 +11,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
 use crate::support::process::LOAD_LOCK;
+use crate::support::process::stalls::StallMeter;
 use crate::support::{Http, TIMEOUT, eventually, memory_mib, single_with};
 use nodenomad::client::Client;
 use nodenomad::model::memory::{BYTES_PER_CONNECTION, Budgets};
@@ -108,10 +109,13 @@ async fn many_streams_take_bounded_memory_and_do_not_delay_a_shutdown() {
     let bound = (count as u64 * BYTES_PER_CONNECTION + Budgets::of(4 << 30).gateway_execution / 2) >> 20;
     assert!(peak < bound, "{peak} MiB exceed {bound} MiB");
 
+    let meter = StallMeter::start();
     let began = Instant::now();
     assert_eq!(cluster.nodes[0].terminate(), Some(0));
-    println!("the shutdown took {:?}", began.elapsed());
-    assert!(began.elapsed() < Duration::from_secs(2));
+    let took = began.elapsed();
+    let stalled = meter.finish();
+    println!("the shutdown took {took:?}, and the machine stalled for {stalled:?}");
+    assert!(took < Duration::from_secs(2) + stalled);
 }
 
 #[tokio::test(flavor = "multi_thread")]

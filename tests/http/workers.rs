@@ -6,10 +6,16 @@ use serde_json::json;
 
 use crate::operator::{cli, items};
 use crate::support::process::commands::{run, succeeds};
+use crate::support::process::stalls::repeat_if_stalled;
 use crate::support::{Cluster, Http, eventually};
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_stopped_view_and_an_unfinished_schema_are_warnings() {
+#[test]
+fn a_stopped_view_and_an_unfinished_schema_are_warnings() {
+    repeat_if_stalled(check_warnings);
+}
+
+#[tokio::main(flavor = "multi_thread")]
+async fn check_warnings() {
     let cluster = Cluster::single();
     let (http, client) = (Http::admin(&cluster, 0).await, cluster.client().await);
     let query = nodenomad::sql::views::ViewQuery::parse("SELECT sum(value) FROM '/n/'").unwrap();

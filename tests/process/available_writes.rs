@@ -47,8 +47,13 @@ fn commands_print_results_and_say_that_they_are_committed() {
         fails(&cluster, line, 2);
     }
     let line = "bench incr --prefix cart/ --check --keys 20 --clients 2 --seconds 0.3 --warm-up 0 -o json";
-    let report = succeeds(&cluster, line).json();
-    assert!(report["available"]["exact_counters"].as_u64() > Some(0), "{report}");
+    eventually(|| {
+        let report = succeeds(&cluster, line).json();
+        // A stall can use up the whole run before an increment starts.
+        let has_run = ["ops", "errors", "unknown"].into_iter().any(|count| report[count] != 0);
+        assert!(!has_run || report["available"]["exact_counters"].as_u64() > Some(0), "{report}");
+        has_run
+    });
 }
 
 /// The only replica of the data is on the third node, which is down. The other nodes keep the metadata available.

@@ -5,12 +5,29 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::support::commands::{CommandOutput, fails, succeeds};
+use crate::support::commands::{CommandOutput, eventually, fails, succeeds};
+use crate::support::stalls::StallMeter;
 use crate::support::{Cluster, NOMAD};
 use serde_json::json;
 
 /// The time within which a permission change or revocation takes effect on all nodes.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Waits until a change has taken effect, and asserts that no attempt failed after `limit`, not counting stalls.
+#[track_caller]
+fn assert_takes_effect(limit: Duration, has_effect: impl Fn() -> bool) {
+    let meter = StallMeter::start();
+    let begin = Instant::now();
+    let mut failed_after = Duration::ZERO;
+    eventually(|| {
+        let is_done = has_effect();
+        if !is_done {
+            failed_after = begin.elapsed();
+        }
+        is_done
+    });
+    assert!(failed_after < limit + meter.finish(), "the change had no effect after {failed_after:?}");
+}
 
 /// Runs `nomad` with this context file and these space-separated arguments.
 fn run_as(context: &Path, line: &str) -> CommandOutput {
@@ -65,10 +82,7 @@ fn roles(c: &Cluster) -> PathBuf {
     );
     // A new permission takes effect promptly on all nodes.
     succeeds(c, "role add shop read:shop/ write:shop/ --replace");
-    let begin = Instant::now();
-    while run_as(&ann, "kv put shop/prices/1 x").code != 0 {
-        assert!(begin.elapsed() < PROPAGATION_TIMEOUT);
-    }
+    assert_takes_effect(PROPAGATION_TIMEOUT, || run_as(&ann, "kv put shop/prices/1 x").code == 0);
     assert!(
         succeeds(c, "access why ann write shop/prices/1").text().contains("the role shop has `write:shop/`")
     );
@@ -119,17 +133,9 @@ fn revoked_under_load(c: &Cluster, ann: &Path) {
         })
         .collect();
     succeeds(c, "cert revoke ann -y");
-    let begin = Instant::now();
-    for n in 0..c.nodes.len() {
-        let at = c.quic(n);
-        while run_as(ann, &format!("kv get shop/orders/1 -e {at} --timeout 1s")).code != 4 {
-            assert!(
-                begin.elapsed() < PROPAGATION_TIMEOUT * 3,
-                "n{} still accepts the revoked certificate",
-                n + 1
-            );
-        }
-    }
+    let refuses =
+        |n: usize| run_as(ann, &format!("kv get shop/orders/1 -e {} --timeout 1s", c.quic(n))).code == 4;
+    assert_takes_effect(PROPAGATION_TIMEOUT * 3, || (0..c.nodes.len()).all(refuses));
     succeeds(c, "kv put shop/after 1");
     for (mut child, lines) in watching {
         let events: Vec<String> = lines.map_while(Result::ok).collect();

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::support::Cluster;
-use crate::support::commands::{assert_has_fields, fails, run, run_with_input, succeeds};
+use crate::support::commands::{assert_has_fields, fails, healthy_status, run, run_with_input, succeeds};
 use bytes::Bytes;
 use nodenomad::backup::history_restore::CHANGES_MAX;
 use nodenomad::backup::location::Location;
@@ -178,7 +178,7 @@ fn from_folder(c: &Cluster, folder: &Path) {
     assert!(second["written_bytes"].as_u64() < second["stored_bytes"].as_u64(), "{second}");
     assert_eq!(succeeds(c, &format!("backup ls {location} -o json")).json().as_array().unwrap().len(), 3);
     assert!(succeeds(c, &format!("backup check {location} --read")).text().contains(": intact;"));
-    assert!(succeeds(c, "status").text().contains("last backup"));
+    assert!(healthy_status(c).text().contains("last backup"));
     assert!(fails(c, &format!("restore {location}"), 1).err.contains("--overwrite"));
     succeeds(
         c,
@@ -261,7 +261,7 @@ fn point_in_time_restore(c: &Cluster, folder: &Path) {
     while run(c, "backup log -o json").json()["upto_ms"].as_u64() <= Some(wrong >> 16) {
         assert!(begin.elapsed() < Duration::from_secs(60), "{:?}", run(c, "backup log"));
     }
-    assert!(succeeds(c, "status").text().contains("backup log"));
+    assert!(healthy_status(c).text().contains("backup log"));
     succeeds(c, "backup log --off");
     assert!(succeeds(c, &format!("backup check {location} --read")).text().contains("the log reaches to"));
     succeeds(c, &format!("restore {location} --prefix /log/ --as /log-then/ --at {right}"));

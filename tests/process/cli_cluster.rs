@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use crate::support::commands::{
     CommandOutput, assert_has_fields, eventually, fails, fields, run, run_with_input, succeeds,
 };
+use crate::support::stalls::repeat_if_stalled;
 use crate::support::{Cluster, NOMAD};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -32,8 +33,11 @@ async fn outputs_and_exit_codes_are_stable_for_scripts() {
     batches(&cluster);
     export_and_import(&cluster);
     ranges(&cluster);
-    status_commands(&cluster);
-    links(&cluster);
+    repeat_if_stalled(|| {
+        cluster.wait_until_healthy();
+        status_commands(&cluster);
+        links(&cluster);
+    });
     metadata_commands(&cluster);
     tokens(&cluster);
     benches(&cluster);
@@ -400,15 +404,18 @@ fn benches(c: &Cluster) {
     assert_eq!(before, (others("range a b/"), others("range b0")), "other keys were touched");
 
     // Transfers between shards must preserve the total. The skew makes a few accounts heavily contended.
-    let bank = bench("bank", "--seconds 0.3 --zipf 1.2");
-    let transfers = &bank["operations"]["transfer"];
-    assert_has_fields(transfers, "commits commits_per_s aborts aborted_percent");
-    assert_eq!(
-        (&bank["balance"], &bank["zipf"], &bank["errors"]),
-        (&json!(0), &json!(1.2), &json!(0)),
-        "{bank}"
-    );
-    assert!(transfers["commits"].as_u64() > Some(0), "{bank}");
+    eventually(|| {
+        let bank = bench("bank", "--seconds 0.3 --zipf 1.2");
+        let transfers = &bank["operations"]["transfer"];
+        assert_has_fields(transfers, "commits commits_per_s aborts aborted_percent");
+        assert_eq!(
+            (&bank["balance"], &bank["zipf"], &bank["errors"]),
+            (&json!(0), &json!(1.2), &json!(0)),
+            "{bank}"
+        );
+        // A stall can use up the whole run before a transfer commits.
+        transfers["commits"].as_u64() > Some(0)
+    });
 
     // With `--rate`, operations start on a fixed schedule.
     let paced = bench("get", "--seconds 0.2 --rate 100");

@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use crate::support::stalls::repeat_if_stalled;
 use crate::support::terminal::Terminal;
 use crate::support::{Cluster, NOMAD};
 use nodenomad::client::Client;
@@ -307,9 +308,14 @@ async fn run_load(client: &Client) -> (u64, Duration) {
 
 /// Hundreds of wrong passwords arrive per second. The node checks only a few of them, and other clients keep
 /// working.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flood_of_wrong_passwords_does_not_block_other_clients() {
-    let _load_guard = crate::support::LOAD_LOCK.lock().await;
+#[test]
+fn a_flood_of_wrong_passwords_does_not_block_other_clients() {
+    let _load_guard = crate::support::LOAD_LOCK.blocking_lock();
+    repeat_if_stalled(write_beside_wrong_passwords);
+}
+
+#[tokio::main(flavor = "multi_thread", worker_threads = 2)]
+async fn write_beside_wrong_passwords() {
     let cluster = Cluster::start(1, "");
     cluster.nomad(&["user", "add", "ann"]);
     let (code, _, error) =

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::support::commands::{eventually, fails, run, succeeds};
+use crate::support::commands::{eventually, fails, healthy_status, run, succeeds};
 use crate::support::writers::{Writers, verify};
 use crate::support::{Cluster, program};
 use nodenomad::cmd::private_file;
@@ -207,7 +207,7 @@ fn unfinished_rotation_is_a_warning_until_one_succeeds() {
     std::os::unix::fs::symlink(&obstacle, &obstacle).unwrap();
     key_file(&cluster, "key", &[2, 1]);
     fails(&cluster, &rotate, 6);
-    for output in [succeeds(&cluster, "status"), run(&cluster, "doctor")] {
+    for output in [healthy_status(&cluster), run(&cluster, "doctor")] {
         assert_eq!(output.text().matches(WARNING).count(), 1, "{}", output.text());
     }
     fs::remove_file(obstacle).unwrap();

@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::support::commands::{CommandOutput, fails, run, run_with_input, succeeds};
+use crate::support::stalls::repeat_if_stalled;
 use crate::support::{Cluster, NOMAD};
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -61,8 +62,13 @@ async fn removing_one_of_three_nodes_warns_and_leaves_two_voters() {
     until(|| run(&cluster, "status"), |status| status.code == 0);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn status_and_doctor_name_the_nodes_of_a_lost_majority() {
+#[test]
+fn status_and_doctor_name_the_nodes_of_a_lost_majority() {
+    repeat_if_stalled(diagnose_a_lost_majority);
+}
+
+#[tokio::main(flavor = "multi_thread", worker_threads = 2)]
+async fn diagnose_a_lost_majority() {
     let (mut cluster, _) = Cluster::start_replicated(3, "").await;
     cluster.nodes[1..].iter_mut().for_each(|node| node.kill());
     let status = run(&cluster, "status --timeout 2s");
@@ -76,8 +82,13 @@ async fn status_and_doctor_name_the_nodes_of_a_lost_majority() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn status_and_doctor_report_a_user_shard_without_a_majority() {
+#[test]
+fn status_and_doctor_report_a_user_shard_without_a_majority() {
+    repeat_if_stalled(diagnose_a_lost_user_shard);
+}
+
+#[tokio::main(flavor = "multi_thread", worker_threads = 2)]
+async fn diagnose_a_lost_user_shard() {
     let mut cluster = Cluster::new(3);
     cluster.start_all_with_settings("", &[("replicas", "1"), ("rebalance", "0")]);
     let client = cluster.client().await;

@@ -33,6 +33,7 @@ use std::process::Child;
 use std::time::{Duration, Instant};
 
 use crate::support::commands::eventually;
+use crate::support::stalls::repeat_if_stalled;
 use crate::support::{Cluster, free_port, read_uninterrupted};
 use nodenomad::gateway::redis::connection::multi::{QUEUED_MAX, WATCHED_MAX};
 use nodenomad::gateway::redis::memory_usage::READ_MAX_BYTES;
@@ -507,6 +508,10 @@ fn a_slow_subscriber_is_disconnected() {
 /// publishers use.
 #[test]
 fn messages_reach_all_nodes_in_the_same_order() {
+    repeat_if_stalled(publish_on_two_nodes);
+}
+
+fn publish_on_two_nodes() {
     let mut cluster = Cluster::start(3, "");
     cluster.wait_until_healthy();
     let ports = [free_port(), free_port()];

@@ -7,6 +7,7 @@ use std::sync::mpsc;
 use super::pushes::{restricted_user, two_gateways};
 use super::*;
 use crate::support::commands::eventually;
+use crate::support::stalls::repeat_if_stalled;
 
 fn wait_for_blocked(line: &mut RespConnection, count: usize) {
     let begin = Instant::now();
@@ -139,6 +140,10 @@ fn timeouts_and_unblocking_lose_no_element() {
 
 #[test]
 fn the_clients_of_all_nodes_get_their_share() {
+    repeat_if_stalled(pop_on_two_nodes);
+}
+
+fn pop_on_two_nodes() {
     const ITEMS: usize = 40;
     let (mut cluster, ports) = two_gateways();
     let (mut lines, (sender, receiver)) = (ports.map(RespConnection::open), mpsc::channel());

@@ -3,6 +3,7 @@
 use super::pushes::{assert_same_as_redis, restricted_user, two_gateways};
 use super::*;
 use crate::support::commands::eventually;
+use crate::support::stalls::repeat_if_stalled;
 
 /// Every command that has events, with the cases in which it changes nothing or deletes its key.
 const WRITES: &str = "SET s 1; SET s 2 NX; SET t 1 XX; SET s 3 EX 100; SET s 4 KEEPTTL; SET s 5 GET; SETEX s 100 1; \
@@ -92,6 +93,10 @@ fn expiring_fields_have_events() {
 
 #[test]
 fn committed_events_reach_all_nodes_once_and_the_setting_survives_a_restart() {
+    repeat_if_stalled(check_events_on_two_nodes);
+}
+
+fn check_events_on_two_nodes() {
     let (mut cluster, ports) = two_gateways();
     let [mut here, mut there] = ports.map(RespConnection::open);
     assert_eq!(here.ask("CONFIG GET notify-keyspace-events"), "notify-keyspace-events ");

@@ -124,11 +124,13 @@ fn info_counts_keys_as_exporters_expect() {
     {
         line.request(command);
     }
+    let expiry_ms = integer(&mut line, "PEXPIRETIME t");
+    let remaining_ms = || expiry_ms - std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as i64;
+    let before_ms = remaining_ms();
     let keyspace = line.request("INFO keyspace");
-    assert!(
-        keyspace.contains(r"db0:keys=1,expires=0,avg_ttl=0\r\ndb2:keys=2,expires=1,avg_ttl=9"),
-        "{keyspace}"
-    );
+    let counts = r"db0:keys=1,expires=0,avg_ttl=0\r\ndb2:keys=2,expires=1,avg_ttl=";
+    let mut possible = remaining_ms()..=before_ms;
+    assert!(possible.any(|ms| keyspace.contains(&format!(r"{counts}{ms}\r\n"))), "{before_ms}: {keyspace}");
 }
 
 #[test]

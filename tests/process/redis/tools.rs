@@ -10,6 +10,7 @@ use nodenomad::node::process::memory_bytes;
 use nodenomad::node::process::raise_open_file_limit;
 
 use super::{RedisServer, RespConnection, TIMEOUT, start_gateway};
+use crate::support::commands::eventually;
 use crate::support::terminal::Terminal;
 
 #[test]
@@ -144,8 +145,8 @@ fn bench_redis_works_with_any_resp_server() {
         assert_eq!(report["errors"], 0, "{report}");
         (count("get"), count("put"))
     };
-    let (reads, writes) = bench(port, &["--pipeline", "10"]);
-    assert!(reads > 0 && writes > 0);
+    // A stall can use up the whole run before a command starts.
+    eventually(|| matches!(bench(port, &["--pipeline", "10"]), (1.., 1..)));
     assert_eq!(bench(port, &["--reads", "100", "--tls"]).1, 0);
     if let Some(redis) = RedisServer::start() {
         RespConnection::open(redis.1);

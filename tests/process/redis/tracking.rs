@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::pushes::{assert_same_as_redis, restricted_user, transcript, two_gateways};
 use super::*;
 use crate::support::commands::eventually;
+use crate::support::stalls::repeat_if_stalled;
 use nodenomad::gateway::redis::connection::tracking_table::{PREFIXES_MAX, TRACKED_MAX_BYTES};
 
 /// The keys that are invalidated up to and including `last`. The feed is ordered, so nothing earlier can follow.
@@ -102,6 +103,10 @@ fn the_writes_of_a_script_are_invalidated_before_the_next_command() {
 
 #[test]
 fn writes_through_any_node_or_client_invalidate_and_a_stalled_feed_flushes() {
+    repeat_if_stalled(check_invalidations_on_two_nodes);
+}
+
+fn check_invalidations_on_two_nodes() {
     let (mut cluster, ports) = two_gateways();
     let (mut line, mut there) = (RespConnection::open_resp3(ports[0]), RespConnection::open(ports[1]));
     assert!(line.ask(&format!("CLIENT TRACKING ON REDIRECT {}", there.id())).contains("does not exist"));

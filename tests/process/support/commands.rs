@@ -54,6 +54,14 @@ pub fn fails(cluster: &Cluster, line: &str, code: i32) -> CommandOutput {
     output
 }
 
+/// Returns the first output of `nomad status` that reports a healthy cluster. After a stall of the machine, a node can
+/// briefly count as down, or its disk as slow.
+pub fn healthy_status(cluster: &Cluster) -> CommandOutput {
+    let mut last = None;
+    eventually(|| last.insert(run(cluster, "status")).code == 0);
+    last.unwrap()
+}
+
 pub fn fields(value: &Value) -> BTreeSet<&str> {
     value.as_object().expect("an object").keys().map(String::as_str).collect()
 }

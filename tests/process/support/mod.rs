@@ -5,6 +5,7 @@
 pub mod commands;
 pub mod namespaces;
 mod skip;
+pub mod stalls;
 pub mod terminal;
 mod threads;
 pub mod writers;

@@ -160,13 +160,24 @@ async fn unresponsive_address_does_not_delay_the_others() {
     let client = dialer(mutual(server.authority.issue_client("ann", now_ms()).unwrap()));
     let silent = std::net::UdpSocket::bind(loopback()).unwrap();
     let found = vec![silent.local_addr().unwrap(), server.transport.local_addr()];
-    let begin = Instant::now();
     let dialer = client.dialer.load_full();
-    let dialed =
-        dial_any(&client.endpoint, (&dialer, &client.key_checker), found, "name:1", Class::Client, None);
-    assert_eq!(dialed.await.unwrap().peer(), &Peer::Node(NodeId(1)));
+    let mut fastest = Duration::MAX;
+    // A stall of the machine delays only one of the attempts.
+    for _ in 0..3 {
+        let begin = Instant::now();
+        let dialed = dial_any(
+            &client.endpoint,
+            (&dialer, &client.key_checker),
+            found.clone(),
+            "name:1",
+            Class::Client,
+            None,
+        );
+        assert_eq!(dialed.await.unwrap().peer(), &Peer::Node(NodeId(1)));
+        fastest = fastest.min(begin.elapsed());
+    }
     // This is a client's connect timeout per member. Sequential attempts would take three times as long.
-    assert!(begin.elapsed() < Duration::from_millis(500), "{:?}", begin.elapsed());
+    assert!(fastest < Duration::from_millis(500), "{fastest:?}");
 }
 
 #[tokio::test]

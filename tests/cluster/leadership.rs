@@ -217,8 +217,15 @@ fn uniform_slowness_and_a_dead_node_move_nothing() {
     for_seeds("uniform_slowness_and_a_dead_node_move_nothing", [1], |world| async move {
         let client = start(&world).await;
         let scenario = async {
+            (0..3).for_each(|n| world.machine(n).slow_down(100));
+            assert_leaders_stay(&world, 15).await;
+            assert_eq!(problems(&client, ProblemKind::DiskSlow).await, []);
             (0..3).for_each(|n| world.machine(n).slow_down(400));
             assert_leaders_stay(&world, 50).await;
+            // These disks can exceed the absolute threshold, but none is slow in comparison with another.
+            for problem in problems(&client, ProblemKind::DiskSlow).await {
+                assert!(!problem.message().unwrap().text.contains(" ms on "), "{problem:?}");
+            }
             (0..3).for_each(|n| world.machine(n).slow_down(0));
 
             world.machine(2).crash();

@@ -9,9 +9,12 @@ use nodenomad_http::connection::LINGER_MAX_BYTES;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+use crate::support::process::stalls::repeat_if_stalled;
 use crate::support::{Http, TIMEOUT, eventually, memory_mib, single_with};
 
 const MIB: usize = 1 << 20;
+/// More than the kernel buffers for both ends of a connection.
+const SOCKET_BUFFER_BYTES: usize = 64 * MIB;
 
 /// Sends bytes on a new connection, and returns what the node sends before it closes the connection.
 async fn exchange(http: &Http, request: impl AsRef<[u8]>) -> String {
@@ -130,10 +133,16 @@ async fn malformed_oversized_and_slow_requests_are_refused_at_bounded_memory() {
     let endless = async {
         let mut socket = http.connect("http/1.1").await.unwrap();
         socket.write_all(format!("{put}transfer-encoding: chunked\r\n\r\n").as_bytes()).await.unwrap();
-        let (chunk, mut sent_mib) = ([&b"100000\r\n"[..], &vec![0; MIB], b"\r\n"].concat(), 0);
+        let chunk = [&b"100000\r\n"[..], &vec![0; MIB], b"\r\n"].concat();
+        // The first chunk beyond the limit of 17 MiB causes the refusal.
+        socket.write_all(&chunk.repeat(18)).await.unwrap();
+        let mut response = String::new();
+        socket.read_to_string(&mut response).await.unwrap();
+        assert!(response.starts_with("HTTP/1.1 413") && response.contains("too_large"), "{response}");
+        let mut sent_bytes = 0;
         while socket.write_all(&chunk).await.is_ok() {
-            sent_mib += 1;
-            assert!(sent_mib < 100 + LINGER_MAX_BYTES / MIB, "the node still accepts the body");
+            sent_bytes += MIB;
+            assert!(sent_bytes < LINGER_MAX_BYTES + SOCKET_BUFFER_BYTES, "the node still reads the body");
         }
     };
     while_healthy(&http, endless).await;
@@ -144,8 +153,13 @@ async fn malformed_oversized_and_slow_requests_are_refused_at_bounded_memory() {
     http.put("/v1/kv?key=a").body(vec![0; MIB]).await.ok();
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_refused_or_waiting_upload_harms_neither_its_response_nor_other_requests() {
+#[test]
+fn a_refused_or_waiting_upload_harms_neither_its_response_nor_other_requests() {
+    repeat_if_stalled(send_refused_and_waiting_uploads);
+}
+
+#[tokio::main(flavor = "multi_thread")]
+async fn send_refused_and_waiting_uploads() {
     let cluster = single_with("--memory 512MiB");
     let http = Http::admin(&cluster, 0).await;
 
@@ -158,9 +172,7 @@ async fn a_refused_or_waiting_upload_harms_neither_its_response_nor_other_reques
         assert!(response.get(9..12) == Some(status) && response.contains("connection: close"), "{response}");
     }
 
-    // On a slow machine, the waiting uploads can time out. If they blocked the connection, they always would.
-    eventually("small requests overtake waiting uploads", async || overtakes_waiting_uploads(&http).await)
-        .await;
+    overtake_waiting_uploads(&http).await;
 }
 
 /// The head of an upload, without the empty line that ends it.
@@ -168,8 +180,8 @@ fn upload_head(http: &Http, mib: usize) -> String {
     format!("{}content-length: {}\r\n", http.head_text("PUT", "/v1/kv?key=a"), mib * MIB)
 }
 
-/// Returns whether a full queue of uploads is still waiting after other requests of its connection have completed.
-async fn overtakes_waiting_uploads(http: &Http) -> bool {
+/// Asserts that a full queue of uploads is still waiting after other requests of its connection have completed.
+async fn overtake_waiting_uploads(http: &Http) {
     // These uploads take the whole budget of 40 MiB. The node requests a body once it has reserved the memory.
     let mut holders = Vec::new();
     for mib in [17, 17, 6] {
@@ -190,8 +202,9 @@ async fn overtakes_waiting_uploads(http: &Http) -> bool {
         http.call::<proto::GetResponse>("Kv/Get", &small).await.unwrap_err().expect(3, "invalid");
     }
     drop(holders);
-    let responses: Vec<_> = puts.collect().await;
-    responses.into_iter().all(|response| response.is_ok_and(|put| put.done))
+    while let Some(response) = puts.next().await {
+        assert!(response.unwrap().done);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

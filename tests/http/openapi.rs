@@ -51,9 +51,6 @@ fn breaking_changes(path: &str, old: &Value, new: &Value, in_requests: &dyn Fn(&
                 items.iter().filter(|item| !is_kept(item)).map(|item| format!("{path} has lost {item}")),
             );
         }
-        // A pattern that gains an alternative accepts more.
-        (Value::String(old), Value::String(new))
-            if path.ends_with("/pattern") && new.starts_with(&format!("{old}|")) => {}
         _ => found.push(format!("{path} has changed or is gone")),
     }
     found
@@ -125,6 +122,8 @@ fn removals_and_new_requirements_are_detected() {
         ("/components/schemas/Increment/properties/by", "maximum", json!(9), true),
         ("/components/schemas/Snapshot", "required", json!([]), true),
         ("/components/schemas/Timestamp", "type", json!("integer"), true),
+        // A client that validates responses would reject the new alternative.
+        ("/components/schemas/Timestamp", "pattern", json!("^[1-9][0-9]{0,18}$|^now$"), true),
     ] {
         let mut changed = released();
         changed.pointer_mut(parent).unwrap()[name] = value;

@@ -47,6 +47,8 @@ pub struct InvariantChecker {
     entries: RefCell<HashMap<(ShardId, u64), (u64, u32)>>,
     /// For each process and replica, the index up to which its log was compared, and its applied index.
     applied: RefCell<HashMap<(Process, ReplicaId), (u64, u64)>>,
+    /// The applied index of each store. Raft does not notice if a snapshot moves it back.
+    stored: RefCell<HashMap<(Process, ReplicaId), u64>>,
     terms: RefCell<HashMap<(Process, ReplicaId), u64>>,
     epochs: EpochChecker,
     /// For each shard, the newest epoch seen, its range in that epoch, and its furthest progress there.
@@ -86,6 +88,7 @@ impl InvariantChecker {
         self.entries.take();
         let is_alive = |(n, starts): &Process| world.machine(*n).starts() == *starts;
         self.applied.borrow_mut().retain(|(process, _), _| is_alive(process));
+        self.stored.borrow_mut().retain(|(process, _), _| is_alive(process));
         self.terms.borrow_mut().retain(|(process, _), _| is_alive(process));
     }
 
@@ -100,6 +103,12 @@ impl InvariantChecker {
             }
             let before = self.terms.borrow_mut().insert((process, id), term).unwrap_or(0);
             assert!(before <= term, "monotone terms: {id} of {shard} went back from term {before} to {term}");
+            let stored = replica.store.applied().0.map_or(0, |applied| applied.index);
+            let previous = self.stored.borrow_mut().insert((process, id), stored).unwrap_or(0);
+            assert!(
+                previous <= stored,
+                "monotone applied: the store of {id} of {shard} went back from {previous} to {stored}"
+            );
             let mut applied = self.applied.borrow_mut();
             let (compared, last) = applied.entry((process, id)).or_default();
             assert!(

@@ -259,11 +259,11 @@ pub static PLANS: [BugPlan;
     BugPlan {
         bug: Some(Bug::StaleSnapshot),
         name: "stale-snapshot",
-        checks: &["monotone applied", "purged within the file", "an assertion in node/store/apply.rs"],
+        checks: &["monotone applied", "an assertion in node/store/apply.rs"],
         kinds: &[FaultKind::Isolate, FaultKind::Split, FaultKind::Slow],
         points: &[(Point::EarlyFlush, 500), (Point::EarlyForget, 500)],
         bounds_ms: (15_000, 6_000),
-        quick_seed: 11,
+        quick_seed: 12,
         ..BugPlan::BASE
     },
     BugPlan {

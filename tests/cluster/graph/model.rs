@@ -18,6 +18,8 @@ use tokio::time::sleep;
 use super::{PREFIX, assert_consistent, cypher, start};
 
 const VERTICES: u64 = 9;
+/// The round in which the graph gets an index.
+const INDEX_ROUND: usize = 6;
 const TYPES: [&str; 2] = ["plain", "ordered"];
 const LABELS: [&str; 2] = ["x", "y"];
 const DIRECTIONS: [Direction; 3] = [Direction::Out, Direction::In, Direction::Both];
@@ -200,7 +202,7 @@ impl Model {
         }
     }
 
-    async fn compare_contents(&self, snapshot: &GraphSnapshot) {
+    async fn compare_contents(&self, snapshot: &GraphSnapshot, is_indexed: bool) {
         let (mut vertices, mut edges) = (Vec::new(), BTreeMap::new());
         for element in snapshot.elements().try_collect::<Vec<_>>().await.unwrap() {
             match element {
@@ -214,14 +216,19 @@ impl Model {
         for degree in stats.highest_degrees {
             assert_eq!(degree.incoming, edges.keys().filter(|id| id.to == degree.id).count() as u64);
         }
+        assert_eq!(snapshot.find(None).await.unwrap().all().await.unwrap(), vertices);
         let filter = Filter::label("x").and(Filter::parse("n >= 1 AND id <> 'v2'").unwrap());
         vertices.retain(|vertex| {
             let n = vertex.properties.get("n").and_then(serde_json::Value::as_u64);
             vertex.label.as_deref() == Some("x") && n >= Some(1) && vertex.id != "v2"
         });
-        // An index determines the order of the result.
-        let mut found = snapshot.find(Some(filter)).await.unwrap().all().await.unwrap();
-        found.sort_by(|a, b| a.id.cmp(&b.id));
+        let search = snapshot.find(Some(filter)).await.unwrap();
+        assert_eq!(search.scans_all_vertices(), !is_indexed);
+        let mut found = search.all().await.unwrap();
+        // A scan returns the vertices in order, but an index lookup reads the shards in parallel.
+        if is_indexed {
+            found.sort_by(|a, b| a.id.cmp(&b.id));
+        }
         assert_eq!(found, vertices);
     }
 
@@ -351,7 +358,7 @@ fn a_graph_matches_the_model() {
         let mut model = Model { rng: world.rng.fork(), vertices: BTreeMap::new(), edges: BTreeMap::new() };
         let mut most_edges = 0;
         for round in 0..12 {
-            if round == 6 {
+            if round == INDEX_ROUND {
                 let indexed = json!({ "title": "g", "x-prefix": PREFIX, "x-graph": {
                     "open": true,
                     "vertices": { "x": { "properties": { "n": { "type": "integer", "x-index": true } } } },
@@ -368,7 +375,7 @@ fn a_graph_matches_the_model() {
             most_edges = most_edges.max(model.edges.len());
             // The snapshot must not see this vertex.
             graph.put_vertex(&Vertex::new("later")).await.unwrap();
-            model.compare_contents(&snapshot).await;
+            model.compare_contents(&snapshot, round >= INDEX_ROUND).await;
             for _ in 0..6 {
                 model.compare_traversals(&snapshot).await;
                 model.compare_cypher(&snapshot).await;

@@ -7,7 +7,17 @@
 waits         the longest wait of closed-loop writers after SIGKILL, SIGSTOP and SIGTERM, against etcd (the default)
 false-alarms  elections, leadership moves and unhealthy samples under load, with saturated cores and packet loss
 
-docs/performance.md describes the method. The servers run under TMPDIR, which must be on a real disk. Needs Linux.
+In `waits`, one of three nodes, the victim, leads the written shard, and is restarted between trials. A survivor leads a
+second shard and the meta shard. All writers run concurrently on their own keys, each with one request in progress. A
+native writer's wait is its highest latency including retries, which can understate the wait if an operation has failed.
+For the others, it is the longest time between two acknowledgments. Redis clients connect to the survivor. etcd has its
+default settings, and is written through a follower's HTTP gateway with a timeout of 100 ms per attempt.
+`--signal none` shows the waits that the machine causes without a failure.
+
+`false-alarms` runs one cluster per executable at the same time, and samples each about once a second. Leader balancing
+stays on, and its transfers count too.
+
+benches/README.md has the results. The servers run under TMPDIR, which must be on a real disk. Needs Linux.
 Network namespaces need root and iproute2, and `false-alarms` also needs nftables. The Python SDK's writers need its
 dependencies (`pip install ./sdk/python`). A missing etcd or SDK is left out.
 """

@@ -4,7 +4,7 @@
     cargo build --release --package nodenomad
     benches/request_path.py --nomad path/to/release --sdk REVISION --nomad target/release/nomad [ROW ...]
 
-docs/performance.md describes the method. An executable can be a script that ends with `exec`. The nodes run under TMPDIR,
+benches/README.md describes the method. An executable can be a script that ends with `exec`. The nodes run under TMPDIR,
 which must be on a real disk. Needs Linux, Go and `redis-benchmark`, and root to count system calls.
 """
 

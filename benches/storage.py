@@ -18,6 +18,9 @@ split          a split of 500 MiB
 `--nomad PATH:btree` measures an executable with the conversion to sorted runs postponed, so its rows stay in B-trees.
 `beyond_memory` does not limit the page cache; to do that, run this script in a control group with a memory limit.
 
+Kvrocks uses LZ4, does not sync its log, and gets 8 connections with pipelines of 64; the node gets 512 concurrent puts.
+Valkey runs with `appendfsync everysec`. conda-forge has both, as `kvrocks` and `valkey-server`.
+
 Each run starts new servers under TMPDIR, which must be on a real disk. `nomad bench --half-random` of one executable
 loads all servers. Needs Linux, and `kvrocks`, `valkey-server` and `valkey-cli` on the path; a missing peer is left out.
 """

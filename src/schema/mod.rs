@@ -19,7 +19,8 @@
 //! | 4. Add the entries of the existing rows to new indexes, in transactions that read those rows. | client | `ready_at` is set, and queries use the index |
 //! | 5. Delete the entries of dropped indexes. | client | `garbage` is empty |
 //!
-//! Steps 3 to 5 are idempotent, so any client can finish an interrupted change. Index IDs are never reused.
+//! The client of steps 3 to 5 is normally a data job on the meta leader. These steps are idempotent, so any client can
+//! finish an interrupted change. Index IDs are never reused.
 //!
 //! ## Invariants and what guards each
 //!

@@ -1,5 +1,5 @@
 # Builds and tests everything before it publishes anything. The GitHub release stays a draft until the last job.
-# docs/deploy/releases.md describes the one-time setup.
+# deploy/release/README.md describes the one-time setup.
 name: Release
 
 on:

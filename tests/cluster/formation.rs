@@ -1,5 +1,5 @@
 //! Automatic cluster formation: the failures that its safety rules prevent, and the situations in
-//! `docs/formation.md`. Every test ends by checking the number of clusters and all acknowledged writes.
+//! `docs/reference/deployment.md`. Every test ends by checking the number of clusters and all acknowledged writes.
 
 mod checks;
 mod fleet;

@@ -52,7 +52,7 @@ export async function readContext(path: string | URL): Promise<Context> {
   return parseContext(text);
 }
 
-/** Decodes UTF-8, UTF-16 or UTF-32, as docs/files.md describes. */
+/** Decodes UTF-8, UTF-16 or UTF-32, as docs/reference/files.md describes. */
 function decodeText(bytes: Buffer): string {
   const start = bytes.toString("hex", 0, 4);
   if (start === "fffe0000" || start === "0000feff") {

@@ -1,8 +1,8 @@
 //! Complete exports: one MVCC snapshot with its definitions as JSON lines, and their import.
 //!
 //! Unlike a backup, an export is meant for other programs too, so it holds the elements of collections instead of their
-//! pages. `docs/files.md` specifies the format. Neither side does any I/O on files: [`Export`] returns lines, and
-//! [`Import`] accepts them. Both hold a bounded number of rows and pages in memory.
+//! pages. `docs/reference/files.md` specifies the format. Neither side does any I/O on files: [`Export`] returns lines,
+//! and [`Import`] accepts them. Both hold a bounded number of rows and pages in memory.
 //!
 //! | topic | modules |
 //! |---|---|

@@ -315,7 +315,7 @@ def test_every_alert_has_a_case() -> None:
 
 
 def test_the_manual_lists_every_alert_with_its_command() -> None:
-    rows = (ROOT / "docs/deploy/monitoring.md").read_text().splitlines()
+    rows = (MONITORING / "README.md").read_text().splitlines()
     for rule in rules():
         name = rule["alert"].removeprefix("NodeNomad")
         command = " ".join(rule["annotations"]["runbook"].split()[:2])

@@ -159,7 +159,7 @@ fn snapshots_of_all_volumes_stay_intact() {
             fleet.start(&[n]).await;
             fleet.wait_for_reason(&[n], "Outdated").await;
         }
-        // The procedure of `docs/lost-node.md`.
+        // The procedure of `docs/troubleshooting.md`.
         fleet.stop(&FOUNDERS);
         for (n, file) in FOUNDERS.into_iter().flat_map(|n| [(n, "life"), (n, "lives.json")]) {
             world.machine(n).disk().remove(Path::new(file)).unwrap();

@@ -69,7 +69,7 @@ fn problem(node: NodeId, prospect: Prospect, shards: &BTreeSet<u64>) -> Problem 
         Prospect::NoMajority => (
             "disputed",
             "the replicas differ without a majority",
-            "choose the replica to keep, as docs/scrubbing.md describes".to_owned(),
+            "choose the replica to keep, as docs/troubleshooting.md describes".to_owned(),
         ),
         Prospect::NeedsQuorum => (
             "waiting",

@@ -9,7 +9,7 @@ use nodenomad_client::local_node::{LocalNode, RequestHandler};
 use nodenomad_client::{Client, Options};
 use nodenomad_model::class::Classes;
 use nodenomad_model::id::NodeId;
-use nodenomad_net::future::boxed;
+use nodenomad_net::compile_once;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::trailer::{ReplyTrailer, RequestTrailer};
 use nodenomad_net::transport::Address;
@@ -28,7 +28,7 @@ impl RequestHandler for LocalMember {
     }
 
     fn answer_in_context(&self, request: Request, context: RequestContext) -> BoxFuture<'static, Reply> {
-        boxed(|| Arc::clone(&self.1).serve_in_process(self.0, request, context))
+        Arc::clone(&self.1).serve_in_process(self.0, request, context)
     }
 
     fn answer_with_trailer(
@@ -37,7 +37,7 @@ impl RequestHandler for LocalMember {
         context: RequestContext,
         trailer: RequestTrailer,
     ) -> BoxFuture<'static, (Reply, ReplyTrailer)> {
-        boxed(|| Arc::clone(&self.1).serve_in_process_with_trailer(self.0, request, context, trailer))
+        Arc::clone(&self.1).serve_in_process_with_trailer(self.0, request, context, trailer)
     }
 
     fn enforces_timeouts(&self) -> bool {
@@ -58,6 +58,7 @@ impl RequestHandler for LocalMember {
 }
 
 /// Returns once the cluster is reachable. `service` names the waiting service in the log.
+#[compile_once]
 pub async fn connect(node: &NodeHandle, service: &str, rng: &Rng) -> Client {
     let local =
         LocalNode { node: node.node, member: Arc::new(LocalMember(node.node, Arc::clone(&node.requests))) };

@@ -10,7 +10,7 @@
 //! | addition | method |
 //! |---|---|
 //! | field of a message | Add it to the trailer of the message's envelope. For a repeated message, add a list whose items carry the ID, as [`WorkerStatus`] does. |
-//! | client request | Add a variant to [`RequestTrailer`]. It accompanies a released request, which is routed, authorized, admitted and audited as usual, and is served only if that request succeeds. An older node serves the released request alone. A request that stands by itself accompanies an admin request without a body, which an older node refuses as unknown. |
+//! | client request | Add a variant to [`RequestTrailer`]. It accompanies a released request, which is routed, authorized, admitted and audited as usual, and is served only if that request succeeds. An older node serves the released request alone. A request that stands by itself accompanies an admin request without a body, which an older node refuses as unknown. `src/node/serve/client_request.rs` lists what the node must state about the request. |
 //! | call between members | Add a [`crate::kind`] with its messages here, and send it only from the cluster version that introduces it. |
 
 include!(concat!(env!("OUT_DIR"), "/nodenomad.trailer.rs"));

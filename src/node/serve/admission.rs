@@ -39,6 +39,7 @@ use nodenomad_replication::gate::AdmissionGate;
 use nodenomad_replication::stages;
 
 use super::NodeRequestHandler;
+use super::client_request::{ClientRequest, RequestKind};
 use super::failures::{HandlerResult, failure};
 
 /// The node-wide state of admission control.
@@ -75,7 +76,25 @@ impl Admission {
 
 impl NodeRequestHandler {
     /// The gate that a request must pass, if any.
-    pub(super) fn gate(&self, body: &request::Body) -> Option<AdmissionGate> {
+    #[deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
+    pub(super) fn gate(&self, request: &ClientRequest) -> Option<AdmissionGate> {
+        match request.kind {
+            RequestKind::Plain | RequestKind::SharedGet => self.envelope_gate(&request.body),
+            // The handler takes one slot for each write.
+            RequestKind::SharedWrites { .. } => None,
+            RequestKind::WithWorkers
+            | RequestKind::StopEvidence
+            | RequestKind::DebugForUser(_)
+            | RequestKind::AdminForJob(_)
+            | RequestKind::AdminWithCredentials(_)
+            | RequestKind::Jobs(_)
+            | RequestKind::Catalog(_)
+            | RequestKind::Scrub(_)
+            | RequestKind::Recover(_) => None,
+        }
+    }
+
+    fn envelope_gate(&self, body: &request::Body) -> Option<AdmissionGate> {
         let needs_leader = |options: Option<ReadOptions>| {
             options
                 .is_none_or(|options| options.at != 0 || options.consistency() == Consistency::Linearizable)

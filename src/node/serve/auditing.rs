@@ -5,14 +5,16 @@
 
 use bytes::Bytes;
 use prost::Message;
-use tokio::time::Instant;
 
-use crate::audit::{AuditCaller, AuditOutcome};
+use crate::audit::{AuditCaller, AuditOutcome, AuditedRequest};
 use crate::meta::controller::admin::AdminCaller;
 use crate::request_metrics::code_name;
 use nodenomad_model::class::{Class, PREFIX_MAX_BYTES};
+use nodenomad_model::data_job::JobClaim;
 use nodenomad_model::id::{MigrationId, NodeId, PlanId, ShardId};
-use nodenomad_net::transport::{Connection, Peer};
+use nodenomad_model::reason::UNKNOWN_REQUEST;
+use nodenomad_model::wire::CredentialRecord;
+use nodenomad_net::transport::Connection;
 use nodenomad_net::wire::{
     AccessRequest, AdminRequest, AuthorityRequestKind, BackupRequest, ClassChange, ConfigSet, Failure,
     FailureCode, JoinReply, JoinRequest, MigrationBegin, MigrationRequest, MigrationRequestKind, NodeRequest,
@@ -23,21 +25,69 @@ use nodenomad_schema::Schema;
 
 use super::NodeRequestHandler;
 use super::acknowledgment::concerns_all_members;
-use super::failures::HandlerResult;
+use super::client_request::{ClientCall, ClientRequest};
+use super::failures::{HandlerResult, invalid};
 use super::permissions::password_change;
-use super::trailer::Trailers;
+use super::request_rules::AuditRule;
+use super::trailer::PendingTrailer;
+
+/// An [`AuditRule`] that waits for the result of its request.
+enum PendingAudit {
+    Envelope,
+    Always(AuditedRequest),
+    IfDenied(AuditCaller, &'static str),
+}
 
 impl NodeRequestHandler {
-    /// Serves an admin request, and audits it if it changes anything. The members get until `deadline` to confirm a
+    /// Checks, serves and audits a request by the rules of its kind ([`super::request_rules`]).
+    pub(super) async fn serve_audited(
+        &self,
+        call: ClientCall<'_>,
+        request: ClientRequest,
+        pending: &mut PendingTrailer,
+    ) -> HandlerResult {
+        let caller = || match &request.body {
+            request::Body::Admin(AdminRequest { on_behalf_of: Some(user), .. }) => AuditCaller::from(&**user),
+            _ => AuditCaller::from_connection(call.from),
+        };
+        let audit = match request.kind.audit_rule() {
+            AuditRule::Envelope => PendingAudit::Envelope,
+            AuditRule::Always(what) => {
+                PendingAudit::Always(self.audit.begin_request(caller(), what, call.id))
+            }
+            AuditRule::IfDenied(what) => PendingAudit::IfDenied(caller(), what),
+        };
+        let result = match self.check_rules(call.from, &request).await {
+            Ok(()) => self.handler(call, request, pending).await,
+            Err(refusal) => {
+                if matches!(audit, PendingAudit::Envelope) {
+                    self.audit_denied(&caller(), Some(call.id), &request.body, &refusal);
+                }
+                Err(refusal)
+            }
+        };
+        match (audit, &result) {
+            (PendingAudit::Always(entry), _) => finish_entry(entry, &result),
+            (PendingAudit::IfDenied(caller, what), Err(why))
+                if why.code() == FailureCode::FailureForbidden =>
+            {
+                self.audit.record_limited(&caller, what, &refused(why), Some(call.id));
+            }
+            (PendingAudit::Envelope | PendingAudit::IfDenied(..), _) => {}
+        }
+        result
+    }
+
+    /// Serves an admin request, and audits it if it changes anything. The members get until the deadline to confirm a
     /// change ([`super::acknowledgment`]).
     pub(super) async fn serve_admin(
         &self,
-        from: &dyn Connection,
-        id: u64,
-        deadline: Instant,
+        call: ClientCall<'_>,
         mut req: AdminRequest,
-        trailers: &mut Trailers,
+        job: Option<JobClaim>,
+        restored: Vec<CredentialRecord>,
     ) -> HandlerResult {
+        let ClientCall { from, id, deadline, .. } = call;
         let caller =
             req.on_behalf_of.as_deref().map_or_else(|| AuditCaller::from_connection(from), AuditCaller::from);
         let mut own_permission = None;
@@ -49,40 +99,19 @@ impl NodeRequestHandler {
             why.user = req.on_behalf_of.as_ref().map(|caller| caller.user.clone()).unwrap_or_default();
             own_permission = Some(why.verb.clone());
         }
-        let job = trailers.claim();
-        job.map_or(Ok(()), |claim| self.check_job_claim(from.peer(), claim))?;
-        let audit_entry = if req.body.is_some() { describe_change(&req) } else { trailers.describe_change() }
+        let audit_entry = describe_change(&req)
             .map(|description| self.audit.begin_request(caller.clone(), description, id));
         let needs_confirmation = audit_entry.is_some() && req.body.as_ref().is_some_and(concerns_all_members);
         let mut result = match password_change(&req) {
             Some((set, current)) => self.change_password(from, set, current).await,
-            None if req.body.is_none() => {
-                let user = match (&req.on_behalf_of, from.peer()) {
-                    (Some(caller), _) => Some(caller.user.as_str()),
-                    (None, Peer::Client(name)) => Some(name.as_str()),
-                    (None, Peer::Node(_) | Peer::Stranger) => None,
-                };
-                self.serve_admin_trailer(trailers, user, deadline).await
-            }
+            None if req.body.is_none() => Err(invalid(UNKNOWN_REQUEST)),
             None => {
-                let caller = AdminCaller {
-                    job,
-                    restored: trailers.credentials(),
-                    ..AdminCaller::from_connection(from)
-                };
+                let caller = AdminCaller { job, restored, ..AdminCaller::from_connection(from) };
                 self.admin(&caller, req, deadline).await
             }
         };
-        match (audit_entry, &result) {
-            (None, _) => {}
-            (Some(audit_entry), Ok(_)) => audit_entry.finish(&AuditOutcome::Done),
-            (Some(audit_entry), Err(failure)) if failure.code() == FailureCode::FailureNotLeader => {
-                audit_entry.discard()
-            }
-            (Some(audit_entry), Err(failure)) if failure.code() == FailureCode::FailureUnknown => {
-                drop(audit_entry)
-            }
-            (Some(audit_entry), Err(failure)) => audit_entry.finish(&refused(failure)),
+        if let Some(entry) = audit_entry {
+            finish_entry(entry, &result);
         }
         // A bulk operation checks its permissions first. If one is missing, it sends no request that could be denied.
         if let (Some(verb), Ok(reply::Body::Admin(reply))) = (own_permission, &result)
@@ -130,6 +159,15 @@ impl NodeRequestHandler {
             ),
         };
         self.audit.record_limited(&AuditCaller::from_connection(from), &description, &outcome, None);
+    }
+}
+
+fn finish_entry(entry: AuditedRequest, result: &HandlerResult) {
+    match result {
+        Ok(_) => entry.finish(&AuditOutcome::Done),
+        Err(failure) if failure.code() == FailureCode::FailureNotLeader => entry.discard(),
+        Err(failure) if failure.code() == FailureCode::FailureUnknown => drop(entry),
+        Err(failure) => entry.finish(&refused(failure)),
     }
 }
 

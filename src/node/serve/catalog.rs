@@ -78,13 +78,28 @@ impl Reader<'_> {
 }
 
 impl NodeRequestHandler {
+    /// Reading the definitions as of a timestamp needs no permission, because the response is filtered.
+    pub(super) async fn authorize_catalog(
+        &self,
+        request: &CatalogRequest,
+        user: Option<&str>,
+    ) -> Result<(), Failure> {
+        self.confirm_meta_leader().await?;
+        let cluster = self.view.current();
+        let reader = Reader { cluster: &cluster, user, sees_users: false, sees_hashes: false };
+        // A deleted row no longer shows which keys it concerned.
+        if request.after != 0 && !reader.has(Verb::Read) {
+            return Err(forbidden(format!("{} may not read all keys", user.unwrap_or_default())));
+        }
+        Ok(())
+    }
+
     /// `user` is `None` for a member.
     pub(super) async fn serve_catalog(
         &self,
         request: &CatalogRequest,
         user: Option<&str>,
     ) -> Result<CatalogReply, Failure> {
-        self.confirm_meta_leader().await?;
         let upto = if request.at == 0 { self.clock.now() } else { Timestamp(request.at) };
         let after = Timestamp(request.after);
         let cluster = self.view.current();
@@ -96,10 +111,6 @@ impl NodeRequestHandler {
                 Some(_) => reader.has(Verb::Access),
                 None => self.controller.may_copy_hashes(&request.encrypted_location),
             };
-        // A deleted row no longer shows which keys it concerned.
-        if request.after != 0 && !reader.has(Verb::Read) {
-            return Err(forbidden(format!("{} may not read all keys", user.unwrap_or_default())));
-        }
         let first = match request.start.is_empty() {
             true => Key::FIRST,
             false => Key::from_internal(request.start.clone()).map_err(invalid)?,

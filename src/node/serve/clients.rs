@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use prost::Message;
 use tokio::time::Instant;
 use tracing::Instrument;
@@ -21,18 +22,19 @@ use nodenomad_model::placement::Policy;
 use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::wire::{NodeRecord, ShardRecord, outcome};
 use nodenomad_net::future::boxed;
-use nodenomad_net::trailer::{self, RequestTrailer};
+use nodenomad_net::trailer::{self, ReplyTrailer, RequestTrailer};
 use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::{self, Failure, FailureCode, Reply, Request, RequestContext, reply, request};
 use nodenomad_replication::stages::{self, Timeline};
 
 use super::NodeRequestHandler;
 use super::admission::caller_of;
+use super::client_request::{ClientCall, ClientRequest, RequestKind, acting_user};
 use super::diagnostics::Summary;
 use super::failures::{HandlerResult, failure, invalid, not_leader};
 use super::range_move_wait::is_redirect;
 use super::request_limiter::SMALL_RESPONSE_BYTES;
-use super::trailer::Trailers;
+use super::trailer::PendingTrailer;
 
 /// Upper bound on a request's timeout, whatever the client specifies.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(60);
@@ -43,14 +45,15 @@ const LEADER_WAIT_TIMEOUT: Duration = Duration::from_millis(500);
 impl NodeRequestHandler {
     /// Serves one encoded client request, and returns the encoded reply.
     pub(super) async fn serve_client(&self, from: &dyn Connection, body: Bytes) -> Bytes {
-        let mut trailers = Trailers::new(RequestTrailer::decode(body.clone()).unwrap_or_default());
-        self.sample_encoded_origin(from.peer(), &body, trailers.shared_writes().len());
+        let trailer = RequestTrailer::decode(body.clone()).unwrap_or_default();
+        self.sample_encoded_origin(from.peer(), &body, &trailer);
+        let mut pending = PendingTrailer::default();
         let bytes = body.len();
         let decode = move || {
             let context = RequestContext::decode(&body[..])?;
-            Ok((Request::decode(body)?, context))
+            Ok((Request::decode(body)?, context, trailer))
         };
-        let mut reply = self.admit_and_serve(from, bytes, decode, &mut trailers).await;
+        let mut reply = self.admit_and_serve(from, bytes, decode, &mut pending).await;
         // Encoding copies the value, which many small writes can have found at once.
         if let Some(reply::Body::Write(written)) = &mut reply.body
             && let Some(outcome::Kind::ConditionFailed(failed)) = &mut written.kind
@@ -58,7 +61,7 @@ impl NodeRequestHandler {
         {
             Box::pin(self.limiter.wait_or_omit_value(failed)).await;
         }
-        self.encode_reply(reply, trailers)
+        self.encode_reply(reply, pending)
     }
 
     /// Serves a client request if the node has capacity for it. `decode` is called only after the request was
@@ -67,8 +70,8 @@ impl NodeRequestHandler {
         &self,
         from: &dyn Connection,
         bytes: usize,
-        decode: impl FnOnce() -> Result<(Request, RequestContext), prost::DecodeError>,
-        trailers: &mut Trailers,
+        decode: impl FnOnce() -> Result<(Request, RequestContext, RequestTrailer), prost::DecodeError>,
+        pending: &mut PendingTrailer,
     ) -> Reply {
         let _permit = match self.limiter.try_acquire(bytes) {
             Ok(permit) => permit,
@@ -77,43 +80,43 @@ impl NodeRequestHandler {
                 return self.reply(Err(failure(FailureCode::FailureBusy, full)));
             }
         };
-        let Ok((request, context)) = decode() else {
+        let Ok((envelope, context, trailer)) = decode() else {
             self.counts.undecodable.inc();
             return self.reply(Err(invalid("the request cannot be decoded")));
         };
-        let (id, caller) = (request.id, from.peer());
+        let (id, caller) = (envelope.id, from.peer());
         let span = tracing::debug_span!("request", id = format_args!("{id:016x}"), from = %caller);
-        let timeout = Duration::from_millis(u64::from(request.timeout_ms)).min(TIMEOUT_MAX);
-        let Some(body) = request.body else {
+        let timeout = Duration::from_millis(u64::from(envelope.timeout_ms)).min(TIMEOUT_MAX);
+        let Some(body) = envelope.body else {
             self.counts.undecodable.inc();
             return self.reply(Err(invalid(UNKNOWN_REQUEST)));
         };
-        if let Err(refusal) = self.authorize_client(from, id, &body) {
+        let request = ClientRequest::new(body, trailer);
+        if let Err(refusal) = self.authorize_client(from, id, &request.body) {
             return self.reply(Err(refusal));
         }
-        if let Err(redirect) = self.check_classes_known(request.map_version, &body) {
+        if let Err(redirect) = self.check_classes_known(envelope.map_version, &request.body) {
             return self.reply(Err(redirect));
         }
-        let (shard, proposes) = (shard_of(&body), is_change(&body));
+        let (shard, proposes) = (shard_of(&request.body), is_change(&request.body));
         if proposes && self.delays_writes() {
             let reason = "the node has just restarted, and is checking that it is still the only member";
             return self.reply(Err(failure(FailureCode::FailureBusy, reason)));
         }
-        let (operation, start) = (operation(&body), Instant::now());
+        let (operation, start) = (operation(&request.body), Instant::now());
         self.wait_for_split_child(shard, timeout).await;
         let deadline = start + timeout;
-        if let Err(refusal) = self.wait_for_read_time(&body, deadline).await {
+        if let Err(refusal) = self.wait_for_read_time(&request.body, deadline).await {
             return self.reply(Err(refusal));
         }
-        let summary = Summary::of(id, shard, bytes, &body, trailers.shared_writes());
-        let gate = self.gate(&body);
-        let callers = trailers.callers(&body);
+        let summary = Summary::of(id, shard, bytes, &request.body, request.shared_writes());
+        let gate = self.gate(&request);
+        let callers = request.callers();
         let (result, timeline) = {
-            let trailers = &mut *trailers;
-            let (caller, serve) = (
-                || caller_of(from, &context),
-                move || self.serve(from, id, deadline, body, trailers, context.peek),
-            );
+            let pending = &mut *pending;
+            let call = ClientCall { from, id, deadline, peek: context.peek };
+            let caller = || caller_of(from, &context);
+            let serve = move || self.serve(call, request, pending);
             // Pinned first, because each wrapper would copy this large future.
             let served = pin!(self.serve_in_turn(gate, caller, deadline, serve));
             let recorded = pin!(stages::record(Timeline::new(start), served.instrument(span.clone())));
@@ -150,7 +153,7 @@ impl NodeRequestHandler {
         }
         let end = Instant::now();
         // Each get or write of a shared request counts as a request. A skipped one is counted when it is sent again.
-        for _ in 0..trailers.answered(callers, &result) {
+        for _ in 0..pending.answered(callers, &result) {
             self.counts.record_request(operation, end - start, &result);
         }
         if let Some(summary) = summary {
@@ -183,8 +186,8 @@ impl NodeRequestHandler {
 
     /// Encodes a reply, with the answer to its request's trailer. If too many large responses are already buffered, the reply to a read is replaced
     /// with a refusal.
-    fn encode_reply(&self, reply: Reply, trailers: Trailers) -> Bytes {
-        let encoded = trailer::encode(&reply, &self.reply_trailer(trailers, &reply));
+    fn encode_reply(&self, reply: Reply, pending: PendingTrailer) -> Bytes {
+        let encoded = trailer::encode(&reply, &self.reply_trailer(pending, &reply));
         // The result of a change must always be delivered.
         if matches!(&reply.body, Some(reply::Body::Outbox(it)) if it.overlay.is_none() && it.dead_letters.is_empty())
         {
@@ -219,45 +222,97 @@ impl NodeRequestHandler {
         }
     }
 
+    /// Serves a request whose envelope is authorized. A plain get or write has no other rules, and needs no allocation here.
     async fn serve(
         &self,
-        from: &dyn Connection,
-        id: u64,
-        deadline: Instant,
-        body: request::Body,
-        trailers: &mut Trailers,
-        peek: bool,
+        call: ClientCall<'_>,
+        request: ClientRequest,
+        pending: &mut PendingTrailer,
     ) -> HandlerResult {
-        let needs_quorum = trailers.needs_quorum();
-        // The other handlers are boxed, to keep the future and the stack frame of a single-key request small.
-        let handler = match body {
+        match request {
+            ClientRequest { kind: RequestKind::Plain, body: request::Body::Get(get) } => {
+                self.get(get, call.peek).await
+            }
             // The memory tier has no locks, and there an ordinary get confirms leadership once for all its keys.
-            request::Body::Get(get)
-                if trailers.is_shared_get()
-                    && get.options.is_none()
-                    && self.memory_replica(get.shard).is_none() =>
+            ClientRequest { kind: RequestKind::SharedGet, body: request::Body::Get(get) }
+                if get.options.is_some() || self.memory_replica(get.shard).is_some() =>
             {
-                boxed(move || self.serve_shared_get(get, trailers))
+                self.get(get, call.peek).await
             }
-            request::Body::Get(get) => return self.get(get, peek).await,
-            request::Body::Write(wire::WriteRequest { shard, write: None })
-                if !trailers.shared_writes().is_empty() =>
-            {
-                boxed(move || self.serve_shared_writes(from.peer(), shard, deadline, trailers))
+            ClientRequest { kind: RequestKind::Plain, body: request::Body::Write(write) } => {
+                self.write(write, call.deadline).await
             }
-            request::Body::Write(write) => return self.write(write, deadline).await,
+            request => self.serve_audited(call, request, pending).await,
+        }
+    }
+
+    /// Returns the handler of a request that has passed [`Self::check_rules`]. It is boxed, to keep the future and the
+    /// stack frame of a single-key request small.
+    #[deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
+    pub(super) fn handler<'a>(
+        &'a self,
+        call: ClientCall<'a>,
+        request: ClientRequest,
+        pending: &'a mut PendingTrailer,
+    ) -> BoxFuture<'a, HandlerResult> {
+        let ClientCall { from, id, deadline, peek } = call;
+        let ClientRequest { body, kind } = request;
+        let mut is_shared = false;
+        let mut reader = None;
+        let mut job = None;
+        let mut restored = Vec::new();
+        // A kind either sets an option of its envelope's handler, or has its own handler.
+        match kind {
+            RequestKind::Plain => {}
+            RequestKind::SharedGet => is_shared = true,
+            RequestKind::WithWorkers => pending.with_workers = true,
+            RequestKind::DebugForUser(user) => reader = Some(user),
+            RequestKind::AdminForJob(claim) => job = Some(claim),
+            RequestKind::AdminWithCredentials(credentials) => restored = credentials,
+            RequestKind::SharedWrites { shard, writes } => {
+                return boxed(move || self.serve_shared_writes(call, shard, writes, pending));
+            }
+            RequestKind::StopEvidence => return boxed(move || self.status_with_stop_evidence(pending)),
+            RequestKind::Jobs(req) => {
+                return boxed(move || async move {
+                    let jobs =
+                        Some(Box::new(self.serve_jobs(&req, acting_user(from, &body), deadline).await?));
+                    Ok(pending.admin_reply(ReplyTrailer { jobs, ..ReplyTrailer::default() }))
+                });
+            }
+            RequestKind::Catalog(req) => {
+                return boxed(move || async move {
+                    let catalog = Some(Box::new(self.serve_catalog(&req, acting_user(from, &body)).await?));
+                    Ok(pending.admin_reply(ReplyTrailer { catalog, ..ReplyTrailer::default() }))
+                });
+            }
+            RequestKind::Scrub(req) => {
+                return boxed(move || async move {
+                    let scrub = Some(Box::new(self.serve_scrub(&req)?));
+                    Ok(pending.admin_reply(ReplyTrailer { scrub, ..ReplyTrailer::default() }))
+                });
+            }
+            RequestKind::Recover(req) => {
+                return boxed(move || async move {
+                    let recover = Some(Box::new(self.serve_recover(&req, acting_user(from, &body)).await?));
+                    Ok(pending.admin_reply(ReplyTrailer { recover, ..ReplyTrailer::default() }))
+                });
+            }
+        }
+        // A client that asks for the workers can manage without the response. A client of release 0.3.0 sends no
+        // trailer, and has no other source while there is no quorum.
+        let needs_quorum = pending.with_workers;
+        match body {
+            request::Body::Get(get) if is_shared => boxed(move || self.serve_shared_get(get, pending)),
+            request::Body::Get(get) => boxed(move || self.get(get, peek)),
+            request::Body::Write(write) => boxed(move || self.write(write, deadline)),
             request::Body::Range(range) => boxed(move || self.range(range)),
             request::Body::Memory(req) => boxed(move || self.memory_request(req)),
             request::Body::Tier(req) => boxed(move || self.change_tier(req)),
             request::Body::Map(map) => boxed(move || self.map(map)),
-            request::Body::Status(status) if !status.cluster && trailers.asks_for_stop_evidence() => {
-                boxed(move || self.status_with_stop_evidence(trailers))
-            }
             request::Body::Status(status) => boxed(move || self.status(status.cluster, needs_quorum)),
             request::Body::Digest(digest) => boxed(move || self.digest(ShardId(digest.shard))),
-            request::Body::Admin(admin) => {
-                boxed(move || self.serve_admin(from, id, deadline, admin, trailers))
-            }
+            request::Body::Admin(admin) => boxed(move || self.serve_admin(call, admin, job, restored)),
             request::Body::Outbox(req) => boxed(move || self.serve_outbox(from, id, *req)),
             request::Body::Monitor(req) => {
                 boxed(move || async move { self.monitor(&req, needs_quorum).await })
@@ -271,12 +326,10 @@ impl NodeRequestHandler {
             request::Body::Scan(req) => boxed(move || self.scan(req)),
             request::Body::Checksum(req) => boxed(move || self.checksum(req)),
             request::Body::Debug(req) => {
-                let reader = trailers.slow_log_reader();
-                boxed(move || self.debug(from, id, req, reader))
+                boxed(move || async move { self.debug(from, id, req, reader.as_deref()).await })
             }
             request::Body::Audit(req) => boxed(move || self.last_audit_lines(req.limit as usize)),
-        };
-        handler.await
+        }
     }
 
     async fn last_audit_lines(&self, limit: usize) -> HandlerResult {
@@ -292,8 +345,7 @@ impl NodeRequestHandler {
 
     async fn map(&self, req: wire::MapRequest) -> HandlerResult {
         if req.newest {
-            self.confirm_meta_leader().await?;
-            self.controller.sync_view().await.map_err(|error| self.admin_failure(error))?;
+            self.sync_meta_leader().await?;
         }
         Ok(reply::Body::Map(self.known_map(req.databases, req.hidden_keys)))
     }
@@ -396,6 +448,12 @@ impl NodeRequestHandler {
         let mut response = response.map_err(|error| self.admin_failure(error))?;
         response.sentences.extend(warning);
         Ok(reply::Body::Admin(response))
+    }
+
+    /// Like [`Self::confirm_meta_leader`], and also waits until this node's view has all committed metadata.
+    pub(super) async fn sync_meta_leader(&self) -> Result<(), Failure> {
+        self.confirm_meta_leader().await?;
+        self.controller.sync_view().await.map_err(|error| self.admin_failure(error))
     }
 
     /// Confirms with a quorum that this node still leads the meta shard. A response from the metadata is then

@@ -15,7 +15,6 @@ use nodenomad_model::data_job::wire::{GetJob, JobsReply, JobsRequest, ListKeptKe
 use nodenomad_model::data_job::{CALLER_LEASE_MS, JobClaim, JobKind, JobOrder, grants, receipt_key};
 use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::DATA_JOBS_SINCE;
 use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{Failure, FailureCode};
 
@@ -30,9 +29,6 @@ impl NodeRequestHandler {
         user: Option<&str>,
         deadline: Instant,
     ) -> Result<JobsReply, Failure> {
-        self.confirm_meta_leader().await?;
-        self.controller.sync_view().await.map_err(|error| self.admin_failure(error))?;
-        self.require_version("data jobs", DATA_JOBS_SINCE)?;
         let statuses = |id| {
             self.controller.job_statuses(id, user).map(|jobs| JobsReply { jobs, ..JobsReply::default() })
         };
@@ -142,6 +138,7 @@ impl NodeRequestHandler {
 }
 
 /// Describes a request for the audit log. Returns `None` if it is not audited.
+#[deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 pub(super) fn describe_job_request(request: &JobsRequest) -> Option<String> {
     match request.body.as_ref()? {
         Body::Start(start) if !start.dry_run => Some(match start.request.as_ref()?.kind.as_ref()? {

@@ -9,12 +9,13 @@ use futures_util::future::{BoxFuture, pending, ready};
 use prost::Message;
 
 use nodenomad_model::id::NodeId;
+use nodenomad_net::future::boxed;
 use nodenomad_net::trailer::{ReplyTrailer, RequestTrailer};
 use nodenomad_net::transport::{Class, Connection, Peer, Pipe};
 use nodenomad_net::wire::{Reply, Request, RequestContext};
 
 use super::NodeRequestHandler;
-use super::trailer::Trailers;
+use super::trailer::PendingTrailer;
 
 /// Identifies the caller of a request that has no connection of its own: this node, or the origin of a relayed call.
 pub(super) struct StandInConnection {
@@ -25,28 +26,35 @@ pub(super) struct StandInConnection {
 }
 
 impl NodeRequestHandler {
-    /// Serves a request that this node has made itself.
-    pub async fn serve_in_process(
+    /// Serves a request that this node has made itself. The future is boxed here, so that no other crate compiles it.
+    #[inline(never)]
+    pub fn serve_in_process(
         self: Arc<NodeRequestHandler>,
         node: NodeId,
         request: Request,
         context: RequestContext,
-    ) -> Reply {
-        self.serve_own(node, request, context, &mut Trailers::default()).await
+    ) -> BoxFuture<'static, Reply> {
+        boxed(move || async move {
+            self.serve_own(node, request, context, RequestTrailer::default(), &mut PendingTrailer::default())
+                .await
+        })
     }
 
     /// Like [`NodeRequestHandler::serve_in_process`], for a request with a trailer.
-    pub async fn serve_in_process_with_trailer(
+    #[inline(never)]
+    pub fn serve_in_process_with_trailer(
         self: Arc<NodeRequestHandler>,
         node: NodeId,
         request: Request,
         context: RequestContext,
         trailer: RequestTrailer,
-    ) -> (Reply, ReplyTrailer) {
-        let mut trailers = Trailers::new(trailer);
-        let reply = self.serve_own(node, request, context, &mut trailers).await;
-        let trailer = self.reply_trailer(trailers, &reply);
-        (reply, trailer)
+    ) -> BoxFuture<'static, (Reply, ReplyTrailer)> {
+        boxed(move || async move {
+            let mut pending = PendingTrailer::default();
+            let reply = self.serve_own(node, request, context, trailer, &mut pending).await;
+            let trailer = self.reply_trailer(pending, &reply);
+            (reply, trailer)
+        })
     }
 
     async fn serve_own(
@@ -54,7 +62,8 @@ impl NodeRequestHandler {
         node: NodeId,
         request: Request,
         context: RequestContext,
-        trailers: &mut Trailers,
+        trailer: RequestTrailer,
+        pending: &mut PendingTrailer,
     ) -> Reply {
         self.sample_own_origin(&request);
         let bytes = request.encoded_len();
@@ -64,7 +73,7 @@ impl NodeRequestHandler {
             address: SocketAddr::from(([127, 0, 0, 1], 0)),
             key_hash: None,
         };
-        self.admit_and_serve(&own, bytes, || Ok((request, context)), trailers).await
+        self.admit_and_serve(&own, bytes, || Ok((request, context, trailer)), pending).await
     }
 }
 

@@ -5,6 +5,7 @@
 //! before they check any credential.
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use prost::Message;
 
 use crate::audit::{AuditCaller, AuditOutcome};
@@ -69,7 +70,7 @@ impl NodeRequestHandler {
                 PresentedSecret::Password { user: login.user, password: login.password }
             }
         };
-        let known = match self.authenticate(&AuditCaller::from_connection(from), proof).await {
+        let known = match self.verify_and_audit(&AuditCaller::from_connection(from), proof).await {
             Ok(known) => known,
             Err(error) => return refused(error, error != AuthError::Invalid),
         };
@@ -99,7 +100,17 @@ impl NodeRequestHandler {
     /// # Errors
     ///
     /// If the credential is wrong, or cannot be checked right now.
-    pub async fn authenticate(
+    #[inline(never)]
+    pub fn authenticate<'a>(
+        &'a self,
+        from: &'a AuditCaller,
+        proof: PresentedSecret,
+    ) -> BoxFuture<'a, Result<CredentialRecord, AuthError>> {
+        // Boxed here, so that no other crate compiles the future.
+        Box::pin(self.verify_and_audit(from, proof))
+    }
+
+    async fn verify_and_audit(
         &self,
         from: &AuditCaller,
         proof: PresentedSecret,

@@ -12,6 +12,7 @@ use nodenomad_model::id::ShardId;
 use nodenomad_model::key::Key;
 use nodenomad_model::map::ShardMap;
 use nodenomad_model::shared_write::SHARED_WRITES_MAX;
+use nodenomad_net::trailer::{RequestTrailer, request_trailer};
 use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{Request, RequestOrigin, request::Body};
 
@@ -25,11 +26,15 @@ const COMMIT_KEYS_MAX: usize = 16;
 
 impl NodeRequestHandler {
     /// Counts a request that arrived over the network.
-    pub(super) fn sample_encoded_origin(&self, from: &Peer, encoded: &Bytes, shared_writes: usize) {
+    pub(super) fn sample_encoded_origin(&self, from: &Peer, encoded: &Bytes, trailer: &RequestTrailer) {
         if encoded.len() <= SAMPLED_MAX_BYTES
             && self.samples_origin()
             && let Ok(request) = Request::decode(encoded.clone())
         {
+            let shared_writes = match &trailer.body {
+                Some(request_trailer::Body::SharedWrites(shared)) => shared.writes.len(),
+                _ => 0,
+            };
             self.record_origin(
                 from,
                 &RequestOrigin::decode(encoded.clone()).unwrap_or_default().region,

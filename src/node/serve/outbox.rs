@@ -38,6 +38,13 @@ impl NodeRequestHandler {
             }
             (_, Some(_)) => {
                 let message = "only a member can make a request on behalf of a user";
+                let denied = AuditOutcome::Refused(code_name(FailureCode::FailureForbidden));
+                self.audit.record_limited(
+                    &AuditCaller::from_connection(from),
+                    "use the outbox",
+                    &denied,
+                    Some(id),
+                );
                 return Err(forbidden(message));
             }
             (Peer::Client(name), None) => (Some(name.clone()), AuditCaller::from_connection(from)),

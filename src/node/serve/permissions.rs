@@ -373,6 +373,7 @@ fn fence_mark(body: &request::Body) -> Option<&FenceMark> {
 
 fn admin_permissions(admin: &AdminRequest, check: &mut PermissionCheck<'_>) -> Result<(), Failure> {
     use admin_request::Body;
+    // The request is either unknown, or has its permission in `request_rules`.
     let Some(body) = &admin.body else { return Ok(()) };
     let verb = match body {
         // Admitting a node gives that node access to everything.

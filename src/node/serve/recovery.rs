@@ -11,26 +11,31 @@ use nodenomad_model::access::{Rule, Verb};
 use nodenomad_model::data_job::grants;
 use nodenomad_model::id::{NodeId, ShardId, format_nodes};
 use nodenomad_model::recovery::{LOST_MAX, SHARDS_MAX};
-use nodenomad_model::version::SHARD_RECOVERY_SINCE;
 use nodenomad_net::trailer::{RecoverAction, RecoverReply, RecoverRequest, RecoveryCall, RecoveryCallReply};
 use nodenomad_net::wire::Failure;
 
 impl NodeRequestHandler {
     /// `user` is `None` for a member.
-    pub(super) async fn serve_recover(
+    pub(super) async fn authorize_recover(
         &self,
         request: &RecoverRequest,
         user: Option<&str>,
-    ) -> Result<RecoverReply, Failure> {
-        self.confirm_meta_leader().await?;
-        self.controller.sync_view().await.map_err(|error| self.admin_failure(error))?;
+    ) -> Result<(), Failure> {
+        self.sync_meta_leader().await?;
         let write = (request.action() == RecoverAction::Start).then_some((Verb::Write, " all keys"));
         for (verb, keys) in [(Verb::Operate, "")].into_iter().chain(write) {
             if grants(&self.view.current().access, user, &[Rule { verb, prefix: Vec::new() }]).is_err() {
                 return Err(forbidden(format!("{} may not {verb}{keys}", user.unwrap_or_default())));
             }
         }
-        self.require_version("shard recoveries", SHARD_RECOVERY_SINCE)?;
+        Ok(())
+    }
+
+    pub(super) async fn serve_recover(
+        &self,
+        request: &RecoverRequest,
+        user: Option<&str>,
+    ) -> Result<RecoverReply, Failure> {
         Box::pin(self.controller.recover(request, user)).await.map_err(|error| self.admin_failure(error))
     }
 

@@ -5,7 +5,6 @@ use prost::Message;
 
 use nodenomad_model::access::Verb;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::version::SCRUB_SINCE;
 use nodenomad_net::trailer::{ScrubReply, ScrubRequest, ScrubStep, ScrubStepReply};
 use nodenomad_net::wire::{Failure, FailureCode};
 
@@ -15,13 +14,12 @@ use super::permissions::{RequiredPermission, is_permitted};
 
 impl NodeRequestHandler {
     /// Starting a scrub needs `operate`. Following one needs that or `monitor`. `user` is `None` for a member.
-    pub(super) async fn serve_scrub(
+    pub(super) async fn authorize_scrub(
         &self,
         request: &ScrubRequest,
         user: Option<&str>,
-    ) -> Result<ScrubReply, Failure> {
-        self.confirm_meta_leader().await?;
-        self.controller.sync_view().await.map_err(|error| self.admin_failure(error))?;
+    ) -> Result<(), Failure> {
+        self.sync_meta_leader().await?;
         let cluster = self.view.current();
         let needed = RequiredPermission::Cluster(if request.start { Verb::Operate } else { Verb::Monitor });
         if let Some(name) = user
@@ -30,7 +28,11 @@ impl NodeRequestHandler {
         {
             return Err(forbidden(needed.denial_message(name)));
         }
-        self.require_version("scrubs", SCRUB_SINCE)?;
+        Ok(())
+    }
+
+    pub(super) fn serve_scrub(&self, request: &ScrubRequest) -> Result<ScrubReply, Failure> {
+        let cluster = self.view.current();
         let mut shards: Vec<ShardId> = request.shards.iter().copied().map(ShardId).collect();
         shards.sort_unstable();
         shards.dedup();

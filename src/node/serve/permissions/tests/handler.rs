@@ -13,6 +13,7 @@ use crate::meta::bootstrap::{FIRST_NODE, FIRST_REPLICA};
 use crate::meta::metadata::MetadataBatch;
 use crate::process::UsageSample;
 use crate::running::{Node, NodeDeps};
+use crate::serve::in_process::StandInConnection;
 use crate::serve::{GatewayCaller, GatewayCredential, ReadPurpose};
 use crate::store::{MemoryBudget, StoreOptions};
 use crate::wal::WalOptions;
@@ -23,7 +24,8 @@ use nodenomad_model::wire::{NodeRecord, ReplicaRecord, ReplicaRole, ShardRecord}
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::Secrets;
 use nodenomad_net::rng::Rng;
-use nodenomad_net::transport::sim::SimNet;
+use nodenomad_net::trailer::{self, CatalogRequest, RequestTrailer, ScrubRequest, request_trailer};
+use nodenomad_net::transport::{self, sim::SimNet};
 
 fn founder() -> Member {
     Member {
@@ -224,6 +226,66 @@ async fn removed_node_is_not_released_while_a_shard_has_a_replica_on_it() {
 
         assert!(!handler.is_released(&caller));
         assert!(handler.check_request(&caller, &put_request()).is_err());
+    })
+    .await;
+}
+
+/// Sends an encoded request as the user `ann`, and returns its failure.
+async fn refusal_of(
+    handler: &NodeRequestHandler,
+    body: request::Body,
+    added: Option<request_trailer::Body>,
+) -> Failure {
+    let from = StandInConnection {
+        peer: ann(),
+        class: transport::Class::Client,
+        address: ([127, 0, 0, 1], 1).into(),
+        key_hash: None,
+    };
+    let envelope = wire::Request { timeout_ms: 10_000, body: Some(body), ..Default::default() };
+    let encoded = trailer::encode(&envelope, &RequestTrailer { body: added });
+    match wire::Reply::decode(handler.serve_client(&from, encoded.into()).await).unwrap().body {
+        Some(wire::reply::Body::Failure(refusal)) => refusal,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn denial_after_the_check_of_the_envelope_is_audited_once() {
+    use request_trailer::Body as Trailer;
+    with_handler(async |handler| {
+        set_record(handler, enforcement_record()).await;
+        let empty = || request::Body::Admin(AdminRequest::default());
+        let scrub = |start| Some(Trailer::Scrub(Box::new(ScrubRequest { start, shards: Vec::new() })));
+        let versions = CatalogRequest { after: 1, ..Default::default() };
+        let accept = wire::outbox_request::Body::Accept(Default::default());
+        let delegated = OutboxRequest { on_behalf_of: Some(Default::default()), body: Some(accept) };
+        for (body, added, what) in [
+            (empty(), scrub(true), "scrub shards"),
+            (empty(), scrub(false), "follow a scrub"),
+            (empty(), Some(Trailer::Recover(Default::default())), "plan or follow a recovery"),
+            (empty(), Some(Trailer::Catalog(Box::new(versions))), "read the catalog"),
+            (empty(), Some(Trailer::Claim(Default::default())), "read the cluster metadata"),
+            (request::Body::Outbox(Box::new(delegated)), None, "use the outbox"),
+        ] {
+            let before = handler.audit.last(100).await.len();
+            let refusal = refusal_of(handler, body, added).await;
+            assert_eq!(refusal.code(), FailureCode::FailureForbidden, "{what}: {refusal:?}");
+            let lines = handler.audit.last(100).await;
+            assert_eq!(lines.len(), before + 1, "{what}: {lines:?}");
+            assert!(lines.iter().any(|line| line.contains(what) && line.contains("forbidden")), "{lines:?}");
+        }
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn empty_admin_request_without_a_matching_trailer_is_unknown() {
+    with_handler(async |handler| {
+        for added in [None, Some(request_trailer::Body::SharedGet(true))] {
+            let refusal = refusal_of(handler, request::Body::Admin(AdminRequest::default()), added).await;
+            assert_eq!(refusal, invalid(nodenomad_model::reason::UNKNOWN_REQUEST));
+        }
     })
     .await;
 }

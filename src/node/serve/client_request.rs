@@ -1,0 +1,190 @@
+//! The node's request type, which decides once what an envelope and its trailer ([`nodenomad_net::trailer`]) mean.
+//!
+//! A new trailer or [`RequestKind`] does not compile until each of these exhaustive matches has an arm for it:
+//!
+//! | property | match |
+//! |---|---|
+//! | the envelopes that it can accompany | [`RequestKind::decode`] |
+//! | permission, lowest cluster version, audit entry | [`super::request_rules`] |
+//! | admission gate | [`super::admission`] |
+//! | handler | [`super::clients`] |
+//!
+//! The envelopes are frozen, and a gateway authorizes them before they are sent. They therefore keep their exported
+//! type, and share the variant [`RequestKind::Plain`].
+//!
+//! ## Invariants and what guards each
+//!
+//! - A trailer has no effect on an envelope that it cannot accompany: guarded by
+//!   `node::serve::client_request::tests::a_trailer_counts_only_with_its_own_envelopes`.
+
+#![deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
+
+use tokio::time::Instant;
+
+use nodenomad_model::data_job::JobClaim;
+use nodenomad_model::data_job::wire::JobsRequest;
+use nodenomad_model::shared_write::SHARED_WRITES_MAX;
+use nodenomad_model::wire::{CredentialRecord, Write};
+use nodenomad_net::trailer::{CatalogRequest, RecoverRequest, RequestTrailer, ScrubRequest, request_trailer};
+use nodenomad_net::transport::{Connection, Peer};
+use nodenomad_net::wire::{AdminRequest, StatusRequest, WriteRequest, request::Body};
+
+use super::reads::PARALLEL_READS_MAX;
+
+/// A decoded client request.
+pub(super) struct ClientRequest {
+    /// The body of the envelope. Every request is routed by it, and needs its permissions.
+    pub body: Body,
+    pub kind: RequestKind,
+}
+
+/// What a request asks for beyond its envelope.
+pub(super) enum RequestKind {
+    /// The envelope is the whole request.
+    Plain,
+    /// A get whose keys have separate callers.
+    SharedGet,
+    /// At least one write, in place of the write of a write request.
+    SharedWrites { shard: u64, writes: Vec<Write> },
+    /// A status or monitor request that also asks for the workers.
+    WithWorkers,
+    /// A request for this node's status and stop evidence.
+    StopEvidence,
+    /// A debug request that a member's gateway makes for this user.
+    DebugForUser(String),
+    /// An admin request with which a job changes a definition.
+    AdminForJob(JobClaim),
+    /// An admin request with the credentials of a new user.
+    AdminWithCredentials(Vec<CredentialRecord>),
+    /// A request about data jobs, in place of the body of an admin request.
+    Jobs(Box<JobsRequest>),
+    /// A read of the catalog, in place of the body of an admin request.
+    Catalog(Box<CatalogRequest>),
+    /// A request about scrubs, in place of the body of an admin request.
+    Scrub(Box<ScrubRequest>),
+    /// A request about the recovery of shards, in place of the body of an admin request.
+    Recover(Box<RecoverRequest>),
+}
+
+/// The connection, the ID and the options of a request.
+#[derive(Clone, Copy)]
+pub(super) struct ClientCall<'a> {
+    pub from: &'a dyn Connection,
+    pub id: u64,
+    pub deadline: Instant,
+    /// Whether a get must not count as a use of its keys.
+    pub peek: bool,
+}
+
+impl ClientRequest {
+    /// Ignores a trailer that cannot accompany `body`, as does a release that does not know the trailer.
+    pub fn new(body: Body, trailer: RequestTrailer) -> ClientRequest {
+        let kind = trailer.body.and_then(|trailer| RequestKind::decode(&body, trailer));
+        ClientRequest { body, kind: kind.unwrap_or(RequestKind::Plain) }
+    }
+
+    /// The writes that share the request. Empty for any other request.
+    pub fn shared_writes(&self) -> &[Write] {
+        if let RequestKind::SharedWrites { writes, .. } = &self.kind { writes } else { &[] }
+    }
+
+    /// How many gets or writes share the request, or 1 for any other request.
+    pub fn callers(&self) -> usize {
+        if let (RequestKind::SharedGet, Body::Get(get)) = (&self.kind, &self.body) {
+            return (1 + get.more.len()).min(PARALLEL_READS_MAX);
+        }
+        self.shared_writes().len().clamp(1, SHARED_WRITES_MAX)
+    }
+}
+
+impl RequestKind {
+    /// Returns `None` if `trailer` cannot accompany `body`.
+    fn decode(body: &Body, trailer: request_trailer::Body) -> Option<RequestKind> {
+        use request_trailer::Body as Trailer;
+        let is_admin = matches!(body, Body::Admin(_));
+        let is_empty_admin = matches!(body, Body::Admin(AdminRequest { body: None, .. }));
+        match trailer {
+            Trailer::SharedGet(is_shared) => {
+                (is_shared && matches!(body, Body::Get(_))).then_some(Self::SharedGet)
+            }
+            Trailer::SharedWrites(shared) => {
+                let Body::Write(WriteRequest { shard, write: None }) = *body else { return None };
+                (!shared.writes.is_empty()).then_some(Self::SharedWrites { shard, writes: shared.writes })
+            }
+            Trailer::Workers(_) => {
+                matches!(body, Body::Status(_) | Body::Monitor(_)).then_some(Self::WithWorkers)
+            }
+            Trailer::StopEvidence(_) => {
+                matches!(body, Body::Status(StatusRequest { cluster: false })).then_some(Self::StopEvidence)
+            }
+            Trailer::SlowLogReader(user) => {
+                matches!(body, Body::Debug(_)).then_some(Self::DebugForUser(user))
+            }
+            Trailer::Claim(claim) => is_admin.then_some(Self::AdminForJob(*claim)),
+            Trailer::Credentials(restored) => {
+                is_admin.then_some(Self::AdminWithCredentials(restored.credentials))
+            }
+            Trailer::Jobs(request) => is_empty_admin.then_some(Self::Jobs(request)),
+            Trailer::Catalog(request) => is_empty_admin.then_some(Self::Catalog(request)),
+            Trailer::Scrub(request) => is_empty_admin.then_some(Self::Scrub(request)),
+            Trailer::Recover(request) => is_empty_admin.then_some(Self::Recover(request)),
+        }
+    }
+}
+
+/// The user whose permissions apply to an admin request, or `None` for a member's own request.
+pub(super) fn acting_user<'a>(from: &'a dyn Connection, body: &'a Body) -> Option<&'a str> {
+    if let Body::Admin(AdminRequest { on_behalf_of: Some(caller), .. }) = body {
+        return Some(&caller.user);
+    }
+    match from.peer() {
+        Peer::Client(name) => Some(name),
+        Peer::Node(_) | Peer::Stranger => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use nodenomad_net::trailer::SharedWrites;
+    use nodenomad_net::wire::admin_request;
+
+    #[test]
+    fn a_trailer_counts_only_with_its_own_envelopes() {
+        use request_trailer::Body as Trailer;
+        let list = Some(admin_request::Body::TokenList(Default::default()));
+        let envelopes = [
+            ("get", Body::Get(Default::default())),
+            ("write", Body::Write(WriteRequest { shard: 1, write: Some(Write::default()) })),
+            ("empty write", Body::Write(Default::default())),
+            ("map", Body::Map(Default::default())),
+            ("node status", Body::Status(StatusRequest { cluster: false })),
+            ("cluster status", Body::Status(StatusRequest { cluster: true })),
+            ("monitor", Body::Monitor(Default::default())),
+            ("debug", Body::Debug(Default::default())),
+            ("admin", Body::Admin(AdminRequest { body: list, on_behalf_of: None })),
+            ("empty admin", Body::Admin(Default::default())),
+        ];
+        for (trailer, expected) in [
+            (Trailer::SharedGet(true), "get"),
+            (Trailer::SharedGet(false), ""),
+            (Trailer::SharedWrites(SharedWrites { writes: vec![Write::default()] }), "empty write"),
+            (Trailer::SharedWrites(Default::default()), ""),
+            (Trailer::Workers(Default::default()), "node status, cluster status, monitor"),
+            (Trailer::StopEvidence(Default::default()), "node status"),
+            (Trailer::SlowLogReader("ann".to_owned()), "debug"),
+            (Trailer::Claim(Default::default()), "admin, empty admin"),
+            (Trailer::Credentials(Default::default()), "admin, empty admin"),
+            (Trailer::Jobs(Default::default()), "empty admin"),
+            (Trailer::Catalog(Default::default()), "empty admin"),
+            (Trailer::Scrub(Default::default()), "empty admin"),
+            (Trailer::Recover(Default::default()), "empty admin"),
+        ] {
+            let accompanied: Vec<&str> = envelopes
+                .iter()
+                .filter_map(|(name, body)| RequestKind::decode(body, trailer.clone()).map(|_| *name))
+                .collect();
+            assert_eq!(accompanied.join(", "), expected, "{trailer:?}");
+        }
+    }
+}

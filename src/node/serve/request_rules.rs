@@ -1,0 +1,97 @@
+//! The permission, the lowest cluster version and the audit entry of each [`RequestKind`].
+//!
+//! The node applies these rules before it calls the handler, and after it has authorized the envelope
+//! ([`super::permissions`]). An admin request without a body needs no permission there, and neither does a write request
+//! without a write. A gateway sends requests as a member, and names its user only in admin and outbox requests.
+
+#![deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
+
+use nodenomad_model::version::{ClusterVersion, DATA_JOBS_SINCE, SCRUB_SINCE, SHARD_RECOVERY_SINCE};
+use nodenomad_net::transport::Connection;
+use nodenomad_net::wire::Failure;
+
+use super::NodeRequestHandler;
+use super::client_request::{ClientRequest, RequestKind, acting_user};
+use super::data_jobs::describe_job_request;
+use super::recovery::describe_recover_request;
+
+/// What the audit log records of a request.
+pub(super) enum AuditRule {
+    /// The same as for the envelope without a trailer.
+    Envelope,
+    /// This description, with any outcome.
+    Always(String),
+    /// This description, if the caller lacks a permission.
+    IfDenied(&'static str),
+}
+
+impl NodeRequestHandler {
+    /// Checks the permission, and then the cluster version.
+    pub(super) async fn check_rules(
+        &self,
+        from: &dyn Connection,
+        request: &ClientRequest,
+    ) -> Result<(), Failure> {
+        let user = acting_user(from, &request.body);
+        match &request.kind {
+            // The permissions of the envelope are enough.
+            RequestKind::Plain
+            | RequestKind::SharedGet
+            | RequestKind::WithWorkers
+            | RequestKind::StopEvidence
+            | RequestKind::DebugForUser(_)
+            | RequestKind::AdminWithCredentials(_) => {}
+            // The handler authorizes each write by itself, so that a forbidden write fails alone.
+            RequestKind::SharedWrites { .. } => {}
+            RequestKind::AdminForJob(claim) => self.check_job_claim(from.peer(), *claim)?,
+            // The permissions depend on the job's plan, so the controller checks them, against current metadata.
+            RequestKind::Jobs(_) => self.sync_meta_leader().await?,
+            RequestKind::Catalog(catalog) => self.authorize_catalog(catalog, user).await?,
+            RequestKind::Scrub(scrub) => self.authorize_scrub(scrub, user).await?,
+            RequestKind::Recover(recover) => self.authorize_recover(recover, user).await?,
+        }
+        request
+            .kind
+            .lowest_version()
+            .map_or(Ok(()), |(features, since)| self.require_version(features, since))
+    }
+}
+
+impl RequestKind {
+    /// The plural noun for a refusal, and the cluster version below which the node refuses the request.
+    fn lowest_version(&self) -> Option<(&'static str, ClusterVersion)> {
+        match self {
+            // The version depends on the contents of the envelope, so its handler checks it.
+            Self::Plain | Self::AdminForJob(_) | Self::AdminWithCredentials(_) => None,
+            // The other members see only ordinary reads and writes.
+            Self::SharedGet | Self::SharedWrites { .. } => None,
+            // These store nothing.
+            Self::WithWorkers | Self::StopEvidence | Self::DebugForUser(_) | Self::Catalog(_) => None,
+            Self::Jobs(_) => Some(("data jobs", DATA_JOBS_SINCE)),
+            Self::Scrub(_) => Some(("scrubs", SCRUB_SINCE)),
+            Self::Recover(_) => Some(("shard recoveries", SHARD_RECOVERY_SINCE)),
+        }
+    }
+
+    pub(super) fn audit_rule(&self) -> AuditRule {
+        use AuditRule::{Always, Envelope, IfDenied};
+        match self {
+            Self::Plain
+            | Self::SharedGet
+            | Self::WithWorkers
+            | Self::StopEvidence
+            | Self::DebugForUser(_)
+            | Self::AdminForJob(_)
+            | Self::AdminWithCredentials(_) => Envelope,
+            // A forbidden write is audited when its client sends it again alone.
+            Self::SharedWrites { .. } => Envelope,
+            Self::Jobs(jobs) => describe_job_request(jobs).map_or(IfDenied("plan or follow a job"), Always),
+            Self::Catalog(_) => IfDenied("read the catalog"),
+            Self::Scrub(scrub) if scrub.start => Always("scrub shards".to_owned()),
+            Self::Scrub(_) => IfDenied("follow a scrub"),
+            Self::Recover(recover) => {
+                describe_recover_request(recover).map_or(IfDenied("plan or follow a recovery"), Always)
+            }
+        }
+    }
+}

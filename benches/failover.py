@@ -46,7 +46,8 @@ from pathlib import Path
 from typing import Any
 
 from core import split_at
-from local_cluster import LOOPBACK, Cluster, Network, free_port, is_replicated, running, start_cluster
+from launcher import free_port
+from local_cluster import LOOPBACK, Cluster, Network, running, start_cluster
 from namespaces import enter_namespaces
 from storage import Figures, Run, compare, wait_until
 
@@ -261,7 +262,7 @@ def start_writers(stack: contextlib.ExitStack, servers: Servers) -> list[Finish]
 
 def trial(servers: Servers, failure: int, stack: contextlib.ExitStack) -> Figures:
     cluster, etcd = servers.cluster, servers.etcd
-    wait_until("the cluster is healthy", lambda: is_replicated(cluster))
+    wait_until("the cluster is healthy", cluster.launcher.is_replicated)
     # Node IDs start at 1.
     wanted = {0: SURVIVOR + 1, 1: VICTIM + 1, 2: SURVIVOR + 1}
 

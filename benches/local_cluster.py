@@ -1,41 +1,26 @@
-"""Starts local clusters for the benchmarks in this folder."""
+"""Local clusters, with the measurements that the benchmarks in this folder take of them."""
 
 import contextlib
 import json
+import math
 import os
-import signal
-import socket
 import subprocess
-import sys
 import tempfile
 import time
-import tomllib
 import urllib.request
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-
-def free_port(kind: socket.SocketKind = socket.SOCK_STREAM) -> int:
-    with socket.socket(type=kind) as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
+from launcher import Launcher, Server, free_port, wait_until
 
 
 @contextlib.contextmanager
-def running(command: list[str], log: Path, ready: str, env: Mapping[str, str] | None = None) -> Iterator[int]:
+def running(command: list[str], log: Path, ready: str) -> Iterator[int]:
     """Runs a server, from when its output contains `ready` until the context ends. Yields its process ID."""
-    env = {**os.environ, **(env or {})}
-    with log.open("w") as output, subprocess.Popen(command, stdout=output, stderr=output, env=env) as process:
-        try:
-            while ready not in log.read_text():
-                if process.poll() is not None:
-                    sys.exit(f"{command[0]} did not start:\n{log.read_text()}")
-                time.sleep(0.05)
-            yield process.pid
-        finally:
-            process.kill()
+    with Server(command, log) as server:
+        server.wait_until_ready(lambda: ready in server.output(), math.inf)
+        yield server.pid
 
 
 class Network:
@@ -52,23 +37,23 @@ class Network:
 LOOPBACK = Network()
 
 
-@dataclass
 class Cluster:
-    nomad: str
-    folder: Path
-    pids: list[int]
-    redis_ports: list[int]
-    http_ports: list[int]
-    memory: str
-    # More environment variables for the nodes.
-    env: Mapping[str, str] | None = None
-    network: Network = LOOPBACK
+    """Nodes are numbered from 0."""
+
+    def __init__(self, launcher: Launcher, network: Network) -> None:
+        self.launcher = launcher
+        self.network = network
+        self.nomad = str(launcher.nomad)
+        self.folder = launcher.directory
+        self.pids: list[int] = []
+        self.redis_ports: list[int] = []
+        self.http_ports: list[int] = []
 
     def http_address(self, number: int) -> str:
         return f"{self.network.host(number)}:{self.http_ports[number]}"
 
     def command(self, *args: object) -> list[str]:
-        return [self.nomad, "-q", "-c", str(self.folder / "0" / "admin.toml"), *map(str, args)]
+        return [self.nomad, "-q", "-c", str(self.launcher.admin_context), *map(str, args)]
 
     def run(self, *args: object) -> Any:
         """Runs a command and returns its JSON output."""
@@ -76,10 +61,10 @@ class Cluster:
 
     def stop(self) -> None:
         """Lets the nodes shut down. Without this, they are killed when the cluster's context ends."""
-        for pid in self.pids:
-            os.kill(pid, signal.SIGTERM)
-        for pid in self.pids:
-            os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+        for node in self.launcher.running.values():
+            node.terminate()
+        for node in self.launcher.running.values():
+            node.wait()
 
     def metric(self, name: str) -> float:
         """Sums all series that start with `name` over all nodes."""
@@ -99,7 +84,7 @@ class Cluster:
         """The file of an SDK context without TLS."""
         path = self.folder / "sdk.toml"
         if not path.exists():
-            exported = tomllib.loads(subprocess.check_output(self.command("context", "export", "--sdk"), text=True))
+            exported = self.launcher.export_context()
             path.write_text("".join(f"{name} = {json.dumps(exported[name])}\n" for name in ["gateways", "token"]))
         return path
 
@@ -112,26 +97,18 @@ class Cluster:
         number = len(self.pids)
         self.redis_ports.append(free_port())
         self.http_ports.append(free_port())
-        command = [*flags, "--listen", f"{self.network.host(number)}:{listen_port}"]
-        if number == 0:
-            command += ["--bootstrap"]
-        else:
-            token = subprocess.check_output(self.command("token", "new", "-o", "raw"), text=True).strip()
-            command += ["--join", json.loads((self.folder / "0" / "node.json").read_text())["quic"], "--token", token]
-        self.pids.append(self._serve(stack, number, command))
+        role = self.launcher.join_flags() if number else ["--bootstrap"]
+        self.pids.append(self._serve(stack, number, f"--listen={self.network.host(number)}:{listen_port}", *role, *flags))
 
     def kill_and_restart(self, stack: contextlib.ExitStack, number: int) -> None:
-        os.kill(self.pids[number], signal.SIGKILL)
-        os.waitid(os.P_PID, self.pids[number], os.WEXITED | os.WNOWAIT)
-        address = json.loads((self.folder / str(number) / "node.json").read_text())["quic"]
-        self.pids[number] = self._serve(stack, number, ["--listen", address])
+        name = f"n{number + 1}"
+        self.launcher.kill([name])
+        self.pids[number] = self._serve(stack, number, f"--listen={self.launcher.addresses[name]['quic']}")
 
-    def _serve(self, stack: contextlib.ExitStack, number: int, flags: list[str]) -> int:
-        command = [self.nomad, "serve", "--data", str(self.folder / str(number)), "--no-context", *flags]
-        command += ["--memory", self.memory, "--http", self.http_address(number)]
-        command += ["--redis", f"127.0.0.1:{self.redis_ports[number]}", "--redis-user", "admin"]
+    def _serve(self, stack: contextlib.ExitStack, number: int, *flags: str) -> int:
+        flags += ("--http", self.http_address(number), f"--redis=127.0.0.1:{self.redis_ports[number]}", "--redis-user=admin")
         with self.network.at_node(number):
-            return stack.enter_context(running(command, self.folder / f"{number}.log", "ready:", self.env))
+            return stack.enter_context(self.launcher.start_node(f"n{number + 1}", *flags)).pid
 
 
 def disk_bytes(folder: Path, suffix: str = "") -> int:
@@ -156,17 +133,14 @@ def start_cluster(
 ) -> Cluster:
     """Starts a cluster that lasts as long as `stack`. `bootstrap` has more flags for the first node."""
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-    cluster = Cluster(nomad, folder, [], [], [], memory, env, network)
+    launcher = stack.enter_context(Launcher(nomad, folder))
+    launcher.timeout = math.inf
+    # Profilers and allocators take their settings from the environment.
+    launcher.environment = dict(os.environ)
+    launcher.node_environment = {**os.environ, "NODENOMAD_MEMORY": memory, **(env or {})}
+    cluster = Cluster(launcher, network)
     cluster.start_node(stack, *bootstrap)
     for _ in range(1, nodes):
         cluster.start_node(stack)
-    while not is_replicated(cluster):
-        time.sleep(0.2)
+    wait_until("the replication of all shards", launcher.is_replicated, math.inf)
     return cluster
-
-
-def is_replicated(cluster: Cluster) -> bool:
-    if subprocess.run(cluster.command("status"), capture_output=True).returncode != 0:
-        return False
-    voters = [sum(replica["role"] == "voter" for replica in shard["replicas"]) for shard in cluster.run("shard", "ls")]
-    return min(voters) >= min(3, len(cluster.pids))

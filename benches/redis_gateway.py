@@ -19,7 +19,8 @@ import time
 from pathlib import Path
 
 from cpu_profile import cpu_profile
-from local_cluster import free_port, running, start_cluster
+from launcher import free_port
+from local_cluster import running, start_cluster
 
 VALUE = "v" * 128
 RANDOM = "__rand_int__"

@@ -46,7 +46,8 @@ from pathlib import Path
 from typing import Any
 
 from core import MIB, split_at
-from local_cluster import Cluster, disk_bytes, free_port, running, start_cluster
+from launcher import free_port
+from local_cluster import Cluster, disk_bytes, running, start_cluster
 from udp_relay import Link, relaying
 
 KEY_BYTES = len("bench/k000000000000")
@@ -219,7 +220,7 @@ def start_loaded_node(load: Load, nomad: str, stack: contextlib.ExitStack) -> tu
 
 def overwrite(load: Load, nomad: str, stack: contextlib.ExitStack) -> Figures:
     cluster, keys = start_loaded_node(load, nomad, stack)
-    command, folder = load.puts(cluster, keys, "--clients", CONNECTIONS * PIPELINE), cluster.folder / "0"
+    command, folder = load.puts(cluster, keys, "--clients", CONNECTIONS * PIPELINE), cluster.folder / "n1"
     return measure_overwrites(command, cluster.pids[0], keys, lambda: disk_bytes(folder / "replicas"), folder)
 
 

@@ -20,9 +20,10 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Literal, Protocol
 
-from harness.cluster import Cluster, wait
+from harness.cluster import Cluster
 from harness.command import Fixture, parse_arguments, run_test
 from harness.contexts import write_context
+from harness.launcher import wait_until
 from harness.patterns import ConformanceError, Json, brief
 from harness.runner import Runner
 
@@ -105,7 +106,7 @@ class CommandContender:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._line = cluster.command_line(cluster.nodes, "lock", LOCK, f"--ttl={TTL_SECONDS}s", "--")
+        self._line = [*cluster.client_line(), "lock", LOCK, f"--ttl={TTL_SECONDS}s", "--"]
         self._line += ["sh", "-c", self._SHELL, str(cluster.nomad)]
         self._process: subprocess.Popen[bytes] | None = None
 
@@ -203,7 +204,7 @@ class Contest:
         try:
             self._frozen = contender.name
             self._stop.wait(TTL_SECONDS)
-            wait("a write with a higher token", lambda: self._stop.is_set() or self._is_superseded(holder))
+            wait_until("a write with a higher token", lambda: self._stop.is_set() or self._is_superseded(holder))
             # `nomad lock` ends its command as soon as it resumes.
             outcomes = self._write(contender, holder) if holder.can_write_while_frozen else None
         finally:

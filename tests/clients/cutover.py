@@ -18,7 +18,8 @@ import time
 from pathlib import Path
 
 import redis
-from run import HERE, Cluster, Node, free_port, wait_until
+from launcher import free_port, wait_until
+from run import HERE, TIMEOUT, Cluster
 
 PAUSE_MAX = 2.0
 LEASE_SECONDS = 5
@@ -37,13 +38,6 @@ for n = tonumber(ARGV[1]), tonumber(ARGV[2]) do
   if n % 100 == 0 then redis.call('ZADD', 'large:zset', n, key) redis.call('RPUSH', 'large:list', value) end
 end
 """
-
-
-class LocalNode(Node):
-    """A node whose gateway needs no password."""
-
-    def start(self, *args):
-        super().start("--redis-user", "admin", *args)
 
 
 class Importer:
@@ -100,7 +94,7 @@ def start_source(stack, folder, keys):
         with contextlib.suppress(redis.ConnectionError):
             return source.ping()
 
-    wait_until(is_ready, "Redis has started")
+    wait_until("the start of Redis", is_ready)
     for first in range(0, keys, 10_000):
         source.eval(FILL, 0, first, min(first + 10_000, keys) - 1)
     return source, f"127.0.0.1:{port}"
@@ -108,15 +102,14 @@ def start_source(stack, folder, keys):
 
 def run(stack, folder, args):
     nomad = str(Path(os.environ.get("NOMAD", HERE.parents[1] / "target" / "debug" / "nomad")).resolve())
-    cluster = Cluster(nomad, folder)
-    cluster.nodes = [LocalNode(nomad, folder, number + 1) for number in range(args.nodes)]
-    for node in cluster.nodes:
-        stack.callback(node.stop, signal.SIGKILL)
-    cluster.start()
-    gateway = cluster.nodes[0].gateway
+    cluster = stack.enter_context(Cluster(nomad, folder))
+    # The pause is measured with the default memory budget, or with the one in the environment.
+    cluster.node_environment = dict(os.environ)
+    cluster.start(args.nodes, "--redis-user=admin")
+    gateway = cluster.gateways["n1"]
     target = redis.Redis.from_url(f"redis://{gateway}", socket_timeout=60)
     source, address = start_source(stack, folder, args.keys)
-    command = [nomad, "redis", "import", address, "--all-databases", "-c", cluster.nodes[0].data / "admin.toml"]
+    command = [nomad, "redis", "import", address, "--all-databases", "-c", cluster.admin_context]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     application = start(stack, ["node", "cutover_queue.js", str(LEASE_SECONDS * 1000)], cwd=HERE, **pipes)
 
@@ -152,7 +145,7 @@ def run(stack, folder, args):
     # A comparison needs both sides at rest, so it gets a pause of its own, for which the lease is extended.
     tell("stop")
     source.expire("lease", 86400)
-    wait_until(lambda: target.pttl("lease") % (35 * 10**12) > 1000 * 3600, "the last write has arrived")
+    wait_until("the last write", lambda: target.pttl("lease") % (35 * 10**12) > 1000 * 3600, TIMEOUT)
     began = time.monotonic()
     code, differences = verify()
     check(code == 0, f"--verify has found {differences}")

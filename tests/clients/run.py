@@ -10,16 +10,16 @@ libraries. A program whose libraries are missing is reported as skipped.
 
 import argparse
 import contextlib
-import json
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
 import time
 from pathlib import Path
+
+from launcher import Launcher, free_port, wait_until
 
 HERE = Path(__file__).resolve().parent
 PROGRAMS = ["redis_py.py", "django_cache.py", "locks.py", "ioredis.js", "node_redis.js", "redlock.js", "rate_limits.js"]
@@ -36,92 +36,36 @@ CLUSTER_DOWNTIME = 12
 TIMEOUT = 60
 
 
-def free_port():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
+class Cluster(Launcher):
+    """A cluster with a Redis gateway on each node, and one user account."""
 
-
-def wait_until(condition, what):
-    start = time.monotonic()
-    while not condition():
-        if time.monotonic() - start > TIMEOUT:
-            raise SystemExit(f"timed out after {TIMEOUT} s waiting until {what}")
-        time.sleep(0.1)
-
-
-class Node:
-    def __init__(self, nomad, folder, number):
-        self.nomad, self.data = nomad, folder / f"n{number}"
-        self.gateway = f"127.0.0.1:{free_port()}"
-        self.options = []
-        self.process = None
-
-    def start(self, *args):
-        log = open(self.data.with_suffix(".log"), "a")
-        command = [self.nomad, "serve", "--data", self.data, "--listen", "127.0.0.1:0", "--no-context"]
-        command += ["--redis", self.gateway, *self.options, *args]
-        self.process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, text=True)
-        for line in self.process.stdout:
-            if line.startswith("ready:"):
-                return
-        raise SystemExit(f"{self.data.name} did not start:\n{self.data.with_suffix('.log').read_text()}")
-
-    def metadata(self):
-        return json.loads((self.data / "node.json").read_text())
-
-    def stop(self, signum=signal.SIGTERM):
-        if self.process:
-            self.process.send_signal(signum)
-            self.process.wait()
-            self.process = None
-
-
-class Cluster:
-    """A cluster of three nodes, each with a Redis gateway, and one user account."""
-
-    def __init__(self, nomad, folder):
-        self.nomad, self.folder = nomad, folder
-        self.nodes = [Node(nomad, folder, number) for number in (1, 2, 3)]
-        self.ca = folder / "ca.pem"
-
-    def start(self):
-        first, *others = self.nodes
-        first.start("--bootstrap", "--split-at", "io:,node:,py:")
-        token = self.admin("token", "new", "--uses", "2", "-o", "raw").strip()
-        for node in others:
-            node.start("--join", first.metadata()["quic"], "--token", token)
+    def start(self, size: int, *flags: str) -> None:
+        self.gateways = {f"n{number + 1}": f"127.0.0.1:{free_port()}" for number in range(size)}
+        self.flags = {name: ["--redis", gateway, *flags] for name, gateway in self.gateways.items()}
+        self.form(size, "--split-at", "io:,node:,py:")
         # Spring Session turns on keyspace notifications when it starts.
-        self.admin("role", "add", "notifications", "config")
-        self.admin("user", "add", NAME, "--role", "writer", "--role", "notifications")
-        self.admin("user", "password", NAME, stdin=PASSWORD + "\n")
-        self.ca.write_text(self.admin("cert", "ca"))
+        self.command("role", "add", "notifications", "config")
+        self.command("user", "add", NAME, "--role", "writer", "--role", "notifications")
+        self.command("user", "password", NAME, stdin=PASSWORD + "\n")
+        self.ca = self.directory / "ca.pem"
+        self.ca.write_text(self.command("cert", "ca"))
         self.wait_until_healthy()
 
-    def admin(self, *args, stdin=""):
-        command = [self.nomad, *args, "-c", self.nodes[0].data / "admin.toml"]
-        result = subprocess.run(command, input=stdin, capture_output=True, text=True)
-        if result.returncode != 0:
-            raise SystemExit(f"nomad {' '.join(args)}: {result.stderr}")
-        return result.stdout
+    def wait_until_healthy(self) -> None:
+        wait_until("a healthy cluster", self.is_healthy, TIMEOUT)
 
-    def wait_until_healthy(self):
-        command = [self.nomad, "status", "-q", "-c", self.nodes[0].data / "admin.toml"]
-        is_healthy = lambda: subprocess.run(command, capture_output=True).returncode == 0  # noqa: E731
-        wait_until(is_healthy, "the cluster is healthy")
-
-    def enable_cluster_mode(self):
-        for node in self.nodes:
-            if not node.options:
-                node.options = ["--redis-cluster"]
-                node.stop()
-                node.start()
+    def enable_cluster_mode(self) -> None:
+        for name, flags in self.flags.items():
+            if "--redis-cluster" not in flags:
+                flags.append("--redis-cluster")
+                self.terminate(name)
+                self.start_node(name)
                 self.wait_until_healthy()
 
-    def leader(self):
+    def leader(self) -> str:
         """Returns the node that leads the most user shards."""
-        leaders = [shard["leader"] for shard in json.loads(self.admin("shard", "ls", "-o", "json")) if shard["id"]]
-        return max(self.nodes, key=lambda node: leaders.count(node.metadata()["node_id"]))
+        leaders = [f"n{shard['leader']}" for shard in self.json("shard", "ls") if shard["id"]]
+        return max(self.gateways, key=leaders.count)
 
 
 def command_for(program, scratch):
@@ -167,7 +111,7 @@ def run(program, gateways, scratch, cluster=None, victim=None):
         print(f"  --  {program}: skipped: {missing}", flush=True)
         return None
     start = time.monotonic()
-    environment = dict(os.environ, GATEWAYS=",".join(gateways), DOOMED=victim.gateway if victim else gateways[0])
+    environment = dict(os.environ, GATEWAYS=",".join(gateways), DOOMED=cluster.gateways[victim] if victim else gateways[0])
     environment["PYTHONFAULTHANDLER"] = "1"
     if cluster:
         environment |= {"CA": str(cluster.ca), "NAME": NAME, "PASSWORD": PASSWORD}
@@ -181,9 +125,9 @@ def run(program, gateways, scratch, cluster=None, victim=None):
         output.append(line)
     time.sleep(BEFORE)
     if victim:
-        victim.stop(signal.SIGKILL)
+        cluster.kill([victim])
         time.sleep(CLUSTER_DOWNTIME if program in CLUSTER_PROGRAMS else DOWNTIME)
-        victim.start()
+        cluster.start_node(victim)
         time.sleep(AFTER)
     try:
         rest, _ = child.communicate(timeout=TIMEOUT)
@@ -213,21 +157,17 @@ def main():
         return 1 if False in results else 0
     nomad = os.environ.get("NOMAD", str(HERE.parents[1] / "target" / "debug" / "nomad"))
     with tempfile.TemporaryDirectory(prefix="nomad-clients-") as folder:
-        cluster = Cluster(nomad, Path(folder))
-        try:
-            cluster.start()
+        with Cluster(nomad, Path(folder)) as cluster:
+            cluster.start(3)
             results = []
             for program in sorted(args.programs, key=lambda program: program in CLUSTER_PROGRAMS):
                 if program in CLUSTER_PROGRAMS:
                     cluster.enable_cluster_mode()
                 cluster.wait_until_healthy()
                 # The first node is the primary, to which cluster clients send their writes.
-                victim = cluster.nodes[0] if program in CLUSTER_PROGRAMS else cluster.leader()
-                gateways = [node.gateway for node in cluster.nodes if node is not victim]
+                victim = "n1" if program in CLUSTER_PROGRAMS else cluster.leader()
+                gateways = [gateway for name, gateway in cluster.gateways.items() if name != victim]
                 results.append(run(program, gateways, Path(folder), cluster, victim))
-        finally:
-            for node in cluster.nodes:
-                node.stop(signal.SIGKILL)
     return 1 if False in results else 0
 
 

@@ -139,7 +139,7 @@ class Host:
 
     def start(self, command: Command, *, env: Mapping[str, str] | None = None, user: str | None = None) -> Process:
         self._started += 1
-        process = Process(self._line(command, env, user), self.directory / f"{self._started}.log")
+        process = Process(self.line(command, env, user), self.directory / f"{self._started}.log")
         self._cleanup.callback(process.kill)
         return process
 
@@ -152,7 +152,7 @@ class Host:
         stdin: str = "",
         check: bool = True,
     ) -> subprocess.CompletedProcess[str]:
-        line = self._line(command, env, user)
+        line = self.line(command, env, user)
         result = subprocess.run(
             line, env={"PATH": _PATH}, input=stdin, capture_output=True, encoding="utf-8", timeout=TIMEOUT
         )
@@ -188,7 +188,8 @@ class Host:
     def http_status(self, name: str, port: int, path: str) -> int:
         return self.http_get(name, port, path)[0]
 
-    def _line(self, command: Command, env: Mapping[str, str] | None, user: str | None) -> list[str | Path]:
+    def line(self, command: Command, env: Mapping[str, str] | None = None, user: str | None = None) -> list[str | Path]:
+        """Returns the command line that runs `command` on this host."""
         variables = {"PATH": _PATH, "HOME": "/" if self.root else str(self.directory), **(env or {})}
         # Each program replaces the previous one, so signals reach the command itself.
         line = [*self._namespaces.enter, "env", *(f"{name}={value}" for name, value in variables.items()), _UNSHARE]

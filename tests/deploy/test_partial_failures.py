@@ -9,11 +9,13 @@ import random
 import re
 import shutil
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from namespaces import Host, Network, Process, wait_until
+from launcher import Launcher
+from namespaces import Host, Network, wait_until
 
 NODES = ["n1", "n2", "n3", "n4", "n5"]
 # Shard 1 has the keys under `a/`, and shard 2 those under `z/`.
@@ -26,31 +28,28 @@ EXIT_DAMAGED = 7
 Result = subprocess.CompletedProcess[str]
 
 
-class Cluster:
+class Cluster(Launcher):
     """The nodes, whose hosts are named after their IDs, and the operator's machine."""
 
     def __init__(self, nomad: Path, network: Network, directory: Path) -> None:
+        super().__init__(nomad, directory)
+        self.timeout = TIMEOUT_S
         self.network = network
-        self.directory = directory
-        self.nodes: dict[str, Process] = {}
         self.rows: dict[str, str] = {}
-        self._nomad = nomad
         self._operator = network.add_host("operator")
         self._random = random.Random(1)
 
-    def start(self, name: str, *options: str) -> None:
+    def serve_line(self, name: str, flags: list[str]) -> list[str | Path]:
         host = self.network.host(name)
-        settings = [f"--data={self.directory / name}", f"--listen={host.address}:7300", "--memory=512MiB"]
-        node = self.nodes[name] = host.start([self._nomad, "serve", "--no-context", *settings, *options])
-        node.wait_until(lambda: "ready: node " in node.output(), f"{name} is ready", TIMEOUT_S)
+        return host.line(super().serve_line(name, [f"--listen={host.address}:7300", "--memory=512MiB", *flags]))
 
-    def join(self, name: str) -> None:
-        self.start(name, "--join=n1:7300", f"--token={self.run('nomad token new -o raw').stdout.strip()}")
+    def client_line(self) -> list[str | Path]:
+        return self._operator.line(super().client_line())
 
     def run(self, line: str, *, stdin: str = "", check: bool = True) -> Result:
         """Runs a command line that starts with `nomad`."""
-        env = {"NODENOMAD_CONTEXT": str(self.directory / "n1/admin.toml")}
-        return self._operator.run([self._nomad, *line.split()[1:]], env=env, stdin=stdin, check=check)
+        env = {"NODENOMAD_CONTEXT": str(self.admin_context)}
+        return self._operator.run([self.nomad, *line.split()[1:]], env=env, stdin=stdin, check=check)
 
     def show(self, line: str, *, code: int | None = 0) -> Result:
         """Runs a command as a part of the operator's session. `None` accepts any exit code."""
@@ -83,13 +82,10 @@ class Cluster:
 
     def wait_until_healthy(self) -> None:
         """Waits until `status` is green, and the shards have all the voters that the running nodes allow."""
-        expected = {0: 5 if len(self.nodes) == 5 else 3, 1: 3, 2: 3}
+        expected = [5 if len(self.running) == 5 else 3, 3, 3]
 
         def is_healthy() -> bool:
-            if self.run("nomad status", check=False).returncode != 0:
-                return False
-            shards = json.loads(self.run("nomad shard ls -o json").stdout)
-            return expected == {it["id"]: [one["role"] for one in it["replicas"]].count("voter") for it in shards}
+            return self.is_healthy() and self.voters() == expected
 
         try:
             wait_until(is_healthy, f"the cluster is healthy; see {self.directory}", TIMEOUT_S)
@@ -132,21 +128,21 @@ def drop_packets(host: Host, *, source: Host) -> None:
 
 
 @pytest.fixture
-def cluster(nomad: Path, network: Network, tmp_path: Path) -> Cluster:
+def cluster(nomad: Path, network: Network, tmp_path: Path) -> Iterator[Cluster]:
     """Five voters of the meta shard. n1, n2 and n3 have both user shards, and n1 leads all shards."""
-    cluster = Cluster(nomad, network, tmp_path)
-    for name in NODES:
-        network.add_host(name)
-    cluster.start("n1", "--bootstrap", f"--split-at={SPLIT_AT}")
-    for setting, value in SETTINGS.items():
-        cluster.run(f"nomad config set {setting} {value} --yes")
-    for names in (NODES[1:3], NODES[3:]):
-        for name in names:
-            cluster.join(name)
-        cluster.wait_until_healthy()
-    for prefix in ("a/before/", "z/before/"):
-        cluster.write(prefix)
-    return cluster
+    with Cluster(nomad, network, tmp_path) as cluster:
+        for name in NODES:
+            network.add_host(name)
+        cluster.start_node("n1", "--bootstrap", f"--split-at={SPLIT_AT}")
+        for setting, value in SETTINGS.items():
+            cluster.run(f"nomad config set {setting} {value} --yes")
+        for names in (NODES[1:3], NODES[3:]):
+            for name in names:
+                cluster.start_node(name, *cluster.join_flags())
+            cluster.wait_until_healthy()
+        for prefix in ("a/before/", "z/before/"):
+            cluster.write(prefix)
+        yield cluster
 
 
 def test_a_cut_link_is_named(cluster: Cluster, network: Network) -> None:
@@ -174,8 +170,8 @@ def test_a_cut_link_is_named(cluster: Cluster, network: Network) -> None:
 def test_a_scrub_finds_a_corrupt_follower(cluster: Cluster) -> None:
     # After a scrub, the follower has applied all rows. A clean shutdown then flushes them to a run file.
     cluster.run("nomad shard scrub s1")
-    assert cluster.nodes["n3"].stop() == 0
-    cluster.start("n3")
+    cluster.terminate("n3")
+    cluster.start_node("n3")
     cluster.wait_until_healthy()
     assert json.loads(cluster.run("nomad shard show s1 -o json").stdout)["leader"] != 3
     run = max((cluster.directory / "n3/replicas").glob("s1-*/*.run"), key=lambda path: path.stat().st_size)
@@ -202,7 +198,7 @@ def test_a_shard_that_has_lost_two_of_three_nodes_is_recovered(cluster: Cluster,
     cluster.wait_until_healthy()
     for name in ("n2", "n3"):
         network.remove_host(network.host(name))
-        del cluster.nodes[name]
+        cluster.kill([name])
         shutil.rmtree(cluster.directory / name)
 
     recover = command_in(cluster.diagnose("s1 has no quorum"))

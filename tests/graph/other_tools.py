@@ -13,6 +13,7 @@ import igraph
 import networkx as nx
 
 import node
+from launcher import TIMEOUT
 
 Properties = dict[str, Any]
 
@@ -23,9 +24,9 @@ class Imported:
     def __init__(self, server: node.Node, file: Path, *options: str) -> None:
         graph = f"--graph=/{file.name}/"
         server.nomad("graph", "create", graph)
-        command = [*server.command, "graph", "import", graph, *options, str(file)]
+        command = [*server.cluster.client_line(), "--quiet", "graph", "import", graph, *options, str(file)]
         done = subprocess.run(
-            command, env=server.environment, capture_output=True, text=True, timeout=node.WAIT_MAX_S, check=False
+            command, env=server.cluster.environment, capture_output=True, text=True, timeout=TIMEOUT, check=False
         )
         assert done.returncode == 0, f"{file.name}: {done.stderr}"
         self.warnings = done.stderr

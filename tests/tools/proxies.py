@@ -8,7 +8,7 @@ from pathlib import Path
 
 import manual
 from cluster import PUBLIC_HOST
-from servers import server
+from launcher import Server
 from web import Client
 
 
@@ -67,5 +67,7 @@ def run_proxy(name: str, directory: Path, upstream: str) -> Iterator[Client]:
             return probe.connect_ex(("127.0.0.1", port)) == 0
 
     environment = {"PATH": os.environ["PATH"], "HOME": str(directory)}
-    with server(PROXIES[name](directory, port, upstream), environment, directory / "proxy.log", is_listening):
+    with Server(PROXIES[name](directory, port, upstream), directory / "proxy.log", environment) as server:
+        server.wait_until_ready(is_listening)
         yield Client(f"127.0.0.1:{port}", {"Host": f"{PUBLIC_HOST}:{port}"})
+        server.check_running()

@@ -23,7 +23,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from servers import server, wait_until
+from launcher import ClusterError, Launcher, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 # A release is numbered by its highest cluster version.
@@ -40,14 +40,14 @@ REDIS_READS = {
 }
 
 
-def run(*command: object, cwd: Path, env: Mapping[str, str] | None = None, stdin: str = "") -> str:
+def run(*command: object, cwd: Path, env: Mapping[str, str] | None = None) -> str:
     """Returns the command's output. An interruption also kills the command's children, such as Cargo's compilers."""
     line, pipe = [str(argument) for argument in command], subprocess.PIPE
     with subprocess.Popen(
         line, cwd=cwd, env=env, stdin=pipe, stdout=pipe, stderr=pipe, start_new_session=True
     ) as child:
         try:
-            output, errors = child.communicate(stdin.encode())
+            output, errors = child.communicate()
         except BaseException:
             with suppress(ProcessLookupError):
                 os.killpg(child.pid, signal.SIGKILL)
@@ -92,72 +92,43 @@ def free_ports(release: int) -> Iterator[int]:
     raise RuntimeError(f"too few of the ports {ports[0]} to {ports[-1]} are free")
 
 
-class ReleasedCluster:
-    """Nodes n1, n2, ... in `directory`. Unlike `cluster.Cluster`, it passes only options that the release has."""
-
+class ReleasedCluster(Launcher):
     def __init__(self, release: int, program: Path, directory: Path, cleanup: ExitStack, count: int) -> None:
         directory.mkdir()
-        self.directory, self._program = directory, program
-        # The developer's own contexts and NODENOMAD_ variables must not redirect any command.
-        self._env = {"PATH": os.environ["PATH"], "HOME": str(program.parent)}
-        self.nodes = {f"n{n + 1}": cleanup.enter_context(ExitStack()) for n in range(count)}
+        super().__init__(program, directory)
+        cleanup.enter_context(self)
         ports = free_ports(release)
-        self._options = {name: [f"--listen=127.0.0.1:{next(ports)}"] for name in self.nodes}
+        self.flags = {f"n{n + 1}": [f"--listen=127.0.0.1:{next(ports)}"] for n in range(count)}
         self.redis_port = next(ports)
         if release >= 2:
-            self._options["n1"] += [f"--redis=127.0.0.1:{self.redis_port}", "--redis-user=admin"]
+            self.flags["n1"] += [f"--redis=127.0.0.1:{self.redis_port}", "--redis-user=admin"]
         if release >= 3:
-            self._env["NODENOMAD_MEMORY"] = "1GiB"
-            self._options["n3"].append(f"--encryption-key-command=printf %064d {release}")
-        self._start("n1", "--bootstrap", "--split-at=/k/01000")
-        self.address: str = self._node_file("n1")["quic"]
-        for name in list(self.nodes)[1:]:
-            token = self.nomad("token", "new", "-o", "raw").strip()
-            self._start(name, "--join", self.address, "--token", token)
-        wait_until("the replication of all shards", self._is_replicated)
+            self.flags["n3"].append(f"--encryption-key-command=printf %064d {release}")
+        self.form(count, "--split-at=/k/01000")
+        wait_until("the replication of all shards", self.is_replicated)
 
-    def nomad(self, *arguments: str, stdin: str = "") -> str:
-        line = [self._program, "--yes", "--timeout=30s", "--context", self.directory / "n1/admin.toml", *arguments]
-        return run(*line, cwd=self.directory, env=self._env, stdin=stdin)
+    def client_line(self) -> list[str | Path]:
+        return [*super().client_line(), "--timeout=30s"]
 
     def put(self, rows: Iterable[Mapping[str, str]]) -> None:
-        self.nomad("kv", "batch", stdin="".join(json.dumps({"put": row}) + "\n" for row in rows))
+        self.command("kv", "batch", stdin="".join(json.dumps({"put": row}) + "\n" for row in rows))
 
     def restart(self) -> None:
         """Restarts each node cleanly, so that earlier writes are in its replicas' files and not only in its log."""
-        for name, node in self.nodes.items():
-            pid = self._node_file(name)["pid"]
-            os.kill(pid, signal.SIGTERM)
-            os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
-            with suppress(AssertionError):  # `server` reports every exit as unexpected.
-                node.close()
-            self._start(name)
-        wait_until("the recovery of all shards", self._is_replicated)
+        for name in self.flags:
+            self.terminate(name)
+            self.start_node(name)
+        wait_until("the recovery of all shards", self.is_replicated)
 
     def kill_and_archive(self, file: Path, folder: str) -> None:
-        for node in self.nodes.values():
-            node.close()
+        self.check_running()
+        self.kill(self.running)
+        for log in self.directory.glob("*.log"):
+            log.unlink()
         # An encrypted node's files do not compress, and xz processes them fastest with its smallest dictionary.
         filters = [{"id": lzma.FILTER_LZMA2, "preset": 0, "dict_size": 4096}]
         with lzma.open(file, "wb", filters=filters) as packed, tarfile.open(fileobj=packed, mode="w") as archive:
-            archive.add(self.directory / "n1" if len(self.nodes) == 1 else self.directory, folder)
-
-    def _start(self, name: str, *arguments: str) -> None:
-        line = [str(self._program), "serve", f"--data={self.directory / name}", "--no-context", *self._options[name]]
-        log = self._program.with_name(f"{name}.log")
-        node = server([*line, *arguments], self._env, log, lambda: b"ready: " in log.read_bytes())
-        self.nodes[name].enter_context(node)
-
-    def _node_file(self, name: str) -> Any:
-        return json.loads((self.directory / name / "node.json").read_text())
-
-    def _is_replicated(self) -> bool:
-        try:
-            self.nomad("status")
-        except RuntimeError:
-            return False
-        shards = json.loads(self.nomad("shard", "ls", "-o", "json"))
-        return all([replica["role"] for replica in s["replicas"]] == ["voter"] * len(self.nodes) for s in shards)
+            archive.add(self.directory / "n1" if len(self.flags) == 1 else self.directory, folder)
 
 
 class Redis:
@@ -222,11 +193,11 @@ def load_rows(cluster: ReleasedCluster) -> None:
     cluster.put({"key": f"/k/{n:05}", "value": f"value {n} é"} for n in range(6000))
     binary = base64.b64encode(bytes(range(256)) * 1024).decode()
     cluster.put([{"key": "/k/binary", "value_b64": binary}, {"key": "/k/empty", "value": ""}])
-    cluster.nomad("kv", "put", "/k/expires", "x", "--ttl=87600h")
-    cluster.nomad("kv", "del", "/k/00001")
+    cluster.command("kv", "put", "/k/expires", "x", "--ttl=87600h")
+    cluster.command("kv", "del", "/k/00001")
     cluster.restart()
     cluster.put({"key": f"/k/{n:05}", "value": f"overwritten {n}"} for n in range(0, 6000, 100))
-    cluster.nomad("kv", "incr", "/k/ünï", "42")
+    cluster.command("kv", "incr", "/k/ünï", "42")
 
 
 def load_release_3(cluster: ReleasedCluster, redis: Redis) -> dict[str, Any]:
@@ -234,19 +205,19 @@ def load_release_3(cluster: ReleasedCluster, redis: Redis) -> dict[str, Any]:
     fields = {"email": {"type": "string", "x-unique": True}, "age": {"type": "integer", "x-index": True}}
     schema = {"title": "person", "x-prefix": "/person/", "properties": fields}
     (cluster.directory.parent / "person.json").write_text(json.dumps(schema))
-    cluster.nomad("schema", "apply", "../person.json")
+    cluster.command("schema", "apply", str(cluster.directory.parent / "person.json"))
     cluster.put({"key": f"/person/{n}", "value": json.dumps({"email": f"p{n}", "age": n % 9})} for n in range(200))
-    cluster.nomad("view", "create", "ages", "SELECT age, count(*) AS n FROM '/person/' GROUP BY age", "--into=/ages/")
-    wait_until("the rows of the view", lambda: cluster.nomad("range", "--prefix=/ages/", "-ojsonl").count("\n") == 9)
-    cluster.nomad("graph", "create")
+    cluster.command("view", "create", "ages", "SELECT age, count(*) AS n FROM '/person/' GROUP BY age", "--into=/ages/")
+    wait_until("the rows of the view", lambda: cluster.command("range", "--prefix=/ages/", "-ojsonl").count("\n") == 9)
+    cluster.command("graph", "create")
     for name in "abc":
-        cluster.nomad("graph", "vertex", "put", f"town/{name}", f"name={name}")
+        cluster.command("graph", "vertex", "put", f"town/{name}", f"name={name}")
     for start, end in ("ab", "bc"):
-        cluster.nomad("graph", "edge", "put", f"town/{start}", "road", f"town/{end}", "km:=4")
-    cluster.nomad("class", "set", "/cart/", "persistent", "writes=available")
-    cluster.nomad("set", "add", "/cart/ann", "milk", "tea")
-    cluster.nomad("kv", "incr", "/cart/n")
-    cluster.nomad("kv", "put", "/large", "-", stdin="0123456789" * 150_000)
+        cluster.command("graph", "edge", "put", f"town/{start}", "road", f"town/{end}", "km:=4")
+    cluster.command("class", "set", "/cart/", "persistent", "writes=available")
+    cluster.command("set", "add", "/cart/ann", "milk", "tea")
+    cluster.command("kv", "incr", "/cart/n")
+    cluster.command("kv", "put", "/large", "-", stdin="0123456789" * 150_000)
     redis.request("XGROUP CREATE r:stream-large g 0")
     redis.request("XREADGROUP GROUP g w COUNT 40 STREAMS r:stream-large >")
     redis.request("FUNCTION LOAD", "#!lua name=numbers\nredis.register_function('seven', function() return 7 end)")
@@ -259,7 +230,7 @@ def load_release_3(cluster: ReleasedCluster, redis: Redis) -> dict[str, Any]:
     ]
     requests = ["XPENDING r:stream-large g", "FCALL seven 0", "PFCOUNT r:hll"]
     return {
-        "commands": [[command, cluster.nomad(*command)] for command in commands],
+        "commands": [[command, cluster.command(*command)] for command in commands],
         "redis_commands": [[request.split(), redis.request(request)] for request in requests],
     }
 
@@ -269,10 +240,10 @@ def load_release_4(cluster: ReleasedCluster, redis: Redis) -> list[Any]:
     redis.request("HSET r:fields a 1 b 2")
     redis.request("HEXPIREAT r:fields 4000000000 FIELDS 1 a")
     cluster.put({"key": f"/deleted/{n}", "value": "x"} for n in range(100))
-    cluster.nomad("kv", "del", "--prefix", "/deleted/")
-    shards = json.loads(cluster.nomad("shard", "ls", "-o", "json"))
+    cluster.command("kv", "del", "--prefix", "/deleted/")
+    shards = json.loads(cluster.command("shard", "ls", "-o", "json"))
     parent = next(shard["id"] for shard in shards if shard.get("start") == "/k/01000")
-    cluster.nomad("shard", "split", str(parent), "--at=/k/04000")
+    cluster.command("shard", "split", str(parent), "--at=/k/04000")
     request = "HEXPIRETIME r:fields FIELDS 2 a b"
     return [request.split(), redis.request(request)]
 
@@ -282,12 +253,12 @@ def record(release: int, cluster: ReleasedCluster, output: Path) -> None:
     name = cluster.directory.name
     load_rows(cluster)
     if release == 1:
-        compress(cluster.nomad("range", "--prefix=/", "-ojsonl").encode(), output / f"{name}.jsonl.xz")
+        compress(cluster.command("range", "--prefix=/", "-ojsonl").encode(), output / f"{name}.jsonl.xz")
         cluster.kill_and_archive(output / f"{name}.tar.xz", name)
         return
-    cluster.nomad("role", "add", "k-reader", "read:/k/")
-    cluster.nomad("user", "add", "ann", "--role=k-reader")
-    cluster.nomad("user", "cert", "ann", "--file=ann.toml")
+    cluster.command("role", "add", "k-reader", "read:/k/")
+    cluster.command("user", "add", "ann", "--role=k-reader")
+    cluster.command("user", "cert", "ann", f"--file={cluster.directory / 'ann.toml'}")
     with connect(cluster.redis_port) as redis:
         contents: dict[str, Any] = {"redis": load_redis(release, redis)}
         if release >= 3:
@@ -295,16 +266,16 @@ def record(release: int, cluster: ReleasedCluster, output: Path) -> None:
         if release >= 4:
             contents["redis_commands"].append(load_release_4(cluster, redis))
     # The second backup is incremental, and adds a transaction across two shards.
-    cluster.nomad("backup", "now", str(cluster.directory / "backup"))
-    cluster.nomad("txn", "run", "-", stdin="incr /k/0 -5; incr /k/z 5")
-    cluster.nomad("backup", "now", str(cluster.directory / "backup"))
-    rows = cluster.nomad("range", "--prefix", "/k/" if release >= 3 else "/", "-ojson")
+    cluster.command("backup", "now", str(cluster.directory / "backup"))
+    cluster.command("txn", "run", "-", stdin="incr /k/0 -5; incr /k/z 5")
+    cluster.command("backup", "now", str(cluster.directory / "backup"))
+    rows = cluster.command("range", "--prefix", "/k/" if release >= 3 else "/", "-ojson")
     compress(json.dumps(contents | {"rows": json.loads(rows)}).encode(), output / "contents.json.xz")
     if release >= 3:
         # Without a quorum, the increment stays in the outbox of n1.
-        cluster.nodes["n2"].close()
-        cluster.nodes["n3"].close()
-        if json.loads(cluster.nomad("kv", "incr", "/cart/n", "-ojson", "-e", cluster.address))["state"] != "accepted":
+        cluster.check_running()
+        cluster.kill(["n2", "n3"])
+        if cluster.json("kv", "incr", "/cart/n", "-e", cluster.addresses["n1"]["quic"])["state"] != "accepted":
             raise RuntimeError("the increment of /cart/n did not stay in the outbox of n1")
     cluster.kill_and_archive(output / f"{name}.tar.xz", ".")
 
@@ -357,7 +328,7 @@ def main() -> None:
         folder = arguments.folder.resolve() / str(release)
         try:
             fill(release, folder)
-        except (AssertionError, OSError, RuntimeError) as error:
+        except (ClusterError, OSError, RuntimeError, subprocess.TimeoutExpired) as error:
             sys.exit(f"error: cannot fill {folder}: {error}")
 
 

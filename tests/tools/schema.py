@@ -10,8 +10,6 @@ import os
 import subprocess
 import sys
 import tempfile
-import time
-import tomllib
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
@@ -20,8 +18,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from launcher import TIMEOUT, Launcher
+
 HERE = Path(__file__).resolve().parent
-WAIT_MAX_S = 120
 
 # Regular expressions for "METHOD PATH". The group `main` has all other operations.
 ISOLATED = {
@@ -45,35 +44,17 @@ class Gateway:
         request = urllib.request.Request(
             self.url + path, data, {"Authorization": f"Bearer {self.token}"}, method=method
         )
-        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=WAIT_MAX_S) as response:
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=TIMEOUT) as response:
             return json.load(response)
 
 
 @contextmanager
 def single_node(nomad: Path, directory: Path) -> Iterator[Gateway]:
-    # The developer's own contexts and settings must not redirect any command to another cluster.
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("NODENOMAD_")}
-    environment |= {"HOME": str(directory), "XDG_CONFIG_HOME": str(directory)}
-    data, log = directory / "n1", directory / "n1.log"
-    serve = [str(nomad), "serve", f"--data={data}", "--bootstrap", "--split-at=m", "--listen=127.0.0.1:0"]
-    with log.open("wb") as output:
-        node = subprocess.Popen(
-            [*serve, "--no-context", "--memory=1GiB"], env=environment, stdout=output, stderr=output
-        )
-    try:
-        deadline = time.monotonic() + WAIT_MAX_S
-        while not (data / "node.json").exists():
-            if node.poll() is not None or time.monotonic() > deadline:
-                sys.exit(f"the node did not start:\n{log.read_text()}")
-            time.sleep(0.05)
-        export = [str(nomad), f"--context={data / 'admin.toml'}", "--quiet", "context", "export", "--sdk"]
-        context = tomllib.loads(subprocess.check_output(export, env=environment, text=True, timeout=WAIT_MAX_S))
-        yield Gateway(f"http://{json.loads((data / 'node.json').read_text())['http']}", context["token"])
-        if node.poll() is not None or "panicked" in log.read_text():
-            sys.exit(f"the node failed:\n{log.read_text()}")
-    finally:
-        node.kill()
-        node.wait()
+    with Launcher(nomad, directory) as cluster:
+        node = cluster.start_node("n1", "--bootstrap", "--split-at=m")
+        yield Gateway(f"http://{cluster.addresses['n1']['http']}", cluster.export_context()["token"])
+        if node.poll() is not None or "panicked" in node.output():
+            sys.exit(f"the node failed:\n{node.output()}")
 
 
 def check(gateway: Gateway, directory: Path, options: list[str]) -> bool:

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from cluster import Cluster
+from launcher import TIMEOUT, wait_until
 from manual import ROOT
-from servers import TIMEOUT, wait_until
 
 HEALTH = "grpc.health.v1.Health"
 

@@ -10,7 +10,7 @@ import pytest
 
 import manual
 from cluster import Cluster
-from servers import TIMEOUT
+from launcher import TIMEOUT
 
 TOOL = re.compile(r"(?:^|[|(;&] *)(?:grp)?curl ", re.MULTILINE)
 # Its request needs the Compose cluster, so tests/deploy/test_compose.py runs it.

@@ -12,8 +12,8 @@ from urllib.parse import urlencode, urljoin, urlsplit
 import pytest
 
 from cluster import Cluster
+from launcher import wait_until
 from proxies import PROXIES, run_proxy
-from servers import wait_until
 from web import Client
 
 SEED = 59

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from cluster import Cluster
-from servers import IS_FULL_SCALE, wait_until
+from launcher import IS_FULL_SCALE, wait_until
 
 KEYS = 5_000_000 if IS_FULL_SCALE else 20_000
 SHARDS = 3_000 if IS_FULL_SCALE else 30

@@ -14,7 +14,7 @@ import pytest
 
 import manual
 from cluster import Cluster
-from servers import TIMEOUT
+from launcher import TIMEOUT
 
 PAGE = manual.ROOT / "docs/tables.md"
 COLUMNS = "(id bigint PRIMARY KEY, name text, zip text, balance numeric, active boolean)"

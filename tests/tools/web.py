@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from http.client import HTTPConnection, HTTPMessage, HTTPResponse
 from typing import Any
 
-from servers import TIMEOUT
+from launcher import TIMEOUT
 
 
 @dataclass(frozen=True)

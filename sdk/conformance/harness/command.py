@@ -11,7 +11,8 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
-from .cluster import Cluster, ClusterError, wait
+from .cluster import Cluster
+from .launcher import ClusterError, wait_until
 from .patterns import ConformanceError
 from .runner import Runner
 
@@ -49,7 +50,7 @@ class Fixture:
 
     def wait(self, what: str, is_reached: Callable[[], bool]) -> None:
         """Waits for a condition, and fails as soon as a spawned task has failed."""
-        wait(what, lambda: is_reached() or any(task.done() and task.exception() for task in self._tasks))
+        wait_until(what, lambda: is_reached() or any(task.done() and task.exception() for task in self._tasks))
         for task in self._tasks:
             if task.done():
                 task.result()

@@ -1,0 +1,1 @@
+../tools/launcher.py

@@ -34,8 +34,14 @@ jobs:
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
       - run: .ci/run
 
-  extended:
-    name: Release configuration, rustdoc and outside tools
+  all:
+    name: .ci/all ${{ matrix.steps }}
+    strategy:
+      fail-fast: false
+      matrix:
+        steps:
+          - slow
+          - release documentation http tables sdks console redis-8 graph-files discovery
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     permissions:
@@ -47,7 +53,9 @@ jobs:
           fetch-depth: 0
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
-      - run: .ci/extended
+      - run: xargs .ci/all <<<"$STEPS"
+        env:
+          STEPS: ${{ matrix.steps }}
 
   macos:
     name: Unit tests on macOS

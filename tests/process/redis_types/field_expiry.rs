@@ -21,7 +21,7 @@ fn replies_match_those_recorded_from_redis_8() {
 }
 
 #[test]
-#[ignore = "needs NODENOMAD_REDIS_8_SERVER; `.ci/extended redis` runs it"]
+#[ignore = "needs NODENOMAD_REDIS_8_SERVER; `.ci/all redis-8` runs it"]
 fn replies_match_redis_8() {
     let program = std::env::var("NODENOMAD_REDIS_8_SERVER").expect("the variable names a Redis 8.8 server");
     let mut reference = RespServer::start_program(&program);

@@ -1,0 +1,60 @@
+# shellcheck shell=bash
+# Runs the Rust tests together with the ignored ones. `cargo test -- --include-ignored` cannot do that, because `sim` and
+# `scenarios` have their own options, and because some ignored tests need tools or an optimized executable.
+
+# The tests that need a step of their own in `.ci/all`: the step, and a pattern for "PROGRAM TEST".
+special_tests='upgrades ^process upgrade::
+conversion upgrade_power_cuts::
+redis-8 redis_types::field_expiry::replies_match_redis_8
+large-outbox outbox::random::many_random_runs
+large-indexes indexes_equal_the_data_for_many_seeds
+large-undo the_undo_window_ends_at_the_bound_of_held_history
+large-idle idle_cost_grows_linearly_up_to_one_hundred_nodes
+large-growth-20 twenty_nodes_scale_linearly
+large-growth-100 one_hundred_nodes_scale_linearly
+large-losses a_hundred_nodes_lose_thirty_one_after_the_other
+optimized-graph a_million_edges_are_read_extended_and_deleted
+optimized-chaos history_is_linearizable_with_many_shards
+optimized-partition no_write_is_lost_in_a_partition_of_two_against_one
+optimized-idle three_hundred_idle_shards
+optimized-soak requests_stay_fast_and_resources_level_off'
+
+# Runs the tests that `grep ARGUMENT...` selects, in the programs of `cargo test` whose names match PATTERN. Of every
+# PARTS tests, it runs the one with the number PART. It fails if it selects no test.
+#
+#   run_tests PATTERN PART PARTS ARGUMENT...
+run_tests() {
+    local programs folder program name listing names status=0 count=0
+    programs=$(cargo test --locked --no-run --message-format json-render-diagnostics |
+        sed -n 's|.*"manifest_path":"\([^"]*\)/Cargo.toml".*"executable":"\([^"]*/deps/[^"/]*\)".*|\1\t\2|p')
+    # The tests of a procedural macro link the standard library dynamically.
+    LD_LIBRARY_PATH=$(rustc --print target-libdir)${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}
+    export LD_LIBRARY_PATH
+    while IFS=$'\t' read -r folder program; do
+        name=$(basename "${program%-*}")
+        # shellcheck disable=SC2053
+        [[ $name == $1 && $name != @(sim|scenarios) ]] || continue
+        listing=$("$program" --list)
+        mapfile -t names < <(sed -n "s/\(.*\): test$/$name \1/p" <<<"$listing" | grep "${@:4}" | sed -n "$2~$3s/^$name //p")
+        ((${#names[@]})) || continue
+        count=$((count + ${#names[@]}))
+        echo "-- $name"
+        env --chdir "$folder" CARGO_MANIFEST_DIR="$folder" CARGO_BIN_EXE_nomad="${program%/deps/*}/nomad" \
+            "$program" --include-ignored --exact "${names[@]}" </dev/null || status=1
+    done <<<"$programs"
+    if ((count == 0)); then
+        echo "error: no test matches: $*" >&2
+        return 1
+    fi
+    return "$status"
+}
+
+# Like `run_tests PATTERN PART PARTS`, for all tests but the special ones. A new ignored test therefore needs no entry.
+run_ordinary_tests() {
+    run_tests "$@" --invert-match "$(cut -d ' ' -f 2- <<<"$special_tests")"
+}
+
+# Runs the special tests of the step $1.
+run_special_tests() {
+    run_tests '*' 1 1 "$(sed -n "s/^$1 //p" <<<"$special_tests")"
+}

@@ -39,7 +39,7 @@ pub fn rows() -> Vec<Row> {
         ("roles per user", access::ROLES_OF_USER_MAX.to_string(), "rejected", NO_TEST),
         ("length of a user or role name", bytes(access::NAME_MAX_BYTES), "rejected", NO_TEST),
         (
-            "internal: concurrent password checks; queued password checks",
+            "concurrent password checks; queued password checks",
             format!("{}; {}", authentication::CHECKS_MAX, authentication::WAITING_MAX),
             "the client is asked to retry",
             PASSWORDS,

@@ -63,7 +63,7 @@ pub fn rows() -> Vec<Row> {
             "backup::location::tests::listing_size_is_limited",
         ),
         (
-            "internal: time for one file operation at a backup location",
+            "time for one file operation at a backup location",
             duration(location::OPERATION_TIMEOUT),
             "the location is reported as temporarily unavailable",
             "backup::location::tests::write_to_hung_disk_times_out",
@@ -75,17 +75,12 @@ pub fn rows() -> Vec<Row> {
             NO_TEST,
         ),
         (
-            "internal: time for a node to test the location of a new schedule or log",
+            "time for a node to test the location of a new schedule or log",
             duration(backups::PROBE_TIMEOUT),
             "the schedule or log is rejected",
             "cluster::backup::log::a_log_to_an_unresponsive_location_is_refused",
         ),
-        (
-            "internal: queued tests of backup locations",
-            backups::PROBES_MAX.to_string(),
-            "busy error",
-            NO_TEST,
-        ),
+        ("queued tests of backup locations", backups::PROBES_MAX.to_string(), "busy error", NO_TEST),
         ("length of the location of a schedule or log", bytes(backups::TEXT_MAX_BYTES), "rejected", NO_TEST),
         (
             "internal: keys per checksum request, with which a backup verifies its scan; bytes per such request",
@@ -94,7 +89,7 @@ pub fn rows() -> Vec<Row> {
             NO_TEST,
         ),
         (
-            "internal: consecutive restarts of a backup at a later timestamp without progress",
+            "consecutive restarts of a backup at a later timestamp without progress",
             create::RESTARTS_WITHOUT_PROGRESS_MAX.to_string(),
             "the backup fails",
             NO_TEST,

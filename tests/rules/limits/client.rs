@@ -9,13 +9,13 @@ use super::{NO_TEST, Row, bytes};
 pub fn rows() -> Vec<Row> {
     vec![
         (
-            "internal: writes in progress per client and shard",
+            "writes in progress per client and shard",
             IN_FLIGHT_MAX.to_string(),
             "further writes wait until their timeout",
             "client::session::writes_in_progress_are_bounded_per_shard",
         ),
         (
-            "internal: requests in progress per client and node",
+            "requests in progress per client and node",
             ServeLimits::for_class(Class::Client).calls_in_flight.to_string(),
             "further requests wait until their timeout; shards and a gateway's callers take turns",
             "client::tests::writes::writes_in_progress_are_bounded",

@@ -24,7 +24,7 @@ pub fn rows() -> Vec<Row> {
             "cmd::input::lines::overlong_line_is_rejected_with_its_number",
         ),
         (
-            "internal: size of an encryption key file, or of a key command's output",
+            "size of an encryption key file, or of a key command's output",
             bytes(unlock_keys::SOURCE_MAX_BYTES),
             "rejected",
             "cmd::input::unlock_keys::only_keys_are_accepted_and_errors_do_not_quote_them",
@@ -36,13 +36,13 @@ pub fn rows() -> Vec<Row> {
             "cmd::input::shell_command::duration_and_output_are_bounded",
         ),
         (
-            "internal: size of a context file",
+            "size of a context file",
             bytes(private_file::FILE_MAX_BYTES),
             "rejected",
             "client::private_file::oversized_file_is_rejected",
         ),
         (
-            "internal: endpoints in a context file",
+            "endpoints in a context file",
             context_file::ENDPOINTS_MAX.to_string(),
             "rejected",
             "cmd::cluster::context_file::refresh_follows_membership_and_keeps_translated_addresses",
@@ -72,17 +72,12 @@ pub fn rows() -> Vec<Row> {
             "cmd::cluster::context_file::names_cannot_leave_the_folder",
         ),
         (
-            "internal: length of an input line that holds a password or token",
+            "length of an input line that holds a password or token",
             bytes(secret_input::LINE_MAX_BYTES),
             "rejected",
             NO_TEST,
         ),
-        (
-            "internal: size of the key file of a backup",
-            bytes(backup::args::KEY_MAX_BYTES),
-            "rejected",
-            NO_TEST,
-        ),
+        ("size of the key file of a backup", bytes(backup::args::KEY_MAX_BYTES), "rejected", NO_TEST),
         (
             "nodes of a local cluster (`nomad up`)",
             up::NODES_MAX.to_string(),
@@ -90,7 +85,7 @@ pub fn rows() -> Vec<Row> {
             "process::cli::error_messages_include_hints",
         ),
         (
-            "internal: connections to `nomad console`",
+            "connections to `nomad console`",
             console::CONNECTIONS_MAX.to_string(),
             "the connection is closed",
             NO_TEST,

@@ -23,19 +23,19 @@ pub fn rows() -> Vec<Row> {
             CONNECTION_SLOTS,
         ),
         (
-            "internal: unauthenticated connections",
+            "unauthenticated connections",
             quic::UNAUTHENTICATED_MAX.to_string(),
             "rejected",
             "net::transport::quic::unauthenticated_connections_are_limited",
         ),
         (
-            "internal: handshakes in progress",
+            "handshakes in progress",
             quic::HANDSHAKES_MAX.to_string(),
             "rejected",
             "net::transport::quic::limiter::handshakes_are_limited_per_address_and_in_total",
         ),
         (
-            "internal: handshakes in progress per IP address",
+            "handshakes in progress per IP address",
             quic::HANDSHAKES_PER_ADDRESS_MAX.to_string(),
             "rejected",
             "process::hostile::a_cluster_withstands_hostile_clients",

@@ -26,13 +26,13 @@ pub fn rows() -> Vec<Row> {
             TRANSACTIONS,
         ),
         (
-            "internal: bytes locked by transactions per shard",
+            "bytes locked by transactions per shard",
             bytes(txn::HELD_MAX_BYTES),
             "busy error; the client retries",
             "model::txn::locked_bytes_are_bounded",
         ),
         (
-            "internal: finished transactions whose status a shard retains",
+            "finished transactions whose status a shard retains",
             txn::ENDED_MAX.to_string(),
             "the oldest by start time is pruned; its status is then reported as unknown",
             "model::txn::horizon_advances_when_too_many_outcomes_are_recorded",

@@ -7,13 +7,13 @@ use super::{Row, bytes, ms};
 pub fn rows() -> Vec<Row> {
     vec![
         (
-            "internal: connections; connections per IP address",
+            "connections; connections per IP address",
             format!("{}; {}", http::CONNECTIONS_MAX, http::CONNECTIONS_PER_ADDRESS_MAX),
             "status 503",
             "node::http::connections_are_limited_in_total_and_per_address",
         ),
         (
-            "internal: size of the request line and headers; number of headers",
+            "size of the request line and headers; number of headers",
             format!("{}; {}", bytes(http::HEAD_MAX_BYTES), http::HEADERS_MAX),
             "status 431",
             "node::http::oversized_and_malformed_requests_are_rejected",

@@ -54,13 +54,13 @@ fn connections() -> Vec<Row> {
             "gateway::http::connection::a_stalled_stream_is_reset_and_its_connection_stays_open",
         ),
         (
-            "internal: HTTP/2 uploads that wait for memory: per connection; per node, besides the first of each connection",
+            "HTTP/2 uploads that wait for memory: per connection; per node, besides the first of each connection",
             format!("{}; {}", upload_queue::WAITING_UPLOADS_MAX, upload_queue::NODE_WAITING_UPLOADS_MAX),
             "status 503",
             UPLOADS,
         ),
         (
-            "internal: rest of a refused HTTP/1 request that is read and discarded: size; time; longest pause",
+            "rest of a refused HTTP/1 request that is read and discarded: size; time; longest pause",
             format!(
                 "{}; {}; {}",
                 bytes(connection::LINGER_MAX_BYTES),
@@ -126,7 +126,7 @@ fn requests() -> Vec<Row> {
             "http::collections::refusals_change_nothing_and_name_their_cause",
         ),
         (
-            "internal: part of a plain value that `/v1/browse/key` returns",
+            "part of a plain value that `/v1/browse/key` returns",
             bytes(rest::PREVIEW_MAX_BYTES),
             "the rest is omitted",
             "http::browse::every_kind_of_key_is_listed_and_paged_without_renewal",

@@ -21,7 +21,7 @@ pub fn rows() -> Vec<Row> {
         ("uses per join token", token::USES_MAX.to_string(), "rejected", TOKENS),
         ("lifetime of a join token", ms(tokens::TOKEN_MAX_MS), "rejected", TOKENS),
         (
-            "internal: size of each name in a join request; size of its certificate signing request",
+            "size of each name in a join request; size of its certificate signing request",
             format!(
                 "{}; {} to be accepted, {} to be signed",
                 bytes(join::NAME_MAX_BYTES),

@@ -30,7 +30,7 @@ pub fn rows() -> Vec<Row> {
             "node::serve::request_limiter::requests_beyond_the_byte_limit_are_refused",
         ),
         (
-            "internal: large native responses that clients have not read yet",
+            "large native responses that clients have not read yet",
             of(|it| it.responses),
             BUSY,
             "node::serve::request_limiter::large_responses_are_counted_until_dropped",

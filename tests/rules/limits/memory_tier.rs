@@ -16,7 +16,7 @@ pub fn rows() -> Vec<Row> {
             "node::memory_table::tables_share_the_budget_of_the_node",
         ),
         (
-            "internal: clients, and results that are stored for their retries, per shard",
+            "clients, and results that are stored for their retries, per shard",
             format!("{CLIENTS_MAX}; {RESULTS_MAX}"),
             "the least recently active clients are evicted; their retries report an unknown outcome",
             "node::memory_table::evicted_request_is_not_executed_again",
@@ -28,7 +28,7 @@ pub fn rows() -> Vec<Row> {
             "cluster::memory_tier::moves::slow_copy_hands_over_a_part_of_the_keys",
         ),
         (
-            "internal: keys that have changed during that copy and wait to be copied again",
+            "keys that have changed during that copy and wait to be copied again",
             bytes(BACKLOG_MAX_BYTES),
             "the next leader starts empty",
             "node::memory_table::copy_fails_if_its_backlog_overflows",

@@ -62,7 +62,7 @@ pub fn rows() -> Vec<Row> {
             "node::wal::stalled_log_bounds_its_backlog_and_resumes",
         ),
         (
-            "internal: node starts on a disk that other programs fill completely each time",
+            "node starts on a disk that other programs fill completely each time",
             wal::STARTS_WITHOUT_SPACE.to_string(),
             "the node refuses to start until space is freed; no data is lost",
             "node::wal::tests::ballast::log_opens_with_no_free_space",
@@ -86,7 +86,7 @@ pub fn rows() -> Vec<Row> {
             "cluster::access::request_timeout_is_capped",
         ),
         (
-            "internal: total size of the transactions that a node is committing",
+            "total size of the transactions that a node is committing",
             bytes(txn::IN_PROGRESS_MAX_KIB << 10),
             BUSY,
             NO_TEST,

@@ -36,7 +36,7 @@ pub fn rows() -> Vec<Row> {
             "process::redis::tools::connections_beyond_the_limit_are_refused_with_an_error",
         ),
         (
-            "internal: arguments per command before authentication; size of one such argument",
+            "arguments per command before authentication; size of one such argument",
             format!(
                 "{} arguments; {}",
                 request::UNAUTHENTICATED_ARGS_MAX,
@@ -69,7 +69,7 @@ pub fn rows() -> Vec<Row> {
             "gateway::memory::growing_requests_do_not_deadlock",
         ),
         (
-            "internal: size of an inline command",
+            "size of an inline command",
             bytes(request::LINE_MAX_BYTES),
             "the connection is closed with the same error as in Redis",
             REQUEST,
@@ -221,7 +221,7 @@ pub fn rows() -> Vec<Row> {
             NO_TEST,
         ),
         (
-            "internal: duration of a TLS handshake",
+            "duration of a TLS handshake",
             duration(tls::HANDSHAKE_TIMEOUT),
             "the connection is closed",
             NO_TEST,
@@ -233,7 +233,7 @@ pub fn rows() -> Vec<Row> {
             NO_TEST,
         ),
         (
-            "internal: time for which a large command stops arriving",
+            "time for which a large command stops arriving",
             duration(redis::STALLED_INPUT_TIMEOUT),
             "the connection is closed",
             NO_TEST,
@@ -245,7 +245,7 @@ pub fn rows() -> Vec<Row> {
             "gateway::mailbox::an_overflow_closes_the_connection_and_nothing_follows_the_gap",
         ),
         (
-            "internal: keyspace events that a node has not relayed yet",
+            "keyspace events that a node has not relayed yet",
             bytes(publisher::QUEUED_MAX_BYTES),
             "the subscribers' connections are closed",
             "process::redis::notifications::a_blocked_pop_has_events_and_lost_events_close_the_subscribers",
@@ -275,7 +275,7 @@ pub fn rows() -> Vec<Row> {
             NO_TEST,
         ),
         (
-            "internal: time for a client to accept pending replies",
+            "time for a client to accept pending replies",
             duration(redis::WRITE_TIMEOUT),
             "the connection is closed",
             NO_TEST,

@@ -10,7 +10,7 @@ use super::{NO_TEST, Row, duration};
 pub fn rows() -> Vec<Row> {
     vec![
         (
-            "internal: running reads, and running writes, per shard; running commits per processor",
+            "running reads, and running writes, per shard; running commits per processor",
             format!(
                 "{} to {}, by latency, and {LIGHT_RESERVE} more for light callers",
                 CONCURRENCY_MIN / 2,
@@ -20,7 +20,7 @@ pub fn rows() -> Vec<Row> {
             "cluster::overload::a_request_that_cannot_meet_its_deadline_is_refused_at_once",
         ),
         (
-            "internal: requests waiting for their turn per node; per connection and queue once half of those are waiting",
+            "requests waiting for their turn per node; per connection and queue once half of those are waiting",
             format!("{WAITING_MAX}; {LIGHT_WAITING_MAX}"),
             "busy error; the client retries",
             "model::admission::a_half_full_queue_keeps_its_space_for_light_callers",

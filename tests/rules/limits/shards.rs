@@ -72,7 +72,7 @@ pub fn rows() -> Vec<Row> {
             "model::job::merge::freeze_waits_until_all_replicas_are_clean",
         ),
         (
-            "internal: time for which a merge freezes a shard",
+            "time for which a merge freezes a shard",
             ms(merge::FROZEN_MAX_MS),
             "the merge is aborted",
             "model::job::merge::merge_aborts_when_frozen_too_long",

@@ -75,13 +75,13 @@ pub fn rows() -> Vec<Row> {
             "net::rpc::too_many_unread_response_bytes_close_the_connection",
         ),
         (
-            "internal: time for which the peer reads nothing of a pending response",
+            "time for which the peer reads nothing of a pending response",
             ms(client_limits.stall_ms),
             "the connection is closed",
             "net::rpc::peer_that_reads_no_responses_is_disconnected",
         ),
         (
-            "internal: time within which a native subscriber must read a batch of messages, besides 1 s per 64 KiB",
+            "time within which a native subscriber must read a batch of messages, besides 1 s per 64 KiB",
             duration(nodenomad::gateway::FRAME_TIMEOUT),
             "the subscription reports a gap",
             NO_TEST,

@@ -23,9 +23,7 @@ finish() {
 
 # Sets the environment in which the tests are built. Scripts that share it also share the build.
 test_build_environment() {
-    export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0 RUST_BACKTRACE=1
-    # Each code generation unit gets its own copy of every inline function, so more units than processors only add work.
-    export CARGO_PROFILE_DEV_CODEGEN_UNITS=${CARGO_PROFILE_DEV_CODEGEN_UNITS:-2}
+    export CARGO_TERM_COLOR=never RUST_BACKTRACE=1
     export RUSTC_WRAPPER=${RUSTC_WRAPPER:-$PWD/.ci/rustc}
     # RUSTFLAGS replaces the flags in .cargo/config.toml, which the tests need.
     [[ -z ${RUSTFLAGS+set} ]] || export RUSTFLAGS="$RUSTFLAGS --cfg tokio_unstable"

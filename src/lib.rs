@@ -18,6 +18,7 @@
 //!
 //! | folder | contents |
 //! |---|---|
+//! | `macros` | an attribute that compiles an `async fn` only once |
 //! | `model` | pure rules: how log entries change a shard, where replicas belong, and how they migrate |
 //! | `query` | pure expressions over JSON values: parser, evaluator and aggregates |
 //! | `net` | identities, transports (QUIC and simulated), RPC and messages |

@@ -8,6 +8,7 @@ use nodenomad_model::bulk::{Action, Kind, Operation, Plan, Request};
 use nodenomad_model::data_job::wire::{Range, Undo};
 use nodenomad_model::data_job::{DataJob, JobKind, JobOrder, JobRequest, JobState, JobStatus};
 use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_net::compile_once;
 use nodenomad_view::humanize::counted;
 use nodenomad_view::jobs::JobView;
 
@@ -64,6 +65,7 @@ pub async fn is_available(
 
 /// Starts a job, or attaches to an identical one, and waits for it unless it is detached. The outcome has the job's
 /// warnings. `effects` counts the changed keys meanwhile.
+#[compile_once]
 pub async fn run(
     client: &Client,
     kind: JobKind,

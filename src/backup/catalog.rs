@@ -29,6 +29,7 @@ use nodenomad_model::meta_key::MetaKey;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{ClassRecord, SchemaRecord};
+use nodenomad_net::compile_once;
 use nodenomad_net::wire::{ClassChange, ViewRecord};
 use nodenomad_sql::QueryError;
 use nodenomad_sql::views::View;
@@ -291,6 +292,7 @@ impl DefinitionChanges {
     }
 
     /// Makes the changes that must precede the rows.
+    #[compile_once]
     pub async fn apply_before_rows(
         &self,
         client: &Client,
@@ -334,6 +336,7 @@ impl DefinitionChanges {
 
     /// Makes the remaining changes, and finishes the unfinished schemas in `range`. A schema that its rows violate stays
     /// unverified, and is described in the result.
+    #[compile_once]
     pub async fn apply_after_rows(
         &self,
         client: &Client,

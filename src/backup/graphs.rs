@@ -10,8 +10,10 @@ use nodenomad_model::fence::prefix_range;
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::wire::Owner;
 use nodenomad_model::wording::counted;
+use nodenomad_net::compile_once;
 
 /// Repairs the graphs that have rows in `range`, and describes the repairs and the problems that remain.
+#[compile_once]
 pub async fn repair_graphs(client: &Client, range: &KeyRange) -> Result<Vec<String>, Error> {
     let mut warnings = Vec::new();
     // The list of schemas would lack a graph of which the user is allowed to write only a part.

@@ -20,6 +20,7 @@ use super::routing::{ReplicaChoice, ShardResponse};
 use super::warnings::Warnings;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::version::{ClusterVersion, OPERATION_HISTORY_SINCE};
+use nodenomad_net::compile_once;
 use nodenomad_net::trailer::{ReplyTrailer, RequestTrailer, WorkersRequest, request_trailer};
 use nodenomad_net::transport::Address;
 use nodenomad_net::wire::{
@@ -355,6 +356,7 @@ impl Client {
         Err(Error::Invalid(Cause::Failure { node, code: FailureCode::FailureNotYet, message }))
     }
 
+    #[compile_once]
     pub(super) async fn map_of_meta_leader(&self) -> Result<(NodeId, MapReply), Error> {
         let request = request::Body::Map(MapRequest { newest: true, databases: true, hidden_keys: true });
         let response = self.0.call_meta_leader(RetryKind::Read, request).await?;
@@ -366,6 +368,7 @@ impl Client {
 }
 
 impl Cluster {
+    #[compile_once]
     pub(super) async fn call_meta_leader(
         &self,
         nature: RetryKind,

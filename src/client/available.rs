@@ -12,6 +12,7 @@ use nodenomad_model::id::NodeId;
 use nodenomad_model::reason::{ACCEPTED, Reason};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{self, Operation, Refusal, operation};
+use nodenomad_net::compile_once;
 use nodenomad_net::wire::available_write::Change;
 use nodenomad_net::wire::{AcceptResult, AcceptState, AvailableWrite, DeadLetterReason, FailureCode};
 
@@ -87,7 +88,7 @@ impl Client {
                 return result;
             }
         }
-        Box::pin(self.write_to_outbox(leading)).await
+        self.write_to_outbox(leading).await
     }
 
     /// Returns whether the first operation needs an outbox, and the operations up to the first that differs.
@@ -102,6 +103,7 @@ impl Client {
         (first, &operations[..=others])
     }
 
+    #[compile_once]
     async fn write_to_outbox(&self, operations: &[Operation]) -> Result<WriteOutcome, Error> {
         // An outbox cannot recognize the retry of a gateway's caller, and would apply the write twice.
         if self.0.write_id.is_some_and(|id| id.in_doubt) {

@@ -26,6 +26,7 @@ use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Database, Key};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{Operation, operation};
+use nodenomad_net::compile_once;
 use nodenomad_net::fault::{Knob, knob};
 
 /// Maximum number of operations in one write.
@@ -225,6 +226,7 @@ impl Batcher {
     }
 
     /// Splits the buffered operations into writes and starts all of them.
+    #[compile_once]
     async fn send(&mut self) {
         self.buffered_bytes = 0;
         self.ready.extend(split_into_parts(&self.client, std::mem::take(&mut self.buffer)));

@@ -33,6 +33,7 @@ use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::reason::{Reason, recognize};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::FenceMark;
+use nodenomad_net::compile_once;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::future::boxed;
 use nodenomad_net::happy_eyeballs::first_of;
@@ -385,6 +386,7 @@ impl Cluster {
     }
 
     /// Like [`Cluster::exchange`], for a caller that may stop waiting.
+    #[compile_once]
     pub(super) async fn exchange_tracked(
         &self,
         node: NodeId,
@@ -569,6 +571,7 @@ impl Cluster {
 
     /// Fetches a shard map of version `at_least` or newer if any member has one, trying `first` before the
     /// others. A caller that waited for a concurrent fetch uses the result of that fetch.
+    #[compile_once]
     pub(super) async fn fetch_map(
         &self,
         at_least: u64,
@@ -585,8 +588,7 @@ impl Cluster {
         if self.fetches.load(Ordering::SeqCst) != fetches && self.map.load().version >= at_least {
             return Ok(());
         }
-        // Boxed, because every operation can fetch the map, and would otherwise carry this future.
-        let fetched = boxed(|| self.fetch_from_any(at_least, first, deadline)).await;
+        let fetched = self.fetch_from_any(at_least, first, deadline).await;
         self.fetches.fetch_add(1, Ordering::SeqCst);
         fetched
     }

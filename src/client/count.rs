@@ -12,6 +12,7 @@ use super::error::{Cause, Error};
 use super::kv::{Client, ReadOptions};
 use super::range::RangeQuery;
 use nodenomad_model::key::KeyRange;
+use nodenomad_net::compile_once;
 
 /// The number of scans that run at once.
 const TASKS_MAX: usize = 4;
@@ -41,6 +42,7 @@ impl Client {
     }
 }
 
+#[compile_once]
 async fn count_with(client: &Client, range: KeyRange, options: ReadOptions) -> Result<u64, Error> {
     let (mut parts, mut tasks, mut total) = (by_shard(client, range), FuturesUnordered::new(), 0);
     loop {

@@ -25,6 +25,7 @@ use nodenomad_model::reason::Reason;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::DATA_JOBS_SINCE;
 use nodenomad_model::wire::{CredentialRecord, Owner};
+use nodenomad_net::compile_once;
 use nodenomad_net::trailer::{
     CatalogReply, CatalogRequest, ReplyTrailer, RequestTrailer, RestoredCredentials, request_trailer,
 };
@@ -232,6 +233,7 @@ impl Client {
         }
     }
 
+    #[compile_once]
     async fn jobs_request(&self, kind: RetryKind, body: Body) -> Result<JobsReply, Error> {
         let request = request_trailer::Body::Jobs(Box::new(JobsRequest { body: Some(body) }));
         let (node, trailer) = self.trailer_request(kind, request).await?;

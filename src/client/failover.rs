@@ -28,6 +28,7 @@ use super::retry::{AttemptError, Retry};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::Key;
 use nodenomad_model::version::FAILOVER_SINCE;
+use nodenomad_net::compile_once;
 use nodenomad_net::happy_eyeballs::first_of;
 use nodenomad_net::kind;
 use nodenomad_net::trailer::{AwaitLeader, AwaitLeaderReply, ReplyTrailer};
@@ -80,8 +81,7 @@ impl Cluster {
             while self.has_responded(node, SILENCE) {
                 sleep(SILENCE).await;
             }
-            // Boxed, so that requests that are answered in time don't each carry this future.
-            Box::pin(self.successor(node, shard)).await
+            self.successor(node, shard).await
         });
         let leader = match race_after_window(exchange.as_mut(), successor, &progress).await {
             Either::Left(response) => return response,
@@ -97,6 +97,7 @@ impl Cluster {
     }
 
     /// Waits until `node` has failed and another node leads `shard`, and returns that leader.
+    #[compile_once]
     async fn successor(&self, node: NodeId, shard: ShardId) -> NodeId {
         let shared = self.pool.successor(node, shard);
         *shared.get_or_init(|| self.find_successor(node, shard)).await

@@ -15,6 +15,7 @@ use super::kv::Client;
 use super::range::{RangeQuery, Row};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
+use nodenomad_net::compile_once;
 
 pub use nodenomad_schema::{
     IndexChoice, IndexLookup, IndexRequest, Interval, OrderedLookup, SortKey, intervals_of, prefix_of,
@@ -216,6 +217,7 @@ impl OrderedKeys {
     }
 
     /// Reads entries until the buffer has one, or none is left.
+    #[compile_once]
     async fn fill(&mut self, wanted: usize) -> Result<(), Error> {
         while self.buffer.is_empty()
             && let Some((range, reverse)) = self.remaining.front().cloned()

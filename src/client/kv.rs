@@ -22,6 +22,7 @@ use nodenomad_model::key::{Database, Key, VALUE_MAX_BYTES};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{self, Operation, condition, operation};
+use nodenomad_net::compile_once;
 use nodenomad_net::fault::{Knob, knob};
 use nodenomad_net::wire::{self as net, reply, request};
 
@@ -212,6 +213,7 @@ impl Client {
     }
 
     /// Reads the values of the first few `keys`, which must be sorted. Returns at least one result.
+    #[compile_once]
     async fn get_leading(
         &self,
         keys: &[Key],

@@ -34,6 +34,7 @@ use nodenomad_model::tier::unsupported;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::operation::Change;
 use nodenomad_model::wire::{self, Operation, Refusal};
+use nodenomad_net::compile_once;
 use nodenomad_net::fault::{Knob, knob};
 use nodenomad_net::wire::{
     FailureCode, MemoryReply, MemoryRequest, MemoryResult, MemoryStatus, MemoryVerdict, reply, request,
@@ -138,6 +139,7 @@ impl Cluster {
 
     /// Like [`Cluster::write`], for the memory tier. Returns `None` if the shard is not in that tier. Of several
     /// operations, a leading part may be applied; they must be puts and deletes without conditions.
+    #[compile_once]
     pub(super) async fn write_to_memory(
         &self,
         operations: &[Operation],
@@ -211,6 +213,7 @@ impl Cluster {
         Err(Error::Unknown(Cause::NoAnswer { who, waited_ms }))
     }
 
+    #[compile_once]
     async fn send_queued(self, mut sender: Sender<Operation>) {
         while let Some((operations, callers)) = sender.next_batch() {
             let mut callers = callers.into_iter();
@@ -313,6 +316,7 @@ impl Cluster {
     }
 
     /// Sends the operations that belong to the shard of `first` to its leader, and remembers the shard's table.
+    #[compile_once]
     async fn call_table(
         &self,
         retry: &mut Retry,

@@ -15,6 +15,7 @@ use super::map::{ClusterMap, Route};
 use super::retry::{AttemptError, Retry, RetryAction};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::Key;
+use nodenomad_net::compile_once;
 use nodenomad_net::trailer::ReplyTrailer;
 use nodenomad_net::wire::{FailureCode, reply, request};
 
@@ -127,6 +128,7 @@ impl Cluster {
 
     /// Sends a request that any member can serve, and tries members until one responds. Starts with the
     /// leader of the shard that holds `near`.
+    #[compile_once]
     pub(super) async fn call_any(
         &self,
         retry: &mut Retry,
@@ -167,6 +169,7 @@ impl Cluster {
 
     /// Handles a failed attempt on a shard: updates the routing hints, and backs off or refreshes the map as
     /// needed.
+    #[compile_once]
     pub(super) async fn handle_shard_error(
         &self,
         retry: &mut Retry,
@@ -218,6 +221,7 @@ impl Cluster {
         }
     }
 
+    #[compile_once]
     async fn refresh_map(&self, retry: &mut Retry, at_least: u64, node: Option<NodeId>, pause: bool) {
         let fetched = self.fetch_map(at_least, node, retry.deadline()).await;
         if let Err(cause) = &fetched {

@@ -37,6 +37,7 @@ use super::routing::{ReplicaChoice, ShardResponse};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::Key;
 use nodenomad_model::version::SHARED_GETS_SINCE;
+use nodenomad_net::compile_once;
 use nodenomad_net::trailer::{RequestTrailer, request_trailer};
 use nodenomad_net::wire::{Get, GetReply, Row, reply, request};
 
@@ -76,6 +77,7 @@ impl Cluster {
         map.route(key).map(|route| route.shard).filter(|_| map.cluster_version >= SHARED_GETS_SINCE.0)
     }
 
+    #[compile_once]
     async fn collect_gets(self: Arc<Self>, mut sender: Sender<QueuedGet>) {
         tokio::task::yield_now().await;
         while let Some((gets, callers)) = sender.next_batch() {

@@ -50,6 +50,7 @@ use nodenomad_model::shared_write::is_shareable;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::SHARED_WRITES_SINCE;
 use nodenomad_model::wire::{self, Identity, Operation, Outcome, Write, outcome};
+use nodenomad_net::compile_once;
 use nodenomad_net::trailer::{ReplyTrailer, RequestTrailer, SharedWrites, request_trailer};
 use nodenomad_net::wire::{FailureCode, WriteRequest, reply, request};
 
@@ -122,6 +123,7 @@ impl Cluster {
         map.route(key).filter(|_| map.cluster_version >= SHARED_WRITES_SINCE.0).cloned()
     }
 
+    #[compile_once]
     async fn collect_writes(self, shard: ShardId, mut sender: Sender<QueuedWrite>) {
         tokio::task::yield_now().await;
         while let Some((queued, callers)) = sender.next_batch() {

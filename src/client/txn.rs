@@ -61,6 +61,7 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::{KEYS_MAX, TransactionName, WRITTEN_MAX_BYTES};
 use nodenomad_model::wire::operation::Change;
 use nodenomad_model::wire::{Delete, Put};
+use nodenomad_net::compile_once;
 
 pub use branches::{BranchOperation, BranchOutcome, BranchResult, Branches};
 pub use commit::{Committed, FinalizedTxn, TransactionOutcome};
@@ -413,6 +414,7 @@ impl Txn {
     }
 
     /// Commits the transaction. Returns `None` if it had already ended.
+    #[compile_once]
     async fn finish(&self) -> Result<Option<Timestamp>, Error> {
         let Some(draft) = self.0.draft.lock().take() else { return Ok(None) };
         let at = match draft.is_read_only() {

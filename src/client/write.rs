@@ -25,6 +25,7 @@ use nodenomad_model::key::Key;
 use nodenomad_model::reason::Reason;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{self, Identity, Operation, Refusal, Write, outcome};
+use nodenomad_net::compile_once;
 use nodenomad_net::wire::{WriteRequest, reply, request};
 
 /// How often a write follows a shard that is changing between the disk tier and the memory tier.
@@ -47,8 +48,7 @@ impl Cluster {
         let first = Key::from_internal(operations[0].key.clone())?;
         let (mut is_in_memory, mut switches) = (self.is_in_memory(&first), 0);
         loop {
-            // Boxed, so that writes to the disk tier don't each carry this future.
-            if is_in_memory && let Some(written) = Box::pin(self.write_to_memory(operations)).await? {
+            if is_in_memory && let Some(written) = self.write_to_memory(operations).await? {
                 return Ok(written);
             }
             match self.write_to_disk(&first, operations).await {
@@ -62,6 +62,7 @@ impl Cluster {
         }
     }
 
+    #[compile_once]
     async fn write_to_disk(&self, first: &Key, operations: &[Operation]) -> Result<WriteOutcome, Error> {
         let mut retry = self.write_retry(|| operations.iter().map(Message::encoded_len).sum());
         let (mut identity, mut ticket) = self.identity(&mut retry, first).await?;

@@ -62,7 +62,7 @@ fn run(tree: Cli) -> CommandResult {
     run_to_end(runtime, async {
         // These commands handle Ctrl-C and set up logging themselves.
         if command.is_long_running() {
-            return command.run(&global).await;
+            return run_boxed(command, &global).await;
         }
         log::start_for_command(&global.ui(), global.verbose)?;
         tokio::select! {
@@ -91,6 +91,7 @@ fn run_to_end<T>(runtime: Runtime, command: impl Future<Output = T>) -> T {
 }
 
 /// Boxes the future, because the combined future of all commands is large.
+#[inline(never)]
 fn run_boxed(
     command: Command,
     global: &crate::cluster::global::Global,

@@ -42,6 +42,7 @@ use nodenomad_model::memory::Budgets;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::ClusterVersion;
 use nodenomad_model::wire::Transaction;
+use nodenomad_net::compile_once;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::{KnownKeys, UserToken};
 use nodenomad_net::listener::{ConnectionLimiter, ConnectionLimits, ConnectionPermit, Listener};
@@ -297,6 +298,7 @@ impl Host {
 
     /// Completes a TLS handshake, which negotiates one of `protocols` if there are any. Also returns the caller, if the
     /// client presented a certificate.
+    #[compile_once]
     pub async fn accept_tls(
         &self,
         stream: TcpStream,

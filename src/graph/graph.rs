@@ -26,6 +26,7 @@ use nodenomad_model::access::Verb;
 use nodenomad_model::reason::violation_in;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::Owner;
+use nodenomad_net::compile_once;
 use nodenomad_net::rounds::{Rounds, SharedFuture};
 use nodenomad_query::Value;
 
@@ -227,6 +228,7 @@ impl Graph {
         self.0.definition.lock().clone()
     }
 
+    #[compile_once]
     pub(crate) async fn reload(&self) -> Result<Arc<Definition>, GraphError> {
         let round = self.0.reloads.join(|| {
             let graph = self.clone();

@@ -21,6 +21,7 @@ use nodenomad_client::index_reader::{
 };
 use nodenomad_client::{Error, ScanRange};
 use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_net::compile_once;
 use nodenomad_query::{BinaryOp, Dialect, Expr, Output, Program, ScannedRow, Value};
 
 /// The maximum number of vertices that a cursor returns at a time.
@@ -222,6 +223,7 @@ impl GraphSnapshot {
     }
 
     /// Reads the vertices that exist and pass the filter.
+    #[compile_once]
     pub(crate) async fn fetch(
         &self,
         ids: BTreeSet<String>,

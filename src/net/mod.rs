@@ -116,6 +116,9 @@ pub mod listener;
 pub mod http;
 pub mod event_stream;
 
+#[doc(hidden)]
+pub use nodenomad_macros::compile_once;
+
 /// The name of [`fault`] in release 0.1.0.
 #[doc(hidden)]
 pub mod trouble {

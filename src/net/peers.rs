@@ -44,6 +44,7 @@ use crate::happy_eyeballs::first_of;
 use crate::rng::Rng;
 use crate::rpc::Caller;
 use crate::transport::{Address, CONNECT_TIMEOUT_MS, Class, ConnectError, Connection, Transport};
+use nodenomad_macros::compile_once;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::reason::{Reason, recognize};
 
@@ -289,6 +290,7 @@ impl Peers {
 }
 
 impl Pool {
+    #[compile_once]
     async fn connect(
         self: Arc<Self>,
         slot: Arc<ConnectionSlot>,

@@ -29,6 +29,7 @@ use tokio::sync::{Semaphore, watch};
 
 use nodenomad_model::access::directory::{password_id, redact};
 use nodenomad_model::wire::{CredentialKind, CredentialRecord};
+use nodenomad_net::compile_once;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::password::{PRESENTED_MAX_BYTES, PasswordHash};
 use nodenomad_net::identity::secret_matches;
@@ -89,6 +90,7 @@ impl Authenticator {
     /// # Errors
     ///
     /// Fails if the secret is invalid, or if this node cannot check it now.
+    #[compile_once]
     pub async fn authenticate(&self, presented: PresentedSecret) -> Result<CredentialRecord, AuthError> {
         if self.cluster.borrow().is_history {
             return Err(AuthError::Replaying);

@@ -23,6 +23,7 @@ use tokio::sync::oneshot;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::memory::Budgets;
 use nodenomad_model::wire::NodeRecord;
+use nodenomad_net::compile_once;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::{Identity, IdentityError, Secrets, fingerprint, key_hash};
 use nodenomad_net::rng::Rng;
@@ -183,18 +184,22 @@ pub struct Server {
     lan: Option<Arc<Lan>>,
 }
 
+/// See [`Server::start_and_persist`].
+pub type Persist<'a> = Box<dyn FnOnce(&ReadyInfo, NodeHandle) -> std::io::Result<()> + 'a>;
+
 impl Server {
     /// Starts a node, and returns once it is serving.
     pub async fn start(options: ServerOptions) -> Result<Server, StartError> {
-        Server::start_and_persist(options, |_, _| Ok(())).await
+        Server::start_and_persist(options, Box::new(|_, _| Ok(()))).await
     }
 
     /// Like [`Server::start`], but calls `persist` before `node.json` marks the node as ready. `persist`
     /// stores what must not be lost, above all the administrator's identity. After a crash before that point,
     /// the next start issues the identity again. It also starts the services that `node.json` announces.
+    #[compile_once(local)]
     pub async fn start_and_persist(
         options: ServerOptions,
-        persist: impl FnOnce(&ReadyInfo, NodeHandle) -> std::io::Result<()>,
+        persist: Persist<'_>,
     ) -> Result<Server, StartError> {
         if options.insecure && !options.listen.ip().is_loopback() {
             return Err(StartError::InsecureAddress { address: options.listen });
@@ -317,6 +322,7 @@ impl Server {
     }
 
     /// Transfers leadership, drains requests in progress, flushes and closes the node.
+    #[compile_once(local)]
     pub async fn shutdown(&self) {
         if let Some(lan) = &self.lan {
             lan.close();

@@ -26,6 +26,7 @@ use nodenomad_model::backup::Holds;
 use nodenomad_model::config::Settings;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::wire::NodeRecord;
+use nodenomad_net::compile_once;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::peers::Peers;
 use nodenomad_net::rng::Rng;
@@ -106,6 +107,7 @@ struct OpenedNode {
 
 impl Node {
     /// Starts a node, and returns once it is serving.
+    #[compile_once]
     pub async fn start(mut deps: NodeDeps) -> Result<Node, NodeError> {
         let clock = Clock::new(deps.wall_clock.clone());
         let started_ms = clock.wall_ms();

@@ -19,6 +19,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
@@ -117,6 +118,9 @@ pub fn start<W: Worker>(node: &NodeHandle, worker: W, rng: &Rng) {
     node.until_stopped(async move { runner.supervise().await });
 }
 
+/// Hides the type of a task's state, so that all workers share the code of the runner's collections.
+type StartTask<'a> = Box<dyn FnOnce(TaskId, oneshot::Receiver<()>) -> BoxFuture<'a, TaskId> + Send + 'a>;
+
 struct Runner<W> {
     node: NodeHandle,
     worker: W,
@@ -145,13 +149,16 @@ impl<W: Worker> Runner<W> {
             let needs_timer = has_failed || tasks.iter().any(|task| task.scope != Scope::EveryNode);
             drop(cluster);
             let here = tasks.into_iter().filter(|task| self.is_in_scope(task.scope));
-            let wanted: BTreeMap<TaskId, W::State> =
-                here.map(|task| ((W::NAME, task.subject, task.version), task.state)).collect();
+            let mut wanted = BTreeMap::<TaskId, StartTask<'_>>::new();
+            for Task { subject, version, state, .. } in here {
+                let start = move |id, ended| self.run_task(id, state, ended).boxed();
+                wanted.insert((W::NAME, subject, version), Box::new(start));
+            }
             running.iter_mut().filter(|(id, _)| !wanted.contains_key(*id)).for_each(|(_, end)| *end = None);
-            for (id, state) in wanted {
+            for (id, start) in wanted {
                 running.entry(id).or_insert_with_key(|id| {
                     let (end, ended) = oneshot::channel();
-                    futures.push(self.run_task(id.clone(), state, ended));
+                    futures.push(start(id.clone(), ended));
                     Some(end)
                 });
             }

@@ -9,6 +9,7 @@ use nodenomad_client::{Client, Consistency, Error, ReadOptions, Scan, ScanPage, 
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wording::counted;
+use nodenomad_net::compile_once;
 use nodenomad_query::{Expr, Observations, Output, Value, verbatim};
 
 use super::compile::{Order, Query};
@@ -77,6 +78,7 @@ impl Default for Budget {
 
 impl Query {
     /// Plans a query whose prefix and current time are known.
+    #[compile_once]
     pub(super) async fn plan_bound(
         &self,
         client: &Client,

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use nodenomad_client::{Cause, Client, Error};
 use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_net::compile_once;
 use nodenomad_net::trailer::{
     NodeEvidence, ReplyTrailer, RequestTrailer, StopEvidence, WorkersRequest, request_trailer,
 };
@@ -82,6 +83,7 @@ pub async fn members_within(client: &Client, timeout: Duration) -> Probe {
 }
 
 /// Sends each member a status request that `request` accompanies.
+#[compile_once]
 pub(crate) async fn ask_members(
     client: &Client,
     timeout: Duration,

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 /// The folders of `src`, from the lowest layer to the highest.
 const LAYERS: &[&[&str]] = &[
-    &["model", "query"],
+    &["macros", "model", "query"],
     &["net", "schema"],
     &["client", "node"],
     &["sql", "graph", "view"],

@@ -23,6 +23,7 @@ use nodenomad_model::key::Key;
 use nodenomad_model::lock::{self, CONTENDERS_MAX, Entry, FLOOR_TTL, Ticket};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
+use nodenomad_net::compile_once;
 use nodenomad_net::wire::FailureCode;
 
 /// One contender for one lock.
@@ -308,6 +309,7 @@ impl Contender {
     }
 
     /// Adds the writes of a hand-over to `txn`. Returns `false` if this contender does not hold the lock.
+    #[compile_once]
     async fn hand_over(&self, txn: &Txn) -> Result<bool, Error> {
         let keys = &self.lock.keys;
         let (lock, floor) = self.lock.lock_and_floor(txn.get_many(&self.lock.head_keys()).await?);

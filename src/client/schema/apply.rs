@@ -15,6 +15,7 @@ use crate::range::StoredRow;
 use nodenomad_model::access::Verb;
 use nodenomad_model::version::SCHEMA_KEYWORDS_SINCE;
 use nodenomad_model::wire::{FieldName, SchemaProgress};
+use nodenomad_net::compile_once;
 use nodenomad_net::wire::{SchemaApply, schema_request};
 use nodenomad_schema::{
     Change, Impact, Index, RowRole, Schema, StoredSchema, Violation, compare, newer_keyword,
@@ -247,6 +248,7 @@ impl Client {
     }
 
     /// Like [`Client::finish_schema`], but the error describes only the step that failed.
+    #[compile_once]
     pub(super) async fn finish_steps(
         &self,
         name: &str,

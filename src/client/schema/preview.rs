@@ -15,6 +15,7 @@ use crate::range::StoredRow;
 use nodenomad_model::access::Verb;
 use nodenomad_model::bulk::{Operation, Request};
 use nodenomad_model::key::VALUE_MAX_BYTES;
+use nodenomad_net::compile_once;
 use nodenomad_schema::{Impact, Schema};
 
 /// Number of changed rows that a preview shows.
@@ -96,6 +97,7 @@ impl Client {
     }
 
     /// Rewrites and validates all rows in memory. The rows before `resume` are only validated.
+    #[compile_once]
     pub(super) async fn check_migration<'a>(
         &self,
         plan: &'a SchemaPlan,

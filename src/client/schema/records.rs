@@ -10,6 +10,7 @@ use crate::range::RangeQuery;
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::SchemaRecord;
+use nodenomad_net::compile_once;
 use nodenomad_net::wire::{SchemaGet, SchemaRequest, admin_request, schema_request};
 use nodenomad_schema::{Schema, StoredSchema};
 
@@ -59,6 +60,7 @@ impl Client {
         self.get_schemas(SchemaGet { name: name.to_ascii_lowercase(), history, ..SchemaGet::default() }).await
     }
 
+    #[compile_once]
     async fn get_schemas(&self, get: SchemaGet) -> Result<Records, Error> {
         match self.schema_request(schema_request::Body::Get(get)).await {
             // While a member runs a release without schemas, the cluster cannot have any.
@@ -69,6 +71,7 @@ impl Client {
         }
     }
 
+    #[compile_once]
     pub(super) async fn schema_request(&self, body: schema_request::Body) -> Result<Records, Error> {
         let is_list =
             matches!(&body, schema_request::Body::Get(get) if get.name.is_empty() && get.key.is_empty());

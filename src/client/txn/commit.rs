@@ -35,6 +35,7 @@ use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::{TransactionName, TxnId, span_of};
 use nodenomad_model::wire::{self, Identity, Outcome, Transaction, outcome};
+use nodenomad_net::compile_once;
 use nodenomad_net::trailer::ReplyTrailer;
 use nodenomad_net::wire::{
     CommitRequest, FailureCode, MapRequest, OutcomeReply, OutcomeRequest, OutcomeState, ReadTimestampRequest,
@@ -348,6 +349,7 @@ impl Cluster {
     }
 
     /// Sends a transaction, or queries its outcome if it was sent before, until the outcome is known.
+    #[compile_once]
     async fn send(&self, retry: &mut Retry, finalized: &FinalizedTxn) -> Result<CommitResult, Error> {
         let sent = self.send_or_query(retry, finalized).await;
         sent.map_err(|error| match error {

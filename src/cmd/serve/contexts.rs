@@ -175,7 +175,7 @@ mod tests {
             readiness: Default::default(),
         };
         let full = |_: &ReadyInfo, _| Err(io::ErrorKind::StorageFull.into());
-        assert!(Server::start_and_persist(options.clone(), full).await.is_err());
+        assert!(Server::start_and_persist(options.clone(), Box::new(full)).await.is_err());
         assert!(!data.join("node.json").exists());
         // Simulate a restart after a crash: the context that was not stored is created again.
         let again = tempfile::tempdir().unwrap();
@@ -184,11 +184,13 @@ mod tests {
         let copy =
             |_| std::process::Command::new("cp").arg("-r").args([&from, data]).status().unwrap().success();
         assert!((0..100).any(copy));
-        let server =
-            Server::start_and_persist(ServerOptions { data_dir: data.to_owned(), ..options }, |ready, _| {
+        let server = Server::start_and_persist(
+            ServerOptions { data_dir: data.to_owned(), ..options },
+            Box::new(|ready, _| {
                 assert!(!data.join("node.json").exists());
                 store_admin_context(data, ready)
-            });
+            }),
+        );
         let server = server.await.unwrap();
         assert!(data.join("node.json").exists());
         let admin = Context::read(&admin_file(data)).unwrap();

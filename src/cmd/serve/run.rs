@@ -200,7 +200,8 @@ async fn start(
         );
         Ok(())
     };
-    let started = Server::start_and_persist(server_options(config, &keys, readiness)?, before_ready).await;
+    let started =
+        Server::start_and_persist(server_options(config, &keys, readiness)?, Box::new(before_ready)).await;
     let server = started.map_err(|error| start_failure(config, &error))?;
     if let (Some(encryption), Some(source), Some(first)) =
         (server.encryption(), &config.key_source, keys.first())

@@ -20,6 +20,7 @@ use super::call::Authentication;
 use super::problem::{Code, Problem};
 use super::upload_queue::UploadQueue;
 use nodenomad_gateway::memory::{Exhausted, FREE_BYTES, Reservation, WAIT_MAX};
+use nodenomad_net::compile_once;
 
 /// The maximum size of a body, unless the endpoint has a higher limit.
 pub const BODY_DEFAULT_MAX_BYTES: usize = 1 << 20;
@@ -136,6 +137,7 @@ pub async fn read_body(mut request: Request, max_bytes: usize) -> Result<Bytes, 
 }
 
 /// Like [`read_body`], for an endpoint that needs the headers afterwards.
+#[compile_once]
 pub async fn take_body(request: &mut Request, max_bytes: usize) -> Result<Bytes, Problem> {
     if request.headers().get(CONTENT_ENCODING).is_some_and(|encoding| encoding != "identity") {
         return Err(Problem::new(Code::UnsupportedMediaType, "a request body cannot be compressed")

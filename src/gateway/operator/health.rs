@@ -7,6 +7,7 @@ use utoipa::ToSchema;
 
 use nodenomad_api::{Call, Json, Problem};
 use nodenomad_model::latency::FINE;
+use nodenomad_net::compile_once;
 use nodenomad_view::history::{CURRENT_WINDOW_MS, TimeSlot};
 use nodenomad_view::settings;
 use nodenomad_view::view_model::{HealthMessage, Topic};
@@ -130,6 +131,7 @@ pub async fn get(call: Call, _: NoQuery, state: SharedState) -> Result<Json<Clus
     Ok(Json(summarize(&call, &state, &seen).await))
 }
 
+#[compile_once]
 pub async fn summarize(call: &Call, state: &OperatorState, seen: &Observation) -> ClusterHealth {
     let (model, health, quorum) = (&seen.model, &seen.model.health, seen.has_quorum());
     let mut rebuild_after_ms = None;

@@ -68,6 +68,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use nodenomad_api::{Call, Code, Problem};
+use nodenomad_net::compile_once;
 use state::OperatorState;
 
 pub use admin::Warned;
@@ -96,6 +97,7 @@ pub fn grpc() -> axum::Router {
 }
 
 /// The response of `/v1/monitor` without a cursor, with which the console's page arrives.
+#[compile_once]
 pub async fn first_monitor(call: &Call) -> Result<serde_json::Value, Problem> {
     let update = monitor::update(call, &OperatorState::default(), "").await?;
     serde_json::to_value(monitor::Monitor::from(update))

@@ -23,6 +23,7 @@ use nodenomad_model::wire::{
     Check, Condition, Delete, FormationRecord, JobRecord, Membership, NodeRecord, Operation, Put,
     ShardRecord, VersionRecord, Write, condition, operation, outcome,
 };
+use nodenomad_net::compile_once;
 use nodenomad_net::fault::{Bug, planted};
 
 /// Maximum size of one listing of records, in bytes.
@@ -340,6 +341,7 @@ impl MetadataStore {
     }
 
     /// Commits a batch atomically.
+    #[compile_once]
     pub async fn commit(&self, change: MetadataBatch) -> Result<Timestamp, MetaError> {
         let write = Write { identity: None, epoch: 0, operations: change.0, ..Default::default() };
         let outcome = self.replica()?.write(write).await?;

@@ -24,6 +24,7 @@ use crate::meta::view::ClusterView;
 use crate::relay::Relays;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::version::ClusterVersion;
+use nodenomad_net::compile_once;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::kind;
 use nodenomad_net::peers::Peers;
@@ -115,6 +116,7 @@ impl PubSubPeers {
         self.request_with(node, body, &PublishTrailer::default()).await
     }
 
+    #[compile_once]
     pub async fn request_with(
         self: &Arc<PubSubPeers>,
         node: NodeId,

@@ -38,6 +38,7 @@ use tokio::time::Instant;
 
 use nodenomad_model::id::{ReplicaId, ShardId};
 use nodenomad_model::version::SHARD_RECOVERY_SINCE;
+use nodenomad_net::compile_once;
 use nodenomad_net::error_chain;
 use nodenomad_net::trailer::Integrity;
 
@@ -242,6 +243,7 @@ impl Shards {
 
     /// Like [`Shards::open`], for callers that hold the lock. `new_child` is the initial state of a child
     /// replica that was just created.
+    #[compile_once]
     async fn open_locked(
         &self,
         shard: ShardId,
@@ -331,6 +333,7 @@ impl Shards {
     ///
     /// A child of a split that has no file yet cannot continue without this replica, so it is stopped first. It is
     /// reopened if its file gets finished meanwhile. Otherwise it is incomplete, as after a crash.
+    #[compile_once]
     async fn close_locked(&self, replica: &Replica) {
         let children: Vec<_> =
             self.all().iter().filter(|child| child.depends_on(replica.shard)).cloned().collect();

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use nodenomad_net::compile_once;
 use nodenomad_runs::RunError;
 
 use super::database::catch_corruption;
@@ -42,6 +43,7 @@ impl Store {
     ///
     /// # Errors
     /// `Damaged`, `Failed` and `Closed`.
+    #[compile_once]
     pub async fn export_runs(&self) -> Result<Option<RunExport>, StoreError> {
         if !self.is_file_complete() {
             drop(self.shared.writer.lock().await);

@@ -40,6 +40,7 @@ use nodenomad_client::{BatchOperation, Error, Row, Txn};
 use nodenomad_model::key::Database;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::{CONSUMER_GROUPS_SINCE, ClusterVersion, FIELD_EXPIRY_SINCE};
+use nodenomad_net::compile_once;
 
 /// A fenced writer waits this long for a cluster that does not respond, and (below) this long between its attempts.
 pub const OUTAGE_MAX: Duration = Duration::from_secs(10 * 60);
@@ -151,6 +152,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Deletes the keys that were last written at or before a timestamp, and returns their number.
+    #[compile_once]
     pub async fn delete_until(&mut self, at: Timestamp) -> Result<u64, ImportError> {
         let mut keys = self.import.stored_keys().await?;
         let mut blocks = Vec::new();
@@ -168,6 +170,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Applies blocks in order.
+    #[compile_once]
     pub async fn write(&mut self, mut blocks: Vec<Block>) -> Result<(), ImportError> {
         for change in blocks.iter().flat_map(|block| &block.changes) {
             let Change::Piece(piece) = change else { continue };

@@ -19,6 +19,7 @@ use nodenomad_gateway::Caller;
 use nodenomad_model::access::Verb;
 use nodenomad_model::glob;
 use nodenomad_model::key::KeyRange;
+use nodenomad_net::compile_once;
 
 pub const NOT_BUSY: &str = "NOTBUSY No scripts in execution right now.";
 
@@ -52,6 +53,7 @@ pub fn changes_libraries(subcommand: &Bytes) -> bool {
 }
 
 impl FunctionCommand<'_> {
+    #[compile_once]
     pub async fn execute(&self, args: &[Bytes]) -> Result<FunctionOutcome, FunctionError> {
         let (name, user) = (args[1].to_ascii_lowercase(), self.caller.name().unwrap_or_default());
         Ok(FunctionOutcome::Replied(match (name.as_slice(), &args[2..]) {

@@ -33,6 +33,7 @@ use crate::stages::EntryTracker;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::state::ReplicaState;
 use nodenomad_model::wire;
+use nodenomad_net::compile_once;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::{Knob, knob};
 use nodenomad_store::Store;
@@ -405,6 +406,7 @@ impl Group {
 
     /// Adds a learner, which receives the log but does not vote. Returns once the change is committed,
     /// without waiting for the learner to catch up.
+    #[compile_once]
     pub async fn add_learner(
         &self,
         member: &wire::Member,

@@ -15,6 +15,7 @@ use nodenomad_model::sizing;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::entry::Kind;
 use nodenomad_model::wire::{self as model_wire, AbortMerge, Freeze, SplitComplete, TakeOver, Verify};
+use nodenomad_net::compile_once;
 use nodenomad_net::wire::{self, placement_step::Step};
 use nodenomad_store::shorten_hidden_key;
 
@@ -41,6 +42,7 @@ impl Replica {
     ///
     /// A majority confirms leadership after the step, so the report is never the stale state of a deposed
     /// leader.
+    #[compile_once]
     pub async fn handle_placement_step(&self, step: wire::PlacementStep) -> wire::PlacementReply {
         let reply = self.answer_query(step.step.as_ref()).await;
         let stepped = self.placement_step(step).await;

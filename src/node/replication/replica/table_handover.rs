@@ -14,6 +14,7 @@ use tokio::time::{Instant, timeout};
 
 use nodenomad_memory_table::{CopyFailed, NextChunk, Table};
 use nodenomad_model::id::{NodeId, ReplicaId};
+use nodenomad_net::compile_once;
 use nodenomad_net::fault::{Bug, planted};
 use nodenomad_net::kind;
 use nodenomad_net::rpc::{FrameStream, open_stream};
@@ -63,6 +64,7 @@ pub struct Handover {
 impl MemoryTier {
     /// Hands the table to `target`, and transfers leadership within `limit` after that. If the copy fails, leadership
     /// is transferred only if `even_cold`. Returns true if this replica is no longer the leader.
+    #[compile_once]
     pub async fn hand_over(self: &Arc<Self>, target: ReplicaId, limit: Duration, even_cold: bool) -> bool {
         let tier = self.clone();
         // A separate task, because a released table must be followed by a transfer even if the caller gives up.

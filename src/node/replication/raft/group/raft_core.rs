@@ -50,6 +50,7 @@ use crate::raft::network::Network;
 use crate::raft::state_machine::{Applied, ApplyWait, StateMachine};
 use crate::raft::types::Types;
 use nodenomad_model::id::{ReplicaId, ShardId};
+use nodenomad_net::compile_once;
 use nodenomad_net::exec::Exec;
 
 use super::{Group, ProposeError, config};
@@ -112,6 +113,7 @@ impl CoreParts {
     }
 
     /// For `leads`, see [`Group::start`]. If `ticks` is true, Raft ticks are enabled immediately.
+    #[compile_once]
     async fn start(&self, leads: bool, ticks: bool) -> Result<(RunningCore, MetricsReceiver), Fatal<Types>> {
         let CoreParts { replica, network, log, .. } = self;
         let heartbeat_ms = network.heartbeat.interval_ms();

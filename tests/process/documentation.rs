@@ -18,42 +18,60 @@ use nodenomad::model::id::ShardId;
 
 /// Defines a test for each of these pages of `docs/`.
 macro_rules! planned_pages {
-    ($($page:ident)*) => {
-        const PLANNED_PAGES: &[&str] = &[$(stringify!($page)),*];
+    ($($(#[$attribute:meta])* $test:ident $page:literal,)*) => {
+        const PLANNED_PAGES: &[&str] = &[$($page),*];
         $(
             #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-            async fn $page() {
-                plan::run(&stringify!($page).replace('_', "-")).await;
+            $(#[$attribute])*
+            async fn $test() {
+                plan::run($page).await;
             }
         )*
     };
 }
 
 planned_pages! {
-    access available_writes backup classes consistency console data_types encryption files graphs health jobs locks
-    memory_tier placement queries redis redis_import schemas scrubbing slow_requests testing troubleshooting tuning
-    tutorial upgrading views watching
+    backup "backup",
+    classes "classes",
+    clients "clients",
+    consistency "consistency",
+    console "console",
+    deploy_monitoring "deploy/monitoring",
+    graphs "graphs",
+    install "install",
+    jobs "jobs",
+    keys "keys",
+    locks "locks",
+    placement "placement",
+    queries "queries",
+    redis "redis",
+    redis_import "redis-import",
+    reference_files "reference/files",
+    reference_operations "reference/operations",
+    reference_releases "reference/releases",
+    reference_security "reference/security",
+    schemas "schemas",
+    security "security",
+    troubleshooting "troubleshooting",
+    tuning "tuning",
+    tutorial "tutorial",
+    upgrading "upgrading",
+    watching "watching",
 }
 
 const SHARED_CLUSTER_PAGES: [&str; 3] = ["README.md", "docs/reference/terminal.md", "docs/moving-shards.md"];
 
 /// The pages with commands that this module does not run, and why.
-const OTHER_PAGES: [(&str, &str); 15] = [
+const OTHER_PAGES: [(&str, &str); 9] = [
     ("docs/transactions.md", "cli_txn.rs runs it"),
     ("docs/http.md", "tests/tools/test_manual.py runs it"),
-    ("docs/shard-recovery.md", "membership_mistakes.rs runs its steps"),
-    ("docs/lost-node.md", "revocation.rs runs its steps"),
-    ("docs/graphql.md", "tests/tools/test_manual.py and test_graphql.py run it"),
     ("docs/tables.md", "tests/tools/test_tables.py runs it, with PostgreSQL and SQLite"),
-    ("docs/rust.md", "its commands compile the programs that examples.rs runs"),
-    ("docs/performance.md", "its commands compile and run long benchmarks"),
-    ("docs/formation.md", "it needs several machines"),
-    ("docs/regions.md", "it needs several machines"),
+    ("docs/performance.md", "its command runs a benchmark"),
     ("docs/running.md", "it needs several machines"),
     ("docs/deploy/compose.md", "it needs a container runtime"),
     ("docs/deploy/debian.md", "it installs a package and a service"),
     ("docs/deploy/kubernetes.md", "it needs a Kubernetes cluster"),
-    ("docs/deploy/releases.md", "it builds and verifies release files"),
+    ("docs/reference/deployment.md", "it needs a Kubernetes cluster"),
 ];
 
 /// Commands that start nodes are skipped. The `support` module starts nodes in the same way.
@@ -91,7 +109,7 @@ fn every_page_with_commands_is_run_or_listed() {
         );
     }
     found.retain(|page| {
-        !PLANNED_PAGES.iter().any(|name| *page == format!("docs/{}.md", name.replace('_', "-")))
+        !PLANNED_PAGES.iter().any(|name| *page == format!("docs/{name}.md"))
             && !SHARED_CLUSTER_PAGES.contains(&page.as_str())
             && !OTHER_PAGES.iter().any(|(name, _)| page == name)
     });

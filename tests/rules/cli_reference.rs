@@ -185,8 +185,9 @@ fn settings_page_is_up_to_date() {
 /// Readers copy examples, so every `nomad …` command in the documentation's shell blocks must parse.
 #[test]
 fn commands_in_the_documentation_parse() {
-    let docs = std::fs::read_dir(root().join("docs"))
-        .expect("a readable folder")
+    let docs = ["docs", "docs/reference"]
+        .into_iter()
+        .flat_map(|folder| std::fs::read_dir(root().join(folder)).expect("a readable folder"))
         .map(|entry| entry.expect("an entry").path())
         .filter(|path| path.is_file());
     let mut count = 0;

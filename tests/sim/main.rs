@@ -44,20 +44,26 @@ use faults::{FaultKind, Schedule};
 use run_spec::{Mode, RunSpec};
 use totals::Totals;
 
-/// Seeds that `cargo test` runs once.
-const FIXED_SEEDS: std::ops::Range<u64> = 2..4;
-/// The runs with transactions that `cargo test` performs.
-const TRANSACTIONS: &str = "sim --seeds 1..3 --nodes 3 --transactions";
-const BRIEF: &str = "sim --seeds 1..9 --nodes 4 --mode brief";
-/// The runs with Redis gateway clients that `cargo test` performs.
-const REDIS: &str = "sim --seeds 1..3 --nodes 3 --redis";
-/// The runs with all background services that `cargo test` performs.
-const SERVICES: &str = "sim --seeds 1..4 --mode services";
-/// The runs that `cargo test` performs twice, to check determinism. The first is an ordinary run. The second
-/// has many nodes and every kind of fault that fits into one run. That excludes log corruption, because no
-/// machine may be lost after it.
-const REPEATED: &str = "sim --seed 1 --twice";
-const REPEATED_LARGE: &str = "sim --seed 1 --nodes 7 --each --twice";
+/// The runs that `cargo test` performs. The first checks determinism, with many nodes and every kind of fault that fits
+/// into one run. That excludes log corruption, because no machine may be lost after it.
+const FIXED_RUNS: &[&str] = &[
+    "sim --seed 1 --nodes 7 --each --twice",
+    "sim --seed 1 --nodes 3 --redis",
+    "sim --seed 1 --nodes 3 --transactions",
+    "sim --seed 1 --mode services",
+    "sim --seeds 1..3 --nodes 4 --mode brief",
+];
+/// The runs that `NODENOMAD_TEST_ALL` adds.
+const SLOW_RUNS: &[&str] = &[
+    "sim --seed 1 --twice",
+    "sim --seed 3",
+    "sim --seed 2 --nodes 3 --redis",
+    "sim --seed 2 --nodes 3 --transactions",
+    "sim --seeds 2..4 --mode services",
+    "sim --seeds 3..9 --nodes 4 --mode brief",
+];
+/// The seed of a run whose options name none.
+const DEFAULT_SEED: u64 = 2;
 
 #[derive(Clone, Debug, Parser)]
 struct Options {
@@ -205,40 +211,26 @@ fn main() -> ExitCode {
         }
     }
     let is_fixed = options.seed.is_none() && options.seeds.is_none() && !options.forever;
-    let seeds: Box<dyn Iterator<Item = u64> + Send> = match (options.seed, options.seeds.clone()) {
-        (Some(seed), _) => Box::new(std::iter::once(seed)),
-        (None, Some(seeds)) => Box::new(seeds),
-        (None, None) if options.forever => Box::new(std::iter::repeat_with(|| Rng::system().number() >> 32)),
-        (None, None) => Box::new(FIXED_SEEDS),
-    };
-    let repeated =
-        || if is_fixed { run_other_workloads().and_then(|()| check_determinism()) } else { Ok(()) };
+    let mut runs = Vec::new();
     if is_fixed {
         faults::check_text_format();
         health::check_detection();
+        let slow = if std::env::var_os("NODENOMAD_TEST_ALL").is_some() { SLOW_RUNS } else { &[] };
+        runs.extend(FIXED_RUNS.iter().chain(slow).map(|line| Options::parse_from(line.split(' '))));
     }
-    match run_seeds(seeds, &options).and_then(|()| repeated()) {
+    runs.push(options);
+    match parallel::try_for_each(runs.iter(), |options| run_seeds(seeds(options), options)) {
         Err(failed) => failed,
         Ok(()) => ExitCode::SUCCESS,
     }
 }
 
-/// Performs the `cargo test` runs with transactions, with the Redis gateway and with the background services.
-fn run_other_workloads() -> Result<(), ExitCode> {
-    for arguments in [TRANSACTIONS, BRIEF, REDIS, SERVICES] {
-        let options = Options::parse_from(arguments.split(' '));
-        run_seeds(options.seeds.clone().into_iter().flatten(), &options)?;
+fn seeds(options: &Options) -> Box<dyn Iterator<Item = u64> + Send> {
+    match options.seeds.clone() {
+        Some(seeds) => Box::new(seeds),
+        None if options.forever => Box::new(std::iter::repeat_with(|| Rng::system().number() >> 32)),
+        None => Box::new(std::iter::once(options.seed.unwrap_or(DEFAULT_SEED))),
     }
-    Ok(())
-}
-
-/// Performs the determinism checks of `cargo test`: an ordinary run, and a larger run with every kind of
-/// fault.
-fn check_determinism() -> Result<(), ExitCode> {
-    parallel::try_for_each([REPEATED_LARGE, REPEATED].into_iter(), |arguments| {
-        let options = Options::parse_from(arguments.split(' '));
-        run_seeds(options.seed.into_iter(), &options)
-    })
 }
 
 fn run_seeds(seeds: impl Iterator<Item = u64> + Send, options: &Options) -> Result<(), ExitCode> {

@@ -84,6 +84,9 @@ const GUARDS: &str = "## Invariants and what guards each";
 /// Text that shows that a function asserts or returns an error.
 const ASSERTIONS: &[&str] = &["assert", "Err(", ".expect(", "unreachable!", "refused(", "failure("];
 
+/// Marks a test that `cargo test` omits and `.ci/all` runs.
+const SLOW: &str = "#[ignore = \"slow\"]";
+
 /// A violation of a rule, with its location.
 #[derive(Debug, PartialEq)]
 struct Violation {
@@ -107,6 +110,8 @@ struct Source {
     code: Vec<String>,
     /// For each line, whether it is compiled only for tests.
     test: Vec<bool>,
+    /// The numbers of the lines that consist of [`SLOW`].
+    slow_lines: Vec<usize>,
 }
 
 /// A path that a file refers to: the line number, the names in the path, and whether it is in test code.
@@ -117,7 +122,10 @@ impl Source {
         let code = code_of(text);
         let test = if is_test_file(path) { vec![true; code.lines().count()] } else { test_lines(&code) };
         let first_line = text.lines().next().unwrap_or_default().to_owned();
-        Source { path: path.to_owned(), first_line, code: code.lines().map(str::to_owned).collect(), test }
+        let slow = text.lines().enumerate().filter(|(_, line)| line.trim() == SLOW);
+        let slow_lines = slow.map(|(i, _)| i + 1).collect();
+        let code = code.lines().map(str::to_owned).collect();
+        Source { path: path.to_owned(), first_line, code, test, slow_lines }
     }
 
     /// `src/node/wal/mod.rs` and `src/node/wal.rs` are both `["node", "wal"]`.
@@ -287,8 +295,8 @@ fn check_leftovers(source: &Source) -> Vec<Violation> {
                 ));
             }
         }
-        if dense.contains("#[ignore") {
-            let message = "an ignored test protects nothing: fix it or delete it";
+        if dense.contains("#[ignore") && !source.slow_lines.contains(&line) {
+            let message = format!("only a slow test may be ignored, with `{SLOW}`: fix any other test");
             violations.push(source.violation(line, "leftover", message));
         }
     }
@@ -822,7 +830,10 @@ fn leftovers_are_checked() {
     assert_eq!(broken(file, &format!("{tests}fn g() {{ x.unwrap() }}")), [("leftover", 6)]);
     assert_eq!(broken(file, "#[cfg(test)]\nmod tests;\nfn g() { x.unwrap() }"), [("leftover", 4)]);
     assert_eq!(broken("src/net/rpc/tests.rs", "fn f() { x.unwrap() }"), []);
-    assert_eq!(broken("src/net/rpc/tests.rs", "#[ignore = \"slow\"]\nfn f() {}"), [("leftover", 2)]);
+    assert_eq!(broken("src/net/rpc/tests.rs", "#[ignore = \"slow\"]\nfn f() {}"), []);
+    for line in ["#[ignore]", "#[ignore = \"flaky\"]", "#[ignore] // #[ignore = \"slow\"]"] {
+        assert_eq!(broken("src/net/rpc/tests.rs", line), [("leftover", 2)], "{line}");
+    }
     let tricky = "/* todo!() /* dbg!() */ */ fn f<'a>(c: &'a str) { '\\'' ; '\"'; b'\"'; x.unwrap_or(1) }";
     assert_eq!(broken(file, tricky), []);
     assert_eq!(broken(file, &format!("{tricky}\nfn g() {{ x.unwrap() }}")), [("leftover", 3)]);

@@ -205,10 +205,10 @@ fn check_names(source: &Source) -> Vec<Violation> {
     }
     for (line, code, _) in source.lines() {
         let words: Vec<&str> = identifiers(code).map(|(_, word)| word).collect();
-        for pair in words.windows(2) {
-            let defines = ["struct", "enum", "trait", "type", "union", "mod"].contains(&pair[0]);
+        let defines = |word: &str| matches!(word, "struct" | "enum" | "trait" | "type" | "union" | "mod");
+        for pair in words.windows(2).filter(|pair| defines(pair[0])) {
             let vague = camel_words(pair[1]).into_iter().find(|word| VAGUE_NAMES.contains(&word.as_str()));
-            if let Some(vague) = vague.filter(|_| defines) {
+            if let Some(vague) = vague {
                 let message =
                     format!("`{}`: `{vague}` is too vague: name the item after what it is", pair[1]);
                 violations.push(source.violation(line, "name", message));
@@ -252,8 +252,11 @@ fn check_error_text(source: &Source) -> Vec<Violation> {
         return Vec::new();
     }
     let reads_text = |code: &str| {
-        let is_searched = |text| SEARCHES.iter().any(|search| code.contains(&format!("{text}{search}")));
-        TEXTS.into_iter().any(is_searched) || code.contains("message == ")
+        let searches_text = |(at, _): (usize, &str)| {
+            SEARCHES.iter().any(|search| code[at..].starts_with(*search))
+                && TEXTS.iter().any(|text| code[..at].ends_with(*text))
+        };
+        code.match_indices('.').any(searches_text) || code.contains("message == ")
     };
     let message = "do not classify an error by its text: add a reason to `model::reason`, and match on that";
     let lines = source.lines().filter(|(_, code, test)| !test && reads_text(code));
@@ -286,8 +289,9 @@ fn check_leftovers(source: &Source) -> Vec<Violation> {
             violations.push(source.violation(line, "leftover", message));
         }
         for name in ["todo", "unimplemented", "dbg"] {
-            let mut words = identifiers(code);
-            if words.any(|(at, word)| word == name && code[at + name.len()..].starts_with('!')) {
+            let is_call =
+                |(at, word): (usize, &str)| word == name && code[at + name.len()..].starts_with('!');
+            if code.contains('!') && identifiers(code).any(is_call) {
                 violations.push(source.violation(
                     line,
                     "leftover",

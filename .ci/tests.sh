@@ -1,6 +1,6 @@
 # shellcheck shell=bash
-# Runs the Rust tests together with the ignored ones. `cargo test -- --include-ignored` cannot do that, because `sim` and
-# `scenarios` have their own options, and because some ignored tests need tools or an optimized executable.
+# Runs the Rust tests together with the ignored ones. `cargo test -- --include-ignored` cannot do that, because some
+# ignored tests need tools or an optimized executable.
 
 # The tests that need a step of their own in `.ci/all`: the step, and a pattern for "PROGRAM TEST".
 special_tests='upgrades ^process upgrade::

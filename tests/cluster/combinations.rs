@@ -20,7 +20,8 @@
 //! - **An operation** is one entry of an `OPERATIONS` table: its permissions, how to run it, and its model.
 //! - **A known fault** is one entry of [`pending::PENDING`]. The test fails as soon as that case passes.
 //!
-//! `NOMAD_CASE='schema rm / a graph' cargo test --test cluster combinations` runs the cases whose name contains that text.
+//! `NOMAD_CASE='schema rm / a graph' cargo test --test cluster combinations -- --include-ignored` runs the cases whose
+//! name contains that text.
 
 mod kinds;
 mod state;

@@ -6,7 +6,7 @@
 //! default is short to keep CI fast:
 //!
 //! ```sh
-//! NODENOMAD_TRAVEL_S=600 cargo test --test process travel:: -- --nocapture
+//! NODENOMAD_TRAVEL_S=600 cargo test --test process travel:: -- --include-ignored --nocapture
 //! ```
 //!
 //! A second test does the same with transactions, and also kills nodes. `NODENOMAD_TRAVEL_PROGRAM` names an

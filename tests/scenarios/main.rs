@@ -56,6 +56,8 @@ struct Options {
     nocapture: bool,
     #[arg(long, hide = true)]
     exact: bool,
+    #[arg(long, hide = true)]
+    include_ignored: bool,
     #[arg(long, short, hide = true)]
     quiet: bool,
 }

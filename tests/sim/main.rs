@@ -121,11 +121,13 @@ struct Options {
     /// Test name filters that `cargo test` passes to every test binary
     #[arg(hide = true)]
     names: Vec<String>,
-    /// Output options that `cargo test` passes to every test binary
+    /// Options that `cargo test` passes to every test binary
     #[arg(long, hide = true)]
     nocapture: bool,
     #[arg(long, hide = true)]
     exact: bool,
+    #[arg(long, hide = true)]
+    include_ignored: bool,
 }
 
 fn range(text: &str) -> Result<std::ops::Range<u64>, String> {

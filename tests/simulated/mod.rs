@@ -74,7 +74,9 @@ impl Drop for ReplayHint {
             if !SEEDED {
                 eprintln!("{UNSEEDED}");
             }
-            eprintln!("seed {seed} failed; to reproduce: {SEED_VARIABLE}={seed} cargo test {test}");
+            eprintln!(
+                "seed {seed} failed; to reproduce: {SEED_VARIABLE}={seed} cargo test {test} -- --include-ignored"
+            );
         }
     }
 }

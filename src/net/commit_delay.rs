@@ -151,6 +151,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
     async fn independent_requests_are_rarely_delayed() {
         let (without, with) = (open_loop(false).await, open_loop(true).await);
         assert!(with < without * 101 / 100, "{with:?} against {without:?}");

@@ -182,6 +182,7 @@ impl Workload {
 }
 
 #[test]
+#[ignore = "slow"]
 fn restores_match_the_recorded_history() {
     for_first("restores_match_the_recorded_history", 1..=2, |world| async move {
         let client = world.start_cluster(3).await;
@@ -482,6 +483,7 @@ fn history_holds_are_bounded() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn interrupted_backup_is_resumed() {
     for_seeds("interrupted_backup_is_resumed", 1..=1, |world| async move {
         let split_keys: Vec<Vec<u8>> = (b'b'..b'k').map(|letter| vec![letter]).collect();

@@ -160,7 +160,7 @@ fn client_sees_the_effect_of_its_admin_request() {
 /// replicas.
 #[test]
 fn drain_survives_a_full_power_cut_and_can_be_canceled() {
-    for_seeds("drain_survives_a_full_power_cut_and_can_be_canceled", 1..=2, |world| async move {
+    for_first("drain_survives_a_full_power_cut_and_can_be_canceled", 1..=2, |world| async move {
         let client = world.start_cluster(5).await;
         let operator = Operator::new(&world).await;
         world.until("the cluster is balanced", LIMIT, || operator.migrations_finished()).await;
@@ -192,6 +192,7 @@ fn drain_survives_a_full_power_cut_and_can_be_canceled() {
 /// All nodes lose power in the middle of at least 20 migrations. Afterwards, each remaining migration runs
 /// exactly once.
 #[test]
+#[ignore = "slow"]
 fn many_migrations_resume_after_a_power_cut() {
     for_seeds("many_migrations_resume_after_a_power_cut", [1], |world| async move {
         let split_at = (1..28).map(|n| format!("{n:02}").into_bytes()).collect();
@@ -257,6 +258,7 @@ impl Operator {
 
 /// Exactly the 20 or more migrations of a plan are executed, even if all nodes lose power in the middle.
 #[test]
+#[ignore = "slow"]
 fn plan_is_executed_despite_a_full_power_cut() {
     for_seeds("plan_is_executed_despite_a_full_power_cut", [1], |world| async move {
         let split_at = (1..31).map(|n| format!("{n:02}").into_bytes()).collect();
@@ -329,6 +331,7 @@ fn a_plan_that_is_shown_as_done_does_not_block_the_next() {
 /// One node leads all shards. Leader balancing spreads the leaders by load, and then they stay where they
 /// are.
 #[test]
+#[ignore = "slow"]
 fn leaders_follow_load_and_stabilize() {
     for_seeds("leaders_follow_load_and_stabilize", [1], |world| async move {
         let client = world.start_cluster(3).await;

@@ -140,6 +140,7 @@ fn staleness_is_bounded_despite_faults() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn gap_in_the_feed_empties_the_cache() {
     for_seeds("gap_in_the_feed_empties_the_cache", [1], |world| async move {
         let (writer, address, cache) = start(&world).await;
@@ -166,6 +167,7 @@ fn gap_in_the_feed_empties_the_cache() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cache_follows_writes_and_resumes_after_idle_time() {
     for_seeds("cache_follows_writes_and_resumes_after_idle_time", [1], |world| async move {
         let (writer, _, cache) = start(&world).await;

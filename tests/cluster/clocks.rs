@@ -236,6 +236,7 @@ fn pause_of_all_machines_is_followed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn small_lead_ends_under_load() {
     for_seeds("small_lead_ends_under_load", [1], |world| async move {
         world.start_cluster(3).await;

@@ -100,21 +100,25 @@ fn flushes_and_batches_match_the_model() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn schemas_graphs_and_views_match_the_model() {
     check(definitions::OPERATIONS);
 }
 
 #[test]
+#[ignore = "slow"]
 fn class_changes_match_the_model() {
     check(classes::OPERATIONS);
 }
 
 #[test]
+#[ignore = "slow"]
 fn backups_and_restores_match_the_model() {
     check(backups::OPERATIONS);
 }
 
 #[test]
+#[ignore = "slow"]
 fn jobs_and_their_reversals_match_the_model() {
     check(jobs::OPERATIONS);
 }

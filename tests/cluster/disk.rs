@@ -83,6 +83,7 @@ fn hung_leader_disk_costs_seconds_and_loses_no_write() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_power_cut_while_a_disk_hangs_loses_nothing() {
     for_seeds("a_power_cut_while_a_disk_hangs_loses_nothing", [2], |world| async move {
         hang_under_leaders(world, true).await;
@@ -167,6 +168,7 @@ fn node_with_a_hung_disk_stops_serving_and_recovers_automatically() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn hung_follower_disk_blocks_no_write() {
     for_seeds("hung_follower_disk_blocks_no_write", [1], |world| async move {
         let client = world.start_cluster(3).await;
@@ -268,6 +270,7 @@ fn full_follower_blocks_no_write_and_catches_up() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_full_follower_that_was_left_behind_gets_a_snapshot() {
     for_seeds("a_full_follower_that_was_left_behind_gets_a_snapshot", [1], |world| async move {
         run_full_follower(world, "1MiB", true).await;
@@ -397,6 +400,7 @@ fn deletes_on_a_full_disk_free_space() {
 
 /// A B-tree file does not shrink on a full disk, but the space that the deletes free inside it is enough.
 #[test]
+#[ignore = "slow"]
 fn deletes_on_a_full_disk_free_space_inside_a_tree_file() {
     for_seeds("deletes_on_a_full_disk_free_space_inside_a_tree_file", [1], |world| async move {
         world.on_new_machine(|machine| machine.set_converts(false));

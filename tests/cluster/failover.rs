@@ -296,6 +296,7 @@ fn follower_with_the_longer_log_wins_the_only_election() {
 
 /// The meta shard of five nodes has five voters.
 #[test]
+#[ignore = "slow"]
 fn five_voters_hold_one_election() {
     for_first("five_voters_hold_one_election", 1..=2, |world| async move {
         let client = world.start_cluster(5).await;

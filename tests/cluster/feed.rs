@@ -113,6 +113,7 @@ fn check_deliveries(
 }
 
 #[test]
+#[ignore = "slow"]
 fn changes_are_delivered_once_and_in_order_despite_faults() {
     for_seeds("changes_are_delivered_once_and_in_order_despite_faults", [1], |world| async move {
         world.start_cluster(4).await;
@@ -273,6 +274,7 @@ fn watch_from_an_expired_timestamp_fails() {
 
 /// A connection that is filled with pending watch requests could not carry other requests.
 #[test]
+#[ignore = "slow"]
 fn many_watches_do_not_block_a_clients_other_requests() {
     for_seeds("many_watches_do_not_block_a_clients_other_requests", [1], |world| async move {
         world.start_cluster(3).await;

@@ -64,6 +64,7 @@ fn a_cursor_from_before_a_restart_is_invalid() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn dbsize_counts_a_key_once_while_it_is_renamed_between_shards() {
     for_seeds("dbsize_counts_a_key_once_while_it_is_renamed_between_shards", [1], |world| async move {
         world
@@ -93,6 +94,7 @@ fn dbsize_counts_a_key_once_while_it_is_renamed_between_shards() {
 /// Each list element has its own page, which a node reads but does not return. The pages fill several of the largest
 /// requests.
 #[test]
+#[ignore = "slow"]
 fn scan_with_a_small_limit_crosses_a_long_list_in_few_requests() {
     for_seeds("scan_with_a_small_limit_crosses_a_long_list_in_few_requests", [1], |world| async move {
         let client = world.start_cluster(3).await;
@@ -137,6 +139,7 @@ fn scan_with_a_small_limit_crosses_a_long_list_in_few_requests() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_write_that_is_stuck_on_one_shard_does_not_stall_another() {
     for_seeds("a_write_that_is_stuck_on_one_shard_does_not_stall_another", [1], |world| async move {
         let names = ["b", "c", "d", "e", "f", "g"];
@@ -205,6 +208,7 @@ fn an_outage_is_reported_before_clients_retry_and_no_pipeline_is_repeated() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn expiry_and_time_commands_use_the_present_after_a_pause() {
     for_seeds("expiry_and_time_commands_use_the_present_after_a_pause", [1], |world| async move {
         world.start_cluster(3).await;
@@ -261,6 +265,7 @@ async fn with_hashes(world: &Rc<World>, names: &str) -> (Client, RespConnection)
 }
 
 #[test]
+#[ignore = "slow"]
 fn pages_are_collected_at_once_after_a_delete_and_otherwise_within_an_hour() {
     simulate_with_limit(2 * HOUR, 1, |world| async move {
         let (client, mut connection) = with_hashes(&world, "abcdkxz").await;

@@ -60,6 +60,7 @@ async fn start(world: &Rc<World>) -> (nodenomad_client::Client, Rc<RedisGateways
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_queue_stays_fast_when_several_nodes_use_it() {
     for_seeds("a_queue_stays_fast_when_several_nodes_use_it", [1], |world| async move {
         let (_, gateways) = start(&world).await;

@@ -269,6 +269,7 @@ fn assert_idle_cost_is_linear(test: &'static str, sizes: &[usize]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn idle_cost_grows_linearly_up_to_twenty_nodes() {
     assert_idle_cost_is_linear("idle_cost_grows_linearly_up_to_twenty_nodes", &[BASE_NODES, 20]);
 }

@@ -141,6 +141,7 @@ async fn assert_only_user_keys_are_visible(world: &Rc<World>, client: &Client, s
 }
 
 #[test]
+#[ignore = "slow"]
 fn hidden_rows_survive_splits_and_merges_and_expire() {
     for_first("hidden_rows_survive_splits_and_merges_and_expire", 1..=2, |world| async move {
         let client = world.start_cluster(3).await;

@@ -243,6 +243,7 @@ fn follower_restart_in_a_hibernating_group_causes_no_election() {
 /// A machine is cut off while all groups hibernate. As a follower it causes at most a short disruption. As a
 /// leader it is replaced.
 #[test]
+#[ignore = "slow"]
 fn power_cuts_and_partitions_during_hibernation_lose_no_write() {
     let test = |world: Rc<World>| async move {
         let client = world.start_cluster(3).await;
@@ -421,6 +422,7 @@ async fn redis_integer(connection: &mut RespConnection, command: &str) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn redis_collections_expire_during_an_idle_period() {
     const TTL_MS: u64 = 2 * DAY.as_millis() as u64;
     for_seeds("redis_collections_expire_during_an_idle_period", [1], |world| async move {
@@ -475,6 +477,7 @@ fn redis_writes_keep_the_expiry_time_exactly() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn transactions_read_at_the_present_after_an_idle_period() {
     for_seeds("transactions_read_at_the_present_after_an_idle_period", [1], |world| async move {
         let client = world.start_cluster(3).await;

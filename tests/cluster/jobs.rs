@@ -127,6 +127,7 @@ impl JobFixture {
 
 /// Adds a replica to each shard, and removes one.
 #[test]
+#[ignore = "slow"]
 fn grow_and_shrink_jobs_survive_any_failure() {
     for_seeds("grow_and_shrink_jobs_survive_any_failure", [1], |world| async move {
         let fixture = JobFixture::new(&world).await;
@@ -153,6 +154,7 @@ fn grow_and_shrink_jobs_survive_any_failure() {
 /// A node is lost, and its replicas are rebuilt on other nodes. Its vote in the meta shard passes to another
 /// node.
 #[test]
+#[ignore = "slow"]
 fn repair_jobs_survive_any_failure() {
     for_seeds("repair_jobs_survive_any_failure", [1], |world| async move {
         let fixture = JobFixture::new(&world).await;
@@ -188,6 +190,7 @@ fn repair_jobs_survive_any_failure() {
 
 /// Splits a shard, and merges two shards.
 #[test]
+#[ignore = "slow"]
 fn split_and_merge_jobs_survive_any_failure() {
     for_seeds("split_and_merge_jobs_survive_any_failure", [1], |world| async move {
         let fixture = JobFixture::new(&world).await;

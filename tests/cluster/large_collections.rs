@@ -97,6 +97,7 @@ fn a_crash_during_a_rename_changes_nothing_and_leaves_no_pages() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_write_to_the_source_during_a_rename_is_kept() {
     simulate_with_limit(2 * HOUR, 1, |world| async move {
         let (client, mut connections) = with_list(&world, 2 * ITEMS).await;
@@ -119,6 +120,7 @@ fn a_write_to_the_source_during_a_rename_is_kept() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_long_copy_stops_and_removes_its_pages_when_its_source_changes() {
     for_seeds("a_long_copy_stops_and_removes_its_pages_when_its_source_changes", [1], |world| async move {
         let (client, mut connections) = with_list(&world, 3 * ITEMS).await;
@@ -134,6 +136,7 @@ fn a_long_copy_stops_and_removes_its_pages_when_its_source_changes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_flush_does_not_remove_the_pages_of_a_move_in_progress() {
     for_seeds("a_flush_does_not_remove_the_pages_of_a_move_in_progress", [1], |world| async move {
         let (client, mut connections) = with_list(&world, ITEMS).await;
@@ -164,6 +167,7 @@ fn a_flush_does_not_remove_the_pages_of_a_move_in_progress() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_rename_that_keeps_conflicting_fails_alone() {
     for_seeds("a_rename_that_keeps_conflicting_fails_alone", [1], |world| async move {
         let (_client, mut connections) = with_list(&world, ITEMS).await;

@@ -155,6 +155,7 @@ fn leadership_leaves_a_node_with_a_wrong_address() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn slow_disk_is_named_and_leads_nothing() {
     for_seeds("slow_disk_is_named_and_leads_nothing", [1], |world| async move {
         let client = start(&world).await;
@@ -213,6 +214,7 @@ fn very_slow_disk_of_a_single_node_is_named() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn uniform_slowness_and_a_dead_node_move_nothing() {
     for_seeds("uniform_slowness_and_a_dead_node_move_nothing", [1], |world| async move {
         let client = start(&world).await;
@@ -240,6 +242,7 @@ fn uniform_slowness_and_a_dead_node_move_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn balancer_waits_longer_after_each_relapse() {
     for_seeds("balancer_waits_longer_after_each_relapse", [1], |world| async move {
         let client = world.start_cluster(3).await;

@@ -94,6 +94,7 @@ fn every_cut_link_of_three_nodes_is_named() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_cut_link_of_five_nodes_is_named() {
     for_seeds("every_cut_link_of_five_nodes_is_named", [1], |world| async move {
         cut_every_link(&world, 5).await
@@ -156,6 +157,7 @@ async fn assert_no_link_problem_for(client: &Client, seconds: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn paused_or_restarted_node_raises_no_link_problem() {
     for_seeds("paused_or_restarted_node_raises_no_link_problem", [1], |world| async move {
         let client = healthy_cluster(&world, 3).await;

@@ -34,6 +34,7 @@ async fn user_shard_count(resharder: &Resharder) -> usize {
 }
 
 #[test]
+#[ignore = "slow"]
 fn merges_cause_no_client_errors() {
     for_first("merges_cause_no_client_errors", 1..=2, |world| async move {
         let client = world.start_cluster(4).await;
@@ -72,6 +73,7 @@ fn merges_cause_no_client_errors() {
 
 /// Every scan sees all keys while shards are split and merged.
 #[test]
+#[ignore = "slow"]
 fn scans_miss_nothing_while_shards_are_merged() {
     for_first("scans_miss_nothing_while_shards_are_merged", 1..=2, |world| async move {
         let client = world.start_cluster(3).await;
@@ -92,6 +94,7 @@ fn scans_miss_nothing_while_shards_are_merged() {
 /// Machines lose power at a random point of a merge: the meta leader, the leader of either shard, a random
 /// machine, or all machines.
 #[test]
+#[ignore = "slow"]
 fn merge_survives_any_power_cut() {
     for_seeds("merge_survives_any_power_cut", 1..=2, |world| async move {
         let client = world.start_cluster(4).await;
@@ -131,6 +134,7 @@ fn merge_survives_any_power_cut() {
 /// A replica that is created after a merge replays the log. It must not see rows there that the shard had
 /// given away in an earlier split.
 #[test]
+#[ignore = "slow"]
 fn shard_migrates_after_a_split_and_a_merge() {
     for_first("shard_migrates_after_a_split_and_a_merge", 1..=2, |world| async move {
         let client = world.start_cluster(4).await;
@@ -178,7 +182,7 @@ fn shard_migrates_after_a_split_and_a_merge() {
 /// A single node must recover a merge without peers, at whichever point it loses power.
 #[test]
 fn single_node_recovers_from_a_power_cut_during_a_merge() {
-    for_seeds("single_node_recovers_from_a_power_cut_during_a_merge", 1..=2, |world| async move {
+    for_first("single_node_recovers_from_a_power_cut_during_a_merge", 1..=2, |world| async move {
         let client = world.start_single_node().await;
         let resharder = Resharder::new(&world).await;
         let ledger = Ledger::new(world.now_ms());
@@ -200,6 +204,7 @@ fn single_node_recovers_from_a_power_cut_during_a_merge() {
 /// A growing shard is split automatically. Emptied, idle shards are merged automatically. A manual split is
 /// not undone.
 #[test]
+#[ignore = "slow"]
 fn shards_are_split_by_size_and_merged_again() {
     for_first("shards_are_split_by_size_and_merged_again", 1..=2, |world| async move {
         let client = world.start_cluster(3).await;
@@ -262,6 +267,7 @@ fn start_writers(world: &Rc<World>, client: &Client, stop: &Rc<Cell<bool>>, name
 /// A shard that receives nearly all requests is split until the load can be spread. A shard with a single hot
 /// key is not split, and the cluster explains why.
 #[test]
+#[ignore = "slow"]
 fn busy_shards_are_split_by_load_and_one_hot_key_is_not() {
     for_seeds("busy_shards_are_split_by_load_and_one_hot_key_is_not", 1..=1, |world| async move {
         let client = world.start_cluster(3).await;

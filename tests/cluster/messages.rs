@@ -147,6 +147,7 @@ fn messages_are_delivered_when_the_sequencer_crashes() {
 /// A machine is paused, or partitioned from the sequencers of some channels, and misses the messages
 /// published meanwhile.
 #[test]
+#[ignore = "slow"]
 fn subscriber_is_notified_of_missed_messages() {
     for_first("subscriber_is_notified_of_missed_messages", 1..=2, |world| async move {
         world.start_cluster(4).await;

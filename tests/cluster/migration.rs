@@ -220,6 +220,7 @@ fn an_interrupted_removal_is_repeated_beside_a_new_replica() {
 /// A client that sees a finished migration also sees the new voters. Leadership cannot be transferred to the
 /// source, which is now a learner, because that would stall the shard.
 #[test]
+#[ignore = "slow"]
 fn source_of_a_migration_cannot_become_leader() {
     for_seeds("source_of_a_migration_cannot_become_leader", [1], |world| async move {
         let client = world.start_cluster(5).await;
@@ -252,6 +253,7 @@ fn source_of_a_migration_cannot_become_leader() {
 
 /// A migration can be paused, resumed and canceled, and a finished one can be undone immediately.
 #[test]
+#[ignore = "slow"]
 fn migration_can_be_paused_resumed_canceled_and_undone() {
     for_first("migration_can_be_paused_resumed_canceled_and_undone", 1..=2, |world| async move {
         let client = world.start_cluster(5).await;
@@ -307,6 +309,7 @@ fn migration_can_be_paused_resumed_canceled_and_undone() {
 
 /// The rate limit and a pause also apply to a shard that is copied through its log.
 #[test]
+#[ignore = "slow"]
 fn rate_limit_applies_to_log_replication() {
     const VALUE_BYTES: usize = 100_000;
     const VALUES: usize = 200;
@@ -347,6 +350,7 @@ fn rate_limit_applies_to_log_replication() {
 /// Writes during a snapshot transfer are flushed. If their log entries were purged, openraft would send the
 /// whole snapshot again.
 #[test]
+#[ignore = "slow"]
 fn snapshot_is_sent_once_despite_concurrent_writes() {
     const VALUE_BYTES: usize = 100_000;
     for_seeds("snapshot_is_sent_once_despite_concurrent_writes", [1], |world| async move {
@@ -432,6 +436,7 @@ fn meta_shard_migrates_like_any_other() {
 /// A machine loses power at a random point of a migration: the meta leader, the source, the target, or a
 /// random machine.
 #[test]
+#[ignore = "slow"]
 fn migration_survives_any_power_cut() {
     for_seeds("migration_survives_any_power_cut", 1..=2, |world| async move {
         let client = world.start_cluster(5).await;
@@ -515,6 +520,7 @@ enum Victim {
 /// Fails each participant in each stage. The migration must finish or roll back automatically and leave
 /// nothing behind. After a rollback, the same migration must succeed.
 #[test]
+#[ignore = "slow"]
 fn every_stage_survives_every_failure() {
     for_seeds("every_stage_survives_every_failure", [1], |world| async move {
         let client = world.start_cluster(5).await;

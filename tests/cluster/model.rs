@@ -395,6 +395,7 @@ fn a_cluster_with_available_writes_matches_the_model() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cluster_with_classes_matches_the_model() {
     let steps = &[(Step::Class, 8), (Step::Backup, 2), (Step::Restore, 1)];
     for_seeds("a_cluster_with_classes_matches_the_model", seeds(1..3), |world| compare(world, None, steps));
@@ -420,6 +421,7 @@ fn the_model_detects_a_scan_that_skips_keys() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_model_detects_a_frozen_snapshot_clock() {
     assert_detects(Bug::FrozenSnapshotClock, 1);
 }

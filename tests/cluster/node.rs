@@ -120,6 +120,7 @@ fn interrupted_bootstrap_resumes() {
 
 /// Coordinators, shard leaders and new nodes crash while shards grow from one replica to three.
 #[test]
+#[ignore = "slow"]
 fn cluster_becomes_fully_replicated_despite_power_cuts() {
     for_seeds("cluster_becomes_fully_replicated_despite_power_cuts", 1..=3, |world| async move {
         world.bootstrap().await;

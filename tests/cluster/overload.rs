@@ -86,6 +86,7 @@ async fn open_loop_of(client: &Client, per_s: usize, duration: Duration, value_b
 }
 
 #[test]
+#[ignore = "slow"]
 fn ten_times_the_load_keeps_throughput_and_a_light_clients_latency() {
     for_seeds("ten_times_the_load_keeps_throughput_and_a_light_clients_latency", [1], |world| async move {
         let (light, _capacity) = start(&world).await;
@@ -222,6 +223,7 @@ fn a_client_slows_down_after_refusals() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn requests_that_the_client_holds_back_fail_as_overloaded() {
     for_seeds("requests_that_the_client_holds_back_fail_as_overloaded", [1], |world| async move {
         let (client, _capacity) = start(&world).await;

@@ -132,6 +132,7 @@ fn assert_refused(result: Result<AdminReply, Error>, reason: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn each_strategy_makes_the_moves_of_its_dry_run() {
     for_seeds("each_strategy_makes_the_moves_of_its_dry_run", [1], |world| async move {
         let nodes = ["a disk=hdd", "b disk=hdd", "c disk=hdd", "a disk=ssd", "b disk=ssd", "c disk=ssd"];

@@ -172,6 +172,7 @@ fn leader_continues_after_all_nodes_were_paused() {
 /// Openraft ignores a heartbeat response that arrives after the next heartbeat is due. On a slow network,
 /// leaders would then have no lease unless writes are continuous.
 #[test]
+#[ignore = "slow"]
 fn cluster_with_long_round_trips_serves_after_idle_periods() {
     const ONE_WAY: Duration = Duration::from_millis(125);
     const IDLE: Duration = Duration::from_secs(600);

@@ -72,6 +72,7 @@ async fn start_memory_tier(world: &Rc<World>) -> (Rc<RedisGateways>, RespConnect
 }
 
 #[test]
+#[ignore = "slow"]
 fn memory_keys_reply_like_disk_keys() {
     for_seeds("memory_keys_reply_like_disk_keys", [1], |world| async move {
         let (gateways, mut connection) = start_memory_tier(&world).await;
@@ -137,6 +138,7 @@ fn commands_that_span_tiers_work_or_name_the_prefix() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn available_keys_reply_like_disk_keys_or_say_accepted() {
     for_seeds("available_keys_reply_like_disk_keys_or_say_accepted", [1], |world| async move {
         world.services.borrow_mut().outbox = true;

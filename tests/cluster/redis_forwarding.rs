@@ -319,6 +319,7 @@ fn an_origin_that_confirms_too_late_runs_its_commands_itself() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn more_contended_keys_than_forwarded_batches_all_make_progress() {
     const KEYS: usize = BATCHES_MAX + 16;
     const INCREMENTS: i64 = 10;

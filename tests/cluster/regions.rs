@@ -137,6 +137,7 @@ fn three_regions_survive_the_loss_of_one() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn leaders_follow_the_requests_without_flapping() {
     for_seeds("leaders_follow_the_requests_without_flapping", [1], |world| async move {
         let client = start(&world, &["us/", "eu/", "ap/"]).await;

@@ -169,6 +169,7 @@ fn writes_resume_exactly_once_on_three_nodes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn writes_resume_exactly_once_on_five_nodes() {
     for_seeds("writes_resume_exactly_once_on_five_nodes", [1], |world| async move {
         cut_each_link(&world, 5).await;

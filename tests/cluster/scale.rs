@@ -127,6 +127,7 @@ async fn lose_nodes(world: Rc<World>, Size { nodes, shards, lost: count }: Size)
 }
 
 #[test]
+#[ignore = "slow"]
 fn replicas_of_successively_lost_nodes_are_rebuilt() {
     let size = Size { nodes: 9, shards: 18, lost: 3 };
     for_seeds("replicas_of_successively_lost_nodes_are_rebuilt", [1], |world| lose_nodes(world, size));

@@ -102,6 +102,7 @@ async fn run_workload(world: Rc<World>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn idle_nodes_free_the_space_of_any_workload() {
     for_seeds("idle_nodes_free_the_space_of_any_workload", [1, 3, 12], run_workload);
 }

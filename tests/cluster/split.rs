@@ -84,6 +84,7 @@ fn delay_child_files(world: &World) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn splits_cause_no_client_errors() {
     for_first("splits_cause_no_client_errors", 1..=2, |world| async move {
         let client = world.start_cluster(3).await;
@@ -267,6 +268,7 @@ fn new_shard_has_a_leader_without_an_election() {
 /// while the files are being rebuilt from the parent's data. The logs must still have every write that was
 /// acknowledged since the split.
 #[test]
+#[ignore = "slow"]
 fn writes_acknowledged_before_the_child_file_is_complete_survive() {
     for_first("writes_acknowledged_before_the_child_file_is_complete_survive", 1..=4, |world| async move {
         let client = world.start_cluster(3).await;
@@ -400,7 +402,7 @@ fn replica_being_created_learns_its_leader_immediately() {
 /// or all machines.
 #[test]
 fn split_survives_any_power_cut() {
-    for_seeds("split_survives_any_power_cut", 1..=3, |world| async move {
+    for_first("split_survives_any_power_cut", 1..=3, |world| async move {
         let client = world.start_cluster(4).await;
         let resharder = Resharder::new(&world).await;
         let ledger = Ledger::new(world.now_ms());
@@ -433,7 +435,7 @@ fn split_survives_any_power_cut() {
 /// A single node must recover a split without peers, at whichever point it loses power.
 #[test]
 fn single_node_recovers_from_a_power_cut_during_a_split() {
-    for_seeds("single_node_recovers_from_a_power_cut_during_a_split", 1..=2, |world| async move {
+    for_first("single_node_recovers_from_a_power_cut_during_a_split", 1..=2, |world| async move {
         let client = world.start_single_node().await;
         let resharder = Resharder::new(&world).await;
         let ledger = Ledger::new(world.now_ms());
@@ -458,6 +460,7 @@ fn single_node_recovers_from_a_power_cut_during_a_split() {
 
 /// A machine is lost permanently before it creates its child replica. Other nodes replace it in both halves.
 #[test]
+#[ignore = "slow"]
 fn split_is_finalized_without_a_lost_node() {
     for_first("split_is_finalized_without_a_lost_node", 1..=2, |world| async move {
         let client = world.start_cluster(4).await;

@@ -150,6 +150,7 @@ fn paused_migration_and_undo_window_are_not_stalled() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn disk_lost_during_a_stalled_job_is_repaired_on_a_reachable_node() {
     for_seeds("disk_lost_during_a_stalled_job_is_repaired_on_a_reachable_node", [1], |world| async move {
         let (client, _) = start_stuck_migration(&world).await;

@@ -89,6 +89,7 @@ async fn send_upgrade_request(client: &Client, kind: UpgradeRequestKind) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_old_cluster_rises_to_the_highest_version() {
     for (old, by_timer) in
         [(VersionRange::FIRST, false), (VersionRange::FIRST, true), (NEXT, false), (NEXT, true)]

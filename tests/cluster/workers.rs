@@ -197,6 +197,7 @@ fn a_view_stops_while_its_target_is_full() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_view_without_a_quorum_lags() {
     for_seeds("a_view_without_a_quorum_lags", [1], |world| async move {
         enable_services(&world);

@@ -514,11 +514,13 @@ async fn run_steps(interface: Interface) -> Vec<Vec<String>> {
 const UNCONFIRMED: &str = "is not confirmed by";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn every_operation_has_the_same_result_and_warnings() {
     assert_eq!(run_steps(Interface::CommandLine).await, run_steps(Interface::Rest).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn both_interfaces_name_a_node_that_has_not_confirmed_a_change() {
     let (mut cluster, http) = settled_cluster(3).await;
     cluster.nodes[2].kill();

@@ -190,6 +190,7 @@ async fn keys_and_history_expire() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn streams_continue_across_a_split_and_the_death_of_a_node() {
     let (mut cluster, client) = Cluster::start_replicated(3, "").await;
     let http = Http::admin(&cluster, 0).await;

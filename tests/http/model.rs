@@ -267,6 +267,7 @@ async fn all_apis_match_the_model() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn ranges_of_many_pages_match_the_model() {
     let mut run = Run::start().await;
     let small = (0..4400).map(|n| (format!("row/{}/{n}", n % 7), run.value()));

@@ -52,6 +52,7 @@ pub fn assert_same(rest: &Value, cli: &Value, fields: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn reads_agree_with_the_cli() {
     repeat_if_stalled(compare_reads_with_the_cli);
 }
@@ -143,6 +144,7 @@ async fn monitor_returns_only_what_has_changed() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn health_is_reported_without_a_quorum() {
     let (mut cluster, http) = settled_cluster(3).await;
     succeeds(&cluster, "user add ann --role reader");

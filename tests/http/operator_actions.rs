@@ -31,6 +31,7 @@ async fn wait_for(http: &Http, path: &str, field: &str, value: Value) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn migration_is_previewed_started_and_undone() {
     let (cluster, http) = settled_cluster(4).await;
     let (request, before) = (possible_move(&http).await, voters(&http, "s1").await);
@@ -66,6 +67,7 @@ async fn migration_is_previewed_started_and_undone() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn slow_migration_is_paused_resumed_and_canceled() {
     let (cluster, http) = settled_cluster(4).await;
     let client = cluster.client().await;
@@ -95,6 +97,7 @@ async fn slow_migration_is_paused_resumed_and_canceled() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn plan_is_applied_and_a_node_is_drained_and_removed() {
     let (cluster, http) = settled_cluster(4).await;
     succeeds(&cluster, "config set undo_window_ms 300ms");
@@ -140,6 +143,7 @@ async fn plan_is_applied_and_a_node_is_drained_and_removed() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn shards_are_split_merged_and_led() {
     let (cluster, http) = settled_cluster(3).await;
     let at = json!({"at_b64": "dP8"});

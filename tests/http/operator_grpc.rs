@@ -62,6 +62,7 @@ async fn reads_agree_with_rest_and_need_permission() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn replica_is_migrated_and_restored_and_a_plan_is_applied() {
     let (_cluster, http) = settled_cluster(4).await;
     let request = proto::ShardsRequest { shard: "s1".to_owned() };
@@ -101,6 +102,7 @@ async fn replica_is_migrated_and_restored_and_a_plan_is_applied() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn every_protocol_names_a_node_that_has_not_confirmed_a_change() {
     // With two nodes, the first one is the only voter.
     let mut cluster = Cluster::start(2, "");

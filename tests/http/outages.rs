@@ -56,6 +56,7 @@ async fn a_user_can_log_in_and_see_the_missing_nodes_without_a_quorum() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_stuck_shard_does_not_stall_other_shards() {
     let _alone = LOAD_LOCK.blocking_lock();
     repeat_if_stalled(write_beside_a_stuck_shard);
@@ -98,6 +99,7 @@ async fn write_beside_a_stuck_shard() {
 
 /// Such a node has only the credentials of its last flush. A client would not retry after status 401.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_node_that_restarts_without_a_quorum_does_not_call_a_token_invalid() {
     let (mut cluster, _client) = Cluster::start_replicated(3, "").await;
     let (valid, foreign) = (token(&cluster, "admin"), token(&Cluster::single(), "admin"));

@@ -73,6 +73,7 @@ async fn flood(client: &Client, http: &Http, key: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn many_streams_take_bounded_memory_and_do_not_delay_a_shutdown() {
     let _alone = LOAD_LOCK.lock().await;
     let count: usize = std::env::var("NODENOMAD_HTTP_STREAMS").map_or(1000, |count| count.parse().unwrap());

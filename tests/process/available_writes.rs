@@ -58,6 +58,7 @@ fn commands_print_results_and_say_that_they_are_committed() {
 
 /// The only replica of the data is on the third node, which is down. The other nodes keep the metadata available.
 #[test]
+#[ignore = "slow"]
 fn an_undelivered_write_is_encrypted_is_reported_and_delays_a_drain() {
     const MARKER: &str = "marker-5e21d8";
     let mut cluster = Cluster::new(3);

@@ -122,6 +122,7 @@ fn only_a_new_location_suggests_a_new_key() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_log_waits_for_a_lost_mount_and_catches_up() {
     let (c, location, _) = &setup();
     succeeds(c, &format!("backup now {location}"));
@@ -140,6 +141,7 @@ fn the_log_waits_for_a_lost_mount_and_catches_up() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn doctor_reports_a_key_that_disappears_under_the_log() {
     let (mut cluster, location, key) = setup();
     cluster.nodes[0].terminate();

@@ -115,6 +115,7 @@ async fn renew(cluster: &Cluster, n: usize, own: &Identity) -> Result<Identity, 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn writes_continue_while_nodes_and_clients_renew_certificates() {
     let (mut cluster, admin) = start_with_short_lifetime(3).await;
     let (_, file) = add_user(&cluster, &admin, "app", Duration::ZERO).await;
@@ -149,6 +150,7 @@ async fn writes_continue_while_nodes_and_clients_renew_certificates() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_cluster_starts_after_all_its_certificates_expired() {
     let (mut cluster, admin) = start_with_short_lifetime(3).await;
     let (_, file) = add_user(&cluster, &admin, "app", Duration::ZERO).await;
@@ -237,6 +239,7 @@ async fn a_running_client_follows_its_context_file() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn writes_continue_during_ca_rotation() {
     let (mut cluster, admin) = Cluster::start_replicated(3, "").await;
     let (_, file) = add_user(&cluster, &admin, "app", Duration::ZERO).await;

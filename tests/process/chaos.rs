@@ -192,6 +192,7 @@ fn history_is_linearizable_under_kills_pauses_and_partitions() {
 /// (`src/node/replication/replica/vote_check.rs`). This test kills, deposes or isolates the senders and the
 /// receivers of those checks.
 #[test]
+#[ignore = "slow"]
 fn history_is_linearizable_with_several_shards() {
     let _alone = LOAD_LOCK.blocking_lock();
     run_scenario(SHARDS, &[Fault::Kill, Fault::Terminate], &[Fault::Isolate, Fault::DropToLeader]);

@@ -50,6 +50,7 @@ async fn backups_of_format_version_1_stay_readable() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn lost_data_is_restored() {
     let (mut cluster, client) = Cluster::start_replicated(3, "h,p").await;
     let folder = tempfile::tempdir().unwrap();

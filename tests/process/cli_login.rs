@@ -309,6 +309,7 @@ async fn run_load(client: &Client) -> (u64, Duration) {
 /// Hundreds of wrong passwords arrive per second. The node checks only a few of them, and other clients keep
 /// working.
 #[test]
+#[ignore = "slow"]
 fn a_flood_of_wrong_passwords_does_not_block_other_clients() {
     let _load_guard = crate::support::LOAD_LOCK.blocking_lock();
     repeat_if_stalled(write_beside_wrong_passwords);

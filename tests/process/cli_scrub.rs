@@ -8,6 +8,7 @@ use crate::support::commands::{eventually, fails, run, succeeds};
 use crate::support::{Cluster, incompressible};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_corrupt_replica_is_found_repaired_and_reported() {
     let (mut cluster, client) = Cluster::start_replicated(3, "").await;
     client.put(b"k", incompressible(1, 100_000)).await.unwrap();

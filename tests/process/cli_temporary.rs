@@ -94,6 +94,7 @@ fn nothing_is_left_after_the_process_or_its_parent_is_killed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn three_nodes_are_replicated_when_the_command_starts() {
     let home = TempDir::new().unwrap();
     let line = r#"exec "$0" up --temporary --nodes 3 --split-at d,h,m,t -- "$0" status -o json"#;

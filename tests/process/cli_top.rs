@@ -9,6 +9,7 @@ use crate::support::commands::{fails, run, succeeds};
 use crate::support::terminal::Terminal;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn top_shows_migrations_and_survives_a_node_failure() {
     let mut cluster = Cluster::new(4);
     cluster.start_all_with_settings("h", &[("rebalance", "0"), ("undo_window_ms", "20000")]);

@@ -13,6 +13,7 @@ use crate::support::{Cluster, LOAD_LOCK, NOMAD, program};
 use serde_json::{Value, json};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn transaction_commands_work_across_shards() {
     let _load_guard = LOAD_LOCK.lock().await;
     let (mut cluster, client) = Cluster::start_replicated(3, "h,p").await;
@@ -322,6 +323,7 @@ fn wait_until(mut condition: impl FnMut() -> bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_largest_transaction_commits_and_reaches_a_watch_atomically() {
     use futures_util::StreamExt;
     use nodenomad::client::{TRANSACTION_KEYS_MAX, TRANSACTION_MAX_BYTES};

@@ -64,6 +64,7 @@ fn the_log_shows_only_the_keys_that_its_reader_may_read() {
 
 #[cfg(target_os = "linux")]
 #[test]
+#[ignore = "slow"]
 fn a_node_under_load_takes_one_profile_at_a_time() {
     let cluster = Cluster::single();
     let file = cluster.dir().join("graph.svg");

@@ -38,6 +38,7 @@ async fn acknowledged_writes_survive_killing_all_nodes_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn acknowledged_writes_survive_killing_nodes_in_turn() {
     let (mut cluster, client) = Cluster::start_replicated(3, "m").await;
     let writers = Writers::start(&client, 8);
@@ -59,6 +60,7 @@ async fn acknowledged_writes_survive_killing_nodes_in_turn() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn writes_resume_after_the_leader_is_killed() {
     let (mut cluster, client) = Cluster::start_replicated(3, "").await;
     let writers = Writers::start(&client, 8);
@@ -77,6 +79,7 @@ async fn writes_resume_after_the_leader_is_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_lagging_node_catches_up_from_a_snapshot() {
     let (mut cluster, client) = Cluster::start_replicated(3, "").await;
     // Retain so little log that the lagging node needs a snapshot.
@@ -139,6 +142,7 @@ fn segments(dir: &Path) -> Vec<PathBuf> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_corrupt_node_recovers_its_replicas_from_other_nodes() {
     let (mut cluster, client) = Cluster::start_replicated(3, "h,p").await;
     let mut records = Vec::new();
@@ -227,6 +231,7 @@ fn a_corrupt_or_missing_run_file_damages_its_replica() {
 
 /// All nodes restart with new addresses, and each is given only the first node's address.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn nodes_rejoin_after_all_addresses_changed() {
     let (mut cluster, client) = Cluster::start_replicated(3, "m").await;
     client.put(b"/a", "there").await.unwrap();

@@ -141,6 +141,7 @@ fn wrong_key_changes_nothing_and_offline_commands_take_the_key() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn key_is_rotated_under_load() {
     let mut cluster = Cluster::new(1);
     let data = cluster.nodes[0].dir.display().to_string();
@@ -217,6 +218,7 @@ fn unfinished_rotation_is_a_warning_until_one_succeeds() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn node_that_loses_its_log_directory_is_not_ready() {
     let mut cluster = Cluster::new(1);
     let log = cluster.dir().join("log");

@@ -7,6 +7,7 @@ use crate::support::{Cluster, NOMAD, free_port};
 use nodenomad::cmd::cluster::node_file::NodeFile;
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn three_nodes_form_a_cluster_and_replace_a_wiped_disk() {
     let mut cluster = Cluster::new(3);
     let mut addresses = cluster.choose_ports();

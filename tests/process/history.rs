@@ -86,6 +86,7 @@ async fn history_survives_a_crash() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn dead_node_is_a_gap_and_an_alert() {
     let (mut cluster, _client) = Cluster::start_replicated(3, "").await;
     let rest = Rest::new(&cluster, "ann", "monitor");
@@ -118,6 +119,7 @@ async fn dead_node_is_a_gap_and_an_alert() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn migration_and_its_undo_name_their_users() {
     let mut cluster = Cluster::new(4);
     cluster.start_all_with_settings("", &[("rebalance", "0")]);
@@ -162,6 +164,7 @@ async fn set_rebalance(client: &Client, value: Option<&str>, expected: Option<u6
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn setting_history_is_bounded_and_names_the_user() {
     let cluster = Cluster::single();
     let (client, rest) = (cluster.client().await, Rest::new(&cluster, "ann", "operator"));

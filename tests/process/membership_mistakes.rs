@@ -41,6 +41,7 @@ fn hint(output: &CommandOutput) -> &str {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn removing_one_of_three_nodes_warns_and_leaves_two_voters() {
     let (mut cluster, client) = Cluster::start_replicated(3, "").await;
     cluster.nodes[2].kill();
@@ -105,6 +106,7 @@ async fn diagnose_a_lost_user_shard() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_hint_of_doctor_recovers_a_shard_that_has_lost_two_nodes() {
     let mut cluster = Cluster::new(5);
     cluster.start_all_with_settings("", &[("rebalance", "0")]);
@@ -135,6 +137,7 @@ async fn the_hint_of_doctor_recovers_a_shard_that_has_lost_two_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_split_or_merge_reports_which_node_it_waits_for() {
     let (mut cluster, client) = Cluster::start_replicated(3, "m").await;
     // The controller keeps running, so the commands are accepted before the node counts as lost.

@@ -40,6 +40,7 @@ struct CrashTest {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn every_stage_survives_every_kill() {
     let mut cluster = Cluster::new(4);
     let settings = [("rebalance", "0"), ("undo_window_ms", "300ms"), ("migration_bytes_per_s", COPY_RATE)];

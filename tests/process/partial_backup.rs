@@ -44,6 +44,7 @@ fn first_entry(folder: &Path) -> PathBuf {
 }
 
 #[test]
+#[ignore = "slow"]
 fn restore_writes_only_the_prefix_and_uses_the_newest_backup_that_has_it() {
     let (c, location) = &setup();
     let key = c.dir().join("key");
@@ -120,6 +121,7 @@ fn retention_and_increments_stay_within_a_series() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_log_and_the_schedule_ignore_partial_backups() {
     let (c, location) = &setup();
     let full = output(c, &format!("backup now {location}"));

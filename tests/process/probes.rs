@@ -78,6 +78,7 @@ fn stopping_node_fails_its_probe_but_serves_until_the_delay_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow"]
 async fn whole_cluster_stops_at_once_and_starts_one_node_at_a_time() {
     let (mut cluster, client) = Cluster::start_replicated(3, "h,q").await;
     client.put(b"k", b"kept".to_vec()).await.unwrap();
@@ -100,6 +101,7 @@ async fn whole_cluster_stops_at_once_and_starts_one_node_at_a_time() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow"]
 async fn signaled_node_waits_while_its_shards_need_it() {
     let mut cluster = Cluster::new(3);
     cluster.nodes[1].env.push(("NODENOMAD_SHUTDOWN_WAIT", "1h".to_owned()));

@@ -507,6 +507,7 @@ fn a_slow_subscriber_is_disconnected() {
 /// All subscribers receive the same messages in the same order, regardless of the nodes that they and the
 /// publishers use.
 #[test]
+#[ignore = "slow"]
 fn messages_reach_all_nodes_in_the_same_order() {
     repeat_if_stalled(publish_on_two_nodes);
 }

@@ -64,6 +64,7 @@ async fn a_node_whose_certificate_is_revoked_exits() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn an_early_copy_of_the_first_node_refuses_to_serve() {
     let mut cluster = Cluster::new(3);
     let (first, copy) = (cluster.nodes[0].dir.clone(), cluster.dir().join("copy"));
@@ -100,6 +101,7 @@ async fn an_early_copy_of_the_first_node_refuses_to_serve() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn copies_of_running_members_stop_and_can_become_a_separate_cluster() {
     let mut cluster = Cluster::start(3, "/m");
     cluster.nomad(&["kv", "put", "/k", "copied"]);

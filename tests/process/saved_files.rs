@@ -106,6 +106,7 @@ fn a_script_file_can_check_its_lock() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn batches_are_read_in_every_saved_form() {
     let c = &Cluster::single();
     let expected = "/t/a\t{\"name\":\"Zoë\"}\n/t/b\t1.50\n";

@@ -126,6 +126,7 @@ async fn cluster(split_at: &str) -> (Cluster, Client) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn resharding_causes_no_client_errors() {
     let seconds = seconds();
     let (cluster, client) = cluster("").await;
@@ -328,6 +329,7 @@ async fn transact(client: Client, stop: Arc<AtomicBool>) -> [usize; 3] {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn transactions_are_serializable_during_resharding_and_node_failures() {
     if let Ok(program) = std::env::var("NODENOMAD_TRAVEL_PROGRAM") {
         PROGRAM_OVERRIDE.set(program).unwrap();

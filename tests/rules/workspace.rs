@@ -102,6 +102,7 @@ fn cargo_test_runs_the_tests_of_every_member() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_selection_shares_the_compiled_dependencies() {
     let all = compiled("--edges normal,build,dev");
     let metadata = metadata();

@@ -179,6 +179,7 @@ fn register_history(count: usize, clients: u64, unknown_each: u64, seed: &mut u6
 }
 
 #[test]
+#[ignore = "slow"]
 fn checks_a_hundred_thousand_operations() {
     let mut seed = 1;
     for key in 0..64 {

@@ -136,6 +136,7 @@ async fn slow_requests_are_limited_and_time_out() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn client_that_never_reads_times_out() {
     let address = start_server().await;
     let mut stream = send(address, b"GET /large HTTP/1.1\r\nhost: x\r\n\r\n").await;

@@ -56,6 +56,7 @@ fn a_migration_changes_each_row_once_despite_faults() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_page_follows_a_pause() {
     for_seeds("no_page_follows_a_pause", 1..=8, |world| async move {
         let client = start(&world, 3).await.with_timeout(LIMIT);

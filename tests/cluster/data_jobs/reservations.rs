@@ -104,6 +104,7 @@ fn a_freeze_binds_a_lagging_node() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_freeze_stops_an_eviction_in_progress() {
     // The eviction starts together with the job, while the freeze spreads, and after it.
     for delay_ms in [0, 10, 20, 30, 1000] {

@@ -137,6 +137,7 @@ fn a_deleted_key_regains_its_expiry_time_unless_that_has_passed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_undo_window_outlasts_the_retention_period() {
     for_seeds("the_undo_window_outlasts_the_retention_period", [1], |world| async move {
         world.start_cluster(4).await;

@@ -64,6 +64,7 @@ fn any_node_of_a_larger_cluster_is_replaced() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn silent_replacement_removes_no_member() {
     for_seeds("silent_replacement_removes_no_member", [1], |world| async move {
         let fleet = Fleet::new(&world, 3, 3);

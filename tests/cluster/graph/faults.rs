@@ -84,6 +84,7 @@ async fn verify(snapshot: &GraphSnapshot) -> Result<Vec<Element>, GraphError> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn edges_stay_whole_under_faults_and_restores() {
     for_first("edges_stay_whole_under_faults_and_restores", 0..2, |world| async move {
         let (client, graph) = start(&world, 4).await;

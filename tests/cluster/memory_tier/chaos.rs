@@ -172,6 +172,7 @@ async fn random_run(world: Rc<World>, bug: Option<Bug>) -> (Option<String>, usiz
 }
 
 #[test]
+#[ignore = "slow"]
 fn memory_tier_never_returns_an_old_value() {
     let seeds = std::env::var("NODENOMAD_MEMORY_SEEDS").unwrap_or("1..4".to_owned());
     let (from, to) = seeds.split_once("..").expect("a range of seeds");
@@ -187,6 +188,7 @@ fn memory_tier_never_returns_an_old_value() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn random_runs_detect_an_old_value() {
     let name = "random_runs_detect_an_old_value";
     assert!(

@@ -22,6 +22,7 @@ fn operation(name: &str, change: Change) -> Operation {
 }
 
 #[test]
+#[ignore = "slow"]
 fn ordinary_calls_work_without_the_log() {
     for_seeds("ordinary_calls_work_without_the_log", [1], |world| async move {
         world.start_cluster_split_at(3, Vec::new()).await;

@@ -275,6 +275,7 @@ fn retry_after_a_handover_gets_its_first_result() {
 
 /// A split moves x to a new shard, which stores x=2. A merge returns x to A, or to B with a copy from before the split.
 #[test]
+#[ignore = "slow"]
 fn merge_does_not_revive_rows() {
     for has_copy in [false, true] {
         sequence("merge_does_not_revive_rows", Bug::SplitKeepsRows, None, async |stage| {

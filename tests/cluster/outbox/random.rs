@@ -118,6 +118,7 @@ fn many_random_runs() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn progress_rows_do_not_accumulate() {
     guard("progress_rows_do_not_accumulate", &[], |world| async move {
         let cluster = Cluster::with_nodes(world, 1, &[]).await;

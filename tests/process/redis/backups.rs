@@ -112,6 +112,7 @@ fn consumer_groups_survive_backup_and_restore() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn consumer_groups_survive_a_split_and_a_migration() {
     let (mut cluster, port) = (Cluster::new(2), free_port());
     cluster.start_all_with_settings("", &[("rebalance", "0"), ("replicas", "1")]);

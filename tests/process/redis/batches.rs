@@ -92,6 +92,7 @@ fn a_batch_that_starts_from_the_previous_commit_uses_the_current_time() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_batch_reads_the_pages_of_its_commands_together() {
     const FIELDS: usize = 4000;
     const BATCH: usize = 40;

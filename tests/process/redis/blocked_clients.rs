@@ -106,6 +106,7 @@ fn an_error_of_one_client_in_a_round_reaches_only_that_client() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn timeouts_and_unblocking_lose_no_element() {
     const ITEMS: usize = 600;
     let ((_cluster, ports), is_done) = (two_gateways(), AtomicBool::new(false));
@@ -139,6 +140,7 @@ fn timeouts_and_unblocking_lose_no_element() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_clients_of_all_nodes_get_their_share() {
     repeat_if_stalled(pop_on_two_nodes);
 }

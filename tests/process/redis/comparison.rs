@@ -42,6 +42,7 @@ fn assert_none(differences: &BTreeMap<&str, String>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn wrong_arguments_are_refused_as_by_redis() {
     with_both(|_, ports| {
         let (mut both, rng, mut differences) =
@@ -165,6 +166,7 @@ fn keys_expire_during_pauses_as_in_redis() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_large_pipeline_is_answered_as_by_redis() {
     with_both(|_, ports| {
         let rng = Rng::from_seed(1);

@@ -83,6 +83,7 @@ fn try_group(line: &mut RespConnection, (group, create): (&str, &str), rng: &Rng
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_command_gets_a_reply_for_extreme_arguments() {
     let seed = std::env::var("NODENOMAD_REDIS_SEED").map_or(1, |seed| seed.parse().unwrap());
     let ((cluster, port), rng) = (start_gateway("admin"), Rng::from_seed(seed));

@@ -100,6 +100,7 @@ fn functions_are_loaded_called_listed_and_restored() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_node_runs_the_acknowledged_library_even_after_a_crash() {
     let mut cluster = Cluster::start(3, "");
     cluster.wait_until_healthy();

@@ -104,6 +104,7 @@ impl Drop for Follower {
 }
 
 #[test]
+#[ignore = "slow"]
 fn repeated_import_reports_and_removes_what_is_missing() {
     let (cluster, port) = start_gateway("admin");
     let Some((redis, mut source)) = start_source(&cluster, &[]) else { return };

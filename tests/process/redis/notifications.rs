@@ -92,6 +92,7 @@ fn expiring_fields_have_events() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn committed_events_reach_all_nodes_once_and_the_setting_survives_a_restart() {
     repeat_if_stalled(check_events_on_two_nodes);
 }

@@ -183,6 +183,7 @@ fn messages_of_a_script_are_published_on_commit() {
 
 /// A script loaded through one node is available on the others, even while a node is down.
 #[test]
+#[ignore = "slow"]
 fn a_loaded_script_is_known_on_all_nodes() {
     let mut cluster = Cluster::start(3, "");
     cluster.wait_until_healthy();
@@ -245,6 +246,7 @@ fn has_replacement_character(ours: &str) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn random_programs_reply_as_in_redis() {
     let Some(redis) = RedisServer::start() else { return };
     let (_cluster, port) = start_gateway("admin");

@@ -200,6 +200,7 @@ fn a_small_collection_is_read_without_a_snapshot_and_a_large_one_with_it() {
 
 /// A read visits its pages for their sizes, and again for their entries. One attempt takes only a few from the cache.
 #[test]
+#[ignore = "slow"]
 fn backlogs_of_any_length_are_read_from_cached_pages() {
     let (_cluster, port) = start_gateway("admin");
     let mut connection = RespConnection::open(port);

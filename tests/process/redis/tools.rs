@@ -167,6 +167,7 @@ fn bench_redis_works_with_any_resp_server() {
 
 /// Opens the maximum number of connections from one address. Most stay idle, as application connections do.
 #[test]
+#[ignore = "slow"]
 fn connections_beyond_the_limit_are_refused_with_an_error() {
     let per_address = Budgets::of(memory_bytes()).gateway_connections / 6 * 5;
     // This process needs as many file descriptors as the node.

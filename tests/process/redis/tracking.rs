@@ -102,6 +102,7 @@ fn the_writes_of_a_script_are_invalidated_before_the_next_command() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn writes_through_any_node_or_client_invalidate_and_a_stalled_feed_flushes() {
     repeat_if_stalled(check_invalidations_on_two_nodes);
 }

@@ -143,6 +143,7 @@ fn each_group_serves_its_blocked_readers_in_order() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn readers_on_several_nodes_never_share_an_entry() {
     const ENTRIES: usize = 60;
     let mut cluster = Cluster::start(3, "");

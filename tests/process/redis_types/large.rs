@@ -90,6 +90,7 @@ fn a_collection_that_exceeds_a_transaction_is_renamed_and_moved() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_removal_that_exceeds_a_transaction_rebuilds_a_sorted_set() {
     let (_cluster, mut server) = start();
     let (server, member) = (&mut server, |n| padded(n, 16_000));

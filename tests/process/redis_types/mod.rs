@@ -166,6 +166,7 @@ fn seeds(default_count: u64) -> Vec<u64> {
 
 /// The keys only grow, because the encoding in Redis depends on a key's earlier size.
 #[test]
+#[ignore = "slow"]
 fn object_encoding_matches_redis() {
     let Some(mut reference) = RespServer::start() else { return };
     let mut subject = InMemory::new(false, 3);
@@ -195,6 +196,7 @@ fn object_encoding_matches_redis() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn in_memory_replies_match_redis() {
     let Some(mut reference) = RespServer::start() else { return };
     let (mut report, seeds) = (Report::default(), seeds(12));

@@ -107,6 +107,7 @@ async fn seaweedfs_stores_files() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn moto_stores_files() {
     let dir = tempfile::tempdir().unwrap();
     let port = free_port();

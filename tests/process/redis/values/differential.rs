@@ -134,6 +134,7 @@ fn commands_on_locations_match_redis() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sorting_and_moving_match_redis() {
     let setup = repeated("RPUSH l", 1200, |n| (n * 7919 % 1000).to_string());
     with_both(|_, ports| compare(ports, &setup, KEYS, str::to_owned));

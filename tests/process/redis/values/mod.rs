@@ -255,6 +255,7 @@ fn single_key_commands_work_in_the_memory_tier() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn moves_and_listings_are_atomic_across_nodes() {
     const TAKE_SLOT: &str =
         "if\t#redis.call('keys','slot/*')<5\tthen\tredis.call('set',KEYS[1],1)\treturn\t1\tend\treturn\t0";

@@ -3,6 +3,7 @@
 
 mod cli_reference;
 mod commands_page;
+mod guarantees;
 mod house_rules;
 mod limits;
 mod links;

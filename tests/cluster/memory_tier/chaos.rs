@@ -1,4 +1,5 @@
 //! Random faults and moves never make a read return an old value. `NODENOMAD_MEMORY_SEEDS=100..200` runs other seeds.
+//! The tests are marked as slow, so they need `--include-ignored`.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

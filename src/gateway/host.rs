@@ -479,9 +479,6 @@ impl Host {
     }
 
     async fn client(&self) -> &Client {
-        self.0
-            .client
-            .get_or_init(|| local_client::connect(&self.0.node, "gateways", &self.0.rng).boxed())
-            .await
+        self.0.client.get_or_init(|| local_client::connect(&self.0.node, "gateways", &self.0.rng)).await
     }
 }

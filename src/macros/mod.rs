@@ -43,9 +43,9 @@ pub fn compile_once(option: TokenStream, item: TokenStream) -> TokenStream {
     if sig.asyncness.take().is_none() || inputs.is_generic || sig.generics.type_params().next().is_some() {
         return quote!(compile_error!("`compile_once` needs an `async fn` that is not generic");).into();
     }
-    // Like an `async fn`, the future owns each whole argument, even a guard that the body does not use.
+    // Like an `async fn`, the future owns each whole argument, even an unused guard, and drops the last one first.
     let mut arguments = Vec::new();
-    for input in &sig.inputs {
+    for input in sig.inputs.iter().rev() {
         arguments.push(match input {
             FnArg::Receiver(receiver) => syn::Ident::from(receiver.self_token),
             FnArg::Typed(typed) => match &*typed.pat {

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OnceCell, mpsc, oneshot};
 use tokio::time::Instant;
@@ -85,7 +84,7 @@ impl Outbox {
 
     /// A client with the node's privileges, which connects on first use.
     pub async fn client(&self) -> Client {
-        let connect = || local_client::connect(&self.node, "outbox", &self.rng).boxed();
+        let connect = || local_client::connect(&self.node, "outbox", &self.rng);
         self.client.get_or_init(connect).await.with_timeout(REQUEST_TIMEOUT)
     }
 

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use futures_util::FutureExt;
 use tokio::sync::OnceCell;
 
 use nodenomad_client::Client;
@@ -36,7 +35,7 @@ impl Context {
 
     /// Connects on first use, because most nodes never need a client.
     pub async fn client(&self) -> &Client {
-        self.client.get_or_init(|| local_client::connect(&self.node, "services", &self.rng).boxed()).await
+        self.client.get_or_init(|| local_client::connect(&self.node, "services", &self.rng)).await
     }
 }
 

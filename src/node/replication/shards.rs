@@ -348,8 +348,7 @@ impl Shards {
         replica.close(false).await;
         for child in children {
             child.store.close().await;
-            // Boxed, because this future is large and rarely needed.
-            if let Err(error) = Box::pin(self.open_locked(child.shard, child.id, None)).await {
+            if let Err(error) = self.open_locked(child.shard, child.id, None).await {
                 tracing::error!(shard = %child.shard, %error, "cannot reopen the replica of a new shard");
             }
         }

@@ -79,7 +79,8 @@ pub(super) struct ClientCall<'a> {
 impl ClientRequest {
     /// Ignores a trailer that cannot accompany `body`, as does a release that does not know the trailer.
     pub fn new(body: Body, trailer: RequestTrailer) -> ClientRequest {
-        let kind = trailer.body.and_then(|trailer| RequestKind::decode(&body, trailer));
+        let RequestTrailer { body: added } = trailer;
+        let kind = added.and_then(|trailer| RequestKind::decode(&body, trailer));
         ClientRequest { body, kind: kind.unwrap_or(RequestKind::Plain) }
     }
 

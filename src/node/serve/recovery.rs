@@ -22,7 +22,7 @@ impl NodeRequestHandler {
         user: Option<&str>,
     ) -> Result<(), Failure> {
         self.sync_meta_leader().await?;
-        let write = (request.action() == RecoverAction::Start).then_some((Verb::Write, " all keys"));
+        let write = is_change(request).then_some((Verb::Write, " all keys"));
         for (verb, keys) in [(Verb::Operate, "")].into_iter().chain(write) {
             if grants(&self.view.current().access, user, &[Rule { verb, prefix: Vec::new() }]).is_err() {
                 return Err(forbidden(format!("{} may not {verb}{keys}", user.unwrap_or_default())));
@@ -48,9 +48,16 @@ impl NodeRequestHandler {
     }
 }
 
+fn is_change(request: &RecoverRequest) -> bool {
+    match request.action() {
+        RecoverAction::Start => true,
+        RecoverAction::Plan | RecoverAction::Status => false,
+    }
+}
+
 /// Describes a request for the audit log. Returns `None` if it changes nothing.
 pub(super) fn describe_recover_request(request: &RecoverRequest) -> Option<String> {
-    (request.action() == RecoverAction::Start).then(|| {
+    is_change(request).then(|| {
         let shards: Vec<String> =
             request.shards.iter().take(SHARDS_MAX).map(|id| ShardId(*id).to_string()).collect();
         let lost: Vec<NodeId> = request.lost.iter().take(LOST_MAX).copied().map(NodeId).collect();

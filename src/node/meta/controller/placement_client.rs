@@ -33,8 +33,7 @@ impl PlacementClient {
         let response = tokio::time::timeout(STEP_TIMEOUT, async {
             let local = self.shards.get(ShardId(step.shard));
             if let Some(replica) = local.filter(|replica| replica.group.leadership().here) {
-                // Boxed, because this future is large and so are the futures of its callers.
-                return Some(Box::pin(replica.handle_placement_step(step)).await);
+                return Some(replica.handle_placement_step(step).await);
             }
             self.call(leader, &step).await
         });
@@ -63,7 +62,7 @@ impl PlacementClient {
         let response = tokio::time::timeout(STEP_TIMEOUT, async {
             if node == own {
                 let local = self.shards.get(ShardId(step.shard))?;
-                return Some(Box::pin(local.handle_placement_step(step)).await);
+                return Some(local.handle_placement_step(step).await);
             }
             self.call(node, &step).await
         });

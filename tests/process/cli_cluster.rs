@@ -404,7 +404,7 @@ fn benches(c: &Cluster) {
     assert_eq!(before, (others("range a b/"), others("range b0")), "other keys were touched");
 
     // Transfers between shards must preserve the total. The skew makes a few accounts heavily contended.
-    eventually(|| {
+    repeat_if_stalled(|| {
         let bank = bench("bank", "--seconds 0.3 --zipf 1.2");
         let transfers = &bank["operations"]["transfer"];
         assert_has_fields(transfers, "commits commits_per_s aborts aborted_percent");
@@ -414,7 +414,7 @@ fn benches(c: &Cluster) {
             "{bank}"
         );
         // A stall can use up the whole run before a transfer commits.
-        transfers["commits"].as_u64() > Some(0)
+        assert!(transfers["commits"].as_u64() > Some(0), "{bank}");
     });
 
     // With `--rate`, operations start on a fixed schedule.

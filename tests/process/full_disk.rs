@@ -189,6 +189,7 @@ async fn a_single_full_node_reads_deletes_and_restarts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_full_node_in_a_cluster_reads_deletes_and_restarts() {
     let _load_guard = LOAD_LOCK.lock().await;
     run_full_node_scenario(3).await;

@@ -10,7 +10,7 @@ use nodenomad::node::process::memory_bytes;
 use nodenomad::node::process::raise_open_file_limit;
 
 use super::{RedisServer, RespConnection, TIMEOUT, start_gateway};
-use crate::support::commands::eventually;
+use crate::support::stalls::repeat_if_stalled;
 use crate::support::terminal::Terminal;
 
 #[test]
@@ -146,7 +146,7 @@ fn bench_redis_works_with_any_resp_server() {
         (count("get"), count("put"))
     };
     // A stall can use up the whole run before a command starts.
-    eventually(|| matches!(bench(port, &["--pipeline", "10"]), (1.., 1..)));
+    repeat_if_stalled(|| assert!(matches!(bench(port, &["--pipeline", "10"]), (1.., 1..))));
     assert_eq!(bench(port, &["--reads", "100", "--tls"]).1, 0);
     if let Some(redis) = RedisServer::start() {
         RespConnection::open(redis.1);

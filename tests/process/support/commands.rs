@@ -1,6 +1,7 @@
 //! Runs commands against a cluster of real processes, and checks their output.
 
 use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
@@ -57,8 +58,12 @@ pub fn fails(cluster: &Cluster, line: &str, code: i32) -> CommandOutput {
 /// Returns the first output of `nomad status` that reports a healthy cluster. After a stall of the machine, a node can
 /// briefly count as down, or its disk as slow.
 pub fn healthy_status(cluster: &Cluster) -> CommandOutput {
+    let meter = super::stalls::StallMeter::start();
+    let began = Instant::now();
     let mut last = None;
     eventually(|| last.insert(run(cluster, "status")).code == 0);
+    let waited = began.elapsed().saturating_sub(meter.finish());
+    assert!(waited < Duration::from_secs(10), "the cluster was unhealthy for {waited:?}");
     last.unwrap()
 }
 

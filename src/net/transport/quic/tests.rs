@@ -161,7 +161,7 @@ async fn unresponsive_address_does_not_delay_the_others() {
     let silent = std::net::UdpSocket::bind(loopback()).unwrap();
     let found = vec![silent.local_addr().unwrap(), server.transport.local_addr()];
     let dialer = client.dialer.load_full();
-    let mut fastest = Duration::MAX;
+    let mut durations = Vec::new();
     // A stall of the machine delays only one of the attempts.
     for _ in 0..3 {
         let begin = Instant::now();
@@ -174,10 +174,11 @@ async fn unresponsive_address_does_not_delay_the_others() {
             None,
         );
         assert_eq!(dialed.await.unwrap().peer(), &Peer::Node(NodeId(1)));
-        fastest = fastest.min(begin.elapsed());
+        durations.push(begin.elapsed());
     }
+    durations.sort();
     // This is a client's connect timeout per member. Sequential attempts would take three times as long.
-    assert!(fastest < Duration::from_millis(500), "{fastest:?}");
+    assert!(durations[1] < Duration::from_millis(500), "{durations:?}");
 }
 
 #[tokio::test]

@@ -251,7 +251,8 @@ impl Client {
 
     /// The content digest of a member's replica of a shard.
     pub async fn digest(&self, node: NodeId, shard: ShardId) -> Result<DigestReply, Error> {
-        let mut retry = Retry::new(RetryKind::Read, self.0.timeout);
+        // The member reads the whole replica, and an early retry would only compete with that scan.
+        let mut retry = Retry::new(RetryKind::Read, self.0.timeout).with_long_attempts()?;
         let request = request::Body::Digest(DigestRequest { shard: shard.0 });
         match self.0.call_member(&mut retry, node, request).await? {
             reply::Body::Digest(digest) => Ok(digest),

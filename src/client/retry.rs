@@ -161,6 +161,12 @@ impl Retry {
         Ok(self.attempt()?.max(left / 4 * 3))
     }
 
+    /// Makes every attempt at least as long as [`Retry::long_attempt`] is now.
+    pub(super) fn with_long_attempts(mut self) -> Result<Retry, Error> {
+        self.attempt_ms = self.long_attempt()?.as_millis() as u64;
+        Ok(self)
+    }
+
     /// Records that all previous attempts are known to have had no effect, because of `cause`.
     pub(super) fn clear_doubt(&mut self, cause: Cause) {
         (self.in_doubt, self.reached, self.last_cause) = (false, true, cause);

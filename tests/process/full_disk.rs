@@ -178,7 +178,8 @@ async fn run_full_node_scenario(count: usize) {
     }
     verify(&client, acknowledged, 10).await;
     client.delete(key(10).as_bytes()).await.unwrap();
-    cluster.wait_for_equal_digests(&client, TIMEOUT).await;
+    // Each digest reads hundreds of megabytes.
+    cluster.wait_for_equal_digests(&client.with_timeout(TIMEOUT), TIMEOUT).await;
     println!("{acknowledged} MiB were acknowledged");
 }
 

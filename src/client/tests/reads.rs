@@ -315,6 +315,15 @@ async fn error_of_a_silent_member_gives_the_whole_wait() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_slow_digest_is_not_restarted() {
+    let fake = FakeCluster::new(&[]);
+    let client = fake.client().await;
+    fake.rule(|_, body| matches!(body, request::Body::Digest(_)).then_some(Fault::Slow(6_000)));
+    client.digest(NodeId(3), ShardId(1)).await.unwrap();
+    assert_eq!(nodes(&fake.take_requests()), [NodeId(3)]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn member_requests_go_to_that_member() {
     let fake = FakeCluster::new(&[]);
     let client = fake.client().await;

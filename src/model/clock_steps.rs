@@ -6,7 +6,7 @@
 //! - If the wall clocks are ahead, the time then jumps. It jumps at once if another member already has, because members
 //!   with different times cannot form a quorum.
 //! - If the wall clocks are behind, the time has a *lead*. It then runs 5% slower until the lead is gone. TTLs and leases
-//!   last longer meanwhile, never shorter.
+//!   then last longer, never shorter.
 //!
 //! A suspend is no step, because the monotonic counter includes it. The pause of a virtual machine can look like one.
 //!

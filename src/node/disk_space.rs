@@ -96,7 +96,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const FLUSH_MARGIN_BYTES: u64 = MARGIN_MIN_BYTES + SEGMENT_BYTES;
 const MARGIN_MIN_BYTES: u64 = 16 << 20;
 /// A flush is due once the memtables need the free space beyond the reserve divided by this number. The rest is for the
-/// new runs, which count twice until the flush ends, and for the writes that arrive meanwhile.
+/// new runs, which count twice until the flush ends, and for the writes that arrive until then.
 const EARLY_FLUSH_DIVISOR: u64 = 4;
 /// Memtables are not flushed early while together they are smaller than this.
 const EARLY_FLUSH_MIN_BYTES: u64 = 8 << 20;

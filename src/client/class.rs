@@ -18,6 +18,7 @@ use nodenomad_model::collection::{Collection, Kind, PageNumber, Pages};
 use nodenomad_model::id::NodeId;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::version::ACKNOWLEDGED_CHANGES_SINCE;
+use nodenomad_net::compile_once;
 use nodenomad_net::wire::{
     AdminReply, ClassChange, ClassProgress, MapRequest, RequestContext, admin_request, reply, request,
 };
@@ -94,6 +95,7 @@ impl Client {
 
     /// Sends a change, and waits until it is in force unless it is a dry run.
     #[doc(hidden)]
+    #[compile_once]
     pub async fn change_class_and_wait(&self, change: ClassChange) -> Result<AdminReply, Error> {
         let before = self.newest_map().await?.classes().clone();
         let involves_memory = self.check_tier_change(&change, &before).await?;

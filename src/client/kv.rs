@@ -188,6 +188,7 @@ impl Client {
 
     /// Like [`Client::get_many`]. Each response is passed to `meter`, whose error ends the read.
     #[doc(hidden)]
+    #[compile_once]
     pub async fn get_rows(
         &self,
         keys: &[Key],

@@ -13,6 +13,7 @@ use super::routing::ReplicaChoice;
 use nodenomad_model::access::Verb;
 use nodenomad_model::class::{Class, Classes, PrefixClass, Storage};
 use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_net::compile_once;
 use nodenomad_net::wire::{ClassChange, ClassReply, TierRequest, admin_request, reply, request};
 
 /// How long the client waits for a shard that makes no progress.
@@ -36,6 +37,7 @@ impl Client {
     /// # Errors
     /// [`Error::Conflict`] if a shard stays on disk because it has keys.
     #[doc(hidden)]
+    #[compile_once]
     pub async fn apply_tier(&self, range: &KeyRange, discard: bool) -> Result<u64, Error> {
         let (mut rest, mut deleted, mut progress_at) = (range.clone().within_keyspace(), 0, Instant::now());
         while !rest.is_empty() {

@@ -80,6 +80,7 @@ use tokio::time::Instant;
 
 use nodenomad_gateway::keyspace_events::subscribers::EventSubscribers;
 use nodenomad_gateway::{Caller, Host};
+use nodenomad_net::compile_once;
 use nodenomad_net::listener::{AcceptOutcome, ConnectionPermit, Listener};
 use nodenomad_net::rng::Rng;
 
@@ -144,6 +145,7 @@ pub struct RedisGateway {
 ///
 /// If the address cannot be bound for another reason, or if the cluster is insecure and the address is not a
 /// loopback address.
+#[compile_once]
 pub async fn open(listen: SocketAddr, options: GatewayOptions, host: &Host) -> io::Result<SocketAddr> {
     if host.is_insecure() && !listen.ip().is_loopback() {
         let message =

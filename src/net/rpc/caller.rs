@@ -21,6 +21,7 @@ use super::{
 };
 use crate::exec::Exec;
 use crate::transport::{Class, Connection};
+use nodenomad_macros::compile_once;
 
 /// The maximum number of calls that are taken from the queue at once.
 const BATCH_MAX: usize = 256;
@@ -180,6 +181,7 @@ impl Drop for CallPermit {
 }
 
 /// Writes calls and reads responses until the last [`Caller`] is dropped or the stream fails.
+#[compile_once]
 async fn run(
     connection: Arc<dyn Connection>,
     mut input: PayloadReader,

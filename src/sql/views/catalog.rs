@@ -11,6 +11,7 @@ use nodenomad_model::fence::prefix_range;
 use nodenomad_model::materialized::progress_key;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::QUERY_BUILTINS_SINCE;
+use nodenomad_net::compile_once;
 use nodenomad_net::wire::{
     FailureCode, ViewList, ViewProgress, ViewRecord, ViewRequest, admin_request, view_request,
 };
@@ -65,6 +66,7 @@ pub struct ViewContents {
     pub status: ViewStatus,
 }
 
+#[compile_once]
 async fn request(client: &Client, body: view_request::Body) -> Result<Vec<View>, Error> {
     let reply = client.admin(admin_request::Body::View(ViewRequest { body: Some(body) })).await?;
     let view = |ViewRecord { name, query, source, target, dropping, .. }| View {

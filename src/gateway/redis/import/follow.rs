@@ -45,6 +45,7 @@ use super::target::Import;
 use super::writer::{Block, Change, Writer};
 use nodenomad_client::Error;
 use nodenomad_model::time::Timestamp;
+use nodenomad_net::compile_once;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// The copy counts as caught up while its lag is below this.
@@ -107,6 +108,7 @@ struct Follower<'a> {
 impl Import {
     /// Follows the source until `is_switch_requested` is set, switches, and puts the expiry times into effect. Dropping
     /// the future at any point leaves a state from which another call continues.
+    #[compile_once(local)]
     pub async fn follow(
         &self,
         server: &Server,

@@ -20,6 +20,7 @@ use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::{DATABASES_SINCE, HIDDEN_KEYSPACE_SINCE};
 use nodenomad_model::wire::{Operation, Outcome, Owner, Refusal, Write, operation, outcome};
+use nodenomad_net::compile_once;
 use nodenomad_net::fault::{Bug, Point, fault, planted};
 use nodenomad_net::wire::{self, Failure, FailureCode, reply};
 
@@ -149,6 +150,7 @@ impl NodeRequestHandler {
 
     /// Returns the refusal that a put or delete would get from the settings, classes, guards and schemas, so that a
     /// gateway can refuse a batch before its first write. Unique indexes are not checked.
+    #[compile_once]
     pub async fn check_ahead(&self, operation: Operation) -> Result<(), Failure> {
         let mut write = Write { operations: vec![operation], ..Write::default() };
         let limit = self.value_limit(&write).await;

@@ -107,6 +107,8 @@ fn every_selection_shares_the_compiled_dependencies() {
     let all = compiled("--edges normal,build,dev");
     let metadata = metadata();
     let members = metadata["packages"].as_array().unwrap().iter().map(|package| &package["name"]);
+    // Its manifest explains why the macro crate cannot share them.
+    let members = members.filter(|name| *name != "nodenomad-macros");
     let tests = members.map(|name| format!("--edges normal,build,dev --package {}", name.as_str().unwrap()));
     for selection in tests.chain(["--edges normal,build".to_owned()]) {
         let again: Vec<String> = compiled(&selection).difference(&all).cloned().collect();

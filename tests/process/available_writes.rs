@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use crate::support::commands::{eventually, fails, run, succeeds};
 use crate::support::namespaces::Namespaces;
+use crate::support::stalls::repeat_if_stalled;
 use crate::support::{Cluster, NOMAD};
 
 const PARTITION_TIME: Duration = Duration::from_secs(60);
@@ -47,12 +48,10 @@ fn commands_print_results_and_say_that_they_are_committed() {
         fails(&cluster, line, 2);
     }
     let line = "bench incr --prefix cart/ --check --keys 20 --clients 2 --seconds 0.3 --warm-up 0 -o json";
-    eventually(|| {
+    // A stall can use up the whole run before an increment starts.
+    repeat_if_stalled(|| {
         let report = succeeds(&cluster, line).json();
-        // A stall can use up the whole run before an increment starts.
-        let has_run = ["ops", "errors", "unknown"].into_iter().any(|count| report[count] != 0);
-        assert!(!has_run || report["available"]["exact_counters"].as_u64() > Some(0), "{report}");
-        has_run
+        assert!(report["available"]["exact_counters"].as_u64() > Some(0), "{report}");
     });
 }
 

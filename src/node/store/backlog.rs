@@ -268,6 +268,48 @@ mod tests {
 
     use super::*;
 
+    fn scope_of(store: u64) -> BacklogScope {
+        BacklogScope { store, range: KeyRange::user(), after: Timestamp::ZERO, upto: Timestamp(2) }
+    }
+
+    /// Starts a backlog of two pages, so that reading the first page does not exhaust it.
+    fn start_backlog(backlogs: &Backlogs, store: u64) {
+        let mut builder = backlogs.builder(scope_of(store));
+        for stamp in [1, 2] {
+            builder.add(&Change::expired(&Key::from_name(b"k").unwrap(), Timestamp(stamp)), 0);
+        }
+        backlogs.start(builder.finish(), 0);
+    }
+
+    fn kept_stores(backlogs: &Backlogs) -> Vec<u64> {
+        backlogs.kept.lock().iter().map(|(backlog, _)| backlog.scope.store).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_new_backlog_evicts_only_the_idle_ones() {
+        const TICK: Duration = Duration::from_millis(1);
+        let backlogs = Backlogs::new(BUDGET_MAX_BYTES);
+        start_backlog(&backlogs, 0);
+        start_backlog(&backlogs, 1);
+        tokio::time::advance(IDLE_TIMEOUT - TICK).await;
+        start_backlog(&backlogs, 2);
+        assert_eq!(kept_stores(&backlogs), [0, 1, 2]);
+        assert!(backlogs.page(&scope_of(0), 0).is_some());
+        tokio::time::advance(TICK).await;
+        start_backlog(&backlogs, 3);
+        assert_eq!(kept_stores(&backlogs), [0, 2, 3], "a read restarts the timeout");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_backlog_beyond_the_limit_evicts_the_oldest() {
+        const LIMIT: u64 = BACKLOGS_MAX as u64;
+        let backlogs = Backlogs::new(BUDGET_MAX_BYTES);
+        (0..LIMIT).for_each(|store| start_backlog(&backlogs, store));
+        assert_eq!(kept_stores(&backlogs), Vec::from_iter(0..LIMIT));
+        start_backlog(&backlogs, LIMIT);
+        assert_eq!(kept_stores(&backlogs), Vec::from_iter(1..=LIMIT));
+    }
+
     /// Four watches of two stores take turns at random, under budgets from nothing to plenty.
     #[test]
     fn pages_have_every_change_once_and_in_order_within_the_budget() {

@@ -1,7 +1,7 @@
 //! The queues in which the concurrent operations of one client wait to share a request.
 //!
-//! A request costs much more than a get or a small write. The first operations on a shard are sent at once. Those that
-//! arrive while they are in progress join the shard's queue, which background senders empty. No operation waits for a
+//! A request costs much more than a get or a small write. The first operations are sent at once. Those that
+//! arrive while they are in progress join their shard's queue, which background senders empty. No operation waits for a
 //! timer, so the requests grow only with the load.
 //!
 //! This module sends nothing; see [`super::shared_get`], [`super::shared_write`] and [`super::memory_tier`].
@@ -29,8 +29,10 @@ const QUEUED_MAX: usize = 8192;
 /// A kind of operation that can share a request.
 pub(super) trait Shareable {
     type Result;
-    /// How many operations on one shard are sent on their own before further ones are queued.
+    /// An operation is queued if this many are in progress.
     const DIRECT_MAX: usize;
+    /// Whether all operations of the client count for that limit, or only the direct ones of the same queue.
+    const COUNTS_ALL: bool = true;
     /// Maximum number of senders of one shard.
     const SENDERS_MAX: usize;
     /// Maximum number of operations that a sender takes at a time.
@@ -44,6 +46,7 @@ pub(super) type WriteResult = Result<Option<(NodeId, MemoryResult)>, Error>;
 impl Shareable for Operation {
     type Result = WriteResult;
     const DIRECT_MAX: usize = 1;
+    const COUNTS_ALL: bool = false;
     /// With more than one, the client and the node work at the same time.
     const SENDERS_MAX: usize = 3;
     const BATCH_MAX: usize = 256;
@@ -101,6 +104,8 @@ pub(super) type Responder<T> = oneshot::Sender<<T as Shareable>::Result>;
 pub(super) struct RequestQueues<T: Shareable> {
     queues: Mutex<BTreeMap<ShardId, Queue<T>>>,
     next_ticket: AtomicU64,
+    /// Each direct or queued operation holds a clone until it has ended.
+    in_progress: Arc<()>,
 }
 
 struct Queue<T: Shareable> {
@@ -119,11 +124,16 @@ pub(super) enum Entry<T: Shareable> {
 }
 
 /// Counts an operation that its caller sends.
-pub(super) struct DirectGuard<T: Shareable>(Arc<RequestQueues<T>>, ShardId);
+pub(super) struct DirectGuard<T: Shareable> {
+    queues: Arc<RequestQueues<T>>,
+    shard: ShardId,
+    _in_progress: Arc<()>,
+}
 
 /// An operation that has joined a queue. A sender skips it if this is dropped first.
 pub(super) struct Queued<T: Shareable> {
     ticket: u64,
+    _in_progress: Arc<()>,
     pub(super) result: oneshot::Receiver<T::Result>,
 }
 
@@ -136,7 +146,11 @@ pub(super) struct Sender<T: Shareable> {
 
 impl<T: Shareable> Default for RequestQueues<T> {
     fn default() -> Self {
-        RequestQueues { queues: Mutex::default(), next_ticket: AtomicU64::new(0) }
+        RequestQueues {
+            queues: Mutex::default(),
+            next_ticket: AtomicU64::new(0),
+            in_progress: Arc::default(),
+        }
     }
 }
 
@@ -144,9 +158,12 @@ impl<T: Shareable> RequestQueues<T> {
     /// `operation` is called only if the operation joins the queue.
     pub(super) fn enter(self: &Arc<Self>, shard: ShardId, operation: impl FnOnce() -> T) -> Entry<T> {
         self.update(shard, |queue| {
-            if queue.direct < T::DIRECT_MAX && queue.senders == 0 {
+            let others = if T::COUNTS_ALL { Arc::strong_count(&self.in_progress) - 1 } else { queue.direct };
+            let in_progress = Arc::clone(&self.in_progress);
+            if others < T::DIRECT_MAX && queue.senders == 0 {
                 queue.direct += 1;
-                return Entry::Direct(Some(DirectGuard(Arc::clone(self), shard)));
+                let guard = DirectGuard { queues: Arc::clone(self), shard, _in_progress: in_progress };
+                return Entry::Direct(Some(guard));
             }
             if queue.waiting.len() >= QUEUED_MAX {
                 return Entry::Direct(None);
@@ -158,7 +175,7 @@ impl<T: Shareable> RequestQueues<T> {
                 queue.senders += 1;
                 Sender { queues: Arc::clone(self), shard, is_counted: true }
             });
-            Entry::Queued(Queued { ticket, result }, sender)
+            Entry::Queued(Queued { ticket, _in_progress: in_progress, result }, sender)
         })
     }
 
@@ -213,7 +230,7 @@ impl<T: Shareable> Drop for Sender<T> {
 
 impl<T: Shareable> Drop for DirectGuard<T> {
     fn drop(&mut self) {
-        self.0.update(self.1, |queue| queue.direct -= 1);
+        self.queues.update(self.shard, |queue| queue.direct -= 1);
     }
 }
 
@@ -263,6 +280,21 @@ mod tests {
         let (mut write, sender) = enqueue(&queues, 1);
         drop(sender);
         assert!(matches!(write.result.try_recv(), Err(oneshot::error::TryRecvError::Closed)));
+    }
+
+    #[test]
+    fn a_busy_client_sends_no_direct_write_to_any_shard() {
+        let queues = Arc::new(RequestQueues::<QueuedWrite>::default());
+        let write = || QueuedWrite { write: Write::default(), deadline: Instant::now() };
+        let enter = |shard: u64| queues.enter(ShardId(shard), write);
+        let direct: Vec<_> = (0..8).map(enter).collect();
+        assert!(direct.iter().all(|entry| matches!(entry, Entry::Direct(_))));
+        let mut queued: Vec<_> = (8..16).map(enter).collect();
+        assert!(queued.iter().all(|entry| matches!(entry, Entry::Queued(..))));
+        drop(direct);
+        assert!(matches!(enter(0), Entry::Queued(..)), "queued writes count too");
+        queued.pop();
+        assert!(matches!(enter(0), Entry::Direct(_)));
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Request sharing for the concurrent linearizable gets of a client and its clones.
 //!
-//! Once a shard has several gets in progress, further gets join its queue ([`super::request_queue`]). A background task
+//! Once a client has several gets in progress, further gets join a queue ([`super::request_queue`]). A background task
 //! lets the other ready tasks run, and then sends the queued keys in multi-key requests. It waits neither for a timer nor
 //! for a response. The leader authorizes every key, and confirms its leadership once per request.
 //!

@@ -1,6 +1,6 @@
 //! Request sharing for the concurrent writes of a client and its clones to the disk tier.
 //!
-//! Once a shard has several writes in progress, further ones join its queue ([`super::request_queue`]) if they are
+//! Once a client has several writes in progress, further ones join their shard's queue ([`super::request_queue`]) if they are
 //! [`is_shareable`]. A background task lets the other ready tasks run, and then sends the queued writes in the trailer
 //! of an empty write request. It waits neither for a timer nor for a response.
 //!

@@ -15,7 +15,9 @@ use super::manifest::BackupPart;
 use super::restore::KeyMapping;
 use nodenomad_client::{Client, Error};
 use nodenomad_model::key::Key;
+use nodenomad_model::shard_size::{self, SMALL_SPLIT_BYTES, SizeFacts};
 use nodenomad_model::sizing::SHARDS_MAX;
+use nodenomad_model::version::LARGE_SHARDS_SINCE;
 use nodenomad_net::wire::{ShardSplit, admin_request};
 
 /// The number of splits that run concurrently.
@@ -31,6 +33,17 @@ pub enum PresplitError {
     Refused(#[from] Error),
     #[error("a split took longer than {} s", SPLIT_TIMEOUT.as_secs())]
     TimedOut,
+}
+
+/// Returns the size limit for a restore of `total_bytes` into a cluster in which `split_bytes` is not set. If the status
+/// of the nodes is unavailable, the shards stay small.
+pub async fn default_split_bytes(client: &Client, total_bytes: u64) -> u64 {
+    if total_bytes < SMALL_SPLIT_BYTES || !client.has_version(LARGE_SHARDS_SINCE).await.unwrap_or(false) {
+        return SMALL_SPLIT_BYTES;
+    }
+    let Ok(status) = client.status().await else { return SMALL_SPLIT_BYTES };
+    let members = status.nodes.iter().map(|node| (node.processors, node.disk_bytes));
+    shard_size::presplit_bytes(total_bytes, &SizeFacts::new(0, members))
 }
 
 /// Returns sorted split keys that give each shard about half of `split_bytes`, as a split by size would. The

@@ -9,8 +9,7 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
 use nodenomad_admin::config::Change;
-use nodenomad_client::Client;
-use nodenomad_model::config::{self, Settings};
+use nodenomad_model::config;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::OPERATION_HISTORY_SINCE;
 use nodenomad_model::wire::SettingChange;
@@ -134,11 +133,6 @@ async fn list_history(global: &Global, name: Option<&str>) -> Result<(), Failure
 async fn fetch_views(global: &Global) -> Result<Vec<SettingView>, Failure> {
     let stored = settings::fetch_stored(&session::connect(global).await?).await;
     Ok(views(&stored.or_fail(|| "cannot read the cluster metadata".to_owned())?))
-}
-
-/// Fetches the cluster's current settings.
-pub async fn fetch_settings(client: &Client) -> Result<Settings, Failure> {
-    settings::fetch(client).await.or_fail(|| "cannot read the cluster metadata".to_owned())
 }
 
 fn find_setting(name: &str) -> Result<&'static config::Setting, Failure> {

@@ -17,7 +17,6 @@ use crate::backup::failures::OrBackupFailure;
 use crate::backup::report::{describe_prefix, describe_range, note_excluded, warn_if_unreliable};
 use crate::cluster::global::Global;
 use crate::cluster::session;
-use crate::config;
 use crate::input::key_args::KeyArgs;
 use crate::job::follow::{JobArgs, release_if_interrupted};
 use crate::output::exit::Exit;
@@ -48,6 +47,7 @@ use nodenomad_net::identity::Secrets;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::quic::now_ms;
 use nodenomad_tui::escape;
+use nodenomad_view::settings;
 
 /// The default timeout of a write. It is long, because a cluster that is written to at full speed can stall
 /// on its disks, and an interrupted restore must read the backup again.
@@ -545,7 +545,10 @@ async fn presplit_target(ui: &Ui, job: &RestoreJob, manifest: &Manifest) -> Resu
     if job.mapping.parts(&manifest.parts)?.filter(|part| part.rows > 0).count() < 2 {
         return Ok(());
     }
-    let split_bytes = config::fetch_settings(&job.client).await.unwrap_or_default().split_bytes;
+    let split_bytes = match settings::fetch_explicit(&job.client, "split_bytes").await {
+        Ok(Some(bytes)) => bytes,
+        _ => presplit::default_split_bytes(&job.client, max_restore_bytes(manifest, &job.mapping)?).await,
+    };
     let split_keys = presplit::choose_split_keys(&manifest.parts, &job.mapping, split_bytes)?;
     if !split_keys.is_empty() {
         ui.note(&format!("splitting into {} shards first", split_keys.len() + 1));

@@ -369,7 +369,8 @@ pub const TABLE: &[Setting] = &[
         default: 768 * MIB,
         unit: Unit::Bytes,
         allowed: Allowed::ZeroOrBetween(64 << 10, 1024 * GIB),
-        doc: "size of a shard's keys and newest values at which the shard is split in two; 0: disabled",
+        doc: "size of a shard's keys and newest values at which the shard is split in two; 0: disabled; \
+             unless set, it rises up to 8GiB once the cluster has enough shards",
         field: Some(|all| &mut all.split_bytes),
     },
     Setting {

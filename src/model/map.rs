@@ -461,6 +461,12 @@ impl ShardMap {
         setting.value_of(self.config.get(setting.name).map(String::as_str))
     }
 
+    /// Returns the value of a setting if a user has set it, even to its default. An invalid row counts as missing.
+    #[doc(hidden)]
+    pub fn explicit_setting(&self, name: &str) -> Option<u64> {
+        super::config::setting(name).ok()?.parse(self.config.get(name)?).ok()
+    }
+
     /// Returns all gaps, overlaps and empty shards. The shards should cover every key, including system keys,
     /// exactly once.
     pub fn problems(&self) -> Vec<CoverageProblem> {

@@ -203,6 +203,10 @@ pub const SCHEMA_KEYWORDS_SINCE: ClusterVersion = ClusterVersion(4);
 #[doc(hidden)]
 pub const SHARED_GETS_SINCE: ClusterVersion = ClusterVersion(4);
 
+/// From this version on, the gets of all shards that a node leads can share a request.
+#[doc(hidden)]
+pub const GETS_ACROSS_SHARDS_SINCE: ClusterVersion = ClusterVersion(5);
+
 /// From this version on, a client's concurrent writes to the disk tier can share a request.
 #[doc(hidden)]
 pub const SHARED_WRITES_SINCE: ClusterVersion = ClusterVersion(4);
@@ -214,6 +218,10 @@ pub const ROW_OUTLINES_SINCE: ClusterVersion = ClusterVersion(5);
 /// From this version on, an entry without writes can advance the watermark beyond the shard's last write.
 #[doc(hidden)]
 pub const IDLE_WATERMARK_SINCE: ClusterVersion = ClusterVersion(5);
+
+/// From this version on, shards can outgrow the default of `split_bytes`.
+#[doc(hidden)]
+pub const LARGE_SHARDS_SINCE: ClusterVersion = ClusterVersion(5);
 
 /// A cluster version, which determines the behavior and the formats that all members use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

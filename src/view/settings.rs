@@ -44,6 +44,12 @@ pub async fn fetch(client: &Client) -> Result<Settings, Error> {
     Ok(settings)
 }
 
+/// Fetches the value of a setting if a user has set it.
+pub async fn fetch_explicit(client: &Client, name: &str) -> Result<Option<u64>, Error> {
+    let stored = fetch_stored(client).await?;
+    Ok(stored.get(name).and_then(|text| config::setting(name).ok()?.parse(text).ok()))
+}
+
 /// All settings, ordered by name.
 pub fn views(stored: &BTreeMap<String, String>) -> Vec<SettingView> {
     let value = |setting: &config::Setting| setting.value_of(stored.get(setting.name).map(String::as_str));

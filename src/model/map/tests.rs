@@ -154,3 +154,13 @@ fn misfiled_records_and_unknown_states_are_rejected() {
     assert_eq!(Shard::try_from(roleless), Err(RecordError::Role));
     assert_eq!((map.version(), map.nodes().count()), (Timestamp::ZERO, 0));
 }
+
+#[test]
+fn a_setting_is_explicit_while_it_has_a_valid_row() {
+    let mut map = ShardMap::default();
+    let key = SystemKey::Config("replicas".to_owned()).key();
+    for (stamp, text, explicit) in [(1, Some("3"), Some(3)), (2, None, None), (3, Some("many"), None)] {
+        map.set(&key, text.map(str::as_bytes), Timestamp(stamp)).unwrap();
+        assert_eq!(map.explicit_setting("replicas"), explicit);
+    }
+}

@@ -59,6 +59,7 @@ pub mod backups;
 pub mod nodes;
 pub mod formation;
 pub mod map_repair;
+pub mod shard_size;
 pub mod placement;
 pub mod migrations;
 pub mod forecasts;

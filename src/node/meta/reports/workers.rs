@@ -3,6 +3,7 @@
 //! The states of kind `storage` belong to no task. They report throttled writes, the compaction backlog and unconverted
 //! replicas, and are listed only while there are any.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::store::StoreStats;
@@ -16,6 +17,8 @@ use super::NodeReports;
 
 /// Maximum number of workers in one node's report. Further workers are dropped.
 const WORKERS_MAX: usize = 1024;
+const STORAGE_KIND: &str = "storage";
+const CONVERSION_SUBJECT: &str = "conversion";
 
 impl NodeReports {
     /// Returns the states of this node's storage, and those of its workers, worst first.
@@ -41,6 +44,16 @@ impl NodeReports {
         }
     }
 
+    /// Returns the nodes that still have to convert B-tree replicas, according to the last reports.
+    pub fn unconverted_nodes(&self) -> BTreeSet<NodeId> {
+        let converts =
+            |worker: &WorkerStatus| worker.kind == STORAGE_KIND && worker.subject == CONVERSION_SUBJECT;
+        let own = self.own_workers().iter().any(converts).then(|| self.node());
+        let received = self.received.lock();
+        let others = received.workers.iter().filter(|(_, workers)| workers.iter().any(converts));
+        others.map(|(node, _)| *node).chain(own).collect()
+    }
+
     /// Returns the workers of `nodes`: the current states for this node, and the last reported ones for the others.
     pub fn workers_of(&self, nodes: &[NodeStatus]) -> Vec<WorkerStatus> {
         let of_node = |node: NodeId| {
@@ -60,7 +73,7 @@ fn storage_states(
     may_convert: bool,
 ) -> Vec<WorkerStatus> {
     let state = |subject: &str, detail: String| WorkerStatus {
-        kind: "storage".to_owned(),
+        kind: STORAGE_KIND.to_owned(),
         subject: subject.to_owned(),
         state: WorkerState::WorkerBusy.into(),
         detail,
@@ -82,7 +95,7 @@ fn storage_states(
     // An empty B-tree file converts with its next flush, at no cost.
     let unconverted = stats.iter().filter(|stats| stats.runs.is_none() && stats.file_rows > 0).count();
     if may_convert && unconverted > 0 {
-        states.push(state("conversion", counted(unconverted, "replica", "replicas")));
+        states.push(state(CONVERSION_SUBJECT, counted(unconverted, "replica", "replicas")));
     }
     states
 }

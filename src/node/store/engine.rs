@@ -110,8 +110,8 @@ pub trait ReadSnapshot: Send + Sync + 'static {
     /// The first key in `range` with a version newer than `since`. Reads no values.
     fn changed_since(&self, range: &KeyRange, since: Timestamp) -> Result<Option<Key>, EngineError>;
 
-    /// All versions of the keys in `range`, in one or more iterators. If `changed_after` is set, keys that were not
-    /// written and do not expire after that timestamp may be left out.
+    /// All versions of the keys in `range`, in one or more iterators. If `changed_after` is set, the oldest versions
+    /// of a key may be left out, as long as none of them was written or expires after that timestamp.
     fn versions<'a>(
         &'a self,
         range: &KeyRange,

@@ -149,13 +149,14 @@ impl RunSnapshot {
     /// only indexes.
     pub fn key_samples(&self, range: &KeyRange, step_bytes: u64) -> Result<Vec<(Key, u64)>, RunError> {
         let mut samples = Vec::new();
+        // The count continues across runs, because the step of a large shard exceeds most of its runs.
+        let mut bytes = 0;
         for partition in self.manifest().overlapping(range) {
             let newest_bytes: u64 = partition.stack.iter().map(|one| one.summary.newest_bytes).sum();
             let live_share = partition.live_bytes() as f64 / newest_bytes.max(1) as f64;
             for run in partition.runs().filter_map(|run| run.narrowed(range)) {
                 let newest = run.run().description().newest;
                 let block_bytes = (live_share * newest.bytes as f64 / newest.blocks.max(1) as f64) as u64;
-                let mut bytes = 0;
                 run.for_each_block(Section::Newest, ReadMode::Bulk, |key, _| {
                     bytes += block_bytes;
                     if bytes >= step_bytes {
@@ -244,9 +245,13 @@ impl ReadSnapshot for RunSnapshot {
         };
         let partitions = self.manifest().overlapping(range).iter();
         let range = range.clone();
-        let rows = partitions.filter(move |partition| partition.stack.iter().any(has_changes)).flat_map(
-            move |partition| rows_of(Merge::all_versions(partition.runs(), &range, ReadMode::Bulk), None),
-        );
+        // A run without changes is needed only above one with changes, whose rows it can replace before they expire.
+        let stacks = partitions.filter_map(move |partition| {
+            Some(&partition.stack[..=partition.stack.iter().rposition(has_changes)?])
+        });
+        let rows = stacks.flat_map(move |stack| {
+            rows_of(Merge::all_versions(stack.iter().map(|one| &one.run), &range, ReadMode::Bulk), None)
+        });
         // A version is discarded only with all older ones, so the next newer version says when it was replaced.
         Ok(vec![Box::new(rows.map(|row| row.map(|(key, version)| (key, version, Timestamp::MAX))))])
     }

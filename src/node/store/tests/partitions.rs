@@ -273,3 +273,14 @@ fn manifest_with_a_corrupt_inline_run_is_not_imported() {
         assert!(matches!(new_store().0.import_runs(&manifest).await, Err(StoreError::Mismatch(_))));
     });
 }
+
+#[test]
+fn key_samples_cover_runs_that_are_smaller_than_their_step() {
+    simulate(small_layout(), async {
+        let (store, mut log) = new_store();
+        put_rows(&mut log, 0..400, "1");
+        log.flush_into(&store).await;
+        let samples = runs_of(&store).key_samples(&KeyRange::user(), 40 * ROW_BYTES).unwrap();
+        assert!((9..=10).contains(&samples.len()), "{samples:?}");
+    });
+}

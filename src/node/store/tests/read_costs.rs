@@ -184,3 +184,28 @@ fn a_long_history_of_large_values_is_read_only_as_far_as_needed() {
         assert!(disk.take_read_bytes() < 2 * VERSIONS * LARGE_BYTES);
     });
 }
+
+#[test]
+fn catching_up_reads_no_run_below_the_changes() {
+    const KEYS: usize = 300;
+    const VALUE_BYTES: usize = 3000;
+    simulate(RunLayout::default(), async {
+        let (disk, store, mut log) = empty_store(RULES).await;
+        log.write((0..KEYS).map(|n| put(numbered(n), &"v".repeat(VALUE_BYTES), 0)).collect());
+        log.flush_into(&store).await;
+        // The expiry of the first version is no change, which only the run above it shows.
+        for ttl_ms in [60_000, 0] {
+            log.write(vec![put(numbered(1), "renewed", ttl_ms)]);
+            log.flush_into(&store).await;
+        }
+        let after = log.stamp;
+        log.stamp = Timestamp::from_ms(after.ms() + 120_000);
+        let upto = log.write(vec![delete(numbered(2))]);
+        log.flush_into(&store).await;
+        disk.take_read_bytes();
+        let query = ChangeQuery { range: KeyRange::user(), after, upto, from: Timestamp::ZERO };
+        let page = store.changes(&query).await.unwrap();
+        assert_eq!(Vec::from_iter(page.changes.iter().map(|change| change.stamp)), [upto]);
+        assert!(disk.take_read_bytes() < KEYS * VALUE_BYTES / 10);
+    });
+}

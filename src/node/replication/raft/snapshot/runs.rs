@@ -18,10 +18,12 @@
 
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
 
+use nodenomad_machine::disk::Disk;
 use nodenomad_net::rpc::FrameStream;
 use nodenomad_net::wire;
 use nodenomad_store::{RUN_SUFFIX, RunExport, RunImport, Store};
@@ -59,6 +61,7 @@ pub(super) struct ManifestReply {
 struct OutgoingManifest(Bytes);
 
 struct IncomingRuns {
+    disk: Arc<dyn Disk>,
     import: RunImport,
     missing_bytes: u64,
 }
@@ -111,6 +114,8 @@ impl ChunkSource for RunExport {
 
 impl ChunkSink for IncomingRuns {
     fn write(&mut self, frame: Bytes) -> Result<(), TransferError> {
+        // Concurrent transfers were admitted for the same free space, and writes use it too.
+        require_space(&*self.disk, self.missing_bytes)?;
         let rest = self.missing_bytes.checked_sub(frame.len() as u64);
         self.missing_bytes = rest.ok_or(TransferError::Malformed("more bytes than were requested"))?;
         self.import.write(&frame).map_err(TransferError::Import)
@@ -150,7 +155,8 @@ pub(super) async fn receive(
     let positions = missing.into_iter().map(|(position, _)| position as u64).collect();
     let reply = ManifestReply { failure: None, missing: positions };
     with_timeout(stream.send(reply.encode_to_vec().into())).await??;
-    let incoming = receive_all(stream, store.exec(), IncomingRuns { import, missing_bytes }).await?;
+    let incoming = IncomingRuns { disk: store.disk().clone(), import, missing_bytes };
+    let incoming = receive_all(stream, store.exec(), incoming).await?;
     if incoming.missing_bytes > 0 {
         return Err(TransferError::Malformed("fewer bytes than were requested"));
     }

@@ -497,3 +497,22 @@ fn only_large_memtables_are_flushed_for_a_new_replica() {
         assert_eq!(store.flushed(), store.applied().0);
     });
 }
+
+#[test]
+fn transfer_ends_when_its_remainder_no_longer_fits() {
+    simulate(async {
+        let mut pair = Pair::new(Engine::Runs, Engine::Runs).await;
+        let settings = Settings { migration_bytes_per_s: CHUNK_BYTES as u64, ..Settings::default() };
+        pair.rate_limiter = RateLimiter::new(watch::channel(settings).1);
+        let fill = async {
+            sleep(Duration::from_secs(1)).await;
+            pair.target_disk.leave_free(RESERVE_BYTES);
+        };
+        let ((), sent) = futures_util::future::join(fill, pair.send()).await;
+        assert!(sent.is_err());
+        assert!(fits(&pair.target_disk, 0).unwrap(), "the reserve is still free");
+        pair.target_disk.set_capacity(u64::MAX);
+        pair.send().await.unwrap();
+        pair.assert_installed().await;
+    });
+}

@@ -4,6 +4,8 @@
 //! only until there are enough of them to keep all nodes busy. For example, three nodes with two processors each split
 //! at 768 MiB until they have three shards, and at 8 GiB from then on.
 
+use std::time::Duration;
+
 use super::class::Storage;
 use super::map::{Shard, ShardMap};
 use super::version::LARGE_SHARDS_SINCE;
@@ -72,6 +74,11 @@ pub fn can_be_large(map: &ShardMap, shard: &Shard) -> bool {
         && owner.is_none_or(|owner| owner.class.storage != Storage::Memory)
 }
 
+/// Extends the timeout of work that reads a whole small shard to a shard of `shard_bytes`.
+pub fn scaled_timeout(timeout: Duration, shard_bytes: u64) -> Duration {
+    timeout.saturating_mul(u32::try_from(shard_bytes.div_ceil(SMALL_SPLIT_BYTES)).unwrap_or(u32::MAX).max(1))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -96,6 +103,12 @@ mod tests {
         assert_eq!(limits, [8 * GIB, SMALL_SPLIT_BYTES, 2 * GIB]);
         let facts = SizeFacts::new(9, [(8, 64 * GIB), (0, 0), (2, 32 * GIB)]);
         assert_eq!(facts, SizeFacts { shards: 9, wanted_leaders: 6, smallest_disk_bytes: Some(32 * GIB) });
+    }
+
+    #[test]
+    fn timeouts_grow_with_large_shards() {
+        let seconds = |bytes| scaled_timeout(Duration::from_secs(10), bytes).as_secs();
+        assert_eq!([0, SMALL_SPLIT_BYTES, 6 * GIB].map(seconds), [10, 10, 80]);
     }
 
     #[test]

@@ -11,11 +11,13 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use crate::meta::controller::damage::leader_among;
+use crate::meta::reports::leaders::leaders;
 use crate::serve::NodeRequestHandler;
 use nodenomad_model::id::{ReplicaId, ShardId};
 use nodenomad_model::job::verify::{Digest, DigestReport, Verdict, compare_digests};
 use nodenomad_model::map::{Replica, Shard};
 use nodenomad_model::scrub::confirmed;
+use nodenomad_model::shard_size::scaled_timeout;
 use nodenomad_net::trailer::scrub_step::Action;
 use nodenomad_net::trailer::{Integrity, ReplicaScrub, ScrubPosition, ScrubStepReply};
 use nodenomad_replication::scrub::describe;
@@ -25,7 +27,7 @@ const BYTES_PER_S: f64 = (16 << 20) as f64;
 /// The first and the longest pause between two requests for the digests.
 const POLL_MIN: Duration = Duration::from_millis(20);
 const POLL_MAX: Duration = Duration::from_secs(1);
-/// How long a replica has to apply the verification entry, and to compute its digest.
+/// How long a replica has to apply the verification entry, and to compute the digest of a small shard.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(1800);
 
@@ -135,6 +137,7 @@ async fn compare(node: &NodeRequestHandler, shard: &Shard) -> Result<Verdicts, &
     let configs = requested.membership.unwrap_or_default().configs;
     let voters: BTreeSet<ReplicaId> =
         configs.into_iter().flat_map(|set| set.replicas).map(ReplicaId).collect();
+    let timeout = scaled_timeout(DIGEST_TIMEOUT, reported_bytes(node, shard.id).unwrap_or(0));
     let start = Instant::now();
     let mut pause = POLL_MIN;
     loop {
@@ -150,10 +153,15 @@ async fn compare(node: &NodeRequestHandler, shard: &Shard) -> Result<Verdicts, &
         let reports: BTreeMap<ReplicaId, DigestReport> = members.map(report).collect();
         let verdicts: Verdicts =
             reports.keys().map(|id| (*id, compare_digests(asked_index, 0, &voters, *id, &reports))).collect();
-        if verdicts.values().all(|verdict| *verdict != Verdict::Wait) || start.elapsed() >= DIGEST_TIMEOUT {
+        if verdicts.values().all(|verdict| *verdict != Verdict::Wait) || start.elapsed() >= timeout {
             return Ok(verdicts);
         }
     }
+}
+
+fn reported_bytes(node: &NodeRequestHandler, shard: ShardId) -> Option<u64> {
+    let statuses = node.controller.reports.last(node.controller.metadata.leader_term()?);
+    leaders(&statuses).get(&shard).map(|report| report.status.bytes)
 }
 
 /// A replica that does not respond is treated like one that has lost its digest, so that no verdict waits for it.

@@ -262,7 +262,7 @@ pub const TABLE: &[Setting] = &[
         unit: Unit::Bytes,
         allowed: Allowed::Between(MIB, 64 * GIB),
         doc: "total Raft log that a node retains for lagging replicas; replicas further behind receive \
-             snapshots",
+             snapshots; unless set, a node retains more for large shards",
         field: Some(|all| &mut all.log_keep_bytes),
     },
     Setting {

@@ -20,7 +20,7 @@
 //! | bulk changes of data | [`bulk`] plans them, and [`data_job`] lets the cluster run and undo them |
 //! | rolling restarts | [`can_stop`] |
 //! | memory budgets of a node | [`memory`] |
-//! | limits of large shards | [`shard_size`] |
+//! | limits of large shards | [`shard_size`], [`log_retention`] |
 //! | status reports and diagnostics | [`state`], [`why`], [`latency`], [`capacity`] |
 //! | latency and overload of requests | [`stages`], [`trace_parent`], [`admission`], [`shared_write`] |
 //! | records of past operation | [`load_history`], [`timeline`], [`setting_history`], [`backup_runs`] |
@@ -82,6 +82,7 @@ pub mod ring;
 pub mod assign;
 pub mod voters;
 pub mod shard_size;
+pub mod log_retention;
 pub mod placement;
 pub mod fitness;
 pub mod leadership;

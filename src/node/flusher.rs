@@ -39,6 +39,7 @@ use prometheus_client::metrics::counter::Counter;
 use tokio::time::Instant;
 
 use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::log_retention::LogAllowance;
 use nodenomad_net::error_chain;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::{Point, fault};
@@ -46,6 +47,7 @@ use nodenomad_net::fault::{Point, fault};
 use super::disk_space::DiskSpace;
 use super::histogram::Histogram;
 use super::meta::view::ClusterView;
+use super::node_heartbeat::NodeHeartbeats;
 use super::process::UsageSample;
 use super::replica::Replica;
 use super::shards::Shards;
@@ -148,6 +150,7 @@ pub struct Flusher {
     pub node: NodeId,
     pub shards: Shards,
     pub view: ClusterView,
+    pub heartbeats: NodeHeartbeats,
     pub metrics: Arc<FlushMetrics>,
     pub disk_space: Arc<DiskSpace>,
     pub memory: Arc<MemoryBudget>,
@@ -302,11 +305,22 @@ impl Flusher {
     }
 
     async fn purge_logs(&self) {
-        let keep_bytes = match fault(Point::EarlyForget) {
-            true => 0,
-            false => self.view.current().settings.log_keep_bytes,
+        let cluster = self.view.current();
+        let explicit = match fault(Point::EarlyForget) {
+            true => Some(0),
+            false => cluster.map.explicit_setting("log_keep_bytes"),
         };
-        purge_logs(&self.shards.all(), keep_bytes, self.disk_space.has_spare_space()).await;
+        let has_space = self.disk_space.has_spare_space();
+        let spare_bytes = self.disk_space.log_free_bytes().saturating_sub(self.disk_space.reserve_bytes());
+        let mut allowance = (explicit.is_none() && has_space)
+            .then(|| LogAllowance::new(self.memory_limit_bytes, spare_bytes));
+        let retained_after = |replica: &Replica| {
+            let allowance = allowance.as_mut()?;
+            let log = replica.needed_log(|node| self.heartbeats.is_alive(node))?;
+            allowance.admit(&log, replica.store.stats().live_bytes).then_some(log.after_index)
+        };
+        let keep_bytes = explicit.unwrap_or(cluster.settings.log_keep_bytes);
+        purge_logs(&self.shards.all(), keep_bytes, has_space, retained_after).await;
     }
 
     /// Parks sleeping replicas to release their memory. Returns false if the pass ended before all were
@@ -357,12 +371,17 @@ impl Flusher {
 /// remainder is retained for lagging replicas. A sleeping group has no lagging replica, so all its flushed
 /// entries are purged. The log of a shard that was never flushed cannot be purged, and does not count towards
 /// the limit. `has_space` means that the disk can retain additional entries for replicas that are receiving a
-/// snapshot.
-async fn purge_logs(replicas: &[Arc<Replica>], keep_bytes: u64, has_space: bool) {
+/// snapshot. `retained_after` returns the index after which a log is retained beyond the limit, if any.
+async fn purge_logs(
+    replicas: &[Arc<Replica>],
+    keep_bytes: u64,
+    has_space: bool,
+    mut retained_after: impl FnMut(&Replica) -> Option<u64>,
+) {
     let flushed = replicas.iter().filter(|replica| replica.store.durable_state().applied.is_some());
     let mut logs: Vec<_> = flushed.map(|replica| (replica.log_bytes(), replica)).collect();
     for (_, replica) in logs.extract_if(.., |(_, replica)| replica.group.is_asleep()) {
-        replica.purge_log_with(has_space).await;
+        replica.purge_log_up_to(u64::MAX, has_space).await;
     }
     logs.sort_by_key(|(bytes, _)| std::cmp::Reverse(*bytes));
     let mut held_bytes: u64 = logs.iter().map(|(bytes, _)| bytes).sum();
@@ -370,7 +389,7 @@ async fn purge_logs(replicas: &[Arc<Replica>], keep_bytes: u64, has_space: bool)
         if held_bytes <= keep_bytes {
             return;
         }
-        replica.purge_log_with(has_space).await;
+        replica.purge_log_up_to(retained_after(replica).unwrap_or(u64::MAX), has_space).await;
         held_bytes -= bytes; // an upper bound; the remainder is checked after the next flush
     }
 }

@@ -549,6 +549,7 @@ fn start_maintenance(
         node: deps.member.node,
         shards: requests.shards.clone(),
         view: requests.view.clone(),
+        heartbeats: requests.heartbeats.clone(),
         metrics: counts.clone(),
         disk_space: requests.disk_space.clone(),
         memory: requests.memory.clone(),

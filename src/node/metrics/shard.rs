@@ -69,7 +69,7 @@ pub(super) const METRICS: &[Metric] = &[
         Gauge,
         ("nodenomad_shard_log_bytes", "shard"),
         "Bytes of log entries retained for this replica",
-        "far above the setting `log_keep_bytes`: flushes cannot keep up",
+        "far above the setting `log_keep_bytes`: flushes cannot keep up, or a replica is behind",
         |scrape, out| out.per_shard(scrape, |replica, _| replica.log_bytes()),
     ),
     labeled(

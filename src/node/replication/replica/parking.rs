@@ -14,6 +14,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::raft::retention::MatchIndexes;
+use nodenomad_model::id::NodeId;
+use nodenomad_model::log_retention::{NeededLog, needed_after};
 use nodenomad_store::StoreError;
 
 use super::Replica;
@@ -23,16 +25,16 @@ impl Replica {
     /// that was parked needs that entry to probe its followers' logs. Lagging replicas get a snapshot
     /// instead. For replicas that are receiving a snapshot, the entries after it are retained.
     pub async fn purge_log(&self) {
-        self.purge_log_with(true).await;
+        self.purge_log_up_to(u64::MAX, true).await;
     }
 
-    /// Like [`Replica::purge_log`]. `has_space` says whether the disk has space to retain entries for other
-    /// replicas.
-    pub async fn purge_log_with(&self, has_space: bool) {
+    /// Like [`Replica::purge_log`], but keeps the entries after `limit_index`. `has_space` says whether the disk has
+    /// space to retain entries for other replicas.
+    pub async fn purge_log_up_to(&self, limit_index: u64, has_space: bool) {
         let Some(wanted_index) = self.purgeable_index() else { return };
         let retention = &self.transfers.retention;
         let matched = if retention.is_idle() { MatchIndexes::new() } else { self.group.status().matched };
-        let index = retention.advance_purge_index(wanted_index, &matched, has_space);
+        let index = retention.advance_purge_index(wanted_index.min(limit_index), &matched, has_space);
         if self.log.state().purged.is_none_or(|purged| purged.index < index) {
             self.group.notify_flushed(Some(index)).await;
         }
@@ -47,6 +49,19 @@ impl Replica {
         if !status.leadership.here || status.membership.members.iter().all(|one| has_entries(one.replica)) {
             self.purge_log().await;
         }
+    }
+
+    /// The entries that other replicas may still need. A follower knows no match indexes, so it considers only the
+    /// replicas on silent nodes, whose leader it may become.
+    pub fn needed_log(&self, is_alive: impl Fn(NodeId) -> bool) -> Option<NeededLog> {
+        let status = self.group.status();
+        let log = self.log.state();
+        let others = status.membership.members.iter().filter(|one| one.replica != self.id.0);
+        let served = others.filter(|one| status.leadership.here || !is_alive(NodeId(one.node)));
+        let matched = served.map(|one| status.matched.get(&one.replica).copied());
+        let after_index = needed_after(log.purged.map_or(0, |purged| purged.index), matched)?;
+        let entries = log.last?.index.saturating_sub(after_index);
+        Some(NeededLog { after_index, entries, bytes: self.log.bytes_after(after_index) })
     }
 
     /// Whether the log consists of its last entry, which can be purged only once another entry follows.

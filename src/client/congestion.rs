@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use nodenomad_model::admission::{CallerId, SendWindow};
-use nodenomad_model::id::NodeId;
+use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_net::fair_semaphore::{FairSemaphore, Permit};
 use nodenomad_net::rpc::ServeLimits;
 use nodenomad_net::transport::Class;
@@ -34,7 +34,7 @@ use nodenomad_net::wire::{Consistency, ReadOptions, request};
 const WINDOWS_MAX: usize = 4096;
 /// A window without a response for this long is dropped, because the load has probably changed.
 const WINDOW_IDLE: Duration = Duration::from_secs(10);
-/// How long writes share no requests after a node has skipped most writes of one.
+/// How long sharing is restricted after a node has skipped operations of a shared request.
 const SHARING_PAUSE: Duration = Duration::from_secs(1);
 
 /// The queue of a node in which a request waits.
@@ -62,6 +62,8 @@ pub(super) struct CongestionControl {
     has_windows: AtomicBool,
     windows: Mutex<BTreeMap<Flow, Window>>,
     sharing_resumes_at: Mutex<Option<Instant>>,
+    /// Until when the gets of each shard share no requests with those of other shards.
+    separate_until: Mutex<BTreeMap<ShardId, Instant>>,
 }
 
 struct Window {
@@ -100,6 +102,20 @@ impl CongestionControl {
 
     pub(super) fn pause_shared_writes(&self) {
         *self.sharing_resumes_at.lock() = Some(Instant::now() + SHARING_PAUSE);
+    }
+
+    /// Whether the gets of `shard` can share requests with those of other shards. A window belongs to one shard, so it
+    /// would hold back the wrong gets.
+    pub(super) fn allows_gets_across(&self, shard: ShardId) -> bool {
+        !self.has_windows.load(Ordering::Relaxed)
+            && self.separate_until.lock().get(&shard).is_none_or(|until| *until <= Instant::now())
+    }
+
+    pub(super) fn separate_gets(&self, shards: impl Iterator<Item = ShardId>) {
+        let now = Instant::now();
+        let mut separate_until = self.separate_until.lock();
+        separate_until.retain(|_, until| *until > now);
+        separate_until.extend(shards.map(|shard| (shard, now + SHARING_PAUSE)));
     }
 
     /// The semaphore from which a request needs a permit, if its flow has a window.

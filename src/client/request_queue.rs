@@ -1,8 +1,8 @@
 //! The queues in which the concurrent operations of one client wait to share a request.
 //!
 //! A request costs much more than a get or a small write. The first operations are sent at once. Those that
-//! arrive while they are in progress join their shard's queue, which background senders empty. No operation waits for a
-//! timer, so the requests grow only with the load.
+//! arrive while they are in progress join the queue of their shard or node, which background senders empty.
+//! No operation waits for a timer, so the requests grow only with the load.
 //!
 //! This module sends nothing; see [`super::shared_get`], [`super::shared_write`] and [`super::memory_tier`].
 
@@ -29,11 +29,13 @@ const QUEUED_MAX: usize = 8192;
 /// A kind of operation that can share a request.
 pub(super) trait Shareable {
     type Result;
+    /// What the operations of one queue have in common.
+    type Target: Copy + Ord;
     /// An operation is queued if this many are in progress.
     const DIRECT_MAX: usize;
     /// Whether all operations of the client count for that limit, or only the direct ones of the same queue.
     const COUNTS_ALL: bool = true;
-    /// Maximum number of senders of one shard.
+    /// Maximum number of senders of one queue.
     const SENDERS_MAX: usize;
     /// Maximum number of operations that a sender takes at a time.
     const BATCH_MAX: usize;
@@ -45,6 +47,7 @@ pub(super) type WriteResult = Result<Option<(NodeId, MemoryResult)>, Error>;
 /// A write to the memory tier. Each sender has one request in progress.
 impl Shareable for Operation {
     type Result = WriteResult;
+    type Target = ShardId;
     const DIRECT_MAX: usize = 1;
     const COUNTS_ALL: bool = false;
     /// With more than one, the client and the node work at the same time.
@@ -55,11 +58,21 @@ impl Shareable for Operation {
 /// A linearizable get of the newest value. Its sender does not wait for responses.
 pub(super) struct QueuedGet {
     pub(super) key: Key,
+    pub(super) shard: ShardId,
     pub(super) deadline: Instant,
+}
+
+/// The queue of a get.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum GetTarget {
+    /// The shards that this node leads.
+    Node(NodeId),
+    Shard(ShardId),
 }
 
 impl Shareable for QueuedGet {
     type Result = Result<Option<Row>, Error>;
+    type Target = GetTarget;
     /// With fewer concurrent gets, the requests would be too small to pay for the sender's task.
     const DIRECT_MAX: usize = 8;
     const SENDERS_MAX: usize = 1;
@@ -84,6 +97,7 @@ pub(super) enum SharedAttempt {
 
 impl Shareable for QueuedWrite {
     type Result = SharedAttempt;
+    type Target = ShardId;
     const DIRECT_MAX: usize = QueuedGet::DIRECT_MAX;
     const SENDERS_MAX: usize = 1;
     const BATCH_MAX: usize = SHARED_WRITES_MAX;
@@ -102,7 +116,7 @@ pub(super) type Responder<T> = oneshot::Sender<<T as Shareable>::Result>;
 
 /// The queues of a client and its clones, which have the same timeout and the same permissions.
 pub(super) struct RequestQueues<T: Shareable> {
-    queues: Mutex<BTreeMap<ShardId, Queue<T>>>,
+    queues: Mutex<BTreeMap<T::Target, Queue<T>>>,
     next_ticket: AtomicU64,
     /// Each direct or queued operation holds a clone until it has ended.
     in_progress: Arc<()>,
@@ -126,7 +140,7 @@ pub(super) enum Entry<T: Shareable> {
 /// Counts an operation that its caller sends.
 pub(super) struct DirectGuard<T: Shareable> {
     queues: Arc<RequestQueues<T>>,
-    shard: ShardId,
+    target: T::Target,
     _in_progress: Arc<()>,
 }
 
@@ -140,7 +154,7 @@ pub(super) struct Queued<T: Shareable> {
 /// The duty to empty a queue.
 pub(super) struct Sender<T: Shareable> {
     queues: Arc<RequestQueues<T>>,
-    shard: ShardId,
+    target: T::Target,
     is_counted: bool,
 }
 
@@ -156,13 +170,13 @@ impl<T: Shareable> Default for RequestQueues<T> {
 
 impl<T: Shareable> RequestQueues<T> {
     /// `operation` is called only if the operation joins the queue.
-    pub(super) fn enter(self: &Arc<Self>, shard: ShardId, operation: impl FnOnce() -> T) -> Entry<T> {
-        self.update(shard, |queue| {
+    pub(super) fn enter(self: &Arc<Self>, target: T::Target, operation: impl FnOnce() -> T) -> Entry<T> {
+        self.update(target, |queue| {
             let others = if T::COUNTS_ALL { Arc::strong_count(&self.in_progress) - 1 } else { queue.direct };
             let in_progress = Arc::clone(&self.in_progress);
             if others < T::DIRECT_MAX && queue.senders == 0 {
                 queue.direct += 1;
-                let guard = DirectGuard { queues: Arc::clone(self), shard, _in_progress: in_progress };
+                let guard = DirectGuard { queues: Arc::clone(self), target, _in_progress: in_progress };
                 return Entry::Direct(Some(guard));
             }
             if queue.waiting.len() >= QUEUED_MAX {
@@ -173,30 +187,30 @@ impl<T: Shareable> RequestQueues<T> {
             queue.waiting.push_back((ticket, operation(), respond));
             let sender = (queue.senders < T::SENDERS_MAX).then(|| {
                 queue.senders += 1;
-                Sender { queues: Arc::clone(self), shard, is_counted: true }
+                Sender { queues: Arc::clone(self), target, is_counted: true }
             });
             Entry::Queued(Queued { ticket, _in_progress: in_progress, result }, sender)
         })
     }
 
     /// Gives up an operation. Returns true if it was still in the queue, and therefore never sent.
-    pub(super) fn withdraw(&self, shard: ShardId, queued: Queued<T>) -> bool {
-        self.update(shard, |queue| {
+    pub(super) fn withdraw(&self, target: T::Target, queued: Queued<T>) -> bool {
+        self.update(target, |queue| {
             let index = queue.waiting.binary_search_by_key(&queued.ticket, |(ticket, ..)| *ticket);
             index.is_ok_and(|index| queue.waiting.remove(index).is_some())
         })
     }
 
-    fn update<R>(&self, shard: ShardId, change: impl FnOnce(&mut Queue<T>) -> R) -> R {
+    fn update<R>(&self, target: T::Target, change: impl FnOnce(&mut Queue<T>) -> R) -> R {
         let mut queues = self.queues.lock();
         let queue =
-            queues.entry(shard).or_insert_with(|| Queue { direct: 0, senders: 0, waiting: VecDeque::new() });
+            queues.entry(target).or_insert_with(|| Queue { direct: 0, senders: 0, waiting: VecDeque::new() });
         let result = change(queue);
         if queue.senders == 0 {
             // A sender that was cancelled may have left operations behind. Their callers must stop waiting.
             queue.waiting.clear();
             if queue.direct == 0 {
-                queues.remove(&shard);
+                queues.remove(&target);
             }
         }
         result
@@ -207,7 +221,7 @@ impl<T: Shareable> Sender<T> {
     /// Takes the oldest operations. After `None`, the sender has ended, and a later operation starts another one.
     pub(super) fn next_batch(&mut self) -> Option<(Vec<T>, Vec<Responder<T>>)> {
         assert!(self.is_counted, "a sender ends only once");
-        self.queues.update(self.shard, |queue| {
+        self.queues.update(self.target, |queue| {
             let awaited = std::iter::from_fn(|| queue.waiting.pop_front()).filter(|it| !it.2.is_closed());
             let batch: (Vec<_>, Vec<_>) =
                 awaited.take(T::BATCH_MAX).map(|(_, operation, respond)| (operation, respond)).unzip();
@@ -223,14 +237,14 @@ impl<T: Shareable> Sender<T> {
 impl<T: Shareable> Drop for Sender<T> {
     fn drop(&mut self) {
         if self.is_counted {
-            self.queues.update(self.shard, |queue| queue.senders -= 1);
+            self.queues.update(self.target, |queue| queue.senders -= 1);
         }
     }
 }
 
 impl<T: Shareable> Drop for DirectGuard<T> {
     fn drop(&mut self) {
-        self.queues.update(self.shard, |queue| queue.direct -= 1);
+        self.queues.update(self.target, |queue| queue.direct -= 1);
     }
 }
 

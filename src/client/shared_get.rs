@@ -4,6 +4,10 @@
 //! lets the other ready tasks run, and then sends the queued keys in multi-key requests. It waits neither for a timer nor
 //! for a response. The leader authorizes every key, and confirms its leadership once per request.
 //!
+//! The shards that one node leads have one queue. A request with keys of several shards is attempted once, and the node
+//! skips a shard that would keep the others waiting. After a skip or a failure, the shard uses its own queue for a
+//! while, as it does under overload and while its leader is unknown. The requests of that queue wait and are retried.
+//!
 //! A get is sent again on its own if the leader skips its key, or if the request fails in a way that one key can cause.
 //! The leader skips a key that is locked, has moved, holds a collection, cannot be read or does not fit in the response.
 //! A gateway's callers share no requests, so each of their gets is authorized, admitted and audited separately.
@@ -22,6 +26,8 @@
 //!   `cluster::shared_gets::each_key_is_authorized_and_a_gateways_callers_share_nothing`.
 //! - A node that would wait for a locked key gets no shared request: guarded by
 //!   `client::tests::reads::gets_share_no_request_before_cluster_version_4`.
+//! - A node of an earlier release gets no keys of several shards: guarded by
+//!   `client::tests::reads::gets_cross_shards_from_cluster_version_5_but_not_after_a_failure`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,15 +36,16 @@ use tokio::time::Instant;
 
 use super::cluster::Cluster;
 use super::error::Error;
+use super::failover::Attempt;
 use super::map::Route;
-use super::request_queue::{DirectGuard, Entry, QueuedGet, Responder, Sender, abandoned};
+use super::request_queue::{DirectGuard, Entry, GetTarget, QueuedGet, Responder, Sender, abandoned};
 use super::retry::{Retry, RetryKind};
-use super::routing::{ReplicaChoice, ShardResponse};
-use nodenomad_model::id::ShardId;
+use super::routing::ReplicaChoice;
+use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::Key;
-use nodenomad_model::version::SHARED_GETS_SINCE;
+use nodenomad_model::version::{GETS_ACROSS_SHARDS_SINCE, SHARED_GETS_SINCE};
 use nodenomad_net::compile_once;
-use nodenomad_net::trailer::{RequestTrailer, request_trailer};
+use nodenomad_net::trailer::{KeyShards, ReplyTrailer, RequestTrailer, request_trailer};
 use nodenomad_net::wire::{Get, GetReply, Row, reply, request};
 
 /// After a shared request has timed out, a get with less time left gets that error instead of sending its own request.
@@ -54,49 +61,60 @@ pub(super) enum Sharing {
 impl Cluster {
     /// Reads the newest value of a key linearizably, if the get can share a request.
     pub(super) async fn share_get(&self, key: &Key, deadline: Instant) -> Sharing {
-        let Some(shard) = self.shard_for_sharing(key) else { return Sharing::Alone(None) };
+        let Some((shard, target)) = self.queue_for_get(key) else { return Sharing::Alone(None) };
         let queues = self.queues.gets.get_or_init(Arc::default);
-        let (get, sender) = match queues.enter(shard, || QueuedGet { key: key.clone(), deadline }) {
+        let (get, sender) = match queues.enter(target, || QueuedGet { key: key.clone(), shard, deadline }) {
             Entry::Queued(get, sender) => (get, sender),
             Entry::Direct(guard) => return Sharing::Alone(guard),
         };
         if let Some(sender) = sender {
             let trailer = RequestTrailer { body: Some(request_trailer::Body::SharedGet(true)) };
-            self.exec.spawn(Arc::new(self.with_trailer(trailer)).collect_gets(sender));
+            self.exec.spawn(Arc::new(self.with_trailer(trailer)).collect_gets(target, sender));
         }
         // This needs no timer, because a request ends at the deadline of its oldest get.
         get.result.await.map_or(Sharing::Alone(None), Sharing::Done)
     }
 
-    /// The shard whose queue a get of `key` can join. A traced get needs its own record in the slow-request log.
-    fn shard_for_sharing(&self, key: &Key) -> Option<ShardId> {
+    /// The shard of `key`, and the queue for its get. A traced get needs its own record in the slow-request log.
+    fn queue_for_get(&self, key: &Key) -> Option<(ShardId, GetTarget)> {
         if self.is_delegated() || self.context.sampled {
             return None;
         }
         let map = self.map();
-        map.route(key).map(|route| route.shard).filter(|_| map.cluster_version >= SHARED_GETS_SINCE.0)
+        let shard = map.route(key).filter(|_| map.cluster_version >= SHARED_GETS_SINCE.0)?.shard;
+        let is_ordinary = !key.is_system() && !key.is_hidden() && !self.is_in_memory(key);
+        let crosses_shards = is_ordinary
+            && map.cluster_version >= GETS_ACROSS_SHARDS_SINCE.0
+            && self.congestion.allows_gets_across(shard);
+        let leader = self.leader(shard).filter(|leader| crosses_shards && !self.is_suspect(*leader));
+        Some((shard, leader.map_or(GetTarget::Shard(shard), GetTarget::Node)))
     }
 
     #[compile_once]
-    async fn collect_gets(self: Arc<Self>, mut sender: Sender<QueuedGet>) {
+    async fn collect_gets(self: Arc<Self>, target: GetTarget, mut sender: Sender<QueuedGet>) {
         tokio::task::yield_now().await;
         while let Some((gets, callers)) = sender.next_batch() {
             // A get that is alone loses its responder, and then sends its own request.
             if gets.len() > 1 {
-                self.exec.spawn(Arc::clone(&self).send_gets(gets, callers));
+                self.exec.spawn(Arc::clone(&self).send_gets(target, gets, callers));
             }
         }
     }
 
     /// A caller that gets no result sends its own request.
-    async fn send_gets(self: Arc<Self>, gets: Vec<QueuedGet>, mut callers: Vec<Responder<QueuedGet>>) {
+    async fn send_gets(
+        self: Arc<Self>,
+        target: GetTarget,
+        gets: Vec<QueuedGet>,
+        mut callers: Vec<Responder<QueuedGet>>,
+    ) {
         let response = tokio::select! {
             biased;
-            response = self.request_gets(&gets) => response,
+            response = self.request_gets(target, &gets) => response,
             () = abandoned(&mut callers) => return,
         };
         match response {
-            Ok(ShardResponse { body: reply::Body::Get(GetReply { row, more }), trailer, .. }) => {
+            Ok((reply::Body::Get(GetReply { row, more }), trailer)) => {
                 let rows = std::iter::once(row).chain(more.into_iter().map(|found| found.row));
                 for (index, (caller, row)) in (0_u32..).zip(callers.into_iter().zip(rows)) {
                     if !trailer.skipped_keys.contains(&index) {
@@ -118,25 +136,60 @@ impl Cluster {
         }
     }
 
-    async fn request_gets(&self, gets: &[QueuedGet]) -> Result<ShardResponse, Error> {
-        let (oldest, others) = gets.split_first().expect("a batch is not empty");
+    async fn request_gets(
+        &self,
+        target: GetTarget,
+        gets: &[QueuedGet],
+    ) -> Result<(reply::Body, ReplyTrailer), Error> {
+        let oldest = gets.first().expect("a batch is not empty");
         let mut retry =
             Retry::new(RetryKind::Read, oldest.deadline.saturating_duration_since(Instant::now()));
-        let make_request = |route: &Route| {
-            let more = others.iter().map(|get| get.key.to_bytes()).collect();
-            request::Body::Get(Get {
-                shard: route.shard.0,
-                key: oldest.key.to_bytes(),
-                more,
-                ..Get::default()
-            })
-        };
-        self.call_shard(
-            &mut retry,
-            ReplicaChoice::Leader,
-            |map| map.route(&oldest.key).cloned(),
-            make_request,
-        )
-        .await
+        if let GetTarget::Node(node) = target
+            && gets.iter().any(|get| get.shard != oldest.shard)
+        {
+            return self.request_across_shards(node, gets, &mut retry).await;
+        }
+        let make_request = |route: &Route| get_request(route.shard, gets);
+        let response = self
+            .call_shard(
+                &mut retry,
+                ReplicaChoice::Leader,
+                |map| map.route(&oldest.key).cloned(),
+                make_request,
+            )
+            .await?;
+        Ok((response.body, response.trailer))
     }
+
+    /// Makes only one attempt, because the shards may have different leaders afterwards.
+    async fn request_across_shards(
+        &self,
+        node: NodeId,
+        gets: &[QueuedGet],
+        retry: &mut Retry,
+    ) -> Result<(reply::Body, ReplyTrailer), Error> {
+        let shards = gets.iter().map(|get| get.shard.0).collect();
+        let body = Some(request_trailer::Body::KeyShards(KeyShards { shards }));
+        let client = self.with_trailer(RequestTrailer { body });
+        let attempt = Attempt { node, shard: gets[0].shard, within: retry.attempt()? };
+        let response = client.exchange_or_fail_over(attempt, get_request(attempt.shard, gets), retry).await;
+        match response {
+            Ok((body, trailer)) => {
+                let skipped = trailer.skipped_keys.iter().filter_map(|index| gets.get(*index as usize));
+                self.congestion.separate_gets(skipped.map(|get| get.shard));
+                Ok((body, trailer))
+            }
+            Err(error) => {
+                self.congestion.separate_gets(gets.iter().map(|get| get.shard));
+                retry.on_error(error)?;
+                Err(retry.give_up())
+            }
+        }
+    }
+}
+
+fn get_request(shard: ShardId, gets: &[QueuedGet]) -> request::Body {
+    let (oldest, others) = gets.split_first().expect("a batch is not empty");
+    let more = others.iter().map(|get| get.key.to_bytes()).collect();
+    request::Body::Get(Get { shard: shard.0, key: oldest.key.to_bytes(), more, ..Get::default() })
 }

@@ -4,6 +4,9 @@
 //! [`is_shareable`]. A background task lets the other ready tasks run, and then sends the queued writes in the trailer
 //! of an empty write request. It waits neither for a timer nor for a response.
 //!
+//! Unlike gets, the writes of different shards share no request. A node cannot skip a write that it has proposed, so the
+//! response would wait for the slowest shard.
+//!
 //! Only the first attempt of a write is shared. It already has its identity, and its caller keeps the retry state:
 //!
 //! | result of the shared attempt | what the caller does |

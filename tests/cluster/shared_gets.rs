@@ -9,6 +9,8 @@ use futures_util::future::{join, join_all};
 use nodenomad_client::{Client, Error};
 use nodenomad_gateway::{Host, ReadPurpose};
 use nodenomad_model::id::ShardId;
+use nodenomad_node::raft::silence::SilenceCause;
+use nodenomad_simulation::resharder::Resharder;
 use nodenomad_simulation::wire_client::{WireClient, prepare};
 use nodenomad_simulation::{World, for_seeds};
 use tokio::time::{Instant, sleep};
@@ -181,5 +183,123 @@ fn each_key_is_authorized_and_a_gateways_callers_share_nothing() {
         let caller = host.anonymous(address, address, Some("ann")).await;
         let delegated = count(caller.client(ReadPurpose::ForCaller)).await;
         assert!(delegated >= 30, "30 gets took {delegated} requests");
+    });
+}
+
+/// Stores each key as its own value. The client then knows the leaders.
+async fn put_names(client: &Client, keys: &[&str]) {
+    for key in keys {
+        client.put(key.as_bytes(), (*key).to_owned()).await.unwrap();
+    }
+}
+
+#[test]
+fn gets_of_many_shards_share_requests() {
+    for_seeds("gets_of_many_shards_share_requests", [1], |world| async move {
+        let names: Vec<String> = (10..34).map(|n| format!("k{n}")).collect();
+        let keys: Vec<&str> = names.iter().map(String::as_str).collect();
+        let split_at = keys[1..].iter().map(|key| key.as_bytes().to_vec()).collect();
+        world.bootstrap_split_at(split_at).await;
+        let client = world.client("reader").await;
+        put_names(&client, &keys).await;
+        // The last shard also has the hidden keys, which background workers read.
+        let reads = || -> Vec<u64> {
+            (1..24).map(|n| world.replica(0, ShardId(n)).unwrap().counts.read_seconds.count()).collect()
+        };
+        let expected: Vec<u64> = reads().iter().map(|count| count + 3).collect();
+        let before = requests(&world);
+        let counted_before = counted_gets(&world);
+        let repeated = keys.repeat(3);
+        for (key, timed) in repeated.iter().zip(get_all(&client, &repeated).await) {
+            assert!(has_value(&timed, key), "{key}: {timed:?}");
+        }
+        let sent = requests(&world) - before;
+        assert!((9..14).contains(&sent), "8 direct gets and 1 shared request, not {sent}");
+        let counted = counted_gets(&world) - counted_before;
+        assert!((72..76).contains(&counted), "72 gets count as {counted}");
+        assert_eq!(reads(), expected);
+
+        let ann = restricted_client(&world, "ann", &[("read", "k1"), ("read", "k3")]).await;
+        for (key, timed) in keys.iter().zip(get_all(&ann, &keys).await) {
+            let is_forbidden = matches!(timed.0, Err(Error::Forbidden(_)));
+            let is_right = if key.starts_with("k2") { is_forbidden } else { has_value(&timed, key) };
+            assert!(is_right, "{key}: {timed:?}");
+        }
+    });
+}
+
+#[test]
+fn a_shard_without_a_quorum_or_a_slot_leaves_the_requests_of_its_node() {
+    for_seeds("a_shard_without_a_quorum_or_a_slot", [1], |world| async move {
+        let client = start(&world).await.with_timeout(Duration::from_millis(500));
+        world.net.set_latency(Duration::from_millis(1), Duration::from_millis(1));
+        put_names(&client, &["x", "a", "i"]).await;
+        // The first shared key belongs to the shard that will stall.
+        let keys = ["a", "i", "x"].repeat(10);
+        let check = async |limit_ms: u128| {
+            let found = get_all(&client, &keys).await;
+            for (key, timed) in keys.iter().zip(&found).filter(|(key, _)| **key != "x") {
+                assert!(has_value(timed, key) && timed.1.as_millis() < limit_ms, "{key}: {timed:?}");
+            }
+            found.iter().filter(|timed| timed.0.is_err()).count()
+        };
+
+        let replica = world.replica(0, ShardId(3)).unwrap();
+        let slots =
+            replica.read_gate.admit_without_waiting(usize::MAX, Instant::now() + Duration::from_secs(60));
+        let before = requests(&world);
+        check(40).await;
+        let sent = requests(&world) - before;
+        assert!(sent >= 17, "8 direct gets, 1 shared request and 8 skipped gets, not {sent}");
+        drop(slots);
+        sleep(Duration::from_secs(11)).await;
+        put_names(&client, &["x", "a", "i"]).await;
+
+        for n in [1, 2] {
+            world.replica(n, ShardId(3)).unwrap().group.set_silent(SilenceCause::DiskHangs, true);
+        }
+        assert_eq!(check(90).await, 10);
+        assert_eq!(check(40).await, 10);
+    });
+}
+
+#[test]
+fn gets_and_increments_are_exact_while_shards_split_merge_and_change_leaders() {
+    for_seeds("gets_and_increments_are_exact", [1], |world| async move {
+        let client = start(&world).await.with_timeout(Duration::from_secs(30));
+        // The reader learns no route from the writes.
+        let reader = world.client("reader").await.with_timeout(Duration::from_secs(30));
+        let resharder = Resharder::new(&world).await;
+        let names: Vec<String> = ('a'..='z').map(String::from).collect();
+        let keys: Vec<&str> = names.iter().map(String::as_str).collect();
+        let is_done = Cell::new(false);
+        let work = async {
+            let mut round = 0_i64;
+            while !is_done.get() {
+                round += 1;
+                let sums =
+                    join_all(keys.iter().zip(1..).map(|(key, by)| client.incr(key.as_bytes(), by))).await;
+                assert!(sums.iter().all(Result::is_ok), "{sums:?}");
+                for (timed, by) in get_all(&reader, &keys).await.iter().zip(1_i64..) {
+                    assert!(
+                        has_value(timed, &(round * by).to_string()),
+                        "round {round}, key {by}: {timed:?}"
+                    );
+                }
+                sleep(Duration::from_millis(100)).await;
+            }
+        };
+        let disturb = async {
+            world.transfer_leader(ShardId(2), 1).await;
+            let (parent, _) = resharder.split().await;
+            resharder.wait_until_settled(parent).await;
+            let (_, gone) = resharder.merge().await.unwrap();
+            resharder.wait_until_settled(gone).await;
+            sleep(Duration::from_secs(2)).await;
+            world.machine(0).crash();
+            sleep(Duration::from_secs(2)).await;
+            is_done.set(true);
+        };
+        join(work, disturb).await;
     });
 }

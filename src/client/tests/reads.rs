@@ -12,7 +12,7 @@ use crate::{Cause, Client, Consistency, Error, Options, RangeQuery, ReadOptions}
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::SHARED_GETS_SINCE;
+use nodenomad_model::version::{GETS_ACROSS_SHARDS_SINCE, SHARED_GETS_SINCE};
 use nodenomad_net::transport::Address;
 use nodenomad_net::wire::{self as net, FailureCode, reply, request};
 
@@ -291,6 +291,30 @@ async fn shared_gets_wait_for_no_timer_and_no_response() {
         durations.push(begin.elapsed());
     }
     assert!(durations[1] <= durations[0], "{durations:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn gets_cross_shards_from_cluster_version_5_but_not_after_a_failure() {
+    // Besides eight direct gets, there is one request per shard, or one that fails and four single gets.
+    for (version, counts) in [(SHARED_GETS_SINCE, [10, 10, 10]), (GETS_ACROSS_SHARDS_SINCE, [13, 10, 13])] {
+        let fake = FakeCluster::new(&["d", "g", "j"]);
+        fake.set_cluster_version(version.0);
+        let client = populated_client(&fake).await;
+        fake.rule(|_, body| {
+            let crosses = matches!(body, request::Body::Get(get) if get.more.iter().any(|it| *it != get.key));
+            crosses.then(|| Fault::Fail(failure(FailureCode::FailureBusy)))
+        });
+        // One member leads the shards of both keys.
+        let keys = ["a", "j"].repeat(6);
+        for requests in counts {
+            let gets = futures_util::future::join_all(keys.iter().map(|it| client.get(it.as_bytes()))).await;
+            for (name, found) in keys.iter().zip(gets) {
+                assert_eq!(found.unwrap().unwrap().value, name.to_uppercase());
+            }
+            assert_eq!(fake.take_requests().len(), requests, "{version:?}");
+            tokio::time::sleep(Duration::from_millis(600)).await;
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]

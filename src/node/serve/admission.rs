@@ -5,6 +5,7 @@
 //! | write | the shard's gate for writes |
 //! | writes that share a request | the same gate, with one slot each; see [`super::shared_writes`] |
 //! | read or scan that needs the leader; checksum; versions; memory tier | the shard's gate for reads |
+//! | gets of several shards that share a request | each shard's gate for reads; see [`super::shared_gets`] |
 //! | commit | the node's gate for commits |
 //! | scan with a program | the node's gate for scans, so that long pages do not delay point reads |
 //! | session or stale read | none, so that it cannot wait behind reads that need a quorum |
@@ -80,8 +81,8 @@ impl NodeRequestHandler {
     pub(super) fn gate(&self, request: &ClientRequest) -> Option<AdmissionGate> {
         match request.kind {
             RequestKind::Plain | RequestKind::SharedGet => self.envelope_gate(&request.body),
-            // The handler takes one slot for each write.
-            RequestKind::SharedWrites { .. } => None,
+            // The handler takes one slot for each write, or for each shard.
+            RequestKind::SharedWrites { .. } | RequestKind::GetAcrossShards(_) => None,
             RequestKind::WithWorkers
             | RequestKind::StopEvidence
             | RequestKind::DebugForUser(_)

@@ -44,6 +44,8 @@ pub(super) enum RequestKind {
     Plain,
     /// A get whose keys have separate callers.
     SharedGet,
+    /// A shared get with the shard of each key, in place of the shard of its envelope.
+    GetAcrossShards(Vec<u64>),
     /// At least one write, in place of the write of a write request.
     SharedWrites { shard: u64, writes: Vec<Write> },
     /// A status or monitor request that also asks for the workers.
@@ -91,7 +93,9 @@ impl ClientRequest {
 
     /// How many gets or writes share the request, or 1 for any other request.
     pub fn callers(&self) -> usize {
-        if let (RequestKind::SharedGet, Body::Get(get)) = (&self.kind, &self.body) {
+        if let (RequestKind::SharedGet | RequestKind::GetAcrossShards(_), Body::Get(get)) =
+            (&self.kind, &self.body)
+        {
             return (1 + get.more.len()).min(PARALLEL_READS_MAX);
         }
         self.shared_writes().len().clamp(1, SHARED_WRITES_MAX)
@@ -107,6 +111,9 @@ impl RequestKind {
         match trailer {
             Trailer::SharedGet(is_shared) => {
                 (is_shared && matches!(body, Body::Get(_))).then_some(Self::SharedGet)
+            }
+            Trailer::KeyShards(keys) => {
+                matches!(body, Body::Get(_)).then_some(Self::GetAcrossShards(keys.shards))
             }
             Trailer::SharedWrites(shared) => {
                 let Body::Write(WriteRequest { shard, write: None }) = *body else { return None };
@@ -169,6 +176,7 @@ mod tests {
         for (trailer, expected) in [
             (Trailer::SharedGet(true), "get"),
             (Trailer::SharedGet(false), ""),
+            (Trailer::KeyShards(Default::default()), "get"),
             (Trailer::SharedWrites(SharedWrites { writes: vec![Write::default()] }), "empty write"),
             (Trailer::SharedWrites(Default::default()), ""),
             (Trailer::Workers(Default::default()), "node status, cluster status, monitor"),

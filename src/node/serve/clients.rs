@@ -104,7 +104,9 @@ impl NodeRequestHandler {
             return self.reply(Err(failure(FailureCode::FailureBusy, reason)));
         }
         let (operation, start) = (operation(&request.body), Instant::now());
-        self.wait_for_split_child(shard, timeout).await;
+        if !matches!(request.kind, RequestKind::GetAcrossShards(_)) {
+            self.wait_for_split_child(shard, timeout).await;
+        }
         let deadline = start + timeout;
         if let Err(refusal) = self.wait_for_read_time(&request.body, deadline).await {
             return self.reply(Err(refusal));
@@ -258,6 +260,7 @@ impl NodeRequestHandler {
         let ClientCall { from, id, deadline, peek } = call;
         let ClientRequest { body, kind } = request;
         let mut is_shared = false;
+        let mut shards = None;
         let mut reader = None;
         let mut job = None;
         let mut restored = Vec::new();
@@ -265,6 +268,7 @@ impl NodeRequestHandler {
         match kind {
             RequestKind::Plain => {}
             RequestKind::SharedGet => is_shared = true,
+            RequestKind::GetAcrossShards(of_keys) => shards = Some(of_keys),
             RequestKind::WithWorkers => pending.with_workers = true,
             RequestKind::DebugForUser(user) => reader = Some(user),
             RequestKind::AdminForJob(claim) => job = Some(claim),
@@ -303,7 +307,9 @@ impl NodeRequestHandler {
         // trailer, and has no other source while there is no quorum.
         let needs_quorum = pending.with_workers;
         match body {
-            request::Body::Get(get) if is_shared => boxed(move || self.serve_shared_get(get, pending)),
+            request::Body::Get(get) if is_shared || shards.is_some() => {
+                boxed(move || self.serve_shared_get(call, get, shards, pending))
+            }
             request::Body::Get(get) => boxed(move || self.get(get, peek)),
             request::Body::Write(write) => boxed(move || self.write(write, deadline)),
             request::Body::Range(range) => boxed(move || self.range(range)),

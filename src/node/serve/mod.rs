@@ -30,6 +30,7 @@ mod classes;
 pub mod function_rows;
 mod reads;
 mod writes;
+mod shared_gets;
 mod shared_writes;
 mod client_request;
 mod admission;

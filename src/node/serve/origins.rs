@@ -31,15 +31,11 @@ impl NodeRequestHandler {
             && self.samples_origin()
             && let Ok(request) = Request::decode(encoded.clone())
         {
-            let shared_writes = match &trailer.body {
-                Some(request_trailer::Body::SharedWrites(shared)) => shared.writes.len(),
-                _ => 0,
-            };
             self.record_origin(
                 from,
                 &RequestOrigin::decode(encoded.clone()).unwrap_or_default().region,
                 &request,
-                shared_writes,
+                trailer,
             );
         }
     }
@@ -47,7 +43,7 @@ impl NodeRequestHandler {
     /// Counts a request of one of this node's own gateways.
     pub(super) fn sample_own_origin(&self, request: &Request) {
         if self.samples_origin() && request.encoded_len() <= SAMPLED_MAX_BYTES {
-            self.record_origin(&Peer::Node(self.reports.node()), "", request, 0);
+            self.record_origin(&Peer::Node(self.reports.node()), "", request, &RequestTrailer::default());
         }
     }
 
@@ -55,7 +51,7 @@ impl NodeRequestHandler {
         self.counts.origins.is_sampled() && !self.view.current().map.region(self.reports.node()).is_empty()
     }
 
-    fn record_origin(&self, from: &Peer, named: &str, request: &Request, shared_writes: usize) {
+    fn record_origin(&self, from: &Peer, named: &str, request: &Request, trailer: &RequestTrailer) {
         let Some(body) = request.body.as_ref().filter(|body| self.check_request(from, body).is_ok()) else {
             return;
         };
@@ -64,6 +60,18 @@ impl NodeRequestHandler {
             Peer::Node(node) => map.region(*node),
             _ if map.members().any(|node| map.region(node.id) == named) => named,
             _ => "",
+        };
+        if let (Body::Get(get), Some(request_trailer::Body::KeyShards(keys))) = (body, &trailer.body) {
+            let shards =
+                keys.shards.iter().copied().map(ShardId).take(PARALLEL_READS_MAX.min(1 + get.more.len()));
+            for shard in shards.filter(|shard| self.is_led_here(*shard)) {
+                self.counts.origins.record(shard, region);
+            }
+            return;
+        }
+        let shared_writes = match &trailer.body {
+            Some(request_trailer::Body::SharedWrites(shared)) => shared.writes.len(),
+            _ => 0,
         };
         // A get of several plain values stands for the gets that share it.
         let requests = match body {
@@ -90,11 +98,10 @@ impl NodeRequestHandler {
             }
             _ => return BTreeSet::new(),
         });
-        self.shards
-            .get(shard)
-            .filter(|replica| replica.group.leadership().here)
-            .map(|_| shard)
-            .into_iter()
-            .collect()
+        self.is_led_here(shard).then_some(shard).into_iter().collect()
+    }
+
+    fn is_led_here(&self, shard: ShardId) -> bool {
+        self.shards.get(shard).is_some_and(|replica| replica.group.leadership().here)
     }
 }

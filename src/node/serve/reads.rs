@@ -91,39 +91,6 @@ impl NodeRequestHandler {
         Ok(reply::Body::Get(wire::GetReply { row, more }))
     }
 
-    /// Reads the leading keys of a get that several callers share, until a page is full. Also returns the positions of
-    /// the keys that it has skipped, because they are locked or would cause an error.
-    pub(super) async fn get_each(&self, get: &wire::Get) -> Result<(wire::GetReply, Vec<u32>), Failure> {
-        let mut keys = vec![self.readable_key(get.key.clone())?];
-        for key in get.more.iter().take(PARALLEL_READS_MAX - 1) {
-            keys.push(self.readable_key(key.clone())?);
-        }
-        let replica = self.shard(get.shard)?;
-        let confirmed = replica.confirm_reads().await.map_err(|error| self.read_failure(error))?;
-        let reads: Vec<_> = keys.iter().map(|key| confirmed.get(key)).collect();
-        let mut results = stream::iter(reads).buffered(PARALLEL_READS_MAX);
-        let mut rows = Vec::with_capacity(keys.len());
-        let mut skipped = Vec::new();
-        let mut bytes = 0;
-        while let Some(result) = results.next().await {
-            let found = match result {
-                Ok(None) => None,
-                Ok(Some(version)) if version.kind == RowKind::Value => Some(row(&keys[rows.len()], version)),
-                Ok(Some(_)) | Err(_) => {
-                    skipped.push(rows.len() as u32);
-                    None
-                }
-            };
-            bytes += value_bytes(&found);
-            rows.push(wire::GetReply { row: found, more: Vec::new() });
-            if bytes >= knob(Knob::ReplyBytes, PAGE_MAX_BYTES) {
-                break;
-            }
-        }
-        let first = rows.remove(0);
-        Ok((wire::GetReply { row: first.row, more: rows }, skipped))
-    }
-
     /// Reads the additional keys that fit in a page after a first value of `first_bytes`.
     async fn get_more(&self, get: &wire::Get, first_bytes: usize) -> Result<Vec<wire::GetReply>, Failure> {
         let get_one = |key: &Bytes| self.get_one(get.shard, key.clone(), get.options, get.collections);
@@ -179,7 +146,7 @@ impl NodeRequestHandler {
         Ok(Some(rows.collect()))
     }
 
-    fn readable_key(&self, key: Bytes) -> Result<Key, Failure> {
+    pub(super) fn readable_key(&self, key: Bytes) -> Result<Key, Failure> {
         self.check_hidden_keyspace_exists(&key)?;
         let key = Key::from_internal(key).map_err(invalid)?;
         match is_secret(&key) {
@@ -332,7 +299,7 @@ fn read_timestamp(body: &request::Body) -> Option<Timestamp> {
     }
 }
 
-fn value_bytes(row: &Option<wire::Row>) -> usize {
+pub(super) fn value_bytes(row: &Option<wire::Row>) -> usize {
     row.as_ref().map_or(0, |row| row.value.len())
 }
 
@@ -350,7 +317,7 @@ pub(super) fn read_request(options: Option<wire::ReadOptions>) -> ReadRequest {
     }
 }
 
-fn row(key: &Key, version: Version) -> wire::Row {
+pub(super) fn row(key: &Key, version: Version) -> wire::Row {
     wire::Row {
         key: key.to_bytes(),
         value: version.value.unwrap_or_default(),

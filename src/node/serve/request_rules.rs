@@ -37,6 +37,7 @@ impl NodeRequestHandler {
             // The permissions of the envelope are enough.
             RequestKind::Plain
             | RequestKind::SharedGet
+            | RequestKind::GetAcrossShards(_)
             | RequestKind::WithWorkers
             | RequestKind::StopEvidence
             | RequestKind::DebugForUser(_)
@@ -64,7 +65,7 @@ impl RequestKind {
             // The version depends on the contents of the envelope, so its handler checks it.
             Self::Plain | Self::AdminForJob(_) | Self::AdminWithCredentials(_) => None,
             // The other members see only ordinary reads and writes.
-            Self::SharedGet | Self::SharedWrites { .. } => None,
+            Self::SharedGet | Self::GetAcrossShards(_) | Self::SharedWrites { .. } => None,
             // These store nothing.
             Self::WithWorkers | Self::StopEvidence | Self::DebugForUser(_) | Self::Catalog(_) => None,
             Self::Jobs(_) => Some(("data jobs", DATA_JOBS_SINCE)),
@@ -78,6 +79,7 @@ impl RequestKind {
         match self {
             Self::Plain
             | Self::SharedGet
+            | Self::GetAcrossShards(_)
             | Self::WithWorkers
             | Self::StopEvidence
             | Self::DebugForUser(_)

@@ -47,9 +47,18 @@ impl NodeRequestHandler {
         Ok(reply::Body::Status(status))
     }
 
-    /// Serves a get whose keys have separate callers.
-    pub(super) async fn serve_shared_get(&self, get: Get, pending: &mut PendingTrailer) -> HandlerResult {
-        let (found, skipped_keys) = self.get_each(&get).await?;
+    /// Serves a get whose keys have separate callers. `shards` has the shard of each key, if they differ.
+    pub(super) async fn serve_shared_get(
+        &self,
+        call: ClientCall<'_>,
+        get: Get,
+        shards: Option<Vec<u64>>,
+        pending: &mut PendingTrailer,
+    ) -> HandlerResult {
+        let (found, skipped_keys) = match shards {
+            Some(shards) => self.get_across_shards(&get, &shards, call.deadline).await?,
+            None => self.get_each(&get).await?,
+        };
         pending.reply = Some(Box::new(ReplyTrailer { skipped_keys, ..ReplyTrailer::default() }));
         Ok(reply::Body::Get(found))
     }

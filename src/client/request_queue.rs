@@ -2,7 +2,7 @@
 //!
 //! A request costs much more than a get or a small write. The first operations are sent at once. Those that
 //! arrive while they are in progress join the queue of their shard or node, which background senders empty.
-//! No operation waits for a timer, so the requests grow only with the load.
+//! The requests therefore grow only with the load.
 //!
 //! This module sends nothing; see [`super::shared_get`], [`super::shared_write`] and [`super::memory_tier`].
 
@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 
 use super::error::Error;
@@ -55,7 +55,7 @@ impl Shareable for Operation {
     const BATCH_MAX: usize = 256;
 }
 
-/// A linearizable get of the newest value. Its sender does not wait for responses.
+/// A linearizable get of the newest value.
 pub(super) struct QueuedGet {
     pub(super) key: Key,
     pub(super) shard: ShardId,
@@ -107,6 +107,8 @@ impl Shareable for QueuedWrite {
 #[derive(Default)]
 pub(super) struct ClientQueues {
     pub(super) gets: OnceLock<Arc<RequestQueues<QueuedGet>>>,
+    /// Counts the recent unanswered requests of each [`GetTarget::Node`].
+    pub(super) get_permits: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
     pub(super) disk_writes: OnceLock<Arc<RequestQueues<QueuedWrite>>>,
     pub(super) memory_writes: OnceLock<Arc<RequestQueues<Operation>>>,
 }

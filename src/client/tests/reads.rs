@@ -318,6 +318,22 @@ async fn gets_cross_shards_from_cluster_version_5_but_not_after_a_failure() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn gets_gather_briefly_behind_two_unanswered_requests() {
+    let fake = FakeCluster::new(&[]);
+    fake.set_cluster_version(GETS_ACROSS_SHARDS_SINCE.0);
+    let client = populated_client(&fake).await;
+    fake.rule(|_, _| Some(Fault::Hang));
+    let mut in_progress = Vec::new();
+    // The third and fourth groups share a request. The last finds that the permits have expired.
+    for (count, pause_ms, requests) in [(10, 1, 9), (2, 1, 1), (2, 1, 0), (2, 6, 1), (2, 60, 1), (2, 1, 1)] {
+        let mut gets = Box::pin(futures_util::future::join_all((0..count).map(|_| client.get(b"a"))));
+        assert!(tokio::time::timeout(Duration::from_millis(pause_ms), &mut gets).await.is_err());
+        in_progress.push(gets);
+        assert_eq!(fake.take_requests().len(), requests, "group {}", in_progress.len());
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_shared_get_outlives_the_deadline_of_an_older_get() {
     let fake = FakeCluster::new(&[]);
     fake.set_cluster_version(SHARED_GETS_SINCE.0);

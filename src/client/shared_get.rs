@@ -26,7 +26,7 @@
 //!   `client::tests::reads::gets_gather_briefly_behind_two_unanswered_requests`.
 //! - A get does not fail at the deadline of an older one: guarded by
 //!   `client::tests::reads::a_shared_get_outlives_the_deadline_of_an_older_get`.
-//! - A shard that does not respond delays no other: guarded by `cluster::shared_gets::a_stalled_shard_delays_no_other`.
+//! - A node that does not respond delays no other: guarded by `cluster::shared_gets::a_stalled_shard_delays_no_other`.
 //! - A key that its caller may not read fails only its own get: guarded by
 //!   `cluster::shared_gets::each_key_is_authorized_and_a_gateways_callers_share_nothing`.
 //! - A node that would wait for a locked key gets no shared request: guarded by

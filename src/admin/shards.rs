@@ -3,6 +3,7 @@
 //! The meta leader has no dry run for these operations. A preview therefore checks what the shard map and the status
 //! reports show, and the operation itself can still be refused.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,6 +12,7 @@ use tokio::time::{Instant, sleep};
 use nodenomad_client::Client;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::Key;
+use nodenomad_model::link_merge::migrate_commands;
 use nodenomad_model::sizing::MERGED_MAX_BYTES;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{LeadReply, LeadSet, ShardMerge, ShardSplit};
@@ -92,12 +94,37 @@ pub async fn preview_split(
 /// Starts to merge the next shard in key order into this one, and returns that next shard.
 pub async fn merge(client: &Client, id: ShardId) -> Result<Outcome<ShardId>, Error> {
     let request = Request::new(Body::ShardMerge(ShardMerge { shard: id.0 }), format!("cannot merge {id}"));
-    let (reply, outcome) = request
-        .hint("nomad shard ls shows which shards are adjacent; nomad why shard ID")
-        .send(client)
-        .await?;
+    let request = request.hint("nomad shard ls shows which shards are adjacent; nomad why shard ID");
+    let (reply, outcome) = match request.send(client).await {
+        Err(error) if matches!(error.cluster_error(), Some(nodenomad_client::Error::Invalid(_))) => {
+            let hint = current_colocation_hint(client, id).await;
+            return Err(Error { hint: hint.or(error.hint), ..error });
+        }
+        sent => sent?,
+    };
     let absorbed = ShardId(reply.gone);
     Ok(outcome.with(format!("{absorbed} is being merged into {id}"), absorbed))
+}
+
+async fn current_colocation_hint(client: &Client, id: ShardId) -> Option<String> {
+    let map = client.newest_map().await.ok()?;
+    let left = map.shard(id).filter(|_| id != ShardId::META)?;
+    let right = map.route(left.range.end.as_ref()?)?;
+    // No migration removes a boundary that a class needs.
+    if map.classes().boundary_owner(&right.range.start).is_some() {
+        return None;
+    }
+    let nodes = [left, right]
+        .map(|route| BTreeSet::from_iter(route.replicas.iter().filter(|one| one.voter).map(|one| one.node)));
+    colocation_hint([id, right.shard], &nodes)
+}
+
+/// The commands that move the right shard to the nodes of the left shard, unless it is there already.
+fn colocation_hint([left, right]: [ShardId; 2], [to, from]: &[BTreeSet<NodeId>; 2]) -> Option<String> {
+    let commands = migrate_commands(right, from, to).join("; ");
+    (!commands.is_empty()).then(|| {
+        format!("{commands}; nomad shard merge {} (wait for the undo window after each migration)", left.0)
+    })
 }
 
 pub fn preview_merge(model: &ViewModel, id: ShardId) -> Result<Outcome<ShardId>, Error> {
@@ -107,13 +134,17 @@ pub fn preview_merge(model: &ViewModel, id: ShardId) -> Result<Outcome<ShardId>,
     let right = right.ok_or_else(|| refused(&what, format!("{id} is the last shard"), id).hint(LIST))?;
     let absorbed = ShardId(right.view.id);
     let bytes = size(resizable(model, absorbed, &what)?.view.bytes);
-    if right.view.bytes > MERGED_MAX_BYTES {
+    let nodes = [left, right]
+        .map(|shard| BTreeSet::from_iter(shard.view.replicas.iter().map(|one| NodeId(one.node))));
+    if right.view.bytes > MERGED_MAX_BYTES
+        && let Some(hint) = colocation_hint([id, absorbed], &nodes)
+    {
+        let limit = size(MERGED_MAX_BYTES);
         let because =
-            format!("{absorbed} holds {bytes}, but at most {} can be merged", size(MERGED_MAX_BYTES));
-        return Err(refused(&what, because, id));
+            format!("{absorbed} holds {bytes}, but at most {limit} can be merged across different nodes");
+        return Err(refused(&what, because, id).hint(hint));
     }
-    let summary =
-        format!("{absorbed} would be merged into {id}; about {bytes} are copied through the log of {id}");
+    let summary = format!("{absorbed} would be merged into {id}; it holds about {bytes}");
     let pause = format!("requests for the keys of {absorbed} wait during the merge");
     Ok(Outcome::new(summary, absorbed)
         .warn(unhealthy_replicas(left).chain(unhealthy_replicas(right)).chain([pause])))

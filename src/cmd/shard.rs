@@ -73,10 +73,9 @@ pub enum Shard {
     },
     /// Merge the next shard in key order into this one
     ///
-    /// The next shard's data is copied through this shard's log, so the next shard can hold at most 16 MiB,
-    /// including old versions. Requests for its keys wait during the merge, which is brief if all nodes are
-    /// up. The two shards do not need replicas on the same nodes. Ctrl-C stops waiting, but the merge
-    /// continues.
+    /// Shards on the same nodes can have any size, because the merge links their files. Otherwise the next
+    /// shard is copied, and can hold at most 16 MiB, including old versions. Requests for its keys wait
+    /// during the merge, which is brief if all nodes are up. Ctrl-C stops waiting, but the merge continues.
     Merge {
         /// ID of the shard with the lower keys, as shown by `shard ls`
         id: ShardId,

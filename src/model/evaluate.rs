@@ -415,7 +415,8 @@ impl ShardState {
             return Ok(outcomes);
         }
         self.ceiling = self.ceiling.max(Timestamp(batch.ceiling));
-        if self.birth.is_none() {
+        // A linking merge has compared this watermark with the history holds of the right shard.
+        if self.birth.is_none() && self.linking_attempt().is_none() {
             // Keys expire without a write, so an empty entry counts as a change at its watermark.
             if outcomes.is_empty() && self.version >= IDLE_WATERMARK_SINCE {
                 self.highest_stamp = self.highest_stamp.max(Timestamp(batch.watermark.min(batch.stamp)));

@@ -13,9 +13,9 @@
 //! | cluster metadata | [`system`] and [`meta_key`] define its keys, [`map`] is its in-memory form; [`config`] has settings, [`version`] the cluster version, [`token`] join tokens, [`access`] permissions |
 //! | options of key prefixes | [`class`]; [`tier`] is a shard's storage tier |
 //! | target placement of replicas | [`ring`] and [`assign`]; [`voters`] is their number; [`locality`] names regions and zones, and [`label`] the kinds of nodes |
-//! | scheduling decisions | [`placement`] for replicas, [`leadership`], [`fitness`] and [`workload`] for leaders, [`sizing`] for splits and merges, [`tiering`] for idle shards; [`membership`] decides which nodes can be removed, [`forecast`] predicts the effects, [`migration_target`] proposes where to move a replica |
+//! | scheduling decisions | [`balance`] for load and size, [`placement`] for replicas, [`leadership`], [`fitness`] and [`workload`] for leaders, [`sizing`] for splits and merges, [`tiering`] for idle shards; [`membership`] decides which nodes can be removed, [`forecast`] predicts the effects, [`migration_target`] proposes where to move a replica |
 //! | founding and joining a cluster with a shared secret | [`formation`] |
-//! | crash-safe execution of those decisions | [`job`]; [`stall`] detects jobs without progress; [`recovery`] rebuilds a shard without a quorum |
+//! | crash-safe execution of those decisions | [`job`] and [`link_merge`]; [`stall`] detects jobs without progress; [`recovery`] rebuilds a shard without a quorum |
 //! | finding and replacing damaged replicas | [`scrub`] |
 //! | bulk changes of data | [`bulk`] plans them, and [`data_job`] lets the cluster run and undo them |
 //! | rolling restarts | [`can_stop`] |
@@ -92,7 +92,9 @@ pub mod tiering;
 pub mod membership;
 pub mod formation;
 pub mod forecast;
+pub mod balance;
 pub mod job;
+pub mod link_merge;
 pub mod stall;
 pub mod scrub;
 pub mod recovery;

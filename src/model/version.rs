@@ -223,6 +223,10 @@ pub const IDLE_WATERMARK_SINCE: ClusterVersion = ClusterVersion(5);
 #[doc(hidden)]
 pub const LARGE_SHARDS_SINCE: ClusterVersion = ClusterVersion(5);
 
+/// From this version on, shards on the same nodes merge by linking their files.
+#[doc(hidden)]
+pub const LINKED_MERGES_SINCE: ClusterVersion = ClusterVersion(5);
+
 /// A cluster version, which determines the behavior and the formats that all members use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterVersion(pub u32);

@@ -60,6 +60,9 @@ pub const SCRUB: u16 = 48;
 /// A step of a shard's recovery: `RecoveryCall`, answered with `RecoveryCallReply`.
 #[doc(hidden)]
 pub const RECOVERY: u16 = 51;
+/// A step of a merge that links files: `LinkRequest`, answered with `LinkReply`.
+#[doc(hidden)]
+pub const LINK: u16 = 57;
 /// Publishes a client's message: `ChannelPublish`, whose response is `ChannelPublishReply`.
 #[doc(hidden)]
 pub const PUBLISH: u16 = 60;
@@ -154,6 +157,7 @@ pub const RULES: &[Rule] = &[
     ),
     rule(SCRUB, "SCRUB", RpcShape::Call, AllowedCallers::Members, BETWEEN_MEMBERS),
     rule(RECOVERY, "RECOVERY", RpcShape::Call, AllowedCallers::Members, BETWEEN_MEMBERS),
+    rule(LINK, "LINK", RpcShape::Call, AllowedCallers::Members, BETWEEN_MEMBERS),
     rule(PUBLISH, "PUBLISH", RpcShape::Call, AllowedCallers::Known, &[Class::Client]),
     rule(SUBSCRIBE, "SUBSCRIBE", RpcShape::Stream, AllowedCallers::Known, &[Class::Client]),
 ];
@@ -275,6 +279,8 @@ mod tests {
             "Call SCRUB on Append by node n1",
             "Call RECOVERY on Control by node n1",
             "Call RECOVERY on Append by node n1",
+            "Call LINK on Control by node n1",
+            "Call LINK on Append by node n1",
             "Call PUBLISH on Client by node n1",
             "Call PUBLISH on Client by client ann",
             "Stream SUBSCRIBE on Client by node n1",

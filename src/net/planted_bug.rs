@@ -29,6 +29,12 @@ pub enum Bug {
     /// This replica stores wrong values, with valid checksums.
     WritesDiffer(ReplicaId),
 
+    // Merges
+    /// A merge links the runs of the right shard before that shard has flushed its freeze.
+    UnflushedShardLinked,
+    /// A merge links whole files, without the bounds that hide their stale rows.
+    LinkedBoundsDropped,
+
     // Restores
     /// A restore counts a batch of rows without writing it.
     BatchDropped,

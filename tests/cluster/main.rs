@@ -45,6 +45,7 @@ mod logs;
 mod many_shards;
 mod memory_tier;
 mod merge;
+mod merge_links;
 mod messages;
 mod metrics;
 mod migration;

@@ -75,6 +75,7 @@ pub fn read_after_merge(world: Rc<World>) -> LocalBoxFuture<'static, ()> {
                 sleep(Duration::from_millis(1)).await;
             }
             let survivor = leader(left).await;
+            assert_ne!(survivor.store.linked_attempt(), 0, "shards on the same nodes merge by linking");
             survivor.write(write_of(&key, 2)).await.expect("the replica is the leader");
             let request =
                 ReadRequest { consistency: Consistency::Linearizable, at: None, seen: Timestamp::ZERO };

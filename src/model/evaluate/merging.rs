@@ -46,6 +46,13 @@ impl ShardState {
         self.frozen_by != 0
     }
 
+    /// The merge attempt in progress, if its rows arrive as linked files instead of log entries.
+    #[doc(hidden)]
+    pub fn linking_attempt(&self) -> Option<u64> {
+        let taking = self.taking.as_ref().filter(|taking| !taking.after.is_empty())?;
+        (taking.after == self.range.as_ref()?.start.as_bytes()).then_some(taking.attempt)
+    }
+
     pub(super) fn apply_freeze(&mut self, attempt: u64) {
         if attempt > self.attempts_over && self.range.is_some() {
             self.frozen_by = attempt;

@@ -1,9 +1,11 @@
 //! Crash-safe shard merges: a shard absorbs the key range of its right neighbour.
 //!
-//! The right shard is small, so its data is copied through the left shard's Raft log, and the replicas of the
+//! The data of a small right shard is copied through the left shard's Raft log, and the replicas of the
 //! two shards need not be on the same nodes. A merge is a job of both shards: it has two identical records,
 //! which are created and deleted in one write. Its log entries carry an *attempt* number, and a shard ignores
 //! the entries of attempts that it has finished.
+//!
+//! Shards on the same nodes can have any size, because the module `link_merge` replaces the copy with hard links.
 //!
 //! | step | target | state afterwards |
 //! |---|---|---|

@@ -17,3 +17,4 @@ pub mod replica;
 pub mod damage;
 pub mod shards;
 pub mod scrub;
+mod link;

@@ -271,6 +271,7 @@ impl NodeRequestHandler {
             kind::AWAIT_LEADER => encode(&boxed(|| self.failover.handle_await_leader(body)).await),
             kind::SCRUB => encode(&boxed(|| self.serve_scrub_step(body)).await),
             kind::RECOVERY => encode(&boxed(|| self.serve_recovery_call(body)).await),
+            kind::LINK => encode(&boxed(|| self.link_step(body)).await),
             kind::PUBLISH => encode(&boxed(|| self.serve_publish(from, body)).await),
             _ => unreachable!("call kind {kind} is allowed but has no handler"),
         }

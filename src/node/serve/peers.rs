@@ -20,6 +20,7 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_net::error_chain::one_line;
 use nodenomad_net::fault::{Bug, planted};
 use nodenomad_net::rpc::FrameStream;
+use nodenomad_net::trailer::{LinkReply, LinkRequest};
 use nodenomad_net::wire::{self, PeerFailure, PeerFailureCode};
 
 use super::NodeRequestHandler;
@@ -196,6 +197,14 @@ impl NodeRequestHandler {
             refused(PeerFailureCode::PeerNoSuchReplica, format!("shard {shard} has no replica on this node"))
         })?;
         Ok(replica.handle_placement_step(step).await)
+    }
+
+    pub(super) async fn link_step(&self, body: Bytes) -> LinkReply {
+        let Ok(request) = LinkRequest::decode(body) else {
+            self.counts.undecodable.inc();
+            return LinkReply::default();
+        };
+        self.shards.link_step(request).await
     }
 
     /// Receives a shard's snapshot for a replica on this node.

@@ -146,6 +146,13 @@ impl Applier {
                     }
                     _ => None,
                 };
+                if let Some(wire::entry::Kind::TakeOver(take)) = &entry.kind
+                    && self.state.linking_attempt() == Some(take.attempt)
+                    && rows.shared.view.read().snapshot.header().linked_attempt != take.attempt
+                {
+                    let why = "it lacks the files of a merged shard".to_owned();
+                    return Err(ApplyError::Rows(EngineError::Damaged(why)));
+                }
                 rows.has_new_bounds |=
                     matches!(entry.kind, Some(wire::entry::Kind::Split(_) | wire::entry::Kind::TakeOver(_)));
                 if let Some(wire::entry::Kind::Batch(batch)) = &entry.kind {
@@ -401,8 +408,7 @@ impl Rows for WriteBuffer<'_> {
             (view.memory.tables().filter_map(first).min(), view.snapshot.clone())
         };
         // Most transactions began after the last flush, in which case the file has no newer version.
-        let flushed = snapshot.header().state.as_ref().map_or(0, |state| state.highest_stamp);
-        let in_file = match Timestamp(flushed) > since {
+        let in_file = match snapshot.header().stamp_bound() > since {
             true => snapshot.changed_since(range, since)?,
             false => None,
         };

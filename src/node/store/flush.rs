@@ -20,6 +20,13 @@ use super::record;
 use super::rewrite::FlushKind;
 use super::writer::{Engine, Snapshot, SweepProgress, WriterState};
 
+/// Whether a flush gives way to requests.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pace {
+    Background,
+    Urgent,
+}
+
 impl Store {
     /// Freezes the memtable and the state, awaits `log_synced`, and then writes the frozen data atomically
     /// and durably. `log_synced` must resolve once all entries applied before its call are durable in the
@@ -50,6 +57,34 @@ impl Store {
         F: Future<Output = Result<(), E>>,
         E: Into<BoxError>,
     {
+        self.flush_at(Pace::Background, kind, log_synced).await
+    }
+
+    /// Like [`Store::flush`], without pauses and at normal thread priority, because requests wait for it.
+    ///
+    /// # Errors
+    /// Those of [`Store::flush`].
+    pub async fn flush_urgently<F, E>(
+        &self,
+        log_synced: impl FnOnce() -> F,
+    ) -> Result<DurableState, StoreError>
+    where
+        F: Future<Output = Result<(), E>>,
+        E: Into<BoxError>,
+    {
+        self.flush_at(Pace::Urgent, FlushKind::InPlace, log_synced).await
+    }
+
+    async fn flush_at<F, E>(
+        &self,
+        pace: Pace,
+        kind: FlushKind,
+        log_synced: impl FnOnce() -> F,
+    ) -> Result<DurableState, StoreError>
+    where
+        F: Future<Output = Result<(), E>>,
+        E: Into<BoxError>,
+    {
         let writer = self.shared.writer.clone().lock_owned().await;
         self.shared.check_usable()?;
         let Some((frozen, kind)) = self.shared.freeze(kind) else { return Ok(self.durable_state()) };
@@ -57,13 +92,16 @@ impl Store {
         let shared = self.shared.clone();
         // The guard moves into the closure, so that the lock stays held even if this future is dropped.
         let writes_runs = kind == FlushKind::Conversion || matches!(writer.engine, Some(Engine::Runs(_)));
-        let write = move || shared.write_frozen(writer, kind, &frozen);
+        // A merge may need the writer lock while requests wait.
+        let is_merging = frozen.state.frozen_by != 0 || frozen.state.taking.is_some();
+        let pace = if is_merging { Pace::Urgent } else { pace };
+        let write = move || shared.write_frozen(writer, kind, pace, &frozen);
         // Writes wait for a flush that falls behind, so one that starts late or during an overload gets normal priority. A
         // B-tree is the exception, because its flush needs so much CPU time that a normal priority lowers the write rate.
         let memory = &self.shared.options.memory;
         let is_urgent =
             kind == FlushKind::Conversion || memory.is_flush_due() || memory.throttled_for().is_some();
-        match writes_runs && is_urgent {
+        match writes_runs && (is_urgent || pace == Pace::Urgent) {
             true => self.shared.exec.blocking(write).await,
             false => self.shared.exec.low_priority(write).await,
         }
@@ -130,6 +168,7 @@ impl Shared {
         &self,
         mut writer: OwnedMutexGuard<WriterState>,
         kind: FlushKind,
+        pace: Pace,
         frozen: &FrozenState,
     ) -> Result<DurableState, StoreError> {
         writer.sweep_progress.record_write();
@@ -141,7 +180,12 @@ impl Shared {
             _ if replaced.is_some() => {}
             Engine::Runs(runs) => {
                 let mut pacer = FlushPacer::new(&self.options.memory, self.exec);
-                let flushed = catch_corruption(|| runs.flush(frozen, &mut || pacer.step()));
+                let mut step = || {
+                    if pace == Pace::Background {
+                        pacer.step();
+                    }
+                };
+                let flushed = catch_corruption(|| runs.flush(frozen, &mut step));
                 if let Err(error) = flushed.map_err(|error| self.write_error(error)) {
                     self.remove_unused_runs(&writer)?;
                     return Err(error);

@@ -81,6 +81,7 @@
 //! - *Compaction*: replaces runs with equivalent ones, and changes no replicated state (see `lsm::compaction`).
 //! - *Split*: the child reads its parent's snapshot until its own file is complete. After a crash that file is rebuilt
 //!   from the parent's rows, which are retained until then (see `split_child`).
+//! - *Linking merge*: one commit adds hard links to the neighbor's runs, outside the shard's bounds (see `link`).
 //! - *Conversion*: a flush that writes runs and a new redb file, and renames that over the B-tree file (see `rewrite`).
 //! - *Creation*: the file is created under a temporary name and then renamed, so a file with the final name
 //!   can always be opened.
@@ -146,6 +147,7 @@ mod rewrite;
 mod recovered_file;
 mod flush;
 mod compaction;
+mod link;
 mod scrub;
 mod transfer;
 mod read;

@@ -153,8 +153,7 @@ impl Store {
     /// Scans every key in memory, so it suits shards that are rarely written.
     pub fn changes_since(&self, since: Timestamp) -> Option<RecentChanges> {
         let view = self.shared.view.read();
-        let flushed = view.snapshot.header().state.as_ref().map_or(0, |state| state.highest_stamp);
-        if since < Timestamp(flushed) {
+        if since < view.snapshot.header().stamp_bound() {
             return None;
         }
         let rows =

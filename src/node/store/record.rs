@@ -98,6 +98,9 @@ pub struct FileHeader {
     /// The number of the next piece of a large value.
     #[prost(uint64, tag = "10")]
     pub next_piece: u64,
+    /// The last merge attempt for which the manifest has received a neighbor's runs. Since cluster version 5.
+    #[prost(uint64, tag = "11")]
+    pub linked_attempt: u64,
 }
 
 /// One record of the side table that releases up to 0.3 leave in the child of a split until its first flush.
@@ -185,6 +188,15 @@ impl RunHeader {
 }
 
 impl FileHeader {
+    /// An upper bound of the timestamps in the file. Rows that arrived for a merge carry another shard's timestamps.
+    pub fn stamp_bound(&self) -> Timestamp {
+        match &self.state {
+            Some(state) if state.taking.is_some() => Timestamp::MAX,
+            Some(state) => Timestamp(state.highest_stamp),
+            None => Timestamp::ZERO,
+        }
+    }
+
     /// The header of a file that has never been flushed.
     pub fn new(state: &wire::ShardState) -> FileHeader {
         FileHeader { format: FORMAT, state: Some(without_dedup_entries(state)), ..FileHeader::default() }

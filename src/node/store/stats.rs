@@ -107,7 +107,7 @@ impl Store {
     pub fn idle_watermark(&self, limit: Timestamp) -> Timestamp {
         let view = self.shared.view.read();
         let state = &view.state;
-        if state.is_frozen() || state.birth.is_some() {
+        if state.is_frozen() || state.birth.is_some() || state.linking_attempt().is_some() {
             return limit.min(state.watermark);
         }
         if limit <= state.highest_stamp || self.versions().cluster() < IDLE_WATERMARK_SINCE {

@@ -100,8 +100,7 @@ impl StoreSnapshot {
 /// Returns true if the file may have versions above `than`. Rows ingested for a merge carry another shard's
 /// timestamps, so they always count.
 pub(super) fn has_newer(file: &dyn ReadSnapshot, than: Timestamp) -> bool {
-    let flushed = file.header().state.as_ref();
-    flushed.is_some_and(|state| state.highest_stamp > than.0 || state.taking.is_some())
+    file.header().stamp_bound() > than
 }
 
 /// Returns true if any newest version in the file has a TTL.

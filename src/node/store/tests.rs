@@ -30,6 +30,7 @@ mod feeds;
 mod flushing;
 mod interruptions;
 mod large_values;
+mod links;
 mod merges;
 mod model;
 mod partitions;

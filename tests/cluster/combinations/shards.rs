@@ -87,7 +87,14 @@ async fn merge(call: &Call<'_>) -> Reply {
     let boundary = key(&call.kind.boundary().unwrap());
     let shard = call.client.newest_map().await?.route(&key(call.prefix)).unwrap().shard;
     let request = Body::ShardMerge(ShardMerge { shard: shard.0 });
-    run_job(call, request, |map| map.route(&boundary).is_some_and(|route| route.shard == shard)).await
+    run_job(call, request, |map| map.route(&boundary).is_some_and(|route| route.shard == shard)).await?;
+    let world = &call.cluster.world;
+    // With more nodes, the two shards may have had different ones.
+    if let Some(replica) = world.replica(0, shard).filter(|_| world.count() <= 3) {
+        let is_memory = replica.store.state(|state| state.tier.is_memory());
+        assert!(is_memory || replica.store.linked_attempt() != 0, "the merge has linked the files");
+    }
+    Ok(())
 }
 
 async fn scrub(call: &Call<'_>) -> Reply {

@@ -66,7 +66,7 @@ pub fn rows() -> Vec<Row> {
             "node::replication::raft::snapshot::runs_that_differ_from_the_offer_are_rejected",
         ),
         (
-            "size of a shard that is merged into its neighbor, including history",
+            "size of a shard that a merge copies instead of linking, including history",
             bytes(sizing::MERGED_MAX_BYTES),
             "the merge is rejected or aborted",
             "model::job::merge::freeze_waits_until_all_replicas_are_clean",
@@ -78,7 +78,7 @@ pub fn rows() -> Vec<Row> {
             "model::job::merge::merge_aborts_when_frozen_too_long",
         ),
         (
-            "history of one key in a shard that is merged",
+            "history of one key in a shard that a merge copies",
             bytes(private_constant("src/node/store/merge.rs", "KEY_HISTORY_MAX_BYTES")),
             "the merge cannot finish until the old versions expire",
             "node::store::tests::read_costs::a_long_history_of_large_values_is_read_only_as_far_as_needed",

@@ -127,6 +127,11 @@ pub trait Disk: Send + Sync + 'static {
     /// copy. A crash can then leave a temporary file next to `to`, whose name ends in `.copy`.
     fn link(&self, from: &Path, to: &Path) -> io::Result<()>;
 
+    /// Whether [`Disk::link`] is known to copy. A disk may find that out only at its first link.
+    fn lacks_links(&self) -> bool {
+        false
+    }
+
     /// Makes the directory entries of `dir` durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 

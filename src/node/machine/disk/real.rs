@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use rustix::io::Errno;
@@ -27,6 +28,7 @@ pub struct RealDisk {
     removal: BackgroundRemover,
     /// Held while a copy is made instead of a link.
     link_copy: Mutex<()>,
+    lacks_links: AtomicBool,
 }
 
 impl RealDisk {
@@ -49,7 +51,13 @@ impl RealDisk {
     /// Opens a directory that other processes may read and write concurrently. The directory is created by
     /// the first call to `create_dir`. Files without write permission can still be read.
     pub fn shared(root: PathBuf) -> RealDisk {
-        RealDisk { root, lock: None, removal: BackgroundRemover::start(), link_copy: Mutex::new(()) }
+        RealDisk {
+            root,
+            lock: None,
+            removal: BackgroundRemover::start(),
+            link_copy: Mutex::new(()),
+            lacks_links: AtomicBool::new(false),
+        }
     }
 
     fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
@@ -185,6 +193,10 @@ impl Disk for RealDisk {
         }
     }
 
+    fn lacks_links(&self) -> bool {
+        self.lacks_links.load(Ordering::Relaxed)
+    }
+
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let dir = self.resolve(dir)?;
         match &self.lock {
@@ -204,6 +216,7 @@ impl Disk for RealDisk {
 
 impl RealDisk {
     fn link_by_copy(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.lacks_links.store(true, Ordering::Relaxed);
         let _copying = self.link_copy.lock();
         link::by_copy(self, from, to, |copy| rename_to_new(&self.resolve(copy)?, &self.resolve(to)?))
     }

@@ -455,6 +455,10 @@ impl Disk for SimDisk {
         Ok(())
     }
 
+    fn lacks_links(&self) -> bool {
+        self.state.lock().lacks_links
+    }
+
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let mut state = self.lock_if_current()?;
         state.check_fault(DiskOp::Sync)?;

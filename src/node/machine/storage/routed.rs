@@ -94,6 +94,10 @@ impl Disk for RoutedDisk {
         self.route_both(from, to)?.link(from, to)
     }
 
+    fn lacks_links(&self) -> bool {
+        self.data.lacks_links()
+    }
+
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         self.route(dir).sync_dir(dir)
     }

@@ -12,10 +12,12 @@ use crate::meta::reports::leaders::leaders;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::job::JobReason;
 use nodenomad_model::job::merge::{self, FROZEN_MAX_MS, MergeShardStatus, MergeSide, MergeStatus, Step};
+use nodenomad_model::link_merge::{self, Action, LinkStatus, ReplicaStep, begin_entry, can_link};
 use nodenomad_model::map::{Shard, ShardMap};
 use nodenomad_model::placement::Policy;
 use nodenomad_model::sizing::MERGED_MAX_BYTES;
 use nodenomad_model::system::{Counter, SystemKey};
+use nodenomad_model::version::LINKED_MERGES_SINCE;
 use nodenomad_model::wire::{Ingest, JobPhase, JobRecord, MergeJob, ShardRecord};
 use nodenomad_net::wire::{
     self, AdminReply, Compare, MergeRowsRequest, PlacementReply, PlacementStep,
@@ -23,6 +25,7 @@ use nodenomad_net::wire::{
 };
 
 use super::admin::AdminError;
+use super::link_steps::LinkFailure;
 use super::splits::{check_replicas, planned_shards};
 use super::{Controller, ControllerRound};
 
@@ -96,10 +99,14 @@ impl Controller {
             status.ok_or_else(|| AdminError::Busy(format!("shard {shard} currently has no leader")))
         };
         let (left_side, right_side) = (status_of(left).await?, status_of(right).await?);
-        if right_side.stored_bytes > MERGED_MAX_BYTES {
+        if right_side.stored_bytes > MERGED_MAX_BYTES && !can_link(&cluster.map, left_shard, right_shard) {
+            let condition = match cluster.map.cluster_version() < LINKED_MERGES_SINCE {
+                true => format!("below cluster version {LINKED_MERGES_SINCE}; see nomad upgrade"),
+                false => format!("unless its replicas are on the same nodes as those of {left}"),
+            };
             return Err(AdminError::Invalid(format!(
                 "shard {right} holds {} bytes including history, but at most {MERGED_MAX_BYTES} can be \
-                 merged, because the data is copied through the log of {left}",
+                 merged {condition}",
                 right_side.stored_bytes
             )));
         }
@@ -163,6 +170,11 @@ impl Controller {
         let leader = |shard: ShardId| reports.get(&shard).map(|seen| seen.leader);
         let leaders = (leader(left), leader(right));
         let mut same = None;
+        let map = &round.cluster.map;
+        let left_start = map.shard(left).map(|shard| &shard.range.start);
+        let pair = map.shard(left).zip(map.shard(right));
+        let is_possible = pair.is_some_and(|(left, right)| can_link(map, left, right));
+        let mut link = LinkStatus { is_possible, ..LinkStatus::default() };
         for _ in 0..STEPS_MAX {
             let deadline = self.freeze_deadline(&job, &merge);
             let send = |shard, leader, step| {
@@ -177,19 +189,58 @@ impl Controller {
                 },
                 _ => join(send(left, leaders.0, None), send(right, leaders.1, None)).await,
             };
+            link.has_begun = left_side.as_ref().zip(left_start).is_some_and(|(reply, start)| {
+                reply.taking == merge.attempt && reply.taking_after == start.as_bytes()
+            });
+            // The cleanup purges the log, after which a follower that lacks those entries would need a snapshot.
+            let is_lagging = left_side
+                .as_ref()
+                .is_some_and(|reply| reply.progress.iter().any(|one| one.matched_index < merge.left_index));
+            let tidy = match link.has_begun || is_lagging {
+                true => BTreeSet::new(),
+                false => self.cleaned_up_replicas(round, &job, &merge).await,
+            };
             let seen = MergeStatus {
                 left: left_side.as_ref().map(shard_status),
                 right: right_side.as_ref().map(shard_status),
                 left_job,
                 right_job,
-                tidy: self.cleaned_up_replicas(round, &job, &merge).await,
+                tidy,
                 same: same.take(),
                 alive: round.alive(),
                 gone: round.gone(),
                 damaged: round.liveness.damaged.clone(),
                 now_ms: self.clock.wall_ms(),
             };
-            let step = merge::next(&job, &merge, &seen);
+            let step = match link_merge::next(&job, &merge, seen, link) {
+                Action::Job(step) => step,
+                Action::Begin => {
+                    let entry = left_start.map(|start| WireStep::Ingest(begin_entry(merge.attempt, start)));
+                    if send(left, leaders.0, entry).await.is_none() {
+                        return Ok(());
+                    }
+                    continue;
+                }
+                Action::Replicas(step) => {
+                    let Some(sides) = left_side.as_ref().zip(right_side.as_ref()) else { return Ok(()) };
+                    let can_copy = !link.has_begun && sides.1.stored_bytes <= MERGED_MAX_BYTES;
+                    let is_frozen = matches!(step, ReplicaStep::Link | ReplicaStep::Confirm);
+                    tracing::debug!(%left, %right, ?step, "merge step");
+                    match self.run_link_step(&merge, sides, step, deadline).await {
+                        Ok(()) => link.completed = Some(step),
+                        Err(LinkFailure::Refused(..)) if can_copy => link.is_possible = false,
+                        Err(LinkFailure::Silent(node)) if !is_frozen => {
+                            self.state.progress.set_wait_reason(&job, Some(JobReason::Silent(node)));
+                            return Ok(());
+                        }
+                        // The next round unfreezes the shard, because the leaders may have changed meanwhile.
+                        Err(failure) => {
+                            return self.abandon_merge((&job, &merge), failure.to_string()).await.map(drop);
+                        }
+                    }
+                    continue;
+                }
+            };
             self.state
                 .progress
                 .set_wait_reason(&job, if let Step::Wait(reason) = step { Some(reason) } else { None });
@@ -320,11 +371,7 @@ impl Controller {
                 (JobPhase::JobVerify, MergeJob { frozen_at_ms, ..merge.clone() })
             }
             Step::Decide => (JobPhase::JobPromote, merge.clone()),
-            Step::GiveUp(reason) => {
-                tracing::warn!(%left, %right, %reason, "abandoning a merge");
-                self.state.sizer.record_refusal(left, reason.to_string());
-                (JobPhase::JobRemove, MergeJob { because: reason.to_string(), ..merge.clone() })
-            }
+            Step::GiveUp(reason) => return self.abandon_merge((job, merge), reason.to_string()).await,
             Step::Record { epoch } => return self.record_merged((left, right), epoch).await.map(|()| None),
             Step::End(which) => {
                 let shard = if which == MergeSide::Left { left } else { right };
@@ -335,8 +382,30 @@ impl Controller {
             }
             _ => return Ok(None),
         };
+        self.update_merge_jobs(job, phase, merge).await
+    }
+
+    async fn abandon_merge(
+        &self,
+        (job, merge): (&JobRecord, &MergeJob),
+        reason: String,
+    ) -> Result<Option<(JobRecord, MergeJob)>, MetaError> {
+        let left = ShardId(merge.left);
+        let right = ShardId(merge.right);
+        tracing::warn!(%left, %right, %reason, "abandoning a merge");
+        self.state.sizer.record_refusal(left, reason.clone());
+        self.update_merge_jobs(job, JobPhase::JobRemove, MergeJob { because: reason, ..merge.clone() }).await
+    }
+
+    /// Changes the jobs of both shards, if they still equal `job`.
+    async fn update_merge_jobs(
+        &self,
+        job: &JobRecord,
+        phase: JobPhase,
+        merge: MergeJob,
+    ) -> Result<Option<(JobRecord, MergeJob)>, MetaError> {
         let mut change = MetadataBatch::default();
-        for shard in [left, right] {
+        for shard in [merge.left, merge.right].map(ShardId) {
             let Some((stored, stamp)) = self.metadata.job(shard)? else { return Ok(None) };
             // Another writer changed the job first.
             if (stored.phase, &stored.merge) != (job.phase, &job.merge) {

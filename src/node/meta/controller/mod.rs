@@ -67,6 +67,7 @@ pub mod labels;
 pub mod tiering;
 pub mod plans;
 pub mod splits;
+mod link_steps;
 pub mod merges;
 pub mod available_writes;
 pub mod classes;

@@ -67,10 +67,12 @@ async fn run_cleanup(store: &Store, group: &Group, log: &GroupLog, index: u64) -
             store.sweep().await?;
         }
     }
-    let flushed = store.flushed().filter(|_| is_clean());
-    let Some(flushed) = flushed else { return Ok(false) };
+    if !is_clean() {
+        return Ok(false);
+    }
     if log.state().purged.is_none_or(|purged| purged.index < index) {
-        group.notify_flushed(Some(flushed.index)).await;
+        // Purging further could make a slightly lagging follower need a snapshot.
+        group.notify_flushed(Some(index)).await;
         return Ok(false); // the log is purged asynchronously
     }
     Ok(log.synced().await.is_ok())

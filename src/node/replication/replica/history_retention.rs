@@ -8,7 +8,7 @@ use nodenomad_model::config::Settings;
 use nodenomad_model::retention::{HISTORY_FREE_BYTES, retention_ms};
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::fault::{Bug, planted};
-use nodenomad_store::Store;
+use nodenomad_store::{Store, StoreStats};
 
 /// How much history a change feed request can keep. It exceeds the age of the position of a watch on an idle shard, and
 /// stops a series of requests for old changes from preventing garbage collection.
@@ -33,6 +33,17 @@ impl HistoryRetention {
         };
         let expired = Timestamp::from_ms(now_ms.saturating_sub(retention_ms));
         let watermark = expired.max(store.overflow_watermark(now_ms, stats.live_bytes));
+        self.limited_by_holds(store, &stats, watermark, now_ms)
+    }
+
+    /// Lowers `watermark` as far as the holds and the change feed requests on `store` require.
+    pub fn limited_by_holds(
+        &self,
+        store: &Store,
+        stats: &StoreStats,
+        watermark: Timestamp,
+        now_ms: u64,
+    ) -> Timestamp {
         let oldest_kept = Timestamp::from_ms(now_ms.saturating_sub(FEED_POSITION_AGE_MAX_MS));
         let watermark =
             store.oldest_feed_position().map_or(watermark, |after| watermark.min(after.max(oldest_kept)));

@@ -40,6 +40,7 @@ mod change_feed;
 mod sole_voter;
 mod split_child;
 mod cleanup;
+mod link;
 
 use std::collections::BTreeMap;
 use std::io;

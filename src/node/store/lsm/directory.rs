@@ -171,6 +171,20 @@ impl RunDirectory {
         (reservation, RunWriter::new(self.disk.clone(), path, u64::from_le_bytes(salt), options))
     }
 
+    /// Opens another replica's run under a new number, through a hard link if it has a file.
+    pub fn link(&self, run: &Run) -> Result<(u64, Arc<Run>), RunError> {
+        let reservation = self.reserve();
+        let number = reservation.number;
+        let source = match run.source() {
+            RunSource::Inline(bytes) => RunSource::Inline(bytes.clone()),
+            RunSource::File { path, .. } => {
+                self.disk.link(path, &self.path_of(number)).map_err(RunError::Io)?;
+                self.file(number)
+            }
+        };
+        Ok((number, self.open(number, source, run.description().clone())?))
+    }
+
     /// The location of the file with this number.
     pub fn file(&self, number: u64) -> RunSource {
         RunSource::File { disk: self.disk.clone(), path: self.path_of(number) }

@@ -117,6 +117,12 @@ impl RunEngine {
         Ok(true)
     }
 
+    /// Commits a manifest with the runs of a neighbor. After any error but `Exhausted`, the engine is unusable.
+    pub fn commit_links(&mut self, manifest: Manifest, linked_attempt: u64) -> Result<(), EngineError> {
+        let header = FileHeader { linked_attempt, ..self.snapshot.header().clone() };
+        self.commit(header, manifest, None)
+    }
+
     /// The checksum of each block of the redb file, or 0 where it is unknown.
     pub fn block_checksums(&self) -> Vec<u32> {
         self.source.checksums.copy()

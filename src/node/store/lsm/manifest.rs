@@ -4,7 +4,8 @@
 //! reference's bounds all belong to its partition, so two adjacent stacks can be concatenated, and an empty partition can
 //! be dropped, without touching a file.
 
-use std::collections::BTreeSet;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
@@ -12,6 +13,7 @@ use bytes::Bytes;
 
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_net::fault::ExtraBug;
+use nodenomad_net::planted_bug::{Bug, planted};
 use nodenomad_runs::{
     BoundedRun, Direction, Merge, ReadMode, Run, RunDescription, RunError, RunSource, Section,
 };
@@ -165,6 +167,40 @@ impl Manifest {
             }
         }
         Manifest::load(self.to_stored(), directory)
+    }
+
+    /// This manifest's rows in `own`, followed by those of `right` in the adjacent `range`. The runs of `right` get new
+    /// numbers and links in `directory`. No bounds widen, so the rows that either shard gave up stay hidden.
+    pub fn joined(
+        &self,
+        own: &KeyRange,
+        (right, range): (&Manifest, &KeyRange),
+        directory: &RunDirectory,
+    ) -> Result<Manifest, RunError> {
+        let mut partitions = self.narrowed(own)?.overlapping(own).to_vec();
+        let right = right.narrowed(range)?;
+        let mut linked: BTreeMap<u64, (u64, Arc<Run>)> = BTreeMap::new();
+        for partition in right.overlapping(range) {
+            let mut stack = Vec::with_capacity(partition.stack.len());
+            for one in &partition.stack {
+                let (number, file) = match linked.entry(one.number) {
+                    Entry::Occupied(known) => known.get().clone(),
+                    Entry::Vacant(unknown) => unknown.insert(directory.link(one.file())?).clone(),
+                };
+                let bounds = if planted(Bug::LinkedBoundsDropped) {
+                    KeyRange::new(Key::FIRST, None)
+                } else {
+                    one.run.bounds().clone()
+                };
+                stack.push(RunRef {
+                    number,
+                    run: BoundedRun::new(file, bounds),
+                    summary: one.summary.clone(),
+                });
+            }
+            partitions.push(Partition::new(partition.start.clone().max(range.start.clone()), stack));
+        }
+        Ok(Manifest::new(partitions))
     }
 }
 

@@ -9,6 +9,7 @@
 //! | flush | one run on top of each partition that has new rows | `flush` |
 //! | compaction | one run in place of several, or one for each part of a large partition | `compaction` |
 //! | split | hard links to the parent's runs, with narrower bounds | `manifest` |
+//! | merge | hard links to the right neighbor's runs, under new numbers | `manifest` |
 //! | snapshot transfer | the sender's files, byte for byte | `transfer` |
 //!
 //! ## Invariants and what guards each

@@ -69,7 +69,7 @@ impl SalvagedStore {
         let damaged = rows.find_damage().map_err(classify)?;
         let written = inherited.iter().map(|(key, versions)| (key.clone(), Some(versions.newest().clone())));
         let rows =
-            ReplayedRows { stored: rows, stored_upto: state.highest_stamp, written: written.collect() };
+            ReplayedRows { stored: rows, stored_upto: header.stamp_bound(), written: written.collect() };
         Ok(SalvagedStore { applier: Applier::new(&header, state), rows, damaged, doubts: Doubts::default() })
     }
 

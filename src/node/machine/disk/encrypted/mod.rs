@@ -131,6 +131,10 @@ impl Disk for EncryptedDisk {
         self.rewrapper().track(from, to, || self.stored.link(from, to))
     }
 
+    fn lacks_links(&self) -> bool {
+        self.stored.lacks_links()
+    }
+
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         self.stored.sync_dir(dir)
     }

@@ -77,8 +77,7 @@ class Cluster:
 
     def cpu_seconds(self, node: int | None = None) -> float:
         """The user and system time of all nodes so far, or of the node with this number."""
-        # This is the clock ID of `clock_getcpuclockid`, which Python lacks. The times in /proc advance in steps of 10 ms.
-        return sum(time.clock_gettime(~pid << 3 | 2) for pid in (self.pids if node is None else [self.pids[node]]))
+        return sum(process_cpu_seconds(pid) for pid in (self.pids if node is None else [self.pids[node]]))
 
     def plaintext_context(self) -> Path:
         """The file of an SDK context without TLS."""
@@ -101,14 +100,22 @@ class Cluster:
         self.pids.append(self._serve(stack, number, f"--listen={self.network.host(number)}:{listen_port}", *role, *flags))
 
     def kill_and_restart(self, stack: contextlib.ExitStack, number: int) -> None:
+        self.launcher.kill([f"n{number + 1}"])
+        self.restart(stack, number)
+
+    def restart(self, stack: contextlib.ExitStack, number: int) -> None:
         name = f"n{number + 1}"
-        self.launcher.kill([name])
         self.pids[number] = self._serve(stack, number, f"--listen={self.launcher.addresses[name]['quic']}")
 
     def _serve(self, stack: contextlib.ExitStack, number: int, *flags: str) -> int:
         flags += ("--http", self.http_address(number), f"--redis=127.0.0.1:{self.redis_ports[number]}", "--redis-user=admin")
         with self.network.at_node(number):
             return stack.enter_context(self.launcher.start_node(f"n{number + 1}", *flags)).pid
+
+
+def process_cpu_seconds(pid: int) -> float:
+    # This is the clock ID of `clock_getcpuclockid`, which Python lacks. The times in /proc advance in steps of 10 ms.
+    return time.clock_gettime(~pid << 3 | 2)
 
 
 def disk_bytes(folder: Path, suffix: str = "") -> int:

@@ -58,7 +58,6 @@ def native(title: str, workload: str, clients: int, shape: Shape, is_default: bo
 # The rows run in this order. Those with many shards come first, so that their clusters can stop early.
 ROWS = {
     "put-64-shards": native("put, 256 clients, 64 shards", "put", CLIENTS, MANY_SHARDS),
-    "get-64-shards": native("get, 256 clients, 64 shards", "get", CLIENTS, MANY_SHARDS, is_default=False),
     "put-1-client": native("put, 1 client", "put", 1, ONE_SHARD),
     "get": native("get, 256 clients", "get", CLIENTS, ONE_SHARD),
     "put": native("put, 256 clients", "put", CLIENTS, ONE_SHARD),

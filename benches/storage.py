@@ -6,7 +6,7 @@
 
 sustained      three nodes, five million keys, puts at a fixed rate for three minutes
 overwrite      one node with 1 GiB and six million keys, against Kvrocks: rate, bytes written and disk space
-reads          the same node: gets and scans of ten rows, directly after overwrites
+reads          the same node: gets and scans of ten rows, directly after a fixed number of overwrites at a fixed rate
 beyond_memory  one node with 512 MiB and ten times as much data: memory, puts against a tenth of the data, restart
 overload       one node with 1 GiB and values of 8 KiB, offered twice the put rate that it sustains
 hot_values     four nodes with 512 MiB: memory while a 4 MiB value changes beside backups, scrubs, a watch and migrations
@@ -45,6 +45,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from control_groups import create_group, limit_memory, move_process
 from core import MIB, split_at
 from launcher import free_port
 from local_cluster import Cluster, disk_bytes, running, start_cluster
@@ -61,6 +62,8 @@ SECONDS = 180
 CLIENTS_MAX, CONNECTIONS_MAX = 4096, 2
 # A put that is due waits for a free client, so too few clients would limit the rate instead of the cluster.
 OPEN_LOOP_CLIENTS = 2048
+# Puts per second before `reads`. Without a limit, a faster build would have more versions to read through.
+OVERWRITE_RATE = 15_000
 BTREE_SUFFIX = ":btree"
 # Kvrocks gets this many connections and pipelined commands, and a node gets as many concurrent puts.
 CONNECTIONS, PIPELINE = 8, 64
@@ -235,9 +238,20 @@ def overwrite_kvrocks(load: Load, stack: contextlib.ExitStack) -> Figures:
     return measure_overwrites(command, pid, keys, lambda: disk_bytes(folder / "db", ".sst"), folder)
 
 
+def overwrite_fixed_count(load: Load, cluster: Cluster, keys: int) -> int:
+    """Returns the number of puts. A build that falls behind continues until at most a thousandth is missing."""
+    wanted = OVERWRITE_RATE * load.seconds
+    done = 0
+    while done < 0.999 * wanted:
+        flags = ["--clients", CONNECTIONS * PIPELINE, "--rate", OVERWRITE_RATE, "--seed", done + 1, "--warm-up", 0]
+        seconds = max(0.1, (wanted - done) / OVERWRITE_RATE)
+        done += report(load.command(cluster, "put", keys, PUT_BYTES, *flags, "--seconds", seconds))["ops"]
+    return done
+
+
 def reads(load: Load, nomad: str, stack: contextlib.ExitStack) -> Figures:
     cluster, keys = start_loaded_node(load, nomad, stack)
-    figures = {"overwrites per key": report(load.puts(cluster, keys, "--clients", CONNECTIONS * PIPELINE))["ops"] / keys}
+    figures = {"overwrites per key": overwrite_fixed_count(load, cluster, keys) / keys}
     for workload in ["get", "scan"]:
         flags = ["--clients", 256, "--scan-length", 10, "--warm-up", 0, "--seconds", min(load.seconds, 15)]
         before = cluster.cpu_seconds()
@@ -346,23 +360,15 @@ def overload(load: Load, nomad: str, stack: contextlib.ExitStack) -> Figures:
     }
 
 
-def limit_memory(groups: contextlib.ExitStack, parent: Path, pid: int, limit_bytes: int) -> None:
-    """Moves a process to a new control group of version 1 or 2. The process must end before `groups` does."""
-    group = parent / f"nodenomad-{pid}"
-    group.mkdir()
-    groups.callback(group.rmdir)
-    name = "memory.max" if (group / "memory.max").exists() else "memory.limit_in_bytes"
-    (group / name).write_text(str(limit_bytes))
-    (group / "cgroup.procs").write_text(str(pid))
-
-
 def hot_values(load: Load, cgroup: Path | None, nomad: str, stack: contextlib.ExitStack) -> Figures:
     groups = stack.enter_context(contextlib.ExitStack())
     cluster = start_fixed(stack, nomad, 3, memory="512MiB")
     cluster.start_node(stack)
     if cgroup:
         for pid in cluster.pids:
-            limit_memory(groups, cgroup, pid, 512 * MIB)
+            group = create_group(groups, cgroup)
+            limit_memory(group, 512 * MIB)
+            move_process(group, pid)
     command = cluster.command("kv", "watch", "hot", "-o", "raw")
     watch = stack.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL))
     stack.callback(watch.kill)

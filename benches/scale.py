@@ -1,0 +1,323 @@
+#!/usr/bin/env python3
+"""Measures how throughput follows the number of nodes, on one machine with a CPU quota for each node.
+
+    cargo build --release --package nodenomad
+    benches/scale.py out --nomad OLD --nomad target/release/nomad --layout auto hand separate
+
+benches/README.md describes the method. The nodes run under TMPDIR, which must be on a real disk. Needs Linux and
+permission to create control groups. With version 2, the script must be alone in its group, so start it with
+`systemd-run --user --scope -p Delegate=yes`. `valkey` needs `valkey-server` and `valkey-cli` on the path; conda-forge
+has both in `valkey-server`.
+"""
+
+import argparse
+import contextlib
+import functools
+import itertools
+import math
+import signal
+import statistics
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from control_groups import own_groups
+from core import MIB, split_at
+from launcher import ClusterError, wait_until
+from local_cluster import Cluster
+from scale_clients import finish
+from scale_large import PARTS, large_data
+from scale_testbed import Keys, Testbed, configure, node_mib, user_shards, voters
+from scale_valkey import valkey
+from storage import KEY_BYTES, Figures, Run, compare
+
+
+def start_by_hand(bed: Testbed, nodes: int, shards: int) -> Cluster:
+    """Starts a loaded cluster with equal shards, and spreads their replicas and leaders evenly."""
+    cluster = bed.start_cluster(*split_at(shards, bed.keys.count))
+    configure(cluster, rebalance=0, balance_leaders=0, split_bytes=0, split_per_s=0, merge_after_ms=0, undo_window_ms=0)
+    bed.grow(cluster, nodes)
+    listed = user_shards(cluster)
+
+    def place(number: int) -> None:
+        shard = listed[number]
+        first = number - number % 3 if bed.options.layout == "triples" else number
+        wanted = {(first + offset) % nodes + 1 for offset in range(3)}
+        for source, target in zip(voters(shard) - wanted, wanted - voters(shard)):
+            cluster.launcher.command("migrate", f"--shard={shard['id']}", f"--from={source}", f"--to={target}", "--wait")
+        lead = ["shard", "lead", str(shard["id"]), f"--to={number % nodes + 1}"]
+        wait_until("a leader transfer", lambda: cluster.launcher.json(*lead), 10)
+
+    with bed.without_quotas(), ThreadPoolExecutor(4) as threads:
+        list(threads.map(place, range(shards)))
+        bed.fill(cluster, bed.keys)
+    return cluster
+
+
+def seconds_to_reach(bed: Testbed, rate: float, since: float) -> float:
+    """The time until the end of the first of two consecutive intervals of the timeline with at least `rate`."""
+    pairs = itertools.pairwise(window for window in bed.windows if window.end - window.seconds >= since)
+    return next((first.end - since for first, second in pairs if min(first.rate, second.rate) >= rate), math.inf)
+
+
+def grow_under_load(bed: Testbed) -> Cluster:
+    cluster = bed.start_cluster()
+    bed.fill(cluster, bed.keys)
+    clients = bed.start_load(cluster)
+    commands = bed.commands([cluster], bed.keys)
+    before = bed.record("ops/s before the growth", bed.measure(bed.options.before).rate)
+    bed.record("shards before the growth", len(user_shards(cluster)))
+    started = time.monotonic()
+    bed.grow(cluster, bed.options.nodes)
+    bed.record("seconds of joining", time.monotonic() - started)
+    # Redis clients do not discover the new gateways, so their processes are replaced one at a time.
+    for client, old, new in zip(clients, commands, bed.commands([cluster], bed.keys)):
+        if new != old:
+            finish([client])
+            bed.start_clients([new])
+    after = bed.record("ops/s", bed.measure(max(bed.options.window, started + bed.options.seconds - time.monotonic())).rate)
+    bed.record("gain", after / before)
+    bed.record("seconds to 0.9 of the final rate", seconds_to_reach(bed, 0.9 * after, started))
+    bed.record("shards", len(user_shards(cluster)))
+    return cluster
+
+
+def scale_out(bed: Testbed) -> None:
+    """Adds nodes to three saturated nodes, or measures a fixed layout with the same clients."""
+    nodes = bed.options.nodes
+    if bed.options.layout == "auto":
+        grow_under_load(bed)
+        return
+    sizes = [3] * (nodes // 3) if bed.options.layout == "separate" else [nodes]
+    bed.keys = Keys(bed.keys.count // len(sizes))
+    bed.start_clients(bed.commands([start_by_hand(bed, size, size) for size in sizes], bed.keys))
+    bed.record("ops/s", bed.measure(bed.options.before).rate)
+
+
+def scale_in(bed: Testbed) -> None:
+    """Grows like `out`, drains the new nodes under a lighter load, waits for merges, and measures the peak again."""
+    cluster = grow_under_load(bed)
+    before = bed.figures["ops/s before the growth"]
+    clients = bed.start_load(cluster, rate=before * bed.options.share)
+    bed.record("failed requests during the growth", sum(client.failed for client in bed.clients if client.report))
+    started = time.monotonic()
+    for node in range(4, bed.options.nodes + 1):
+        cluster.run("node", "drain", node, "--yes")
+    bed.record("drained", bed.wait(bed.options.limit, lambda: all(max(voters(one)) <= 3 for one in cluster.run("shard", "ls"))))
+    bed.record("seconds of draining", time.monotonic() - started)
+    started = time.monotonic()
+    bed.wait(bed.options.limit, lambda: len(user_shards(cluster)) <= max(3, bed.figures["shards before the growth"]))
+    bed.record("seconds of waiting for merges", time.monotonic() - started)
+    bed.record("shards after the merges", len(user_shards(cluster)))
+    bed.start_load(cluster)
+    bed.record("failed requests during the drain and merges", sum(client.failed for client in clients))
+    bed.record("share of the rate before the growth", bed.measure(bed.options.before).rate / before)
+
+
+def hot_range(bed: Testbed) -> None:
+    """Moves all load from the first quarter of the keys to the third."""
+    cluster = bed.start_cluster()
+    bed.grow(cluster, bed.options.nodes)
+    quarters = [Keys(bed.keys.count // 4, f"bench/{number}/") for number in range(4)]
+    for keys in quarters:
+        bed.fill(cluster, keys)
+    bed.start_load(cluster, quarters[0])
+    before = bed.record("ops/s before the move", bed.measure(bed.options.before).rate)
+    moved = time.monotonic()
+    bed.start_load(cluster, quarters[2])
+    after = bed.measure(max(bed.options.window, moved + bed.options.seconds - time.monotonic()))
+    bed.record("share of that rate at the end", after.rate / before)
+    bed.record("seconds to 0.9 of that rate", seconds_to_reach(bed, 0.9 * before, moved))
+
+
+def sizes(bed: Testbed) -> None:
+    """Gives each shard on the first node a hundred times the data of the others, and waits for rebalancing."""
+    prefixes = [f"bench/{number:04}/" for number in range(bed.options.shards)]
+    cluster = bed.start_cluster(*(f"--split-at={prefix}" for prefix in prefixes[1:]))
+    configure(cluster, undo_window_ms=0)
+    bed.grow(cluster, bed.options.nodes)
+    bed.wait(bed.options.before)
+    configure(cluster, rebalance=0)
+    weights = [100 if 1 in voters(shard) else 1 for shard in user_shards(cluster)]
+    for prefix, weight in zip(prefixes, weights, strict=True):
+        bed.fill(cluster, Keys(max(1, bed.keys.count * weight // sum(weights)), prefix))
+
+    def imbalance() -> float:
+        held = node_mib(cluster, user_shards(cluster))
+        return max(held) / statistics.mean(held)
+
+    bed.record("fullest node / mean, before", imbalance())
+    for setting in ["undo_window_ms", "rebalance"]:
+        cluster.run("config", "reset", setting)
+    bed.wait(bed.options.seconds)
+    bed.record("fullest node / mean", imbalance())
+
+
+def quotas(bed: Testbed) -> None:
+    """Gives the last node twice the quota, and then counts layout changes under constant load."""
+    cluster = bed.start_cluster()
+    bed.grow(cluster, bed.options.nodes - 1)
+    bed.add_node(cluster, quota_factor=2)
+    bed.fill(cluster, bed.keys)
+    bed.start_load(cluster)
+    window = bed.measure(bed.options.seconds)
+    bed.record("ops/s", window.rate)
+    bed.record("CPU use of the larger node / mean of the others", window.cores[-1] / statistics.mean(window.cores[:-1]))
+    if bed.options.steady:
+        bed.record("ops/s after the steady phase", bed.measure(bed.options.steady).rate)
+        bed.record("intervals with a layout change", sum(changed > window.end for changed in bed.changes))
+
+
+def hot_key(bed: Testbed) -> None:
+    """Sends all load to one key, and prints the cluster's explanation."""
+    cluster = bed.start_cluster()
+    bed.grow(cluster, bed.options.nodes)
+    bed.fill(cluster, bed.keys)
+    before = user_shards(cluster)
+    bed.start_load(cluster, Keys(1))
+    bed.record("ops/s", bed.measure(bed.options.seconds).rate)
+    bed.record("splits", len({one["id"] for one in user_shards(cluster)} - {one["id"] for one in before}))
+    subprocess.run(cluster.command("why", "shard", before[0]["id"], "-otable"), check=True)
+    # The exit code of `doctor` reflects its findings.
+    subprocess.run(cluster.command("doctor", "-otable"), check=False)
+
+
+def measure_whole_run(bed: Testbed, cluster: Cluster) -> None:
+    before = cluster.cpu_seconds()
+    clients = bed.start_load(cluster)
+    bed.record("ops/s at the end", bed.measure(bed.options.seconds).rate)
+    reports = finish(clients)
+    bed.record("ops/s", sum(report["ops_per_s"] for report in reports))
+    bed.record("µs of the nodes' CPU per op", (cluster.cpu_seconds() - before) * 1e6 / sum(one["ops"] for one in reports))
+    bed.record("shards", len(user_shards(cluster)))
+
+
+def many_shards(bed: Testbed) -> None:
+    """Compares numbers of shards on three nodes."""
+    measure_whole_run(bed, start_by_hand(bed, 3, bed.options.shards))
+
+
+def no_quotas(bed: Testbed) -> None:
+    """Saturates three nodes that share the machine's cores, where a split gains nothing."""
+    cluster = bed.start_cluster()
+    bed.fill(cluster, bed.keys)
+    measure_whole_run(bed, cluster)
+
+
+def add_common_options(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add("--nomad", action="append", required=True, help="an executable to measure; can be repeated")
+    add("--driver", help="the executable that generates the load, instead of the measured one")
+    add("--rounds", type=int, default=1, help="runs of each variant")
+    add("--load", choices=["puts", "gets", "redis", "large"], default="puts", help="`large` puts values of 16 KiB")
+    add("--quota", type=float, default=0.2, help="cores per node; 0 is unlimited")
+    add("--memory-mib", type=int, default=2048, help="each node's memory limit, including its page cache")
+    add("--processes", type=int, default=0, help="client processes; 0 is one for each node of the largest cluster")
+    add("--clients", type=int, default=128, help="clients per process")
+    add("--keys", type=int, default=100_000, help="the number of keys")
+    add("--mib", type=int, default=0, help="the size of the data, which overrides --keys")
+    add("--value-bytes", type=int, default=256, help="the size of a value")
+    add("--half-random", action="store_true", help="use values that compress to half")
+    add("--before", type=float, default=40, help="seconds of the phase before a change, and of a fixed layout in `out`")
+    add("--seconds", type=float, default=90, help="seconds of the main phase")
+    add("--window", type=float, default=15, help="seconds at the end of a phase that give its rate")
+    add("--interval", type=float, default=5, help="seconds between the lines of the timeline")
+    add("--set", action="append", default=[], metavar="NAME=VALUE", help="a cluster setting; can be repeated")
+    add("--logs", type=Path, help="a folder in which to keep the nodes' logs")
+
+
+def parse_options() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    commands = parser.add_subparsers(dest="name", required=True)
+
+    def command(name: str, run: Callable[[Testbed], None], **defaults: object) -> Callable[..., object]:
+        formatter = argparse.ArgumentDefaultsHelpFormatter
+        sub = commands.add_parser(name, help=run.__doc__, description=run.__doc__, formatter_class=formatter)
+        add_common_options(sub)
+        if "nodes" in defaults:
+            sub.add_argument("--nodes", type=int, nargs="+", choices=[3, 6, 9, 12], help="cluster sizes to compare")
+        if "shards" in defaults:
+            sub.add_argument("--shards", type=int, nargs="+", help="shard counts to compare; 0 in `large-data` is automatic")
+        sub.set_defaults(**{"run": run, "nodes": [3], "shards": [0], "layout": ["auto"], **defaults})
+        return sub.add_argument
+
+    add = command("out", scale_out, nodes=[6])
+    add("--layout", nargs="+", choices=["auto", "hand", "triples", "separate"], help="layouts to compare")
+    add = command("in", scale_in, nodes=[6])
+    add("--share", type=float, default=0.4, help="the load during the drain, as a share of the peak of three nodes")
+    add("--limit", type=float, default=900, help="the most seconds to wait for the drain, and for the merges")
+    add = command("valkey", valkey, nodes=[3, 6], seconds=20)
+    add("--replicas", type=int, default=2, help="replicas of each primary")
+    command("hot-range", hot_range, nodes=[6], before=90, seconds=60)
+    command("sizes", sizes, nodes=[6], shards=[17], quota=0, mib=1024, value_bytes=16384, before=30, seconds=150)
+    add = command("quotas", quotas, nodes=[6], quota=0.15, seconds=120)
+    add("--steady", type=float, default=600, help="seconds of the steady phase; 0 skips it")
+    command("hot-key", hot_key, nodes=[6], seconds=60)
+    unlimited = {"quota": 0, "processes": 1, "clients": 256}
+    add = command("large-data", large_data, shards=[0], mib=8192, value_bytes=1024, before=20, seconds=60, **unlimited)
+    add("--parts", nargs="+", choices=list(PARTS), default=["puts"], help="the parts, which run in the order shown here")
+    add("--rate", type=float, default=2000, help="puts/s during all parts but `puts`")
+    add("--absence", type=float, default=300, help="seconds for which the follower is down")
+    command("many-shards", many_shards, shards=[1, 64], load="gets", seconds=15, **unlimited)
+    command("no-quotas", no_quotas, seconds=300, **unlimited)
+
+    options = parser.parse_args()
+    if min(options.rounds, options.before, options.seconds, options.window, options.interval) <= 0:
+        parser.error("--rounds and all durations must be positive")
+    if options.quota and options.quota < 0.05:
+        parser.error("--quota must be 0 or at least 0.05")
+    if not all("=" in setting for setting in options.set):
+        parser.error("--set needs NAME=VALUE")
+    if options.name == "in" and options.load == "redis":
+        parser.error("`in` does not support --load redis, whose clients would stay on the drained nodes")
+    if options.load == "large":
+        options.value_bytes = 16384
+    if options.mib:
+        options.keys = options.mib * MIB // (KEY_BYTES + options.value_bytes)
+    options.processes = options.processes or max(options.nodes)
+    return options
+
+
+def run_once(options: argparse.Namespace, title: str, groups: dict[str, Path], stack: contextlib.ExitStack) -> Figures:
+    bed = Testbed(stack, options, options.nomad, groups)
+    bed.log(f"{options.name}: {title}")
+    with bed.timeline():
+        options.run(bed)
+    finish(bed.clients)
+    bed.record("failed requests", sum(client.failed for client in bed.clients))
+    return bed.figures
+
+
+def interrupt(*_: object) -> None:
+    # A second signal must not interrupt the cleanup.
+    handle_signals(signal.SIG_IGN)
+    sys.exit(130)
+
+
+def handle_signals(handler: Callable[..., None] | signal.Handlers) -> None:
+    for number in [signal.SIGINT, signal.SIGTERM, signal.SIGHUP]:
+        signal.signal(number, handler)
+
+
+def main() -> None:
+    options = vars(parse_options())
+    handle_signals(interrupt)
+    dimensions = ["nomad", "layout", "nodes", "shards"]
+    with contextlib.ExitStack() as stack:
+        groups = own_groups(stack)
+        runs: dict[str, Run] = {}
+        for values in itertools.product(*(options[name] for name in dimensions)):
+            variant = dict(zip(dimensions, values))
+            title = ", ".join(f"{name} {variant[name]}" for name in dimensions if len(options[name]) > 1) or variant["nomad"]
+            runs[title] = functools.partial(run_once, argparse.Namespace(**options | variant), title, groups)
+        compare(options["name"], runs, options["rounds"])
+
+
+if __name__ == "__main__":
+    try:
+        main()
+    except (ClusterError, OSError, subprocess.SubprocessError) as error:
+        sys.exit(f"error: {error}")

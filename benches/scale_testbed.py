@@ -1,0 +1,262 @@
+"""The clusters, clients and timeline of one run of `scale.py`."""
+
+import argparse
+import contextlib
+import json
+import os
+import shutil
+import subprocess
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from control_groups import Limits
+from core import MIB
+from launcher import Launcher, wait_until
+from local_cluster import LOOPBACK, Cluster, process_cpu_seconds
+from scale_clients import ClientProcess, finish
+
+# Less data loads within seconds even under a quota.
+BULK_LOAD_BYTES = 64 * MIB
+
+
+class LimitedLauncher(Launcher):
+    def __init__(self, nomad: str, directory: Path) -> None:
+        super().__init__(nomad, directory)
+        self.limits: dict[str, Limits] = {}
+
+    def serve_line(self, name: str, flags: list[str]) -> list[str | Path]:
+        return [*self.limits[name].command_prefix(), *super().serve_line(name, flags)]
+
+
+@dataclass(frozen=True)
+class Keys:
+    count: int
+    prefix: str = "bench/"
+
+
+@dataclass
+class Counters:
+    time: float
+    operations: float
+    # The CPU seconds of each node, by process ID.
+    cpu: list[dict[int, float]]
+    idle_seconds: float
+
+
+class Window:
+    """The averages between two readings of the counters."""
+
+    def __init__(self, first: Counters, last: Counters) -> None:
+        self.end = last.time
+        self.seconds = last.time - first.time
+        self.rate = (last.operations - first.operations) / self.seconds
+        self.idle_cores = (last.idle_seconds - first.idle_seconds) / self.seconds
+        before = {pid: used for node in first.cpu for pid, used in node.items()}
+        self.cores = [sum(used - before.get(pid, 0) for pid, used in node.items()) / self.seconds for node in last.cpu]
+
+
+def user_shards(cluster: Cluster) -> list[Any]:
+    return list(cluster.run("shard", "ls")[1:])
+
+
+def voters(shard: Any) -> set[int]:
+    return {replica["node"] for replica in shard["replicas"] if replica["role"] == "voter"}
+
+
+def node_mib(cluster: Cluster, shards: list[Any]) -> list[float]:
+    return [sum(one["bytes"] or 0 for one in shards if node + 1 in voters(one)) / MIB for node in range(len(cluster.pids))]
+
+
+def configure(cluster: Cluster, **settings: object) -> None:
+    for name, value in settings.items():
+        cluster.run("config", "set", name, value)
+
+
+class Testbed:
+    """All processes, control groups and files last as long as `stack`."""
+
+    def __init__(self, stack: contextlib.ExitStack, options: argparse.Namespace, nomad: str, groups: dict[str, Path]) -> None:
+        self.stack = stack
+        self.options = options
+        self.nomad = nomad
+        self.driver: str = options.driver or nomad
+        self.keys = Keys(options.keys)
+        self.nodes: list[Limits] = []
+        self.clients: list[ClientProcess] = []
+        self.figures: dict[str, float] = {}
+        self.windows: list[Window] = []
+        # The times at which the timeline saw other shards, replicas or leaders than before.
+        self.changes: list[float] = []
+        self._groups = groups
+        self._clusters: dict[Cluster, LimitedLauncher] = {}
+        self._layouts: dict[Cluster, object] = {}
+        self._started = time.monotonic()
+
+    def log(self, text: str) -> None:
+        print(f"{time.monotonic() - self._started:5.0f} s  {text}\n", end="", flush=True)
+
+    def record(self, name: str, value: float) -> float:
+        """Adds a figure to the summary. It is also printed at once, in case a later step fails."""
+        self.figures[name] = value
+        self.log(f"{name}: {value:,.2f}")
+        return value
+
+    def new_folder(self) -> Path:
+        folder = Path(self.stack.enter_context(tempfile.TemporaryDirectory(prefix="scale-")))
+        if self.options.logs:
+            self.stack.callback(self._keep_logs, folder)
+        return folder
+
+    def _keep_logs(self, folder: Path) -> None:
+        target = self.options.logs / folder.name
+        target.mkdir(parents=True)
+        for log in folder.glob("*.log"):
+            shutil.copy(log, target)
+        self.log(f"the logs are in {target}")
+
+    def new_limits(self, quota_factor: int = 1) -> Limits:
+        self.nodes.append(Limits(self.stack, self._groups, self.options.quota * quota_factor, self.options.memory_mib * MIB))
+        return self.nodes[-1]
+
+    def start_cluster(self, *bootstrap: str) -> Cluster:
+        """Starts three nodes. `bootstrap` has more flags for the first one."""
+        launcher = LimitedLauncher(self.nomad, self.new_folder())
+        launcher.node_environment = os.environ | {"NODENOMAD_MEMORY": f"{self.options.memory_mib}MiB"}
+        cluster = Cluster(launcher, LOOPBACK)
+        self._clusters[cluster] = launcher
+        self.add_node(cluster, *bootstrap)
+        configure(cluster, **dict(setting.split("=", 1) for setting in self.options.set))
+        self.grow(cluster, 3)
+        wait_until("the replication of all shards", launcher.is_replicated, 600, 0.5)
+        return cluster
+
+    def add_node(self, cluster: Cluster, *flags: str, quota_factor: int = 1) -> None:
+        launcher = self._clusters[cluster]
+        launcher.limits[f"n{len(cluster.pids) + 1}"] = self.new_limits(quota_factor)
+        # A node that is interrupted during its start must also end before its groups are removed.
+        self.stack.push(launcher)
+        cluster.start_node(self.stack, *flags)
+
+    def grow(self, cluster: Cluster, nodes: int) -> None:
+        while len(cluster.pids) < nodes:
+            self.add_node(cluster)
+
+    @contextlib.contextmanager
+    def without_quotas(self) -> Iterator[None]:
+        for node in self.nodes:
+            node.enforce_quota(False)
+        yield
+        for node in self.nodes:
+            node.enforce_quota(True)
+
+    def command(self, server: Cluster | int, keys: Keys, *flags: str) -> list[str]:
+        """The load for a cluster, or for the Redis server on a port."""
+        if isinstance(server, Cluster):
+            workload = ["get" if self.options.load == "gets" else "put", f"--context={server.launcher.admin_context}"]
+        else:
+            workload = ["redis", f"--at=127.0.0.1:{server}", "--reads=0"]
+        values = [f"--value-bytes={self.options.value_bytes}", *(["--half-random"] if self.options.half_random else [])]
+        return [self.driver, "bench", *workload, f"--keys={keys.count}", f"--prefix={keys.prefix}", *values, *flags]
+
+    def fill(self, cluster: Cluster, keys: Keys) -> None:
+        is_bulk = keys.count * self.options.value_bytes > BULK_LOAD_BYTES
+        with self.without_quotas() if is_bulk else contextlib.nullcontext():
+            subprocess.run(self.command(cluster, keys, "--load-only", "--timeout=2m"), check=True)
+            if is_bulk:
+                wait_until("compactions", lambda: cluster.metric("nodenomad_compaction_backlog_bytes") == 0, 1800, 2)
+
+    def start_clients(self, commands: list[list[str]]) -> list[ClientProcess]:
+        first = len(self.clients)
+        for seed, command in enumerate(commands, first + 1):
+            self.clients.append(ClientProcess(self.stack, [*command, f"--clients={self.options.clients}", f"--seed={seed}"]))
+        for client in self.clients[first:]:
+            client.wait_until_started()
+        return self.clients[first:]
+
+    def commands(self, clusters: list[Cluster], keys: Keys, rate: float = 0) -> list[list[str]]:
+        """Spreads the client processes over the clusters or their gateways. A total `rate` of 0 is unlimited."""
+        servers: list[Cluster | int] = [*clusters]
+        if self.options.load == "redis":
+            servers = [port for cluster in clusters for port in cluster.redis_ports]
+        flags = [f"--rate={rate / self.options.processes}"] if rate else []
+        return [self.command(servers[number % len(servers)], keys, *flags) for number in range(self.options.processes)]
+
+    def start_load(self, cluster: Cluster, keys: Keys | None = None, rate: float = 0) -> list[ClientProcess]:
+        """Replaces the current load."""
+        finish(self.clients)
+        return self.start_clients(self.commands([cluster], keys or self.keys, rate))
+
+    def wait(self, seconds: float, until: Callable[[], bool] = lambda: False) -> bool:
+        """Returns whether `until` became true in time. Fails if a node or a client exits."""
+        deadline = time.monotonic() + seconds
+        while not until():
+            if (remaining := deadline - time.monotonic()) <= 0:
+                return False
+            time.sleep(min(remaining, self.options.interval))
+            for launcher in self._clusters.values():
+                launcher.check_running()
+            for client in self.clients:
+                client.check_running()
+        return True
+
+    def measure(self, seconds: float) -> Window:
+        """Lets a phase run, and returns the averages of its last `--window` seconds."""
+        self.wait(seconds - self.options.window)
+        first = self._counters()
+        self.wait(min(seconds, self.options.window))
+        return Window(first, self._counters())
+
+    def _counters(self) -> Counters:
+        cpu: list[dict[int, float]] = []
+        for node in self.nodes:
+            cpu.append({})
+            # A process can exit between the two readings.
+            with contextlib.suppress(OSError):
+                cpu[-1] = {pid: process_cpu_seconds(pid) for pid in node.pids()}
+        idle_seconds = sum(map(int, Path("/proc/stat").read_text().split()[4:6])) / os.sysconf("SC_CLK_TCK")
+        return Counters(time.monotonic(), sum(client.operations for client in self.clients), cpu, idle_seconds)
+
+    @contextlib.contextmanager
+    def timeline(self) -> Iterator[None]:
+        stopped = threading.Event()
+        thread = threading.Thread(target=self._print_timeline, args=[stopped])
+        thread.start()
+        try:
+            yield
+        finally:
+            stopped.set()
+            thread.join()
+
+    def _print_timeline(self, stopped: threading.Event) -> None:
+        previous = self._counters()
+        while not stopped.wait(previous.time + self.options.interval - time.monotonic()):
+            current = self._counters()
+            window = Window(previous, current)
+            previous = current
+            self.windows.append(window)
+            use = " ".join(f"{100 * cores / (node.cores or 1):3.0f}" for cores, node in zip(window.cores, self.nodes))
+            failed = sum(client.failed for client in self.clients)
+            load = f"{window.rate:7,.0f}/s, {failed} failed | CPU % {use} | idle cores {window.idle_cores:.1f}"
+            self.log(" | ".join([load, *map(self._poll_layout, list(self._clusters))]))
+
+    def _poll_layout(self, cluster: Cluster) -> str:
+        listing = subprocess.run(cluster.command("shard", "ls", "-ojson", "--timeout=3s"), capture_output=True)
+        if listing.returncode != 0:
+            return "shards unknown"
+        shards = json.loads(listing.stdout)[1:]
+        layout = [(shard["id"], shard["epoch"], shard["leader"]) for shard in shards]
+        has_changed = layout != self._layouts.get(cluster)
+        self._layouts[cluster] = layout
+        if has_changed:
+            self.changes.append(time.monotonic())
+        counts = " ".join(
+            f"{sum(one['leader'] == node for one in shards)}/{sum(node in voters(one) for one in shards)}"
+            for node in range(1, len(cluster.pids) + 1)
+        )
+        sizes = " ".join(f"{mib:.0f}" for mib in node_mib(cluster, shards))
+        return f"shards {len(shards)} | leaders/voters {counts} | MiB {sizes}{' | changed' if has_changed else ''}"

@@ -106,7 +106,7 @@ def scale_in(bed: Testbed) -> None:
     started = time.monotonic()
     for node in range(4, bed.options.nodes + 1):
         cluster.run("node", "drain", node, "--yes")
-    bed.record("drained", bed.wait(bed.options.limit, lambda: all(max(voters(one)) <= 3 for one in cluster.run("shard", "ls"))))
+    bed.record("drained", bed.wait(bed.options.limit, lambda: all(max(voters(one)) <= 3 for one in user_shards(cluster))))
     bed.record("seconds of draining", time.monotonic() - started)
     started = time.monotonic()
     bed.wait(bed.options.limit, lambda: len(user_shards(cluster)) <= max(3, bed.figures["shards before the growth"]))

@@ -54,7 +54,7 @@ pub async fn compute(client: &Client, event: Event) -> Result<Outcome<PlanView>,
     };
     let request = Request::new(Body::PlanGet(PlanGet { what: Some(what) }), "cannot create the plan");
     let (reply, outcome) = request.hint("nomad node ls; nomad shard ls").send(client).await?;
-    let plan = PlanView::new(&reply.plan.unwrap_or_default());
+    let plan = PlanView { sentences: reply.sentences, ..PlanView::new(&reply.plan.unwrap_or_default()) };
     Ok(outcome.warn(plan.warnings()).with(plan.summary(), plan))
 }
 

@@ -185,7 +185,7 @@ async fn cluster(client: &Client, member_timeout: Duration) -> Vec<Finding> {
             model.messages.retain(|remark| checked.iter().all(|known| known.topic != remark.topic));
             let (trends, hot_spots) =
                 tokio::join!(capacity::trends(client, &model), capacity::hot_spots(client, &model, |_| true));
-            let forecasts = capacity::forecasts(&model, &trends);
+            let forecasts = [capacity::forecasts(&model, &trends), capacity::balancing(&model)].concat();
             let remarks =
                 model.messages.into_iter().chain(model.oldest_scrub).chain(forecasts).chain(hot_spots);
             findings.extend(remarks.map(|remark| Finding::new(remark.state, remark.text, remark.hint)));

@@ -73,7 +73,7 @@ pub struct Settings {
     pub split_bytes: u64,
     /// Request rate at which a hot shard is split; 0 disables splitting by load.
     pub split_per_s: u64,
-    /// How long automatically split shards must be small and idle before they are merged; 0 disables merging.
+    /// How long an automatic split must be unnecessary before its shards are merged; 0 disables merging.
     pub merge_after_ms: u64,
     /// How long a shard with `tier=auto` must be idle before it moves to the cold tier.
     pub cold_after_ms: u64,
@@ -171,7 +171,8 @@ pub const TABLE: &[Setting] = &[
         default: 1,
         unit: Unit::Count,
         allowed: Allowed::OneOf(&[0, 1]),
-        doc: "1: balance leaders across nodes automatically, first by load, then by count; 0: disabled",
+        doc: "1: balance leaders across nodes automatically, by CPU load, or by count for idle shards; 0: \
+             disabled",
         field: Some(|all| &mut all.balance_leaders),
     },
     Setting {
@@ -294,7 +295,8 @@ pub const TABLE: &[Setting] = &[
         default: 10 * MINUTE_MS,
         unit: Unit::Milliseconds,
         allowed: Allowed::ZeroOrBetween(1_000, 30 * DAY_MS),
-        doc: "how long automatically split shards must be small and idle before they are merged; 0: never",
+        doc: "how long an automatic split must be unnecessary for size and load before its shards are \
+             merged; 0: never",
         field: Some(|all| &mut all.merge_after_ms),
     },
     Setting {
@@ -319,7 +321,7 @@ pub const TABLE: &[Setting] = &[
         default: 1,
         unit: Unit::Count,
         allowed: Allowed::OneOf(&[0, 1]),
-        doc: "1: rebalance when a node, such as a new one, holds 10% more or fewer replicas than its share; \
+        doc: "1: move replicas automatically to balance load and size, or the count of small, idle shards; \
              0: disabled",
         field: Some(|all| &mut all.rebalance),
     },
@@ -378,8 +380,8 @@ pub const TABLE: &[Setting] = &[
         default: 25_000,
         unit: Unit::Count,
         allowed: Allowed::ZeroOrBetween(10, 1_000_000_000),
-        doc: "requests per second at which a shard is split if it also exceeds one node's share of the load; \
-             0: disabled",
+        doc: "requests per second at which a shard is split if that spreads its load; at the default \
+             value, a saturated node also causes splits; 0: no splits for load",
         field: Some(|all| &mut all.split_per_s),
     },
     Setting {
@@ -388,7 +390,7 @@ pub const TABLE: &[Setting] = &[
         unit: Unit::Milliseconds,
         allowed: Allowed::Between(0, DAY_MS),
         doc: "how long the source replica is kept after a migration, so that the migration can be undone \
-             quickly",
+             quickly; moves that relieve a busy node or prepare a merge keep none",
         field: Some(|all| &mut all.undo_window_ms),
     },
     Setting {

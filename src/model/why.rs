@@ -12,6 +12,7 @@ pub mod transaction;
 
 use std::collections::BTreeMap;
 
+use super::balance::{self, Inputs, Note};
 use super::config::Settings;
 use super::id::{MigrationId, NodeId, ReplicaId, ShardId, format_nodes};
 use super::job::JobReason as Waiting;
@@ -23,8 +24,11 @@ use super::time::CLOCK_BOUND_MS;
 use super::wire::{Direction, JobPhase, JobRecord, MergeJob, Migration};
 use crate::wording::counted;
 
-/// Maximum number of migrations that are listed individually.
+/// Maximum number of migrations, and of the planner's notes, that are listed individually.
 const NAMED_MAX: usize = 8;
+
+const REBALANCING_DISABLED: &str =
+    "it is not being rebalanced, because `rebalance` is 0: nomad config set rebalance 1";
 
 /// A node that has not responded for more than this many milliseconds may be serving shards without the meta
 /// leader's knowledge.
@@ -64,6 +68,12 @@ pub struct ClusterFacts<'a> {
 impl ClusterFacts<'_> {
     /// Explains the placement of a shard. Returns `None` if the shard does not exist.
     pub fn shard(&self, id: ShardId) -> Option<Vec<String>> {
+        self.shard_with_notes(id, &[])
+    }
+
+    /// Like [`ClusterFacts::shard`], with the planner's notes. Internal to the server.
+    #[doc(hidden)]
+    pub fn shard_with_notes(&self, id: ShardId, notes: &[Note]) -> Option<Vec<String>> {
         let shard = self.map.shard(id)?;
         let (all, voters) = (counted(shard.replicas.len(), "replica", "replicas"), shard.voters().count());
         let mut sentences = vec![match self.leaders.get(&id) {
@@ -79,10 +89,15 @@ impl ClusterFacts<'_> {
         sentences.extend(eligible.iter().flat_map(|nodes| self.describe_policy(shard, nodes)));
         let ring = self.ring(eligible.as_deref());
         sentences.extend(shard.replicas.iter().map(|replica| self.describe_replica(shard, replica, &ring)));
-        match self.map.job(id) {
-            Some(job) => sentences.extend(self.job(job)),
-            None => sentences.push(self.describe_next_change(shard)),
+        let mut changes = match self.map.job(id) {
+            Some(job) => self.job(job),
+            None => self.describe_next_change(shard).into_iter().collect(),
+        };
+        changes.extend(describe_notes(notes, |note| note.shard == Some(id)));
+        if changes.is_empty() {
+            changes.push("No change is needed.".to_owned());
         }
+        sentences.extend(changes);
         Some(sentences)
     }
 
@@ -125,7 +140,7 @@ impl ClusterFacts<'_> {
             }
             Some(rank) => format!(
                 "which ranks only {} of {} on the hash ring for this shard: earlier nodes were at their \
-                 share or in a used zone, or it was moved manually",
+                 share or in a used zone, or it was moved for load, for size, for a merge or manually",
                 ordinal(rank + 1),
                 ring.nodes().len()
             ),
@@ -190,27 +205,26 @@ impl ClusterFacts<'_> {
     }
 
     /// Describes the next planned change for a shard that has no job.
-    fn describe_next_change(&self, shard: &Shard) -> String {
+    fn describe_next_change(&self, shard: &Shard) -> Option<String> {
         if let Some(proposal) =
             plan(self.map, self.settings, self.liveness).iter().find(|of| of.shard == shard.id)
         {
-            return format!(
+            return Some(format!(
                 "Next change ({}): {}.",
                 proposal.reason,
                 describe_change(proposal.add, proposal.remove.and_then(|id| shard.replica(id)))
-            );
+            ));
         }
         let wanted = Policy::of_shard(self.map, shard).replicas(self.settings);
         let healthy = placement::healthy_replica_count(self.map, self.settings, self.liveness, shard);
-        match shard.id != ShardId::META && healthy < wanted {
-            true => format!(
+        (shard.id != ShardId::META && healthy < wanted).then(|| {
+            format!(
                 "It should have {} but has {healthy}. No replica is being added, \
                  because no node is eligible, or the eligible nodes are busy or out of disk space. Check \
                  them with nomad node ls, or add a node.",
                 counted(wanted, "healthy replica", "healthy replicas")
-            ),
-            false => "No change is needed.".to_owned(),
-        }
+            )
+        })
     }
 
     /// Explains what a job does, what it is waiting for, and what would help.
@@ -307,6 +321,12 @@ impl ClusterFacts<'_> {
 
     /// Explains the state and the replicas of a node. Returns `None` if the node does not exist.
     pub fn node(&self, id: NodeId) -> Option<Vec<String>> {
+        self.node_with_load(id, &balance::Facts::default(), &[])
+    }
+
+    /// Like [`ClusterFacts::node`], with the measured load and the planner's notes. Internal to the server.
+    #[doc(hidden)]
+    pub fn node_with_load(&self, id: NodeId, load: &balance::Facts, notes: &[Note]) -> Option<Vec<String>> {
         let node = self.map.node(id)?;
         let silent_ms = self.liveness.silent_ms(id);
         let users = || self.map.shards().filter(|shard| shard.id != ShardId::META);
@@ -331,28 +351,44 @@ impl ClusterFacts<'_> {
         sentences.extend(self.describe_clock(id));
         if node.state == NodeState::Member {
             sentences.extend(self.describe_labels(id));
-            sentences.push(self.describe_share(id, holds - self.classed_replicas(id)));
+            sentences.push(self.describe_share(id, holds - self.classed_replicas(id), load));
         } else {
             sentences.push(self.describe_remaining_replicas(id, holds));
         }
         let leads = self.leaders.values().filter(|leader| **leader == id).count();
         sentences.push(format!("It leads {}.", counted(leads, "shard", "shards")));
+        sentences.extend(load.nodes.get(&id).map(|node| {
+            let balance::work::Processors { used, capacity, .. } = node.processors;
+            let percent = used / capacity * 100.0;
+            format!("It uses {percent:.0}% of its CPU capacity: {used:.2} of {capacity:.2} processors.")
+        }));
+        sentences.extend(describe_notes(notes, |note| note.node == id));
         sentences.extend(self.describe_migrations(id));
         Some(sentences)
     }
 
-    /// Compares the number of replicas on a member with its share.
-    fn describe_share(&self, id: NodeId, holds: usize) -> String {
+    /// Compares the number of replicas on a member with its share, if replicas are balanced by count.
+    fn describe_share(&self, id: NodeId, holds: usize, load: &balance::Facts) -> String {
         let balance = placement::balance(self.map, self.settings, self.liveness);
         let held = counted(holds, "replica of a user shard", "replicas of user shards");
         let Some(share) = balance.share(id) else {
             return format!("It holds {held}.");
         };
+        // One weighed shard changes the counts of all nodes, even of those that do not hold it.
+        let inputs = Inputs { map: self.map, settings: self.settings, liveness: self.liveness, facts: load };
+        let mut weighed = self.map.shards().filter(|it| it.id != ShardId::META && inputs.is_weighed(it.id));
+        if weighed.any(|shard| Policy::of_shard(self.map, shard) == Policy::DEFAULT) {
+            let rule = match self.settings.rebalance {
+                0 => REBALANCING_DISABLED,
+                _ => {
+                    "large and busy shards are placed by size and load, not by count: nomad migrate plan --rebalance"
+                }
+            };
+            return format!("It holds {held}; {rule}.");
+        }
         let even = match (holds as u64) < share.low || (holds as u64) > share.high {
             false => "it is balanced, so nothing needs to move",
-            true if self.settings.rebalance == 0 => {
-                "it is not being rebalanced, because `rebalance` is 0: nomad config set rebalance 1"
-            }
+            true if self.settings.rebalance == 0 => REBALANCING_DISABLED,
             true => "it is being rebalanced, provided that other nodes are healthy and not busy",
         };
         format!(
@@ -412,6 +448,10 @@ impl ClusterFacts<'_> {
         sentences.extend((more > 0).then(|| format!("And {more} more: nomad migrate ls.")));
         sentences
     }
+}
+
+fn describe_notes(notes: &[Note], applies: impl Fn(&Note) -> bool) -> Vec<String> {
+    notes.iter().filter(|note| applies(note)).take(NAMED_MAX).map(|note| format!("{}.", note.text)).collect()
 }
 
 /// Returns the source and target nodes of a migration.

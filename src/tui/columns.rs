@@ -84,7 +84,7 @@ pub fn compare_nodes(a: &NodeRow, b: &NodeRow, column: usize) -> Ordering {
         1 => a.view.locality().cmp(&b.view.locality()),
         2 => a.state.cmp(&b.state),
         3 => a.view.uptime_ms.cmp(&b.view.uptime_ms),
-        4 => a.cpu_permille.cmp(&b.cpu_permille),
+        4 => a.cpu_percent().cmp(&b.cpu_percent()),
         5 => a.memory_bytes.cmp(&b.memory_bytes),
         6 => a.disk_used.cmp(&b.disk_used),
         7 => a.view.shown_replicas().cmp(&b.view.shown_replicas()),

@@ -16,6 +16,7 @@ use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::Key;
 use nodenomad_model::load_history::{NODE_RESOLUTIONS, Window};
 use nodenomad_model::state::NodeCondition;
+use nodenomad_net::trailer::BalanceNote;
 use nodenomad_net::wire::{LoadQuery, history_request::Query};
 
 use super::severity::Severity;
@@ -32,6 +33,8 @@ const URGENT_MS: u64 = 7 * DAY_MS;
 const SHRINK_MARGIN: f64 = 0.75;
 /// A smaller cluster does not survive the loss of a node.
 const NODES_MIN: u64 = 3;
+/// Maximum number of messages about balancing.
+const BALANCE_MESSAGES_MAX: usize = 5;
 
 /// What the history of one node shows.
 #[derive(Clone, Copy, Debug, Default)]
@@ -77,6 +80,50 @@ pub fn forecasts(model: &ViewModel, trends: &Trends) -> Vec<HealthMessage> {
     first_full_disk(&usage).into_iter().chain(to_add).collect()
 }
 
+/// Returns the planner's notes, with one message for all nodes that have the same outlook.
+pub fn balancing(model: &ViewModel) -> Vec<HealthMessage> {
+    fn outlook(note: &BalanceNote) -> &str {
+        note.text.split_once("; ").map_or(note.text.as_str(), |(_, outlook)| outlook)
+    }
+    let is_futile = are_more_nodes_futile(model);
+    let mut groups: Vec<(&BalanceNote, u64)> = Vec::new();
+    for note in model.balance_notes.iter().filter(|note| !is_futile || note.needs_nodes != Some(true)) {
+        match groups.iter_mut().find(|(first, _)| outlook(first) == outlook(note)) {
+            Some((_, others)) => *others += 1,
+            None => groups.push((note, 0)),
+        }
+    }
+    // The notes that need an operator must not be cut off.
+    groups.sort_by_key(|(note, _)| note.needs_nodes.is_none());
+    let message = |(note, others): (&BalanceNote, u64)| {
+        let node = NodeId(note.node);
+        let text = match others {
+            0 => note.text.clone(),
+            _ => format!(
+                "{} (likewise for {})",
+                note.text,
+                humanize::counted(others, "other node", "other nodes")
+            ),
+        };
+        let hint = match note.needs_nodes {
+            Some(true) => "nomad token new".to_owned(),
+            _ => format!("nomad why node {node}"),
+        };
+        HealthMessage::new(Topic::Balance(node), Severity::Busy, text, hint)
+    };
+    groups.into_iter().take(BALANCE_MESSAGES_MAX).map(message).collect()
+}
+
+/// One note that more nodes will not help overrides the others, because a hot key also keeps its followers busy.
+fn are_more_nodes_futile(model: &ViewModel) -> bool {
+    model.balance_notes.iter().any(|note| note.needs_nodes == Some(false))
+}
+
+/// Returns true if the node's mean processor use in its history exceeds the target, which a spike does not cause.
+fn has_been_busy(node: &NodeUsage) -> bool {
+    node.busy_processors * 100.0 > f64::from(node.processors) * CPU_TARGET_PERCENT as f64
+}
+
 /// The number of nodes that the cluster should have, not counting those that are draining.
 pub fn recommended_nodes(model: &ViewModel, trends: &Trends) -> u64 {
     let members = model.nodes.iter().filter(|node| node.view.state != NodeCondition::Draining).count() as u64;
@@ -87,7 +134,7 @@ pub fn recommended_nodes(model: &ViewModel, trends: &Trends) -> u64 {
         && nodes.iter().all(|node| node.busy_processors > 0.0);
     match nodes_to_add(model, trends) {
         Some((count, _)) => members.max(nodes.len() as u64 + count),
-        None if is_load_known => {
+        None if is_load_known && !nodes.iter().any(has_been_busy) => {
             let copies =
                 model.shards.iter().filter_map(|shard| shard.view.copies).fold(model.replicas, u64::max);
             let surplus = members.saturating_sub(nodes_for_load(&nodes).max(copies).max(NODES_MIN));
@@ -116,8 +163,18 @@ fn nodes_to_add(model: &ViewModel, trends: &Trends) -> Option<(u64, Resource)> {
         true => NodeUsage { data_bytes: 0, spare_bytes: 0, growth: None, ..usage(node, trends) },
         false => usage(node, trends),
     };
-    let nodes: Vec<NodeUsage> = serving(model).map(relievable).collect();
-    capacity::nodes_to_add(&nodes, model.replicas, model.health.regions.len() as u64)
+    let mut nodes: Vec<NodeUsage> = serving(model).map(relievable).collect();
+    let regions = model.health.regions.len().max(1) as u64;
+    if are_more_nodes_futile(model) {
+        nodes.iter_mut().for_each(|node| node.busy_processors = 0.0);
+        return capacity::nodes_to_add(&nodes, model.replicas, regions);
+    }
+    // The mean of all nodes hides a busy node whose load the others cannot take.
+    let unrelieved = model.balance_notes.iter().filter(|note| note.needs_nodes == Some(true));
+    let needs_more =
+        unrelieved.filter_map(|note| model.node(note.node)).any(|node| has_been_busy(&usage(node, trends)));
+    capacity::nodes_to_add(&nodes, model.replicas, regions)
+        .or(needs_more.then_some((regions, Resource::Processors)))
 }
 
 fn serving(model: &ViewModel) -> impl Iterator<Item = &NodeRow> {
@@ -133,8 +190,9 @@ fn usage(node: &NodeRow, trends: &Trends) -> NodeUsage {
         data_bytes: node.view.bytes,
         spare_bytes,
         growth: trend.growth.into_iter().rev().flatten().min_by_key(fills_in),
-        busy_processors: trend.busy_processors,
-        processors: node.processors,
+        // Only the ratio matters, so both are in thousandths, which can express a fractional quota.
+        busy_processors: trend.busy_processors * 1000.0,
+        processors: (node.cpu_capacity * 1000.0).round() as u32,
     }
 }
 
@@ -207,6 +265,7 @@ fn hot_shard(shard: ShardId, per_s: u64, total: u64, keys: &[(Key, u32)]) -> Hea
 mod tests {
     use super::*;
     use nodenomad_model::wire::NodeRecord;
+    use nodenomad_net::trailer::{NodeEvidence, ProcessorUse};
     use nodenomad_net::wire::{MapReply, MonitorReply, NodeStatus, ReplicaStatus};
 
     const GIB: u64 = 1 << 30;
@@ -255,6 +314,11 @@ mod tests {
 
     /// A cluster of `count` nodes, each with 4 processors, a disk of 100 GiB and a reserve of 1 GiB, after `change`.
     fn cluster(count: u64, data_bytes: u64, free_bytes: u64, change: Change) -> ViewModel {
+        let (map, reply) = replies(count, data_bytes, free_bytes, change);
+        ViewModel::new(&map, &reply)
+    }
+
+    fn replies(count: u64, data_bytes: u64, free_bytes: u64, change: Change) -> (MapReply, MonitorReply) {
         let status = |node| NodeStatus {
             node,
             state: "up".to_owned(),
@@ -270,7 +334,54 @@ mod tests {
         let mut reply =
             MonitorReply { replicas: 3, nodes: (1..=count).map(status).collect(), ..MonitorReply::default() };
         change(&mut map, &mut reply);
-        ViewModel::new(&map, &reply)
+        (map, reply)
+    }
+
+    /// Six nodes with a fifth of a processor each. `verdicts` has the `needs_nodes` of the first nodes.
+    fn with_notes(data_gib: u64, verdicts: &[Option<bool>]) -> ViewModel {
+        let (map, reply) = replies(6, data_gib * GIB, (100 - data_gib) * GIB, |_, _| {});
+        let processors = Some(ProcessorUse { capacity: 0.2, ..ProcessorUse::default() });
+        let mut evidence: Vec<NodeEvidence> =
+            (1..=6).map(|node| NodeEvidence { node, processors, ..NodeEvidence::default() }).collect();
+        for (node, needs_nodes) in (1..).zip(verdicts.iter().copied()) {
+            let text = format!("n{node} is busy; {needs_nodes:?}");
+            evidence[0].balance_notes.push(BalanceNote { node, shard: 1, text, needs_nodes });
+        }
+        ViewModel::with_outage(&map, &reply, &evidence, None)
+    }
+
+    #[test]
+    fn recommended_nodes_follow_the_quota_and_the_planner() {
+        let recommended = |data_gib: u64, first: f64, others: f64, verdict: Option<bool>| {
+            let trend =
+                |node| Trend { busy_processors: if node == 1 { first } else { others }, ..Trend::default() };
+            let trends: Trends = (1..=6).map(|node| (node, trend(node))).collect();
+            recommended_nodes(&with_notes(data_gib, &[verdict]), &trends)
+        };
+        assert_eq!(recommended(1, 0.19, 0.19, None), 9);
+        assert_eq!(recommended(1, 0.19, 0.19, Some(false)), 6);
+        assert_eq!(recommended(90, 0.19, 0.19, Some(false)), 7, "the disks still need a node");
+        assert_eq!(recommended(1, 0.19, 0.01, Some(true)), 7);
+        assert_eq!(recommended(1, 0.19, 0.01, None), 6, "a busy node prevents shrinking");
+        assert_eq!(recommended(1, 0.01, 0.01, Some(true)), 3, "a spike changes nothing");
+    }
+
+    #[test]
+    fn notes_are_grouped_and_do_not_contradict_each_other() {
+        let texts = |verdicts: &[Option<bool>]| -> Vec<String> {
+            let messages = balancing(&with_notes(1, verdicts));
+            assert!(messages.iter().all(|it| it.state == Severity::Busy));
+            messages.into_iter().map(|it| it.text).collect()
+        };
+        let grouped = ["n2 is busy; Some(true) (likewise for 1 other node)", "n1 is busy; None"];
+        assert_eq!(texts(&[None, Some(true), Some(true)]), grouped);
+        assert_eq!(texts(&[Some(true), Some(false)]), ["n2 is busy; Some(false)"]);
+    }
+
+    #[test]
+    fn cpu_percentage_is_relative_to_the_quota() {
+        let node = NodeRow { cpu_permille: 190, ..with_notes(1, &[]).nodes.remove(0) };
+        assert_eq!(node.cpu_percent(), 95);
     }
 
     #[test]

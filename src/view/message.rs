@@ -60,6 +60,8 @@ pub enum Topic {
     DiskGrowth(NodeId),
     /// The number of nodes to add.
     NodeCount,
+    /// The planner's note on this node, and on others with the same outlook.
+    Balance(NodeId),
     HotShard(ShardId),
     StalledJob(ShardId),
     /// A background task, by its kind and its subject or node.

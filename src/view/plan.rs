@@ -30,6 +30,9 @@ pub struct PlanView {
     pub bytes: u64,
     /// The estimated duration, in seconds.
     pub seconds: u64,
+    /// The planner's reasons. They also cover splits and leadership transfers, which are not among the changes.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub sentences: Vec<String>,
 }
 
 /// A replica that is moved, added or removed.
@@ -95,6 +98,7 @@ impl PlanView {
             room: disk_space.collect(),
             bytes: plan.changes.iter().map(|change| change.bytes).sum(),
             seconds: estimate_seconds(plan),
+            sentences: Vec::new(),
         }
     }
 

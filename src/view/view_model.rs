@@ -10,7 +10,7 @@ use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::state::{NodeCondition, ReplicaState};
 use nodenomad_model::wire::{PlanRecord, ShardRecord};
 use nodenomad_model::wording::counted;
-use nodenomad_net::trailer::{NodeEvidence, ReplyTrailer, WorkerStatus};
+use nodenomad_net::trailer::{BalanceNote, NodeEvidence, ReplyTrailer, WorkerStatus};
 use nodenomad_net::wire::{MapReply, MonitorReply, NodeLoad, NodeStatus, OutboxStatus, ShardLoad};
 
 use super::backups;
@@ -54,6 +54,8 @@ pub struct ViewModel {
     pub messages: Vec<HealthMessage>,
     /// The age of the oldest scrub, which only `doctor` shows.
     pub oldest_scrub: Option<HealthMessage>,
+    /// What the planner does about load and size, the most valuable step first.
+    pub balance_notes: Vec<BalanceNote>,
     pub nodes: Vec<NodeRow>,
     pub links: LinkMatrix,
     pub shards: Vec<ShardRow>,
@@ -72,6 +74,8 @@ pub struct NodeRow {
     pub state: Severity,
     pub cpu_permille: u64,
     pub processors: u32,
+    /// The CPU quota in processors, which can be a fraction. It equals `processors` if the node reports none.
+    pub cpu_capacity: f64,
     pub memory_bytes: u64,
     /// Disk usage in percent, or `None` if unknown.
     pub disk_used: Option<u64>,
@@ -146,7 +150,7 @@ impl ViewModel {
         let shards = shards(map, response, views, &migrations, &health.problems);
         let links =
             LinkMatrix::new(node_views.iter().map(|node| node.id).collect(), &cluster.nodes_up(), evidence);
-        let nodes = nodes(response, node_views, &shards, &links, &health.problems);
+        let nodes = nodes(response, node_views, &shards, &links, &health.problems, cluster.observed());
         let mut messages = cluster_messages(&health, &nodes, &shards);
         messages.extend(lag);
         messages.extend(single_points_of_failure(&health.regions, response.replicas).map(region_message));
@@ -162,6 +166,7 @@ impl ViewModel {
             health,
             messages,
             oldest_scrub: damage::oldest_scrub(cluster.observed(), response.now_ms),
+            balance_notes: cluster.observed().values().flat_map(|it| &it.balance_notes).cloned().collect(),
             nodes,
             links,
             shards,
@@ -305,6 +310,7 @@ fn nodes(
     shards: &[ShardRow],
     links: &LinkMatrix,
     problems: &[Problem],
+    observed: &BTreeMap<u64, &NodeEvidence>,
 ) -> Vec<NodeRow> {
     let statuses: HashMap<u64, &NodeStatus> = response.nodes.iter().map(|node| (node.node, node)).collect();
     let loads: HashMap<u64, NodeLoad> = response.node_loads.iter().map(|load| (load.node, *load)).collect();
@@ -325,10 +331,12 @@ fn nodes(
             |to: u64| up.contains(&to) && links.link(view.id, to).is_some_and(|link| link.down_ms.is_none());
         let reached = status.links.iter().filter(|link| is_reached(link.node));
         let farthest = reached.map(|link| (link.node, link.round_trip_us)).max_by_key(|(_, us)| *us);
+        let quota = observed.get(&view.id).and_then(|it| it.processors).filter(|it| it.capacity > 0.0);
         let mut node = NodeRow {
             state: Severity::Good,
             cpu_permille: load.cpu_permille,
             processors: status.processors,
+            cpu_capacity: quota.map_or(f64::from(status.processors), |it| f64::from(it.capacity)),
             memory_bytes: status.memory_bytes,
             disk_used,
             clock_ahead_ms: load.clock_ahead_ms,
@@ -357,6 +365,12 @@ fn weights(views: &[NodeView]) -> u64 {
 }
 
 impl NodeRow {
+    /// The CPU use as a percentage of the node's capacity.
+    pub fn cpu_percent(&self) -> u64 {
+        let capacity = if self.cpu_capacity > 0.0 { self.cpu_capacity } else { 1.0 };
+        ((self.cpu_permille as f64 / capacity).round() as u64).div_ceil(10)
+    }
+
     /// Whether the node's free disk space is below its reserve.
     pub fn is_full(&self) -> bool {
         self.view.is_full()

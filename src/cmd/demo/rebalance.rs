@@ -22,8 +22,8 @@ pub const MIGRATION_RATE: &str = "5MiB";
 /// How long these migrations can be undone. It is short because the next step needs the placement to be
 /// final.
 const UNDO_WINDOW: &str = "1s";
-/// Maximum time for rebalancing.
-const REBALANCE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum time for rebalancing. The shards were busy a moment ago, so the cluster may first observe their load.
+const REBALANCE_TIMEOUT: Duration = Duration::from_secs(150);
 /// Interval between status checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 

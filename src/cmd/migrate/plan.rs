@@ -33,8 +33,12 @@ pub fn announce(plan: &PlanView, ui: &Ui) {
 
 /// Formats the plan as a table with a summary.
 pub fn page(plan: &PlanView, columns: Option<u16>) -> String {
+    let reasons = plan.sentences.join("\n");
     if plan.changes.is_empty() {
-        return "nothing would move".to_owned();
+        return match reasons.is_empty() {
+            true => "nothing would move".to_owned(),
+            false => format!("no replica would move now\n{reasons}"),
+        };
     }
     let rows = plan.changes.iter().map(row).collect();
     let mut page = table::render(columns, &HEADER, rows);
@@ -42,7 +46,7 @@ pub fn page(plan: &PlanView, columns: Option<u16>) -> String {
     for space in &plan.room {
         page.push_str(&format!("{}\n", space.summary()));
     }
-    page
+    page + &reasons
 }
 
 fn row(change: &ChangeView) -> Vec<String> {
@@ -88,5 +92,13 @@ mod tests {
         assert!(page.contains("2 changes, 2.0 GiB to copy"), "{page}");
         assert!(page.lines().all(|line| line.chars().count() <= 80), "{page}");
         assert_eq!(page_of(&[]), "nothing would move");
+    }
+
+    #[test]
+    fn plan_ends_with_the_reasons_even_without_moves() {
+        for plan in [plan(&[]), plan(&[(1, 2, 4, 0)])] {
+            let view = PlanView { sentences: vec!["n2 is busy.".to_owned()], ..PlanView::new(&plan) };
+            assert!(page(&view, None).ends_with("\nn2 is busy."));
+        }
     }
 }

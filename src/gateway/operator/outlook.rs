@@ -151,6 +151,7 @@ impl Outlook {
                 HealthProblem { nodes: vec![NodeName(id.0)], ..plain("capacity/disk".to_owned()) }
             }
             Topic::NodeCount => plain("capacity/nodes".to_owned()),
+            Topic::Balance(id) => of_node(id, "balance", &|_| None),
             Topic::HotShard(id) => {
                 HealthProblem { shards: vec![ShardName(id.0)], ..plain(format!("capacity/{id}")) }
             }

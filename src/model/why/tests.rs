@@ -210,3 +210,35 @@ fn member_reports_its_share() {
     let text = explain(&cluster, &cluster.map(), &[], |facts| facts.node(NodeId(5)));
     assert!(text.contains("nomad config set rebalance 1"), "{text}");
 }
+
+fn busy_note() -> Note {
+    Note { node: NodeId(1), shard: Some(ShardId(1)), text: "n1 is busy".to_owned(), needs_nodes: None }
+}
+
+#[test]
+fn shard_with_a_note_does_not_claim_that_no_change_is_needed() {
+    let cluster = converged_cluster(4, 3);
+    let text = |shard| {
+        explain(&cluster, &cluster.map(), &[], |it| it.shard_with_notes(ShardId(shard), &[busy_note()]))
+    };
+    assert!(text(1).ends_with("n1 is busy.") && !text(1).contains("No change"), "{}", text(1));
+    assert!(text(2).ends_with("No change is needed."), "{}", text(2));
+}
+
+#[test]
+fn node_reports_its_load_and_no_share_by_count_once_shards_are_weighed() {
+    let mut cluster = converged_cluster(4, 3);
+    cluster.join(4, "");
+    let processors = balance::work::Processors { capacity: 0.2, used: 0.19, idle: 1.0 };
+    let mut load = balance::Facts::default();
+    load.nodes.insert(NodeId(1), balance::NodeFacts { processors, ..Default::default() });
+    load.active.insert(ShardId(1));
+    let [busy, new] = [1, 4].map(|node| {
+        explain(&cluster, &cluster.map(), &[], |it| it.node_with_load(NodeId(node), &load, &[busy_note()]))
+    });
+    assert!(busy.ends_with("95% of its CPU capacity: 0.19 of 0.20 processors.\nn1 is busy."), "{busy}");
+    assert!(new.contains("by size and load") && !new.contains("balanced") && !new.contains("n1"), "{new}");
+    cluster.liveness.stored_bytes.insert(ShardId(1), 1 << 30);
+    let large = explain(&cluster, &cluster.map(), &[], |it| it.node(NodeId(1)));
+    assert!(large.contains("by size and load"), "{large}");
+}

@@ -31,7 +31,7 @@ fn row(node: &NodeRow) -> Vec<Span<'static>> {
         plain(Some(view.locality()).filter(|label| !label.is_empty()).unwrap_or_else(dash)),
         state(node.state, view.state.word()),
         plain(humanize::short_duration(view.uptime_ms)),
-        plain(format!("{}%", node.cpu_permille.div_ceil(10))),
+        plain(format!("{}%", node.cpu_percent())),
         plain(humanize::short_size(node.memory_bytes)),
         plain(disk),
         plain(view.shown_replicas().to_string()),

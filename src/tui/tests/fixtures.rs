@@ -112,7 +112,7 @@ pub fn healthy(nodes: u64, shards: u64) -> (MapReply, MonitorReply) {
         node_loads: ids
             .map(|node| NodeLoad {
                 node,
-                cpu_permille: 110 * node,
+                cpu_permille: 220 * node,
                 clock_ahead_ms: node as i64 - 2,
                 redis_per_s: 1_500 * node,
             })

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use crate::meta::metadata::MetaError;
 use crate::meta::reports::leaders::leaders;
+use nodenomad_model::balance::Note;
 use nodenomad_model::id::{MigrationId, NodeId, ShardId};
 use nodenomad_model::state::MigrationState;
 use nodenomad_model::system::SystemKey;
@@ -41,17 +42,24 @@ impl Controller {
             clocks: self.clocks(term),
             now_ms: self.clock.wall_ms(),
         };
+        let notes = self.reports.balance_notes().into_iter().map(|note| Note {
+            node: NodeId(note.node),
+            shard: (note.shard != 0).then_some(ShardId(note.shard)),
+            text: note.text,
+            needs_nodes: note.needs_nodes,
+        });
+        let notes: Vec<Note> = notes.collect();
         let not_found = |what: String| AdminError::NotFound(format!("{what} does not exist"));
         let mut sentences = match request.what {
             None => {
                 return Err(AdminError::Invalid("specify a shard, node or migration to explain".to_owned()));
             }
-            Some(What::Shard(id)) => {
-                facts.shard(ShardId(id)).ok_or_else(|| not_found(format!("shard {}", ShardId(id))))?
-            }
-            Some(What::Node(id)) => {
-                facts.node(NodeId(id)).ok_or_else(|| not_found(format!("node {}", NodeId(id))))?
-            }
+            Some(What::Shard(id)) => facts
+                .shard_with_notes(ShardId(id), &notes)
+                .ok_or_else(|| not_found(format!("shard {}", ShardId(id))))?,
+            Some(What::Node(id)) => facts
+                .node_with_load(NodeId(id), &self.current_facts(&cluster, &liveness)?, &notes)
+                .ok_or_else(|| not_found(format!("node {}", NodeId(id))))?,
             Some(What::Migration(id)) => match cluster.map.jobs().find(|job| job.id == id) {
                 Some(job) => facts.job(job),
                 None => self.explain_ended(MigrationId(id))?,

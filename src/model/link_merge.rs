@@ -12,7 +12,8 @@
 //! | `Link` | every node | the right replica has flushed the freeze, and the left manifest durably lists its runs |
 //! | `Confirm` | left log, every node | each left replica has applied the right shard's state, and still has the links |
 //!
-//! `Decide` follows. A new coordinator repeats the steps of the current phase, which are idempotent.
+//! `Decide` follows. A new coordinator repeats the steps of the current phase, which are idempotent. The probe also
+//! aborts an automatic merge if the [`tables_overflow`].
 //!
 //! ## Why every replica has the rows at the takeover
 //!
@@ -34,6 +35,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
+use crate::evaluate::ShardState;
 use crate::id::{NodeId, ReplicaId, ShardId};
 use crate::job::JobReason;
 use crate::job::merge::{self, MergeStatus, Step, WAIT_MAX_MS};
@@ -44,6 +46,11 @@ use crate::wire::{Ingest, JobRecord, MergeJob, Row};
 
 /// How long a node may take for one [`ReplicaStep`], in milliseconds.
 pub const STEP_MAX_MS: u64 = 3_000;
+/// The shortest result of [`preparation_limit_ms`], and the divisor of the job's age in it.
+const PREPARATION_MIN_MS: u64 = 1_000;
+const PREPARATION_AGE_DIVISOR: u64 = 10;
+/// A client whose last write is older than this is not expected to retry it.
+const RETRY_AGE_MAX_MS: u64 = 60_000;
 
 /// A step that every node of the left shard executes. The numbers are sent between members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,6 +104,20 @@ pub fn can_link(map: &ShardMap, left: &Shard, right: &Shard) -> bool {
         && left.replicas.iter().all(|replica| right.replica_on(replica.node).is_some())
         && !has_other_job(left)
         && !has_other_job(right)
+}
+
+/// How long one round of the coordinator waits for a step before the freeze. Other jobs wait meanwhile, so the limit
+/// grows only for a merge whose nodes have been too slow for it.
+pub fn preparation_limit_ms(job: &JobRecord, now_ms: u64) -> u64 {
+    let age_ms = now_ms.saturating_sub(job.started_at_ms);
+    (age_ms / PREPARATION_AGE_DIVISOR).clamp(PREPARATION_MIN_MS, STEP_MAX_MS)
+}
+
+/// Whether the merged shard would forget a client that can still retry, or would refuse further locks.
+pub fn tables_overflow(mut left: ShardState, right: ShardState, now_ms: u64) -> bool {
+    left.repeats.merge(&right.repeats);
+    left.txns.absorb(right.txns);
+    left.repeats.eviction_watermark().ms() > now_ms.saturating_sub(RETRY_AGE_MAX_MS) || left.txns.is_full()
 }
 
 /// The commands that migrate `shard` from the nodes `from` to the nodes `to`.

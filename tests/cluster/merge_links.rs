@@ -2,8 +2,12 @@
 
 use std::time::Duration;
 
-use nodenomad_client::Client;
+use nodenomad_client::{Client, Error, RangeQuery};
 use nodenomad_model::id::ShardId;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::link_merge::ReplicaStep;
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::trailer::LinkRequest;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{MigrationBegin, ShardMerge};
 use nodenomad_node::store::Store;
@@ -133,5 +137,52 @@ fn a_disk_without_hard_links_makes_the_merge_copy() {
         assert!(!resharder.wait_until_settled(RIGHT).await);
         assert!(!(0..3).any(|n| has_linked(&world, n)));
         assert!(client.get(b"k").await.unwrap().is_some());
+    });
+}
+
+#[test]
+fn probe_refuses_to_discard_the_history_of_a_watch() {
+    for_seeds("probe_refuses_to_discard_the_history_of_a_watch", [1], |world| async move {
+        let client = world.start_cluster(3).await;
+        world.configure(&client, "balance_leaders", "0").await;
+        let n = world.wait_for_leader(RIGHT).await;
+        let [left, right] = [LEFT, RIGHT].map(|shard| world.replica(n, shard).unwrap());
+        let after = Timestamp::from_ms(world.now_ms());
+        let position = right.store.register_feed_position(after);
+        world.configure(&client, "retention_ms", "1000").await;
+        let has_passed = || async {
+            client.put(b"a", "1").await.unwrap();
+            left.store.state(|state| state.watermark) > after
+        };
+        world.until("the left watermark passes the watch", LIMIT, has_passed).await;
+        let probe = || LinkRequest {
+            left: LEFT.0,
+            replica: left.id.0,
+            right: RIGHT.0,
+            step: ReplicaStep::Probe as u32,
+            is_automatic: true,
+            ..LinkRequest::default()
+        };
+        let node = world.machine(n).node();
+        let reply = node.shards.link_step(probe()).await;
+        assert!(!reply.done && reply.refusal.contains("history"), "{reply:?}");
+        drop(position);
+        assert!(node.shards.link_step(probe()).await.done);
+    });
+}
+
+#[test]
+fn range_read_conflicts_with_a_write_before_the_merge() {
+    for_seeds("range_read_conflicts_with_a_write_before_the_merge", [1], |world| async move {
+        let client = world.start_cluster(3).await;
+        let [start, end] = [b"k0", b"k9"].map(|name| Key::from_name(name).unwrap());
+        let txn = client.begin();
+        assert!(txn.range(RangeQuery::new(KeyRange::new(start, Some(end)))).await.unwrap().is_empty());
+        txn.put(b"k", "the range is empty").unwrap();
+        client.put(b"k5", "1").await.unwrap();
+        // The commit waits for the takeover, after which the left file still has its old timestamps.
+        tokio::join!(start_merge(&world, &client), wait_for_step(&world, STEPS[3]));
+        let outcome = txn.commit().await;
+        assert!(matches!(outcome, Err(Error::Conflict(_))), "{outcome:?}");
     });
 }

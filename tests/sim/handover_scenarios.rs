@@ -5,16 +5,19 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures_util::TryStreamExt;
 use futures_util::future::LocalBoxFuture;
+use nodenomad_client::RangeQuery;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::key::Key;
+use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
-use nodenomad_net::wire::{Consistency, ShardMerge, admin_request};
+use nodenomad_net::wire::{Consistency, ShardMerge, ShardSplit, admin_request};
 use nodenomad_node::raft::state_machine::{SnapshotMeta, SnapshotSource};
 use nodenomad_node::raft::types::{log_id, vote_from_wire};
 use nodenomad_node::replica::ReadRequest;
 use nodenomad_node::wal::GroupId;
 use nodenomad_simulation::World;
+use nodenomad_simulation::resharder::Resharder;
 use tokio::time::{sleep, timeout};
 
 use crate::vote_check_scenarios::write_of;
@@ -92,5 +95,39 @@ pub fn read_after_merge(world: Rc<World>) -> LocalBoxFuture<'static, ()> {
         merged.expect("the merge begins");
         let read = read.expect("the merge ends");
         assert!(read.is_err(), "linearizability: the absorbed shard returns {read:?} after a newer write");
+    })
+}
+
+/// Both halves of a split share a run. One half deletes a key of that run, and then the halves are merged again.
+pub fn delete_between_split_and_merge(
+    world: Rc<World>,
+    deleted: &'static str,
+) -> LocalBoxFuture<'static, ()> {
+    Box::pin(async move {
+        let client = world.start_cluster_split_at(3, Vec::new()).await;
+        let resharder = Resharder::new(&world).await;
+        let left = ShardId(1);
+        let mut names = vec!["a", "b", "y", "z"];
+        for name in &names {
+            client.put(name.as_bytes(), "1").await.expect("the cluster is healthy");
+        }
+        let (_, last) = world.log_bounds(world.wait_for_leader(left).await, left);
+        for n in 0..3 {
+            let replica = world.replica(n, left).expect("every node has a replica");
+            let has_applied = || async { replica.store.applied().0.is_some_and(|id| id.index >= last) };
+            world.until("the replica applies the writes", TIMEOUT, has_applied).await;
+            replica.flush().await.expect("the disk works");
+        }
+        let split = ShardSplit { shard: left.0, at: Key::from_name(b"m").expect("a key").to_bytes() };
+        client.admin(admin_request::Body::ShardSplit(split)).await.expect("the split begins");
+        resharder.wait_until_settled(left).await;
+        client.delete(deleted.as_bytes()).await.expect("the cluster is healthy");
+        names.retain(|name| *name != deleted);
+
+        let (_, right) = resharder.merge().await.expect("there are two shards");
+        assert!(!resharder.wait_until_settled(right).await, "the merge succeeds");
+        let keys = client.range(RangeQuery::new(KeyRange::user())).map_ok(|row| row.key);
+        let found: Vec<_> = keys.try_collect().await.expect("set: the merged shard cannot be scanned");
+        assert!(found == names, "set: the merged shard has {found:?} instead of {names:?}");
     })
 }

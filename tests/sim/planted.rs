@@ -10,6 +10,7 @@ use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use nodenomad_net::fault::{Armed, Bug, ExtraBug, Point};
+use nodenomad_net::planted_bug;
 use nodenomad_simulation::parallel;
 use parking_lot::Mutex;
 
@@ -64,9 +65,10 @@ const CHECKS: [&str; 29] = [
 /// A planted bug and the conditions that expose it.
 #[derive(Clone, Debug)]
 pub struct BugPlan {
-    /// If both are `None`, the plan runs the same conditions without the bug.
+    /// If all three are `None`, the plan runs the same conditions without the bug.
     bug: Option<Bug>,
     extra_bug: Option<ExtraBug>,
+    pub rule_bug: Option<planted_bug::Bug>,
     pub name: &'static str,
     /// The checks that are expected to detect the bug. Other failures do not count.
     checks: &'static [&'static str],
@@ -419,6 +421,24 @@ pub static PLANS: [BugPlan;
     ),
 ];
 
+/// The plans for merges that link files.
+static LINK_PLANS: [BugPlan; 2] = [
+    BugPlan {
+        rule_bug: Some(planted_bug::Bug::UnflushedShardLinked),
+        name: "unflushed-shard-linked",
+        checks: &["set"],
+        scenario: Some(|world| handover_scenarios::delete_between_split_and_merge(world, "y")),
+        ..BugPlan::BASE
+    },
+    BugPlan {
+        rule_bug: Some(planted_bug::Bug::LinkedBoundsDropped),
+        name: "linked-bounds-dropped",
+        checks: &["set"],
+        scenario: Some(|world| handover_scenarios::delete_between_split_and_merge(world, "a")),
+        ..BugPlan::BASE
+    },
+];
+
 /// Plans that `--plant` runs and `--planted` omits to save time.
 static SEARCH_PLANS: [BugPlan; 3] = [
     BugPlan {
@@ -466,6 +486,7 @@ impl BugPlan {
     const BASE: BugPlan = BugPlan {
         bug: None,
         extra_bug: None,
+        rule_bug: None,
         name: "",
         checks: &[],
         kinds: &[],
@@ -508,12 +529,12 @@ impl BugPlan {
     /// Returns the same plan without the bug. The copy is leaked, because plans must live as long as the
     /// program.
     fn without_bug(&self) -> &'static BugPlan {
-        Box::leak(Box::new(BugPlan { bug: None, extra_bug: None, ..self.clone() }))
+        Box::leak(Box::new(BugPlan { bug: None, extra_bug: None, rule_bug: None, ..self.clone() }))
     }
 }
 
 fn all_plans() -> impl Iterator<Item = &'static BugPlan> {
-    PLANS.iter().chain(&SEARCH_PLANS)
+    PLANS.iter().chain(&LINK_PLANS).chain(&SEARCH_PLANS)
 }
 
 /// Returns the plan with this name, or all plans for `all`.
@@ -628,7 +649,8 @@ pub fn quick(options: &Options) -> bool {
         assert!(include_str!("README.md").contains(&row), "{} has no row in README.md", plan.name);
     }
     let caught = Mutex::new(Vec::new());
-    let runs = PLANS.iter().flat_map(|plan| plan.quick_seeds().map(move |seed| (plan, seed)));
+    let runs =
+        PLANS.iter().chain(&LINK_PLANS).flat_map(|plan| plan.quick_seeds().map(move |seed| (plan, seed)));
     // A change of the schedules can move the seeds of several bugs, so one miss does not end the run.
     let failures = Mutex::new(Vec::new());
     let Ok(()) = parallel::try_for_each::<_, Infallible>(runs, |(plan, seed)| {

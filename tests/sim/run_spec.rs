@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use nodenomad_net::fault::{Armed, arm, disarm};
+use nodenomad_net::planted_bug::plant;
 use nodenomad_net::rng::Rng;
 
 use crate::fault_run::execute_run;
@@ -119,6 +120,7 @@ impl RunSpec {
             Some(plan) => plan.arm(armed),
             None => armed,
         });
+        plant(self.plan.and_then(|plan| plan.rule_bug));
         let scenario = self.plan.and_then(|plan| plan.scenario);
         let run = || match scenario {
             Some(scenario) => {

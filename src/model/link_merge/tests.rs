@@ -1,8 +1,11 @@
 //! The order of the steps of a linking merge, and its fallbacks.
 
 use super::*;
+use crate::dedup::CLIENTS_MAX;
 use crate::job::merge::{FROZEN_MAX_MS, MergeShardStatus};
-use crate::wire::{JobPhase, Member, Membership, VoterSet};
+use crate::time::Timestamp;
+use crate::txn::{ENDED_MAX, TxnId, TxnOutcome, UnresolvedParts};
+use crate::wire::{Identity, JobPhase, Member, Membership, Outcome, VoterSet};
 
 const ATTEMPT: u64 = 7;
 
@@ -119,4 +122,41 @@ fn slow_steps_abort_the_merge() {
 fn commands_move_only_the_replicas_on_other_nodes() {
     let [from, to] = [[1, 2, 5], [1, 2, 3]].map(|nodes| BTreeSet::from(nodes.map(NodeId)));
     assert_eq!(migrate_commands(ShardId(4), &from, &to), ["nomad migrate --shard 4 --from 5 --to 3"]);
+}
+
+#[test]
+fn slow_nodes_get_more_time_before_the_merge_aborts() {
+    let limits = [0, WAIT_MAX_MS / 2, WAIT_MAX_MS].map(|ms| preparation_limit_ms(&JobRecord::default(), ms));
+    assert_eq!(limits, [PREPARATION_MIN_MS, STEP_MAX_MS, STEP_MAX_MS]);
+}
+
+#[test]
+fn only_distinct_recent_clients_overflow_the_table() {
+    let now_ms = 10 * RETRY_AGE_MAX_MS;
+    let full = |first: u64, age_ms: u64| {
+        let mut state = ShardState::new(ShardId(1));
+        for client in (first..).take(CLIENTS_MAX) {
+            let identity = Identity { client, ..Identity::default() };
+            state.repeats.record(&identity, Timestamp::from_ms(now_ms - age_ms), &Outcome::default());
+        }
+        state
+    };
+    assert!(!tables_overflow(full(1, 0), full(1, 0), now_ms));
+    assert!(tables_overflow(full(1, 0), full(2, 0), now_ms));
+    assert!(!tables_overflow(full(1, 0), full(2, RETRY_AGE_MAX_MS), now_ms));
+}
+
+#[test]
+fn unresolved_commits_of_both_shards_overflow_the_table() {
+    let half_full = |client: u64| {
+        let mut state = ShardState::new(ShardId(1));
+        for sequence in (1..).take(ENDED_MAX / 2) {
+            let id = TxnId::of(&Identity { client, sequence, first_seen: 1, lowest_awaited: 0 });
+            let open = Some(UnresolvedParts { home: Key::FIRST_USER, others: Vec::new() });
+            state.txns.end(id, TxnOutcome { committed_at: Some(Timestamp(2)), open });
+        }
+        state
+    };
+    assert!(!tables_overflow(half_full(1), ShardState::new(ShardId(2)), 0));
+    assert!(tables_overflow(half_full(1), half_full(2), 0));
 }

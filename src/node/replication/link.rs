@@ -15,10 +15,18 @@ impl Shards {
     pub async fn link_step(&self, request: LinkRequest) -> LinkReply {
         let left = self.get_exact(ShardId(request.left), ReplicaId(request.replica));
         let Some((left, right)) = left.zip(self.get(ShardId(request.right))) else {
-            return LinkReply { done: false, refusal: "it lacks a replica of one of the shards".to_owned() };
+            let refusal = "it lacks a replica of one of the shards".to_owned();
+            return LinkReply { refusal, ..LinkReply::default() };
         };
+        if left.probe_overflows(&right, &request).await {
+            return LinkReply { overflows: true, ..LinkReply::default() };
+        }
         let limit = Duration::from_millis(STEP_MAX_MS);
         let result = tokio::time::timeout(limit, left.link_step(&right, &request)).await.ok();
-        LinkReply { done: result == Some(Ok(())), refusal: result.and_then(Result::err).unwrap_or_default() }
+        LinkReply {
+            done: result == Some(Ok(())),
+            refusal: result.and_then(Result::err).unwrap_or_default(),
+            overflows: false,
+        }
     }
 }

@@ -7,6 +7,7 @@
 use tokio::sync::OwnedMutexGuard;
 
 use nodenomad_model::key::KeyRange;
+use nodenomad_model::link_merge::tables_overflow;
 use nodenomad_model::wire;
 use nodenomad_net::planted_bug::{Bug, planted};
 use nodenomad_runs::RunSource;
@@ -27,6 +28,27 @@ impl Store {
         let Some(runs) = self.own_runs().and(right.own_runs()) else { return Ok(false) };
         let shared = self.shared.clone();
         self.shared.exec.blocking(move || shared.probe_links(&runs)).await
+    }
+
+    /// Whether a split would copy this store's runs for lack of hard links, and the disk has no space for the copy.
+    pub async fn lacks_space_for_split(&self) -> bool {
+        let Some(runs) = self.own_runs().filter(|runs| runs.stats().file_bytes > 0) else { return false };
+        let shared = self.shared.clone();
+        let lacks_space = move || {
+            shared.disk.free_bytes().is_ok_and(|free| free < runs.stats().file_bytes)
+                && !shared.probe_links(&runs).unwrap_or(false)
+        };
+        self.shared.exec.blocking(lacks_space).await
+    }
+
+    /// Whether a merge with `right` would overflow the deduplication table or the lock table.
+    pub async fn merge_overflows(&self, right: &Store, now_ms: u64) -> bool {
+        let stores = [self.shared.clone(), right.shared.clone()];
+        let overflows = move || {
+            let [left, right] = stores.each_ref().map(|shared| shared.applier.lock().state.clone());
+            tables_overflow(left, right, now_ms)
+        };
+        self.shared.exec.blocking(overflows).await
     }
 
     /// The last merge attempt for which the durable manifest has received runs, or 0.

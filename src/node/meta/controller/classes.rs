@@ -92,7 +92,7 @@ impl Controller {
             change.check_view(view)?;
         }
         for (_, shard) in missing_boundaries(map, &change.after, &change.range) {
-            check_replicas(shard, liveness).map_err(|reason| {
+            check_replicas(shard, liveness, self.links_files(map, shard)).map_err(|reason| {
                 AdminError::Invalid(format!("the class needs its own shards, but {reason}"))
             })?;
         }

@@ -7,8 +7,8 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::member_call::call_member;
 use nodenomad_model::id::NodeId;
-use nodenomad_model::link_merge::{ReplicaStep, STEP_MAX_MS};
-use nodenomad_model::wire::MergeJob;
+use nodenomad_model::link_merge::{ReplicaStep, STEP_MAX_MS, preparation_limit_ms};
+use nodenomad_model::wire::{JobRecord, MergeJob};
 use nodenomad_net::kind;
 use nodenomad_net::trailer::{LinkReply, LinkRequest};
 use nodenomad_net::wire::PlacementReply;
@@ -26,6 +26,8 @@ pub(super) enum LinkFailure {
     Refused(NodeId, String),
     #[error("{0} did not link the files in time")]
     Silent(NodeId),
+    #[error("one shard could not hold the active clients or the locks of both")]
+    Overflow,
     /// A node that refuses a call sends an empty status.
     #[error("the leader did not report the shard's members")]
     NoMembers,
@@ -33,10 +35,10 @@ pub(super) enum LinkFailure {
 
 impl Controller {
     /// Succeeds once every member of the left shard, including its learners, has completed the step. `left` and `right`
-    /// are the statuses of the two leaders.
+    /// are the statuses of the two leaders. `deadline` is set during the freeze.
     pub(super) async fn run_link_step(
         &self,
-        merge: &MergeJob,
+        (job, merge): (&JobRecord, &MergeJob),
         (left, right): (&PlacementReply, &PlacementReply),
         step: ReplicaStep,
         deadline: Option<Instant>,
@@ -45,10 +47,12 @@ impl Controller {
         if members.is_empty() {
             return Err(LinkFailure::NoMembers);
         }
+        let limit = match deadline {
+            Some(deadline) => deadline.min(Instant::now() + Duration::from_millis(STEP_MAX_MS)),
+            None => Instant::now() + Duration::from_millis(preparation_limit_ms(job, self.clock.wall_ms())),
+        };
         for _ in 0..PREPARE_PASSES_MAX {
             let begin = Instant::now();
-            let limit = begin + Duration::from_millis(STEP_MAX_MS);
-            let limit = deadline.map_or(limit, |deadline| deadline.min(limit));
             let mut calls = Vec::with_capacity(members.len());
             for member in &members {
                 let request = LinkRequest {
@@ -58,11 +62,14 @@ impl Controller {
                     right: merge.right,
                     right_index: right.applied_index,
                     step: step as u32,
+                    is_automatic: job.requested_by.is_empty(),
                 };
                 calls.push(self.send_link_request(NodeId(member.node), request, limit));
             }
             try_join_all(calls).await?;
-            if step != ReplicaStep::Prepare || begin.elapsed() < QUICK_PREPARE {
+            // A further pass that timed out would waste this one.
+            let has_time = Instant::now() + begin.elapsed() * 2 < limit;
+            if step != ReplicaStep::Prepare || begin.elapsed() < QUICK_PREPARE || !has_time {
                 break;
             }
         }
@@ -84,6 +91,7 @@ impl Controller {
         let reply: LinkReply = timeout_at(deadline, call).await.ok().flatten().unwrap_or_default();
         match (reply.done, reply.refusal.is_empty()) {
             (true, _) => Ok(()),
+            _ if reply.overflows => Err(LinkFailure::Overflow),
             (false, true) => Err(LinkFailure::Silent(node)),
             (false, false) => Err(LinkFailure::Refused(node, reply.refusal)),
         }

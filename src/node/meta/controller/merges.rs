@@ -83,7 +83,7 @@ impl Controller {
             )));
         }
         for shard in [left_shard, right_shard] {
-            check_replicas(shard, &liveness)?;
+            check_replicas(shard, &liveness, self.links_files(&cluster.map, shard))?;
         }
         if [left, right].iter().any(|shard| planned_shards(&cluster.map).contains(shard)) {
             let message =
@@ -226,7 +226,7 @@ impl Controller {
                     let can_copy = !link.has_begun && sides.1.stored_bytes <= MERGED_MAX_BYTES;
                     let is_frozen = matches!(step, ReplicaStep::Link | ReplicaStep::Confirm);
                     tracing::debug!(%left, %right, ?step, "merge step");
-                    match self.run_link_step(&merge, sides, step, deadline).await {
+                    match self.run_link_step((&job, &merge), sides, step, deadline).await {
                         Ok(()) => link.completed = Some(step),
                         Err(LinkFailure::Refused(..)) if can_copy => link.is_possible = false,
                         Err(LinkFailure::Silent(node)) if !is_frozen => {

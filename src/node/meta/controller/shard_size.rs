@@ -19,6 +19,11 @@ pub struct SplitLimits<'a> {
 }
 
 impl Controller {
+    /// Like [`SplitLimits::has_runs`], outside a round.
+    pub(super) fn links_files(&self, map: &ShardMap, shard: &Shard) -> bool {
+        has_runs(map, shard, &self.reports.unconverted_nodes())
+    }
+
     /// Collects the inputs of the limits. It visits all shards, so call it once per round.
     pub fn split_limits<'a>(&self, round: &ControllerRound<'a>) -> SplitLimits<'a> {
         let map = &round.cluster.map;
@@ -43,12 +48,18 @@ impl Controller {
 impl SplitLimits<'_> {
     /// Returns the size at which a shard is split, or 0 if splits by size are disabled.
     pub fn of(&self, shard: ShardId) -> u64 {
-        let has_runs = |shard: &Shard| shard.replicas.iter().all(|one| !self.unconverted.contains(&one.node));
-        match self.map.shard(shard) {
-            Some(shard) if has_runs(shard) && shard_size::can_be_large(self.map, shard) => {
-                shard_size::split_bytes(self.explicit, &self.facts)
-            }
-            _ => self.explicit.unwrap_or(SMALL_SPLIT_BYTES),
+        match self.has_runs(shard) {
+            true => shard_size::split_bytes(self.explicit, &self.facts),
+            false => self.explicit.unwrap_or(SMALL_SPLIT_BYTES),
         }
     }
+
+    /// Returns true if the shard's sorted runs can be linked, so that neither a split nor a merge copies it.
+    pub fn has_runs(&self, shard: ShardId) -> bool {
+        self.map.shard(shard).is_some_and(|shard| has_runs(self.map, shard, &self.unconverted))
+    }
+}
+
+fn has_runs(map: &ShardMap, shard: &Shard, unconverted: &BTreeSet<NodeId>) -> bool {
+    shard_size::can_be_large(map, shard) && shard.replicas.iter().all(|one| !unconverted.contains(&one.node))
 }

@@ -32,6 +32,8 @@ const REASON: &str = "split";
 /// Maximum number of steps of one split in a round. Several steps run at once because requests for the moving
 /// keys wait for the split.
 const STEPS_MAX: usize = 4;
+/// The disk space for a split or merge that links files. It covers the compaction of the partition at the boundary.
+const LINKING_SPACE_BYTES: u64 = 128 << 20;
 
 /// Where to split a shard.
 #[derive(Clone, Debug, PartialEq)]
@@ -83,7 +85,7 @@ impl Controller {
                 "shard {shard} holds the cluster metadata and cannot be split"
             )));
         }
-        check_replicas(known, &liveness)?;
+        check_replicas(known, &liveness, self.links_files(&cluster.map, known))?;
         let status = self.split_status_from_leader(&cluster.map, shard, &position).await;
         let status =
             status.ok_or_else(|| AdminError::Busy(format!("shard {shard} currently has no leader")))?;
@@ -136,7 +138,7 @@ impl Controller {
 
     /// Requests the shard's status from its leader, including the split point unless `position` gives the
     /// key.
-    async fn split_status_from_leader(
+    pub(super) async fn split_status_from_leader(
         &self,
         map: &ShardMap,
         shard: ShardId,
@@ -195,9 +197,11 @@ impl Controller {
     }
 }
 
-/// Checks that every replica is available, and that its node has disk space for a copy of the shard.
-pub(super) fn check_replicas(shard: &Shard, liveness: &Liveness) -> Result<(), AdminError> {
+/// Checks that every replica is available, and that its node has disk space for a copy of the shard. If `links` is
+/// set, [`LINKING_SPACE_BYTES`] are enough.
+pub(super) fn check_replicas(shard: &Shard, liveness: &Liveness, links: bool) -> Result<(), AdminError> {
     let id = shard.id;
+    let needs_max = if links { LINKING_SPACE_BYTES } else { u64::MAX };
     for replica in &shard.replicas {
         let silent_ms = liveness.silent_ms(replica.node);
         let is_silent = silent_ms > TARGET_SILENT_MAX_MS;
@@ -207,10 +211,13 @@ pub(super) fn check_replicas(shard: &Shard, liveness: &Liveness) -> Result<(), A
                 format!("{} {cause}, and a split or merge needs every replica of {id}", replica.node);
             return Err(AdminError::Forbidden(message));
         }
-        if let Some((needs, has)) = liveness.disk_shortfall(replica.node, id) {
+        if let Some((needs, has)) = liveness.disk_shortfall(replica.node, id)
+            && has < needs_max
+        {
+            let needs = needs.min(needs_max);
             let node = replica.node;
             let message = format!(
-                "node {node} does not have enough disk space for a copy of {id}: {needs} bytes needed, \
+                "node {node} does not have enough disk space to split or merge {id}: {needs} bytes needed, \
                      {has} available"
             );
             return Err(AdminError::Forbidden(message));

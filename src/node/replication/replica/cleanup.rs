@@ -11,10 +11,10 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::raft::group::Group;
-use nodenomad_store::{FlushKind, Store, StoreError};
+use nodenomad_store::{Store, StoreError};
 use nodenomad_wal::GroupLog;
 
-use super::{Replica, flush};
+use super::Replica;
 
 /// Maximum consecutive sweeps. Sweeps do not block applying, but they do block flushes.
 const SWEEPS_MAX: usize = 64;
@@ -59,7 +59,7 @@ async fn run_cleanup(store: &Store, group: &Group, log: &GroupLog, index: u64) -
     let is_clean =
         || !store.has_foreign_rows() && store.flushed().is_some_and(|flushed| flushed.index >= index);
     if !is_clean() {
-        flush(FlushKind::InPlace, store, log, group).await?;
+        flush_for_merge(store, log, group).await?;
         for _ in 0..SWEEPS_MAX {
             if !store.can_trim() {
                 break;
@@ -76,4 +76,14 @@ async fn run_cleanup(store: &Store, group: &Group, log: &GroupLog, index: u64) -
         return Ok(false); // the log is purged asynchronously
     }
     Ok(log.synced().await.is_ok())
+}
+
+/// Flushes without giving way to requests, because a merge has time limits also on a saturated node.
+pub(super) async fn flush_for_merge(store: &Store, log: &GroupLog, group: &Group) -> Result<(), StoreError> {
+    let log = log.clone();
+    let synced = move || async move { log.synced().await };
+    if store.flush_urgently(synced).await?.applied.is_some() {
+        group.notify_flushed(None).await;
+    }
+    Ok(())
 }

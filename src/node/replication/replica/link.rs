@@ -18,6 +18,7 @@ use nodenomad_net::planted_bug::{Bug, planted};
 use nodenomad_net::trailer::LinkRequest;
 
 use super::Replica;
+use super::cleanup::flush_for_merge;
 
 /// Why this node cannot execute a step.
 type Refusal = String;
@@ -61,6 +62,13 @@ impl Replica {
             tokio::time::sleep(SLOW_STEP).await;
         }
         Ok(())
+    }
+
+    /// Whether `request` is the probe of an automatic merge whose tables would overflow.
+    pub(crate) async fn probe_overflows(&self, right: &Replica, request: &LinkRequest) -> bool {
+        request.is_automatic
+            && request.step == ReplicaStep::Probe as u32
+            && self.store.merge_overflows(&right.store, self.clock.now().ms()).await
     }
 
     async fn probe_links(&self, right: &Replica) -> Result<(), Refusal> {
@@ -131,10 +139,6 @@ impl Replica {
     }
 
     async fn flush_urgently(&self) -> Result<(), Refusal> {
-        let log = self.log.clone();
-        let synced = move || async move { log.synced().await };
-        self.store.flush_urgently(synced).await.map_err(|error| one_line(&error))?;
-        self.group.notify_flushed(None).await;
-        Ok(())
+        flush_for_merge(&self.store, &self.log, &self.group).await.map_err(|error| one_line(&error))
     }
 }

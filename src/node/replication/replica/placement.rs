@@ -120,7 +120,10 @@ impl Replica {
                 SplitPoint::Pending => reply.middle_later = true,
             },
             Some(Step::BusyMiddle(_)) => reply.middle = key_bytes(self.load_split_point()),
-            Some(Step::Prepare(request)) => reply.prepared = self.can_split_at(request.at.clone()),
+            Some(Step::Prepare(request)) => {
+                reply.prepared =
+                    self.can_split_at(request.at.clone()) && !self.store.lacks_space_for_split().await;
+            }
             Some(Step::Leftover(query)) => {
                 reply.leftover = self.read_merge_batch(query).await;
                 let bytes = reply.leftover.as_ref().map_or(0, |leftover| leftover.encoded_len());

@@ -11,6 +11,7 @@ use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::ClusterVersion;
 use nodenomad_net::fault::ExtraBug;
+use nodenomad_net::planted_bug::{Bug, planted};
 use nodenomad_runs::policy::{Compaction, PartitionStats, Policy, RunSize, Trigger};
 use nodenomad_runs::{Merge, ReadMode, RunError};
 
@@ -92,6 +93,8 @@ impl CompactionRules {
             None if is_idle && self.miscounts(partition) => {
                 Some(self.of_top_runs(partition, partition.stack.len(), false))
             }
+            // That bug shows only if the merge precedes this compaction, which a simulated node never postpones.
+            None if planted(Bug::LinkedBoundsDropped) => None,
             None => self.due_for_foreign_rows(partition),
         }
     }

@@ -65,3 +65,8 @@ fn salvage_of_damaged_runs() {
     with_encryption(super::salvage::a_lost_tombstone_is_reported_and_its_key_is_not_revived);
     with_encryption(super::salvage::each_key_is_right_or_in_a_gap);
 }
+
+#[test]
+fn key_rotation_during_a_merge() {
+    with_encryption(links::linked_runs_survive_a_key_rotation);
+}

@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 
 use super::engines::{
-    assert_no_unused_files, compact_any, compact_fully, numbered, put_rows, random_layout, send_snapshot,
-    simulate, single_stack_layout,
+    assert_no_unused_files, compact_any, compact_fully, numbered, put_rows, random_layout, runs_of,
+    send_snapshot, simulate, single_stack_layout,
 };
 use super::*;
+use nodenomad_machine::disk::encrypted::{EncryptedDisk, Keyring, WrappingKey};
 use nodenomad_model::link_merge::begin_entry;
+use nodenomad_net::identity::Secrets;
 use nodenomad_net::planted_bug::{Bug, plant, planted};
 use nodenomad_net::rng::Rng;
 
@@ -216,4 +218,43 @@ fn planted_link_bugs_are_detected() {
         });
         assert_eq!(is_correct, bug.is_none(), "{bug:?}");
     }
+}
+
+#[test]
+fn split_and_merge_rewrite_no_run() {
+    simulate(single_stack_layout(), async {
+        let mut halves = Halves::new().await;
+        assert!(!halves.left.has_foreign_rows(), "a flush is enough for the cleanliness check");
+        halves.freeze(1).await;
+        halves.link(1).await;
+        halves.decide(1);
+        assert!(halves.matches(&halves.left));
+        let runs = runs_of(&halves.left);
+        let hashes = Vec::from_iter(runs.manifest().files().map(|one| one.description().hash.clone()));
+        assert!(matches!(&hashes[..], [left, right] if left == right), "{hashes:?}");
+    });
+}
+
+/// Needs an encrypted disk.
+pub fn linked_runs_survive_a_key_rotation() {
+    simulate(single_stack_layout(), async {
+        let mut halves = Halves::new().await;
+        halves.write(BOUNDARY, None);
+        halves.freeze(1).await;
+        halves.link(1).await;
+        halves.decide(1);
+        halves.right.close().await;
+        Store::destroy(&**halves.left.disk(), Path::new("child")).unwrap();
+        // A `RamDisk` lists no directories, so the rotation finds only the names in its root.
+        for name in halves.left.disk().list(Path::new("left")).unwrap() {
+            halves.left.disk().link(&Path::new("left").join(&name), Path::new(&name)).unwrap();
+        }
+        let stored = Arc::new(halves.disk.kill());
+        let node_key = |seed| WrappingKey::generate(&Secrets::Simulated(Rng::from_seed(seed)));
+        let mount = |keys| EncryptedDisk::new(stored.clone(), Arc::new(Keyring::new(keys)), Secrets::System);
+        mount(vec![node_key(2), node_key(1)]).rewrap_all().unwrap();
+        let disk = Arc::new(mount(vec![node_key(2)]));
+        let left = Store::create_or_open(disk, Path::new("left"), SHARD, engines::exec(), options()).unwrap();
+        assert!(halves.matches(&left));
+    });
 }

@@ -14,7 +14,7 @@
 //! of the replicas, a node that leaves gives up only its own replicas, and nothing else moves. These figures
 //! hold to within 10%, or to within one replica if that is more.
 //!
-//! All replicas count equally; their size and load are ignored.
+//! All replicas count equally; large and busy shards are balanced by their size and load instead.
 
 mod domains;
 
@@ -196,6 +196,12 @@ impl Balance {
             .filter(|node| !nodes.contains(node) && allowed(*node))
             .filter_map(|node| self.index(node));
         sites.min_by_key(|site| self.domains.violation(&held, *site)).map(|site| self.sites[site].node)
+    }
+
+    /// Returns true if the zone constraint allows `to` in place of `from`, in a shard that is on `nodes`.
+    pub(crate) fn allows_move(&self, nodes: &[NodeId], from: NodeId, to: NodeId) -> bool {
+        let held: Vec<usize> = nodes.iter().filter_map(|node| self.index(*node)).collect();
+        self.index(from).zip(self.index(to)).is_some_and(|(from, to)| self.can_replace(&held, from, to))
     }
 
     fn index(&self, node: NodeId) -> Option<usize> {

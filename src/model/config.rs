@@ -380,8 +380,8 @@ pub const TABLE: &[Setting] = &[
         default: 25_000,
         unit: Unit::Count,
         allowed: Allowed::ZeroOrBetween(10, 1_000_000_000),
-        doc: "requests per second at which a shard is split if that spreads its load; at the default \
-             value, a saturated node also causes splits; 0: no splits for load",
+        doc: "requests per second at which a shard is split if that spreads its load; unless it is \
+             set, a saturated node also causes splits; 0: no splits for load",
         field: Some(|all| &mut all.split_per_s),
     },
     Setting {
@@ -390,7 +390,7 @@ pub const TABLE: &[Setting] = &[
         unit: Unit::Milliseconds,
         allowed: Allowed::Between(0, DAY_MS),
         doc: "how long the source replica is kept after a migration, so that the migration can be undone \
-             quickly; moves that relieve a busy node or prepare a merge keep none",
+             quickly; unless it is set, moves that relieve a busy node or prepare a merge keep none",
         field: Some(|all| &mut all.undo_window_ms),
     },
     Setting {

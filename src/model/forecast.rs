@@ -55,8 +55,23 @@ pub struct PredictedChange {
 
 /// Returns all changes that the cluster would make from this state, in order.
 pub fn forecast(map: &ShardMap, settings: &Settings, liveness: &Liveness) -> Vec<PredictedChange> {
+    forecast_by(map, settings, liveness, &mut |map, liveness| {
+        rebalance(map, settings, liveness, &BTreeSet::new(), Limits::NONE)
+    })
+}
+
+/// Returns the next rebalancing moves of a predicted cluster.
+type Rebalancing<'a> = &'a mut dyn FnMut(&ShardMap, &Liveness) -> Vec<Proposal>;
+
+/// Like [`forecast`], with another rule for rebalancing.
+pub(crate) fn forecast_by(
+    map: &ShardMap,
+    settings: &Settings,
+    liveness: &Liveness,
+    rebalancing: Rebalancing<'_>,
+) -> Vec<PredictedChange> {
     let mut run = DryRun { map: map.clone(), liveness: Cow::Borrowed(liveness), changes: Vec::new() };
-    run.run_to_completion(settings);
+    run.run_to_completion(settings, rebalancing);
     run.changes
 }
 
@@ -121,12 +136,12 @@ struct DryRun<'a> {
 
 impl DryRun<'_> {
     /// Plans and applies changes until the planner proposes nothing more.
-    fn run_to_completion(&mut self, settings: &Settings) {
+    fn run_to_completion(&mut self, settings: &Settings, rebalancing: Rebalancing<'_>) {
         self.finish_jobs();
         for _ in 0..ROUNDS_MAX {
             let mut proposals = plan_within(&self.map, settings, &self.liveness, Limits::NONE);
             if proposals.is_empty() && settings.rebalance != 0 {
-                proposals = rebalance(&self.map, settings, &self.liveness, &BTreeSet::new(), Limits::NONE);
+                proposals = rebalancing(&self.map, &self.liveness);
             }
             if proposals.is_empty() {
                 return;

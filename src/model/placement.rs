@@ -58,10 +58,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 pub use conform::{check_policy, delayed_by_undo_window, is_conforming};
-use groups::Groups;
+pub(crate) use groups::{Groups, nodes_after};
 pub use meta::is_stable_meta_voter_set;
 pub use policy::Policy;
 pub use problems::{Problem, can_adopt, describe_prefix, eligible_nodes, first_worsened, problems};
+pub(crate) use rebalance::Rebalancer;
 pub use rebalance::{is_uneven, rebalance};
 
 use super::assign::Balance;

@@ -1,6 +1,9 @@
 //! Automatic shard splitting and merging: decides when a shard is too large or too hot, and when two shards
 //! are small enough to merge.
 //!
+//! These are the rules of the settings. With default settings, nodes split for load and merge by the measured use of
+//! their processors instead.
+//!
 //! *By size*: once a shard holds `split_bytes`, it is split at the midpoint of its data.
 //!
 //! *By load*: a shard is split if its request rate exceeds `split_per_s`, and is so far above a node's fair
@@ -46,7 +49,7 @@ pub const MERGED_MAX_BYTES: u64 = 16 << 20;
 /// cannot compensate for it.
 const ABOVE_SHARE_PERCENT: u64 = 20;
 /// Two shards are merged only if they together hold at most `split_bytes` divided by this.
-const MERGE_BYTES_DIVISOR: u64 = 4;
+pub(crate) const MERGE_BYTES_DIVISOR: u64 = 4;
 /// Two shards are merged only if their combined load is at most `split_per_s` divided by this.
 const MERGE_LOAD_DIVISOR: u64 = 20;
 /// The load limit for a merge if splitting by load is disabled, in operations per second.
@@ -127,10 +130,7 @@ pub fn shards_to_merge(map: &ShardMap, settings: &Settings, sizes: &[ShardSize])
         return Vec::new();
     }
     let known: BTreeMap<ShardId, &ShardSize> = sizes.iter().map(|size| (size.shard, size)).collect();
-    let quiet_per_s = match settings.split_per_s {
-        0 => QUIET_PER_S,
-        limit => limit / MERGE_LOAD_DIVISOR,
-    };
+    let quiet_per_s = quiet_per_s(settings);
     let bytes_max = settings.split_bytes / MERGE_BYTES_DIVISOR;
     let fits = |left: &Shard, right: &Shard| {
         let (Some(left), Some(right)) = (known.get(&left.id), known.get(&right.id)) else { return false };
@@ -152,6 +152,14 @@ pub fn shards_to_merge(map: &ShardMap, settings: &Settings, sizes: &[ShardSize])
         }
     }
     pairs
+}
+
+/// Returns the operations per second up to which two shards count as idle.
+pub(crate) fn quiet_per_s(settings: &Settings) -> u64 {
+    match settings.split_per_s {
+        0 => QUIET_PER_S,
+        limit => limit / MERGE_LOAD_DIVISOR,
+    }
 }
 
 /// Returns a key that divides the requests roughly in half, if there is one. `sampled` holds the requested

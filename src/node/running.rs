@@ -31,7 +31,7 @@ use super::meta::bootstrap::BootstrapError;
 use super::meta::reports::NodeReports;
 use super::meta::view::ClusterView;
 use super::metrics::Metrics;
-use super::process::UsageSample;
+use super::process::{ProcessorSupply, UsageSample};
 use super::readiness::Readiness;
 use super::replica::ReplicaError;
 use super::serve::NodeRequestHandler;
@@ -69,6 +69,8 @@ pub struct NodeDeps {
     pub release_memory: fn(),
     /// Reads the resource usage of the process.
     pub resource_usage: fn() -> UsageSample,
+    /// Reads how much processor time the process can get.
+    pub processor_supply: fn() -> ProcessorSupply,
     /// The memory that the process may use.
     pub memory_limit_bytes: u64,
 }

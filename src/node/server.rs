@@ -393,6 +393,7 @@ fn node_deps(
         budgets,
         release_memory: heap::purge,
         resource_usage: process::sample_usage,
+        processor_supply: process::processor_supply,
         memory_limit_bytes,
     }
 }

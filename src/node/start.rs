@@ -317,6 +317,7 @@ fn prepare_requests(
         tokens: TokensInUse::new(view.clone(), clock.clone()),
         processors: deps.exec.processors(),
         used: deps.resource_usage,
+        processor_supply: deps.processor_supply,
     });
     let relays = Relays::new(deps.member.node, heartbeats.clone());
     deps.exec.spawn(relays.clone().run(view.clone(), peers.clone()));

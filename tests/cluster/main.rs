@@ -40,6 +40,7 @@ mod key_counts;
 mod large_collections;
 mod leadership;
 mod links;
+mod load_balance;
 mod locks;
 mod logs;
 mod many_shards;

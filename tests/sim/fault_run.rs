@@ -24,7 +24,7 @@ use crate::liveness;
 use crate::memory::MemorySamples;
 use crate::redis::RedisWorkload;
 use crate::register_workload::{self, RegisterWorkload};
-use crate::run_spec::RunSpec;
+use crate::run_spec::{Mode, RunSpec};
 use crate::storage;
 use crate::time_workload::TimeWorkload;
 use crate::totals::RunStats;
@@ -34,6 +34,10 @@ use nodenomad_simulation::txn_workload::TxnWorkload;
 /// How often all disks are checked: normally, and in runs with a planted bug.
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const DISK_CHECK_INTERVAL_PLANTED: Duration = Duration::from_millis(500);
+/// One seed in this many has nodes with [`BUSY_CAPACITY`], so that the cluster balances its load during the faults.
+const BUSY_SEED_INTERVAL: u64 = 4;
+/// The workloads saturate a node with this many processors.
+const BUSY_CAPACITY: f64 = 0.001;
 /// Number of clients of the register workload.
 const CLIENTS: u32 = 8;
 /// Number of clients of the transaction workload, if it is enabled.
@@ -67,6 +71,11 @@ struct Runner {
 pub async fn execute_run(world: Rc<World>, spec: RunSpec) -> RunStats {
     if !spec.keeps_trace {
         world.trace.keep_hash_only();
+    }
+    // More shards would look like a leak to the memory check of several rounds.
+    let may_balance = spec.mode == Mode::Safety && spec.plan.is_none() && spec.rounds.len() == 1;
+    if may_balance && spec.seed.is_multiple_of(BUSY_SEED_INTERVAL) {
+        world.set_processor_capacity(BUSY_CAPACITY);
     }
     let invariants = Rc::new(InvariantChecker::default());
     let interval = if spec.plan.is_some() { DISK_CHECK_INTERVAL_PLANTED } else { DISK_CHECK_INTERVAL };

@@ -21,7 +21,7 @@ use nodenomad_net::transport::sim::SimNet;
 use nodenomad_node::disk::Disk;
 use nodenomad_node::disk::sim::{PowerLoss, SimDisk};
 use nodenomad_node::member::{self, Member};
-use nodenomad_node::process::UsageSample;
+use nodenomad_node::process::{ProcessorSupply, UsageSample};
 use nodenomad_node::running::{Node, NodeDeps, NodeError};
 use nodenomad_node::store::{CacheBudget, MemoryBudget, RUN_SUFFIX, RunLayout, RunOptions, StoreOptions};
 use nodenomad_node::versions::VersionTracker;
@@ -40,8 +40,12 @@ const RESUME_WITHIN: Duration = Duration::from_millis(100);
 pub const EXEC: Exec = Exec::Inline { delay: DELAY, gate: None };
 /// The time at which a simulation starts, in milliseconds since the Unix epoch.
 pub const EPOCH_MS: u64 = 1_700_000_000_000;
+/// The processors of a node, which no simulated workload saturates.
+pub(crate) const DEFAULT_CAPACITY: f64 = 2.0;
 
 thread_local! {
+    /// The processors of each node of this simulation.
+    pub(crate) static PROCESSOR_CAPACITY: Cell<f64> = const { Cell::new(DEFAULT_CAPACITY) };
     /// How often the nodes of this simulation have returned memory to the operating system.
     pub static MEMORY_RELEASES: Cell<u64> = const { Cell::new(0) };
 }
@@ -222,6 +226,7 @@ impl Machine {
             release_memory: || MEMORY_RELEASES.set(MEMORY_RELEASES.get() + 1),
             // Real CPU usage does not depend on the seed.
             resource_usage: UsageSample::default,
+            processor_supply: || ProcessorSupply { capacity: PROCESSOR_CAPACITY.get(), idle_ms: None },
             memory_limit_bytes: u64::MAX,
         }
     }

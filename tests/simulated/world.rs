@@ -25,7 +25,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::clock_freeze::ClockFreeze;
-use super::machine::{EPOCH_MS, EXEC, Machine, SEGMENT_BYTES};
+use super::machine::{DEFAULT_CAPACITY, EPOCH_MS, EXEC, Machine, PROCESSOR_CAPACITY, SEGMENT_BYTES};
 use super::run_layout;
 use super::trace::Trace;
 
@@ -69,6 +69,7 @@ pub struct World {
 
 impl World {
     pub fn new(seed: u64, rng: Rng) -> World {
+        PROCESSOR_CAPACITY.set(DEFAULT_CAPACITY);
         World {
             seed,
             net: SimNet::new(rng.fork()),
@@ -86,6 +87,12 @@ impl World {
             setups: RefCell::default(),
             clients: Cell::new(0),
         }
+    }
+
+    /// Sets the processors of every node. A node's CPU use is its modeled work, so about 100 requests per second
+    /// saturate a capacity of 0.001. Requests do not become slower.
+    pub fn set_processor_capacity(&self, capacity: f64) {
+        PROCESSOR_CAPACITY.set(capacity);
     }
 
     /// Calls `setup` for each machine that is added from now on, before its first start.

@@ -13,7 +13,9 @@ fn converged_cluster(users: u64, nodes: u64) -> Cluster {
 fn after(cluster: &Cluster, map: &ShardMap) -> ShardMap {
     let mut run =
         DryRun { map: map.clone(), liveness: Cow::Borrowed(&cluster.liveness), changes: Vec::new() };
-    run.run_to_completion(&cluster.settings);
+    run.run_to_completion(&cluster.settings, &mut |map, liveness| {
+        rebalance(map, &cluster.settings, liveness, &BTreeSet::new(), Limits::NONE)
+    });
     run.map
 }
 

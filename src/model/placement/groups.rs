@@ -16,7 +16,7 @@ use crate::id::{NodeId, ShardId};
 use crate::map::{Node, NodeState, Replica, Shard, ShardMap};
 
 /// The shards of one policy.
-pub(super) struct Group<'a> {
+pub(crate) struct Group<'a> {
     pub policy: Policy,
     /// The number of replicas that the policy asks for. `balance` has the number that the nodes allow.
     pub copies: usize,
@@ -32,7 +32,7 @@ pub(super) struct Group<'a> {
 }
 
 /// All groups of a cluster.
-pub(super) struct Groups<'a> {
+pub(crate) struct Groups<'a> {
     /// The first is the default group, which also exists if it has no shards.
     pub all: Vec<Group<'a>>,
     /// The group of each shard outside the default group.
@@ -105,6 +105,12 @@ impl<'a> Group<'a> {
         self.balance.share(node).is_some() && self.zone_limit.is_none_or(has_slot)
     }
 
+    /// Returns true if the policy and the zone constraint allow `to` in place of `from`, in a shard that is on `nodes`.
+    pub fn allows_move(&self, map: &ShardMap, nodes: &[NodeId], from: NodeId, to: NodeId) -> bool {
+        let kept = || nodes.iter().copied().filter(|node| *node != from).collect::<Vec<_>>();
+        self.balance.allows_move(nodes, from, to) && self.admits(map, &kept(), to)
+    }
+
     /// Divides replicas into the nodes of those that can stay, and the replicas that violate the policy.
     pub fn partition<'r>(&self, map: &ShardMap, replicas: &[&'r Replica]) -> (Vec<NodeId>, Vec<&'r Replica>) {
         let (mut kept, mut misplaced) = (Vec::new(), Vec::new());
@@ -153,7 +159,7 @@ pub(super) fn footprint(map: &ShardMap, liveness: &Liveness, shards: &[&Shard]) 
 }
 
 /// Returns the nodes that will hold a shard once its job, if it has one, has finished.
-pub(super) fn nodes_after(map: &ShardMap, shard: &Shard) -> Vec<NodeId> {
+pub(crate) fn nodes_after(map: &ShardMap, shard: &Shard) -> Vec<NodeId> {
     let job = map.job(shard.id);
     let gone = |replica: &&Replica| job.is_some_and(|job| job.remove == replica.id.0);
     let stay = shard.replicas.iter().filter(|replica| !gone(replica)).map(|replica| replica.node);

@@ -45,31 +45,65 @@ pub fn rebalance(
     pinned: &BTreeSet<ShardId>,
     limits: Limits,
 ) -> Vec<Proposal> {
-    let mut planner = Planner::new(map, settings, liveness, limits);
-    if planner.awaits_boundary || is_conforming(map) {
-        return Vec::new();
+    Rebalancer::new(map, settings, liveness, limits).map_or(Vec::new(), |it| it.by_count(pinned, &|_| true))
+}
+
+/// Starts rebalancing migrations within the limits on concurrent copying.
+pub(crate) struct Rebalancer<'a>(Planner<'a>);
+
+impl<'a> Rebalancer<'a> {
+    /// Returns `None` while shards are being adapted to their classes.
+    pub fn new(
+        map: &'a ShardMap,
+        settings: &Settings,
+        liveness: &'a Liveness,
+        limits: Limits,
+    ) -> Option<Self> {
+        let planner = Planner::new(map, settings, liveness, limits);
+        (!planner.awaits_boundary && !is_conforming(map)).then_some(Rebalancer(planner))
     }
-    let stays = |shard: &Shard| map.job(shard.id).is_some() || pinned.contains(&shard.id);
-    let mut targets: Vec<(&Shard, Vec<NodeId>)> = Vec::new();
-    for group in &planner.groups.all {
-        let placement = |shard: &&Shard| ShardPlacement {
-            ring_position: shard.ring_position,
-            nodes: nodes_after(map, shard),
-            stays: stays(shard),
-        };
-        let placed: Vec<ShardPlacement> = group.shards.iter().map(placement).collect();
-        let wanted = assign(group.sites.clone(), &placed, group.balance.replicas());
-        targets.extend(group.shards.iter().copied().zip(wanted));
-    }
-    let mut proposals = Vec::new();
-    for (shard, wanted) in targets {
-        let proposal = if stays(shard) { None } else { planner.next_move(shard, &wanted) };
-        if let Some(proposal) = proposal.filter(|proposal| planner.can_start(proposal)) {
-            planner.start(&proposal);
-            proposals.push(proposal);
+
+    /// Spreads the shards for which `counts` is true, and those that violate the zone constraint.
+    pub fn by_count(mut self, pinned: &BTreeSet<ShardId>, counts: &dyn Fn(ShardId) -> bool) -> Vec<Proposal> {
+        let map = self.0.map;
+        let stays = |shard: &Shard| map.job(shard.id).is_some() || pinned.contains(&shard.id);
+        let mut targets: Vec<(&Shard, Vec<NodeId>)> = Vec::new();
+        for group in &self.0.groups.all {
+            let mut shards = group.shards.clone();
+            shards.retain(|shard| {
+                counts(shard.id) || group.balance.crowded(&nodes_after(map, shard)).is_some()
+            });
+            let placement = |shard: &&Shard| ShardPlacement {
+                ring_position: shard.ring_position,
+                nodes: nodes_after(map, shard),
+                stays: stays(shard),
+            };
+            let placed: Vec<ShardPlacement> = shards.iter().map(placement).collect();
+            let wanted = assign(group.sites.clone(), &placed, group.balance.replicas());
+            targets.extend(shards.into_iter().zip(wanted));
         }
+        let movable = targets.into_iter().filter(|(shard, _)| !stays(shard));
+        movable.filter_map(|(shard, wanted)| self.start(shard, &wanted)).collect()
     }
-    proposals
+
+    /// Returns the migration of one replica, if it is allowed and can start now.
+    pub fn start_move(&mut self, shard: &Shard, from: NodeId, to: NodeId) -> Option<Proposal> {
+        let map = self.0.map;
+        let nodes = nodes_after(map, shard);
+        if map.job(shard.id).is_some() || !self.0.groups.of(shard.id).allows_move(map, &nodes, from, to) {
+            return None;
+        }
+        self.start(
+            shard,
+            &nodes.into_iter().map(|node| if node == from { to } else { node }).collect::<Vec<_>>(),
+        )
+    }
+
+    fn start(&mut self, shard: &Shard, wanted: &[NodeId]) -> Option<Proposal> {
+        let proposal = self.0.next_move(shard, wanted).filter(|proposal| self.0.can_start(proposal))?;
+        self.0.start(&proposal);
+        Some(proposal)
+    }
 }
 
 impl Planner<'_> {

@@ -6,11 +6,13 @@
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, SocketAddr};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::param::{clock_ticks_per_second, page_size};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::time::{ClockId, clock_gettime};
+
+use nodenomad_net::exec::Exec;
 
 /// The memory size assumed on systems that do not report it (all except Linux).
 const FALLBACK_MEMORY_BYTES: u64 = 4 << 30;
@@ -90,26 +92,65 @@ pub fn memory_bytes() -> u64 {
     machine.into_iter().chain(allowed).min().unwrap_or(FALLBACK_MEMORY_BYTES)
 }
 
-/// Returns the lowest memory limit of these cgroups and their ancestors. `groups` is the content of
-/// `/proc/self/cgroup`. Cgroup v2 has one line, `0::/GROUP`; v1 has one line per controller, such as
-/// `5:memory:/GROUP`.
+/// Returns the lowest memory limit of these cgroups and their ancestors.
 fn cgroup_memory_limit(root: &Path, groups: &str) -> Option<u64> {
-    let limits = groups.lines().filter_map(|line| {
+    let folders = cgroup_folders(root, groups, "memory").into_iter();
+    let files =
+        folders.flat_map(|folder| ["memory.max", "memory.limit_in_bytes"].map(|file| folder.join(file)));
+    files.filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok()).min() // `max` means no limit
+}
+
+/// Returns the lowest CPU quota of these cgroups and their ancestors, in processors.
+fn cgroup_cpu_limit(root: &Path, groups: &str) -> Option<f64> {
+    let limits = cgroup_folders(root, groups, "cpu").into_iter().filter_map(|folder| {
+        let read = |file: &str| fs::read_to_string(folder.join(file)).ok();
+        let text =
+            read("cpu.max").or_else(|| Some(read("cpu.cfs_quota_us")? + &read("cpu.cfs_period_us")?))?;
+        // `max` and -1 mean no limit.
+        let mut numbers = text.split_whitespace().map(|number| number.parse::<u32>().ok().map(f64::from));
+        Some(numbers.next()?? / numbers.next()??)
+    });
+    limits.min_by(f64::total_cmp)
+}
+
+/// Returns the folders of this process's cgroups for one controller, and those of their ancestors. `groups` is the
+/// content of `/proc/self/cgroup`. Cgroup v2 has one line, `0::/GROUP`; v1 has one line per controller, such as
+/// `5:memory:/GROUP`.
+fn cgroup_folders(root: &Path, groups: &str, controller: &str) -> Vec<PathBuf> {
+    let folders = groups.lines().filter_map(|line| {
         let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
-        let (folder, file) = match controllers {
-            "" => (root.to_owned(), "memory.max"),
-            _ if controllers.split(',').any(|one| one == "memory") => {
-                (root.join("memory"), "memory.limit_in_bytes")
-            }
-            _ => return None,
+        let folder = match controllers {
+            "" => root.to_owned(),
+            _ => root.join(controllers.split(',').find(|one| *one == controller)?),
         };
         // In a container, a cgroup may be listed under its path on the host. Only the root exists in that
         // case.
-        let texts =
-            Path::new(group).ancestors().map(|group| fs::read_to_string(folder.join(group).join(file)));
-        texts.filter_map(|text| text.ok()?.trim().parse::<u64>().ok()).min() // `max` means no limit
+        Some(Path::new(group).ancestors().map(move |group| folder.join(group)))
     });
-    limits.min()
+    folders.flatten().collect()
+}
+
+/// The processor time that this process can get.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ProcessorSupply {
+    /// The cgroup's quota, or else the number of processors.
+    pub capacity: f64,
+    /// The time for which the machine's processors have been idle since it started.
+    pub idle_ms: Option<u64>,
+}
+
+/// Returns the processor time that this process can get. A quota can change while the process runs.
+pub fn processor_supply() -> ProcessorSupply {
+    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    // This number is the quota rounded down, unless there are fewer processors.
+    let whole = Exec::Threads.processors() as f64;
+    let quota = cgroup_cpu_limit(Path::new("/sys/fs/cgroup"), &groups).filter(|quota| *quota < whole + 1.0);
+    let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
+    // The first line is `cpu USER NICE SYSTEM IDLE IOWAIT ...`. Some sandboxes report only zeros.
+    let ticks: u64 =
+        stat.split_whitespace().skip(4).take(2).filter_map(|ticks| ticks.parse::<u64>().ok()).sum();
+    let idle_ms = (ticks > 0).then(|| ticks * 1000 / clock_ticks_per_second());
+    ProcessorSupply { capacity: quota.unwrap_or(whole), idle_ms }
 }
 
 /// Opens the file that this process runs, even if an upgrade has since replaced it. Works only on Linux.
@@ -181,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn cgroup_v1_and_v2_limit_memory() {
+    fn cgroup_v1_and_v2_limit_memory_and_processors() {
         let root = tempfile::tempdir().unwrap();
         let write = |path: &str, text: &str| {
             let path = root.path().join(path);
@@ -201,6 +242,16 @@ mod tests {
             "a container sees its own cgroup as the root"
         );
         assert_eq!(limit("5:cpu:/c\n0::/\n"), None);
+
+        write("a/cpu.max", "150000 100000\n");
+        write("a/b/cpu.max", "max 100000\n");
+        for (group, quota) in [("cpu", "-1\n"), ("cpu/c", "4000\n")] {
+            write(&format!("{group}/cpu.cfs_quota_us"), quota);
+            write(&format!("{group}/cpu.cfs_period_us"), "20000\n");
+        }
+        let quotas =
+            ["0::/a/b\n", "5:cpu,cpuacct:/c\n", "5:cpu:/\n"].map(|it| cgroup_cpu_limit(root.path(), it));
+        assert_eq!(quotas, [Some(1.5), Some(0.2), None]);
     }
 
     #[cfg(target_os = "linux")]

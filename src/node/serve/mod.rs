@@ -310,6 +310,7 @@ impl NodeRequestHandler {
             Some(term) => {
                 let meta_replica = self.meta_replacement(&status).map_or(0, |replica| replica.0);
                 self.reports.record(term, status);
+                self.reports.record_load(node, trailer.load);
                 self.reports.record_workers(node, trailer.workers);
                 self.reports.record_evidence(node, trailer.evidence);
                 let measured_shards = self.reports.measured_shards();

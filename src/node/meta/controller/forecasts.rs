@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use crate::meta::metadata::{MetaError, MetadataBatch};
 use crate::meta::view::ClusterMetadata;
-use nodenomad_model::forecast::{self, PredictedChange, forecast};
+use nodenomad_model::balance::{self, Facts, Inputs};
+use nodenomad_model::config::Settings;
+use nodenomad_model::forecast::{self, PredictedChange};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::job::migration::{self, MoveRequest};
 use nodenomad_model::job::plan::placement_fingerprint;
@@ -15,15 +17,20 @@ use nodenomad_model::placement::{Liveness, Problem, problems};
 use nodenomad_model::system::Counter;
 use nodenomad_net::wire::{AdminReply, NodeDiskSpace, Plan, PlanGet, PlannedChange, plan_get};
 
-use super::Controller;
 use super::admin::AdminError;
 use super::migrations::move_request;
+use super::{Controller, ControllerRound};
 
 impl Controller {
     /// Returns the moves that the requested action would cause.
     pub(super) fn plan_get(&self, query: &PlanGet) -> Result<AdminReply, AdminError> {
         let (cluster, liveness) = self.cluster_and_liveness()?;
         let (map, settings) = (&cluster.map, &cluster.settings);
+        let facts = self.current_facts(&cluster, &liveness)?;
+        let inputs = Inputs { map, settings, liveness: &liveness, facts: &facts };
+        let rebalanced = || {
+            balance::forecast(Inputs { settings: &Settings { rebalance: 1, ..settings.clone() }, ..inputs })
+        };
         let mut changes = match query.what {
             None => {
                 return Err(AdminError::Invalid("the request does not say which action to plan".to_owned()));
@@ -31,16 +38,19 @@ impl Controller {
             Some(plan_get::What::DrainNode(node)) => {
                 let node = NodeId(node);
                 membership::next_state(map, settings, &liveness, node, MembershipAction::Drain, true)?;
-                forecast(&forecast::with_state(map, node, NodeState::Draining), settings, &liveness)
+                balance::forecast(Inputs {
+                    map: &forecast::with_state(map, node, NodeState::Draining),
+                    ..inputs
+                })
             }
             Some(plan_get::What::JoinNode(node)) => {
                 let node = NodeId(node);
                 map.node(node).ok_or_else(|| AdminError::from(MembershipRefusal::NoNode(node)))?;
-                let mut changes = forecast::forecast_with_rebalance(map, settings, &liveness);
+                let mut changes = rebalanced();
                 changes.retain(|change| change.to == Some(node));
                 changes
             }
-            Some(plan_get::What::Rebalance(_)) => forecast::forecast_with_rebalance(map, settings, &liveness),
+            Some(plan_get::What::Rebalance(_)) => rebalanced(),
             Some(plan_get::What::Move(ref begin)) if begin.to_node == 0 => {
                 return propose_target(&cluster, &liveness, move_request(begin));
             }
@@ -56,7 +66,30 @@ impl Controller {
         };
         // Leave out changes that only alter the set of voters, because they move no data.
         changes.retain(|change| change.from.is_some() || change.to.is_some());
-        Ok(AdminReply { plan: Some(to_wire_plan(&cluster, &liveness, &changes)), ..AdminReply::default() })
+        let is_balancing =
+            matches!(query.what, Some(plan_get::What::Rebalance(_) | plan_get::What::JoinNode(_)));
+        let notes = self.reports.balance_notes().into_iter().filter(|_| is_balancing);
+        let sentences = notes.map(|note| format!("{}.", note.text)).collect();
+        Ok(AdminReply {
+            plan: Some(to_wire_plan(&cluster, &liveness, &changes)),
+            sentences,
+            ..AdminReply::default()
+        })
+    }
+
+    /// Returns the facts from which the next round will balance load and size.
+    pub(super) fn current_facts(
+        &self,
+        cluster: &ClusterMetadata,
+        liveness: &Liveness,
+    ) -> Result<Facts, MetaError> {
+        let term = self.metadata.leader_term().ok_or(MetaError::NoLocalReplica)?;
+        Ok(self.balance_facts(&ControllerRound {
+            term,
+            cluster,
+            statuses: &self.reports.statuses(term),
+            liveness,
+        }))
     }
 }
 
@@ -97,7 +130,9 @@ impl Controller {
         // The batch is never committed, so this only reads the next ID.
         let (next_id, _) = self.metadata.allocate_ids(MetadataBatch::default(), Counter::Shard, 1)?;
         let (map, sizes) = forecast::with_boundaries(changed, liveness, ShardId(next_id));
-        let mut changes = forecast(&map, &cluster.settings, &sizes);
+        let facts = &self.current_facts(cluster, liveness)?;
+        let mut changes =
+            balance::forecast(Inputs { map: &map, settings: &cluster.settings, liveness: &sizes, facts });
         changes.retain(|change| change.from.is_some() || change.to.is_some());
         Ok(PlacementOutlook {
             before: problems(&cluster.map, &cluster.settings, liveness),

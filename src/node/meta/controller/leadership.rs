@@ -16,12 +16,13 @@ use crate::meta::reports::leaders::{LeaderReport, leaders};
 use crate::meta::reports::regions;
 use crate::meta::reports::traffic::TrafficStats;
 use crate::replica::LEADER_TRANSFER_TIMEOUT;
+use nodenomad_model::balance::Facts;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::leadership::{
     self, LeaderTransfer, LeadershipRefusal, ShardLoad, TRANSFER_BATCH_MAX, TRANSFER_COOLDOWN_MS,
 };
 use nodenomad_model::map::ShardMap;
-use nodenomad_model::placement::TARGET_SILENT_MAX_MS;
+use nodenomad_model::placement::{Policy, TARGET_SILENT_MAX_MS};
 use nodenomad_model::workload::Preferences;
 use nodenomad_net::wire::{self, AdminReply, LeadReply, PlacementReply, PlacementStep, placement_step::Step};
 
@@ -34,6 +35,8 @@ const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval between balancing passes. It is long enough for the effect of the previous transfers to show in
 /// the reports.
 const BALANCE_INTERVAL: Duration = Duration::from_secs(5);
+/// A transfer for load that has failed is repeated after this time, because each failure pauses its shard.
+const FAILED_TRANSFER_DELAY: Duration = Duration::from_secs(15);
 
 impl Controller {
     /// Transfers the leadership of a shard to a node. Idempotent.
@@ -116,18 +119,29 @@ fn transfer_step(shard: ShardId, target: ReplicaId) -> PlacementStep {
 }
 
 impl Controller {
-    /// Balances leadership across nodes: makes the transfers that are due and worthwhile.
-    pub(super) async fn balance_leaders(&self, round: &ControllerRound<'_>) {
+    /// Moves leaders to their regions, and spreads those that [`nodenomad_model::balance`] does not place.
+    pub(super) async fn balance_leaders(&self, round: &ControllerRound<'_>, facts: &Facts) {
         if round.cluster.settings.balance_leaders == 0 {
             return;
         }
         let leaders = leaders(round.statuses);
         let leader_nodes = leaders.iter().map(|(shard, seen)| (*shard, seen.leader)).collect();
-        let Some(due) = self.state.balancer.due(round.term, leader_nodes) else { return };
+        let Some(mut due) = self.state.balancer.due(round.term, leader_nodes) else { return };
+        due.pinned
+            .extend(facts.active.iter().filter(|shard| is_well_led(&round.cluster.map, facts, **shard)));
         let loads = self.leader_loads(round, &leaders, &due.pinned);
         let transfers = self.state.balancer.plan(round, &loads, due.transfers_max);
         self.state.balancer.record_requested(&transfers);
         join_all(transfers.into_iter().map(|transfer| self.request_transfer(transfer))).await;
+    }
+
+    /// Makes a transfer that [`nodenomad_model::balance`] has planned.
+    pub(super) async fn transfer_for_load(&self, transfer: LeaderTransfer) {
+        self.state.balancer.0.lock().for_load.insert(transfer.shard, (Instant::now(), transfer.to));
+        let _ = self
+            .placement_client
+            .send_to_leader(transfer.from, transfer_step(transfer.shard, transfer.heir))
+            .await;
     }
 
     async fn request_transfer(&self, LeaderTransfer { shard, from, to, heir: target }: LeaderTransfer) {
@@ -158,6 +172,14 @@ impl Controller {
     }
 }
 
+/// Returns false if a shard's leader must move to its preferred region, or to a node of its class.
+fn is_well_led(map: &ShardMap, facts: &Facts, shard: ShardId) -> bool {
+    map.shard(shard).zip(facts.shards.get(&shard)).is_none_or(|(shard, facts)| {
+        facts.region.as_ref().is_none_or(|region| region == map.region(facts.leader))
+            && Policy::of_shard(map, shard).suits(map, facts.leader)
+    })
+}
+
 /// Schedules automatic leadership transfers: tracks recently transferred shards, and decides when the next
 /// transfers are due and how many are allowed.
 #[derive(Default)]
@@ -172,6 +194,10 @@ struct BalancerState {
     /// The leader of each shard at the last pass.
     leaders: BTreeMap<ShardId, NodeId>,
     transferred_at: BTreeMap<ShardId, Instant>,
+    /// When an operator last chose the leader of a shard.
+    chosen_at: BTreeMap<ShardId, Instant>,
+    /// The time and the target of each transfer for load that has not succeeded yet.
+    for_load: BTreeMap<ShardId, (Instant, NodeId)>,
     /// The target node of each transfer that the last pass requested.
     requested: BTreeMap<ShardId, NodeId>,
     /// True if one of the most recently requested transfers failed.
@@ -193,7 +219,23 @@ pub struct BalancePass {
 impl LeaderBalancer {
     /// Records that a shard's leadership was just transferred, so that it is not moved again for a while.
     pub fn record_transfer(&self, shard: ShardId) {
-        self.0.lock().transferred_at.insert(shard, Instant::now());
+        let mut state = self.0.lock();
+        state.transferred_at.insert(shard, Instant::now());
+        state.chosen_at.insert(shard, Instant::now());
+    }
+
+    /// Adds the preferred regions, and the leaders that an operator has chosen or whose transfer has failed.
+    pub fn add_constraints(&self, facts: &mut Facts) {
+        let mut state = self.0.lock();
+        state.chosen_at.retain(|_, at| at.elapsed() < Duration::from_millis(TRANSFER_COOLDOWN_MS));
+        state.for_load.retain(|shard, (at, to)| {
+            at.elapsed() < FAILED_TRANSFER_DELAY && facts.shards.get(shard).is_none_or(|it| it.leader != *to)
+        });
+        facts.pinned_leaders.extend(state.chosen_at.keys().chain(state.for_load.keys()));
+        let Some((preferences, _)) = &state.preferences else { return };
+        for (id, shard) in &mut facts.shards {
+            shard.region = preferences.preferred(*id).map(str::to_owned);
+        }
     }
 
     /// Records the automatic transfers that are about to be made.

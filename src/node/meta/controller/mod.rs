@@ -20,7 +20,8 @@
 //! | recover shards that have lost their quorum | [`recovery_plans`], [`recoveries`] | `recovery` |
 //! | split and merge shards automatically | [`sizing`] | `sizing` |
 //! | change data classes, and split shards at their prefixes | [`classes`] | `class` |
-//! | balance shard leadership across nodes | [`leadership`] | `leadership`, `workload` |
+//! | balance load and size | `balancing` | `balance` |
+//! | balance the leadership of idle shards, and follow the workload | [`leadership`] | `leadership`, `workload` |
 //! | set marked replicas aside | [`damage`] | `scrub` |
 //! | open a new cluster, and remove members that were replaced | [`formation`] | `formation` |
 //! | change the rules for writes | [`fences`], [`schemas`] | `fence` |
@@ -78,6 +79,7 @@ pub mod views;
 pub mod recoveries;
 pub mod recovery_plans;
 pub mod leadership;
+mod balancing;
 pub mod damage;
 pub mod upgrade;
 pub mod access;
@@ -93,6 +95,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use crate::clock::Clock;
+use nodenomad_model::balance::{Facts, Inputs};
 use nodenomad_model::id::NodeId;
 use nodenomad_model::placement::{Liveness, TARGET_SILENT_MAX_MS};
 use nodenomad_net::identity::Secrets;
@@ -105,6 +108,7 @@ use super::reports::leaders::leaders;
 use super::reports::{NodeReports, REPORT_INTERVAL};
 use super::view::{ClusterMetadata, ClusterView};
 use backups::LocationProbes;
+use balancing::LoadBalancer;
 use data_jobs::JobActivities;
 use leadership::LeaderBalancer;
 use placement::RebalanceCache;
@@ -147,6 +151,7 @@ pub struct ControllerState {
     sizer: ShardSizer,
     usage: UsageTracker,
     balancer: LeaderBalancer,
+    load_balancer: LoadBalancer,
     rebalance_cache: RebalanceCache,
     upgrades: UpgradeTracker,
     location_probes: LocationProbes,
@@ -165,6 +170,11 @@ pub struct ControllerRound<'a> {
 }
 
 impl ControllerRound<'_> {
+    /// Returns the inputs of the planner for load and size.
+    pub fn inputs<'a>(&'a self, facts: &'a Facts) -> Inputs<'a> {
+        Inputs { map: &self.cluster.map, settings: &self.cluster.settings, liveness: self.liveness, facts }
+    }
+
     /// Returns the nodes that have reported within the last few seconds.
     pub fn alive(&self) -> BTreeSet<NodeId> {
         let is_alive = |node: &NodeId| self.liveness.silent_ms(*node) <= TARGET_SILENT_MAX_MS;
@@ -226,12 +236,18 @@ impl Controller {
         Box::pin(self.drive_recoveries(&round)).await?;
         let has_follow_up = self.drive_jobs(&round, &leaders).await?;
         self.finalize_splits(&round).await?;
-        self.balance_leaders(&round).await;
+        let facts = self.balance_facts(&round);
+        let mut rebalancing = Box::pin(self.balance(&round, &facts)).await?;
+        if rebalancing.is_load_known {
+            self.balance_leaders(&round, &facts).await;
+        }
         self.split_at_class_boundaries(&round).await;
-        self.split_and_merge(&round).await;
+        Box::pin(self.split_and_merge(&round, &facts, &mut rebalancing)).await;
         let has_plan = self.drive_plan(&round).await?;
         let is_forming = self.advance_formation(&round).await?;
-        let has_started = self.place_replicas(&round, has_plan || is_forming).await?;
+        // A plan was computed for the current placement, so nothing is rebalanced during it.
+        let rebalancing = (!has_plan && !is_forming).then_some(rebalancing);
+        let has_started = self.place_replicas(&round, &facts, rebalancing).await?;
         let is_idle = !has_started && !has_plan && !is_forming && cluster.map.jobs().next().is_none();
         Ok(match (has_follow_up, is_idle) {
             (true, _) => FOLLOW_UP_DELAY,

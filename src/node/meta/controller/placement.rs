@@ -1,6 +1,5 @@
 //! Replica placement: starts the jobs that [`nodenomad_model::placement`] proposes.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -8,9 +7,10 @@ use tokio::time::Instant;
 
 use crate::meta::metadata::{MetaError, MetadataBatch};
 use crate::meta::view::ClusterMetadata;
+use nodenomad_model::balance::{self, Facts, Inputs};
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::job::migration::Move;
-use nodenomad_model::placement::{self, Limits, Liveness, Proposal, Reason};
+use nodenomad_model::placement::{self, Limits, Proposal, Reason};
 use nodenomad_model::stall::repair::{self, Planning};
 use nodenomad_model::system::Counter;
 use nodenomad_model::time::Timestamp;
@@ -26,35 +26,49 @@ const REBALANCE_CACHE_TTL: Duration = Duration::from_secs(30);
 #[derive(Default)]
 pub(super) struct RebalanceCache(Mutex<Option<(Timestamp, Instant)>>);
 
+/// The moves that balance load and size in one round.
+pub(super) struct Rebalancing {
+    pub moves: Vec<Proposal>,
+    /// The moves get no undo window, because the source would keep applying the shard's writes during it.
+    pub is_final: bool,
+    /// False shortly after a split, when busy shards would be taken for idle ones.
+    pub is_load_known: bool,
+}
+
 impl Controller {
-    /// Starts the next placement jobs, and returns false if there are none. `has_plan` is true while an
+    /// Starts the next placement jobs, and returns false if there are none. There is no `rebalancing` while an
     /// operator's plan is running, or the cluster is opening or replacing a member.
     pub(super) async fn place_replicas(
         &self,
         round: &ControllerRound<'_>,
-        has_plan: bool,
+        facts: &Facts,
+        rebalancing: Option<Rebalancing>,
     ) -> Result<bool, MetaError> {
         let (cluster, liveness) = (round.cluster, round.liveness);
         self.close_delaying_undo_windows(round).await?;
-        let avoided = self.state.stalls.avoided(round);
         let planning =
-            Planning { map: &cluster.map, settings: &cluster.settings, liveness, avoided: &avoided };
+            Planning { map: &cluster.map, settings: &cluster.settings, liveness, avoided: &facts.avoided };
         let mut proposals = repair::plan(planning);
+        let mut undo_window_ms = cluster.settings.undo_window_ms;
         if proposals.is_empty() {
             self.end_blocking_jobs(round, planning).await?;
         }
-        // Only one shard at a time moves between tiers.
-        if proposals.is_empty() && !has_plan && self.change_next_tier(round).await? {
-            return Ok(true);
-        }
-        // Do not rebalance during a plan, because the plan was computed for the current placement.
-        if proposals.is_empty() && !has_plan {
-            proposals = self.rebalance_proposals(cluster, liveness, &avoided)?;
+        if let Some(rebalancing) = rebalancing.filter(|_| proposals.is_empty()) {
+            // Only one shard at a time moves between tiers.
+            if self.change_next_tier(round).await? {
+                return Ok(true);
+            }
+            proposals = rebalancing.moves;
+            if proposals.is_empty() && rebalancing.is_load_known {
+                proposals = self.rebalance_by_count(round.inputs(facts))?;
+            } else if rebalancing.is_final && round.inputs(facts).may_skip_undo() {
+                undo_window_ms = 0;
+            }
         }
         proposals.retain(|proposal| !cluster.recoveries.contains_key(&proposal.shard));
         let has_started = !proposals.is_empty();
         for proposal in proposals {
-            self.start_placement_job(cluster, proposal).await?;
+            self.start_placement_job(cluster, proposal, undo_window_ms).await?;
         }
         Ok(has_started)
     }
@@ -72,24 +86,20 @@ impl Controller {
         Ok(())
     }
 
-    /// Returns the moves that rebalance the nodes, if rebalancing is enabled and the nodes are unbalanced. An
+    /// Returns the moves that spread the small, idle shards, if rebalancing is enabled and they are uneven. An
     /// empty result is cached until the map changes or the cache expires.
-    fn rebalance_proposals(
-        &self,
-        cluster: &ClusterMetadata,
-        liveness: &Liveness,
-        avoided: &BTreeSet<NodeId>,
-    ) -> Result<Vec<Proposal>, MetaError> {
-        let (map, settings) = (&cluster.map, &cluster.settings);
+    fn rebalance_by_count(&self, inputs: Inputs<'_>) -> Result<Vec<Proposal>, MetaError> {
+        let Inputs { map, settings, facts, .. } = inputs;
         let cached = *self.state.rebalance_cache.0.lock();
         let is_cached = cached
             .is_some_and(|(version, at)| version == map.version() && at.elapsed() < REBALANCE_CACHE_TTL);
-        if settings.rebalance == 0 || is_cached || !placement::is_uneven(map, settings, liveness) {
+        if settings.rebalance == 0 || is_cached || balance::is_even_by_count(inputs) {
             return Ok(Vec::new());
         }
-        let pinned = self.recently_reverted()?;
-        let mut proposals = placement::rebalance(map, settings, liveness, &pinned, Limits::of(settings));
-        proposals.retain(|proposal| proposal.add.is_none_or(|node| !avoided.contains(&node)));
+        let mut pinned = self.recently_reverted()?;
+        pinned.extend(self.state.sizer.merging().into_iter().flat_map(<[ShardId; 2]>::from));
+        let mut proposals = balance::rebalance_by_count(inputs, &pinned, Limits::of(settings));
+        proposals.retain(|proposal| proposal.add.is_none_or(|node| !facts.avoided.contains(&node)));
         if proposals.is_empty() {
             *self.state.rebalance_cache.0.lock() = Some((map.version(), Instant::now()));
         }
@@ -101,6 +111,7 @@ impl Controller {
         &self,
         cluster: &ClusterMetadata,
         proposal: Proposal,
+        undo_window_ms: u64,
     ) -> Result<(), MetaError> {
         let (id, mut change) = self.metadata.allocate_ids(MetadataBatch::default(), Counter::Job, 1)?;
         let replica = match proposal.add {
@@ -118,7 +129,7 @@ impl Controller {
         // A draining node should be empty soon, so its moves have no undo window. Undraining moves back the
         // replicas that are needed. Undoing a move for a class would violate that class.
         let is_final = matches!(proposal.reason, Reason::Drain | Reason::Class);
-        let undo_window_ms = if is_final { 0 } else { cluster.settings.undo_window_ms };
+        let undo_window_ms = if is_final { 0 } else { undo_window_ms };
         let record = match Move::proposed(&cluster.map, &proposal) {
             Some(migration) => migration.job(id, replica, undo_window_ms, now_ms),
             None => proposal.job(id, replica, now_ms),

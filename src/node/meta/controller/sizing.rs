@@ -1,5 +1,5 @@
-//! Automatic splits and merges, with hysteresis. A split for load or a merge starts only after
-//! [`nodenomad_model::sizing`] has recommended it for a while, so that transient conditions are ignored.
+//! Automatic merges, and the splits for `split_bytes` and for an explicit `split_per_s`. A merge or a split for load
+//! starts only after its rule has recommended it for a while, so that transient conditions are ignored.
 //!
 //! The timers are in memory only. A new meta leader restarts them, which slightly delays pending splits and
 //! merges.
@@ -7,20 +7,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::meta::reports::REPORT_INTERVAL;
 use crate::meta::reports::leaders::{LeaderReport, leaders};
 use crate::meta::reports::traffic::TrafficStats;
-use crate::meta::view::ClusterMetadata;
+use nodenomad_model::balance::{self, Facts, Inputs, MergeLimits, Phase};
+use nodenomad_model::config::Settings;
 use nodenomad_model::id::{ReplicaId, ShardId};
+use nodenomad_model::map::ShardMap;
 use nodenomad_model::placement::TARGET_SILENT_MAX_MS;
 use nodenomad_model::sizing::{self, ShardSize, SplitReason};
-use nodenomad_model::wire::{JobPhase, JobRecord};
+use nodenomad_model::wire::JobPhase;
 
 use super::admin::AdminError;
+use super::placement::Rebalancing;
 use super::splits::{SplitPosition, planned_shards};
 use super::{Controller, ControllerRound};
 
@@ -29,15 +31,8 @@ use super::{Controller, ControllerRound};
 const OVERLOAD_MIN_DURATION: Duration = Duration::from_secs(30);
 /// Delay before retrying a split or merge that was refused.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
-/// Maximum number of concurrent automatic splits. Each split writes files on every node of its shard.
-const SPLITS_MAX: usize = 1;
-
-/// A split or merge that is due.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SizingAction {
-    Split { shard: ShardId, by: SplitReason },
-    Merge { left: ShardId, right: ShardId },
-}
+/// Two shards that have not reached the same nodes and started no copy for this long are left as they are.
+const COLOCATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Tracks which shards are too large, too busy or too small, and since when.
 #[derive(Default)]
@@ -48,36 +43,102 @@ struct SizerState {
     term: u64,
     last: Option<Instant>,
     busy: BTreeMap<ShardId, Instant>,
-    /// Pairs of adjacent shards that are small and have little load.
-    small: BTreeMap<(ShardId, ShardId), Instant>,
+    /// Since when each shard could be merged into its left neighbor.
+    mergeable: BTreeMap<ShardId, Instant>,
+    /// The pair that is merged next, and the time of its last progress. Merges are never urgent, so there is only one.
+    merging: Option<((ShardId, ShardId), Instant)>,
     /// For each shard whose split or merge was refused: the time and the reason.
     refused: BTreeMap<ShardId, (Instant, String)>,
 }
 
 impl Controller {
-    /// Starts the splits and merges that are due.
-    pub(super) async fn split_and_merge(&self, round: &ControllerRound<'_>) {
-        let due = self.state.sizer.due(round.term, round.cluster, &self.sizes(round));
-        let started = due.into_iter().map(async |due| {
-            let (shard, started) = match due {
-                SizingAction::Split { shard, by: SplitReason::Size } => {
-                    (shard, self.start_split(shard, SplitPosition::SizeMidpoint, None).await.map(drop))
-                }
-                SizingAction::Split { shard, by: SplitReason::Load } => {
-                    (shard, self.start_split(shard, SplitPosition::LoadMidpoint, None).await.map(drop))
-                }
-                SizingAction::Merge { left, right } => (left, self.start_merge(left, right, "").await),
-            };
-            match started {
-                // A pending split point is requested again after the next reports.
-                Ok(()) | Err(AdminError::SplitPointPending(_)) => {}
-                Err(error) => {
-                    tracing::debug!(?due, %error, "cannot start an automatic split or merge");
-                    self.state.sizer.record_refusal(shard, error.to_string());
-                }
+    /// Starts the split or merge that is due. A move that prepares a merge is added to `rebalancing`.
+    pub(super) async fn split_and_merge(
+        &self,
+        round: &ControllerRound<'_>,
+        facts: &Facts,
+        rebalancing: &mut Rebalancing,
+    ) {
+        let sizer = &self.state.sizer;
+        if !sizer.begin_check(round.term) {
+            return;
+        }
+        let inputs = round.inputs(facts);
+        let sizes = self.sizes(round);
+        let limits = self.split_limits(round);
+        let mut candidates = sizing::shards_to_split(inputs.map, inputs.settings, &sizes);
+        candidates.retain(|(shard, by)| match by {
+            SplitReason::Size => {
+                sizes.iter().any(|it| it.shard == *shard && it.live_bytes >= limits.of(*shard))
             }
+            SplitReason::Load => false,
         });
-        Box::pin(join_all(started)).await;
+        if !inputs.splits_for_load() {
+            let by_rate = Settings { split_bytes: 0, ..inputs.settings.clone() };
+            candidates.extend(sizing::shards_to_split(inputs.map, &by_rate, &sizes));
+        }
+        let split = sizer.0.lock().split(inputs.map, candidates);
+        let (shard, started) = if let Some((shard, by)) = split {
+            let position = if by == SplitReason::Size {
+                SplitPosition::SizeMidpoint
+            } else {
+                SplitPosition::LoadMidpoint
+            };
+            (shard, self.start_split(shard, position, None).await.map(drop))
+        } else if let Some((left, right)) = self.prepare_merge(round, facts, &sizes, rebalancing) {
+            (left, self.start_merge(left, right, "").await)
+        } else {
+            return;
+        };
+        match started {
+            // A pending split point is requested again after the next reports.
+            Ok(()) | Err(AdminError::SplitPointPending(_)) => {}
+            Err(error) => {
+                tracing::debug!(%shard, %error, "cannot start an automatic split or merge");
+                sizer.record_refusal(shard, error.to_string());
+            }
+        }
+    }
+
+    /// Returns the pair that can be merged now.
+    fn prepare_merge(
+        &self,
+        round: &ControllerRound<'_>,
+        facts: &Facts,
+        sizes: &[ShardSize],
+        rebalancing: &mut Rebalancing,
+    ) -> Option<(ShardId, ShardId)> {
+        let inputs = round.inputs(facts);
+        let map = inputs.map;
+        let limits = self.split_limits(round);
+        let limits = MergeLimits {
+            needed_shards: limits.facts.wanted_leaders,
+            split_bytes: &|shard| limits.of(shard),
+            can_link: &|shard| limits.has_runs(shard),
+        };
+        // A merged shard keeps only the history that both shards have. The end of a hold changes the map's version.
+        let is_held = |shard: ShardId| {
+            let holds = &round.cluster.backups.holds;
+            map.shard(shard)
+                .is_some_and(|it| holds.undo_holds(&it.range, map.version().ms()).next().is_some())
+        };
+        let mut candidates = balance::merge_candidates(inputs, limits);
+        candidates.retain(|(left, right)| !is_held(*left) && !is_held(*right));
+        let free: BTreeSet<ShardId> =
+            sizes.iter().filter(|size| !size.stays).map(|size| size.shard).collect();
+        let is_calm = rebalancing.is_load_known && rebalancing.moves.is_empty();
+        let is_ready = |pair: (ShardId, ShardId)| is_calm && free.contains(&pair.0) && free.contains(&pair.1);
+        let mut state = self.state.sizer.0.lock();
+        let pair = state.merge(inputs, &candidates, &is_ready).filter(|pair| is_ready(*pair))?;
+        if balance::needs_colocation(inputs, pair) {
+            rebalancing.moves.extend(balance::colocating_move(inputs, pair));
+            rebalancing.is_final = true;
+            return None;
+        }
+        // Whatever the outcome, the waiting period of this pair starts again.
+        state.mergeable.remove(&pair.1);
+        state.merging = None;
+        Some(pair)
     }
 
     fn sizes(&self, round: &ControllerRound<'_>) -> Vec<ShardSize> {
@@ -130,77 +191,86 @@ impl ShardSizer {
         self.0.lock().refused.insert(shard, (Instant::now(), why));
     }
 
-    /// Returns the splits and merges that are due, given the current shard sizes.
-    pub fn due(&self, term: u64, cluster: &ClusterMetadata, sizes: &[ShardSize]) -> Vec<SizingAction> {
+    /// Returns the pair that is being brought to the same nodes. Rebalancing must not separate it.
+    pub fn merging(&self) -> Option<(ShardId, ShardId)> {
+        self.0.lock().merging.map(|(pair, _)| pair)
+    }
+
+    /// Returns false if there are no new reports since the last check.
+    fn begin_check(&self, term: u64) -> bool {
         let mut state = self.0.lock();
-        state.reset_if_new_term(term);
+        if state.term != term {
+            *state = SizerState { term, ..SizerState::default() };
+        }
         if state.last.is_some_and(|last| last.elapsed() < REPORT_INTERVAL) {
-            return Vec::new();
+            return false;
         }
         state.last = Some(Instant::now());
-        let mut due = state.splits(cluster, sizes);
-        if due.is_empty() {
-            due.extend(state.merge(cluster, sizes));
-        }
-        due
+        state.refused.retain(|_, (at, _)| at.elapsed() < RETRY_DELAY * 2);
+        true
     }
 }
 
 impl SizerState {
-    fn reset_if_new_term(&mut self, term: u64) {
-        if self.term != term {
-            *self = SizerState { term, ..SizerState::default() };
-        }
-    }
-
     fn was_refused(&self, shard: ShardId) -> bool {
         self.refused.get(&shard).is_some_and(|(at, _)| at.elapsed() < RETRY_DELAY)
     }
 
-    fn splits(&mut self, cluster: &ClusterMetadata, sizes: &[ShardSize]) -> Vec<SizingAction> {
-        let now = Instant::now();
-        let candidates = sizing::shards_to_split(&cluster.map, &cluster.settings, sizes);
+    /// Returns the first candidate that is due. Splits run one at a time, because each can raise the size limit.
+    fn split(
+        &mut self,
+        map: &ShardMap,
+        mut candidates: Vec<(ShardId, SplitReason)>,
+    ) -> Option<(ShardId, SplitReason)> {
         let shards: BTreeSet<ShardId> = candidates.iter().map(|(shard, _)| *shard).collect();
         self.busy.retain(|shard, _| shards.contains(shard));
-        self.refused.retain(|_, (at, _)| at.elapsed() < RETRY_DELAY * 2);
-        let running = cluster.map.jobs().filter(|job| job.split.is_some()).count();
-        let is_due = |(shard, by): &(ShardId, SplitReason)| {
-            let since = *self.busy.entry(*shard).or_insert(now);
+        candidates.retain(|(shard, by)| {
+            let since = *self.busy.entry(*shard).or_insert_with(Instant::now);
             !self.was_refused(*shard)
                 && (*by == SplitReason::Size || since.elapsed() >= OVERLOAD_MIN_DURATION)
-        };
-        let due: Vec<_> = candidates.into_iter().filter(is_due).collect();
-        let due = due.into_iter().take(SPLITS_MAX.saturating_sub(running));
-        due.map(|(shard, by)| SizingAction::Split { shard, by }).collect()
+        });
+        candidates.first().copied().filter(|_| map.jobs().all(|job| job.split.is_none()))
     }
 
-    /// Returns at most one merge, because merges are never urgent.
-    fn merge(&mut self, cluster: &ClusterMetadata, sizes: &[ShardSize]) -> Option<SizingAction> {
+    /// Returns the pair that is merged next.
+    fn merge(
+        &mut self,
+        inputs: Inputs<'_>,
+        candidates: &[(ShardId, ShardId)],
+        is_ready: &dyn Fn((ShardId, ShardId)) -> bool,
+    ) -> Option<(ShardId, ShardId)> {
         let now = Instant::now();
-        let mut candidates = sizing::shards_to_merge(&cluster.map, &cluster.settings, sizes);
-        // A merged shard keeps only the history that both shards have. The end of a hold changes the map's version.
-        let is_held = |shard: ShardId| {
-            let (holds, now_ms) = (&cluster.backups.holds, cluster.map.version().ms());
-            cluster.map.shard(shard).is_some_and(|it| holds.undo_holds(&it.range, now_ms).next().is_some())
-        };
-        candidates.retain(|(left, right)| !is_held(*left) && !is_held(*right));
-        self.small.retain(|pair, _| candidates.contains(pair));
-        let after = Duration::from_millis(cluster.settings.merge_after_ms);
-        let waited = |(left, _): &&(ShardId, ShardId), since: Instant| {
-            since.elapsed() >= after && !self.refused.contains_key(left)
-        };
-        let is_merge = |job: &&JobRecord| job.merge.is_some() && job.phase() != JobPhase::JobRemove;
-        let is_free = !cluster.map.jobs().any(|job| is_merge(&job));
-        let mut due = None;
-        for pair in &candidates {
-            let since = *self.small.entry(*pair).or_insert(now);
-            if due.is_none() && is_free && waited(&pair, since) {
-                due = Some(*pair);
+        let since = |right: ShardId| self.mergeable.get(&right).copied().unwrap_or(now);
+        self.mergeable = candidates.iter().map(|(_, right)| (*right, since(*right))).collect();
+        if let Some((pair, progress_at)) = &mut self.merging {
+            if inputs.map.job(pair.0).or(inputs.map.job(pair.1)).is_some() {
+                *progress_at = now;
             }
+            // The pair's own moves disturb its load, so it stays chosen even if it is briefly no candidate.
+            if progress_at.elapsed() < COLOCATION_TIMEOUT {
+                return Some(*pair).filter(|pair| candidates.contains(pair));
+            }
+            self.mergeable.remove(&pair.1);
+            self.merging = None;
+            return None;
         }
-        // Whatever the outcome, the waiting period of this pair starts again.
-        self.small.retain(|pair, _| Some(*pair) != due);
-        due.map(|(left, right)| SizingAction::Merge { left, right })
+        if inputs.facts.phase != Phase::Steady
+            || inputs.map.jobs().any(|job| job.merge.is_some() && job.phase() != JobPhase::JobRemove)
+        {
+            return None;
+        }
+        let after = Duration::from_millis(inputs.settings.merge_after_ms);
+        let pair = candidates.iter().copied().find(|pair| {
+            self.mergeable[&pair.1].elapsed() >= after
+                && !self.refused.contains_key(&pair.0)
+                && is_ready(*pair)
+        })?;
+        if !balance::is_worth_merging(inputs, pair) {
+            self.mergeable.remove(&pair.1);
+            return None;
+        }
+        self.merging = Some((pair, now));
+        Some(pair)
     }
 }
 
@@ -208,28 +278,22 @@ impl SizerState {
 mod tests {
     use super::*;
 
-    fn cluster() -> ClusterMetadata {
-        ClusterMetadata::default()
-    }
-
-    fn size(live_bytes: u64, per_s: u64) -> ShardSize {
-        ShardSize { shard: ShardId(1), live_bytes, per_s, stays: false }
-    }
-
     #[tokio::test(start_paused = true)]
     async fn large_shard_is_split_at_once_and_refused_split_is_retried_later() {
-        let (sizer, cluster) = (ShardSizer::default(), cluster());
-        let large = [size(u64::MAX, 0)];
-        let split = [SizingAction::Split { shard: ShardId(1), by: SplitReason::Size }];
-        assert_eq!(sizer.due(1, &cluster, &large), split);
-        assert_eq!(sizer.due(1, &cluster, &large), [], "the last check was too recent");
+        let sizer = ShardSizer::default();
+        let large = (ShardId(1), SplitReason::Size);
+        let splits = |term| {
+            sizer.begin_check(term) && sizer.0.lock().split(&ShardMap::default(), vec![large]) == Some(large)
+        };
+        assert!(splits(1));
+        assert!(!splits(1), "the last check was too recent");
         sizer.record_refusal(ShardId(1), "no".to_owned());
         tokio::time::advance(REPORT_INTERVAL).await;
-        assert_eq!(sizer.due(1, &cluster, &large), []);
+        assert!(!splits(1));
         assert!(sizer.explain_refusal(ShardId(1)).unwrap().ends_with("no."));
         tokio::time::advance(RETRY_DELAY).await;
-        assert_eq!(sizer.due(1, &cluster, &large), split);
+        assert!(splits(1));
         sizer.record_refusal(ShardId(1), "no".to_owned());
-        assert_eq!(sizer.due(2, &cluster, &large), split, "a new leader starts with empty state");
+        assert!(splits(2), "a new leader starts with empty state");
     }
 }

@@ -21,6 +21,8 @@ impl NodeReports {
             slow_disk: heartbeats.slow_disk(),
             findings: self.findings(),
             stalled_jobs: self.stalled_jobs(),
+            processors: self.own.load.lock().processors,
+            balance_notes: self.balance_notes(),
             damage: self.own_damage(),
             scrub_age: *self.own.sources.requests.scrubs.age.lock(),
             expiring_tokens: self.tokens().expiring().into_iter().take(REPORTED_MAX).collect(),

@@ -11,6 +11,8 @@ pub mod leaders;
 pub mod regions;
 pub mod traffic;
 pub mod history;
+pub mod load_meter;
+mod load;
 mod findings;
 mod damage;
 mod fitness;
@@ -35,7 +37,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::clock::{Clock, TimeReport};
 use crate::disk_space::DiskSpace;
 use crate::node_heartbeat::{NodeHeartbeats, RESPONSE_TIMEOUT};
-use crate::process::UsageSample;
+use crate::process::{ProcessorSupply, UsageSample};
 use crate::request_metrics::RequestMetrics;
 use crate::shards::Shards;
 use crate::wal::Wal;
@@ -46,7 +48,7 @@ use nodenomad_model::placement::Liveness;
 use nodenomad_model::state::{NodeCondition, ReplicaState};
 use nodenomad_net::identity::Validity;
 use nodenomad_net::kind;
-use nodenomad_net::trailer::{self, NodeEvidence, ReportTrailer, WorkerStatus};
+use nodenomad_net::trailer::{self, LoadReport, NodeEvidence, ReportTrailer, WorkerStatus};
 use nodenomad_net::transport::Class;
 use nodenomad_net::wire::{self, Link, NodeStatus};
 
@@ -91,12 +93,15 @@ pub struct ReportSources {
     pub tokens: TokensInUse,
     pub processors: usize,
     pub used: fn() -> UsageSample,
+    pub processor_supply: fn() -> ProcessorSupply,
 }
 
 struct LocalStatus {
     sources: ReportSources,
     http: Mutex<String>,
     findings: Mutex<findings::Findings>,
+    load_meter: Mutex<load_meter::LoadMeter>,
+    load: Mutex<LoadReport>,
     certificate_until_ms: AtomicU64,
     certificate_lifetime_ms: AtomicU64,
     /// The hash of the public key in this node's certificate. Empty if the node has no certificate.
@@ -123,6 +128,8 @@ struct ReceivedReports {
     workers: BTreeMap<NodeId, Vec<WorkerStatus>>,
     evidence: BTreeMap<NodeId, NodeEvidence>,
     stalled_jobs: Vec<trailer::StalledJob>,
+    loads: BTreeMap<NodeId, LoadReport>,
+    balance_notes: Vec<trailer::BalanceNote>,
     traffic: TrafficStats,
     history: ActivityHistory,
 }
@@ -133,6 +140,8 @@ impl NodeReports {
             sources,
             http: Mutex::default(),
             findings: Mutex::default(),
+            load_meter: Mutex::default(),
+            load: Mutex::default(),
             certificate_until_ms: AtomicU64::new(0),
             certificate_lifetime_ms: AtomicU64::new(0),
             key_hash: Mutex::default(),
@@ -158,6 +167,12 @@ impl NodeReports {
                 ReceivedReports { term, started_at: Some(Instant::now()), ..ReceivedReports::default() };
         }
         received
+    }
+
+    /// Locks the reports, if this node still has the leadership in which it received them.
+    fn received_as_leader(&self) -> Option<MutexGuard<'_, ReceivedReports>> {
+        let leadership = self.own.sources.shards.get(ShardId::META)?.group.leadership();
+        Some(self.received.lock()).filter(|received| leadership.here && leadership.term == received.term)
     }
 
     /// Subscribes to the ID of the replica that should replace this node's lost replica of the meta shard.
@@ -423,10 +438,13 @@ impl NodeReports {
                 () = self.own.urgent.notified() => ticks.reset(),
             }
             self.tokens().prune();
+            self.measure_load();
             let meta = self.own.sources.shards.get(ShardId::META);
             let leadership = meta.map(|meta| meta.group.leadership()).unwrap_or_default();
             if leadership.here {
                 self.record(leadership.term, self.own_status());
+                let load = self.own.load.lock().clone();
+                self.record_load(self.node(), Some(load));
                 self.record_contact();
                 self.own.sources.requests.classes.set_reported(self.measured_shards());
                 addresses.set_leader_found(true);
@@ -449,7 +467,9 @@ impl NodeReports {
     async fn send_report(&self, addresses: &AddressBook, leader: NodeId) -> bool {
         let (handshake, clock) = (self.own.sources.heartbeats.handshake(), &self.own.sources.clock);
         let report = wire::Report { status: Some(self.own_status()), own: handshake.own() };
-        let trailer = ReportTrailer { workers: self.own_workers(), evidence: Some(self.own_evidence()) };
+        let load = Some(self.own.load.lock().clone());
+        let trailer =
+            ReportTrailer { workers: self.own_workers(), evidence: Some(self.own_evidence()), load };
         let report = trailer::encode(&report, &trailer);
         let sent_at_ms = clock.counter_ms();
         let response = tokio::time::timeout(REPORT_INTERVAL, async {

@@ -1,6 +1,5 @@
 //! The stalled jobs, which are among the observations of the meta leader.
 
-use nodenomad_model::id::ShardId;
 use nodenomad_net::trailer::StalledJob;
 
 use super::NodeReports;
@@ -16,13 +15,6 @@ impl NodeReports {
 
     /// Returns the stalled jobs, or none if this node has lost the leadership in which it found them.
     pub(super) fn stalled_jobs(&self) -> Vec<StalledJob> {
-        let meta = self.own.sources.shards.get(ShardId::META);
-        let leadership = meta.map(|meta| meta.group.leadership()).unwrap_or_default();
-        let received = self.received.lock();
-        if leadership.here && leadership.term == received.term {
-            received.stalled_jobs.clone()
-        } else {
-            Vec::new()
-        }
+        self.received_as_leader().map_or(Vec::new(), |received| received.stalled_jobs.clone())
     }
 }

@@ -26,8 +26,8 @@ impl Replica {
     pub async fn step(&self, step: Step) -> Result<Outcome, WriteError> {
         let (begin, part) = (Instant::now(), part_of(&step).filter(|part| !part.then.is_empty()));
         if let Some(part) = part {
-            self.key_sample.record(part.then.len(), |n| &part.then[n].key);
-            self.counts.add_written(part.then.len());
+            self.key_sample.record_transaction(part.then.len(), |n| &part.then[n].key);
+            self.counts.add_written(part.then.len(), prost::Message::encoded_len(part));
         }
         let is_work = part.is_some();
         let outcome = self.proposer.step(step).await;

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use prometheus_client::metrics::counter::Counter;
 
 use nodenomad_machine::histogram::Histogram;
+use nodenomad_model::balance::work::Served;
 
 /// This many keys in a multi-key write cost as much as one single-key write, measured in CPU time on all
 /// nodes.
@@ -44,12 +45,37 @@ pub struct ShardMetrics {
     background_scans: AtomicU64,
     /// The pages of queries, which `read_seconds` does not include.
     query_pages: AtomicU64,
+    /// The part of [`Self::operations`] that passes through the Raft log, and its size.
+    logged_operations: AtomicU64,
+    logged_bytes: AtomicU64,
+    /// The size of the values that were read by their keys.
+    read_bytes: AtomicU64,
 }
 
 impl ShardMetrics {
-    /// Counts the keys of a write.
-    pub fn add_written(&self, keys: usize) {
-        self.add((keys as u64).saturating_sub(1) / KEYS_PER_WRITE);
+    /// Counts the keys and the bytes of a write.
+    pub fn add_written(&self, keys: usize, bytes: usize) {
+        let extra = (keys as u64).saturating_sub(1) / KEYS_PER_WRITE;
+        self.add(extra);
+        self.logged_operations.fetch_add(1 + extra, Ordering::Relaxed);
+        self.logged_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    /// Counts the size of a value that was read.
+    pub fn add_read_bytes(&self, bytes: usize) {
+        self.read_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    /// The requests since the replica was opened. Writes to the memory tier are not replicated, so they count as reads.
+    pub fn served(&self) -> Served {
+        let writes = self.logged_operations.load(Ordering::Relaxed);
+        Served {
+            reads: self.operations().saturating_sub(writes),
+            read_bytes: self.read_bytes.load(Ordering::Relaxed),
+            query_pages: self.query_pages.load(Ordering::Relaxed),
+            writes,
+            written_bytes: self.logged_bytes.load(Ordering::Relaxed),
+        }
     }
 
     /// Counts the rows of a page.
@@ -118,6 +144,9 @@ impl Default for ShardMetrics {
             extra_operations: AtomicU64::new(0),
             background_scans: AtomicU64::new(0),
             query_pages: AtomicU64::new(0),
+            logged_operations: AtomicU64::new(0),
+            logged_bytes: AtomicU64::new(0),
+            read_bytes: AtomicU64::new(0),
         }
     }
 }
@@ -129,10 +158,10 @@ mod tests {
     #[test]
     fn batched_keys_count_as_less_load() {
         let counts = ShardMetrics::default();
-        (0..100).for_each(|_| counts.add_written(1));
+        (0..100).for_each(|_| counts.add_written(1, 10));
         (0..100).for_each(|_| counts.add_read(0));
         assert_eq!(counts.operations(), 0, "requests are counted when they complete");
-        counts.add_written(301);
+        counts.add_written(301, 3010);
         assert_eq!(counts.operations(), 100);
         counts.add_read(801);
         assert_eq!(counts.operations(), 200);

@@ -56,6 +56,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
 use nodenomad_model::backup::Holds;
+use nodenomad_model::balance::split_points::{self, Obstacle, SplitPoint};
 use nodenomad_model::config::Settings;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::key::Key;
@@ -147,7 +148,7 @@ pub struct Replica {
     pub read_gate: AdmissionGate,
     pub write_gate: AdmissionGate,
     retention: HistoryRetention,
-    key_sample: KeySample,
+    pub key_sample: KeySample,
     split_point: SplitPointSearch,
     /// Held while a snapshot is being received, so that only one is received at a time.
     pub receiving: tokio::sync::Mutex<()>,
@@ -376,7 +377,7 @@ impl Replica {
     pub async fn write(&self, write: Write) -> Result<Outcome, WriteError> {
         let begin = Instant::now();
         self.key_sample.record(write.operations.len(), |n| &write.operations[n].key);
-        self.counts.add_written(write.operations.len());
+        self.counts.add_written(write.operations.len(), write.encoded_len());
         let outcome = self.proposer.write(write).await;
         self.counts.write_seconds.observe_time(begin.elapsed());
         self.write_pause.record_wait(begin);
@@ -388,7 +389,7 @@ impl Replica {
         let begin = Instant::now();
         for write in &writes {
             self.key_sample.record(write.operations.len(), |n| &write.operations[n].key);
-            self.counts.add_written(write.operations.len());
+            self.counts.add_written(write.operations.len(), write.encoded_len());
         }
         let outcomes = self.proposer.write_each(writes).await;
         let took = begin.elapsed();
@@ -494,6 +495,15 @@ impl Replica {
         let (range, mut sample) = (self.store.state(|state| state.range.clone()), self.key_sample.keys());
         sample.retain(|key| range.as_ref().is_some_and(|range| range.contains(key)));
         sample
+    }
+
+    /// The keys that divide the recent requests.
+    pub fn split_points(&self) -> Result<Vec<SplitPoint>, Obstacle> {
+        let range = self.store.state(|state| state.range.clone().filter(|_| !state.tier.is_memory()));
+        let range = range.ok_or(Obstacle::InMemory)?;
+        let mut samples = self.key_sample.samples();
+        samples.retain(|sample| range.contains(&sample.key));
+        split_points::find(&samples)
     }
 
     /// The status that the node reports for this replica.

@@ -309,7 +309,10 @@ impl Replica {
         self.check_history(request.at)?;
         // Check the bounds again too: a split that was applied before the snapshot hides the keys that moved.
         self.check_bounds(|range| range.contains(key))?;
-        Ok(version?)
+        let version = version?;
+        self.counts
+            .add_read_bytes(version.as_ref().and_then(|it| it.value.as_ref()).map_or(0, |it| it.len()));
+        Ok(version)
     }
 
     async fn read_page(

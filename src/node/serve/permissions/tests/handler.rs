@@ -66,6 +66,7 @@ async fn with_handler_of(member: Member, test: impl AsyncFnOnce(&NodeRequestHand
         budgets: Budgets::of(16 << 30),
         release_memory: || {},
         resource_usage: UsageSample::default,
+        processor_supply: Default::default,
         memory_limit_bytes: u64::MAX,
     };
     LocalSet::new().run_until(async { test(&Node::start(deps).await.unwrap().requests).await }).await;

@@ -1,0 +1,102 @@
+//! The timers of balancing: a step starts only if its cause has lasted, and the longer the more it costs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::facts::{Facts, Inputs, Phase};
+use super::planner::{Action, Goal, Step};
+use crate::id::{NodeId, ShardId};
+use crate::map::ShardMap;
+use crate::placement::has_final_voters;
+
+/// How long an imbalance must last before the first step.
+const PATIENCE_MS: u64 = 5_000;
+/// How long an uneven load must last before a replica moves although no node is busy.
+const CALM_PATIENCE_MS: u64 = 30_000;
+/// A move for load waits in addition for about as long as its copy takes, so that a spike moves no large shard.
+const COPY_BYTES_PER_MS: u64 = 64 << 10;
+/// Balancing ends this long after its last step or copy.
+const LINGER_MS: u64 = 15_000;
+/// Balancing also ends after this time, because noise alone could keep its narrow margins busy.
+const PHASE_MAX_MS: u64 = 180_000;
+/// A shard stays active for this long after its load has ended.
+const ACTIVE_MS: u64 = 60_000;
+/// How long an operator's move is not reversed for load or size.
+const MANUAL_MS: u64 = 60 * 60 * 1000;
+
+/// What the meta leader remembers between plans. Times come from a monotonic clock.
+#[derive(Debug, Default)]
+pub struct Schedule {
+    active_at_ms: BTreeMap<ShardId, u64>,
+    moved_manually_at_ms: BTreeMap<ShardId, u64>,
+    /// Since when every plan has relieved each node.
+    source_since_ms: BTreeMap<NodeId, u64>,
+    members: usize,
+    phase: Phase,
+    phase_since_ms: u64,
+    last_step_ms: u64,
+}
+
+impl Schedule {
+    /// Adds the active shards, the manual moves and the phase to new measurements.
+    pub fn complete(&mut self, facts: &mut Facts, map: &ShardMap, now_ms: u64) {
+        self.active_at_ms.extend(facts.active_now(map).into_iter().map(|shard| (shard, now_ms)));
+        self.active_at_ms.retain(|_, at_ms| now_ms - *at_ms < ACTIVE_MS && !facts.nodes.is_empty());
+        for job in map.jobs() {
+            let shard = ShardId(job.shard);
+            if job.migration.is_some() && job.reason == crate::placement::Reason::Move.to_string() {
+                self.moved_manually_at_ms.insert(shard, now_ms);
+            } else if self.active_at_ms.contains_key(&shard) && !has_final_voters(job) {
+                self.last_step_ms = now_ms;
+            }
+        }
+        self.moved_manually_at_ms.retain(|_, at_ms| now_ms - *at_ms < MANUAL_MS);
+        // Nodes often join within seconds of each other, and a plan for the first would be wasted.
+        let members = map.members().count();
+        let has_other_members = std::mem::replace(&mut self.members, members) != members;
+        if has_other_members {
+            self.active_at_ms.retain(|_, at_ms| *at_ms == now_ms);
+            self.source_since_ms.clear();
+            self.moved_manually_at_ms.clear();
+        }
+        if has_other_members
+            || now_ms - self.last_step_ms > LINGER_MS
+            || now_ms - self.phase_since_ms > PHASE_MAX_MS
+        {
+            self.phase = Phase::Steady;
+        }
+        facts.active = self.active_at_ms.keys().copied().collect();
+        facts.pinned.extend(self.moved_manually_at_ms.keys());
+        facts.phase = self.phase;
+    }
+
+    /// Returns the steps of a plan that are due.
+    pub fn due(&mut self, inputs: Inputs<'_>, plan: &[Step], now_ms: u64) -> Vec<Step> {
+        let sources: BTreeSet<NodeId> = plan.iter().map(|step| step.source).collect();
+        self.source_since_ms.retain(|node, _| sources.contains(node));
+        for node in sources {
+            self.source_since_ms.entry(node).or_insert(now_ms);
+        }
+        let lasted_ms = |step: &Step| now_ms - self.source_since_ms[&step.source];
+        let has_begun = self.phase != Phase::Steady || plan.iter().any(|step| lasted_ms(step) >= PATIENCE_MS);
+        let is_due = |step: &&Step| {
+            let copy_ms = inputs.bytes(step.shard) / COPY_BYTES_PER_MS / 1000 * 1000;
+            match (step.goal, &step.action) {
+                (Goal::Size, _) => has_begun,
+                (Goal::Load, Action::Move(_)) => lasted_ms(step) >= CALM_PATIENCE_MS + copy_ms,
+                (_, Action::Move(_)) => has_begun && lasted_ms(step) >= copy_ms,
+                // A split is hard to undo, and the load is unsteady while other steps run.
+                (_, Action::Split(_)) => plan.iter().any(|step| lasted_ms(step) >= PATIENCE_MS),
+                _ => has_begun,
+            }
+        };
+        let due: Vec<Step> = plan.iter().filter(is_due).cloned().collect();
+        if let Some(goal) = due.iter().map(|step| step.goal).min() {
+            if self.phase == Phase::Steady {
+                self.phase_since_ms = now_ms;
+            }
+            self.phase = if goal == Goal::Relief { Phase::Relieving } else { Phase::Balancing };
+            self.last_step_ms = now_ms;
+        }
+        due
+    }
+}

@@ -1,0 +1,115 @@
+//! The load reports, which travel in the trailer of each status report and become the facts of
+//! [`nodenomad_model::balance`], and the planner's notes, which are among the observations of the meta leader.
+
+use std::collections::BTreeMap;
+
+use tokio::time::Instant;
+
+use nodenomad_model::balance::split_points::{Obstacle, QUANTILES, SplitPoint};
+use nodenomad_model::balance::work::{Processors, Work};
+use nodenomad_model::balance::{Facts, NodeFacts, Note, ShardFacts};
+use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
+use nodenomad_model::key::Key;
+use nodenomad_net::trailer::{BalanceNote, LoadReport, ShardWork, SplitObstacle};
+
+use super::leaders::LeaderReport;
+use super::load_meter::Reading;
+use super::{NodeReports, SILENT_AFTER};
+
+/// Maximum number of notes that are kept.
+const NOTES_MAX: usize = 256;
+
+impl NodeReports {
+    /// Measures the load that this node's next reports carry.
+    pub(super) fn measure_load(&self) {
+        let sources = &self.own.sources;
+        let http_requests: u64 = sources.requests.http.responses().map(|(_, count)| count).sum();
+        let reading = Reading {
+            at: Instant::now(),
+            cpu_ms: (sources.used)().cpu_ms,
+            supply: (sources.processor_supply)(),
+            gateway_requests: sources.requests.redis.commands() + http_requests,
+        };
+        let report = self.own.load_meter.lock().measure(reading, &sources.shards.all());
+        *self.own.load.lock() = report;
+    }
+
+    /// Records the load of a node whose report has just been recorded.
+    pub fn record_load(&self, node: NodeId, load: Option<LoadReport>) {
+        let mut received = self.received.lock();
+        match load.filter(|_| received.nodes.contains_key(&node)) {
+            Some(load) => received.loads.insert(node, load),
+            None => received.loads.remove(&node),
+        };
+    }
+
+    /// Returns the measurements of the nodes that are not silent. There is no load while one of them reports none.
+    pub fn load_facts(&self, term: u64, leaders: &BTreeMap<ShardId, LeaderReport<'_>>) -> Facts {
+        let received = self.received_in(term);
+        let mut facts = Facts::default();
+        for (shard, seen) in leaders.iter().filter(|(shard, _)| **shard != ShardId::META) {
+            let idle = ShardFacts {
+                leader: seen.leader,
+                work: Work::default(),
+                per_s: received.traffic.per_s(seen.leader, *shard, ReplicaId(seen.status.replica)),
+                split_points: Ok(Vec::new()),
+                region: None,
+            };
+            facts.shards.insert(*shard, idle);
+        }
+        let current = received.nodes.iter().filter(|(_, (at, _))| at.elapsed() <= SILENT_AFTER);
+        let loads: Option<Vec<_>> =
+            current.map(|(node, _)| Some((*node, received.loads.get(node)?))).collect();
+        for (node, load) in loads.unwrap_or_default() {
+            let Some(reported) = load.processors.filter(|it| it.capacity > 0.0) else { continue };
+            let processors = Processors {
+                capacity: reported.capacity.into(),
+                used: reported.used.into(),
+                idle: reported.idle.into(),
+            };
+            let fixed_work = load.fixed_work.into();
+            facts.nodes.insert(node, NodeFacts { processors, fixed_work, is_throttling: load.is_throttling });
+            for reported in &load.shards {
+                let Some(shard) = facts.shards.get_mut(&ShardId(reported.shard)) else { continue };
+                // After a transfer, the old and the new leader each report a part.
+                shard.work += Work { following: reported.following.into(), leading: reported.leading.into() };
+                if shard.leader == node {
+                    shard.split_points = split_points(reported);
+                }
+            }
+        }
+        facts
+    }
+
+    /// Sets what the planner has concluded in `term`.
+    pub fn set_balance_notes(&self, term: u64, notes: Vec<Note>) {
+        let notes = notes.into_iter().take(NOTES_MAX).map(|note| BalanceNote {
+            node: note.node.0,
+            shard: note.shard.map_or(0, |shard| shard.0),
+            text: note.text,
+            needs_nodes: note.needs_nodes,
+        });
+        let mut received = self.received.lock();
+        if received.term == term {
+            received.balance_notes = notes.collect();
+        }
+    }
+
+    /// Returns the planner's notes, or none if this node has lost the leadership in which it made them.
+    pub fn balance_notes(&self) -> Vec<BalanceNote> {
+        self.received_as_leader().map_or(Vec::new(), |received| received.balance_notes.clone())
+    }
+}
+
+fn split_points(reported: &ShardWork) -> Result<Vec<SplitPoint>, Obstacle> {
+    let points = reported.split_points.iter().take(QUANTILES).filter_map(|point| {
+        Some(SplitPoint { key: Key::from_internal(point.key.clone()).ok()?, below: point.below.into() })
+    });
+    match reported.obstacle() {
+        SplitObstacle::ObstacleNone => Ok(points.collect()),
+        SplitObstacle::ObstacleInMemory => Err(Obstacle::InMemory),
+        SplitObstacle::ObstacleHotKey => Err(Obstacle::HotKey),
+        SplitObstacle::ObstacleMovingKeys => Err(Obstacle::MovingKeys),
+        SplitObstacle::ObstacleTransactions => Err(Obstacle::Transactions),
+    }
+}

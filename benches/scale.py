@@ -94,7 +94,8 @@ def scale_out(bed: Testbed) -> None:
     sizes = [3] * (nodes // 3) if bed.options.layout == "separate" else [nodes]
     bed.keys = Keys(bed.keys.count // len(sizes))
     bed.start_clients(bed.commands([start_by_hand(bed, size, size) for size in sizes], bed.keys))
-    bed.record("ops/s", bed.measure(bed.options.before).rate)
+    # A new cluster is faster until its first flush, so a fixed layout runs as long as a growth.
+    bed.record("ops/s", bed.measure(bed.options.seconds).rate)
 
 
 def scale_in(bed: Testbed) -> None:
@@ -221,9 +222,9 @@ def add_common_options(parser: argparse.ArgumentParser) -> None:
     add("--mib", type=int, default=0, help="the size of the data, which overrides --keys")
     add("--value-bytes", type=int, default=256, help="the size of a value")
     add("--half-random", action="store_true", help="use values that compress to half")
-    add("--before", type=float, default=40, help="seconds of the phase before a change, and of a fixed layout in `out`")
+    add("--before", type=float, default=70, help="seconds of the phase before a change")
     add("--seconds", type=float, default=90, help="seconds of the main phase")
-    add("--window", type=float, default=15, help="seconds at the end of a phase that give its rate")
+    add("--window", type=float, default=45, help="seconds at the end of a phase that give its rate")
     add("--interval", type=float, default=5, help="seconds between the lines of the timeline")
     add("--set", action="append", default=[], metavar="NAME=VALUE", help="a cluster setting; can be repeated")
     add("--logs", type=Path, help="a folder in which to keep the nodes' logs")
@@ -251,7 +252,7 @@ def parse_options() -> argparse.Namespace:
     add("--limit", type=float, default=900, help="the most seconds to wait for the drain, and for the merges")
     add = command("valkey", valkey, nodes=[3, 6], seconds=20)
     add("--replicas", type=int, default=2, help="replicas of each primary")
-    command("hot-range", hot_range, nodes=[6], before=90, seconds=60)
+    command("hot-range", hot_range, nodes=[6], before=90, seconds=105)
     command("sizes", sizes, nodes=[6], shards=[17], quota=0, mib=1024, value_bytes=16384, before=30, seconds=150)
     add = command("quotas", quotas, nodes=[6], quota=0.15, seconds=120)
     add("--steady", type=float, default=600, help="seconds of the steady phase; 0 skips it")

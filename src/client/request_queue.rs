@@ -4,15 +4,19 @@
 //! arrive while they are in progress join the queue of their shard or node, which background senders empty.
 //! The requests therefore grow only with the load.
 //!
+//! The callers of one response spread over all nodes, so requests would shrink as the cluster grows. As in Nagle's
+//! algorithm, a queue therefore waits briefly while several shared requests to its node are unanswered.
+//!
 //! This module sends nothing; see [`super::shared_get`], [`super::shared_write`] and [`super::memory_tier`].
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, oneshot};
-use tokio::time::Instant;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::error::Error;
 use super::retry::AttemptError;
@@ -25,6 +29,12 @@ use nodenomad_net::wire::{MemoryResult, Row};
 
 /// Maximum number of operations in one queue. Further operations are sent on their own.
 const QUEUED_MAX: usize = 8192;
+/// A queue waits while this many requests to its node are unanswered. With two, the client and the node work at the same time.
+const UNANSWERED_MAX: usize = 2;
+/// The longest such wait.
+const GATHER_MAX: Duration = Duration::from_millis(5);
+/// An older request no longer counts as unanswered, because its shard may have stalled.
+const PERMIT_LIFETIME: Duration = Duration::from_millis(50);
 
 /// A kind of operation that can share a request.
 pub(super) trait Shareable {
@@ -107,8 +117,6 @@ impl Shareable for QueuedWrite {
 #[derive(Default)]
 pub(super) struct ClientQueues {
     pub(super) gets: OnceLock<Arc<RequestQueues<QueuedGet>>>,
-    /// Counts the recent unanswered requests of each [`GetTarget::Node`].
-    pub(super) get_permits: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
     pub(super) disk_writes: OnceLock<Arc<RequestQueues<QueuedWrite>>>,
     pub(super) memory_writes: OnceLock<Arc<RequestQueues<Operation>>>,
 }
@@ -119,6 +127,8 @@ pub(super) type Responder<T> = oneshot::Sender<<T as Shareable>::Result>;
 /// The queues of a client and its clones, which have the same timeout and the same permissions.
 pub(super) struct RequestQueues<T: Shareable> {
     queues: Mutex<BTreeMap<T::Target, Queue<T>>>,
+    /// Counts the recent unanswered requests to each node.
+    permits: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
     next_ticket: AtomicU64,
     /// Each direct or queued operation holds a clone until it has ended.
     in_progress: Arc<()>,
@@ -164,6 +174,7 @@ impl<T: Shareable> Default for RequestQueues<T> {
     fn default() -> Self {
         RequestQueues {
             queues: Mutex::default(),
+            permits: Mutex::default(),
             next_ticket: AtomicU64::new(0),
             in_progress: Arc::default(),
         }
@@ -219,7 +230,34 @@ impl<T: Shareable> RequestQueues<T> {
     }
 }
 
+/// Counts a shared request as unanswered until it is dropped.
+#[derive(Default)]
+pub(super) struct Unanswered(Option<OwnedSemaphorePermit>);
+
+impl Unanswered {
+    /// Stops counting the request after [`PERMIT_LIFETIME`]. Never returns.
+    pub(super) async fn hold(self) {
+        if let Some(_permit) = self.0 {
+            sleep(PERMIT_LIFETIME).await;
+        }
+        std::future::pending().await
+    }
+}
+
 impl<T: Shareable> Sender<T> {
+    /// Lets further operations join the queue before it is sent to `node`.
+    pub(super) async fn gather(&self, node: Option<NodeId>, client_timeout: Duration) -> Unanswered {
+        let mut permit = None;
+        if let Some(node) = node {
+            let create = || Arc::new(Semaphore::new(UNANSWERED_MAX));
+            let permits = Arc::clone(self.queues.permits.lock().entry(node).or_insert_with(create));
+            let limit = GATHER_MAX.min(client_timeout / 100);
+            permit = timeout(limit, permits.acquire_owned()).await.ok().and_then(Result::ok);
+        }
+        tokio::task::yield_now().await;
+        Unanswered(permit)
+    }
+
     /// Takes the oldest operations. After `None`, the sender has ended, and a later operation starts another one.
     pub(super) fn next_batch(&mut self) -> Option<(Vec<T>, Vec<Responder<T>>)> {
         assert!(self.is_counted, "a sender ends only once");

@@ -8,9 +8,6 @@
 //! skips a shard that would keep the others waiting. After a skip or a failure, the shard uses its own queue for a
 //! while, as it does under overload and while its leader is unknown. The requests of that queue wait and are retried.
 //!
-//! The callers of one response spread over all nodes, so requests would shrink as the cluster grows. As in Nagle's
-//! algorithm, a node's queue therefore waits briefly while several of its requests are unanswered.
-//!
 //! A get is sent again on its own if the leader skips its key, or if the request fails in a way that one key can cause.
 //! The leader skips a key that is locked, has moved, holds a collection, cannot be read or does not fit in the response.
 //! A gateway's callers share no requests, so each of their gets is authorized, admitted and audited separately.
@@ -37,14 +34,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::Instant;
 
 use super::cluster::Cluster;
 use super::error::Error;
 use super::failover::Attempt;
 use super::map::Route;
-use super::request_queue::{DirectGuard, Entry, GetTarget, QueuedGet, Responder, Sender, abandoned};
+use super::request_queue::{
+    DirectGuard, Entry, GetTarget, QueuedGet, Responder, Sender, Unanswered, abandoned,
+};
 use super::retry::{Retry, RetryKind};
 use super::routing::ReplicaChoice;
 use nodenomad_model::id::{NodeId, ShardId};
@@ -56,12 +54,6 @@ use nodenomad_net::wire::{Get, GetReply, Row, reply, request};
 
 /// After a shared request has timed out, a get with less time left gets that error instead of sending its own request.
 const OWN_REQUEST_MIN: Duration = Duration::from_millis(10);
-/// A node's queue waits while this many requests are unanswered. With two, the client and the node work at the same time.
-const UNANSWERED_MAX: usize = 2;
-/// The longest such wait.
-const GATHER_MAX: Duration = Duration::from_millis(5);
-/// An older request no longer counts as unanswered, because its shard may have stalled.
-const PERMIT_LIFETIME: Duration = Duration::from_millis(50);
 
 /// What became of a get that could share a request.
 pub(super) enum Sharing {
@@ -80,9 +72,8 @@ impl Cluster {
             Entry::Direct(guard) => return Sharing::Alone(guard),
         };
         if let Some(sender) = sender {
-            let permits = self.get_permits(target);
             let trailer = RequestTrailer { body: Some(request_trailer::Body::SharedGet(true)) };
-            self.exec.spawn(Arc::new(self.with_trailer(trailer)).collect_gets(target, sender, permits));
+            self.exec.spawn(Arc::new(self.with_trailer(trailer)).collect_gets(target, sender));
         }
         // This needs no timer, because a request ends at the deadline of its oldest get.
         get.result.await.map_or(Sharing::Alone(None), Sharing::Done)
@@ -103,30 +94,19 @@ impl Cluster {
         Some((shard, leader.map_or(GetTarget::Shard(shard), GetTarget::Node)))
     }
 
-    /// The permits for the unanswered requests of a queue, if it has any.
-    fn get_permits(&self, target: GetTarget) -> Option<Arc<Semaphore>> {
-        let GetTarget::Node(node) = target else { return None };
-        let create = || Arc::new(Semaphore::new(UNANSWERED_MAX));
-        Some(Arc::clone(self.queues.get_permits.lock().entry(node).or_insert_with(create)))
-    }
-
     #[compile_once]
-    async fn collect_gets(
-        self: Arc<Self>,
-        target: GetTarget,
-        mut sender: Sender<QueuedGet>,
-        permits: Option<Arc<Semaphore>>,
-    ) {
-        let limit = GATHER_MAX.min(self.timeout / 100);
-        let mut permit = match permits {
-            Some(permits) => timeout(limit, permits.acquire_owned()).await.ok().and_then(Result::ok),
-            None => None,
-        };
-        tokio::task::yield_now().await;
+    async fn collect_gets(self: Arc<Self>, target: GetTarget, mut sender: Sender<QueuedGet>) {
+        let node = if let GetTarget::Node(node) = target { Some(node) } else { None };
+        let mut permit = sender.gather(node, self.timeout).await;
         while let Some((gets, callers)) = sender.next_batch() {
             // A get that is alone loses its responder, and then sends its own request.
             if gets.len() > 1 {
-                self.exec.spawn(Arc::clone(&self).send_gets(target, gets, callers, permit.take()));
+                self.exec.spawn(Arc::clone(&self).send_gets(
+                    target,
+                    gets,
+                    callers,
+                    std::mem::take(&mut permit),
+                ));
             }
         }
     }
@@ -137,19 +117,13 @@ impl Cluster {
         target: GetTarget,
         gets: Vec<QueuedGet>,
         mut callers: Vec<Responder<QueuedGet>>,
-        permit: Option<OwnedSemaphorePermit>,
+        permit: Unanswered,
     ) {
-        let expire_permit = async move {
-            if let Some(_permit) = permit {
-                sleep(PERMIT_LIFETIME).await;
-            }
-            std::future::pending::<()>().await;
-        };
         let response = tokio::select! {
             biased;
             response = self.request_gets(target, &gets) => response,
             () = abandoned(&mut callers) => return,
-            () = expire_permit => return,
+            () = permit.hold() => return,
         };
         match response {
             Ok((reply::Body::Get(GetReply { row, more }), trailer)) => {

@@ -2,7 +2,7 @@
 //!
 //! Once a client has several writes in progress, further ones join their shard's queue ([`super::request_queue`]) if they are
 //! [`is_shareable`]. A background task lets the other ready tasks run, and then sends the queued writes in the trailer
-//! of an empty write request. It waits neither for a timer nor for a response.
+//! of an empty write request.
 //!
 //! Unlike gets, the writes of different shards share no request. A node cannot skip a write that it has proposed, so the
 //! response would wait for the slowest shard.
@@ -16,7 +16,7 @@
 //! | the request has failed, or got no response | continues as if its own request had that error |
 //! | the background task was cancelled | sends it alone, and is in doubt |
 //!
-//! A skipped write costs a round trip. If a node skips most writes of a request, as it does under overload, the client
+//! A skipped write costs a round trip. If a node skips most writes of a request, as it does if its queue is long, the client
 //! therefore shares none for a while. The writes then wait in the node's fair queue and in the client's congestion
 //! windows one by one.
 //!
@@ -45,7 +45,9 @@ use super::cluster::Cluster;
 use super::error::{Cause, Error};
 use super::failover::Attempt;
 use super::map::Route;
-use super::request_queue::{DirectGuard, Entry, QueuedWrite, Responder, Sender, SharedAttempt, abandoned};
+use super::request_queue::{
+    DirectGuard, Entry, QueuedWrite, Responder, Sender, SharedAttempt, Unanswered, abandoned,
+};
 use super::retry::{ATTEMPT_MS, AttemptError, Retry, RetryKind};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::Key;
@@ -128,13 +130,19 @@ impl Cluster {
 
     #[compile_once]
     async fn collect_writes(self, shard: ShardId, mut sender: Sender<QueuedWrite>) {
-        tokio::task::yield_now().await;
+        let mut permit = sender.gather(self.leader(shard), self.timeout).await;
         while let Some((queued, callers)) = sender.next_batch() {
-            self.start_request(shard, queued, callers);
+            self.start_request(shard, queued, callers, std::mem::take(&mut permit));
         }
     }
 
-    fn start_request(&self, shard: ShardId, queued: Vec<QueuedWrite>, callers: Vec<Responder<QueuedWrite>>) {
+    fn start_request(
+        &self,
+        shard: ShardId,
+        queued: Vec<QueuedWrite>,
+        callers: Vec<Responder<QueuedWrite>>,
+        permit: Unanswered,
+    ) {
         // The request ends at the earliest deadline, so a write that is short of time would put the others in doubt.
         let deadline_min = Instant::now() + self.timeout.min(Duration::from_millis(ATTEMPT_MS)) / 2;
         let (timely, late): (Vec<_>, Vec<_>) =
@@ -149,7 +157,7 @@ impl Cluster {
             (Some(node), Some(deadline)) if writes.len() > 1 => {
                 let body = Some(request_trailer::Body::SharedWrites(SharedWrites { writes }));
                 let client = self.with_trailer(RequestTrailer { body });
-                self.exec.spawn(client.send_writes(node, shard, deadline, callers));
+                self.exec.spawn(client.send_writes(node, shard, deadline, callers, permit));
             }
             _ => skip(callers),
         }
@@ -162,6 +170,7 @@ impl Cluster {
         shard: ShardId,
         deadline: Instant,
         mut callers: Vec<Responder<QueuedWrite>>,
+        permit: Unanswered,
     ) {
         let retry = Retry::new(RetryKind::Write, deadline.saturating_duration_since(Instant::now()));
         let Ok(within) = retry.attempt() else { return skip(callers) };
@@ -170,6 +179,7 @@ impl Cluster {
             biased;
             () = abandoned(&mut callers) => return,
             response = self.exchange_or_fail_over(Attempt { node, shard, within }, body, &retry) => response,
+            () = permit.hold() => return,
         };
         let attempts = split_response(node, response, callers.len());
         let skipped = attempts.iter().filter(|attempt| matches!(attempt, SharedAttempt::Skipped)).count();

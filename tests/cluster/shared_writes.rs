@@ -207,9 +207,9 @@ fn writes_in_doubt_are_applied_at_most_once_and_end_by_their_deadline() {
 }
 
 #[test]
-fn each_write_takes_a_slot_and_a_full_gate_ends_the_sharing() {
+fn each_write_takes_a_slot_and_only_a_long_queue_ends_the_sharing() {
     const EXCESS: usize = 150;
-    for_seeds("each_write_takes_a_slot_and_a_full_gate_ends_the_sharing", [1], |world| async move {
+    for_seeds("each_write_takes_a_slot_and_only_a_long_queue_ends_the_sharing", [1], |world| async move {
         let client = start(&world, 50).await;
         let replica = world.replica(0, shard_of(&client, "a").await).unwrap();
         let keys = names("a", CONCURRENCY_MIN + EXCESS);
@@ -222,11 +222,16 @@ fn each_write_takes_a_slot_and_a_full_gate_ends_the_sharing() {
         let (sent, free_slots) = join(count_requests(&world, &client, &keys), free_slots).await;
         assert_eq!(free_slots, 0);
         assert_eq!(counted_writes(&world) - before, keys.len() as u64, "each write is counted once");
-        assert!(
-            (EXCESS..EXCESS + 50).contains(&sent),
-            "the excess is sent alone, but there were {sent} requests"
-        );
+        assert!(sent < 50, "the excess waits in its shared requests, but there were {sent} requests");
 
+        // The writes of this request get no turn in half of their time.
+        let taken = replica.write_gate.admit_without_waiting(usize::MAX, Instant::now() + 10 * SECOND);
+        let release = async {
+            sleep(Duration::from_millis(1100)).await;
+            drop(taken);
+        };
+        let (skipped, ()) = join(count_requests(&world, &client, &keys[..30]), release).await;
+        assert!(skipped > 30, "skipped writes are sent alone, but there were {skipped} requests");
         let paused = count_requests(&world, &client, &keys[..30]).await;
         sleep(SECOND).await;
         let resumed = count_requests(&world, &client, &keys[..30]).await;

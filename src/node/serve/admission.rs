@@ -49,7 +49,7 @@ pub struct Admission {
     scans: AdmissionGate,
     /// The blocking threads that scans are allowed to occupy.
     pub(super) scan_threads: Arc<Semaphore>,
-    waiting: AtomicUsize,
+    pub(super) waiting: AtomicUsize,
     /// Requests that were refused because they could not meet their deadline.
     pub refused_late: Counter,
     /// Requests that were refused because their caller had used its share of the queue.

@@ -27,7 +27,7 @@ use nodenomad_model::shared_write::SHARED_WRITES_MAX;
 use nodenomad_model::wire::{CredentialRecord, Write};
 use nodenomad_net::trailer::{CatalogRequest, RecoverRequest, RequestTrailer, ScrubRequest, request_trailer};
 use nodenomad_net::transport::{Connection, Peer};
-use nodenomad_net::wire::{AdminRequest, StatusRequest, WriteRequest, request::Body};
+use nodenomad_net::wire::{AdminRequest, RequestContext, StatusRequest, WriteRequest, request::Body};
 
 use super::reads::PARALLEL_READS_MAX;
 
@@ -74,8 +74,7 @@ pub(super) struct ClientCall<'a> {
     pub from: &'a dyn Connection,
     pub id: u64,
     pub deadline: Instant,
-    /// Whether a get must not count as a use of its keys.
-    pub peek: bool,
+    pub context: &'a RequestContext,
 }
 
 impl ClientRequest {

@@ -116,7 +116,7 @@ impl NodeRequestHandler {
         let callers = request.callers();
         let (result, timeline) = {
             let pending = &mut *pending;
-            let call = ClientCall { from, id, deadline, peek: context.peek };
+            let call = ClientCall { from, id, deadline, context: &context };
             let caller = || caller_of(from, &context);
             let serve = move || self.serve(call, request, pending);
             // Pinned first, because each wrapper would copy this large future.
@@ -233,13 +233,13 @@ impl NodeRequestHandler {
     ) -> HandlerResult {
         match request {
             ClientRequest { kind: RequestKind::Plain, body: request::Body::Get(get) } => {
-                self.get(get, call.peek).await
+                self.get(get, call.context.peek).await
             }
             // The memory tier has no locks, and there an ordinary get confirms leadership once for all its keys.
             ClientRequest { kind: RequestKind::SharedGet, body: request::Body::Get(get) }
                 if get.options.is_some() || self.memory_replica(get.shard).is_some() =>
             {
-                self.get(get, call.peek).await
+                self.get(get, call.context.peek).await
             }
             ClientRequest { kind: RequestKind::Plain, body: request::Body::Write(write) } => {
                 self.write(write, call.deadline).await
@@ -257,7 +257,7 @@ impl NodeRequestHandler {
         request: ClientRequest,
         pending: &'a mut PendingTrailer,
     ) -> BoxFuture<'a, HandlerResult> {
-        let ClientCall { from, id, deadline, peek } = call;
+        let ClientCall { from, id, deadline, context } = call;
         let ClientRequest { body, kind } = request;
         let mut is_shared = false;
         let mut shards = None;
@@ -310,7 +310,7 @@ impl NodeRequestHandler {
             request::Body::Get(get) if is_shared || shards.is_some() => {
                 boxed(move || self.serve_shared_get(call, get, shards, pending))
             }
-            request::Body::Get(get) => boxed(move || self.get(get, peek)),
+            request::Body::Get(get) => boxed(move || self.get(get, context.peek)),
             request::Body::Write(write) => boxed(move || self.write(write, deadline)),
             request::Body::Range(range) => boxed(move || self.range(range)),
             request::Body::Memory(req) => boxed(move || self.memory_request(req)),

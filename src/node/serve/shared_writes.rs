@@ -1,7 +1,7 @@
 //! Serves a request with several independent writes to one shard. `src/client/shared_write.rs` describes the protocol.
 //!
 //! Each write is authorized, admitted and validated by itself. A write that is refused, or that would have to wait for
-//! anything but write backpressure, is *skipped*: its client sends it again alone, and [`super::writes`] then waits,
+//! anything but its turn and backpressure, is *skipped*: its client sends it again alone, and [`super::writes`] then waits,
 //! audits and reports the error. So this module has no rule of its own for locks, splits, full queues or refusals.
 //!
 //! ## Invariants and what guards each
@@ -9,36 +9,39 @@
 //! - A write that may still be applied is never reported as skipped: guarded by
 //!   `cluster::shared_writes::writes_in_doubt_are_applied_at_most_once_and_end_by_their_deadline`.
 //! - Each write holds a slot of the shard's gate, and passes no waiting request: guarded by
-//!   `cluster::shared_writes::each_write_takes_a_slot_and_a_full_gate_ends_the_sharing`,
+//!   `cluster::shared_writes::each_write_takes_a_slot_and_only_a_long_queue_ends_the_sharing`,
 //!   `net::fair_semaphore::tests::try_acquire_passes_no_waiter_and_leaves_the_reserve`.
 //! - A forbidden write fails alone, and is audited once: guarded by
 //!   `cluster::shared_writes::each_write_is_authorized_and_traced_or_delegated_writes_share_nothing`.
 
 use std::pin::pin;
 
-use futures_util::FutureExt;
+use futures_util::stream::{self, FuturesOrdered};
+use futures_util::{FutureExt, StreamExt, TryStreamExt};
 use tokio::time::{Instant, timeout_at};
 
 use crate::disk_space::may_grow;
 use crate::replica::{Replica, WriteError};
 use nodenomad_model::shared_write::{SHARED_WRITES_MAX, is_shareable};
 use nodenomad_model::wire::{Outcome, Write, outcome};
+use nodenomad_net::compile_once;
 use nodenomad_net::fault::{Point, fault};
 use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{Failure, FailureCode, WriteRequest, request};
 use nodenomad_replication::gate::Slot;
 
 use super::NodeRequestHandler;
+use super::admission::caller_of;
+use super::client_request::ClientCall;
 use super::failures::{failure, invalid, not_leader};
 
 impl NodeRequestHandler {
     /// Returns one outcome per write, which is empty if the write was skipped. An error applies to all writes.
     pub(super) async fn write_each(
         &self,
-        caller: &Peer,
+        call: ClientCall<'_>,
         shard: u64,
         writes: Vec<Write>,
-        deadline: Instant,
     ) -> Result<Vec<Outcome>, Failure> {
         if writes.len() > SHARED_WRITES_MAX {
             return Err(invalid(format!("at most {SHARED_WRITES_MAX} writes can share a request")));
@@ -48,36 +51,87 @@ impl NodeRequestHandler {
         if !leadership.here {
             return Err(not_leader(leadership.node));
         }
-        let mut outcomes = vec![Outcome::default(); writes.len()];
         if !replica.store.state(|state| state.tier.is_disk()) {
-            return Ok(outcomes);
+            return Ok(vec![Outcome::default(); writes.len()]);
         }
+        let free = replica.write_gate.admit_without_waiting(writes.len(), call.deadline);
+        let mut writes = writes.into_iter();
+        let admitted: Vec<_> = free.into_iter().map(Some).zip(&mut writes).collect();
+        let outcomes = match writes.len() {
+            0 => self.propose_each(call, &replica, admitted).await?,
+            _ => self.write_in_turns(call, &replica, admitted, writes.collect()).await?,
+        };
+        if fault(Point::LostAnswer) {
+            return Err(failure(FailureCode::FailureUnknown, "the response was lost"));
+        }
+        Ok(outcomes)
+    }
 
-        let mut slots = replica.write_gate.admit_without_waiting(writes.len(), deadline);
-        let mut positions = Vec::with_capacity(slots.len());
-        let mut accepted = Vec::with_capacity(slots.len());
+    /// Lets each of the `waiting` writes take its turn at the gate. Writes are proposed as soon as they have slots, because
+    /// requests that held some slots while they waited for more could block each other.
+    #[compile_once]
+    async fn write_in_turns(
+        &self,
+        call: ClientCall<'_>,
+        replica: &Replica,
+        admitted: Vec<(Option<Slot>, Write)>,
+        waiting: Vec<Write>,
+    ) -> Result<Vec<Outcome>, Failure> {
+        let caller = caller_of(call.from, call.context);
+        let now = Instant::now();
+        // A write that is skipped needs time for its own request.
+        let until = now + call.deadline.saturating_duration_since(now) / 2;
+        let turns = waiting.into_iter().map(|write| {
+            let slot = replica.write_gate.clone().admit(move || caller, &self.admission.waiting, until);
+            slot.map(|slot| (slot.ok(), write))
+        });
+        let turns: FuturesOrdered<_> = turns.collect();
+        let groups = stream::iter(admitted).chain(turns).ready_chunks(SHARED_WRITES_MAX);
+        groups
+            .map(|group| self.propose_each(call, replica, group))
+            .buffered(SHARED_WRITES_MAX)
+            .try_concat()
+            .await
+    }
+
+    /// Proposes the writes that have a slot and are accepted, and skips the others.
+    async fn propose_each(
+        &self,
+        ClientCall { from, deadline, .. }: ClientCall<'_>,
+        replica: &Replica,
+        writes: Vec<(Option<Slot>, Write)>,
+    ) -> Result<Vec<Outcome>, Failure> {
+        let mut outcomes = vec![Outcome::default(); writes.len()];
+        let mut slots = Vec::with_capacity(writes.len());
+        let mut positions = Vec::with_capacity(writes.len());
+        let mut accepted = Vec::with_capacity(writes.len());
         let mut total_bytes = 0;
-        for (position, write) in writes.into_iter().enumerate().take(slots.len()) {
-            if let Some((write, bytes)) = self.accept_shared_write(caller, &replica, write) {
+        for (position, (slot, write)) in writes.into_iter().enumerate() {
+            if let Some(slot) = slot
+                && let Some((write, bytes)) = self.accept_shared_write(from.peer(), replica, write)
+            {
+                slots.push(slot);
                 positions.push(position);
                 accepted.push(write);
                 total_bytes += bytes;
             }
         }
-        slots.truncate(accepted.len());
         let Some(lease_end) = slots.first().map(|slot| slot.expires.min(deadline)) else {
             return Ok(outcomes);
         };
 
         let mut proposed = pin!(async {
-            self.throttle(accepted.len(), total_bytes, deadline).await?;
-            Ok::<_, Failure>(replica.write_each(accepted).await)
+            match self.throttle(accepted.len(), total_bytes, deadline).await {
+                Ok(()) => replica.write_each(accepted).await,
+                // A refusal of the request would be untrue for its writes that were proposed earlier.
+                Err(_) => Vec::new(),
+            }
         });
         let results = match timeout_at(lease_end, &mut proposed).await {
-            Ok(results) => results?,
+            Ok(results) => results,
             Err(_) => {
                 std::mem::take(&mut slots).into_iter().for_each(Slot::abandon);
-                proposed.await?
+                proposed.await
             }
         };
         for (slot, result) in slots.into_iter().zip(&results) {
@@ -94,9 +148,6 @@ impl NodeRequestHandler {
                 Ok(_) => {}
                 Err(error) => self.check_has_no_effect(error)?,
             }
-        }
-        if fault(Point::LostAnswer) {
-            return Err(failure(FailureCode::FailureUnknown, "the response was lost"));
         }
         Ok(outcomes)
     }

@@ -71,7 +71,7 @@ impl NodeRequestHandler {
         writes: Vec<Write>,
         pending: &mut PendingTrailer,
     ) -> HandlerResult {
-        let write_outcomes = self.write_each(call.from.peer(), shard, writes, call.deadline).await?;
+        let write_outcomes = self.write_each(call, shard, writes).await?;
         pending.reply = Some(Box::new(ReplyTrailer { write_outcomes, ..ReplyTrailer::default() }));
         Ok(reply::Body::Write(Outcome::default()))
     }

@@ -380,7 +380,8 @@ mod tests {
 
     #[test]
     fn cpu_percentage_is_relative_to_the_quota() {
-        let node = NodeRow { cpu_permille: 190, ..with_notes(1, &[]).nodes.remove(0) };
+        let mut node = with_notes(1, &[]).nodes.remove(0);
+        node.cpu_permille = 190;
         assert_eq!(node.cpu_percent(), 95);
     }
 

@@ -83,7 +83,7 @@ fn of_busy_node(inputs: Inputs<'_>, node: NodeId, held: &[(&ShardId, &ShardFacts
         (format!("{cause}, so neither a split nor more nodes will help"), Some(false))
     } else if has_steps || !map.jobs().all(has_final_voters) {
         ("shards are being rebalanced".to_owned(), None)
-    } else if facts.nodes.get(&node).is_some_and(|it| !it.processors.has_room()) {
+    } else if facts.nodes.get(&node).is_some_and(|it| !it.processors.can_take_work()) {
         (
             "it shares its processors with other processes, so only more processors will help".to_owned(),
             Some(false),

@@ -87,11 +87,11 @@ pub struct Inputs<'a> {
 }
 
 impl Facts {
-    /// Returns the shards whose work is worth spreading. There are none if all nodes have little load or no room.
+    /// Returns the shards whose work is worth spreading. There are none if all nodes have little load, or share saturated processors.
     pub fn active_now(&self, map: &ShardMap) -> Vec<ShardId> {
         let loaded = self.loaded_nodes(map);
         let Some(most) = loaded.into_values().max_by(f64::total_cmp) else { return Vec::new() };
-        if !self.nodes.values().any(|node| node.processors.has_room()) {
+        if !self.nodes.values().any(|node| node.processors.can_take_work()) {
             return Vec::new();
         }
         let active = self.shards.iter().filter(|(_, shard)| shard.work.of_leader() >= most * ACTIVE_SHARE);

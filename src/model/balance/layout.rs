@@ -29,7 +29,7 @@ pub(super) struct Site {
     pub free_bytes: f64,
     /// The node is a responsive member that is not draining.
     pub is_available: bool,
-    pub has_room: bool,
+    pub can_take_work: bool,
     pub pieces: Vec<usize>,
     /// The site has given or taken something in a step that cannot take effect at once.
     pub has_given: bool,
@@ -251,7 +251,7 @@ fn sites(inputs: Inputs<'_>, groups: &Groups<'_>) -> Vec<Site> {
                 && (measured.is_some() || facts.active.is_empty()),
             has_given: false,
             has_taken: false,
-            has_room: measured.is_some_and(|it| it.processors.has_room()),
+            can_take_work: measured.is_some_and(|it| it.processors.can_take_work()),
             pieces: Vec::new(),
         }
     };

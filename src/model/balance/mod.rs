@@ -23,7 +23,7 @@
 //! - No step violates the zone constraint or a class, or changes a pinned shard: guarded by
 //!   `tests::random_clusters_converge_and_then_ignore_noise`, `tests::pins_classes_and_settings_take_priority`.
 //! - Nothing is split for one hot key, or for nodes that share saturated processors: guarded by
-//!   `tests::splits_need_a_divisible_load_and_a_node_with_room`.
+//!   `tests::splits_need_a_divisible_load_and_a_node_with_spare_capacity`.
 //! - A merged shard is not split again: guarded by `tests::shards_merge_back_after_nodes_leave`.
 
 pub mod work;

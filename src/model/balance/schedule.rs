@@ -9,9 +9,9 @@ use crate::map::ShardMap;
 use crate::placement::has_final_voters;
 
 /// How long an imbalance must last before the first step.
-const PATIENCE_MS: u64 = 5_000;
+const START_DELAY_MS: u64 = 5_000;
 /// How long an uneven load must last before a replica moves although no node is busy.
-const CALM_PATIENCE_MS: u64 = 30_000;
+const CALM_DELAY_MS: u64 = 30_000;
 /// A move for load waits in addition for about as long as its copy takes, so that a spike moves no large shard.
 const COPY_BYTES_PER_MS: u64 = 64 << 10;
 /// Balancing ends this long after its last step or copy.
@@ -77,15 +77,16 @@ impl Schedule {
             self.source_since_ms.entry(node).or_insert(now_ms);
         }
         let lasted_ms = |step: &Step| now_ms - self.source_since_ms[&step.source];
-        let has_begun = self.phase != Phase::Steady || plan.iter().any(|step| lasted_ms(step) >= PATIENCE_MS);
+        let has_begun =
+            self.phase != Phase::Steady || plan.iter().any(|step| lasted_ms(step) >= START_DELAY_MS);
         let is_due = |step: &&Step| {
             let copy_ms = inputs.bytes(step.shard) / COPY_BYTES_PER_MS / 1000 * 1000;
             match (step.goal, &step.action) {
                 (Goal::Size, _) => has_begun,
-                (Goal::Load, Action::Move(_)) => lasted_ms(step) >= CALM_PATIENCE_MS + copy_ms,
+                (Goal::Load, Action::Move(_)) => lasted_ms(step) >= CALM_DELAY_MS + copy_ms,
                 (_, Action::Move(_)) => has_begun && lasted_ms(step) >= copy_ms,
                 // A split is hard to undo, and the load is unsteady while other steps run.
-                (_, Action::Split(_)) => plan.iter().any(|step| lasted_ms(step) >= PATIENCE_MS),
+                (_, Action::Split(_)) => plan.iter().any(|step| lasted_ms(step) >= START_DELAY_MS),
                 _ => has_begun,
             }
         };

@@ -185,7 +185,7 @@ impl Search {
         let suits_both = match resource {
             Resource::Work => {
                 let is_small = piece.bytes < LARGE_BYTES as f64;
-                to.has_room
+                to.can_take_work
                     && (self.is_urgent || is_small || after(Resource::Bytes) <= from.level(Resource::Bytes))
                     && (piece.leader != change.from || can_lead(layout, piece, change.to))
             }
@@ -210,7 +210,8 @@ impl Search {
 
 fn can_lead(layout: &Layout<'_>, piece: &Piece<'_>, at: usize) -> bool {
     let site = &layout.sites[at];
-    let Some(facts) = piece.facts.filter(|_| piece.can_transfer && site.is_available && site.has_room) else {
+    let Some(facts) = piece.facts.filter(|_| piece.can_transfer && site.is_available && site.can_take_work)
+    else {
         return false;
     };
     let map = layout.inputs.map;

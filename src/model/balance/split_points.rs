@@ -1,7 +1,7 @@
 //! Quantiles of a shard's sampled requests: the keys at which a split divides its load.
 //!
 //! A key qualifies if it divides both the older and the newer half of the sample, and few transactions cross it. No key
-//! lies within a collection or among the keys of one Redis hash tag, so a job queue stays in one shard.
+//! is within a collection or among the keys of one Redis hash tag, so a job queue stays in one shard.
 
 use bytes::Bytes;
 

@@ -317,7 +317,7 @@ fn load_follows_quotas_unless_nodes_have_weights() {
 }
 
 #[test]
-fn splits_need_a_divisible_load_and_a_node_with_room() {
+fn splits_need_a_divisible_load_and_a_node_with_spare_capacity() {
     let hot_key: fn(&mut Facts) =
         |facts| facts.shards.values_mut().for_each(|it| it.split_points = Err(Obstacle::HotKey));
     let shared: fn(&mut Facts) = |facts| {

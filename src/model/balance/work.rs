@@ -18,7 +18,7 @@ const PROPOSE_BYTE_NS: u64 = 3;
 
 /// A node that has used this share of the processor time that it can get is busy.
 pub(super) const BUSY: f64 = 0.8;
-/// A node has no room if other processes take this share of its capacity and leave less than this share unused.
+/// A node can take no work if other processes take this share of its capacity and leave less than this share unused.
 const CONTENDED: f64 = 0.25;
 
 /// The requests that a replica has served, in single-key requests.
@@ -103,7 +103,7 @@ impl Processors {
     }
 
     /// Returns false if the node shares saturated processors, so that more work would only slow its neighbors.
-    pub fn has_room(self) -> bool {
+    pub fn can_take_work(self) -> bool {
         let margin = self.capacity * CONTENDED;
         self.capacity - self.available() < margin || self.idle >= margin
     }
@@ -121,7 +121,7 @@ mod tests {
     fn quota_and_neighbors_limit_a_node() {
         let judge = |capacity, used, idle| {
             let processors = Processors { capacity, used, idle };
-            (processors.utilization() >= BUSY, processors.has_room())
+            (processors.utilization() >= BUSY, processors.can_take_work())
         };
         assert_eq!(judge(0.2, 0.19, 7.0), (true, true), "at its quota");
         assert_eq!(judge(8.0, 7.5, 0.2), (true, true), "alone on a saturated machine");

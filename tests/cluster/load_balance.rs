@@ -14,7 +14,7 @@ use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::placement::has_final_voters;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::why_get::What;
-use nodenomad_net::wire::{MigrationBegin, NodeRequest, NodeRequestKind, TokenNew, WhyGet};
+use nodenomad_net::wire::{MigrationBegin, MigrationList, NodeRequest, NodeRequestKind, TokenNew, WhyGet};
 use nodenomad_simulation::{World, for_first, for_seeds};
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
@@ -187,6 +187,8 @@ fn constant_load_causes_no_step_and_shards_merge_after_a_drain() {
         wait_until_quiet(&world).await;
         assert!(stays_unchanged(&world, LIMIT).await, "a step under constant load\n{}", world.describe());
         assert_eq!(leading_nodes(&world), 6);
+        let moves = client.admin(Body::MigrationList(MigrationList {})).await.unwrap().migrations.len();
+        assert!(moves <= 18, "{moves} moves for 18 replicas");
 
         let drained: BTreeSet<NodeId> = (3..6).map(|n| world.machine(n).id()).collect();
         for node in &drained {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use futures_util::future::LocalBoxFuture;
-use nodenomad_client::RangeQuery;
+use nodenomad_client::{Client, RangeQuery};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
@@ -98,6 +98,21 @@ pub fn read_after_merge(world: Rc<World>) -> LocalBoxFuture<'static, ()> {
     })
 }
 
+/// Overwrites the key `b`, and compacts until no old version or tombstone is left. This also joins small partitions.
+async fn collect_garbage(world: &World, client: &Client, shard: ShardId) {
+    world.configure(client, "retention_ms", "10s").await;
+    for pause_s in [15, 1] {
+        client.put(b"b", "1").await.expect("the cluster is healthy");
+        sleep(Duration::from_secs(pause_s)).await;
+    }
+    for replica in (0..3).filter_map(|n| world.replica(n, shard)) {
+        replica.flush().await.expect("the disk works");
+        if let Some(due) = replica.store.most_reclaiming_compaction() {
+            replica.store.compact(due, || true).await.expect("the disk works");
+        }
+    }
+}
+
 /// Both halves of a split share a run. One half deletes a key of that run, and then the halves are merged again.
 pub fn delete_between_split_and_merge(
     world: Rc<World>,
@@ -123,9 +138,13 @@ pub fn delete_between_split_and_merge(
         resharder.wait_until_settled(left).await;
         client.delete(deleted.as_bytes()).await.expect("the cluster is healthy");
         names.retain(|name| *name != deleted);
+        if deleted < "m" {
+            collect_garbage(&world, &client, left).await;
+        }
 
         let (_, right) = resharder.merge().await.expect("there are two shards");
         assert!(!resharder.wait_until_settled(right).await, "the merge succeeds");
+        collect_garbage(&world, &client, left).await;
         let keys = client.range(RangeQuery::new(KeyRange::user())).map_ok(|row| row.key);
         let found: Vec<_> = keys.try_collect().await.expect("set: the merged shard cannot be scanned");
         assert!(found == names, "set: the merged shard has {found:?} instead of {names:?}");

@@ -9,12 +9,15 @@ use super::search::Search;
 use super::splitting;
 use super::work::Work;
 use crate::id::{NodeId, ShardId};
-use crate::map::Shard;
+use crate::map::{NodeState, Shard};
 use crate::placement::{Groups, Limits, Policy, Proposal, Rebalancer};
 use crate::sizing::{MERGE_BYTES_DIVISOR, MERGED_MAX_BYTES, quiet_per_s};
 
 /// A merged shard may have this many times the work that the largest node should lead.
 const WORK_MAX: f64 = 1.2;
+
+/// A merge may raise the cost of the layout by this factor. A split must lower it by more.
+const COST_MAX: f64 = 1.05;
 
 /// The limits that depend on the size of the cluster.
 #[derive(Clone, Copy)]
@@ -36,7 +39,9 @@ pub fn merge_candidates(inputs: Inputs<'_>, limits: MergeLimits<'_>) -> Vec<(Sha
     let mut shards: Vec<&Shard> = map.shards().filter(|shard| shard.id != ShardId::META).collect();
     shards.sort_by(|one, other| one.range.start.cmp(&other.range.start));
     let has_surplus = shards.len() > limits.needed_shards;
-    let capacities = || facts.nodes.values().map(|node| node.processors.capacity);
+    let members = || map.members().filter(|node| node.state == NodeState::Member);
+    let capacities =
+        || members().filter_map(|node| facts.nodes.get(&node.id)).map(|node| node.processors.capacity);
     let all_work: f64 = facts.shards.values().map(|shard| shard.work.of_leader()).sum();
     let work_max = WORK_MAX * all_work * capacities().fold(0.0, f64::max) / capacities().sum::<f64>();
     let merges_under_load = has_surplus && inputs.splits_for_load();
@@ -107,7 +112,7 @@ pub fn is_worth_merging(inputs: Inputs<'_>, pair: (ShardId, ShardId)) -> bool {
     });
     search.run(&mut layout, Resource::Work);
     search.run(&mut layout, Resource::Bytes);
-    layout.cost() <= before * 1.02 && splitting::for_size(&layout, search).is_none()
+    layout.cost() <= before * COST_MAX && splitting::for_size(&layout, search).is_none()
 }
 
 /// Returns the next move that brings two shards to the same nodes, if one can start now.

@@ -34,6 +34,7 @@ mod search;
 mod splitting;
 mod planner;
 mod merging;
+mod average;
 mod schedule;
 mod explain;
 

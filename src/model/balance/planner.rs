@@ -94,6 +94,9 @@ fn plan_with(inputs: Inputs<'_>, limits: Limits, may_split: bool) -> Vec<Step> {
     if search.run(&mut layout, Resource::Bytes) == 0 && !is_uneven {
         let is_settled = may_split && facts.phase != Phase::Relieving && map.jobs().all(has_final_voters);
         let halved = is_settled.then(|| splitting::for_size(&layout, search)).flatten();
+        // The load of the halves is unknown, and a busy cluster would not move the one that has it.
+        let halved =
+            halved.filter(|(index, _)| !search.is_urgent || layout.pieces[*index].work.of_leader() == 0.0);
         return halved
             .map(|(index, site)| step(index, site, Goal::Size, Action::Halve))
             .into_iter()

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::average::Average;
 use super::facts::{Facts, Inputs, Phase};
 use super::planner::{Action, Goal, Step};
 use crate::id::{NodeId, ShardId};
@@ -10,6 +11,8 @@ use crate::placement::has_final_voters;
 
 /// How long an imbalance must last before the first step.
 const START_DELAY_MS: u64 = 5_000;
+/// How long it must last before each further move, because the previous steps disturb the load.
+const MOVE_DELAY_MS: u64 = 2_000;
 /// How long an uneven load must last before a replica moves although no node is busy.
 const CALM_DELAY_MS: u64 = 30_000;
 /// A move for load waits in addition for about as long as its copy takes, so that a spike moves no large shard.
@@ -30,6 +33,7 @@ pub struct Schedule {
     moved_manually_at_ms: BTreeMap<ShardId, u64>,
     /// Since when every plan has relieved each node.
     source_since_ms: BTreeMap<NodeId, u64>,
+    average: Average,
     members: usize,
     phase: Phase,
     phase_since_ms: u64,
@@ -37,10 +41,11 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Adds the active shards, the manual moves and the phase to new measurements.
+    /// Smooths new measurements, and adds the active shards, the manual moves and the phase.
     pub fn complete(&mut self, facts: &mut Facts, map: &ShardMap, now_ms: u64) {
         self.active_at_ms.extend(facts.active_now(map).into_iter().map(|shard| (shard, now_ms)));
         self.active_at_ms.retain(|_, at_ms| now_ms - *at_ms < ACTIVE_MS && !facts.nodes.is_empty());
+        self.average.smooth(facts, map.shards().count(), now_ms);
         for job in map.jobs() {
             let shard = ShardId(job.shard);
             if job.migration.is_some() && job.reason == crate::placement::Reason::Move.to_string() {
@@ -80,11 +85,11 @@ impl Schedule {
         let has_begun =
             self.phase != Phase::Steady || plan.iter().any(|step| lasted_ms(step) >= START_DELAY_MS);
         let is_due = |step: &&Step| {
-            let copy_ms = inputs.bytes(step.shard) / COPY_BYTES_PER_MS / 1000 * 1000;
+            let copy_ms = inputs.bytes(step.shard) / COPY_BYTES_PER_MS;
             match (step.goal, &step.action) {
                 (Goal::Size, _) => has_begun,
                 (Goal::Load, Action::Move(_)) => lasted_ms(step) >= CALM_DELAY_MS + copy_ms,
-                (_, Action::Move(_)) => has_begun && lasted_ms(step) >= copy_ms,
+                (_, Action::Move(_)) => has_begun && lasted_ms(step) >= copy_ms.max(MOVE_DELAY_MS),
                 // A split is hard to undo, and the load is unsteady while other steps run.
                 (_, Action::Split(_)) => plan.iter().any(|step| lasted_ms(step) >= START_DELAY_MS),
                 _ => has_begun,

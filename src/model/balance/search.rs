@@ -10,6 +10,8 @@ const STEPS_MAX: usize = 96;
 const MIGRATION_BYTES: f64 = (64 << 20) as f64;
 /// A node below this share of the highest load is not relieved.
 const SOURCE_MIN: f64 = 0.6;
+/// See [`negligible_work`].
+const MINOR_SHARE: f64 = 0.2;
 /// A move for size may raise the use of a node's processors up to this share. No busy node makes it a source then.
 const CALM: f64 = 0.45;
 
@@ -23,7 +25,7 @@ struct Margins {
 }
 
 const STEADY_LOAD: Margins = Margins { gap: 1.25, gain: 0.4 };
-const MOVING_LOAD: Margins = Margins { gap: 1.08, gain: 0.15 };
+const MOVING_LOAD: Margins = Margins { gap: 1.12, gain: 0.15 };
 const SIZE: Margins = Margins { gap: 1.12, gain: 0.1 };
 
 /// The parameters of a search.
@@ -152,6 +154,7 @@ impl Search {
         let source = &layout.sites[from];
         let limit = source.level(resource) / self.margins(resource).gap;
         let targets = &order[..order.partition_point(|at| layout.sites[*at].level(resource) < limit)];
+        let least = if resource == Resource::Work { negligible_work(layout, from) } else { 0.0 };
         let mut best: Option<(f64, (f64, Change))> = None;
         for index in source.pieces.iter().filter(|index| layout.pieces[**index].can_move) {
             let piece = &layout.pieces[*index];
@@ -164,7 +167,7 @@ impl Search {
                 Resource::Bytes => 1.0,
             };
             let to_beat = best.map_or(0.0, |(most, _)| most) * price;
-            if amount / source.capacity(resource) <= to_beat {
+            if amount < least || amount / source.capacity(resource) <= to_beat {
                 continue;
             }
             let changes = targets.iter().map(|to| Change { piece: *index, from, to: *to });
@@ -206,6 +209,16 @@ impl Search {
         let nodes: Vec<NodeId> = piece.sites.iter().map(|at| layout.sites[*at].id).collect();
         layout.groups.of(piece.shard.id).allows_move(layout.inputs.map, &nodes, from.id, to.id)
     }
+}
+
+/// Returns the work below which a replica is not worth copying: beside much busier ones, all such replicas together
+/// would hardly relieve the site.
+fn negligible_work(layout: &Layout<'_>, at: usize) -> f64 {
+    let amounts =
+        layout.sites[at].pieces.iter().map(|index| layout.pieces[*index].amount(Resource::Work, at));
+    let limit = amounts.clone().fold(0.0, f64::max) * MINOR_SHARE;
+    let minor: f64 = amounts.clone().filter(|amount| *amount < limit).sum();
+    if minor < amounts.sum::<f64>() * MINOR_SHARE { limit } else { 0.0 }
 }
 
 fn can_lead(layout: &Layout<'_>, piece: &Piece<'_>, at: usize) -> bool {

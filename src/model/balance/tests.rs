@@ -154,6 +154,10 @@ impl Model {
                 },
             );
         }
+        for draining in self.cluster.nodes.keys() {
+            let processors = Processors { capacity: self.quota(*draining), used: 0.0, idle: 9.0 };
+            facts.nodes.entry(*draining).or_insert(NodeFacts { processors, ..NodeFacts::default() });
+        }
         (self.adjust)(&mut facts);
         facts
     }
@@ -276,6 +280,24 @@ fn three_more_nodes_take_half_of_the_load_with_three_moves() {
 }
 
 #[test]
+fn noise_does_not_prolong_balancing() {
+    for seed in 0..10 {
+        let mut model = Model::grown(Work { following: 0.08, leading: 1.0 });
+        model.rng = Rng::new(seed);
+        model.noise = 0.1;
+        for _ in 0..60 {
+            model.round(Limits::NONE);
+        }
+        assert!(
+            model.moves <= 12 && model.efficiency() > 0.85,
+            "seed {seed}: {} moves, {:?}",
+            model.moves,
+            model.loads()
+        );
+    }
+}
+
+#[test]
 fn forecast_and_notes_name_the_moves() {
     let mut model = Model::grown(PUTS);
     assert_eq!(
@@ -346,7 +368,7 @@ fn a_spike_causes_no_step_and_large_shards_wait_longer() {
     }
     let mut model = Model::grown(PUTS);
     model.cluster.liveness.stored_bytes.values_mut().for_each(|bytes| *bytes = 4096 * MIB);
-    assert_eq!((0..20).position(|_| model.round(Limits::NONE).1 > 0), Some(13));
+    assert_eq!((0..20).position(|_| model.round(Limits::NONE).1 > 0), Some(14));
 }
 
 #[test]

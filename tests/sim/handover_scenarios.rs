@@ -8,16 +8,24 @@ use std::time::Duration;
 use futures_util::TryStreamExt;
 use futures_util::future::LocalBoxFuture;
 use nodenomad_client::{Client, RangeQuery};
+use nodenomad_model::config::Settings;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
+use nodenomad_net::peers::Peers;
+use nodenomad_net::transport::Address;
 use nodenomad_net::wire::{Consistency, ShardMerge, ShardSplit, admin_request};
+use nodenomad_node::raft::metrics::TransferMetrics;
+use nodenomad_node::raft::rate_limit::RateLimiter;
+use nodenomad_node::raft::snapshot::{SnapshotSender, SnapshotTarget};
 use nodenomad_node::raft::state_machine::{SnapshotMeta, SnapshotSource};
+use nodenomad_node::raft::transfers::OutgoingTransfers;
 use nodenomad_node::raft::types::{log_id, vote_from_wire};
 use nodenomad_node::replica::ReadRequest;
 use nodenomad_node::wal::GroupId;
 use nodenomad_simulation::World;
 use nodenomad_simulation::resharder::Resharder;
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::vote_check_scenarios::write_of;
@@ -53,6 +61,50 @@ pub fn redundant_snapshot(world: Rc<World>) -> LocalBoxFuture<'static, ()> {
         assert!(!is_early, "acknowledged on disk: a snapshot was acknowledged while the disk hangs");
         world.machine(follower).gate.open();
         response.await.expect("the log is on disk now");
+    })
+}
+
+/// A follower receives a snapshot after it has applied newer entries, as it does when a transfer is delayed. It must
+/// acknowledge the snapshot without installing it.
+pub fn stale_snapshot(world: Rc<World>) -> LocalBoxFuture<'static, ()> {
+    Box::pin(async move {
+        let (client, shard) = (world.start_cluster(3).await, ShardId(1));
+        world.pin_leaders(&client).await;
+        client.put(b"a", "before").await.expect("the cluster is healthy");
+        // A leader transfer may have started before the leaders were pinned.
+        sleep(Duration::from_secs(2)).await;
+        let leader = world.wait_for_leader(shard).await;
+        let follower = (leader + 1) % 3;
+        let replica = |n| world.replica(n, shard).expect("every node has a replica");
+        let applied = |n| replica(n).store.applied().0.map_or(0, |id| id.index);
+        let source = replica(leader);
+        source.flush().await.expect("the disk works");
+        client.put(b"a", "after").await.expect("the cluster is healthy");
+        let (_, last) = world.log_bounds(leader, shard);
+        world.until("the follower applies the write", TIMEOUT, || async { applied(follower) >= last }).await;
+
+        let (from, to) = (world.machine(leader), world.machine(follower));
+        let handle = from.node().handle(from.address.clone());
+        let peers = Peers::new(handle.transport, handle.exec, world.rng.fork());
+        peers.set_address(to.id(), Address(to.address.clone()));
+        let sender = SnapshotSender {
+            peers: &peers,
+            store: &source.store,
+            metrics: &TransferMetrics::default(),
+            transfers: &OutgoingTransfers::default(),
+            rate_limiter: &RateLimiter::new(watch::channel(Settings::default()).1),
+            to: SnapshotTarget { shard, replica: replica(follower).id.0, node: to.id() },
+        };
+        let log = from.node().wal.group(GroupId(source.id.0)).state();
+        let vote = vote_from_wire(&log.vote.expect("the leader has a vote"));
+        let before = applied(follower);
+        let response = sender.send(&vote).await;
+        let after = applied(follower);
+        assert!(after >= before, "monotone applied: a snapshot lowered the index from {before} to {after}");
+        assert_eq!(response.expect("the follower accepts the snapshot"), vote, "the vote is current");
+        // The snapshot cannot be newer than the leader's last flush.
+        let flushed = source.store.durable_state().applied.expect("the leader has flushed").index;
+        assert!(flushed < before, "the snapshot must be older than the follower's state");
     })
 }
 

@@ -258,16 +258,12 @@ pub static PLANS: [BugPlan;
         quick_seed: 1,
         ..BugPlan::BASE
     },
-    BugPlan {
-        bug: Some(Bug::StaleSnapshot),
-        name: "stale-snapshot",
-        checks: &["monotone applied", "an assertion in node/store/apply.rs"],
-        kinds: &[FaultKind::Isolate, FaultKind::Split, FaultKind::Slow],
-        points: &[(Point::EarlyFlush, 500), (Point::EarlyForget, 500)],
-        bounds_ms: (15_000, 6_000),
-        quick_seed: 12,
-        ..BugPlan::BASE
-    },
+    BugPlan::scripted(
+        Bug::StaleSnapshot,
+        "stale-snapshot",
+        &["monotone applied"],
+        handover_scenarios::stale_snapshot,
+    ),
     BugPlan {
         bug: Some(Bug::EpochAtReceipt),
         name: "epoch-at-receipt",

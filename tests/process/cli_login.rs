@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use crate::support::commands::eventually;
 use crate::support::stalls::repeat_if_stalled;
 use crate::support::terminal::Terminal;
 use crate::support::{Cluster, NOMAD};
@@ -93,8 +94,8 @@ fn verbose_cluster(count: usize) -> Cluster {
     cluster
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn passwords_and_tokens_authenticate_and_never_leak() {
+#[test]
+fn passwords_and_tokens_authenticate_and_never_leak() {
     let mut cluster = verbose_cluster(2);
     let mut recorder = Recorder { cluster: &cluster, output: Vec::new() };
     let admin = |line: &str| format!("-c {} {line}", cluster.context().display());
@@ -106,7 +107,7 @@ async fn passwords_and_tokens_authenticate_and_never_leak() {
     let login = login_line.trim().strip_prefix("nomad ").unwrap();
     let ca = login.split_whitespace().skip_while(|word| *word != "--ca").nth(1).unwrap().to_owned();
     by_password(&mut recorder, login, &ca);
-    let token = by_token(&mut recorder, &admin, &ca).await;
+    let token = by_token(&mut recorder, &admin, &ca);
     let keys = [recorder.context("ann").key_der, recorder.context("ann-2").key_der];
     rescue_access(&mut recorder, &admin);
     let audit = recorder.done(&admin("audit -o jsonl"), "");
@@ -167,7 +168,7 @@ fn by_password(recorder: &mut Recorder<'_>, login: &str, ca: &str) {
     assert_eq!(recorder.done("-c ann kv get app/x", ""), VALUE);
 }
 
-async fn by_token(recorder: &mut Recorder<'_>, admin: &impl Fn(&str) -> String, ca: &str) -> UserToken {
+fn by_token(recorder: &mut Recorder<'_>, admin: &impl Fn(&str) -> String, ca: &str) -> UserToken {
     recorder.fails(&admin("user token ann --ttl 3653d"), "", 2);
     let created = recorder.run_unrecorded(&admin("user token ann --ttl 30d -o raw"), "", "");
     let text = created.out.trim().to_owned();
@@ -185,9 +186,11 @@ async fn by_token(recorder: &mut Recorder<'_>, admin: &impl Fn(&str) -> String, 
     assert!(listed.contains(&token.id) && listed.contains("password.ann"), "{listed}");
     // Revoking the token also revokes the certificates obtained with it, on all nodes.
     recorder.done(&admin(&format!("cert revoke {} --yes", token.id)), "");
-    tokio::time::sleep(REVOKED_WITHIN).await;
+    let deadline = Instant::now() + REVOKED_WITHIN;
     for n in 0..recorder.cluster.nodes.len() {
-        recorder.fails(&format!("-c ann-2 -e {} kv get app/x", recorder.cluster.quic(n)), "", 4);
+        let get = format!("-c ann-2 -e {} kv get app/x", recorder.cluster.quic(n));
+        eventually(|| Instant::now() >= deadline || recorder.run(&get, "").code == 4);
+        recorder.fails(&get, "", 4);
     }
     recorder.done("-c ann kv get app/x", "");
     let again =

@@ -9,7 +9,7 @@ use futures_util::future::{BoxFuture, pending, ready};
 use prost::Message;
 
 use nodenomad_model::id::NodeId;
-use nodenomad_net::future::boxed;
+use nodenomad_net::compile_once;
 use nodenomad_net::trailer::{ReplyTrailer, RequestTrailer};
 use nodenomad_net::transport::{Class, Connection, Peer, Pipe};
 use nodenomad_net::wire::{Reply, Request, RequestContext};
@@ -26,35 +26,31 @@ pub(super) struct StandInConnection {
 }
 
 impl NodeRequestHandler {
-    /// Serves a request that this node has made itself. The future is boxed here, so that no other crate compiles it.
-    #[inline(never)]
-    pub fn serve_in_process(
+    /// Serves a request that this node has made itself.
+    #[compile_once]
+    pub async fn serve_in_process(
         self: Arc<NodeRequestHandler>,
         node: NodeId,
         request: Request,
         context: RequestContext,
-    ) -> BoxFuture<'static, Reply> {
-        boxed(move || async move {
-            self.serve_own(node, request, context, RequestTrailer::default(), &mut PendingTrailer::default())
-                .await
-        })
+    ) -> Reply {
+        self.serve_own(node, request, context, RequestTrailer::default(), &mut PendingTrailer::default())
+            .await
     }
 
     /// Like [`NodeRequestHandler::serve_in_process`], for a request with a trailer.
-    #[inline(never)]
-    pub fn serve_in_process_with_trailer(
+    #[compile_once]
+    pub async fn serve_in_process_with_trailer(
         self: Arc<NodeRequestHandler>,
         node: NodeId,
         request: Request,
         context: RequestContext,
         trailer: RequestTrailer,
-    ) -> BoxFuture<'static, (Reply, ReplyTrailer)> {
-        boxed(move || async move {
-            let mut pending = PendingTrailer::default();
-            let reply = self.serve_own(node, request, context, trailer, &mut pending).await;
-            let trailer = self.reply_trailer(pending, &reply);
-            (reply, trailer)
-        })
+    ) -> (Reply, ReplyTrailer) {
+        let mut pending = PendingTrailer::default();
+        let reply = self.serve_own(node, request, context, trailer, &mut pending).await;
+        let trailer = self.reply_trailer(pending, &reply);
+        (reply, trailer)
     }
 
     async fn serve_own(

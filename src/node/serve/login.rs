@@ -5,7 +5,6 @@
 //! before they check any credential.
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use prost::Message;
 
 use crate::audit::{AuditCaller, AuditOutcome};
@@ -15,6 +14,7 @@ use crate::meta::join::{NO_LEADER, NOT_LEADER};
 use crate::request_metrics::code_name;
 use nodenomad_model::access::Directory;
 use nodenomad_model::wire::CredentialRecord;
+use nodenomad_net::compile_once;
 use nodenomad_net::transport::Connection;
 use nodenomad_net::wire::{
     AdminReply, FailureCode, LoginReply, LoginRequest, PasswordSet, Secret, login_request, reply,
@@ -70,7 +70,7 @@ impl NodeRequestHandler {
                 PresentedSecret::Password { user: login.user, password: login.password }
             }
         };
-        let known = match self.verify_and_audit(&AuditCaller::from_connection(from), proof).await {
+        let known = match self.authenticate(&AuditCaller::from_connection(from), proof).await {
             Ok(known) => known,
             Err(error) => return refused(error, error != AuthError::Invalid),
         };
@@ -100,17 +100,8 @@ impl NodeRequestHandler {
     /// # Errors
     ///
     /// If the credential is wrong, or cannot be checked right now.
-    #[inline(never)]
-    pub fn authenticate<'a>(
-        &'a self,
-        from: &'a AuditCaller,
-        proof: PresentedSecret,
-    ) -> BoxFuture<'a, Result<CredentialRecord, AuthError>> {
-        // Boxed here, so that no other crate compiles the future.
-        Box::pin(self.verify_and_audit(from, proof))
-    }
-
-    async fn verify_and_audit(
+    #[compile_once]
+    pub async fn authenticate(
         &self,
         from: &AuditCaller,
         proof: PresentedSecret,

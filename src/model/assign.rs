@@ -19,6 +19,7 @@
 mod domains;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::OnceLock;
 
 use super::id::NodeId;
 use super::ring::Ring;
@@ -65,7 +66,7 @@ pub struct Share {
 
 /// The replica count (load) and the share of every node.
 pub struct Balance {
-    ring: Ring,
+    ring: OnceLock<Ring>,
     /// Sorted by node ID, the same order as in the ring.
     sites: Vec<CandidateNode>,
     domains: Domains,
@@ -84,9 +85,8 @@ impl Balance {
         let replicas = replicas.min(sites.len());
         let domains = Domains::new(&sites, replicas);
         let shares = domains.divide(&sites, shards, replicas).into_iter().map(with_watermarks).collect();
-        let ring = Ring::new(sites.iter().map(|site| (site.node, site.weight)));
         let loads = vec![0; sites.len()];
-        Balance { ring, sites, domains, shares, loads, replicas }
+        Balance { ring: OnceLock::new(), sites, domains, shares, loads, replicas }
     }
 
     /// Returns the number of replicas that each shard should have.
@@ -161,7 +161,7 @@ impl Balance {
         const FULL: usize = 3;
         let held: Vec<usize> = nodes.iter().filter_map(|node| self.index(*node)).collect();
         let mut best: Option<(usize, usize)> = None;
-        for node in self.ring.candidates(position).filter(|node| !nodes.contains(node) && allowed(*node)) {
+        for node in self.ring().candidates(position).filter(|node| !nodes.contains(node) && allowed(*node)) {
             let site = self.index(node).expect("the ring contains only candidate nodes");
             let tier = match self.domains.violation(&held, site) {
                 0 if self.loads[site] < self.shares[site].low => return Some(node),
@@ -191,17 +191,27 @@ impl Balance {
         allowed: impl Fn(NodeId) -> bool,
     ) -> Option<NodeId> {
         let held: Vec<usize> = nodes.iter().filter_map(|node| self.index(*node)).collect();
-        let ordered = preferred.iter().copied().chain(self.ring.candidates(position));
+        let ordered = preferred.iter().copied().chain(self.ring().candidates(position));
         let sites = ordered
             .filter(|node| !nodes.contains(node) && allowed(*node))
             .filter_map(|node| self.index(node));
         sites.min_by_key(|site| self.domains.violation(&held, *site)).map(|site| self.sites[site].node)
     }
 
-    /// Returns true if the zone constraint allows `to` in place of `from`, in a shard that is on `nodes`.
-    pub(crate) fn allows_move(&self, nodes: &[NodeId], from: NodeId, to: NodeId) -> bool {
+    /// Returns a predicate for the nodes that the zone constraint allows in place of `from`, in a shard on `nodes`.
+    pub(crate) fn move_targets<'a>(
+        &'a self,
+        nodes: &[NodeId],
+        from: NodeId,
+    ) -> impl Fn(NodeId) -> bool + use<'a> {
         let held: Vec<usize> = nodes.iter().filter_map(|node| self.index(*node)).collect();
-        self.index(from).zip(self.index(to)).is_some_and(|(from, to)| self.can_replace(&held, from, to))
+        let from = self.index(from);
+        move |to| from.zip(self.index(to)).is_some_and(|(from, to)| self.can_replace(&held, from, to))
+    }
+
+    /// Builds the ring on first use, because most plans do not need it.
+    fn ring(&self) -> &Ring {
+        self.ring.get_or_init(|| Ring::new(self.sites.iter().map(|site| (site.node, site.weight))))
     }
 
     fn index(&self, node: NodeId) -> Option<usize> {
@@ -257,7 +267,7 @@ impl Balance {
         }
         let node = self.sites[to].node;
         let mut order: Vec<(Option<u64>, usize)> =
-            shards.iter().enumerate().map(|(i, (at, _))| (self.ring.distance(*at, node), i)).collect();
+            shards.iter().enumerate().map(|(i, (at, _))| (self.ring().distance(*at, node), i)).collect();
         order.sort_unstable();
         let (before, whole) = (self.loads[to], (self.shares[to].exact + ROUNDING).floor() as u64);
         for (enough, down_to_low) in [(whole, false), (self.shares[to].low, true)] {
@@ -287,7 +297,7 @@ impl Balance {
         }
         let node = self.sites[from].node;
         let held = shards.iter().enumerate().filter(|(_, (_, nodes))| nodes.contains(&from));
-        let mut order: Vec<_> = held.map(|(i, (at, _))| (self.ring.distance(*at, node), i)).collect();
+        let mut order: Vec<_> = held.map(|(i, (at, _))| (self.ring().distance(*at, node), i)).collect();
         order.sort_unstable_by(|a, b| b.cmp(a));
         for up_to_high in [false, true] {
             for (_, shard) in &order {
@@ -295,7 +305,7 @@ impl Balance {
                 if self.loads[from] <= high || !nodes.contains(&from) {
                     continue;
                 }
-                let candidates = self.ring.candidates(*position).filter_map(|node| self.index(node));
+                let candidates = self.ring().candidates(*position).filter_map(|node| self.index(node));
                 let to = candidates
                     .into_iter()
                     .find(|to| self.has_capacity(*to, up_to_high) && self.can_replace(nodes, from, *to));

@@ -76,10 +76,7 @@ fn plan_with(inputs: Inputs<'_>, limits: Limits, may_split: bool) -> Vec<Step> {
         .take(TRANSFER_BATCH_MAX)
         .collect();
     let is_uneven = search.run(&mut layout, Resource::Work) > 0 || !transfers.is_empty();
-    // Splits are compared with the best that whole shards allow.
-    let mut best = layout.clone();
-    search.continued().run(&mut best, Resource::Work);
-    let splits = if may_split { splitting::for_load(&start, &best, search, &busy) } else { Vec::new() };
+    let splits = if may_split { splitting::for_load(&start, &layout, search, &busy) } else { Vec::new() };
     let step = |index: usize, site: usize, goal: Goal, action: Action| Step {
         shard: start.pieces[index].shard.id,
         source: start.sites[site].id,

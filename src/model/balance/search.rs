@@ -1,8 +1,9 @@
 //! Local search on a [`Layout`]: repeatedly relieves the highest node by its best transfer or move.
 
+use std::cell::LazyCell;
+
 use super::facts::{LARGE_BYTES, Phase};
 use super::layout::{Layout, Piece, PlannedMove, Resource};
-use crate::id::NodeId;
 
 /// Bounds the time of one search. Far fewer steps can run at once.
 const STEPS_MAX: usize = 96;
@@ -89,6 +90,10 @@ impl Search {
             if resource == Resource::Work && level(&from) <= SOURCE_MIN * layout.peak(resource) {
                 break;
             }
+            // No site is far enough below this one, or below the remaining ones.
+            if level(&from) <= level(&order[0]) * self.margins(resource).gap {
+                break;
+            }
             let transfer = (resource == Resource::Work).then(|| self.best_transfer(layout, from)).flatten();
             let moved = may_move.then(|| self.best_move(layout, resource, from, &order)).flatten();
             // A transfer to a node that a move has just relieved would often cause another move there.
@@ -129,7 +134,7 @@ impl Search {
         let mut best: Option<((f64, f64), Change)> = None;
         for index in layout.sites[from].pieces.iter().filter(|index| layout.pieces[**index].leader == from) {
             let piece = &layout.pieces[*index];
-            for to in piece.sites.iter().copied() {
+            for to in piece.sites.iter().copied().filter(|to| *to != from && piece.work.leading != 0.0) {
                 let change = Change { piece: *index, from, to };
                 let Some(gain) = self.gain(layout, Resource::Work, change, piece.work.leading) else {
                     continue;
@@ -170,10 +175,17 @@ impl Search {
             if amount < least || amount / source.capacity(resource) <= to_beat {
                 continue;
             }
+            let is_allowed = LazyCell::new(|| {
+                let nodes = piece.sites.iter().map(|at| layout.sites[*at].id).collect();
+                layout.groups.of(piece.shard.id).move_targets(layout.inputs.map, nodes, source.id)
+            });
             let changes = targets.iter().map(|to| Change { piece: *index, from, to: *to });
             let mut gains = changes.filter_map(|it| Some((self.gain(layout, resource, it, amount)?, it)));
-            let found =
-                gains.find(|(gain, change)| *gain > to_beat && self.can_move(layout, resource, *change));
+            let found = gains.find(|(gain, change)| {
+                *gain > to_beat
+                    && self.can_move(layout, resource, *change)
+                    && (*is_allowed)(layout.sites[change.to].id)
+            });
             best = found.map(|(gain, change)| (gain / price, (gain, change))).or(best);
         }
         best.map(|(_, found)| found)
@@ -203,11 +215,7 @@ impl Search {
         };
         // The target needs space for compactions too.
         let fits = to.free_bytes >= 2.0 * piece.bytes && !piece.sites.contains(&change.to);
-        if !suits_both || !fits || layout.inputs.facts.avoided.contains(&to.id) {
-            return false;
-        }
-        let nodes: Vec<NodeId> = piece.sites.iter().map(|at| layout.sites[*at].id).collect();
-        layout.groups.of(piece.shard.id).allows_move(layout.inputs.map, &nodes, from.id, to.id)
+        suits_both && fits && !layout.inputs.facts.avoided.contains(&to.id)
     }
 }
 

@@ -43,7 +43,7 @@ pub(super) fn for_load(
         start.inputs.map.job(piece.shard.id).is_none_or(has_final_voters)
             && !start.inputs.facts.pinned.contains(&piece.shard.id)
     };
-    let mut limit = balanced.cost() * if search.phase == Phase::Steady { 0.88 } else { 0.92 };
+    let mut limit: Option<f64> = None;
     let mut best = Vec::new();
     for size in PART_SIZES {
         let pieces = start
@@ -55,6 +55,12 @@ pub(super) fn for_load(
         if splits.is_empty() {
             continue;
         }
+        // Splits are compared with the best that whole shards allow.
+        let limit = limit.get_or_insert_with(|| {
+            let mut whole = balanced.clone();
+            search.continued().run(&mut whole, Resource::Work);
+            whole.cost() * if search.phase == Phase::Steady { 0.88 } else { 0.92 }
+        });
         let mut tried = start.clone();
         for (index, points) in &splits {
             let ends: Vec<f64> =
@@ -62,9 +68,9 @@ pub(super) fn for_load(
             tried.split(*index, &ends.windows(2).map(|two| two[1] - two[0]).collect::<Vec<_>>());
         }
         search.continued().run(&mut tried, Resource::Work);
-        if tried.cost() < limit && tried.pieces.len() < SHARDS_MAX {
+        if tried.cost() < *limit && tried.pieces.len() < SHARDS_MAX {
             // Smaller parts must be clearly better again.
-            limit = tried.cost() * 0.95;
+            *limit = tried.cost() * 0.95;
             best = splits;
         }
     }

@@ -105,10 +105,16 @@ impl<'a> Group<'a> {
         self.balance.share(node).is_some() && self.zone_limit.is_none_or(has_slot)
     }
 
-    /// Returns true if the policy and the zone constraint allow `to` in place of `from`, in a shard that is on `nodes`.
-    pub fn allows_move(&self, map: &ShardMap, nodes: &[NodeId], from: NodeId, to: NodeId) -> bool {
-        let kept = || nodes.iter().copied().filter(|node| *node != from).collect::<Vec<_>>();
-        self.balance.allows_move(nodes, from, to) && self.admits(map, &kept(), to)
+    /// Like [`Balance::move_targets`], but the nodes must also satisfy the policy.
+    pub fn move_targets(
+        &self,
+        map: &ShardMap,
+        mut nodes: Vec<NodeId>,
+        from: NodeId,
+    ) -> impl Fn(NodeId) -> bool {
+        let is_spread = self.balance.move_targets(&nodes, from);
+        nodes.retain(|node| *node != from);
+        move |to| is_spread(to) && self.admits(map, &nodes, to)
     }
 
     /// Divides replicas into the nodes of those that can stay, and the replicas that violate the policy.

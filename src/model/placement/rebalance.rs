@@ -90,7 +90,9 @@ impl<'a> Rebalancer<'a> {
     pub fn start_move(&mut self, shard: &Shard, from: NodeId, to: NodeId) -> Option<Proposal> {
         let map = self.0.map;
         let nodes = nodes_after(map, shard);
-        if map.job(shard.id).is_some() || !self.0.groups.of(shard.id).allows_move(map, &nodes, from, to) {
+        if map.job(shard.id).is_some()
+            || !self.0.groups.of(shard.id).move_targets(map, nodes.clone(), from)(to)
+        {
             return None;
         }
         self.start(

@@ -25,6 +25,7 @@ use tokio::time::{Instant, timeout};
 use crate::peer_query::{NoArguments, PeerQuery};
 use crate::reply::Reply;
 use nodenomad_gateway::{Caller, Host, ReadPurpose};
+use nodenomad_model::balance::split_points::hash_tag;
 use nodenomad_model::id::NodeId;
 
 /// The number of hash slots in Redis Cluster.
@@ -166,13 +167,9 @@ pub fn cluster_node_id(node: NodeId) -> String {
 
 /// A key's hash slot: the CRC-16/XMODEM of its hash tag, or of the whole key if it has no tag.
 pub fn key_slot(key: &[u8]) -> u16 {
-    let tag = key.iter().position(|byte| *byte == b'{').and_then(|open| {
-        let rest = &key[open + 1..];
-        Some(&rest[..rest.iter().position(|byte| *byte == b'}')?]).filter(|tag| !tag.is_empty())
-    });
     let shift = |crc: u16| if crc & 0x8000 == 0 { crc << 1 } else { (crc << 1) ^ 0x1021 };
     let add = |crc: u16, byte: &u8| (0..8).fold(crc ^ (u16::from(*byte) << 8), |crc, _| shift(crc));
-    tag.unwrap_or(key).iter().fold(0, add) % SLOTS
+    hash_tag(key).map_or(key, |tag| &key[tag]).iter().fold(0, add) % SLOTS
 }
 
 #[cfg(test)]

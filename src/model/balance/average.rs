@@ -1,6 +1,6 @@
 //! A moving average of each shard's share of the work.
 //!
-//! Nodes report a few seconds, in which chance and the planner's own steps shift the shares by more than its margins.
+//! Nodes report a few seconds, in which sampling noise and the planner's own steps shift the shares by more than its margins.
 //! The average starts again when the load has really moved, so that it delays no reaction.
 
 use std::collections::BTreeMap;

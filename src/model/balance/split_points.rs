@@ -3,6 +3,8 @@
 //! A key qualifies if it divides both the older and the newer half of the sample, and few transactions cross it. No key
 //! is within a collection or among the keys of one Redis hash tag, so a job queue stays in one shard.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 
 use crate::key::Key;
@@ -97,10 +99,7 @@ fn sorted_groups(samples: &[Sample]) -> Vec<(&[u8], bool)> {
     let groups = samples.iter().map(|Sample { key, .. }| {
         let bytes = key.as_bytes();
         let owner = key.owner_of_page().map(|(owner, _)| owner.as_bytes().len());
-        let tag = bytes.iter().position(|byte| *byte == b'{').and_then(|open| {
-            let length = bytes[open + 1..].iter().position(|byte| *byte == b'}')?;
-            (length > 0).then_some(open + length + 2)
-        });
+        let tag = hash_tag(bytes).map(|tag| tag.end + 1);
         let ends = owner.into_iter().chain(tag).filter(|_| !key.is_hidden());
         &bytes[..ends.fold(bytes.len().min(KEY_MAX_BYTES), usize::min)]
     });
@@ -109,16 +108,30 @@ fn sorted_groups(samples: &[Sample]) -> Vec<(&[u8], bool)> {
     sorted
 }
 
-/// Returns the split key before the sample at `position`. Every client sees the bounds of shards, and an index entry
-/// contains a field's value. A hidden key is therefore cut after the first byte that differs from a much lower key.
+/// Returns the position of a key's Redis hash tag, without its braces.
+pub fn hash_tag(key: &[u8]) -> Option<Range<usize>> {
+    let start = key.iter().position(|byte| *byte == b'{')? + 1;
+    let length = key[start..].iter().position(|byte| *byte == b'}')?;
+    (length > 0).then_some(start..start + length)
+}
+
+/// Returns the split key before the sample at `position`.
 fn boundary(sorted: &[(&[u8], bool)], position: usize) -> Option<Key> {
-    let mut key = sorted[position].0;
-    if Key::is_hidden_bytes(key) {
-        let lower = sorted[sorted.partition_point(|(group, _)| *group < key) * 2 / 3].0;
-        let common = key.iter().zip(lower).take_while(|(one, other)| one == other).count();
-        key = &key[..(common.max(1) + 1).min(key.len())];
+    let key_at = |at: usize| Key::from_internal(Bytes::copy_from_slice(sorted[at].0)).ok();
+    let lower = sorted.partition_point(|(group, _)| *group < sorted[position].0) * 2 / 3;
+    Some(shorten_hidden_key(key_at(position)?, &key_at(lower)?))
+}
+
+/// Shortens a split key in the hidden keyspace to its shortest prefix that is greater than `below`. Every client can
+/// see the bounds of shards, and an index entry contains a field's value. The result reveals only what all keys from
+/// `below` to `key` have in common, and one more byte.
+pub fn shorten_hidden_key(key: Key, below: &Key) -> Key {
+    if !key.is_hidden() {
+        return key;
     }
-    Key::from_internal(Bytes::copy_from_slice(key)).ok()
+    let common = key.as_bytes().iter().zip(below.as_bytes()).take_while(|(one, other)| one == other).count();
+    // The name excludes the keyspace byte. Its first byte, which identifies the table, always stays.
+    key.sibling(&key.name()[..common.max(1).min(key.name().len())])
 }
 
 #[cfg(test)]

@@ -119,14 +119,14 @@ mod tests {
 
     #[test]
     fn quota_and_neighbors_limit_a_node() {
-        let judge = |capacity, used, idle| {
+        let classify = |capacity, used, idle| {
             let processors = Processors { capacity, used, idle };
             (processors.utilization() >= BUSY, processors.can_take_work())
         };
-        assert_eq!(judge(0.2, 0.19, 7.0), (true, true), "at its quota");
-        assert_eq!(judge(8.0, 7.5, 0.2), (true, true), "alone on a saturated machine");
-        assert_eq!(judge(8.0, 1.0, 3.0), (false, true), "beside an application");
-        assert_eq!(judge(2.0, 0.7, 0.1), (true, false), "beside other nodes");
-        assert_eq!(judge(2.0, 0.0, 0.0), (false, false));
+        assert_eq!(classify(0.2, 0.19, 7.0), (true, true), "at its quota");
+        assert_eq!(classify(8.0, 7.5, 0.2), (true, true), "alone on a saturated machine");
+        assert_eq!(classify(8.0, 1.0, 3.0), (false, true), "beside an application");
+        assert_eq!(classify(2.0, 0.7, 0.1), (true, false), "beside other nodes");
+        assert_eq!(classify(2.0, 0.0, 0.0), (false, false));
     }
 }

@@ -181,7 +181,6 @@ pub use recovered_file::write_recovered_file;
 pub use rewrite::FlushKind;
 pub use scrub::ScrubbedPart;
 pub use split_child::{ChildFile, is_incomplete_child, remove_incomplete_child};
-pub use split_key::shorten_hidden_key;
 pub use stats::StoreStats;
 pub use transfer::{RunExport, RunImport};
 

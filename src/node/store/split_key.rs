@@ -1,5 +1,6 @@
 //! Chooses the key at which a shard is split: the weighted median of a sample of its keys.
 
+use nodenomad_model::balance::split_points::shorten_hidden_key;
 use nodenomad_model::key::Key;
 
 use super::error::StoreError;
@@ -75,18 +76,6 @@ impl Store {
         }
         Ok(samples.split_key())
     }
-}
-
-/// Shortens a split key in the hidden keyspace to its shortest prefix that is greater than `below`. Every client can
-/// see the bounds of shards, and an index entry contains a field's value. The result reveals only what all keys from
-/// `below` to `key` have in common, and one more byte.
-pub fn shorten_hidden_key(key: Key, below: &Key) -> Key {
-    if !key.is_hidden() {
-        return key;
-    }
-    let common = key.as_bytes().iter().zip(below.as_bytes()).take_while(|(one, other)| one == other).count();
-    // The name excludes the keyspace byte. Its first byte, which identifies the table, always stays.
-    key.sibling(&key.name()[..common.max(1).min(key.name().len())])
 }
 
 /// Samples of keys in ascending order, each with the total bytes that precede it.

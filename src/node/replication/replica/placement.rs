@@ -8,6 +8,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::raft::group::MembershipError;
 use crate::raft::transfers::{Throttle, TransferProgress};
+use nodenomad_model::balance::split_points::shorten_hidden_key;
 use nodenomad_model::evaluate::{MergeIngest, ShardState};
 use nodenomad_model::id::{ReplicaId, ShardId};
 use nodenomad_model::key::{Key, KeyRange};
@@ -17,7 +18,6 @@ use nodenomad_model::wire::entry::Kind;
 use nodenomad_model::wire::{self as model_wire, AbortMerge, Freeze, SplitComplete, TakeOver, Verify};
 use nodenomad_net::compile_once;
 use nodenomad_net::wire::{self, placement_step::Step};
-use nodenomad_store::shorten_hidden_key;
 
 use super::Replica;
 use super::proposer::WriteError;

@@ -295,8 +295,8 @@ pub const TABLE: &[Setting] = &[
         default: 10 * MINUTE_MS,
         unit: Unit::Milliseconds,
         allowed: Allowed::ZeroOrBetween(1_000, 30 * DAY_MS),
-        doc: "how long an automatic split must be unnecessary for size and load before its shards are \
-             merged; 0: never",
+        doc: "how long automatically split shards must be small and idle before they are merged; 0: never; \
+             unless set, surplus shards also merge if they are large or busy",
         field: Some(|all| &mut all.merge_after_ms),
     },
     Setting {
@@ -429,14 +429,15 @@ pub fn setting(name: &str) -> Result<&'static Setting, ConfigError> {
 }
 
 impl Setting {
-    /// Parses a value as a user writes it, such as `5m`. The returned number is what is stored, in decimal.
+    /// Parses a value as a user writes it, such as `5m` or `off`. The returned number is what is stored, in decimal.
     ///
     /// # Errors
     ///
     /// Fails if the value cannot be parsed or is not allowed.
     pub fn parse(&self, text: &str) -> Result<u64, ConfigError> {
         let value = || text.chars().take(TEXT_MAX_BYTES).collect::<String>();
-        let number = self.unit.parse(text.trim()).ok_or_else(|| ConfigError::Unreadable {
+        let number = self.unit.parse(text.trim()).or_else(|| self.parse_on_off(text.trim()));
+let number = number.ok_or_else(|| ConfigError::Unreadable {
             name: self.name,
             value: value(),
             expected: format!("expected {}, {}", self.unit.syntax_hint(), self.expected()),
@@ -449,6 +450,22 @@ impl Setting {
         let refusal =
             || ConfigError::NotAllowed { name: self.name, value: value(), expected: self.expected() };
         allowed.then_some(number).ok_or_else(refusal)
+    }
+
+    /// Accepts `on` for a switch, and `off` only where 0 disables something. For example, 0 in `upgrade_settle_ms`
+    /// finalizes an upgrade at once, which is the opposite of what `off` suggests.
+    fn parse_on_off(&self, text: &str) -> Option<u64> {
+        let is_switch = matches!(self.allowed, Allowed::OneOf([0, 1]));
+        let zero_disables = match self.name {
+            "heartbeat_ms" => false,
+            "hibernate_after_ms" | "redis_keyspace_events" | "slow_ms" | "undo_window_ms" => true,
+            _ => is_switch || matches!(self.allowed, Allowed::ZeroOrBetween(..)),
+        };
+        match text.to_ascii_lowercase().as_str() {
+            "on" | "true" | "yes" if is_switch => Some(1),
+            "off" | "false" | "no" if zero_disables => Some(0),
+            _ => None,
+        }
     }
 
     /// Returns the value of this setting in `settings`, or its default if it is not in [`TABLE`].
@@ -520,7 +537,15 @@ impl Unit {
         let (number, suffix) = text.split_at(digits);
         let known =
             self.suffixes().iter().find(|(known, _)| suffix == *known).map(|(_, multiplier)| *multiplier);
-        let multiplier = if suffix.is_empty() { Some(1) } else { known };
+        // These spellings are never displayed. They are powers of 1024, as in PostgreSQL and Redis.
+        let multiplier = match (self, suffix) {
+            (_, "") => Some(1),
+            (Unit::Bytes, "KB" | "kB" | "kb") => Some(1024),
+            (Unit::Bytes, "MB" | "mb") => Some(MIB),
+            (Unit::Bytes, "GB" | "gb") => Some(GIB),
+            (Unit::Bytes, "TiB" | "TB" | "tb") => Some(1024 * GIB),
+            _ => known,
+        };
         number.parse::<u64>().ok()?.checked_mul(multiplier?)
     }
 }
@@ -631,6 +656,27 @@ mod tests {
         }
         for bad in ["17MiB", "0"] {
             assert!(matches!(value.parse(bad), Err(ConfigError::NotAllowed { .. })), "{bad}");
+        }
+    }
+
+    #[test]
+    fn on_off_and_common_size_units_are_accepted_where_they_are_unambiguous() {
+        for (name, text, expected) in [
+            ("rebalance", "on", Some(1)),
+            ("strict_reads", "OFF", Some(0)),
+            ("split_bytes", "off", Some(0)),
+            ("slow_ms", "off", Some(0)),
+            ("slow_ms", "on", None),
+            ("replicas", "on", None),
+            ("heartbeat_ms", "off", None),
+            ("upgrade_settle_ms", "off", None),
+            ("split_bytes", "1GB", Some(GIB)),
+            ("split_bytes", "64kB", Some(65_536)),
+            ("split_bytes", "1TB", Some(1 << 40)),
+            ("migration_bytes_per_s", "100Mb", None),
+            ("retention_ms", "1MB", None),
+        ] {
+            assert_eq!(setting(name).unwrap().parse(text).ok(), expected, "{name} {text}");
         }
     }
 

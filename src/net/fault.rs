@@ -314,6 +314,10 @@ listed! {
         HistoryRestoreKeys,
         /// Store: wasted bytes in a file that never cause a compaction.
         WastedBytes,
+        /// Node: the default of `log_keep_bytes`.
+        LogKeepBytes,
+        /// Node: the delay of an automatic merge.
+        MergeDelayMs,
     }
 }
 
@@ -437,7 +441,9 @@ mod armed {
         ///
         /// The generator is separate from that of the fault points, so these fire as they do without knobs.
         pub fn with_knobs(mut self, rng: &Rng) -> Armed {
-            for &knob in Knob::ALL {
+            // A setting is shrunk only on request.
+            for &knob in Knob::ALL.iter().filter(|it| !matches!(it, Knob::LogKeepBytes | Knob::MergeDelayMs))
+            {
                 if rng.between(0, 4) > 0 {
                     let (low, high) = knob.exponents();
                     let power = 1 << rng.between(low, high);

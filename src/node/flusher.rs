@@ -42,7 +42,7 @@ use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::log_retention::LogAllowance;
 use nodenomad_net::error_chain;
 use nodenomad_net::exec::Exec;
-use nodenomad_net::fault::{Point, fault};
+use nodenomad_net::fault::{Knob, Point, fault, knob};
 
 use super::disk_space::DiskSpace;
 use super::histogram::Histogram;
@@ -319,7 +319,8 @@ impl Flusher {
             let log = replica.needed_log(|node| self.heartbeats.is_alive(node))?;
             allowance.admit(&log, replica.store.stats().live_bytes).then_some(log.after_index)
         };
-        let keep_bytes = explicit.unwrap_or(cluster.settings.log_keep_bytes);
+        let keep_bytes =
+            explicit.unwrap_or(knob(Knob::LogKeepBytes, cluster.settings.log_keep_bytes as usize) as u64);
         purge_logs(&self.shards.all(), keep_bytes, has_space, retained_after).await;
     }
 

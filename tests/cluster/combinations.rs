@@ -129,6 +129,12 @@ fn shard_changes_keep_the_state() {
 }
 
 #[test]
+#[ignore = "slow"]
+fn automatic_balancing_keeps_the_state() {
+    check(shards::BALANCING);
+}
+
+#[test]
 fn planted_bugs_are_found() {
     let bugs = [
         (Bug::EffectsForgotten, keys::OPERATIONS, "FLUSHALL / everything / interrupted"),
@@ -151,6 +157,7 @@ fn every_pending_case_exists() {
         backups::OPERATIONS,
         jobs::OPERATIONS,
         shards::OPERATIONS,
+        shards::BALANCING,
     ];
     let names: Vec<String> =
         tables.into_iter().flatten().flat_map(cases::of).map(|case| case.to_string()).collect();

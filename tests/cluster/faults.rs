@@ -9,6 +9,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use nodenomad_model::id::ShardId;
+use nodenomad_net::fault::{Armed, Knob, arm, disarm};
+use nodenomad_net::rng::Rng;
 use nodenomad_node::running::NodeError;
 use nodenomad_node::store::FILE_NAME;
 use tokio::time::{Instant, sleep};
@@ -171,6 +173,36 @@ fn a_node_that_missed_the_log_gets_a_snapshot() {
         let received = world.machine(down).node();
         let received = &received.shards.raft_metrics().received;
         assert!(received.bytes.get() > 0 && received.seconds.count() > 0, "received snapshots are counted");
+    });
+}
+
+#[test]
+fn the_log_for_an_absent_replica_is_retained_up_to_half_of_the_shard() {
+    const SHARD: ShardId = ShardId(1);
+    for_seeds("the_log_for_an_absent_replica_is_retained_up_to_half_of_the_shard", [1], |world| async move {
+        let client = world.start_cluster_split_at(3, Vec::new()).await;
+        world.configure(&client, "balance_leaders", "0").await;
+        let write = async |keys: std::ops::Range<u32>| {
+            for n in keys {
+                client.put(format!("{n:03}").as_bytes(), vec![7_u8; 4096]).await.unwrap();
+            }
+        };
+        write(0..100).await;
+        let leader = world.wait_for_leader(SHARD).await;
+        let absent = (leader + 1) % 3;
+        let had = world.log_bounds(absent, SHARD).1;
+        world.machine(absent).cut_power();
+        arm(Armed::generate(Rng::from_seed(1)).without_points().with_knob(Knob::LogKeepBytes, 1));
+        for (keys, is_retained) in [(100..120, true), (120..300, false)] {
+            write(keys).await;
+            world.replica(leader, SHARD).unwrap().flush().await.unwrap();
+            // The flusher purges the logs once a minute.
+            sleep(Duration::from_secs(65)).await;
+            let purged = world.log_bounds(leader, SHARD).0;
+            assert!(purged > had / 2, "the entries that all replicas have are purged");
+            assert_eq!(purged <= had, is_retained, "purged up to {purged}; the replica has {had}");
+        }
+        disarm();
     });
 }
 

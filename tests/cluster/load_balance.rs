@@ -12,6 +12,8 @@ use bytes::Bytes;
 use nodenomad_client::Client;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::placement::has_final_voters;
+use nodenomad_net::fault::{Armed, Knob, arm, disarm};
+use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::why_get::What;
 use nodenomad_net::wire::{MigrationBegin, MigrationList, NodeRequest, NodeRequestKind, TokenNew, WhyGet};
@@ -183,7 +185,8 @@ fn constant_load_causes_no_step_and_shards_merge_after_a_drain() {
     for_first("constant_load_causes_no_step_and_shards_merge_after_a_drain", 1..=2, |world| async move {
         let (client, load) = start_and_grow(&world).await;
         wait_until_all_lead(&world, LIMIT).await;
-        world.configure(&client, "merge_after_ms", "5s").await;
+        // With an explicit `merge_after_ms`, busy shards would not merge.
+        arm(Armed::generate(Rng::from_seed(1)).without_points().with_knob(Knob::MergeDelayMs, 5000));
         wait_until_quiet(&world).await;
         assert!(stays_unchanged(&world, LIMIT).await, "a step under constant load\n{}", world.describe());
         assert_eq!(leading_nodes(&world), 6);
@@ -203,6 +206,7 @@ fn constant_load_causes_no_step_and_shards_merge_after_a_drain() {
         wait_until_quiet(&world).await;
         assert!(layout(&world).len() <= 4, "a merged shard was split again: {:?}", layout(&world));
         assert_eq!(leading_nodes(&world), 3);
+        disarm();
         load.stop_and_verify(&world, &client).await;
     });
 }
@@ -295,6 +299,8 @@ fn manual_moves_are_not_reversed_for_load() {
             sleep(POLL_INTERVAL).await;
         }
         assert!(!moved.is_empty());
+        sleep(LIMIT / 2).await;
+        crash_and_restart(&world, world.wait_for_leader(ShardId::META).await).await;
         sleep(LIMIT / 2).await;
         let after = layout(&world);
         assert!(moved.iter().all(|shard| !after[shard].voters.contains(&emptied)), "{moved:?}: {after:?}");

@@ -1,7 +1,7 @@
 //! Chooses the neighbors to merge, and brings them to the same nodes.
 //!
 //! Only automatic boundaries are removed. Small, idle shards always merge. Others merge while the cluster has more
-//! shards than it needs, unless the planner would split the result again.
+//! shards than it needs, unless the planner would split the result again, or the user has set `merge_after_ms`.
 
 use super::facts::Inputs;
 use super::layout::{Layout, Piece, Resource};
@@ -38,7 +38,7 @@ pub fn merge_candidates(inputs: Inputs<'_>, limits: MergeLimits<'_>) -> Vec<(Sha
     }
     let mut shards: Vec<&Shard> = map.shards().filter(|shard| shard.id != ShardId::META).collect();
     shards.sort_by(|one, other| one.range.start.cmp(&other.range.start));
-    let has_surplus = shards.len() > limits.needed_shards;
+    let has_surplus = shards.len() > limits.needed_shards && map.explicit_setting("merge_after_ms").is_none();
     let members = || map.members().filter(|node| node.state == NodeState::Member);
     let capacities =
         || members().filter_map(|node| facts.nodes.get(&node.id)).map(|node| node.processors.capacity);

@@ -42,7 +42,7 @@ pub use explain::{Note, explain};
 pub use facts::{Facts, Inputs, NodeFacts, Phase, ShardFacts};
 pub use merging::{MergeLimits, colocating_move, is_worth_merging, merge_candidates, needs_colocation};
 pub use planner::{Action, Goal, Step, forecast, is_even_by_count, plan, rebalance_by_count};
-pub use schedule::Schedule;
+pub use schedule::{ManualMoves, Schedule};
 
 #[cfg(test)]
 mod tests;

@@ -7,7 +7,8 @@ use super::facts::{Facts, Inputs, Phase};
 use super::planner::{Action, Goal, Step};
 use crate::id::{NodeId, ShardId};
 use crate::map::ShardMap;
-use crate::placement::has_final_voters;
+use crate::placement::{Reason, has_final_voters};
+use crate::wire::JobRecord;
 
 /// How long an imbalance must last before the first step.
 const START_DELAY_MS: u64 = 5_000;
@@ -26,11 +27,32 @@ const ACTIVE_MS: u64 = 60_000;
 /// How long an operator's move is not reversed for load or size.
 const MANUAL_MS: u64 = 60 * 60 * 1000;
 
+/// The recent moves by operators. Every node tracks them, so that they outlast an election of the meta leader.
+#[derive(Debug, Default)]
+pub struct ManualMoves {
+    /// When each shard was last seen moving.
+    pub seen_at_ms: BTreeMap<ShardId, u64>,
+    members: usize,
+}
+
+impl ManualMoves {
+    /// Adds the running moves. Earlier ones expire after an hour, or when a node joins or leaves.
+    pub fn observe(&mut self, map: &ShardMap, now_ms: u64) {
+        let before = std::mem::replace(&mut self.members, map.members().count());
+        self.seen_at_ms.retain(|_, at_ms| before == self.members && now_ms.abs_diff(*at_ms) < MANUAL_MS);
+        let running = map.jobs().filter(|job| is_manual(job));
+        self.seen_at_ms.extend(running.map(|job| (ShardId(job.shard), now_ms)));
+    }
+}
+
+fn is_manual(job: &JobRecord) -> bool {
+    job.migration.is_some() && job.reason == Reason::Move.to_string()
+}
+
 /// What the meta leader remembers between plans. Times come from a monotonic clock.
 #[derive(Debug, Default)]
 pub struct Schedule {
     active_at_ms: BTreeMap<ShardId, u64>,
-    moved_manually_at_ms: BTreeMap<ShardId, u64>,
     /// Since when every plan has relieved each node.
     source_since_ms: BTreeMap<NodeId, u64>,
     average: Average,
@@ -41,27 +63,21 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Smooths new measurements, and adds the active shards, the manual moves and the phase.
+    /// Smooths new measurements, and adds the active shards and the phase.
     pub fn complete(&mut self, facts: &mut Facts, map: &ShardMap, now_ms: u64) {
         self.active_at_ms.extend(facts.active_now(map).into_iter().map(|shard| (shard, now_ms)));
         self.active_at_ms.retain(|_, at_ms| now_ms - *at_ms < ACTIVE_MS && !facts.nodes.is_empty());
         self.average.smooth(facts, map.shards().count(), now_ms);
-        for job in map.jobs() {
-            let shard = ShardId(job.shard);
-            if job.migration.is_some() && job.reason == crate::placement::Reason::Move.to_string() {
-                self.moved_manually_at_ms.insert(shard, now_ms);
-            } else if self.active_at_ms.contains_key(&shard) && !has_final_voters(job) {
-                self.last_step_ms = now_ms;
-            }
+        let mut copying = map.jobs().filter(|job| !is_manual(job) && !has_final_voters(job));
+        if copying.any(|job| self.active_at_ms.contains_key(&ShardId(job.shard))) {
+            self.last_step_ms = now_ms;
         }
-        self.moved_manually_at_ms.retain(|_, at_ms| now_ms - *at_ms < MANUAL_MS);
         // Nodes often join within seconds of each other, and a plan for the first would be wasted.
         let members = map.members().count();
         let has_other_members = std::mem::replace(&mut self.members, members) != members;
         if has_other_members {
             self.active_at_ms.retain(|_, at_ms| *at_ms == now_ms);
             self.source_since_ms.clear();
-            self.moved_manually_at_ms.clear();
         }
         if has_other_members
             || now_ms - self.last_step_ms > LINGER_MS
@@ -70,7 +86,6 @@ impl Schedule {
             self.phase = Phase::Steady;
         }
         facts.active = self.active_at_ms.keys().copied().collect();
-        facts.pinned.extend(self.moved_manually_at_ms.keys());
         facts.phase = self.phase;
     }
 

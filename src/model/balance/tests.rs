@@ -12,6 +12,8 @@ use crate::key::{Key, KeyRange};
 use crate::map::{NodeState, Replica, Role};
 use crate::placement::Limits;
 use crate::placement::tests::cluster::Cluster;
+use crate::system::SystemKey;
+use crate::time::Timestamp;
 
 const MIB: u64 = 1 << 20;
 const KEYS: u64 = 600_000_000;
@@ -425,6 +427,22 @@ fn shards_merge_back_after_nodes_leave() {
     model.converge();
     model.merge_all(3);
     assert!(model.leaders.len() == 3 && model.efficiency() > 0.95, "{:?}", model.leaders);
+}
+
+#[test]
+fn an_explicit_delay_merges_only_small_and_idle_shards() {
+    let limits = MergeLimits { needed_shards: 3, split_bytes: &|_| 8 << 30, can_link: &|_| true };
+    for (peak_use, mib, pairs) in [(0.0, 8, 11), (0.98, 8, 0), (0.0, 500, 0)] {
+        let mut model = Model { peak_use, ..Model::spread(3, 1, 12, 3) };
+        model.cluster.liveness.stored_bytes.values_mut().for_each(|bytes| *bytes = mib * MIB);
+        model.with_inputs(|inputs, _| {
+            assert_eq!(merge_candidates(inputs, limits).len(), 11);
+            let mut map = inputs.map.clone();
+            let setting = SystemKey::Config("merge_after_ms".to_owned()).key();
+            map.set(&setting, Some(b"600000".as_slice()), Timestamp(2)).unwrap();
+            assert_eq!(merge_candidates(Inputs { map: &map, ..inputs }, limits).len(), pairs);
+        });
+    }
 }
 
 #[test]

@@ -1,15 +1,19 @@
 //! Operations on shards. They keep the state, except that a split loses keys in memory.
 
+use std::future::ready;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use nodenomad_client::ClusterMap;
 use nodenomad_model::access::Verb::Operate;
 use nodenomad_model::key::Key;
 use nodenomad_net::trailer::Integrity;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{MigrationBegin, ShardMerge, ShardSplit};
+use tokio::time::sleep;
 
 use super::cluster::{Cluster, maintain_views};
+use super::kinds::ROWS;
 use super::operation::{Call, Operation, USUAL, Writes};
 use super::reply::Reply;
 
@@ -53,6 +57,16 @@ pub const OPERATIONS: &[Operation] = &[
         ..MERGE
     },
 ];
+
+pub const BALANCING: &[Operation] = &[Operation {
+    name: "automatic balancing",
+    // The load is on numbered keys, and a class can prevent a split for load.
+    targets: |kind| kind.is_definable() && !kind.has_class() && !kind.is_graph() && !kind.is_view(),
+    needs: &[],
+    prepare: Some(|cluster| Box::pin(add_nodes(cluster))),
+    run: |call| Box::pin(balance(call)),
+    ..MERGE
+}];
 
 fn split_key(call: &Call<'_>) -> String {
     format!("{}03", call.prefix)
@@ -132,4 +146,37 @@ async fn migrate(call: &Call<'_>) -> Reply {
     let has_moved =
         |map: &ClusterMap| map.shard(route.shard).unwrap().replicas.iter().all(|it| it.node != from);
     run_job(call, Body::MigrationBegin(begin), has_moved).await
+}
+
+/// Saturates the target's leader until the cluster has split the target, and then waits until the parts have merged.
+async fn balance(call: &Call<'_>) -> Reply {
+    let Cluster { world, admin, .. } = call.cluster;
+    world.configure(admin, "balance_leaders", "1").await;
+    world.configure(admin, "merge_after_ms", "20s").await;
+    // The requested keys are between those of the fixture, and become the split keys.
+    let read = |n: u64| async move {
+        let name = format!("{}{n:02}~", call.prefix);
+        while admin.get(name.as_bytes()).await.expect("no read fails").is_none() {
+            sleep(Duration::from_millis(40)).await;
+        }
+    };
+    let is_split = || {
+        let cluster = world.machine(0).node().view.current();
+        cluster.map.shards().any(|shard| shard.range.start.name().ends_with(b"~"))
+    };
+    let spread = async {
+        world.until("the busy shard is split", JOB_LIMIT, || ready(is_split())).await;
+        // Leadership transfers and migrations follow.
+        sleep(Duration::from_secs(15)).await;
+    };
+    world.set_processor_capacity(0.0002);
+    tokio::select! {
+        biased;
+        () = spread => {}
+        _ = join_all((0..ROWS).map(read)) => unreachable!("the requested keys do not exist"),
+    }
+    world.set_processor_capacity(1000.0);
+    world.until("the parts merge", 4 * JOB_LIMIT, || ready(!is_split())).await;
+    wait_until_idle(call.cluster, |_| true).await;
+    Ok(())
 }

@@ -13,9 +13,11 @@ use crate::meta::metadata::MetaError;
 use crate::meta::reports::REPORT_INTERVAL;
 use crate::meta::reports::leaders::leaders;
 use crate::meta::reports::load_meter::LOAD_WINDOW;
-use nodenomad_model::balance::{self, Action, Facts, Goal, Inputs, Schedule, Step};
+use nodenomad_model::balance::split_points::SplitPoint;
+use nodenomad_model::balance::{self, Action, Facts, Goal, Inputs, ManualMoves, Schedule, Step};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::Key;
+use nodenomad_model::map::ShardMap;
 use nodenomad_model::placement::{Limits, Proposal};
 
 use super::admin::AdminError;
@@ -36,7 +38,10 @@ const TRIM_MIN_BYTES: u64 = 256 << 20;
 
 /// What the planner keeps between rounds.
 #[derive(Default)]
-pub(super) struct LoadBalancer(Mutex<Option<State>>);
+pub(super) struct LoadBalancer {
+    of_term: Mutex<Option<State>>,
+    pub manual: Mutex<ManualMoves>,
+}
 
 struct State {
     term: u64,
@@ -55,7 +60,7 @@ struct State {
 
 impl LoadBalancer {
     fn state(&self, term: u64) -> MappedMutexGuard<'_, State> {
-        MutexGuard::map(self.0.lock(), |state| {
+        MutexGuard::map(self.of_term.lock(), |state| {
             let now = Instant::now();
             state.take_if(|state| state.term != term);
             state.get_or_insert_with(|| State {
@@ -85,16 +90,15 @@ impl State {
     }
 
     /// Returns the next split key of each shard: the middle one, so that both parts can then be split at once.
-    fn next_splits(&mut self, inputs: Inputs<'_>) -> Vec<(ShardId, Key)> {
+    fn next_splits(&mut self, map: &ShardMap) -> Vec<(ShardId, Key)> {
         let now = Instant::now();
-
         if !self.split_keys.is_empty() {
             self.unmeasured_until = now + RESIZE_DELAY;
         }
         let mut keys: BTreeMap<ShardId, Vec<Key>> = BTreeMap::new();
         self.refused_at.retain(|_, at| at.elapsed() < RETRY_DELAY);
         self.split_keys.retain(|key| {
-            let shard = inputs.map.shard_of(key).filter(|it| it.range.start != *key);
+            let shard = map.shard_of(key).filter(|it| it.range.start != *key);
             let shard = shard.filter(|it| !self.refused_at.contains_key(&it.id));
             shard.inspect(|it| keys.entry(it.id).or_default().push(key.clone())).is_some()
         });
@@ -115,6 +119,7 @@ impl Controller {
         facts.avoided = self.state.stalls.avoided(round);
         facts.pinned = planned_shards(map);
         facts.pinned.extend(round.cluster.recoveries.keys());
+        facts.pinned.extend(self.state.load_balancer.manual.lock().seen_at_ms.keys());
         facts.pinned.extend(self.state.sizer.merging().into_iter().flat_map(<[ShardId; 2]>::from));
         self.state.balancer.add_constraints(&mut facts);
         let mut state = self.state.load_balancer.state(round.term);
@@ -156,7 +161,7 @@ impl Controller {
                 Action::Halve => self.split_for_balance(round, shard, SplitPosition::SizeMidpoint).await,
             }
         }
-        let splits = self.state.load_balancer.state(round.term).next_splits(inputs);
+        let splits = self.state.load_balancer.state(round.term).next_splits(inputs.map);
         for (shard, key) in splits {
             self.split_for_balance(round, shard, SplitPosition::At(key.to_bytes())).await;
         }
@@ -200,18 +205,15 @@ impl Controller {
     /// Returns the key that separates a shard's requests from at least half of its data, which then need not move.
     async fn end_of_cold_range(&self, inputs: Inputs<'_>, shard: ShardId, goal: Goal) -> Option<Key> {
         let points = inputs.facts.shards.get(&shard)?.split_points.as_ref().ok()?;
-        let (first, last) = points.first().zip(points.last())?;
         if goal != Goal::Relief
+            || points.is_empty()
             || !inputs.splits_for_load()
             || *inputs.liveness.stored_bytes.get(&shard)? < TRIM_MIN_BYTES
         {
             return None;
         }
         let status = self.split_status_from_leader(inputs.map, shard, &SplitPosition::SizeMidpoint).await?;
-        let middle = Key::from_internal(status.middle).ok()?;
-        let cold_below = (middle < first.key && first.below < 0.05).then_some(first);
-        let cold_above = (middle > last.key && last.below > 0.95).then_some(last);
-        cold_below.or(cold_above).map(|point| point.key.clone())
+        cold_boundary(points, &Key::from_internal(status.middle).ok()?)
     }
 
     async fn split_for_balance(&self, round: &ControllerRound<'_>, shard: ShardId, position: SplitPosition) {
@@ -222,5 +224,58 @@ impl Controller {
                 self.state.load_balancer.state(round.term).refused_at.insert(shard, Instant::now());
             }
         }
+    }
+}
+
+/// Returns the outermost split point on the side of `middle`, if hardly any request is beyond that point.
+fn cold_boundary(points: &[SplitPoint], middle: &Key) -> Option<Key> {
+    let cold_below = points.first().filter(|first| *middle < first.key && first.below < 0.05);
+    let cold_above = points.last().filter(|last| *middle > last.key && last.below > 0.95);
+    cold_below.or(cold_above).map(|point| point.key.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use nodenomad_model::system::SystemKey;
+    use nodenomad_model::time::Timestamp;
+    use nodenomad_model::wire::ShardRecord;
+    use prost::Message;
+
+    fn key(name: &str) -> Key {
+        Key::from_name(name.as_bytes()).unwrap()
+    }
+
+    #[test]
+    fn only_a_cold_half_is_split_off_before_a_move() {
+        let boundaries = |tail: f64| {
+            let points =
+                [("f", tail), ("p", 1.0 - tail)].map(|(at, below)| SplitPoint { key: key(at), below });
+            ["a", "k", "z"].map(|middle| cold_boundary(&points, &key(middle)))
+        };
+        assert_eq!(boundaries(0.02), [Some(key("f")), None, Some(key("p"))]);
+        assert_eq!(boundaries(0.2), [None, None, None]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn splits_that_do_not_start_are_abandoned_and_can_be_planned_again() {
+        let shard = ShardId(1);
+        let record =
+            ShardRecord { shard: shard.0, start: key("a").to_bytes(), epoch: 1, ..ShardRecord::default() };
+        let row = (SystemKey::Shard(shard).key(), record.encode_to_vec(), Timestamp(1));
+        let map = ShardMap::from_rows([row]).unwrap();
+        let balancer = LoadBalancer::default();
+        let plan = || balancer.state(1).split_at(["a", "b", "c", "d"].map(key));
+        let next = || balancer.state(1).next_splits(&map);
+        plan();
+        assert_eq!(next(), [(shard, key("c"))]);
+        tokio::time::advance(SPLITS_TIMEOUT + REPORT_INTERVAL).await;
+        assert_eq!(next().len(), 1, "the last attempt");
+        assert!(next().is_empty());
+        plan();
+        assert!(next().is_empty(), "the retry is delayed");
+        tokio::time::advance(RETRY_DELAY).await;
+        plan();
+        assert_eq!(next(), [(shard, key("c"))]);
     }
 }

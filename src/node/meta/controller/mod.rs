@@ -207,6 +207,7 @@ impl Controller {
                 true = job_started, if wait == IDLE_INTERVAL => {}
             }
             wait = ROUND_INTERVAL;
+            self.state.load_balancer.manual.lock().observe(&self.view.current().map, self.clock.wall_ms());
             if let Some(term) = self.metadata.leader_term() {
                 match self.run_round(term).await {
                     Ok(next) => wait = next,

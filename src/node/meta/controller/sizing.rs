@@ -20,9 +20,11 @@ use nodenomad_model::map::ShardMap;
 use nodenomad_model::placement::TARGET_SILENT_MAX_MS;
 use nodenomad_model::sizing::{self, ShardSize, SplitReason};
 use nodenomad_model::wire::JobPhase;
+use nodenomad_net::fault::{Knob, knob};
 
 use super::admin::AdminError;
 use super::placement::Rebalancing;
+use super::shard_size::SplitLimits;
 use super::splits::{SplitPosition, planned_shards};
 use super::{Controller, ControllerRound};
 
@@ -85,7 +87,7 @@ impl Controller {
                 SplitPosition::LoadMidpoint
             };
             (shard, self.start_split(shard, position, None).await.map(drop))
-        } else if let Some((left, right)) = self.prepare_merge(round, facts, &sizes, rebalancing) {
+        } else if let Some((left, right)) = self.prepare_merge(round, facts, &sizes, &limits, rebalancing) {
             (left, self.start_merge(left, right, "").await)
         } else {
             return;
@@ -106,11 +108,11 @@ impl Controller {
         round: &ControllerRound<'_>,
         facts: &Facts,
         sizes: &[ShardSize],
+        limits: &SplitLimits<'_>,
         rebalancing: &mut Rebalancing,
     ) -> Option<(ShardId, ShardId)> {
         let inputs = round.inputs(facts);
         let map = inputs.map;
-        let limits = self.split_limits(round);
         let limits = MergeLimits {
             needed_shards: limits.facts.wanted_leaders,
             split_bytes: &|shard| limits.of(shard),
@@ -259,7 +261,8 @@ impl SizerState {
         {
             return None;
         }
-        let after = Duration::from_millis(inputs.settings.merge_after_ms);
+        let after =
+            Duration::from_millis(knob(Knob::MergeDelayMs, inputs.settings.merge_after_ms as usize) as u64);
         let pair = candidates.iter().copied().find(|pair| {
             self.mergeable[&pair.1].elapsed() >= after
                 && !self.refused.contains_key(&pair.0)
@@ -277,6 +280,31 @@ impl SizerState {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use nodenomad_model::placement::Liveness;
+
+    #[tokio::test(start_paused = true)]
+    async fn pair_that_makes_no_progress_is_released_and_waits_again() {
+        let inputs = Inputs {
+            map: &ShardMap::default(),
+            settings: &Settings::default(),
+            liveness: &Liveness::default(),
+            facts: &Facts::default(),
+        };
+        let delay = Duration::from_millis(inputs.settings.merge_after_ms);
+        let pair = (ShardId(1), ShardId(2));
+        let sizer = ShardSizer::default();
+        let next = |candidates: &[(ShardId, ShardId)]| sizer.0.lock().merge(inputs, candidates, &|_| true);
+        assert_eq!(next(&[pair]), None);
+        tokio::time::advance(delay).await;
+        assert_eq!(next(&[pair]), Some(pair));
+        tokio::time::advance(COLOCATION_TIMEOUT).await;
+        assert_eq!((next(&[pair]), sizer.merging()), (None, None));
+        assert_eq!(next(&[pair]), None, "the delay starts again");
+        tokio::time::advance(delay).await;
+        assert_eq!(next(&[pair]), Some(pair));
+        tokio::time::advance(COLOCATION_TIMEOUT / 2).await;
+        assert_eq!((next(&[]), sizer.merging()), (None, Some(pair)), "the pair stays chosen");
+    }
 
     #[tokio::test(start_paused = true)]
     async fn large_shard_is_split_at_once_and_refused_split_is_retried_later() {

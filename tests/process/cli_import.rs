@@ -91,6 +91,21 @@ fn an_import_reports_replaced_keys_and_differing_types() {
 }
 
 #[test]
+fn numbered_rows_replace_an_earlier_import_only_on_request() {
+    let cluster = &Cluster::single();
+    let import = |name: &str, flags: &str| {
+        let file = format!("name\n{}", format!("{name}\n").repeat(10));
+        run_with_input(cluster, &format!("kv import - --prefix /n/ -o json{flags}"), file.as_bytes())
+    };
+    assert_eq!(import("a", "").json()["rows"], 10);
+    let refused = import("b", "");
+    assert!(refused.code == 2 && refused.err.contains("--start 11 to append"), "{refused:?}");
+    assert_eq!(import("b", " --start 11").json()["replaced"], 0);
+    assert_eq!(succeeds(cluster, "kv get /n/10").text(), r#"{"name":"a"}"#);
+    assert_eq!(import("c", " --start 1").json()["replaced"], 10);
+}
+
+#[test]
 fn an_export_keeps_the_digits_of_stored_numbers() {
     let cluster = &Cluster::single();
     let values = [

@@ -70,6 +70,11 @@ impl<R: AsyncBufRead + Unpin> JsonValues<R> {
         self.position
     }
 
+    /// Whether the values are the items of one array.
+    pub fn is_array(&self) -> bool {
+        matches!(self.array, ArrayState::Open | ArrayState::Closed)
+    }
+
     /// Gives the number of the value read last to the next one, so that the numbers of the used values have no gaps.
     pub fn reuse_number(&mut self) {
         self.position.number -= 1;

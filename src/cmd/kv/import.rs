@@ -12,6 +12,7 @@
 
 mod options;
 mod table;
+mod json_paths;
 mod column;
 mod inference;
 mod records;
@@ -58,6 +59,9 @@ use table::shown;
 /// comes from --type, from the schema of the prefix, or else from all its cells;
 /// 007 and long IDs stay text. An empty cell is a missing field.
 ///
+/// Without --key, the rows are numbered. If the prefix already has numbered rows,
+/// --start must give the first number.
+///
 /// Duplicate keys, schema violations and ambiguous cells are reported with their
 /// lines before the first write, also for stdin. Existing keys are overwritten. The
 /// import is not a transaction: if it fails after a write, the exit code is 6.
@@ -98,6 +102,9 @@ impl Import {
                 "the prefix does not end with `/`, so keys look like {}",
                 shown(&format!("{prefix}1"))
             ));
+        }
+        if self.options.key.is_empty() && self.options.start.is_none() {
+            existing::require_no_numbered_rows(&client, prefix).await?;
         }
         let spool = Spool::open(&self.file).await?;
         let warn = |text: &str| ui.warn(text);

@@ -94,7 +94,7 @@ impl Problems {
         let more = if self.has_more { "more than " } else { "" };
         let records = counted(self.earliest.len(), "record is", "records are");
         let failure = Failure::usage(format!("{more}{records} invalid; nothing was imported"))
-            .hint("correct these lines; --key, --type and --null change how they are read");
+            .hint("correct these lines; --key, --skip, --type and --null change how they are read");
         Some(self.earliest.into_values().fold(failure, Failure::because))
     }
 }

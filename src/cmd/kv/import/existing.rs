@@ -81,6 +81,23 @@ pub async fn compare(ui: &Ui, client: &Client, input: &Input<'_>, prefix: &str) 
     Ok(replaced)
 }
 
+/// Refuses to number rows under a prefix that has numbered rows, because equal numbers do not mean the same record.
+pub async fn require_no_numbered_rows(client: &Client, prefix: &str) -> Result<(), Failure> {
+    let what = || "cannot check for the rows of an earlier import (--start 1 skips this check)".to_owned();
+    let range =
+        KeyRange::with_prefix(prefix.as_bytes()).map_err(|error| Failure::usage(what()).caused_by(&error))?;
+    let mut keys = client.keys(RangeQuery::new(range));
+    let mut last: Option<u64> = None;
+    while let Some(listed) = keys.try_next().await.or_fail(what)? {
+        let key = String::from_utf8_lossy(&listed.key);
+        last = last.max(key.strip_prefix(prefix).and_then(|number| number.parse().ok()));
+    }
+    let Some(last) = last else { return Ok(()) };
+    Err(Failure::usage(format!("{} already has numbered rows; nothing was imported", shown(prefix)))
+        .because("without --key, the rows are numbered from 1 and could replace them")
+        .hint(format!("--start {} to append, or --start 1 to repeat an import", last.saturating_add(1))))
+}
+
 async fn sample_types(client: &Client, query: RangeQuery) -> Result<BTreeMap<String, FieldTypes>, Error> {
     let mut fields = BTreeMap::<String, FieldTypes>::new();
     let mut rows = client.range(query);

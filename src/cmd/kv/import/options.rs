@@ -12,9 +12,14 @@ pub struct ImportOptions {
     #[arg(long, value_name = "PREFIX")]
     pub prefix: String,
 
-    /// The column whose cell completes the key; several are joined by / in this order
-    #[arg(long, value_name = "COLUMN", required = true, value_delimiter = ',')]
+    /// The column or JSON path, such as user.id, that completes the key; several are joined by / in this order.
+    /// By default, the rows are numbered
+    #[arg(long, value_name = "COLUMN", value_delimiter = ',')]
     pub key: Vec<String>,
+
+    /// Number the rows from N instead of 1, and replace existing rows that have these numbers
+    #[arg(long, value_name = "N", conflicts_with = "key")]
+    pub start: Option<u64>,
 
     /// Pad whole numbers in keys with zeros to this width, so that 9 sorts before 10
     #[arg(long, value_name = "DIGITS", value_parser = clap::value_parser!(u8).range(1..=40))]

@@ -1,14 +1,12 @@
 //! Turns the records of a table or of JSON into keys and values. The input can be read any number of times.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
-use serde_json::value::RawValue;
 use tokio::task::coop::consume_budget;
 
 use super::column::Column;
 use super::inference::Survey;
-use super::options::{ImportOptions, find_name};
+use super::json_paths;
+use super::options::ImportOptions;
 use super::table::{Stream, Table, TextCell, shown};
 use crate::input::detect::{Format, detect, explain_binary};
 use crate::input::json_values::{JsonValues, ValuePosition};
@@ -77,11 +75,21 @@ impl<'o> Input<'o> {
             warn(&format!("line {line} is not UTF-8, so the file is read as Windows-1252"));
         }
         let mut input = Input { spool, options, is_windows_1252: legacy_line.is_some(), columns: Vec::new() };
-        let Reader::Table(mut table) = input.reader(warn).await? else {
-            if !options.types.is_empty() || !options.nulls.is_empty() || options.decimal.is_some() {
-                warn("the input is not a table, so --type, --null and --decimal have no effect");
+        let mut table = match input.reader(warn).await? {
+            Reader::Table(table) => table,
+            Reader::Json(mut values) => {
+                if let Some(first) = values.next().await?
+                    && !values.is_array()
+                    && values.next().await?.is_none()
+                    && let Some(failure) = json_paths::explain_wrapper(&first, &options.key)
+                {
+                    return Err(failure);
+                }
+                if !options.types.is_empty() || !options.nulls.is_empty() || options.decimal.is_some() {
+                    warn("the input is not a table, so --type, --null and --decimal have no effect");
+                }
+                return Ok(input);
             }
-            return Ok(input);
         };
         let mut survey = Survey::new(&table.header);
         let mut progress = Progress::start(ui, "finding types", Unit::Bytes, Some(input.spool.size()));
@@ -111,7 +119,7 @@ impl<'o> Input<'o> {
         while lines.number() < self.options.skip && lines.next().await?.is_some() {}
         Ok(match detect(&mut lines, self.options, self.options.delimiter, warn).await? {
             Format::Document(()) => Reader::Json(Box::new(JsonValues::new(lines))),
-            Format::Table(header) => Reader::Table(Box::new(Table::new(lines, header)?)),
+            Format::Table(header) => Reader::Table(Box::new(Table::new(lines, header, warn)?)),
         })
     }
 }
@@ -157,11 +165,15 @@ impl Pass<'_> {
                 )
             }
         };
-        Ok(Some((position, record.and_then(|record| self.row(record)))))
+        Ok(Some((position, record.and_then(|record| self.row(record, position)))))
     }
 
-    fn row(&mut self, mut record: Record) -> Result<Row, String> {
-        let ImportOptions { prefix, key: key_names, pad, .. } = self.input.options;
+    fn row(&mut self, mut record: Record, position: ValuePosition) -> Result<Row, String> {
+        let ImportOptions { prefix, key: key_names, pad, start, .. } = self.input.options;
+        if key_names.is_empty() {
+            let number = u128::from(start.unwrap_or(1)) + u128::from(position.number) - 1;
+            record.key_parts.push(number.to_string());
+        }
         if let Some(empty) = record.key_parts.iter().position(|part| part.trim().is_empty()) {
             return Err(format!("the key column {} is empty", shown(&key_names[empty])));
         }
@@ -230,25 +242,14 @@ impl Record {
     }
 
     fn from_json(text: &[u8], keys: &[String]) -> Result<Record, String> {
-        let object: BTreeMap<String, &RawValue> = serde_json::from_slice(text).map_err(|error| {
+        let members = json_paths::members(text).map_err(|error| {
             // The error counts lines from the start of the record.
             format!(
                 "the record is not a JSON object: {}",
                 error.to_string().replace("at line", "at its line")
             )
         })?;
-        let mut members: Vec<(String, &RawValue)> = object.into_iter().collect();
-        // The values are slices of `text`, so their addresses give the order in which they were written.
-        members.sort_by_key(|(_, value)| value.get().as_ptr());
-        let names: Vec<&str> = members.iter().map(|(name, _)| name.as_str()).collect();
-        let key_part = |key: &String| match find_name(&names, key).map(|at| members[at].1.get()) {
-            None => Err(format!("the record has no field {}", shown(key))),
-            Some(number) if number.starts_with(|c: char| c == '-' || c.is_ascii_digit()) => {
-                Ok(number.to_owned())
-            }
-            Some(other) => serde_json::from_str::<String>(other)
-                .map_err(|_| format!("the key field {} must be text or a number", shown(key))),
-        };
+        let key_part = |key: &String| json_paths::key_part(&members, key);
         let key_parts = keys.iter().map(key_part).collect::<Result<Vec<String>, String>>()?;
         let fields = members.into_iter().map(|(name, value)| (name, Some(compact(value.get()))));
         Ok(Record { key_parts, fields: fields.collect() })

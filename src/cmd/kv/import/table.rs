@@ -1,4 +1,6 @@
 //! Finds the header of a table, which is the first line that names the key columns, and reads the rows below it.
+//!
+//! Without `--key`, the header is the first line that is not clearly a title or a comment.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -9,12 +11,15 @@ use super::options::{ImportOptions, find_name};
 use crate::input::cells::{Cell, Dialect, text_of, totals_caption};
 use crate::input::detect::{Formats, begins_json, splits};
 use crate::input::json_values::ValuePosition;
-use crate::input::lines::Lines;
+use crate::input::lines::{Lines, is_annotation};
+use crate::input::numbers::resembles_number;
 use crate::input::rows::{ROW_HINT, Rows};
 use crate::output::csv::unmark_json_text;
 use crate::output::failure::Failure;
 use nodenomad_model::wording::counted;
 use nodenomad_view::escape;
+
+const HEADER_HINT: &str = "add a line with the names of the columns, or pass --skip N to skip a title";
 
 pub type Stream = Box<dyn AsyncBufRead + Unpin>;
 
@@ -66,10 +71,16 @@ impl Formats for ImportOptions {
             let keys = self.key.iter().map(find).collect::<Option<Vec<usize>>>()?;
             Some(Header { dialect, cells, names, keys })
         });
-        headers.max_by_key(|header| (header.cells.len(), header.dialect.delimiter == b','))
+        let header = headers.max_by_key(|header| (header.cells.len(), header.dialect.delimiter == b','))?;
+        // A spreadsheet pads its title with empty cells.
+        let is_title = header.names.len() == 1 && (header.cells.len() > 1 || is_annotation(line));
+        (!self.key.is_empty() || !is_title).then_some(header)
     }
 
     fn unknown(&self) -> Failure {
+        if self.key.is_empty() {
+            return Failure::usage("the input is neither JSON nor a table with a header").hint(HEADER_HINT);
+        }
         let names: Vec<String> = self.key.iter().map(|name| shown(name)).collect();
         Failure::usage(format!("the input is neither JSON nor a table with {}", names.join(" and "))).hint(
             "--key with a name from the header, which must be one line; --delimiter for an unusual delimiter",
@@ -79,7 +90,18 @@ impl Formats for ImportOptions {
 
 impl Table {
     /// Creates a reader. `lines` must be positioned after the header.
-    pub fn new(lines: Lines<Stream>, header: Header) -> Result<Table, Failure> {
+    pub fn new(lines: Lines<Stream>, header: Header, warn: &dyn Fn(&str)) -> Result<Table, Failure> {
+        // Without --key, nothing confirms the header, and a row that is mistaken for it would be lost.
+        let is_doubtful = |name: &String| resembles_number(name) || is_annotation(name.as_bytes());
+        if let Some(at) = header.names.iter().position(is_doubtful).filter(|_| header.keys.is_empty()) {
+            let line = lines.number();
+            let name = shown(&header.names[at]);
+            if resembles_number(&header.names[0]) {
+                let cause = format!("line {line} begins with the number {name}");
+                return Err(Failure::usage("the table has no header").because(cause).hint(HEADER_HINT));
+            }
+            warn(&format!("line {line} is read as the header, although it names a column {name}"));
+        }
         let mut seen = BTreeSet::new();
         if let Some(name) = header.names.iter().find(|name| !name.is_empty() && !seen.insert(*name)) {
             let error = format!("line {}: the table has two columns {}", lines.number(), shown(name));
@@ -111,6 +133,16 @@ impl Table {
         if cells.len() < width || cells[width..].iter().any(|cell| !cell.is_blank()) {
             let columns = counted(width, "column", "columns");
             return Err(format!("the table has {columns}, but the row has {}", cells.len()));
+        }
+        if let [only] = cells
+            && options.key.is_empty()
+            && options.delimiter.is_none()
+            && !only.is_quoted
+            && only.text.iter().any(|byte| b"\t;|".contains(byte))
+        {
+            return Err(
+                "the row has a delimiter, but the header has none; pass --skip or --delimiter".to_owned()
+            );
         }
         if !options.raw
             && let Some(caption) = totals_caption(cells)

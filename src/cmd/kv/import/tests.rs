@@ -282,3 +282,48 @@ async fn a_long_array_on_one_line_is_read_item_by_item() {
         "{refusal}"
     );
 }
+
+#[tokio::test]
+async fn rows_are_numbered_without_a_key() {
+    let value = r#"{"size":5.1,"kind":"a"}"#;
+    let plain = "size,kind\n5.1,a\n\n5.1,a\n";
+    for (file, flags, keys) in [
+        (plain.to_owned(), "", ["1", "2"]),
+        (plain.replace(',', "\t"), "--start 9 --pad 2", ["09", "10"]),
+        (format!("# flowers\nIris,\n{plain}"), "", ["1", "2"]),
+        (format!("Iris\n{plain}"), "--skip 1", ["1", "2"]),
+        (format!("[{value},{value}]"), "--start 0", ["0", "1"]),
+    ] {
+        let (rows, _) = import(&file, flags).await.unwrap();
+        assert_eq!(rows, keys.map(|key| format!("/p/{key} {value}")), "{file}");
+    }
+    assert_eq!(import("name\nAnn\n", "").await.unwrap().0, [r#"/p/1 {"name":"Ann"}"#]);
+    assert!(import("Ann,31\nBo,5\n", "").await.unwrap().1.contains("line 1 is read as the header"));
+    assert!(import("5.1,a\n4.9,b\n", "").await.unwrap_err().contains("the table has no header"));
+    assert!(import("Iris\nsize;kind\n5;a\n", "").await.unwrap_err().contains("the header has none"));
+}
+
+#[tokio::test]
+async fn a_key_can_be_a_path() {
+    let file = r#"{"_id":{"$oid":"5f"},"a":{"b":1,"c":{"d":3}},"a.b":2}"#;
+    for (path, key) in [("_id.$oid", "5f"), ("a.b", "2"), ("A.c.d,a.b", "3/2")] {
+        assert_eq!(import(file, &format!("--key {path}")).await.unwrap().0, [format!("/p/{key} {file}")]);
+    }
+    assert!(import(file, "--key _id").await.unwrap_err().contains("--key '_id.$oid'"));
+    assert!(import(file, "--key a.x").await.unwrap_err().contains("no field `a.x`"));
+}
+
+#[tokio::test]
+async fn the_error_for_a_wrapping_object_extracts_its_array() {
+    for (file, flags, command) in [
+        (r#"{"List":[{"Id":1}]}"#, "--key Id", "jq -c '.List[]' FILE"),
+        (r#"{"links":[{}],"data":{"all rows":[ {"Id":1}]}}"#, "", r#"jq -c '.data."all rows"[]' FILE"#),
+    ] {
+        let refusal = import(file, flags).await.unwrap_err();
+        assert!(refusal.contains(command), "{refusal}");
+    }
+    let order = r#"{"id":1,"items":[{"id":2}]}"#;
+    for (file, flags) in [(order.to_owned(), "--key id"), (format!("[{order}]"), ""), (order.repeat(2), "")] {
+        assert_eq!(import(&file, flags).await.unwrap().0[0], format!("/p/1 {order}"));
+    }
+}

@@ -79,9 +79,15 @@ impl Change {
         let parse =
             |(name, options): &(String, Vec<String>)| PrefixClass::new(&prefix, Class::parse(name, options)?);
         let parsed = class.as_ref().map(parse).transpose().map_err(invalid)?;
-        let (class, options) = class.unwrap_or_default();
+        // A node of an earlier release parses only the stored spelling, and not `on` or `1GB`.
+        let record = parsed.as_ref().map(PrefixClass::to_record).unwrap_or_default();
         Ok(Change {
-            request: ClassChange { prefix, class, options, ..ClassChange::default() },
+            request: ClassChange {
+                prefix,
+                class: record.class,
+                options: record.options,
+                ..ClassChange::default()
+            },
             what,
             range,
             parsed,

@@ -30,7 +30,7 @@ pub enum Config {
     Set {
         /// Name of the setting
         name: String,
-        /// New value, such as 5, 10m or 64MiB
+        /// New value, such as 5, on, off, 10m or 1GB (which equals 1GiB)
         #[arg(allow_negative_numbers = true)]
         value: String,
     },

@@ -214,12 +214,11 @@ impl Migrate {
             Some(MigrateCommand::Undo { id }) => watch::roll_back(&ui, &client, id, Control::Undo).await,
             Some(MigrateCommand::Limit { rate }) => {
                 let value = if rate == "none" { "0" } else { rate.trim_end_matches("/s") };
-                ui.warned(
-                    config::change(&client, config::Change::named(LIMIT_SETTING, Some(value.to_owned()))?)
-                        .await?,
-                );
-                ui.note(&match value {
-                    "0" => "the migration rate is unlimited".to_owned(),
+                let change = config::Change::named(LIMIT_SETTING, Some(value.to_owned()))?;
+                let bytes_per_s = change.value;
+                ui.warned(config::change(&client, change).await?);
+                ui.note(&match bytes_per_s {
+                    0 => "the migration rate is unlimited".to_owned(),
                     _ => format!("each node sends at most {value}/s of migration data"),
                 });
                 Ok(Exit::Done)

@@ -437,7 +437,7 @@ impl Setting {
     pub fn parse(&self, text: &str) -> Result<u64, ConfigError> {
         let value = || text.chars().take(TEXT_MAX_BYTES).collect::<String>();
         let number = self.unit.parse(text.trim()).or_else(|| self.parse_on_off(text.trim()));
-let number = number.ok_or_else(|| ConfigError::Unreadable {
+        let number = number.ok_or_else(|| ConfigError::Unreadable {
             name: self.name,
             value: value(),
             expected: format!("expected {}, {}", self.unit.syntax_hint(), self.expected()),

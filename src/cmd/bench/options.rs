@@ -14,6 +14,7 @@ use crate::cluster::context_file::{invalid_endpoint_message, is_endpoint};
 use crate::input::path_arg::path_parser;
 use crate::input::read_args::ConsistencyLevel;
 use crate::output::failure::Failure;
+use crate::output::format::parse_size;
 use nodenomad_client::IN_FLIGHT_MAX;
 use nodenomad_model::key::VALUE_MAX_BYTES;
 use nodenomad_net::rng::Rng;
@@ -69,8 +70,7 @@ pub struct Bench {
     pub connections: u64,
 
     /// Value size in bytes
-    #[arg(long, value_name = "BYTES", default_value_t = 256,
-          value_parser = clap::value_parser!(u64).range(HEADER_BYTES as u64..=VALUE_MAX_BYTES as u64))]
+    #[arg(long, value_name = "BYTES", default_value_t = 256, value_parser = parse_value_bytes)]
     pub value_bytes: u64,
 
     /// Fill half of each value with new random bytes, so that the data compresses to about half. By default,
@@ -282,6 +282,12 @@ fn parse_seconds(text: &str) -> Result<Duration, String> {
     let number = text.parse::<f64>().ok().filter(|number| (0.0..=SECONDS_MAX).contains(number));
     let number = number.ok_or("expected a number of seconds such as 10 or 0.5, at most 86400 (one day)")?;
     Ok(Duration::from_secs_f64(number))
+}
+
+fn parse_value_bytes(text: &str) -> Result<u64, String> {
+    let bytes = text.parse::<u64>().or_else(|_| parse_size(text))?;
+    let is_allowed = (HEADER_BYTES as u64..=VALUE_MAX_BYTES as u64).contains(&bytes);
+    is_allowed.then_some(bytes).ok_or_else(|| format!("expected {HEADER_BYTES} to {VALUE_MAX_BYTES} bytes"))
 }
 
 fn parse_theta(text: &str) -> Result<f64, String> {

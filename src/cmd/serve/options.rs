@@ -70,6 +70,7 @@ pub struct Serve {
 
     /// With --peers: allow a list of one or two names to found a cluster
     #[arg(long, env = "NODENOMAD_SINGLE_NODE", hide_env_values = true, value_parser = FalseyValueParser::new())]
+    #[serde(deserialize_with = "settings_file::switch")]
     pub single_node: bool,
 
     /// With --peers: belong only to the cluster with this ID, and never found one
@@ -78,6 +79,7 @@ pub struct Serve {
 
     /// Create a new cluster with this node as its first member
     #[arg(long, env = "NODENOMAD_BOOTSTRAP", hide_env_values = true, value_parser = FalseyValueParser::new())]
+    #[serde(deserialize_with = "settings_file::switch")]
     pub bootstrap: bool,
 
     /// With --peers: found a cluster even after the deadline in the secret file. With --bootstrap: proceed even if
@@ -150,6 +152,7 @@ pub struct Serve {
     /// With --redis: present the gateways that have this option as a Redis Cluster, so that cluster clients
     /// switch to another node when one fails
     #[arg(long, env = "NODENOMAD_REDIS_CLUSTER", hide_env_values = true, value_parser = FalseyValueParser::new())]
+    #[serde(deserialize_with = "settings_file::switch")]
     pub redis_cluster: bool,
 
     /// PEM certificate chain for the gateways, instead of a certificate from the cluster's CAs; reloaded when
@@ -180,6 +183,7 @@ pub struct Serve {
 
     /// Do not convert this node's replicas from B-tree files to sorted runs
     #[arg(long, env = "NODENOMAD_POSTPONE_CONVERSION", hide_env_values = true, value_parser = FalseyValueParser::new())]
+    #[serde(deserialize_with = "settings_file::switch")]
     pub postpone_conversion: bool,
 
     /// Region of the node, such as a data center; replicas are spread across regions, and then across zones
@@ -216,6 +220,7 @@ pub struct Serve {
 
     /// Disable authentication and encryption; allowed only on loopback addresses
     #[arg(long, env = "NODENOMAD_INSECURE", hide_env_values = true, value_parser = FalseyValueParser::new())]
+    #[serde(deserialize_with = "settings_file::switch")]
     pub insecure: bool,
 
     /// After SIGTERM, fail /readyz but keep serving for this long, so that load balancers can remove the node
@@ -230,6 +235,7 @@ pub struct Serve {
 
     /// Do not create or update contexts in the user's configuration directory
     #[arg(long, env = "NODENOMAD_NO_CONTEXT", hide_env_values = true, value_parser = FalseyValueParser::new())]
+    #[serde(deserialize_with = "settings_file::switch")]
     pub no_context: bool,
 
     /// TOML file with values for these options

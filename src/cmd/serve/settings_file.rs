@@ -5,7 +5,8 @@
 
 use std::path::{Path, PathBuf};
 
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, Error as _};
+use serde::{Deserialize, Deserializer};
 
 use crate::output::failure::{Failure, OrFail};
 use crate::private_file;
@@ -20,6 +21,15 @@ pub fn read<T: DeserializeOwned>(path: &Path, names: &[String]) -> Result<T, Fai
             .because(describe_error(&text, &error, names))
             .hint("nomad serve --help lists all settings")
     })
+}
+
+/// Reads a boolean, which can also be written as `"on"` or `"off"`.
+pub fn switch<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
+    match toml::Value::deserialize(deserializer)? {
+        toml::Value::Boolean(value) => Ok(value),
+        toml::Value::String(text) if text == "on" || text == "off" => Ok(text == "on"),
+        _ => Err(D::Error::custom("expected a boolean")),
+    }
 }
 
 /// Describes a parse error and its line.
@@ -96,7 +106,7 @@ mod tests {
     use super::*;
     use crate::output::exit::Exit;
 
-    #[derive(Debug, Default, serde::Deserialize)]
+    #[derive(Debug, Default, Deserialize)]
     #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
     struct TestSettings {
         token: String,

@@ -151,7 +151,9 @@ pub const OPTIONS: &[OptionSpec] = &[
         values: "no, lru or lfu",
         doc: "which keys are deleted when the prefix is full; no refuses writes instead",
         get: |class| class.evict.to_string(),
-        set: |class, text| Evict::from_name(text).map(|value| class.evict = value),
+        set: |class, text| {
+            Evict::from_name(if text == "off" { "no" } else { text }).map(|value| class.evict = value)
+        },
         unused: |class| {
             (class.storage != Storage::Memory && class.max_bytes.is_none()).then_some("on disk without `max`")
         },
@@ -363,13 +365,13 @@ fn quote(text: &str) -> String {
 }
 
 fn optional(text: &str, parse: impl Fn(&str) -> Option<u64>) -> Option<Option<u64>> {
-    if text == "none" { Some(None) } else { parse(text).map(Some) }
+    if matches!(text, "none" | "off") { Some(None) } else { parse(text).map(Some) }
 }
 
 fn parse_flag(text: &str) -> Option<bool> {
     match text {
-        "yes" | "true" => Some(true),
-        "no" | "false" => Some(false),
+        "yes" | "true" | "on" => Some(true),
+        "no" | "false" | "off" => Some(false),
         _ => None,
     }
 }
@@ -389,11 +391,7 @@ fn format_duration(ms: u64) -> String {
 }
 
 fn parse_bytes(text: &str) -> Option<u64> {
-    let bytes = match text.strip_suffix("TiB") {
-        Some(number) => Unit::Count.parse(number)?.checked_mul(1 << 40),
-        None => Unit::Bytes.parse(text),
-    };
-    bytes.filter(|bytes| *bytes >= 64 << 10)
+    Unit::Bytes.parse(text).filter(|bytes| *bytes >= 64 << 10)
 }
 
 fn format_bytes(bytes: u64) -> String {

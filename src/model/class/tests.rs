@@ -113,6 +113,12 @@ fn presets_have_the_documented_options() {
 }
 
 #[test]
+fn options_accept_on_off_and_common_size_units() {
+    let expected = class("session max=1GiB backup=yes renew=no ttl=none evict=no").unwrap();
+    assert_eq!(class("session max=1GB backup=on renew=off ttl=off evict=off"), Ok(expected));
+}
+
+#[test]
 fn refusals_give_the_reason() {
     for (line, reason) in [
         ("cache", "there is no class `cache`"),

@@ -42,6 +42,8 @@ fn conversion_is_postponed_by_the_flag_or_the_file() {
     assert!(!is_postponed("--data /d", ""));
     assert!(is_postponed("--data /d --postpone-conversion", ""));
     assert!(is_postponed("--data /d", "postpone-conversion = true"));
+    assert!(is_postponed("--data /d", "postpone-conversion = 'on'"));
+    assert!(!is_postponed("--data /d", "postpone-conversion = 'off'"));
 }
 
 #[test]

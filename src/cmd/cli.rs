@@ -2,7 +2,10 @@
 //!
 //! Subcommands must be spelled out in full; prefixes are not accepted.
 
-use clap::{CommandFactory, Parser, Subcommand};
+use std::ffi::OsString;
+
+use clap::error::ErrorKind;
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::access::Access;
 use crate::audit::Audit;
@@ -32,7 +35,6 @@ use crate::meta::Meta;
 use crate::migrate::Migrate;
 use crate::node::Node;
 use crate::outbox::Outbox;
-use crate::output::exit::DESCRIPTIONS;
 use crate::output::failure::{CommandResult, Failure};
 use crate::query::Query;
 use crate::range::Range;
@@ -234,18 +236,27 @@ impl Command {
             Command::Meta(meta) => meta.run(global).await,
             Command::Debug(debug) => debug.run(global).await,
             Command::Completions(completions) => completions.run(global),
-            Command::Man(man) => man.run(global, command()),
+            Command::Man(man) => man.run(global, help::for_manual(command())),
             Command::Version(version) => version.run(global),
             Command::Help(help) => help.run(global, command()),
         }
     }
 }
 
-/// Returns the complete clap definition, for parsing, help, completions and manual pages.
+/// Returns the clap definition for parsing and completions. [`help`] extends it for help and manual pages.
 pub fn command() -> clap::Command {
-    let rows = DESCRIPTIONS.iter().map(|(exit, meaning)| format!("  {:>3}  {meaning}\n", exit.code()));
-    let codes: String = rows.collect();
-    help::with_groups(with_rm(Cli::command())).after_long_help(format!("Exit codes:\n{codes}"))
+    with_rm(Cli::command())
+}
+
+/// Parses a command line. A request for help is an error that holds the help text.
+pub fn parse(args: &[OsString]) -> Result<Cli, clap::Error> {
+    let found = command().try_get_matches_from(args).or_else(|error| match error.kind() {
+        ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
+            help::for_terminal(command()).try_get_matches_from(args)
+        }
+        _ => Err(error),
+    })?;
+    Cli::from_arg_matches(&found)
 }
 
 /// Makes `rm` an alias of every removal command that has another name.

@@ -6,7 +6,6 @@
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::FromArgMatches;
 use clap::error::{ContextKind, ErrorKind};
 use tokio::runtime::Runtime;
 
@@ -32,7 +31,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         // Error messages are not displayed during tab completion.
         Err(_) => return ExitCode::FAILURE,
     }
-    let parsed = cli::command().try_get_matches_from(&args).and_then(|found| Cli::from_arg_matches(&found));
+    let parsed = cli::parse(&args);
     let (ui, result) = match parsed {
         Ok(tree) => (tree.global.ui(), run(tree)),
         Err(error) => return ExitCode::from(report_parse_error(&error, &args).code()),

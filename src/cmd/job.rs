@@ -23,10 +23,6 @@ use nodenomad_view::jobs::{JobView, key_name};
 ///
 /// Flushes, deletions by prefix, schema changes, drops and restores run as jobs
 /// in the cluster, and continue if their command is killed.
-///
-///   nomad kv del --prefix /shop/
-///   nomad job ls
-///   nomad job undo 7
 #[derive(Debug, Subcommand)]
 #[command(verbatim_doc_comment)]
 pub enum Job {

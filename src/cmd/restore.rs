@@ -55,12 +55,12 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Restore keys from a backup or from the cluster's history
 ///
-/// These examples restore the newest backup into an empty cluster, restore one
-/// prefix under a new name, and undo the last three minutes without a backup:
-///
 ///   nomad restore /mnt/backups
 ///   nomad restore /mnt/backups --prefix /shop/ --as /shop-before/
 ///   nomad restore --from history --prefix /shop/ --at -3m
+///
+/// These examples restore the newest backup into an empty cluster, restore one
+/// prefix under a new name, and undo the last three minutes without a backup.
 ///
 /// If the location has a backup log (see nomad backup log), the restore continues
 /// to the end of the log, or to exactly the time given by --at.

@@ -38,7 +38,8 @@ fn files(dir: &Path) -> BTreeMap<String, String> {
 #[test]
 fn manual_pages_are_up_to_date() {
     let fresh = tempfile::tempdir().expect("a temporary directory");
-    cmd::man::write(fresh.path(), cmd::command()).expect("the temporary directory is writable");
+    cmd::man::write(fresh.path(), cmd::help::for_manual(cmd::command()))
+        .expect("the temporary directory is writable");
     let (fresh, committed) = (files(fresh.path()), files(&root().join("man")));
     assert!(fresh.keys().eq(committed.keys()), "man pages are missing or obsolete; refresh with:\n{REFRESH}");
     for (name, page) in &fresh {
@@ -58,20 +59,16 @@ fn completions_are_up_to_date() {
 #[test]
 fn the_whole_help() {
     let mut text = String::new();
-    let mut tree = cmd::command().term_width(100);
-    tree.build();
+    let tree = cmd::help::for_terminal(cmd::command().term_width(100));
     help(&tree, &mut text);
     insta::assert_snapshot!(text);
 }
 
-/// Appends the long help of a command and of all its subcommands. Global options are shown only once, at the
-/// top.
+/// Appends the long help of a command and of all its subcommands.
 fn help(command: &clap::Command, text: &mut String) {
     let path = command.get_bin_name().unwrap_or_else(|| command.get_name()).to_owned();
     let page = command.clone().render_long_help().to_string();
-    let (own, global) = page.split_once("\nGlobal options:").unwrap_or((&page, ""));
-    let shown = if text.is_empty() && !global.is_empty() { page.as_str() } else { own };
-    *text += &format!("## {path}\n\n{}\n\n", shown.trim_end());
+    *text += &format!("## {path}\n\n{}\n\n", page.trim_end());
     for subcommand in command.get_subcommands() {
         help(subcommand, text);
     }
@@ -87,14 +84,68 @@ fn every_command_is_in_exactly_one_group() {
     assert_eq!(grouped, commands, "update GROUPS in src/cmd/help.rs");
 }
 
-/// The list of commands is not wrapped, so each summary must be short enough.
+/// Each summary must be short enough for one line.
 #[test]
 fn the_top_level_help_fits_80_columns() {
-    let mut tree = cmd::command().term_width(80);
+    let mut tree = cmd::help::for_terminal(cmd::command().term_width(80));
     for help in [tree.render_help().to_string(), tree.render_long_help().to_string()] {
         let long: Vec<&str> = help.lines().filter(|line| line.chars().count() > 80).collect();
         assert!(long.is_empty(), "{long:#?}");
-        assert!(help.contains("\nBackup:\n  backup       Create and manage backups"), "{help}");
+    }
+    let help = tree.render_long_help().to_string();
+    assert!(help.contains("\nBackup:\n  backup       Create and manage backups"), "{help}");
+    for command in tree.get_subcommands() {
+        let line = format!("\n  {:11}  {}\n", command.get_name(), command.get_about().unwrap());
+        assert!(help.contains(&line), "{line:?} is missing or wrapped:\n{help}");
+    }
+}
+
+#[test]
+fn the_short_help_fits_one_screen_and_names_every_command() {
+    let mut tree = cmd::help::for_terminal(cmd::command().term_width(80));
+    let help = tree.render_help().to_string();
+    // The prompts before and after it take two of the 24 lines.
+    assert!(help.lines().count() <= 22, "{help}");
+    let listed = help.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+    assert_eq!(listed.take(4).collect::<Vec<_>>(), ["serve", "kv", "top", "migrate"]);
+    let mut names: Vec<String> = tree.get_subcommands().map(|it| it.get_name().to_owned()).collect();
+    for option in tree.get_arguments().filter(|it| it.is_global_set() && !it.is_hide_set()) {
+        let long = format!("--{}", option.get_long().unwrap());
+        names.push(option.get_short().map_or(long, |short| format!("-{short}")));
+    }
+    for name in names {
+        assert!(help.split_whitespace().any(|word| word == name), "{name} is missing:\n{help}");
+    }
+}
+
+#[test]
+fn every_way_to_request_help_prints_the_same_layout() {
+    for line in ["nomad", "nomad -h", "nomad kv", "nomad kv put -h", "nomad -q kv rm k --help"] {
+        let args: Vec<std::ffi::OsString> = line.split(' ').map(Into::into).collect();
+        let help = cmd::cli::parse(&args).unwrap_err().to_string();
+        assert!(help.contains("Global options: -e") && !help.contains("--endpoint"), "{line}: {help}");
+    }
+}
+
+#[test]
+fn every_help_starts_with_an_example_of_its_command_and_all_examples_parse() {
+    let mut parser = cmd::command();
+    let tree = cmd::help::for_terminal(cmd::command().term_width(0));
+    let mut pending: Vec<&clap::Command> = tree.get_subcommands().collect();
+    while let Some(command) = pending.pop() {
+        pending.extend(command.get_subcommands());
+        let path = command.get_bin_name().unwrap();
+        let start = format!("{}\n\n  {path}", command.get_about().unwrap());
+        for help in [command.clone().render_help(), command.clone().render_long_help()] {
+            let help = help.to_string().replace("\\\n    ", "");
+            assert!(help.starts_with(&start), "add `{path}` to src/cmd/help/examples.list:\n{help}");
+            assert!(help.contains("\nGlobal options: -e") && !help.contains("NODENOMAD_COLOR"), "{help}");
+            for line in help.lines().filter(|line| line.starts_with("  nomad ")) {
+                let args = commands(line.split(" <").next().unwrap()).remove(0);
+                let parsed = parser.try_get_matches_from_mut(args);
+                assert!(parsed.is_ok(), "{line}: {}", parsed.unwrap_err());
+            }
+        }
     }
 }
 
@@ -138,6 +189,9 @@ const CLUSTER_SETTINGS_HEADER: &str = "
 
 `nomad config ls` lists these settings. `nomad config set NAME VALUE` changes a setting on all nodes, with immediate effect.
 `nomad config reset NAME` restores its default.
+
+A switch accepts `on` and `off` for 1 and 0, and `off` is also accepted where 0 disables a feature or a limit. All size
+units are powers of 1024, as in PostgreSQL: `1GB`, `1G` and `1GiB` are equal.
 
 | name | default | allowed values | description |
 |---|---|---|---|

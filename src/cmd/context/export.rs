@@ -31,8 +31,6 @@ const ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 ///
 /// The context has the nodes' gateway addresses, the gateway CA and a new token,
 /// but no private key. Creating the token needs the access permission.
-///
-///   nomad context export --sdk --user shop --file shop.toml
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Export {

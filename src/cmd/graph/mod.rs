@@ -20,14 +20,14 @@ use crate::output::failure::CommandResult;
 
 /// Store and query property graphs
 ///
-/// A graph has vertices and directed edges, both with JSON properties. It is stored
-/// under a key prefix, which is /graph/ unless -g or NODENOMAD_GRAPH names another.
-///
 ///   nomad graph create
 ///   nomad graph vertex put person/alice name=Alice age:=30
 ///   nomad graph vertex put person/bob name=Bob
 ///   nomad graph edge put person/alice knows person/bob since:=2020
 ///   nomad graph traverse person/alice --draw
+///
+/// A graph has vertices and directed edges, both with JSON properties. It is stored
+/// under a key prefix, which is /graph/ unless -g or NODENOMAD_GRAPH names another.
 #[derive(Debug, clap::Subcommand)]
 #[command(verbatim_doc_comment)]
 pub enum GraphCommand {

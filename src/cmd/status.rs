@@ -6,7 +6,7 @@ use crate::input::watch_args::WatchArgs;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::Ui;
-use crate::output::{format, table};
+use crate::output::{format, table, wrap};
 use nodenomad_client::Client;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wording::counted;
@@ -40,7 +40,7 @@ impl Status {
             let health = health(&client).await?;
             let advice = advice(&client, &health).await;
             let verdict = if health.healthy { "healthy" } else { "not healthy" };
-            ui.show(&health, || render(&health, verdict, advice), || verdict.to_owned())?;
+            ui.show(&health, || render(&health, verdict, advice, ui.columns()), || verdict.to_owned())?;
             if let Some(outage) = health.outage() {
                 let failure = Failure::new(Exit::Unreachable, "cannot get the status from the meta leader");
                 return Err(failure.because(outage.text.clone()).hint(outage.hint.clone()));
@@ -66,7 +66,7 @@ pub async fn health(client: &Client) -> Result<Health, Failure> {
     Ok(Health { backup_time_ms, backup_oldest_ms, backup_log_ms, ..health })
 }
 
-fn render(health: &Health, verdict: &str, advice: Option<(String, String)>) -> String {
+fn render(health: &Health, verdict: &str, advice: Option<(String, String)>, columns: Option<u16>) -> String {
     let nodes = match health.nodes - health.nodes_up {
         0 => format!("{}, all up", health.nodes),
         down => format!("{}, {down} not up", health.nodes),
@@ -126,6 +126,12 @@ fn render(health: &Health, verdict: &str, advice: Option<(String, String)>) -> S
     if let Some((problem, hint)) = advice {
         rows.extend([("problem", problem), ("try", hint)]);
     }
+    if let Some(columns) = columns {
+        let indent = rows.iter().map(|(name, _)| name.len()).max().unwrap_or(0) + 2;
+        for (name, text) in &mut rows {
+            *text = wrap::hanging(text, name, indent, columns.into());
+        }
+    }
     table::pairs(&rows)
 }
 
@@ -136,6 +142,16 @@ mod tests {
     use nodenomad_net::wire::{MapReply, NodeStatus};
     use nodenomad_view::cluster::Cluster;
     use nodenomad_view::cluster::problems::Evidence;
+
+    #[test]
+    fn lines_break_between_addresses_on_a_terminal_only() {
+        let redis = vec!["127.0.0.1:37379".to_owned(); 5];
+        let health = Health { redis, ..Cluster::from_statuses(&MapReply::default(), &[]).health(3) };
+        let page = render(&health, "", None, Some(80));
+        assert!(page.lines().all(|line| line.len() <= 80), "{page}");
+        assert_eq!(page.matches("127.0.0.1:37379").count(), 5);
+        assert!(render(&health, "", None, None).contains(&health.redis.join(", ")));
+    }
 
     #[test]
     fn problems_and_the_source_of_the_reports_are_shown() {
@@ -153,7 +169,7 @@ mod tests {
                 shards: &[],
                 observed: cluster.observed(),
             });
-            render(&health, "", None)
+            render(&health, "", None, None)
         };
         assert!(!page(9, None).contains("problem") && !page(9, None).contains("source"));
         assert!(page(8, None).contains("n1: disk full"));

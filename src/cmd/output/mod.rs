@@ -8,7 +8,7 @@ pub mod spreadsheet;
 pub mod csv;
 pub mod json_text;
 pub mod stdio;
-mod wrap;
+pub mod wrap;
 pub mod ui;
 mod outcome;
 pub mod progress;

@@ -6,8 +6,8 @@
 //! Hints mix prose with the commands of any program, so a hint breaks only after a comma, a semicolon or a colon, and
 //! never after a quotation has begun. In other lines, that rule applies from the word `nomad` to the next break.
 
-const HINT_LABEL: &str = "try:";
-const LABELS: [&str; 4] = ["error:", "because:", "warning:", HINT_LABEL];
+const HINT_LABEL: &str = "try";
+const LABELS: [&str; 4] = ["error:", "because:", "warning:", "try:"];
 
 /// Wraps the lines of `text` that start with a label, which may be colored.
 pub fn labeled_lines(text: &str, columns: usize) -> String {
@@ -27,9 +27,14 @@ fn wrap(line: &str, columns: usize) -> Option<String> {
     let (label, message) = unindented.split_once(' ')?;
     let label = Some(without_color(label)).filter(|label| LABELS.contains(label))?;
     let indent = line.len() - unindented.len() + label.len() + 1;
-    let mut text = line[..line.len() - message.len()].to_owned();
+    Some(line[..line.len() - message.len()].to_owned() + &hanging(message, label, indent, columns))
+}
+
+/// Wraps the message of `label`, which starts at column `indent`.
+pub fn hanging(message: &str, label: &str, indent: usize, columns: usize) -> String {
+    let mut text = String::new();
     let mut width = indent;
-    for piece in pieces(message, label == HINT_LABEL) {
+    for piece in pieces(message, label.trim_end_matches(':') == HINT_LABEL) {
         if width > indent && width + piece.trim_end().chars().count() > columns {
             text = format!("{}\n{}", text.trim_end(), " ".repeat(indent));
             width = indent;
@@ -37,7 +42,7 @@ fn wrap(line: &str, columns: usize) -> Option<String> {
         text.push_str(&piece);
         width += piece.chars().count();
     }
-    Some(text)
+    text
 }
 
 /// Splits a message after each space at which a line may break.

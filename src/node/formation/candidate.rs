@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use futures_util::future::{BoxFuture, ready};
 use parking_lot::Mutex;
 use prost::Message;
@@ -35,7 +36,7 @@ use nodenomad_net::wire::{FormationReply, FormationRequest, JoinRequest, SecretJ
 
 use super::exchange::{self, PeerClient};
 use super::options::{FormationDeps, FormationOptions};
-use super::progress::Progress;
+use super::progress::{LOOKING, Progress};
 use super::registry;
 
 /// The directories that hold data. Quarantined replicas stay in `replicas`.
@@ -235,7 +236,7 @@ impl Candidate {
             (None, None) => Ok(options.founders.iter().cloned().map(Address).collect()),
         };
         let names: Vec<String> = listed.iter().flatten().map(|address| address.0.clone()).collect();
-        let mut probes = client.poll(&names, Stage::Candidate(self.own_state()), promise).await;
+        let mut probes = self.poll_names(client, &names, promise).await;
         let mut state = self.state.lock();
         state.caller.take_if(|(_, at)| at.elapsed() >= CALLER_MEMORY);
         // A fresh answer is better than the remembered state of a caller.
@@ -257,6 +258,31 @@ impl Candidate {
             Err(reason) => reason.clone(),
         };
         (decision, probes)
+    }
+
+    /// Polls `names`, and reports those that have not answered yet, because a missing node delays the first decision by
+    /// seconds. The reason of an earlier decision takes precedence.
+    async fn poll_names(&self, client: &PeerClient, names: &[String], promise: &str) -> Vec<Probe> {
+        let describe = |missing: &[String]| match missing {
+            [] => LOOKING.to_owned(),
+            _ => format!("{LOOKING}; no answer yet from {}", missing.join(", ")),
+        };
+        let hold = &self.deps.formation.readiness.hold(describe(names));
+        let missing = &Mutex::new(names.to_vec());
+        let mut polls = Vec::new();
+        for name in names {
+            let own = Stage::Candidate(self.own_state());
+            polls.push(async move {
+                let probes = client.poll(std::slice::from_ref(name), own, promise).await;
+                if probes.iter().all(|probe| probe.answer.is_ok()) {
+                    let mut missing = missing.lock();
+                    missing.retain(|other| other != name);
+                    hold.working(describe(&missing[..]));
+                }
+                probes
+            });
+        }
+        join_all(polls).await.concat()
     }
 
     async fn found(

@@ -6,6 +6,8 @@ use tokio::time::Instant;
 
 use crate::readiness::{Hold, Readiness};
 
+/// The reason until the first poll has ended.
+pub const LOOKING: &str = "looking for the other nodes";
 /// How often an unchanged reason is logged again.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -19,7 +21,7 @@ pub struct Progress {
 impl Progress {
     /// Holds the node's readiness until the first reason is known.
     pub fn new(readiness: &Readiness) -> Progress {
-        let hold = Some(readiness.hold("looking for the other nodes"));
+        let hold = Some(readiness.hold(LOOKING));
         Progress { readiness: readiness.clone(), hold, logged: None }
     }
 

@@ -35,6 +35,21 @@ fn founders_form_one_cluster_despite_power_cuts() {
 }
 
 #[test]
+fn missing_founder_is_named_during_the_first_poll() {
+    for_seeds("missing_founder_is_named_during_the_first_poll", [1], |world| async move {
+        let fleet = Fleet::new(&world, 3, 3);
+        world.partition(A, C, true);
+        fleet.start(&[B, C]).await;
+        fleet.start(&[A]).await;
+        fleet
+            .as_soon_as(|| fleet.reason(A).is_some_and(|it| it.ends_with("no answer yet from c:7300")))
+            .await;
+        world.partition(A, C, false);
+        fleet.verify(&FOUNDERS).await;
+    });
+}
+
+#[test]
 fn late_names_and_broken_links_are_named() {
     for_seeds("late_names_and_broken_links_are_named", [1], |world| async move {
         let fleet = Fleet::new(&world, 3, 3);

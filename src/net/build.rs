@@ -47,6 +47,7 @@ fn main() -> Result<()> {
         .boxed(".nodenomad.trailer.RequestTrailer.body.recover")
         .boxed(".nodenomad.trailer.ReplyTrailer.recover")
         .boxed(".nodenomad.trailer.ReplyTrailer.stop_evidence")
+        .boxed(".nodenomad.trailer.ReplyTrailer.key_space")
         .extern_path(".nodenomad.data_job", "::nodenomad_model::data_job::wire")
         .extern_path(".nodenomad.model", "::nodenomad_model::wire")
         .compile_fds(files)

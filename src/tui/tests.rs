@@ -3,6 +3,7 @@
 //! `INSTA_UPDATE=always cargo test -p nodenomad-tui` regenerates the snapshots in `snapshots/`.
 
 pub mod fixtures;
+mod heat_map;
 mod links;
 mod view_model;
 

@@ -13,6 +13,7 @@
 
 pub mod escape;
 pub mod humanize;
+pub mod key_bounds;
 pub mod batch;
 pub mod watch;
 pub mod severity;
@@ -26,6 +27,7 @@ pub mod workers;
 pub mod cluster;
 pub mod migration;
 pub mod plan;
+pub mod activity;
 pub mod history;
 mod backups;
 pub mod view_model;

@@ -8,11 +8,12 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use nodenomad_model::config::HEARTBEAT_MAX_MS;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::state::{NodeCondition, ReplicaState};
-use nodenomad_model::wire::{PlanRecord, ShardRecord};
+use nodenomad_model::wire::{PlanRecord, ShardRecord, Span, TimelineEvent};
 use nodenomad_model::wording::counted;
-use nodenomad_net::trailer::{BalanceNote, NodeEvidence, ReplyTrailer, WorkerStatus};
+use nodenomad_net::trailer::{BalanceNote, NodeEvidence, ReplyTrailer, ShardJob, WorkerStatus};
 use nodenomad_net::wire::{MapReply, MonitorReply, NodeLoad, NodeStatus, OutboxStatus, ShardLoad};
 
+use super::activity::{self, Activity, Sources};
 use super::backups;
 use super::classes;
 use super::cluster::problems::links::lag_messages;
@@ -21,6 +22,7 @@ use super::cluster::regions::{RegionView, single_points_of_failure};
 use super::cluster::{Cluster, DISK_WARNING_PERCENT, Health, NodeView, ReplicaView, ShardView};
 use super::humanize;
 use super::jobs::JobView;
+use super::key_bounds;
 use super::links::LinkMatrix;
 use super::migration::MigrationView;
 use super::severity::Severity;
@@ -64,6 +66,11 @@ pub struct ViewModel {
     pub plans: Vec<PlanRecord>,
     /// The unfinished data jobs, running ones first. Only [`ViewModel::with_jobs`] adds them.
     pub jobs: Vec<JobView>,
+    /// The same jobs, and the finished ones.
+    pub all_jobs: Vec<JobView>,
+    pub shard_jobs: Vec<ShardJob>,
+    /// Unfinished work, then alerts, then finished work. [`ViewModel::with_events`] fills this list.
+    pub activity: Vec<Activity>,
     /// The replication factor of user shards.
     pub replicas: u64,
 }
@@ -122,7 +129,24 @@ impl ViewModel {
 
     /// Like [`ViewModel::new`], with the workers and observations that came with the response.
     pub fn with_trailer(map: &MapReply, response: &MonitorReply, trailer: &ReplyTrailer) -> ViewModel {
-        ViewModel::with_outage(map, response, &trailer.evidence, None).with_workers(&trailer.workers)
+        let mut model = ViewModel::with_outage(map, response, &trailer.evidence, None);
+        if let Some(key_space) = &trailer.key_space {
+            model.hide_bounds(map, &key_space.readable);
+        }
+        model.with_workers(&trailer.workers)
+    }
+
+    /// Removes the keys outside `readable` from the displayed ranges.
+    fn hide_bounds(&mut self, map: &MapReply, readable: &[Span]) {
+        let shown = |bound: &[u8], text: String| {
+            if key_bounds::is_visible(readable, bound) { text } else { key_bounds::HIDDEN.to_owned() }
+        };
+        for record in &map.shards {
+            let Ok(at) = self.shards.binary_search_by_key(&record.shard, |row| row.view.id) else { continue };
+            let row = &mut self.shards[at];
+            let start = shown(&record.start[..], row.view.display_start());
+            row.range = range(&start, &shown(&record.end[..], row.view.display_end()));
+        }
     }
 
     /// `outage` says why no leader of the meta shard has a quorum, if none has.
@@ -173,6 +197,9 @@ impl ViewModel {
             migrations,
             plans: response.plans.clone(),
             jobs: Vec::new(),
+            all_jobs: Vec::new(),
+            shard_jobs: cluster.observed().values().flat_map(|it| &it.shard_jobs).cloned().collect(),
+            activity: Vec::new(),
             replicas: response.replicas,
         }
     }
@@ -196,10 +223,26 @@ impl ViewModel {
         self
     }
 
-    /// Adds the unfinished ones of these data jobs.
+    /// Adds the data jobs.
     pub fn with_jobs(mut self, jobs: Vec<JobView>) -> ViewModel {
-        self.jobs = jobs.into_iter().filter(JobView::is_unfinished).collect();
+        self.jobs = jobs.iter().filter(|job| job.is_unfinished()).cloned().collect();
         self.jobs.sort_by_key(|job| job.state != "running");
+        self.all_jobs = jobs;
+        self
+    }
+
+    /// Builds the activity list from the model and the result of [`activity::recent_events`].
+    pub fn with_events(mut self, events: &[TimelineEvent]) -> ViewModel {
+        self.activity = activity::list(Sources {
+            now_ms: self.now_ms,
+            migrations: &self.migrations,
+            plans: &self.plans,
+            jobs: &self.all_jobs,
+            shard_jobs: &self.shard_jobs,
+            events,
+            messages: &self.messages,
+            notes: &self.balance_notes,
+        });
         self
     }
 
@@ -265,7 +308,7 @@ fn shards(
         let moving = moving.get(&view.id).copied();
         let (state, status) =
             worst.get(&view.id).cloned().unwrap_or_else(|| shard_status(&view, moving.is_some()));
-        let range = range(&view);
+        let range = range(&view.display_start(), &view.display_end());
         ShardRow {
             state,
             status,
@@ -283,8 +326,8 @@ fn shards(
 }
 
 /// Formats a shard's key range for display.
-fn range(view: &ShardView) -> String {
-    match (view.display_start().as_str(), view.display_end().as_str()) {
+fn range(start: &str, end: &str) -> String {
+    match (start, end) {
         ("_/", _) => "cluster metadata".to_owned(),
         ("-", "-") => "all keys".to_owned(),
         ("-", end) => format!("up to {end}"),

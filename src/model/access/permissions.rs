@@ -53,6 +53,12 @@ impl Permissions {
         })
     }
 
+    /// Returns the ranges of the keys that can be read, ascending.
+    #[doc(hidden)]
+    pub fn readable(&self) -> &[KeyRange] {
+        &self.read.0
+    }
+
     fn spans(&self, verb: Verb) -> Option<&Spans> {
         match verb {
             Verb::Read => Some(&self.read),

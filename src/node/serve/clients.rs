@@ -320,9 +320,7 @@ impl NodeRequestHandler {
             request::Body::Digest(digest) => boxed(move || self.digest(ShardId(digest.shard))),
             request::Body::Admin(admin) => boxed(move || self.serve_admin(call, admin, job, restored)),
             request::Body::Outbox(req) => boxed(move || self.serve_outbox(from, id, *req)),
-            request::Body::Monitor(req) => {
-                boxed(move || async move { self.monitor(&req, needs_quorum).await })
-            }
+            request::Body::Monitor(req) => boxed(move || self.serve_monitor(from.peer(), req, pending)),
             request::Body::History(req) => boxed(move || self.read_history(from.peer(), req)),
             request::Body::Fresh(req) => boxed(move || self.snapshot_time(req)),
             request::Body::Commit(commit) => self.commit_audited(from, id, deadline, commit),

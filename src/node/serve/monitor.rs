@@ -12,7 +12,9 @@ use bytes::Bytes;
 use crate::history::HistoryError;
 use nodenomad_model::capacity;
 use nodenomad_model::job::migration::Stage;
-use nodenomad_model::key::Key;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::wire::Span;
+use nodenomad_net::trailer::{KeySpace, ShardWork};
 use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{
     BackupReply, FailureCode, Get, HistoryReply, HistoryRequest, HotKey, MigrationStatus, MonitorReply,
@@ -84,6 +86,30 @@ impl NodeRequestHandler {
             HistoryError::Query(_) | HistoryError::Empty => invalid(error),
             HistoryError::Disk(_) => failure(FailureCode::FailureInternal, error),
         })
+    }
+
+    /// Replaces the sampled keys that the caller cannot read. Omitting them would add their load to a readable key.
+    pub(super) fn key_space(&self, caller: &Peer, mut busiest: Vec<ShardWork>) -> KeySpace {
+        let cluster = self.view.current();
+        let ranges = match caller {
+            Peer::Client(_) if self.lacks_permissions(&cluster) => Vec::new(),
+            Peer::Client(name) if cluster.access.is_enforced() => {
+                cluster.access.user(name).map_or_else(Vec::new, |user| user.rights.readable().to_vec())
+            }
+            Peer::Client(_) | Peer::Node(_) | Peer::Stranger => vec![KeyRange::user()],
+        };
+        let to_span = |range: KeyRange| Span {
+            start: range.start.to_bytes(),
+            end: range.end.unwrap_or(Key::FIRST_HIDDEN).to_bytes(),
+        };
+        let readable: Vec<Span> = ranges.into_iter().map(to_span).collect();
+        for point in busiest.iter_mut().flat_map(|shard| &mut shard.split_points) {
+            point.key = match readable.iter().rfind(|span| span.start <= point.key) {
+                Some(span) => std::cmp::min(&point.key, &span.end).clone(),
+                None => Key::FIRST_USER.to_bytes(),
+            };
+        }
+        KeySpace { readable, busiest }
     }
 
     /// The `monitor` permission is enough to learn that a shard is hot, but not the names of its keys.

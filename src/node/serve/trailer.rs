@@ -2,7 +2,8 @@
 
 use nodenomad_model::wire::{Outcome, Write};
 use nodenomad_net::trailer::ReplyTrailer;
-use nodenomad_net::wire::{AdminReply, Get, MonitorReply, Reply, StatusReply, reply};
+use nodenomad_net::transport::Peer;
+use nodenomad_net::wire::{AdminReply, Get, MonitorReply, MonitorRequest, Reply, StatusReply, reply};
 
 use super::NodeRequestHandler;
 use super::client_request::ClientCall;
@@ -47,6 +48,21 @@ impl NodeRequestHandler {
         Ok(reply::Body::Status(status))
     }
 
+    /// Serves a monitor request. A caller that reads the trailer also gets its view of the key space.
+    pub(super) async fn serve_monitor(
+        &self,
+        caller: &Peer,
+        request: MonitorRequest,
+        pending: &mut PendingTrailer,
+    ) -> HandlerResult {
+        let body = self.monitor(&request, pending.with_workers).await?;
+        if pending.with_workers {
+            let key_space = Some(Box::new(self.key_space(caller, self.reports.busiest_shards())));
+            pending.reply = Some(Box::new(ReplyTrailer { key_space, ..ReplyTrailer::default() }));
+        }
+        Ok(body)
+    }
+
     /// Serves a get whose keys have separate callers. `shards` has the shard of each key, if they differ.
     pub(super) async fn serve_shared_get(
         &self,
@@ -85,6 +101,7 @@ impl NodeRequestHandler {
             ) if pending.with_workers => ReplyTrailer {
                 workers: self.reports.workers_of(nodes),
                 evidence: self.reports.evidence_of(nodes),
+                key_space: pending.reply.and_then(|reply| reply.key_space),
                 ..ReplyTrailer::default()
             },
             _ => pending.reply.map(|reply| *reply).unwrap_or_default(),

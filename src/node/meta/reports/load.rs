@@ -18,6 +18,8 @@ use super::{NodeReports, SILENT_AFTER};
 
 /// Maximum number of notes that are kept.
 const NOTES_MAX: usize = 256;
+/// Maximum number of shards whose split points a monitor receives.
+const MONITORED_SHARDS_MAX: usize = 8;
 
 impl NodeReports {
     /// Measures the load that this node's next reports carry.
@@ -79,6 +81,16 @@ impl NodeReports {
             }
         }
         facts
+    }
+
+    /// Returns the reports of the shards with the most work, the busiest first.
+    pub fn busiest_shards(&self) -> Vec<ShardWork> {
+        let Some(received) = self.received_as_leader() else { return Vec::new() };
+        let current = received.nodes.iter().filter(|(_, (at, _))| at.elapsed() <= SILENT_AFTER);
+        let loads = current.filter_map(|(node, _)| received.loads.get(node));
+        let mut shards: Vec<&ShardWork> = loads.flat_map(|load| &load.shards).collect();
+        shards.sort_by(|a, b| (b.following + b.leading).total_cmp(&(a.following + a.leading)));
+        shards.into_iter().take(MONITORED_SHARDS_MAX).cloned().collect()
     }
 
     /// Sets what the planner has concluded in `term`.

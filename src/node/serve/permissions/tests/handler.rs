@@ -20,7 +20,7 @@ use crate::wal::WalOptions;
 use crate::wall_clock::SimWallClock;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::memory::Budgets;
-use nodenomad_model::wire::{NodeRecord, ReplicaRecord, ReplicaRole, ShardRecord};
+use nodenomad_model::wire::{NodeRecord, ReplicaRecord, ReplicaRole, RoleRecord, RuleRecord, ShardRecord};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::Secrets;
 use nodenomad_net::rng::Rng;
@@ -177,6 +177,34 @@ async fn hot_key_is_named_only_to_users_who_may_read_it() {
         let hot = wire::HotKey { key: key("app/x"), permille: 1000 };
         assert_eq!(handler.readable_hot_keys(&ann(), &sample), [hot]);
         assert_eq!(handler.readable_hot_keys(&Peer::Client("bob".into()), &sample), []);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn monitor_receives_only_the_sampled_keys_that_its_user_may_read() {
+    with_handler(async |handler| {
+        let rules = vec![RuleRecord { verb: "read".to_owned(), prefix: Bytes::from_static(b"app/") }];
+        let role = RoleRecord { name: "app".to_owned(), rules, ..RoleRecord::default() };
+        let user = UserRecord { name: "bob".to_owned(), roles: vec!["app".to_owned()], created_at_ms: 0 };
+        set_record(handler, (SystemKey::Role("app".to_owned()), role.encode_to_vec())).await;
+        set_record(handler, (SystemKey::User("bob".to_owned()), user.encode_to_vec())).await;
+        set_record(handler, reader_record("ann")).await;
+        set_record(handler, enforcement_record()).await;
+        let report = |keys: [Bytes; 4]| {
+            let split_points = keys.map(|key| trailer::LoadSplitPoint { key, below: 0.5 }).to_vec();
+            vec![trailer::ShardWork { split_points, ..Default::default() }]
+        };
+        let sampled = report([key("a"), key("app/x"), key("z"), Key::FIRST_HIDDEN.sibling(b"x").to_bytes()]);
+        let sent_to = |name: &str| handler.key_space(&Peer::Client(name.into()), sampled.clone());
+        let first = || Key::FIRST_USER.to_bytes();
+        assert_eq!(
+            sent_to("ann").busiest,
+            report([key("a"), key("app/x"), key("z"), Key::FIRST_HIDDEN.to_bytes()])
+        );
+        assert_eq!(sent_to("bob").busiest, report([first(), key("app/x"), key("app0"), key("app0")]));
+        assert_eq!(sent_to("bob").readable, [Span { start: key("app/"), end: key("app0") }]);
+        assert_eq!(sent_to("eve").busiest, report([first(), first(), first(), first()]));
     })
     .await;
 }

@@ -1,0 +1,215 @@
+//! Draws the heat map. Each level of load has its own shade, so colour is optional.
+
+use bytes::Bytes;
+use ratatui::buffer::Buffer;
+use ratatui::layout::{Constraint, Layout, Rect};
+use ratatui::style::{Color, Style};
+use ratatui::text::{Line, Span};
+
+use super::rows::{self, RowLoad};
+use super::samples::Sample;
+use super::{FIXED_LINES, HeatMap};
+use crate::list::first_visible_row;
+use crate::theme::{MUTED, SELECTED, STRONG};
+use crate::widgets::{LineWriter, pane, sparkline};
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::key::Key;
+use nodenomad_net::trailer::SplitObstacle;
+use nodenomad_view::humanize::{format_duration, short_count};
+use nodenomad_view::{escape, key_bounds};
+
+const SHADES: [(&str, Color); 5] = [
+    ("-", Color::DarkGray),
+    ("░", Color::Cyan),
+    ("▒", Color::Green),
+    ("▓", Color::Yellow),
+    ("█", Color::Red),
+];
+/// The scale extends at least to this rate, so that a nearly idle cluster does not look hot.
+const PEAK_MIN_PER_S: u64 = 80;
+const NEW_SHARD: &str = "│";
+const NEW_LEADER: &str = "▸";
+/// The width of a row's rate, shard and leader.
+const FIGURES_COLUMNS: u16 = 18;
+/// If there are few rows, each takes up to this many lines.
+const ROW_LINES_MAX: usize = 4;
+/// The distance between the labels of the time axis.
+const TICK_COLUMNS: usize = 10;
+
+/// The lowest rate of each shade.
+type Scale = [u64; SHADES.len()];
+
+impl HeatMap {
+    /// Draws at least the last `window_ms`.
+    pub fn draw(&self, window_ms: u64, buffer: &mut Buffer, area: Rect) {
+        let inside = pane(buffer, area, "Requests by key range over time");
+        let (Some(selected), Some(last)) = (self.selected_row(), self.history.last()) else {
+            return LineWriter::new(buffer, inside).line("The meta leader has not reported any load yet.");
+        };
+        let [keys, times, figures] = Layout::horizontal([
+            Constraint::Length(inside.width / 4),
+            Constraint::Min(0),
+            Constraint::Length(FIGURES_COLUMNS),
+        ])
+        .areas(inside);
+        let step_ms = window_ms.div_ceil(u64::from(times.width.max(1)) * 1000).max(1) * 1000;
+        // Periods end at multiples of their length, so that past columns scroll without changing.
+        let sample = |age: u64| {
+            let until_ms = last.until_ms.next_multiple_of(step_ms).saturating_sub(age * step_ms);
+            self.history.during(until_ms.saturating_sub(step_ms), until_ms)
+        };
+        let samples: Vec<Option<&Sample>> = (0..u64::from(times.width)).rev().map(sample).collect();
+        let columns: Vec<Vec<RowLoad>> = samples
+            .iter()
+            .map(|sample| rows::loads(&self.starts, sample.map_or(&[][..], |it| &it.shards[..])))
+            .collect();
+        let peak = columns.iter().flatten().map(|load| load.per_s).fold(PEAK_MIN_PER_S, u64::max);
+        let scale = [0, 1, peak / 8, peak / 4, peak / 2];
+
+        let header =
+            [" FROM KEY".to_owned(), time_axis(times.width.into(), step_ms), " OPS/S SHARD  LEAD".to_owned()];
+        let mut lines: Vec<[Line<'static>; 3]> =
+            vec![header.map(|text| Line::from(Span::styled(text, STRONG)))];
+        let height = usize::from(area.height.saturating_sub(FIXED_LINES).max(1));
+        for row in (first_visible_row(selected, self.starts.len(), height)..self.starts.len()).take(height) {
+            let (mark, style) = if row == selected { ('▶', SELECTED) } else { (' ', Style::new()) };
+            let label = self.label(&self.starts[row], usize::from(keys.width).saturating_sub(2));
+            let cells = self.cells(row, &columns, &scale);
+            let load = self.loads[row];
+            let rate = short_count(load.per_s);
+            let shard = ShardId(load.shard).to_string();
+            lines.push([
+                Span::styled(format!("{mark}{label}"), style).into(),
+                cells.clone(),
+                Span::styled(format!("{rate:>6} {shard:<7}{:<4}", node_name(load.leader)), style).into(),
+            ]);
+            for _ in 1..(height / self.starts.len()).min(ROW_LINES_MAX) {
+                lines.push([Line::default(), cells.clone(), Line::default()]);
+            }
+        }
+        lines.push(busiest_leader(&samples, last));
+        let mut rest = inside;
+        for (part, column) in [keys, times, figures].into_iter().enumerate() {
+            let mut writer = LineWriter::new(buffer, column);
+            lines.iter_mut().for_each(|line| writer.line(std::mem::take(&mut line[part])));
+            rest = Rect { x: inside.x, width: inside.width, ..writer.rest() };
+        }
+        let mut writer = LineWriter::new(buffer, rest);
+        writer.line(legend(&scale));
+        self.describe(selected, &mut writer);
+    }
+
+    /// The shades of one row, with a mark wherever its shard or leader has changed.
+    fn cells(&self, row: usize, columns: &[Vec<RowLoad>], scale: &Scale) -> Line<'static> {
+        let mut cells: Vec<Span<'static>> = Vec::new();
+        let mut before: Option<RowLoad> = None;
+        // The rest of the new leader's name, last character first.
+        let mut name: Vec<char> = Vec::new();
+        for load in columns.iter().map(|column| column[row]) {
+            let is_comparable = self.loads[row].shards == 1 && load.shards == 1 && load.leader.is_some();
+            let old = if is_comparable { before.replace(load).unwrap_or(load) } else { load };
+            if old.leader != load.leader {
+                name = node_name(load.leader).chars().rev().collect();
+            }
+            cells.push(if old.shard != load.shard {
+                Span::styled(NEW_SHARD, STRONG)
+            } else if old.leader != load.leader {
+                Span::styled(NEW_LEADER, STRONG)
+            } else if let Some(letter) = name.pop() {
+                Span::styled(letter.to_string(), STRONG)
+            } else if load.shards == 0 {
+                Span::raw(" ")
+            } else {
+                shade(scale.partition_point(|lowest| *lowest <= load.per_s) - 1)
+            });
+        }
+        Line::from(cells)
+    }
+
+    /// Writes the range, rate and shard of a row.
+    fn describe(&self, row: usize, writer: &mut LineWriter<'_>) {
+        let load = self.loads[row];
+        let Some(shard) = self.shards.iter().find(|shard| shard.id == load.shard) else { return };
+        let width = usize::from(writer.rest().width).saturating_sub(24) / 2;
+        let start = self.label(&self.starts[row], width);
+        let end = self.starts.get(row + 1).map_or("(last key)".to_owned(), |end| self.label(end, width));
+        writer.line(Span::styled(format!(" {start} – {end}: {} ops/s", short_count(load.per_s)), STRONG));
+        let is_part = self.loads.iter().filter(|other| other.shard == load.shard).count() > 1;
+        let remark = match shard.obstacle {
+            _ if load.shards > 1 => format!("; the busiest of {} shards", load.shards),
+            SplitObstacle::ObstacleHotKey => "; one key receives most requests".to_owned(),
+            SplitObstacle::ObstacleMovingKeys => "; the keys are requested in order".to_owned(),
+            _ if !is_part || shard.per_s == 0 => String::new(),
+            _ if shard.shares.is_empty() => "; its rows show their average".to_owned(),
+            _ => format!("; about {}% are in this range", load.per_s * 100 / shard.per_s),
+        };
+        let leader = node_name(shard.leader);
+        writer.line(format!(
+            " {} (leader {leader}) serves {} ops/s{remark}",
+            ShardId(shard.id),
+            short_count(shard.per_s)
+        ));
+    }
+
+    /// Formats a bound. A long one loses its beginning, which its neighbors usually share.
+    fn label(&self, bound: &[u8], width: usize) -> String {
+        let key = Key::from_internal(Bytes::copy_from_slice(bound)).ok();
+        let Some(key) = key.filter(|_| key_bounds::is_visible(&self.readable, bound)) else {
+            return key_bounds::HIDDEN.to_owned();
+        };
+        let name = escape::cell(&key.display_name());
+        let text = match key.database().map_or(0, |database| database.number()) {
+            0 if name.is_empty() => "(first key)".to_owned(),
+            0 => name,
+            number => format!("(db {number}) {name}"),
+        };
+        match text.chars().count().saturating_sub(width) {
+            0 => text,
+            excess => std::iter::once('…').chain(text.chars().skip(excess + 1)).collect(),
+        }
+    }
+}
+
+fn node_name(node: Option<u64>) -> String {
+    node.map_or("none".to_owned(), |node| NodeId(node).to_string())
+}
+
+fn shade(level: usize) -> Span<'static> {
+    let (symbol, colour) = SHADES[level];
+    Span::styled(symbol, Style::new().fg(colour))
+}
+
+/// Each label ends at its column.
+fn time_axis(width: usize, step_ms: u64) -> String {
+    let mut axis = " ".repeat(width % TICK_COLUMNS);
+    for tick in (0..width / TICK_COLUMNS).rev() {
+        let age = format_duration((tick * TICK_COLUMNS) as u64 * step_ms).replace(' ', "");
+        let label = if tick == 0 { "now".to_owned() } else { format!("-{age}") };
+        axis.push_str(&format!("{label:>TICK_COLUMNS$}"));
+    }
+    axis
+}
+
+/// The line that falls when the load spreads over more nodes.
+fn busiest_leader(samples: &[Option<&Sample>], last: &Sample) -> [Line<'static>; 3] {
+    let percents: Vec<Option<u64>> = samples
+        .iter()
+        .map(|sample| sample.and_then(|it| it.busiest_leader).map(|(_, percent)| percent))
+        .collect();
+    let now = last.busiest_leader.map(|(node, percent)| format!("{percent:>5}% of all {}", NodeId(node)));
+    [
+        Span::styled(" busiest leader", MUTED).into(),
+        sparkline(&percents).into(),
+        now.unwrap_or_default().into(),
+    ]
+}
+
+fn legend(scale: &Scale) -> Line<'static> {
+    let mut spans = vec![Span::raw(" ops/s ")];
+    for (level, lowest) in scale.iter().enumerate() {
+        let more = if level == 0 { "" } else { "+" };
+        spans.extend([shade(level), Span::raw(format!(" {}{more}  ", short_count(*lowest)))]);
+    }
+    spans.push(Span::raw(format!("{NEW_SHARD} split or merge  {NEW_LEADER} new leader")));
+    Line::from(spans)
+}

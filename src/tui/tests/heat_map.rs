@@ -1,0 +1,127 @@
+//! Tests of the heat map and the ring.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use ratatui::buffer::Buffer;
+use ratatui::layout::Rect;
+
+use super::{cpu_time, fixtures, standard_frames};
+use crate::draw::lines;
+use crate::heat_map::{HeatMap, Selection};
+use crate::theme::TerminalCapabilities;
+use nodenomad_model::key::Key;
+use nodenomad_model::wire::Span;
+use nodenomad_net::trailer::{KeySpace, LoadSplitPoint, ReplyTrailer, ShardWork};
+use nodenomad_view::view_model::ViewModel;
+
+fn key(name: &str) -> Bytes {
+    Key::from_name(name.as_bytes()).unwrap().to_bytes()
+}
+
+fn everything() -> Span {
+    Span { start: Key::FIRST_USER.to_bytes(), end: Key::FIRST_HIDDEN.to_bytes() }
+}
+
+/// `points` are the quantiles of s1.
+fn trailer(readable: Span, points: &[(&str, f32)]) -> ReplyTrailer {
+    let split_points =
+        points.iter().map(|(name, below)| LoadSplitPoint { key: key(name), below: *below }).collect();
+    let busiest = vec![ShardWork { shard: 1, split_points, ..ShardWork::default() }];
+    ReplyTrailer {
+        key_space: Some(Box::new(KeySpace { readable: vec![readable], busiest })),
+        ..ReplyTrailer::default()
+    }
+}
+
+/// Records these rates of the shards s1, s2 and so on, every three seconds.
+fn record(
+    heat: &mut HeatMap,
+    polls: std::ops::Range<u64>,
+    rates: &[u64],
+    trailer: &ReplyTrailer,
+) -> ViewModel {
+    let (map, mut response) = fixtures::healthy(3, rates.len() as u64);
+    response.shard_loads.iter_mut().zip(rates).for_each(|(load, rate)| load.operations_per_s = *rate);
+    let mut model = ViewModel::with_trailer(&map, &response, trailer);
+    for poll in polls {
+        model.now_ms = fixtures::NOW_MS + poll * 3000;
+        heat.record(&map, &model, trailer);
+    }
+    model
+}
+
+fn ascii(heat: &HeatMap) -> String {
+    let area = Rect::new(0, 0, 80, 21);
+    let mut buffer = Buffer::empty(area);
+    heat.draw(120_000, &mut buffer, area);
+    TerminalCapabilities { coloured: false, ascii: true }.apply(&mut buffer);
+    lines(&buffer)
+}
+
+fn assert_shows(frame: &str, parts: &[&str]) {
+    for part in parts {
+        assert!(frame.contains(part), "{part}\n{frame}");
+    }
+}
+
+#[test]
+fn hot_range_its_split_and_the_new_leader_are_visible_in_ascii() {
+    let mut heat = HeatMap::default();
+    let sampled = trailer(everything(), &[("cart/7", 0.05), ("user/005", 0.2), ("user/017", 0.4)]);
+    record(&mut heat, 0..10, &[1000], &sampled);
+    let before = ["cart/ ", ">user/01 ", "user/01 - (last key): 600 ops/s", "about 60%", "100% of all n2"];
+    assert_shows(&ascii(&heat), &before);
+    record(&mut heat, 10..20, &[400, 600], &sampled);
+    let after = ["###|n3###", "s2 (leader n3)", "60% of all n3", "-30s", ". 1+  : 75+  * 150+  # 300+"];
+    assert_shows(&ascii(&heat), &after);
+    heat.step(-1);
+    assert_eq!(heat.selection(), Some(Selection { shard: 1 }));
+    assert_shows(&ascii(&heat), &["user/ - user/01: 200 ops/s"]);
+    heat.follow_hottest();
+    assert_eq!(heat.selection(), Some(Selection { shard: 2 }));
+}
+
+#[test]
+fn only_readable_bounds_are_displayed() {
+    let mut heat = HeatMap::default();
+    let restricted = trailer(Span { start: key("user/02"), end: key("user/03") }, &[]);
+    let model = record(&mut heat, 0..1, &[1, 9, 1, 1], &restricted);
+    let frame = ascii(&heat);
+    assert_shows(&frame, &["(hidden) - user/02"]);
+    assert!(!frame.contains("user/01") && !frame.contains("user/03"), "{frame}");
+    assert_eq!(model.shard(1).unwrap().range, "up to (hidden)");
+    assert_eq!(model.shard(3).unwrap().range, "user/02 – (hidden)");
+    record(&mut heat, 1..2, &[1, 9, 1, 1], &ReplyTrailer::default());
+    assert!(!ascii(&heat).contains("user/"));
+}
+
+#[test]
+fn control_characters_stay_text() {
+    let mut heat = HeatMap::default();
+    record(&mut heat, 0..1, &[100], &trailer(everything(), &[("\x1bc/1", 0.1)]));
+    assert_shows(&ascii(&heat), &["\\x1bc/"]);
+}
+
+#[test]
+fn hot_shard_among_ten_thousand_has_its_own_row() {
+    let mut rates = vec![50; 10_000];
+    rates[7776] = 900;
+    let mut heat = HeatMap::default();
+    record(&mut heat, 0..10, &rates, &trailer(everything(), &[]));
+    let begin = cpu_time::now();
+    let frame = ascii(&heat);
+    let took = cpu_time::now() - begin;
+    assert_shows(&frame, &["user/7776 - user/7777: 900 ops/s", "s7777"]);
+    assert!(took < Duration::from_millis(30), "{took:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn ring_is_visible_in_a_standard_terminal() {
+    for (nodes, shards) in [(3, 1), (100, 1000)] {
+        for frame in standard_frames(fixtures::healthy(nodes, shards), "2") {
+            assert_shows(&frame, &["┌ Ring", "◆ s1", "leader n2", "Replica distribution", "Key space"]);
+            assert_eq!(frame.contains("more nodes"), nodes == 100, "{frame}");
+        }
+    }
+}

@@ -14,6 +14,8 @@ use super::error::{Error, ErrorKind};
 use super::outcome::Outcome;
 use super::request::{Request, only, require_version};
 
+pub use nodenomad_view::migration::Control;
+
 /// The setting that limits the rate of migrations.
 pub const LIMIT_SETTING: &str = "migration_bytes_per_s";
 const LIST: &str = "nomad migrate ls";
@@ -27,15 +29,6 @@ pub struct Move {
     pub to: NodeId,
     /// Proceeds even if the move needlessly puts two replicas in one zone.
     pub force: bool,
-}
-
-/// An action on a migration that has started.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Control {
-    Pause,
-    Resume,
-    Cancel,
-    Undo,
 }
 
 impl Move {
@@ -55,27 +48,6 @@ fn node_to_wire(node: Option<NodeId>) -> Result<u64, Error> {
     match node {
         Some(NodeId(0)) => Err(Error::missing("node n0".to_owned(), "nomad node ls")),
         node => Ok(node.map_or(0, |node| node.0)),
-    }
-}
-
-impl Control {
-    pub fn name(self) -> &'static str {
-        match self {
-            Control::Pause => "pause",
-            Control::Resume => "resume",
-            Control::Cancel => "cancel",
-            Control::Undo => "undo",
-        }
-    }
-
-    /// The actions that a migration's state allows.
-    pub fn allowed(migration: &MigrationView) -> &'static [Control] {
-        match migration.state {
-            MigrationState::Running | MigrationState::Waiting => &[Control::Pause, Control::Cancel],
-            MigrationState::Paused => &[Control::Resume, Control::Cancel],
-            MigrationState::Done if migration.undo_left_ms > 0 => &[Control::Undo],
-            _ => &[],
-        }
     }
 }
 

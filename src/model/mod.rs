@@ -15,15 +15,15 @@
 //! | target placement of replicas | [`ring`] and [`assign`]; [`voters`] is their number; [`locality`] names regions and zones, and [`label`] the kinds of nodes |
 //! | scheduling decisions | [`balance`] for load and size, [`placement`] for replicas, [`leadership`], [`fitness`] and [`workload`] for leaders, [`sizing`] for splits and merges, [`tiering`] for idle shards; [`membership`] decides which nodes can be removed, [`forecast`] predicts the effects, [`migration_target`] proposes where to move a replica |
 //! | founding and joining a cluster with a shared secret | [`formation`] |
-//! | crash-safe execution of those decisions | [`job`] and [`link_merge`]; [`stall`] detects jobs without progress; [`recovery`] rebuilds a shard without a quorum |
+//! | crash-safe execution of those decisions | [`job`], [`copy_pass`] and [`link_merge`]; [`stall`] detects jobs without progress; [`recovery`] rebuilds a shard without a quorum |
 //! | finding and replacing damaged replicas | [`scrub`] |
 //! | bulk changes of data | [`bulk`] plans them, and [`data_job`] lets the cluster run and undo them |
 //! | rolling restarts | [`can_stop`] |
 //! | memory budgets of a node | [`memory`] |
 //! | limits of large shards | [`shard_size`], [`log_retention`] |
-//! | status reports and diagnostics | [`state`], [`why`], [`latency`], [`capacity`] |
+//! | status reports and diagnostics | [`state`], [`why`], [`job_summary`], [`latency`], [`capacity`] |
 //! | latency and overload of requests | [`stages`], [`trace_parent`], [`admission`], [`shared_write`] |
-//! | records of past operation | [`load_history`], [`timeline`], [`setting_history`], [`backup_runs`] |
+//! | records of past operation | [`load_history`], [`timeline`], [`setting_history`], [`setting_undo`], [`backup_runs`] |
 //! | transaction scripts and name patterns | [`script`], [`glob`] |
 //! | encoding of text files | [`text`] |
 //! | numbers in messages | [`wording`] |
@@ -78,6 +78,7 @@ pub mod backup;
 pub mod data_job;
 pub mod backup_runs;
 pub mod setting_history;
+pub mod setting_undo;
 pub mod ring;
 pub mod assign;
 pub mod voters;
@@ -94,6 +95,7 @@ pub mod formation;
 pub mod forecast;
 pub mod balance;
 pub mod job;
+pub mod copy_pass;
 pub mod link_merge;
 pub mod stall;
 pub mod scrub;
@@ -110,6 +112,7 @@ pub mod shared_write;
 pub mod load_history;
 pub mod capacity;
 pub mod timeline;
+pub mod job_summary;
 pub mod text;
 pub mod script;
 pub mod glob;

@@ -49,6 +49,36 @@ pub struct MigrationView {
     pub digests: Option<(u64, u64)>,
 }
 
+/// An action on a migration or a job that has started.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Control {
+    Pause,
+    Resume,
+    Cancel,
+    Undo,
+}
+
+impl Control {
+    pub fn name(self) -> &'static str {
+        match self {
+            Control::Pause => "pause",
+            Control::Resume => "resume",
+            Control::Cancel => "cancel",
+            Control::Undo => "undo",
+        }
+    }
+
+    /// The actions that a migration's state allows.
+    pub fn allowed(migration: &MigrationView) -> &'static [Control] {
+        match migration.state {
+            MigrationState::Running | MigrationState::Waiting => &[Control::Pause, Control::Cancel],
+            MigrationState::Paused => &[Control::Resume, Control::Cancel],
+            MigrationState::Done if migration.undo_left_ms > 0 => &[Control::Undo],
+            _ => &[],
+        }
+    }
+}
+
 impl MigrationView {
     pub fn new(status: &MigrationStatus) -> MigrationView {
         let some = |number: u64| Some(number).filter(|number| *number != 0);
@@ -65,13 +95,13 @@ impl MigrationView {
             target: status.target_node,
             stage,
             state,
-            // After the transfer, the figures describe only how far the new replica trails the newest writes.
+            // A meta leader of release 0.4.0 can start the verify stage long before the copy is complete.
             bytes_done: match stage {
-                Stage::Prepare | Stage::Transfer => status.bytes_done.min(status.bytes_total),
+                Stage::Prepare | Stage::Transfer | Stage::Verify => status.bytes_done.min(status.bytes_total),
                 _ => status.bytes_total,
             },
             bytes_total: status.bytes_total,
-            bytes_per_s: status.bytes_per_s,
+            bytes_per_s: if state == MigrationState::Paused { 0 } else { status.bytes_per_s },
             seconds_left: some(status.left_ms).filter(|_| is_copying).map(|ms| ms.div_ceil(1000)),
             write_pause_us: Some(status.write_pause_us).filter(|_| has_paused),
             keep_p99_us: some(status.keep_p99_us),
@@ -256,9 +286,10 @@ mod tests {
     }
 
     #[test]
-    fn the_copy_is_complete_after_the_transfer() {
+    fn the_copy_is_complete_after_the_verification() {
         assert_eq!(view("transfer", "running").progress_text(), "30.0 MiB of 120.0 MiB");
-        assert_eq!(view("verify", "running").progress_text(), "120.0 MiB of 120.0 MiB");
+        assert_eq!(view("verify", "paused").progress_text(), "30.0 MiB of 120.0 MiB");
+        assert_eq!(view("update", "running").progress_text(), "120.0 MiB of 120.0 MiB");
     }
 
     #[test]

@@ -307,6 +307,44 @@ fn migration_can_be_paused_resumed_canceled_and_undone() {
     });
 }
 
+/// The target is only 60 entries behind from the start, but those entries are all of the data.
+#[test]
+fn progress_follows_a_copy_of_few_large_entries() {
+    const PER_S: u64 = 512 << 10;
+    for_seeds("progress_follows_a_copy_of_few_large_entries", [1], |world| async move {
+        let client = world.start_cluster(4).await;
+        let migrator = Migrator::new(&world).await;
+        let map = client.refresh().await.unwrap();
+        let (shard, from, to) = migrator.random_migration(&map);
+        let start = map.shard(shard).unwrap().range.start.to_name();
+        for n in 0..60 {
+            let key = [&start[..], format!("/{n}").as_bytes()].concat();
+            let mut value = vec![0; 100_000];
+            blake3::Hasher::new().update(&key).finalize_xof().fill(&mut value);
+            client.put(&key, value).await.unwrap();
+        }
+        world.configure(&client, "migration_bytes_per_s", &PER_S.to_string()).await;
+        let request =
+            MigrationStatus { shard: shard.0, source_node: from.0, target_node: to.0, ..Default::default() };
+        let id = migrator.start_specific(&request).await.id;
+        sleep(Duration::from_secs(5)).await;
+        let copying = migrator.find(id).await.unwrap();
+        assert_eq!(copying.stage, "transfer", "{copying:?}");
+        assert!((PER_S / 2..PER_S * 2).contains(&copying.bytes_per_s), "{copying:?}");
+        assert!((2_000..20_000).contains(&copying.left_ms), "{copying:?}");
+
+        assert!(migrator.control(id, MigrationRequestKind::OrderPause).await);
+        sleep(Duration::from_secs(3)).await;
+        let paused = migrator.find(id).await.unwrap();
+        assert_eq!((paused.stage.as_str(), paused.bytes_per_s, paused.left_ms), ("transfer", 0, 0));
+        assert!((copying.bytes_done..9 * PER_S).contains(&paused.bytes_done), "{paused:?}");
+
+        assert!(migrator.control(id, MigrationRequestKind::OrderResume).await);
+        let ended = migrator.wait_until_ended(id).await;
+        assert!(ended.state == "done" && ended.bytes_done >= 6_000_000, "{ended:?}");
+    });
+}
+
 /// The rate limit and a pause also apply to a shard that is copied through its log.
 #[test]
 #[ignore = "slow"]

@@ -202,6 +202,7 @@ fn progress_text(view: &MigrationView) -> String {
     match &view.reason {
         Some(reason) if view.state == MigrationState::Running => return format!("rolling back: {reason}"),
         Some(reason) => return format!("{}: {reason}", view.state),
+        None if view.state == MigrationState::Paused => return format!("paused at {}", view.copied()),
         None if view.state != MigrationState::Running => return view.state.to_string(),
         None => {}
     }

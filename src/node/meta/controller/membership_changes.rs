@@ -88,6 +88,7 @@ impl Controller {
             None => None,
         };
         let step = next_step(round, job, observation.as_ref(), &self.reports.marked_replicas());
+        let step = self.state.progress.hold_until_copied(job, reply.as_ref(), step);
         self.state.progress.observe(job, reply.as_ref(), &step);
         let sample = Sample::of_membership_change(job, observation.as_ref(), &step, |replica| {
             stalls::transfer(reply.as_ref(), replica)

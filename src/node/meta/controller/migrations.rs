@@ -24,7 +24,7 @@ use crate::meta::metadata::{MetaError, MetadataBatch, StoredRecord};
 
 use super::Controller;
 use super::admin::AdminError;
-use super::progress::MigrationProgress;
+use super::progress::{MigrationProgress, is_transferring};
 
 /// Maximum number of jobs that are scanned. A cluster has far fewer at any time.
 const JOBS_LISTED_MAX: usize = 10_000;
@@ -209,15 +209,17 @@ impl Controller {
         let left_ms = migration.undo_window_ms.saturating_sub(spent_ms);
         let (bytes_done, bytes_total) = match is_cut_over {
             true => (migration.bytes, migration.bytes),
-            false => (progress.bytes_done, progress.bytes_total),
+            false if is_transferring(job) => (progress.bytes_done, progress.bytes_total),
+            false => (progress.bytes_total, progress.bytes_total),
         };
+        let is_copying = is_transferring(job) && migration.direction() == Direction::Forward;
         MigrationStatus {
             stage: Stage::of(job.phase(), progress.joined).to_string(),
             state: state(job.phase(), &migration, &progress).to_string(),
             bytes_done,
             bytes_total,
-            bytes_per_s: if is_cut_over { 0 } else { progress.bytes_per_s },
-            left_ms: if is_cut_over { 0 } else { progress.left_ms },
+            bytes_per_s: if is_copying { progress.bytes_per_s } else { 0 },
+            left_ms: if is_copying { progress.left_ms } else { 0 },
             write_pause_us: migration.write_pause_us.max(progress.write_pause_us),
             reason: reason(&migration, &progress),
             started_at_ms: job.started_at_ms,

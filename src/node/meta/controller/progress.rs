@@ -10,12 +10,13 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::meta::reports::traffic::TrafficStats;
+use nodenomad_model::copy_pass::{self, Backlog};
 use nodenomad_model::id::{MigrationId, NodeId, ReplicaId};
 use nodenomad_model::job::JobReason;
 use nodenomad_model::job::membership_change::{Step, is_swap};
 use nodenomad_model::job::pacing::{Pacing, SAMPLES_MIN, latency_target_us};
 use nodenomad_model::latency::FINE;
-use nodenomad_model::wire::{JobPhase, JobRecord, Migration};
+use nodenomad_model::wire::{Direction, JobPhase, JobRecord, Migration};
 use nodenomad_net::wire::PlacementReply;
 
 /// Maximum number of tracked jobs.
@@ -62,6 +63,10 @@ pub struct MigrationProgress {
     /// For a copy through the Raft log: the bytes now in the log, and the bytes already purged from it.
     log_bytes: u64,
     purged_bytes: u64,
+    /// The bytes of the log, including the purged ones, that a snapshot has made unnecessary.
+    skipped_bytes: Option<u64>,
+    /// The entries that the target must receive before the transfer can end.
+    pass: Option<Backlog>,
     observed_at: Option<Instant>,
     copy_rate: MovingRate,
     /// The rate at which the remaining bytes decrease. It is higher than the copy rate if the shard shrinks,
@@ -83,6 +88,27 @@ impl ProgressTracker {
         }
         if all.len() > TRACKED_MAX {
             all.pop_first();
+        }
+    }
+
+    /// Returns `step`, or a wait if the step would end a migration's transfer while data is still being copied.
+    pub fn hold_until_copied(&self, job: &JobRecord, reply: Option<&PlacementReply>, step: Step) -> Step {
+        let (Step::Advance(JobPhase::JobVerify), Some(reply), Some(add)) = (&step, reply, &job.add) else {
+            return step;
+        };
+        let Some(target) = reply.progress.iter().find(|of| of.replica == add.replica) else { return step };
+        let now = Backlog {
+            matched_index: target.matched_index,
+            last_index: reply.last_index,
+            bytes: target.missing_bytes,
+        };
+        let mut all = self.0.lock();
+        let seen = all.entry(MigrationId(job.id)).or_default();
+        seen.pass = copy_pass::next(seen.pass, now);
+        let entries = now.last_index.saturating_sub(now.matched_index);
+        match seen.pass {
+            Some(_) => Step::Wait(JobReason::CatchingUp { replica: ReplicaId(add.replica), entries }),
+            None => step,
         }
     }
 
@@ -198,29 +224,18 @@ impl MigrationProgress {
         let target = ReplicaId(migration.target.as_ref().map_or(0, |target| target.replica));
         let members = reply.membership.iter().flat_map(|membership| &membership.members);
         self.joined = members.clone().any(|member| member.replica == target.0);
-        let (done, total) = match reply.sent.iter().find(|sent| sent.replica == target.0) {
-            Some(sent) => (sent.bytes, sent.file_bytes),
-            // Only a vote moves, so there is nothing to copy.
-            None if is_swap(job) => (0, 0),
-            // The target receives all data through the Raft log.
-            None => {
-                let progress = reply.progress.iter().find(|of| of.replica == target.0);
-                let missing_bytes = progress.map_or(reply.log_bytes, |of| of.missing_bytes);
-                // Entries purged from the log in the meantime count as copied, unless the target has received
-                // nothing.
-                let purged_bytes = self.log_bytes.saturating_sub(reply.log_bytes);
-                let has_some = missing_bytes < reply.log_bytes;
-                self.purged_bytes = if has_some { self.purged_bytes + purged_bytes } else { 0 };
-                self.log_bytes = reply.log_bytes;
-                let total = self.purged_bytes + reply.log_bytes;
-                (total.saturating_sub(missing_bytes), total)
-            }
-        };
+        self.throttled = Some(reply.throttled_bytes);
+        // Later writes are ordinary replication, and a new leader of the shard knows nothing of the copy.
+        if !is_transferring(job) && self.observed_at.is_some() {
+            return;
+        }
+        // A swap moves only a vote, so there is nothing to copy.
+        let (done, total) = if is_swap(job) { (0, 0) } else { self.count_bytes(target, reply) };
         let now = Instant::now();
         let left = |done: u64, total: u64| total.saturating_sub(done) as f64;
         if done == 0 {
             (self.copy_rate, self.net_rate) = (MovingRate::default(), MovingRate::default());
-        } else if let Some(last) = self.observed_at {
+        } else if let Some(last) = self.observed_at.filter(|_| migration.direction() != Direction::Paused) {
             let seconds = (now - last).as_secs_f64();
             self.copy_rate.add(done.saturating_sub(self.bytes_done) as f64, seconds);
             self.net_rate.add(left(self.bytes_done, self.bytes_total) - left(done, total), seconds);
@@ -231,8 +246,35 @@ impl MigrationProgress {
         let net_per_s = self.net_rate.per_s().max(self.copy_rate.per_s() / 4.0);
         let left_ms = left(done, total) / net_per_s * 1000.0;
         self.left_ms = if left_ms.is_finite() { left_ms as u64 } else { 0 };
-        self.throttled = Some(reply.throttled_bytes);
     }
+
+    /// Returns the copied and the total bytes: those of the snapshot, if there is one, and of the log that follows.
+    fn count_bytes(&mut self, target: ReplicaId, reply: &PlacementReply) -> (u64, u64) {
+        let snapshot = reply.sent.iter().find(|sent| sent.replica == target.0);
+        let missing_bytes =
+            reply.progress.iter().find(|of| of.replica == target.0).map(|of| of.missing_bytes);
+        // Entries purged from the log in the meantime count as copied, unless the target has received nothing.
+        let purged_bytes = self.log_bytes.saturating_sub(reply.log_bytes);
+        let has_some = snapshot.is_some() || missing_bytes.is_some();
+        self.purged_bytes = if has_some { self.purged_bytes + purged_bytes } else { 0 };
+        self.log_bytes = reply.log_bytes;
+        let log_end = self.purged_bytes + reply.log_bytes;
+        let position = missing_bytes.map(|bytes| log_end.saturating_sub(bytes));
+        let Some(snapshot) = snapshot else {
+            self.skipped_bytes = None;
+            return (position.unwrap_or(0), log_end);
+        };
+        // Until the target has the snapshot, assume that it covers the log as it was when the snapshot was first seen.
+        let assumed = self.skipped_bytes.unwrap_or(log_end);
+        let position = position.filter(|_| snapshot.bytes >= snapshot.file_bytes).unwrap_or(assumed);
+        let skipped = *self.skipped_bytes.insert(assumed.min(position));
+        (snapshot.bytes + position - skipped, snapshot.file_bytes + log_end - skipped)
+    }
+}
+
+/// Whether a migration has not completed its transfer yet.
+pub(super) fn is_transferring(job: &JobRecord) -> bool {
+    matches!(job.phase(), JobPhase::JobUnspecified | JobPhase::JobLearn)
 }
 
 /// Returns the reason that a job is waiting, unless it is waiting for its own work.
@@ -249,7 +291,7 @@ fn external_wait_reason(step: &Step) -> Option<JobReason> {
 mod tests {
     use super::*;
     use nodenomad_model::wire::ReplicaRecord;
-    use nodenomad_net::wire::Progress;
+    use nodenomad_net::wire::{Progress, SnapshotProgress};
 
     /// Observes a copy through the log for `seconds`, with the given bytes copied and written per second.
     async fn watch(
@@ -277,8 +319,10 @@ mod tests {
         let migration = Migration { target: Some(target), ..Migration::default() };
         let job = JobRecord { add: Some(target), ..JobRecord::default() };
         let mut seen = MigrationProgress::default();
-        let mut observe = |log_bytes, missing_bytes| {
-            let progress = vec![Progress { replica: 9, matched_index: 1, missing_bytes }];
+        let mut observe = |log_bytes, missing: Option<u64>| {
+            let progress =
+                missing.map(|missing_bytes| Progress { replica: 9, matched_index: 1, missing_bytes });
+            let progress = progress.into_iter().collect();
             seen.update_copied(
                 &job,
                 &migration,
@@ -286,10 +330,31 @@ mod tests {
             );
             (seen.bytes_done, seen.bytes_total)
         };
-        assert_eq!([observe(1000, 1000), observe(1000, 400)], [(0, 1000), (600, 1000)]);
-        assert_eq!([observe(500, 300), observe(520, 20)], [(700, 1000), (1000, 1020)]);
+        assert_eq!([observe(1000, None), observe(1000, Some(400))], [(0, 1000), (600, 1000)]);
+        assert_eq!([observe(500, Some(300)), observe(520, Some(20))], [(700, 1000), (1000, 1020)]);
+        assert_eq!(observe(20, Some(20)), (1000, 1020), "the log was purged up to the target's last entry");
         // The target needs a snapshot, because the entries that it lacks were purged.
-        assert_eq!([observe(1000, 1000), observe(300, 300)], [(0, 1000), (0, 300)]);
+        assert_eq!([observe(1000, None), observe(300, None)], [(0, 1000), (0, 300)]);
+    }
+
+    #[test]
+    fn log_after_a_snapshot_is_part_of_the_copy() {
+        let mut seen = MigrationProgress::default();
+        let mut observe = |bytes, log_bytes, missing: Option<u64>| {
+            let sent = vec![SnapshotProgress { replica: 9, bytes, file_bytes: 1000 }];
+            let progress =
+                missing.map(|missing_bytes| Progress { replica: 9, matched_index: 1, missing_bytes });
+            let progress = progress.into_iter().collect();
+            seen.count_bytes(
+                ReplicaId(9),
+                &PlacementReply { sent, progress, log_bytes, ..PlacementReply::default() },
+            )
+        };
+        assert_eq!([observe(100, 500, None), observe(1000, 800, None)], [(100, 1000), (1000, 1300)]);
+        assert_eq!(
+            [observe(1000, 320, Some(320)), observe(1000, 320, Some(20))],
+            [(1000, 1320), (1300, 1320)]
+        );
     }
 
     #[tokio::test(start_paused = true)]

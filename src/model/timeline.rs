@@ -141,7 +141,7 @@ fn resize_event(job: &JobRecord, before: &ShardMap, after: &ShardMap) -> Option<
 const REQUESTED: &str = "requested by an operator";
 
 /// The job does not record why the cluster has split a shard, but a split for a class is at an end of its prefix.
-fn split_reason(split: &SplitJob, map: &ShardMap) -> String {
+pub(crate) fn split_reason(split: &SplitJob, map: &ShardMap) -> String {
     if !split.by_itself {
         return REQUESTED.to_owned();
     }
@@ -159,7 +159,7 @@ fn split_reason(split: &SplitJob, map: &ShardMap) -> String {
 }
 
 /// Describes a job's `reason`, which is the name of a [`super::placement::Reason`].
-fn job_reason(job: &JobRecord) -> String {
+pub(crate) fn job_reason(job: &JobRecord) -> String {
     let text = match job.reason.as_str() {
         "move" => REQUESTED,
         "meta" => "the members of the cluster have changed",

@@ -2,7 +2,8 @@
 
 use std::cmp::Ordering;
 
-use super::migration::MigrationView;
+use nodenomad_view::activity::Activity;
+
 use super::view_model::{NodeRow, ShardRow};
 
 /// A column.
@@ -67,7 +68,7 @@ pub const NODES: &[Column] = &[
     Column::text("ZONE", 6, 6).growing(),
     Column::text("STATE", 11, 0),
     Column::number("UP", 4, 7),
-    Column::number("CPU", 5, 1),
+    Column::text("CPU", 10, 1),
     Column::number("MEMORY", 6, 3),
     Column::text("DISK", 12, 2),
     Column::number("SHARDS", 6, 4),
@@ -97,29 +98,28 @@ pub fn compare_nodes(a: &NodeRow, b: &NodeRow, column: usize) -> Ordering {
     order.then_with(|| a.view.id.cmp(&b.view.id))
 }
 
-/// Columns of the migration list.
+/// Columns of the activity list.
 pub const MIGRATIONS: &[Column] = &[
-    Column::text("ID", 5, 0),
-    Column::text("SHARD", 5, 2),
-    Column::text("FROM→TO", 9, 1),
-    Column::text("STAGE", 8, 4),
-    Column::text("PROGRESS", 18, 3).growing(),
-    Column::number("RATE", 6, 5),
-    Column::number("LEFT", 4, 6),
+    Column::text("ID", 7, 0),
+    Column::text("ACTIVITY", 24, 1),
+    Column::text("PROGRESS OR REASON", 28, 2).growing(),
+    Column::number("RATE", 7, 4),
+    Column::number("LEFT", 4, 3),
+    Column::number("AGE", 4, 5),
     Column::text("STATE", 13, 0),
 ];
 
-/// Compares two migrations by the column with this index. The first column keeps the view model's order:
-/// migrations in progress, then the most recent ones.
-pub fn compare_migrations(a: &MigrationView, b: &MigrationView, column: usize) -> Ordering {
+/// Compares two activities by the column with this index. The first column keeps the view model's order.
+pub fn compare_migrations(a: &Activity, b: &Activity, column: usize) -> Ordering {
+    let rate = |it: &Activity| it.progress.as_ref().map(|progress| progress.bytes_per_s);
+    let left = |it: &Activity| it.progress.as_ref().and_then(|progress| progress.seconds_left);
     match column {
-        1 => a.shard.cmp(&b.shard),
-        2 => (a.source, a.target).cmp(&(b.source, b.target)),
-        3 => a.stage.cmp(&b.stage),
-        4 => a.bytes_total.cmp(&b.bytes_total),
-        5 => a.bytes_per_s.cmp(&b.bytes_per_s),
-        6 => a.seconds_left.cmp(&b.seconds_left),
-        7 => a.state.cmp(&b.state),
+        1 => a.text.cmp(&b.text),
+        2 => a.reason.cmp(&b.reason),
+        3 => rate(a).cmp(&rate(b)),
+        4 => left(a).cmp(&left(b)),
+        5 => b.started_at_ms.cmp(&a.started_at_ms),
+        6 => (a.severity, &a.state).cmp(&(b.severity, &b.state)),
         _ => Ordering::Equal,
     }
 }

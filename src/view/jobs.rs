@@ -99,6 +99,11 @@ impl JobView {
         self.ended_at_ms.is_none()
     }
 
+    /// Whether the job can be undone or cancelled at this time.
+    pub fn can_undo_at(&self, now_ms: u64) -> bool {
+        self.can_undo && self.undo_until_ms.is_none_or(|until_ms| now_ms < until_ms)
+    }
+
     /// Describes the progress in a table cell, as in `deleting 1,200 of 5,000`.
     pub fn progress(&self) -> String {
         match (self.phase.filter(|_| self.state == "running"), self.total) {

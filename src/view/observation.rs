@@ -149,7 +149,7 @@ pub fn from_members(client: &Client, probe: Probe, replicas: Option<u64>) -> Res
         nodes: probe.statuses.into_values().collect(),
         ..MonitorReply::default()
     };
-    Ok(ViewModel::with_outage(&map, &response, &probe.evidence, Some(outage.as_str())))
+    Ok(ViewModel::with_outage(&map, &response, &probe.evidence, Some(outage.as_str())).with_events(&[]))
 }
 
 /// Infers the replication factor from the shard map, because the settings cannot be read without a quorum.

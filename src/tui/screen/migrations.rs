@@ -1,11 +1,11 @@
-//! The migrations screen: migrations in progress and those of the last day. Below the list are details of the
-//! selected migration, plans and events.
+//! The activity screen: migrations, splits, merges, jobs and alerts. Below the list are details of the selected row,
+//! and events.
 
 use ratatui::buffer::Buffer;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::text::{Line, Span};
 
-use super::{charts, muted, plain, split, styled};
+use super::{charts, muted, plain, split, state, styled};
 use crate::app::App;
 use crate::columns::MIGRATIONS;
 use crate::grid;
@@ -14,11 +14,7 @@ use crate::migration::{MigrationView, stages};
 use crate::theme::{STRONG, Severity, SeverityStyle};
 use crate::view_model::ViewModel;
 use crate::widgets::{LineWriter, bar, pane};
-use nodenomad_admin::migrations::Control;
-use nodenomad_model::id::{MigrationId, PlanId, ShardId};
-use nodenomad_model::job::migration::Stage;
-use nodenomad_model::state::MigrationState;
-use nodenomad_model::wording::counted;
+use nodenomad_view::activity::{Activity, Progress};
 
 /// Width of a progress bar when there is enough space, in cells.
 const BAR_CELLS: usize = 12;
@@ -28,12 +24,14 @@ const EVENTS_WIDTH: u16 = 36;
 
 pub fn draw(app: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
     let (list, below) = split(app, area);
-    let rows = app.migration_rows();
-    grid::draw(buffer, list, MIGRATIONS, app.sorted(), app.selected(), rows.len(), |at| row(rows[at]));
-    if rows.is_empty() && list.height > 2 {
+    let rows = app.activity_rows();
+    grid::draw(buffer, list, MIGRATIONS, app.sorted(), app.selected(), rows.len(), |at| {
+        row(rows[at], model.now_ms)
+    });
+    if model.activity.is_empty() && list.height > 2 {
         let hint = Rect { y: list.y + 2, height: list.height - 2, ..list };
         let mut writer = LineWriter::new(buffer, hint);
-        writer.line(muted("No migrations in the last day."));
+        writer.line(muted("No migrations, splits, jobs or alerts in the last day."));
         writer.line(Line::from(vec![
             muted("try "),
             plain("nomad migrate --shard 1; nomad migrate plan --rebalance"),
@@ -42,101 +40,81 @@ pub fn draw(app: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
     if below.height == 0 {
         return;
     }
-    match app.selected_migration() {
+    match app.selected_activity() {
         None => charts::draw_events(app, model, buffer, below),
-        Some(migration) if below.width < DETAILS_WIDTH + EVENTS_WIDTH => {
-            details(migration, model, buffer, below)
+        Some(activity) if below.width < DETAILS_WIDTH + EVENTS_WIDTH => {
+            details(activity, model, buffer, below)
         }
-        Some(migration) => {
+        Some(activity) => {
             let width = DETAILS_WIDTH.max(below.width / 2);
             let [left, right] =
                 Layout::horizontal([Constraint::Length(width), Constraint::Fill(1)]).areas(below);
-            details(migration, model, buffer, left);
+            details(activity, model, buffer, left);
             charts::draw_events(app, model, buffer, right);
         }
     }
 }
 
-fn row(migration: &MigrationView) -> Vec<Span<'static>> {
-    let (done, total) = migration.progress();
-    let progress = match (migration.digests, migration.bytes_total) {
-        (Some(_), _) => format!("{} {:>5}", bar(done, total, BAR_CELLS), format!("{done}/{total}")),
-        (None, 0) => "-".to_owned(),
-        (None, bytes) => format!("{} {:>5}", bar(done, total, BAR_CELLS), humanize::short_size(bytes)),
+fn row(activity: &Activity, now_ms: u64) -> Vec<Span<'static>> {
+    let progress = activity.progress.as_ref();
+    let summary = match progress {
+        Some(Progress { stage, done, total, label, .. }) => {
+            format!("{stage:<8} {} {label:>5}", bar(*done, *total, BAR_CELLS))
+        }
+        None if activity.is_unfinished() => activity.detail.clone(),
+        None => activity.reason.clone(),
     };
-    let is_copying = migration.state == MigrationState::Running && migration.stage == Stage::Transfer;
+    let rate = progress.map(|it| it.bytes_per_s).filter(|rate| *rate > 0);
+    let duration = |ms: Option<u64>| plain(ms.map_or("-".to_owned(), humanize::short_duration));
     vec![
-        plain(MigrationId(migration.id).to_string()),
-        plain(ShardId(migration.shard).to_string()),
-        plain(format!(
-            "{}→{}",
-            nodenomad_model::id::NodeId(migration.source),
-            nodenomad_model::id::NodeId(migration.target)
-        )),
-        plain(migration.stage.to_string()),
-        plain(progress),
-        plain(if is_copying {
-            format!("{}/s", humanize::short_size(migration.bytes_per_s))
-        } else {
-            "-".to_owned()
-        }),
-        plain(
-            migration.seconds_left.map_or("-".to_owned(), |seconds| humanize::short_duration(seconds * 1000)),
-        ),
-        state_cell(migration),
+        plain(activity.name.clone()),
+        plain(activity.text.clone()),
+        plain(summary),
+        plain(rate.map_or("-".to_owned(), |rate| format!("{}/s", humanize::short_size(rate)))),
+        duration(progress.and_then(|it| it.seconds_left).map(|seconds| seconds * 1000)),
+        duration(activity.started_at_ms.map(|at_ms| now_ms.saturating_sub(at_ms))),
+        state(activity.severity, &activity.state),
     ]
 }
 
-fn state_cell(migration: &MigrationView) -> Span<'static> {
-    let state = match migration.state {
-        MigrationState::Running => Severity::Busy,
-        MigrationState::Done => Severity::Good,
-        MigrationState::Failed => Severity::Bad,
-        _ => Severity::Warning,
-    };
-    styled(format!("{} {}", state.symbol(), migration.state.word().replace('_', " ")), state.style())
-}
-
-fn details(migration: &MigrationView, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
-    let id = MigrationId(migration.id);
-    let inside = pane(buffer, area, &format!("{id}: {}", ShardId(migration.shard)));
+fn details(activity: &Activity, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
+    let inside = pane(buffer, area, &format!("{}: {}", activity.name, activity.text));
     let mut writer = LineWriter::new(buffer, inside);
-    for line in writer.wrap(&stages(migration), 0) {
-        writer.line(styled(line, STRONG));
+    if !activity.reason.is_empty() {
+        writer.text(&format!("reason: {}", activity.reason), 2);
     }
-    if migration.is_settled() {
-        write_summary(migration, model, &mut writer);
-    } else {
-        let (done, total) = migration.progress();
-        let left = migration
-            .seconds_left
-            .map_or(String::new(), |seconds| format!("  {} left", humanize::format_duration(seconds * 1000)));
-        let rest = format!("  {}{left}", migration.progress_text());
-        let width = usize::from(inside.width).saturating_sub(rest.chars().count());
-        writer.line(Line::from(vec![styled(bar(done, total, width), Severity::Busy.style()), plain(rest)]));
-        if let Some(reason) = &migration.reason {
-            writer.text(&format!("{}: {reason}", migration.state), 2);
+    if let Some(migration) = model.migrations.iter().find(|it| Some(it.id) == activity.migration) {
+        for line in writer.wrap(&stages(migration), 0) {
+            writer.line(styled(line, STRONG));
         }
-        if let Some(latency) = migration.latency_summary() {
-            writer.text(&format!("client latency: {latency}"), 2);
+        if migration.is_settled() {
+            // The summary includes the cause of a rollback, and the undo command.
+            migration.summary(model.now_ms).lines().for_each(|line| writer.text(line, 2));
+            return;
         }
-        let commands =
-            Control::allowed(migration).iter().map(|it| format!("nomad migrate {} {id}", it.name()));
-        writer.line(Line::from(vec![muted("try "), plain(commands.collect::<Vec<_>>().join("; "))]));
+        write_progress(migration, &mut writer);
     }
-    for plan in model.plans.iter().filter(|plan| plan.ended_at_ms == 0) {
-        let (over, all) = (plan.moves.iter().filter(|migration| migration.over).count(), plan.moves.len());
-        let bar = bar(over as u64, all as u64, usize::from(inside.width).saturating_sub(30).min(40));
-        writer.line(Line::from(vec![
-            styled(format!("{:<5}", PlanId(plan.id).to_string()), STRONG),
-            styled(bar, Severity::Busy.style()),
-            plain(format!(" {over} of {}", counted(all, "migration", "migrations"))),
-        ]));
+    if !activity.detail.is_empty() {
+        writer.text(&format!("{}: {}", activity.state, activity.detail), 2);
     }
+    let commands: Vec<&str> = activity.controls.iter().map(|(_, command)| command.as_str()).collect();
+    let hint = if commands.is_empty() { activity.hint.clone() } else { commands.join("; ") };
+    writer.text(&format!("try {hint}"), 4);
 }
 
-fn write_summary(migration: &MigrationView, model: &ViewModel, writer: &mut LineWriter<'_>) {
-    for line in migration.summary(model.now_ms).lines() {
-        writer.text(line, 2);
+fn write_progress(migration: &MigrationView, writer: &mut LineWriter<'_>) {
+    let (done, total) = migration.progress();
+    let pace = migration.seconds_left.map_or(String::new(), |seconds| {
+        format!(
+            "  {}/s  {} left",
+            humanize::size(migration.bytes_per_s),
+            humanize::format_duration(seconds * 1000)
+        )
+    });
+    let figures = format!("  {}{pace}", migration.progress_text());
+    let width = usize::from(writer.rest().width).saturating_sub(figures.chars().count());
+    writer.line(Line::from(vec![styled(bar(done, total, width), Severity::Busy.style()), plain(figures)]));
+    if let Some(latency) = migration.latency_summary() {
+        writer.text(&format!("client latency: {latency}"), 2);
     }
 }

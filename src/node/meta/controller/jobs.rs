@@ -24,6 +24,7 @@ impl Controller {
         leaders: &BTreeMap<ShardId, LeaderReport<'_>>,
     ) -> Result<bool, MetaError> {
         self.report_stalled_jobs(round);
+        self.reports.record_shard_jobs(round.term, &round.cluster.map, &self.state.progress.wait_reasons());
         // Merges go first, because client requests may be blocked until a merge ends.
         let (merges, others): (Vec<_>, Vec<_>) =
             round.cluster.map.jobs().partition(|job| job.merge.is_some());

@@ -21,6 +21,7 @@ impl NodeReports {
             slow_disk: heartbeats.slow_disk(),
             findings: self.findings(),
             stalled_jobs: self.stalled_jobs(),
+            shard_jobs: self.shard_jobs(),
             processors: self.own.load.lock().processors,
             balance_notes: self.balance_notes(),
             damage: self.own_damage(),

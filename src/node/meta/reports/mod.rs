@@ -18,6 +18,7 @@ mod damage;
 mod fitness;
 mod evidence;
 mod stalled_jobs;
+mod shard_jobs;
 mod links;
 mod workers;
 
@@ -128,6 +129,7 @@ struct ReceivedReports {
     workers: BTreeMap<NodeId, Vec<WorkerStatus>>,
     evidence: BTreeMap<NodeId, NodeEvidence>,
     stalled_jobs: Vec<trailer::StalledJob>,
+    shard_jobs: Vec<trailer::ShardJob>,
     loads: BTreeMap<NodeId, LoadReport>,
     balance_notes: Vec<trailer::BalanceNote>,
     traffic: TrafficStats,

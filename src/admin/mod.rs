@@ -39,6 +39,7 @@ pub mod users;
 pub mod tokens;
 pub mod certs;
 pub mod jobs;
+pub mod undo;
 pub mod schemas;
 pub mod views;
 pub mod graphs;

@@ -342,6 +342,16 @@ impl Context {
         read.map(Some).map_err(ContextError::Identity)
     }
 
+    /// The name under which the cluster records this context's requests.
+    #[doc(hidden)]
+    pub fn user_name(&self) -> Option<String> {
+        let Some(identity) = self.identity().ok()? else { return Some(ANONYMOUS_NAME.to_owned()) };
+        match identity.peer().ok()?.1 {
+            Peer::Client(name) => Some(name),
+            Peer::Node(_) | Peer::Stranger => None,
+        }
+    }
+
     /// The cluster ID from the context, or from the certificate if the context has none.
     fn cluster_id_of(&self, identity: &Identity) -> Result<String, ContextError> {
         if !self.cluster_id.is_empty() {

@@ -51,6 +51,7 @@ use crate::status::Status;
 use crate::token::Token;
 use crate::top::Top;
 use crate::txn::Txn;
+use crate::undo::Undo;
 use crate::up::Up;
 use crate::upgrade::Upgrade;
 use crate::user::User;
@@ -112,6 +113,7 @@ pub enum Command {
     Graph(Box<GraphCommand>),
     #[command(subcommand)]
     Job(Job),
+    Undo(Undo),
     Shell(Shell),
     Lock(Lock),
     #[command(subcommand)]
@@ -189,12 +191,12 @@ impl Command {
                 .hint("-o json"));
         }
         match self {
-            Command::Demo(demo) => demo.run(global).await,
+            Command::Demo(demo) => demo.run(global, command()).await,
             Command::Up(up) => up.run(global).await,
             Command::Serve(serve) => serve.run(global).await,
             Command::Health(health) => health.run(global).await,
             Command::Status(status) => status.run(global).await,
-            Command::Top(top) => top.run(global).await,
+            Command::Top(top) => top.run(global, command()).await,
             Command::Console(console) => console.run(global).await,
             Command::Doctor(doctor) => doctor.run(global).await,
             Command::Kv(kv) => kv.run(global).await,
@@ -206,7 +208,7 @@ impl Command {
             Command::View(view) => view.run(global).await,
             Command::Txn(txn) => txn.run(global).await,
             Command::Graph(graph) => Box::pin(graph.run(global)).await,
-            Command::Shell(shell) => shell.run(global).await,
+            Command::Shell(shell) => shell.run(global, command()).await,
             Command::Lock(lock) => lock.run(global).await,
             Command::Backup(backup) => backup.run(global).await,
             Command::Outbox(outbox) => outbox.run(global).await,
@@ -215,6 +217,7 @@ impl Command {
             Command::Schema(schema) => schema.run(global).await,
             Command::Bench(bench) => bench.run(global).await,
             Command::Shard(shard) => shard.run(global).await,
+            Command::Undo(undo) => Box::pin(undo.run(global)).await,
             Command::Job(job) => job.run(global).await,
             Command::Migrate(migrate) => migrate.run(global).await,
             Command::Node(node) => node.run(global).await,

@@ -29,6 +29,7 @@ use nodenomad_model::id::{MigrationId, NodeId, PlanId, ShardId};
 
 pub use bars::MigrationBars;
 pub use view::MigrationView;
+pub use watch::roll_back;
 
 /// Move a shard replica to another node without downtime
 ///

@@ -28,6 +28,15 @@ pub async fn rows(client: &Client, prefix: &[u8]) -> Result<Vec<Row>, Error> {
     Ok(client.admin(body).await?.rows)
 }
 
+/// Fetches the records of the unfinished shard jobs, which include the migrations that can still be undone.
+pub async fn shard_jobs(client: &Client) -> Result<Vec<JobRecord>, Error> {
+    Ok(rows(client, b"_/jobs/")
+        .await?
+        .into_iter()
+        .filter_map(|row| JobRecord::decode(row.value).ok())
+        .collect())
+}
+
 /// Returns the user-visible name of a row's system key.
 pub fn name(row: &Row) -> Vec<u8> {
     match Key::from_internal(row.key.clone()) {

@@ -26,6 +26,8 @@ mod cli_scrub;
 mod cli_temporary;
 mod cli_top;
 mod cli_txn;
+mod cli_undo;
+mod cli_up;
 mod diagnostics;
 mod documentation;
 mod durability;

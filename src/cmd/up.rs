@@ -3,13 +3,15 @@
 //! `DIR/nK` is the data directory of node K, `DIR/nK.log` is its log, and `DIR/admin.toml` is the context.
 //! The first run bootstraps the cluster on n1 and joins the other nodes one at a time. Later runs start all
 //! existing nodes together, because none can become ready without a quorum, and then add any missing nodes.
+//! Nodes that were removed from the cluster are skipped.
 //!
 //! Guarantees: the cluster is announced only when its shards are replicated to the new nodes, or with a warning.
 //! Ctrl-C shuts all nodes down cleanly, and a node that exits unexpectedly is reported. Nodes are not restarted
 //! automatically.
 
+pub(crate) mod members;
 mod controls;
-mod janitor;
+pub(crate) mod janitor;
 mod temporary;
 
 use std::ffi::OsString;
@@ -23,7 +25,7 @@ use crate::cluster::context_file::{Context, Contexts};
 use crate::cluster::global::Global;
 use crate::cluster::local_node::LocalNode;
 use crate::cluster::node_file::NodeFile;
-use crate::cluster::{poll, session};
+use crate::cluster::poll;
 use crate::input::keypress::KeypressReader;
 use crate::input::path_arg::{base_dirs, path_parser};
 use crate::input::signals::Signals;
@@ -45,8 +47,6 @@ const REDIS_PORT: u16 = 7379;
 const HTTP_PORT: u16 = 7300;
 /// The name of the context that `up` creates.
 const LOCAL: &str = "local";
-/// The lifetime of the join token for a new node, in milliseconds.
-const TOKEN_TTL_MS: u64 = 5 * 60_000;
 /// The longest wait for the shards to be replicated to new nodes.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -107,12 +107,11 @@ impl Up {
         if self.temporary {
             return temporary::run(&ui, self.nodes.unwrap_or(1), &self.split_at, &self.command).await;
         }
-        let dir = self.dir.map_or_else(default_dir, Ok)?;
+        let dir = self.dir.clone().map_or_else(default_dir, Ok)?;
         private_file::make_folder(&dir).or_fail(|| format!("cannot use {}", dir.display()))?;
         let dir = dir.canonicalize().or_fail(|| format!("cannot use {}", dir.display()))?;
         let mut signals = Signals::stop()?;
-        let mut nodes: Vec<LocalNode> =
-            (1..=node_count(&dir, self.nodes.unwrap_or(3))).map(|n| new_node(&dir, n)).collect();
+        let mut nodes = self.describe_nodes(&dir);
         // A node reports a directory that cannot be checked when it starts.
         if let Some(running) = nodes.iter().find(|node| is_in_use(node.data_dir()).unwrap_or(false)) {
             return Err(Failure::new(Exit::Unreachable, "this cluster is already running")
@@ -127,7 +126,7 @@ impl Up {
         let ended = tokio::select! {
             biased;
             _ = signals.next() => Ok(Exit::Done),
-            failed = supervise(&ui, &dir, &mut nodes, &self.split_at, self.no_context) => failed,
+            failed = supervise(&ui, &dir, &mut nodes, &self) => failed,
         };
         if nodes.iter().any(LocalNode::is_running) {
             ui.note("stopping (press Ctrl-C again to stop immediately)");
@@ -139,32 +138,48 @@ impl Up {
         }
         ended
     }
+
+    fn describe_nodes(&self, dir: &Path) -> Vec<LocalNode> {
+        members::numbers(dir, self.nodes.unwrap_or(3))
+            .into_iter()
+            .map(|number| new_node(dir, number))
+            .collect()
+    }
 }
 
 /// Starts the nodes and supervises them. Returns only if startup fails or no node is left running.
-async fn supervise(
-    ui: &Ui,
-    dir: &Path,
-    nodes: &mut Vec<LocalNode>,
-    split_at: &[String],
-    no_context: bool,
-) -> CommandResult {
+async fn supervise(ui: &Ui, dir: &Path, nodes: &mut Vec<LocalNode>, options: &Up) -> CommandResult {
     let redis = free_redis_port(ui);
-    match is_free(HTTP_PORT) {
-        true => nodes[0].set_http_port(HTTP_PORT),
-        false => ui.note(&format!("port {HTTP_PORT} is in use, so HTTP uses another port")),
+    let has_http_port = is_free(HTTP_PORT);
+    if !has_http_port {
+        ui.note(&format!("port {HTTP_PORT} is in use, so HTTP uses another port"));
     }
-    let files = start(ui, dir, nodes, split_at, redis).await?;
-    let endpoints = files.iter().map(|file| file.quic.clone()).collect();
-    let admin = Context::read(&admin_file(&nodes[0]))?;
-    let context = Context { name: LOCAL.to_owned(), endpoints, directory: Some(dir.to_owned()), ..admin };
+    let files = loop {
+        if has_http_port {
+            nodes[0].set_http_port(HTTP_PORT);
+        }
+        let failure = match start(ui, dir, nodes, &options.split_at, redis).await {
+            Ok(files) => break files,
+            Err(failure) => failure,
+        };
+        // A removed node refuses to start, and only another node can confirm its removal.
+        if members::endpoints(nodes).len() < 2 || skip_removed(ui, dir, nodes).await.is_empty() {
+            return Err(failure);
+        }
+        // All nodes start again, because the removed node may have had the HTTP and Redis ports.
+        futures_util::future::join_all(nodes.iter_mut().map(LocalNode::stop)).await;
+        *nodes = options.describe_nodes(dir);
+    };
+    let admin = members::admin_context(dir, nodes)?;
+    let context = Context { name: LOCAL.to_owned(), directory: Some(dir.to_owned()), ..admin };
     context.write(&dir.join("admin.toml"))?;
     let name = program_name::name();
-    let command_prefix = match if no_context { ContextSelector::ByFile } else { save_context(ui, context) } {
-        ContextSelector::Current => name,
-        ContextSelector::ByName(context) => format!("{name} -c {context}"),
-        ContextSelector::ByFile => format!("{name} -c {}", dir.join("admin.toml").display()),
-    };
+    let command_prefix =
+        match if options.no_context { ContextSelector::ByFile } else { save_context(ui, context) } {
+            ContextSelector::Current => name,
+            ContextSelector::ByName(context) => format!("{name} -c {context}"),
+            ContextSelector::ByFile => format!("{name} -c {}", dir.join("admin.toml").display()),
+        };
     let mut keys = KeypressReader::open();
     print_next_steps(ui, dir, &files, &command_prefix);
     if let Some(port) = redis {
@@ -186,16 +201,12 @@ async fn supervise(
         let event = tokio::select! {
             biased;
             (status, at, _) = futures_util::future::select_all(waiting) => Event::Exited(at, status),
-            (at, result) = controls.drain_finished() => Event::Drained(at, result),
+            (name, result) = controls.drain_finished() => Event::Drained(name, result),
             key = keypress => Event::Keypress(key),
         };
         match event {
-            Event::Exited(at, status) => {
-                let failure = nodes[at].failed(&format!("exited unexpectedly ({status})"));
-                ui.warn(&failure.render(str::to_owned).replace('\n', "\n  "));
-                nodes[at].mark_exited();
-            }
-            Event::Drained(at, result) => controls.finish_drain(nodes, at, result).await,
+            Event::Exited(at, status) => controls.handle_exit(nodes, at, status).await,
+            Event::Drained(name, result) => controls.finish_drain(nodes, &name, result).await,
             Event::Keypress(key) => controls.handle_key(key, nodes).await,
         }
     }
@@ -203,12 +214,21 @@ async fn supervise(
         .hint("fix the cause above, then run nomad up"))
 }
 
+/// Retires and reports the removed nodes, and returns their names. Finds none if the cluster is unreachable.
+async fn skip_removed(ui: &Ui, dir: &Path, nodes: &mut Vec<LocalNode>) -> Vec<String> {
+    let names = members::retire_removed(dir, nodes).await.unwrap_or_default();
+    for name in &names {
+        ui.note(&format!("{name} has left the cluster, and will not be started again"));
+    }
+    names
+}
+
 /// An event in the supervisor loop.
 enum Event {
     /// A node exited unexpectedly.
     Exited(usize, std::process::ExitStatus),
     /// The drain and removal of a node finished or failed.
-    Drained(usize, Result<(), String>),
+    Drained(String, Result<(), String>),
     Keypress(char),
 }
 
@@ -226,31 +246,31 @@ async fn start(
         Some(redis) => &["--redis", redis, "--redis-user", ADMIN],
         None => &[],
     };
-    let (old, new): (Vec<_>, Vec<_>) = nodes.iter_mut().partition(|node| node.has_started_before());
-    let mut old = old;
+    let new: Vec<usize> = (0..nodes.len()).filter(|at| !nodes[*at].has_started_before()).collect();
+    let mut old: Vec<_> = nodes.iter_mut().filter(|node| node.has_started_before()).collect();
     for (at, node) in old.iter_mut().enumerate() {
         node.spawn(if at == 0 { redis_args } else { &[] }, None)?;
     }
-    for node in &mut old {
+    for node in old {
         files.push(node.ready().await?);
         ui.note(&format!("{} restarted", node.name()));
     }
     let is_growing = !new.is_empty();
-    for node in new {
+    for at in new {
         if files.is_empty() {
             let split_at = split_at.iter().flat_map(|key| ["--split-at", key.as_str()]);
             let args: Vec<&str> =
                 ["--bootstrap"].into_iter().chain(split_at).chain(redis_args.iter().copied()).collect();
-            node.spawn(&args, None)?;
+            nodes[at].spawn(&args, None)?;
         } else {
-            let (members, token) = join_credentials(dir, &files).await?;
-            node.spawn(&["--join", &members], Some(&token))?;
+            let (addresses, token) = members::join_credentials(dir, nodes).await?;
+            nodes[at].spawn(&["--join", &addresses], Some(&token))?;
         }
-        files.push(node.ready().await?);
-        ui.note(&format!("{} is ready", node.name()));
+        files.push(nodes[at].ready().await?);
+        ui.note(&format!("{} is ready", nodes[at].name()));
     }
     if is_growing && files.len() > 1 {
-        wait_until_replicated(ui, &connect(dir, &files).await?, files.len()).await;
+        wait_until_replicated(ui, &members::connect(dir, nodes).await?, files.len()).await;
     }
     Ok(files)
 }
@@ -281,20 +301,6 @@ fn is_free(port: u16) -> bool {
 /// Describes a node of this cluster, at which `curl` and the console work without a password.
 fn new_node(dir: &Path, number: u64) -> LocalNode {
     LocalNode::new(dir, number).with_http_user(ADMIN)
-}
-
-/// Connects to the running nodes as the administrator.
-async fn connect(dir: &Path, files: &[NodeFile]) -> Result<Client, Failure> {
-    let endpoints = files.iter().map(|file| file.quic.clone()).collect();
-    let admin = Context { endpoints, ..Context::read(&admin_file(&LocalNode::new(dir, 1)))? };
-    session::connect_to(&admin, Duration::from_secs(10)).await
-}
-
-/// Returns the member addresses and a join token for a new node.
-async fn join_credentials(dir: &Path, files: &[NodeFile]) -> Result<(String, String), Failure> {
-    let members = files.iter().map(|file| file.quic.as_str()).collect::<Vec<_>>().join(",");
-    let client = connect(dir, files).await?;
-    Ok((members, nodenomad_admin::tokens::for_nodes(&client, TOKEN_TTL_MS, 1).await?.result.token))
 }
 
 /// How a command selects this cluster.
@@ -348,16 +354,6 @@ fn print_next_steps(ui: &Ui, dir: &Path, files: &[NodeFile], command_prefix: &st
         ui.note(&format!("  curl 'http://{http}/v1/kv?key=hello'"));
         ui.note(&format!("\nThe web console is at http://{http}/ and needs no password."));
     }
-}
-
-/// Returns the requested number of nodes, or the number that already exist if that is larger.
-fn node_count(dir: &Path, wanted: u64) -> u64 {
-    let existing = (1..=NODES_MAX).filter(|number| LocalNode::new(dir, *number).has_started_before()).max();
-    wanted.max(existing.unwrap_or(0))
-}
-
-fn admin_file(first: &LocalNode) -> PathBuf {
-    first.data_dir().join("admin.toml")
 }
 
 fn default_dir() -> Result<PathBuf, Failure> {

@@ -4,18 +4,19 @@
 //! reported and leaves the cluster running. The last node is never killed.
 
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 
 use futures_util::future::{BoxFuture, OptionFuture};
 use tokio::process::Command;
 
 use crate::cluster::local_node::{self, LocalNode};
 use crate::cluster::node_file::NodeFile;
+use crate::output::exit::Exit;
 use crate::output::failure::Failure;
 use crate::output::ui::Ui;
 use nodenomad_model::id::NodeId;
 
-use super::{NODES_MAX, join_credentials, new_node};
+use super::{members, new_node, skip_removed};
 
 /// The help line that lists the keys.
 pub const KEY_HELP: &str = "Keys: + adds a node (or restarts a killed one), - drains one, k kills one.";
@@ -40,7 +41,7 @@ enum PendingAction {
 
 /// A node that is being drained and removed.
 struct RunningDrain {
-    index: usize,
+    name: String,
     completion: BoxFuture<'static, Result<(), String>>,
 }
 
@@ -55,7 +56,6 @@ impl<'a> Controls<'a> {
             (Some(PendingAction::Kill(index)), 'y' | 'Y') => self.kill(nodes, index).await,
             (Some(PendingAction::Drain(index)), 'y' | 'Y') => self.drain(nodes, index),
             (Some(_), _) => self.ui.note("canceled"),
-            // Node indexes must stay stable while a drain is running.
             (None, '+' | '-' | 'k') if self.running_drain.is_some() => {
                 self.ui.note("a node is still draining; wait for it to finish");
             }
@@ -70,37 +70,55 @@ impl<'a> Controls<'a> {
         }
     }
 
+    /// Handles a node that has exited by itself, which is expected only after its removal.
+    pub async fn handle_exit(&mut self, nodes: &mut Vec<LocalNode>, index: usize, status: ExitStatus) {
+        let name = nodes[index].name().to_owned();
+        let failure = nodes[index].failed(&format!("exited unexpectedly ({status})"));
+        nodes[index].mark_exited();
+        if status.code() == Some(i32::from(Exit::Forbidden.code())) {
+            // A removal changes the indexes of the nodes.
+            if self.pending.take().is_some() {
+                self.ui.note("canceled");
+            }
+            if skip_removed(self.ui, self.dir, nodes).await.contains(&name) {
+                return;
+            }
+        }
+        self.ui.warn(&failure.render(str::to_owned).replace('\n', "\n  "));
+    }
+
     /// Waits until the running drain finishes or fails.
-    pub async fn drain_finished(&mut self) -> (usize, Result<(), String>) {
+    pub async fn drain_finished(&mut self) -> (String, Result<(), String>) {
         let left = OptionFuture::from(
             self.running_drain.as_mut().map(|running_drain| &mut running_drain.completion),
         )
         .await;
         match (left, self.running_drain.take()) {
-            (Some(left), Some(running_drain)) => (running_drain.index, left),
+            (Some(left), Some(running_drain)) => (running_drain.name, left),
             _ => std::future::pending().await,
         }
     }
 
     /// Handles the end of a drain. If the node was removed, stops its process and deletes its data.
-    pub async fn finish_drain(&self, nodes: &mut Vec<LocalNode>, index: usize, result: Result<(), String>) {
+    pub async fn finish_drain(&self, nodes: &mut Vec<LocalNode>, name: &str, result: Result<(), String>) {
         match result {
             Ok(()) => {
-                let mut node = nodes.remove(index);
-                node.stop().await;
-                // The removed node's data is obsolete, and would block a new node with the same name.
-                let _ = std::fs::remove_dir_all(node.data_dir());
-                self.ui.note(&format!("{} was drained and removed", node.name()));
+                if let Some(index) = nodes.iter().position(|node| node.name() == name)
+                    && let Err(failure) = members::retire(nodes.remove(index)).await
+                {
+                    self.ui.warn(&failure.one_line());
+                }
+                let _ = std::fs::remove_dir_all(self.dir.join(name));
+                self.ui.note(&format!("{name} was drained and removed"));
             }
             Err(why) => {
-                let name = nodes[index].name();
                 self.ui.warn(&format!("{name} was not removed: {why}"));
                 self.ui.note(&format!("to cancel the drain: {} node undrain {name}", self.command_prefix));
             }
         }
     }
 
-    /// Restarts a killed node, or adds a new one. The cluster moves shards to it automatically.
+    /// Restarts a killed node, or adds a new one.
     async fn add(&self, nodes: &mut Vec<LocalNode>) -> Result<(), Failure> {
         if let Some(killed) = nodes.iter_mut().find(|node| !node.is_running()) {
             killed.spawn(&[], None)?;
@@ -108,24 +126,12 @@ impl<'a> Controls<'a> {
             self.ui.note(&format!("{} restarted", killed.name()));
             return Ok(());
         }
-        let number = nodes.len() as u64 + 1;
-        if number > NODES_MAX {
-            self.ui.note(&format!("a local cluster can have at most {NODES_MAX} nodes"));
-            return Ok(());
-        }
-        let files: Vec<NodeFile> = nodes.iter().filter_map(|node| NodeFile::read(node.data_dir())).collect();
-        let (members, token) = join_credentials(self.dir, &files).await?;
-        let mut node = new_node(self.dir, number);
-        node.spawn(&["--join", &members], Some(&token))?;
-        node.ready().await?;
-        let id = NodeId(NodeFile::read(node.data_dir()).map_or(number, |file| file.node_id));
+        let id = NodeId(members::add(self.dir, nodes, new_node).await?.node_id);
         self.ui.note(&format!(
-            "{} is ready, and shards will move to it automatically. To move one yourself:\n  {} migrate \
+            "{id} is ready. Shards move to it only if that improves the balance.\nTo move one yourself: {} migrate \
              --shard 1 --to {id}",
-            node.name(),
             self.command_prefix
         ));
-        nodes.push(node);
         Ok(())
     }
 
@@ -170,7 +176,7 @@ impl<'a> Controls<'a> {
             run_subcommand(&context, &["node", "drain", &id, "--wait"]).await?;
             run_subcommand(&context, &["node", "remove", &id]).await
         });
-        self.running_drain = Some(RunningDrain { index, completion });
+        self.running_drain = Some(RunningDrain { name: nodes[index].name().to_owned(), completion });
     }
 }
 

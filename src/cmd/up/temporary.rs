@@ -16,7 +16,7 @@ use tokio::process::{Child, Command};
 use tokio::time::sleep;
 
 use super::janitor::DisposableDir;
-use super::{admin_file, new_node, start};
+use super::{members, new_node, start};
 use crate::cluster::context_file::{Context, write_with_sdk_fields};
 use crate::cluster::local_node::{LocalNode, die_with_parent, exit_like, terminate};
 use crate::cluster::session;
@@ -115,9 +115,8 @@ async fn serve(
 async fn start_nodes(dir: &Path, nodes: &mut [LocalNode], split_at: &[String]) -> Result<Addresses, Failure> {
     let quiet = Ui::new(None, ColorChoice::Auto, true, false);
     let files = start(&quiet, dir, nodes, split_at, Some(0)).await?;
-    let endpoints: Vec<String> = files.iter().map(|file| file.quic.clone()).collect();
     let path = dir.join("admin.toml");
-    let context = Context { endpoints: endpoints.clone(), ..Context::read(&admin_file(&nodes[0]))? };
+    let context = members::admin_context(dir, nodes)?;
     let gateways: Vec<String> = files.iter().map(|file| file.http.clone()).collect();
     // The gateways are on loopback addresses, to which the SDKs send a token without TLS.
     let mut sdk_fields = toml::Table::new();
@@ -127,7 +126,7 @@ async fn start_nodes(dir: &Path, nodes: &mut [LocalNode], split_at: &[String]) -
     let redis = nodes[0].redis_address().ok_or_else(|| nodes[0].failed("has no Redis gateway"))?;
     Ok(Addresses {
         context: path.display().to_string(),
-        endpoints,
+        endpoints: context.endpoints.clone(),
         http_url: format!("http://{}", files[0].http),
         redis_url: format!("redis://{redis}"),
     })

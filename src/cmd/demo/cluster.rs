@@ -3,7 +3,6 @@
 //! Dropping the cluster always terminates the processes and removes the directory. Nodes are not restarted
 //! automatically.
 
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -11,8 +10,11 @@ use crate::cluster::context_file::Context;
 use crate::cluster::local_node::LocalNode;
 use crate::cluster::{poll, session};
 use crate::output::exit::Exit;
-use crate::output::failure::{Failure, OrFail};
-use nodenomad_admin::{config, tokens};
+use crate::output::failure::Failure;
+use crate::output::ui::Ui;
+use crate::up::janitor::DisposableDir;
+use crate::up::members;
+use nodenomad_admin::config;
 use nodenomad_client::Client;
 use nodenomad_view::cluster::ShardView;
 
@@ -20,74 +22,66 @@ pub use crate::cluster::session::shards;
 
 /// The initial number of nodes, which is also the number of replicas of each shard.
 pub const NODES: u64 = 3;
-/// The split keys that divide the user keys into three shards.
-pub const SPLIT_AT: &str = "/demo/033334,/demo/066667";
 /// Maximum time for every shard to reach three replicas.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(45);
 /// Timeout of each operation in the tour. It is longer than any failover.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval between checks of the cluster's state.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Lifetime of the join token, in milliseconds.
-const TOKEN_TTL_MS: u64 = 5 * 60_000;
 
 /// The demo's node processes and their directory.
 pub struct DemoCluster {
     // Dropped first, because the directory can be removed only after the nodes have stopped writing to it.
     nodes: Vec<LocalNode>,
-    context: Context,
-    dir: TempDir,
+    dir: DisposableDir,
 }
-
-/// A temporary directory that is removed on drop.
-struct TempDir(PathBuf);
 
 impl DemoCluster {
     /// Creates the temporary directory. No node is started yet.
-    pub fn new() -> Result<DemoCluster, Failure> {
-        let path = std::env::temp_dir().join(format!("nodenomad-demo-{}", std::process::id()));
-        let created = std::fs::DirBuilder::new().mode(0o700).create(&path);
-        created.or_fail(|| format!("cannot create {}", path.display()))?;
-        let nodes = (1..=NODES).map(|number| LocalNode::new(&path, number)).collect();
-        Ok(DemoCluster { nodes, context: Context::default(), dir: TempDir(path) })
+    pub async fn create() -> Result<DemoCluster, Failure> {
+        let dir = DisposableDir::create().await?;
+        let nodes = (1..=NODES).map(|number| LocalNode::new(dir.path(), number)).collect();
+        Ok(DemoCluster { nodes, dir })
     }
 
     pub fn path(&self) -> &Path {
-        &self.dir.0
+        self.dir.path()
     }
 
-    /// Bootstraps the first node and joins the others to it. Calls `report` with a message after each node
-    /// starts.
-    pub async fn start(&mut self, report: impl Fn(&str)) -> Result<Client, Failure> {
-        self.nodes[0].spawn(&["--bootstrap", "--split-at", SPLIT_AT], None)?;
+    /// Bootstraps the first node and joins the others to it.
+    pub async fn start(&mut self, ui: &Ui, split_at: &[&str]) -> Result<Client, Failure> {
+        self.nodes[0].spawn(&["--bootstrap", "--split-at", &split_at.join(",")], None)?;
         let first = self.nodes[0].ready().await?;
-        report(&format!("n1 created cluster {} at {}", first.cluster_id, first.quic));
-        self.context = Context::read(&self.nodes[0].data_dir().join("admin.toml"))?;
-        let client = session::connect_to(&self.context, OPERATION_TIMEOUT).await?;
-        let token = create_token(&client, (NODES - 1) as u32).await?;
-        let mut endpoints = vec![first.quic.clone()];
-        for node in &mut self.nodes[1..] {
-            node.spawn(&["--join", &first.quic], Some(&token))?;
+        ui.note(&format!("  n1 created cluster {} at {}", first.cluster_id, first.quic));
+        let (founder, others) = self.nodes.split_at_mut(1);
+        for node in others.iter_mut() {
+            let (address, token) = members::join_credentials(self.dir.path(), founder).await?;
+            node.spawn(&["--join", &address], Some(&token))?;
         }
-        for node in &mut self.nodes[1..] {
+        for node in others {
             let file = node.ready().await?;
-            report(&format!("{} joined at {}", node.name(), file.quic));
-            endpoints.push(file.quic);
+            ui.note(&format!("  n{} joined at {}", file.node_id, file.quic));
         }
-        self.context.endpoints = endpoints;
-        session::connect_to(&self.context, OPERATION_TIMEOUT).await
+        self.connect().await
     }
 
     /// Joins one more node and returns its ID.
-    pub async fn add_node(&mut self, client: &Client) -> Result<u64, Failure> {
-        let token = create_token(client, 1).await?;
-        let mut node = LocalNode::new(self.path(), self.nodes.len() as u64 + 1);
-        node.spawn(&["--join", &self.context.endpoints[0]], Some(&token))?;
-        self.nodes.push(node);
-        let node = self.nodes.last_mut().expect("a node was just pushed");
-        let file = node.ready().await?;
-        self.context.endpoints.push(file.quic);
-        Ok(file.node_id)
+    pub async fn add_node(&mut self) -> Result<u64, Failure> {
+        Ok(members::add(self.dir.path(), &mut self.nodes, LocalNode::new).await?.node_id)
+    }
+
+    /// Discards the nodes that were removed from the cluster.
+    pub async fn retire_removed(&mut self) -> Result<(), Failure> {
+        members::retire_removed(self.dir.path(), &mut self.nodes).await.map(drop)
+    }
+
+    /// Writes the administrator's context into the temporary directory, and returns its path.
+    pub fn write_context(&self) -> Result<PathBuf, Failure> {
+        let path = self.path().join("demo.toml");
+        let context =
+            Context { name: "demo".to_owned(), ..members::admin_context(self.path(), &self.nodes)? };
+        context.write(&path)?;
+        Ok(path)
     }
 
     /// Waits until every shard has a leader and a healthy voter on each node. Returns the shards.
@@ -106,7 +100,7 @@ impl DemoCluster {
 
     /// Connects a new, independent client.
     pub async fn connect(&self) -> Result<Client, Failure> {
-        session::connect_to(&self.context, OPERATION_TIMEOUT).await
+        session::connect_to(&members::admin_context(self.path(), &self.nodes)?, OPERATION_TIMEOUT).await
     }
 
     /// Returns the node with this ID. IDs are assigned in join order, which may differ from start order.
@@ -114,20 +108,15 @@ impl DemoCluster {
         let id_of = |node: &LocalNode| {
             crate::cluster::node_file::NodeFile::read(node.data_dir()).map(|file| file.node_id)
         };
-        self.nodes
-            .iter_mut()
-            .find(|node| id_of(node) == Some(id))
-            .ok_or_else(|| Failure::new(Exit::Bug, format!("node n{id} is not one of the demo's processes")))
+        self.nodes.iter_mut().find(|node| id_of(node) == Some(id)).ok_or_else(|| {
+            Failure::new(Exit::Bug, format!("cannot control node n{id}")).because("the demo did not start it")
+        })
     }
 
-    /// Shuts down all nodes gracefully.
-    pub async fn stop_all(&mut self) {
-        futures_util::future::join_all(self.nodes.iter_mut().map(LocalNode::stop)).await;
-    }
-
-    /// Kills all nodes, so that nothing writes to the directory any more.
-    pub async fn kill_all(&mut self) {
+    /// Kills all nodes, and returns once the directory is deleted.
+    pub async fn remove(mut self) -> Result<(), Failure> {
         futures_util::future::join_all(self.nodes.iter_mut().map(LocalNode::kill)).await;
+        self.dir.remove().await
     }
 
     /// Returns the last lines of every node's log, for a failure report.
@@ -144,16 +133,4 @@ impl DemoCluster {
 pub async fn set_config(client: &Client, name: &str, value: &str) -> Result<(), Failure> {
     config::change(client, config::Change::named(name, Some(value.to_owned()))?).await?;
     Ok(())
-}
-
-/// Creates a join token for `uses` nodes.
-async fn create_token(client: &Client, uses: u32) -> Result<String, Failure> {
-    Ok(tokens::for_nodes(client, TOKEN_TTL_MS, uses).await?.result.token)
-}
-
-impl Drop for TempDir {
-    fn drop(&mut self) {
-        // Killed children may still be closing files. Any leftovers are in the system's temporary directory.
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
 }

@@ -18,8 +18,10 @@
 //! | drain | the fourth node is drained and removed |
 //! | verify | all replicas have equal digests; every acknowledged key is read back |
 //!
-//! Guarantees: the demo exits with 0 only if every acknowledged write was found on every replica. It leaves
-//! no processes or files behind, even after ctrl-C or a failure. On a failure, it first prints the end of the
+//! On a terminal, the demo then offers the *playground*: `top` on the same cluster, with sample data and load.
+//!
+//! Guarantees: the tour exits with 0 only if every acknowledged write was found on every replica. It leaves
+//! no processes or files behind, even after SIGKILL or a failure. On a failure, it first prints the end of the
 //! logs. It does not use or change the user's contexts.
 
 pub mod cluster;
@@ -33,5 +35,8 @@ pub mod rebalance;
 pub mod rollback;
 pub mod verify;
 pub mod tour;
+mod shop;
+mod playground;
+mod command;
 
-pub use tour::Demo;
+pub use command::Demo;

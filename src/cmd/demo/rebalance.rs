@@ -40,7 +40,7 @@ pub struct JoinResult {
 pub async fn join(ui: &Ui, cluster: &mut DemoCluster, client: &Client) -> Result<JoinResult, Failure> {
     cluster::set_config(client, "migration_bytes_per_s", MIGRATION_RATE).await?;
     cluster::set_config(client, "undo_window_ms", UNDO_WINDOW).await?;
-    let node = NodeId(cluster.add_node(client).await?);
+    let node = NodeId(cluster.add_node().await?);
     ui.note(&format!("  {node} joined; shards migrate to it automatically"));
     let mut bars = MigrationBars::start(ui);
     let moved = wait_for_share(client, node, &mut bars).await;
@@ -105,5 +105,5 @@ pub async fn drain(ui: &Ui, cluster: &mut DemoCluster, client: &Client, node: No
     drain::watch(ui, client, node).await?;
     nodes::remove(client, node, nodes::Options::default()).await?;
     cluster.node(node.0)?.stop().await;
-    Ok(())
+    cluster.retire_removed().await
 }

@@ -1,14 +1,12 @@
 //! Runs the steps of the tour in order and prints a table of their results.
 //!
-//! If a step fails, the tour fails. The nodes and their files are always cleaned up. The steps are
-//! implemented in the sibling modules.
+//! If a step fails, the tour fails. The steps are implemented in the sibling modules.
 
 use std::time::Duration;
 
 use serde::Serialize;
 use tokio::time::Instant;
 
-use crate::cluster::global::Global;
 use crate::demo::cluster::DemoCluster;
 use crate::demo::deletion::{PREFIX, delete_and_undo};
 use crate::demo::failover::fail_over;
@@ -19,22 +17,15 @@ use crate::demo::rebalance::{self, JoinResult};
 use crate::demo::rollback;
 use crate::demo::verify::verify;
 use crate::demo::writers::Writers;
-use crate::input::signals::Signals;
-use crate::output::exit::Exit;
-use crate::output::failure::{CommandResult, Failure};
+use crate::output::failure::Failure;
+use crate::output::format;
 use crate::output::ui::Ui;
-use crate::output::{format, program_name};
 use nodenomad_client::Client;
 
 /// The loaded keys next to which clients write during migrations, one in each shard.
 const ANCHOR_KEYS: [u64; 3] = [16_000, 50_000, 83_000];
-
-/// Take a guided tour of failover and live migration
-///
-/// Starts local nodes, loads data, kills a leader, migrates shards, and verifies that no acknowledged write
-/// was lost. Runs unattended in under two minutes, in a temporary directory that is removed afterwards.
-#[derive(Debug, clap::Args)]
-pub struct Demo {}
+/// The keys that divide the loaded keys into three shards.
+const SPLIT_AT: [&str; 2] = ["/demo/033334", "/demo/066667"];
 
 /// A row of the final table.
 #[derive(Serialize)]
@@ -49,28 +40,11 @@ struct Tour<'a> {
     done: Vec<StepResult>,
 }
 
-impl Demo {
-    pub async fn run(self, global: &Global) -> CommandResult {
-        let ui = global.ui();
-        let mut signals = Signals::stop()?;
-        let mut cluster = DemoCluster::new()?;
-        let mut tour = Tour { ui: &ui, done: Vec::new() };
-        let outcome = tokio::select! {
-            biased;
-            _ = signals.next() => None,
-            outcome = tour.run(&mut cluster) => Some(outcome),
-        };
-        cluster.kill_all().await;
-        match outcome {
-            None => Ok(Exit::Interrupted),
-            Some(Err(failure)) => {
-                // The directory is about to be removed, so print the end of the logs now.
-                cluster.logs().iter().for_each(|line| ui.note(&format!("  {line}")));
-                Err(failure.hint("run nomad demo again, or use nomad up --dir DIR, which keeps the logs"))
-            }
-            Some(Ok(())) => tour.show().map(|()| Exit::Done),
-        }
-    }
+/// Starts the cluster, runs the tour, and leaves three nodes running.
+pub async fn run(ui: &Ui, cluster: &mut DemoCluster) -> Result<(), Failure> {
+    let mut tour = Tour { ui, done: Vec::new() };
+    tour.run(cluster).await?;
+    tour.show()
 }
 
 impl Tour<'_> {
@@ -79,7 +53,7 @@ impl Tour<'_> {
         let ledger = Ledger::default();
 
         let started = self.step(&format!("Starting three nodes in {}", cluster.path().display()));
-        let client = cluster.start(|message| ui.note(&format!("  {message}"))).await?;
+        let client = cluster.start(ui, &SPLIT_AT).await?;
         let shards = cluster.wait_until_replicated(&client).await?;
         let result = format!("3 nodes, {} shards with 3 replicas each, mutual TLS", shards.len());
         self.finish("start", result, started.elapsed());
@@ -134,8 +108,6 @@ impl Tour<'_> {
         let (keys, replicas) = (format::count(verified.keys), verified.replicas);
         ui.note(&format!("  writes with an unknown outcome that were applied: {}", verified.unknown_found));
         self.finish("verify", format!("{keys} keys found, {replicas} replicas equal"), started.elapsed());
-
-        cluster.stop_all().await;
         Ok(())
     }
 
@@ -207,7 +179,7 @@ impl Tour<'_> {
         self.ui.list(&self.done, &["STEP", "RESULT", ">TOOK"], row, |step| {
             format!("{}\t{}", step.step, step.result)
         })?;
-        self.ui.note(&format!("\nNo acknowledged write was lost. Next: {} up", program_name::name()));
+        self.ui.note("\nNo acknowledged write was lost.");
         Ok(())
     }
 }

@@ -11,11 +11,12 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::available::{WriteState, accepted_error};
 use super::error::{Cause, Error};
-use super::kv::{Client, Expected, FoundRow, ReadOptions, ttl_to_ms};
+use super::kv::{self, Cas, Client, Expected, FoundRow, ReadOptions, ttl_to_ms};
 use super::retry::{Retry, RetryKind};
 use super::write::WriteOutcome;
 use nodenomad_model::clock_steps::check_expiry;
@@ -125,6 +126,39 @@ impl Client {
         let transaction =
             Transaction { conditions: vec![check], then: vec![rewrite], ..Transaction::default() };
         Ok(!self.forward_commit(transaction).await?.otherwise)
+    }
+
+    /// A compare-and-set that keeps the key's expiry time. An `expected` of `None` requires the key to be absent.
+    #[doc(hidden)]
+    pub async fn replace_value(
+        &self,
+        key: &[u8],
+        expected: Option<Bytes>,
+        value: Bytes,
+    ) -> Result<Cas, Error> {
+        let mut write = kv::put(self.1, key, value, None)?;
+        let reader = self.peeking();
+        let found = reader.get_with(key, &ReadOptions::default()).await?;
+        if found.as_ref().map(|found| &found.value) != expected.as_ref() {
+            return Ok(Cas::Failed { found });
+        }
+        if let (Some(found), Some(operation::Change::Put(put))) = (&found, &mut write.change) {
+            *put = match found.expires_at_ms {
+                Some(expires_at_ms) => {
+                    let ttl_ms = expires_at_ms.saturating_sub(self.seen().ms()).max(1);
+                    Put { ttl_ms, expires_at_ms, ..put.clone() }
+                }
+                None => put.clone().stay_permanent(),
+            };
+        }
+        write.condition =
+            Some(found.map_or(Expected::Absent, |found| Expected::Stamp(found.stamp)).into_wire());
+        match self.write(&[write]).await? {
+            WriteOutcome::Applied { stamp, .. } => Ok(Cas::Done { stamp }),
+            WriteOutcome::ConditionFailed(_) => {
+                Ok(Cas::Failed { found: reader.get_with(key, &ReadOptions::default()).await? })
+            }
+        }
     }
 
     async fn change_ttl(&self, name: &[u8], ttl_ms: u64) -> Result<bool, Error> {

@@ -261,12 +261,7 @@ impl Caller {
             return vec![Bytes::new()];
         }
         let access = &self.0.requests.view.current().access;
-        let rules = self.roles().into_iter().filter_map(|role| access.rules(&role)).flatten();
-        let mut prefixes: Vec<Bytes> =
-            rules.filter(|rule| rule.verb == verb).map(|rule| rule.prefix.into()).collect();
-        prefixes.sort_unstable();
-        prefixes.dedup_by(|longer, shorter| longer.starts_with(&shorter[..]));
-        prefixes
+        self.name().map(|name| access.prefixes(name, verb)).unwrap_or_default()
     }
 
     /// How many requests per second the caller's roles allow, if they set a limit.

@@ -15,6 +15,7 @@ pub mod escape;
 pub mod humanize;
 pub mod key_bounds;
 pub mod batch;
+pub mod browse;
 pub mod watch;
 pub mod severity;
 mod message;

@@ -9,6 +9,7 @@ mod addresses;
 mod audit;
 mod backup;
 mod balance;
+mod browse;
 mod can_stop;
 mod channels;
 mod checks;

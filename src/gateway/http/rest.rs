@@ -25,11 +25,11 @@ pub(super) mod constraints;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-pub use browse::PREVIEW_MAX_BYTES;
 pub use graph::GRAPH_READ_MAX_BYTES;
 pub(super) use graph::{query_graph, write_graph};
 pub use kv::BODY_MAX_BYTES;
 pub(super) use kv::put as put_key;
+pub use nodenomad_view::browse::content::PREVIEW_MAX_BYTES;
 pub use query::QUERY_RESULT_MAX_BYTES;
 pub use range::LIMIT_DEFAULT;
 pub use txn::TXN_BODY_MAX_BYTES;

@@ -147,6 +147,18 @@ impl Directory {
         built_in(role).or_else(custom)
     }
 
+    /// Returns the prefixes on which the roles of `user` allow `verb`, in order, without those inside another.
+    #[doc(hidden)]
+    pub fn prefixes(&self, user: &str, verb: Verb) -> Vec<Bytes> {
+        let roles = self.user(user).into_iter().flat_map(|user| &user.record.roles);
+        let rules = roles.filter_map(|role| self.rules(role)).flatten();
+        let mut prefixes: Vec<Bytes> =
+            rules.filter(|rule| rule.verb == verb).map(|rule| rule.prefix.into()).collect();
+        prefixes.sort_unstable();
+        prefixes.dedup_by(|longer, shorter| longer.starts_with(&shorter[..]));
+        prefixes
+    }
+
     /// Returns the rate limit of `user` in requests per second: the highest among the user's roles that set one.
     pub fn rate_limit(&self, user: &str) -> Option<u32> {
         let roles = self.user(user)?.record.roles.iter().filter_map(|role| self.roles.get(role));

@@ -124,6 +124,9 @@ impl NodeRequestHandler {
         let recovered_at = self.metadata.stamp(&MetaKey::LastRecovery);
         reply.recovered_at =
             recovered_at.map_err(|error| self.admin_failure(error.into()))?.unwrap_or_default().0;
+        if let Some(user) = user.filter(|_| request.guards_only && !reader.has(Verb::Read)) {
+            reply.readable_prefixes = cluster.access.prefixes(user, Verb::Read);
+        }
         let mut bytes = 0;
         for prefix in prefixes {
             let all = KeyRange::with_prefix(prefix.as_bytes()).expect("the prefix is a valid key");

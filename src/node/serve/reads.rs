@@ -180,7 +180,7 @@ impl NodeRequestHandler {
         };
         match found {
             Some(Version { kind: RowKind::Collection, .. }) if !collections => {
-                let message = "the key holds a Redis collection; read it with a Redis client";
+                let message = "the key holds a Redis collection, not a plain value";
                 Err(invalid(message))
             }
             Some(Version { kind: RowKind::Page, .. }) if !collections => Ok(None),

@@ -13,31 +13,20 @@ use crate::call::Call;
 use crate::json::memory_for;
 use crate::problem::{Code, OrProblem, Problem};
 use crate::proto::{self, CollectionOperation as Operation, CollectionType};
-use nodenomad_client::types::{LoadedKey, ReadSource};
+use nodenomad_client::types::ReadSource;
 use nodenomad_client::{Client, Error, FoundRow, WriteState};
 use nodenomad_model::collection::Kind;
-use nodenomad_model::collection::elements::{self, Element, Elements, PageBounds, Selection};
+use nodenomad_model::collection::elements::{Element, PageBounds, Selection};
 use nodenomad_model::key::Key;
 use nodenomad_model::tier::unsupported;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::wire::available_write::Change;
 use nodenomad_net::wire::{self, AcceptResult, AvailableWrite, DeadLetterReason, FieldIncrement};
+use nodenomad_view::browse::content::{self, Found};
 
 /// The maximum number of elements in one page.
 pub const PAGE_ELEMENTS_MAX: u64 = 1000;
 const CANNOT_READ: &str = "cannot read the collection";
-
-/// What a read has found at a key of any kind.
-pub struct Found {
-    /// `None` if the key does not exist.
-    pub row: Option<FoundRow>,
-    /// `None` unless the key holds a collection.
-    pub kind: Option<Kind>,
-    pub elements: Elements,
-    pub at: Timestamp,
-    /// For a local read, the number of undelivered writes that it includes.
-    pub pending: Option<u64>,
-}
 
 /// Selects a page of at most `limit` elements. A limit of 0 selects the largest page.
 pub fn page(cursor: u64, limit: u64) -> Selection {
@@ -79,13 +68,7 @@ async fn try_find(
         *total += rows.iter().flatten().map(|row| memory_for(&row.value.value)).sum::<usize>();
         Ok(call.memory().try_grow(*total)?)
     };
-    let mut loaded = LoadedKey::load(client, key.clone(), source, &meter).await?;
-    let kind = loaded.kind();
-    let elements = match kind {
-        Some(_) => loaded.read(&meter, |head, pages| elements::read(head, pages, selection)).await?,
-        None => Elements::default(),
-    };
-    Ok(Found { row: loaded.row().cloned(), kind, elements, at: loaded.seen, pending: loaded.pending })
+    content::find(client, key, source, selection, &meter).await
 }
 
 /// Reads from a collection, which must be of the type `wanted` if one is given. A missing key has no elements.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use futures_util::stream::{self, BoxStream, StreamExt, TryStreamExt};
+use futures_util::stream::{self, BoxStream, StreamExt};
 use parking_lot::Mutex;
 
 use super::convert;
@@ -11,24 +11,22 @@ use crate::call::Call;
 use crate::json::memory_for;
 use crate::problem::{Code, OrProblem, Problem};
 use crate::proto;
-use nodenomad_client::{Cause, Client, Consistency, Error, FoundRow, RangeQuery, ReadOptions};
+use nodenomad_client::{Cause, Client, Consistency, Error, FoundRow, ReadOptions};
 use nodenomad_model::access::Verb;
 use nodenomad_model::class::Reads;
 use nodenomad_model::key::{Key, KeyRange, VALUE_MAX_BYTES};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::wire::FailureCode;
+pub use nodenomad_view::browse::page::{Folders, PAGE_MAX_BYTES};
+use nodenomad_view::browse::page::{PageQuery, Projection};
 
 /// The maximum number of rows and folders in one page.
 pub const PAGE_ROWS_MAX: u64 = 4096;
-/// A page ends after the row with which its keys and values reach this size.
-pub const PAGE_MAX_BYTES: usize = 1 << 20;
 /// The maximum number of keys that one request reads by name.
 pub const GET_MANY_KEYS_MAX: usize = 1024;
 /// The maximum total size of their values.
 pub const GET_MANY_MAX_BYTES: usize = VALUE_MAX_BYTES;
-/// How many rows of one folder a scan passes over before it restarts behind the folder.
-const FOLDER_ROWS_SKIPPED_MAX: usize = 32;
 
 /// How much memory a response needs for a value.
 pub type MemoryFor = fn(&[u8]) -> usize;
@@ -44,13 +42,6 @@ pub struct Scan {
     pub keys_only: bool,
     /// Groups the keys that contain a delimiter into folders.
     pub folders: Option<Folders>,
-}
-
-/// Where the names of folders end: at the first delimiter after the prefix.
-#[derive(Clone)]
-pub struct Folders {
-    pub prefix_bytes: usize,
-    pub delimiter: Bytes,
 }
 
 /// One page of a [`Scan`].
@@ -284,70 +275,30 @@ impl Scan {
     }
 
     async fn try_page(&self, call: &Call, limit: u64, all_kinds: bool) -> Result<Page, Error> {
-        let (mut page, mut rest) = (Page::default(), self.range.clone());
-        let (mut bytes, mut memory) = (0, 0);
-        loop {
-            // One more row shows whether another page follows.
-            let wanted = limit + 1 - (page.rows.len() + page.folders.len()) as u64;
-            let options = ReadOptions {
-                at: Some(self.at).filter(|at| *at != Timestamp::ZERO),
-                ..ReadOptions::default()
-            };
-            let query =
-                RangeQuery { range: rest.clone(), limit: Some(wanted), reverse: self.reverse, options };
-            let mut rows = if all_kinds {
-                call.client().range_with_types(query)
-            } else if self.keys_only {
-                call.client().range_without_values(query)
-            } else {
-                call.client().range(query)
-            };
-            let (mut received, mut skipped) = (0, 0);
-            while skipped < FOLDER_ROWS_SKIPPED_MAX {
-                let Some(row) = rows.try_next().await? else {
-                    if received < wanted {
-                        return Ok(page);
-                    }
-                    break;
-                };
-                received += 1;
-                let key = self.range.start.sibling(&row.key);
-                if !rest.contains(&key) {
-                    skipped += 1;
-                    continue;
-                }
-                if (page.rows.len() + page.folders.len()) as u64 == limit || bytes >= PAGE_MAX_BYTES {
-                    return Ok(Page { rest: Some(rest), ..page });
-                }
-                skipped = 0;
-                let folder = self.folders.as_ref().and_then(|folders| folders.folder_of(&row.key));
-                let passed = match folder {
-                    Some(folder) => {
-                        (bytes, memory) = (bytes + folder.len(), memory + memory_for(folder));
-                        page.folders.push(Bytes::copy_from_slice(folder));
-                        key.database().unwrap_or_default().with_prefix(folder)?
-                    }
-                    None => {
-                        bytes += row.key.len() + row.value.len();
-                        memory += memory_for(&row.key) + memory_for(&row.value);
-                        let expires_at_ms = row.expires_at_ms.unwrap_or(0);
-                        page.rows.push(proto::Row {
-                            key: row.key,
-                            value: row.value,
-                            ts: row.stamp.0,
-                            expires_at_ms,
-                            collection: false,
-                        });
-                        KeyRange::of(&key)
-                    }
-                };
-                call.memory().try_grow(memory)?;
-                match self.reverse {
-                    false => rest.start = passed.end.expect("a prefix and a key have an end"),
-                    true => rest.end = Some(passed.start),
-                }
-            }
-        }
+        let plain = if self.keys_only { Projection::Keys } else { Projection::Values };
+        let query = PageQuery {
+            range: self.range.clone(),
+            at: Some(self.at).filter(|at| *at != Timestamp::ZERO),
+            reverse: self.reverse,
+            projection: if all_kinds { Projection::Types } else { plain },
+            folders: self.folders.clone(),
+            limit,
+            deadline: None,
+        };
+        let mut memory = 0;
+        let meter = move |bytes: &[u8]| -> Result<(), Error> {
+            memory += memory_for(bytes);
+            Ok(call.memory().try_grow(memory)?)
+        };
+        let page = query.read(call.client(), meter).await?;
+        let rows = page.rows.into_iter().map(|row| proto::Row {
+            key: row.key,
+            value: row.value,
+            ts: row.stamp.0,
+            expires_at_ms: row.expires_at_ms.unwrap_or(0),
+            collection: false,
+        });
+        Ok(Page { rows: rows.collect(), folders: page.folders, rest: page.rest })
     }
 }
 
@@ -365,13 +316,4 @@ fn denial(call: &Call, range: &KeyRange) -> Problem {
     Problem::new(Code::Forbidden, "cannot read the range")
         .because(format!("{} may not read {keys}", call.caller().name().unwrap_or("nobody")))
         .hint("use a prefix that your roles allow; GET /v1/browse lists them")
-}
-
-impl Folders {
-    /// The folder that contains a key, if any.
-    fn folder_of<'k>(&self, key: &'k [u8]) -> Option<&'k [u8]> {
-        let mut windows = key.get(self.prefix_bytes..)?.windows(self.delimiter.len());
-        let position = windows.position(|window| self.delimiter == window)?;
-        Some(&key[..self.prefix_bytes + position + self.delimiter.len()])
-    }
 }

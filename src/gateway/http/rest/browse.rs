@@ -7,8 +7,6 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 use axum::http::HeaderMap;
-use bytes::Bytes;
-use futures_util::TryStreamExt;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -17,13 +15,13 @@ use super::collections::{CollectionElement, Continuation, KeyType};
 use super::headers;
 use super::range::{Folder, LIMIT_DEFAULT, invalid_page};
 use super::row::{Entry, with_fresh_timestamp};
-use nodenomad_api::data::collections::{self, Found};
+use nodenomad_api::data::collections;
 use nodenomad_api::data::convert;
 use nodenomad_api::data::read::{Folders, Page, Scan};
 use nodenomad_api::extract::NoParameters;
 use nodenomad_api::json::{Base64, Text, either, memory_for, required};
 use nodenomad_api::{Call, Code, Json, OrProblem, Problem, Query, Ts};
-use nodenomad_client::{Error, FoundRow, RangeQuery, Value};
+use nodenomad_client::{Error, FoundRow, Value};
 use nodenomad_model::access::Verb;
 use nodenomad_model::class::Class;
 use nodenomad_model::collection::Kind;
@@ -31,9 +29,8 @@ use nodenomad_model::collection::elements::Elements;
 use nodenomad_model::key::{Database, Key, KeyRange};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
+use nodenomad_view::browse::content::{self, Found, preview};
 
-/// How much of a plain value the browser gets.
-pub const PREVIEW_MAX_BYTES: usize = 64 << 10;
 /// How long the list of databases waits for a shard.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const CANNOT_READ: &str = "cannot read the key";
@@ -292,13 +289,9 @@ async fn peek(call: &Call, key: &Key, from: Continuation, limit: u64) -> Result<
         let page = collections::page(from.cursor, limit);
         return collections::find(call, &client, key, source, &page).await.or_problem(CANNOT_READ);
     }
-    let mut rows = client.range(RangeQuery::new(KeyRange::of(key)));
-    let row = rows.try_next().await.or_problem(CANNOT_READ)?.map(|row| FoundRow {
-        value: Value { value: row.value, stamp: row.stamp, expires_at_ms: row.expires_at_ms },
-        kind: RowKind::Value,
-    });
-    call.reserve(row.as_ref().map_or(0, |row| memory_for(&row.value.value))).await?;
-    Ok(Found { row, kind: None, elements: Elements::default(), at: Timestamp::ZERO, pending: None })
+    let found = content::peek_in_memory(&client, key).await.or_problem(CANNOT_READ)?;
+    call.reserve(found.row.as_ref().map_or(0, |row| memory_for(&row.value.value))).await?;
+    Ok(found)
 }
 
 fn database(number: Option<u8>) -> Result<Database, Problem> {
@@ -313,15 +306,6 @@ fn key_in(database: Database, name: &[u8]) -> Result<Key, Problem> {
 
 fn collection_type(head: &[u8]) -> KeyType {
     Kind::from_head(head).map_or(KeyType::Unknown, KeyType::from)
-}
-
-/// Text is cut between characters, so that it stays text.
-fn preview(value: &Bytes) -> Bytes {
-    let end = match std::str::from_utf8(value) {
-        Ok(text) => text.floor_char_boundary(PREVIEW_MAX_BYTES),
-        Err(_) => value.len().min(PREVIEW_MAX_BYTES),
-    };
-    value.slice(..end)
 }
 
 impl KeyClass {

@@ -4,13 +4,13 @@
 
 use std::ffi::OsString;
 
-use base64::Engine;
 use bytes::Bytes;
 use serde::Serialize;
 
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::input::key_args::KeyArgs;
+use crate::kv::elements::json_field;
 use crate::kv::write_state::{ResultKind, SeenArg, note_local_read, report};
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
@@ -300,13 +300,5 @@ impl Connected {
         }
         out.flush()?;
         Ok(Exit::Done)
-    }
-}
-
-/// Bytes that are not UTF-8 go into the field `NAME_b64`, as in the output of other commands.
-fn json_field(name: &str, bytes: &[u8]) -> (String, serde_json::Value) {
-    match str::from_utf8(bytes) {
-        Ok(text) => (name.to_owned(), text.into()),
-        Err(_) => (format!("{name}_b64"), base64::engine::general_purpose::STANDARD.encode(bytes).into()),
     }
 }

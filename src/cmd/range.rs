@@ -96,7 +96,9 @@ impl Range {
         if collections > 0 {
             let omitted =
                 counted(collections, "key holds a collection and was", "keys hold collections and were");
-            ui.warn(&format!("{omitted} omitted; nomad range --complete exports collections too"));
+            ui.warn(&format!(
+                "{omitted} omitted; nomad kv ls lists collections, and nomad range --complete exports them"
+            ));
         }
         if options.at.is_some() {
             session::warn_of_memory_prefixes(&ui, &client, &range, "snapshots");
@@ -158,19 +160,32 @@ impl RowPrinter {
     }
 
     pub(crate) fn row(&mut self, row: &Row) -> Result<(), Failure> {
+        self.item(
+            || JsonRow::new(&row.key, &row.value, row.stamp, row.expires_at_ms),
+            || format!("{}  {}", escape::cell(&row.key), escape::cell(&row.value)),
+            || [&row.key[..], &b"\t"[..], &row.value[..]].concat(),
+        )
+    }
+
+    /// Writes one line, with the function for the selected format.
+    pub(crate) fn item<T: serde::Serialize>(
+        &mut self,
+        object: impl FnOnce() -> T,
+        table: impl FnOnce() -> String,
+        raw: impl FnOnce() -> Vec<u8>,
+    ) -> Result<(), Failure> {
         let first = self.rows == 0;
         self.rows += 1;
         match self.format {
-            Format::Raw => self.out.write(&[&row.key, &b"\t"[..], &row.value, b"\n"].concat())?,
-            Format::Table | Format::Csv | Format::CsvRaw => {
-                self.out.write(
-                    format!("{}  {}\n", escape::cell(&row.key), escape::cell(&row.value)).as_bytes(),
-                )?;
+            Format::Raw => {
+                self.out.write(&raw())?;
+                self.out.write(b"\n")?;
             }
-            Format::Jsonl => self.out.write((text(row) + "\n").as_bytes())?,
+            Format::Table | Format::Csv | Format::CsvRaw => self.out.write((table() + "\n").as_bytes())?,
+            Format::Jsonl => self.out.write((json(&object(), false) + "\n").as_bytes())?,
             Format::Json => {
                 self.out.write(if first { b"[\n  " } else { b",\n  " })?;
-                self.out.write(text(row).as_bytes())?;
+                self.out.write(json(&object(), false).as_bytes())?;
             }
         }
         if self.flush_each { self.out.flush() } else { Ok(()) }
@@ -185,13 +200,9 @@ impl RowPrinter {
         self.flush()
     }
 
-    fn flush(&mut self) -> Result<(), Failure> {
+    pub(crate) fn flush(&mut self) -> Result<(), Failure> {
         self.out.flush()
     }
-}
-
-fn text(row: &Row) -> String {
-    json(&JsonRow::new(&row.key, &row.value, row.stamp, row.expires_at_ms), false)
 }
 
 #[cfg(test)]

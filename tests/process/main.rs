@@ -12,6 +12,7 @@ mod chaos;
 mod cli;
 mod cli_access;
 mod cli_backup;
+mod cli_browse;
 mod cli_cluster;
 mod cli_console;
 mod cli_demo;

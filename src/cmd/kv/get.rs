@@ -1,4 +1,4 @@
-//! `nomad kv get`: prints a value.
+//! `nomad kv get`: prints a value or a collection.
 
 use std::ffi::OsString;
 
@@ -6,15 +6,18 @@ use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::input::key_args::KeyArgs;
 use crate::input::read_args::ReadArgs;
+use crate::kv::elements;
 use crate::kv::write_state::note_local_read;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::{Format, Ui};
 use crate::output::{format, table};
-use nodenomad_client::Value;
+use nodenomad_client::types::ReadSource;
+use nodenomad_client::{Client, Error, Value};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
 use nodenomad_tui::escape::{self, JsonRow};
+use nodenomad_view::browse::content;
 
 /// Print the value of a key
 ///
@@ -35,6 +38,10 @@ pub struct Get {
     /// Also show the write timestamp and the remaining time to live
     #[arg(long)]
     meta: bool,
+
+    /// Print the elements of a collection also on a pipe and as JSON, one per line; a terminal shows them by default
+    #[arg(long, conflicts_with_all = ["meta", "local"])]
+    elements: bool,
 
     #[command(flatten)]
     reading: ReadArgs,
@@ -63,6 +70,10 @@ impl Get {
         let options = self.reading.options(&ui, &client, &KeyRange::of(&stored)).await?;
         // Looking at the remaining time must not extend it.
         let read = if self.meta { client.peeking() } else { client.clone() }.get_with(&key, &options).await;
+        if let Err(error @ Error::Invalid(_)) = &read {
+            let source = options.at.map_or(ReadSource::Latest, ReadSource::Snapshot);
+            return Box::pin(self.get_collection(&ui, &client, &stored, source, error)).await;
+        }
         match read.or_fail(|| format!("cannot read {}", escape::short(&key, 60)))? {
             Some(found) => {
                 // Fetch the cluster's time, because the client's last seen timestamp is that of the last
@@ -79,9 +90,51 @@ impl Get {
             None => report_absent(&ui, &key),
         }
     }
+
+    /// Handles a refused read. A script that expects a plain value still gets the `refusal` for a collection.
+    async fn get_collection(
+        &self,
+        ui: &Ui,
+        client: &Client,
+        key: &Key,
+        source: ReadSource,
+        refusal: &Error,
+    ) -> CommandResult {
+        let what = format!("cannot read {}", escape::short(key.name(), 60));
+        let failure = Failure::from_client(&what, refusal);
+        let is_shown = self.elements || (ui.stdout_is_terminal() && ui.stream_format() == Format::Table);
+        let found = match content::peek(client, key, source, 0).await {
+            Err(error) if is_shown && error.retryable() => return Err(Failure::from_client(what, &error)),
+            found => found.unwrap_or_default(),
+        };
+        let (Some(row), Some(_)) = (&found.row, found.kind) else { return Err(failure) };
+        let kind = content::type_name(found.kind);
+        if !is_shown {
+            return Err(failure.hint(format!("nomad kv get KEY --elements prints the {kind}")));
+        }
+        if !self.meta {
+            return elements::print(ui, client, key, found).await;
+        }
+        let mut rows = vec![
+            ("key", escape::cell(key.name())),
+            ("type", kind.to_owned()),
+            ("items", format::count(found.elements.length)),
+        ];
+        rows.extend(time_rows(&row.value, found.at));
+        ui.line(&table::pairs(&rows))?;
+        Ok(Exit::Done)
+    }
 }
 
-async fn get_local(ui: &Ui, client: &nodenomad_client::Client, key: &[u8]) -> CommandResult {
+fn time_rows(found: &Value, now: Timestamp) -> [(&'static str, String); 2] {
+    let left = found.expires_at_ms.map(|at_ms| at_ms.saturating_sub(now.ms()));
+    [
+        ("ts", format!("{} ({})", found.stamp, format::datetime(found.stamp.ms()))),
+        ("expires", left.map_or("never".to_owned(), |ms| format!("in {}", format::format_duration(ms)))),
+    ]
+}
+
+async fn get_local(ui: &Ui, client: &Client, key: &[u8]) -> CommandResult {
     let read = client.register(key).local().get().await;
     let read = read.or_fail(|| format!("cannot read {}", escape::short(key, 60)))?;
     note_local_read(ui, read.pending);
@@ -124,17 +177,12 @@ fn show_with_class(
         }
         Some(Format::Raw) => ui.bytes(&found.value),
         _ if meta => {
-            let left = found.expires_at_ms.map(|at_ms| at_ms.saturating_sub(now.ms()));
             let mut rows = vec![
                 ("key", escape::cell(key)),
                 ("value", escape::cell(&found.value)),
                 ("bytes", format::count(found.value.len() as u64)),
-                ("ts", format!("{} ({})", found.stamp, format::datetime(found.stamp.ms()))),
-                (
-                    "expires",
-                    left.map_or("never".to_owned(), |ms| format!("in {}", format::format_duration(ms))),
-                ),
             ];
+            rows.extend(time_rows(found, now));
             rows.extend(class.map(|class| ("class", class.to_owned())));
             ui.line(&table::pairs(&rows))
         }

@@ -8,7 +8,9 @@
 //! These commands do not retry; the client library decides what is safe to retry.
 
 pub mod write_state;
+pub mod elements;
 pub mod get;
+pub mod ls;
 pub mod put;
 pub mod del;
 pub mod cas;
@@ -25,6 +27,7 @@ use crate::output::failure::CommandResult;
 #[derive(Debug, clap::Subcommand)]
 pub enum Kv {
     Get(get::Get),
+    Ls(ls::Ls),
     Put(put::Put),
     Del(del::Del),
     Cas(cas::Cas),
@@ -39,6 +42,7 @@ impl Kv {
     pub async fn run(self, global: &Global) -> CommandResult {
         match self {
             Kv::Get(get) => get.run(global).await,
+            Kv::Ls(ls) => Box::pin(ls.run(global)).await,
             Kv::Put(put) => put.run(global).await,
             Kv::Del(del) => del.run(global).await,
             Kv::Cas(cas) => cas.run(global).await,

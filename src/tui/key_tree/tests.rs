@@ -1,0 +1,160 @@
+//! The key tree, with responses from a sorted list of entries.
+
+use bytes::Bytes;
+use crossterm::event::KeyCode;
+use ratatui::buffer::Buffer;
+use ratatui::layout::Rect;
+
+use super::requests::{Content, Position, SaveOutcome, Update, Window};
+use super::state::KeyTree;
+use crate::component::Reaction;
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::rng::Rng;
+use nodenomad_view::browse::folder::{Entry, EntryKind};
+use nodenomad_view::browse::text::value_lines;
+
+/// The entries on each side of an anchor.
+const SIDE: usize = 32;
+
+fn key(name: &str) -> Entry {
+    Entry { kind: EntryKind::Value, stamp: Some(Timestamp(9)), ..Entry::folder(name.to_owned().into()) }
+}
+
+/// The response to the next request. The value of each key is its name.
+fn response(tree: &KeyTree, all: &[Entry]) -> Update {
+    if let Some(request) = tree.content_request() {
+        let content = Content {
+            stamp: request.at.unwrap_or(Timestamp(9)),
+            lines: value_lines(&request.key),
+            value: Some(request.key.clone()),
+            ..Content::default()
+        };
+        return Update::Content(request.clone(), Ok(content));
+    }
+    let at = match &tree.request.anchor {
+        Position::First => 0,
+        Position::At(name) => all.partition_point(|entry| entry.name < *name),
+        Position::Last => all.len(),
+    };
+    let entries = all[at.saturating_sub(SIDE)..all.len().min(at + SIDE)].to_vec();
+    let window = Window { entries, has_earlier: at > SIDE, has_later: at + SIDE < all.len(), now_ms: 0 };
+    Update::Window(tree.request.clone(), Ok(window))
+}
+
+fn load(tree: &mut KeyTree, all: &[Entry]) {
+    while tree.is_loading() {
+        let update = response(tree, all);
+        tree.apply(update);
+    }
+}
+
+fn loaded(all: &[Entry]) -> KeyTree {
+    let mut tree = KeyTree::default();
+    load(&mut tree, all);
+    tree
+}
+
+fn press(tree: &mut KeyTree, keys: &str) -> Reaction {
+    let code = |c| if c == '\n' { KeyCode::Enter } else { KeyCode::Char(c) };
+    keys.chars().fold(Reaction::Ignored, |_, c| tree.handle_key(code(c).into()))
+}
+
+fn screen(tree: &KeyTree, width: u16, height: u16) -> String {
+    let area = Rect::new(0, 0, width, height);
+    let mut buffer = Buffer::empty(area);
+    tree.draw(&mut buffer, area);
+    buffer.content.iter().map(|cell| cell.symbol()).collect()
+}
+
+#[test]
+fn the_selection_moves_through_many_windows_as_through_one_list() {
+    let all: Vec<Entry> = (0..500).map(|n| key(&format!("k{n:03}"))).collect();
+    let mut tree = loaded(&all);
+    let rng = Rng::from_seed(1);
+    let mut row: usize = 0;
+    for _ in 0..1000 {
+        let number = rng.between(0, 499) as usize;
+        let (keys, target) = match rng.between(0, 30) {
+            0 => ("g".to_owned(), 0),
+            1 => ("G".to_owned(), 499),
+            2 => (format!("/k{number:03}\n"), number),
+            3..15 => ("k".repeat(number % 20), row.saturating_sub(number % 20)),
+            _ => ("j".repeat(number % 20), (row + number % 20).min(499)),
+        };
+        row = target;
+        press(&mut tree, &keys);
+        load(&mut tree, &all);
+        assert_eq!(tree.selected(), Some(&all[row]), "{keys}");
+        assert!(tree.window.entries.len() <= 2 * SIDE);
+    }
+}
+
+#[test]
+fn responses_to_abandoned_requests_are_ignored() {
+    let all = [key("a"), key("b")];
+    let mut tree = loaded(&all);
+    let window = response(&tree, &all);
+    press(&mut tree, "j");
+    let content = response(&tree, &all);
+    press(&mut tree, "k");
+    tree.apply(content);
+    assert!(matches!(press(&mut tree, "e"), Reaction::Note(_)));
+    press(&mut tree, "//x/y/z\n");
+    tree.apply(window);
+    assert!(tree.selected().is_none() && tree.request.folder == "/x/y/");
+    press(&mut tree, "h");
+    assert!(tree.request.folder == "/x/" && tree.request.anchor == Position::At("/x/y/".into()));
+}
+
+#[test]
+fn a_write_reloads_the_value_unless_an_earlier_version_is_shown() {
+    let all = [key("a")];
+    let changed = [Entry { stamp: Some(Timestamp(10)), ..key("a") }];
+    let mut tree = loaded(&all);
+    tree.apply(response(&tree, &all));
+    assert!(!tree.is_loading());
+    tree.apply(response(&tree, &changed));
+    assert!(tree.is_loading());
+    press(&mut tree, "[");
+    assert_eq!(tree.content_request().unwrap().at, Some(Timestamp(8)));
+    load(&mut tree, &changed);
+    tree.apply(response(&tree, &changed));
+    assert!(!tree.is_loading() && matches!(press(&mut tree, "e"), Reaction::Note(_)));
+    press(&mut tree, "]");
+    assert_eq!(tree.content_request().unwrap().at, None);
+}
+
+#[test]
+fn an_edit_gains_no_newline_and_survives_a_conflict() {
+    let mut tree = loaded(&[key("a"), key("b")]);
+    press(&mut tree, "e");
+    tree.edited(Ok(b"a\n".to_vec()));
+    assert_eq!(tree.save_request(), None);
+    press(&mut tree, "e");
+    tree.edited(Ok(b"mine\n".to_vec()));
+    assert_eq!(tree.save_request().unwrap().expected, Some(Bytes::from("a")));
+    tree.apply(Update::Save(SaveOutcome::Conflict(Some("theirs".into()))));
+    assert!(screen(&tree, 80, 21).contains("Your text is kept"));
+    assert_eq!(press(&mut tree, "je"), Reaction::Edit(b"mine".to_vec()));
+    tree.edited(Ok(b"mine".to_vec()));
+    assert!(tree.save_request().is_none() && tree.unsaved_edit().unwrap().ends_with("mine"));
+    press(&mut tree, "w");
+    let retry = tree.save_request().unwrap();
+    assert!(retry.key == "a" && retry.text == "mine" && retry.expected == Some(Bytes::from("theirs")));
+    tree.apply(Update::Save(SaveOutcome::Saved));
+    assert_eq!(tree.unsaved_edit(), None);
+}
+
+#[test]
+fn control_characters_stay_text_at_every_size() {
+    let mut tree = loaded(&[key("a\x1b[2J\t\u{9b}")]);
+    assert_eq!(screen(&tree, 80, 21).matches(r"a\x1b[2J\t\u{9b}").count(), 3);
+    tree.apply(Update::Window(tree.request.clone(), Err("timed out".to_owned())));
+    assert!(screen(&tree, 80, 21).contains("The list is stale"));
+    for keys in ["", "\nG", "/\x1b"] {
+        press(&mut tree, keys);
+        for (width, height) in [(0, 0), (1, 1), (5, 9), (80, 2), (80, 21)] {
+            assert!(!screen(&tree, width, height).contains(char::is_control));
+        }
+    }
+}

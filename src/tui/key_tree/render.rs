@@ -11,7 +11,7 @@ use crate::component::Hint;
 use crate::grid;
 use crate::list::Sorting;
 use crate::theme::{MUTED, SELECTED, STRONG, Severity, SeverityStyle};
-use crate::widgets::{LineWriter, pane};
+use crate::widgets::{LineWriter, char_width, pane};
 use nodenomad_view::browse::folder::Entry;
 use nodenomad_view::{escape, humanize};
 
@@ -175,7 +175,7 @@ fn wrap(lines: &[String], columns: usize) -> Vec<&str> {
         let mut start = 0;
         let mut used = 0;
         for (at, c) in line.char_indices() {
-            let width = if c.is_ascii() { 1 } else { Span::raw(&line[at..at + c.len_utf8()]).width() };
+            let width = char_width(c);
             if used + width > columns {
                 wrapped.push(&line[start..at]);
                 start = at;

@@ -14,6 +14,8 @@ use crate::output::failure::{CommandResult, Failure, OrFail};
 /// The environment variable that a completion script sets to the name of its shell when it requests
 /// candidates.
 pub const VARIABLE: &str = "NODENOMAD_COMPLETE";
+/// The environment variable in which the script for Bash passes the line up to the cursor.
+pub const LINE_VARIABLE: &str = "_NODENOMAD_LINE";
 
 /// Print or install a shell completion script
 ///
@@ -99,6 +101,10 @@ pub fn script(shell: Shell) -> Vec<u8> {
     completer
         .write_registration(VARIABLE, "nomad", "nomad", "nomad", &mut script)
         .expect("writing to a Vec cannot fail");
+    if shell == Shell::Bash {
+        let with_line = format!("{LINE_VARIABLE}=\"${{COMP_LINE:0:COMP_POINT}}\" {VARIABLE}=");
+        script = String::from_utf8_lossy(&script).replace(&format!("{VARIABLE}="), &with_line).into_bytes();
+    }
     if shell == Shell::Zsh {
         script.extend(ZSH_AUTOLOAD_SUFFIX);
     }

@@ -6,7 +6,7 @@
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::error::{ContextKind, ErrorKind};
+use clap::error::ErrorKind;
 use tokio::runtime::Runtime;
 
 use crate::cli::{self, Cli, Command};
@@ -14,7 +14,7 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::log;
 use crate::output::ui::{ColorChoice, Format, Ui};
-use crate::tab_completion;
+use crate::{tab_completion, usage};
 use nodenomad_node::heap;
 
 /// Scheduler yields that let connections close: one notifies the connection task, the next sends the close
@@ -25,7 +25,7 @@ const SHUTDOWN_YIELDS: usize = 8;
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let args: Vec<OsString> = args.into_iter().collect();
     exit_on_panic();
-    match tab_completion::try_complete(&args) {
+    match tab_completion::try_complete(&args, cli::command) {
         Ok(false) => {}
         Ok(true) => return ExitCode::SUCCESS,
         // Error messages are not displayed during tab completion.
@@ -46,7 +46,8 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
 
 fn run(tree: Cli) -> CommandResult {
     let Cli { global, command } = tree;
-    let mut builder = match command.is_long_running() {
+    // The monitor decodes large responses on another thread than the one that handles keys.
+    let mut builder = match command.is_long_running() || matches!(command, Command::Top(_)) {
         true => tokio::runtime::Builder::new_multi_thread(),
         false => tokio::runtime::Builder::new_current_thread(),
     };
@@ -107,60 +108,9 @@ fn report_parse_error(error: &clap::Error, args: &[OsString]) -> Exit {
         let _ = error.print();
         return if is_requested { Exit::Done } else { Exit::Usage };
     }
-    let text = error.render().to_string();
-    let mut parts = text.split("\n\n");
-    let first = parts.next().unwrap_or_default().trim().trim_start_matches("error: ");
-    let what = first.split_whitespace().collect::<Vec<_>>().join(" ");
-    let path = command_path(args);
-    let mut failure = Failure::usage(what).hint(format!("{path} --help"));
-    if let Some(usage) = error.get(ContextKind::Usage) {
-        let usage = usage.to_string();
-        let forms = usage.trim_start_matches("Usage:").lines();
-        let forms = forms.map(|form| form.split_whitespace().collect::<Vec<_>>().join(" "));
-        let forms: Vec<String> = forms.filter(|form| !form.is_empty()).collect();
-        if !forms.is_empty() {
-            failure = failure.because(format!("usage: {}", forms.join(", or ")));
-        }
-    }
-    let unknown = error.get(ContextKind::InvalidSubcommand).map(ToString::to_string);
-    if let Some(hint) = unknown.and_then(|name| intended_command(&path, &name)) {
-        failure = failure.hint(hint);
-    } else if let Some(tip) = parts.find_map(|part| part.trim().strip_prefix("tip: ")) {
-        let tip = tip.split_whitespace().collect::<Vec<_>>().join(" ");
-        failure = failure.because(tip);
-    }
+    let failure = usage::failure(&cli::command(), error, args);
     Ui::new(requested_format(args), ColorChoice::Auto, false, false).failure(&failure);
     Exit::Usage
-}
-
-/// Returns the command that does what `name` does in other databases. The parser would suggest one with a similar
-/// spelling instead, such as `set` for `get`.
-fn intended_command(path: &str, name: &str) -> Option<&'static str> {
-    match (path, name) {
-        ("nomad", "get") => Some("nomad kv get KEY"),
-        ("nomad", "put") | ("nomad kv", "set") => Some("nomad kv put KEY VALUE"),
-        ("nomad", "del" | "delete") | ("nomad kv", "delete") => Some("nomad kv del KEY"),
-        ("nomad", "watch") => Some("nomad kv watch KEY"),
-        ("nomad", "keys" | "scan") | ("nomad kv", "ls" | "list" | "keys" | "scan" | "range") => {
-            Some("nomad range --prefix PREFIX")
-        }
-        ("nomad", "start") => Some("nomad up for a local cluster, or nomad serve for one node"),
-        ("nomad", "down" | "stop") => Some("press Ctrl-C in the terminal of nomad up or nomad serve"),
-        _ => None,
-    }
-}
-
-/// Returns the subcommand path in `args`, for the hint `... --help`.
-fn command_path(args: &[OsString]) -> String {
-    let mut path = vec!["nomad".to_owned()];
-    let mut at = cli::command();
-    for arg in args.iter().skip(1).filter_map(|arg| arg.to_str()) {
-        if let Some(found) = at.find_subcommand(arg).cloned() {
-            path.push(arg.to_owned());
-            at = found;
-        }
-    }
-    path.join(" ")
 }
 
 /// Detects a request for JSON output in arguments that could not be parsed.
@@ -266,24 +216,5 @@ mod tests {
         assert_eq!(requested_format(&args("nomad kv ge -o json")), Some(Format::Json));
         assert_eq!(requested_format(&args("nomad --output=jsonl nope")), Some(Format::Json));
         assert_eq!(requested_format(&args("nomad kv put -- json")), None);
-    }
-
-    #[test]
-    fn commands_of_other_databases_lead_to_their_equivalents() {
-        let hint = |line: &str| {
-            let error = cli::command().try_get_matches_from(args(line)).unwrap_err();
-            let name = error.get(ContextKind::InvalidSubcommand).expect("an unknown subcommand").to_string();
-            intended_command(&command_path(&args(line)), &name)
-        };
-        assert_eq!(hint("nomad get k"), Some("nomad kv get KEY"));
-        assert_eq!(hint("nomad -q kv set k v"), Some("nomad kv put KEY VALUE"));
-        assert_eq!(hint("nomad kv list"), Some("nomad range --prefix PREFIX"));
-        assert_eq!(hint("nomad node get n1"), None);
-    }
-
-    #[test]
-    fn help_hint_names_the_subcommand() {
-        assert_eq!(command_path(&args("nomad -q kv put k --nope")), "nomad kv put");
-        assert_eq!(command_path(&args("nomad nope")), "nomad");
     }
 }

@@ -1,5 +1,9 @@
 //! `nomad top`: the live terminal monitor.
 
+mod editor;
+mod host;
+
+use std::path::Path;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -9,23 +13,28 @@ use crate::cluster::session;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
-use nodenomad_tui::app::{App, Event, Options};
-use nodenomad_tui::poller::poll_once;
+use crate::output::ui::ColorChoice;
+use crate::shell::session::Session;
+use nodenomad_tui::app::Options;
+use nodenomad_tui::host::LocalCluster;
 use nodenomad_tui::tabs::Screen;
 use nodenomad_tui::theme::TerminalCapabilities;
 use nodenomad_tui::{draw, terminal};
 
+use host::ShellHost;
+
 /// The output width if stdout is not a terminal.
 const COLUMNS_DEFAULT: u16 = 100;
 
-/// Monitor health, load, latency, migrations and nodes live
+/// Monitor and operate the cluster, and browse its keys
 ///
-/// Keys 1 to 6 switch between the six screens, ? lists all keys, and q quits.
-/// The monitor is read-only unless you pass --allow-changes.
+///   nomad top                    start the monitor
+///   nomad top --allow-changes    also move shards, drain nodes and edit keys
+///   nomad top --once             print one screen as text; see --screen
 ///
-///   nomad top                       start the monitor
-///   nomad top --allow-changes       pause, resume, cancel and undo migrations with p r x u
-///   nomad top --once                print one screen as text; choose it with --screen shards
+/// Keys 1 to 9 switch between the screens, ? lists all keys, and q quits. The key :
+/// opens a prompt for the commands of `nomad shell`. The monitor is read-only
+/// unless you pass --allow-changes.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Top {
@@ -37,7 +46,7 @@ pub struct Top {
     #[arg(long, value_name = "SCREEN", value_enum, default_value = "overview")]
     screen: Screen,
 
-    /// Enable the keys that pause, resume, cancel and undo migrations; each asks for confirmation
+    /// Enable the keys and commands that change data or the cluster
     #[arg(long, conflicts_with = "once")]
     allow_changes: bool,
 
@@ -54,8 +63,38 @@ pub struct Top {
     ascii: bool,
 }
 
+/// Opens the monitor, with changes allowed, on a cluster that this process has started.
+pub(crate) async fn open(
+    global: &Global,
+    tree: clap::Command,
+    context: &Path,
+    local: Box<dyn LocalCluster>,
+) -> CommandResult {
+    let context = Some(context.display().to_string());
+    let global = Global { context, endpoint: Vec::new(), output: None, ..global.clone() };
+    let every = Duration::from_secs(1);
+    let top = Top {
+        once: false,
+        screen: Screen::Overview,
+        allow_changes: true,
+        every,
+        no_mouse: false,
+        ascii: false,
+    };
+    Box::pin(top.show(&global, tree, Some(local))).await
+}
+
 impl Top {
-    pub async fn run(self, global: &Global) -> CommandResult {
+    pub async fn run(self, global: &Global, tree: clap::Command) -> CommandResult {
+        Box::pin(self.show(global, tree, None)).await
+    }
+
+    async fn show(
+        self,
+        global: &Global,
+        tree: clap::Command,
+        local: Option<Box<dyn LocalCluster>>,
+    ) -> CommandResult {
         let ui = global.ui();
         if ui.is_json() {
             return Err(Failure::usage("nomad top does not support JSON output").hint("nomad status -o json"));
@@ -66,19 +105,13 @@ impl Top {
         let name = global.target()?.context.name;
         let options =
             Options { name, screen: self.screen, allows_changes: self.allow_changes, interval: self.every };
-        let client = session::connect(global).await?;
         let theme =
             TerminalCapabilities { coloured: ui.is_colored(), ascii: self.ascii || is_ascii_locale() };
         if self.once {
-            let mut app = App::new(options, Instant::now());
-            match poll_once(client, app.next_request()).await {
-                Event::Failed(why) => {
-                    return Err(
-                        Failure::new(Exit::Unreachable, "cannot get the cluster's status").because(why)
-                    );
-                }
-                event => app.update(event, Instant::now()),
-            };
+            let app = terminal::load_once(session::connect(global).await?, options).await;
+            let app = app.map_err(|why| {
+                Failure::new(Exit::Unreachable, "cannot get the cluster's status").because(why)
+            })?;
             let text = draw::as_text(&app, ui.columns().unwrap_or(COLUMNS_DEFAULT), theme);
             ui.line(&text)?;
             if let Some(outage) = app.view_model().and_then(|model| model.health.outage()) {
@@ -87,9 +120,20 @@ impl Top {
             }
             return Ok(Exit::Done);
         }
+        let for_pane =
+            Global { output: None, color: ColorChoice::Never, yes: false, quiet: false, ..global.clone() };
+        let session = Session::connect(&for_pane, tree).await?;
+        let client = session.client.clone();
+        let host = ShellHost::new(session, local);
         let begin = Instant::now();
-        let app = terminal::run(client, options, theme, !self.no_mouse).await;
+        let app = terminal::run(client, &host, options, theme, !self.no_mouse).await;
         let app = app.or_fail(|| "cannot draw on the terminal".to_owned())?;
+        if host.is_in_transaction() {
+            ui.note("the transaction was not committed");
+        }
+        if let Some(edit) = app.key_tree.unsaved_edit() {
+            ui.line(&edit)?;
+        }
         let summary = app.summary(begin.elapsed());
         if !summary.is_empty() && !ui.is_quiet() {
             ui.line(&summary)?;

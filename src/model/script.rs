@@ -219,12 +219,41 @@ pub fn parse(text: &[u8]) -> Result<Vec<Step>, ScriptError> {
 pub fn read(text: &[u8], environment: &Environment) -> Result<Script, ScriptError> {
     let tokens = tokenize(text, Some(environment))?;
     let warnings = tokens.tokens.iter().filter_map(|token| match token {
-        Token::Word(word) => {
-            Some(Warning { position: word.position, reason: word.lint?.explain(), word: word.text.clone() })
-        }
+        Token::Word(word) => warning(word),
         Token::End(_) => None,
     });
     Ok(Script { warnings: warnings.collect(), steps: parse_tokens(tokens)? })
+}
+
+/// A word of a command that is not part of the script language.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Argument {
+    /// The word after quote removal and unescaping.
+    pub text: Bytes,
+    /// No part of the word is quoted.
+    pub is_bare: bool,
+    /// A likely quoting mistake.
+    pub warning: Option<Warning>,
+}
+
+/// Splits text into commands and words as [`read`] does, without parsing them. No command is empty.
+#[doc(hidden)]
+pub fn split(text: &[u8], environment: &Environment) -> Result<Vec<Vec<Argument>>, ScriptError> {
+    let tokens = tokenize(text, Some(environment))?.tokens;
+    let argument = |token: &Token| match token {
+        Token::Word(word) => {
+            Some(Argument { text: word.text.clone(), is_bare: word.bare, warning: warning(word) })
+        }
+        Token::End(_) => None,
+    };
+    let commands = tokens.split(|token| matches!(token, Token::End(_))).filter(|words| !words.is_empty());
+    Ok(commands.map(|words| words.iter().filter_map(argument).collect()).collect())
+}
+
+fn warning(word: &Word) -> Option<Warning> {
+    Some(Warning { position: word.position, reason: word.lint?.explain(), word: word.text.clone() })
 }
 
 /// Whether the text needs another line: a quote or an `if` is open, or the last line ends with a `\`.

@@ -216,8 +216,8 @@ fn interactive_shell(c: &Cluster) {
     shell.wait_for(&["nomad> "]);
     shell.press("put /prompt/one 1\r");
     shell.wait_for(&["committed at"]);
-    // The tab key completes commands and keys.
-    shell.press("ge\t/pro\t\r");
+    // The tab key completes commands, and one segment of a key at a time.
+    shell.press("ge\t/pro\t\t\r");
     shell.wait_for(&["/prompt/one  1"]);
     shell.press("pit\r");
     shell.wait_for(&["`pit` is not a command"]);

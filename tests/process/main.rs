@@ -19,6 +19,7 @@ mod cli_demo;
 mod cli_export;
 mod cli_import;
 mod cli_jobs;
+mod cli_language;
 mod cli_lock;
 mod cli_login;
 mod cli_mistakes;

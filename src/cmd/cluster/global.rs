@@ -117,6 +117,14 @@ impl Global {
         Ok(Target { context, file: None, timeout })
     }
 
+    /// Returns options that keep selecting the same cluster after `nomad context use`.
+    pub fn pinned(&self) -> Global {
+        let current = || Contexts::for_current_user().ok()?.current().ok()?;
+        // With `--endpoint`, an unreadable current context is ignored.
+        let context = self.context.clone().or_else(|| current().filter(|_| self.current().is_ok()));
+        Global { context, ..self.clone() }
+    }
+
     fn current(&self) -> Result<Option<(Context, Option<std::path::PathBuf>)>, Failure> {
         let contexts = Contexts::for_current_user()?;
         contexts.current()?.map(|name| load_named(&contexts, &name)).transpose()

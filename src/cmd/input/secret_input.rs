@@ -11,6 +11,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, Stdin};
 
 use crate::input::lines::SAVE_AS_UTF8;
 use crate::input::terminal_mode;
+use crate::output::embedded;
 use crate::output::failure::{Failure, OrFail};
 use nodenomad_model::text::{self, Encoding};
 use nodenomad_net::identity::password;
@@ -38,6 +39,10 @@ impl SecretReader {
     /// Reads the next line without its terminator, after printing a prompt on a terminal. A UTF-8 BOM and
     /// spaces are kept, because they may be part of a password that an earlier release set.
     pub async fn line(&mut self, prompt: &str) -> Result<String, Failure> {
+        if embedded::marker().is_some() {
+            return Err(Failure::usage(format!("nomad top cannot prompt for the {prompt}"))
+                .hint("run the command in nomad shell, or in your system's shell"));
+        }
         if self.is_terminal() {
             eprint!("{prompt}: ");
         }

@@ -35,7 +35,7 @@ impl WatchArgs {
         let mut drawn = DrawnOutput::default();
         loop {
             ticks.tick().await;
-            if !ui.stdout_is_terminal() {
+            if !ui.stdout_is_terminal() || ui.is_in_pane() {
                 show_once(ui).await?;
                 continue;
             }

@@ -9,6 +9,7 @@ pub mod csv;
 pub mod json_text;
 pub mod stdio;
 pub mod wrap;
+pub mod embedded;
 pub mod ui;
 mod outcome;
 pub mod progress;

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use serde::Serialize;
 
+use crate::output::embedded::{self, Message};
 use crate::output::exit::Exit;
 use crate::output::failure::Failure;
 use crate::output::{stdio, table, wrap};
@@ -53,6 +54,8 @@ pub struct Ui {
     yes: bool,
     stdout_terminal: bool,
     stderr_terminal: bool,
+    /// The width of the pane, if `top` shows the output.
+    pane_columns: Option<u16>,
     /// If set, output is captured here instead of written to stdout.
     capture: Option<CaptureBuffer>,
     /// The command has changed data, so an output error must not claim that nothing changed.
@@ -79,6 +82,7 @@ impl Ui {
             yes,
             stdout_terminal,
             stderr_terminal,
+            pane_columns: embedded::marker().map(|_| table::terminal_columns()),
             capture: None,
             has_written: false,
         }
@@ -87,6 +91,17 @@ impl Ui {
     /// Returns a copy that captures its stdout output in memory.
     pub fn capturing(&self) -> Ui {
         Ui { capture: Some(CaptureBuffer::default()), ..self.clone() }
+    }
+
+    /// Returns a copy that captures all output, including notes, for a pane of `top`.
+    pub fn for_pane(&self, columns: u16) -> Ui {
+        let capture = Some(self.capture.clone().unwrap_or_default());
+        Ui { capture, pane_columns: Some(columns), stderr_terminal: false, ..self.clone() }
+    }
+
+    /// Whether `top` shows the output, which therefore cannot move the cursor.
+    pub fn is_in_pane(&self) -> bool {
+        self.pane_columns.is_some()
     }
 
     /// For the output of a command whose write has been applied.
@@ -107,7 +122,7 @@ impl Ui {
 
     /// The format for rows that are printed as they arrive. The default is a table on a terminal, and otherwise JSON lines.
     pub fn stream_format(&self) -> Format {
-        self.format.unwrap_or(if self.stdout_terminal { Format::Table } else { Format::Jsonl })
+        self.format.unwrap_or(if self.stdout_is_terminal() { Format::Table } else { Format::Jsonl })
     }
 
     /// Whether the format is `json` or `jsonl`.
@@ -125,7 +140,7 @@ impl Ui {
     }
 
     pub fn stdout_is_terminal(&self) -> bool {
-        self.stdout_terminal
+        self.stdout_terminal || self.is_in_pane()
     }
 
     pub fn stderr_is_terminal(&self) -> bool {
@@ -139,7 +154,7 @@ impl Ui {
 
     /// The width of stdout, if it is a terminal.
     pub fn columns(&self) -> Option<u16> {
-        self.stdout_terminal.then(table::terminal_columns)
+        self.pane_columns.or_else(|| self.stdout_terminal.then(table::terminal_columns))
     }
 
     /// Writes bytes to stdout unchanged, and flushes.
@@ -218,7 +233,7 @@ impl Ui {
 
     /// Prints a failure to stderr.
     pub fn failure(&self, failure: &Failure) {
-        if failure.is_silent() {
+        if failure.is_silent() || self.send_to_top(&Message::Error(failure.render(str::to_owned))) {
             return;
         }
         match self.is_json() {
@@ -244,7 +259,9 @@ impl Ui {
                 .because("cannot prompt without a terminal")
                 .hint("rerun with --yes"));
         }
-        eprint!("{question} [y/N] ");
+        if !self.send_to_top(&Message::Question(question.to_owned())) {
+            eprint!("{question} [y/N] ");
+        }
         let mut reply = String::new();
         let read = stdio::interruptible(|| {
             io::Read::take(io::stdin().lock(), REPLY_MAX_BYTES).read_line(&mut reply)
@@ -258,7 +275,14 @@ impl Ui {
     }
 
     fn is_interactive(&self) -> bool {
-        io::stdin().is_terminal() && self.stderr_terminal
+        embedded::marker().is_some() || (io::stdin().is_terminal() && self.stderr_terminal)
+    }
+
+    /// Returns false unless `top` started this process.
+    fn send_to_top(&self, message: &Message) -> bool {
+        let Some(marker) = embedded::marker() else { return false };
+        self.print_stderr(&format!("{marker}{}", json(message, false)));
+        true
     }
 
     fn paint(&self, text: &str, code: &str) -> String {
@@ -278,7 +302,10 @@ impl Ui {
 
     /// Writes a line to stderr, and ignores errors.
     fn print_stderr(&self, text: &str) {
-        let _ = writeln!(io::stderr().lock(), "{text}");
+        let _ = match &self.capture {
+            Some(buffer) if self.is_in_pane() => writeln!(buffer.lock(), "{text}"),
+            _ => writeln!(io::stderr().lock(), "{text}"),
+        };
     }
 }
 

@@ -8,9 +8,7 @@
 
 use std::borrow::Cow;
 use std::sync::mpsc;
-use std::time::Duration;
 
-use futures_util::TryStreamExt;
 use rustyline::completion::{Completer, Pair};
 use rustyline::error::ReadlineError;
 use rustyline::highlight::Highlighter;
@@ -23,18 +21,14 @@ use tokio::sync::oneshot;
 
 use crate::output::failure::{Failure, OrFail};
 use crate::private_file;
-use crate::shell::{SHELL_COMMANDS, is_unfinished, paste};
+use crate::shell::{completion, is_unfinished, paste};
 use crate::txn::state::state_folder;
-use nodenomad_client::{Client, RangeQuery};
-use nodenomad_model::key::KeyRange;
-use nodenomad_model::script::{COMMANDS, quoted};
+use nodenomad_client::Client;
 
 /// Maximum number of history entries.
 const HISTORY_MAX: usize = 1_000;
-/// Maximum number of keys offered as completions.
-const COMPLETIONS_MAX: u64 = 100;
-/// How long tab completion waits for the cluster.
-const COMPLETION_TIMEOUT: Duration = Duration::from_millis(500);
+/// The editor asks before it lists more candidates than this, which exceeds one page of keys.
+const LISTED_MAX: usize = 128;
 
 /// A handle for reading lines from the editor thread.
 pub struct LineReader(mpsc::Sender<LineRequest>);
@@ -51,10 +45,15 @@ pub enum LineInput {
 }
 
 impl LineReader {
-    pub fn start(client: Client, is_coloured: bool) -> LineReader {
+    pub fn start(client: Client, tree: clap::Command, is_coloured: bool) -> LineReader {
         let (sender, requests) = mpsc::channel();
-        let helper =
-            ShellCompleter { client, runtime: Handle::current(), is_coloured, hints: HistoryHinter::new() };
+        let helper = ShellCompleter {
+            client,
+            tree,
+            runtime: Handle::current(),
+            is_coloured,
+            hints: HistoryHinter::new(),
+        };
         std::thread::spawn(move || run_editor(helper, &requests));
         LineReader(sender)
     }
@@ -109,6 +108,7 @@ fn editor(helper: ShellCompleter) -> rustyline::Result<Editor<ShellCompleter, Fi
     let config = Config::builder()
         .max_history_size(HISTORY_MAX)?
         .history_ignore_space(true)
+        .completion_prompt_limit(LISTED_MAX)
         .completion_type(CompletionType::List)
         .build();
     let mut editor = Editor::with_config(config)?;
@@ -119,6 +119,7 @@ fn editor(helper: ShellCompleter) -> rustyline::Result<Editor<ShellCompleter, Fi
 /// Provides completion, hints and multi-line validation to the editor.
 struct ShellCompleter {
     client: Client,
+    tree: clap::Command,
     runtime: Handle,
     is_coloured: bool,
     hints: HistoryHinter,
@@ -128,7 +129,7 @@ impl Helper for ShellCompleter {}
 
 impl Validator for ShellCompleter {
     fn validate(&self, typed: &mut ValidationContext) -> rustyline::Result<ValidationResult> {
-        let last = paste::commands(typed.input()).pop().unwrap_or_default();
+        let last = paste::commands(&self.tree, typed.input()).pop().unwrap_or_default();
         Ok(match is_unfinished(last.as_bytes()) {
             true => ValidationResult::Incomplete,
             false => ValidationResult::Valid(None),
@@ -155,76 +156,8 @@ impl Completer for ShellCompleter {
     type Candidate = Pair;
 
     fn complete(&self, line: &str, at: usize, _: &Context<'_>) -> rustyline::Result<(usize, Vec<Pair>)> {
-        let (start, kind) = completion_at(&line[..at]);
-        let typed = &line[start..at];
-        let candidates = match kind {
-            CompletionKind::Nothing => Vec::new(),
-            CompletionKind::Command => {
-                let all = COMMANDS.iter().map(|(name, ..)| *name).chain(SHELL_COMMANDS.map(|(word, _)| word));
-                all.filter(|word| word.starts_with(typed)).map(|word| format!("{word} ")).collect()
-            }
-            CompletionKind::Key => self.runtime.block_on(self.keys(typed)),
-        };
+        let found = self.runtime.block_on(completion::complete(&self.tree, &self.client, &line[..at]));
         let pair = |text: String| Pair { display: text.trim_end().to_owned(), replacement: text };
-        Ok((start, candidates.into_iter().map(pair).collect()))
-    }
-}
-
-impl ShellCompleter {
-    /// Returns the keys that start with `typed`, quoted for the script language.
-    async fn keys(&self, typed: &str) -> Vec<String> {
-        let range = KeyRange::with_prefix(typed.as_bytes());
-        let query = RangeQuery {
-            limit: Some(COMPLETIONS_MAX),
-            ..RangeQuery::new(range.unwrap_or_else(|_| KeyRange::user()))
-        };
-        let rows =
-            tokio::time::timeout(COMPLETION_TIMEOUT, self.client.range(query).try_collect::<Vec<_>>()).await;
-        rows.into_iter().flatten().flatten().map(|row| quoted(&row.key)).collect()
-    }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum CompletionKind {
-    Command,
-    Key,
-    Nothing,
-}
-
-/// Returns the start of the last word in the text, and the kind of completion that applies to it.
-fn completion_at(text: &str) -> (usize, CompletionKind) {
-    let start = text.rfind(|c: char| c.is_whitespace() || c == ';').map_or(0, |at| at + 1);
-    let command = text[..start].rfind(['\n', ';']).map_or(0, |at| at + 1);
-    let before: Vec<&str> = text[command..start].split_whitespace().collect();
-    // A new command starts after these keywords.
-    let begins = before.iter().rposition(|word| matches!(*word, "then" | "else")).map_or(0, |at| at + 1);
-    let kind = match before[begins..] {
-        _ if text[start..].contains(['\'', '"', '\\']) => CompletionKind::Nothing,
-        [] => CompletionKind::Command,
-        ["get" | "put" | "del" | "incr" | "range"] | ["range", _] | ["if", ..] => CompletionKind::Key,
-        _ => CompletionKind::Nothing,
-    };
-    (start, kind)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn completion_kind_depends_on_position() {
-        for (text, start, what) in [
-            ("", 0, CompletionKind::Command),
-            ("ge", 0, CompletionKind::Command),
-            ("get /a", 4, CompletionKind::Key),
-            ("put /a b", 7, CompletionKind::Nothing),
-            ("get /a; pu", 8, CompletionKind::Command),
-            ("range a b", 8, CompletionKind::Key),
-            ("if /a == 1 then in", 16, CompletionKind::Command),
-            ("if exists /a then del /b", 22, CompletionKind::Key),
-            ("get 'a", 4, CompletionKind::Nothing),
-        ] {
-            assert_eq!(completion_at(text), (start, what), "{text}");
-        }
+        Ok((found.start, found.candidates.into_iter().map(pair).collect()))
     }
 }

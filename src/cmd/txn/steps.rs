@@ -70,9 +70,7 @@ pub struct Source<'t> {
 
 /// Parses a script, and returns its steps and warnings. An error shows the position of its cause.
 pub fn parse(source: Source, read_only: bool) -> Result<(Vec<Step>, Vec<String>), Failure> {
-    let value = |name: &&'static str| Some((*name, Bytes::from(std::env::var_os(name)?.into_vec())));
-    let variables = script::VARIABLES.iter().filter_map(value).collect();
-    let script = script::read(source.text, &Environment { variables, lines_before: source.lines_before });
+    let script = script::read(source.text, &source.environment());
     let script = script.map_err(|error| {
         let mut failure = Failure::usage(error.what).hint("nomad help txn run (shows all commands)");
         failure.because.extend(text::find_lookalike(&source.line(error.place)));
@@ -84,6 +82,12 @@ pub fn parse(source: Source, read_only: bool) -> Result<(Vec<Step>, Vec<String>)
 }
 
 impl Source<'_> {
+    pub fn environment(&self) -> Environment {
+        let value = |name: &&'static str| Some((*name, Bytes::from(std::env::var_os(name)?.into_vec())));
+        let variables = script::VARIABLES.iter().filter_map(value).collect();
+        Environment { variables, lines_before: self.lines_before }
+    }
+
     fn line(&self, position: SourcePosition) -> String {
         let index = (position.line - 1).saturating_sub(self.lines_before) as usize;
         String::from_utf8_lossy(text::lines(self.text).nth(index).unwrap_or_default()).into_owned()

@@ -33,7 +33,7 @@ pub(super) struct Word {
     pub(super) position: SourcePosition,
     pub(super) lint: Option<QuotingLint>,
     /// No part is quoted, so the word may be a keyword.
-    bare: bool,
+    pub(super) bare: bool,
 }
 
 /// A tokenized script.

@@ -1,0 +1,161 @@
+//! The same commands and completions in the system's shell, in `nomad shell`, and behind `:` in `nomad top`.
+
+use std::process::Command;
+
+use nodenomad::cmd::help::runnable_examples;
+
+use crate::support::commands::{eventually, run, run_with_input, succeeds};
+use crate::support::terminal::Terminal;
+use crate::support::{Cluster, program};
+
+/// `nomad shell`, or the prompt of `nomad top`.
+struct Prompt(Terminal);
+
+impl Prompt {
+    fn open(c: &Cluster, args: &[&str]) -> Prompt {
+        let mut terminal = Terminal::start(c.command(args), 100, 60);
+        if args[0] == "top" {
+            eventually(|| terminal.is_alternate_screen());
+            terminal.press(":");
+        }
+        Prompt(terminal)
+    }
+
+    fn both(c: &Cluster) -> [Prompt; 2] {
+        [Prompt::open(c, &["shell"]), Prompt::open(c, &["top", "--allow-changes"])]
+    }
+
+    fn wait_until_idle(&self) {
+        eventually(|| {
+            let screen = self.0.text();
+            let last = screen.trim_end().lines().last().unwrap_or_default();
+            last.ends_with('>') || (last.contains("complete") && last.contains("close"))
+        });
+    }
+
+    /// Enters the input, and waits for a text that was not on the screen before.
+    fn enter(&mut self, input: &str, expected: &str) {
+        self.wait_until_idle();
+        assert!(!self.0.text().contains(expected) && !input.contains(expected), "{expected}");
+        self.0.paste(input);
+        self.0.press("\r");
+        self.0.wait_for(&[expected]);
+    }
+}
+
+/// Returns a Bash in the cluster's directory, in which `nomad` reaches the cluster.
+fn bash(c: &Cluster, script: &str) -> Command {
+    let mut command = Command::new("bash");
+    command.arg("-c").arg(format!("nomad() {{ \"$PROGRAM\" \"$@\"; }}; {script}")).current_dir(c.dir());
+    command.env("PROGRAM", program()).env("NODENOMAD_CONTEXT", c.context());
+    command.env("XDG_CONFIG_HOME", c.dir()).env("XDG_STATE_HOME", c.dir());
+    command
+}
+
+fn run_examples(count: usize) {
+    let c = &Cluster::single();
+    let examples: Vec<String> =
+        runnable_examples().take(count).map(|line| format!("{line} --yes\n")).collect();
+    assert!(examples.len() >= 10);
+    for example in &examples {
+        let output = bash(c, example).output().unwrap();
+        assert!(output.status.success(), "{example}: {output:?}");
+    }
+    let mut step = 0;
+    for mut prompt in Prompt::both(c) {
+        succeeds(c, "kv del /user/ann");
+        for example in &examples {
+            step += 1;
+            // An input stops at its first error, so the counter shows that the example succeeded.
+            prompt.enter(&format!("{example}incr /step"), &format!("/step  {step}"));
+            assert!(!prompt.0.text().contains("error:"), "{}", prompt.0.text());
+        }
+        succeeds(c, "kv get /user/ann");
+    }
+}
+
+#[test]
+fn the_first_examples_of_the_help_run_at_every_prompt() {
+    run_examples(10);
+}
+
+#[test]
+#[ignore = "slow"]
+fn all_examples_of_the_help_run_at_every_prompt() {
+    run_examples(usize::MAX);
+}
+
+#[test]
+fn a_command_joins_the_transaction_or_is_refused() {
+    let c = &Cluster::single();
+    for mut prompt in Prompt::both(c) {
+        prompt.enter("begin\nkv put /t/a 1\nrange --prefix /t/", "/t/a  1");
+        prompt.enter("set add /t/s x", "cannot run inside a transaction");
+        prompt.enter("commit", "rolled back");
+        assert_eq!(run(c, "kv get /t/a").code, 1);
+        prompt.enter("begin\nkv incr /t/a 7\ncommit", "committed at");
+        assert_eq!(succeeds(c, "kv get /t/a").text(), "7");
+        prompt.enter("kv put /t/a -", "cannot read stdin");
+        prompt.enter("del --prefix /t/", "[y/N]");
+        let answer = if prompt.0.is_alternate_screen() { "y" } else { "y\r" };
+        prompt.0.press(answer);
+        prompt.enter("kv get /t/a", "is absent");
+    }
+}
+
+#[test]
+fn top_makes_no_changes_unless_they_are_allowed() {
+    let c = &Cluster::single();
+    succeeds(c, "kv put /a \x1b[2Jkept");
+    let mut top = Prompt::open(c, &["top"]);
+    top.enter("get /a\nkv del /a", "makes changes");
+    top.enter("kv get /a -o raw", "[2Jkept");
+    top.enter("SELECT key FROM '/'", "1 row");
+}
+
+#[test]
+fn piped_input_mixes_scripts_and_commands() {
+    let c = &Cluster::single();
+    let input = b"put /a --ttl\nput /u/1 x --ttl 5m\nrange --prefix /u/ -o raw\nget /a\nshell\ndel /a\n";
+    let piped = run_with_input(c, "shell", input);
+    assert_eq!((piped.code, piped.text()), (2, "/u/1\tx\n/a  --ttl\n"), "{piped:?}");
+    assert!(piped.err.contains("line 5: `shell` cannot run at this prompt"), "{piped:?}");
+}
+
+#[test]
+fn keys_names_and_files_are_completed() {
+    let c = &Cluster::single();
+    let blobs: String = (0..150).map(|number| format!("put /blob/{number:03} x\n")).collect();
+    let script = blobs + "put '/zoo/big cat' lion; put user:ann x; put /old/a x";
+    assert_eq!(run_with_input(c, "txn run -", script.as_bytes()).code, 0);
+    succeeds(c, "kv del --prefix /old/ --yes");
+    succeeds(c, "user add zoe");
+    let job = succeeds(c, "job ls -o raw");
+    std::fs::write(c.dir().join("my file.toml"), "").unwrap();
+    let complete = r#"eval "$(nomad completions bash)"; COMP_LINE=$1; COMP_POINT=${#1}; COMP_WORDS=(nomad "$2")
+        COMP_CWORD=1; _clap_complete_nomad nomad "$2"; echo "${COMPREPLY[*]:0:2}""#;
+    for (before, word, expected) in [
+        ("kv get ", "/", "/blob/ /zoo/"),
+        ("kv get ", "/blob/", "/blob/ /blob/000"),
+        ("kv get user:", "a", "ann"),
+        ("kv get '", "/zoo/b", "/zoo/big cat"),
+        ("range --prefix=", "/z", "/zoo/"),
+        ("job undo ", "", job.text().trim()),
+        ("user rm ", "z", "zoe"),
+        ("-c ", "./my", r"./my\ file.toml"),
+        ("kv import ", r"my\ f", r"my\ file.toml"),
+    ] {
+        let line = format!("nomad {before}{word}");
+        println!("{line}");
+        // Completion gives up quickly on a busy machine.
+        eventually(|| {
+            let output = bash(c, complete).args(["bash", line.as_str(), word]).output().unwrap();
+            output.stdout.trim_ascii() == expected.as_bytes()
+        });
+    }
+    for mut prompt in Prompt::both(c) {
+        prompt.wait_until_idle();
+        prompt.0.press("get /z");
+        prompt.0.press_until("\t", r"get /zoo/big\ cat");
+    }
+}

@@ -25,6 +25,7 @@ mod waiting;
 mod merge;
 mod recover;
 mod split;
+mod preview;
 mod scrub;
 
 /// How often a waiting command polls.
@@ -57,6 +58,9 @@ pub enum Shard {
         /// Node that should lead the shard, as shown by `node ls`
         #[arg(long, value_name = "NODE")]
         to: NodeId,
+        /// Check and describe the transfer without making it
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Split a shard in two
     ///
@@ -70,6 +74,9 @@ pub enum Shard {
         /// First key of the new shard [default: the key that divides the data in half by size]
         #[arg(long, value_name = "KEY")]
         at: Option<OsString>,
+        /// Check and describe the split without starting it
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Merge the next shard in key order into this one
     ///
@@ -109,8 +116,10 @@ impl Shard {
         let ui = global.ui();
         let client = session::connect(global).await?;
         match self {
-            Shard::Lead { id, to } => lead(&ui, &client, id, to).await,
-            Shard::Split { id, at } => split::split(&ui, &client, id, at).await,
+            Shard::Lead { id, to, dry_run: true } => preview::lead(&ui, &client, id, to).await,
+            Shard::Lead { id, to, .. } => lead(&ui, &client, id, to).await,
+            Shard::Split { id, at, dry_run: true } => preview::split(&ui, &client, id, at).await,
+            Shard::Split { id, at, .. } => split::split(&ui, &client, id, at).await,
             Shard::Merge { id } => merge::merge(&ui, &client, id).await,
             Shard::Scrub { ids } => scrub::scrub(&ui, &client, &ids).await,
             Shard::Recover(recover) => recover.run(&ui, &client).await,

@@ -31,9 +31,14 @@ struct SplitView {
     took_ms: u64,
 }
 
-pub async fn split(ui: &Ui, client: &Client, shard: ShardId, at: Option<OsString>) -> CommandResult {
+/// Parses the value of `--at`.
+pub fn parse_key(at: Option<OsString>) -> Result<Option<Key>, Failure> {
     let at = at.as_deref().map(format::parse_user_key).transpose()?;
-    let at = at.map(|name| Key::from_name(&name).expect("the key was validated above"));
+    Ok(at.map(|name| Key::from_name(&name).expect("the key was validated above")))
+}
+
+pub async fn split(ui: &Ui, client: &Client, shard: ShardId, at: Option<OsString>) -> CommandResult {
+    let at = parse_key(at)?;
     let begin = Instant::now();
     let on_scan =
         || ui.note(&format!("scanning all of {shard} to find its midpoint; --at KEY skips this scan"));

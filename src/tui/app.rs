@@ -1,10 +1,12 @@
 //! The monitor's state, and the update function that applies events to it.
 //!
-//! This module is pure. The time is passed as an argument, and side effects (quitting, copying, sending admin
-//! requests) are returned to the caller as an [`Effect`].
+//! This module is pure. The time is passed as an argument, and side effects (quitting, copying, running
+//! commands) are returned to the caller as an [`Effect`].
 
+mod sample;
+mod grid_cursor;
 mod rows;
-mod confirm;
+mod operate;
 mod exit_summary;
 
 use std::sync::Arc;
@@ -14,19 +16,24 @@ use crossterm::event::{KeyCode, KeyEvent, KeyEventKind, MouseButton, MouseEvent,
 use ratatui::layout::{Position, Rect};
 use tokio::time::Instant;
 
-use nodenomad_admin::migrations::Control;
-use nodenomad_model::id::{MigrationId, ShardId};
-use nodenomad_net::trailer::ReplyTrailer;
-use nodenomad_net::wire::{MapReply, MonitorReply, MonitorRequest};
-use nodenomad_view::jobs::JobView;
+use nodenomad_model::id::ShardId;
+use nodenomad_net::wire::{MapReply, MonitorRequest};
 
+use super::command_line::CommandLine;
+use super::component::Reaction;
+use super::dialog::Dialog;
+use super::heat_map::HeatMap;
 use super::history::MetricsHistory;
+use super::host::{Completions, Output};
+use super::key_tree::{self, KeyTree};
 use super::keys::{self, KeyAction};
 use super::list::{Cursor, Sorting};
 use super::tabs::{ClickableAreas, Screen};
 use super::view_model::{NodeRow, ShardRow, ViewModel};
 
-pub use confirm::Confirmation;
+pub use super::effect::Effect;
+pub use grid_cursor::GridCursor;
+pub use sample::Sample;
 
 /// The time windows that charts can show, in seconds.
 pub const WINDOWS_S: [u64; 6] = [60, 120, 300, 900, 1800, 3600];
@@ -34,7 +41,7 @@ pub const WINDOWS_S: [u64; 6] = [60, 120, 300, 900, 1800, 3600];
 const PAGE_ROWS: isize = 10;
 /// Rows to move for one step of the mouse wheel.
 const WHEEL_ROWS: isize = 3;
-/// How long a message stays on the bottom line.
+/// How long a message stays for each of its lines, unless the user presses a key.
 const NOTE_DURATION: Duration = Duration::from_secs(6);
 /// The data is stale after this many polling intervals without a response.
 const STALE_INTERVALS: u32 = 3;
@@ -48,36 +55,41 @@ pub struct Options {
     pub name: String,
     /// The initial screen.
     pub screen: Screen,
-    /// Whether the user can pause, resume, cancel and undo migrations.
+    /// Whether the user can change data and operate the cluster.
     pub allows_changes: bool,
     /// The polling interval.
     pub interval: Duration,
 }
 
 /// An input to the monitor.
-#[derive(Clone, Debug)]
 pub enum Event {
     Key(KeyEvent),
+    Paste(String),
     /// A mouse event, with the clickable areas of the current frame.
     Mouse(MouseEvent, ClickableAreas),
     Size(u16, u16),
-    Response(Box<MonitorReply>, Box<ReplyTrailer>, Vec<JobView>),
+    Response(Box<Sample>),
     /// No meta leader responded to a poll, so the model consists of the members' own reports.
     Outage(Box<ViewModel>),
     /// A poll failed, with this error message.
     Failed(String),
-    /// The result of an admin request, as a message for the user.
+    /// The user does not have the permission to poll.
+    Forbidden(String),
+    /// Output of the command in the foreground.
+    Output(Vec<Output>),
+    /// The command in the foreground has ended.
+    Ended,
+    /// This command has ended in the background, with its output or its error.
+    Executed(String, Result<String, String>),
+    /// The completions of this line.
+    Completed(String, Completions),
+    KeyTree(Box<key_tree::Update>),
+    /// The editor has exited, with the saved content or an error message.
+    Edited(Result<Vec<u8>, String>),
+    /// The result of an operation on a local node, as a message for the user.
     AdminResult(String),
     /// A periodic timer tick.
     Tick,
-}
-
-/// A side effect that the caller must perform.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Effect {
-    Quit,
-    Copy(String),
-    AdminRequest { migration: u64, order: Control },
 }
 
 /// The freshness of the displayed data.
@@ -85,6 +97,8 @@ pub enum Effect {
 pub enum Freshness {
     /// No response has arrived yet.
     Waiting,
+    /// The cluster refuses the polls of this user.
+    Forbidden,
     Live,
     Frozen,
     /// No response has arrived for this long.
@@ -100,17 +114,26 @@ pub struct App {
     /// The number of the enlarged pane, counted from 1, or 0 to show all panes.
     pub pane: usize,
     pub shows_help: bool,
-    pub confirmation: Option<Confirmation>,
+    /// Whether the host can add, kill and restart nodes.
+    pub is_local: bool,
+    pub dialog: Option<Dialog>,
+    pub command_line: CommandLine,
+    pub grid: GridCursor,
+    pub heat_map: HeatMap,
+    pub key_tree: KeyTree,
     /// The error of the last poll, if it failed.
     pub poll_error: Option<String>,
     pub size: Rect,
     shards: (Cursor, Sorting),
     nodes: (Cursor, Sorting),
     migrations: (Cursor, Sorting),
+    /// The lowest possible ID of a migration that the user has started, and that no poll has shown yet.
+    awaited_migration: Option<u64>,
+    is_forbidden: bool,
     filter: String,
     is_editing_filter: bool,
     note: Option<(String, Instant)>,
-    map: MapReply,
+    map: Arc<MapReply>,
     live: Option<Arc<ViewModel>>,
     frozen: Option<Arc<ViewModel>>,
     last_response_at: Option<Instant>,
@@ -126,17 +149,24 @@ impl App {
             window: 1,
             pane: 0,
             shows_help: false,
-            confirmation: None,
+            is_local: false,
+            dialog: None,
+            command_line: CommandLine::default(),
+            grid: GridCursor::default(),
+            heat_map: HeatMap::default(),
+            key_tree: KeyTree::default(),
             poll_error: None,
             size: Rect::default(),
             shards: (Cursor::default(), Sorting::by(0)),
             nodes: (Cursor::default(), Sorting::by(0)),
             // Keep the view model's order, with migrations in progress first.
             migrations: (Cursor::default(), Sorting::by(0)),
+            awaited_migration: None,
+            is_forbidden: false,
             filter: String::new(),
             is_editing_filter: false,
             note: None,
-            map: MapReply::default(),
+            map: Arc::default(),
             live: None,
             frozen: None,
             last_response_at: None,
@@ -157,39 +187,79 @@ impl App {
             self.note = None;
         }
         match event {
-            Event::Key(key) if key.kind == KeyEventKind::Release => None,
-            Event::Key(key) => self.handle_key(key),
+            Event::Key(key) if key.kind == KeyEventKind::Release => {}
+            Event::Key(key) => return self.handle_key(key),
+            Event::Paste(text) => self.paste(&text),
             Event::Mouse(mouse, areas) => self.handle_mouse(mouse, &areas),
-            Event::Size(width, height) => {
-                self.size = Rect::new(0, 0, width, height);
-                None
+            Event::Size(width, height) => self.resize(Rect::new(0, 0, width, height)),
+            Event::Response(sample) => self.apply_sample(*sample),
+            Event::Outage(model) => self.show_model(*model),
+            Event::Failed(why) => (self.poll_error, self.is_forbidden) = (Some(why), false),
+            Event::Forbidden(why) => (self.poll_error, self.is_forbidden) = (Some(why), true),
+            Event::Output(outputs) => match &mut self.dialog {
+                Some(dialog) => outputs.into_iter().for_each(|output| dialog.receive(output)),
+                None => outputs.into_iter().for_each(|output| self.command_line.receive(output)),
+            },
+            Event::Ended => match &mut self.dialog {
+                Some(dialog) => dialog.end_plan(),
+                None => self.command_line.end(),
+            },
+            Event::Executed(command, result) => self.report(&command, result),
+            Event::Completed(line, completions) => self.command_line.complete(&line, completions),
+            Event::KeyTree(update) => {
+                let reaction = self.key_tree.apply(*update);
+                return self.react(reaction);
             }
-            Event::Response(response, trailer, jobs) => {
-                self.apply_response(*response, &trailer, jobs);
-                None
+            Event::Edited(result) => {
+                let reaction = self.key_tree.edited(result);
+                return self.react(reaction);
             }
-            Event::Outage(model) => {
-                self.show_model(*model);
-                None
-            }
-            Event::Failed(why) => {
-                self.poll_error = Some(why);
-                None
-            }
-            Event::AdminResult(message) => {
-                self.show_note(message);
-                None
-            }
-            Event::Tick => None,
+            Event::AdminResult(message) => self.show_note(message),
+            Event::Tick => {}
+        }
+        None
+    }
+
+    fn resize(&mut self, size: Rect) {
+        self.size = size;
+        self.command_line.transcript.size = size;
+        if let Some(dialog) = &mut self.dialog {
+            dialog.transcript.size = size;
+        }
+        // The header, the tabs and the hints take a line each.
+        self.heat_map.resize(size.height.saturating_sub(3));
+    }
+
+    /// Passes pasted text to the open input. It never counts as key presses.
+    fn paste(&mut self, text: &str) {
+        if self.command_line.is_open {
+            self.command_line.paste(text);
+        } else if self.is_editing_filter {
+            text.chars().take(FILTER_MAX).for_each(|c| self.edit_filter(KeyCode::Char(c)));
+        } else if self.screen == Screen::Keys {
+            self.key_tree.paste(text);
         }
     }
 
-    fn apply_response(&mut self, mut response: MonitorReply, trailer: &ReplyTrailer, jobs: Vec<JobView>) {
-        if let Some(map) = response.map.take() {
-            self.map = map;
+    fn react(&mut self, reaction: Reaction) -> Option<Effect> {
+        match reaction {
+            Reaction::Ignored | Reaction::Handled => {}
+            Reaction::Note(message) => self.show_note(message),
+            Reaction::Copy(text) => return Some(self.copy(text)),
+            Reaction::ShowShardOf(key) => self.show_shard_of(&key),
+            Reaction::Edit(content) => return self.if_allowed(Effect::Edit(content)),
         }
-        self.history.record(&response);
-        self.show_model(ViewModel::with_trailer(&self.map, &response, trailer).with_jobs(jobs));
+        None
+    }
+
+    fn apply_sample(&mut self, sample: Sample) {
+        self.map = sample.map;
+        self.history.record(&sample.response);
+        if self.frozen.is_none() {
+            self.heat_map.record(&self.map, &sample.model, &sample.trailer);
+        }
+        self.show_model(sample.model);
+        self.select_awaited_migration();
     }
 
     fn show_model(&mut self, model: ViewModel) {
@@ -204,7 +274,9 @@ impl App {
     }
 
     pub fn age(&self) -> Freshness {
-        let Some(last_response_at) = self.last_response_at else { return Freshness::Waiting };
+        let Some(last_response_at) = self.last_response_at else {
+            return if self.is_forbidden { Freshness::Forbidden } else { Freshness::Waiting };
+        };
         match self.now.saturating_duration_since(last_response_at) {
             _ if self.frozen.is_some() => Freshness::Frozen,
             silence if silence > self.options.interval * STALE_INTERVALS => Freshness::Stale(silence),
@@ -212,7 +284,7 @@ impl App {
         }
     }
 
-    /// The message that the bottom line shows instead of the key hints.
+    /// The message above the key hints.
     pub fn note(&self) -> Option<&str> {
         self.note.as_ref().map(|(note, _)| note.as_str())
     }
@@ -226,33 +298,40 @@ impl App {
         WINDOWS_S[self.window] * 1000
     }
 
-    fn show_note(&mut self, message: String) {
-        self.note = Some((message, self.now + NOTE_DURATION));
+    pub(crate) fn show_note(&mut self, message: String) {
+        let until = self.now + NOTE_DURATION * message.lines().count() as u32;
+        self.note = Some((message, until));
     }
 
     fn handle_key(&mut self, key: KeyEvent) -> Option<Effect> {
-        // Ctrl-C quits in every mode.
-        if keys::action_for(key, self.screen, false) == Some(KeyAction::Quit)
-            && key.code != KeyCode::Char('q')
-        {
+        self.note = None;
+        if self.command_line.is_open {
+            return self.command_line.handle_key(key);
+        }
+        let action = keys::action_for(key, self.screen);
+        // Ctrl-C quits in every other mode.
+        if action == Some(KeyAction::Quit) && key.code != KeyCode::Char('q') {
             return Some(Effect::Quit);
         }
-        if let Some(confirmation) = self.confirmation.take() {
-            let yes = matches!(key.code, KeyCode::Char('y' | 'Y') | KeyCode::Enter);
-            return yes.then_some(Effect::AdminRequest {
-                migration: confirmation.migration,
-                order: confirmation.order,
-            });
+        if self.dialog.is_some() {
+            return self.answer_dialog(key.code);
         }
         if self.is_editing_filter {
             self.edit_filter(key.code);
             return None;
         }
-        let action = keys::action_for(key, self.screen, self.options.allows_changes)?;
-        if std::mem::take(&mut self.shows_help) && !matches!(action, KeyAction::Show(_) | KeyAction::Quit) {
+        if std::mem::take(&mut self.shows_help)
+            && !matches!(action, Some(KeyAction::Show(_) | KeyAction::Quit))
+        {
             return None;
         }
-        self.dispatch(action)
+        if self.screen == Screen::Keys {
+            let reaction = self.key_tree.handle_key(key);
+            if reaction != Reaction::Ignored {
+                return self.react(reaction);
+            }
+        }
+        self.dispatch(action?)
     }
 
     fn edit_filter(&mut self, key: KeyCode) {
@@ -272,11 +351,12 @@ impl App {
     fn dispatch(&mut self, action: KeyAction) -> Option<Effect> {
         match action {
             KeyAction::Quit => return Some(Effect::Quit),
-            KeyAction::Copy => return self.copy(),
+            KeyAction::Copy => return self.command().map(|command| self.copy(command)),
             KeyAction::Show(screen) => self.show(screen),
             KeyAction::NextScreen => self.show(self.screen.offset(1)),
             KeyAction::PreviousScreen => self.show(self.screen.offset(Screen::ALL.len() - 1)),
-            KeyAction::Move(by) => self.step(by),
+            KeyAction::Sideways(by) if self.screen == Screen::Grid => self.step_column(by),
+            KeyAction::Move(by) | KeyAction::Sideways(by) => self.step(by),
             KeyAction::Page(by) => self.step(by * PAGE_ROWS),
             KeyAction::First => self.step(isize::MIN / 2),
             KeyAction::Last => self.step(isize::MAX / 2),
@@ -296,10 +376,10 @@ impl App {
             }
             KeyAction::Enlarge => self.pane = (self.pane + 1) % (self.screen.panes() + 1),
             KeyAction::Help => self.shows_help = true,
-            KeyAction::Pause => self.confirm(Control::Pause),
-            KeyAction::Resume => self.confirm(Control::Resume),
-            KeyAction::Cancel => self.confirm(Control::Cancel),
-            KeyAction::Undo => self.confirm(Control::Undo),
+            KeyAction::Hottest => self.select_hottest(),
+            KeyAction::Command => self.command_line.open(),
+            KeyAction::AddNode => return self.add_node(),
+            KeyAction::Operate(change) => return self.operate(change),
         }
         None
     }
@@ -314,8 +394,8 @@ impl App {
     /// Shows details of the selected row.
     fn open(&mut self) {
         let shard = match self.screen {
-            Screen::Ring => self.selected_shard().map(|shard| shard.view.id),
-            Screen::Migrations => self.selected_migration().map(|migration| migration.shard),
+            Screen::Ring | Screen::Grid | Screen::Heat => self.selected_shard().map(|shard| shard.view.id),
+            Screen::Migrations => self.selected_activity().and_then(|activity| activity.shard),
             Screen::Nodes => {
                 let Some(node) = self.selected_node().map(|node| node.view.id) else { return };
                 self.show(Screen::Shards);
@@ -327,13 +407,11 @@ impl App {
                 self.pane = if self.pane == 2 { 0 } else { 2 };
                 return;
             }
-            Screen::Overview | Screen::Charts => return,
+            Screen::Overview | Screen::Charts | Screen::Keys => return,
         };
-        self.show(Screen::Shards);
-        if let Some(shard) = shard {
-            let ids = self.shard_ids();
-            let row = ids.iter().position(|id| *id == shard).unwrap_or(0);
-            self.shards.0.select(&ids, row);
+        if shard.is_some() {
+            self.show(Screen::Shards);
+            self.shards.0 = Cursor::default().or(shard);
         }
     }
 
@@ -348,12 +426,13 @@ impl App {
         }
     }
 
-    fn handle_mouse(&mut self, mouse: MouseEvent, areas: &ClickableAreas) -> Option<Effect> {
+    fn handle_mouse(&mut self, mouse: MouseEvent, areas: &ClickableAreas) {
+        let is_covered = self.shows_help || self.dialog.is_some() || self.command_line.is_open;
         let at = Position::new(mouse.column, mouse.row);
         match mouse.kind {
-            MouseEventKind::ScrollDown => self.step(WHEEL_ROWS),
-            MouseEventKind::ScrollUp => self.step(-WHEEL_ROWS),
-            MouseEventKind::Down(MouseButton::Left) if !self.shows_help && self.confirmation.is_none() => {
+            MouseEventKind::ScrollDown => self.scroll(WHEEL_ROWS),
+            MouseEventKind::ScrollUp => self.scroll(-WHEEL_ROWS),
+            MouseEventKind::Down(MouseButton::Left) if !is_covered => {
                 if let Some((_, screen)) = areas.tabs.iter().find(|(tab, _)| tab.contains(at)) {
                     self.show(*screen);
                 } else if let Some(list) = areas.list.filter(|list| list.contains(at)) {
@@ -363,13 +442,23 @@ impl App {
             MouseEventKind::Down(_) => self.shows_help = false,
             _ => {}
         }
-        None
     }
 
-    fn copy(&mut self) -> Option<Effect> {
-        let command = self.command()?;
-        self.show_note(format!("copied: {command}"));
-        Some(Effect::Copy(command))
+    fn scroll(&mut self, by: isize) {
+        if let Some(dialog) = &mut self.dialog {
+            dialog.scroll(by);
+        } else if self.command_line.is_open {
+            self.command_line.transcript.scroll(by);
+        } else if self.screen == Screen::Keys {
+            self.key_tree.handle_key(KeyEvent::from(if by < 0 { KeyCode::Up } else { KeyCode::Down }));
+        } else {
+            self.step(by);
+        }
+    }
+
+    fn copy(&mut self, text: String) -> Effect {
+        self.show_note(format!("copied: {text}"));
+        Effect::Copy(text)
     }
 
     /// The suggested `nomad` command for the selection.
@@ -380,17 +469,14 @@ impl App {
                 let hint = remarks.map(|remark| &remark.hint).find(|hint| !hint.is_empty());
                 Some(hint.cloned().unwrap_or_else(|| "nomad status".to_owned()))
             }
-            Screen::Ring | Screen::Shards => {
+            Screen::Ring | Screen::Shards | Screen::Grid | Screen::Heat => {
                 Some(format!("nomad why shard {}", ShardId(self.selected_shard()?.view.id)))
             }
             Screen::Nodes => {
                 Some(format!("nomad why node {}", nodenomad_model::id::NodeId(self.selected_node()?.view.id)))
             }
-            Screen::Migrations => {
-                let migration = self.selected_migration()?;
-                let verb = Control::allowed(migration).first().map_or("show", |action| action.name());
-                Some(format!("nomad migrate {verb} {}", MigrationId(migration.id)))
-            }
+            Screen::Migrations => Some(self.selected_activity()?.hint.clone()),
+            Screen::Keys => None,
         }
     }
 }

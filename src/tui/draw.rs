@@ -6,26 +6,31 @@
 use std::time::Duration;
 
 use ratatui::buffer::Buffer;
-use ratatui::layout::{Alignment, Constraint, Flex, Layout, Rect};
+use ratatui::layout::{Constraint, Flex, Layout, Rect};
 use ratatui::style::Style;
 use ratatui::text::{Line, Span};
-use ratatui::widgets::{Clear, Paragraph, Widget};
+use ratatui::widgets::{Clear, Widget};
 
 use super::app::{App, Freshness};
-use super::keys::{self, Binding, KeyAction};
+use super::component::Hint;
+use super::dialog::Dialog;
+use super::keys::{self, Binding, Change, KeyAction};
 use super::tabs::{ClickableAreas, Screen};
 use super::theme::{MUTED, SELECTED, STRONG, Severity, SeverityStyle, TerminalCapabilities};
 use super::view_model::ViewModel;
-use super::widgets::{LineWriter, pane};
-use super::{humanize, screen};
+use super::widgets::{LineWriter, dock, key_line, pane};
+use super::{escape, humanize, screen};
 use nodenomad_model::wording::counted;
 
 /// A terminal smaller than `COMPACT_MIN_SIZE` shows one word. One smaller than `FULL_MIN_SIZE` shows a few
 /// lines without tabs.
 const COMPACT_MIN_SIZE: (u16, u16) = (20, 3);
 const FULL_MIN_SIZE: (u16, u16) = (50, 10);
-/// Minimum terminal width for unabbreviated tab names.
-const FULL_TABS_WIDTH: u16 = 70;
+/// Minimum terminal width for the names of all tabs.
+const FULL_TABS_WIDTH: u16 = 77;
+/// Minimum terminal width for two spaces between tabs.
+const PADDED_TABS_WIDTH: u16 = 85;
+const NOTE_LINES_MAX: usize = 6;
 
 /// The areas of a frame.
 struct FrameLayout {
@@ -54,8 +59,13 @@ pub fn draw(app: &App, buffer: &mut Buffer) {
         return;
     }
     let model = app.view_model();
-    if let Some(confirmation) = app.confirmation.as_ref().filter(|_| is_smaller(area, FULL_MIN_SIZE)) {
-        return LineWriter::new(buffer, area).text(&format!("y/n: {}", confirmation.text), 0);
+    if is_smaller(area, FULL_MIN_SIZE) {
+        if let Some(question) = app.dialog.as_ref().and_then(Dialog::question) {
+            return LineWriter::new(buffer, area).text(&format!("y/n: {question}"), 0);
+        }
+        if app.dialog.is_some() || app.command_line.is_open {
+            return overlay(app, buffer, area);
+        }
     }
     if is_smaller(area, COMPACT_MIN_SIZE) {
         let (text, style) = health_word(app, model.map(|model| &**model));
@@ -65,27 +75,53 @@ pub fn draw(app: &App, buffer: &mut Buffer) {
         let mut writer = LineWriter::new(buffer, area);
         writer.line(header(app, area.width));
         let rest = writer.rest();
-        if let Some(model) = model {
+        if app.screen == Screen::Keys {
+            app.key_tree.draw(buffer, rest);
+        } else if let Some(model) = model {
             screen::overview::draw(app, model, buffer, rest);
         }
         return;
     }
     let frame = FrameLayout::new(area);
     LineWriter::new(buffer, frame.head).line(header(app, area.width));
-    for (tab, screen) in tabs(frame.tabs) {
-        let style = if screen == app.screen { SELECTED } else { Style::new() };
-        LineWriter::new(buffer, tab).line(Span::styled(tab_name(screen, area.width), style));
+    for (tab, screen) in tabs(app, frame.tabs) {
+        LineWriter::new(buffer, tab).line(tab_label(app, screen, area.width));
     }
-    match model {
-        Some(model) => screen::draw(app, model, buffer, frame.body),
-        None => waiting(app, buffer, frame.body),
-    }
+    body(app, buffer, frame.body);
+    overlay(app, buffer, frame.body);
     LineWriter::new(buffer, frame.bottom).line(bottom(app, area.width));
     if app.shows_help {
         help(app, buffer, area);
     }
-    if let Some(confirmation) = &app.confirmation {
-        draw_confirmation(&confirmation.text, buffer, area);
+}
+
+fn body(app: &App, buffer: &mut Buffer, area: Rect) {
+    match app.view_model() {
+        Some(model) => screen::draw(app, model, buffer, area),
+        None if app.screen == Screen::Keys => app.key_tree.draw(buffer, area),
+        None => waiting(app, buffer, area),
+    }
+}
+
+/// Draws the dialog, the `:` prompt or a message over the bottom of the screen.
+fn overlay(app: &App, buffer: &mut Buffer, area: Rect) {
+    let (text, style) = match (&app.dialog, app.note(), &app.poll_error) {
+        (Some(dialog), ..) => return dialog.draw(buffer, area),
+        _ if app.command_line.is_open => return app.command_line.draw(buffer, area),
+        (_, Some(note), _) => (note, SELECTED),
+        (.., Some(error)) if app.view_model().is_some() => (error.as_str(), Severity::Bad.style()),
+        _ => return,
+    };
+    let text = escape::value(text.as_bytes());
+    let writer = LineWriter::new(buffer, area);
+    let lines: Vec<String> = text.lines().flat_map(|line| writer.wrap(line, 2)).collect();
+    // A command's result or error is at the end of its output.
+    let lines = &lines[lines.len().saturating_sub(NOTE_LINES_MAX)..];
+    let area = dock(buffer, area, lines.len());
+    buffer.set_style(area, style);
+    let mut writer = LineWriter::new(buffer, area);
+    for line in lines {
+        writer.line(line.as_str());
     }
 }
 
@@ -95,7 +131,7 @@ pub fn clickable_areas(app: &App) -> ClickableAreas {
         return ClickableAreas::default();
     }
     let frame = FrameLayout::new(app.size);
-    ClickableAreas { tabs: tabs(frame.tabs), list: screen::list(app, frame.body) }
+    ClickableAreas { tabs: tabs(app, frame.tabs), list: screen::list(app, frame.body) }
 }
 
 /// The cluster's health in one word.
@@ -113,6 +149,7 @@ fn header(app: &App, width: u16) -> Line<'static> {
     let seconds = |age: Duration| humanize::short_duration(age.as_millis() as u64);
     let (freshness, style) = match app.age() {
         Freshness::Waiting => ("connecting".to_owned(), MUTED),
+        Freshness::Forbidden => ("keys and commands only".to_owned(), MUTED),
         Freshness::Live => ("live".to_owned(), Severity::Good.style()),
         Freshness::Frozen => (" frozen: space resumes ".to_owned(), SELECTED),
         Freshness::Stale(age) => (format!(" {} old ", seconds(age)), Severity::Bad.style().patch(SELECTED)),
@@ -130,17 +167,22 @@ fn header(app: &App, width: u16) -> Line<'static> {
     Line::from(vec![Span::styled(left, STRONG), Span::raw(gap), Span::styled(freshness, style)])
 }
 
-fn tab_name(screen: Screen, width: u16) -> String {
+fn tab_label(app: &App, screen: Screen, width: u16) -> Line<'static> {
     let number = Screen::ALL.iter().position(|other| *other == screen).map_or(0, |at| at + 1);
-    let name =
-        if width < FULL_TABS_WIDTH { &screen.name()[..5.min(screen.name().len())] } else { screen.name() };
-    format!(" {number} {name} ")
+    let style = if screen == app.screen { SELECTED } else { Style::new() };
+    let padding = if width >= PADDED_TABS_WIDTH || screen == app.screen { " " } else { "" };
+    let is_named = width >= FULL_TABS_WIDTH || screen == app.screen;
+    let name = if is_named { format!("{} ", screen.name()) } else { " ".to_owned() };
+    Line::from(vec![
+        Span::styled(format!("{padding}{number} "), style.patch(STRONG)),
+        Span::styled(name, style),
+    ])
 }
 
-fn tabs(area: Rect) -> Vec<(Rect, Screen)> {
+fn tabs(app: &App, area: Rect) -> Vec<(Rect, Screen)> {
     let mut x = area.x;
     let tab_area = |screen: &Screen| {
-        let width = tab_name(*screen, area.width).len() as u16;
+        let width = tab_label(app, *screen, area.width).width() as u16;
         let tab = Rect { x, width, ..area }.intersection(area);
         x = x.saturating_add(width);
         (tab, *screen)
@@ -148,33 +190,54 @@ fn tabs(area: Rect) -> Vec<(Rect, Screen)> {
     Screen::ALL.iter().map(tab_area).collect()
 }
 
-/// The bottom line: the keys that apply to the current screen, or a message.
+/// The hints of the chosen bindings. The key tree's own hints follow those of `?` and `:`.
+fn hints(app: &App, is_chosen: impl Fn(&Binding) -> bool) -> Vec<Hint> {
+    let mut hints = Vec::new();
+    for binding in keys::ALL.iter().filter(|binding| is_chosen(binding)) {
+        hints.push(binding.hint);
+        if binding.action == KeyAction::Command && app.screen == Screen::Keys {
+            hints.extend_from_slice(app.key_tree.hints());
+        }
+    }
+    hints.dedup();
+    hints
+}
+
+/// The bottom line: the keys that apply now. A key that needs `--allow-changes` is dimmed without it.
 fn bottom(app: &App, width: u16) -> Line<'static> {
-    match (app.filter(), app.note()) {
-        ((text, true), _) => {
+    let mut line = match (&app.dialog, app.filter()) {
+        (Some(dialog), _) => return dialog.bottom_line(),
+        _ if app.command_line.is_open => return app.command_line.bottom_line(width),
+        (_, (text, true)) => {
             let keys = "  enter: apply, esc: clear";
             return Line::from(vec![Span::styled(format!("/{text}▏"), STRONG), Span::styled(keys, MUTED)]);
         }
-        (_, Some(note)) => return Line::styled(note.to_owned(), STRONG),
-        _ => {}
-    }
-    let mut spans = Vec::new();
-    if let Some(error) = &app.poll_error {
-        spans.push(Span::styled(format!("{error}  "), Severity::Bad.style()));
-    }
-    if !app.filter().0.is_empty() {
-        spans.push(Span::styled(format!("/{}  ", app.filter().0), Severity::Warning.style()));
-    }
-    let mut used: usize = spans.iter().map(Span::width).sum();
-    for binding in keys::ALL.iter().filter(|binding| !binding.short.is_empty()) {
-        let long = binding.label.chars().count() + binding.short.len() + 3;
-        if binding.applies(app.screen, app.options.allows_changes) && used + long <= usize::from(width) {
-            used += long;
-            spans.push(Span::styled(binding.label, STRONG));
-            spans.push(Span::styled(format!(" {}  ", binding.short), MUTED));
+        (_, ("", _)) => Line::default(),
+        (_, (text, _)) => Line::from(Span::styled(format!("/{text}  "), Severity::Warning.style())),
+    };
+    let is_up = app.is_local && app.selected_node().is_some_and(|node| node.view.is_up());
+    let is_useful = |binding: &Binding| match binding.action {
+        _ if !binding.applies(app.screen) => false,
+        KeyAction::AddNode => matches!(app.screen, Screen::Overview | Screen::Nodes | Screen::Grid),
+        KeyAction::Operate(Change::Drain) => is_up || !app.is_local,
+        KeyAction::Operate(Change::Kill) => is_up,
+        KeyAction::Operate(Change::Restart) => app.is_local && !is_up,
+        _ => true,
+    };
+    // The key tree needs the whole line, and takes `q` as text in its prompt.
+    let quit = if app.screen == Screen::Keys { Line::default() } else { key_line(&[("q", "quit")]) };
+    for hint in hints(app, is_useful).into_iter().filter(|hint| !hint.short.is_empty()) {
+        let mut key = key_line(&[(hint.label, hint.short)]);
+        if hint.is_change && !app.options.allows_changes {
+            key.spans[0].style = MUTED;
+        }
+        // The two spaces after the last key need not fit.
+        if line.width() + key.width() + quit.width() <= usize::from(width) + 2 {
+            line.spans.extend(key.spans);
         }
     }
-    Line::from(spans)
+    line.spans.extend(quit.spans);
+    line
 }
 
 fn waiting(app: &App, buffer: &mut Buffer, area: Rect) {
@@ -182,6 +245,10 @@ fn waiting(app: &App, buffer: &mut Buffer, area: Rect) {
     writer.skip();
     match &app.poll_error {
         None => writer.line(Span::styled("waiting for the first response", MUTED)),
+        Some(_) if app.age() == Freshness::Forbidden => {
+            writer.text("Permission denied: this screen needs the monitor permission.", 0);
+            writer.text("Press 9 to browse your keys, or : to run a command.", 0);
+        }
         Some(error) => {
             writer.text(&format!("No response yet: {error}"), 2);
             writer.line(Span::styled(
@@ -195,34 +262,28 @@ fn waiting(app: &App, buffer: &mut Buffer, area: Rect) {
 /// Draws the help popup, which lists every key and its action. If the terminal is too low, it omits the keys that do
 /// nothing on this screen, and then its own key and those that the tabs show.
 fn help(app: &App, buffer: &mut Buffer, area: Rect) {
-    let mut bindings: Vec<&Binding> = keys::ALL.iter().collect();
     let rows = usize::from(area.height).saturating_sub(2);
-    if bindings.len() > rows {
-        bindings.retain(|binding| binding.applies(app.screen, app.options.allows_changes));
+    let applicable = hints(app, |binding| binding.applies(app.screen));
+    let mut listed = hints(app, |_| true);
+    if listed.len() > rows {
+        listed.clone_from(&applicable);
     }
-    if bindings.len() > rows {
-        bindings.retain(|binding| !matches!(binding.action, KeyAction::Show(_) | KeyAction::Help));
+    if listed.len() > rows {
+        listed = hints(app, |binding| {
+            binding.applies(app.screen) && !matches!(binding.action, KeyAction::Show(_) | KeyAction::Help)
+        });
     }
-    let inside = popup(buffer, area, 74, bindings.len() as u16 + 2, "Keys");
+    let inside = popup(buffer, area, 80, listed.len() as u16 + 2, "Keys");
     let mut writer = LineWriter::new(buffer, inside);
-    for binding in bindings {
-        let applies = binding.applies(app.screen, app.options.allows_changes);
-        let style = if applies { Style::new() } else { MUTED };
+    for hint in listed {
+        let (label, text) = if applicable.contains(&hint) { (STRONG, Style::new()) } else { (MUTED, MUTED) };
+        let is_disabled = hint.is_change && !app.options.allows_changes;
         writer.line(Line::from(vec![
-            Span::styled(format!(" {:<10}", binding.label), if applies { STRONG } else { MUTED }),
-            Span::styled(binding.description, style),
+            Span::styled(format!(" {:<10}", hint.label), label),
+            Span::styled(hint.description, text),
+            Span::styled(if is_disabled { " (needs --allow-changes)" } else { "" }, MUTED),
         ]));
     }
-}
-
-fn draw_confirmation(text: &str, buffer: &mut Buffer, area: Rect) {
-    let width = (text.chars().count() as u16).saturating_add(6).max(30);
-    let inside = popup(buffer, area, width, 5, "Confirm");
-    let mut writer = LineWriter::new(buffer, inside);
-    writer.skip();
-    writer.text(&format!(" {text}"), 1);
-    let answer = Paragraph::new(" y yes   n no ").alignment(Alignment::Center).style(STRONG);
-    answer.render(writer.rest(), buffer);
 }
 
 /// Draws a centered popup and returns its inner area.
@@ -233,15 +294,19 @@ fn popup(buffer: &mut Buffer, area: Rect, width: u16, height: u16, title: &str) 
     pane(buffer, area, title)
 }
 
+/// The height of the screen in [`as_text`], without the header.
+pub fn text_height(app: &App) -> u16 {
+    let nodes = app.view_model().map_or(0, |model| model.nodes.len());
+    19 + app.rows().max(nodes).min(50) as u16
+}
+
 /// Renders the current screen as plain text, for bug reports and pipes.
 pub fn as_text(app: &App, width: u16, capabilities: TerminalCapabilities) -> String {
-    let Some(model) = app.view_model() else { return String::new() };
-    let rows = app.rows().max(model.nodes.len());
-    let height = 20 + rows.min(50) as u16;
+    let height = text_height(app) + 1;
     let area = Rect::new(0, 0, width, height);
     let mut buffer = Buffer::empty(area);
     LineWriter::new(&mut buffer, area).line(header(app, width));
-    screen::draw(app, model, &mut buffer, Rect { y: 1, height: height - 1, ..area });
+    body(app, &mut buffer, Rect { y: 1, height: height - 1, ..area });
     capabilities.apply(&mut buffer);
     lines(&buffer)
 }

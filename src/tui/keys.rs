@@ -2,6 +2,9 @@
 
 use crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 
+use nodenomad_admin::migrations::Control;
+
+use super::component::Hint;
 use super::tabs::Screen;
 
 /// The action that a key triggers.
@@ -11,6 +14,8 @@ pub enum KeyAction {
     NextScreen,
     PreviousScreen,
     Move(isize),
+    /// Moves between the columns of the grid, and between rows elsewhere.
+    Sideways(isize),
     Page(isize),
     First,
     Last,
@@ -23,255 +28,212 @@ pub enum KeyAction {
     Freeze,
     Enlarge,
     Copy,
-    Pause,
-    Resume,
-    Cancel,
-    Undo,
+    Hottest,
+    Command,
+    AddNode,
+    Operate(Change),
     Help,
     Quit,
+}
+
+/// An action on the selection that needs `--allow-changes`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Change {
+    Migrate,
+    Split,
+    Lead,
+    Drain,
+    Kill,
+    Restart,
+    Activity(Control),
 }
 
 /// The screens on which a key binding applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyScope {
     Anywhere,
-    /// Screens with a list of rows.
+    /// Screens that show the polled state of the cluster.
+    Cluster,
+    /// Screens with a selected row.
+    Rows,
+    /// Screens with a filter.
     Lists,
-    /// Screens with time series charts.
+    /// Screens with a sort order.
+    Tables,
+    /// Screens with a time axis.
     Charts,
-    /// The migrations screen, if changes are allowed.
-    Migrations,
+    /// Screens with a selected shard.
+    Shards,
+    /// Screens with a selected node.
+    Nodes,
+    Activity,
 }
 
 /// A key binding.
 pub struct Binding {
     pub keys: &'static [(KeyCode, KeyModifiers)],
-    /// The key's name as displayed.
-    pub label: &'static str,
     pub action: KeyAction,
     pub scope: KeyScope,
-    /// The label on the bottom line. If it is empty, the binding appears only in the help.
-    pub short: &'static str,
-    pub description: &'static str,
+    /// Adjacent bindings with the same hint are displayed once.
+    pub hint: Hint,
 }
 
 const NONE: KeyModifiers = KeyModifiers::NONE;
-const SHIFT: KeyModifiers = KeyModifiers::SHIFT;
 const CONTROL: KeyModifiers = KeyModifiers::CONTROL;
 
 const fn key(
     keys: &'static [(KeyCode, KeyModifiers)],
-    label: &'static str,
     action: KeyAction,
     scope: KeyScope,
-    short: &'static str,
-    description: &'static str,
+    hint: Hint,
 ) -> Binding {
-    Binding { keys, label, action, scope, short, description }
+    Binding { keys, action, scope, hint: Hint { is_change: matches!(action, KeyAction::Operate(_)), ..hint } }
 }
 
 /// All key bindings, the most useful first.
 pub const ALL: &[Binding] = {
+    use KeyAction::*;
     use KeyCode::*;
     use KeyScope::*;
+    let screens = Hint::new("tab", "", "next screen (shift-tab: previous; 1 to 9: by number)");
+    let rows = Hint::new("↑ ↓", "", "previous or next row (k j)");
+    let columns = Hint::new("← →", "", "previous or next node in the grid, or shard on the ring (h l)");
+    let pages = Hint::new("pgup pgdn", "", "ten rows up or down (ctrl-u ctrl-d)");
+    let ends = Hint::new("home end", "", "first or last row (g G)");
+    let sort = Hint::new("s", "sort", "sort by the next column (S: reverse the order)");
+    let zoom = Hint::new("+ -", "zoom", "show a shorter or longer time window");
     &[
-        key(&[(Char('?'), NONE), (F(1), NONE)], "?", KeyAction::Help, Anywhere, "help", "show this help"),
-        key(
-            &[(Char('1'), NONE)],
-            "1",
-            KeyAction::Show(Screen::Overview),
-            Anywhere,
-            "",
-            "overview: health, load, migrations, nodes",
-        ),
+        key(&[(Char('?'), NONE), (F(1), NONE)], Help, Anywhere, Hint::new("?", "help", "show this help")),
+        key(&[(Char('1'), NONE)], Show(Screen::Overview), Anywhere, Hint::new("1", "", "health and load")),
         key(
             &[(Char('2'), NONE)],
-            "2",
-            KeyAction::Show(Screen::Ring),
+            Show(Screen::Ring),
             Anywhere,
-            "",
-            "hash ring and key space",
+            Hint::new("2", "", "hash ring and key space"),
         ),
-        key(&[(Char('3'), NONE)], "3", KeyAction::Show(Screen::Shards), Anywhere, "", "shards"),
+        key(&[(Char('3'), NONE)], Show(Screen::Shards), Anywhere, Hint::new("3", "", "shards")),
         key(
             &[(Char('4'), NONE)],
-            "4",
-            KeyAction::Show(Screen::Migrations),
+            Show(Screen::Migrations),
             Anywhere,
-            "",
-            "migrations, plans and events",
+            Hint::new("4", "", "moves, jobs, alerts"),
         ),
+        key(&[(Char('5'), NONE)], Show(Screen::Nodes), Anywhere, Hint::new("5", "", "nodes and their links")),
+        key(&[(Char('6'), NONE)], Show(Screen::Charts), Anywhere, Hint::new("6", "", "rates and latencies")),
+        key(&[(Char('7'), NONE)], Show(Screen::Grid), Anywhere, Hint::new("7", "", "nodes by shards")),
+        key(&[(Char('8'), NONE)], Show(Screen::Heat), Anywhere, Hint::new("8", "", "load by key over time")),
+        key(&[(Char('9'), NONE)], Show(Screen::Keys), Anywhere, Hint::new("9", "", "keys and values")),
         key(
-            &[(Char('5'), NONE)],
-            "5",
-            KeyAction::Show(Screen::Nodes),
+            &[(Char(':'), NONE)],
+            Command,
             Anywhere,
-            "",
-            "nodes and the round-trip times between them",
+            Hint::new(":", "command", "run a command or a SQL query"),
         ),
         key(
-            &[(Char('6'), NONE)],
-            "6",
-            KeyAction::Show(Screen::Charts),
+            &[(Char('m'), NONE)],
+            Operate(Change::Migrate),
+            Shards,
+            Hint::new("m", "move", "move the shard to another node"),
+        ),
+        key(&[(Char('b'), NONE)], Operate(Change::Split), Shards, Hint::new("b", "split", "split the shard")),
+        key(&[(Char('L'), NONE)], Operate(Change::Lead), Shards, Hint::new("L", "lead", "choose the leader")),
+        key(&[(Char('d'), NONE)], Operate(Change::Drain), Nodes, Hint::new("d", "drain", "drain the node")),
+        key(
+            &[(Char('a'), NONE)],
+            AddNode,
             Anywhere,
-            "",
-            "rates and latencies over time",
+            Hint::new("a", "add node", "add a node, or show how to"),
         ),
-        key(&[(Tab, NONE)], "tab", KeyAction::NextScreen, Anywhere, "next", "next screen"),
+        key(&[(Char('K'), NONE)], Operate(Change::Kill), Nodes, Hint::new("K", "kill", "kill a demo node")),
         key(
-            &[(BackTab, SHIFT), (BackTab, NONE)],
-            "shift-tab",
-            KeyAction::PreviousScreen,
-            Anywhere,
-            "",
-            "previous screen",
+            &[(Char('R'), NONE)],
+            Operate(Change::Restart),
+            Nodes,
+            Hint::new("R", "restart", "restart a demo node"),
         ),
         key(
-            &[(Down, NONE), (Char('j'), NONE), (Right, NONE), (Char('l'), NONE)],
-            "↓ →",
-            KeyAction::Move(1),
-            Lists,
-            "",
-            "next row, or next shard on the ring (j l)",
+            &[(Char('p'), NONE)],
+            Operate(Change::Activity(Control::Pause)),
+            Activity,
+            Hint::new("p", "pause", "pause the migration or job"),
         ),
-        key(
-            &[(Up, NONE), (Char('k'), NONE), (Left, NONE), (Char('h'), NONE)],
-            "↑ ←",
-            KeyAction::Move(-1),
-            Lists,
-            "",
-            "previous row (k h)",
-        ),
-        key(
-            &[(PageDown, NONE), (Char('d'), CONTROL)],
-            "page down",
-            KeyAction::Page(1),
-            Lists,
-            "",
-            "ten rows down (ctrl-d)",
-        ),
-        key(
-            &[(PageUp, NONE), (Char('u'), CONTROL)],
-            "page up",
-            KeyAction::Page(-1),
-            Lists,
-            "",
-            "ten rows up (ctrl-u)",
-        ),
-        key(&[(Home, NONE), (Char('g'), NONE)], "home", KeyAction::First, Lists, "", "first row (g)"),
-        key(
-            &[(End, NONE), (Char('G'), SHIFT), (Char('G'), NONE)],
-            "end",
-            KeyAction::Last,
-            Lists,
-            "",
-            "last row (G)",
-        ),
-        key(&[(Enter, NONE)], "enter", KeyAction::Open, Lists, "open", "show details of the selection"),
-        key(&[(Char('/'), NONE)], "/", KeyAction::Filter, Lists, "filter", "filter rows by text"),
-        key(&[(Char('s'), NONE)], "s", KeyAction::Sort, Lists, "sort", "sort by the next column"),
-        key(
-            &[(Char('S'), SHIFT), (Char('S'), NONE)],
-            "S",
-            KeyAction::Reverse,
-            Lists,
-            "",
-            "reverse the sort order",
-        ),
-        key(&[(Char('p'), NONE)], "p", KeyAction::Pause, Migrations, "pause", "pause the selected migration"),
         key(
             &[(Char('r'), NONE)],
-            "r",
-            KeyAction::Resume,
-            Migrations,
-            "resume",
-            "resume the selected migration",
+            Operate(Change::Activity(Control::Resume)),
+            Activity,
+            Hint::new("r", "resume", "resume the migration or job"),
         ),
         key(
             &[(Char('x'), NONE)],
-            "x",
-            KeyAction::Cancel,
-            Migrations,
-            "cancel",
-            "cancel the selected migration and roll it back",
+            Operate(Change::Activity(Control::Cancel)),
+            Activity,
+            Hint::new("x", "cancel", "cancel the migration, plan or job"),
         ),
         key(
             &[(Char('u'), NONE)],
-            "u",
-            KeyAction::Undo,
-            Migrations,
-            "undo",
-            "undo the selected migration, within its undo period",
+            Operate(Change::Activity(Control::Undo)),
+            Activity,
+            Hint::new("u", "undo", "undo the migration or job"),
         ),
-        key(
-            &[(Char('+'), NONE), (Char('+'), SHIFT), (Char('='), NONE)],
-            "+",
-            KeyAction::Zoom(-1),
-            Charts,
-            "zoom",
-            "zoom in: show a shorter time window",
-        ),
-        key(&[(Char('-'), NONE)], "-", KeyAction::Zoom(1), Charts, "", "zoom out: show a longer time window"),
-        key(
-            &[(Char(' '), NONE)],
-            "space",
-            KeyAction::Freeze,
-            Anywhere,
-            "freeze",
-            "freeze or unfreeze the display",
-        ),
-        key(
-            &[(Char('e'), NONE)],
-            "e",
-            KeyAction::Enlarge,
-            Anywhere,
-            "enlarge",
-            "enlarge the next pane to the full screen",
-        ),
+        key(&[(Tab, NONE)], NextScreen, Anywhere, screens),
+        key(&[(BackTab, NONE)], PreviousScreen, Anywhere, screens),
+        key(&[(Down, NONE), (Char('j'), NONE)], Move(1), Rows, rows),
+        key(&[(Up, NONE), (Char('k'), NONE)], Move(-1), Rows, rows),
+        key(&[(Right, NONE), (Char('l'), NONE)], Sideways(1), Rows, columns),
+        key(&[(Left, NONE), (Char('h'), NONE)], Sideways(-1), Rows, columns),
+        key(&[(PageDown, NONE), (Char('d'), CONTROL)], Page(1), Rows, pages),
+        key(&[(PageUp, NONE), (Char('u'), CONTROL)], Page(-1), Rows, pages),
+        key(&[(Home, NONE), (Char('g'), NONE)], First, Rows, ends),
+        key(&[(End, NONE), (Char('G'), NONE)], Last, Rows, ends),
+        key(&[(Char('/'), NONE)], Filter, Lists, Hint::new("/", "filter", "filter rows by text")),
+        key(&[(Char('s'), NONE)], Sort, Tables, sort),
+        key(&[(Char('S'), NONE)], Reverse, Tables, sort),
+        key(&[(Char('+'), NONE), (Char('='), NONE)], Zoom(-1), Charts, zoom),
+        key(&[(Char('-'), NONE)], Zoom(1), Charts, zoom),
+        key(&[(Enter, NONE)], Open, Rows, Hint::new("enter", "open", "show details of the selection")),
+        key(&[(Char('H'), NONE)], Hottest, Shards, Hint::new("H", "hottest", "select the hottest shard")),
+        key(&[(Char(' '), NONE)], Freeze, Cluster, Hint::new("space", "freeze", "freeze or unfreeze")),
+        key(&[(Char('e'), NONE)], Enlarge, Cluster, Hint::new("e", "enlarge", "enlarge the next pane")),
         key(
             &[(Char('y'), NONE)],
-            "y",
             KeyAction::Copy,
-            Anywhere,
-            "copy",
-            "copy a nomad command for the selection",
+            Cluster,
+            Hint::new("y", "copy", "copy a nomad command for the selection"),
         ),
         key(
             &[(Esc, NONE), (Backspace, NONE)],
-            "esc",
-            KeyAction::Back,
-            Anywhere,
-            "",
-            "go back: close the pane, clear the filter, or unfreeze",
+            Back,
+            Cluster,
+            Hint::new("esc", "", "go back: close the pane, clear the filter, or unfreeze"),
         ),
-        key(
-            &[(Char('q'), NONE), (Char('c'), CONTROL)],
-            "q",
-            KeyAction::Quit,
-            Anywhere,
-            "quit",
-            "quit (ctrl-c)",
-        ),
+        key(&[(Char('q'), NONE), (Char('c'), CONTROL)], Quit, Anywhere, Hint::new("q", "", "quit (ctrl-c)")),
     ]
 };
 
 impl Binding {
     /// Whether the binding applies on this screen.
-    pub fn applies(&self, screen: Screen, allows_changes: bool) -> bool {
+    pub fn applies(&self, screen: Screen) -> bool {
+        use Screen::*;
         match self.scope {
             KeyScope::Anywhere => true,
-            KeyScope::Lists => !matches!(screen, Screen::Overview | Screen::Charts),
-            KeyScope::Charts => matches!(screen, Screen::Overview | Screen::Charts),
-            KeyScope::Migrations => screen == Screen::Migrations && allows_changes,
+            KeyScope::Cluster if self.action == KeyAction::Enlarge => screen.panes() > 0,
+            KeyScope::Cluster => screen != Keys,
+            KeyScope::Rows => !matches!(screen, Overview | Charts | Keys),
+            KeyScope::Lists => matches!(screen, Ring | Shards | Migrations | Nodes | Grid),
+            KeyScope::Tables => matches!(screen, Ring | Shards | Migrations | Nodes),
+            KeyScope::Charts => matches!(screen, Overview | Charts | Heat),
+            KeyScope::Shards => matches!(screen, Ring | Shards | Grid | Heat),
+            KeyScope::Nodes => matches!(screen, Nodes | Grid),
+            KeyScope::Activity => screen == Migrations,
         }
     }
 }
 
 /// The action that a key triggers on a screen.
-pub fn action_for(key: KeyEvent, screen: Screen, allows_changes: bool) -> Option<KeyAction> {
-    let is_match = |binding: &&Binding| {
-        binding.keys.contains(&(key.code, key.modifiers)) && binding.applies(screen, allows_changes)
-    };
+pub fn action_for(key: KeyEvent, screen: Screen) -> Option<KeyAction> {
+    // Only some terminals report Shift with the characters that need it.
+    let pressed = (key.code, key.modifiers.difference(KeyModifiers::SHIFT));
+    let is_match = |binding: &&Binding| binding.keys.contains(&pressed) && binding.applies(screen);
     ALL.iter().find(is_match).map(|binding| binding.action)
 }
 
@@ -283,22 +245,22 @@ mod tests {
     fn no_key_has_two_actions_on_one_screen() {
         for screen in Screen::ALL {
             let mut seen = Vec::new();
-            for binding in ALL.iter().filter(|binding| binding.applies(screen, true)) {
+            for binding in ALL.iter().filter(|binding| binding.applies(screen)) {
                 for key in binding.keys {
                     assert!(!seen.contains(key), "{key:?} on {screen:?}");
                     seen.push(*key);
                     let event = KeyEvent::new(key.0, key.1);
-                    assert_eq!(action_for(event, screen, true), Some(binding.action));
+                    assert_eq!(action_for(event, screen), Some(binding.action));
                 }
             }
         }
     }
 
     #[test]
-    fn changes_have_no_key_unless_they_are_allowed() {
-        let pause = KeyEvent::from(KeyCode::Char('p'));
-        assert_eq!(action_for(pause, Screen::Migrations, false), None);
-        assert_eq!(action_for(pause, Screen::Migrations, true), Some(KeyAction::Pause));
-        assert_eq!(action_for(pause, Screen::Shards, true), None);
+    fn changes_have_a_key_only_on_their_screen() {
+        let key = KeyEvent::from(KeyCode::Char('p'));
+        let pause = KeyAction::Operate(Change::Activity(Control::Pause));
+        assert_eq!(action_for(key, Screen::Migrations), Some(pause));
+        assert_eq!(action_for(key, Screen::Shards), None);
     }
 }

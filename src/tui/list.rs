@@ -17,6 +17,11 @@ impl Cursor {
         self.id.is_some()
     }
 
+    /// Selects the row with this ID, unless a row has been selected explicitly.
+    pub fn or(self, id: Option<u64>) -> Cursor {
+        Cursor { id: self.id.or(id), ..self }
+    }
+
     /// The index of the selected row in `ids`, or `None` if the list is empty.
     pub fn row(&self, ids: &[u64]) -> Option<usize> {
         let found = self.id.and_then(|id| ids.iter().position(|other| *other == id));

@@ -3,10 +3,10 @@
 //! This crate implements the monitor, `nomad top`. It re-exports the view models of [`nodenomad_view`] that
 //! it displays.
 //!
-//! The monitor is a model-update-view loop with four parts, three of which are pure:
+//! The monitor is a model-update-view loop, whose update and view steps are pure:
 //!
 //! ```text
-//!   keys, mouse, sizes ─┐                      ┌─> effect: quit, copy, admin request
+//!   keys, mouse, sizes ─┐                      ┌─> effect: quit, copy, run a command
 //!   poller responses ───┴─> app.update(event) ─┤
 //!                                              └─> draw(app, area) ─> terminal
 //! ```
@@ -16,7 +16,10 @@
 //!   response for display, and [`history`] keeps earlier samples.
 //! - [`app`] holds the monitor's state. An event changes the state and can request an effect. [`keys`] is the
 //!   single table of key bindings, which drives key handling, the bottom line and the `?` help.
-//! - [`draw`] renders a frame into a buffer. [`screen`] has one file for each of the six screens.
+//! - [`draw`] renders a frame into a buffer. [`screen`] has one file for each screen, except for
+//!   [`heat_map`] and [`key_tree`], which have their own state.
+//! - The [`command_line`] and the [`dialog`] of an operating key request commands, which [`tasks`] runs through
+//!   the [`host`].
 //! - [`terminal`] is the only module that accesses the terminal. It restores the terminal on exit, even after
 //!   a panic.
 //!
@@ -28,8 +31,8 @@
 //! - Stale data is never shown as current: guarded by `tests::live_frozen_and_stale_look_different`.
 //! - Every displayed key has an action, and every action is displayed: guarded by
 //!   `keys::tests::no_key_has_two_actions_on_one_screen`, `tests::every_key_is_explained`.
-//! - The monitor changes nothing unless it was started with `--allow-changes`, and then asks for
-//!   confirmation: guarded by
+//! - The monitor changes nothing unless it was started with `--allow-changes`, and an operating key then asks
+//!   for confirmation: guarded by
 //!   `tests::changes_need_allow_changes_and_confirmation`.
 //! - Every state that a colour indicates is also indicated by a symbol: guarded by
 //!   `tests::screens_render_in_ascii_without_colour`.
@@ -41,6 +44,9 @@
 
 pub use nodenomad_view::{cluster as view, escape, history, humanize, migration, view_model};
 
+pub mod host;
+pub mod component;
+pub mod effect;
 pub mod theme;
 pub mod list;
 pub mod columns;
@@ -49,10 +55,18 @@ pub mod grid;
 pub mod graph;
 pub mod tabs;
 pub mod keys;
+pub mod heat_map;
+pub mod key_tree;
+pub mod transcript;
+pub mod line_editor;
+pub mod command_line;
+pub mod dialog;
+pub mod operations;
 pub mod app;
 pub mod screen;
 pub mod draw;
 pub mod poller;
+pub mod tasks;
 pub mod terminal;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The layout and content of the six screens, one file each.
+//! The layout and content of the screens, one file each.
 //!
 //! Each screen draws into an area of any size, and omits the least important content first.
 
@@ -9,6 +9,7 @@ pub mod ring;
 pub mod migrations;
 mod links;
 pub mod nodes;
+mod placement;
 
 use ratatui::buffer::Buffer;
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -18,7 +19,11 @@ use ratatui::text::Span;
 use super::app::App;
 use super::tabs::Screen;
 use super::theme::{MUTED, Severity, SeverityStyle};
-use super::view_model::ViewModel;
+use super::view_model::{NodeRow, ViewModel};
+use super::widgets::bar;
+
+/// CPU use from which a node is highlighted, in percent.
+const CPU_WARNING_PERCENT: u64 = 80;
 
 /// Draws the current screen.
 pub fn draw(app: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
@@ -29,6 +34,9 @@ pub fn draw(app: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
         Screen::Migrations => migrations::draw(app, model, buffer, area),
         Screen::Nodes => nodes::draw(app, model, buffer, area),
         Screen::Charts => charts::draw(app, model, buffer, area),
+        Screen::Grid => placement::draw(app, model, buffer, area),
+        Screen::Heat => app.heat_map.draw(app.window_ms(), buffer, area),
+        Screen::Keys => app.key_tree.draw(buffer, area),
     }
 }
 
@@ -36,7 +44,7 @@ pub fn draw(app: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
 pub fn list(app: &App, area: Rect) -> Option<Rect> {
     let (list, _) = match app.screen {
         Screen::Shards | Screen::Migrations | Screen::Nodes => split(app, area),
-        Screen::Overview | Screen::Ring | Screen::Charts => return None,
+        _ => return None,
     };
     Some(list).filter(|list| !list.is_empty())
 }
@@ -65,6 +73,19 @@ fn split(app: &App, area: Rect) -> (Rect, Rect) {
 /// A status text with the symbol and colour of its severity.
 fn state(state: Severity, text: &str) -> Span<'static> {
     Span::styled(format!("{} {text}", state.symbol()), state.style())
+}
+
+/// A node's CPU use as a bar of `cells` cells and a percentage. The last report of a silent node is not shown.
+fn cpu_gauge(node: &NodeRow, cells: usize) -> Span<'static> {
+    let percent = node.cpu_percent();
+    match node.view.is_up() {
+        true => styled(format!("{} {percent:>3}%", bar(percent, 100, cells)), cpu_style(node)),
+        false => muted(format!("{:cells$}    -", "")),
+    }
+}
+
+fn cpu_style(node: &NodeRow) -> Style {
+    if node.cpu_percent() >= CPU_WARNING_PERCENT { Severity::Warning.style() } else { Style::new() }
 }
 
 fn plain(text: impl Into<String>) -> Span<'static> {

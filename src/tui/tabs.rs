@@ -1,4 +1,4 @@
-//! The names of the six screens, and the clickable areas of a frame.
+//! The names of the screens, and the clickable areas of a frame.
 
 use ratatui::layout::Rect;
 
@@ -8,9 +8,13 @@ pub enum Screen {
     Overview,
     Ring,
     Shards,
+    #[value(name = "activity", alias = "migrations")]
     Migrations,
     Nodes,
     Charts,
+    Grid,
+    Heat,
+    Keys,
 }
 
 /// The clickable areas of a frame.
@@ -22,17 +26,29 @@ pub struct ClickableAreas {
 }
 
 impl Screen {
-    pub const ALL: [Screen; 6] =
-        [Screen::Overview, Screen::Ring, Screen::Shards, Screen::Migrations, Screen::Nodes, Screen::Charts];
+    pub const ALL: [Screen; 9] = [
+        Screen::Overview,
+        Screen::Ring,
+        Screen::Shards,
+        Screen::Migrations,
+        Screen::Nodes,
+        Screen::Charts,
+        Screen::Grid,
+        Screen::Heat,
+        Screen::Keys,
+    ];
 
     pub fn name(self) -> &'static str {
         match self {
             Screen::Overview => "Overview",
             Screen::Ring => "Ring",
             Screen::Shards => "Shards",
-            Screen::Migrations => "Migrations",
+            Screen::Migrations => "Activity",
             Screen::Nodes => "Nodes",
             Screen::Charts => "Charts",
+            Screen::Grid => "Grid",
+            Screen::Heat => "Heat",
+            Screen::Keys => "Keys",
         }
     }
 
@@ -41,6 +57,8 @@ impl Screen {
         match self {
             Screen::Overview => 5,
             Screen::Charts => 3,
+            Screen::Grid => 1,
+            Screen::Heat | Screen::Keys => 0,
             _ => 2,
         }
     }

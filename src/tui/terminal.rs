@@ -1,33 +1,38 @@
 //! Terminal I/O: enters raw mode, runs the event loop, and restores the terminal.
 //!
 //! The screen is redrawn only after an event, and once for all pending events. The terminal is restored after
-//! a normal exit, a SIGTERM or a panic.
+//! a normal exit, a SIGTERM or a panic, and while the user's editor runs.
 
-use std::io::{self, Write, stdout};
+use std::io::{self, Stdout, Write, stdout};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use crossterm::event::{self, DisableMouseCapture, EnableMouseCapture, EventStream, MouseEventKind};
-use crossterm::terminal::{EnterAlternateScreen, LeaveAlternateScreen, disable_raw_mode, enable_raw_mode};
+use crossterm::event::{
+    self, DisableBracketedPaste, DisableMouseCapture, EnableBracketedPaste, EnableMouseCapture, EventStream,
+    MouseEventKind,
+};
+use crossterm::terminal::{
+    Clear, ClearType, EnterAlternateScreen, LeaveAlternateScreen, disable_raw_mode, enable_raw_mode,
+};
 use crossterm::{cursor, execute};
-use futures_util::future::BoxFuture;
-use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, StreamExt};
+use futures_util::StreamExt;
 use ratatui::Terminal;
 use ratatui::backend::CrosstermBackend;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
-use nodenomad_admin::migrations::{self, Control};
 use nodenomad_client::Client;
-use nodenomad_model::id::MigrationId;
 
 use super::app::{App, Effect, Event, Options};
 use super::draw;
-use super::poller::Poller;
+use super::host::Host;
+use super::key_tree::Loader;
+use super::poller::{Poller, poll_once};
+use super::tabs::Screen;
+use super::tasks::Tasks;
 use super::theme::TerminalCapabilities;
 
 /// How often to check whether the displayed data has become stale.
@@ -41,21 +46,27 @@ static IS_RAW_MODE: AtomicBool = AtomicBool::new(false);
 /// Restores the terminal when dropped.
 struct TerminalGuard;
 
-impl TerminalGuard {
-    fn enter(with_mouse: bool) -> io::Result<TerminalGuard> {
-        let before = std::panic::take_hook();
-        std::panic::set_hook(Box::new(move |panic| {
-            restore_terminal();
-            before(panic);
-        }));
+/// The monitor's use of the terminal. Dropping it also stops the thread that reads the input.
+struct Console {
+    input: EventStream,
+    terminal: Terminal<CrosstermBackend<Stdout>>,
+    _guard: TerminalGuard,
+}
+
+impl Console {
+    /// Takes over the terminal, and reports its size to `app`.
+    fn enter(app: &mut App, with_mouse: bool) -> io::Result<Console> {
         enable_raw_mode()?;
         IS_RAW_MODE.store(true, Ordering::SeqCst);
         let guard = TerminalGuard;
-        execute!(stdout(), EnterAlternateScreen, cursor::Hide)?;
+        execute!(stdout(), EnterAlternateScreen, Clear(ClearType::All), EnableBracketedPaste, cursor::Hide)?;
         if with_mouse {
             execute!(stdout(), EnableMouseCapture)?;
         }
-        Ok(guard)
+        let (width, height) = crossterm::terminal::size()?;
+        app.update(Event::Size(width, height), Instant::now());
+        let terminal = Terminal::new(CrosstermBackend::new(stdout()))?;
+        Ok(Console { input: EventStream::new(), terminal, _guard: guard })
     }
 }
 
@@ -69,7 +80,13 @@ impl Drop for TerminalGuard {
 /// it.
 fn restore_terminal() {
     if IS_RAW_MODE.swap(false, Ordering::SeqCst) {
-        let _ = execute!(stdout(), DisableMouseCapture, LeaveAlternateScreen, cursor::Show);
+        let _ = execute!(
+            stdout(),
+            DisableMouseCapture,
+            DisableBracketedPaste,
+            LeaveAlternateScreen,
+            cursor::Show
+        );
         let _ = disable_raw_mode();
     }
 }
@@ -77,62 +94,99 @@ fn restore_terminal() {
 /// Runs the monitor until the user quits, and returns its final state.
 pub async fn run(
     client: Client,
+    host: &dyn Host,
     options: Options,
     capabilities: TerminalCapabilities,
     with_mouse: bool,
 ) -> io::Result<App> {
     let mut terminate = signal(SignalKind::terminate())?;
-    let guard = TerminalGuard::enter(with_mouse)?;
-    let mut terminal = Terminal::new(CrosstermBackend::new(stdout()))?;
+    let before = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        restore_terminal();
+        before(panic);
+    }));
     let mut poller = Poller::new(client.clone(), options.interval);
+    let mut loader = Loader::new(client);
+    let mut tasks = Tasks::new(host);
     let mut app = App::new(options, Instant::now());
-    let (width, height) = crossterm::terminal::size()?;
-    app.update(Event::Size(width, height), Instant::now());
-    let mut input = EventStream::new();
-    let mut admin_requests: FuturesUnordered<BoxFuture<'static, Event>> = FuturesUnordered::new();
+    app.is_local = host.local_cluster().is_some();
+    let mut console = Console::enter(&mut app, with_mouse)?;
     let mut tick = Instant::now() + TICK;
     loop {
-        terminal.draw(|frame| {
+        loader.sync(&mut app.key_tree, app.screen == Screen::Keys);
+        console.terminal.draw(|frame| {
             draw::draw(&app, frame.buffer_mut());
             capabilities.apply(frame.buffer_mut());
         })?;
         let event = tokio::select! {
             biased;
-            _ = terminate.recv() => break,
-            event = input.next() => match event {
+            _ = terminate.recv() => return Ok(app),
+            event = console.input.next() => match event {
                 Some(event) => translate_event(event?, &app),
-                None => break,
+                None => return Ok(app),
             },
-            Some(result) = admin_requests.next() => Some(result),
             response = poller.next(app.next_request()) => Some(response),
             () = tokio::time::sleep_until(tick) => {
                 tick = Instant::now() + TICK;
                 Some(Event::Tick)
             }
+            event = tasks.next() => Some(event),
+            update = loader.next() => Some(Event::KeyTree(Box::new(update))),
         };
         // Process all pending input before drawing the next frame.
         let mut events: Vec<Event> = event.into_iter().collect();
         while events.len() < EVENTS_PER_FRAME_MAX
-            && let Some(event) = poll_input(&mut input).await
+            && let Some(event) = poll_input(&mut console.input).await
         {
             events.extend(translate_event(event?, &app));
         }
-        let mut quits = false;
         for event in events {
             match app.update(event, Instant::now()) {
                 None => {}
-                Some(Effect::Quit) => quits = true,
+                Some(Effect::Quit) => return Ok(app),
                 Some(Effect::Copy(text)) => copy(&text)?,
-                Some(Effect::AdminRequest { migration, order: kind }) => {
-                    admin_requests.push(send_migration_request(client.clone(), migration, kind).boxed());
+                Some(Effect::Edit(content)) => {
+                    drop(console);
+                    let mut editor = host.edit(content);
+                    let result = loop {
+                        let event = tokio::select! {
+                            biased;
+                            _ = terminate.recv() => return Ok(app),
+                            result = &mut editor => break result,
+                            response = poller.next(app.next_request()) => response,
+                            event = tasks.next() => event,
+                        };
+                        app.update(event, Instant::now());
+                    };
+                    console = Console::enter(&mut app, with_mouse)?;
+                    app.update(Event::Edited(result), Instant::now());
+                    // The remaining keys were meant for the editor.
+                    break;
                 }
+                Some(effect) => tasks.start(effect, &mut app),
             }
         }
-        if quits {
-            break;
+    }
+}
+
+/// Loads the data of the first screen for [`draw::as_text`], without a terminal.
+pub async fn load_once(client: Client, options: Options) -> Result<App, String> {
+    let mut app = App::new(options, Instant::now());
+    match poll_once(client.clone(), app.next_request()).await {
+        Event::Failed(why) => return Err(why),
+        Event::Forbidden(why) if app.screen != Screen::Keys => return Err(why),
+        event => app.update(event, Instant::now()),
+    };
+    let height = draw::text_height(&app);
+    app.heat_map.resize(height);
+    if app.screen == Screen::Keys {
+        let mut loader = Loader::new(client);
+        loader.sync(&mut app.key_tree, true);
+        while app.key_tree.is_loading() {
+            app.key_tree.apply(loader.next().await);
+            loader.sync(&mut app.key_tree, true);
         }
     }
-    drop(guard);
     Ok(app)
 }
 
@@ -154,6 +208,7 @@ fn translate_event(event: event::Event, app: &App) -> Option<Event> {
             MouseEventKind::Moved | MouseEventKind::Drag(_) | MouseEventKind::Up(_) => None,
             _ => Some(Event::Mouse(mouse, draw::clickable_areas(app))),
         },
+        event::Event::Paste(text) => Some(Event::Paste(text)),
         event::Event::Resize(width, height) => Some(Event::Size(width, height)),
         _ => None,
     }
@@ -164,11 +219,4 @@ fn copy(text: &str) -> io::Result<()> {
     let mut out = stdout();
     write!(out, "\x1b]52;c;{}\x07", BASE64_STANDARD.encode(text))?;
     out.flush()
-}
-
-async fn send_migration_request(client: Client, migration: u64, action: Control) -> Event {
-    Event::AdminResult(match migrations::control(&client, MigrationId(migration), action).await {
-        Ok(outcome) => [vec![outcome.summary], outcome.warnings].concat().join("; "),
-        Err(error) => error.to_string(),
-    })
 }

@@ -6,7 +6,10 @@ pub mod fixtures;
 mod heat_map;
 mod links;
 mod view_model;
+mod operating;
+mod scale;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use crossterm::event::{KeyCode, KeyEvent, KeyModifiers, MouseButton, MouseEvent, MouseEventKind};
@@ -15,11 +18,12 @@ use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 use tokio::time::Instant;
 
-use super::app::{App, Effect, Event, Options};
+use super::app::{App, Effect, Event, Options, Sample};
 use super::draw::{clickable_areas, draw, lines};
 use super::keys::{self, KeyAction};
 use super::tabs::Screen;
 use super::theme::TerminalCapabilities;
+use nodenomad_net::trailer::ReplyTrailer;
 use nodenomad_net::wire::{MapReply, MonitorReply, ReplicaStatus};
 use nodenomad_view::jobs::JobView;
 
@@ -33,9 +37,13 @@ fn app(allows_changes: bool) -> App {
     App::new(options, Instant::now())
 }
 
-fn deliver(app: &mut App, (map, response): (MapReply, MonitorReply), now: Instant) {
-    let response = Box::new(MonitorReply { map: Some(map), ..response });
-    app.update(Event::Response(response, Box::default(), Vec::new()), now);
+fn sample((map, response): (MapReply, MonitorReply)) -> Box<Sample> {
+    let sample = Sample::new(Arc::new(map), response, ReplyTrailer::default());
+    Box::new(Sample { model: sample.model.with_events(&[]), ..sample })
+}
+
+fn deliver(app: &mut App, cluster: (MapReply, MonitorReply), now: Instant) {
+    app.update(Event::Response(sample(cluster)), now);
 }
 
 fn populated_app(allows_changes: bool) -> App {
@@ -71,7 +79,7 @@ async fn every_screen_at_every_size() {
 #[tokio::test(start_paused = true)]
 async fn screens_in_the_documentation_are_current() {
     let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    for (page, screen_key) in [("README.md", "1"), ("docs/monitor.md", "4")] {
+    for (page, screen_key) in [("README.md", "1"), ("docs/monitor.md", "7")] {
         let mut app = populated_app(false);
         press(&mut app, screen_key);
         let current = std::fs::read_to_string(root.join(page)).unwrap();
@@ -92,7 +100,7 @@ async fn every_key_is_explained() {
     press(&mut app, "4?");
     let help = frame(&app, (100, 40));
     for binding in keys::ALL {
-        assert!(help.contains(binding.description), "{}", binding.description);
+        assert!(help.contains(binding.hint.description), "{}", binding.hint.description);
     }
     press(&mut app, "j");
     assert!(!app.shows_help, "any key closes it");
@@ -100,13 +108,17 @@ async fn every_key_is_explained() {
 
 #[tokio::test(start_paused = true)]
 async fn the_help_fits_into_a_standard_terminal() {
-    for (screen, size) in (1..=6).flat_map(|screen| STANDARD_SIZES.map(|size| (screen, size))) {
+    for (screen, size) in (1..=9).flat_map(|screen| STANDARD_SIZES.map(|size| (screen, size))) {
         let mut app = populated_app(true);
         press(&mut app, &format!("{screen}?"));
         let help = frame(&app, size);
-        for binding in keys::ALL.iter().filter(|binding| binding.applies(app.screen, true)) {
+        for binding in keys::ALL.iter().filter(|binding| binding.applies(app.screen)) {
             let is_obvious = matches!(binding.action, KeyAction::Show(_) | KeyAction::Help);
-            assert!(is_obvious || help.contains(binding.description), "{}\n{help}", binding.description);
+            assert!(
+                is_obvious || help.contains(binding.hint.description),
+                "{}\n{help}",
+                binding.hint.description
+            );
         }
     }
 }
@@ -163,10 +175,10 @@ async fn the_overview_shows_unfinished_jobs_with_their_progress() {
         job(4, "paused"),
         JobView { phase: Some("undoing"), done: 250, total: Some(1000), ..job(5, "running") },
     ];
-    let (map, response) = fixtures::busy();
-    let response = Box::new(MonitorReply { map: Some(map), ..response });
+    let mut polled = sample(fixtures::busy());
+    polled.model = polled.model.with_jobs(jobs);
     let mut app = app(false);
-    app.update(Event::Response(response, Box::default(), jobs), Instant::now());
+    app.update(Event::Response(polled), Instant::now());
     for frame in STANDARD_SIZES.map(|size| frame(&app, size)) {
         for text in [
             "Jobs, 3 unfinished",
@@ -227,17 +239,15 @@ async fn live_frozen_and_stale_look_different() {
 async fn changes_need_allow_changes_and_confirmation() {
     let mut app = populated_app(false);
     assert_eq!(press(&mut app, "4py"), Some(Effect::Copy("nomad migrate pause m40".to_owned())));
-    assert!(app.confirmation.is_none());
+    assert!(app.dialog.is_none());
 
     let mut app = populated_app(true);
     assert_eq!(press(&mut app, "4pn"), None);
     press(&mut app, "p");
     assert!(frame(&app, (80, 24)).contains("Pause m40, which moves s3 to n3?"));
-    assert_eq!(
-        press(&mut app, "y"),
-        Some(Effect::AdminRequest { migration: 40, order: nodenomad_admin::migrations::Control::Pause })
-    );
-    app.update(Event::AdminResult("m40 is being paused".to_owned()), Instant::now());
+    assert_eq!(press(&mut app, "y"), Some(Effect::Execute("nomad migrate pause m40".to_owned())));
+    let result = Ok("m40 is being paused".to_owned());
+    app.update(Event::Executed("nomad migrate pause m40".to_owned(), result), Instant::now());
     assert!(frame(&app, (80, 24)).contains("m40 is being paused"));
 }
 
@@ -299,7 +309,7 @@ async fn the_mouse_chooses_tabs_rows_and_columns() {
 #[tokio::test(start_paused = true)]
 async fn screens_render_in_ascii_without_colour() {
     let mut app = populated_app(false);
-    for n in 1..=6 {
+    for n in 1..=9 {
         press(&mut app, &n.to_string());
         let mut buffer = Buffer::empty(Rect::new(0, 0, 120, 40));
         draw(&app, &mut buffer);
@@ -401,7 +411,7 @@ proptest! {
             }
             frame(&app, size);
             if let Some(row) = app.selected() {
-                let rows = app.shard_rows().len().max(app.node_rows().len()).max(app.migration_rows().len());
+                let rows = app.shard_rows().len().max(app.node_rows().len()).max(app.activity_rows().len());
                 prop_assert!(row < rows);
             }
         }

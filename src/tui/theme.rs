@@ -61,6 +61,8 @@ impl TerminalCapabilities {
 fn to_ascii(c: char) -> char {
     match c {
         '●' | '◆' => '*',
+        '○' => 'o',
+        '◌' => '~',
         '▲' => '!',
         '✖' => 'x',
         '▶' | '→' | '▸' | '►' => '>',

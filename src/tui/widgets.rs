@@ -5,7 +5,7 @@
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 use ratatui::text::{Line, Span};
-use ratatui::widgets::{Block, Borders, Widget};
+use ratatui::widgets::{Block, Borders, Clear, Widget};
 
 use super::theme::{MUTED, STRONG};
 
@@ -77,6 +77,49 @@ pub fn pane(buffer: &mut Buffer, area: Rect, title: &str) -> Rect {
         block.render(area, buffer);
     }
     inside
+}
+
+/// Clears the last `lines` lines of `area`, and returns them.
+pub fn dock(buffer: &mut Buffer, area: Rect, lines: usize) -> Rect {
+    let height = lines.min(usize::from(area.height)) as u16;
+    let docked = Rect { y: area.bottom() - height, height, ..area }.intersection(buffer.area);
+    Clear.render(docked, buffer);
+    docked
+}
+
+/// Draws an empty pane for `lines` lines over the bottom of `area`, and returns its inner area.
+pub fn docked_pane(buffer: &mut Buffer, area: Rect, lines: usize, title: &str) -> Rect {
+    let area = dock(buffer, area, lines + 2);
+    pane(buffer, area, title)
+}
+
+/// A line of keys, each with its action.
+pub fn key_line(keys: &[(&'static str, &'static str)]) -> Line<'static> {
+    let spans = keys
+        .iter()
+        .flat_map(|(key, action)| [Span::styled(*key, STRONG), Span::styled(format!(" {action}  "), MUTED)]);
+    Line::from(spans.collect::<Vec<_>>())
+}
+
+/// The number of cells that a printable character takes.
+pub fn char_width(c: char) -> usize {
+    if c.is_ascii() { 1 } else { Span::raw(c.to_string()).width() }
+}
+
+/// Pads `text` to `width` cells, or truncates it with an ellipsis.
+pub fn fitted(text: &str, width: usize) -> String {
+    let mut text = text.to_owned();
+    let mut used: usize = text.chars().map(char_width).sum();
+    if used > width {
+        while used >= width
+            && let Some(last) = text.pop()
+        {
+            used -= char_width(last);
+        }
+        text.push('…');
+        used += 1;
+    }
+    text + &" ".repeat(width.saturating_sub(used))
 }
 
 /// Partial blocks, in eighths of a cell from left to right.

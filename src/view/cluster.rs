@@ -189,6 +189,8 @@ pub struct Cluster<'a> {
     statuses: BTreeMap<u64, &'a NodeStatus>,
     /// Each node's report on each of its replicas.
     reports: HashMap<(u64, u64), &'a ReplicaStatus>,
+    /// The leader of each shard according to the map.
+    leader_hints: HashMap<u64, u64>,
     /// The observations of the nodes that are up.
     observed: BTreeMap<u64, &'a NodeEvidence>,
     /// Each node with the voters that it reports as lagging.
@@ -207,7 +209,9 @@ impl<'a> Cluster<'a> {
             .flat_map(|node| node.replicas.iter().map(|replica| ((node.node, replica.replica), replica)));
         let reports = reports.collect();
         let statuses = nodes.iter().map(|node| (node.node, node)).collect();
-        Cluster { map, statuses, reports, observed: BTreeMap::new(), lagging: HashSet::new() }
+        let hints = map.leaders.iter().filter(|hint| hint.node != 0);
+        let leader_hints = hints.map(|hint| (hint.shard, hint.node)).collect();
+        Cluster { map, statuses, reports, leader_hints, observed: BTreeMap::new(), lagging: HashSet::new() }
     }
 
     /// Adds the nodes' observations. Those of a silent node are out of date, and are ignored.
@@ -374,10 +378,7 @@ impl<'a> Cluster<'a> {
             |replica: &&ReplicaRecord| self.report(shard.shard, replica).map_or(0, |report| report.term);
         let claimed =
             shard.replicas.iter().filter(claims_leadership).max_by_key(term).map(|replica| replica.node);
-        claimed.or_else(|| {
-            let hint = self.map.leaders.iter().find(|hint| hint.shard == shard.shard && hint.node != 0)?;
-            self.is_up(hint.node).then_some(hint.node)
-        })
+        claimed.or_else(|| self.leader_hints.get(&shard.shard).copied().filter(|node| self.is_up(*node)))
     }
 
     fn replica(&self, shard: u64, replica: &ReplicaRecord) -> ReplicaView {

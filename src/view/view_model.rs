@@ -255,6 +255,12 @@ impl ViewModel {
         self.shards.iter().find(|shard| shard.view.id == id)
     }
 
+    /// The user shard with the most operations per second, unless all are idle.
+    pub fn hottest_shard(&self) -> Option<&ShardRow> {
+        let active = self.shards.iter().filter(|shard| shard.view.id != 0 && shard.operations_per_s > 0);
+        active.max_by_key(|shard| shard.operations_per_s)
+    }
+
     pub fn node(&self, id: u64) -> Option<&NodeRow> {
         self.nodes.iter().find(|node| node.view.id == id)
     }
@@ -363,6 +369,8 @@ fn nodes(
     }
     let (all, weights) = (held.values().sum::<u64>().max(1), weights(&views).max(1));
     let up: HashSet<u64> = views.iter().filter(|view| view.is_up()).map(|view| view.id).collect();
+    // In an outage, nearly all problems are those of shards.
+    let problems: Vec<&Problem> = problems.iter().filter(|problem| problem.node().is_some()).collect();
     let node = |view: NodeView| {
         let nothing = NodeStatus::default();
         let status = statuses.get(&view.id).copied().unwrap_or(&nothing);
@@ -393,7 +401,7 @@ fn nodes(
             target_permille: wants * 1000 / weights,
             view,
         };
-        let own = problems.iter().filter(|problem| problem.node() == Some(NodeId(node.view.id)));
+        let own = problems.iter().copied().filter(|problem| problem.node() == Some(NodeId(node.view.id)));
         let messages = own.filter_map(Problem::message).cloned().chain(node.warnings());
         let worst = messages.map(|message| message.state).max();
         node.state = worst.unwrap_or(Severity::Good);

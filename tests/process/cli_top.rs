@@ -24,6 +24,14 @@ async fn top_shows_migrations_and_survives_a_node_failure() {
     let to = (1..=4).find(|node| !holders.contains(node)).unwrap();
     let (shard, from) = (route.shard.0, holders[0]);
 
+    assert!(succeeds(&cluster, &format!("shard split {shard} --dry-run")).text().contains("would be split"));
+    assert!(succeeds(&cluster, &format!("shard lead {shard} --to {from} --dry-run")).text().contains("lead"));
+    for (screen, text) in
+        [("grid", "follower"), ("heat", "nodes up"), ("keys", "k000"), ("activity", "STATE")]
+    {
+        let printed = succeeds(&cluster, &format!("top --once --screen {screen}"));
+        assert!(printed.text().contains(text), "{printed:?}");
+    }
     let mut top = Terminal::start(cluster.command(&["top", "--allow-changes"]), 100, 30);
     top.wait_for(&["live", "4 of 4 nodes up", "all 3 shards are healthy", "none in the last day"]);
     assert!(top.is_alternate_screen());
@@ -71,6 +79,78 @@ async fn top_shows_migrations_and_survives_a_node_failure() {
     );
     cluster.restart_all();
     cluster.wait_for_equal_digests(&client, Duration::from_secs(60)).await;
+}
+
+/// Presses a key once the screen shows its hint, which starts with the key's name.
+fn follow(top: &mut Terminal, hint: &str) {
+    top.wait_for(&[hint]);
+    top.press(match hint.split(' ').next().unwrap() {
+        "enter" => "\r",
+        "esc" => "\x1b",
+        key => key,
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_newcomer_operates_the_demo_with_only_the_keys_on_the_screen() {
+    let home = tempfile::tempdir().unwrap();
+    // This editor reads from the terminal, so it gets its line only if the monitor has stopped reading.
+    let script = home.path().join("editor.sh");
+    std::fs::write(&script, r#"echo "replace $(cat "$1") with:"; read -r line; printf %s "$line" > "$1""#)
+        .unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_nomad"));
+    command
+        .args(["demo", "--top"])
+        .envs(["HOME", "XDG_CONFIG_HOME", "TMPDIR"].map(|name| (name, home.path())));
+    command.env("EDITOR", format!("sh {}", script.display())).env_remove("VISUAL");
+    let mut top = Terminal::start(command, 80, 24);
+    top.wait_for(&["3 of 3 nodes up"]);
+
+    // Find the hot shard, and add a node for it.
+    top.wait_for(&["hottest: s2"]);
+    follow(&mut top, "7 Grid");
+    top.wait_for(&["▸s2", "CPU"]);
+    follow(&mut top, "m move");
+    top.wait_for(&["Press a to add a node"]);
+    follow(&mut top, "a add node");
+    top.wait_for(&["4 of 4 nodes up", "▸s2"]);
+
+    // Move the shard, watch the bar, and undo the move.
+    follow(&mut top, "m move");
+    top.wait_for(&["Move s2 to which node?", "▸ n4"]);
+    follow(&mut top, "enter show the plan");
+    top.wait_for(&["to copy", "nomad migrate --shard s2", "--to n4"]);
+    follow(&mut top, "y yes");
+    top.wait_for(&["move s2", "transfer █", "░"]);
+    top.wait_for(&["nomad migrate undo m"]);
+    follow(&mut top, "u undo");
+    top.wait_for(&["and move s2 back to"]);
+    follow(&mut top, "y yes");
+    top.wait_for(&["▲ undone"]);
+
+    // Find and edit a key.
+    follow(&mut top, "9 Keys");
+    follow(&mut top, "/ find");
+    top.press("/config/banner");
+    follow(&mut top, "enter go");
+    top.wait_for(&["Welcome"]);
+    follow(&mut top, "e edit");
+    top.wait_for(&["replace Welcome with:"]);
+    assert!(!top.is_alternate_screen());
+    top.press("Closed today\r");
+    top.wait_for(&["saved /config/banner", "│Closed today"]);
+
+    // Run a query.
+    follow(&mut top, ": command");
+    top.paste("SELECT city, count(*) FROM '/users/'\nGROUP BY city");
+    follow(&mut top, "enter run");
+    top.wait_for(&["Lima", "Oslo", "Tokyo"]);
+    follow(&mut top, "esc close");
+    top.wait_for(&["? help"]);
+    follow(&mut top, "1 Overview");
+    follow(&mut top, "q quit");
+    assert_eq!(top.wait(), Some(0));
 }
 
 /// Returns the shell completions for a command line that ends in `args`.

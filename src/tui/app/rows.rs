@@ -5,13 +5,14 @@ use ratatui::layout::{Position, Rect};
 use crate::columns::{Column, MIGRATIONS, NODES, SHARDS, compare_migrations, compare_nodes, compare_shards};
 use crate::grid::column_at;
 use crate::list::{Cursor, Sorting, first_visible_row};
-use crate::migration::MigrationView;
-use nodenomad_model::id::{MigrationId, NodeId, ShardId};
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::key::Key;
+use nodenomad_view::activity::Activity;
 
-use super::{App, NodeRow, Screen, ShardRow};
+use super::{App, GridCursor, NodeRow, Screen, ShardRow};
 
 impl App {
-    /// The shards to display. The ring screen shows them in key order.
+    /// The shards to display. The ring and the grid show them in key order.
     pub fn shard_rows(&self) -> Vec<&ShardRow> {
         let Some(model) = self.view_model() else { return Vec::new() };
         if self.screen == Screen::Ring {
@@ -20,12 +21,18 @@ impl App {
             return rows;
         }
         let filter = self.filter.to_lowercase();
+        let node = model.nodes.iter().map(|node| node.view.id).find(|id| NodeId(*id).to_string() == filter);
         let matches_filter = |shard: &&ShardRow| {
-            let nodes = || shard.view.replicas.iter().map(|replica| NodeId(replica.node).to_string());
-            contains(&filter, [&ShardId(shard.view.id).to_string(), &shard.status, &shard.range])
-                || nodes().any(|node| node == filter)
+            filter.is_empty()
+                || shard.view.replicas.iter().any(|replica| Some(replica.node) == node)
+                || contains(&filter, [&shard.range, &shard.status])
+                || ShardId(shard.view.id).to_string().contains(&filter)
         };
         let mut rows: Vec<&ShardRow> = model.shards.iter().filter(matches_filter).collect();
+        if self.screen == Screen::Grid {
+            rows.sort_by_key(|shard| shard.key_index);
+            return rows;
+        }
         let sorting = self.shards.1;
         rows.sort_by(|a, b| sorting.apply(compare_shards(a, b, sorting.column)));
         rows
@@ -44,32 +51,27 @@ impl App {
         rows
     }
 
-    pub fn migration_rows(&self) -> Vec<&MigrationView> {
+    pub fn activity_rows(&self) -> Vec<&Activity> {
         let Some(model) = self.view_model() else { return Vec::new() };
         let filter = self.filter.to_lowercase();
-        let matches_filter = |migration: &&MigrationView| {
-            let nodes = [migration.source, migration.target].map(|node| NodeId(node).to_string());
-            let names = [MigrationId(migration.id).to_string(), ShardId(migration.shard).to_string()];
-            contains(&filter, [&names[0], &names[1], migration.state.word(), &migration.stage.to_string()])
-                || nodes.contains(&filter)
-        };
-        let mut rows: Vec<&MigrationView> = model.migrations.iter().filter(matches_filter).collect();
+        let mut rows: Vec<&Activity> =
+            model.activity.iter().filter(|activity| activity.matches(&filter)).collect();
         let sorting = self.migrations.1;
         // Sorting by the first column keeps the view model's order.
         rows.sort_by(|a, b| sorting.apply(compare_migrations(a, b, sorting.column)));
         rows
     }
 
-    pub(super) fn shard_ids(&self) -> Vec<u64> {
+    fn shard_ids(&self) -> Vec<u64> {
         self.shard_rows().iter().map(|shard| shard.view.id).collect()
     }
 
     fn ids(&self) -> Vec<u64> {
         match self.screen {
-            Screen::Shards | Screen::Ring => self.shard_ids(),
+            Screen::Shards | Screen::Ring | Screen::Grid => self.shard_ids(),
             Screen::Nodes => self.node_rows().iter().map(|node| node.view.id).collect(),
-            Screen::Migrations => self.migration_rows().iter().map(|migration| migration.id).collect(),
-            Screen::Overview | Screen::Charts => Vec::new(),
+            Screen::Migrations => self.activity_rows().iter().map(|activity| activity.id).collect(),
+            Screen::Overview | Screen::Charts | Screen::Heat | Screen::Keys => Vec::new(),
         }
     }
 
@@ -84,18 +86,26 @@ impl App {
     }
 
     pub fn selected_shard(&self) -> Option<&ShardRow> {
-        let id = self.shards.0.id(&self.shard_ids())?;
+        let id = match self.screen {
+            Screen::Heat => self.heat_map.selection()?.shard,
+            Screen::Grid => self.cursor().id(&self.shard_ids())?,
+            _ => self.shards.0.id(&self.shard_ids())?,
+        };
         self.view_model()?.shard(id)
     }
 
     pub fn selected_node(&self) -> Option<&NodeRow> {
+        if self.screen == Screen::Grid {
+            let nodes = &self.view_model()?.nodes;
+            return nodes.get(self.grid.column(nodes, self.selected_leader())?);
+        }
         let ids: Vec<u64> = self.node_rows().iter().map(|node| node.view.id).collect();
         self.view_model()?.node(self.nodes.0.id(&ids)?)
     }
 
-    pub fn selected_migration(&self) -> Option<&MigrationView> {
-        let rows = self.migration_rows();
-        let ids: Vec<u64> = rows.iter().map(|migration| migration.id).collect();
+    pub fn selected_activity(&self) -> Option<&Activity> {
+        let rows = self.activity_rows();
+        let ids: Vec<u64> = rows.iter().map(|activity| activity.id).collect();
         self.migrations.0.row(&ids).map(|row| rows[row])
     }
 
@@ -129,6 +139,7 @@ impl App {
         match self.screen {
             Screen::Nodes => self.nodes.0,
             Screen::Migrations => self.migrations.0,
+            Screen::Grid => self.grid.shard.or(self.hottest()),
             _ => self.shards.0,
         }
     }
@@ -137,6 +148,7 @@ impl App {
         match self.screen {
             Screen::Nodes => &mut self.nodes.0,
             Screen::Migrations => &mut self.migrations.0,
+            Screen::Grid => &mut self.grid.shard,
             _ => &mut self.shards.0,
         }
     }
@@ -144,14 +156,55 @@ impl App {
     /// Turns the default selection into an explicit one, so that it stays on the same row when new data
     /// arrives.
     pub(super) fn pin_selection(&mut self) {
-        if !self.cursor().is_chosen() {
+        if self.screen != Screen::Grid && !self.cursor().is_chosen() {
             self.step(0);
         }
     }
 
     pub(super) fn step(&mut self, by: isize) {
-        let ids = self.ids();
-        self.cursor_mut().step(&ids, by);
+        if self.screen == Screen::Heat {
+            return self.heat_map.step(by);
+        }
+        if by != 0 {
+            self.awaited_migration = None;
+        }
+        let mut cursor = self.cursor();
+        cursor.step(&self.ids(), by);
+        *self.cursor_mut() = cursor;
+    }
+
+    pub(super) fn step_column(&mut self, by: isize) {
+        let Some(model) = self.view_model().cloned() else { return };
+        let leader = self.selected_leader();
+        self.step(0);
+        self.grid.step_column(&model.nodes, leader, by);
+    }
+
+    fn selected_leader(&self) -> Option<u64> {
+        self.selected_shard()?.view.leader
+    }
+
+    fn hottest(&self) -> Option<u64> {
+        Some(self.view_model()?.hottest_shard()?.view.id)
+    }
+
+    pub(super) fn select_hottest(&mut self) {
+        self.filter.clear();
+        match self.screen {
+            Screen::Heat => self.heat_map.follow_hottest(),
+            Screen::Grid => self.grid = GridCursor::default(),
+            _ => self.shards.0 = Cursor::default().or(self.hottest()),
+        }
+    }
+
+    /// Opens the grid at the shard that holds the key with this name.
+    pub(super) fn show_shard_of(&mut self, name: &[u8]) {
+        let Ok(key) = Key::from_name(name) else { return };
+        let earlier = self.map.shards.iter().filter(|shard| shard.start[..] <= *key.as_bytes());
+        let shard = earlier.max_by(|a, b| a.start.cmp(&b.start)).map(|shard| shard.shard);
+        self.show(Screen::Grid);
+        self.grid = GridCursor::default();
+        self.grid.shard = Cursor::default().or(shard);
     }
 
     /// Handles a click inside the list. The list's first line is the column header.

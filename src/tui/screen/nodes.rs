@@ -4,7 +4,7 @@ use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 use ratatui::text::Span;
 
-use super::{links, plain, split, state};
+use super::{cpu_gauge, links, plain, split, state};
 use crate::app::App;
 use crate::columns::NODES;
 use crate::grid;
@@ -31,7 +31,7 @@ fn row(node: &NodeRow) -> Vec<Span<'static>> {
         plain(Some(view.locality()).filter(|label| !label.is_empty()).unwrap_or_else(dash)),
         state(node.state, view.state.word()),
         plain(humanize::short_duration(view.uptime_ms)),
-        plain(format!("{}%", node.cpu_percent())),
+        cpu_gauge(node, 5),
         plain(humanize::short_size(node.memory_bytes)),
         plain(disk),
         plain(view.shown_replicas().to_string()),

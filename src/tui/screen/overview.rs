@@ -4,7 +4,7 @@ use ratatui::buffer::Buffer;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::text::Line;
 
-use super::{charts, muted, plain, styled};
+use super::{charts, cpu_gauge, muted, plain, styled};
 use crate::app::App;
 use crate::history::CURRENT_WINDOW_MS;
 use crate::humanize;
@@ -35,7 +35,7 @@ pub fn draw(app: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
     if area.width < WIDTH_FULL || area.height < HEIGHT_FULL {
         return list(app, model, buffer, area);
     }
-    let node_lines = (model.nodes.len() as u16).div_ceil(columns(area.width)) + 2;
+    let node_lines = (model.nodes.len() as u16).div_ceil(columns(area.width - 2)) + 2;
     let node_lines = node_lines.clamp(4, area.height / 3);
     let job_lines =
         if model.jobs.is_empty() { 0 } else { (model.jobs.len() as u16 + 2).min(area.height / 5) };
@@ -149,7 +149,7 @@ fn migrations(_: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
     let count = model.in_progress().count();
     let inside = pane(buffer, area, &format!("Migrations, {count} in progress"));
     let mut writer = LineWriter::new(buffer, inside);
-    for migration in model.in_progress() {
+    for migration in model.in_progress().take(usize::from(inside.height)) {
         if writer.rows_left() == 1 && count > usize::from(inside.height) {
             writer.line(muted(format!("and {} more: press 4", count + 1 - usize::from(inside.height))));
         }
@@ -226,11 +226,13 @@ fn job_line(job: &JobView) -> Line<'static> {
 
 /// The number of columns in the node pane.
 fn columns(width: u16) -> u16 {
-    (width / 60).max(1)
+    (width / 76).max(1)
 }
 
 fn nodes(_: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
-    let inside = pane(buffer, area, "Nodes");
+    let title = hottest_text(model)
+        .map_or("Nodes".to_owned(), |text| format!("Nodes ── {text}; press 7 for the grid"));
+    let inside = pane(buffer, area, &title);
     let columns = columns(inside.width);
     let areas = Layout::horizontal((0..columns).map(|_| Constraint::Fill(1))).split(inside);
     let rows = model.nodes.len().div_ceil(usize::from(columns)).max(1);
@@ -246,10 +248,20 @@ fn nodes(_: &App, model: &ViewModel, buffer: &mut Buffer, area: Rect) {
     }
 }
 
+/// Names the hottest shard and its load.
+pub fn hottest_text(model: &ViewModel) -> Option<String> {
+    let shard = model.hottest_shard()?;
+    Some(format!(
+        "hottest: {}, {} ops/s",
+        ShardId(shard.view.id),
+        humanize::short_count(shard.operations_per_s)
+    ))
+}
+
 fn node_line(node: &NodeRow) -> Line<'static> {
     let disk = match node.disk_used {
-        Some(percent) => format!("{} {percent:>3}%", bar(percent, 100, 8)),
-        None => " ".repeat(13),
+        Some(percent) => format!("{} {percent:>3}%", bar(percent, 100, 6)),
+        None => " ".repeat(11),
     };
     let condition =
         if node.view.state == NodeCondition::Up { String::new() } else { format!("  {}", node.view.state) };
@@ -261,7 +273,9 @@ fn node_line(node: &NodeRow) -> Line<'static> {
             format!("{} {:<4}", node.state.symbol(), NodeId(node.view.id).to_string()),
             node.state.style(),
         ),
-        muted("disk "),
+        muted("CPU "),
+        cpu_gauge(node, 6),
+        muted("  disk "),
         plain(disk),
         plain(format!("  {replicas:>12} {leaders:>11}{condition}")),
     ])

@@ -1,12 +1,14 @@
 //! Tests of the matrix of links, on a terminal of 80 by 24 characters without colour or Unicode.
 
+use std::sync::Arc;
+
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 use tokio::time::Instant;
 
 use super::fixtures::{healthy, mark_silent};
 use super::{app, press};
-use crate::app::Event;
+use crate::app::{Event, Sample};
 use crate::draw::{draw, lines};
 use crate::theme::TerminalCapabilities;
 use nodenomad_net::trailer::{LinkEvidence, NodeEvidence, ReplyTrailer};
@@ -23,9 +25,8 @@ fn observed(node: u64, links: Vec<LinkEvidence>) -> NodeEvidence {
 /// Returns the screen that `keys` lead to, without the side borders and with single spaces.
 fn screen((map, response): (MapReply, MonitorReply), evidence: Vec<NodeEvidence>, keys: &str) -> String {
     let mut app = app(false);
-    let response = Box::new(MonitorReply { map: Some(map), ..response });
-    let trailer = Box::new(ReplyTrailer { evidence, ..ReplyTrailer::default() });
-    app.update(Event::Response(response, trailer, Vec::new()), Instant::now());
+    let trailer = ReplyTrailer { evidence, ..ReplyTrailer::default() };
+    app.update(Event::Response(Box::new(Sample::new(Arc::new(map), response, trailer))), Instant::now());
     press(&mut app, keys);
     let mut buffer = Buffer::empty(Rect::new(0, 0, 80, 24));
     draw(&app, &mut buffer);

@@ -32,6 +32,7 @@ use nodenomad_net::exec::Exec;
 
 use super::disk_space::{DiskSpace, ReserveAccess};
 use super::flusher::{FlushMetrics, is_fatal};
+use super::process::ProcessorSupply;
 use super::replica::Replica;
 use super::shards::Shards;
 use super::store::{DueCompaction, FlushKind, MemoryBudget, RunOptions, Store, StoreError};
@@ -58,6 +59,7 @@ pub struct Compactor {
     pub memory: Arc<MemoryBudget>,
     pub runs: RunOptions,
     pub metrics: Arc<FlushMetrics>,
+    pub processor_supply: fn() -> ProcessorSupply,
     pub exec: Exec,
 }
 
@@ -241,7 +243,8 @@ impl Compactor {
         drop(candidates); // they pin their inputs
         let start = Instant::now();
         let before = store.stats().runs;
-        let written = store.compact(due, || self.is_pressing()).await?;
+        let ratio = pause_ratio((self.processor_supply)());
+        let written = store.compact_with_pauses(due, || self.is_pressing(), ratio).await?;
         let Some(bytes) = written else { return Ok(true) };
         self.metrics.compaction_seconds.observe_time(start.elapsed());
         self.metrics.compaction_written_bytes.inc_by(bytes);
@@ -299,6 +302,13 @@ impl Compactor {
         // If a split or merge has begun, the conversion did not start, and can follow when that has ended.
         Ok(replica.store.due_conversion_bytes().is_none())
     }
+}
+
+/// Returns how long a compaction pauses, as a multiple of its work. Under a small quota, a low priority would not keep it
+/// from taking half of the node's time, and the slowest node limits the clients of all shards.
+fn pause_ratio(supply: ProcessorSupply) -> f64 {
+    let workers = PROCESSORS_PER_WORKER as f64;
+    if supply.is_quota { workers / supply.capacity.clamp(1.0, workers) - 1.0 } else { 0.0 }
 }
 
 impl ShardActivity {

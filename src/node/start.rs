@@ -566,6 +566,7 @@ fn start_maintenance(
         memory: requests.memory.clone(),
         runs: deps.store.runs.clone(),
         metrics: counts.clone(),
+        processor_supply: deps.processor_supply,
         exec: deps.exec,
     };
     deps.exec.spawn(stop_on_failure("a flush", flusher.run(), stopper.clone()));

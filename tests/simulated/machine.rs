@@ -226,7 +226,10 @@ impl Machine {
             release_memory: || MEMORY_RELEASES.set(MEMORY_RELEASES.get() + 1),
             // Real CPU usage does not depend on the seed.
             resource_usage: UsageSample::default,
-            processor_supply: || ProcessorSupply { capacity: PROCESSOR_CAPACITY.get(), idle_ms: None },
+            processor_supply: || ProcessorSupply {
+                capacity: PROCESSOR_CAPACITY.get(),
+                ..ProcessorSupply::default()
+            },
             memory_limit_bytes: u64::MAX,
         }
     }

@@ -135,6 +135,8 @@ fn cgroup_folders(root: &Path, groups: &str, controller: &str) -> Vec<PathBuf> {
 pub struct ProcessorSupply {
     /// The cgroup's quota, or else the number of processors.
     pub capacity: f64,
+    /// The capacity is a quota, which threads use up whatever their priority.
+    pub is_quota: bool,
     /// The time for which the machine's processors have been idle since it started.
     pub idle_ms: Option<u64>,
 }
@@ -150,7 +152,7 @@ pub fn processor_supply() -> ProcessorSupply {
     let ticks: u64 =
         stat.split_whitespace().skip(4).take(2).filter_map(|ticks| ticks.parse::<u64>().ok()).sum();
     let idle_ms = (ticks > 0).then(|| ticks * 1000 / clock_ticks_per_second());
-    ProcessorSupply { capacity: quota.unwrap_or(whole), idle_ms }
+    ProcessorSupply { capacity: quota.unwrap_or(whole), is_quota: quota.is_some(), idle_ms }
 }
 
 /// Opens the file that this process runs, even if an upgrade has since replaced it. Works only on Linux.

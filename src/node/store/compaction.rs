@@ -4,8 +4,10 @@
 //! compaction in progress.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::OwnedMutexGuard;
+use tokio::time::{Instant, sleep};
 
 use nodenomad_net::fault::ExtraBug;
 use nodenomad_runs::RunError;
@@ -16,6 +18,9 @@ use super::handle::{Shared, Store};
 use super::lsm::compaction::{Compacted, CompactionJob, DueCompaction};
 use super::lsm::snapshot::RunSnapshot;
 use super::writer::{Engine, Snapshot, WriterState};
+
+/// The longest pause between two steps, so that a compaction soon notices when writes depend on it.
+const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 impl Store {
     /// The most pressing compaction of this store's runs, or `None` if none is due or one is in progress. `is_idle`
@@ -46,6 +51,19 @@ impl Store {
         due: DueCompaction,
         is_pressing: impl Fn() -> bool,
     ) -> Result<Option<u64>, StoreError> {
+        self.compact_with_pauses(due, is_pressing, 0.0).await
+    }
+
+    /// Like [`Store::compact`], but pauses after each step of low priority, for `pause_ratio` times its duration.
+    ///
+    /// # Errors
+    /// Those of [`Store::compact`].
+    pub async fn compact_with_pauses(
+        &self,
+        due: DueCompaction,
+        is_pressing: impl Fn() -> bool,
+        pause_ratio: f64,
+    ) -> Result<Option<u64>, StoreError> {
         let mut has_compacted = self.shared.compacting.lock().await;
         self.shared.check_usable()?;
         if self.own_runs().is_none_or(|runs| due.position_in(runs.manifest()).is_none()) {
@@ -55,7 +73,7 @@ impl Store {
         if !std::mem::replace(&mut *has_compacted, true) {
             self.sweep().await?;
         }
-        let merged = self.merge_runs(due, is_pressing).await;
+        let merged = self.merge_runs(due, is_pressing, pause_ratio).await;
         let writer = self.shared.writer.clone().lock_owned().await;
         let shared = self.shared.clone();
         self.shared.exec.blocking(move || shared.commit_compaction(writer, merged)).await
@@ -70,6 +88,7 @@ impl Store {
         &self,
         mut due: DueCompaction,
         is_pressing: impl Fn() -> bool,
+        pause_ratio: f64,
     ) -> Result<Compacted, StoreError> {
         let Shared { exec, directory, .. } = &*self.shared;
         let failed = |error: RunError| self.shared.merge_error(error);
@@ -81,14 +100,18 @@ impl Store {
         loop {
             let shared = self.shared.clone();
             let step = move || shared.merge_step(move || job.step().map(|is_done| (job, is_done)));
-            let stepped =
-                if is_pressing() { exec.blocking(step).await } else { exec.low_priority(step).await };
+            let begin = Instant::now();
+            let is_urgent = is_pressing();
+            let stepped = if is_urgent { exec.blocking(step).await } else { exec.low_priority(step).await };
             let (rest, is_done) = stepped?;
             if is_done {
                 let shared = self.shared.clone();
                 return exec.blocking(move || shared.merge_step(move || rest.finish())).await;
             }
             job = rest;
+            if !is_urgent && pause_ratio > 0.0 {
+                sleep(begin.elapsed().mul_f64(pause_ratio).min(PAUSE_MAX)).await;
+            }
         }
     }
 }

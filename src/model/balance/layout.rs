@@ -27,6 +27,8 @@ pub(super) struct Site {
     capacities: [f64; 2],
     amounts: [f64; 2],
     pub free_bytes: f64,
+    /// The work that stays here until the running copies have finished.
+    pub leaving_work: f64,
     /// The node is a responsive member that is not draining.
     pub is_available: bool,
     pub can_take_work: bool,
@@ -103,6 +105,7 @@ impl<'a> Layout<'a> {
         let mut layout = Layout { inputs, groups, sites: sites(inputs, groups), pieces: Vec::new() };
         for shard in inputs.map.shards().filter(|shard| shard.id != ShardId::META) {
             if let Some(piece) = layout.piece_of(shard) {
+                layout.count_leaving(&piece);
                 layout.add(piece);
             }
         }
@@ -144,6 +147,16 @@ impl<'a> Layout<'a> {
             sites,
             first_move: None,
         })
+    }
+
+    fn count_leaving(&mut self, piece: &Piece<'a>) {
+        for voter in piece.shard.voters() {
+            if let Some(at) = self.site_of(voter.node).filter(|at| !piece.sites.contains(at)) {
+                let leads = piece.facts.is_some_and(|facts| facts.leader == voter.node);
+                self.sites[at].leaving_work +=
+                    if leads { piece.work.of_leader() } else { piece.work.following };
+            }
+        }
     }
 
     pub fn site_of(&self, node: NodeId) -> Option<usize> {
@@ -249,6 +262,7 @@ fn sites(inputs: Inputs<'_>, groups: &Groups<'_>) -> Vec<Site> {
             is_available: node.state == NodeState::Member
                 && liveness.silent_ms(node.id) <= REPORT_MAX_AGE_MS
                 && (measured.is_some() || facts.active.is_empty()),
+            leaving_work: 0.0,
             has_given: false,
             has_taken: false,
             can_take_work: measured.is_some_and(|it| it.processors.can_take_work()),

@@ -113,6 +113,13 @@ fn transfer(layout: &Layout<'_>, piece: &Piece<'_>, goal: Goal) -> Option<Step> 
     if from == to || !piece.can_transfer || piece.work.leading == 0.0 || !is_free() {
         return None;
     }
+    // A copy can take minutes, and its source has no spare capacity before it ends.
+    let source = &layout.sites[layout.site_of(from)?];
+    let target = &layout.sites[piece.leader];
+    let before = source.level_with(Resource::Work, source.leaving_work + piece.work.leading);
+    if target.leaving_work > 0.0 && target.level_with(Resource::Work, target.leaving_work) >= before {
+        return None;
+    }
     let heir = transfer_target(map, liveness, shard, to).ok().filter(|_| liveness.can_follow(from, to))?;
     Some(Step {
         shard,

@@ -282,6 +282,25 @@ fn three_more_nodes_take_half_of_the_load_with_three_moves() {
 }
 
 #[test]
+fn no_leadership_moves_to_a_node_before_its_copy_has_relieved_it() {
+    let mut model = Model { cost: GETS, ..Model::spread(4, 1, 9, 3) };
+    model.with_inputs(|inputs, _| {
+        let mut map = inputs.map.clone();
+        for shard in [1, 4, 7].map(ShardId) {
+            let remove = map.shard(shard).unwrap().replica_on(NodeId(1)).unwrap().id.0;
+            let phase = crate::wire::JobPhase::JobLearn.into();
+            let mut job =
+                crate::wire::JobRecord { id: shard.0, shard: shard.0, remove, phase, ..Default::default() };
+            job.add.get_or_insert_default().node = 4;
+            map.set(&SystemKey::Job(shard).key(), Some(&prost::Message::encode_to_vec(&job)), Timestamp(2))
+                .unwrap();
+        }
+        let steps = plan(Inputs { map: &map, ..inputs }, Limits::NONE);
+        assert!(!steps.iter().any(|step| matches!(step.action, Action::Transfer(_))), "{steps:?}");
+    });
+}
+
+#[test]
 fn noise_does_not_prolong_balancing() {
     for seed in 0..10 {
         let mut model = Model::grown(Work { following: 0.08, leading: 1.0 });

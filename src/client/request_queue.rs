@@ -5,7 +5,7 @@
 //! The requests therefore grow only with the load.
 //!
 //! The callers of one response spread over all nodes, so requests would shrink as the cluster grows. As in Nagle's
-//! algorithm, a queue therefore waits briefly while several shared requests to its node are unanswered.
+//! algorithm, a queue therefore waits briefly while shared requests to its node are unanswered.
 //!
 //! This module sends nothing; see [`super::shared_get`], [`super::shared_write`] and [`super::memory_tier`].
 
@@ -250,9 +250,18 @@ impl<T: Shareable> Sender<T> {
         let mut permit = None;
         if let Some(node) = node {
             let create = || Arc::new(Semaphore::new(UNANSWERED_MAX));
-            let permits = Arc::clone(self.queues.permits.lock().entry(node).or_insert_with(create));
+            let (permits, count) = {
+                let mut all = self.queues.permits.lock();
+                // The responses of other nodes keep the client busy, so one request per node is enough.
+                let awaits_others =
+                    all.iter().any(|(other, it)| *other != node && it.available_permits() < UNANSWERED_MAX);
+                (
+                    Arc::clone(all.entry(node).or_insert_with(create)),
+                    if awaits_others { UNANSWERED_MAX } else { 1 },
+                )
+            };
             let limit = GATHER_MAX.min(client_timeout / 100);
-            permit = timeout(limit, permits.acquire_owned()).await.ok().and_then(Result::ok);
+            permit = timeout(limit, permits.acquire_many_owned(count as u32)).await.ok().and_then(Result::ok);
         }
         tokio::task::yield_now().await;
         Unanswered(permit)

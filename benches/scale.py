@@ -217,7 +217,7 @@ def add_common_options(parser: argparse.ArgumentParser) -> None:
     add("--quota", type=float, default=0.2, help="cores per node; 0 is unlimited")
     add("--memory-mib", type=int, default=2048, help="each node's memory limit, including its page cache")
     add("--processes", type=int, default=0, help="client processes; 0 is one for each node of the largest cluster")
-    add("--clients", type=int, default=128, help="clients per process")
+    add("--clients", type=int, default=0, help="clients per process; 0 is 128, or 16 for `large`")
     add("--keys", type=int, default=100_000, help="the number of keys")
     add("--mib", type=int, default=0, help="the size of the data, which overrides --keys")
     add("--value-bytes", type=int, default=256, help="the size of a value")
@@ -276,6 +276,7 @@ def parse_options() -> argparse.Namespace:
         parser.error("`in` does not support --load redis, whose clients would stay on the drained nodes")
     if options.load == "large":
         options.value_bytes = 16384
+    options.clients = options.clients or (16 if options.load == "large" else 128)
     if options.mib:
         options.keys = options.mib * MIB // (KEY_BYTES + options.value_bytes)
     options.processes = options.processes or max(options.nodes)

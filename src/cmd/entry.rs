@@ -64,7 +64,9 @@ fn run(tree: Cli) -> CommandResult {
         if command.is_long_running() {
             return run_boxed(command, &global).await;
         }
-        log::start_for_command(&global.ui(), global.verbose)?;
+        if !matches!(&command, Command::Top(top) if top.draws_over_stderr(&global)) {
+            log::start_for_command(&global.ui(), global.verbose)?;
+        }
         tokio::select! {
             biased;
             _ = tokio::signal::ctrl_c() => {}

@@ -34,7 +34,7 @@ const COLUMNS_DEFAULT: u16 = 100;
 ///
 /// Keys 1 to 9 switch between the screens, ? lists all keys, and q quits. The key :
 /// opens a prompt for the commands of `nomad shell`. The monitor is read-only
-/// unless you pass --allow-changes.
+/// unless you pass --allow-changes. It logs with -v only if stderr is redirected.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Top {
@@ -85,6 +85,11 @@ pub(crate) async fn open(
 }
 
 impl Top {
+    /// Whether log lines would corrupt the screen.
+    pub fn draws_over_stderr(&self, global: &Global) -> bool {
+        !self.once && global.ui().stderr_is_terminal()
+    }
+
     pub async fn run(self, global: &Global, tree: clap::Command) -> CommandResult {
         Box::pin(self.show(global, tree, None)).await
     }
@@ -120,8 +125,14 @@ impl Top {
             }
             return Ok(Exit::Done);
         }
-        let for_pane =
-            Global { output: None, color: ColorChoice::Never, yes: false, quiet: false, ..global.clone() };
+        let for_pane = Global {
+            output: None,
+            color: ColorChoice::Never,
+            yes: false,
+            quiet: false,
+            verbose: 0,
+            ..global.clone()
+        };
         let session = Session::connect(&for_pane, tree).await?;
         let client = session.client.clone();
         let host = ShellHost::new(session, local);

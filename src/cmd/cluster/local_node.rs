@@ -241,12 +241,16 @@ pub fn exit_like(status: ExitStatus) -> ! {
 }
 
 /// Makes the kernel kill the child when this process dies for any reason.
-#[cfg(target_os = "linux")]
 pub fn die_with_parent(command: &mut Command) {
+    signal_on_parent_death(command, Signal::KILL);
+}
+
+#[cfg(target_os = "linux")]
+pub fn signal_on_parent_death(command: &mut Command, signal: Signal) {
     use rustix::process::{getpid, getppid, set_parent_process_death_signal};
     let parent = getpid();
     let set_death_signal = move || -> std::io::Result<()> {
-        set_parent_process_death_signal(Some(Signal::KILL))?;
+        set_parent_process_death_signal(Some(signal))?;
         match getppid() == Some(parent) {
             true => Ok(()),
             // The parent died before the death signal was set.
@@ -258,7 +262,7 @@ pub fn die_with_parent(command: &mut Command) {
 }
 
 #[cfg(not(target_os = "linux"))]
-pub fn die_with_parent(_command: &mut Command) {}
+pub fn signal_on_parent_death(_command: &mut Command, _signal: Signal) {}
 
 /// Keeps a child process from inheriting `NODENOMAD_*` variables, except the log level.
 pub fn remove_nomad_env(command: &mut Command) {

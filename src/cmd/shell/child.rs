@@ -15,6 +15,7 @@ use tokio::process::{Child, Command};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::cluster::global::Global;
+use crate::cluster::local_node::signal_on_parent_death;
 use crate::output::embedded::{self, Message};
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
@@ -113,6 +114,8 @@ pub async fn run_in_pane(mut command: Command, pane: &Pane) -> io::Result<ExitSt
     command.stdin(Stdio::piped()).stdout(writer.try_clone()?).stderr(writer);
     // SAFETY: `setsid` is async-signal-safe. In a new session, the child cannot open `/dev/tty`.
     unsafe { command.pre_exec(|| setsid().map(drop).map_err(io::Error::from)) };
+    // The hangup of a closed terminal does not reach the new session.
+    signal_on_parent_death(&mut command, Signal::INT);
     let mut child = InterruptOnDrop(command.spawn()?);
     // The output ends only after these copies of the pipe are closed.
     drop(command);

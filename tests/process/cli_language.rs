@@ -114,6 +114,46 @@ fn top_makes_no_changes_unless_they_are_allowed() {
 }
 
 #[test]
+fn a_command_reaches_only_the_cluster_that_the_user_selected() {
+    let c = &Cluster::single();
+    let other = &Cluster::single();
+    succeeds(other, "kv put /a elsewhere");
+    let mut shell = Prompt::open(c, &["shell", "-e", &c.quic(0)]);
+    shell.enter(&format!("kv get /a -c {}", other.context().display()), "elsewhere");
+    std::fs::copy(other.context(), c.context()).unwrap();
+    shell.enter("kv del /a", "now selects another cluster");
+}
+
+#[test]
+fn top_does_not_log_onto_its_screen() {
+    let c = &Cluster::single();
+    let mut top = Terminal::start(c.command(&["top", "-vv"]), 100, 60);
+    eventually(|| top.is_alternate_screen());
+    top.press("q");
+    eventually(|| !top.is_alternate_screen());
+    assert!(!top.text().contains("DEBUG") && !top.text().contains("TRACE"), "{}", top.text());
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_command_ends_when_top_is_killed() {
+    let c = &Cluster::single();
+    let key = format!("{}/watched", c.dir().display());
+    let is_watching = || {
+        std::fs::read_dir("/proc").unwrap().flatten().any(|process| {
+            std::fs::read_to_string(process.path().join("cmdline")).is_ok_and(|line| line.contains(&key))
+        })
+    };
+    let mut top = Prompt::open(c, &["top"]);
+    top.wait_until_idle();
+    top.0.press(&format!("kv watch {key}\r"));
+    eventually(|| run(c, &format!("kv put {key} delivered")).code == 0 && top.0.text().contains("delivered"));
+    assert!(is_watching());
+    drop(top);
+    eventually(|| !is_watching());
+}
+
+#[test]
 fn piped_input_mixes_scripts_and_commands() {
     let c = &Cluster::single();
     let input = b"put /a --ttl\nput /u/1 x --ttl 5m\nrange --prefix /u/ -o raw\nget /a\nshell\ndel /a\n";

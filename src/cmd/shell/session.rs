@@ -31,6 +31,8 @@ pub struct Session {
     pub client: Client,
     pub tree: Rc<clap::Command>,
     global: Global,
+    /// What the context selected when the client connected.
+    login: Login,
     ui: Ui,
     /// The open transaction, between `begin` and `commit`.
     open: Option<Txn>,
@@ -44,6 +46,20 @@ pub struct Session {
     child: Option<Child>,
 }
 
+/// The cluster and the user that a context selects.
+#[derive(Clone, PartialEq)]
+struct Login {
+    cluster_id: String,
+    user: Option<String>,
+}
+
+impl Login {
+    fn read(global: &Global) -> Result<Login, Failure> {
+        let context = global.target()?.context;
+        Ok(Login { user: context.user_name(), cluster_id: context.cluster_id.clone() })
+    }
+}
+
 /// What the prompt does after a line.
 pub enum Next {
     Continue(Exit),
@@ -54,15 +70,16 @@ impl Session {
     pub async fn connect(global: &Global, tree: clap::Command) -> Result<Session, Failure> {
         let global = global.pinned();
         let client = crate::cluster::session::connect(&global).await?;
-        Ok(Session::new(client, Rc::new(tree), global))
+        Ok(Session::new(client, Rc::new(tree), Login::read(&global)?, global))
     }
 
-    fn new(client: Client, tree: Rc<clap::Command>, global: Global) -> Session {
+    fn new(client: Client, tree: Rc<clap::Command>, login: Login, global: Global) -> Session {
         Session {
             client,
             tree,
             ui: global.ui(),
             global,
+            login,
             open: None,
             has_failed: false,
             deletions: Deletions::default(),
@@ -74,8 +91,9 @@ impl Session {
     /// Returns a session of its own for a client command outside a transaction, so that no other input waits for it.
     pub fn separate_for(&self, input: &str) -> Option<Session> {
         let parsed = statement::parse(&self.tree, Source { text: input.as_bytes(), lines_before: 0 });
-        (matches!(parsed, Ok(Statement::Client(_))) && !self.is_in_transaction())
-            .then(|| Session::new(self.client.clone(), self.tree.clone(), self.global.clone()))
+        (matches!(parsed, Ok(Statement::Client(_))) && !self.is_in_transaction()).then(|| {
+            Session::new(self.client.clone(), self.tree.clone(), self.login.clone(), self.global.clone())
+        })
     }
 
     pub fn is_in_transaction(&self) -> bool {
@@ -146,7 +164,7 @@ impl Session {
             Statement::Control(word) => return self.control(word).await,
             Statement::Query(text) => self.query(text, pane).await,
             Statement::Script => self.execute(source).await,
-            Statement::Help(args) => self.spawn(&args, pane).await,
+            Statement::Help(args) => self.spawn(self.global.clone(), &args, pane).await,
             Statement::Client(command) => self.run_client_command(&command, pane).await,
         };
         result.map(Next::Continue)
@@ -195,7 +213,7 @@ impl Session {
         }
         if pane.is_some() {
             // In another process, a large query neither delays the screen nor fills its memory.
-            return self.spawn(&["query".into(), text.into()], pane).await;
+            return self.spawn(self.verified_options()?, &["query".into(), text.into()], pane).await;
         }
         let parsed = query::parse(&text, &Parameters::new())?;
         query::execute(&self.ui, &self.client, &parsed, QueryOptions::default(), false).await
@@ -204,7 +222,12 @@ impl Session {
     async fn run_client_command(&mut self, command: &ClientCommand, pane: Option<&Pane>) -> CommandResult {
         command.warnings.iter().for_each(|warning| self.ui.warn(warning));
         if !self.is_in_transaction() {
-            return self.spawn(&command.args, pane).await;
+            let global = match command.names_context() {
+                // The prompt's endpoints would override those of the other context.
+                true => Global { endpoint: Vec::new(), ..self.global.clone() },
+                false => self.verified_options()?,
+            };
+            return self.spawn(global, &command.args, pane).await;
         }
         let Some(script) = command.as_script() else {
             self.has_failed |= command.is_change();
@@ -217,9 +240,18 @@ impl Session {
         self.execute(Source { text: script.as_bytes(), lines_before: 0 }).await
     }
 
-    async fn spawn(&mut self, args: &[OsString], pane: Option<&Pane>) -> CommandResult {
+    /// Returns the options for a child process, which reads the context file again.
+    fn verified_options(&self) -> Result<Global, Failure> {
+        if Login::read(&self.global)? != self.login {
+            return Err(Failure::usage("the context of this prompt now selects another cluster or user")
+                .hint("quit, and start the program again"));
+        }
+        Ok(self.global.clone())
+    }
+
+    async fn spawn(&mut self, global: Global, args: &[OsString], pane: Option<&Pane>) -> CommandResult {
         let what = || "cannot run the nomad executable".to_owned();
-        let mut command = child::command(&self.global, args).or_fail(what)?;
+        let mut command = child::command(&global, args).or_fail(what)?;
         let status = if let Some(pane) = pane {
             self.flush(pane).await;
             child::run_in_pane(command, pane).await

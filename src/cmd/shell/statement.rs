@@ -18,8 +18,9 @@ use crate::txn::warnings;
 use crate::usage;
 use nodenomad_model::script::{self, Argument, COMMANDS, Script};
 
-/// The commands that take over the terminal, or run servers or other programs.
-pub const UNAVAILABLE: [&str; 7] = ["serve", "up", "demo", "top", "shell", "console", "lock"];
+/// The commands that take over the terminal, run servers or other programs, or select a cluster for later commands.
+pub const UNAVAILABLE: [&str; 10] =
+    ["serve", "up", "demo", "top", "shell", "console", "lock", "login", "context add", "context use"];
 
 /// The commands that change nothing, by their parent. Every other command counts as a change.
 const READ_ONLY: &[(&str, &str)] = &[
@@ -91,8 +92,8 @@ pub fn parse(tree: &clap::Command, source: Source) -> Result<Statement, Failure>
     let Ok(commands) = script::split(source.text, &source.environment()) else {
         return Ok(Statement::Script);
     };
-    let is_valid_script = script::parse(source.text).is_ok();
-    if !commands.iter().any(|words| is_client_command(tree, words, is_valid_script)) {
+    let valid_script = script::parse(source.text).is_ok().then_some(source.text);
+    if !commands.iter().any(|words| is_client_command(tree, words, valid_script)) {
         return Ok(Statement::Script);
     }
     let [words] = &commands[..] else {
@@ -132,11 +133,15 @@ fn keyword(word: &Argument) -> String {
     String::from_utf8_lossy(&word.text).to_ascii_lowercase()
 }
 
-fn is_client_command(tree: &clap::Command, words: &[Argument], is_valid_script: bool) -> bool {
+fn is_client_command(tree: &clap::Command, words: &[Argument], valid_script: Option<&[u8]>) -> bool {
     let first = keyword(&words[0]);
     let mut options = words.iter().filter_map(option_name);
-    if is_valid_script {
-        return first == "range" && options.any(|option| is_range_option(tree, option));
+    if let Some(text) = valid_script {
+        // `--prefix='a'` is an option, but `'--prefix=a'` is a key.
+        let is_unquoted =
+            |name: &str| text.split(u8::is_ascii_whitespace).any(|raw| raw.starts_with(name.as_bytes()));
+        return first == "range"
+            && options.any(|option| is_range_option(tree, option) && is_unquoted(option));
     }
     match COMMANDS.iter().any(|(name, ..)| *name == first) {
         true => first != "if" && options.next().is_some(),
@@ -220,6 +225,10 @@ impl ClientCommand {
         !is_read && !self.given().any(|id| id == "dry_run")
     }
 
+    pub fn names_context(&self) -> bool {
+        self.given().any(|id| id == "context")
+    }
+
     /// Returns the script with the same effect, if there is one. Only such a command can join a transaction.
     pub fn as_script(&self) -> Option<String> {
         let (verb, ids): (&str, &[&str]) = match self.name.as_str() {
@@ -292,6 +301,7 @@ mod tests {
             "del --prefix=/a/",
             "incr /a -5; get status",
             "range '--prefix' /user/",
+            "range '--prefix=/user/'",
             "range --a --b",
             "if exists a then\nput a -x\nend",
             "# status",
@@ -316,9 +326,16 @@ mod tests {
 
     #[test]
     fn commands_that_need_a_system_shell_are_refused() {
-        for line in
-            ["up", "nomad -q top", "kv batch", "kv put k -", "query -", "set add k a > f", "del a; status"]
-        {
+        for line in [
+            "up",
+            "context use other",
+            "nomad -q top",
+            "kv batch",
+            "kv put k -",
+            "query -",
+            "set add k a > f",
+            "del a; status",
+        ] {
             assert!(parsed(line).is_err(), "{line}");
         }
     }

@@ -17,6 +17,7 @@ use ratatui::layout::{Position, Rect};
 use tokio::time::Instant;
 
 use nodenomad_model::id::ShardId;
+use nodenomad_model::wire::Span;
 use nodenomad_net::wire::{MapReply, MonitorRequest};
 
 use super::command_line::CommandLine;
@@ -130,6 +131,8 @@ pub struct App {
     /// The lowest possible ID of a migration that the user has started, and that no poll has shown yet.
     awaited_migration: Option<u64>,
     is_forbidden: bool,
+    /// The keys that the user can read, as last reported. `None` if the meta leader runs release 0.4.0.
+    readable: Option<Vec<Span>>,
     filter: String,
     is_editing_filter: bool,
     note: Option<(String, Instant)>,
@@ -163,6 +166,7 @@ impl App {
             migrations: (Cursor::default(), Sorting::by(0)),
             awaited_migration: None,
             is_forbidden: false,
+            readable: Some(Vec::new()),
             filter: String::new(),
             is_editing_filter: false,
             note: None,
@@ -258,11 +262,15 @@ impl App {
         if self.frozen.is_none() {
             self.heat_map.record(&self.map, &sample.model, &sample.trailer);
         }
+        self.readable = sample.trailer.key_space.map(|key_space| key_space.readable);
         self.show_model(sample.model);
         self.select_awaited_migration();
     }
 
-    fn show_model(&mut self, model: ViewModel) {
+    fn show_model(&mut self, mut model: ViewModel) {
+        if let Some(readable) = &self.readable {
+            model.hide_bounds(readable);
+        }
         self.pin_selection();
         self.live = Some(Arc::new(model));
         (self.last_response_at, self.poll_error) = (Some(self.now), None);

@@ -73,6 +73,8 @@ impl Dialog {
                 *self = dialog;
                 return ControlFlow::Continue(effect);
             }
+            // Enter also requests the plan, so a repeated Enter must not confirm it unread.
+            (KeyCode::Enter, Step::Confirming(operation)) if operation.dry_run.is_some() => {}
             (KeyCode::Enter | KeyCode::Char('y' | 'Y'), Step::Confirming(operation)) => {
                 return ControlFlow::Break(Some(operation.clone()));
             }

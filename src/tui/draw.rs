@@ -109,6 +109,8 @@ fn overlay(app: &App, buffer: &mut Buffer, area: Rect) {
         (Some(dialog), ..) => return dialog.draw(buffer, area),
         _ if app.command_line.is_open => return app.command_line.draw(buffer, area),
         (_, Some(note), _) => (note, SELECTED),
+        // The key tree shows its own errors there, its prompt, and the keys for an unsaved edit.
+        _ if app.screen == Screen::Keys => return,
         (.., Some(error)) if app.view_model().is_some() => (error.as_str(), Severity::Bad.style()),
         _ => return,
     };
@@ -315,7 +317,13 @@ pub fn as_text(app: &App, width: u16, capabilities: TerminalCapabilities) -> Str
 pub fn lines(buffer: &Buffer) -> String {
     let width = usize::from(buffer.area.width).max(1);
     let row = |cells: &[ratatui::buffer::Cell]| {
-        let text: String = cells.iter().map(|cell| cell.symbol()).collect();
+        let mut text = String::new();
+        let mut at = 0;
+        while let Some(cell) = cells.get(at) {
+            text.push_str(cell.symbol());
+            // A wide character covers the next cell.
+            at += Span::raw(cell.symbol()).width().max(1);
+        }
         text.trim_end().to_owned() + "\n"
     };
     buffer.content.chunks(width).map(row).collect()

@@ -40,13 +40,6 @@ pub struct HeatMap {
     chosen: Option<Bound>,
 }
 
-/// What the operating keys act on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Selection {
-    /// The busiest shard of the selected row.
-    pub shard: u64,
-}
-
 impl HeatMap {
     /// Adds the response to one poll.
     pub fn record(&mut self, map: &MapReply, model: &ViewModel, trailer: &ReplyTrailer) {
@@ -83,8 +76,9 @@ impl HeatMap {
         self.chosen = None;
     }
 
-    pub fn selection(&self) -> Option<Selection> {
-        self.selected_row().map(|row| Selection { shard: self.loads[row].shard })
+    /// The busiest shard of the selected row.
+    pub fn selected_shard(&self) -> Option<u64> {
+        self.selected_row().map(|row| self.loads[row].shard)
     }
 
     fn selected_row(&self) -> Option<usize> {

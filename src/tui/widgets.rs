@@ -41,7 +41,7 @@ impl<'a> LineWriter<'a> {
     pub fn wrap(&self, text: &str, indent: usize) -> Vec<String> {
         let (width, mut lines, mut line) = (usize::from(self.area.width), Vec::new(), String::new());
         for word in text.split(' ') {
-            if !line.trim().is_empty() && line.chars().count() + 1 + word.chars().count() > width {
+            if !line.trim().is_empty() && text_width(&line) + 1 + text_width(word) > width {
                 lines.push(std::mem::replace(&mut line, " ".repeat(indent)));
             } else if !line.trim().is_empty() {
                 line.push(' ');
@@ -106,10 +106,22 @@ pub fn char_width(c: char) -> usize {
     if c.is_ascii() { 1 } else { Span::raw(c.to_string()).width() }
 }
 
+fn text_width(text: &str) -> usize {
+    text.chars().map(char_width).sum()
+}
+
+/// Shortens a key to `width` cells at its start, because its end tells it from its neighbors.
+pub fn tail(text: &str, width: usize) -> String {
+    if text_width(text) <= width {
+        return text.to_owned();
+    }
+    fitted(&text.chars().rev().collect::<String>(), width).trim_end().chars().rev().collect()
+}
+
 /// Pads `text` to `width` cells, or truncates it with an ellipsis.
 pub fn fitted(text: &str, width: usize) -> String {
     let mut text = text.to_owned();
-    let mut used: usize = text.chars().map(char_width).sum();
+    let mut used = text_width(&text);
     if used > width {
         while used >= width
             && let Some(last) = text.pop()
@@ -153,6 +165,15 @@ pub fn sparkline(numbers: &[Option<u64>]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn wide_characters_take_two_cells() {
+        assert_eq!([7, 6, 5].map(|width| tail("/東京/1", width)), ["/東京/1", "…京/1", "…京/1"]);
+        let area = Rect::new(0, 0, 6, 2);
+        let mut buffer = Buffer::empty(area);
+        LineWriter::new(&mut buffer, area).text("東京 大阪", 0);
+        assert_eq!(crate::draw::lines(&buffer), "東京\n大阪\n");
+    }
 
     #[test]
     fn bars_and_sparklines_have_the_requested_width() {

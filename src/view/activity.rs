@@ -183,7 +183,9 @@ pub(crate) fn list(sources: Sources<'_>) -> Vec<Activity> {
     for activity in &mut all {
         let repeat = *repeats.entry(activity.id).and_modify(|count| *count += 1).or_default();
         activity.id ^= repeat;
-        activity.reason = escape::value(activity.reason.as_bytes());
+        for text in [&mut activity.reason, &mut activity.detail] {
+            *text = escape::value(text.as_bytes()).replace('\n', "\\n").replace('\t', "\\t");
+        }
         if let Some((_, command)) = activity.controls.first() {
             activity.hint.clone_from(command);
         }
@@ -374,6 +376,7 @@ mod tests {
             state: "done",
             ended_at_ms: Some(5),
             can_undo: true,
+            error: Some("a\x1b\n".into()),
             undo_until_ms: Some(until_ms),
             ..JobView::default()
         };
@@ -399,6 +402,7 @@ mod tests {
             "job 4|done||nomad job show 4",
         ];
         assert_eq!(rows, expected);
+        assert_eq!(all[5].detail, r"a\x1b\n");
         assert_ne!(all[2].id, all[3].id);
         assert_eq!(
             [Control::Pause, Control::Cancel].map(|it| all[0].command(it)),

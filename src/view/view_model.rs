@@ -5,6 +5,8 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
+use bytes::Bytes;
+
 use nodenomad_model::config::HEARTBEAT_MAX_MS;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::state::{NodeCondition, ReplicaState};
@@ -22,7 +24,7 @@ use super::cluster::regions::{RegionView, single_points_of_failure};
 use super::cluster::{Cluster, DISK_WARNING_PERCENT, Health, NodeView, ReplicaView, ShardView};
 use super::humanize;
 use super::jobs::JobView;
-use super::key_bounds;
+use super::key_bounds::{HIDDEN, is_visible};
 use super::links::LinkMatrix;
 use super::migration::MigrationView;
 use super::severity::Severity;
@@ -118,6 +120,8 @@ pub struct ShardRow {
     pub moving: Option<(u64, u64)>,
     /// The key range as displayed, which is also the text that filters match.
     pub range: String,
+    /// The start and the end as internal keys.
+    bounds: [Bytes; 2],
     pub watermark_ms: u64,
 }
 
@@ -129,23 +133,18 @@ impl ViewModel {
 
     /// Like [`ViewModel::new`], with the workers and observations that came with the response.
     pub fn with_trailer(map: &MapReply, response: &MonitorReply, trailer: &ReplyTrailer) -> ViewModel {
-        let mut model = ViewModel::with_outage(map, response, &trailer.evidence, None);
-        if let Some(key_space) = &trailer.key_space {
-            model.hide_bounds(map, &key_space.readable);
-        }
-        model.with_workers(&trailer.workers)
+        ViewModel::with_outage(map, response, &trailer.evidence, None).with_workers(&trailer.workers)
     }
 
     /// Removes the keys outside `readable` from the displayed ranges.
-    fn hide_bounds(&mut self, map: &MapReply, readable: &[Span]) {
-        let shown = |bound: &[u8], text: String| {
-            if key_bounds::is_visible(readable, bound) { text } else { key_bounds::HIDDEN.to_owned() }
-        };
-        for record in &map.shards {
-            let Ok(at) = self.shards.binary_search_by_key(&record.shard, |row| row.view.id) else { continue };
-            let row = &mut self.shards[at];
-            let start = shown(&record.start[..], row.view.display_start());
-            row.range = range(&start, &shown(&record.end[..], row.view.display_end()));
+    pub fn hide_bounds(&mut self, readable: &[Span]) {
+        for row in &mut self.shards {
+            row.range = match row.bounds.each_ref().map(|bound| is_visible(readable, bound)) {
+                [true, true] => continue,
+                [true, false] => range(&row.view.display_start(), HIDDEN),
+                [false, true] => range(HIDDEN, &row.view.display_end()),
+                [false, false] => HIDDEN.to_owned(),
+            };
         }
     }
 
@@ -289,7 +288,6 @@ fn shards(
     migrations: &[MigrationView],
     problems: &[Problem],
 ) -> Vec<ShardRow> {
-    let positions: HashMap<u64, u64> = map.shards.iter().map(|s| (s.shard, s.ring_position)).collect();
     let mut by_key: Vec<&ShardRecord> = map.shards.iter().collect();
     by_key.sort_by(|a, b| a.start.cmp(&b.start));
     let key_indexes: HashMap<u64, usize> = by_key.iter().enumerate().map(|(at, s)| (s.shard, at)).collect();
@@ -315,10 +313,12 @@ fn shards(
         let (state, status) =
             worst.get(&view.id).cloned().unwrap_or_else(|| shard_status(&view, moving.is_some()));
         let range = range(&view.display_start(), &view.display_end());
+        let record = key_indexes.get(&view.id).map(|at| by_key[*at]);
         ShardRow {
             state,
             status,
-            position: positions.get(&view.id).copied().unwrap_or(0),
+            position: record.map_or(0, |record| record.ring_position),
+            bounds: record.map(|record| [record.start.clone(), record.end.clone()]).unwrap_or_default(),
             key_index: key_indexes.get(&view.id).copied().unwrap_or(0),
             operations_per_s: load.operations_per_s,
             p99_us: load.p99_us,

@@ -87,7 +87,7 @@ impl App {
 
     pub fn selected_shard(&self) -> Option<&ShardRow> {
         let id = match self.screen {
-            Screen::Heat => self.heat_map.selection()?.shard,
+            Screen::Heat => self.heat_map.selected_shard()?,
             Screen::Grid => self.cursor().id(&self.shard_ids())?,
             _ => self.shards.0.id(&self.shard_ids())?,
         };

@@ -11,7 +11,7 @@ use super::samples::Sample;
 use super::{FIXED_LINES, HeatMap};
 use crate::list::first_visible_row;
 use crate::theme::{MUTED, SELECTED, STRONG};
-use crate::widgets::{LineWriter, pane, sparkline};
+use crate::widgets::{LineWriter, pane, sparkline, tail};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::Key;
 use nodenomad_net::trailer::SplitObstacle;
@@ -163,10 +163,7 @@ impl HeatMap {
             0 => name,
             number => format!("(db {number}) {name}"),
         };
-        match text.chars().count().saturating_sub(width) {
-            0 => text,
-            excess => std::iter::once('…').chain(text.chars().skip(excess + 1)).collect(),
-        }
+        tail(&text, width)
     }
 }
 

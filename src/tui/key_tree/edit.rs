@@ -31,7 +31,8 @@ impl Draft {
 
     /// Takes the editor's result. Leaving the editor without a change never writes.
     pub fn edited(&mut self, text: &[u8]) -> Reaction {
-        let trimmed = text.strip_suffix(b"\r\n").or(text.strip_suffix(b"\n"));
+        let newline = if self.request.text.ends_with(b"\r") { "\n" } else { "\r\n" };
+        let trimmed = text.strip_suffix(newline.as_bytes()).or(text.strip_suffix(b"\n"));
         // Most editors add a final newline.
         let text = trimmed.filter(|_| !self.request.text.ends_with(b"\n")).unwrap_or(text);
         if self.request.text == text {

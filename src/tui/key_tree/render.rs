@@ -11,7 +11,7 @@ use crate::component::Hint;
 use crate::grid;
 use crate::list::Sorting;
 use crate::theme::{MUTED, SELECTED, STRONG, Severity, SeverityStyle};
-use crate::widgets::{LineWriter, char_width, pane};
+use crate::widgets::{LineWriter, char_width, pane, tail};
 use nodenomad_view::browse::folder::Entry;
 use nodenomad_view::{escape, humanize};
 
@@ -157,14 +157,6 @@ impl KeyTree {
         for line in lines.into_iter().skip(viewer.scroll.get()).take(height) {
             writer.line(line);
         }
-    }
-}
-
-/// Shortens a name at its start, because its end tells it from its neighbors.
-fn tail(text: &str, columns: usize) -> String {
-    match text.chars().count().saturating_sub(columns) {
-        0 => text.to_owned(),
-        excess => std::iter::once('…').chain(text.chars().skip(excess + 1)).collect(),
     }
 }
 

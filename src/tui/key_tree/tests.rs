@@ -146,6 +146,14 @@ fn an_edit_gains_no_newline_and_survives_a_conflict() {
 }
 
 #[test]
+fn an_edit_keeps_a_final_carriage_return() {
+    let mut tree = loaded(&[key("a\r")]);
+    press(&mut tree, "e");
+    tree.edited(Ok(b"a\r\n".to_vec()));
+    assert_eq!(tree.save_request(), None);
+}
+
+#[test]
 fn control_characters_stay_text_at_every_size() {
     let mut tree = loaded(&[key("a\x1b[2J\t\u{9b}")]);
     assert_eq!(screen(&tree, 80, 21).matches(r"a\x1b[2J\t\u{9b}").count(), 3);

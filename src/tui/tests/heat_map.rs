@@ -5,10 +5,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
+use tokio::time::Instant;
 
-use super::{cpu_time, fixtures, standard_frames};
+use super::{app, cpu_time, fixtures, sample, standard_frames};
+use crate::app::{Event, Sample};
 use crate::draw::lines;
-use crate::heat_map::{HeatMap, Selection};
+use crate::heat_map::HeatMap;
 use crate::theme::TerminalCapabilities;
 use nodenomad_model::key::Key;
 use nodenomad_model::wire::Span;
@@ -76,10 +78,10 @@ fn hot_range_its_split_and_the_new_leader_are_visible_in_ascii() {
     let after = ["###|n3###", "s2 (leader n3)", "60% of all n3", "-30s", ". 1+  : 75+  * 150+  # 300+"];
     assert_shows(&ascii(&heat), &after);
     heat.step(-1);
-    assert_eq!(heat.selection(), Some(Selection { shard: 1 }));
+    assert_eq!(heat.selected_shard(), Some(1));
     assert_shows(&ascii(&heat), &["user/ - user/01: 200 ops/s"]);
     heat.follow_hottest();
-    assert_eq!(heat.selection(), Some(Selection { shard: 2 }));
+    assert_eq!(heat.selected_shard(), Some(2));
 }
 
 #[test]
@@ -87,11 +89,23 @@ fn only_readable_bounds_are_displayed() {
     let mut heat = HeatMap::default();
     let restricted = trailer(Span { start: key("user/02"), end: key("user/03") }, &[]);
     let model = record(&mut heat, 0..1, &[1, 9, 1, 1], &restricted);
+    assert_eq!(model.shard(1).unwrap().range, "up to user/01", "REST returns this label");
     let frame = ascii(&heat);
     assert_shows(&frame, &["(hidden) - user/02"]);
     assert!(!frame.contains("user/01") && !frame.contains("user/03"), "{frame}");
-    assert_eq!(model.shard(1).unwrap().range, "up to (hidden)");
-    assert_eq!(model.shard(3).unwrap().range, "user/02 – (hidden)");
+    let outage = || Event::Outage(Box::new(model.clone()));
+    let response = Sample { trailer: restricted, ..*sample(fixtures::healthy(3, 4)) };
+    let mut app = app(false);
+    for (event, third) in [
+        (outage(), "(hidden)"),
+        (Event::Response(Box::new(response)), "user/02 – (hidden)"),
+        (outage(), "user/02 – (hidden)"),
+    ] {
+        app.update(event, Instant::now());
+        let shown = app.view_model().unwrap();
+        assert_eq!(shown.shard(1).unwrap().range, "up to (hidden)");
+        assert_eq!(shown.shard(3).unwrap().range, third);
+    }
     record(&mut heat, 1..2, &[1, 9, 1, 1], &ReplyTrailer::default());
     assert!(!ascii(&heat).contains("user/"));
 }

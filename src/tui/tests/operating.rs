@@ -82,6 +82,7 @@ fn an_operation_runs_only_after_its_plan_and_a_confirmation() {
         assert_eq!(press(&mut app, keys), run(&format!("nomad {plan}")));
         assert_eq!(press(&mut app, "y\n"), None);
         finish(&mut app, Output::Text("44 MiB to copy".to_owned()));
+        assert_eq!(press(&mut app, "\n"), None);
         assert_shows(&app, &["44 MiB to copy", command, "y yes"]);
         assert_eq!(press(&mut app, "y"), Some(Effect::Execute(format!("nomad {command}"))));
     }
@@ -177,6 +178,15 @@ fn the_question_of_a_command_needs_an_explicit_yes() {
         press(&mut app, keys);
         assert_eq!(answer.try_recv(), Ok(expected));
     }
+}
+
+#[test]
+fn a_failed_poll_does_not_cover_the_prompt_of_the_key_tree() {
+    let mut app = cluster(false);
+    send(&mut app, Event::Failed("no node responds".to_owned()));
+    assert_shows(&app, &["no node responds"]);
+    press(&mut app, "9/abc");
+    assert_shows(&app, &["Go to key or prefix: abc"]);
 }
 
 struct EchoHost;

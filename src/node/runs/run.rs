@@ -94,6 +94,17 @@ impl Run {
         Ok(Arc::new(run))
     }
 
+    /// Opens the same file under another name, without reading it again.
+    pub fn linked(&self, source: RunSource, context: &ReadContext) -> Arc<Run> {
+        Arc::new(Run {
+            id: context.cache.new_run_id(),
+            source,
+            description: self.description.clone(),
+            roots: self.roots.clone(),
+            context: context.clone(),
+        })
+    }
+
     pub fn description(&self) -> &RunDescription {
         &self.description
     }

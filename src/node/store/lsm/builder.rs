@@ -37,6 +37,8 @@ pub struct BuildOptions {
 pub struct RunBuilder {
     directory: Arc<RunDirectory>,
     options: BuildOptions,
+    /// A smaller run is stored in the manifest.
+    pub inline_bytes: usize,
     open: Option<OpenRun>,
     finished: Vec<RunRef>,
     /// The key and the timestamp of the previous input row.
@@ -65,6 +67,7 @@ struct OpenRun {
 impl RunBuilder {
     pub fn new(directory: Arc<RunDirectory>, options: BuildOptions) -> RunBuilder {
         RunBuilder {
+            inline_bytes: directory.layout.writer.inline_bytes,
             directory,
             options,
             open: None,
@@ -104,7 +107,12 @@ impl RunBuilder {
         }
         let open = self.open.get_or_insert_with(|| {
             let outlines = version >= ROW_OUTLINES_SINCE;
-            let options = WriterOptions { compress, outlines, ..self.directory.layout.writer };
+            let options = WriterOptions {
+                compress,
+                outlines,
+                inline_bytes: self.inline_bytes,
+                ..self.directory.layout.writer
+            };
             let (reservation, writer) = self.directory.create(now, options);
             let live = Bucket::default();
             OpenRun { reservation, writer, live, replaced: Timeline::new(now), expiring: Timeline::new(now) }

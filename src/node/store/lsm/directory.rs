@@ -175,14 +175,13 @@ impl RunDirectory {
     pub fn link(&self, run: &Run) -> Result<(u64, Arc<Run>), RunError> {
         let reservation = self.reserve();
         let number = reservation.number;
-        let source = match run.source() {
-            RunSource::Inline(bytes) => RunSource::Inline(bytes.clone()),
-            RunSource::File { path, .. } => {
-                self.disk.link(path, &self.path_of(number)).map_err(RunError::Io)?;
-                self.file(number)
-            }
+        let RunSource::File { path, .. } = run.source() else {
+            return Ok((number, run.linked(run.source().clone(), &self.context)));
         };
-        Ok((number, self.open(number, source, run.description().clone())?))
+        self.disk.link(path, &self.path_of(number)).map_err(RunError::Io)?;
+        let linked = run.linked(self.file(number), &self.context);
+        self.files.lock().holders.insert(number, Holder::Open(Arc::downgrade(&linked)));
+        Ok((number, linked))
     }
 
     /// The location of the file with this number.

@@ -23,6 +23,9 @@ const PARTITION_SAMPLE_KEYS: usize = 16;
 /// A flush takes only the smallest sample once the usual sample's size divided by this number of lookups have waited for
 /// the disk. With data beyond memory, they would otherwise take most of its time.
 const DISK_LOOKUPS_DIVISOR: usize = 32;
+/// Writes wait for the flush of a shard that is frozen for a merge. Its runs may be this much larger before each needs a
+/// file and a sync, and it samples one key per partition once a lookup has waited for the disk.
+const FROZEN_INLINE_FACTOR: usize = 4;
 /// The keys in one step of a flush.
 const STEP_KEYS: u64 = 16;
 /// The multiples of this number, 2^64 divided by the golden ratio, are spread evenly and follow no period. A fixed
@@ -73,7 +76,9 @@ pub fn write(
     let manifest = range.map_or_else(|| Ok(manifest.clone()), |range| manifest.narrowed(range))?;
     let memtable_rows: usize = frozen.tables.iter().map(|table| table.rows()).sum();
     let stride = memtable_rows.div_ceil(directory.layout.sample_keys.max(1));
-    let mut disk_lookups_left = directory.layout.sample_keys.div_ceil(DISK_LOOKUPS_DIVISOR);
+    let is_awaited = frozen.state.frozen_by != 0;
+    let mut disk_lookups_left =
+        if is_awaited { 1 } else { directory.layout.sample_keys.div_ceil(DISK_LOOKUPS_DIVISOR) };
     let mut partitions = Vec::new();
     let mut keys: u64 = 0;
     let mut replaced_keys = 0;
@@ -90,6 +95,10 @@ pub fn write(
         }
         let mut sample = ReplacementSample::new(partition, rows.len(), stride, &mut disk_lookups_left);
         let mut builder = RunBuilder::new(directory.clone(), build_options(directory, partition, frozen));
+        if is_awaited {
+            builder.inline_bytes *= FROZEN_INLINE_FACTOR;
+            sample.stride_max = rows.len() as u64;
+        }
         for of_key in rows.chunk_by(|one, next| one.0 == next.0) {
             let (key, newest) = of_key[0];
             let mut oldest = Timestamp::ZERO;

@@ -51,9 +51,9 @@ pub async fn load(client: &Client) -> Result<(), Error> {
         client.batch(batch.to_vec()).await?;
     }
     let cart = [("lamp", "2"), ("tent", "1")].map(|(name, count)| (Bytes::from(name), Bytes::from(count)));
-    client.hash_map(b"/carts/ann").put_all(cart.to_vec()).await?;
-    client.set(b"/tags/sale").add_all(vec!["kettle".into(), "lamp".into()]).await?;
-    client.list(b"/queues/emails").push_all(vec!["welcome hana".into(), "receipt bob".into()]).await?;
+    _ = client.hash_map(b"/carts/ann").put_all(cart.to_vec()).await?;
+    _ = client.set(b"/tags/sale").add_all(vec!["kettle".into(), "lamp".into()]).await?;
+    _ = client.list(b"/queues/emails").push_all(vec!["welcome hana".into(), "receipt bob".into()]).await?;
     Ok(())
 }
 

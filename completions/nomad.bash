@@ -17,7 +17,7 @@ _clap_complete_nomad() {
         _CLAP_COMPLETE_INDEX="$_CLAP_COMPLETE_INDEX" \
         _CLAP_COMPLETE_COMP_TYPE="$_CLAP_COMPLETE_COMP_TYPE" \
         _CLAP_COMPLETE_SPACE="$_CLAP_COMPLETE_SPACE" \
-        NODENOMAD_COMPLETE="bash" \
+        _NODENOMAD_LINE="${COMP_LINE:0:COMP_POINT}" NODENOMAD_COMPLETE="bash" \
         "nomad" -- "${words[@]}" \
     ) )
     if [[ $? != 0 ]]; then

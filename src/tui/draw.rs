@@ -178,6 +178,7 @@ fn tab_label(app: &App, screen: Screen, width: u16) -> Line<'static> {
     Line::from(vec![
         Span::styled(format!("{padding}{number} "), style.patch(STRONG)),
         Span::styled(name, style),
+        Span::raw(if width < PADDED_TABS_WIDTH { padding } else { "" }),
     ])
 }
 

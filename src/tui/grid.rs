@@ -77,7 +77,12 @@ pub fn draw(
             x += width + GAP;
         }
         if selected == Some(at) {
-            buffer.set_style(Rect { y, height: 1, ..area }, SELECTED);
+            for position in (Rect { y, height: 1, ..area }).intersection(buffer.area).positions() {
+                // In reverse video, the filled part of a bar would look empty.
+                if !buffer[position].symbol().starts_with(|symbol| ('▀'..='▟').contains(&symbol)) {
+                    buffer[position].set_style(SELECTED);
+                }
+            }
         }
     }
 }

@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
 use clap::ArgMatches;
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ErrorKind};
 use clap::parser::ValueSource;
 
 use super::{is_query, query_text, shell_command};
@@ -145,8 +145,21 @@ fn is_client_command(tree: &clap::Command, words: &[Argument], valid_script: Opt
     }
     match COMMANDS.iter().any(|(name, ..)| *name == first) {
         true => first != "if" && options.next().is_some(),
-        false => implied_words(tree, &first).is_some() || option_name(&words[0]).is_some(),
+        false => {
+            implied_words(tree, &first).is_some()
+                || option_name(&words[0]).is_some()
+                || is_misspelled(tree, &first)
+        }
     }
+}
+
+/// Whether the parser of client commands would suggest a command. A short word is more likely meant for a script.
+fn is_misspelled(tree: &clap::Command, word: &str) -> bool {
+    COMMANDS.iter().all(|(name, ..)| word.len() > name.len())
+        && tree
+            .clone()
+            .try_get_matches_from(["nomad", word])
+            .is_err_and(|error| error.get(ContextKind::SuggestedSubcommand).is_some())
 }
 
 /// Returns the name of an option with its dashes. A quoted word and a negative number are not options.
@@ -322,6 +335,12 @@ mod tests {
             assert_eq!(client_command(line).name, name);
         }
         assert!(matches!(parsed("serve -h"), Ok(Statement::Help(_))));
+    }
+
+    #[test]
+    fn a_misspelled_client_command_gets_a_suggestion() {
+        assert!(parsed("stauts").err().unwrap().render(str::to_owned).contains("'status'"));
+        assert!(matches!(parsed("gte /a"), Ok(Statement::Script)));
     }
 
     #[test]

@@ -25,8 +25,7 @@ impl App {
         let matches_filter = |shard: &&ShardRow| {
             filter.is_empty()
                 || shard.view.replicas.iter().any(|replica| Some(replica.node) == node)
-                || contains(&filter, [&shard.range, &shard.status])
-                || ShardId(shard.view.id).to_string().contains(&filter)
+                || contains(&filter, [&shard.range, &shard.status, &ShardId(shard.view.id).to_string()])
         };
         let mut rows: Vec<&ShardRow> = model.shards.iter().filter(matches_filter).collect();
         if self.screen == Screen::Grid {

@@ -74,17 +74,17 @@ impl HeatMap {
         for row in (first_visible_row(selected, self.starts.len(), height)..self.starts.len()).take(height) {
             let (mark, style) = if row == selected { ('▶', SELECTED) } else { (' ', Style::new()) };
             let label = self.label(&self.starts[row], usize::from(keys.width).saturating_sub(2));
-            let cells = self.cells(row, &columns, &scale);
             let load = self.loads[row];
             let rate = short_count(load.per_s);
             let shard = ShardId(load.shard).to_string();
             lines.push([
                 Span::styled(format!("{mark}{label}"), style).into(),
-                cells.clone(),
+                self.cells(row, &columns, &scale),
                 Span::styled(format!("{rate:>6} {shard:<7}{:<4}", node_name(load.leader)), style).into(),
             ]);
             for _ in 1..(height / self.starts.len()).min(ROW_LINES_MAX) {
-                lines.push([Line::default(), cells.clone(), Line::default()]);
+                let shades = columns.iter().map(|column| shade_of(column[row], &scale));
+                lines.push([Line::default(), shades.collect(), Line::default()]);
             }
         }
         lines.push(busiest_leader(&samples, last));
@@ -117,10 +117,8 @@ impl HeatMap {
                 Span::styled(NEW_LEADER, STRONG)
             } else if let Some(letter) = name.pop() {
                 Span::styled(letter.to_string(), STRONG)
-            } else if load.shards == 0 {
-                Span::raw(" ")
             } else {
-                shade(scale.partition_point(|lowest| *lowest <= load.per_s) - 1)
+                shade_of(load, scale)
             });
         }
         Line::from(cells)
@@ -169,6 +167,13 @@ impl HeatMap {
 
 fn node_name(node: Option<u64>) -> String {
     node.map_or("none".to_owned(), |node| NodeId(node).to_string())
+}
+
+fn shade_of(load: RowLoad, scale: &Scale) -> Span<'static> {
+    match load.shards {
+        0 => Span::raw(" "),
+        _ => shade(scale.partition_point(|lowest| *lowest <= load.per_s) - 1),
+    }
 }
 
 fn shade(level: usize) -> Span<'static> {

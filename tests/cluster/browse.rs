@@ -60,6 +60,7 @@ async fn check(client: &Client, model: &Model, prefix: &str) {
 #[test]
 fn listings_have_exactly_the_permitted_keys() {
     for_seeds("listings_have_exactly_the_permitted_keys", [1], |world| async move {
+        world.services.borrow_mut().outbox = true;
         let client = world.start_single_node().await;
         let mut model = fill(&client).await;
         for prefix in ["", "/", "/b", "/big/", "/flat/", "/none/"] {

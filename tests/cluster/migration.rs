@@ -310,14 +310,14 @@ fn migration_can_be_paused_resumed_canceled_and_undone() {
 /// The target is only 60 entries behind from the start, but those entries are all of the data.
 #[test]
 fn progress_follows_a_copy_of_few_large_entries() {
-    const PER_S: u64 = 512 << 10;
+    const PER_S: u64 = 1 << 20;
     for_seeds("progress_follows_a_copy_of_few_large_entries", [1], |world| async move {
         let client = world.start_cluster(4).await;
         let migrator = Migrator::new(&world).await;
         let map = client.refresh().await.unwrap();
         let (shard, from, to) = migrator.random_migration(&map);
         let start = map.shard(shard).unwrap().range.start.to_name();
-        for n in 0..60 {
+        for n in 0..120 {
             let key = [&start[..], format!("/{n}").as_bytes()].concat();
             let mut value = vec![0; 100_000];
             blake3::Hasher::new().update(&key).finalize_xof().fill(&mut value);
@@ -341,7 +341,7 @@ fn progress_follows_a_copy_of_few_large_entries() {
 
         assert!(migrator.control(id, MigrationRequestKind::OrderResume).await);
         let ended = migrator.wait_until_ended(id).await;
-        assert!(ended.state == "done" && ended.bytes_done >= 6_000_000, "{ended:?}");
+        assert!(ended.state == "done" && ended.bytes_done >= 12_000_000, "{ended:?}");
     });
 }
 

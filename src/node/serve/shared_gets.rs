@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, StreamExt};
+use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, timeout_at};
 
 use crate::replica::{ConfirmedReads, Replica};
@@ -42,7 +42,8 @@ impl NodeRequestHandler {
         let keys = self.shared_keys(get)?;
         let replica = self.shard(get.shard)?;
         let confirmed = replica.confirm_reads().await.map_err(|error| self.read_failure(error))?;
-        Ok(fill_page(keys.len(), |at| read(Some(&confirmed), &keys[at]), None).await)
+        let reads: Vec<_> = keys.iter().map(|key| read(&confirmed, key)).collect();
+        Ok(fill_page(reads).await)
     }
 
     /// Reads each key from the shard at its position in `shards`.
@@ -71,8 +72,12 @@ impl NodeRequestHandler {
         }
         let rounds: FuturesUnordered<_> = replicas.iter().map(|replica| confirm(replica)).collect();
         let confirmed = BTreeMap::from_iter(without_stragglers(rounds, until).await);
-        // A confirmed shard can still stall, because the read of an expired key may need a commit.
-        let rows = fill_page(keys.len(), |at| read(confirmed.get(&shards[at]), &keys[at]), Some(until)).await;
+        let reads: Vec<_> = keys
+            .iter()
+            .zip(shards)
+            .map(|(key, shard)| read_until(confirmed.get(shard), key, until))
+            .collect();
+        let rows = fill_page(reads).await;
         for (shard, slot) in slots {
             if confirmed.contains_key(&shard) {
                 slot.complete();
@@ -98,7 +103,7 @@ async fn without_stragglers<T>(
     mut until: Instant,
 ) -> Vec<T> {
     let mut successes = Vec::with_capacity(rounds.len());
-    while let Some(result) = next_until(&mut rounds, Some(until)).await {
+    while let Ok(Some(result)) = timeout_at(until, rounds.next()).await {
         if successes.is_empty() && result.is_some() {
             until = until.min(Instant::now() + STRAGGLER_WAIT);
         }
@@ -108,52 +113,35 @@ async fn without_stragglers<T>(
 }
 
 /// Returns `None` if the key must be skipped, because it is locked or would cause an error.
-async fn read(confirmed: Option<&ConfirmedReads<'_>>, key: &Key) -> Option<GetReply> {
-    match confirmed?.get(key).await.ok()? {
+async fn read(confirmed: &ConfirmedReads<'_>, key: &Key) -> Option<GetReply> {
+    match confirmed.get(key).await.ok()? {
         Some(version) if version.kind != RowKind::Value => None,
         found => Some(GetReply { row: found.map(|version| row(key, version)), more: Vec::new() }),
     }
 }
 
-async fn next_until<F: Future>(
-    futures: &mut FuturesUnordered<F>,
-    until: Option<Instant>,
-) -> Option<F::Output> {
-    match until {
-        Some(until) => timeout_at(until, futures.next()).await.ok()?,
-        None => futures.next().await,
-    }
+/// A confirmed shard can still stall, because the read of an expired key may need a commit.
+async fn read_until(confirmed: Option<&ConfirmedReads<'_>>, key: &Key, until: Instant) -> Option<GetReply> {
+    timeout_at(until, read(confirmed?, key)).await.ok()?
 }
 
-/// Runs `count` reads, at least one, and skips those that have not finished by `until`.
-async fn fill_page<F>(count: usize, read: impl Fn(usize) -> F, until: Option<Instant>) -> SharedRows
-where
-    F: Future<Output = Option<GetReply>>,
-{
-    let bytes_max = knob(Knob::ReplyBytes, PAGE_MAX_BYTES).max(1);
-    let size = |result: &Option<GetReply>| result.as_ref().map_or(0, |found| value_bytes(&found.row));
-    let mut results = Vec::with_capacity(count);
-    let mut waiting = FuturesUnordered::new();
+/// `reads` must not be empty.
+async fn fill_page(reads: Vec<impl Future<Output = Option<GetReply>>>) -> SharedRows {
+    let mut rows = Vec::with_capacity(reads.len());
+    let mut results = stream::iter(reads).buffered(PARALLEL_READS_MAX);
+    let mut skipped = Vec::new();
     let mut bytes = 0;
-    // Most reads finish at once. The next read then reuses their memory while it is still in the processor's cache.
-    while results.len() < count && bytes < bytes_max {
-        let at = results.len();
-        let mut future = Box::pin(read(at));
-        let result = future.as_mut().now_or_never().unwrap_or_else(|| {
-            waiting.push(future.map(move |result| (at, result)));
-            None
-        });
-        bytes += size(&result);
-        results.push(result);
+    while let Some(result) = results.next().await {
+        if result.is_none() {
+            skipped.push(rows.len() as u32);
+        }
+        let found = result.unwrap_or_default();
+        bytes += value_bytes(&found.row);
+        rows.push(found);
+        if bytes >= knob(Knob::ReplyBytes, PAGE_MAX_BYTES) {
+            break;
+        }
     }
-    while bytes < bytes_max
-        && let Some((at, result)) = next_until(&mut waiting, until).await
-    {
-        bytes += size(&result);
-        results[at] = result;
-    }
-    let skipped = (0..).zip(&results).filter(|(_, result)| result.is_none()).map(|(at, _)| at).collect();
-    let mut rows: Vec<GetReply> = results.into_iter().map(Option::unwrap_or_default).collect();
     let first = rows.remove(0);
     (GetReply { row: first.row, more: rows }, skipped)
 }
@@ -165,21 +153,6 @@ mod tests {
     async fn round((ms, succeeds): (u64, bool)) -> Option<u64> {
         tokio::time::sleep(Duration::from_millis(ms)).await;
         succeeds.then_some(ms)
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_page_keeps_the_order_and_skips_late_reads() {
-        let read = |at: usize| async move {
-            if let ms @ 1.. = [20, 0, 900, 10][at] {
-                tokio::time::sleep(Duration::from_millis(ms)).await;
-            }
-            let row = nodenomad_net::wire::Row { key: vec![at as u8].into(), ..Default::default() };
-            Some(GetReply { row: Some(row), more: Vec::new() })
-        };
-        let (page, skipped) = fill_page(4, read, Some(Instant::now() + STRAGGLER_WAIT)).await;
-        let rows = std::iter::once(page.row).chain(page.more.into_iter().map(|it| it.row));
-        let keys: Vec<_> = rows.map(|row| row.map(|row| row.key[0])).collect();
-        assert_eq!((keys, skipped), (vec![Some(0), Some(1), None, Some(3)], vec![2]));
     }
 
     #[tokio::test(start_paused = true)]

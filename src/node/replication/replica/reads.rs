@@ -126,11 +126,7 @@ impl Replica {
     /// Waits until this replica may serve the linearizable reads that have arrived so far.
     pub async fn confirm_reads(&self) -> Result<ConfirmedReads<'_>, ReadError> {
         let begin = Instant::now();
-        // These are the steps of `prepare`, whose future is several times as large.
-        self.check_not_marked()?;
-        self.confirm().await?;
-        stages::update(Timeline::confirm);
-        self.store.ensure_open().await;
+        self.prepare(NEWEST).await?;
         Ok(ConfirmedReads { replica: self, begin })
     }
 
@@ -343,7 +339,8 @@ impl Replica {
         Ok((rows?, evaluated_at))
     }
 
-    fn check_not_marked(&self) -> Result<(), ReadError> {
+    /// Waits until this replica is allowed to serve the read.
+    pub(super) async fn prepare(&self, request: ReadRequest) -> Result<(), ReadError> {
         // A node reads the cluster metadata from its own replica, even if that is marked.
         if self.is_marked.load(Ordering::Relaxed) && self.shard != ShardId::META {
             let leadership = self.group.leadership();
@@ -351,12 +348,6 @@ impl Replica {
                 return Err(ConfirmError::NotLeader { node: leadership.node }.into());
             }
         }
-        Ok(())
-    }
-
-    /// Waits until this replica is allowed to serve the read.
-    pub(super) async fn prepare(&self, request: ReadRequest) -> Result<(), ReadError> {
-        self.check_not_marked()?;
         match (request.at, request.consistency) {
             (Some(at), _) => self.prepare_at(at).await?,
             (None, Consistency::Linearizable) => _ = self.confirm().await?,
@@ -485,12 +476,12 @@ impl Replica {
         }
         if expires_at <= now {
             self.proposer.wait_for_in_flight(now).await;
-            // Boxed, so that reads don't each carry these large, rarely needed futures.
             if self.group.may_apply_abandoned() {
+                // Boxed, so that reads don't each carry this large, rarely needed future.
                 Box::pin(async { self.wait_for_log_end(self.confirm().await?).await }).await?;
             }
             if now > committed {
-                Box::pin(self.ensure_ceiling(now)).await?;
+                self.ensure_ceiling(now).await?;
             }
         }
         Ok(now)

@@ -67,7 +67,7 @@ impl CommandLine {
             _ if self.answer.is_some() => {
                 let is_yes = matches!(code, KeyCode::Char('y' | 'Y'));
                 self.transcript.push(if is_yes { "yes" } else { "no" }, MUTED);
-                // The command may have ended meanwhile.
+                // The command may have ended already.
                 let _ = self.answer.take()?.send(is_yes);
             }
             KeyCode::Enter if !self.is_running => return self.submit(),

@@ -23,7 +23,7 @@ pub trait Host {
     fn complete(&self, line: &str) -> LocalBoxFuture<'static, Completions>;
 
     /// Opens `content` in the user's editor, and returns the saved content or an error message. The monitor
-    /// releases the terminal meanwhile.
+    /// releases the terminal until the editor exits.
     fn edit(&self, content: Vec<u8>) -> LocalBoxFuture<'static, Result<Vec<u8>, String>>;
 
     /// The controls of the cluster's processes, if this program started them.

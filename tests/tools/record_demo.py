@@ -136,7 +136,7 @@ def draw_line(line: Line) -> str:
 
 
 def animate(frames: list[list[Line]]) -> str:
-    """Places the frames side by side, and scrolls through them. Each distinct line and frame is stored once."""
+    """Places the frames in a row, and scrolls through them. Each distinct line and frame is stored once."""
     width = (COLUMNS + 2) * CELL_WIDTH
     height = (len(frames[0]) + 1) * CELL_HEIGHT
     groups: dict[str, int] = {}

@@ -5,6 +5,7 @@
 
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
+use ratatui::style::Color;
 use ratatui::text::Span;
 
 use super::columns::Column;
@@ -81,6 +82,8 @@ pub fn draw(
                 // In reverse video, the filled part of a bar would look empty.
                 if !buffer[position].symbol().starts_with(|symbol| ('▀'..='▟').contains(&symbol)) {
                     buffer[position].set_style(SELECTED);
+                } else if buffer[position].fg == Color::Reset {
+                    buffer[position].set_fg(Color::Cyan);
                 }
             }
         }

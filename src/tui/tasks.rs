@@ -22,13 +22,21 @@ pub struct Tasks<'a> {
     foreground: LocalBoxStream<'static, Event>,
     /// Holds only the newest request.
     completion: FuturesUnordered<LocalBoxFuture<'static, Event>>,
+    /// The input of the latest completion.
+    completed_line: String,
     background: FuturesUnordered<LocalBoxFuture<'static, Event>>,
 }
 
 impl<'a> Tasks<'a> {
     pub fn new(host: &'a dyn Host) -> Tasks<'a> {
         let foreground = stream::pending().boxed_local();
-        Tasks { host, foreground, completion: FuturesUnordered::new(), background: FuturesUnordered::new() }
+        Tasks {
+            host,
+            foreground,
+            completion: FuturesUnordered::new(),
+            completed_line: String::new(),
+            background: FuturesUnordered::new(),
+        }
     }
 
     /// Starts the work for an effect. The effects on the terminal are left to the caller.
@@ -44,7 +52,10 @@ impl<'a> Tasks<'a> {
                 self.foreground = events.chain(stream::iter([Event::Ended])).fuse().boxed_local();
             }
             Effect::Cancel => self.foreground = stream::pending().boxed_local(),
+            // If each Tab started over, a repeated Tab would never get a result from a slow cluster.
+            Effect::Complete(line) if !self.completion.is_empty() && line == self.completed_line => {}
             Effect::Complete(line) => {
+                self.completed_line.clone_from(&line);
                 let found = self.host.complete(&line);
                 self.completion.clear();
                 self.completion.push(found.map(move |found| Event::Completed(line, found)).boxed_local());

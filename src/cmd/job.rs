@@ -116,7 +116,12 @@ impl Revert {
         Revert { id, overwrite: false, detach: false }
     }
 
-    pub async fn run(&self, ui: &Ui, client: &Client, reversal: Reversal) -> Result<Outcome<JobView>, Failure> {
+    pub async fn run(
+        &self,
+        ui: &Ui,
+        client: &Client,
+        reversal: Reversal,
+    ) -> Result<Outcome<JobView>, Failure> {
         let follower = Follower::new(ui, client, JobArgs { detach: self.detach, no_undo: false });
         Ok(follower
             .run(async |options| jobs::revert(client, self.id, reversal, self.overwrite, options).await)

@@ -9,13 +9,14 @@
 //! a few seconds. Nothing here depends on conditional writes, because some servers accept the condition and
 //! ignore it.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
-use object_store::aws::{AmazonS3, AmazonS3Builder, Checksum};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AwsCredential, AwsCredentialProvider, Checksum};
 use object_store::path::Path;
-use object_store::{BackoffConfig, ObjectStore, ObjectStoreExt, RetryConfig};
+use object_store::{BackoffConfig, ObjectStore, ObjectStoreExt, RetryConfig, StaticCredentialProvider};
 
 use self::credentials::{Credentials, Environment};
 use self::http::{HttpTransport, RequestError};
@@ -25,6 +26,7 @@ use nodenomad_net::error_chain::causes;
 
 pub mod credentials;
 mod http;
+mod role;
 
 /// Timeouts and retry limits for requests to an S3 server.
 #[derive(Clone, Copy, Debug)]
@@ -65,21 +67,16 @@ impl Bucket {
         env: Environment,
         timeouts: Timeouts,
     ) -> Result<Bucket, BackendError> {
-        let found = Credentials::find(env).map_err(|why| BackendError::Refused(FailureReason(why)))?;
         let endpoint = env("AWS_ENDPOINT_URL_S3").or_else(|| env("AWS_ENDPOINT_URL"));
-        let plain = endpoint.as_deref().map_or(Ok(false), is_plain_http)?;
+        let plain = endpoint.as_deref().map_or(Ok(false), |url| is_plain_http("AWS_ENDPOINT_URL", url))?;
         let region = env("AWS_REGION").or_else(|| env("AWS_DEFAULT_REGION"));
         let backoff =
             BackoffConfig { init_backoff: timeouts.initial_backoff, max_backoff: BACKOFF_MAX, base: 2.0 };
         let retries = RetryConfig { backoff, max_retries: usize::MAX, retry_timeout: timeouts.retry_for };
-        let http = HttpTransport::new(plain, timeouts.idle_timeout, timeouts.first_contact_timeout)
-            .map_err(|error| BackendError::Refused(FailureReason::from_root_cause(&error)))?;
+        let http = HttpTransport::new(reqwest::Client::builder(), plain, timeouts).map_err(refused)?;
         let mut builder = AmazonS3Builder::new()
             .with_bucket_name(name)
             .with_region(region.unwrap_or_else(|| "us-east-1".to_owned()))
-            // Always set credentials. Otherwise the library queries the instance metadata service for them.
-            .with_access_key_id(found.key_id)
-            .with_secret_access_key(found.secret_key)
             // Signing the payload would hash it on a thread that other tasks need. The checksum is much
             // cheaper.
             .with_unsigned_payload(true)
@@ -87,14 +84,24 @@ impl Bucket {
             .with_disable_bulk_delete(true)
             .with_retry(retries)
             .with_http_connector(http);
-        if let Some(token) = found.session_token {
-            builder = builder.with_token(token);
-        }
+        let credentials: AwsCredentialProvider = match env(role::VARIABLE) {
+            Some(source) => role::provider(&source, builder.clone(), env, timeouts)?,
+            None => {
+                let Credentials { key_id, secret_key, session_token: token } = Credentials::find(env)
+                    .map_err(|why| {
+                        BackendError::Refused(FailureReason(format!(
+                            "{why}; to use a role, set {}",
+                            role::VARIABLE
+                        )))
+                    })?;
+                Arc::new(StaticCredentialProvider::new(AwsCredential { key_id, secret_key, token }))
+            }
+        };
         if let Some(endpoint) = endpoint {
             builder = builder.with_endpoint(endpoint);
         }
-        let store =
-            builder.build().map_err(|error| BackendError::Refused(FailureReason::from_root_cause(&error)))?;
+        // Always set credentials. Otherwise the library queries the instance metadata service for them.
+        let store = builder.with_credentials(credentials).build().map_err(refused)?;
         let prefix = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
         Ok(Bucket { store, prefix })
     }
@@ -153,9 +160,13 @@ impl Bucket {
     }
 }
 
+fn refused(error: impl std::error::Error + 'static) -> BackendError {
+    BackendError::Refused(FailureReason::from_root_cause(&error))
+}
+
 /// Whether the endpoint's URL selects HTTP without TLS.
-fn is_plain_http(endpoint: &str) -> Result<bool, BackendError> {
-    let invalid = |why: &str| Err(BackendError::Invalid(format!("AWS_ENDPOINT_URL {why}")));
+fn is_plain_http(variable: &str, endpoint: &str) -> Result<bool, BackendError> {
+    let invalid = |why: &str| Err(BackendError::Invalid(format!("{variable} {why}")));
     match endpoint.split_once("://") {
         _ if endpoint.contains(['@', '?']) => {
             invalid("must contain only the server's address, without credentials or a query")
@@ -191,7 +202,7 @@ impl From<object_store::Error> for BackendError {
         match failed {
             RequestError::TooLong => BackendError::TooLong,
             RequestError::TimedOut(_) | RequestError::NeverReached(_) => BackendError::Unreachable(reason),
-            RequestError::Certificate(_) => BackendError::Refused(reason),
+            RequestError::Certificate(_) | RequestError::Role(_) => BackendError::Refused(reason),
             RequestError::Truncated => BackendError::Unreachable(reason),
             RequestError::Status { status, code, region } => match (status, code.as_str()) {
                 (_, "NoSuchBucket") => {

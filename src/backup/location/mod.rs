@@ -64,7 +64,7 @@ impl Location {
     ///
     /// A bucket is configured through the environment: `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY` and
     /// `AWS_SESSION_TOKEN`, or the `AWS_PROFILE` section of `~/.aws/credentials`; `AWS_REGION`; and
-    /// `AWS_ENDPOINT_URL` for a server other than Amazon's.
+    /// `AWS_ENDPOINT_URL` for a server other than Amazon's. `NODENOMAD_S3_CREDENTIALS` selects a role instead of keys.
     pub fn open(address: &str, exec: Exec) -> Result<Location, LocationError> {
         let env = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
         Location::open_with(address, exec, &env, DEFAULT_TIMEOUTS)

@@ -413,3 +413,53 @@ async fn untrusted_certificate_fails_without_retry() {
     let LocationError::Refused { source, .. } = &error else { panic!("{error:?}") };
     assert!(source.0.starts_with("the server's certificate is not trusted: "), "{source}");
 }
+
+#[tokio::test]
+async fn role_credentials_come_only_from_the_requested_source() {
+    const JSON: &str = r#"{"AccessKeyId": "MARKED-KEY-ID", "SecretAccessKey": "s", "Token": "t",
+        "Expiration": "2100-01-01T00:00:00Z"}"#;
+    const XML: &str = "<R><AssumeRoleWithWebIdentityResult><Credentials><AccessKeyId>MARKED-KEY-ID</AccessKeyId>\
+        <SecretAccessKey>s</SecretAccessKey><SessionToken>t</SessionToken>\
+        <Expiration>2100-01-01T00:00:00Z</Expiration></Credentials></AssumeRoleWithWebIdentityResult></R>";
+    let bucket = MockS3Server::start().await;
+    let issuer = MockS3Server::start().await;
+    issuer.always(Some(Fault::ErrorResponse(404, "")));
+    let token = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(token.path(), "MARKED-TOKEN").unwrap();
+    let open = |source: &str, unset: &str| {
+        let env = |name: &str| match name {
+            "AWS_ENDPOINT_URL" => Some(format!("http://{}", bucket.address)),
+            "AWS_EC2_METADATA_SERVICE_ENDPOINT"
+            | "AWS_ENDPOINT_URL_STS"
+            | "AWS_CONTAINER_CREDENTIALS_FULL_URI" => Some(format!("http://{}/role", issuer.address)),
+            _ if name == unset => None,
+            "NODENOMAD_S3_CREDENTIALS" | "AWS_ROLE_ARN" => Some(source.to_owned()),
+            _ => name.ends_with("_TOKEN_FILE").then(|| token.path().display().to_string()),
+        };
+        Location::open_with("s3://bucket", Exec::Threads, &env, DEFAULT_TIMEOUTS)
+    };
+    assert!(open("instance", "NODENOMAD_S3_CREDENTIALS").is_err() && open("any", "").is_err());
+    assert!(open("web-identity", "AWS_ROLE_ARN").is_err());
+    for (source, responses) in
+        [("instance", vec!["t", "name", JSON]), ("web-identity", vec![XML]), ("pod-identity", vec![JSON])]
+    {
+        let location = open(source, "").unwrap();
+        let error = location.get("a").await.unwrap_err();
+        assert!(kind(&error) == "refused" && !format!("{error:?}").contains("MARKED"), "{error:?}");
+        responses.iter().copied().for_each(|body| issuer.once(Fault::Returns(body)));
+        location.put("a", Bytes::new()).await.unwrap();
+        assert_eq!(issuer.requests(), 1 + responses.len(), "{source}: the credentials are cached");
+    }
+}
+
+#[tokio::test]
+async fn new_files_belong_to_the_owner_of_the_folder() {
+    use std::os::unix::fs::{MetadataExt, chown};
+    let dir = tempfile::tempdir().unwrap();
+    // Only root can give the folder away.
+    _ = chown(dir.path(), Some(1234), None);
+    let location = Location::open(dir.path().to_str().unwrap(), Exec::Threads).unwrap();
+    location.put("a/b/c", Bytes::new()).await.unwrap();
+    let owner = |name: &str| dir.path().join(name).metadata().unwrap().uid();
+    assert_eq!([".unfinished", "a", "a/b", "a/b/c"].map(owner), [owner(""); 4]);
+}

@@ -19,6 +19,7 @@ use object_store::client::{
 };
 use tokio::time::Instant;
 
+use super::Timeouts;
 use crate::location::FILE_MAX_BYTES;
 use crate::location::error::FailureReason;
 use nodenomad_net::error_chain::causes;
@@ -61,18 +62,21 @@ pub enum RequestError {
     TooLong,
     #[error("the server truncated a listing and returned no continuation token")]
     Truncated,
+    #[error("cannot get the credentials of the role: {0}")]
+    Role(FailureReason),
 }
 
 impl HttpTransport {
     /// Requires TLS unless `plain` is set.
     pub fn new(
+        client: reqwest::ClientBuilder,
         plain: bool,
-        idle_timeout: Duration,
-        first_contact_timeout: Duration,
+        timeouts: Timeouts,
     ) -> Result<HttpTransport, reqwest::Error> {
+        let Timeouts { idle_timeout, first_contact_timeout, .. } = timeouts;
         // This has no effect if a provider is already installed.
         _ = rustls::crypto::ring::default_provider().install_default();
-        let client = reqwest::Client::builder()
+        let client = client
             .user_agent(concat!("nomad/", env!("CARGO_PKG_VERSION")))
             .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(CONNECT_TIMEOUT)

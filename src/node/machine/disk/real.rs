@@ -89,6 +89,9 @@ impl Disk for RealDisk {
             Err(error) if self.lock.is_none() && !create && is_write_denied(&error) => File::open(&path)?,
             file => file?,
         };
+        if create {
+            self.inherit_owner(&path);
+        }
         Ok(Arc::new(RealFile(file)))
     }
 
@@ -110,7 +113,10 @@ impl Disk for RealDisk {
             let parent = current.clone();
             current.push(part);
             match std::fs::create_dir(self.resolve(&current)?) {
-                Ok(()) => self.sync_dir(&parent)?,
+                Ok(()) => {
+                    self.inherit_owner(&self.resolve(&current)?);
+                    self.sync_dir(&parent)?;
+                }
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                 Err(error) => return Err(error),
             }
@@ -215,6 +221,14 @@ impl Disk for RealDisk {
 }
 
 impl RealDisk {
+    /// Keeps a shared directory usable for its owner after root has written to it.
+    fn inherit_owner(&self, path: &Path) {
+        if self.lock.is_none() && rustix::process::geteuid().is_root() {
+            // Some file systems have no owners, or refuse to change them.
+            _ = chown_like_parent(path);
+        }
+    }
+
     fn link_by_copy(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.lacks_links.store(true, Ordering::Relaxed);
         let _copying = self.link_copy.lock();
@@ -279,6 +293,21 @@ fn rename_to_new(from: &Path, to: &Path) -> io::Result<()> {
     }
     // This file system has no atomic way, so a file that is created between the two calls is replaced.
     if to.try_exists()? { Err(io::ErrorKind::AlreadyExists.into()) } else { std::fs::rename(from, to) }
+}
+
+/// Uses descriptors and ignores links, because the parent's owner could point the path at another user's file.
+fn chown_like_parent(path: &Path) -> io::Result<()> {
+    use rustix::fs::{Mode, OFlags, openat};
+    let Some((parent, name)) = path.parent().zip(path.file_name()) else { return Ok(()) };
+    let parent = File::open(parent)?;
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let entry = File::from(openat(&parent, name, flags, Mode::empty())?);
+    let wanted = parent.metadata()?;
+    let found = entry.metadata()?;
+    if found.uid() != wanted.uid() && (found.is_dir() || found.nlink() == 1 && found.size() == 0) {
+        std::os::unix::fs::fchown(&entry, Some(wanted.uid()), Some(wanted.gid()))?;
+    }
+    Ok(())
 }
 
 fn is_write_denied(error: &io::Error) -> bool {

@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::context::Context;
 use nodenomad_backup::create::BackupJob;
@@ -36,6 +36,8 @@ use nodenomad_node::worker::{Step, Task, Worker, WorkerError};
 
 /// How often the leader checks whether a backup is due.
 const SCHEDULE_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// How often the leader checks that the location still has a current backup. A new leader checks at once.
+const LOCATION_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 /// The log's step succeeds if the writer has run for this long.
 const LOG_STEP: Duration = Duration::from_secs(5);
 /// Written and removed to find out whether a location is writable.
@@ -58,23 +60,28 @@ impl Worker for Schedule {
     const RETRY: Backoff = Backoff::from_ms(60_000, 60_000);
     /// Otherwise no backup that takes longer than a leader's term would ever finish.
     const IS_CANCELLABLE: bool = false;
-    type State = ();
+    /// When the location is checked next.
+    type State = Instant;
 
-    fn tasks(&self, cluster: &ClusterMetadata) -> Result<Vec<Task<()>>, WorkerError> {
-        Ok(cluster.backups.schedule.iter().map(|_| Task::on_meta_leader("", 0, ())).collect())
+    fn tasks(&self, cluster: &ClusterMetadata) -> Result<Vec<Task<Instant>>, WorkerError> {
+        Ok(cluster.backups.schedule.iter().map(|_| Task::on_meta_leader("", 0, Instant::now())).collect())
     }
 
-    async fn ready(&self, _: &mut ()) {
+    async fn ready(&self, check_at: &mut Instant) {
         let node = &self.0.context.node;
-        while node.view.current().backups.due_at_ms().is_none_or(|due_ms| due_ms > node.clock.peek().ms()) {
+        while Instant::now() < *check_at
+            && node.view.current().backups.due_at_ms().is_none_or(|due_ms| due_ms > node.clock.peek().ms())
+        {
             sleep(SCHEDULE_POLL_INTERVAL).await;
         }
     }
 
-    async fn step(&self, _: &mut ()) -> Result<Step, WorkerError> {
+    async fn step(&self, check_at: &mut Instant) -> Result<Step, WorkerError> {
         let backups = self.0.context.node.view.current().backups.clone();
         let Some(schedule) = backups.schedule else { return Ok(Step::pause(SCHEDULE_POLL_INTERVAL)) };
-        match self.0.create_backup(&schedule).await {
+        let has_failed = backups.last.as_ref().is_some_and(|last| !last.failed.is_empty());
+        match self.0.ensure_backup(&schedule, has_failed).await {
+            Ok(done) if backups.last.as_ref() == Some(&done) => {}
             Ok(done) => self.0.report(Body::Done(done)).await,
             Err(error) => {
                 let failed = error.reason();
@@ -83,6 +90,7 @@ impl Worker for Schedule {
                 return Err(WorkerError::new("cannot create a backup", error.reason()));
             }
         }
+        *check_at = Instant::now() + LOCATION_CHECK_INTERVAL;
         Ok(Step::pause(SCHEDULE_POLL_INTERVAL))
     }
 }
@@ -154,11 +162,34 @@ impl Backups {
         Ok(())
     }
 
-    async fn create_backup(&self, schedule: &BackupSchedule) -> Result<BackupDone, BackupError> {
+    /// Creates a backup unless the location has a current one, and then prunes old backups.
+    async fn ensure_backup(
+        &self,
+        schedule: &BackupSchedule,
+        has_failed: bool,
+    ) -> Result<BackupDone, BackupError> {
         let repository = (self.open)(schedule.place.clone()).await?;
-        if let Some(current) = self.current_backup(&repository, schedule).await? {
-            return Ok(repository.completion_report(&current).await);
+        let manifest = match self.current_backup(&repository, schedule).await? {
+            // The failure may have been that of the pruning.
+            Some(current) if has_failed => current,
+            Some(current) => return Ok(repository.completion_report(&current).await),
+            None => self.create_backup(repository.clone(), schedule).await?,
+        };
+        let mut failed = String::new();
+        if let Some(rule) = RetentionRule::parse(&schedule.keep) {
+            let (retention, now_ms) = (Retention::Scheduled(rule), self.context.node.clock.wall_ms());
+            let pruned = prune(&repository, &manifest.cluster, retention, now_ms, false).await;
+            failed =
+                pruned.err().map_or(failed, |error| format!("cannot prune old backups: {}", error.reason()));
         }
+        Ok(BackupDone { failed, ..repository.completion_report(&manifest).await })
+    }
+
+    async fn create_backup(
+        &self,
+        repository: Repository,
+        schedule: &BackupSchedule,
+    ) -> Result<Manifest, BackupError> {
         let bytes_per_s = Some(schedule.bytes_per_s).filter(|bytes| *bytes > 0);
         let (client, exec) = (self.client().await, self.context.node.exec);
         let job = BackupJob { client, repository, exec, full: false, manual: false, bytes_per_s };
@@ -179,14 +210,7 @@ impl Backups {
                 "the backup may lack keys, because the cluster version is below 3; see nomad upgrade"
             );
         }
-        let mut failed = String::new();
-        if let Some(rule) = RetentionRule::parse(&schedule.keep) {
-            let (retention, now_ms) = (Retention::Scheduled(rule), self.context.node.clock.wall_ms());
-            let pruned = prune(&job.repository, &manifest.cluster, retention, now_ms, false).await;
-            failed =
-                pruned.err().map_or(failed, |error| format!("cannot prune old backups: {}", error.reason()));
-        }
-        Ok(BackupDone { failed, ..job.repository.completion_report(&manifest).await })
+        Ok(manifest)
     }
 
     /// The newest backup in the location, unless the next backup is due. The last backup in the cluster

@@ -52,7 +52,7 @@ fn schedule_message(backups_reply: &BackupReply, now_ms: u64) -> Option<HealthMe
         Some(_) if last.at == 0 => "there is no backup yet".to_owned(),
         Some(age_ms) => format!("the last backup is {} old", short_duration(age_ms)),
         None if last.failed.is_empty() => return None,
-        None => "the last scheduled backup failed".to_owned(),
+        None => "scheduled backups are failing".to_owned(),
     };
     Some(message(Severity::Warning, text + &failure_suffix(&last.failed), "nomad backup schedule"))
 }

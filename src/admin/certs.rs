@@ -129,7 +129,8 @@ async fn rotation(
         "replaced" => format!(
             "the new CA is active; certificates from the old CA are valid until {}, or until you run nomad \
              cert rotate-ca --now\nSDK contexts and CA files also work until then; export them again with nomad \
-             context export --sdk and nomad cert ca",
+             context export --sdk and nomad cert ca\nREST and Redis clients that trust only the gateway-ca of an SDK \
+             context need the file from nomad cert ca now",
             datetime(state.past_until_ms)
         ),
         _ => "the cluster has one certificate authority".to_owned(),

@@ -45,6 +45,7 @@ pub enum Cert {
     /// Use this if the CA key may be compromised, for example after a node's disk was stolen. Service is not
     /// interrupted: nodes renew their certificates first, then clients. Certificates signed by the old CA
     /// stay valid for the lifetime of a client certificate. Export SDK contexts again within that time.
+    /// REST and Redis clients must trust the file from `nomad cert ca`, not only the CA of an SDK context.
     RotateCa {
         /// After a rotation, stop trusting the old CA now. Clients renew their certificates when they next
         /// connect, but SDK contexts from before the rotation stop working and must be exported again

@@ -70,6 +70,12 @@ fn clients_with_and_without_ed25519_verify_the_gateway() {
     std::fs::copy(cluster.dir().join("gateway.pem"), cluster.dir().join("previous.pem")).unwrap();
     cluster.nomad(&["cert", "rotate-ca", "-y"]);
     assert!(handshake(&cluster, port, "released.pem", &[]).is_some());
+    for options in [&[][..], WITHOUT_ED25519] {
+        assert!(
+            handshake(&cluster, port, "both.pem", options).is_some(),
+            "the file for REST clients: {options:?}"
+        );
+    }
     save_all();
     // An SDK context has only a gateway CA.
     let sdks_verify =

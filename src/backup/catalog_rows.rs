@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use nodenomad_client::{Cause, Client, Error, StoredRow};
 use nodenomad_model::key::Key;
 use nodenomad_model::row::RowKind;
+use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::trailer::{CatalogReply, CatalogRequest, CatalogRow};
 use nodenomad_node::serve::function_rows::source_ranges;
@@ -37,7 +38,24 @@ pub struct CatalogRows {
     pub has_users: bool,
 }
 
+/// How much a catalog contains. Each level includes the previous ones.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Coverage {
+    Definitions,
+    Users,
+    Credentials,
+}
+
 impl CatalogRows {
+    pub(crate) fn coverage(&self) -> Coverage {
+        let is_credential = |key: &Key| matches!(SystemKey::parse(key), Some(SystemKey::Credential(_)));
+        match self.has_users {
+            false => Coverage::Definitions,
+            true if self.rows.keys().any(is_credential) => Coverage::Credentials,
+            true => Coverage::Users,
+        }
+    }
+
     /// Reads the rows in the cluster metadata that the user may see. Only an `encrypted_location` can get the hashes of
     /// passwords and tokens.
     pub async fn read(
@@ -114,7 +132,7 @@ fn to_stored_row(row: CatalogRow) -> Result<StoredRow, Error> {
     Ok(plain_row(Key::from_internal(row.key)?, value, Timestamp(row.stamp)))
 }
 
-fn plain_row(key: Key, value: Option<Bytes>, stamp: Timestamp) -> StoredRow {
+pub(crate) fn plain_row(key: Key, value: Option<Bytes>, stamp: Timestamp) -> StoredRow {
     StoredRow { key, value, stamp, expires_at_ms: None, kind: RowKind::Value }
 }
 

@@ -334,9 +334,11 @@ impl RunningBackup {
         let Some((start, end)) = self.prefix.as_ref().map(KeyPrefix::bounds) else {
             let mut functions = read_functions(client, at).await?;
             catalog.rows.append(&mut functions);
+            catalog.read_migrations(client, at).await?;
             return Ok(Some(catalog));
         };
         catalog.limit_to(&KeyRange::new(start, Some(end)));
+        catalog.read_migrations(client, at).await?;
         let names = Catalog::from_rows(&catalog).0.merge_functions();
         if !names.is_empty() {
             let mut functions = match read_functions(client, at).await {

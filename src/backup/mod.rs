@@ -34,6 +34,7 @@ pub mod prefix;
 pub mod classes;
 pub mod functions;
 pub mod catalog_rows;
+mod migration_rows;
 pub mod manifest;
 pub mod views;
 pub mod catalog;

@@ -207,6 +207,10 @@ pub const SHARED_GETS_SINCE: ClusterVersion = ClusterVersion(4);
 #[doc(hidden)]
 pub const GETS_ACROSS_SHARDS_SINCE: ClusterVersion = ClusterVersion(5);
 
+/// From this version on, members endorse the keys of newer members.
+#[doc(hidden)]
+pub const ENDORSEMENTS_SINCE: ClusterVersion = ClusterVersion(5);
+
 /// From this version on, a client's concurrent writes to the disk tier can share a request.
 #[doc(hidden)]
 pub const SHARED_WRITES_SINCE: ClusterVersion = ClusterVersion(4);
@@ -226,6 +230,10 @@ pub const LARGE_SHARDS_SINCE: ClusterVersion = ClusterVersion(5);
 /// From this version on, shards on the same nodes merge by linking their files.
 #[doc(hidden)]
 pub const LINKED_MERGES_SINCE: ClusterVersion = ClusterVersion(5);
+
+/// From this version on, backups and their log have the progress of schema migrations.
+#[doc(hidden)]
+pub const MIGRATIONS_IN_BACKUPS_SINCE: ClusterVersion = ClusterVersion(5);
 
 /// A cluster version, which determines the behavior and the formats that all members use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -46,5 +46,6 @@
 
 pub mod segment;
 pub mod point;
+mod inherited;
 pub mod write;
 pub mod overlay;

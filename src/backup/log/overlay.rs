@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 
+use super::inherited::inherited_catalog;
 use super::point::RestorePoint;
 use crate::catalog_rows::{CatalogRows, is_in_catalog};
 use crate::chunk::ChunkWriter;
@@ -43,6 +44,8 @@ pub struct LogOverlay {
     runs: Vec<Vec<RunBlock>>,
     /// The rows of the catalog, which stay in memory.
     definitions: NewestVersions,
+    /// The catalog of a backup that has none of its own.
+    inherited: Option<CatalogRows>,
 }
 
 /// Consecutive rows of a sorted run.
@@ -93,14 +96,34 @@ impl LogOverlay {
 
     /// Creates an overlay without changes.
     pub fn new(scratch: Repository, exec: Exec, sort_buffer_bytes: usize) -> LogOverlay {
-        LogOverlay { scratch, exec, sort_buffer_bytes, runs: Vec::new(), definitions: NewestVersions::new() }
+        LogOverlay {
+            scratch,
+            exec,
+            sort_buffer_bytes,
+            runs: Vec::new(),
+            definitions: NewestVersions::new(),
+            inherited: None,
+        }
     }
 
     /// Returns the catalog of a backup with the logged changes applied, unless the backup has none.
     pub fn catalog(&self, manifest: &Manifest) -> Option<CatalogRows> {
-        let mut catalog = manifest.catalog.clone()?;
+        Some(self.apply_to(manifest.catalog.as_ref().or(self.inherited.as_ref())?.clone()))
+    }
+
+    /// Like [`LogOverlay::catalog`], but reads the earlier log if the backup may lack users or credentials.
+    pub async fn accounts(
+        &self,
+        repository: &Repository,
+        manifest: &Manifest,
+    ) -> Result<Option<CatalogRows>, BackupError> {
+        let inherited = inherited_catalog(repository, manifest, self.exec).await?;
+        Ok(inherited.map(|catalog| self.apply_to(catalog)).or_else(|| self.catalog(manifest)))
+    }
+
+    fn apply_to(&self, mut catalog: CatalogRows) -> CatalogRows {
         self.definitions.values().for_each(|row| catalog.apply(row));
-        Some(catalog)
+        catalog
     }
 
     /// Loads the logged changes to `keys` and to the catalog up to `point`. Calls `report` with the number of
@@ -112,6 +135,9 @@ impl LogOverlay {
         keys: &KeyRange,
         mut report: impl FnMut(u64),
     ) -> Result<(), BackupError> {
+        if point.manifest.catalog.is_none() && !point.segments.is_empty() {
+            self.inherited = inherited_catalog(repository, &point.manifest, self.exec).await?;
+        }
         let is_relevant = |row: &StoredRow| {
             let is_selected = keys.contains(&row.key) || is_in_catalog(&row.key);
             is_selected && row.stamp > point.manifest.at && row.stamp <= point.at

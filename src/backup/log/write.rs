@@ -11,7 +11,7 @@
 //! that has a key could be followed by a log that lacks its changes.
 //!
 //! From cluster version 4 on, each segment also has the changes of the catalog ([`crate::catalog_rows`]). They apply only
-//! to a backup that has a catalog, so the writer creates a backup if the newest one has none.
+//! to a backup that has a catalog, so the writer creates a backup if the newest one has less of it than the log.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -22,12 +22,13 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::segment::{LogFile, LogStore, SPAN_MAX_MS, contiguous_segments};
-use crate::catalog_rows::read_versions;
+use crate::catalog_rows::{CatalogRows, read_versions};
 use crate::classes::divide;
 use crate::create::BackupJob;
 use crate::error::BackupError;
 use crate::history_hold::send_backup_request;
 use crate::manifest::{Manifest, user_key_bounds};
+use crate::migration_rows::MigrationLog;
 use crate::repository::ManifestRef;
 use nodenomad_client::{Client, Error, StoredRow};
 use nodenomad_model::class::{Classes, Storage};
@@ -140,14 +141,19 @@ impl LogWriter {
         }
     }
 
-    /// Whether a new backup would have a catalog, but this one has none.
+    /// Whether a new backup would have more of the catalog than this one.
     async fn lacks_catalog(&self, backup: Option<&ManifestRef>) -> Result<bool, BackupError> {
         let Some(backup) = backup else { return Ok(false) };
-        let has_none = match self.log.repository.read_manifest(backup).await {
-            Err(BackupError::Damaged { .. }) => false,
-            manifest => manifest?.catalog.is_none(),
+        let saved = match self.log.repository.read_manifest(backup).await {
+            Err(BackupError::Damaged { .. }) => return Ok(false),
+            manifest => manifest?.catalog,
         };
-        Ok(has_none && self.client.has_jobs().await?)
+        let Some(saved) = saved else { return Ok(self.client.has_jobs().await?) };
+        // The timestamp zero selects the present.
+        let current =
+            CatalogRows::read(&self.client, Timestamp::ZERO, self.log.repository.encrypted_location())
+                .await?;
+        Ok(saved.coverage() < current.coverage())
     }
 
     async fn back_up(&self) -> Result<RestorableWindow, BackupError> {
@@ -206,6 +212,7 @@ impl LogWriter {
         out: &mpsc::Sender<(LogFile, Vec<StoredRow>)>,
     ) -> Result<Infallible, BackupError> {
         let (mut ends_at, mut read_at) = (Instant::now(), Instant::now());
+        let mut migrations = MigrationLog::default();
         let mut has_catalog = self.client.has_jobs().await?;
         loop {
             let file = LogFile {
@@ -241,6 +248,7 @@ impl LogWriter {
                 let encrypted_location = self.log.repository.encrypted_location();
                 let mut versions =
                     read_versions(&self.client, (file.after, upto), encrypted_location).await?;
+                migrations.append(&self.client, (file.after, upto), &mut versions).await?;
                 open.rows.append(&mut versions);
             }
             open.flush(Some(upto)).await;

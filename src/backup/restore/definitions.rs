@@ -8,15 +8,20 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
+
 use super::functions::{FunctionChanges, FunctionScope};
 use super::translation::{Translation, has_same_rules, is_graph};
 use super::{KeyMapping, RestoreJob, Source, request_error};
 use crate::catalog::{Catalog, Definition, DefinitionChanges, class_change, compare, set_class};
+use crate::catalog_rows::CatalogRows;
 use crate::error::{BackupError, format_time};
-use nodenomad_client::schema::{OnProgress, Schema};
+use crate::row_writes::RowWrites;
+use nodenomad_client::schema::{OnProgress, Schema, UnfinishedMigration};
 use nodenomad_client::{Client, Error};
 use nodenomad_model::class::{Classes, PrefixClass, Storage};
-use nodenomad_model::key::KeyRange;
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wording::counted;
 use nodenomad_net::wire::ClassChange;
@@ -38,6 +43,8 @@ pub(super) struct DefinitionPlan {
     /// The classes that follow the rows, the inner ones first.
     late_classes: Vec<PrefixClass>,
     pub functions: FunctionChanges,
+    /// The progress of the unfinished migrations of the schemas that return.
+    migration_rows: BTreeMap<Key, Bytes>,
     /// The rows of the views that are rebuilt, and the keys that were in the memory tier.
     pub skipped: Vec<KeyRange>,
     /// The schemas and views that stay, but that the restored keys did not have.
@@ -76,8 +83,10 @@ impl RestoreJob {
                 counted(damaged, "definition", "definitions")
             ));
         }
+        let mut has_unfinished_job = false;
         for job in rows.iter().flat_map(|rows| rows.unfinished_jobs()) {
             if !job.keys().intersection(&selected).is_empty() {
+                has_unfinished_job = true;
                 warnings.push(format!(
                     "job {} was unfinished at the restored time, and is not resumed; it had started at {}",
                     job.id,
@@ -115,6 +124,12 @@ impl RestoreJob {
         warnings.extend(changes.warnings());
         let late_classes = self.take_late_classes(&mut changes, &classes, may_configure).await?;
 
+        let migration_rows = match &rows {
+            Some(rows) if selected == target => plan_migrations(rows, &saved, &changes.create, warnings),
+            Some(rows) if has_unfinished_job => plan_migrations(rows, &saved, &[], warnings),
+            _ => BTreeMap::new(),
+        };
+
         let only = (self.mapping != KeyMapping::All).then(|| wanted.merge_functions());
         let libraries = || BTreeMap::from([(catalog_key(), manifest.functions.0.clone())]);
         let function_rows = rows.map_or_else(libraries, |rows| rows.rows);
@@ -135,7 +150,15 @@ impl RestoreJob {
         };
         let foreign = staying.overlapping(&target).filter(is_foreign).cloned().collect();
         let selects_graph = saved.0.iter().any(is_graph);
-        Ok(DefinitionPlan { changes, late_classes, functions, skipped, foreign, selects_graph })
+        Ok(DefinitionPlan {
+            changes,
+            late_classes,
+            functions,
+            migration_rows,
+            skipped,
+            foreign,
+            selects_graph,
+        })
     }
 
     /// A view can only be created on an empty prefix.
@@ -206,6 +229,28 @@ impl RestoreJob {
     }
 }
 
+/// Warns of each unfinished migration, and returns the progress rows of the `created` schemas. The rows of another
+/// schema can be a mix of two times, which no position describes.
+fn plan_migrations(
+    rows: &CatalogRows,
+    saved: &Catalog,
+    created: &[Definition],
+    warnings: &mut Vec<String>,
+) -> BTreeMap<Key, Bytes> {
+    let mut restored = BTreeMap::new();
+    for definition in saved.0.iter().filter(|it| matches!(it, Definition::Schema { .. })) {
+        let own = rows.migration_rows(definition.prefix());
+        let migrations = UnfinishedMigration::from_rows(definition.prefix(), &own);
+        let mut advice = "repeating it can change those rows again";
+        if created.iter().any(|it| it.as_class().is_none() && it.prefix() == definition.prefix()) {
+            restored.extend(own);
+            advice = "repeat its nomad schema migrate command to continue after that key";
+        }
+        warnings.extend(migrations.iter().map(|it| format!("in {definition}, {it}; {advice}")));
+    }
+    restored
+}
+
 async fn accepts(client: &Client, class: &PrefixClass) -> Result<bool, Error> {
     match client.change_class_and_wait(ClassChange { dry_run: true, ..class_change(class) }).await {
         Ok(_) => Ok(true),
@@ -241,6 +286,14 @@ impl DefinitionPlan {
             .apply_before_rows(client, progress)
             .await
             .map_err(|error| request_error(client, error))?;
+        // This precedes the schemas, because a repeated restore does not create them again.
+        if !self.migration_rows.is_empty() {
+            let mut writes = RowWrites::new(client.fresh_snapshot().await?.at());
+            for (key, value) in &self.migration_rows {
+                writes.put(key, value.clone(), RowKind::Value, None);
+            }
+            client.forward_commit(writes.transaction).await?;
+        }
         Ok(warnings)
     }
 

@@ -172,15 +172,16 @@ impl RestoreJob {
         options: RestoreOptions,
         has_jobs: bool,
         warnings: &mut Vec<String>,
-    ) -> Result<AccountChanges, Error> {
+    ) -> Result<AccountChanges, BackupError> {
         let mut accounts = AccountChanges::default();
         if !options.users && !options.settings {
             return Ok(accounts);
         }
-        let Some(saved) = source.changes.catalog(source.manifest).filter(|rows| rows.has_users) else {
+        let saved = source.changes.accounts(&self.repository, source.manifest).await?;
+        let Some(saved) = saved.filter(|rows| rows.has_users) else {
             let message = "the backup has no users and settings: it is partial, or was made below cluster version 4 or \
                            without the permission `monitor`";
-            return Err(self.client.refusal(message.to_owned()));
+            return Err(self.client.refusal(message.to_owned()).into());
         };
         if options.settings {
             self.client.require_permissions(&[Verb::Config], &KeyRange::user()).await?;

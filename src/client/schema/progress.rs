@@ -5,6 +5,7 @@
 //! | [`Migration::progress_key`] | the number of changed rows in 8 bytes, and the name of the next key |
 //! | its successor | [`Details`]; clients up to release 0.3.0 neither read nor write this row |
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
@@ -66,7 +67,37 @@ pub struct UnfinishedMigration {
     pub position: Bytes,
 }
 
+impl UnfinishedMigration {
+    /// Returns the range of the progress rows of the schema with this prefix.
+    pub fn range(prefix: &[u8]) -> KeyRange {
+        Index::new(prefix, PROGRESS_ID, false).all()
+    }
+
+    /// Decodes the rows in [`UnfinishedMigration::range`].
+    pub fn from_rows(prefix: &[u8], rows: &BTreeMap<Key, Bytes>) -> Vec<UnfinishedMigration> {
+        let key_bytes = progress_key(prefix, "").as_bytes().len();
+        let positions = rows.iter().filter(|(key, _)| key.as_bytes().len() == key_bytes);
+        let all = positions.filter_map(|(key, it)| Progress::decode(it, rows.get(&key.successor()).cloned()));
+        all.filter_map(Progress::into_unfinished).collect()
+    }
+}
+
 impl Progress {
+    fn decode(position: &[u8], details: Option<Bytes>) -> Option<Progress> {
+        let (changed, next) = position.split_first_chunk()?;
+        Some(Progress {
+            next: Key::FIRST_USER.sibling(next),
+            changed: u64::from_be_bytes(*changed),
+            details: details.and_then(|it| Details::decode(it).ok()).unwrap_or_default(),
+        })
+    }
+
+    fn into_unfinished(self) -> Option<UnfinishedMigration> {
+        let position = self.position();
+        let Progress { changed, details, .. } = self;
+        (changed > 0).then_some(UnfinishedMigration { position, changed, description: details.description })
+    }
+
     /// Returns the keys and the values of both rows.
     pub fn encode(&self, key: &Key) -> [(Key, Bytes); 2] {
         let position = [&self.changed.to_be_bytes()[..], self.next.name()].concat();
@@ -132,12 +163,7 @@ impl Client {
     ) -> Result<Vec<UnfinishedMigration>, Error> {
         let mut unfinished = Vec::new();
         for key in self.progress_keys(stored).await? {
-            let progress = self.read_progress(&key, None).await?.filter(|it| it.changed > 0);
-            unfinished.extend(progress.map(|it| UnfinishedMigration {
-                position: it.position(),
-                changed: it.changed,
-                description: it.details.description,
-            }));
+            unfinished.extend(self.read_progress(&key, None).await?.and_then(Progress::into_unfinished));
         }
         Ok(unfinished)
     }
@@ -161,14 +187,7 @@ impl Client {
         let keys = [key.clone(), key.successor()];
         let mut found = self.get_many(&keys, &ReadOptions { at, ..ReadOptions::default() }).await?;
         let [position, details] = keys.map(|key| found.remove(&key).flatten().map(|row| row.value.value));
-        let Some((changed, next)) = position.as_ref().and_then(|it| it.split_first_chunk()) else {
-            return Ok(None);
-        };
-        Ok(Some(Progress {
-            next: Key::FIRST_USER.sibling(next),
-            changed: u64::from_be_bytes(*changed),
-            details: details.and_then(|it| Details::decode(it).ok()).unwrap_or_default(),
-        }))
+        Ok(position.and_then(|position| Progress::decode(&position, details)))
     }
 
     /// If the changed rows have their old values again, as after a restore, returns the key of the first.
@@ -189,7 +208,7 @@ impl Client {
 
     async fn progress_keys(&self, stored: &StoredSchema) -> Result<Vec<Key>, Error> {
         let key_bytes = progress_key(&stored.record.prefix, "").as_bytes().len();
-        let mut remaining = Index::new(&stored.record.prefix, PROGRESS_ID, false).all();
+        let mut remaining = UnfinishedMigration::range(&stored.record.prefix);
         let mut keys = Vec::new();
         while let Some(page) = self.next_page(&mut remaining).await? {
             keys.extend(

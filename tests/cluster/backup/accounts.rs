@@ -1,6 +1,9 @@
 //! Users, roles, credentials and settings in backups.
 
 use nodenomad_backup::history_hold::send_backup_request;
+use nodenomad_backup::log::point::RestorePoint;
+use nodenomad_backup::log::segment::LogStore;
+use nodenomad_backup::log::write::LogWriter;
 use nodenomad_backup::restore::{RestoreOptions, RestoreOutcome};
 use nodenomad_client::Error;
 use nodenomad_model::access::Verb;
@@ -147,5 +150,34 @@ fn users_and_settings_return_on_request() {
             assert_eq!(restored.access.credential(&credential.id), Some(&credential));
         }
         assert_eq!(restore(&saved).await.unwrap().warnings, [""; 0], "a second run adds no user");
+    });
+}
+
+#[test]
+fn a_weaker_backup_does_not_weaken_the_log() {
+    for_seeds("a_weaker_backup_does_not_weaken_the_log", [1], |world| async move {
+        let root = start(&world).await;
+        let operator = restricted_client(&world, "operator2", &[("read", ""), ("monitor", "")]).await;
+        let (repository, _disk) = repository().await;
+        let cluster = Saved::new(&root, &repository).await.manifest.cluster;
+        let log = LogStore::new(&repository, &cluster);
+        let writer = LogWriter { client: root.clone(), log, exec: EXEC, keep_ms: 3_600_000 };
+        tokio::time::timeout(Duration::from_secs(2), writer.run()).await.unwrap_err();
+        add_credential(&world, "root", "11", CredentialKind::CredentialToken).await;
+        let weak = Saved::new(&operator, &repository).await.manifest;
+        let at = root.put(b"k", "v").await.unwrap();
+        tokio::time::timeout(Duration::from_secs(5), writer.run()).await.unwrap_err();
+        let newest = repository.list_complete(&cluster).await.unwrap().pop().unwrap();
+        let own = repository.read_manifest(&newest).await.unwrap();
+        assert!(!own.manual, "the log makes a backup of its own");
+
+        // Release 0.3.0 stores no catalog.
+        for manifest in [weak.clone(), Manifest { catalog: None, ..weak }] {
+            let point = RestorePoint::resolve(&repository, manifest, Some(at)).await.unwrap();
+            let mut changes = overlay(SORT_BUFFER_BYTES);
+            changes.read(&repository, &point, &KeyRange::user(), |_| ()).await.unwrap();
+            assert!(changes.catalog(&point.manifest).is_some());
+            assert_eq!(changes.accounts(&repository, &point.manifest).await.unwrap(), own.catalog);
+        }
     });
 }

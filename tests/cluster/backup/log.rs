@@ -8,11 +8,11 @@ use nodenomad_backup::log::point::RestorePoint;
 use nodenomad_backup::log::segment::LogStore;
 use nodenomad_backup::log::write::LogWriter;
 use nodenomad_backup::restore::RestoreOptions;
-use nodenomad_client::schema::Migration;
+use nodenomad_client::schema::{Migration, Phase};
 use nodenomad_model::backup::{LOG_KEEP_MAX_MS, LOG_KEEP_MIN_MS, LOG_LATE_MS};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::system::SystemKey;
-use nodenomad_model::wire::{BackupLog, SchemaRecord};
+use nodenomad_model::wire::{BackupLog, BackupSchedule, SchemaRecord};
 use nodenomad_node::disk::sim::DiskOp;
 use nodenomad_services::{OpenRepository, Services};
 use prost::Message;
@@ -397,5 +397,78 @@ fn a_log_to_an_unresponsive_location_is_refused() {
         let error = send_backup_request(&client, backup_request::Body::Log(log)).await.unwrap_err();
         assert!(error.cause().to_string().contains("no response within"), "{error:?}");
         assert_eq!(world.machine(0).node().view.current().backups.log, None);
+    });
+}
+
+#[test]
+fn a_restored_migration_continues_where_it_was() {
+    for_seeds("a_restored_migration_continues_where_it_was", [1], |world| async move {
+        let text = r#"{"title": "person", "x-prefix": "p/", "properties": {"n": {"type": "integer"}}}"#;
+        let client = world.start_single_node().await;
+        let (repository, _disk) = repository().await;
+        start_log(&world, &client, &repository).await;
+        client.apply_schema(text).await.unwrap();
+        for n in 0..8 {
+            client.put(format!("p/{n}").as_bytes(), r#"{"n":1}"#).await.unwrap();
+        }
+        let migration = Migration::default().set("n = n + 1").unwrap();
+        let plan = client.plan_schema(text).await.unwrap();
+        let page_done = tokio::sync::Notify::new();
+        let progress = |phase, _| {
+            if phase == Phase::Migrating {
+                page_done.notify_one();
+            }
+        };
+        arm(Armed::generate(Rng::from_seed(1)).without_points().with_knob(Knob::BatchOperations, 2));
+        tokio::select! {
+            biased;
+            () = page_done.notified() => {}
+            ended = client.migrate(&plan, &migration, &progress) => panic!("{ended:?}"),
+        }
+        disarm();
+        let at = Timestamp(wait_until_logged(&world, &client).await.upto);
+        let logged = restore_point(&repository, at).await.unwrap();
+        let saved = super::restores::Saved::new(&client, &repository).await;
+        for point in [logged, RestorePoint::from_backup(saved.manifest.clone())] {
+            client.drop_schema("person").await.unwrap();
+            let mut changes = overlay(SORT_BUFFER_BYTES);
+            changes.read(&repository, &point, &KeyRange::user(), |_| ()).await.unwrap();
+            let job = RestoreJob { overwrite: true, ..saved.job("p/", "p/") };
+            let outcome =
+                job.run_with(&point.manifest, &changes, RestoreOptions::default(), &|_| ()).await.unwrap();
+            assert!(outcome.warnings.concat().contains("rows, up to p/"), "{outcome:?}");
+            let plan = client.plan_schema(text).await.unwrap();
+            client.migrate(&plan, &migration, &|_, _| {}).await.unwrap();
+            let rows: Vec<_> = client.range(RangeQuery::new(KeyRange::user())).try_collect().await.unwrap();
+            assert!(rows.len() == 8 && rows.iter().all(|row| row.value.contains(&b'2')), "{rows:?}");
+        }
+    });
+}
+
+#[test]
+fn a_scheduled_location_that_is_gone_is_reported_until_it_returns() {
+    for_seeds("a_scheduled_location_that_is_gone_is_reported_until_it_returns", [1], |world| async move {
+        let client = world.start_single_node().await;
+        let (repository, _disk) = repository().await;
+        let manifest = backup_task(&client, &repository).run(|_| ()).await.unwrap();
+        let done = repository.completion_report(&manifest).await;
+        let schedule =
+            BackupSchedule { place: done.place.clone(), every_ms: 3_600_000, ..BackupSchedule::default() };
+        for body in [backup_request::Body::Done(done), backup_request::Body::Schedule(schedule)] {
+            send_backup_request(&client, body).await.unwrap();
+        }
+        let mut files = Vec::new();
+        for file in repository.location.list("").await.unwrap() {
+            files.push((file.name.clone(), repository.location.get(&file.name).await.unwrap()));
+            repository.location.remove(&file.name).await.unwrap();
+        }
+        serve(&world, 0, &repository);
+        let failed =
+            || world.machine(0).node().view.current().backups.last.clone().unwrap_or_default().failed;
+        world.until("the loss is reported", Duration::from_secs(10), || async { !failed().is_empty() }).await;
+        for (name, content) in files {
+            repository.location.put(&name, content).await.unwrap();
+        }
+        world.until("the warning ends", Duration::from_secs(130), || async { failed().is_empty() }).await;
     });
 }

@@ -47,11 +47,12 @@ impl RenewingTransport {
     pub(super) fn bind(
         identity: Identity,
         cluster_id: String,
+        endpoints: Vec<Address>,
         exec: Exec,
     ) -> Result<RenewingTransport, BindError> {
         let validity = Validity::of(&identity.cert_der)?;
         let security = Security::Mutual { identity: identity.clone(), cluster_id };
-        let quic = QuicTransport::bind(None, security, exec)?;
+        let quic = QuicTransport::bind(None, security, exec)?.with_tcp_fallback(endpoints);
         let (current, early_renewal) =
             (ArcSwap::from_pointee((identity, validity)), tokio::sync::Mutex::default());
         let installing = parking_lot::Mutex::default();
@@ -143,6 +144,10 @@ impl Transport for RenewingTransport {
 
     fn accept(&self) -> BoxFuture<'_, Option<Arc<dyn Connection>>> {
         self.0.quic.accept()
+    }
+
+    fn tunnel_entry(&self) -> Option<SocketAddr> {
+        self.0.quic.tunnel_entry()
     }
 
     fn counts(&self) -> Arc<TransportCounts> {

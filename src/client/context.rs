@@ -167,6 +167,12 @@ impl Client {
     pub fn certificate(&self) -> Option<Validity> {
         self.0.renewing_transport.get().map(RenewingTransport::validity)
     }
+
+    /// Returns the TCP address through which the client opened its last connection, or `None` if it used UDP.
+    #[doc(hidden)]
+    pub fn tunnel_entry(&self) -> Option<std::net::SocketAddr> {
+        self.0.pool.transport.tunnel_entry()
+    }
 }
 
 impl Context {
@@ -259,7 +265,10 @@ impl Context {
             }
         }
         let members: Vec<String> = members.into_iter().map(|(_, address)| address.0).collect();
-        newer.endpoints = refresh_endpoints(&self.endpoints, &members);
+        // The members' addresses must not replace a forwarded port, which may be the only way to the cluster.
+        if client.tunnel_entry().is_none_or(|entry| members.contains(&entry.to_string())) {
+            newer.endpoints = refresh_endpoints(&self.endpoints, &members);
+        }
         (newer != *self).then_some(newer)
     }
 
@@ -284,11 +293,12 @@ impl Context {
 
     /// Like [`Context::options`], but also returns the transport that renews the certificate.
     pub(super) fn options_and_transport(&self) -> Result<(Options, Option<RenewingTransport>), ContextError> {
+        let endpoints: Vec<Address> = self.endpoints.iter().cloned().map(Address).collect();
         let renewing = match self.identity()? {
             Some(identity) => {
                 let cluster_id = self.cluster_id_of(&identity)?;
                 Some(
-                    RenewingTransport::bind(identity, cluster_id, Exec::Threads)
+                    RenewingTransport::bind(identity, cluster_id, endpoints.clone(), Exec::Threads)
                         .map_err(ContextError::Bind)?,
                 )
             }
@@ -299,10 +309,9 @@ impl Context {
             None => {
                 let security = Security::Insecure { claim: Peer::Client(ANONYMOUS_NAME.to_owned()) };
                 let bound = QuicTransport::bind(None, security, Exec::Threads);
-                Arc::new(bound.map_err(ContextError::Bind)?)
+                Arc::new(bound.map_err(ContextError::Bind)?.with_tcp_fallback(endpoints.clone()))
             }
         };
-        let endpoints = self.endpoints.iter().cloned().map(Address).collect();
         let defaults = Options::new(transport, endpoints, Exec::Threads, Rng::system());
         let timeout = match &self.timeout {
             Some(text) => humantime::parse_duration(text).map_err(|_| {

@@ -182,6 +182,7 @@ impl Login {
         let transport =
             transport.map_err(|error| Failure::new(Exit::Unreachable, what()).caused_by(&error))?;
         let addresses: Vec<Address> = self.addresses.iter().cloned().map(Address).collect();
+        let transport = transport.with_tcp_fallback(addresses.clone());
         let request = LoginRequest { proof: Some(proof), csr_der: key.csr_der.into() };
         let timeout = global.timeout.unwrap_or(TIMEOUT_DEFAULT);
         let response = login(&transport, Exec::Threads, &addresses, &request, timeout).await;

@@ -47,7 +47,7 @@ use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::{KnownKeys, UserToken};
 use nodenomad_net::listener::{ConnectionLimiter, ConnectionLimits, ConnectionPermit, Listener};
 use nodenomad_net::rng::Rng;
-use nodenomad_net::transport::{Refusal, source_network};
+use nodenomad_net::transport::{Class, MemberLocator, Refusal, source_network};
 use nodenomad_net::wire::{CommitRequest, Failure, request};
 use nodenomad_node::audit::AuditCaller;
 use nodenomad_node::authentication::{AuthError, PresentedSecret};
@@ -215,6 +215,26 @@ impl Host {
             }
             None
         }));
+    }
+
+    /// Serves a native client that uses the HTTP port as a tunnel to the members.
+    pub async fn serve_tunnel(&self, stream: TcpStream) {
+        let host = self.clone();
+        let locate: MemberLocator = Arc::new(move |node: NodeId| host.clone().locate_member(node).boxed());
+        self.0.node.transport.serve_tunnel(stream, locate).await;
+    }
+
+    /// Returns the UDP address at which a member has proven its identity to this node.
+    async fn locate_member(self, node: NodeId) -> Option<SocketAddr> {
+        if node == self.node() {
+            return Some(self.0.node.transport.local_addr());
+        }
+        let addresses = &self.0.node.requests.addresses;
+        if !addresses.members().contains(&node) {
+            return None;
+        }
+        let caller = addresses.peers().caller(node, Class::Control).await.ok()?;
+        Some(caller.connection().remote_addr())
     }
 
     /// Returns when the node begins to stop.

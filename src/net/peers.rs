@@ -249,6 +249,24 @@ impl Peers {
         slot.latest.lock().clone().filter(|caller| !caller.is_closed())
     }
 
+    /// Opens a join connection that the pool does not keep.
+    #[doc(hidden)]
+    pub async fn open_join(&self, node: NodeId, address: &Address) -> Option<Caller> {
+        let connection = self.0.transport.connect(address, Class::Join, Some(node)).await.ok()?;
+        Caller::open(connection, self.0.exec).await.ok()
+    }
+
+    /// Returns the sums of [`Connection::packet_counts`] over the connections to `node`.
+    #[doc(hidden)]
+    pub fn packet_counts(&self, node: NodeId) -> Option<(u64, u64)> {
+        let counts = Class::ALL.into_iter().filter_map(|class| {
+            let slot = self.0.state.lock().slots.get(&(node, class)).cloned()?;
+            let caller = slot.latest.lock().clone()?;
+            caller.connection().packet_counts()
+        });
+        counts.reduce(|sum, (sent, lost)| (sum.0 + sent, sum.1 + lost))
+    }
+
     /// Checks that `node` authenticates at `address`, with a new connection and without a fallback.
     #[doc(hidden)]
     pub async fn test_address(&self, node: NodeId, address: &Address) -> Result<(), ConnectError> {

@@ -4,7 +4,7 @@
 //! the benchmarks and the page on moving shards share four nodes, because their examples must be adapted to the cluster.
 
 mod page;
-mod plan;
+pub mod plan;
 mod shell;
 
 use std::path::Path;

@@ -54,6 +54,8 @@ mod revocation;
 mod salvage;
 mod saved_files;
 mod soak;
+#[cfg(target_os = "linux")]
+mod tcp_tunnel;
 mod travel;
 mod upgrade;
 mod upgrade_power_cuts;

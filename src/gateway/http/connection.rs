@@ -25,6 +25,7 @@ use nodenomad_gateway::{TlsRefusal, tls};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::future::boxed;
 use nodenomad_net::listener::ConnectionPermit;
+use nodenomad_net::transport::TUNNEL_PREFACE;
 
 /// The time within which the head of a connection's first request must arrive.
 pub const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -95,12 +96,17 @@ pub(super) async fn serve(gateway: Arc<Gateway>, stream: TcpStream, _permit: Con
 }
 
 /// Completes a TLS handshake if the client begins one. Also returns whether the client speaks HTTP/2.
+/// The tunnel of a native client is served to its end instead.
 async fn negotiate(gateway: &Gateway, stream: TcpStream) -> Option<(Box<dyn Stream>, Peer, bool)> {
     stream.set_nodelay(true).ok()?;
     // Otherwise the kernel buffers megabytes for each client that stops reading, outside every budget.
     #[cfg(target_os = "linux")]
     let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_MAX_BYTES);
     let start = timeout(FIRST_REQUEST_TIMEOUT, peek_start(&stream)).await.ok()??;
+    if TUNNEL_PREFACE.starts_with(&start) {
+        gateway.host.serve_tunnel(stream).await;
+        return None;
+    }
     let is_tls = start[0] == tls::FIRST_BYTE;
     let mut remote = stream.peer_addr().ok()?;
     // A listener on `[::]` reports an IPv4 client as `::ffff:10.0.0.1`.
@@ -126,7 +132,8 @@ async fn peek_start(stream: &TcpStream) -> Option<[u8; 3]> {
     loop {
         let mut start = [0; 3];
         let length = stream.peek(&mut start).await.ok().filter(|length| *length > 0)?;
-        if length == start.len() || !HTTP2_PREFACE.starts_with(&start[..length]) {
+        let seen = &start[..length];
+        if length == start.len() || !(HTTP2_PREFACE.starts_with(seen) || TUNNEL_PREFACE.starts_with(seen)) {
             return Some(start);
         }
         // A peek returns at once while there is any data, so it cannot wait for more.

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use futures_util::future::{BoxFuture, join_all};
 use prometheus_client::metrics::counter::Counter;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 
 use nodenomad_model::id::NodeId;
@@ -117,6 +118,14 @@ pub struct Refusal {
 /// The reason that a node gives for refusing a valid certificate.
 pub const UNKNOWN_KEY: &str = nodenomad_model::reason::UNKNOWN_KEY;
 
+/// The first bytes of a TCP tunnel. An HTTP server rejects them at once.
+#[doc(hidden)]
+pub const TUNNEL_PREFACE: &[u8] = b"NNT/1\r\n";
+
+/// Returns the UDP address of a node, or `None` if the node is not a reachable member.
+#[doc(hidden)]
+pub type MemberLocator = Arc<dyn Fn(NodeId) -> BoxFuture<'static, Option<SocketAddr>> + Send + Sync>;
+
 /// Makes and accepts connections.
 pub trait Transport: Send + Sync + 'static {
     /// Connects to a member. If `expect` is set, the peer must authenticate as that member.
@@ -150,6 +159,18 @@ pub trait Transport: Send + Sync + 'static {
     #[doc(hidden)]
     fn report_closed_ports(&self, _: mpsc::Sender<SocketAddr>) {}
 
+    /// Serves a TCP connection that starts with [`TUNNEL_PREFACE`], until the connection ends.
+    #[doc(hidden)]
+    fn serve_tunnel(&self, _: TcpStream, _: MemberLocator) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+
+    /// Returns the TCP address of the tunnel, if the last outgoing connection needed one.
+    #[doc(hidden)]
+    fn tunnel_entry(&self) -> Option<SocketAddr> {
+        None
+    }
+
     /// Returns the transport's metrics.
     fn counts(&self) -> Arc<TransportCounts>;
 
@@ -180,6 +201,24 @@ pub trait Connection: Send + Sync + 'static {
     /// Returns a value that both ends of this connection share, and that no other connection has. For QUIC, it is
     /// exported from the TLS session (RFC 8446, section 7.5).
     fn channel_binding(&self) -> Option<[u8; 32]> {
+        None
+    }
+
+    /// Returns whether this incoming connection arrived over TCP, so that its peer cannot follow a redirect.
+    #[doc(hidden)]
+    fn is_tunneled(&self) -> bool {
+        false
+    }
+
+    /// Returns whether a new connection would take a better path. This connection keeps working.
+    #[doc(hidden)]
+    fn is_superseded(&self) -> bool {
+        false
+    }
+
+    /// Returns how many packets this side has sent, and how many of them were lost, if the transport has packets.
+    #[doc(hidden)]
+    fn packet_counts(&self) -> Option<(u64, u64)> {
         None
     }
 

@@ -18,7 +18,7 @@
 //! sends stateless resets for the connections of its previous process, so that peers notice the restart
 //! within [`KEEP_ALIVE_MS`] instead of [`IDLE_TIMEOUT_MS`]. Revoking a key closes its connections immediately
 //! (`revocation`). A certificate can be replaced without closing open connections. The transport does not
-//! renew certificates or retry.
+//! renew certificates or retry. A client without UDP can fall back to TCP (`fallback`, `tunnel`).
 
 #[cfg(target_os = "linux")]
 mod error_queue;
@@ -30,6 +30,9 @@ mod limiter;
 mod connection;
 mod revocation;
 mod handshake;
+mod stream_socket;
+mod tunnel;
+mod fallback;
 
 // Aliases for the names in earlier releases.
 #[doc(hidden)]
@@ -52,7 +55,8 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use futures_util::future::BoxFuture;
-use tokio::sync::{mpsc, watch};
+use tokio::net::TcpStream;
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -63,15 +67,19 @@ pub use endpoint::{Windows as Room, windows as room};
 pub use tls::now_ms;
 
 use super::{
-    Address, CONNECT_TIMEOUT_MS, Class, ConnectError, Connection, IDLE_TIMEOUT_MS, Peer, Pipe, Transport,
-    TransportCounts,
+    Address, CONNECT_TIMEOUT_MS, Class, ConnectError, Connection, IDLE_TIMEOUT_MS, MemberLocator, Peer, Pipe,
+    Transport, TransportCounts,
 };
 use crate::exec::Exec;
 use crate::happy_eyeballs::first_of;
 use crate::identity::{Identity, IdentityError, KnownKeys, Trust};
+use connection::QuicConnection;
+use fallback::Fallback;
+use handshake::Acceptor;
 use nodenomad_model::id::NodeId;
 use revocation::KeyChecker;
 use socket::CountingSocket;
+use tunnel::{FORWARDED_CONNECTIONS, TunnelServer};
 
 /// A keep-alive packet is sent after this many milliseconds without traffic.
 pub const KEEP_ALIVE_MS: u64 = 2_000;
@@ -163,11 +171,12 @@ pub struct QuicTransport {
     /// The task that reports closed ports. It holds the socket, so it must end with the transport.
     error_reader: OnceLock<JoinHandle<()>>,
     dialer: ArcSwap<tls::Dialer>,
-    /// The configuration for incoming connections, if the transport listens.
-    server: Option<quinn::ServerConfig>,
+    /// Set if the transport listens.
+    server: Option<TunnelServer>,
+    fallback: Option<Arc<Fallback>>,
     key_checker: Arc<KeyChecker>,
     exec: Exec,
-    accepted: tokio::sync::Mutex<mpsc::Receiver<Arc<dyn Connection>>>,
+    accepted: tokio::sync::Mutex<mpsc::Receiver<Arc<QuicConnection>>>,
     local_addr: SocketAddr,
     listens: bool,
     counts: Arc<TransportCounts>,
@@ -208,9 +217,15 @@ impl QuicTransport {
         let local_addr = bound.map_err(|source| BindError::Socket { address: endpoint::ANY_PORT, source })?;
         let (queue, accepted) = mpsc::channel(ACCEPT_QUEUE_MAX);
         let key_checker = Arc::<KeyChecker>::default();
-        if listens {
-            let verifiers = (Arc::clone(&tls.dialer), Arc::clone(&key_checker));
-            exec.spawn(handshake::accept_all(endpoint.clone(), verifiers, queue, exec, Arc::clone(&counts)));
+        let verifiers = (Arc::clone(&tls.dialer), Arc::clone(&key_checker));
+        let server = server.map(|config| TunnelServer {
+            config: ArcSwap::from_pointee(config),
+            acceptor: Arc::new(Acceptor::new(verifiers, exec, Arc::clone(&counts))),
+            queue: queue.downgrade(),
+            forwarded: Arc::new(Semaphore::new(FORWARDED_CONNECTIONS)),
+        });
+        if let Some(server) = &server {
+            exec.spawn(Arc::clone(&server.acceptor).accept_all(endpoint.clone(), queue));
         }
         let (accepted, dialer) = (tokio::sync::Mutex::new(accepted), ArcSwap::new(tls.dialer));
         Ok(QuicTransport {
@@ -219,6 +234,7 @@ impl QuicTransport {
             error_reader: OnceLock::new(),
             dialer,
             server,
+            fallback: None,
             key_checker,
             exec,
             accepted,
@@ -226,6 +242,15 @@ impl QuicTransport {
             listens,
             counts,
         })
+    }
+
+    /// Lets a client reach the members through the TCP port at one of `endpoints` whenever UDP gets no response.
+    #[must_use]
+    pub fn with_tcp_fallback(mut self, endpoints: Vec<Address>) -> QuicTransport {
+        if !endpoints.is_empty() {
+            self.fallback = Some(Arc::new(Fallback::new(endpoints, self.exec, Arc::clone(&self.counts))));
+        }
+        self
     }
 
     /// Presents `identity` in future handshakes. It is for the same cluster and, if the transport listens, the same key.
@@ -237,9 +262,10 @@ impl QuicTransport {
         if let (Some(server), Some(crypto)) = (&self.server, tls.server) {
             // Keep the rest of the configuration, especially the key for retry tokens, because some tokens
             // may be in flight.
-            let mut server = server.clone();
-            server.crypto = Arc::new(crypto);
-            self.endpoint.set_server_config(Some(server));
+            let mut config = Arc::unwrap_or_clone(server.config.load_full());
+            config.crypto = Arc::new(crypto);
+            self.endpoint.set_server_config(Some(config.clone()));
+            server.config.store(Arc::new(config));
         }
         self.dialer.store(tls.dialer);
         Ok(())
@@ -253,13 +279,36 @@ impl Transport for QuicTransport {
         class: Class,
         expect: Option<NodeId>,
     ) -> BoxFuture<'static, Result<Arc<dyn Connection>, ConnectError>> {
-        let (endpoint, dialer, to, v6) =
-            (self.endpoint.clone(), self.dialer.load_full(), to.0.clone(), self.local_addr.is_ipv6());
-        let key_checker = Arc::clone(&self.key_checker);
+        let attempt = Attempt {
+            endpoint: self.endpoint.clone(),
+            v6: self.local_addr.is_ipv6(),
+            dialer: self.dialer.load_full(),
+            key_checker: Arc::clone(&self.key_checker),
+            to: to.clone(),
+            class,
+            expect,
+        };
+        let fallback = self.fallback.clone();
         Box::pin(async move {
-            let found = resolve(&to, v6).await?;
-            dial_any(&endpoint, (&dialer, &key_checker), found, &to, class, expect).await
+            let dialed = match fallback {
+                Some(fallback) => fallback.connect(attempt).await,
+                None => attempt.over_udp().await,
+            };
+            dialed.map(|connection| connection as Arc<dyn Connection>)
         })
+    }
+
+    fn serve_tunnel(&self, stream: TcpStream, locate: MemberLocator) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let Some(server) = &self.server else { return };
+            if let Err(error) = server.serve(stream, locate).await {
+                tracing::debug!(%error, "refused a TCP tunnel");
+            }
+        })
+    }
+
+    fn tunnel_entry(&self) -> Option<SocketAddr> {
+        *self.fallback.as_ref()?.entry.lock()
     }
 
     fn places(&self, address: &Address) -> BoxFuture<'static, Vec<Address>> {
@@ -274,7 +323,7 @@ impl Transport for QuicTransport {
     }
 
     fn accept(&self) -> BoxFuture<'_, Option<Arc<dyn Connection>>> {
-        Box::pin(async { self.accepted.lock().await.recv().await })
+        Box::pin(async { self.accepted.lock().await.recv().await.map(|it| it as Arc<dyn Connection>) })
     }
 
     fn believe_only(&self, known: watch::Receiver<Arc<KnownKeys>>) {
@@ -301,6 +350,7 @@ impl Transport for QuicTransport {
     fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             self.endpoint.close(CODE_NORMAL_CLOSE.into(), b"shutting down");
+            self.key_checker.close_all();
             let _ = timeout(Duration::from_millis(CLOSE_TIMEOUT_MS), self.endpoint.wait_idle()).await;
         })
     }
@@ -311,8 +361,31 @@ impl Drop for QuicTransport {
         if let Some(reader) = self.error_reader.get() {
             reader.abort();
         }
+        self.key_checker.close_all();
         // This also ends the accept task.
         self.endpoint.close(CODE_NORMAL_CLOSE.into(), b"shutting down");
+    }
+}
+
+type Dialed = Result<Arc<QuicConnection>, ConnectError>;
+
+/// The arguments of one call of `connect`, and the parts of the transport that the call needs.
+#[derive(Clone)]
+struct Attempt {
+    endpoint: quinn::Endpoint,
+    v6: bool,
+    dialer: Arc<tls::Dialer>,
+    key_checker: Arc<KeyChecker>,
+    to: Address,
+    class: Class,
+    expect: Option<NodeId>,
+}
+
+impl Attempt {
+    async fn over_udp(&self) -> Dialed {
+        let found = resolve(&self.to.0, self.v6).await?;
+        let verifiers = (&*self.dialer, &*self.key_checker);
+        dial_any(&self.endpoint, verifiers, found, &self.to.0, self.class, self.expect).await
     }
 }
 
@@ -324,7 +397,7 @@ async fn dial_any(
     name: &str,
     class: Class,
     expect: Option<NodeId>,
-) -> Result<Arc<dyn Connection>, ConnectError> {
+) -> Dialed {
     let deadline = Instant::now() + Duration::from_millis(CONNECT_TIMEOUT_MS);
     let attempts = found.into_iter().map(|address| async move {
         let attempt = handshake::dial(endpoint, verifiers, address, name, class, expect);

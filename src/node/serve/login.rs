@@ -2,7 +2,8 @@
 //! machine.
 //!
 //! Only the leader of the meta shard can register the key. Other nodes redirect the client to the leader
-//! before they check any credential.
+//! before they check any credential. A client in a TCP tunnel cannot follow a redirect, so its node checks the
+//! credential, and then forwards the request.
 
 use bytes::Bytes;
 use prost::Message;
@@ -15,7 +16,8 @@ use crate::request_metrics::code_name;
 use nodenomad_model::access::Directory;
 use nodenomad_model::wire::CredentialRecord;
 use nodenomad_net::compile_once;
-use nodenomad_net::transport::Connection;
+use nodenomad_net::kind;
+use nodenomad_net::transport::{Address, Connection};
 use nodenomad_net::wire::{
     AdminReply, FailureCode, LoginReply, LoginRequest, PasswordSet, Secret, login_request, reply,
 };
@@ -49,14 +51,15 @@ impl NodeRequestHandler {
 
     /// Serves a login request.
     pub(super) async fn login(&self, from: &dyn Connection, body: Bytes) -> LoginReply {
-        let Ok(LoginRequest { proof: Some(proof), csr_der }) = LoginRequest::decode(body) else {
+        let Ok(LoginRequest { proof: Some(proof), csr_der }) = LoginRequest::decode(body.clone()) else {
             self.counts.undecodable.inc();
             return refused("the request cannot be decoded", false);
         };
         if self.join_handler.insecure {
             return refused("this cluster runs with --insecure and does not support login", false);
         }
-        if self.metadata.leader_term().is_none() {
+        let is_leader = self.metadata.leader_term().is_some();
+        if !is_leader && !from.is_tunneled() {
             return match self.join_handler.leader() {
                 Some((_, redirect)) => LoginReply { redirect, ..refused(NOT_LEADER, true) },
                 None => refused(NO_LEADER, true),
@@ -74,6 +77,9 @@ impl NodeRequestHandler {
             Ok(known) => known,
             Err(error) => return refused(error, error != AuthError::Invalid),
         };
+        if !is_leader {
+            return self.forward_login(body).await.unwrap_or_else(|| refused(NO_LEADER, true));
+        }
         match self.controller.log_in(&known, &csr_der).await {
             Ok(issued) => {
                 let members = self.view.current().map.members().map(|node| node.quic.clone()).collect();
@@ -92,6 +98,14 @@ impl NodeRequestHandler {
                 refused(error, retry)
             }
         }
+    }
+
+    async fn forward_login(&self, body: Bytes) -> Option<LoginReply> {
+        let (leader, address) = self.join_handler.leader()?;
+        let caller = self.addresses.peers().open_join(leader, &Address(address)).await?;
+        let response = caller.call(kind::LOGIN, body).await;
+        caller.connection().close("done");
+        LoginReply::decode(response.ok()?).ok()
     }
 
     /// Authenticates a client that presents a token or password instead of a certificate, on any listener.

@@ -55,6 +55,11 @@ struct Session<'p> {
 }
 
 pub async fn run(name: &str) {
+    run_after(name, |_| {}).await;
+}
+
+/// Like [`run`], but first calls `prepare` with the home directory of the session.
+pub async fn run_after(name: &str, prepare: impl FnOnce(&Path)) {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/process/documentation");
     let plan = std::fs::read_to_string(folder.join(format!("{name}.txt"))).unwrap();
     let entries = parse(&plan);
@@ -64,6 +69,7 @@ pub async fn run(name: &str) {
     let mut commands = unpack(name, &cluster.dir().join("blocks"));
     let mut session =
         Session { shell: Shell::start(cluster.dir()), cluster, redis: None, replacements: Vec::new() };
+    prepare(session.cluster.dir());
     session.shell.run(&format!("PORT={}", free_port()));
     for entry in &entries {
         match (entry.keyword, entry.argument) {

@@ -71,7 +71,7 @@ impl Namespaces {
         done.expect("an existing namespace can be configured");
     }
 
-    fn name(&self, n: usize) -> String {
+    pub fn name(&self, n: usize) -> String {
         format!("{}-{n}", self.tag)
     }
 

@@ -6,6 +6,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 
 use futures_util::future::BoxFuture;
@@ -22,6 +23,14 @@ pub(super) struct QuicConnection {
     pub(super) key_hash: Option<[u8; 32]>,
     /// Set only for incoming connections.
     pub(super) _permit: Option<AdmissionPermit>,
+    pub(super) flags: TunnelFlags,
+}
+
+/// See the methods of [`Connection`] with the same names.
+#[derive(Default)]
+pub(super) struct TunnelFlags {
+    pub(super) is_tunneled: AtomicBool,
+    pub(super) is_superseded: AtomicBool,
 }
 
 struct Writer {
@@ -46,6 +55,19 @@ impl Connection for QuicConnection {
         let mut binding = [0; 32];
         self.connection.export_keying_material(&mut binding, b"EXPORTER-Channel-Binding", b"").ok()?;
         Some(binding)
+    }
+
+    fn is_tunneled(&self) -> bool {
+        self.flags.is_tunneled.load(Ordering::Relaxed)
+    }
+
+    fn is_superseded(&self) -> bool {
+        self.flags.is_superseded.load(Ordering::Relaxed)
+    }
+
+    fn packet_counts(&self) -> Option<(u64, u64)> {
+        let path = self.connection.stats().path;
+        Some((path.sent_packets, path.lost_packets))
     }
 
     fn remote_addr(&self) -> SocketAddr {

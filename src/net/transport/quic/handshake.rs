@@ -15,12 +15,12 @@ use quinn::{ConnectionError, Endpoint, Incoming, VarInt};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
-use super::connection::QuicConnection;
+use super::connection::{QuicConnection, TunnelFlags};
 use super::limiter::{AdmissionLimiter, AdmissionPermit};
 use super::revocation::KeyChecker;
 use super::tls::{self, Dialer};
 use super::{
-    CODE_FULL, CODE_REFUSED, CONNECTIONS_MAX, Class, ConnectError, Connection, HANDSHAKE_TIMEOUT_MS, Peer,
+    CODE_FULL, CODE_REFUSED, CONNECTIONS_MAX, Class, ConnectError, Dialed, HANDSHAKE_TIMEOUT_MS, Peer,
     TransportCounts, endpoint,
 };
 use crate::exec::Exec;
@@ -39,48 +39,69 @@ const CONNECTION_REFUSED: u64 = 0x2;
 const LOG_MAX: u32 = 50;
 const LOG_PERIOD: Duration = Duration::from_secs(10);
 
-/// Accepts connections until the endpoint is closed.
-pub(super) async fn accept_all(
-    endpoint: Endpoint,
-    verifiers: (Arc<Dialer>, Arc<KeyChecker>),
-    queue: mpsc::Sender<Arc<dyn Connection>>,
-    exec: Exec,
-    counts: Arc<TransportCounts>,
-) {
-    let limiter = Arc::new(AdmissionLimiter::default());
-    // Separate rate limits, so that a flood of connections does not hide authentication failures.
-    let (overload_log, log) = (RefusalLog::default(), Arc::new(RefusalLog::default()));
-    while let Some(incoming) = endpoint.accept().await {
-        let from = incoming.remote_address();
-        if limiter.needs_address_validation(from) && !incoming.remote_address_validated() {
-            // A retry needs no state on this side. It fails only if the address is already validated.
-            let _ = incoming.retry();
-            continue;
-        }
-        // The count includes closed connections that still linger in the endpoint.
-        let has_capacity = endpoint.open_connections() < CONNECTIONS_MAX;
-        let permit = match limiter.try_acquire(from) {
-            Ok(permit) if has_capacity => permit,
-            refused => {
-                counts.crowd.inc();
-                overload_log.refused(from, refused.err().unwrap_or("too many connections are open"));
-                incoming.refuse();
+/// The accepting side. The UDP endpoint and all tunnels share its limits.
+pub(super) struct Acceptor {
+    pub(super) dialer: Arc<Dialer>,
+    pub(super) exec: Exec,
+    pub(super) counts: Arc<TransportCounts>,
+    key_checker: Arc<KeyChecker>,
+    limiter: Arc<AdmissionLimiter>,
+    /// Has its own rate limit, so that a flood of connections does not hide authentication failures.
+    overload_log: RefusalLog,
+    log: RefusalLog,
+}
+
+impl Acceptor {
+    pub(super) fn new(
+        (dialer, key_checker): (Arc<Dialer>, Arc<KeyChecker>),
+        exec: Exec,
+        counts: Arc<TransportCounts>,
+    ) -> Acceptor {
+        let overload_log = RefusalLog::default();
+        let log = RefusalLog::default();
+        Acceptor { dialer, exec, counts, key_checker, limiter: Arc::default(), overload_log, log }
+    }
+
+    /// Accepts connections until the endpoint is closed.
+    pub(super) async fn accept_all(
+        self: Arc<Self>,
+        endpoint: Endpoint,
+        queue: mpsc::Sender<Arc<QuicConnection>>,
+    ) {
+        let Acceptor { exec, counts, limiter, overload_log, .. } = &*self;
+        while let Some(incoming) = endpoint.accept().await {
+            let from = incoming.remote_address();
+            if limiter.needs_address_validation(from) && !incoming.remote_address_validated() {
+                // A retry needs no state on this side. It fails only if the address is already validated.
+                let _ = incoming.retry();
                 continue;
             }
-        };
-        let ((dialer, key_checker), queue, log) = (verifiers.clone(), queue.clone(), Arc::clone(&log));
-        let counts = Arc::clone(&counts);
-        exec.spawn(async move {
-            match admit(incoming, (&dialer, &key_checker), permit, &counts).await {
-                Ok(connection) => {
-                    let connection = Arc::new(connection);
-                    key_checker.track(&connection);
-                    // Fails only during shutdown.
-                    let _ = queue.send(connection).await;
+            // The count includes closed connections that still linger in the endpoint.
+            let has_capacity = endpoint.open_connections() < CONNECTIONS_MAX;
+            let permit = match limiter.try_acquire(from) {
+                Ok(permit) if has_capacity => permit,
+                refused => {
+                    counts.crowd.inc();
+                    overload_log.refused(from, refused.err().unwrap_or("too many connections are open"));
+                    incoming.refuse();
+                    continue;
                 }
-                Err(reason) => log.refused(from, &reason),
-            }
-        });
+            };
+            let acceptor = Arc::clone(&self);
+            let queue = queue.clone();
+            exec.spawn(async move {
+                let Acceptor { dialer, key_checker, counts, log, .. } = &*acceptor;
+                match admit(incoming, (dialer.as_ref(), key_checker.as_ref()), permit, counts).await {
+                    Ok(connection) => {
+                        let connection = Arc::new(connection);
+                        key_checker.track(&connection);
+                        // Fails only during shutdown, and for a second connection in one tunnel.
+                        let _ = queue.send(connection).await;
+                    }
+                    Err(reason) => log.refused(from, &reason),
+                }
+            });
+        }
     }
 }
 
@@ -143,7 +164,14 @@ async fn admit(
     endpoint::apply_class_limits(&connection, class);
     let mut confirmation = connection.open_uni().await.map_err(|error| error.to_string())?;
     confirmation.write_all(&ADMITTED).await.map_err(|error| error.to_string())?;
-    Ok(QuicConnection { connection, peer, class, key_hash, _permit: Some(permit) })
+    Ok(QuicConnection {
+        connection,
+        peer,
+        class,
+        key_hash,
+        _permit: Some(permit),
+        flags: TunnelFlags::default(),
+    })
 }
 
 /// The authenticated peer, the connection class and the hash of the peer's key.
@@ -170,7 +198,7 @@ pub(super) async fn dial(
     name: &str,
     class: Class,
     expect: Option<NodeId>,
-) -> Result<Arc<dyn Connection>, ConnectError> {
+) -> Dialed {
     let refuse = |reason: String| ConnectError::Identity { address: name.to_owned(), reason };
     if dialer.loopback_only && !to.ip().is_loopback() {
         return Err(refuse(format!("{to} is not a loopback address, which insecure mode requires")));
@@ -213,7 +241,8 @@ pub(super) async fn dial(
             return Err(error.unwrap_or_else(|| refuse("the peer uses an incompatible protocol".to_owned())));
         }
     }
-    let connection = Arc::new(QuicConnection { connection, peer, class, key_hash, _permit: None });
+    let flags = TunnelFlags::default();
+    let connection = Arc::new(QuicConnection { connection, peer, class, key_hash, _permit: None, flags });
     key_checker.track(&connection);
     Ok(connection)
 }

@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
 use super::connection::QuicConnection;
-use super::{CODE_REFUSED, Peer};
+use super::{CODE_REFUSED, Connection, Peer};
 use crate::identity::KnownKeys;
 use crate::transport::{Refusal, UNKNOWN_KEY};
 
@@ -77,6 +77,12 @@ impl KeyChecker {
         if let Some(known) = self.known.get() {
             close_if_unknown(connection, &known.borrow());
         }
+    }
+
+    /// Closes all connections, including those in tunnels, which the UDP endpoint does not know.
+    pub(super) fn close_all(&self) {
+        let open: Vec<_> = self.open.lock().iter().filter_map(Weak::upgrade).collect();
+        open.iter().for_each(|connection| connection.close("shutting down"));
     }
 
     fn close_unknown(&self, known: &KnownKeys) {

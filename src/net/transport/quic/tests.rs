@@ -199,6 +199,7 @@ async fn expected_member_is_found_among_the_addresses_of_a_name() {
             expect,
         )
         .await
+        .map(|connection| connection as Arc<dyn Connection>)
     };
     for node in 1..=3 {
         assert_eq!(dial(node).await.unwrap().peer(), &Peer::Node(NodeId(node)));
@@ -540,4 +541,47 @@ async fn handshake_waits_for_a_key_that_is_being_registered() {
     };
     let (dialed, ()) = tokio::join!(dialed, register);
     dialed.unwrap();
+}
+
+#[tokio::test]
+async fn tunnel_reaches_only_members_and_keeps_the_identity() {
+    let authority = authority();
+    let node = |id| listen(mutual(authority.issue_node(NodeId(id), now_ms()).unwrap()));
+    let entry = node(1);
+    let member = node(2);
+    let member_address = member.local_addr();
+    let locate: MemberLocator = Arc::new(move |id: NodeId| -> BoxFuture<'static, Option<SocketAddr>> {
+        Box::pin(std::future::ready((id == NodeId(2)).then_some(member_address)))
+    });
+    let port = tokio::net::TcpListener::bind(loopback()).await.unwrap();
+    let endpoint = Address(port.local_addr().unwrap().to_string());
+    let ann =
+        dialer(mutual(authority.issue_client("ann", now_ms()).unwrap())).with_tcp_fallback(vec![endpoint]);
+    let unresolvable = Address("a name without a port".to_owned());
+    // Each round ends by breaking its tunnel.
+    for udp_returns in [false, true] {
+        let serve = async { entry.serve_tunnel(port.accept().await.unwrap().0, Arc::clone(&locate)).await };
+        let requests = async {
+            let connection = ann.connect(&unresolvable, Class::Client, Some(NodeId(2))).await.unwrap();
+            let accepted = member.accept().await.unwrap();
+            assert_eq!(accepted.peer(), &Peer::Client("ann".into()));
+            assert_eq!(accepted.channel_binding(), connection.channel_binding());
+            assert!(ann.connect(&unresolvable, Class::Client, Some(NodeId(3))).await.is_err());
+            assert_eq!(ann.tunnel_entry(), port.local_addr().ok());
+            if udp_returns {
+                let either = ann.connect(&address(&member), Class::Client, Some(NodeId(2))).await.unwrap();
+                while ann.tunnel_entry().is_some() {
+                    tokio::task::yield_now().await;
+                }
+                assert!(either.remote_addr() == member_address || either.is_superseded());
+            }
+            (connection, accepted)
+        };
+        let (connection, _accepted) = tokio::select! {
+            biased;
+            both = requests => both,
+            () = serve => panic!("the tunnel ended early"),
+        };
+        connection.closed().await;
+    }
 }

@@ -19,8 +19,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
+use super::config::Settings;
 use super::fitness::LAG_MAX;
 use super::id::{NodeId, ReplicaId, ShardId};
+use super::placement::{Liveness, TARGET_SILENT_MAX_MS};
 use super::state::ReplicaState;
 
 /// With fewer voters, a shard loses its quorum with any of them, so waiting does not help.
@@ -128,6 +130,16 @@ pub fn check_signaled(mut snapshot: Snapshot, own: NodeId) -> Vec<BlockingShard>
     }
     snapshot.shards.retain(|_, shard| shard.voter_sets.iter().all(|set| set.len() >= REDUNDANT_VOTERS_MIN));
     check(&snapshot, &[own])
+}
+
+/// Counts the unresponsive nodes as lost, so that their replicas are rebuilt now. The controller applies this while a
+/// signaled node waits, because that wait can end before `silent_after_ms`.
+pub fn expedite_repairs(liveness: &mut Liveness, settings: &Settings) {
+    for silent_ms in liveness.silence_ms.values_mut() {
+        if *silent_ms > TARGET_SILENT_MAX_MS {
+            *silent_ms = settings.silent_after_ms.saturating_add(1).max(*silent_ms);
+        }
+    }
 }
 
 /// Returns why a voter does not count toward a majority, as a predicate of its node. `None` if it counts.

@@ -13,10 +13,15 @@
 //! The check uses only client requests and heartbeats, so it works at every cluster version. The wait has a limit, and
 //! therefore delays an unsafe stop without preventing it.
 //!
+//! A node whose check fails reports that to the meta leader. The leader then rebuilds the replicas of unresponsive nodes
+//! at once, preferably on nodes that are not waiting. A leader of release 0.4.0 ignores the report.
+//!
 //! ## Invariants and what guards each
 //!
 //! - Of two voters of three that are signaled at any interval, only one passes: guarded by
 //!   `cluster::can_stop::only_one_of_two_signaled_nodes_passes`.
+//! - Nodes that are signaled together and never return cost no quorum if three remain: guarded by
+//!   `cluster::can_stop::shrinking_to_three_nodes_keeps_every_quorum`.
 //! - A stop of the whole cluster is not delayed: guarded by `cluster::can_stop::no_node_waits_once_all_are_signaled`.
 
 use std::time::Duration;
@@ -46,6 +51,7 @@ pub async fn wait(node: &NodeHandle, limit: Duration, rng: &Rng) -> bool {
         return false;
     }
     let has_passed = timeout(limit, until_passed(node, rng).boxed()).await.is_ok();
+    node.requests.reports.set_stop_blocked(false);
     if has_passed {
         tracing::info!("the wait before stopping has ended");
     } else {
@@ -59,6 +65,7 @@ async fn until_passed(node: &NodeHandle, rng: &Rng) {
     let mut logged = String::new();
     while let Err(because) = try_claim(node, &client).await {
         node.requests.set_stop_intent(Intent::Waiting);
+        node.requests.reports.set_stop_blocked(true);
         if because != logged {
             tracing::warn!(because, "waiting to stop, because shards could become unavailable");
             logged = because;

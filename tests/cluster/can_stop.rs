@@ -201,6 +201,41 @@ fn second_signaled_node_waits_until_the_first_is_back() {
     });
 }
 
+/// Signals all but the last three of `count` nodes. The first three hold every user shard.
+async fn shrink_to_three(world: &World, count: usize) {
+    let client = start(world).await;
+    let token = world.token().await;
+    for _ in 3..count {
+        world.join(&token).await;
+    }
+    world.wait_until_replicated(&client).await;
+    let stop = |n: usize| async move {
+        assert!(signal(world, n, 2 * LIMIT).await.unwrap(), "{}", world.describe());
+        world.machine(n).spawn(|node| async move { node.shutdown().await }).await.unwrap();
+        world.machine(n).crash();
+    };
+    futures_util::future::join_all((0..count - 3).map(stop)).await;
+    for key in [b"a", b"k", b"x"] {
+        client.put(key, "1").await.unwrap();
+    }
+    world.configure(&client, "rebalance", "1").await;
+}
+
+#[test]
+fn shrinking_to_three_nodes_keeps_every_quorum() {
+    for_seeds("shrinking_to_three_nodes_keeps_every_quorum", [1], |world| async move {
+        shrink_to_three(&world, 5).await;
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn shrinking_from_seven_nodes_moves_the_meta_voters() {
+    for_seeds("shrinking_from_seven_nodes_moves_the_meta_voters", [1], |world| async move {
+        shrink_to_three(&world, 7).await;
+    });
+}
+
 #[test]
 fn no_node_waits_once_all_are_signaled() {
     for_seeds("no_node_waits_once_all_are_signaled", [1], |world| async move {

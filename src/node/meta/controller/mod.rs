@@ -96,6 +96,7 @@ use tokio::sync::watch;
 
 use crate::clock::Clock;
 use nodenomad_model::balance::{Facts, Inputs};
+use nodenomad_model::can_stop::expedite_repairs;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::placement::{Liveness, TARGET_SILENT_MAX_MS};
 use nodenomad_net::identity::Secrets;
@@ -227,6 +228,10 @@ impl Controller {
         self.repair_map(&cluster, &leaders).await?;
         let mut liveness = self.reports.liveness(term, &cluster.map, &statuses);
         liveness.damaged.extend(lost_child_replicas(&cluster.map, &statuses));
+        let blocked_stops = self.reports.blocked_stops();
+        if !blocked_stops.is_empty() {
+            expedite_repairs(&mut liveness, &cluster.settings);
+        }
         let round = ControllerRound { term, cluster: &cluster, statuses: &statuses, liveness: &liveness };
         self.set_aside_marked(&round).await;
         self.follow_versions(&round).await;
@@ -237,7 +242,8 @@ impl Controller {
         Box::pin(self.drive_recoveries(&round)).await?;
         let has_follow_up = self.drive_jobs(&round, &leaders).await?;
         self.finalize_splits(&round).await?;
-        let facts = self.balance_facts(&round);
+        let mut facts = self.balance_facts(&round);
+        facts.avoided.extend(blocked_stops);
         let mut rebalancing = Box::pin(self.balance(&round, &facts)).await?;
         if rebalancing.is_load_known {
             self.balance_leaders(&round, &facts).await;

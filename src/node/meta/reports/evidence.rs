@@ -1,11 +1,13 @@
 //! The observations of each node, which travel in the trailer of its status report.
 
+use std::sync::atomic::Ordering;
+
 use crate::meta::token_use::{REPORTED_MAX, TokensInUse};
 use nodenomad_model::id::NodeId;
 use nodenomad_net::trailer::NodeEvidence;
 use nodenomad_net::wire::NodeStatus;
 
-use super::NodeReports;
+use super::{NodeReports, SILENT_AFTER};
 
 impl NodeReports {
     /// Returns what this node observes now.
@@ -19,15 +21,31 @@ impl NodeReports {
             address: heartbeats.own_address().evidence(),
             is_on_probation: heartbeats.is_on_probation(),
             slow_disk: heartbeats.slow_disk(),
+            cut_off: heartbeats.cut_off_cause().unwrap_or_default().to_owned(),
             findings: self.findings(),
             stalled_jobs: self.stalled_jobs(),
             shard_jobs: self.shard_jobs(),
             processors: self.own.load.lock().processors,
             balance_notes: self.balance_notes(),
+            is_stop_blocked: self.own.is_stop_blocked.load(Ordering::Relaxed),
             damage: self.own_damage(),
             scrub_age: *self.own.sources.requests.scrubs.age.lock(),
             expiring_tokens: self.tokens().expiring().into_iter().take(REPORTED_MAX).collect(),
         }
+    }
+
+    /// Sets whether this node waits to stop because a shard would lose its quorum.
+    pub fn set_stop_blocked(&self, is_blocked: bool) {
+        self.own.is_stop_blocked.store(is_blocked, Ordering::Relaxed);
+    }
+
+    /// Returns the responsive nodes that wait to stop.
+    pub fn blocked_stops(&self) -> Vec<NodeId> {
+        let received = self.received.lock();
+        let recent = received.nodes.iter().filter(|(_, (at, _))| at.elapsed() <= SILENT_AFTER);
+        let is_blocked = |node: &NodeId| received.evidence.get(node).is_some_and(|it| it.is_stop_blocked);
+        let own = self.own.is_stop_blocked.load(Ordering::Relaxed).then_some(self.node());
+        recent.map(|(node, _)| *node).filter(is_blocked).chain(own).collect()
     }
 
     pub fn tokens(&self) -> &TokensInUse {

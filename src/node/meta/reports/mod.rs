@@ -111,6 +111,7 @@ struct LocalStatus {
     authorities: Mutex<Bytes>,
     started: Instant,
     leaving: AtomicBool,
+    is_stop_blocked: AtomicBool,
     /// Notified when a report must be sent immediately instead of at the next interval.
     urgent: Notify,
     /// The replacement replica of the meta shard that the leader has assigned to this node, after the node
@@ -150,6 +151,7 @@ impl NodeReports {
             authorities: Mutex::default(),
             started: Instant::now(),
             leaving: AtomicBool::new(false),
+            is_stop_blocked: AtomicBool::new(false),
             urgent: Notify::new(),
             meta_replacement: watch::channel(None).0,
         };

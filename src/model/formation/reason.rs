@@ -82,7 +82,8 @@ pub enum WaitReason {
     /// Nothing authorizes a new cluster.
     #[error(
         "all founders are empty, but the secret file of {0} has no found-until time in the future; if a cluster \
-         existed, check that its disks are mounted; otherwise start one founder with --new-cluster"
+         existed, check that its disks are mounted; otherwise create a new secret with `nomad token secret` and \
+         restart all founders with it, or start one founder once with --new-cluster"
     )]
     Unauthorized(String),
     /// The founders' releases are too far apart.

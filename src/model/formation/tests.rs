@@ -77,6 +77,7 @@ fn only_empty_founders_found() {
         (candidate(CandidateState { expected_cluster: "x".into(), ..empty(2) }), "expects cluster x"),
         (candidate(CandidateState { founders: vec!["c:1".into()], ..empty(2) }), "different list"),
         (candidate(CandidateState { within_deadline: false, ..empty(2) }), "--new-cluster"),
+        (candidate(CandidateState { within_deadline: false, ..empty(2) }), "create a new secret"),
         (candidate(CandidateState { versions: None, ..empty(2) }), "no common cluster version"),
         (candidate(CandidateState { obstacle: "why".into(), ..empty(2) }), "c:1 is waiting: why"),
         (candidate(empty(1)), "b:1 and c:1 are the same node"),

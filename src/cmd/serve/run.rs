@@ -71,6 +71,10 @@ impl Serve {
         let readiness = Readiness::default();
         let starting = readiness.hold(STARTING);
         let notifier = Notifier::from_environment(&readiness);
+        if notifier.is_some() {
+            // Reload hooks send SIGHUP, and systemd does not restart a service that it ends. The handler is permanent.
+            Signals::interrupt()?.and(&[rustix::process::Signal::HUP])?;
+        }
         let (server, host) = tokio::select! {
             biased;
             // Nothing depends on a node that is not ready yet, so it can exit without a clean shutdown.

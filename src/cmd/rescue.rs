@@ -4,24 +4,20 @@
 //! nothing that the caller could not already take. It leaves other users' permissions unchanged, expires
 //! after one hour, and is recorded in the audit log.
 
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
-use crate::cluster::context_file::{Context, ENDPOINTS_MAX, reserve};
-use crate::cluster::data_dir;
+use crate::cluster::context_file::{Context, reserve};
 use crate::cluster::global::{Global, TIMEOUT_DEFAULT};
-use crate::cluster::node_file::NodeFile;
+use crate::cluster::node_context;
 use crate::cluster::session;
 use crate::output::exit::Exit;
-use crate::output::failure::{CommandResult, Failure, OrFail};
+use crate::output::failure::{CommandResult, Failure};
 use crate::output::{format, table};
 use nodenomad_admin::certs;
-use nodenomad_net::identity::{Identity, certificate_expiry_ms};
+use nodenomad_net::identity::certificate_expiry_ms;
 use nodenomad_node::disk::encrypted::WrappingKey;
-use nodenomad_node::member::{Member, read_file};
-use nodenomad_node::server::IDENTITY_FILE;
 
 /// The name of the context, and the default name of its file.
 const NAME: &str = "rescue";
@@ -42,7 +38,12 @@ pub async fn rescue(
     keys: &[WrappingKey],
 ) -> CommandResult {
     let (ui, file) = (global.ui(), file.unwrap_or_else(|| PathBuf::from(format!("{NAME}.toml"))));
-    let node = node_context(data, keys)?;
+    let node = node_context::load(data, keys)?;
+    if node.insecure {
+        return Err(Failure::usage(format!("cannot load the identity of the node in {}", data.display()))
+            .because("its cluster was started with --insecure, so every client already has full access")
+            .hint("nomad -e HOST:PORT user ls, without a context"));
+    }
     let client = session::connect_to(&node, global.timeout.unwrap_or(TIMEOUT_DEFAULT)).await;
     let client = client.map_err(|failure| {
         failure.hint(format!("start the node, then retry: nomad serve --data {}", data.display()))
@@ -66,37 +67,6 @@ pub async fn rescue(
     };
     ui.show(&view, page, || view.file.clone())?;
     Ok(Exit::Done)
-}
-
-/// Builds a context from the node's own identity and the cluster addresses that it knows.
-fn node_context(data: &Path, keys: &[WrappingKey]) -> Result<Context, Failure> {
-    let what = || format!("cannot load the identity of the node in {}", data.display());
-    let hint = "pass a running node's directory to --data, as a user who can read it";
-    let disk = data_dir::open(data, keys, None)?;
-    let member = match Member::load(&disk) {
-        Ok(Some(member)) => member,
-        Ok(None) => {
-            return Err(Failure::usage(what()).because("it is not a node's data directory").hint(hint));
-        }
-        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-            return Err(Failure::new(Exit::Forbidden, what()).caused_by(&error).hint(hint));
-        }
-        Err(error) => return Err(Failure::usage(what()).caused_by(&error).hint(hint)),
-    };
-    if member.insecure {
-        return Err(Failure::usage(what())
-            .because("its cluster was started with --insecure, so every client already has full access")
-            .hint("nomad -e HOST:PORT user ls, without a context"));
-    }
-    let pem =
-        read_file(&*disk, Path::new(IDENTITY_FILE)).and_then(|pem| pem.ok_or(ErrorKind::NotFound.into()));
-    let identity = Identity::from_pem(&String::from_utf8_lossy(&pem.or_fail(what)?))
-        .map_err(|error| Failure::new(Exit::Damaged, what()).caused_by(&error).hint(hint))?;
-    let own = NodeFile::read(data).map(|node| node.quic);
-    let others = member.seeds.into_iter().map(|seed| seed.quic);
-    let endpoints = own.into_iter().chain(others).take(ENDPOINTS_MAX).collect();
-    let context = Context { cluster_id: member.cluster_id, endpoints, ..Context::default() };
-    Ok(session::with_identity(context, &identity))
 }
 
 fn explain(error: nodenomad_admin::Error) -> Failure {

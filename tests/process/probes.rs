@@ -59,6 +59,10 @@ fn stopping_node_fails_its_probe_but_serves_until_the_delay_ends() {
     cluster.nodes[0].env.push(("NODENOMAD_SHUTDOWN_DELAY", "1h".to_owned()));
     cluster.restart_all_with(&["--bootstrap"]);
     assert_eq!(next_state(&socket), "READY=1\nSTATUS=ready\n");
+    // A node under systemd ignores SIGHUP.
+    assert!(
+        Command::new("kill").args(["-HUP", &cluster.nodes[0].pid().to_string()]).status().unwrap().success()
+    );
     assert_eq!(health(&dir, &[]), (0, "ready".to_owned()));
     assert_eq!(health(&dir, &["--serving"]), (0, "serving".to_owned()));
 
@@ -130,4 +134,32 @@ async fn signaled_node_waits_while_its_shards_need_it() {
     eventually(|| cluster.nodes[1].log().matches("received a stop signal").count() == 2);
     assert_eq!(cluster.nodes[1].terminate(), Some(0), "a second signal ends the wait, but not the shutdown");
     assert!(cluster.nodes[1].log().contains("ending the wait"), "{}", cluster.logs());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commands_beside_a_node_need_no_context_and_are_audited() {
+    let mut cluster = Cluster::new(3);
+    let key = [("NODENOMAD_ENCRYPTION_KEY_COMMAND", "printf %064d 1".to_owned())];
+    cluster.nodes[1].env.extend(key.clone());
+    cluster.start_all("m");
+    cluster.wait_until_replicated(&cluster.client().await, 3).await;
+    let home = cluster.dir().join("no-contexts");
+    let dir = cluster.nodes[1].dir.clone();
+    let beside = |line: &str, key: &[(&str, String)], code: i32| {
+        let mut command = Command::new(NOMAD);
+        command.args(line.split(' ')).env("XDG_CONFIG_HOME", &home).env("NODENOMAD_DATA", &dir);
+        let output = command.envs(key.iter().cloned()).output().unwrap();
+        assert_eq!(output.status.code(), Some(code), "{line}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let uses = || succeeds(&cluster, "audit").text().matches("the key in the data directory").count();
+    beside("kv put a 1", &[], 4);
+    assert_eq!(uses(), 0);
+    beside("kv put a 1", &key, 0);
+    assert!(uses() > 0);
+    beside("context export --sdk", &key, 2);
+
+    cluster.nodes[0].kill();
+    cluster.nodes[2].kill();
+    assert!(beside("doctor --timeout 3s", &key, 1).contains("responded in"));
 }

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::cluster::context_file::{self, Context, Contexts};
+use crate::cluster::node_context;
 use crate::input::path_arg::expand_tilde;
 use crate::output::failure::Failure;
 use crate::output::format;
@@ -103,7 +104,13 @@ impl Global {
             Some(name) => load_named(&Contexts::for_current_user()?, name)?,
             None => match self.current() {
                 Ok(Some(found)) => found,
-                Ok(None) if self.endpoint.is_empty() => return Err(context_file::no_context_failure()),
+                Ok(None) if self.endpoint.is_empty() => {
+                    (node_context::from_environment().ok_or_else(context_file::no_context_failure)??, None)
+                }
+                // The user of a container may have no home directory.
+                Err(failure) if self.endpoint.is_empty() && Contexts::for_current_user().is_err() => {
+                    (node_context::from_environment().ok_or(failure)??, None)
+                }
                 Err(failure) if self.endpoint.is_empty() => return Err(failure),
                 // Without credentials, only an insecure cluster can be reached.
                 Ok(None) | Err(_) => (Context { insecure: true, ..Context::default() }, None),
@@ -150,7 +157,7 @@ pub(crate) fn is_path(text: &str) -> bool {
     text.contains('/') || text.ends_with(".toml")
 }
 
-fn parse_endpoint(text: &str) -> Result<String, String> {
+pub(crate) fn parse_endpoint(text: &str) -> Result<String, String> {
     let text = text.trim();
     if context_file::is_endpoint(text) {
         Ok(text.to_owned())

@@ -3,6 +3,7 @@
 pub mod context_file;
 pub mod node_file;
 pub mod data_dir;
+pub mod node_context;
 pub mod global;
 pub mod session;
 pub mod gateways;

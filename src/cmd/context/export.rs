@@ -11,7 +11,7 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::context_file::{self, Context};
-use crate::cluster::global::Global;
+use crate::cluster::global::{Global, parse_endpoint};
 use crate::cluster::{gateways, session};
 use crate::input::path_arg::path_parser;
 use crate::output::exit::Exit;
@@ -46,6 +46,9 @@ pub struct Export {
     /// Write a new file that only you can read, instead of printing the context
     #[arg(long, value_name = "FILE", value_parser = path_parser())]
     file: Option<PathBuf>,
+    /// Gateway address to export, such as a forwarded port; repeatable [default: the nodes' addresses]
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_endpoint)]
+    gateway: Vec<String>,
     /// For nodes with --tls-cert: trust the CA in this PEM file
     #[arg(long, value_name = "FILE", value_parser = path_parser())]
     gateway_ca: Option<PathBuf>,
@@ -95,9 +98,17 @@ impl Export {
                 .because("it was started with --insecure")
                 .hint("nomad context export --sdk"));
         }
+        if self.user.is_none() && context.identity().is_ok() && context.user_name().is_none() {
+            return Err(Failure::usage("the exported context needs a user")
+                .because("this command authenticates with the key of a node")
+                .hint("nomad context export --sdk --user NAME"));
+        }
         let given_ca = self.gateway_ca.as_deref().map(gateways::read_authorities).transpose()?;
         let client = session::connect(global).await?;
-        let gateways = gateway_addresses(&ui, &client).await?;
+        let gateways = match self.gateway.is_empty() {
+            true => gateway_addresses(&ui, &client).await?,
+            false => self.gateway.clone(),
+        };
         let authorities = match given_ca {
             None if !context.insecure && !self.system_roots => Some(vec![gateway_ca(&client).await?]),
             given => given,

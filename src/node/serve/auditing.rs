@@ -14,7 +14,7 @@ use nodenomad_model::data_job::JobClaim;
 use nodenomad_model::id::{MigrationId, NodeId, PlanId, ShardId};
 use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::wire::CredentialRecord;
-use nodenomad_net::transport::Connection;
+use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::{
     AccessRequest, AdminRequest, AuthorityRequestKind, BackupRequest, ClassChange, ConfigSet, Failure,
     FailureCode, JoinReply, JoinRequest, MigrationBegin, MigrationRequest, MigrationRequestKind, NodeRequest,
@@ -141,6 +141,14 @@ impl NodeRequestHandler {
     ) {
         if why.code() == FailureCode::FailureForbidden {
             self.audit.record_limited(from, &describe_request(req), &refused(why), id);
+        }
+    }
+
+    /// Audits a client that has connected with this node's own key. The node's requests to itself use no key.
+    pub(super) fn audit_own_key(&self, from: &dyn Connection) {
+        if from.key_hash().is_some() && *from.peer() == Peer::Node(self.reports.node()) {
+            let what = "connect with the key in the data directory";
+            self.audit.record_limited(&AuditCaller::from_connection(from), what, &AuditOutcome::Done, None);
         }
     }
 

@@ -91,12 +91,21 @@ impl NodeRequestHandler {
             self.counts.undecodable.inc();
             return self.reply(Err(invalid(UNKNOWN_REQUEST)));
         };
+        // Every client begins with this request.
+        if envelope.map_version == 0 && matches!(body, request::Body::Map(_)) {
+            self.audit_own_key(from);
+        }
         let request = ClientRequest::new(body, trailer);
         if let Err(refusal) = self.authorize_client(from, id, &request.body) {
             return self.reply(Err(refusal));
         }
         if let Err(redirect) = self.check_classes_known(envelope.map_version, &request.body) {
             return self.reply(Err(redirect));
+        }
+        if let Err(refusal) = self.check_progress(&request.body, false) {
+            let result = Err(refusal);
+            self.counts.record_request(operation(&request.body), Duration::ZERO, &result);
+            return self.reply(result);
         }
         let (shard, proposes) = (shard_of(&request.body), is_change(&request.body));
         if proposes && self.delays_writes() {
@@ -176,11 +185,13 @@ impl NodeRequestHandler {
     /// before its changes are returned.
     async fn watch(&self, from: &dyn Connection, id: u64, req: wire::ChangesRequest) -> HandlerResult {
         let (body, mut views) = (request::Body::Changes(req.clone()), self.view.watch());
+        let shard = ShardId(req.shard);
         let mut changes = std::pin::pin!(self.changes(req));
         loop {
             tokio::select! {
                 biased;
                 result = &mut changes => return self.authorize_client(from, id, &body).and(result),
+                refusal = self.until_verdict(move |it| it.blocked.contains(&shard)) => return Err(refusal),
                 Ok(()) = views.changed(), if matches!(from.peer(), Peer::Client(_)) => self.authorize_client(from, id, &body)?,
             }
         }
@@ -322,8 +333,15 @@ impl NodeRequestHandler {
             request::Body::Outbox(req) => boxed(move || self.serve_outbox(from, id, *req)),
             request::Body::Monitor(req) => boxed(move || self.serve_monitor(from.peer(), req, pending)),
             request::Body::History(req) => boxed(move || self.read_history(from.peer(), req)),
-            request::Body::Fresh(req) => boxed(move || self.snapshot_time(req)),
-            request::Body::Commit(commit) => self.commit_audited(from, id, deadline, commit),
+            request::Body::Fresh(req) => boxed(move || {
+                self.unless_cut_off(FailureCode::FailureTimeout, boxed(move || self.snapshot_time(req)))
+            }),
+            request::Body::Commit(commit) => boxed(move || {
+                self.unless_cut_off(
+                    FailureCode::FailureUnknown,
+                    self.commit_audited(from, id, deadline, commit),
+                )
+            }),
             request::Body::Outcome(req) => boxed(move || self.outcome(req)),
             request::Body::Changes(req) => boxed(move || self.watch(from, id, req)),
             request::Body::Versions(req) => boxed(move || self.versions(req)),

@@ -56,6 +56,7 @@ pub mod graph;
 pub mod tabs;
 pub mod keys;
 pub mod heat_map;
+mod slot;
 pub mod key_tree;
 pub mod transcript;
 pub mod line_editor;

@@ -7,11 +7,12 @@ use futures_util::{FutureExt, StreamExt};
 use super::app::{App, Event};
 use super::effect::Effect;
 use super::host::{Host, Output};
+use super::slot::Slot;
 use super::transcript;
 
 /// Maximum number of parts of a command's output per frame.
 const OUTPUTS_PER_FRAME_MAX: usize = 256;
-const BACKGROUND_MAX: usize = 8;
+pub(crate) const BACKGROUND_MAX: usize = 8;
 /// A background command's output is cut off after this many bytes. Its error is always kept.
 const REPORT_MAX_BYTES: usize = 4096;
 const READ_ONLY: &str =
@@ -20,23 +21,14 @@ const READ_ONLY: &str =
 pub struct Tasks<'a> {
     host: &'a dyn Host,
     foreground: LocalBoxStream<'static, Event>,
-    /// Holds only the newest request.
-    completion: FuturesUnordered<LocalBoxFuture<'static, Event>>,
-    /// The input of the latest completion.
-    completed_line: String,
+    completion: Slot<String, Event>,
     background: FuturesUnordered<LocalBoxFuture<'static, Event>>,
 }
 
 impl<'a> Tasks<'a> {
     pub fn new(host: &'a dyn Host) -> Tasks<'a> {
         let foreground = stream::pending().boxed_local();
-        Tasks {
-            host,
-            foreground,
-            completion: FuturesUnordered::new(),
-            completed_line: String::new(),
-            background: FuturesUnordered::new(),
-        }
+        Tasks { host, foreground, completion: Slot::empty(), background: FuturesUnordered::new() }
     }
 
     /// Starts the work for an effect. The effects on the terminal are left to the caller.
@@ -53,13 +45,9 @@ impl<'a> Tasks<'a> {
             }
             Effect::Cancel => self.foreground = stream::pending().boxed_local(),
             // If each Tab started over, a repeated Tab would never get a result from a slow cluster.
-            Effect::Complete(line) if !self.completion.is_empty() && line == self.completed_line => {}
-            Effect::Complete(line) => {
-                self.completed_line.clone_from(&line);
-                let found = self.host.complete(&line);
-                self.completion.clear();
-                self.completion.push(found.map(move |found| Event::Completed(line, found)).boxed_local());
-            }
+            Effect::Complete(line) => self.completion.sync(Some(&line), |line| {
+                self.host.complete(&line).map(move |found| Event::Completed(line, found))
+            }),
             Effect::Execute(_) | Effect::Node(_) if self.background.len() >= BACKGROUND_MAX => {
                 app.show_note(format!(
                     "Nothing was started, because {BACKGROUND_MAX} operations are still running."
@@ -82,10 +70,9 @@ impl<'a> Tasks<'a> {
     pub async fn next(&mut self) -> Event {
         tokio::select! {
             biased;
-            Some(event) = self.completion.next() => event,
+            event = self.completion.response() => event,
             Some(event) = self.background.next() => event,
             Some(event) = self.foreground.next() => event,
-            else => std::future::pending().await,
         }
     }
 }

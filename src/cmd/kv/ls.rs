@@ -72,6 +72,7 @@ impl Ls {
         let subfolder = Entry::folder(Bytes::from([&prefix[..], &delimiter[..]].concat()));
         let mut query = FolderQuery { delimiter, ..FolderQuery::new(&prefix) };
         let client = session::connect(global).await?;
+        query.catalog = Some(folder::catalog(&client, folder::CATALOG_TIMEOUT).await);
         let is_table = ui.stream_format() == Format::Table;
         let mut printer = RowPrinter::new(&ui);
         let mut left = self.limit.unwrap_or(u64::MAX);

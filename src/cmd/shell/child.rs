@@ -122,10 +122,16 @@ pub async fn run_in_pane(mut command: Command, pane: &Pane) -> io::Result<ExitSt
     let mut answers = child.0.stdin.take().expect("the stream is piped");
     let mut reader = BufReader::with_capacity(PART_BYTES, reader);
     let mut text = String::new();
+    let mut has_error = false;
     loop {
         let mut line = Vec::new();
         if (&mut reader).take(PART_BYTES as u64).read_until(b'\n', &mut line).await? == 0 {
-            return child.0.wait().await;
+            let status = child.0.wait().await?;
+            // Without an error, the monitor would offer to confirm a dry run that has failed.
+            if !has_error && result(status).is_err_and(|failure| failure.is_silent()) {
+                pane.send(Output::Error(format!("error: the command ended with {status}"))).await;
+            }
+            return Ok(status);
         }
         let line = String::from_utf8_lossy(&line);
         let (plain, json) = line.split_once(marker.as_str()).unwrap_or((&*line, ""));
@@ -140,8 +146,25 @@ pub async fn run_in_pane(mut command: Command, pane: &Pane) -> io::Result<ExitSt
                 pane.send(Output::Confirm(question, sender)).await;
                 answers.write_all(if answer.await.unwrap_or(false) { b"y\n" } else { b"n\n" }).await?;
             }
-            Ok(Message::Error(error)) => pane.send(Output::Error(error)).await,
+            Ok(Message::Error(error)) => {
+                has_error = true;
+                pane.send(Output::Error(error)).await;
+            }
             Err(_) => pane.print(json).await,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_silent_failure_becomes_an_error() {
+        let (sender, mut outputs) = mpsc::channel(1);
+        let mut command = Command::new("/bin/sh");
+        command.args(["-c", "exit 7"]);
+        run_in_pane(command, &Pane { sender, columns: 80 }).await.unwrap();
+        assert!(matches!(outputs.recv().await, Some(Output::Error(_))));
     }
 }

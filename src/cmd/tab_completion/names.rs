@@ -47,7 +47,10 @@ async fn fetch(client: &Client, request: &Request) -> Option<Vec<CompletionCandi
     let mut found = Vec::new();
     match request.kind {
         Kind::Key => {
-            let listing = folder::list(client, &FolderQuery::new(request.typed.as_bytes())).await.ok()?;
+            // Leaves time for the listing if the meta leader does not respond.
+            let catalog = Some(folder::catalog(client, TIMEOUT / 2).await);
+            let query = FolderQuery { catalog, ..FolderQuery::new(request.typed.as_bytes()) };
+            let listing = folder::list(client, &query).await.ok()?;
             // A shell inserts the common prefix of the candidates, which the omitted keys may not have.
             if listing.next.is_some() && listing.entries.first()?.name != request.typed.as_bytes() {
                 found.push(CompletionCandidate::new(&request.typed));

@@ -1,15 +1,15 @@
 //! Sends the requests of the key tree. At most one request of each kind is in progress.
 
-use std::future::pending;
 use std::time::Duration;
 
-use futures_util::future::{FutureExt, LocalBoxFuture, try_join};
+use futures_util::future::try_join;
 use tokio::time::sleep;
 
 use super::requests::{
     Content, ContentRequest, Position, SaveOutcome, SaveRequest, Update, Window, WindowRequest,
 };
 use super::state::KeyTree;
+use crate::slot::Slot;
 use nodenomad_client::types::ReadSource;
 use nodenomad_client::{Cas, Client, Error};
 use nodenomad_model::key::Key;
@@ -29,33 +29,14 @@ const ELEMENT_COLUMNS: usize = 1000;
 pub struct Loader {
     client: Client,
     /// The request has the delay before it is sent.
-    window: Slot<(WindowRequest, Duration)>,
-    content: Slot<ContentRequest>,
-    save: Slot<SaveRequest>,
-}
-
-/// A request in progress.
-struct Slot<R>(Option<(R, LocalBoxFuture<'static, Update>)>);
-
-impl<R: Clone + PartialEq> Slot<R> {
-    /// Starts `wanted` unless it is in progress, and cancels any other request.
-    fn sync<F: Future<Output = Update> + 'static>(&mut self, wanted: Option<&R>, start: impl FnOnce(R) -> F) {
-        if self.0.as_ref().map(|(request, _)| request) != wanted {
-            self.0 = wanted.map(|request| (request.clone(), start(request.clone()).boxed_local()));
-        }
-    }
-
-    async fn response(&mut self) -> Update {
-        let Some((_, response)) = &mut self.0 else { return pending().await };
-        let update = response.await;
-        self.0 = None;
-        update
-    }
+    window: Slot<(WindowRequest, Duration), Update>,
+    content: Slot<ContentRequest, Update>,
+    save: Slot<SaveRequest, Update>,
 }
 
 impl Loader {
     pub fn new(client: Client) -> Loader {
-        Loader { client, window: Slot(None), content: Slot(None), save: Slot(None) }
+        Loader { client, window: Slot::empty(), content: Slot::empty(), save: Slot::empty() }
     }
 
     /// Starts the requests that the tree needs, and cancels the others. A hidden tree only finishes its write.

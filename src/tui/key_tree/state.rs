@@ -17,7 +17,7 @@ use nodenomad_view::escape;
 const MARGIN_ROWS: usize = 24;
 const PAGE_ROWS: isize = 16;
 /// How many versions the user can step back.
-const VERSIONS_MAX: usize = 1000;
+pub(super) const VERSIONS_MAX: usize = 1000;
 
 #[derive(Clone, Debug, Default)]
 pub struct KeyTree {

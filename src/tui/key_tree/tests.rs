@@ -6,7 +6,7 @@ use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 
 use super::requests::{Content, Position, SaveOutcome, Update, Window};
-use super::state::KeyTree;
+use super::state::{KeyTree, VERSIONS_MAX};
 use crate::component::Reaction;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::rng::Rng;
@@ -164,5 +164,17 @@ fn control_characters_stay_text_at_every_size() {
         for (width, height) in [(0, 0), (1, 1), (5, 9), (80, 2), (80, 21)] {
             assert!(!screen(&tree, width, height).contains(char::is_control));
         }
+    }
+}
+
+#[test]
+fn stepping_back_ends_at_the_limit_of_versions() {
+    let all = [key("a")];
+    let mut tree = loaded(&all);
+    tree.viewer.as_mut().unwrap().newer = vec![None; VERSIONS_MAX - 1];
+    for expected in [Some(Timestamp(8)), None] {
+        press(&mut tree, "[");
+        assert_eq!(tree.content_request().and_then(|request| request.at), expected);
+        load(&mut tree, &all);
     }
 }

@@ -11,7 +11,7 @@ use super::{app, deliver, fixtures, frame, press};
 use crate::app::{App, Effect, Event};
 use crate::host::{Completions, Host, LocalCluster, NodeControl, Output};
 use crate::tabs::Screen;
-use crate::tasks::Tasks;
+use crate::tasks::{BACKGROUND_MAX, Tasks};
 use nodenomad_model::id::NodeId;
 
 /// The hottest shard is s4. n5 leads it, and n1 and n2 follow. n1 and n4 share a zone.
@@ -229,4 +229,15 @@ fn a_user_who_cannot_monitor_browses_keys_and_runs_allowed_commands() {
         }
         assert_shows(&app, &["┌ Keys", "enter run", if has_run { "│ran " } else { "--allow-changes" }]);
     }
+}
+
+#[test]
+fn background_operations_beyond_the_limit_are_refused() {
+    let mut app = cluster(true);
+    let mut tasks = Tasks::new(&EchoHost);
+    for _ in 0..=BACKGROUND_MAX {
+        tasks.start(Effect::Execute("put".to_owned()), &mut app);
+    }
+    assert_shows(&app, &["Nothing was started"]);
+    assert_eq!(std::iter::from_fn(|| tasks.next().now_or_never()).count(), BACKGROUND_MAX);
 }

@@ -21,7 +21,7 @@ use nodenomad_net::trailer::{CatalogReply, CatalogRequest};
 /// After this time, a page of large folders ends early.
 const PAGE_TIME: Duration = Duration::from_millis(100);
 /// How long a listing waits for the meta leader. A readable prefix can be listed without it.
-const CATALOG_TIMEOUT: Duration = Duration::from_secs(2);
+pub const CATALOG_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug)]
 pub struct FolderQuery {
@@ -36,6 +36,8 @@ pub struct FolderQuery {
     pub limit: u64,
     /// How many bytes of values the listing can read to find their sizes.
     pub size_budget: u64,
+    /// The result of [`catalog`], if the caller has read it.
+    pub catalog: Option<CatalogReply>,
 }
 
 /// One page of a folder.
@@ -75,7 +77,15 @@ impl FolderQuery {
     pub fn new(prefix: &[u8]) -> FolderQuery {
         let prefix = Bytes::copy_from_slice(prefix);
         let delimiter = Bytes::from_static(b"/");
-        FolderQuery { prefix, delimiter, start: None, reverse: false, limit: 100, size_budget: 0 }
+        FolderQuery {
+            prefix,
+            delimiter,
+            start: None,
+            reverse: false,
+            limit: 100,
+            size_budget: 0,
+            catalog: None,
+        }
     }
 
     /// The keys that earlier pages have not covered.
@@ -133,7 +143,10 @@ impl Entry {
 /// the readable prefixes, so the user must then be allowed to read all keys with the prefix.
 pub async fn list(client: &Client, query: &FolderQuery) -> Result<Listing, Error> {
     let deadline = Some(Instant::now() + PAGE_TIME);
-    let CatalogReply { at, readable_prefixes, .. } = catalog(client).await.unwrap_or_default();
+    let CatalogReply { at, readable_prefixes, .. } = match &query.catalog {
+        Some(known) => known.clone(),
+        None => catalog(client, CATALOG_TIMEOUT).await,
+    };
     let mut listing = Listing { now_ms: client.seen().max(Timestamp(at)).ms(), ..Listing::default() };
     let folders = (!query.delimiter.is_empty())
         .then(|| Folders { prefix_bytes: query.prefix.len(), delimiter: query.delimiter.clone() });
@@ -184,7 +197,7 @@ pub async fn list(client: &Client, query: &FolderQuery) -> Result<Listing, Error
 }
 
 /// Reads the permissions in advance, because the audit log would record each refused scan.
-async fn catalog(client: &Client) -> Option<CatalogReply> {
+pub async fn catalog(client: &Client, wait: Duration) -> CatalogReply {
     let request = CatalogRequest { guards_only: true, ..CatalogRequest::default() };
-    timeout(CATALOG_TIMEOUT, client.read_catalog(request)).await.ok()?.ok()?
+    timeout(wait, client.read_catalog(request)).await.ok().and_then(Result::ok).flatten().unwrap_or_default()
 }

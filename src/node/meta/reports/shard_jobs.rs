@@ -41,13 +41,17 @@ impl NodeReports {
             let step = waits.get(&job.id).map_or(job_summary::step(job).to_owned(), ToString::to_string);
             jobs.push(ShardJob { step, is_rolled_back: false, ..known });
         }
-        jobs.sort_by_key(|job| (job.step.is_empty(), std::cmp::Reverse(job.id)));
-        jobs.truncate(REPORTED_MAX);
+        keep_reported(jobs);
     }
 
     pub(super) fn shard_jobs(&self) -> Vec<ShardJob> {
         self.received_as_leader().map_or(Vec::new(), |received| received.shard_jobs.clone())
     }
+}
+
+fn keep_reported(jobs: &mut Vec<ShardJob>) {
+    jobs.sort_by_key(|job| (job.step.is_empty(), std::cmp::Reverse(job.id)));
+    jobs.truncate(REPORTED_MAX);
 }
 
 fn describe(job: &JobRecord, map: &ShardMap, notes: &[BalanceNote]) -> ShardJob {
@@ -65,5 +69,19 @@ fn describe(job: &JobRecord, map: &ShardMap, notes: &[BalanceNote]) -> ShardJob 
         started_at_ms: job.started_at_ms,
         reason: cause.map_or_else(|| job_summary::reason(job, map), str::to_owned),
         ..ShardJob::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_list_drops_the_oldest_ended_job() {
+        let mut jobs: Vec<_> =
+            (0..=REPORTED_MAX as u64).map(|id| ShardJob { id, ..ShardJob::default() }).collect();
+        jobs[0].step.push_str("copying");
+        keep_reported(&mut jobs);
+        assert!(jobs.len() == REPORTED_MAX && jobs.iter().all(|job| job.id != 1));
     }
 }

@@ -6,7 +6,8 @@
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::pin::pin;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -20,6 +21,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::cert_renewal::RenewingTransport;
 use super::congestion::{self, CongestionControl, Flow};
 use super::error::{Cause, Error};
+use super::failover::Progress;
 use super::local_node::{CallerWriteId, Delegation, LocalNode};
 use super::map::{ClusterMap, Route};
 use super::pool::Pool;
@@ -108,7 +110,7 @@ fn no_response(node: NodeId, waited: Duration) -> Cause {
 pub(super) struct Cluster {
     shared: Arc<SharedState>,
     pub(super) timeout: Duration,
-    delegation: Option<Arc<Delegation>>,
+    pub(super) delegation: Option<Arc<Delegation>>,
     /// Replaces the session's identity for the one write that this client makes.
     pub(super) write_id: Option<CallerWriteId>,
     /// Sent with every request.
@@ -178,14 +180,6 @@ impl RoutingHints {
             }
         }
     }
-}
-
-/// How far an attempt has come.
-#[derive(Default)]
-pub(super) struct Progress {
-    pub(super) has_passed_window: AtomicBool,
-    /// Set before the request can reach a remote member.
-    pub(super) is_sent: AtomicBool,
 }
 
 impl Cluster {
@@ -396,6 +390,7 @@ impl Cluster {
     ) -> Result<(reply::Body, ReplyTrailer), AttemptError> {
         if let Some(Delegation { authorizer, .. }) = self.delegation.as_deref() {
             authorizer.authorize(&body).map_err(|refusal| AttemptError::Failure(node, refusal))?;
+            self.check_progress(&body)?;
         }
         let (mut sent_at, flow) = (Instant::now(), Flow::of(node, self.caller_id(), &body));
         let (end, mut permit) = (sent_at + within, None);
@@ -409,7 +404,9 @@ impl Cluster {
             progress.has_passed_window.store(true, Ordering::Relaxed);
         }
         let left = end.saturating_duration_since(sent_at);
-        let response = self.send_now(node, body, left, end, progress).await;
+        let end = progress.and_then(|progress| progress.deadline).unwrap_or(end);
+        let sent = pin!(self.send_now(node, body, end.saturating_duration_since(sent_at), end, progress));
+        let response = self.unless_cut_off(node, sent).await;
         let was_late = left < full_attempt / 2;
         match (flow, &response) {
             (Some(flow), Ok(_)) => self.congestion.record_success(flow),
@@ -469,7 +466,10 @@ impl Cluster {
         }
         let caller = match self.pool.open_caller(hop) {
             Some(caller) => caller,
-            None => boxed(|| self.connect(path, within)).await?,
+            None => {
+                let limit = progress.and_then(|it| it.connect_within).map_or(within, |it| it.min(within));
+                boxed(|| self.connect(path, limit)).await?
+            }
         };
         let turns = self.pool.turns(hop);
         let Ok(_turn) = timeout_at(end, turns.acquire(self.turn_of(&body), end)).await else {
@@ -551,7 +551,7 @@ impl Cluster {
         self.session.observe(Timestamp(reply.stamp));
         let empty = || AttemptError::Lost(Cause::Garbled { node, what: "it is empty" });
         match reply.body.ok_or_else(empty)? {
-            reply::Body::Failure(failure) => Err(AttemptError::Failure(node, failure)),
+            reply::Body::Failure(failure) => Err(self.on_member_failure(node, failure)),
             body => Ok(body),
         }
     }

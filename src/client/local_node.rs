@@ -56,6 +56,18 @@ pub trait RequestHandler: Send + Sync + 'static {
         None
     }
 
+    /// Refuses a request that the node cannot get committed.
+    #[doc(hidden)]
+    fn check_progress(&self, _request: &request::Body) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    /// Waits until the node becomes cut off from its peers.
+    #[doc(hidden)]
+    fn cut_off(&self) -> BoxFuture<'_, Failure> {
+        Box::pin(std::future::pending())
+    }
+
     /// The member that forwards requests to `target`, while the node's own link to `target` is down.
     #[doc(hidden)]
     fn relay_to(&self, _target: NodeId) -> Option<NodeId> {
@@ -80,6 +92,12 @@ pub trait Authorizer: Send + Sync + 'static {
     /// The caller, as the meta leader should name it in its records of an admin request.
     fn on_behalf_of(&self) -> Option<OnBehalfOf> {
         None
+    }
+
+    /// Whether the caller can use another node, and so should not wait while this node cannot commit.
+    #[doc(hidden)]
+    fn fails_fast(&self) -> bool {
+        false
     }
 
     /// The caller, as admission control tells it from the gateway's other callers.

@@ -158,6 +158,7 @@ mod request_queue;
 mod cert_renewal;
 pub mod local_node;
 mod cluster;
+mod cut_off;
 mod failover;
 mod routing;
 mod shared_get;

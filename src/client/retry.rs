@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use super::error::{Cause, Error};
 use nodenomad_model::id::NodeId;
+use nodenomad_model::reason::Reason;
 use nodenomad_model::wire::Refusal;
 use nodenomad_net::backoff::Backoff;
 use nodenomad_net::rng::Rng;
@@ -26,7 +27,7 @@ use nodenomad_net::wire::{Failure, FailureCode};
 pub const BACKOFF_MIN_MS: u64 = 10;
 /// Maximum backoff, in milliseconds.
 pub const BACKOFF_MAX_MS: u64 = 500;
-/// Timeout of the first attempt, in milliseconds. It doubles after each attempt that gets no response.
+/// How long the first attempt waits without progress, in milliseconds. It doubles after each attempt that gets no response.
 pub const ATTEMPT_MS: u64 = 2_000;
 /// Number of redirects that an operation follows without a delay. Further redirects back off.
 pub const REDIRECTS_MAX: u32 = 3;
@@ -210,6 +211,13 @@ impl Retry {
     pub(super) fn on_error(&mut self, error: AttemptError) -> Result<RetryAction, Error> {
         self.failed_attempts += 1;
         match error {
+            // The gateway's own node cannot commit. Unless it is cut off, operations in progress wait for their shard.
+            AttemptError::Unsent(cause @ Cause::Failure { code, .. })
+                if cause.reason() == Some(Reason::NoQuorum)
+                    && (code == FailureCode::FailureNotLeader || self.failed_attempts == 1) =>
+            {
+                Err(self.timed_out_locally(cause))
+            }
             AttemptError::Unsent(cause) => self.on_unsent(cause),
             AttemptError::Lost(cause) => {
                 self.reached = true;

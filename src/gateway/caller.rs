@@ -58,6 +58,10 @@ impl Authorizer for NodeAuthorizer {
         Some(self.1.on_behalf_of())
     }
 
+    fn fails_fast(&self) -> bool {
+        true
+    }
+
     fn caller_id(&self) -> CallerId {
         let user = user_id(self.1.name().unwrap_or_default());
         CallerId { class: TrafficClass::Client, user, connection: address_id(self.1.address) }
@@ -172,7 +176,7 @@ impl Caller {
     }
 
     /// Converts the failure of a request that cannot have changed anything.
-    fn error_of(&self, failure: Failure) -> Error {
+    pub(super) fn error_of(&self, failure: Failure) -> Error {
         let code = failure.code();
         let cause = Cause::Failure { node: self.0.requests.reports.node(), code, message: failure.message };
         match code {

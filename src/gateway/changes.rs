@@ -217,12 +217,17 @@ impl ChangeStream {
         let woken = async {
             tokio::select! {
                 biased;
-                () = self.queue.changed() => {}
-                Ok(()) = self.access_changes.changed() => {}
+                refusal = self.caller.requests().until_range_blocked(self.queue.range()) => Some(refusal),
+                () = self.queue.changed() => None,
+                Ok(()) = self.access_changes.changed() => None,
             }
         };
         let until = self.next_progress_at.min(Instant::now() + ADVANCING_PROGRESS_INTERVAL);
-        let is_quiet = timeout_at(until, woken).await.is_err();
+        let result = timeout_at(until, woken).await;
+        let is_quiet = result.is_err();
+        if let Ok(Some(refusal)) = result {
+            return Err(self.caller.error_of(refusal));
+        }
         if let Some(position) = self.feed.as_ref().map(|feed| feed.position())
             && self.queue.is_empty_after(self.position)
         {

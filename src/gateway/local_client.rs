@@ -13,7 +13,7 @@ use nodenomad_net::compile_once;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::trailer::{ReplyTrailer, RequestTrailer};
 use nodenomad_net::transport::Address;
-use nodenomad_net::wire::{Reply, Request, RequestContext};
+use nodenomad_net::wire::{Failure, Reply, Request, RequestContext, request};
 use nodenomad_node::serve::NodeRequestHandler;
 use nodenomad_node::server::NodeHandle;
 
@@ -50,6 +50,14 @@ impl RequestHandler for LocalMember {
 
     fn classes(&self) -> Option<Classes> {
         Some(self.1.view.classes())
+    }
+
+    fn check_progress(&self, request: &request::Body) -> Result<(), Failure> {
+        self.1.check_progress(request, true)
+    }
+
+    fn cut_off(&self) -> BoxFuture<'_, Failure> {
+        Box::pin(self.1.until_cut_off())
     }
 
     fn relay_to(&self, target: NodeId) -> Option<NodeId> {

@@ -4,7 +4,7 @@
 //! has lasted for its grace period, and a voter that is caught up has been strictly better for all that time. As in
 //! Ceph's connectivity elections, the best-connected voter leads.
 //!
-//! All defects follow one order: being able to serve matters most, then disk space, then links, then the disk's speed. A
+//! All defects follow one order: being able to serve matters most, then disk space, packet loss, links and disk speed. A
 //! target is better in one of these and not worse in a more important one, so no transfer undoes another.
 //!
 //! Addresses, links and the speed of a disk can change back and forth by themselves. For these *intermittent* defects, a
@@ -52,6 +52,8 @@ pub enum Defect {
     FilesLost,
     /// The node rejects writes that add data.
     DiskFull,
+    /// The node is [lossy](super::progress::is_lossy).
+    PacketLoss,
     /// Another voter reaches more of the shard's voters or, for the meta shard, more members.
     WorseLinks,
     /// The node's log syncs are much slower than another voter's.
@@ -60,12 +62,13 @@ pub enum Defect {
 
 impl Defect {
     /// Each defect with its value of a metric's label.
-    pub const LABELS: [(Defect, &str); 7] = [
+    pub const LABELS: [(Defect, &str); 8] = [
         (Defect::Stopping, "stopping"),
         (Defect::ClockAhead, "clock_ahead"),
         (Defect::AddressUnreachable, "address_unreachable"),
         (Defect::FilesLost, "files_lost"),
         (Defect::DiskFull, "disk_full"),
+        (Defect::PacketLoss, "packet_loss"),
         (Defect::WorseLinks, "worse_links"),
         (Defect::SlowDisk, "slow_disk"),
     ];
@@ -77,12 +80,13 @@ impl Defect {
 
     /// Whether a leader with this defect still serves, only worse than another voter would.
     pub fn is_degradation(self) -> bool {
-        matches!(self, Defect::WorseLinks | Defect::SlowDisk)
+        matches!(self, Defect::PacketLoss | Defect::WorseLinks | Defect::SlowDisk)
     }
 
     fn grace_period(self) -> Duration {
         Duration::from_secs(match self {
-            Defect::Stopping => 0,
+            // Packet loss is already an average over several seconds.
+            Defect::Stopping | Defect::PacketLoss => 0,
             Defect::ClockAhead | Defect::AddressUnreachable | Defect::FilesLost | Defect::DiskFull => 2,
             Defect::WorseLinks => 5,
             Defect::SlowDisk => 30,
@@ -103,6 +107,8 @@ pub struct NodeHealth {
     pub has_lost_files: bool,
     /// See [`Defect::DiskFull`].
     pub is_full: bool,
+    /// See [`Defect::PacketLoss`].
+    pub is_lossy: bool,
     /// The disk is full or nearly full. The margin keeps leadership from flapping.
     pub lacks_spare_space: bool,
     /// The node has or recently had an intermittent defect, or its address is still being tested.
@@ -187,6 +193,7 @@ impl Observation {
             (Defect::AddressUnreachable, self.own.is_unreachable),
             (Defect::FilesLost, self.own.has_lost_files),
             (Defect::DiskFull, self.own.is_full),
+            (Defect::PacketLoss, self.own.is_lossy),
             (Defect::WorseLinks, down.any(is_reached_by_a_peer)),
             (Defect::SlowDisk, self.much_faster_peer().is_some()),
         ];
@@ -210,7 +217,8 @@ impl Observation {
             let is_better = match defect {
                 Defect::Stopping => true,
                 Defect::ClockAhead | Defect::AddressUnreachable => peer.can_serve(),
-                Defect::FilesLost | Defect::DiskFull => peer.can_store(),
+                _ if defect.is_degradation() && peer.is_lossy => false,
+                Defect::FilesLost | Defect::DiskFull | Defect::PacketLoss => peer.can_store(),
                 Defect::WorseLinks => peer.can_store() && links.is_some_and(|(other, own)| other < own),
                 Defect::SlowDisk => {
                     peer.can_store()
@@ -276,7 +284,10 @@ impl FitnessTracker {
                 let Some(to) = observation.successor(shard, defect) else { continue };
                 let since = before.get(&(shard.id, defect)).copied().unwrap_or(now);
                 self.successor_since.insert((shard.id, defect), since);
-                let must_stay = defect.is_intermittent() && observation.recently_moved.contains(&shard.id);
+                // A transfer over a lossy link often fails, and must be repeated.
+                let must_stay = defect.is_intermittent()
+                    && defect != Defect::PacketLoss
+                    && observation.recently_moved.contains(&shard.id);
                 if now >= since + defect.grace_period() && !must_stay {
                     worst.get_or_insert((since, Transfer { shard: shard.id, to, defect }));
                 }

@@ -16,6 +16,7 @@
 //! | scheduling decisions | [`balance`] for load and size, [`placement`] for replicas, [`leadership`], [`fitness`] and [`workload`] for leaders, [`sizing`] for splits and merges, [`tiering`] for idle shards; [`membership`] decides which nodes can be removed, [`forecast`] predicts the effects, [`migration_target`] proposes where to move a replica |
 //! | founding and joining a cluster with a shared secret | [`formation`] |
 //! | crash-safe execution of those decisions | [`job`], [`copy_pass`] and [`link_merge`]; [`stall`] detects jobs without progress; [`recovery`] rebuilds a shard without a quorum |
+//! | whether a node can commit | [`progress`] |
 //! | finding and replacing damaged replicas | [`scrub`] |
 //! | bulk changes of data | [`bulk`] plans them, and [`data_job`] lets the cluster run and undo them |
 //! | rolling restarts | [`can_stop`] |
@@ -85,6 +86,7 @@ pub mod voters;
 pub mod shard_size;
 pub mod log_retention;
 pub mod placement;
+pub mod progress;
 pub mod fitness;
 pub mod leadership;
 pub mod workload;
@@ -100,6 +102,7 @@ pub mod link_merge;
 pub mod stall;
 pub mod scrub;
 pub mod recovery;
+pub mod history_cut;
 pub mod migration_target;
 pub mod state;
 pub mod can_stop;

@@ -73,6 +73,8 @@ pub enum Reason {
     },
     /// An absolute expiry time has passed by the cluster time, but only because that is ahead of the wall clocks.
     TimeAhead,
+    /// The node cannot get the request committed, because it is cut off from a quorum. Another node may be able to.
+    NoQuorum,
 }
 
 impl Reason {
@@ -98,6 +100,7 @@ impl Reason {
             Reason::MessagesLost => "messages_lost",
             Reason::Reserved { .. } => "reserved",
             Reason::TimeAhead => "time_ahead",
+            Reason::NoQuorum => "no_quorum",
         }
     }
 
@@ -173,11 +176,16 @@ pub const RESERVED: &str = "job {} is {}, and reserves these keys; {}";
 /// Takes the lead of the cluster time, in seconds.
 pub const TIME_AHEAD: &str = "the cluster time is {} s ahead of the nodes' clocks, and has already passed this expiry \
      time; use a relative TTL, or see nomad doctor";
+/// Takes the cause.
+pub const NO_QUORUM: &str = "the node cannot serve these keys, because it {}";
+/// Takes the former member that has sent a request. It has no reason.
+pub const REMOVED: &str = "{} was removed from the cluster";
 /// Separates the error of an expression from the key of the row on which it occurred.
 const AT_KEY: &str = ", at the key ";
 
-const TEMPLATES: [(&str, Reason); 16] = [
+const TEMPLATES: [(&str, Reason); 17] = [
     (TIME_AHEAD, Reason::TimeAhead),
+    (NO_QUORUM, Reason::NoQuorum),
     (STALE_CLAIM, Reason::SchemaChanged),
     (VALUE_TOO_LARGE, Reason::ValueTooLarge),
     (CLASS_FULL, Reason::ClassFull),
@@ -349,6 +357,7 @@ mod tests {
                 "accepted",
             ),
             (fill(OVERLOADED, &[&"why"]), "the node is overloaded: why", "overloaded"),
+            (fill(NO_QUORUM, &[&"why"]), "the node cannot serve these keys, because it why", "no_quorum"),
             (UNKNOWN_REQUEST.into(), "an empty request", "older_release"),
             (
                 UNKNOWN_KEY.into(),

@@ -200,6 +200,7 @@ fn why(defect: Defect) -> &'static str {
         Defect::AddressUnreachable => "no peer reaches this node at its advertised address",
         Defect::FilesLost => "files of this node are gone",
         Defect::DiskFull => "the disk is full",
+        Defect::PacketLoss => "this node loses many packets",
         Defect::WorseLinks => "another voter reaches more nodes",
         Defect::SlowDisk => "the disk is much slower than another voter's",
     }

@@ -135,12 +135,11 @@ impl ProbedNode {
     /// The response of `/servingz`.
     pub fn serving(&self, holds: &Readiness) -> (StatusCode, String) {
         let ready = self.ready(holds);
-        match self.requests.heartbeats.isolated_for() {
+        let verdict = self.requests.heartbeats.isolation().verdict();
+        match verdict.is_lossy || verdict.blocked.contains(&ShardId::META) {
             _ if ready.0 != StatusCode::OK => ready,
-            Some(duration) => {
-                unavailable(&format!("the node has reached no quorum for {} s", duration.as_secs()))
-            }
-            None => (StatusCode::OK, "serving\n".to_owned()),
+            true => unavailable(&format!("the node {}", verdict.cause())),
+            false => (StatusCode::OK, "serving\n".to_owned()),
         }
     }
 }

@@ -20,7 +20,7 @@
 //! | requests and security | [`serve`], [`recent_clients`], [`audit`]; [`authentication`] checks tokens and passwords |
 //! | monitoring | [`http`] and [`metrics`], built on [`histogram`], [`request_metrics`] and [`cluster_summary`]; [`history`] keeps past load and events, and [`slow_log`] slow requests |
 //! | background work | [`worker`] runs the tasks of the services above this crate; [`worker_states`] holds their states |
-//! | readiness | [`readiness`] collects the reasons why a node is not ready; [`catch_up`] is the rule after a start; [`isolation`] detects a node without a quorum |
+//! | readiness | [`readiness`] collects the reasons why a node is not ready; [`catch_up`] is the rule after a start; [`isolation`] says which shards the node cannot commit to |
 //! | the node as a whole | [`start`], [`running`]; [`server`] runs a node on real hardware; [`inspect`] checks the files of a stopped node |
 //!
 //! ## The path of a write
@@ -72,6 +72,7 @@ pub mod node_heartbeat;
 pub mod salvage;
 pub mod meta;
 pub mod relay;
+mod progress;
 pub mod enrollment;
 pub mod formation;
 pub mod file_check;

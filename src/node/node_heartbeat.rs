@@ -86,7 +86,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{Notify, watch};
@@ -134,6 +135,8 @@ const STAGGER: Duration = Duration::from_millis(3);
 const STAGGER_MAX: Duration = Duration::from_millis(1500);
 /// Number of samples whose minimum estimates the round-trip time. The minimum filters out queueing delays.
 const RTT_SAMPLES: usize = 4;
+/// With this padding, a heartbeat fills a packet of 1,200 bytes, which QUIC requires every path to carry.
+const PADDING: &[u8] = &[0; 1130];
 /// Maximum number of tracked nodes.
 const NODES_MAX: usize = 10_000;
 
@@ -168,7 +171,8 @@ struct Shared {
     address_tester: AddressTester,
     lag: Mutex<VoterLag>,
     handover: Mutex<HandoverState>,
-    isolation: Mutex<Isolation>,
+    isolation: Isolation,
+    exec: Exec,
     silent_peer: Notify,
 }
 
@@ -248,7 +252,8 @@ impl NodeHeartbeats {
             address_tester: AddressTester::new(peers, exec),
             lag: Mutex::default(),
             handover: Mutex::default(),
-            isolation: Mutex::default(),
+            isolation: Isolation::default(),
+            exec,
             silent_peer: Notify::new(),
         }))
     }
@@ -379,6 +384,9 @@ impl NodeHeartbeats {
             let peer = peer.entry(from).or_insert(PeerState::new());
             std::mem::replace(&mut peer.incarnation, incarnation)
         };
+        if before != incarnation {
+            self.record_contact(from, None);
+        }
         if before != 0 && before != incarnation {
             self.on_peer_restart(from).await;
         }
@@ -417,10 +425,6 @@ impl NodeHeartbeats {
                 _ = ticks.tick() => true,
                 () = replica_is_waking => false,
             };
-            if is_tick {
-                let reaches_quorum = self.reaches_quorum();
-                self.0.isolation.lock().record(reaches_quorum);
-            }
             if stall::stalled(&self.0.wal).is_some() {
                 continue;
             }
@@ -590,6 +594,9 @@ impl NodeHeartbeats {
         node: NodeId,
         heartbeat: NodeHeartbeat,
     ) -> Option<NodeHeartbeatReply> {
+        if let Some((sent, lost)) = peers.packet_counts(node) {
+            self.0.links.lock().record_packets(node, sent, lost);
+        }
         match self.send(peers, node, heartbeat).await {
             Ok((reply, trailer)) => {
                 self.0.links.lock().record_response(node, trailer);
@@ -608,18 +615,25 @@ impl NodeHeartbeats {
         node: NodeId,
         heartbeat: NodeHeartbeat,
     ) -> Result<(NodeHeartbeatReply, HeartbeatReplyTrailer), Loss> {
-        let request =
-            trailer::encode(&heartbeat, &HeartbeatTrailer { address: self.0.own_address.address.clone() });
-        let mut is_connected = false;
+        let is_partner = self.0.peer_states.lock().get(&node).is_some_and(|peer| peer.is_partner);
+        let mut call = None::<BoxFuture<'static, Option<Bytes>>>;
         let response = tokio::time::timeout(RESPONSE_TIMEOUT, async {
             let caller = peers.caller(node, Class::Control).await;
             let caller = caller.map_err(|error| Loss::CannotConnect(links::describe(&error)))?;
-            is_connected = true;
+            let is_padded = is_partner && caller.connection().packet_counts().is_some();
+            let padding = if is_padded { Bytes::from_static(PADDING) } else { Bytes::new() };
+            let address = self.0.own_address.address.clone();
+            let request = trailer::encode(&heartbeat, &HeartbeatTrailer { address, padding });
             let (begin, sent_ms) = (Instant::now(), self.0.clock.counter_ms());
-            let response = caller.call(kind::PULSE, request.into()).await.map_err(|_| Loss::Disconnected)?;
+            let pending = Box::pin(async move { caller.call(kind::PULSE, request.into()).await.ok() });
+            let response = call.insert(pending).await.ok_or(Loss::Disconnected)?;
             Ok::<_, Loss>((response, sent_ms, begin.elapsed()))
         });
         let Ok(response) = response.await else {
+            let is_connected = call.is_some();
+            if let Some(call) = call {
+                self.0.exec.spawn(self.clone().await_late_response(node, call));
+            }
             if let Some(peer) = self.0.peer_states.lock().get_mut(&node) {
                 peer.record_round_trip(if is_connected { RESPONSE_TIMEOUT } else { Duration::ZERO });
             }
@@ -638,6 +652,7 @@ impl NodeHeartbeats {
             TimeReport { time_ms: reply.time_ms, wall_ms: reply.wall_ms },
         );
         self.on_response(node, reply.incarnation, reply.has_room, took).await;
+        self.record_contact(node, Some(took));
         Ok((reply, trailer))
     }
 }

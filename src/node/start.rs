@@ -65,6 +65,7 @@ use super::meta::trusted_keys::TrustedKeys;
 use super::meta::view::ClusterView;
 use super::metrics::{MetricSources, Metrics};
 use super::node_heartbeat::{HeartbeatDeps, NodeHeartbeats};
+use super::progress;
 use super::pubsub::{PubSub, PubSubDeps};
 use super::quorum;
 use super::raft::heartbeat::HeartbeatInterval;
@@ -503,6 +504,9 @@ fn watch_health(opened: &OpenedNode, requests: &NodeRequestHandler) {
     let NodeRequestHandler { exec, disk_space, heartbeats, .. } = requests;
     exec.spawn(stall::watch(wal.clone(), shards.clone()));
     exec.spawn(quorum::watch(shards.clone()));
+    let own = requests.reports.node();
+    let relays = requests.relays.clone();
+    exec.spawn(progress::watch(own, requests.view.clone(), shards.clone(), heartbeats.clone(), relays));
     exec.spawn(file_space::watch(wal.clone(), disk_space.clone(), shards.clone()));
     exec.spawn(handover::transfer_while_unfit(requests.view.clone(), shards.clone(), heartbeats.clone()));
     let addresses = requests.addresses.clone();

@@ -8,6 +8,7 @@
 //! | It has a new incarnation. | none |
 //! | Its host has reported a closed port since the node's last message. | A probe has been unanswered for [`PROBE_INTERVAL`]. |
 //! | It has sent nothing for 1.5 s. | the same |
+//! | It is connected but unreachable ([`crate::isolation`]), even if it still sends. | none |
 //!
 //! Reports of closed ports can be late or forged, and silence can be this node's own pause. The probe lets a healthy
 //! node refute both. A verdict can still be wrong, so it may decide only when something happens, never its outcome.
@@ -19,7 +20,7 @@
 //!   `tests::closed_port_counts_once_a_probe_is_ignored`, `tests::silence_counts_from_the_last_sign_of_life`.
 //! - A restart condemns only what the earlier process did: guarded by `tests::restart_ends_only_earlier_roles`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -45,6 +46,7 @@ const NODES_MAX: usize = 10_000;
 #[derive(Default)]
 pub struct Suspicions {
     nodes: Mutex<BTreeMap<NodeId, Evidence>>,
+    deaf: Mutex<BTreeSet<NodeId>>,
     restarts: Notify,
     changes: Notify,
 }
@@ -157,6 +159,15 @@ impl Suspicions {
         fresh
     }
 
+    /// Sets the nodes that are connected but unreachable.
+    pub fn set_deaf(&self, nodes: BTreeSet<NodeId>) {
+        let mut deaf = self.deaf.lock();
+        if !nodes.is_subset(&deaf) {
+            self.restarts.notify_one();
+        }
+        *deaf = nodes;
+    }
+
     /// Drops the evidence about the nodes that have left the cluster.
     pub fn prune(&self, is_member: impl Fn(NodeId) -> bool) {
         self.nodes
@@ -169,7 +180,7 @@ impl Suspicions {
         self.update(node, |evidence| evidence.begin_probe(Instant::now())) == Some(true)
     }
 
-    /// Waits until some node has restarted.
+    /// Waits until some node has restarted or has become deaf.
     pub async fn restarted(&self) {
         self.restarts.notified().await;
     }
@@ -206,7 +217,12 @@ impl Suspicions {
 
     /// Whether a node that was alive `alive_ago` has failed since.
     pub fn has_failed(&self, node: NodeId, alive_ago: Duration) -> bool {
-        self.nodes.lock().get(&node).is_some_and(|evidence| evidence.has_failed(alive_ago, Instant::now()))
+        self.deaf.lock().contains(&node)
+            || self
+                .nodes
+                .lock()
+                .get(&node)
+                .is_some_and(|evidence| evidence.has_failed(alive_ago, Instant::now()))
     }
 
     /// Whether the node's latest process has failed. Unlike [`Suspicions::has_failed`], this ignores restarts.

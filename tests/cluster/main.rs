@@ -58,6 +58,7 @@ mod overload;
 mod query;
 mod query_warnings;
 mod placement;
+mod progress;
 mod proposal_rounds;
 mod quorum;
 mod readiness;

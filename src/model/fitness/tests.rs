@@ -64,6 +64,14 @@ fn each_defect_moves_leadership_after_its_grace_period() {
 }
 
 #[test]
+fn lossy_leader_hands_over_even_after_a_move_and_gets_nothing_back() {
+    let nodes = [NodeHealth { is_lossy: true, ..sound() }, node(&[], 101), node(&[], 101)];
+    let moved = Observation { recently_moved: [SHARD].into(), ..seen_by(1, &nodes) };
+    assert_eq!(first_transfer(&moved), Some((0, 3, Defect::PacketLoss)));
+    assert_eq!(first_transfer(&seen_by(3, &nodes)), None);
+}
+
+#[test]
 fn target_is_caught_up_and_strictly_better() {
     let chosen = |nodes: [NodeHealth; 3], lags: [Option<u64>; 2], defect: Defect| {
         let mut shard = shard(SHARD);

@@ -3,17 +3,22 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use prost::Message;
+use tokio::time::{Instant, timeout};
 
+use crate::isolation::Isolation;
 use nodenomad_model::id::NodeId;
+use nodenomad_model::progress::Verdict;
 use nodenomad_net::trailer::{self, HeartbeatReplyTrailer, HeartbeatTrailer, LinkEvidence};
-use nodenomad_net::transport::{Address, Peer};
+use nodenomad_net::transport::{Address, IDLE_TIMEOUT_MS, Peer};
 use nodenomad_net::wire::NodeHeartbeatReply;
 
-use super::NodeHeartbeats;
 use super::address::OwnAddress;
 use super::lag::obstacles;
 use super::links::PeerLinks;
+use super::{NodeHeartbeats, RESPONSE_TIMEOUT};
 
 /// Maximum length of an address that is tested, in bytes.
 const ADDRESS_MAX_BYTES: usize = 256;
@@ -35,9 +40,43 @@ impl NodeHeartbeats {
         &self.0.own_address
     }
 
-    /// How long this node has reached no quorum, if it is isolated ([`crate::isolation`]).
-    pub fn isolated_for(&self) -> Option<Duration> {
-        self.0.isolation.lock().duration()
+    pub fn isolation(&self) -> &Isolation {
+        &self.0.isolation
+    }
+
+    /// Why this node is cut off from the majority, if it is.
+    pub fn cut_off_cause(&self) -> Option<&'static str> {
+        let verdict = self.0.isolation.verdict();
+        (verdict.is_cut_off() && !verdict.blocked.is_empty()).then(|| verdict.cause())
+    }
+
+    /// Returns a verdict without its shards, and reports the unreachable peers to the failure detector.
+    pub(crate) fn assess_links(&self, has_relay: impl Fn(NodeId) -> bool) -> Verdict {
+        let was_lossy = self.0.isolation.verdict().is_lossy;
+        let mut unreachable = self.0.links.lock().silent();
+        unreachable.retain(|node| !has_relay(*node));
+        let mut links = self.0.links.lock();
+        let deaf = unreachable.iter().copied().filter(|node| links.has_timed_out(*node)).collect();
+        self.0.handshake.suspicions().set_deaf(deaf);
+        links.assess(unreachable, was_lossy)
+    }
+
+    /// Records a response that has taken `delay`, or with `None`, the first message of a new process.
+    pub(super) fn record_contact(&self, node: NodeId, delay: Option<Duration>) {
+        self.0.links.lock().record_contact(node, delay);
+        if self.0.isolation.verdict().unreachable.contains(&node) {
+            self.0.isolation.recovered.notify_one();
+        }
+    }
+
+    /// Keeps waiting for a heartbeat that has timed out, because a slow peer still makes progress.
+    pub(super) async fn await_late_response(self, node: NodeId, call: BoxFuture<'static, Option<Bytes>>) {
+        let begin = Instant::now();
+        if let Ok(Some(response)) = timeout(Duration::from_millis(IDLE_TIMEOUT_MS), call).await
+            && NodeHeartbeatReply::decode(response).is_ok_and(|reply| reply.incarnation != 0)
+        {
+            self.record_contact(node, Some(RESPONSE_TIMEOUT + begin.elapsed()));
+        }
     }
 
     /// How long this node has been sending heartbeats without a pause.
@@ -57,7 +96,7 @@ impl NodeHeartbeats {
 
     /// Encodes the response to the heartbeat in `request`, with a trailer if the heartbeat has one and was accepted.
     pub fn encode_reply(&self, caller: &Peer, request: &[u8], reply: &NodeHeartbeatReply) -> Vec<u8> {
-        let address = HeartbeatTrailer::decode(request).unwrap_or_default().address;
+        let HeartbeatTrailer { address, padding } = HeartbeatTrailer::decode(request).unwrap_or_default();
         let wants_trailer = reply.incarnation != 0 && (1..=ADDRESS_MAX_BYTES).contains(&address.len());
         let (Peer::Node(node), true) = (caller, wants_trailer) else { return reply.encode_to_vec() };
         let incarnation = self.0.peer_states.lock().get(node).map_or(0, |peer| peer.incarnation);
@@ -66,9 +105,20 @@ impl NodeHeartbeats {
         let fitness = Some(self.own_fitness());
         let recent_moves = self.own_moves();
         let marked_replicas = self.0.shards.damage().marked_replicas();
+        let packet_loss = self.0.links.lock().packet_loss_to(*node);
+        let majority_loss = Some(self.0.links.lock().majority_loss);
         trailer::encode(
             reply,
-            &HeartbeatReplyTrailer { down_links, address, fitness, recent_moves, marked_replicas },
+            &HeartbeatReplyTrailer {
+                down_links,
+                address,
+                fitness,
+                recent_moves,
+                marked_replicas,
+                padding,
+                packet_loss,
+                majority_loss,
+            },
         )
     }
 

@@ -40,9 +40,11 @@ impl NodeHeartbeats {
         let address = self.0.own_address.state();
         let down_links: Vec<NodeId> = self.0.links.lock().down().iter().copied().map(NodeId).collect();
         let is_stopping = self.0.handover.lock().is_stopping;
+        let is_lossy = self.0.isolation.verdict().is_lossy;
         let is_on_probation = self.is_on_probation() || address == AddressState::Untested;
         NodeHealth {
             is_stopping,
+            is_lossy,
             is_clock_ahead: self.0.clock.ahead_ms() > AHEAD_MAX_MS && !planted(Bug::LeadsAheadOfTime),
             is_unreachable: matches!(address, AddressState::Unreachable { .. }),
             has_lost_files: disk_space.has_lost_files(),
@@ -74,6 +76,7 @@ impl NodeHeartbeats {
         let fitness = self.0.links.lock().fitness_of(node).unwrap_or_default();
         NodeHealth {
             is_stopping: fitness.is_stopping,
+            is_lossy: fitness.is_lossy,
             is_clock_ahead: fitness.is_clock_ahead,
             is_unreachable: fitness.is_unreachable,
             // A node without its files reports no spare space either.
@@ -96,6 +99,7 @@ impl NodeHeartbeats {
         let health = self.own_health();
         Fitness {
             is_stopping: health.is_stopping,
+            is_lossy: health.is_lossy,
             is_clock_ahead: health.is_clock_ahead,
             is_unreachable: health.is_unreachable,
             is_on_probation: health.is_on_probation,

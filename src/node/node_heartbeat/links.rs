@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 use crate::shards::REPLICAS_MAX;
 use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::progress::{self, PacketLoss, Verdict};
 use nodenomad_net::error_chain::one_line;
 use nodenomad_net::peers::LastFailure;
 use nodenomad_net::trailer::{Fitness, HeartbeatReplyTrailer, LinkEvidence};
@@ -63,12 +64,19 @@ pub(super) struct Links {
     links: BTreeMap<NodeId, Link>,
     /// The links that were down at the start of the last round, so that no response scans all links.
     down: Vec<u64>,
+    /// The latest result of [`progress::majority_loss`].
+    pub majority_loss: u32,
 }
 
 #[derive(Default)]
 struct Link {
     /// The reading of [`Links::now`] at the last response, or when tracking began.
     responded_at: Duration,
+    /// Like `responded_at`, but late responses and restarts count too.
+    contact_at: Duration,
+    /// The decaying maximum of the response times of the peer's process.
+    delay: Option<Duration>,
+    packets: PacketLoss,
     /// One bit per heartbeat, set for a loss. The lowest bit is the newest.
     losses: u128,
     last_loss: Option<Loss>,
@@ -110,6 +118,7 @@ impl Links {
             resumed_at: Instant::now(),
             links: BTreeMap::new(),
             down: Vec::new(),
+            majority_loss: 0,
         }
     }
 
@@ -137,7 +146,11 @@ impl Links {
         let responded_at = self.counted;
         let mut known = std::mem::take(&mut self.links);
         for node in receivers {
-            let link = known.remove(&node).unwrap_or(Link { responded_at, ..Link::default() });
+            let link = known.remove(&node).unwrap_or(Link {
+                responded_at,
+                contact_at: responded_at,
+                ..Link::default()
+            });
             self.links.insert(node, link);
         }
         let down = self.links.keys().filter(|node| self.down_for(**node).is_some());
@@ -163,6 +176,50 @@ impl Links {
             link.last_loss = Some(loss);
         }
         link.record(true);
+    }
+
+    pub fn record_contact(&mut self, node: NodeId, delay: Option<Duration>) {
+        let now = self.now();
+        let Some(link) = self.links.get_mut(&node) else { return };
+        link.contact_at = now;
+        link.delay = delay.map(|delay| delay.max(link.delay.unwrap_or_default() * 7 / 8));
+    }
+
+    pub fn record_packets(&mut self, node: NodeId, sent: u64, lost: u64) {
+        self.links.entry(node).and_modify(|link| link.packets.record(sent, lost));
+    }
+
+    pub fn packet_loss_to(&self, node: NodeId) -> u32 {
+        self.links.get(&node).map_or(0, |link| link.packets.percent())
+    }
+
+    /// Whether the last lost heartbeat had a connection.
+    pub fn has_timed_out(&self, node: NodeId) -> bool {
+        self.links.get(&node).is_some_and(|link| link.last_loss == Some(Loss::Timeout))
+    }
+
+    /// The peers that do not even respond late.
+    pub fn silent(&self) -> BTreeSet<NodeId> {
+        let now = self.now();
+        let is_silent = |link: &Link| now >= link.contact_at + progress::silence_limit(link.delay);
+        self.links.iter().filter(|(_, link)| is_silent(link)).map(|(node, _)| *node).collect()
+    }
+
+    /// Returns a verdict without its shards. The loss of a link is that of its worse direction.
+    pub fn assess(&mut self, unreachable: BTreeSet<NodeId>, was_lossy: bool) -> Verdict {
+        let losses = self.links.iter().map(|(node, link)| match &link.last_response {
+            _ if unreachable.contains(node) => (100, None),
+            Some((_, reported)) => (link.packets.percent().max(reported.packet_loss), reported.majority_loss),
+            None => (link.packets.percent(), None),
+        });
+        let (own, others): (Vec<u32>, Vec<Option<u32>>) = losses.unzip();
+        self.majority_loss = progress::majority_loss(own);
+        Verdict {
+            is_minority: 2 * unreachable.len() > self.links.len() + 1,
+            is_lossy: progress::is_lossy(self.majority_loss, &others, was_lossy),
+            unreachable,
+            blocked: BTreeSet::new(),
+        }
     }
 
     /// The time since the last response of `node`, if the link is down.

@@ -24,6 +24,7 @@ pub mod request_limiter;
 mod peers;
 mod range_move_wait;
 mod failures;
+mod progress;
 mod formation;
 mod memory_tier;
 mod classes;
@@ -105,6 +106,7 @@ use super::handshake::NodeHandshake;
 use super::history::HistoryReader;
 use super::meta::addresses::AddressBook;
 use super::meta::controller::Controller;
+use super::meta::endorsements;
 use super::meta::join::JoinHandler;
 use super::meta::metadata::MetadataStore;
 use super::meta::reports::NodeReports;
@@ -248,6 +250,7 @@ impl NodeRequestHandler {
             kind::JOIN => encode(&boxed(|| self.join(from, body)).await),
             kind::FORMATION => encode(&boxed(|| self.serve_formation(from, body)).await),
             kind::CERTIFICATE => encode(&self.certificate(body)),
+            kind::ENDORSE => encode(&endorsements::serve(&self.addresses, from, body)),
             kind::LOGIN => encode(&boxed(|| self.login(from, body)).await),
             kind::APPEND => boxed(|| self.append(Some(body))).await,
             kind::COMPRESSED_APPEND => {

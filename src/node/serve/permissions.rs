@@ -29,6 +29,7 @@ use nodenomad_model::data_job::JobClaim;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::map::NodeState;
 use nodenomad_model::materialized::target_of_progress;
+use nodenomad_model::reason::{REMOVED, fill};
 use nodenomad_model::wire::{
     BackupLog, BackupSchedule, FenceMark, Operation, Owner, Transaction, operation, read_set_entry,
 };
@@ -82,9 +83,7 @@ impl NodeRequestHandler {
             self.check_job_claim(caller, claim)?;
         }
         match caller {
-            Peer::Node(_) if self.has_left(caller) => {
-                Err(forbidden(format!("{caller} was removed from the cluster")))
-            }
+            Peer::Node(_) if self.has_left(caller) => Err(forbidden(fill(REMOVED, &[caller]))),
             Peer::Node(_) => Ok(()),
             Peer::Stranger => required_permissions(body, &mut |permission| match permission.is_hidden() {
                 true => Err(forbidden(permission.denial_message("nobody"))),

@@ -2,8 +2,11 @@
 
 use std::sync::atomic::Ordering;
 
+use crate::meta::metadata::MetadataStore;
 use crate::meta::token_use::{REPORTED_MAX, TokensInUse};
+use nodenomad_model::history_cut::{CutCause, HistoryCut};
 use nodenomad_model::id::NodeId;
+use nodenomad_model::key::KeyRange;
 use nodenomad_net::trailer::NodeEvidence;
 use nodenomad_net::wire::NodeStatus;
 
@@ -25,6 +28,7 @@ impl NodeReports {
             findings: self.findings(),
             stalled_jobs: self.stalled_jobs(),
             shard_jobs: self.shard_jobs(),
+            cuts: Vec::new(),
             processors: self.own.load.lock().processors,
             balance_notes: self.balance_notes(),
             is_stop_blocked: self.own.is_stop_blocked.load(Ordering::Relaxed),
@@ -48,6 +52,21 @@ impl NodeReports {
         recent.map(|(node, _)| *node).filter(is_blocked).chain(own).collect()
     }
 
+    /// Returns the cuts if this node is the meta leader. Monitoring may reveal the bounds of shards, but no other keys.
+    fn history_cuts(&self) -> Vec<HistoryCut> {
+        let metadata = MetadataStore::new(self.own.sources.shards.clone());
+        let mut cuts = metadata.leader_term().and_then(|_| metadata.open_cuts().ok()).unwrap_or_default();
+        for cut in &mut cuts {
+            if cut.cause() == CutCause::UnfinishedRestore && cut.keys() != [KeyRange::user().without_hidden()]
+            {
+                cut.commands.clear();
+            }
+            cut.ranges.clear();
+            cut.restore.clear();
+        }
+        cuts
+    }
+
     pub fn tokens(&self) -> &TokensInUse {
         &self.own.sources.tokens
     }
@@ -64,7 +83,7 @@ impl NodeReports {
     /// Returns the observations of `nodes`: the current ones for this node, and the last reported ones for the others.
     pub fn evidence_of(&self, nodes: &[NodeStatus]) -> Vec<NodeEvidence> {
         let of_node = |node: NodeId| match node == self.node() {
-            true => Some(self.own_evidence()),
+            true => Some(NodeEvidence { cuts: self.history_cuts(), ..self.own_evidence() }),
             false => self.received.lock().evidence.get(&node).cloned(),
         };
         nodes.iter().filter_map(|status| of_node(NodeId(status.node))).collect()

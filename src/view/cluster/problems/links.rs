@@ -56,7 +56,9 @@ pub(super) fn find(evidence: Evidence<'_>) -> Vec<Problem> {
         // Loss in one direction takes both directions down, and the node with the lower ID reports that.
         let links = links.filter(|((_, to), _)| from.id < *to || !broken.contains_key(&(*to, from.id)));
         let links: Vec<&Broken<'_>> = links.map(|(_, link)| link).collect();
-        problems.extend(link_problem(NodeId(from.id), &links));
+        // Without a quorum, every node is cut off.
+        let observed = evidence.observed.get(&from.id).copied().filter(|_| evidence.outage.is_none());
+        problems.extend(link_problem(NodeId(from.id), &links).or_else(|| cut_off_problem(observed?)));
     }
     problems
 }
@@ -85,6 +87,16 @@ fn address_problem(observed: &NodeEvidence) -> Option<Problem> {
     let hint = format!("restart {id} with the right --advertise, or let UDP through to that address");
     let message = HealthMessage::new(Topic::Address(id), Severity::Bad, text, hint);
     Some(Problem { kind: ProblemKind::AddressUnreachable, subject: Subject::Node(id, message) })
+}
+
+fn cut_off_problem(observed: &NodeEvidence) -> Option<Problem> {
+    let cause = Some(&observed.cut_off).filter(|cause| !cause.is_empty())?;
+    let id = NodeId(observed.node);
+    let text = escape::value(format!("{id} {cause}, and refuses requests").as_bytes());
+    let hint =
+        format!("check the network of {id} for packet loss and an MTU below 1280; see nomad node links");
+    let message = HealthMessage::new(Topic::Links(id), Severity::Bad, text, hint);
+    Some(Problem { kind: ProblemKind::LinkDown, subject: Subject::Node(id, message) })
 }
 
 fn link_problem(from: NodeId, links: &[&Broken<'_>]) -> Option<Problem> {

@@ -45,9 +45,8 @@ impl Store {
     /// `Damaged`, `Failed` and `Closed`.
     #[compile_once]
     pub async fn export_runs(&self) -> Result<Option<RunExport>, StoreError> {
-        if !self.is_file_complete() {
-            drop(self.shared.writer.lock().await);
-        }
+        // A flush in progress may narrow the bounds, and the child of a split may still be writing its file.
+        drop(self.shared.writer.lock().await);
         self.rewrite_foreign_rows().await?;
         let mut writer = self.shared.writer.clone().lock_owned().await;
         self.shared.check_usable()?;

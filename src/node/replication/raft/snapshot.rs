@@ -199,14 +199,14 @@ impl<'a> SnapshotSender<'a> {
 }
 
 /// Flushes large memtables into runs before a replica is added, so that its snapshot includes their rows. Otherwise the
-/// replica would have to log and apply them as entries. Returns true if a flush has completed. `log_synced` is that of
-/// [`Store::flush`].
+/// replica would have to log and apply them as entries. After a split, the flush also keeps the child's rows out of the
+/// snapshot. Returns true if a flush has completed. `log_synced` is that of [`Store::flush`].
 pub async fn flush_for_new_replica<F>(store: &Store, log_synced: impl FnOnce() -> F) -> bool
 where
     F: Future<Output = io::Result<()>>,
 {
     let bytes = store.memtable_bytes();
-    let is_due = bytes >= FLUSH_MIN_BYTES
+    let is_due = (bytes >= FLUSH_MIN_BYTES || store.needs_flush_before_sweep())
         && store.stats().runs.is_some()
         && store.can_flush()
         && fits(&**store.disk(), 2 * bytes as u64).unwrap_or(false);

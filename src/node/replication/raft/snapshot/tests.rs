@@ -499,6 +499,25 @@ fn only_large_memtables_are_flushed_for_a_new_replica() {
 }
 
 #[test]
+fn snapshot_after_a_split_lacks_the_rows_of_the_child() {
+    simulate(async {
+        let store = filled(&SimDisk::new(), Engine::Runs, FLUSHES).await;
+        let whole_bytes = store.export_runs().await.unwrap().unwrap().file_bytes();
+        let membership = Some(log_wire::Membership {
+            log_id: Some(log_wire::LogId::default()),
+            configs: vec![log_wire::VoterSet { replicas: vec![11] }],
+            members: vec![log_wire::Member { replica: 11, node: 1 }],
+        });
+        let epoch = store.state(|state| state.epoch);
+        let at = Key::from_name(b"0040").unwrap().to_bytes();
+        apply(&store, entry(Kind::Split(log_wire::Split { epoch, at, child: 8, membership, leader: 11 })));
+        apply(&store, entry(Kind::Settled(log_wire::SplitComplete { child: 8 })));
+        assert!(flush_for_new_replica(&store, || async { Ok(()) }).await);
+        assert!(store.export_runs().await.unwrap().unwrap().file_bytes() < whole_bytes / 2);
+    });
+}
+
+#[test]
 fn transfer_ends_when_its_remainder_no_longer_fits() {
     simulate(async {
         let mut pair = Pair::new(Engine::Runs, Engine::Runs).await;

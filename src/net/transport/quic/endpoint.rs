@@ -8,8 +8,8 @@
 //! | client | 8 MiB | 64 | 8 MiB |
 //! | join | 256 KiB | 4 | 1 MiB |
 //!
-//! One stream may use 16 MiB of its connection's window. MTU discovery stays at its default: larger forced
-//! values lost datagrams when measured.
+//! One stream may use 16 MiB of its connection's window. Append and bulk connections probe for jumbo frames, because
+//! much of the cost of a copy is per packet.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use quinn::congestion::CubicConfig;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
-use quinn::{EndpointConfig, IdleTimeout, TokioRuntime, TransportConfig, VarInt};
+use quinn::{EndpointConfig, IdleTimeout, MtuDiscoveryConfig, TokioRuntime, TransportConfig, VarInt};
 use quinn_proto::HashedConnectionIdGenerator;
 use ring::hmac;
 use socket2::{Domain, Protocol, Socket, Type};
@@ -33,6 +33,8 @@ const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 /// puts took 23 to 66 ms; with a window of 1 MiB, 19 to 47 ms.) This size fits into the kernel's default
 /// socket buffer.
 pub(super) const INITIAL_WINDOW_BYTES: u64 = 256 * 1024;
+/// The largest UDP payload. quinn passes ten packets to the kernel at once, which drops them if they exceed 64 KiB.
+pub(super) const PACKET_MAX_BYTES: u16 = 6400;
 const STREAM_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 /// The bytes that are buffered for each handshake until it is accepted, and for all handshakes together.
 const INCOMING_BUFFER_BYTES: u64 = 16 * 1024;
@@ -89,7 +91,13 @@ pub(super) fn server_config(tls: QuicServerConfig) -> quinn::ServerConfig {
 pub(super) fn client_config(tls: QuicClientConfig, class: Class) -> quinn::ClientConfig {
     let mut config = quinn::ClientConfig::new(Arc::new(tls));
     // The one unidirectional stream carries the peer's confirmation of admission.
-    config.transport_config(Arc::new(transport(&windows(class), 1)));
+    let mut transport = transport(&windows(class), 1);
+    if matches!(class, Class::Append | Class::Bulk) {
+        let mut discovery = MtuDiscoveryConfig::default();
+        discovery.upper_bound(PACKET_MAX_BYTES);
+        transport.mtu_discovery_config(Some(discovery));
+    }
+    config.transport_config(Arc::new(transport));
     config
 }
 
@@ -109,7 +117,7 @@ pub(super) fn bind(
     let failed = |source| BindError::Socket { address: listen.unwrap_or(ANY_PORT), source };
     let socket = socket.and_then(|socket| CountingSocket::new(socket, Arc::clone(counts)));
     let socket = Arc::new(socket.map_err(failed)?);
-    let config = match reset_seed {
+    let mut config = match reset_seed {
         None => EndpointConfig::default(),
         Some(seed) => {
             let mut config = EndpointConfig::new(Arc::new(hmac::Key::new(hmac::HMAC_SHA256, &seed)));
@@ -120,12 +128,13 @@ pub(super) fn bind(
             config
         }
     };
+    config.max_udp_payload_size(PACKET_MAX_BYTES).expect("QUIC allows this packet size");
     let runtime = Arc::new(TokioRuntime);
     let endpoint = quinn::Endpoint::new_with_abstract_socket(config, server, socket.clone(), runtime);
     Ok((endpoint.map_err(failed)?, socket))
 }
 
-fn socket(address: SocketAddr) -> std::io::Result<UdpSocket> {
+pub(super) fn socket(address: SocketAddr) -> std::io::Result<UdpSocket> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
     if address.is_ipv6() {
         // Some systems do not support dual-stack sockets. There, the socket uses only IPv6.

@@ -31,6 +31,7 @@ use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 
 use super::TransportCounts;
+use super::endpoint::PACKET_MAX_BYTES;
 
 /// How often a failed send is repeated. Further errors can arrive between the attempts.
 const SEND_RETRIES: usize = 2;
@@ -139,7 +140,8 @@ impl AsyncUdpSocket for CountingSocket {
     }
 
     fn max_receive_segments(&self) -> usize {
-        self.state.gro_segments()
+        // quinn allocates a full packet for each segment, but the kernel coalesces at most 64 KiB.
+        self.state.gro_segments().min(u16::MAX.div_ceil(PACKET_MAX_BYTES).into())
     }
 
     fn may_fragment(&self) -> bool {

@@ -109,6 +109,15 @@ groups:
           description: Another failure can stop these shards. Start the missing node, or add one.
           runbook: nomad shard ls
 
+      - alert: NodeNomadHistoryCut
+        expr: max by (job) (nodenomad_cluster_problems{job=~"nodenomad.*", kind="history_cut"}) > 0
+        for: 5m
+        labels: {severity: warn}
+        annotations:
+          summary: "{{ $labels.job }} has {{ $value }} unresolved losses of writes"
+          description: A recovery or an unfinished restore has left keys incomplete. Restore them, or accept the loss.
+          runbook: nomad recover status
+
       - alert: NodeNomadShardJobStalled
         expr: max by (job) (nodenomad_cluster_problems{job=~"nodenomad.*", kind="job_stalled"}) > 0
         for: 5m

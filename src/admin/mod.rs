@@ -30,6 +30,7 @@ pub mod shards;
 pub mod scrubs;
 pub mod why;
 pub mod recovery;
+pub mod cuts;
 pub mod classes;
 pub mod outbox;
 pub mod upgrade;

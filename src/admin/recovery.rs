@@ -87,7 +87,7 @@ impl Plan {
         match self.shards.iter().find(|shard| !shard.missing.is_empty()) {
             Some(shard) => Err(refusal
                 .because(format!("no surviving replica has all keys of {}", shard.shard))
-                .hint("rerun with --accept-missing, and then restore these keys from a backup")),
+                .hint("rerun with --accept-missing, and then restore these keys from a backup that is older than the loss")),
             None => Ok(()),
         }
     }
@@ -107,6 +107,7 @@ impl Plan {
             shards: self.shards.iter().map(|shard| shard.shard.0).collect(),
             lost: self.lost.iter().map(|node| node.0).collect(),
             accepted: if action == RecoverAction::Start { self.records.clone() } else { Vec::new() },
+            ..RecoverRequest::default()
         }
     }
 }
@@ -183,7 +184,7 @@ fn shard_plan(record: &ShardRecovery) -> ShardPlan {
     }
 }
 
-fn bounds(span: &Span) -> Bounds {
+pub(super) fn bounds(span: &Span) -> Bounds {
     let Ok(range) = range_of(span.clone()) else { return Bounds::default() };
     let name = |key: &Key| escape::cell(&key.display_name());
     Bounds { start: name(&range.start), end: range.end.as_ref().map(name) }

@@ -417,6 +417,7 @@ impl RunningBackup {
             at,
             complete,
             recovered: false,
+            gaps: Vec::new(),
             reliable_scan: self.reliable_scan,
             manual: self.job.manual,
             prefix: self.prefix.clone(),

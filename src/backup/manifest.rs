@@ -53,6 +53,9 @@ pub struct Manifest {
     /// never acknowledged. No other backup builds on it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub recovered: bool,
+    /// The ranges in which a recovered backup may lack acknowledged writes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub gaps: Vec<Gap>,
     /// Every row was read by a program whose range scans skip no keys
     /// ([`nodenomad_model::version::RELIABLE_SCANS_SINCE`]). Without this mark the backup may lack keys, and no other
     /// backup builds on it. Releases before 0.3.0 ignore the field and never write it.
@@ -87,6 +90,10 @@ pub struct Manifest {
     pub catalog: Option<CatalogRows>,
     pub parts: Vec<BackupPart>,
 }
+
+/// The start and the end of a key range.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Gap(#[serde(with = "key")] pub Key, #[serde(with = "key")] pub Key);
 
 /// The content of one key range at one timestamp.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -281,6 +288,7 @@ mod tests {
             at: Timestamp(u64::MAX),
             complete: true,
             recovered: false,
+            gaps: Vec::new(),
             reliable_scan: true,
             manual: false,
             prefix: None,

@@ -34,7 +34,7 @@ use super::classes::StoredClasses;
 use super::error::BackupError;
 use super::functions::StoredFunctions;
 use super::log::write::to_stored_row;
-use super::manifest::{BackupPart, FORMAT_VERSION, Manifest, user_key_bounds};
+use super::manifest::{BackupPart, FORMAT_VERSION, Gap, Manifest, user_key_bounds};
 use super::repository::{BackupState, Repository};
 use nodenomad_client::StoredRow;
 use nodenomad_client::schema::Schemas;
@@ -131,6 +131,11 @@ struct Candidate<'s> {
 type ReplicaSet = BTreeSet<ReplicaId>;
 
 impl RecoveredRange {
+    fn gap(&self) -> Option<Gap> {
+        let is_whole = !self.has_gaps() && self.source.as_ref().is_some_and(|source| source.is_complete);
+        self.range.end.clone().filter(|_| !is_whole).map(|end| Gap(self.range.start.clone(), end))
+    }
+
     /// Whether keys are missing, or older than in the shard's most up-to-date replica.
     pub fn has_gaps(&self) -> bool {
         self.source.as_ref().is_none_or(|source| source.condition != RangeCondition::Intact)
@@ -259,6 +264,7 @@ impl RecoveryPlan {
             at,
             complete: true,
             recovered: true,
+            gaps: self.ranges.iter().filter_map(RecoveredRange::gap).collect(),
             // This program scans the replicas itself, whichever release wrote them.
             reliable_scan: true,
             manual: true,

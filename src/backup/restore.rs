@@ -16,6 +16,7 @@
 //! | module | content |
 //! |---|---|
 //! | `span_rows` | reading the backup ahead of the writes or after them, to compare it with the cluster |
+//! | `merge` | the dry run, and the restore with a conflict policy |
 //! | `translation`, `functions`, `definitions` | which definitions return, and under which names |
 //! | `accounts` | users, roles and settings |
 //! | `plan` | the checks before the first write |
@@ -30,11 +31,13 @@
 //!   `cluster::backup::restores::verification_finds_a_dropped_batch`.
 
 mod span_rows;
+mod merge;
 mod translation;
 mod functions;
 mod definitions;
 mod accounts;
 mod plan;
+mod cut_details;
 mod lease;
 mod steps;
 
@@ -54,12 +57,15 @@ use super::log::overlay::LogOverlay;
 use super::manifest::{BackupPart, Manifest};
 use super::repository::Repository;
 use super::resume::already_restored;
+use super::row_writes::owner_of;
 use super::rows::PartRows;
 pub use lease::Lease;
+pub use merge::Merged;
 use nodenomad_client::schema::{Phase, SchemaError};
 use nodenomad_client::{BatchOperation, Batcher, Client, Effects, Error, StoredRow, Txn};
 use nodenomad_model::collection::field_expiry::has_expiring_fields;
 use nodenomad_model::collection::may_have_pages;
+use nodenomad_model::data_job::{OnConflict, RestoreChoice};
 use nodenomad_model::key::{Database, Key, KeyError, KeyRange};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::txn::span_of;
@@ -82,7 +88,7 @@ pub struct RestoreJob {
     pub client: Client,
     pub repository: Repository,
     pub mapping: KeyMapping,
-    /// Whether to overwrite existing keys.
+    /// Whether the target may have keys. They are overwritten, unless [`RestoreOptions::on_conflict`] says otherwise.
     pub overwrite: bool,
     /// A random number for this run. New collection generations are derived from it, so they differ from
     /// existing ones.
@@ -90,12 +96,14 @@ pub struct RestoreJob {
 }
 
 /// Selects the keys to restore, and maps them to their names in the cluster.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub enum KeyMapping {
     #[default]
     All,
     /// The keys of database 0 that start with `from`. That prefix is replaced with `to`.
     Prefix { from: Bytes, to: Bytes },
+    /// The keys that a choice selects.
+    Ranges(RestoreChoice),
 }
 
 /// The progress of a restore.
@@ -170,6 +178,17 @@ impl RestoreRun<'_> {
 }
 
 impl KeyMapping {
+    /// Combines the selection within [`KeyMapping::target`] with a policy.
+    fn choice(&self, on_conflict: OnConflict) -> RestoreChoice {
+        let ranges = if let KeyMapping::Ranges(choice) = self { choice.ranges.clone() } else { Vec::new() };
+        RestoreChoice { ranges, ..RestoreChoice::new(&[], on_conflict) }
+    }
+
+    /// Whether a row of [`KeyMapping::range`] is selected.
+    pub(super) fn selects(&self, row: &StoredRow) -> bool {
+        if let KeyMapping::Ranges(choice) = self { choice.selects(&owner_of(row)) } else { true }
+    }
+
     /// The range of selected keys in the backup.
     pub fn range(&self) -> Result<KeyRange, Error> {
         match self {
@@ -177,6 +196,7 @@ impl KeyMapping {
                 let (start, end) = super::manifest::user_key_bounds();
                 Ok(KeyRange::new(start, Some(end)))
             }
+            KeyMapping::Ranges(choice) => Ok(choice.hull()),
             KeyMapping::Prefix { from, .. } => Ok(Database::default().with_prefix(from)?),
         }
     }
@@ -184,7 +204,7 @@ impl KeyMapping {
     /// The range in the cluster that the selected keys are written to.
     pub fn target(&self) -> Result<KeyRange, Error> {
         match self {
-            KeyMapping::All => self.range(),
+            KeyMapping::All | KeyMapping::Ranges(_) => self.range(),
             KeyMapping::Prefix { to, .. } => Ok(Database::default().with_prefix(to)?),
         }
     }
@@ -194,8 +214,10 @@ impl KeyMapping {
         &self,
         all: &'p [BackupPart],
     ) -> Result<impl Iterator<Item = &'p BackupPart> + use<'p>, Error> {
-        let selected = self.range()?;
-        Ok(all.iter().filter(move |part| !part.range().intersection(&selected).is_empty()))
+        let spans = self.choice(OnConflict::Unspecified).spans(&self.range()?);
+        Ok(all
+            .iter()
+            .filter(move |part| spans.iter().any(|span| !part.range().intersection(span).is_empty())))
     }
 
     /// Maps a selected key to its name in the cluster.
@@ -293,10 +315,12 @@ impl RestoreJob {
         if self.overwrite {
             return Ok(());
         }
-        match self.client.first_key(self.mapping.target()?).await? {
-            None => Ok(()),
-            Some(found) => Err(BackupError::NotEmpty { example: found.key.escape_ascii().to_string() }),
+        for span in self.mapping.choice(OnConflict::Unspecified).spans(&self.mapping.target()?) {
+            if let Some(found) = self.client.first_key(span).await? {
+                return Err(BackupError::NotEmpty { example: found.key.escape_ascii().to_string() });
+            }
         }
+        Ok(())
     }
 
     async fn restore_part(
@@ -333,12 +357,10 @@ impl RestoreJob {
         {
             let now_ms = self.client.seen().ms();
             let mut progress = RestoreProgress::default();
-            // The expiry time of such a hash must match those of its fields.
-            for row in found.iter_mut().filter(|row| !is_hash_with_expiring_fields(row)) {
-                row.expires_at_ms = row.expires_at_ms.map(|end_ms| end_ms.saturating_add(run.time_lead_ms));
-            }
+            shift_expiry(&mut found, run.time_lead_ms);
             found.retain(|row| {
                 selected.contains(&row.key)
+                    && self.mapping.selects(row)
                     && !self.mapping.maps_into(row, &run.plan.skipped)
                     && progress.count(row, now_ms)
             });
@@ -405,6 +427,13 @@ impl RestoreJob {
             effects.record(batch.len() as u64, self.client.txn(write).await)?;
         }
         Ok(())
+    }
+}
+
+fn shift_expiry(rows: &mut [StoredRow], lead_ms: u64) {
+    // The expiry time of such a hash must match those of its fields.
+    for row in rows.iter_mut().filter(|row| !is_hash_with_expiring_fields(row)) {
+        row.expires_at_ms = row.expires_at_ms.map(|end_ms| end_ms.saturating_add(lead_ms));
     }
 }
 

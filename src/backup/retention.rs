@@ -245,6 +245,7 @@ mod tests {
             at: Timestamp::from_ms(now_ms - hours_ago * HOUR_MS),
             complete: true,
             recovered: false,
+            gaps: Vec::new(),
             reliable_scan: true,
             manual,
             prefix: None,

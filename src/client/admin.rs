@@ -81,7 +81,8 @@ impl Client {
     }
 
     /// Refuses a feature that the nodes would ignore below a cluster version.
-    pub(super) async fn require_version(&self, feature: &str, since: ClusterVersion) -> Result<(), Error> {
+    #[doc(hidden)]
+    pub async fn require_version(&self, feature: &str, since: ClusterVersion) -> Result<(), Error> {
         if self.has_version(since).await? {
             return Ok(());
         }

@@ -9,7 +9,8 @@ use nodenomad_net::trailer::{RecoverAction, RecoverReply, RecoverRequest, reques
 impl Client {
     /// Plans, starts or follows the recovery of shards.
     pub async fn recover_shards(&self, request: RecoverRequest) -> Result<RecoverReply, Error> {
-        let kind = if request.action() == RecoverAction::Start { RetryKind::Write } else { RetryKind::Read };
+        let is_change = matches!(request.action(), RecoverAction::Start | RecoverAction::AcceptCut);
+        let kind = if is_change { RetryKind::Write } else { RetryKind::Read };
         let (node, trailer) =
             self.trailer_request(kind, request_trailer::Body::Recover(Box::new(request))).await?;
         trailer.recover.map(|reply| *reply).ok_or_else(|| unexpected_response(node))

@@ -36,6 +36,7 @@ mod pages;
 mod rewrite;
 mod check;
 mod backfill;
+mod repair;
 mod apply;
 mod progress;
 mod unique;

@@ -1,5 +1,7 @@
 //! `nomad recover`: disaster recovery after the permanent loss of a quorum.
 
+mod cuts;
+
 use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
@@ -51,6 +53,18 @@ pub enum Recover {
         /// Continue although key ranges are damaged, stale or have no surviving replica
         #[arg(long)]
         accept_missing: bool,
+    },
+    /// Let the nodes start after the disks of all nodes were restored from snapshots
+    ///
+    /// Stop all nodes, run this command for every data directory, and then start the nodes. It needs no quorum.
+    /// Writes after the earliest snapshot may be lost. Do not use it if only some disks were restored.
+    Snapshots(SurvivorDirs),
+    /// List the losses that recoveries and unfinished restores have left, with the commands that resolve them
+    Status,
+    /// Accept a loss, so that the cluster counts as healthy again
+    Accept {
+        /// The number of the history cut, from nomad recover status
+        id: u64,
     },
 }
 
@@ -113,6 +127,9 @@ impl RangeView {
 impl Recover {
     pub async fn run(self, global: &Global) -> CommandResult {
         match self {
+            Recover::Snapshots(nodes) => cuts::accept_snapshots(global, &nodes).await,
+            Recover::Status => cuts::status(global).await,
+            Recover::Accept { id } => cuts::accept(global, id).await,
             Recover::Plan(survivors) => {
                 let remains = survivors.read(global).await?;
                 show(global, &remains)?;

@@ -14,6 +14,7 @@
 //! | `_/recoveries/<shard>` | the unfinished recovery of a shard | 4 |
 //! | `_/lost_nodes/<node>` | empty: a recovery has declared the node destroyed | 4 |
 //! | `_/cluster/last_recovery` | empty: its timestamp is the start of the newest recovery | 4 |
+//! | `_/sealed/history_cuts` | the unresolved cuts of history | 5 |
 
 use crate::id::{NodeId, ShardId};
 use crate::key::Key;
@@ -27,6 +28,7 @@ const LOG_HASHES: &str = "_/backups/log_hashes";
 const SCRUBS: &str = "_/scrubs/";
 const RECOVERIES: &str = "_/recoveries/";
 const LOST_NODES: &str = "_/lost_nodes/";
+const HISTORY_CUTS: &str = "_/sealed/history_cuts";
 const LAST_RECOVERY: &str = "_/cluster/last_recovery";
 
 /// A key of the cluster metadata that is not a [`SystemKey`].
@@ -48,8 +50,10 @@ pub enum MetaKey {
     Recovery(ShardId),
     /// Members refuse this node, even while the map lists its replicas.
     LostNode(NodeId),
-    /// Changes with the start of each recovery.
+    /// Changes with the start of each recovery, and after all disks were restored.
     LastRecovery,
+    /// See [`crate::history_cut`].
+    HistoryCuts,
 }
 
 /// Either kind of key of the cluster metadata.
@@ -79,6 +83,7 @@ impl MetaKey {
             SCHEDULE_HASHES => return Some(MetaKey::ScheduleHashes),
             LOG_HASHES => return Some(MetaKey::LogHashes),
             LAST_RECOVERY => return Some(MetaKey::LastRecovery),
+            HISTORY_CUTS => return Some(MetaKey::HistoryCuts),
             _ => {}
         }
         let user = name.strip_prefix(USER_INCARNATIONS).filter(|user| is_name(user))?;
@@ -98,6 +103,7 @@ impl MetadataKey for MetaKey {
             MetaKey::Recovery(shard) => format!("{RECOVERIES}{}", shard.0),
             MetaKey::LostNode(node) => format!("{LOST_NODES}{}", node.0),
             MetaKey::LastRecovery => LAST_RECOVERY.to_owned(),
+            MetaKey::HistoryCuts => HISTORY_CUTS.to_owned(),
         };
         Key::from_name(name.as_bytes()).expect("a system key has a valid length")
     }
@@ -125,6 +131,7 @@ mod tests {
             MetaKey::Recovery(ShardId(7)),
             MetaKey::LostNode(NodeId(7)),
             MetaKey::LastRecovery,
+            MetaKey::HistoryCuts,
         ] {
             assert_eq!(SystemKey::parse(&added.key()), None);
             assert_eq!(MetaKey::parse(&added.key()), Some(added));

@@ -231,6 +231,14 @@ pub const LARGE_SHARDS_SINCE: ClusterVersion = ClusterVersion(5);
 #[doc(hidden)]
 pub const LINKED_MERGES_SINCE: ClusterVersion = ClusterVersion(5);
 
+/// From this version on, the job of an undo or a restore accepts a key selection and a conflict policy.
+#[doc(hidden)]
+pub const RESTORE_CHOICE_SINCE: ClusterVersion = ClusterVersion(5);
+
+/// The cluster metadata records where history was cut.
+#[doc(hidden)]
+pub const HISTORY_CUTS_SINCE: ClusterVersion = ClusterVersion(5);
+
 /// From this version on, backups and their log have the progress of schema migrations.
 #[doc(hidden)]
 pub const MIGRATIONS_IN_BACKUPS_SINCE: ClusterVersion = ClusterVersion(5);

@@ -102,6 +102,9 @@ struct IncarnationRecord {
     /// A position up to which the log has been durable, or 0.
     #[serde(default)]
     reached: u64,
+    /// When an operator last accepted a rollback of all disks, in milliseconds since 1970, or 0.
+    #[serde(default)]
+    restored_ms: u64,
 }
 
 /// Why a node cannot start a new incarnation.
@@ -155,6 +158,7 @@ impl IncarnationTracker {
             true => wal.recovered_position(),
             false => segment_end(wal.recovered_position()),
         };
+        let restored_ms = last.as_ref().map_or(0, |last| last.restored_ms);
         let own = match last {
             // The whole log is lost, and the replicas that relied on it have been abandoned.
             Some(last) if segment_of(found) == 0 => IncarnationRecord {
@@ -180,7 +184,7 @@ impl IncarnationTracker {
                 ..IncarnationRecord::default()
             },
         };
-        let own = IncarnationRecord { reached: segment_start(wal.durable_position()), ..own };
+        let own = IncarnationRecord { reached: segment_start(wal.durable_position()), restored_ms, ..own };
         let own = match write(&*disk, &own) {
             Err(error) if is_out_of_space(&error) => {
                 tracing::warn!(
@@ -203,6 +207,11 @@ impl IncarnationTracker {
         // Until a confirmation is persisted, the next incarnation may start at the same position as this one.
         let reaches = if own.met { incarnation.reaches } else { incarnation.began_at };
         (own.number > 0).then_some(Incarnation { reaches, ..incarnation })
+    }
+
+    /// The time of the last [`accept_rollback`], or 0.
+    pub fn restored_ms(&self) -> u64 {
+        self.own.lock().restored_ms
     }
 
     /// The last known incarnation and log position of another node.
@@ -336,6 +345,14 @@ impl IncarnationTracker {
 pub(crate) fn retire(disk: &dyn Disk, why: &str) -> io::Result<()> {
     let ended = Some(why.chars().filter(char::is_ascii).take(SECTOR / 2).collect());
     write(disk, &IncarnationRecord { ended, ..read(disk)?.unwrap_or_default() })
+}
+
+/// Lets a stopped node run after the disks of all nodes were restored from snapshots. The node forgets what it has seen
+/// of its peers, and records a cut of history if it is the first to lead the meta shard.
+pub fn accept_rollback(disk: &dyn Disk, now_ms: u64) -> io::Result<()> {
+    let last = read(disk)?.unwrap_or_default();
+    write(disk, &IncarnationRecord { ended: None, restored_ms: now_ms, ..last })?;
+    write_file(disk, Path::new(PEERS_FILE), b"{}")
 }
 
 /// Returns a position that the log of this data directory has reached, or 0 if none is recorded.

@@ -27,6 +27,8 @@ use nodenomad_backup::repository::Repository;
 use nodenomad_backup::retention::{Retention, RetentionRule, prune};
 use nodenomad_backup::run_report::{RunKind, RunReporter};
 use nodenomad_client::Client;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::SHARD_RECOVERY_SINCE;
 use nodenomad_model::wire::{BackupDone, BackupLog, BackupSchedule};
 use nodenomad_net::backoff::Backoff;
 use nodenomad_net::wire::backup_request::Body;
@@ -113,9 +115,16 @@ impl Worker for Log {
     fn tasks(&self, cluster: &ClusterMetadata) -> Result<Vec<Task<LogTask>>, WorkerError> {
         let task = |log: &BackupLog| {
             let state = LogTask { location: log.place.clone(), keep_ms: log.keep_ms, writer: None };
-            Task::on_meta_leader(&log.place, log.keep_ms, state)
+            // A recovery restarts the writer.
+            Task::on_meta_leader(&log.place, log.keep_ms + cluster.recovered_at.0, state)
         };
-        Ok(cluster.backups.log.iter().map(task).collect())
+        Ok(cluster
+            .backups
+            .log
+            .iter()
+            .filter(|_| !self.0.context.has_unrecorded_cut(cluster))
+            .map(task)
+            .collect())
     }
 
     async fn step(&self, task: &mut LogTask) -> Result<Step, WorkerError> {
@@ -236,8 +245,24 @@ impl Backups {
             Ok(repository) => LogStore::new(&repository, &client.map().cluster_id),
             Err(error) => return error,
         };
-        let Err(error) = LogWriter { client, log, exec: self.context.node.exec, keep_ms }.run().await;
+        let writer = LogWriter { client, log, exec: self.context.node.exec, keep_ms };
+        if let Err(error) = self.detect_restored_disks(&writer).await {
+            return error;
+        }
+        let Err(error) = writer.run().await;
         error
+    }
+
+    /// Records a cut if the log shows that the disks were restored without `nomad recover snapshots`.
+    async fn detect_restored_disks(&self, writer: &LogWriter) -> Result<(), BackupError> {
+        let cluster = self.context.node.view.current();
+        let Some(log) = &cluster.backups.log else { return Ok(()) };
+        let recorded = Timestamp(log.upto).max(cluster.recovered_at);
+        if cluster.map.cluster_version() >= SHARD_RECOVERY_SINCE && writer.is_ahead(recorded).await? {
+            let cut = self.context.node.requests.controller.record_restored_disks(recorded.plus(1)).await;
+            cut.map_err(|error| writer.client.refusal(format!("cannot record a history cut: {error}")))?;
+        }
+        Ok(())
     }
 
     /// Reports a log failure, unless the cluster metadata already has the same error.

@@ -7,8 +7,11 @@ use tokio::sync::OnceCell;
 use nodenomad_client::Client;
 use nodenomad_client::error::{describe_step, without_outcome};
 use nodenomad_gateway::local_client;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::SHARD_RECOVERY_SINCE;
 use nodenomad_net::rng::Rng;
 use nodenomad_node::class_activity::ClassActivity;
+use nodenomad_node::meta::view::ClusterMetadata;
 use nodenomad_node::server::NodeHandle;
 use nodenomad_node::worker::WorkerError;
 
@@ -16,13 +19,23 @@ use nodenomad_node::worker::WorkerError;
 #[derive(Clone)]
 pub struct Context {
     pub node: NodeHandle,
+    /// When an operator last declared that this node's disk was restored, or zero.
+    pub restored_at: Timestamp,
     rng: Rng,
     client: Arc<OnceCell<Client>>,
 }
 
 impl Context {
     pub fn new(node: NodeHandle, rng: Rng) -> Context {
-        Context { node, rng, client: Arc::default() }
+        let restored_ms = node.requests.handshake.incarnations().restored_ms();
+        // The operator's clock may be ahead.
+        let restored_at = Timestamp::from_ms(restored_ms.min(node.clock.peek().ms()));
+        Context { node, restored_at, rng, client: Arc::default() }
+    }
+
+    /// Whether the disks were restored and the cluster has not recorded that yet. Jobs and the backup log then wait.
+    pub fn has_unrecorded_cut(&self, cluster: &ClusterMetadata) -> bool {
+        cluster.recovered_at < self.restored_at && cluster.map.cluster_version() >= SHARD_RECOVERY_SINCE
     }
 
     pub fn rng(&self) -> &Rng {

@@ -9,6 +9,7 @@
 //! | `schemas` | one per schema, which only reports an unfinished change or migration | the meta leader |
 //! | `vertex_removal` | one per graph | the meta leader |
 //! | `data_jobs` | one per unfinished data job; the expiry of ended jobs | the meta leader |
+//! | `history_cuts` | the record of restored disks; one rebuild per cut | the meta leader |
 //! | `backups` | the schedule, the log, and checks of new locations | the meta leader |
 //! | `health` | the check of health and capacity for the metrics | the meta leader |
 //! | `page_gc` | removal of the pages of deleted collections | every node |
@@ -27,6 +28,7 @@ mod views;
 mod schemas;
 mod vertex_removal;
 mod data_jobs;
+mod history_cuts;
 mod backups;
 mod health;
 mod page_gc;
@@ -96,6 +98,7 @@ pub fn start(node: NodeHandle, services: Services, rng: Rng) {
     if services.jobs {
         worker::start(&node, data_jobs::DataJobs::new(context.clone()), &rng);
         worker::start(&node, data_jobs::JobCleanup(context.clone()), &rng);
+        worker::start(&node, history_cuts::CutRepair(context.clone()), &rng);
     }
     if services.health {
         worker::start(&node, health::HealthCheck(context.clone()), &rng);

@@ -64,6 +64,8 @@ pub enum Topic {
     Balance(NodeId),
     HotShard(ShardId),
     StalledJob(ShardId),
+    /// The history cut with this ID.
+    HistoryCut(u64),
     /// A background task, by its kind and its subject or node.
     Worker(String, String),
 }

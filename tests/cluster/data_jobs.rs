@@ -1,6 +1,7 @@
 //! Data jobs in a simulated cluster: pages under faults, deletions, undo, reservations and permissions.
 
 mod default_ttl;
+mod cuts;
 mod deletions;
 mod pages;
 mod permissions;
@@ -149,7 +150,7 @@ async fn paused(world: &World, client: &Client, request: JobRequest) -> DataJob 
 }
 
 /// Sends Redis commands to the first node. `BIG` stands for a value that needs its own page.
-async fn redis(gateways: &Rc<RedisGateways>, commands: &[&str]) -> Vec<RespReply> {
+pub async fn redis(gateways: &Rc<RedisGateways>, commands: &[&str]) -> Vec<RespReply> {
     let commands: Vec<_> =
         commands.iter().map(|it| split_args(&it.replace("BIG", &"x".repeat(20_000)))).collect();
     gateways.connect(0).await.unwrap().pipeline(&commands).await.unwrap()

@@ -5,14 +5,18 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::join_all;
+use nodenomad_admin::cuts;
 use nodenomad_admin::recovery::{self, Plan};
 use nodenomad_backup::create::BackupJob;
 use nodenomad_client::{Client, Error, TransactionOutcome};
+use nodenomad_model::data_job::wire::Migrate;
+use nodenomad_model::data_job::{JobKind, JobOrder, JobState};
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::recovery::RecoveryRefusal;
 use nodenomad_model::txn::{TransactionName, TxnId};
 use nodenomad_model::wire::{Refusal, Write, outcome};
+use nodenomad_net::fault::{Armed, Knob, arm};
 use nodenomad_net::trailer::RecoveryPhase;
 use nodenomad_net::wire::{ShardSplit, admin_request};
 use nodenomad_node::replica::directory;
@@ -27,6 +31,7 @@ use nodenomad_view::{advice, observation, probe};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::backup::{repository, restored};
+use crate::data_jobs::{pause_after_first_change, request, settled, undo_of};
 use crate::query::restricted_client;
 use crate::storage::write_and_flush;
 
@@ -85,6 +90,11 @@ async fn finish(world: &World, client: &Client, plan: &Plan) {
     let waited = timeout(LIMIT, recovery::wait(client, plan, |_| ())).await;
     waited.unwrap_or_else(|_| panic!("the recovery does not end\n{}", world.describe())).unwrap();
     client.newest_map().await.unwrap();
+    let open = cuts::list(client).await.unwrap();
+    assert!(!open.is_empty(), "a recovery records a cut");
+    for cut in open {
+        cuts::accept(client, cut.id).await.unwrap();
+    }
 }
 
 async fn value(client: &Client, name: &str) -> Option<String> {
@@ -150,6 +160,36 @@ fn the_survivors_data_is_served_and_its_history_is_gone() {
         let manifest = backup.run(|_| ()).await.unwrap();
         let rows = restored(&repository, &manifest).await.unwrap();
         assert_eq!(rows[name(0).as_bytes()], name(0), "the backup does not keep the lost write");
+    });
+}
+
+#[test]
+fn a_recovery_stops_a_migration_that_may_have_lost_its_progress() {
+    for_seeds("a_recovery_stops_a_migration_that_may_have_lost_its_progress", [1], |world| async move {
+        let client = start(&world).await;
+        arm(Armed::generate(world.rng.fork()).without_points().with_knob(Knob::BatchOperations, 2));
+        client
+            .apply_schema(
+                r#"{"title": "person", "x-prefix": "p/", "properties": {"n": {"type": "integer"}}}"#,
+            )
+            .await
+            .unwrap();
+        for n in 0..KEYS {
+            client.put(format!("p/{n}").as_bytes(), r#"{"n": 1}"#).await.unwrap();
+        }
+        let migrate =
+            Migrate { name: "person".into(), set: vec!["n = n * 100".into()], ..Migrate::default() };
+        let migration = request(JobKind::Migrate(migrate));
+        let id = client.start_job(&migration).await.unwrap().job.id;
+        pause_after_first_change(&world, id).await;
+        lose_nodes(&world);
+
+        let plan = recovery::plan(&client, &[], &LOST).await.unwrap();
+        assert_eq!(plan.follow_ups[0].command, format!("nomad job forget {id}"));
+        apply(&world, &client, &plan, false).await;
+        assert_eq!(settled(&client, id).await.state(), JobState::Stopped);
+        assert!(client.order_job(id, JobOrder::Resume).await.is_err());
+        assert!(client.start_job(&migration).await.is_err() && client.start_job(&undo_of(id)).await.is_err());
     });
 }
 

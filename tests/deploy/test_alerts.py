@@ -126,6 +126,12 @@ CASES = [
         series("nodenomad_shards_under_replicated", "2x7 0x9"),
     ),
     Case(
+        "HistoryCut",
+        6,
+        series("nodenomad_cluster_problems", "1x9", kind="history_cut"),
+        series("nodenomad_cluster_problems", "1x3 0x6", kind="history_cut"),
+    ),
+    Case(
         "ShardJobStalled",
         6,
         series("nodenomad_cluster_problems", "1x9", kind="job_stalled"),

@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 import yaml
 
-from chart import ALL_OPTIONS, CHART, render
+from artifacts import CHART
+from chart import ALL_OPTIONS, render
 from programs import ROOT, attempt, output
 
 
@@ -95,6 +96,12 @@ def test_only_a_single_replica_may_found_a_cluster_alone() -> None:
 def test_the_readiness_probe_can_require_a_quorum() -> None:
     [container] = pod_of(render(readinessPath="/servingz"))["containers"]
     assert container["readinessProbe"]["httpGet"]["path"] == "/servingz"
+
+
+def test_the_recovery_job_prepares_restored_snapshots() -> None:
+    job = render(recovery={"enabled": True, "survivors": [1], "snapshots": True})["Job/db-nodenomad-recover-1"]
+    [container] = job["spec"]["template"]["spec"]["containers"]
+    assert container["args"] == ["recover", "snapshots", "--yes", "--data=/survivors/data-1"]
 
 
 def test_a_recovery_stops_the_nodes_and_mounts_the_survivors() -> None:

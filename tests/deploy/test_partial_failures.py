@@ -209,4 +209,5 @@ def test_a_shard_that_has_lost_two_of_three_nodes_is_recovered(cluster: Cluster,
     assert "the replica on n1" in plan.stdout
     assert "nothing was changed; to recover, add --apply\n" in plan.stderr
     cluster.show(f"{recover} --apply --yes")
+    cluster.show("nomad recover accept 1 --yes")
     cluster.assert_repaired()

@@ -132,6 +132,9 @@ async fn the_hint_of_doctor_recovers_a_shard_that_has_lost_two_nodes() {
     assert!(succeeds(c, &format!("{command} --apply --yes")).text().contains("recovered s1"));
     assert_eq!(succeeds(c, "kv get /a").out, b"kept");
     succeeds(c, "kv put /b new");
+    until(|| run(c, "status"), |status| status.code == 1 && status.text().contains("nomad recover accept 1"));
+    assert_eq!(run(c, "recover status -o json").json()[0]["cause"], "shard_recovery");
+    succeeds(c, "recover accept 1 --yes");
     until(|| run(c, "status"), |status| status.code == 0);
     assert!(fails(c, "shard recover s1", 1).err.contains("still has a quorum"));
 }

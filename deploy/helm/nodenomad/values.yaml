@@ -1,6 +1,6 @@
 # docs/deploy/kubernetes.md explains how to install and operate the chart.
 
-# 1, or at least 3. Drain and remove a node before you lower this number.
+# 1, or at least 3. After you lower this number, run `nomad node remove` on each node whose pod is gone.
 replicas: 3
 
 image:
@@ -13,7 +13,7 @@ memory: 2Gi
 # The CPU request of a node. There is no limit, because a throttled leader loses its leadership.
 cpu: 1
 
-# Kubernetes does not allow changes to `dataVolume` and `walVolume` after the installation.
+# `helm upgrade` alone cannot change `dataVolume` or `walVolume`. The manual shows how to enlarge them.
 dataVolume:
   size: 20Gi
   # Defaults to the cluster's default class.
@@ -70,6 +70,8 @@ recovery:
   location: ""
   # Skips the key ranges that have no surviving replica.
   acceptMissing: false
+  # All volumes were restored from snapshots. The Job prepares them for a start, instead of saving their data.
+  snapshots: false
 
 # Each list holds NetworkPolicy peers. An empty list admits no one. The nodes can always reach each other.
 networkPolicy:

@@ -29,6 +29,7 @@
 //! | the writer crashes before it reports a segment | the cluster retains history slightly longer than necessary |
 //! | two writers run at once | segments overlap; file names are random, so no file is written twice |
 //! | the cluster prunes changes that were not logged | the read fails; the writer creates a backup and continues from it |
+//! | the cluster is recovered, or its disks are restored | the writer starts from a new backup; until then, a restore needs an explicit time |
 //! | a file is lost | times from the gap to the next backup cannot be restored; a backup is created within an hour |
 //! | the newest files are lost | the same, because the file `last-change` records how far the log must reach |
 //!

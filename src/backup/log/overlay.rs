@@ -24,6 +24,7 @@ use crate::repository::Repository;
 use crate::rows::PartRows;
 use nodenomad_client::StoredRow;
 use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::time::Timestamp;
 use nodenomad_net::exec::Exec;
 
 /// The default size of the in-memory sort buffer.
@@ -37,6 +38,8 @@ const RUNS: &str = "runs";
 
 /// The newest logged version of each key, including deletions.
 pub struct LogOverlay {
+    /// The time up to which the log was read, or zero.
+    pub(crate) upto: Timestamp,
     scratch: Repository,
     exec: Exec,
     sort_buffer_bytes: usize,
@@ -97,6 +100,7 @@ impl LogOverlay {
     /// Creates an overlay without changes.
     pub fn new(scratch: Repository, exec: Exec, sort_buffer_bytes: usize) -> LogOverlay {
         LogOverlay {
+            upto: Timestamp::ZERO,
             scratch,
             exec,
             sort_buffer_bytes,
@@ -138,6 +142,7 @@ impl LogOverlay {
         if point.manifest.catalog.is_none() && !point.segments.is_empty() {
             self.inherited = inherited_catalog(repository, &point.manifest, self.exec).await?;
         }
+        self.upto = point.at;
         let is_relevant = |row: &StoredRow| {
             let is_selected = keys.contains(&row.key) || is_in_catalog(&row.key);
             is_selected && row.stamp > point.manifest.at && row.stamp <= point.at

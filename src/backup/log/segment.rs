@@ -188,7 +188,7 @@ impl LogStore {
         self.repository.put(&path, content.await).await?;
         self.repository.check_key_is_stored().await?;
         if let Some(upto) = file.upto.filter(|_| file.number > 0 || file.rows > 0) {
-            self.repository.put(&self.last_change_path(), format!("{}\n", upto.0).into()).await?;
+            self.set_last_change(upto).await?;
         }
         Ok(())
     }
@@ -201,6 +201,12 @@ impl LogStore {
             Err(LocationError::NotFound { .. }) => Ok(Timestamp::ZERO),
             text => Ok(Timestamp(String::from_utf8_lossy(&text?).trim().parse().unwrap_or(0))),
         }
+    }
+
+    /// Records how far the log must reach. A restore to the end of a shorter log fails.
+    pub async fn set_last_change(&self, at: Timestamp) -> Result<(), BackupError> {
+        self.repository.put(&self.last_change_path(), format!("{}\n", at.0).into()).await?;
+        Ok(())
     }
 
     fn last_change_path(&self) -> String {

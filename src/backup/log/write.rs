@@ -13,6 +13,7 @@
 //! From cluster version 4 on, each segment also has the changes of the catalog ([`crate::catalog_rows`]). They apply only
 //! to a backup that has a catalog, so the writer creates a backup if the newest one has less of it than the log.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -118,13 +119,68 @@ impl LogWriter {
         }
     }
 
-    /// The timestamps from which the log can resume without a new backup, in order of preference.
+    /// Whether the log has a change after `recorded` that the cluster lacks, which shows that all disks were restored.
+    /// Segments after `recorded` are no proof by themselves, because a writer can crash before it reports them.
+    pub async fn is_ahead(&self, recorded: Timestamp) -> Result<bool, BackupError> {
+        for segment in self.log.segments(recorded, Timestamp::MAX).await? {
+            for file in segment.files {
+                let rows = self.log.clone().get(file, self.exec).await;
+                // Damage must not stop the log.
+                if file.rows == 0 || matches!(rows, Err(BackupError::Damaged { .. })) {
+                    continue;
+                }
+                match self.has_versions(rows?, segment.after.max(recorded), segment.upto).await {
+                    Ok(false) => return Ok(true),
+                    Ok(true) | Err(Error::TooOld(_)) => {}
+                    Err(error) => return Err(error.into()),
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    /// Whether the cluster has all versions of user keys that `rows` has in an interval.
+    async fn has_versions(
+        &self,
+        mut rows: Vec<StoredRow>,
+        after: Timestamp,
+        upto: Timestamp,
+    ) -> Result<bool, Error> {
+        let ranges = self.logged_ranges(&LoggedClasses::default(), after).await?;
+        rows.retain(|row| row.stamp > after);
+        let mut missing: BTreeSet<(Key, Timestamp)> =
+            rows.into_iter().map(|row| (row.key, row.stamp)).collect();
+        for range in ranges {
+            let mut pages = self.client.versions(range.clone(), after, upto);
+            let first = (range.start.clone(), Timestamp::ZERO);
+            while missing.range(first.clone()..).next().is_some_and(|(key, _)| range.contains(key)) {
+                let Some(page) = pages.try_next().await? else { return Ok(false) };
+                for (key, version) in page {
+                    missing.remove(&(key, version.stamp));
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    /// The timestamps from which the log can resume, in order of preference. After a recovery, creates a new base.
     async fn resume_points(&self) -> Result<Vec<Timestamp>, BackupError> {
         let Some(newest) = self.backups().await?.pop() else { return Ok(Vec::new()) };
         let Some(at) = self.base_timestamp(&newest).await? else { return Ok(Vec::new()) };
+        let recovered_at = match self.client.has_jobs().await? {
+            true => Timestamp(self.client.catalog_rows(None).await?.map_or(0, |reply| reply.recovered_at)),
+            false => Timestamp::ZERO,
+        };
+        if at <= recovered_at {
+            // Until the new backup exists, the end of the abandoned history must not pass for the cluster's state.
+            self.log.set_last_change(recovered_at).await?;
+            let base = self.back_up().await?;
+            self.log.set_last_change(Timestamp::ZERO).await?;
+            return Ok(vec![base.upto]);
+        }
         // If the newest backup is newer than the end of the log, try to log the interval between them as
         // well.
-        let behind = self.log.end().await?.filter(|end| *end < at);
+        let behind = self.log.end().await?.filter(|end| (recovered_at..at).contains(end));
         let (_, end) = contiguous_segments(&self.log.segments(at, Timestamp::MAX).await?, at, Timestamp::MAX);
         Ok(behind.into_iter().chain([end]).collect())
     }

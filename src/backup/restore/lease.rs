@@ -102,7 +102,8 @@ impl Lease {
     pub async fn release(&self) -> Result<(), Error> {
         let keys = self.client.job(self.claim.job).await?.done;
         let failure = "its command was interrupted, so the restore is incomplete".to_owned();
-        self.client.send_job_order(OrderJob { failure, ..self.order(JobOrder::Finish, keys) }).await.map(drop)
+        let order = OrderJob { failure, is_interrupted: true, ..self.order(JobOrder::Finish, keys) };
+        self.client.send_job_order(order).await.map(drop)
     }
 
     fn order(&self, order: JobOrder, done: u64) -> OrderJob {

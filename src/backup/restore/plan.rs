@@ -1,14 +1,16 @@
 //! The checks before the first write of a restore: permissions, and whether the target's definitions accept the keys.
 //!
-//! The backup is read in advance only for the key ranges that have a size limit, the memory tier, available writes, or a
-//! schema or view that the backup does not have there. A cluster below version 4 reads all selected keys of another
-//! cluster's backup, because they can include hashes with expiring fields.
+//! The backup is read in advance only for the key ranges that have a unique field, a size limit, the memory tier,
+//! available writes, or a schema or view that the backup does not have there. A cluster below version 4 reads all
+//! selected keys of another cluster's backup, because they can include hashes with expiring fields.
 
 use super::accounts::AccountChanges;
 use super::definitions::{DefinitionOptions, DefinitionPlan};
+use super::merge::{Merge, Merged};
 use super::span_rows::SpanRows;
-use super::{RestoreJob, Source, is_hash_with_expiring_fields};
+use super::{RestoreJob, RestoreProgress, Source, is_hash_with_expiring_fields};
 use crate::catalog::{Definition, DefinitionChanges};
+use crate::conflicts::{Resolver, after_early_changes};
 use crate::cursor::RowCursor;
 use crate::error::BackupError;
 use crate::log::overlay::LogOverlay;
@@ -16,17 +18,16 @@ use crate::manifest::Manifest;
 use crate::size_limit::{LimitedClass, counted_bytes, limited_classes};
 use crate::views::hidden_views;
 use nodenomad_client::schema::{Schema, Violation};
-use nodenomad_client::{Error, StoredRow};
+use nodenomad_client::{Effects, Error, StoredRow};
 use nodenomad_model::access::{Permissions, Verb};
 use nodenomad_model::bulk::{self, Action, Kind, Operation, Request};
-use nodenomad_model::class::Writes;
 use nodenomad_model::data_job::wire::{Range, RestoreBackup};
-use nodenomad_model::data_job::{JobKind, JobRequest};
+use nodenomad_model::data_job::{JobKind, JobRequest, OnConflict, RestoreChoice};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::reason;
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::FIELD_EXPIRY_SINCE;
+use nodenomad_model::version::{FIELD_EXPIRY_SINCE, HISTORY_CUTS_SINCE, RESTORE_CHOICE_SINCE};
 use nodenomad_model::wording::counted;
 
 /// What a restore does beyond writing the keys and creating the missing definitions.
@@ -39,6 +40,9 @@ pub struct RestoreOptions {
     pub users: bool,
     /// Applies the settings of the backup.
     pub settings: bool,
+    pub on_conflict: OnConflict,
+    /// A key that was last written up to this time is no conflict.
+    pub changed_after: Timestamp,
 }
 
 /// Whether other writers of the target are refused during the restore.
@@ -67,6 +71,7 @@ pub struct RestorePlan {
     pub(super) unchanged: Vec<KeyRange>,
     /// `None` below cluster version 4.
     pub(super) job: Option<JobRequest>,
+    pub(super) options: RestoreOptions,
     pub(super) freezes: bool,
     pub(super) may_read: bool,
     pub(super) may_configure: bool,
@@ -96,20 +101,35 @@ impl RestoreJob {
     ) -> Result<RestorePlan, BackupError> {
         let source = Source { manifest, changes };
         let target = self.mapping.target()?;
-        self.client.require_permissions(&[Verb::Write], &target).await?;
+        let source_at = if self.mapping.range()? == target { manifest.at.0 } else { 0 };
+        let choice = RestoreChoice { source_at, ..self.mapping.choice(options.on_conflict) };
+        let is_per_key = choice.is_per_key();
+        let verbs: &[Verb] = if is_per_key { &[Verb::Read, Verb::Write] } else { &[Verb::Write] };
+        self.client.require_permissions(verbs, &target).await?;
         let may_read = self.is_allowed(Verb::Read, &target).await?;
         let may_configure = self.is_allowed(Verb::Config, &target).await?;
         let has_jobs = self.client.has_jobs().await?;
         let freezes = match options.freeze {
-            Freeze::IfEmpty => has_jobs && may_read && may_configure && !self.overwrite,
+            // A freeze would include the keys between the selected ranges.
+            Freeze::IfEmpty => {
+                has_jobs && may_read && may_configure && !self.overwrite && choice.covers(&target)
+            }
             Freeze::Always if !has_jobs => {
                 return Err(self.client.refusal("a freeze needs cluster version 4".to_owned()).into());
             }
             Freeze::Always => true,
             Freeze::Never => false,
         };
-        let restore = RestoreBackup { range: Some(Range::new(&target)), freeze: freezes };
-        let request = JobRequest { kind: Some(JobKind::RestoreBackup(restore)), ..JobRequest::default() };
+        let details = match self.client.has_version(HISTORY_CUTS_SINCE).await? {
+            true => self.cut_details(source, options),
+            false => RestoreBackup::default(),
+        };
+        let restore = RestoreBackup { range: Some(Range::new(&target)), freeze: freezes, ..details };
+        let request = JobRequest {
+            kind: Some(JobKind::RestoreBackup(restore)),
+            choice: self.client.has_version(RESTORE_CHOICE_SINCE).await?.then_some(choice),
+            ..JobRequest::default()
+        };
         if has_jobs && let Some(other) = self.client.plan_job(&request).await?.superseded.pop() {
             let id = other.job.unwrap_or_default().id;
             let message =
@@ -132,17 +152,67 @@ impl RestoreJob {
             accounts,
             unchanged: Vec::new(),
             job: has_jobs.then_some(request),
+            options,
             freezes,
             may_read,
             may_configure,
         };
         self.check_spans(source, &mut plan).await?;
-        for (range, schema) in plan.definitions.foreign_schemas() {
-            self.check_schema(&schema, &plan.skipped, self.span_rows(source, &range)?).await?;
+        if !is_per_key {
+            for (range, schema) in plan.definitions.foreign_schemas() {
+                self.check_schema(&schema, &plan.skipped, self.span_rows(source, &range)?).await?;
+            }
+            Box::pin(self.check_unique(source, &plan)).await?;
         }
         self.count_displaced(source, &mut plan).await?;
         self.check_field_expiry(source).await?;
         Ok(plan)
+    }
+
+    /// Counts what a restore would do. Without a plan, the definitions count as they are now.
+    pub async fn preview(
+        &self,
+        (manifest, changes): (&Manifest, &LogOverlay),
+        options: RestoreOptions,
+        plan: Option<&RestorePlan>,
+        report: &(dyn Fn(RestoreProgress) + Sync),
+    ) -> Result<Merged, BackupError> {
+        let mut merge = self.merge(Source { manifest, changes }, options, plan, None).await?;
+        merge.run(&self.mapping.target()?, report).await
+    }
+
+    /// Prepares a pass over the backup. Without `effects`, it is a dry run.
+    pub(super) async fn merge<'m>(
+        &'m self,
+        source: Source<'m>,
+        options: RestoreOptions,
+        plan: Option<&'m RestorePlan>,
+        effects: Option<&'m Effects>,
+    ) -> Result<Merge<'m>, Error> {
+        let choice = RestoreChoice { dry_run: effects.is_none(), ..self.mapping.choice(options.on_conflict) };
+        let changes: DefinitionChanges = plan.map(|it| it.definitions.changes.clone()).unwrap_or_default();
+        let resolver = Resolver::open(&self.client, choice, OnConflict::Overwrite, &changes).await?;
+        let skipped = plan.map(|it| it.skipped.as_slice()).unwrap_or_default();
+        Ok(Merge { job: self, source, resolver, skipped, changed_after: options.changed_after, effects })
+    }
+
+    /// Refuses the rows whose unique values now belong to other keys.
+    async fn check_unique(&self, source: Source<'_>, plan: &RestorePlan) -> Result<(), BackupError> {
+        if !plan.may_read {
+            return Ok(());
+        }
+        let mut merge = self.merge(source, plan.options, Some(plan), None).await?;
+        let target = self.mapping.target()?;
+        for schema in merge.resolver.unique_spans(&KeyRange::user()) {
+            let span = schema.intersection(&target);
+            if !span.is_empty()
+                && !matches!(self.client.has_any_key(&[schema]).await, Ok(false))
+                && let Some(conflicts) = merge.run(&span, &|_| {}).await?.report.warning()
+            {
+                return Err(BackupError::Conflicts(conflicts));
+            }
+        }
+        Ok(())
     }
 
     /// Refuses the first hash with expiring fields, if some nodes may be unable to read it.
@@ -211,6 +281,7 @@ impl RestoreJob {
         plan.warnings.extend(hidden.iter().map(bulk::Span::skipped));
         // Renamed keys that are not the rows of a graph would damage one.
         let is_foreign = self.mapping.range()? != target && !plan.definitions.selects_graph;
+        let is_per_key = plan.options.on_conflict != OnConflict::Unspecified;
         for span in spans.spans {
             let is_skipped = plan.skipped.iter().any(|range| range.intersection(&span.range) == span.range);
             let is_refused = match span.kind {
@@ -219,6 +290,7 @@ impl RestoreJob {
                     plan.skipped.push(span.range.clone());
                     false
                 }
+                Kind::Available | Kind::Memory if is_per_key => false,
                 Kind::Available if plan.may_read => {
                     plan.unchanged.push(span.range.clone());
                     !is_skipped && self.differs(source, &span.range).await?
@@ -231,6 +303,9 @@ impl RestoreJob {
                 return Err(self.client.bulk_refusal(&span.refusal()).into());
             }
         }
+        if is_per_key {
+            return Ok(());
+        }
         for mut limited in limited_classes(&catalog.classes, &target) {
             for span in std::mem::take(&mut limited.spans) {
                 self.measure(&span, self.span_rows(source, &span)?, &mut limited).await?;
@@ -240,7 +315,7 @@ impl RestoreJob {
         Ok(())
     }
 
-    /// Refuses the first row that a schema would reject. Unique fields are not checked.
+    /// Refuses the first row that a schema would reject.
     async fn check_schema(
         &self,
         schema: &Schema,
@@ -324,21 +399,6 @@ fn needed_verbs(definitions: &DefinitionPlan, replaces: bool) -> &'static [Verb]
     } else {
         &[]
     }
-}
-
-/// Returns the classes and guards as [`DefinitionChanges::apply_before_rows`] leaves them.
-fn after_early_changes(mut catalog: bulk::Catalog, changes: &DefinitionChanges) -> bulk::Catalog {
-    for definition in &changes.remove {
-        match definition {
-            Definition::Class(class) => catalog.classes.remove(&class.prefix),
-            _ => catalog.guards.retain(|guard| guard.prefix[..] != *definition.prefix()),
-        }
-    }
-    let created = changes.create.iter().filter_map(Definition::as_class);
-    for class in created.filter(|it| it.class.writes != Writes::Available) {
-        catalog.classes.insert(class.clone());
-    }
-    catalog
 }
 
 impl ExistingRows {

@@ -12,7 +12,7 @@ use crate::kv::{Client, ReadOptions};
 use crate::range::StoredRow;
 use nodenomad_model::key::Key;
 use nodenomad_model::row::RowKind;
-use nodenomad_model::wire::IndexRecord;
+use nodenomad_model::wire::{Delete, IndexRecord, Put, operation};
 use nodenomad_schema::{Schema, StoredSchema, Violation};
 
 /// Maximum number of problems that a report describes.
@@ -51,6 +51,26 @@ pub struct Finding {
 pub(super) struct Duplicates {
     seen: BTreeSet<Key>,
     bytes: usize,
+}
+
+/// An index entry that does not match its row.
+pub(super) struct WrongEntry {
+    pub entry: Key,
+    pub row: Key,
+    pub correction: operation::Change,
+}
+
+impl WrongEntry {
+    fn missing(entry: Key, row: &StoredRow) -> WrongEntry {
+        let expires_at_ms = row.expires_at_ms.unwrap_or(0);
+        let put =
+            Put { value: row.key.to_name(), ttl_ms: expires_at_ms.min(1), expires_at_ms, ..Put::default() };
+        WrongEntry { entry, row: row.key.clone(), correction: operation::Change::Put(put) }
+    }
+
+    fn stray(entry: Key, row: Key) -> WrongEntry {
+        WrongEntry { entry, row, correction: operation::Change::Delete(Delete {}) }
+    }
 }
 
 impl CheckReport {
@@ -181,12 +201,13 @@ impl Client {
         Ok(report)
     }
 
-    async fn find_missing_entries(
+    pub(super) async fn find_missing_entries(
         &self,
         stored: &StoredSchema,
         page: &Page,
         report: &mut CheckReport,
-    ) -> Result<(), Error> {
+    ) -> Result<Vec<WrongEntry>, Error> {
+        let mut wrong = Vec::new();
         let mut expected = Vec::new();
         for row in &page.rows {
             let entries = entries_of(stored, row).into_iter().filter(|(index, _)| is_ready_in(page, index));
@@ -201,18 +222,23 @@ impl Client {
                 found.value == row.key.name() && found.expires_at_ms == row.expires_at_ms
             }) {
                 report.add_wrong_entry(row.key.to_name(), index, "has no matching entry");
+                // An entry that another row holds cannot be repaired.
+                if found.is_none_or(|found| found.value == row.key.name()) {
+                    wrong.push(WrongEntry::missing(entry, row));
+                }
             }
         }
-        Ok(())
+        Ok(wrong)
     }
 
-    async fn find_stray_entries(
+    pub(super) async fn find_stray_entries(
         &self,
         stored: &StoredSchema,
         index: &IndexRecord,
         page: &Page,
         report: &mut CheckReport,
-    ) -> Result<(), Error> {
+    ) -> Result<Vec<WrongEntry>, Error> {
+        let mut wrong = Vec::new();
         let row_key = |entry: &StoredRow| Key::FIRST_USER.sibling(entry.value.as_deref().unwrap_or_default());
         for entries in page.rows.chunks(FETCHED_ROWS) {
             let keys: Vec<Key> = entries.iter().map(row_key).collect();
@@ -230,9 +256,10 @@ impl Client {
                         index,
                         "has an entry for a value that the row does not have",
                     );
+                    wrong.push(WrongEntry::stray(entry.key.clone(), key));
                 }
             }
         }
-        Ok(())
+        Ok(wrong)
     }
 }

@@ -283,7 +283,9 @@ fn stop_failure(stopped: &StopReason) -> Failure {
         StopReason::Outdated(why) => Failure::new(Exit::Damaged, "this node's data directory is an outdated copy")
             .because(why)
             .hint(
-                "to make a separate cluster of copied directories, run nomad recover apply BACKUP --data DIR (one --data \
+                "if the disks of all nodes were restored from snapshots, stop all nodes, and run nomad recover snapshots \
+                 --data DIR for each (with Helm, the recovery Job with recovery.snapshots=true); \
+                 to make a separate cluster of copied directories, run nomad recover apply BACKUP --data DIR (one --data \
                  for each), and nomad restore BACKUP in a new cluster; if this node runs nowhere else, keep this \
                  directory, run nomad node remove NODE, and then \
                  nomad serve --data AN_EMPTY_DIR --join HOST:PORT --token T",

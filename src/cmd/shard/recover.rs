@@ -69,6 +69,7 @@ impl Recover {
         let summary = || {
             let mut lines = vec![format!("recovered {}; the cluster is adding replicas", plan.shard_list())];
             lines.extend(remaining_work(&plan));
+            lines.push("nomad doctor shows what is still unresolved.".to_owned());
             lines.join("\n")
         };
         ui.after_write().show(&RecoveryView { plan: &plan, applied: true }, summary, || plan.shard_list())?;
@@ -128,7 +129,7 @@ fn shard_page(shard: &ShardPlan) -> String {
 fn remaining_work(plan: &Plan) -> Vec<String> {
     let mut lines = Vec::new();
     for follow_up in &plan.follow_ups {
-        lines.push(format!("Afterwards, check {}:\n  {}", follow_up.subject, follow_up.command));
+        lines.push(format!("Afterwards, for {}, run:\n  {}", follow_up.subject, follow_up.command));
     }
     if !plan.other_shards.is_empty() {
         let others = counted(plan.other_shards.len(), "other shard needs", "other shards need");

@@ -150,6 +150,7 @@ impl Outlook {
             Topic::DiskGrowth(id) => {
                 HealthProblem { nodes: vec![NodeName(id.0)], ..plain("capacity/disk".to_owned()) }
             }
+            Topic::HistoryCut(id) => plain(format!("history-cuts/{id}")),
             Topic::NodeCount => plain("capacity/nodes".to_owned()),
             Topic::Balance(id) => of_node(id, "balance", &|_| None),
             Topic::HotShard(id) => {

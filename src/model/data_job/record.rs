@@ -6,8 +6,11 @@
 //! | resume | | running | refused |
 //! | forget | forgotten | forgotten | the undo window ends |
 
+use super::restore::RENAMED_PREFIX;
 use super::wire::job_request::Kind;
-use super::wire::{DataJob, JobClaim, JobError, JobOrder, JobProgress, JobState, Range};
+use super::wire::{
+    DataJob, JobClaim, JobError, JobOrder, JobProgress, JobState, OnConflict, Range, RestoreChoice,
+};
 use crate::access::{Directory, Permissions, Rule, Verb};
 use crate::bulk::{self, Refusal};
 use crate::key::{Key, KeyRange};
@@ -40,6 +43,9 @@ pub enum JobRefusal {
     /// Only the job's own client can make it advance.
     #[error("job {0} is a restore from a backup, which only its own command can pause or continue")]
     ClientDriven(u64),
+    /// A recovery has stopped the job permanently.
+    #[error("job {0} cannot continue, because its progress may have been lost; see nomad job show {0}")]
+    Cut(u64),
     /// The order is unknown, or is for another kind of job.
     #[error("job {0} does not accept this order")]
     Order(u64),
@@ -105,6 +111,16 @@ impl DataJob {
         self.spans.iter().filter_map(|span| span.parse().ok()).collect()
     }
 
+    /// The key selection and the conflict policy of an undo or a restore.
+    pub fn choice(&self) -> RestoreChoice {
+        self.request.as_ref().and_then(|request| request.choice.clone()).unwrap_or_default()
+    }
+
+    /// The ranges that an undo or a restore selects, in key order.
+    pub fn restored_ranges(&self) -> Vec<KeyRange> {
+        self.choice().spans(&self.keys())
+    }
+
     /// The counts, as of the last time that the job halted or ended.
     pub fn counts(&self) -> JobProgress {
         self.progress.clone().unwrap_or_default()
@@ -120,7 +136,14 @@ impl DataJob {
         let all = [Verb::Config, Verb::Read, Verb::Write];
         let verbs: Vec<Verb> =
             all.into_iter().filter(|verb| self.verbs.contains(&verb.to_string())).collect();
-        bulk::needs(&verbs, &self.keys())
+        let mut needs = bulk::needs(&verbs, &self.keys());
+        if self.choice().on_conflict() == OnConflict::Rename {
+            // A copy under another name reveals the value.
+            needs.extend(bulk::needs(&[Verb::Read], &self.keys()));
+            let renamed = |need: Rule| Rule { prefix: [RENAMED_PREFIX, &need.prefix[..]].concat(), ..need };
+            needs.extend(bulk::needs(&[Verb::Read, Verb::Write], &self.keys()).into_iter().map(renamed));
+        }
+        needs
     }
 
     /// Whether the job still reserves its spans.
@@ -135,7 +158,9 @@ impl DataJob {
 
     /// Whether the job is known to have changed something. This is final only once the job is no longer active.
     pub fn has_effects(&self) -> bool {
-        self.has_defined || self.progress.as_ref().is_some_and(|progress| progress.changed > 0)
+        let counts = self.counts();
+        let has_renamed = counts.report.is_some_and(|report| report.renamed > 0) && !self.choice().dry_run;
+        self.has_defined || counts.changed > 0 || has_renamed
     }
 
     /// Whether the job's rows come from a client.
@@ -166,7 +191,9 @@ impl DataJob {
     /// Fails unless the job's changes can be reverted, as far as its record shows.
     pub fn check_undo(&self, now_ms: u64) -> Result<(), JobRefusal> {
         let obstacle = match self.state() {
-            JobState::Failed | JobState::Undone | JobState::Cancelled | JobState::Forgotten => {
+            JobState::Failed | JobState::Undone | JobState::Cancelled | JobState::Forgotten
+                if !self.has_kept_keys =>
+            {
                 return Err(self.wrong_state());
             }
             _ if !self.undo_obstacle.is_empty() => &self.undo_obstacle,
@@ -176,6 +203,27 @@ impl DataJob {
             _ => return Ok(()),
         };
         Err(JobRefusal::NoUndo { job: self.id, obstacle: obstacle.to_owned() })
+    }
+
+    /// Records the end of a job that reverts this one.
+    pub fn finish_undo(&mut self, undo: &DataJob, now: Timestamp) {
+        let choice = undo.choice();
+        match undo.state() {
+            JobState::Done if !choice.dry_run && choice.ranges.is_empty() => {
+                if !self.has_kept_keys {
+                    self.enter(
+                        if self.is_unfinished() { JobState::Cancelled } else { JobState::Undone },
+                        now,
+                    );
+                }
+                self.has_kept_keys = undo.counts().report.is_some_and(|report| report.kept > 0);
+            }
+            // Resuming this job would skip the rows that were reverted.
+            JobState::Forgotten if self.is_unfinished() && undo.has_effects() => {
+                self.enter(JobState::Forgotten, now)
+            }
+            _ => {}
+        }
     }
 
     /// Records why the job can no longer be undone, and releases its history and its receipts.
@@ -192,6 +240,7 @@ impl DataJob {
             (JobOrder::Pause | JobOrder::Resume, _) if self.is_client_driven() => {
                 return Err(JobRefusal::ClientDriven(self.id));
             }
+            (JobOrder::Resume, _) if self.is_cut => return Err(JobRefusal::Cut(self.id)),
             (JobOrder::Pause, JobState::Running) => self.enter(JobState::Paused, now),
             (JobOrder::Resume, JobState::Paused | JobState::Stopped) => self.enter(JobState::Running, now),
             (JobOrder::Pause, JobState::Paused | JobState::Stopped)
@@ -243,7 +292,7 @@ impl DataJob {
         self.is_halting = false;
         self.halted_at = now.0;
         let is_rolled_back = self.error.as_ref().is_some_and(|error| error.is_rolled_back);
-        if self.state() == JobState::Stopped && (is_rolled_back || !self.has_effects()) {
+        if self.state() == JobState::Stopped && !self.is_cut && (is_rolled_back || !self.has_effects()) {
             self.set_state(JobState::Failed);
             self.give_up_undo("it has changed nothing");
         }
@@ -264,8 +313,15 @@ impl DataJob {
             Some(Kind::ApplySchema(apply)) => apply.text.clear(),
             Some(Kind::DropGraph(prefix)) => prefix.clear(),
             Some(Kind::RestoreHistory(restore)) => restore.range = None,
-            Some(Kind::RestoreBackup(restore)) => restore.range = None,
+            Some(Kind::RestoreBackup(restore)) => {
+                restore.range = None;
+                restore.arguments.clear();
+                restore.gaps.clear();
+            }
             Some(Kind::DropSchema(_) | Kind::DropView(_) | Kind::Undo(_)) | None => {}
+        }
+        if let Some(choice) = self.request.as_mut().and_then(|request| request.choice.as_mut()) {
+            choice.ranges.clear();
         }
         self.range = None;
         self.spans.clear();
@@ -280,6 +336,7 @@ impl DataJob {
         if let Some(progress) = &mut self.progress {
             progress.next.clear();
             progress.kept_examples.clear();
+            progress.report.iter_mut().for_each(|report| report.conflicts.clear());
         }
         if let Some(error) = &mut self.error {
             error.examples.clear();

@@ -152,12 +152,13 @@ impl DataJobs {
             let is_undoable = job.undo_obstacle.is_empty();
             let Some(until_ms) = job.undo_until_ms() else {
                 let reads_history = matches!(job.kind(), Some(Kind::RestoreHistory(_) | Kind::Undo(_)));
-                let mut ranges = if is_undoable || reads_history { job.key_spans() } else { Vec::new() };
+                let mut ranges =
+                    if is_undoable || reads_history || job.is_cut { job.key_spans() } else { Vec::new() };
                 // A page of a restore can scan for longer than the retention period.
                 ranges.extend(reads_history.then(|| KeyRange::of(&progress_key(job.id))));
                 return Some(UndoHold { since: Timestamp(job.history_since), until_ms: u64::MAX, ranges });
             };
-            (is_undoable && job.state() == JobState::Done).then(|| UndoHold {
+            (is_undoable && (job.state() == JobState::Done || job.has_kept_keys)).then(|| UndoHold {
                 since: Timestamp(job.started_at),
                 until_ms,
                 ranges: job.key_spans(),
@@ -175,10 +176,12 @@ impl DataJobs {
                 job.undoes().is_some() || matches!(job.state(), JobState::Undone | JobState::Cancelled);
             self.undo_of(job.id).is_some() || job.id > needed_from && is_reversal
         };
-        let mut per_user = BTreeMap::<&str, usize>::new();
+        let mut per_user = BTreeMap::<(&str, bool), usize>::new();
         let mut steps = Vec::new();
         for (position, job) in self.iter().rev().filter(|job| !job.is_unfinished()).enumerate() {
-            let newer = per_user.entry(&job.user).or_default();
+            // Refusals and dry runs are counted apart, so that they shorten no undo window.
+            let is_attempt = job.state() == JobState::Failed || job.choice().dry_run;
+            let newer = per_user.entry((job.user.as_str(), is_attempt)).or_default();
             let rank = std::mem::replace(newer, *newer + 1);
             // Without its record, a repeated command would change the rows a second time.
             let is_unseen = matches!(job.kind(), Some(Kind::Migrate(_))) && !job.is_acknowledged;

@@ -33,6 +33,7 @@ use nodenomad_model::class::Classes;
 use nodenomad_model::config::Settings;
 use nodenomad_model::data_job::DataJobs;
 use nodenomad_model::fence::Fences;
+use nodenomad_model::history_cut::HistoryCuts;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::map::{NodeState, ShardMap};
@@ -72,6 +73,9 @@ pub struct ClusterMetadata {
     pub recoveries: Arc<BTreeMap<ShardId, ShardRecovery>>,
     /// The nodes that a recovery has declared destroyed.
     pub lost_nodes: Arc<BTreeSet<NodeId>>,
+    /// When the newest recovery of shards or of all disks was recorded.
+    pub recovered_at: Timestamp,
+    pub cuts: Arc<HistoryCuts>,
     /// `None` if the cluster has no shared secret.
     pub formation: Option<Arc<FormationRecord>>,
     /// Whether the snapshot is empty, or from before this node's replica of the meta shard was created. Its credentials
@@ -240,8 +244,13 @@ impl ClusterMetadata {
                     Ok(None) => _ = Arc::make_mut(&mut self.recoveries).remove(&shard),
                     Err(error) => tracing::error!(%shard, %error, "cannot parse the record of a recovery"),
                 },
+                Some(MetaKey::LastRecovery) => self.recovered_at = version.stamp,
+                Some(MetaKey::HistoryCuts) => match HistoryCuts::decode(value.unwrap_or_default()) {
+                    Ok(cuts) => self.cuts = Arc::new(cuts),
+                    Err(error) => tracing::error!(%error, "cannot parse the record of history cuts"),
+                },
                 Some(MetaKey::LostNode(node)) => _ = Arc::make_mut(&mut self.lost_nodes).insert(node),
-                Some(MetaKey::ScheduleHashes | MetaKey::LogHashes | MetaKey::LastRecovery) | None => {}
+                Some(MetaKey::ScheduleHashes | MetaKey::LogHashes) | None => {}
             }
             let Some(system) = SystemKey::parse(key) else { continue };
             if let Err(error) = self.access.set(&system, value) {

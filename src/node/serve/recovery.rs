@@ -23,7 +23,9 @@ impl NodeRequestHandler {
     ) -> Result<(), Failure> {
         self.sync_meta_leader().await?;
         let write = is_change(request).then_some((Verb::Write, " all keys"));
-        for (verb, keys) in [(Verb::Operate, "")].into_iter().chain(write) {
+        // A cut can quote the keys of any user's restore.
+        let read = (request.action() == RecoverAction::ListCuts).then_some((Verb::Read, " all keys"));
+        for (verb, keys) in [(Verb::Operate, "")].into_iter().chain(write).chain(read) {
             if grants(&self.view.current().access, user, &[Rule { verb, prefix: Vec::new() }]).is_err() {
                 return Err(forbidden(format!("{} may not {verb}{keys}", user.unwrap_or_default())));
             }
@@ -50,13 +52,16 @@ impl NodeRequestHandler {
 
 fn is_change(request: &RecoverRequest) -> bool {
     match request.action() {
-        RecoverAction::Start => true,
-        RecoverAction::Plan | RecoverAction::Status => false,
+        RecoverAction::Start | RecoverAction::AcceptCut => true,
+        RecoverAction::Plan | RecoverAction::Status | RecoverAction::ListCuts => false,
     }
 }
 
 /// Describes a request for the audit log. Returns `None` if it changes nothing.
 pub(super) fn describe_recover_request(request: &RecoverRequest) -> Option<String> {
+    if request.action() == RecoverAction::AcceptCut {
+        return Some(format!("accept the loss of history cut {}", request.cut));
+    }
     is_change(request).then(|| {
         let shards: Vec<String> =
             request.shards.iter().take(SHARDS_MAX).map(|id| ShardId(*id).to_string()).collect();

@@ -57,6 +57,9 @@ impl Worker for DataJobs {
     type State = Arc<DataJob>;
 
     fn tasks(&self, cluster: &ClusterMetadata) -> Result<Vec<Task<Arc<DataJob>>>, WorkerError> {
+        if self.context.has_unrecorded_cut(cluster) {
+            return Ok(Vec::new());
+        }
         let jobs = &cluster.data_jobs;
         let has_task = |job: &&Arc<DataJob>| match job.state() {
             _ if job.is_halting => true,
@@ -136,5 +139,11 @@ async fn halt(run: &Run) -> JobResult<()> {
         true => restore::after_client(run).await?,
         false => sweep::fence_off_pages(run).await?,
     };
+    // The migration's own position may be outdated too, and must not be offered for a continuation.
+    if let Some(JobKind::Migrate(request)) = run.job.kind().filter(|_| run.job.is_cut)
+        && let Some(stored) = run.member.schema(&request.name).await?
+    {
+        run.member.abandon_migrations(&stored).await?;
+    }
     run.update(&|job, now| job.finish_halting(progress.clone(), now)).await
 }

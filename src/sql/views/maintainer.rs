@@ -62,6 +62,23 @@ impl Maintainer {
         Ok(txn.commit().await.map(drop)?)
     }
 
+    /// Like [`Maintainer::clear`], but also deletes the rows whose buckets were lost. The next step is a build.
+    #[doc(hidden)]
+    pub async fn reset(&self) -> Result<(), QueryError> {
+        let target = with_prefix(self.view.target.as_bytes());
+        let progress = progress_key(&self.view.target);
+        let txn = self.client.begin();
+        txn.snapshot_of(&[target.clone(), KeyRange::of(&progress)]).await?;
+        txn.add_read_dependency(progress.clone(), None)?;
+        groups::clear(&txn, &self.view.target).await?;
+        let snapshot = txn.snapshot().await?;
+        for row in snapshot.stored(target, Timestamp::MAX).try_concat().await? {
+            txn.remove(row.key)?;
+        }
+        txn.remove(progress)?;
+        Ok(txn.commit().await.map(drop)?)
+    }
+
     /// Builds the view if it needs that, and otherwise performs one step. After the view has been dropped, all commits
     /// are refused.
     pub async fn advance(&self, must_build: bool) -> Result<Advanced, QueryError> {

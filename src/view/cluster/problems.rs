@@ -6,6 +6,8 @@
 
 pub mod checks;
 
+pub mod history_cuts;
+
 mod stalled_jobs;
 
 mod slow_disks;
@@ -51,6 +53,8 @@ pub struct Problem {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProblemKind {
     NoQuorum,
+    /// The meta leader responds to its peers, but not to this client.
+    LeaderOutOfReach,
     NodeDown,
     LinkDown,
     AddressUnreachable,
@@ -64,6 +68,7 @@ pub enum ProblemKind {
     ShardUnderReplicated,
     JobStalled,
     UnrepairedDamage,
+    HistoryCut,
 }
 
 /// What has a problem, and how to describe that.
@@ -93,6 +98,7 @@ impl ProblemKind {
         (ProblemKind::ShardUnderReplicated, "shard_under_replicated"),
         (ProblemKind::JobStalled, "job_stalled"),
         (ProblemKind::UnrepairedDamage, "unrepaired_damage"),
+        (ProblemKind::HistoryCut, "history_cut"),
     ];
 
     pub fn count_in(self, problems: &[Problem]) -> u64 {
@@ -136,6 +142,7 @@ pub fn find(evidence: Evidence<'_>) -> Vec<Problem> {
     problems.extend(checks::problems(evidence.observed.values().copied()));
     problems.extend(stalled_jobs::find(evidence));
     problems.extend(damage::unrepaired(evidence));
+    problems.extend(history_cuts::find(evidence));
     for shard in shards {
         problems.extend(without_leader(shard));
         problems.extend(under_replicated(shard, shard.target_voters(replicas, nodes.len() as u64)));

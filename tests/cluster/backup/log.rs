@@ -472,3 +472,32 @@ fn a_scheduled_location_that_is_gone_is_reported_until_it_returns() {
         world.until("the warning ends", Duration::from_secs(130), || async { failed().is_empty() }).await;
     });
 }
+
+#[test]
+fn log_does_not_replay_an_abandoned_history() {
+    for is_declared in [false, true] {
+        for_seeds("log_does_not_replay_an_abandoned_history", [1], |world| async move {
+            let client = world.start_single_node().await;
+            let (repository, _disk) = repository().await;
+            client.put(b"k", "kept").await.unwrap();
+            start_log(&world, &client, &repository).await;
+            let machine = world.machine(0);
+            let snapshot = machine.disk.borrow().deep_copy();
+            let abandoned = client.put(b"k", "abandoned").await.unwrap();
+            wait_until_logged(&world, &client).await;
+            machine.cut_power();
+            if is_declared {
+                nodenomad_node::incarnation::accept_rollback(&snapshot, abandoned.ms()).unwrap();
+            }
+            machine.disk.replace(snapshot);
+            assert!(machine.start().await);
+            serve(&world, 0, &repository);
+            let client = world.client("later").await;
+            let end = Timestamp(wait_until_logged(&world, &client).await.upto);
+            for (at, value) in [(end, "kept"), (abandoned, "abandoned")] {
+                assert_eq!(rows_at(&repository, at, SORT_BUFFER_BYTES).await.unwrap()[&b"k"[..]], value);
+            }
+            assert_eq!(nodenomad_admin::cuts::list(&client).await.unwrap().len(), 1);
+        });
+    }
+}

@@ -13,7 +13,8 @@ use super::*;
 
 /// Starts a restore from a backup with a freeze, and returns the job once its client may write.
 pub async fn frozen(world: &World, client: &Client, prefix: &str) -> DataJob {
-    let restore = RestoreBackup { range: Some(Range::new(&keys(prefix))), freeze: true };
+    let restore =
+        RestoreBackup { range: Some(Range::new(&keys(prefix))), freeze: true, ..RestoreBackup::default() };
     let id = begin(client, request(JobKind::RestoreBackup(restore))).await;
     let job = || async { client.job(id).await.unwrap().job.unwrap() };
     world.until("the freeze is in force", LIMIT, || async { job().await.is_ready }).await;

@@ -160,10 +160,13 @@ fn snapshots_of_all_volumes_stay_intact() {
             fleet.start(&[n]).await;
             fleet.wait_for_reason(&[n], "Outdated").await;
         }
-        // The procedure of `docs/troubleshooting.md`.
+        // The manual of 0.4.0 advised deleting two files instead of `nomad recover snapshots`.
         fleet.stop(&FOUNDERS);
-        for (n, file) in FOUNDERS.into_iter().flat_map(|n| [(n, "life"), (n, "lives.json")]) {
-            world.machine(n).disk().remove(Path::new(file)).unwrap();
+        for n in [A, C] {
+            nodenomad_node::incarnation::accept_rollback(&*world.machine(n).disk(), 1).unwrap();
+        }
+        for file in ["life", "lives.json"] {
+            world.machine(B).disk().remove(Path::new(file)).unwrap();
         }
         fleet.start(&[C, A]).await;
         fleet.verify(&[A, C]).await;

@@ -8,7 +8,10 @@ user, keys, credentials and tolerations. Its labels differ, so that no Service s
 {{- $pod := (include "nodenomad.merged" (list . "pod") | fromYaml).spec -}}
 {{- $node := include "nodenomad.merged" (list . "container") | fromYaml -}}
 {{- $args := list "recover" "plan" -}}
-{{- if $recovery.location -}}
+{{- if $recovery.snapshots -}}
+  {{- if $recovery.location -}}{{- fail "recovery.snapshots and recovery.location exclude each other" -}}{{- end -}}
+  {{- $args = list "recover" "snapshots" "--yes" -}}
+{{- else if $recovery.location -}}
   {{- $args = list "recover" "apply" $recovery.location -}}
   {{- if $recovery.acceptMissing -}}{{- $args = append $args "--accept-missing" -}}{{- end -}}
 {{- end -}}

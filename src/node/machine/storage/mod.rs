@@ -127,6 +127,14 @@ pub fn open_read_only(
     Ok(Arc::new(RoutedDisk { data: cover(&mut encryption, stored.clone()), stored, log }))
 }
 
+/// Locks and opens the data directory of a stopped node, without a separate log.
+pub fn open_without_log(data_dir: &Path, keys: &[WrappingKey]) -> Result<Arc<dyn Disk>, StorageError> {
+    let stored: Arc<dyn Disk> = Arc::new(RealDisk::open(data_dir.to_owned())?);
+    let unlock = || Encryption::unlock(&stored, keys, &Secrets::System);
+    let mut encryption = load_layout(&*stored)?.encrypted.then(unlock).transpose()?;
+    Ok(Arc::new(RoutedDisk { data: cover(&mut encryption, stored.clone()), stored, log: None }))
+}
+
 /// Lists the files that can identify and unlock a node's directories, each with its disk. A node never removes them.
 pub fn fixed_files(disk: &Arc<dyn Disk>) -> Vec<(Arc<dyn Disk>, &'static str)> {
     let names = [member::FILE, member::INDIRECT_FILE, member::STORAGE_FILE, key_file::FILE];

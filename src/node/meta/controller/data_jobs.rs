@@ -97,7 +97,9 @@ impl Controller {
         if let Some(job) = jobs.iter().rev().find(|job| !start.dry_run && is_retry(job)) {
             return Ok(reply(DataJob::clone(job), false));
         }
-        if let Some(job) = request.kind.as_ref().and_then(|kind| jobs.identical(kind)) {
+        if let Some(job) = request.kind.as_ref().and_then(|kind| jobs.identical(kind))
+            && job.choice() == request.choice.clone().unwrap_or_default()
+        {
             check_control(&cluster, job, user)?;
             let mut job = DataJob::clone(job);
             if !start.dry_run && job.is_unfinished() {
@@ -110,6 +112,13 @@ impl Controller {
         let mut job = self.plan_job(&cluster, &request, user)?;
         job.request_id = start.request_id;
         job.sealed_at = sealed_at.0;
+        // Health checks advise an administrator to run these arguments, so only an administrator can supply them.
+        let all = needs(&[Verb::Access, Verb::Write], &KeyRange::user());
+        if let Some(JobKind::RestoreBackup(restore)) = job.request.as_mut().and_then(|it| it.kind.as_mut())
+            && grants(&cluster.access, user, &all).is_err()
+        {
+            restore.arguments.clear();
+        }
         let superseded = self.jobs_to_supersede(&cluster, &job, user)?;
         if start.dry_run {
             return Ok(JobsReply {
@@ -258,6 +267,8 @@ impl Controller {
         let message: String = report.failure.chars().take(FAILURE_MAX_CHARS).collect();
         self.edit_job(cluster, job, |job| {
             job.enter(if message.is_empty() { JobState::Done } else { JobState::Forgotten }, now);
+            // A restore that was refused before its first write leaves nothing to resolve.
+            job.is_ready &= message.is_empty() || report.done > 0 || report.is_interrupted;
             job.error = (!message.is_empty()).then(|| JobError { message, ..JobError::default() });
             job.progress = Some(progress);
             Ok(())
@@ -314,21 +325,17 @@ impl Controller {
         }
         let mut batch = self.replace_job(MetadataBatch::default(), before, &after)?;
         let is_revoked = before.is_client_driven() && after.generation != before.generation;
+        if is_revoked && before.state() == JobState::Running {
+            batch = self.edit_cuts(batch, |cuts| cuts.end_restore(&after, self.clock.now()))?;
+        }
         if is_revoked || after.is_frozen != before.is_frozen {
             batch = self.edit_fences(batch, |fences| Ok(fences.advanced()))?.0;
         }
         let target = before.undoes().and_then(|id| cluster.data_jobs.get(id));
         if let Some(target) = target.filter(|_| before.is_unfinished() && !after.is_unfinished()) {
-            let state = match (after.state(), target.is_unfinished()) {
-                (JobState::Done, true) => Some(JobState::Cancelled),
-                (JobState::Done, false) => Some(JobState::Undone),
-                // Resuming the target would skip the rows that were reverted.
-                (JobState::Forgotten, true) if after.has_effects() => Some(JobState::Forgotten),
-                _ => None,
-            };
-            if let Some(state) = state {
-                let mut reverted = DataJob::clone(target);
-                reverted.enter(state, self.clock.now());
+            let mut reverted = DataJob::clone(target);
+            reverted.finish_undo(&after, self.clock.now());
+            if reverted != **target {
                 batch = self.replace_job(batch, target, &reverted)?;
             }
         }
@@ -381,7 +388,7 @@ impl Controller {
     }
 
     /// Returns the timestamp of the counter of jobs, if `cluster` has its current value.
-    fn job_counter(&self, cluster: &ClusterMetadata) -> Result<Option<Timestamp>, MetaError> {
+    pub(super) fn job_counter(&self, cluster: &ClusterMetadata) -> Result<Option<Timestamp>, MetaError> {
         let (value, stamp) = self.metadata.read(&MetaKey::DataJobCounter)?.unzip();
         let last_id = cluster.data_jobs.last_id();
         let is_current = value.map_or(last_id == 0, |value| value[..] == last_id.to_be_bytes());
@@ -392,7 +399,7 @@ impl Controller {
         self.metadata.stamp_if_equal(&MetaKey::DataJob(known.id), known)?.ok_or(MetaError::Conflict)
     }
 
-    fn replace_job(
+    pub(super) fn replace_job(
         &self,
         batch: MetadataBatch,
         before: &DataJob,

@@ -78,6 +78,7 @@ pub mod sizing;
 pub mod views;
 pub mod recoveries;
 pub mod recovery_plans;
+pub mod history_cuts;
 pub mod leadership;
 mod balancing;
 pub mod damage;

@@ -7,9 +7,11 @@ use futures_util::future::{join, join_all};
 use prost::Message;
 
 use crate::meta::metadata::{MetaError, MetadataBatch};
+use crate::meta::recovery_agent::ranges_of;
 use crate::meta::reports::SILENT_AFTER;
 use crate::meta::view::ClusterMetadata;
 use nodenomad_model::fence::prefix_range;
+use nodenomad_model::history_cut::{CutCause, HistoryCut, quoted, subtract};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::map::{NodeState, Shard};
@@ -18,6 +20,7 @@ use nodenomad_model::placement::Liveness;
 use nodenomad_model::recovery::{self, LOST_MAX, RecoveryRefusal, SHARDS_MAX, log_position};
 use nodenomad_model::system::{Counter, SystemKey};
 use nodenomad_model::txn::span_of;
+use nodenomad_model::version::HISTORY_CUTS_SINCE;
 use nodenomad_model::wire::{Member, Owner, ShardRecord, VoterSet};
 use nodenomad_net::trailer::{
     RecoverAction, RecoverReply, RecoverRequest, RecoveryCall, RecoveryFollowUp, RecoveryPhase,
@@ -53,7 +56,19 @@ impl Controller {
         request: &RecoverRequest,
         user: Option<&str>,
     ) -> Result<RecoverReply, AdminError> {
-        self.retry_conflicts(|| self.try_recover(request, user)).await
+        match request.action() {
+            RecoverAction::ListCuts => {
+                Ok(RecoverReply { cuts: self.metadata.open_cuts()?, ..RecoverReply::default() })
+            }
+            RecoverAction::AcceptCut => {
+                let accept = |cut: &mut HistoryCut| {
+                    cut.ranges.clear();
+                    cut.findings.clear();
+                };
+                self.update_cut(request.cut, &accept).await.map(|()| RecoverReply::default())
+            }
+            _ => self.retry_conflicts(|| self.try_recover(request, user)).await,
+        }
     }
 
     async fn try_recover(
@@ -241,11 +256,10 @@ impl Controller {
             change = change.put(&SystemKey::Node(*node), record.encode_to_vec(), Some(stamp));
             change = change.put(&MetaKey::LostNode(*node), "", None);
         }
-        Ok(change.put(&MetaKey::LastRecovery, "", self.metadata.stamp(&MetaKey::LastRecovery)?))
+        self.cut_history(change, cluster, planned_cuts(cluster, plans))
     }
 
-    /// Lists the indexes, graphs and views that have rows in the shards. A view whose source alone is affected rebuilds
-    /// itself, because the history of that source is gone.
+    /// Lists the jobs, keys, indexes, graphs and views that need attention after the recovery.
     fn recovery_follow_ups(
         &self,
         cluster: &ClusterMetadata,
@@ -260,6 +274,14 @@ impl Controller {
         // Index entries and the exact sums of views are hidden rows.
         let has_hidden = overlaps(&KeyRange::new(Key::FIRST_HIDDEN, None));
         let mut follow_ups = Vec::new();
+        let cuts = planned_cuts(cluster, plans);
+        for job in cluster.data_jobs.iter().rev().filter(|job| cuts.iter().any(|cut| cut.stops(job))) {
+            let subject = format!("job {}, which stops permanently", job.id);
+            follow_ups.push(RecoveryFollowUp { subject, command: format!("nomad job forget {}", job.id) });
+        }
+        for cut in cuts.into_iter().filter(|cut| !cut.restore.is_empty()) {
+            follow_ups.push(RecoveryFollowUp { subject: "the lost writes".to_owned(), command: cut.restore });
+        }
         for schema in cluster.schemas.iter().filter(|it| !it.record.dropped && !it.record.indexes.is_empty())
         {
             if has_hidden || overlaps(&schema.range()) {
@@ -274,6 +296,10 @@ impl Controller {
             let prefix = String::from_utf8_lossy(&guard.prefix);
             let command = format!("nomad graph check --repair --graph {}", quoted(&prefix));
             follow_ups.push(RecoveryFollowUp { subject: format!("the graph {prefix}"), command });
+        }
+        // The cluster then rebuilds the views itself.
+        if cluster.map.cluster_version() >= HISTORY_CUTS_SINCE {
+            return Ok(follow_ups);
         }
         for view in self.views()?.into_iter().filter(|view| !view.dropping && self.is_visible(view, user)) {
             if has_hidden || has_prefix(view.target.as_bytes()) {
@@ -350,7 +376,18 @@ fn with_cause(record: &ShardRecovery, liveness: &Liveness) -> ShardRecovery {
     }
 }
 
-/// Quotes an argument for a POSIX shell.
-fn quoted(argument: &str) -> String {
-    format!("'{}'", argument.replace('\'', r"'\''"))
+/// Returns the cuts of the plans that have not started: one for the missing keys, and one for the others.
+fn planned_cuts(cluster: &ClusterMetadata, plans: &[ShardRecovery]) -> Vec<HistoryCut> {
+    let new = || plans.iter().filter(|plan| plan.phase() == RecoveryPhase::Planned);
+    let missing: Vec<KeyRange> = new().flat_map(|plan| ranges_of(&plan.missing)).collect();
+    let kept = subtract(new().flat_map(|plan| ranges_of(plan.range.as_slice())).collect(), &missing);
+    let newest = new().filter_map(|plan| Some(plan.source.as_ref()?.newest)).min().unwrap_or(0);
+    let cuts = [
+        HistoryCut::of_shards(CutCause::MissingKeys, &missing, 0),
+        HistoryCut::of_shards(CutCause::ShardRecovery, &kept, newest),
+    ];
+    cuts.into_iter()
+        .filter(|cut| cut.rebuild.is_some())
+        .map(|cut| cut.with_restore(&cluster.backups))
+        .collect()
 }

@@ -1,0 +1,116 @@
+//! Reads and writes the record of history cuts ([`nodenomad_model::history_cut`]).
+
+use std::cmp::Reverse;
+
+use prost::Message;
+
+use super::Controller;
+use super::admin::AdminError;
+use crate::meta::metadata::{MetaError, MetadataBatch, MetadataStore};
+use crate::meta::view::ClusterMetadata;
+use nodenomad_model::data_job::{DataJob, JobState};
+use nodenomad_model::history_cut::{CutCause, HistoryCut, HistoryCuts};
+use nodenomad_model::key::KeyRange;
+use nodenomad_model::meta_key::MetaKey;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::HISTORY_CUTS_SINCE;
+
+impl MetadataStore {
+    fn cuts(&self) -> Result<(HistoryCuts, Option<Timestamp>), MetaError> {
+        let (stored, stamp) = self.read(&MetaKey::HistoryCuts)?.unzip();
+        let cuts = HistoryCuts::decode(stored.unwrap_or_default());
+        Ok((cuts.map_err(|error| MetaError::Damaged(format!("the history cuts: {error}")))?, stamp))
+    }
+
+    /// Returns the unresolved cuts with their commands. A restore keeps existing keys, so the newest source comes first.
+    pub fn open_cuts(&self) -> Result<Vec<HistoryCut>, MetaError> {
+        let is_stopped = |id| {
+            let stored = self.read(&MetaKey::DataJob(id)).ok().flatten();
+            stored.is_some_and(|(job, _)| {
+                DataJob::decode(job).is_ok_and(|job| job.state() == JobState::Stopped)
+            })
+        };
+        let mut open = self.cuts()?.0.open;
+        open.sort_by_key(|cut| Reverse(cut.source_at));
+        Ok(open.into_iter().map(|cut| HistoryCut { commands: cut.remedy(is_stopped), ..cut }).collect())
+    }
+}
+
+impl Controller {
+    /// Adds a change of the record to a batch.
+    pub(super) fn edit_cuts(
+        &self,
+        batch: MetadataBatch,
+        edit: impl FnOnce(&mut HistoryCuts),
+    ) -> Result<MetadataBatch, MetaError> {
+        if self.view.current().map.cluster_version() < HISTORY_CUTS_SINCE {
+            return Ok(batch);
+        }
+        let (mut cuts, stamp) = self.metadata.cuts()?;
+        edit(&mut cuts);
+        cuts.compact();
+        Ok(batch.put(&MetaKey::HistoryCuts, cuts.encode_to_vec(), stamp))
+    }
+
+    /// Extends a batch, so that it records new cuts, stops their jobs, and makes the next backup a full one.
+    pub(super) fn cut_history(
+        &self,
+        mut batch: MetadataBatch,
+        cluster: &ClusterMetadata,
+        mut new: Vec<HistoryCut>,
+    ) -> Result<MetadataBatch, AdminError> {
+        let now = self.clock.now();
+        let mut stopped = Vec::new();
+        for before in cluster.data_jobs.unfinished() {
+            let Some(cut) = new.iter_mut().find(|cut| cut.stops(before)) else { continue };
+            cut.jobs.push(before.id);
+            let mut after = DataJob::clone(before);
+            after.cut(cluster.map.cluster_version(), now);
+            batch = self.replace_job(batch, before, &after)?;
+            stopped.push(after);
+        }
+        if stopped.iter().any(|job| job.freezes || job.is_client_driven()) {
+            batch = self.edit_fences(batch, |fences| Ok(fences.advanced()))?.0;
+        }
+        batch = batch.check(&MetaKey::DataJobCounter, self.job_counter(cluster)?);
+        batch = batch.put(&MetaKey::LastRecovery, "", self.metadata.stamp(&MetaKey::LastRecovery)?);
+        Ok(self.edit_cuts(batch, |cuts| {
+            new.into_iter().for_each(|cut| cuts.add(cut, now));
+            stopped.iter().for_each(|job| cuts.end_restore(job, now));
+        })?)
+    }
+
+    /// Records that all disks were restored from snapshots, unless a recovery was recorded at `since` or later.
+    pub async fn record_restored_disks(&self, since: Timestamp) -> Result<(), AdminError> {
+        self.retry_conflicts(|| async move {
+            let cluster = self.view.current();
+            if cluster.recovered_at < since {
+                let cut = HistoryCut::of_shards(CutCause::RestoredDisks, &[KeyRange::user()], 0);
+                let batch = self.cut_history(MetadataBatch::default(), &cluster, vec![cut])?;
+                self.metadata.commit(batch).await?;
+                tracing::warn!("the disks were restored from snapshots; see nomad recover status");
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Changes a cut, unless it is already resolved.
+    pub async fn update_cut(
+        &self,
+        id: u64,
+        edit: &(dyn Fn(&mut HistoryCut) + Sync),
+    ) -> Result<(), AdminError> {
+        self.retry_conflicts(|| async move {
+            if !(1..=self.metadata.cuts()?.0.last_id).contains(&id) {
+                return Err(AdminError::NotFound(format!("there is no history cut {id}")));
+            }
+            let batch = self.edit_cuts(MetadataBatch::default(), |cuts| {
+                cuts.open.iter_mut().filter(|cut| cut.id == id).for_each(edit);
+            })?;
+            self.metadata.commit(batch).await?;
+            Ok(())
+        })
+        .await
+    }
+}

@@ -1,0 +1,40 @@
+//! Losses of writes that are neither restored nor accepted ([`nodenomad_model::history_cut`]).
+
+use nodenomad_model::history_cut::{CutCause, HistoryCut};
+use nodenomad_model::time::Timestamp;
+
+use super::{Evidence, Problem, ProblemKind, Subject};
+use crate::humanize::datetime;
+use crate::message::{HealthMessage, Topic};
+use crate::severity::Severity;
+
+pub(super) fn find(evidence: Evidence<'_>) -> Vec<Problem> {
+    evidence.observed.values().flat_map(|observed| &observed.cuts).map(problem).collect()
+}
+
+fn problem(cut: &HistoryCut) -> Problem {
+    let hint = cut.commands.first().map_or("nomad recover status", String::as_str);
+    let message = HealthMessage::new(Topic::HistoryCut(cut.id), Severity::Bad, describe(cut), hint);
+    Problem { kind: ProblemKind::HistoryCut, subject: Subject::Cluster(message) }
+}
+
+/// Describes a cut without its keys.
+pub fn describe(cut: &HistoryCut) -> String {
+    let cause = match cut.cause() {
+        CutCause::Several => "several recoveries or restores may have lost writes",
+        CutCause::MissingKeys => "a shard was recovered without some of its keys",
+        CutCause::ShardRecovery => "a shard was recovered from a replica that may lack writes",
+        CutCause::OfflineRecovery => "an offline recovery may have lost writes",
+        CutCause::RestoredDisks => "the disks were restored from snapshots, and later writes are lost",
+        CutCause::UnfinishedRestore => "a restore is incomplete until it is repeated",
+    };
+    let time = |at| datetime(Timestamp(at).ms());
+    let mut parts = vec![format!("history cut {} at {}: {cause}", cut.id, time(cut.at))];
+    parts.extend(
+        (cut.intact_until > 0).then(|| format!("the keys are intact up to {}", time(cut.intact_until))),
+    );
+    parts.extend(cut.jobs.iter().map(|job| format!("job {job} is partly applied")));
+    parts.extend(cut.rebuild.iter().map(|_| "indexes and views are not rebuilt yet".to_owned()));
+    parts.extend_from_slice(&cut.findings);
+    parts.join("; ")
+}

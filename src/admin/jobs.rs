@@ -6,8 +6,12 @@ use nodenomad_client::{Client, Effects, RangeQuery};
 use nodenomad_model::access::Verb;
 use nodenomad_model::bulk::{Action, Kind, Operation, Plan, Request};
 use nodenomad_model::data_job::wire::{Range, Undo};
-use nodenomad_model::data_job::{DataJob, JobKind, JobOrder, JobRequest, JobState, JobStatus};
+use nodenomad_model::data_job::{
+    DataJob, JobKind, JobOrder, JobRequest, JobState, JobStatus, OnConflict, RestoreChoice,
+};
 use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::reason::Reason;
+use nodenomad_model::version::RESTORE_CHOICE_SINCE;
 use nodenomad_net::compile_once;
 use nodenomad_view::humanize::counted;
 use nodenomad_view::jobs::JobView;
@@ -16,6 +20,8 @@ use super::error::{Error, ErrorKind};
 use super::outcome::Outcome;
 
 const LIST: &str = "nomad job ls";
+const UNSEEN_DELETES: &str =
+    "a key also returns if a client has deleted it again while it was absent, because that leaves no record";
 
 /// How a command runs its job.
 #[derive(Clone, Copy)]
@@ -25,6 +31,8 @@ pub struct JobOptions<'a> {
     pub no_undo: bool,
     /// The number of keys that the job will pass, if the caller has counted them.
     pub expected_keys: Option<u64>,
+    /// The key selection and the conflict policy of an undo or a restore.
+    pub choice: Option<&'a RestoreChoice>,
     /// Decides whether to give up the paused and stopped jobs that reserve the same keys.
     pub supersedes: &'a (dyn Fn(&[JobView]) -> bool + Sync),
     /// Receives the job once it exists, and whether an earlier command had started it.
@@ -38,6 +46,7 @@ impl Default for JobOptions<'_> {
             detach: false,
             no_undo: false,
             expected_keys: None,
+            choice: None,
             supersedes: &|_| false,
             started: &|_, _| {},
             progress: &|_| {},
@@ -72,8 +81,16 @@ pub async fn run(
     options: &JobOptions<'_>,
     effects: &Effects,
 ) -> Result<Outcome<DataJob>, SchemaError> {
+    let choice = options.choice.filter(|it| **it != RestoreChoice::default()).cloned();
+    // An older meta leader would ignore the choice, even that of a dry run.
+    if choice.is_some() && !client.has_version(RESTORE_CHOICE_SINCE).await? {
+        let message =
+            "a key selection, a conflict policy or a dry run needs cluster version 5; see nomad upgrade";
+        return Err(client.refusal(message.to_owned()).into());
+    }
     let request = JobRequest {
         kind: Some(kind),
+        choice,
         no_undo: options.no_undo,
         detach: options.detach,
         supersede: false,
@@ -301,7 +318,31 @@ pub async fn revert(
         };
         return refused(&refusal.to_string(), hint);
     }
-    let outcome = run(client, JobKind::Undo(Undo { job: id, overwrite }), options, &Effects::default()).await;
+    let mut choice = options.choice.cloned().unwrap_or_default();
+    let policy = if overwrite { OnConflict::Overwrite } else { OnConflict::Keep };
+    let repetition =
+        format!("nomad job undo {id} --on-conflict rename restores the kept keys under other names");
+    if target.has_kept_keys {
+        if !(overwrite || choice.is_per_key() || choice.dry_run) {
+            return refused(&format!("job {id} is {}", target.state().name()), repetition);
+        }
+        choice.set_on_conflict(choice.policy_or(policy));
+    }
+    let command = match choice.ranges.is_empty() && !choice.dry_run {
+        true => format!("nomad job {verb} {id}"),
+        false => "the same command with".to_owned(),
+    };
+    let option = if overwrite { "overwrite" } else { "keep" };
+    let per_key = format!("{command} --on-conflict {option}, which reverts all other keys");
+    let is_resolvable = |error: &nodenomad_client::Error| match error.cause().reason() {
+        _ if choice.is_per_key() || error.partial().is_some() => false,
+        // A definition has changed since the job.
+        None => matches!(error, nodenomad_client::Error::Conflict(_)) && !target.has_defined,
+        Some(reason) => matches!(reason, Reason::ClassConflict | Reason::DuplicateValue { .. }),
+    };
+    let options = JobOptions { choice: Some(&choice), ..*options };
+    let outcome =
+        run(client, JobKind::Undo(Undo { job: id, overwrite }), &options, &Effects::default()).await;
     let outcome = outcome.map_err(|error| match error {
         SchemaError::Rows { rows, examples } => Error::new(ErrorKind::Refused, &what)
             .because(format!(
@@ -309,12 +350,22 @@ pub async fn revert(
                 counted(rows, "row", "rows"),
                 examples.join("; ")
             ))
-            .hint("correct or delete these rows; --overwrite reverts those that the job has changed"),
+            .hint(per_key),
+        SchemaError::Request(error) if is_resolvable(&error) => Error::cluster(&what, error).hint(per_key),
         other => failure(&what, other),
     })?;
     let job = outcome.job.as_deref().cloned().unwrap_or_default();
-    Ok(outcome
-        .finished(format!("{past} job {id}, and reverted {}", counted(job.changed, "key", "keys")), job))
+    let report = job.report.clone().unwrap_or_default();
+    let summary = match choice.dry_run {
+        true => format!(
+            "an undo of job {id} would revert {}",
+            counted(report.restored + report.removed, "key", "keys")
+        ),
+        false => format!("{past} job {id}, and reverted {}", counted(job.changed, "key", "keys")),
+    };
+    let can_rename = report.kept > 0 && choice.on_conflict() != OnConflict::Rename;
+    let unseen = target.is_deletion().then(|| UNSEEN_DELETES.to_owned());
+    Ok(outcome.warn(can_rename.then_some(repetition)).warn(unseen).finished(summary, job))
 }
 
 /// Converts the error of [`run`].

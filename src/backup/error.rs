@@ -62,6 +62,9 @@ pub enum BackupError {
     /// The restore would overwrite existing keys.
     #[error("the target range already contains keys, such as {example}")]
     NotEmpty { example: String },
+    /// Other rows now have unique values of the backup's rows.
+    #[error("{0}")]
+    Conflicts(String),
     /// The snapshot expired repeatedly before the backup made any progress.
     #[error("the cluster pruned its history before the backup could read it")]
     HistoryPruned(#[source] client::Error),

@@ -13,25 +13,27 @@
 //! them in the caller's process, and fails if the old snapshot expires before it finishes.
 
 use bytes::Bytes;
+use futures_util::stream::{self, StreamExt};
 use tokio::time::sleep;
 
 use super::catalog::{Catalog, Definition, DefinitionChanges, compare};
 use super::collections::{CollectionHead, has_same_content};
+use super::conflicts::{Candidate, Decision, Resolver};
 use super::cursor::RowCursor;
 use super::graphs::repair_graphs;
 use super::resume::same_expiry;
-use super::row_writes::{RowWrites, all_pages, unless_expired};
+use super::row_writes::{BACKOFF, KEY_COPIES, all_pages, owner_of, unless_expired};
 use super::size_limit::{limited_classes, live_rows};
 use super::views::hidden_views;
 use nodenomad_client::schema::{OnProgress, SchemaError};
 use nodenomad_client::{Client, Effects, Error, Snapshot, StoredRow, TRIES_MAX};
 use nodenomad_model::access::Verb;
 use nodenomad_model::bulk::{Action, Kind, Operation, Request};
+use nodenomad_model::data_job::{OnConflict, RestoreChoice, RestoreReport};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wording::counted;
-use nodenomad_net::backoff::Backoff;
 use nodenomad_net::fault::{Knob, knob};
 use nodenomad_net::rng::Rng;
 
@@ -43,8 +45,6 @@ pub const CHANGES_MAX_BYTES: usize = 8 << 20;
 pub const EXAMPLES_MAX: usize = 10;
 /// A page without changes ends after this many keys, so that the progress advances.
 const UNCHANGED_KEYS_MAX: u64 = 50_000;
-/// The delays before a conflicting page is retried.
-const BACKOFF: Backoff = Backoff::from_ms(40, 200);
 
 /// The key range and target time of a restore from history.
 pub struct HistoryRestore {
@@ -71,6 +71,7 @@ pub enum DefinitionPolicy {
 /// What a restore has found out before its first write.
 #[derive(Clone, Debug, Default)]
 pub struct HistoryPlan {
+    choice: RestoreChoice,
     pub definitions: DefinitionChanges,
     pub warnings: Vec<String>,
     /// The rows of the views that stay. They follow their restored sources by themselves.
@@ -94,6 +95,7 @@ pub struct HistoryRestoreProgress {
     pub examples: Vec<ChangedKey>,
     /// The changes of definitions.
     pub definitions: Vec<String>,
+    pub report: RestoreReport,
     pub warnings: Vec<String>,
 }
 
@@ -107,7 +109,7 @@ pub struct ChangedKey {
 
 /// The changes of one transaction.
 pub struct HistoryPage {
-    pub writes: RowWrites,
+    pub decision: Decision,
     /// The number of keys that were compared.
     pub compared: u64,
     /// The start of the next page, or `None` at the end of the range.
@@ -115,11 +117,30 @@ pub struct HistoryPage {
     examples: Vec<ChangedKey>,
 }
 
+/// The keys that differ in one page.
+#[derive(Default)]
+struct Differences {
+    keys: Vec<Candidate>,
+    /// The approximate size of the transaction that restores them.
+    bytes: usize,
+    compared: u64,
+    next: Option<Key>,
+}
+
 /// A key's rows at the target time and in the current snapshot.
 struct RowPair {
     key: Key,
     then: Option<StoredRow>,
     now: Option<StoredRow>,
+    /// The sizes of the two rows, with the pages that were read so far.
+    old_bytes: u64,
+    current_bytes: u64,
+}
+
+impl HistoryPlan {
+    fn overwrites(&self) -> bool {
+        self.choice.policy_or(OnConflict::Overwrite) == OnConflict::Overwrite
+    }
 }
 
 impl HistoryRestore {
@@ -130,13 +151,14 @@ impl HistoryRestore {
         done: &mut HistoryRestoreProgress,
         report: impl FnMut(&HistoryRestoreProgress),
     ) -> Result<(), Error> {
-        self.run_with(DefinitionPolicy::Create, done, report).await
+        self.run_with(DefinitionPolicy::Create, RestoreChoice::default(), done, report).await
     }
 
-    /// Like [`HistoryRestore::run`], with a policy for the definitions.
+    /// Like [`HistoryRestore::run`], with a policy for the definitions and a choice for the keys.
     pub async fn run_with(
         &self,
         policy: DefinitionPolicy,
+        choice: RestoreChoice,
         done: &mut HistoryRestoreProgress,
         mut report: impl FnMut(&HistoryRestoreProgress),
     ) -> Result<(), Error> {
@@ -144,7 +166,7 @@ impl HistoryRestore {
             Err(Error::Forbidden(_)) if policy != DefinitionPolicy::Replace => DefinitionPolicy::Keep,
             allowed => allowed.map(|()| policy)?,
         };
-        let plan = self.plan(policy, None).await?;
+        let plan = self.plan(policy, choice, None).await?;
         done.definitions = plan.definitions.describe();
         done.warnings.clone_from(&plan.warnings);
         let effects = Effects::default();
@@ -175,20 +197,23 @@ impl HistoryRestore {
         done: &mut HistoryRestoreProgress,
         report: &mut impl FnMut(&HistoryRestoreProgress),
     ) -> Result<(), Error> {
+        let mut resolver = self.resolver(plan).await?;
         let mut remaining = self.keys();
         let mut tries = 0;
         let mut backoff = BACKOFF;
         loop {
             let now = self.client.fresh_snapshot_of(std::slice::from_ref(&remaining)).await?;
-            let HistoryPage { writes, compared, next, examples } =
-                self.page(plan, &now, &remaining, CHANGES_MAX).await?;
-            let changed = writes.keys.len() as u64;
+            let HistoryPage { decision, compared, next, examples } =
+                self.page((plan, &mut resolver), &now, &remaining, CHANGES_MAX).await?;
+            let Decision { writes, report: counts, .. } = decision;
+            let changed = counts.restored + counts.removed + counts.renamed;
             if changed > 0 && !self.dry_run {
                 match effects
                     .record(changed, self.client.with_graph_claim().forward_commit(writes.transaction).await)
                 {
                     Err(Error::Conflict(_)) if tries < TRIES_MAX => {
                         tries += 1;
+                        resolver.retry();
                         sleep(backoff.half_jitter(&self.rng)).await;
                         continue;
                     }
@@ -196,8 +221,9 @@ impl HistoryRestore {
                 }
             }
             done.keys += compared;
-            done.restored += changed - writes.deleted;
-            done.removed += writes.deleted;
+            done.restored += counts.restored;
+            done.removed += counts.removed;
+            done.report.include(counts);
             done.transactions += u64::from(changed > 0);
             done.examples.extend(examples);
             done.examples.truncate(EXAMPLES_MAX);
@@ -207,6 +233,12 @@ impl HistoryRestore {
             tries = 0;
             backoff = BACKOFF;
         }
+    }
+
+    /// Reads the rules that [`HistoryRestore::page`] applies.
+    pub async fn resolver(&self, plan: &HistoryPlan) -> Result<Resolver, Error> {
+        let choice = RestoreChoice { dry_run: self.dry_run, ..plan.choice.clone() };
+        Resolver::open(&self.client, choice, OnConflict::Overwrite, &plan.definitions).await
     }
 
     /// The keys of the restore, in all databases that its range covers.
@@ -219,12 +251,13 @@ impl HistoryRestore {
     pub async fn plan(
         &self,
         policy: DefinitionPolicy,
+        choice: RestoreChoice,
         started_at: Option<Timestamp>,
     ) -> Result<HistoryPlan, Error> {
         let range = self.keys();
         let verbs: &[Verb] = if self.dry_run { &[Verb::Read] } else { &[Verb::Read, Verb::Write] };
         let spans = self.client.plan_bulk(&Request::new(Operation::Restore, range.clone(), verbs)).await?;
-        let mut plan = HistoryPlan::default();
+        let mut plan = HistoryPlan { choice, ..HistoryPlan::default() };
         let then = match Catalog::read(&self.client, Some(self.at)).await {
             Err(Error::TooOld(_)) => {
                 plan.warnings
@@ -248,13 +281,14 @@ impl HistoryRestore {
                 |it: &Definition| matches!(it, Definition::Class(class) if class.prefix == span.prefix);
             let changes = &plan.definitions;
             if !changes.remove.iter().chain(&changes.create).any(is_lifted)
-                && self.count_changes(&span.range).await? > 0
+                && !plan.choice.is_per_key()
+                && self.differs(&plan.choice, &span.range).await?
             {
                 return Err(self.client.bulk_refusal(&span.refusal()));
             }
         }
-        if policy != DefinitionPolicy::Replace {
-            self.check_sizes().await?;
+        if policy != DefinitionPolicy::Replace && !plan.choice.is_per_key() {
+            self.check_sizes(&plan.choice).await?;
         }
         plan.warnings.extend(plan.definitions.default_ttl_warning(&self.client, &range).await?);
         Ok(plan)
@@ -268,6 +302,8 @@ impl HistoryRestore {
     ) -> Result<(), Error> {
         let range = self.keys();
         plan.definitions = compare(then, now, &range, policy == DefinitionPolicy::Replace);
+        plan.definitions.create.retain(|it| plan.choice.covers(&it.range()));
+        plan.definitions.remove.retain(|it| plan.choice.covers(&it.range()));
         plan.warnings.extend(plan.definitions.warnings());
         if policy == DefinitionPolicy::Keep {
             let missing = std::mem::take(&mut plan.definitions.create);
@@ -279,6 +315,10 @@ impl HistoryRestore {
         }
         for definition in plan.definitions.create.clone() {
             let Definition::View(view) = &definition else { continue };
+            if !plan.overwrites() && self.client.has_any_key(&[definition.range()]).await? {
+                plan.warnings.push(format!("{definition} is not restored, because its prefix has keys"));
+                plan.definitions.create.retain(|it| *it != definition);
+            }
             match view.require_readable_source(&self.client).await {
                 Err(Error::Forbidden(cause)) => {
                     plan.warnings.push(format!("{definition} is not restored: {cause}"));
@@ -305,33 +345,28 @@ impl HistoryRestore {
         Ok(())
     }
 
-    /// Returns the number of keys that the first page of a range would change.
-    async fn count_changes(&self, range: &KeyRange) -> Result<usize, Error> {
-        let preview = HistoryRestore {
-            client: self.client.clone(),
-            range: range.clone(),
-            at: self.at,
-            dry_run: true,
-            rng: self.rng.clone(),
-        };
+    /// Whether the restore would change a key of a range.
+    async fn differs(&self, choice: &RestoreChoice, range: &KeyRange) -> Result<bool, Error> {
+        let plan = HistoryPlan { choice: choice.clone(), ..HistoryPlan::default() };
         let now = self.client.fresh_snapshot_of(std::slice::from_ref(range)).await?;
         let mut remaining = range.clone();
         loop {
-            let page = preview.page(&HistoryPlan::default(), &now, &remaining, 1).await?;
-            match page.next {
-                Some(next) if page.writes.keys.is_empty() => remaining.start = next,
-                _ => return Ok(page.writes.keys.len()),
+            let found = self.compare_rows(&plan, &now, &remaining, 1).await?;
+            match found.next {
+                Some(next) if found.keys.is_empty() => remaining.start = next,
+                _ => return Ok(!found.keys.is_empty()),
             }
         }
     }
 
     /// Refuses a restore that would take a class beyond its `max`.
-    async fn check_sizes(&self) -> Result<(), Error> {
+    async fn check_sizes(&self, choice: &RestoreChoice) -> Result<(), Error> {
         let (range, then) = (self.keys(), self.client.snapshot(self.at));
         for mut limited in limited_classes(&self.client.classes(), &range) {
             let now = self.client.fresh_snapshot_of(&limited.spans).await?;
-            for span in &limited.spans {
-                let restored = span.intersection(&range);
+            let selected: Vec<KeyRange> =
+                limited.spans.iter().flat_map(|span| choice.spans(&span.intersection(&range))).collect();
+            for restored in selected {
                 limited.bytes_after += live_rows(&then, &restored, now.at()).await?.1;
                 limited.bytes_before += live_rows(&now, &restored, now.at()).await?.1;
             }
@@ -355,17 +390,42 @@ impl HistoryRestore {
     /// Compares the snapshots from the start of `remaining`, until `limit` keys differ. A dry run builds no writes.
     pub async fn page(
         &self,
-        plan: &HistoryPlan,
+        (plan, resolver): (&HistoryPlan, &mut Resolver),
         now: &Snapshot,
         remaining: &KeyRange,
         limit: usize,
     ) -> Result<HistoryPage, Error> {
+        let Differences { keys, compared, next, .. } = self.compare_rows(plan, now, remaining, limit).await?;
+        let mut decision = resolver.resolve(now, &keys).await?;
+        // The page resets its keys as of one snapshot, even if it may overwrite them.
+        if plan.overwrites() {
+            keys.iter().for_each(|it| decision.writes.rely_on(&it.key));
+        }
+        let copies = std::mem::take(&mut decision.copies);
+        decision.writes.copy(&self.client, &self.client.snapshot(self.at), copies, &self.rng).await?;
+        let changed =
+            keys.iter().filter(|it| decision.kept.binary_search(&it.key).is_err()).take(EXAMPLES_MAX);
+        let examples =
+            changed.map(|it| ChangedKey { key: it.key.to_name(), is_removed: it.old.is_none() }).collect();
+        Ok(HistoryPage { decision, compared, next, examples })
+    }
+
+    async fn compare_rows(
+        &self,
+        plan: &HistoryPlan,
+        now: &Snapshot,
+        remaining: &KeyRange,
+        limit: usize,
+    ) -> Result<Differences, Error> {
         let then = self.client.snapshot(self.at);
-        let rows = |snapshot: &Snapshot| RowCursor::new(snapshot.stored(remaining.clone(), Timestamp::ZERO));
+        let rows = |snapshot: &Snapshot| {
+            let scans =
+                plan.choice.spans(remaining).into_iter().map(|span| snapshot.stored(span, Timestamp::ZERO));
+            RowCursor::new(stream::iter(scans.collect::<Vec<_>>()).flatten().boxed())
+        };
         let (mut before, mut after) = (rows(&then), rows(now));
         let limit = knob(Knob::HistoryRestoreKeys, limit);
-        let mut page =
-            HistoryPage { writes: RowWrites::new(now.at()), compared: 0, next: None, examples: Vec::new() };
+        let mut page = Differences::default();
         // The latest key that is not a page, unless it has been changed already. The pages of a collection follow it.
         let mut unchanged: Option<RowPair> = None;
         while let Some(mut pair) = next_pair(&mut before, &mut after).await? {
@@ -378,40 +438,50 @@ impl HistoryRestore {
             let is_page = |row: &Option<StoredRow>| row.as_ref().is_some_and(|row| row.kind == RowKind::Page);
             let is_same = is_same_row(&pair.then, &pair.now);
             if is_page(&pair.then) || is_page(&pair.now) {
-                let owner = pair.key.owner_of_page().map(|(owner, _)| owner);
-                let Some(head) = unchanged.take_if(|head| !is_same && Some(&head.key) == owner.as_ref())
-                else {
-                    continue;
-                };
-                self.restore_key(&mut page, (&then, now), head).await?;
+                let owner = pair.then.as_ref().or(pair.now.as_ref()).map(owner_of);
+                if let Some(head) = page.keys.last_mut().filter(|it| Some(&it.key) == owner.as_ref()) {
+                    head.old_bytes += pair.old_bytes;
+                    head.current_bytes += pair.current_bytes;
+                    page.bytes += pair.old_bytes as usize;
+                } else if let Some(mut head) = unchanged.take_if(|it| Some(&it.key) == owner.as_ref()) {
+                    head.old_bytes += pair.old_bytes;
+                    head.current_bytes += pair.current_bytes;
+                    match is_same {
+                        true => unchanged = Some(head),
+                        false => page.push((&then, now), head).await?,
+                    }
+                }
                 continue;
             }
-            let changes = page.writes.keys.len();
+            let changes = page.keys.len();
             if changes >= limit
-                || page.writes.bytes >= CHANGES_MAX_BYTES
+                || page.bytes >= CHANGES_MAX_BYTES
                 || changes == 0 && page.compared >= UNCHANGED_KEYS_MAX
             {
                 page.next = Some(pair.key);
                 break;
             }
             page.compared += 1;
+            // A newer key has no old row to conflict with.
+            if !plan.choice.selects(&pair.key) || pair.then.is_none() && !plan.overwrites() {
+                continue;
+            }
             if !is_same {
-                self.restore_key(&mut page, (&then, now), pair).await?;
+                page.push((&then, now), pair).await?;
             } else if unchanged.as_ref().is_none_or(|head| !all_pages(&head.key).contains(&pair.key)) {
                 unchanged = Some(pair)
                     .filter(|it| it.then.as_ref().is_some_and(|row| row.kind == RowKind::Collection));
             }
         }
+        // A binary key can sort between a collection and the first of its pages that differs.
+        page.keys.sort_by(|one, other| one.key.cmp(&other.key));
         Ok(page)
     }
+}
 
-    /// Adds the change that gives a key its old row, unless it holds a collection with the same content.
-    async fn restore_key(
-        &self,
-        page: &mut HistoryPage,
-        (then, now): (&Snapshot, &Snapshot),
-        pair: RowPair,
-    ) -> Result<(), Error> {
+impl Differences {
+    /// Adds a key, unless it holds a collection with the same content.
+    async fn push(&mut self, (then, now): (&Snapshot, &Snapshot), pair: RowPair) -> Result<(), Error> {
         let head = |row: &StoredRow| CollectionHead::parse(row.kind, row.value.as_ref()?);
         if let Some((old, new)) = pair.then.as_ref().zip(pair.now.as_ref())
             && let Some((old_head, new_head)) = head(old).zip(head(new))
@@ -420,18 +490,17 @@ impl HistoryRestore {
         {
             return Ok(());
         }
-        if page.examples.len() < EXAMPLES_MAX {
-            page.examples.push(ChangedKey { key: pair.key.to_name(), is_removed: pair.then.is_none() });
-        }
-        page.writes.rely_on(&pair.key);
-        match pair.then {
-            None => page.writes.delete(pair.key),
-            Some(row) if self.dry_run => {
-                page.writes.bytes += row.bytes();
-                page.writes.keys.push(pair.key);
-            }
-            Some(row) => page.writes.restore(&self.client, then, row, &self.rng).await?,
-        }
+        let old_bytes = if pair.then.is_some() { pair.old_bytes } else { 0 };
+        let key_bytes = pair.key.as_bytes().len();
+        self.bytes += (old_bytes as usize).saturating_sub(key_bytes) + KEY_COPIES * key_bytes;
+        self.keys.push(Candidate {
+            key: pair.key,
+            old: pair.then,
+            old_bytes,
+            current_bytes: pair.current_bytes,
+            is_changed: pair.now.is_some(),
+            is_collection: pair.now.is_some_and(|row| row.kind == RowKind::Collection),
+        });
         Ok(())
     }
 }
@@ -448,5 +517,6 @@ async fn next_pair(then: &mut RowCursor, now: &mut RowCursor) -> Result<Option<R
     let Some(key) = next_rows.into_iter().flatten().map(|row| row.key.clone()).min() else { return Ok(None) };
     let then = then.next_if(|row| row.key == key).await?;
     let now = now.next_if(|row| row.key == key).await?;
-    Ok(Some(RowPair { key, then, now }))
+    let [old_bytes, current_bytes] = [&then, &now].map(|row| row.as_ref().map_or(0, StoredRow::bytes) as u64);
+    Ok(Some(RowPair { key, then, now, old_bytes, current_bytes }))
 }

@@ -15,9 +15,9 @@
 //! | creating, verifying and pruning backups | [`plan`], [`history_hold`], [`create`]; [`rows`], [`check`]; [`retention`] |
 //! | reporting the progress of backups and restores to the cluster | [`run_report`] |
 //! | the log of all changes between backups | [`log`] |
-//! | restoring a backup into a cluster | [`presplit`], [`restore`], [`collections`], [`views`], `resume`; the dry run is [`preview`] |
+//! | restoring a backup into a cluster | [`presplit`], [`restore`], [`collections`], [`views`], `resume`; [`preview`] counts keys without a cluster |
 //! | turning the data of a cluster that has lost its quorum into a backup | [`recovery`] |
-//! | what restores share with the undo of a data job | [`catalog`], [`row_writes`], [`size_limit`], [`graphs`] |
+//! | what restores share with the undo of a data job | [`conflicts`], [`catalog`], [`row_writes`], [`size_limit`], [`graphs`] |
 //! | restoring keys from the cluster's own MVCC history | [`history_restore`] |
 //! | complete exports as JSON lines, and their import | [`export`] |
 //!
@@ -56,6 +56,7 @@ mod resume;
 pub mod row_writes;
 pub mod size_limit;
 pub mod graphs;
+pub mod conflicts;
 pub mod restore;
 pub mod preview;
 pub mod presplit;

@@ -4,17 +4,20 @@
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 
-use super::collections::{CollectionCopy, CollectionHead, pages};
+use super::collections::{CollectionCopy, CollectionHead, FinalWrites, pages};
 use nodenomad_client::{Client, Error, Snapshot, StoredRow};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::span_of;
 use nodenomad_model::wire::{Delete, Operation, Put, ReadSetEntry, Transaction, operation, read_set_entry};
+use nodenomad_net::backoff::Backoff;
 use nodenomad_net::rng::Rng;
 
 /// A key is in the operation, in the read set, and in the receipt of a job.
-const KEY_COPIES: usize = 3;
+pub(crate) const KEY_COPIES: usize = 3;
+/// The delays before a conflicting transaction is built again.
+pub(crate) const BACKOFF: Backoff = Backoff::from_ms(40, 200);
 
 /// The writes of one transaction, with the keys that they change.
 pub struct RowWrites {
@@ -55,33 +58,36 @@ impl RowWrites {
         self.keys.push(key);
     }
 
-    /// Writes a row of the snapshot `then`. A collection gets a new generation, and `client` writes all but its last
-    /// pages at once, where no reader sees them.
-    pub async fn restore(
+    /// Writes rows of the snapshot `then` to their targets. A collection gets a new generation, and `client` writes all
+    /// but its last pages at once, where no reader sees them.
+    pub async fn copy(
         &mut self,
         client: &Client,
         then: &Snapshot,
-        row: StoredRow,
+        rows: Vec<(StoredRow, Key)>,
         rng: &Rng,
     ) -> Result<(), Error> {
-        let value = row.value.unwrap_or_default();
-        let Some(head) = CollectionHead::parse(row.kind, &value) else {
-            self.put(&row.key, value, row.kind, row.expires_at_ms);
-            self.keys.push(row.key);
-            return Ok(());
-        };
-        let mut copy = CollectionCopy::new(client, row.key.clone(), rng);
-        if nodenomad_model::collection::may_have_pages(&head.bytes) {
-            let mut old_pages = pages(then, &row.key, head.generation);
-            while let Some((number, page)) = old_pages.try_next().await? {
-                copy.add_page(number, page).await?;
+        for (row, target) in rows {
+            let value = row.value.unwrap_or_default();
+            let Some(head) = CollectionHead::parse(row.kind, &value) else {
+                self.put(&target, value, row.kind, row.expires_at_ms);
+                continue;
+            };
+            let mut copy = CollectionCopy::new(client, target.clone(), rng);
+            if nodenomad_model::collection::may_have_pages(&head.bytes) {
+                let mut old_pages = pages(then, &row.key, head.generation);
+                while let Some((number, page)) = old_pages.try_next().await? {
+                    copy.add_page(number, page).await?;
+                }
             }
+            self.put_collection(&target, copy.finish(&head)?, row.expires_at_ms);
         }
-        let last = copy.finish(&head)?;
-        self.put(&row.key, last.head, RowKind::Collection, row.expires_at_ms);
-        last.pages.into_iter().for_each(|(key, page)| self.put(&key, page, RowKind::Page, None));
-        self.keys.push(row.key);
         Ok(())
+    }
+
+    pub(crate) fn put_collection(&mut self, key: &Key, last: FinalWrites, expires_at_ms: Option<u64>) {
+        self.put(key, last.head, RowKind::Collection, expires_at_ms);
+        last.pages.into_iter().for_each(|(page, value)| self.put(&page, value, RowKind::Page, None));
     }
 
     /// Writes a row that does not count as a changed key.
@@ -113,4 +119,10 @@ pub fn all_pages(owner: &Key) -> KeyRange {
 /// Returns a row unless it has expired by `now`.
 pub fn unless_expired(row: Option<StoredRow>, now: Timestamp) -> Option<StoredRow> {
     row.filter(|row| row.expires_at_ms.is_none_or(|end_ms| end_ms > now.ms()))
+}
+
+/// A row's key, or that of its collection.
+pub fn owner_of(row: &StoredRow) -> Key {
+    let owner = row.key.owner_of_page().filter(|_| row.kind == RowKind::Page);
+    owner.map_or_else(|| row.key.clone(), |(owner, _)| owner)
 }

@@ -92,6 +92,18 @@ impl LimitedClass {
         self.check(client)
     }
 
+    /// The bytes that the class can still take. Keys that the user is not allowed to read do not count.
+    pub async fn free_bytes(&self, now: &Snapshot) -> Result<u64, Error> {
+        let mut free = self.owner.class.disk_limit().unwrap_or(u64::MAX);
+        for span in &self.spans {
+            match live_rows(now, span, now.at()).await {
+                Err(Error::Forbidden(_)) => {}
+                sums => free = free.saturating_sub(sums?.1),
+            }
+        }
+        Ok(free)
+    }
+
     /// Fails if the restore would grow the prefix beyond its limit.
     pub fn check(&self, client: &Client) -> Result<(), Error> {
         let (class, after) = (&self.owner.class, self.bytes_after);

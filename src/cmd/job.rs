@@ -2,18 +2,24 @@
 
 pub mod follow;
 
+use std::ffi::OsString;
+
 use clap::Subcommand;
 use serde::Serialize;
 
 use crate::cluster::global::Global;
 use crate::cluster::session;
+use crate::input::key_args::KeyArgs;
+use crate::input::restore_args::RestoreArgs;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::ui::Ui;
 use follow::{Follower, JobArgs};
 use nodenomad_admin::Outcome;
-use nodenomad_admin::jobs::{self, Reversal};
+use nodenomad_admin::jobs::{self, JobOptions, Reversal};
 use nodenomad_client::Client;
+use nodenomad_model::data_job::RestoreChoice;
+use nodenomad_model::data_job::wire::Range;
 use nodenomad_model::key::{Database, Key};
 use nodenomad_view::escape::JsonKey;
 use nodenomad_view::humanize::{count, datetime};
@@ -62,7 +68,7 @@ pub enum Job {
     },
 }
 
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Default, clap::Args)]
 pub struct Revert {
     /// ID of the job
     id: u64,
@@ -74,6 +80,20 @@ pub struct Revert {
     /// Return once the undo has started
     #[arg(long)]
     detach: bool,
+
+    /// Count the keys and name the conflicts of an undo, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+
+    /// Restore only keys with this prefix
+    #[arg(long, value_name = "P")]
+    prefix: Option<OsString>,
+
+    #[command(flatten)]
+    keys: RestoreArgs,
+
+    #[command(flatten)]
+    naming: KeyArgs,
 }
 
 #[derive(Serialize)]
@@ -113,7 +133,7 @@ impl Job {
 
 impl Revert {
     pub fn of(id: u64) -> Revert {
-        Revert { id, overwrite: false, detach: false }
+        Revert { id, ..Revert::default() }
     }
 
     pub async fn run(
@@ -123,9 +143,15 @@ impl Revert {
         reversal: Reversal,
     ) -> Result<Outcome<JobView>, Failure> {
         let follower = Follower::new(ui, client, JobArgs { detach: self.detach, no_undo: false });
-        Ok(follower
-            .run(async |options| jobs::revert(client, self.id, reversal, self.overwrite, options).await)
-            .await?)
+        let mut choice = RestoreChoice { dry_run: self.dry_run, ..self.keys.choice(&self.naming)? };
+        if let Some(prefix) = self.prefix.as_ref().filter(|prefix| !prefix.is_empty()) {
+            choice.ranges.push(Range::new(&self.naming.prefix(prefix)?));
+        }
+        let revert = async |options: &JobOptions<'_>| {
+            let chosen = JobOptions { choice: Some(&choice), ..*options };
+            jobs::revert(client, self.id, reversal, self.overwrite, &chosen).await
+        };
+        Ok(follower.run(revert).await?)
     }
 }
 

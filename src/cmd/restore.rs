@@ -18,6 +18,8 @@ use crate::backup::report::{describe_prefix, describe_range, note_excluded, warn
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::input::key_args::KeyArgs;
+use crate::input::restore_args::{PER_KEY_HINT, RestoreArgs};
+use crate::input::time_arg::TimeArg;
 use crate::job::follow::{JobArgs, release_if_interrupted};
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
@@ -35,11 +37,13 @@ use nodenomad_backup::presplit;
 use nodenomad_backup::preview::RestorePreview;
 use nodenomad_backup::repository::Repository;
 use nodenomad_backup::restore::{
-    Freeze, KeyMapping, Lease, RestoreJob, RestoreOptions, RestoreOutcome, RestorePlan, RestoreProgress,
-    RestoreStep,
+    Freeze, KeyMapping, Lease, Merged, RestoreJob, RestoreOptions, RestoreOutcome, RestorePlan,
+    RestoreProgress, RestoreStep,
 };
 use nodenomad_backup::run_report::{RunKind, RunReporter};
-use nodenomad_client::{Client, Snapshot};
+use nodenomad_client::Client;
+use nodenomad_model::data_job::{self, OnConflict};
+use nodenomad_model::key::KeyRange;
 use nodenomad_model::reason::Reason;
 use nodenomad_model::wording::counted;
 use nodenomad_net::exec::Exec;
@@ -83,7 +87,7 @@ pub struct Restore {
     place: Option<String>,
 
     /// Restore from this source instead of a backup
-    #[arg(long, value_name = "SOURCE", requires_all = ["prefix", "at"])]
+    #[arg(long, value_name = "SOURCE", requires = "at")]
     from: Option<RestoreSource>,
 
     /// Restore only keys with this prefix; "" selects all keys
@@ -100,6 +104,14 @@ pub struct Restore {
     /// Overwrite existing keys; keys that are not in the backup are kept
     #[arg(long, conflicts_with = "from")]
     overwrite: bool,
+
+    #[command(flatten)]
+    keys: RestoreArgs,
+
+    /// Treat only the keys written after this time as conflicts, and overwrite older ones
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = TimeArg::parse)]
+    #[arg(requires = "on_conflict", conflicts_with = "from")]
+    changed_after: Option<TimeArg>,
 
     /// Count the keys that would be restored and overwritten, and change nothing
     #[arg(long)]
@@ -176,12 +188,14 @@ struct RestoreReport {
     /// A second pass has found every restored row in the cluster.
     verified: bool,
     job: Option<u64>,
+    report: data_job::RestoreReport,
 }
 
 impl Restore {
     pub async fn run(self, global: &Global) -> CommandResult {
         let ui = global.ui();
-        let is_ambiguous = self.which.at.is_some_and(|at| at.warn_about_zone(&ui));
+        let choice = self.keys.choice(&self.naming)?;
+        let is_ambiguous = self.which.at.iter().chain(&self.changed_after).any(|at| at.warn_about_zone(&ui));
         if is_ambiguous && !self.dry_run && !ui.confirm_on_terminal("Restore to the UTC time?")? {
             return Ok(Exit::No);
         }
@@ -190,23 +204,25 @@ impl Restore {
                 let location_args = LocationArgs { place: location.clone(), key: self.key.clone() };
                 self.restore_backup(global, &location_args).await
             }
-            (None, Some(prefix), Some(at)) => {
+            (None, prefix, Some(at)) if prefix.is_some() || !choice.ranges.is_empty() => {
+                let range = prefix.as_ref().map_or_else(|| Ok(choice.hull()), |it| self.naming.prefix(it))?;
                 let options = history::Options {
+                    choice: &choice,
                     dry_run: self.dry_run,
                     replace_definitions: self.replace_definitions,
                     freeze: self.freeze,
                     job: JobArgs { detach: self.detach, no_undo: self.no_undo },
                 };
-                history::run(global, self.naming.prefix(prefix)?, at, options).await
+                history::run(global, range, at, options).await
             }
-            _ => Err(Failure::usage("--from history needs --prefix and --at")),
+            _ => Err(Failure::usage("--from history needs --at, and --prefix, --database or --range")),
         }
     }
 
     async fn restore_backup(&self, global: &Global, location_args: &LocationArgs) -> CommandResult {
         let mapping = self.key_mapping()?;
         let prefix: &[u8] = match &mapping {
-            KeyMapping::All => &[],
+            KeyMapping::All | KeyMapping::Ranges(_) => &[],
             KeyMapping::Prefix { from, .. } => from,
         };
         let (repository, point) = self.which.restore_point(location_args, prefix).await?;
@@ -229,18 +245,22 @@ impl Restore {
         let begin = Instant::now();
         let (outcome, existing) = if self.dry_run {
             let counted = self.preview(global, &repository, &point, &mapping).await;
-            let (progress, existing) = counted.or_backup_failure(context)?;
-            (RestoreOutcome { progress, ..RestoreOutcome::default() }, existing)
+            counted.or_backup_failure(context)?
         } else {
             let (client, warnings) = connect_for_restore(global).await?.collecting_warnings();
             let salt = Rng::system().number();
-            let job = RestoreJob { client, repository, mapping, overwrite: self.overwrite, salt };
+            let job = RestoreJob { client, repository, mapping, overwrite: self.accepts_keys(), salt };
             let written = self.write_keys(global, &job, &point).await;
             global.ui().warn_all(&warnings.take());
             let Some(outcome) = written? else { return Ok(Exit::No) };
             (outcome, None)
         };
         let restored = outcome.progress;
+        let is_empty =
+            restored == RestoreProgress::default() && !self.keys.choice(&self.naming)?.ranges.is_empty();
+        let empty = is_empty
+            .then(|| "the backup has none of the selected keys; --at selects an earlier time".to_owned());
+        global.ui().warn_all(outcome.report.warning().or(empty).as_slice());
         let report = RestoreReport {
             dry_run: self.dry_run,
             backup: manifest.id.clone(),
@@ -257,6 +277,7 @@ impl Restore {
             may_lack_keys: !manifest.reliable_scan,
             verified: outcome.is_verified,
             job: outcome.job,
+            report: outcome.report,
         };
         let ui = if self.dry_run { global.ui() } else { global.ui().after_write() };
         ui.show(&report, || report.page(), || report.keys.to_string())?;
@@ -265,9 +286,11 @@ impl Restore {
 
     /// The key selection and renaming that `--prefix` and `--as` specify.
     fn key_mapping(&self) -> Result<KeyMapping, Failure> {
+        let choice = self.keys.choice(&self.naming)?;
         let Some(prefix) = self.prefix.as_ref().filter(|prefix| !prefix.is_empty()) else {
             return match self.beginning {
-                None => Ok(KeyMapping::All),
+                None if choice.ranges.is_empty() => Ok(KeyMapping::All),
+                None => Ok(KeyMapping::Ranges(choice)),
                 Some(_) => Err(Failure::usage("--as needs a --prefix that is not empty")),
             };
         };
@@ -276,7 +299,16 @@ impl Restore {
         Ok(KeyMapping::Prefix { to: to.unwrap_or_else(|| Bytes::clone(&from)), from })
     }
 
-    fn options(&self) -> RestoreOptions {
+    fn is_per_key(&self) -> bool {
+        self.keys.policy() != OnConflict::Unspecified
+    }
+
+    /// Whether the target may have keys already.
+    fn accepts_keys(&self) -> bool {
+        self.overwrite || self.is_per_key()
+    }
+
+    fn options(&self, client: &Client) -> RestoreOptions {
         let freeze = match (self.freeze, self.online) {
             (true, _) => Freeze::Always,
             (false, true) => Freeze::Never,
@@ -287,6 +319,8 @@ impl Restore {
             freeze,
             users: self.with.contains(&RestoreExtra::Users),
             settings: self.with.contains(&RestoreExtra::Settings),
+            on_conflict: self.keys.policy(),
+            changed_after: self.changed_after.map(|it| it.at(client.seen())).unwrap_or_default(),
         }
     }
 
@@ -314,8 +348,8 @@ impl Restore {
         OrFail::or_fail(job.wait_for_earlier_restores(on_wait).await, context)?;
         // Other clients may have written to the target while the log was read.
         job.check_target_empty().await.or_backup_failure(context)?;
-        let plan = job.plan(manifest, &changes, self.options()).await;
-        let plan = plan.or_backup_failure(context).map_err(with_class_hint)?;
+        let plan = job.plan(manifest, &changes, self.options(&job.client)).await;
+        let plan = plan.or_backup_failure(context).map_err(with_conflict_hint)?;
         describe_plan(&ui, &plan, "will");
         if self.replace_definitions
             && !plan.describe().is_empty()
@@ -330,6 +364,7 @@ impl Restore {
         }
         // With `--overwrite`, the existing keys already have suitable shards.
         match job.overwrite {
+            true if self.is_per_key() => {}
             true => ui.note("overwriting existing keys; keys that the backup does not contain stay"),
             false => presplit_target(&ui, job, manifest).await.or_backup_failure(context)?,
         }
@@ -339,9 +374,12 @@ impl Restore {
         // Even if no key was written, the restore may have been recorded, and shards may have been split.
         let outcome = restored.or_backup_failure(context).map_err(|failure| match has_own_hint {
             true => failure,
-            false => {
-                failure.after_changes().hint("the same command with --overwrite, which resumes the restore")
+            false if self.is_per_key() => {
+                failure.after_changes().hint("the same command, which resumes the restore")
             }
+            false => with_conflict_hint(
+                failure.after_changes().hint("the same command with --overwrite, which resumes the restore"),
+            ),
         })?;
         ui.warn_all(&outcome.warnings);
         match &job.mapping {
@@ -359,33 +397,42 @@ impl Restore {
         repository: &Repository,
         point: &RestorePoint,
         mapping: &KeyMapping,
-    ) -> Result<(RestoreProgress, Option<u64>), BackupError> {
+    ) -> Result<(RestoreOutcome, Option<u64>), BackupError> {
         let ui = global.ui();
         let target = readable_target(global, mapping).await.inspect_err(|failure| {
             ui.note(&format!("existing keys are not counted: {}", escape::cell(failure.error.as_bytes())));
         });
-        let (client, target) = target.ok().unzip();
-        let now_ms = target.as_ref().map_or_else(now_ms, |snapshot| snapshot.at().ms());
         let scratch = ScratchDir::new();
         let changes = read_log(global, repository, point, mapping, &scratch).await?;
-        if let Some(client) = client {
-            let (repository, mapping) = (repository.clone(), mapping.clone());
-            let job = RestoreJob { client, repository, mapping, overwrite: self.overwrite, salt: 0 };
-            let plan = job.plan(&point.manifest, &changes, self.options()).await;
-            match plan.or_backup_failure(|| "the restore would fail".to_owned()).map_err(with_class_hint) {
-                Ok(plan) => describe_plan(&ui, &plan, "would"),
-                Err(failure) => {
-                    let text = format!("{}; try: {}", failure.one_line(), failure.hint);
-                    ui.warn(&escape::cell(text.as_bytes()));
-                }
+        let total = point.segments.is_empty().then_some(max_restore_bytes(&point.manifest, mapping)?);
+        let start = || Progress::start(&ui, "counting", Unit::Bytes, total);
+        let Ok(client) = target else {
+            let mut bar = start();
+            let preview = RestorePreview { repository, mapping, now_ms: now_ms() };
+            let progress =
+                preview.run(&point.manifest, &changes, |done| bar.set_position(done.bytes)).await?;
+            bar.finish();
+            return Ok((RestoreOutcome { progress, ..RestoreOutcome::default() }, None));
+        };
+        let options = self.options(&client);
+        let (repository, mapping) = (repository.clone(), mapping.clone());
+        let job = RestoreJob { client, repository, mapping, overwrite: self.accepts_keys(), salt: 0 };
+        let planned = job.plan(&point.manifest, &changes, options).await;
+        let plan =
+            planned.or_backup_failure(|| "the restore would fail".to_owned()).map_err(with_conflict_hint);
+        match &plan {
+            Ok(plan) => describe_plan(&ui, plan, "would"),
+            Err(failure) => {
+                let text = format!("{}; try: {}", failure.one_line(), failure.hint);
+                ui.warn(&escape::cell(text.as_bytes()));
             }
         }
-        let total = point.segments.is_empty().then_some(max_restore_bytes(&point.manifest, mapping)?);
-        let mut progress = Progress::start(&ui, "counting", Unit::Bytes, total);
-        let preview = RestorePreview { repository, mapping, target, now_ms };
-        let counted = preview.run(&point.manifest, &changes, |done| progress.set_position(done.bytes)).await;
-        progress.finish();
-        counted
+        let bar = Mutex::new(start());
+        let show = |done: RestoreProgress| bar.lock().set_position(done.bytes);
+        let Merged { progress, report, existing } =
+            job.preview((&point.manifest, &changes), options, plan.as_ref().ok(), &show).await?;
+        bar.into_inner().finish();
+        Ok((RestoreOutcome { progress, report, ..RestoreOutcome::default() }, Some(existing)))
     }
 }
 
@@ -456,12 +503,13 @@ fn nothing_restored(from: &[u8], plan: &RestorePlan) -> Failure {
     }
 }
 
-/// Replaces the hint for a restore that a class has refused.
-fn with_class_hint(failure: Failure) -> Failure {
+/// Replaces the hint for a restore that a class or a schema has refused.
+fn with_conflict_hint(failure: Failure) -> Failure {
     match failure.reason.as_deref() {
         Some(Reason::ClassConflict | Reason::MemoryTier) => {
-            failure.hint("nomad class ls, then nomad class set PREFIX persistent for the restored keys")
+            failure.hint(format!("{PER_KEY_HINT}; or nomad class ls, then nomad class set PREFIX persistent"))
         }
+        Some(Reason::DuplicateValue { .. } | Reason::SchemaViolation { .. }) => failure.hint(PER_KEY_HINT),
         _ => failure,
     }
 }
@@ -471,7 +519,14 @@ fn limit_to_backup(ui: &Ui, mapping: KeyMapping, manifest: &Manifest) -> Result<
     let Some(prefix) = &manifest.prefix else { return Ok(mapping) };
     let shown = describe_prefix(prefix);
     let partial = format!("the backup {} has only the keys that start with {shown}", manifest.id);
+    let (start, end) = prefix.bounds();
+    let stored = KeyRange::new(start, Some(end));
     let mapping = match mapping {
+        KeyMapping::Ranges(choice) if choice.hull().intersection(&stored) != choice.hull() => {
+            return Err(Failure::usage("cannot restore the selected keys")
+                .because(partial)
+                .hint("another backup"));
+        }
         KeyMapping::All => {
             let name = Bytes::copy_from_slice(prefix.name());
             KeyMapping::Prefix { from: name.clone(), to: name }
@@ -487,15 +542,15 @@ fn limit_to_backup(ui: &Ui, mapping: KeyMapping, manifest: &Manifest) -> Result<
     Ok(mapping)
 }
 
-/// A client and a snapshot of the cluster, if the user is allowed to read the keys that a restore would write.
-async fn readable_target(global: &Global, mapping: &KeyMapping) -> Result<(Client, Snapshot), Failure> {
+/// A client, if the user is allowed to read the keys that a restore would write.
+async fn readable_target(global: &Global, mapping: &KeyMapping) -> Result<Client, Failure> {
     let client = session::connect(global).await?;
     let probe = async {
         let snapshot = client.fresh_snapshot().await?;
-        snapshot.stored(mapping.target()?, snapshot.at()).try_next().await.map(|_| snapshot)
+        snapshot.stored(mapping.target()?, snapshot.at()).try_next().await.map(drop)
     };
-    let snapshot = OrFail::or_fail(probe.await, || "cannot read the cluster's keys".to_owned())?;
-    Ok((client, snapshot))
+    OrFail::or_fail(probe.await, || "cannot read the cluster's keys".to_owned())?;
+    Ok(client)
 }
 
 /// Connects with a long timeout for writes. A first connection with the normal timeout reports an unreachable
@@ -573,6 +628,7 @@ impl RestoreReport {
             (counted(self.keys, "key", "keys"), format::size(self.bytes), format::datetime(self.time_ms));
         if self.dry_run {
             let existing = match self.existing {
+                Some(_) if self.report.kept > 0 => String::new(),
                 None => String::new(),
                 Some(0) => "; none of them exists in the cluster".to_owned(),
                 Some(count) => format!("; --overwrite would replace {} of them", format::count(count)),

@@ -15,6 +15,7 @@ fn main() -> Result<()> {
         // `Bytes` fields share the memory of the frame they were decoded from.
         .bytes(["."])
         .skip_debug(SECRET)
+        .type_attribute(".nodenomad.data_job.RestoreReport", "#[derive(serde::Serialize)]")
         // These fields are large and rarely set. Unboxed, they would enlarge every message of their type.
         .boxed(".nodenomad.model.Result.found")
         .boxed(".nodenomad.model.Write.fence")

@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use super::escape;
 use super::humanize::{count, counted, datetime};
-use nodenomad_model::data_job::{DataJob, JobKind, JobPhase, JobState, JobStatus};
+use nodenomad_model::data_job::{DataJob, JobKind, JobPhase, JobState, JobStatus, RestoreReport};
 use nodenomad_model::key::{Database, Key, KeyRange};
 use nodenomad_model::time::Timestamp;
 
@@ -35,6 +35,9 @@ pub struct JobView {
     /// The number of keys that were left as they are, because another client had written them.
     pub kept: u64,
     pub kept_examples: Vec<String>,
+    /// The result of an undo or of a restore from history.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub report: Option<RestoreReport>,
     /// Whether `nomad job undo` or `nomad job cancel` would be accepted now.
     pub can_undo: bool,
     pub undo_until_ms: Option<u64>,
@@ -75,6 +78,7 @@ impl From<&JobStatus> for JobView {
             total: Some(status.total).filter(|total| *total > 0),
             changed: counts.changed,
             kept: counts.kept,
+            report: counts.report.clone(),
             kept_examples: counts
                 .kept_examples
                 .iter()
@@ -123,6 +127,10 @@ impl JobView {
 
     /// Names the keys that the job has left as they are, if there are any.
     pub fn kept_warning(&self) -> Option<String> {
+        if let Some(report) = self.report.as_ref().filter(|report| report.blocked + report.renamed > 0) {
+            let conflicts = escape::cell(report.warning()?.as_bytes());
+            return Some(format!("{conflicts}; nomad job show {} --kept lists the keys", self.id));
+        }
         let keys = counted(self.kept, "key was", "keys were");
         let names = match self.kept_examples.len() as u64 {
             0 => String::new(),
@@ -207,6 +215,7 @@ fn describe(job: &DataJob, is_redacted: bool) -> String {
             format!("restore {keys} to {}", datetime(Timestamp(restore.at).ms()))
         }
         Some(JobKind::RestoreBackup(_)) => format!("restore {keys} from a backup"),
+        Some(JobKind::Undo(undo)) if job.choice().dry_run => format!("preview the undo of job {}", undo.job),
         Some(JobKind::Undo(undo)) => format!("undo job {}", undo.job),
         None => "a job of a later release".to_owned(),
     }

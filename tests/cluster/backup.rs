@@ -3,6 +3,7 @@
 
 mod log;
 mod restores;
+mod conflicts;
 mod accounts;
 
 use std::cell::{Cell, RefCell};

@@ -107,7 +107,7 @@ impl RestoreJob {
             && self.has_rows(source, &target).await?
             && (replaces || !self.has_other_keys(source, &target).await?);
         let (from, to) = match &self.mapping {
-            KeyMapping::All => (&b""[..], &b""[..]),
+            KeyMapping::All | KeyMapping::Ranges(_) => (&b""[..], &b""[..]),
             KeyMapping::Prefix { from, to } => (&from[..], &to[..]),
         };
         let translation = Translation { from, to, current: &current, staying: &staying, narrows, is_current };
@@ -120,6 +120,10 @@ impl RestoreJob {
         let classes: Classes = current.classes().cloned().collect();
         if !replaces {
             self.protect_other_keys(source, (&wanted, &classes), &mut changes).await?;
+        }
+        if let KeyMapping::Ranges(choice) = &self.mapping {
+            changes.create.retain(|it| choice.covers(&it.range()));
+            changes.remove.retain(|it| choice.covers(&it.range()));
         }
         warnings.extend(changes.warnings());
         let late_classes = self.take_late_classes(&mut changes, &classes, may_configure).await?;

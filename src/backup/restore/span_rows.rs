@@ -1,10 +1,10 @@
 //! Reads the rows of a backup that belong in one range of the cluster, and compares them with the cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use futures_util::TryStreamExt;
 
-use super::{KeyMapping, RestoreJob, Source};
+use super::{KeyMapping, RestoreJob, Source, shift_expiry};
 use crate::collections::CollectionHead;
 use crate::error::BackupError;
 use crate::log::overlay::MergedRows;
@@ -22,8 +22,16 @@ pub(super) struct SpanRows<'r> {
     source: Source<'r>,
     /// The span under the backup's names.
     selected: Option<KeyRange>,
-    parts: std::vec::IntoIter<&'r BackupPart>,
+    parts: Vec<&'r BackupPart>,
+    next_part: usize,
     rows: Option<MergedRows<'r>>,
+    /// For reading single rows: the rest of the batch, and the highest key that was returned or sought.
+    batch: VecDeque<StoredRow>,
+    position: Key,
+    /// Postpones the expiry times by this.
+    pub time_lead_ms: u64,
+    /// The number of rows that were skipped because they had expired.
+    pub expired: u64,
 }
 
 impl RestoreJob {
@@ -37,8 +45,19 @@ impl RestoreJob {
             selected.as_ref().is_some_and(|keys| !part.range().intersection(keys).is_empty())
                 && !source.manifest.excludes(part)
         };
-        let parts = source.manifest.parts.iter().filter(is_selected).collect::<Vec<_>>().into_iter();
-        Ok(SpanRows { job: self, source, selected, parts, rows: None })
+        let parts = self.mapping.parts(&source.manifest.parts)?.filter(is_selected).collect();
+        Ok(SpanRows {
+            job: self,
+            source,
+            selected,
+            parts,
+            next_part: 0,
+            rows: None,
+            batch: VecDeque::new(),
+            position: Key::FIRST,
+            time_lead_ms: 0,
+            expired: 0,
+        })
     }
 
     /// Whether the backup has a row for `span`.
@@ -149,6 +168,29 @@ impl KeyMapping {
 }
 
 impl SpanRows<'_> {
+    /// Takes the next row if it precedes `end`. No row precedes `None`.
+    pub async fn next_before(&mut self, end: Option<&Key>) -> Result<Option<StoredRow>, BackupError> {
+        if self.batch.is_empty() {
+            self.batch = self.next().await?.unwrap_or_default().into();
+        }
+        let taken = self.batch.pop_front_if(|row| Some(&row.key) < end);
+        if let Some(row) = taken.as_ref().filter(|row| row.key > self.position) {
+            self.position = row.key.clone();
+        }
+        Ok(taken)
+    }
+
+    /// Continues at or before `key`, in the part that contains it.
+    pub fn seek(&mut self, key: &Key) {
+        let part = self.parts.partition_point(|part| part.end <= *key);
+        if part >= self.next_part || *key <= self.position {
+            self.next_part = part;
+            self.rows = None;
+            self.batch.clear();
+        }
+        self.position = key.clone();
+    }
+
     /// Returns at least one row, or `None` at the end.
     pub async fn next(&mut self) -> Result<Option<Vec<StoredRow>>, BackupError> {
         loop {
@@ -158,13 +200,19 @@ impl SpanRows<'_> {
                 let now_ms = self.job.client.seen().ms();
                 found.retain(|row| {
                     self.selected.as_ref().is_some_and(|keys| keys.contains(&row.key))
-                        && row.expires_at_ms.is_none_or(|end_ms| end_ms > now_ms)
+                        && self.job.mapping.selects(row)
                 });
+                shift_expiry(&mut found, self.time_lead_ms);
+                let count = found.len();
+                found.retain(|row| row.expires_at_ms.is_none_or(|end_ms| end_ms > now_ms));
+                self.expired += (count - found.len()) as u64;
                 if !found.is_empty() {
                     return Ok(Some(found));
                 }
             }
-            let Some(part) = self.parts.next() else { return Ok(None) };
+            self.rows = None;
+            let Some(&part) = self.parts.get(self.next_part) else { return Ok(None) };
+            self.next_part += 1;
             let rows = PartRows::open(&self.job.repository, &self.source.manifest.cluster, part).await?;
             self.rows = Some(self.source.changes.merge_with(part, rows));
         }

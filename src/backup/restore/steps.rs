@@ -23,11 +23,12 @@ use crate::error::BackupError;
 use crate::graphs::repair_graphs;
 use crate::log::overlay::LogOverlay;
 use crate::manifest::Manifest;
+use crate::row_writes::owner_of;
 use nodenomad_client::schema::Phase;
 use nodenomad_client::{Effects, Error, StoredRow};
 use nodenomad_model::access::Verb;
 use nodenomad_model::collection::field_expiry::first_expiry_ms;
-use nodenomad_model::data_job::JobRequest;
+use nodenomad_model::data_job::{JobRequest, OnConflict, RestoreReport};
 use nodenomad_model::key::Key;
 use nodenomad_model::row::RowKind;
 use nodenomad_model::wording::counted;
@@ -36,6 +37,7 @@ use nodenomad_model::wording::counted;
 #[derive(Clone, Debug, Default)]
 pub struct RestoreOutcome {
     pub progress: RestoreProgress,
+    pub report: RestoreReport,
     pub warnings: Vec<String>,
     /// Whether a second pass has found every row in the cluster.
     pub is_verified: bool,
@@ -185,8 +187,17 @@ impl RestoreJob {
         // The rows may need a setting such as `value_max_bytes`.
         plan.accounts.apply_settings(client).await?;
         let mut warnings = definitions.apply_before_rows(client, &on_phase).await?;
-        self.write_all(run).await?;
-        let doubt = self.verify(run, lease).await?;
+        let (report, doubt) = if plan.options.on_conflict == OnConflict::Unspecified {
+            // The plan has ruled out conflicts, so the parts can be written in parallel, without read sets.
+            self.write_all(run).await?;
+            let RestoreProgress { rows, unchanged, .. } = *run.progress.lock();
+            (
+                RestoreReport { restored: rows - unchanged, ..RestoreReport::default() },
+                self.verify(run, lease).await?,
+            )
+        } else {
+            Box::pin(self.merge_and_verify(run)).await?
+        };
         let is_verified = doubt.is_none();
         warnings.extend(doubt);
         warnings.extend(definitions.set_late_classes(client).await?);
@@ -198,7 +209,34 @@ impl RestoreJob {
             warnings.extend(derived.map_err(|error| request_error(client, error))?);
         }
         let progress = *run.progress.lock();
-        Ok(RestoreOutcome { progress, warnings, is_verified, job: None })
+        Ok(RestoreOutcome { progress, report, warnings, is_verified, job: None })
+    }
+
+    /// Restores the rows with a conflict policy. Returns a warning if a dry run afterwards finds more to restore.
+    async fn merge_and_verify(
+        &self,
+        run: &RestoreRun<'_>,
+    ) -> Result<(RestoreReport, Option<String>), BackupError> {
+        let options = run.plan.options;
+        let plan = Some(run.plan);
+        let on_write = |done: RestoreProgress| {
+            *run.progress.lock() = done;
+            (run.report)(RestoreStep::Writing(done));
+        };
+        let mut merge = self.merge(run.source, options, plan, Some(&run.effects)).await?;
+        let merged = merge.run(&self.mapping.target()?, &on_write).await?;
+        on_write(merged.progress);
+        let on_read = |done: RestoreProgress| (run.report)(RestoreStep::Verifying(done.bytes));
+        let left = self
+            .preview((run.source.manifest, run.source.changes), options, plan, &on_read)
+            .await?
+            .report
+            .restored;
+        let keys = counted(left, "key differs", "keys differ");
+        Ok((
+            merged.report,
+            (left > 0).then(|| format!("{keys} from the backup; the same command would restore them")),
+        ))
     }
 
     /// Returns a warning unless the cluster has every row.
@@ -247,7 +285,8 @@ impl RestoreJob {
             }
             let mut missing = self.missing(expected).await?;
             let now_ms = self.client.seen().ms();
-            missing.retain(|row| first_expiries.get(&key_of(row)).is_none_or(|first_ms| *first_ms > now_ms));
+            missing
+                .retain(|row| first_expiries.get(&owner_of(row)).is_none_or(|first_ms| *first_ms > now_ms));
             differences.rows += missing.len() as u64;
             differences.example = differences.example.or_else(|| missing.first().map(name_of));
             (run.report)(RestoreStep::Verifying(bytes));
@@ -256,12 +295,6 @@ impl RestoreJob {
     }
 }
 
-/// A row's key, or that of its collection.
-fn key_of(row: &StoredRow) -> Key {
-    let owner = row.key.owner_of_page().filter(|_| row.kind == RowKind::Page);
-    owner.map_or_else(|| row.key.clone(), |(owner, _)| owner)
-}
-
 fn name_of(row: &StoredRow) -> String {
-    key_of(row).name().escape_ascii().to_string()
+    owner_of(row).name().escape_ascii().to_string()
 }

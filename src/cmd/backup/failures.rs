@@ -1,5 +1,6 @@
 //! Converts backup errors into command failures, with exit codes and hints.
 
+use crate::input::restore_args::PER_KEY_HINT;
 use crate::output::exit::Exit;
 use crate::output::failure::{Failure, OrFail};
 use nodenomad_backup::error::BackupError;
@@ -65,9 +66,10 @@ impl<T> OrBackupFailure<T> for Result<T, BackupError> {
             }
             BackupError::NotEmpty { .. } => (
                 Exit::No,
-                "--overwrite to replace the existing keys, or --prefix P --as Q to restore under \
-                     another prefix",
+                "--on-conflict keep to restore only the absent keys, --overwrite to replace the existing keys, or \
+                 --prefix P --as Q to restore under another prefix",
             ),
+            BackupError::Conflicts(_) => (Exit::Conflict, PER_KEY_HINT),
             BackupError::Mismatch { .. } => (
                 Exit::Damaged,
                 "nomad doctor, then run the backup again; report this as a bug. Earlier backups are unaffected",

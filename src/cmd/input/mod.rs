@@ -3,6 +3,7 @@
 pub mod path_arg;
 pub mod time_arg;
 pub mod key_args;
+pub mod restore_args;
 pub mod read_args;
 pub mod watch_args;
 pub mod source;

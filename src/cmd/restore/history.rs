@@ -18,9 +18,10 @@ use nodenomad_admin::jobs::{self, JobOptions};
 use nodenomad_backup::history_restore::{DefinitionPolicy, HistoryRestore, HistoryRestoreProgress};
 use nodenomad_backup::run_report::{RunKind, RunReporter};
 use nodenomad_client::Effects;
-use nodenomad_model::data_job::JobKind;
 use nodenomad_model::data_job::wire::{Range, RestoreHistory};
+use nodenomad_model::data_job::{JobKind, RestoreChoice, RestoreReport};
 use nodenomad_model::key::KeyRange;
+use nodenomad_model::reason::Reason;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::rng::Rng;
@@ -39,10 +40,12 @@ struct HistoryRestoreReport {
     transactions: u64,
     duration_ms: u64,
     job: Option<u64>,
+    report: RestoreReport,
 }
 
 #[derive(Clone, Copy)]
-pub struct Options {
+pub struct Options<'a> {
+    pub choice: &'a RestoreChoice,
     pub dry_run: bool,
     pub replace_definitions: bool,
     pub freeze: bool,
@@ -50,7 +53,7 @@ pub struct Options {
 }
 
 /// Previews the restore, asks for confirmation unless `--yes` was given, and runs it.
-pub async fn run(global: &Global, range: KeyRange, when: TimeArg, options: Options) -> CommandResult {
+pub async fn run(global: &Global, range: KeyRange, when: TimeArg, options: Options<'_>) -> CommandResult {
     let ui = global.ui();
     let client = session::connect(global).await?;
     let now = cluster_time(&client).await?;
@@ -74,12 +77,20 @@ pub async fn run(global: &Global, range: KeyRange, when: TimeArg, options: Optio
     if options.dry_run || !global.yes {
         let (report, outcome) = run_here(&ui, &restore(true), options).await?;
         ui.warn_all(&outcome.warnings);
-        if options.dry_run || !has_changes(&outcome) {
+        let is_refused = outcome.report.blocked > 0 && !options.choice.is_per_key();
+        if is_refused {
+            ui.warn(&format!("these conflicts fail the restore; try: {}", super::PER_KEY_HINT));
+        }
+        if options.dry_run || !(has_changes(&outcome) || is_refused) {
             ui.show(&report, || page(&report, &outcome), || report.put_back.to_string())?;
             return Ok(Exit::Done);
         }
         ui.note(&page(&report, &outcome));
-        if !ui.confirm("Restore the old values, and remove the keys created since then?")? {
+        let question = match options.choice.is_per_key() && report.removed == 0 {
+            true => "Restore the old values?",
+            false => "Restore the old values, and remove the keys created since then?",
+        };
+        if !ui.confirm(question)? {
             return Ok(Exit::No);
         }
         seen = outcome.warnings;
@@ -102,7 +113,7 @@ pub async fn run(global: &Global, range: KeyRange, when: TimeArg, options: Optio
 async fn run_here(
     ui: &Ui,
     restore: &HistoryRestore,
-    options: Options,
+    options: Options<'_>,
 ) -> Result<(HistoryRestoreReport, HistoryRestoreProgress), Failure> {
     let label = if restore.dry_run { "comparing" } else { "restoring" };
     let mut progress = Progress::start(ui, label, Unit::Keys, None);
@@ -114,7 +125,8 @@ async fn run_here(
         progress.set_position(done.keys);
         reporter.iter().for_each(|reporter| reporter.set_progress(0, None, done.keys));
     };
-    let result = restore.run_with(policy, &mut outcome, report).await;
+    let result = restore.run_with(policy, options.choice.clone(), &mut outcome, report).await;
+    outcome.warnings.extend(outcome.report.warning());
     let duration = progress.finish();
     if let Some(reporter) = reporter {
         reporter.finish(result.as_ref().err().map(ToString::to_string)).await;
@@ -124,7 +136,12 @@ async fn run_here(
     Ok((HistoryRestoreReport::new(restore, &outcome, duration), outcome))
 }
 
-async fn run_as_job(ui: &Ui, restore: &HistoryRestore, options: Options, seen: &[String]) -> CommandResult {
+async fn run_as_job(
+    ui: &Ui,
+    restore: &HistoryRestore,
+    options: Options<'_>,
+    seen: &[String],
+) -> CommandResult {
     let (client, started) = (&restore.client, Instant::now());
     let Options { replace_definitions, freeze, .. } = options;
     let request = RestoreHistory {
@@ -142,7 +159,7 @@ async fn run_as_job(ui: &Ui, restore: &HistoryRestore, options: Options, seen: &
         jobs::run(
             client,
             JobKind::RestoreHistory(request),
-            &JobOptions { progress: &progress, ..*job },
+            &JobOptions { progress: &progress, choice: Some(options.choice), ..*job },
             &Effects::default(),
         )
         .await
@@ -163,9 +180,12 @@ async fn run_as_job(ui: &Ui, restore: &HistoryRestore, options: Options, seen: &
         return shown;
     }
     let counts = outcome.result.counts();
+    let restored = counts.changed - counts.deleted;
+    let basic = RestoreReport { restored, removed: counts.deleted, ..RestoreReport::default() };
     let done = HistoryRestoreProgress {
+        report: counts.report.unwrap_or(basic),
         keys: counts.read,
-        restored: counts.changed - counts.deleted,
+        restored,
         removed: counts.deleted,
         transactions: counts.transactions,
         definitions: outcome
@@ -205,6 +225,7 @@ impl HistoryRestoreReport {
             transactions: done.transactions,
             duration_ms: duration.as_millis() as u64,
             job: None,
+            report: done.report.clone(),
         }
     }
 }
@@ -220,7 +241,7 @@ fn start_reporter(restore: &HistoryRestore) -> RunReporter {
 }
 
 fn has_changes(outcome: &HistoryRestoreProgress) -> bool {
-    outcome.restored + outcome.removed > 0 || !outcome.definitions.is_empty()
+    outcome.restored + outcome.removed + outcome.report.renamed > 0 || !outcome.definitions.is_empty()
 }
 
 fn failed(at: Timestamp) -> String {
@@ -228,9 +249,15 @@ fn failed(at: Timestamp) -> String {
 }
 
 fn with_hint(failure: Failure, at: Timestamp, is_partial: bool) -> Failure {
+    let is_conflict = matches!(
+        failure.reason.as_deref(),
+        Some(Reason::DuplicateValue { .. } | Reason::SchemaViolation { .. })
+    );
+    let policy = if is_conflict { " --on-conflict overwrite" } else { "" };
     match is_partial {
-        true => failure.hint(format!("the same command with --at {at}, which restores the remaining keys")),
-        false => super::with_class_hint(failure),
+        true => failure
+            .hint(format!("the same command with --at {at}{policy}, which restores the remaining keys")),
+        false => super::with_conflict_hint(failure),
     }
 }
 

@@ -40,6 +40,7 @@ pub mod wire {
 }
 
 mod rows;
+mod restore;
 mod record;
 mod registry;
 
@@ -47,9 +48,13 @@ pub use record::{JobRefusal, grants};
 pub use registry::{
     Cleanup, DataJobs, JOBS_MAX, RECORDS_PER_USER_MAX, UNDOABLE_PER_USER_MAX, UNFINISHED_MAX, WriteRefusal,
 };
+pub use restore::{KeyState, RENAMED_PREFIX, Verdict, range_arguments};
 pub use rows::{KEPT_EXAMPLES_MAX, is_progress_key, progress_key, receipt_key};
 pub use wire::job_request::Kind as JobKind;
-pub use wire::{DataJob, JobClaim, JobOrder, JobPhase, JobProgress, JobRequest, JobState, JobStatus};
+pub use wire::{
+    DataJob, JobClaim, JobOrder, JobPhase, JobProgress, JobRequest, JobState, JobStatus, OnConflict,
+    RestoreChoice, RestoreReport,
+};
 
 /// How long after its last request the caller of a job still counts as waiting, in milliseconds.
 pub const CALLER_LEASE_MS: u64 = 500;

@@ -136,6 +136,9 @@ fn surplus_jobs_lose_their_windows_unless_an_undo_needs_them() {
     );
     let undo = job(100, "/a/", JobKind::Undo(Undo { job: 2, overwrite: false }));
     assert_eq!(early(&registry(ended().chain([undo]))), [1]);
+    let refused =
+        |id| DataJob { state: JobState::Failed.into(), undo_window_ms: 0, ..done(deletion(id, "/a/")) };
+    assert_eq!(early(&registry(ended().take(1).chain((2..200).map(refused)))), [0; 0]);
 }
 
 #[test]

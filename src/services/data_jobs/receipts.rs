@@ -2,7 +2,9 @@
 //!
 //! A receipt's timestamp C is the commit timestamp of its page. A key is *unchanged* if no version or tombstone follows
 //! C, apart from the writes of later jobs that were undone, and of their undos. Equal values prove nothing: a session
-//! that was created and ended since must stay ended.
+//! that was created and ended since must stay ended. The deletion of an absent key leaves no version, and is not seen.
+//!
+//! A repeated undo skips the keys that an earlier undo of the same job has reverted.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +13,11 @@ use prost::Message;
 
 use super::run::{Interruption, JobResult, Run};
 use nodenomad_backup::collections::CollectionHead;
+use nodenomad_backup::conflicts::{Candidate, Resolver};
 use nodenomad_backup::row_writes::{all_pages, unless_expired};
 use nodenomad_client::{FoundRow, ReadOptions, Snapshot, StoredRow};
 use nodenomad_model::data_job::wire::Receipt;
-use nodenomad_model::data_job::{DataJob, JobState, receipt_key};
+use nodenomad_model::data_job::{DataJob, JobState, OnConflict, receipt_key};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::{RowKind, Version};
 use nodenomad_model::time::Timestamp;
@@ -32,31 +35,19 @@ pub(super) struct PageKeys {
     pub keys: Vec<Key>,
 }
 
-/// What an undo does with some keys of one receipt.
+/// Some keys of one receipt that the undo has not reverted yet.
 #[derive(Default)]
 pub(super) struct Reversal {
-    pub reverted: Vec<RevertedKey>,
-    /// The keys that other clients have written since.
-    pub kept: Vec<Key>,
+    pub keys: Vec<Candidate>,
     /// The first key that is left for another transaction.
     pub next: Option<Key>,
-}
-
-pub(super) struct RevertedKey {
-    pub key: Key,
-    /// The row from before the job. `None` deletes the key.
-    pub old: Option<StoredRow>,
-    /// The size of the old row and its pages, and that of the current row.
-    pub old_bytes: u64,
-    pub current_bytes: u64,
-    /// Whether the key holds a collection now.
-    pub is_collection: bool,
 }
 
 /// What has happened to one key since the page.
 #[derive(Default)]
 struct KeyHistory {
-    /// The page has changed the key. A deletion also lists keys that another client had just deleted.
+    /// The page has changed the key, and no earlier undo has reverted that. A deletion also lists keys that another
+    /// client had just deleted.
     is_touched: bool,
     is_overwritten: bool,
     /// The size of the newest version, or `None` for a tombstone.
@@ -69,8 +60,9 @@ struct KeyHistory {
 pub(super) struct Receipts<'a> {
     run: &'a Run,
     target: u64,
-    /// The receipts of the undone jobs and of their undos, by timestamp.
-    reverted: BTreeMap<Timestamp, Vec<Key>>,
+    /// The receipts of the undone jobs and of their undos, by timestamp, each with its job.
+    reverted: BTreeMap<Timestamp, Vec<(u64, Key)>>,
+    earlier_undos: Vec<u64>,
     cache: BTreeMap<Key, Vec<Key>>,
     /// The number of keys whose history is read at a time. It shrinks if their old rows are large.
     keys_max: usize,
@@ -92,7 +84,9 @@ impl<'a> Receipts<'a> {
             .iter()
             .filter(|job| job.id > target.id && !job.is_cleaned && job.overlaps(&target.keys()));
         let excused: Vec<u64> = later.filter(|job| is_excused(job)).map(|job| job.id).collect();
+        let is_earlier = |job: &DataJob| job.undoes() == Some(target.id) && job.id != run.job.id;
         let mut receipts = Receipts {
+            earlier_undos: cluster.data_jobs.iter().filter(|job| is_earlier(job)).map(|job| job.id).collect(),
             run,
             target: target.id,
             reverted: BTreeMap::new(),
@@ -102,7 +96,7 @@ impl<'a> Receipts<'a> {
         for job in excused {
             let count = run.read_progress(job, None).await?.map_or(0, |progress| progress.receipts);
             for (key, stamp) in receipts.stamps(job, count).await? {
-                receipts.reverted.entry(stamp).or_default().push(key);
+                receipts.reverted.entry(stamp).or_default().push((job, key));
             }
         }
         Ok(receipts)
@@ -120,9 +114,9 @@ impl<'a> Receipts<'a> {
         Ok(stamps)
     }
 
-    /// Whether a page of an undone job, or of an undo, has this timestamp.
-    pub fn is_reverted_stamp(&self, stamp: Timestamp) -> bool {
-        self.reverted.contains_key(&stamp)
+    /// The timestamps of the pages of the undone jobs and of the undos.
+    pub fn reverted_stamps(&self) -> Vec<Timestamp> {
+        self.reverted.keys().copied().collect()
     }
 
     /// Reads one receipt of the job that is undone.
@@ -140,10 +134,10 @@ impl<'a> Receipts<'a> {
         }))
     }
 
-    /// Whether a version belongs to an undone job or to an undo. Another shard can have used the same timestamp, so
+    /// Returns the undone job or the undo that has written a version. Another shard can have used the same timestamp, so
     /// the receipt must list the key.
-    pub async fn is_reverted_write(&mut self, key: &Key, stamp: Timestamp) -> JobResult<bool> {
-        for receipt in self.reverted.get(&stamp).cloned().unwrap_or_default() {
+    pub async fn excused_writer(&mut self, key: &Key, stamp: Timestamp) -> JobResult<Option<u64>> {
+        for (job, receipt) in self.reverted.get(&stamp).cloned().unwrap_or_default() {
             if !self.cache.contains_key(&receipt) {
                 let keys = self.read(&receipt).await?.map(|page| page.keys).unwrap_or_default();
                 if self.cache.len() >= CACHED_RECEIPTS {
@@ -152,18 +146,18 @@ impl<'a> Receipts<'a> {
                 self.cache.insert(receipt.clone(), keys);
             }
             if self.cache[&receipt].binary_search(key).is_ok() {
-                return Ok(true);
+                return Ok(Some(job));
             }
         }
-        Ok(false)
+        Ok(None)
     }
 
-    /// Decides about the keys of a page, as of `now`. Stops after the key at which the old rows reach `max_bytes`.
+    /// Reads the selected keys of a page, as of `now`. Stops after the key at which the old rows reach `max_bytes`.
     pub async fn reverse(
         &mut self,
         page: &PageKeys,
         now: &Snapshot,
-        overwrites: bool,
+        resolver: &Resolver,
         max_bytes: u64,
     ) -> JobResult<Reversal> {
         let mut reversal = Reversal::default();
@@ -175,7 +169,9 @@ impl<'a> Receipts<'a> {
         let page = &PageKeys { committed_at: page.committed_at, keys: keys.to_vec() };
         let range = KeyRange::new(first.clone(), all_pages(&keys[keys.len() - 1]).end);
         let histories = self.histories(page, &range, now.at()).await?;
-        let is_reverted = |n: usize| histories[n].is_touched && (overwrites || !histories[n].is_overwritten);
+        let is_pending = |n: usize| histories[n].is_touched && resolver.choice.selects(&keys[n]);
+        let needs_old_row =
+            |n: usize| is_pending(n) && !(histories[n].is_overwritten && resolver.policy == OnConflict::Keep);
         let mut old: Vec<(Option<StoredRow>, u64)> = vec![(None, 0); page.keys.len()];
         let mut end = page.keys.len();
         let mut bytes = 0;
@@ -184,7 +180,9 @@ impl<'a> Receipts<'a> {
             for row in found {
                 let owner = row.key.owner_of_page().filter(|_| row.kind == RowKind::Page);
                 let key = owner.as_ref().map_or(&row.key, |(owner, _)| owner);
-                let Some(n) = page.keys.binary_search(key).ok().filter(|n| is_reverted(*n)) else { continue };
+                let Some(n) = page.keys.binary_search(key).ok().filter(|n| needs_old_row(*n)) else {
+                    continue;
+                };
                 if owner.is_none() && bytes >= max_bytes {
                     end = n;
                     break 'scan;
@@ -199,13 +197,17 @@ impl<'a> Receipts<'a> {
         reversal.next = keys.get(end).or(rest.first()).cloned();
         self.keys_max = if end < keys.len() { 2 * end.max(1) } else { self.keys_max.saturating_mul(2) };
         for (n, (old, old_bytes)) in old.into_iter().enumerate().take(end) {
-            let (key, history) = (page.keys[n].clone(), &histories[n]);
-            if history.is_touched && !is_reverted(n) {
-                reversal.kept.push(key);
-            } else if history.is_touched && (old.is_some() || history.current_bytes.is_some()) {
-                let is_collection = history.heads.last().is_some_and(|(_, generation)| generation.is_some());
-                let current_bytes = history.current_bytes.unwrap_or(0);
-                reversal.reverted.push(RevertedKey { key, old, old_bytes, current_bytes, is_collection });
+            let history = &histories[n];
+            let is_kept = history.is_overwritten && resolver.policy != OnConflict::Overwrite;
+            if is_pending(n) && (is_kept || old.is_some() || history.current_bytes.is_some()) {
+                reversal.keys.push(Candidate {
+                    key: keys[n].clone(),
+                    old,
+                    old_bytes,
+                    current_bytes: history.current_bytes.unwrap_or(0),
+                    is_changed: history.is_overwritten,
+                    is_collection: history.heads.last().is_some_and(|(_, generation)| generation.is_some()),
+                });
             }
         }
         Ok(reversal)
@@ -228,10 +230,9 @@ impl<'a> Receipts<'a> {
                     histories[n].is_overwritten |= is_write_to_live_page(&histories[n], generation, &version);
                 } else if let Ok(n) = page.keys.binary_search(&key) {
                     let is_own = version.stamp == page.committed_at;
-                    let is_foreign = !is_own
-                        && (histories[n].is_overwritten
-                            || !self.is_reverted_write(&key, version.stamp).await?);
-                    histories[n].add(&key, &version, is_own, is_foreign);
+                    let writer = self.excused_writer(&key, version.stamp).await?;
+                    histories[n].add(&key, &version, is_own, !is_own && writer.is_none());
+                    histories[n].is_touched &= !writer.is_some_and(|job| self.earlier_undos.contains(&job));
                 }
             }
         }

@@ -7,6 +7,7 @@ use tokio::time::{Instant, sleep};
 use super::run::{JobResult, Run};
 use super::sweep::{Page, PageRequest, Sweep, remaining_span, sweep};
 use nodenomad_backup::catalog::finish_schemas;
+use nodenomad_backup::conflicts::{Decision, Resolver};
 use nodenomad_backup::graphs::repair_graphs;
 use nodenomad_backup::history_restore::{CHANGES_MAX, DefinitionPolicy, HistoryPlan, HistoryRestore};
 use nodenomad_client::TRIES_MAX;
@@ -15,6 +16,7 @@ use nodenomad_model::bulk::needs;
 use nodenomad_model::data_job::wire::{JobError, RestoreHistory};
 use nodenomad_model::data_job::{JobPhase, JobProgress, JobState, RESTORE_LEASE_MS, grants};
 use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::RESTORE_CHOICE_SINCE;
 
 /// How often the lease of a restore's client is checked.
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -22,6 +24,8 @@ const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 struct Comparison<'a> {
     restore: &'a HistoryRestore,
     plan: &'a HistoryPlan,
+    run: &'a Run,
+    resolver: Resolver,
 }
 
 pub(super) async fn from_history(run: &Run, request: &RestoreHistory) -> JobResult<()> {
@@ -37,12 +41,13 @@ pub(super) async fn from_history(run: &Run, request: &RestoreHistory) -> JobResu
     let restore =
         HistoryRestore { client, range: job.keys(), at: Timestamp(request.at), dry_run: false, rng };
     run.report(JobPhase::Checking, 0);
-    let plan = restore.plan(policy, Some(Timestamp(job.started_at))).await?;
+    let plan = restore.plan(policy, job.choice(), Some(Timestamp(job.started_at))).await?;
     run.warn(plan.warnings.clone());
     if run.progress().await?.pages == 0 {
         plan.definitions.apply_before_rows(&run.client, &report).await?;
     }
-    let progress = sweep(run, &mut Comparison { restore: &restore, plan: &plan }).await?;
+    let resolver = restore.resolver(&plan).await?;
+    let progress = sweep(run, &mut Comparison { restore: &restore, plan: &plan, run, resolver }).await?;
     run.warn(restore.finish_definitions(&plan, &report).await?);
     run.unfreeze().await?;
     if progress.changed > 0 {
@@ -60,14 +65,25 @@ impl Sweep for Comparison<'_> {
             remaining_span(std::slice::from_ref(range), progress).unwrap_or_else(|| range.clone());
         // A restore that fits into one page is atomic, so the page shrinks only if nothing else helps.
         let rows = if request.failures < TRIES_MAX { CHANGES_MAX } else { request.rows };
-        let page = self.restore.page(self.plan, request.now, &remaining, rows).await?;
+        if request.failures > 0 {
+            self.resolver.retry();
+        }
+        let page = self.restore.page((self.plan, &mut self.resolver), request.now, &remaining, rows).await?;
         progress.read += page.compared;
         match page.next {
             Some(next) => progress.next = next.to_bytes(),
             None => progress.is_swept = true,
         }
-        Ok(Page::new(page.writes))
+        Ok(page_of(self.run, page.decision, progress))
     }
+}
+
+/// Turns a decision into a page, and adds its report to the progress row.
+pub(super) fn page_of(run: &Run, decision: Decision, progress: &mut JobProgress) -> Page {
+    if run.node.view.current().map.cluster_version() >= RESTORE_CHOICE_SINCE {
+        progress.report.get_or_insert_default().include(decision.report);
+    }
+    Page { kept: decision.kept, ..Page::new(decision.writes) }
 }
 
 /// Lets the client of a restore from a backup begin, and ends the job if that client falls silent.

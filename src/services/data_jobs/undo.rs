@@ -4,15 +4,16 @@
 use std::sync::Arc;
 
 use super::receipts::Receipts;
+use super::restore::page_of;
 use super::run::{Interruption, JobResult, Run};
 use super::schemas;
 use super::sweep::{Page, PageRequest, Sweep, sweep};
 use super::undo_check::{check_definitions, check_history, check_prefix_is_free, check_rows};
 use nodenomad_backup::catalog::{Definition, DefinitionChanges, compare};
+use nodenomad_backup::conflicts::{Decision, Resolver};
 use nodenomad_backup::graphs::repair_graphs;
-use nodenomad_backup::row_writes::RowWrites;
 use nodenomad_model::data_job::wire::Undo;
-use nodenomad_model::data_job::{DataJob, JobKind, JobPhase, JobProgress};
+use nodenomad_model::data_job::{DataJob, JobKind, JobPhase, JobProgress, OnConflict};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wording::counted;
 use nodenomad_net::wire::FailureCode;
@@ -26,7 +27,7 @@ struct Reversion<'a> {
     run: &'a Run,
     receipts: Receipts<'a>,
     target: &'a DataJob,
-    overwrites: bool,
+    resolver: Resolver,
 }
 
 pub(super) async fn revert(run: &Run, request: Undo) -> JobResult<()> {
@@ -50,17 +51,29 @@ pub(super) async fn revert(run: &Run, request: Undo) -> JobResult<()> {
     run.activity(|activity| activity.total = target.counts().changed);
     run.report(JobPhase::Checking, 0);
     check_history(run, &target).await?;
-    check_definitions(run, &target).await?;
+    let choice = run.job.choice();
+    let default = if request.overwrite { OnConflict::Overwrite } else { OnConflict::Keep };
+    // With a policy, the resolver checks each key against the current definitions.
+    if !choice.is_per_key() || reverts_definitions(&target) {
+        check_definitions(run, &target).await?;
+    }
     let changes = definition_changes(run, &target).await?;
     let mut receipts = Receipts::open(run, &target).await?;
     check_prefix_is_free(run, &target, &mut receipts).await?;
     if progress.pages == 0 {
-        if !run.record().has_defined {
-            check_rows(run, &target, &mut receipts, &changes, request.overwrite).await?;
+        if !run.record().has_defined && !choice.is_per_key() {
+            check_rows(run, &target, &mut receipts, &changes, default).await?;
         }
-        changes.apply_before_rows(&run.client, &report).await?;
+        if !choice.dry_run {
+            changes.apply_before_rows(&run.client, &report).await?;
+        }
     }
-    sweep(run, &mut Reversion { run, receipts, target: &target, overwrites: request.overwrite }).await?;
+    let resolver = Resolver::open(&run.member, choice.clone(), default, &changes).await?;
+    sweep(run, &mut Reversion { run, receipts, target: &target, resolver }).await?;
+    if choice.dry_run {
+        run.warn(changes.describe().iter().map(|change| format!("the undo would {change}")));
+        return Ok(());
+    }
     if !changes.is_empty() {
         run.warn(changes.apply_after_rows(&run.client, &target.keys(), &report).await?);
     }
@@ -83,9 +96,14 @@ pub(super) async fn revert(run: &Run, request: Undo) -> JobResult<()> {
     Ok(())
 }
 
+/// Only the first undo of a job changes definitions.
+fn reverts_definitions(target: &DataJob) -> bool {
+    target.has_defined && !target.has_kept_keys
+}
+
 /// Returns the changes that lead back to the definitions from before the target. They are the same in every attempt.
 async fn definition_changes(run: &Run, target: &DataJob) -> JobResult<DefinitionChanges> {
-    if !target.has_defined {
+    if !reverts_definitions(target) {
         return Ok(DefinitionChanges::default());
     }
     let before = run.catalog(Some(Timestamp(target.started_at))).await?;
@@ -108,33 +126,26 @@ impl Sweep for Reversion<'_> {
     const PAGE_ROWS: usize = 1;
 
     async fn page(&mut self, request: PageRequest<'_>, progress: &mut JobProgress) -> JobResult<Page> {
-        let mut page = Page::new(RowWrites::new(request.now.at()));
+        if request.failures > 0 {
+            self.resolver.retry();
+        }
+        let mut decision = Decision::new(request.now);
         let count = self.target.counts().receipts;
         if progress.reverted_receipts < count {
             let mut receipt = self.receipts.page(count - 1 - progress.reverted_receipts).await?;
             receipt.keys.retain(|key| key.as_bytes() >= &progress.next[..]);
             let is_migration = matches!(self.target.kind(), Some(JobKind::Migrate(_)));
             let max_bytes = if is_migration { MIGRATION_PAGE_MAX_BYTES } else { PAGE_MAX_BYTES };
-            let reversal = self.receipts.reverse(&receipt, request.now, self.overwrites, max_bytes).await?;
-            progress.read += (reversal.reverted.len() + reversal.kept.len()) as u64;
+            let reversal = self.receipts.reverse(&receipt, request.now, &self.resolver, max_bytes).await?;
+            progress.read += reversal.keys.len() as u64;
             progress.reverted_receipts += u64::from(reversal.next.is_none());
             progress.next = reversal.next.map(|key| key.to_bytes()).unwrap_or_default();
-            page.kept = reversal.kept;
+            decision = self.resolver.resolve(request.now, &reversal.keys).await?;
             let then = self.run.client.snapshot(receipt.committed_at.previous());
-            for reverted in reversal.reverted {
-                if !self.overwrites {
-                    page.writes.rely_on(&reverted.key);
-                }
-                if !self.overwrites && reverted.is_collection {
-                    page.writes.rely_on_pages(&reverted.key);
-                }
-                match reverted.old {
-                    Some(row) => page.writes.restore(&self.run.client, &then, row, &self.run.rng).await?,
-                    None => page.writes.delete(reverted.key),
-                }
-            }
+            let copies = std::mem::take(&mut decision.copies);
+            decision.writes.copy(&self.run.client, &then, copies, &self.run.rng).await?;
         }
         progress.is_swept = progress.reverted_receipts >= count;
-        Ok(page)
+        Ok(page_of(self.run, decision, progress))
     }
 }

@@ -26,6 +26,8 @@ const WITH_ALL: RestoreOptions = RestoreOptions {
     freeze: nodenomad_backup::restore::Freeze::IfEmpty,
     users: true,
     settings: true,
+    on_conflict: nodenomad_model::data_job::OnConflict::Unspecified,
+    changed_after: nodenomad_model::time::Timestamp::ZERO,
 };
 
 /// Stores a credential directly, because a simulated cluster has no certificate authority and so issues none.

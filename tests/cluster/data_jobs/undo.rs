@@ -4,8 +4,8 @@ use bytes::Bytes;
 use nodenomad_client::{Error, PutOptions};
 use nodenomad_graph::{Graph, GraphOptions, Vertex};
 use nodenomad_model::backup::HELD_MAX_BYTES;
-use nodenomad_model::data_job::JobState;
 use nodenomad_model::data_job::wire::{ApplySchema, RestoreHistory};
+use nodenomad_model::data_job::{JobState, OnConflict, RestoreChoice, RestoreReport};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{Resolve, step};
 use nodenomad_services::Services;
@@ -38,6 +38,67 @@ async fn assert_refused(client: &Client, job: u64, reason: &str) {
     let refusal = explain(error);
     assert!(refusal.contains(reason), "{refusal}");
     assert_eq!(rows().await, before);
+}
+
+/// Undoes a job with a policy, after a dry run that must report the same.
+async fn undo_with(client: &Client, job: u64, ranges: &[KeyRange], policy: OnConflict) -> RestoreReport {
+    let mut reports = Vec::new();
+    for dry_run in [true, false] {
+        let choice = Some(RestoreChoice { dry_run, ..RestoreChoice::new(ranges, policy) });
+        reports
+            .push(run(client, JobRequest { choice, ..undo_of(job) }).await.unwrap().counts().report.unwrap());
+    }
+    assert_eq!(reports[0], reports[1]);
+    reports.remove(0)
+}
+
+#[test]
+fn a_repeated_undo_reverts_only_the_kept_keys() {
+    for_seeds("a_repeated_undo_reverts_only_the_kept_keys", [1], |world| async move {
+        let client = start(&world, 1).await;
+        let gateways = RedisGateways::new(&world);
+        redis(&gateways, &["HSET h1 a BIG b BIG c 1", "SET h2 old", "SET h3 old"]).await;
+        let flush = run(&client, deletion("h")).await.unwrap().id;
+        redis(&gateways, &["HSET h1 d 1"]).await;
+        assert_eq!(undo_with(&client, flush, &[keys("h3")], OnConflict::Keep).await.restored, 1);
+        let counts = run(&client, undo_of(flush)).await.unwrap().counts();
+        assert_eq!((counts.changed, counts.kept), (1, 1));
+        redis(&gateways, &["SET h2 new"]).await;
+
+        assert_eq!(undo_with(&client, flush, &[], OnConflict::Rename).await.renamed, 1);
+        let lengths = redis(&gateways, &["HLEN h1", "HSTRLEN restored/h1 b"]).await;
+        assert_eq!(lengths, [RespReply::Integer(1), RespReply::Integer(20_000)]);
+        assert_eq!(undo_with(&client, flush, &[], OnConflict::Overwrite).await.restored, 1);
+        assert_eq!(redis(&gateways, &["HLEN h1", "GET h2"]).await, [RespReply::Integer(3), bulk("new")]);
+        assert!(explain(run(&client, undo_of(flush)).await.unwrap_err()).contains("is undone"));
+    });
+}
+
+#[test]
+fn with_a_policy_a_conflict_affects_only_its_own_key() {
+    for_seeds("with_a_policy_a_conflict_affects_only_its_own_key", [1], |world| async move {
+        let client = start(&world, 1).await;
+        fill_with_schema(&client).await;
+        client.set_class(b"c", "persistent", &["max=64KiB", "evict=lru"]).await.unwrap();
+        client.put(b"c1", "x".repeat(40_000)).await.unwrap();
+        let before = client.fresh_snapshot().await.unwrap().at();
+        let flush = run(&client, deletion("")).await.unwrap().id;
+        client.put(b"c2", "x".repeat(40_000)).await.unwrap();
+        client.put(b"pnew", row(3)).await.unwrap();
+        let report = undo_with(&client, flush, &[], OnConflict::Keep).await;
+        assert_eq!((report.restored, report.blocked), (ROWS - 1, 2), "{report:?}");
+        client.set_class(b"c", "persistent", &["max=1MiB", "evict=lru"]).await.unwrap();
+        let repeated = undo_with(&client, flush, &[], OnConflict::Keep).await;
+        assert_eq!(repeated.conflicts, ["p02: its old `n` now belongs to pnew"]);
+
+        // The history is another source for the same rule.
+        let choice = Some(RestoreChoice::new(&[], OnConflict::Rename));
+        let job = run(&client, JobRequest { choice, ..restore("p", before) }).await.unwrap();
+        assert_eq!(job.counts().report.unwrap().conflicts, repeated.conflicts);
+        for key in ["c1", "pnew", "restored/p02"] {
+            assert!(client.get(key.as_bytes()).await.unwrap().is_some(), "{key}");
+        }
+    });
 }
 
 #[test]

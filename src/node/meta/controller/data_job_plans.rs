@@ -15,6 +15,7 @@ use nodenomad_model::id::ShardId;
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::RESTORE_CHOICE_SINCE;
 use nodenomad_net::wire::NodeStatus;
 use nodenomad_schema::{Schema, StoredSchema, TEXT_MAX_BYTES};
 use prost::Message;
@@ -49,6 +50,7 @@ impl Controller {
                 "the request of a job has at most {JOB_REQUEST_MAX_BYTES} bytes"
             )));
         }
+        check_choice(cluster, request)?;
         let Scope { range, verbs, operation } = self.scope_of(cluster, kind)?;
         let started_at = self.clock.now().max(cluster.map.version()).0;
         let mut job = DataJob {
@@ -154,8 +156,22 @@ impl Controller {
         target
             .check_undo(self.clock.peek().ms())
             .map_err(|refusal| AdminError::Invalid(refusal.to_string()))?;
+        let choice = job.choice();
+        let is_partial = !choice.ranges.is_empty();
+        let obstacle = if target.has_kept_keys && !choice.is_per_key() {
+            Some("is undone already; only a conflict policy reverts the keys that were kept")
+        } else if target.is_unfinished() && (is_partial || choice.dry_run) {
+            Some("is unfinished, and a cancellation has neither a key selection nor a dry run")
+        } else if is_partial && target.has_defined && !target.has_kept_keys {
+            Some("has changed definitions, so its first undo must cover all its keys")
+        } else {
+            None
+        };
+        if let Some(obstacle) = obstacle {
+            return Err(AdminError::Invalid(format!("job {id} {obstacle}")));
+        }
         job.spans = target.spans;
-        job.freezes = target.freezes;
+        job.freezes = target.freezes && !choice.dry_run;
         job.history_since = target.started_at;
         // The undo of an earlier job needs these receipts for as long as those of the target.
         job.undo_window_ms = target.undo_window_ms;
@@ -219,6 +235,20 @@ pub(super) fn refused(user: Option<&str>, refusal: &Refusal) -> AdminError {
         }
         Refusal::Span { .. } => AdminError::Invalid(refusal.to_string()),
     }
+}
+
+/// Refuses a choice that a worker would ignore.
+fn check_choice(cluster: &ClusterMetadata, request: &JobRequest) -> Result<(), AdminError> {
+    let Some(choice) = &request.choice else { return Ok(()) };
+    let is_known = match request.kind {
+        Some(JobKind::Undo(_)) => true,
+        Some(JobKind::RestoreHistory(_) | JobKind::RestoreBackup(_)) => !choice.dry_run,
+        _ => false,
+    };
+    if !is_known || cluster.map.cluster_version() < RESTORE_CHOICE_SINCE {
+        return Err(AdminError::Invalid(UNKNOWN_REQUEST.to_owned()));
+    }
+    choice.ranges.iter().try_for_each(|range| parse(Some(range)).map(drop))
 }
 
 fn subject_of(kind: &JobKind) -> String {

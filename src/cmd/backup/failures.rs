@@ -69,7 +69,7 @@ impl<T> OrBackupFailure<T> for Result<T, BackupError> {
                 "--on-conflict keep to restore only the absent keys, --overwrite to replace the existing keys, or \
                  --prefix P --as Q to restore under another prefix",
             ),
-            BackupError::Conflicts(_) => (Exit::Conflict, PER_KEY_HINT),
+            BackupError::Conflicts(_) => (Exit::No, PER_KEY_HINT),
             BackupError::Mismatch { .. } => (
                 Exit::Damaged,
                 "nomad doctor, then run the backup again; report this as a bug. Earlier backups are unaffected",

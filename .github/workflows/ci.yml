@@ -101,7 +101,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        script: [packages, kubernetes, monitoring, repairs]
+        script: [packages, monitoring, repairs]
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
@@ -121,7 +121,7 @@ jobs:
     name: systemd, Docker and Kubernetes
     needs: static
     runs-on: ubuntu-24.04
-    timeout-minutes: 30
+    timeout-minutes: 60
     permissions:
       contents: read
     steps:
@@ -168,6 +168,11 @@ jobs:
           kubectl rollout restart statefulset nodenomad
           kubectl rollout status statefulset nodenomad --timeout 5m
           test "$(admin kv get /greeting)" = hello
+      - name: Test the chart and the Compose file
+        run: |
+          chmod +x target/static/nomad
+          sudo env "PATH=$PATH" NOMAD=target/static/nomad .ci/kubernetes --image=nodenomad:ci \
+            --docker-host=unix:///var/run/docker.sock "--kubeconfig=$HOME/.kube/config" --busybox-image=busybox:1.37
       - name: Show the logs
         if: failure()
         run: |

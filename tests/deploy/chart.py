@@ -5,9 +5,8 @@ from typing import Any
 
 import yaml
 
-from programs import ROOT, output
-
-CHART = ROOT / "deploy/helm/nodenomad"
+from artifacts import CHART
+from programs import output
 
 # Enables everything that needs no custom resource.
 ALL_OPTIONS: dict[str, Any] = {

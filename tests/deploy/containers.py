@@ -38,16 +38,13 @@ class Image:
 
 
 class Container:
-    """Runs commands with the image's user and environment. `group` replaces the user's group."""
+    """Runs commands with the image's user and environment."""
 
-    def __init__(
-        self, image: Image, network: Network, name: str, env: Mapping[str, str] | None = None, group: str | None = None
-    ) -> None:
+    def __init__(self, image: Image, network: Network, name: str, env: Mapping[str, str] | None = None) -> None:
         self.host = network.add_host(name, root=image.root)
         self._command = image.config["Entrypoint"] + image.config["Cmd"]
         self._env = dict(variable.split("=", 1) for variable in image.config["Env"]) | dict(env or {})
-        uid, gid = image.config["User"].split(":")
-        self._user = f"{uid}:{group or gid}"
+        self._user = image.config["User"]
 
     def start(self) -> Process:
         return self.host.start(self._command, env=self._env, user=self._user)

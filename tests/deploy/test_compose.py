@@ -1,155 +1,82 @@
-"""The Compose file and its `setup` script.
+"""The Compose file, its `setup` script and its guide, on the Docker engine that the caller names.
 
-The real Compose interprets the file. `Engine` stands in for Docker: it runs the services that Compose describes, in the
-real image. It does not apply their memory limits, capabilities or restart policies, and does not publish ports.
+The engine must run on this machine, because it mounts files and publishes ports.
 """
 
 import json
 import os
 import shutil
-import socket
 import stat
 import subprocess
-import sys
+from collections.abc import Iterator
+from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
+from secrets import token_hex
 from typing import Any
 
 import pytest
 
-from artifacts import DEPLOY, run
-from containers import Container, Image
-from namespaces import TIMEOUT, Network, Process, wait_until
+from artifacts import DEPLOY, VERSION, run
+from engine import Engine
+from namespaces import Process, wait_until
+from programs import free_port
 
 NODES = ("n1", "n2", "n3")
 
-# The `docker` command that `setup` finds. It passes its arguments and input to the engine.
-DOCKER = f"""#!{sys.executable} -IS
-import json, os, socket, sys
-with socket.socket(socket.AF_UNIX) as engine:
-    engine.connect(os.environ["ENGINE"])
-    engine.sendall(json.dumps([sys.argv[1:], sys.stdin.read()]).encode() + b"\\n")
-    code, stdout, stderr = json.load(engine.makefile())
-sys.stdout.write(stdout)
-sys.stderr.write(stderr)
-sys.exit(code)
-"""
-
 
 def describe(project: Path, *options: str) -> Any:
-    return json.loads(run("docker-compose", *options, "config", "--format=json", cwd=project))
+    return json.loads(run("docker", "compose", *options, "config", "--format=json", cwd=project))
 
 
-class Engine:
-    def __init__(self, image: Image, network: Network, project: Path) -> None:
-        self._image = image
-        self._network = network
+class Stack:
+    """The services under a random project name, so that they share no volume with a developer's own."""
+
+    def __init__(self, project: Path, environment: dict[str, str]) -> None:
+        self.name = f"nodenomad-test-{token_hex(4)}"
         self._project = project
-        self.containers: dict[str, Container] = {}
-        self._processes: list[Process] = []
+        self._environment = environment | {"COMPOSE_PROJECT_NAME": self.name}
 
-    def run_setup(self) -> None:
-        directory = self._project.parent
-        (directory / "docker").write_text(DOCKER)
-        (directory / "docker").chmod(0o755)
-        address = directory / "engine"
-        address.unlink(missing_ok=True)
-        env = {"PATH": f"{directory}:{os.environ['PATH']}", "ENGINE": str(address)}
-        with socket.create_server(str(address), family=socket.AF_UNIX) as listener:
-            listener.settimeout(0.2)
-            setup = subprocess.Popen([self._project / "setup"], env=env, stdin=subprocess.DEVNULL)
-            try:
-                while setup.poll() is None:
-                    self._answer(listener)
-            finally:
-                setup.kill()
-        assert setup.wait() == 0
+    def shell(self, script: str) -> str:
+        return run("bash", "-ec", script, env=self._environment, cwd=self._project)
 
-    def up(self) -> None:
-        """Creates the missing containers, the founder last, and waits for their health checks."""
-        model = describe(self._project)
-        missing = [name for name in reversed(NODES) if name not in self.containers]
-        started = {name: self._start(name, model) for name in missing}
-        self._processes += started.values()
-        for name, process in started.items():
-            kind, *check = model["services"][name]["healthcheck"]["test"]
-            assert kind == "CMD", "the image has no shell"
-            self._wait_until_healthy(name, process, check)
+    def port(self, node: int) -> str:
+        return self.shell(f"docker compose port n{node} 7300").rsplit(":", 1)[1]
 
-    def down(self) -> None:
-        for process in self._processes:
-            process.terminate()
-        assert [process.wait() for process in self._processes] == [0, 0, 0]
-        for container in self.containers.values():
-            self._network.remove_host(container.host)
-        self.containers.clear()
-        self._processes.clear()
+    def follow_guide(self, text: str) -> None:
+        """Runs the guide's only command that contains `text`."""
+        guide = (DEPLOY.parent / "docs/deploy/compose.md").read_text(encoding="utf-8").replace("\\\n", " ")
+        (line,) = [line for line in guide.splitlines() if text in line and "`" not in line]
+        line = line.replace("localhost:7301", f"localhost:{self.port(1)}")
+        line = line.replace("nodenomad_default", f"{self.name}_default")
+        self.shell(line.replace(f"nodenomad:{VERSION}", "$NODENOMAD_IMAGE"))
 
-    def _wait_until_healthy(self, name: str, process: Process, check: list[str]) -> None:
-        # Polling the port is much cheaper than starting the executable.
-        container = self.containers[name]
-        process.wait_until(lambda: container.host.http_status(name, 7300, "/readyz") == 200, f"{name} is ready")
-        process.wait_until(lambda: container.exec(*check, check=False).returncode == 0, f"{name} is healthy")
 
-    def _start(self, name: str, model: Any) -> Process:
-        service = model["services"][name]
-        assert service["image"] == self._image.name
-        assert not service.get("command")
-        # The node would read its limit from the container's control group.
-        env = service["environment"] | {"NODENOMAD_MEMORY": f"{int(service['mem_limit']) >> 20}MiB"}
-        (group,) = service["group_add"]
-        container = self.containers[name] = Container(self._image, self._network, name, env, group)
-        for volume in service["volumes"]:
-            path = self._volume(volume["source"])
-            container.host.mount(path if path.exists() else self._image.new_volume(path), volume["target"])
-        for secret in service["secrets"]:
-            container.host.mount(Path(model["secrets"][secret["source"]]["file"]), secret["target"], read_only=True)
-        return container.start()
-
-    def _volume(self, name: str) -> Path:
-        return self._project.parent / "volumes" / name
-
-    def _answer(self, listener: socket.socket) -> None:
-        try:
-            connection, _ = listener.accept()
-        except TimeoutError:
-            return
-        with connection, connection.makefile() as request:
-            connection.settimeout(TIMEOUT)
-            connection.sendall(json.dumps(self._execute(*json.loads(request.readline()))).encode())
-
-    def _execute(self, arguments: list[str], stdin: str) -> tuple[int, str, str]:
-        match arguments:
-            case ["compose", "config", *options]:
-                return 0, run("docker-compose", "config", *options, cwd=self._project), ""
-            case ["run", "--rm", self._image.name, *command]:
-                container = Container(self._image, self._network, "run")
-                result = container.exec(*self._image.config["Entrypoint"], *command, check=False)
-                self._network.remove_host(container.host)
-            case ["compose", "up", "--wait", "--wait-timeout", _, "n1", "n2", "n3"]:
-                self.up()
-                return 0, "", ""
-            case ["compose", "exec", "-T", name, *command]:
-                result = self.containers[name].exec(*command, stdin=stdin, check=False)
-            case ["compose", "cp", source, target]:
-                name, file = source.split(":/data/")
-                shutil.copy(self._volume(name) / file, self._project / target)
-                return 0, "", ""
-            case _:
-                raise AssertionError(f"unexpected command: docker {arguments}")
-        return result.returncode, result.stdout, result.stderr
+@pytest.fixture
+def stack(engine: Engine, engine_image: str, project: Path, pytestconfig: pytest.Config) -> Iterator[Stack]:
+    ports = "".join(f'  {node}: {{ports: !override ["127.0.0.1::7300"]}}\n' for node in NODES)
+    (project / "ports.yaml").write_text(f"services:\n{ports}")
+    files = ["compose.yaml", "ports.yaml"]
+    if override := pytestconfig.getoption("--compose-override"):
+        files.append(os.path.abspath(override))
+    stack = Stack(project, engine.environment | {"NODENOMAD_IMAGE": engine_image, "COMPOSE_FILE": ":".join(files)})
+    yield stack
+    stack.shell("docker compose logs >nodes.log; docker compose down --volumes --timeout 1")
 
 
 @pytest.fixture
 def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A copy of `deploy/compose` without the developer's own secrets. Its path is short enough for a socket."""
+    """A copy of `deploy/compose` without the developer's own secrets."""
     directory = tmp_path_factory.mktemp("compose")
     for folder in ("compose", "monitoring"):
-        shutil.copytree(DEPLOY / folder, directory / folder, ignore=shutil.ignore_patterns(".env", "secrets"))
+        shutil.copytree(
+            DEPLOY / folder, directory / folder, ignore=shutil.ignore_patterns(".env", "secrets", "backups")
+        )
     return directory / "compose"
 
 
 def test_compose_asks_for_the_setup(project: Path) -> None:
-    result = subprocess.run(["docker-compose", "config", "--quiet"], cwd=project, capture_output=True, text=True)
+    result = subprocess.run(["docker", "compose", "config", "--quiet"], cwd=project, capture_output=True, text=True)
     assert result.returncode != 0
     assert "run ./setup first" in result.stderr
 
@@ -167,54 +94,72 @@ def test_profiles_mounts_and_ports(project: Path) -> None:
     assert len({port["published"] for port in ports}) == len(ports)
 
 
-def test_setup_creates_a_cluster_and_a_user(image: Image, network: Network, project: Path, tmp_path: Path) -> None:
-    engine = Engine(image, network, project)
-    engine.run_setup()
+def test_setup_creates_a_cluster_and_a_user(stack: Stack, project: Path) -> None:
+    stack.shell("./setup")
     secrets = project / "secrets"
     saved = {file.name: file.read_text() for file in secrets.iterdir()}
     assert set(saved) == {"cluster", "admin.toml", "ca.pem", "app.password", "app.token"}
     assert stat.S_IMODE(secrets.stat().st_mode) == 0o700
-    client = network.add_host("client")
 
     def request(node: int, path: str, *options: str) -> str:
-        # The node sees what it would see through a published port: a remote client that asks for `localhost`.
-        route = ["--connect-to", f"localhost:730{node}:n{node}:7300", f"https://localhost:730{node}{path}"]
         line = ["curl", "--silent", "--show-error", "--fail-with-body", "--cacert", str(secrets / "ca.pem")]
-        return client.run([*line, *route, *options]).stdout
+        return run(*line, "--noproxy", "*", f"https://localhost:{stack.port(node)}{path}", *options)
 
     token = ("--header", f"Authorization: Bearer {saved['app.token'].strip()}")
-    guide = (DEPLOY.parent / "docs/deploy/compose.md").read_text(encoding="utf-8").replace("\\\n", " ")
-    (example,) = [line for line in guide.splitlines() if line.startswith("curl ")]
-    client.run(["bash", "-c", f"cd {project} && {example} --fail-with-body --connect-to localhost:7301:n1:7300"])
+    stack.follow_guide("curl ")
     assert [request(node, "/v1/kv?key=/greeting", *token) for node in (2, 3)] == ["hello", "hello"]
     login = json.dumps({"user": "app", "password": saved["app.password"].strip()})
     request(2, "/v1/session", "--json", login)
-    assert len(json.loads(engine.containers["n1"].admin("node", "ls", "--output=json"))) == 3
-    assert_prometheus_scrapes_all_nodes(network, project, tmp_path / "prometheus")
+    assert len(json.loads(stack.shell("docker compose exec -T n2 /nomad node ls --output=json"))) == 3
 
-    # New containers get new addresses. A second setup must keep the data and the credentials.
-    engine.down()
-    engine.run_setup()
+    # A second setup must keep the data and the credentials.
+    stack.shell("docker compose stop")
+    assert stack.shell("docker wait $(docker compose ps --all --quiet)").split() == ["0", "0", "0"]
+    stack.shell("docker compose down; ./setup")
     assert {file.name: file.read_text() for file in secrets.iterdir()} == saved
     assert request(3, "/v1/kv?key=/greeting", *token) == "hello"
 
+    stack.shell(f"docker compose rm --stop --force n1; docker volume rm {stack.name}_n1; ./setup")
+    assert {file.name: file.read_text() for file in secrets.iterdir()} == saved
+    assert stack.shell("docker compose exec -T n1 /nomad kv get /greeting") == "hello"
 
-def assert_prometheus_scrapes_all_nodes(network: Network, project: Path, root: Path) -> None:
-    """Runs Debian's Prometheus on the files that the service mounts, at the path that its image reads."""
+
+def test_the_backup_of_the_guide_outlives_the_volumes(stack: Stack) -> None:
+    stack.shell("./setup; docker compose exec -T n3 /nomad kv put /greeting hello")
+    stack.follow_guide("mkdir ")
+    stack.follow_guide("backup now")
+    stack.shell("docker compose down --volumes; rm -r secrets; ./setup")
+    stack.follow_guide("restore /backups")
+    assert stack.shell("docker compose exec -T n3 /nomad kv get /greeting") == "hello"
+
+
+def test_prometheus_scrapes_all_nodes(
+    stack: Stack, project: Path, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    """Runs this machine's Prometheus on the files that the service mounts, with the nodes' published ports."""
+    stack.shell("./setup")
+    root = tmp_path / "prometheus"
     for mount in describe(project, "--profile=monitoring")["services"]["prometheus"]["volumes"]:
         if mount["type"] == "bind":
             target = root / mount["target"].lstrip("/")
             target.parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(mount["source"], target)
-    host = network.add_host("prometheus")
-    files = [f"--config.file={root}/etc/prometheus/prometheus.yml", f"--storage.tsdb.path={root}/data"]
-    prometheus = host.start(["prometheus", *files])
-    prometheus.wait_until(lambda: host.http_status("prometheus", 9090, "/-/ready") == 200, "Prometheus is ready")
+    config = root / "etc/prometheus/prometheus.yml"
+    addresses = {f"n{node}:7300": f"localhost:{stack.port(node)}" for node in (1, 2, 3)}
+    port = free_port()
+    # No Alertmanager runs, so any alert goes to Prometheus itself.
+    for service, address in (addresses | {"alertmanager:9093": f"127.0.0.1:{port}"}).items():
+        config.write_text(config.read_text().replace(service, address))
+    options = [f"--config.file={config}", f"--storage.tsdb.path={root}/data", f"--web.listen-address=127.0.0.1:{port}"]
+    prometheus = Process(["prometheus", *options], tmp_path / "prometheus.log")
+    request.addfinalizer(prometheus.kill)
+    prometheus.wait_until(lambda: "ready to receive web requests" in prometheus.output(), "Prometheus is ready")
 
     def api(path: str) -> Any:
-        return json.loads(host.http_get("prometheus", 9090, f"/api/v1/{path}")[1])["data"]
+        with closing(HTTPConnection("127.0.0.1", port)) as connection:
+            connection.request("GET", f"/api/v1/{path}")
+            return json.load(connection.getresponse())["data"]
 
     wait_until(lambda: len(api("query?query=nodenomad_build_info")["result"]) == 3, "three nodes are scraped")
     assert api("rules")["groups"]
-    assert api("alertmanagers")["activeAlertmanagers"][0]["url"].startswith("http://alertmanager:9093/")
-    prometheus.kill()
+    assert api("alertmanagers")["activeAlertmanagers"][0]["url"].startswith(f"http://127.0.0.1:{port}/")

@@ -96,7 +96,7 @@ pub const HANDSHAKES_PER_ADDRESS_MAX: usize = HANDSHAKES_MAX / 2;
 pub const HANDSHAKES_UNCHECKED_PER_ADDRESS_MAX: usize = 16;
 /// The maximum total number of connections. Further connections are refused.
 pub const CONNECTIONS_MAX: usize = 4096;
-/// The maximum number of connections from one address.
+/// The maximum number of connections from one address. Members are admitted beyond it.
 pub const CONNECTIONS_PER_ADDRESS_MAX: usize = CONNECTIONS_MAX / 2;
 /// The maximum number of connections with a client certificate. Further ones are closed, which reserves
 /// capacity for members.

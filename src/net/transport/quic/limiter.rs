@@ -3,7 +3,7 @@
 //! | resource | limit |
 //! |---|---|
 //! | handshakes in progress | [`HANDSHAKES_MAX`]; half of that per address |
-//! | connections | [`CONNECTIONS_MAX`]; half of that per address |
+//! | connections | [`CONNECTIONS_MAX`]; half of that per address, except for members |
 //! | client connections | [`CLIENTS_MAX`]; the rest is reserved for members |
 //! | unauthenticated connections | [`UNAUTHENTICATED_MAX`] |
 //!
@@ -81,9 +81,6 @@ impl AdmissionLimiter {
         if counts.all.connections >= CONNECTIONS_MAX {
             return Err("too many connections are open");
         }
-        if per_address.connections >= CONNECTIONS_PER_ADDRESS_MAX {
-            return Err("too many connections with this address are open");
-        }
         let per_address = counts.from.entry(from).or_default();
         per_address.handshakes += 1;
         per_address.connections += 1;
@@ -99,8 +96,13 @@ impl AdmissionPermit {
     /// was reached.
     pub(super) fn complete_handshake(&mut self, peer: &Peer) -> Result<(), &'static str> {
         let mut counts = self.limiter.0.lock();
+        let per_address = counts.from.get(&self.from).copied().unwrap_or_default();
         self.kind = match peer {
+            // Tunneled clients have the address of their entry node, and must not lock that node out.
             Peer::Node(_) => PermitKind::Member,
+            _ if per_address.connections - per_address.handshakes >= CONNECTIONS_PER_ADDRESS_MAX => {
+                return Err("too many connections with this address are open");
+            }
             Peer::Client(_) if counts.clients >= CLIENTS_MAX => return Err("too many clients are connected"),
             Peer::Client(_) => PermitKind::Client,
             Peer::Stranger if counts.unauthenticated >= UNAUTHENTICATED_MAX => {
@@ -207,6 +209,7 @@ mod tests {
         }
         let refused = connect(&limiter, "2001:db8::2", &client).err().unwrap();
         assert!(refused.contains("with this address"), "the same network: {refused}");
+        assert!(connect(&limiter, "2001:db8::1", &member).is_ok(), "the entry node of those clients");
         while held.len() < CLIENTS_MAX {
             held.push(connect(&limiter, "192.0.2.2", &client).unwrap());
         }

@@ -40,7 +40,7 @@ use crate::transport::{MemberLocator, TUNNEL_PREFACE};
 use nodenomad_model::id::NodeId;
 
 /// The connections that one node forwards at a time. Members count them under that node's address, so this limit leaves
-/// capacity for the node's own connections.
+/// capacity for other clients at that address.
 pub(super) const FORWARDED_CONNECTIONS: usize = CONNECTIONS_PER_ADDRESS_MAX / 2;
 /// The unacknowledged bytes of a tunnel in each direction. A larger window would delay all requests on a slow link.
 pub(super) const SEND_WINDOW_BYTES: u64 = 1 << 20;

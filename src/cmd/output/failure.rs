@@ -213,7 +213,9 @@ fn default_hint(exit: Exit) -> &'static str {
         Exit::Done | Exit::Interrupted => "",
         Exit::No => "nomad status",
         Exit::Usage => "rerun with --help",
-        Exit::Unreachable => "nomad up (starts a local cluster), or -e HOST:PORT of a running node",
+        Exit::Unreachable => {
+            "nomad up (starts a local cluster), or -e HOST:PORT of a running node (UDP, or its HTTP port over TCP)"
+        }
         Exit::Forbidden => "nomad context ls, then -c NAME with a context that has the permission",
         Exit::Conflict => "retry the command",
         Exit::Unknown => "check the result before writing again, for example with nomad kv get",

@@ -7,7 +7,7 @@ use nodenomad_client::{Client, Consistency, Error, ReadOptions};
 use nodenomad_gateway::{Caller, Host, ReadPurpose};
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::reason::Reason;
-use nodenomad_net::wire::{NodeRequest, NodeRequestKind, admin_request};
+use nodenomad_net::wire::{ConfigGet, NodeRequest, NodeRequestKind, admin_request};
 use nodenomad_simulation::wire_client::key;
 use nodenomad_simulation::{World, for_seeds};
 use tokio::time::{Instant, sleep, timeout};
@@ -51,9 +51,12 @@ fn isolated_follower_refuses_at_once_and_ends_its_streams() {
         let (ended, in_doubt) = timeout(DETECTION_MAX, waiting).await.unwrap();
         assert!(matches!(in_doubt, Err(Error::Unknown(_))), "{in_doubt:?}");
         let begin = Instant::now();
-        for result in
-            [ended.map(drop), client.put(b"a", "2").await.map(drop), client.get(b"a").await.map(drop)]
-        {
+        for result in [
+            ended.map(drop),
+            client.put(b"a", "2").await.map(drop),
+            client.get(b"a").await.map(drop),
+            client.admin(admin_request::Body::ConfigGet(ConfigGet {})).await.map(drop),
+        ] {
             let error = result.unwrap_err();
             assert!(
                 matches!(error, Error::TimedOut(_)) && error.reason() == Some(Reason::NoQuorum),

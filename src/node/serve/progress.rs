@@ -53,6 +53,8 @@ impl NodeRequestHandler {
             Body::Write(write) => blocks_shard(write.shard),
             Body::Memory(request) => blocks_shard(request.shard),
             Body::Changes(request) => blocks_shard(request.shard),
+            // A lossy node still reaches the meta leader, which its operators need for the diagnosis.
+            Body::Admin(_) => is_forwarded && verdict.is_minority && is_blocked(ShardId::META),
             Body::Outcome(request) => blocks_key(&request.home),
             Body::Fresh(fresh) if fresh.over.is_empty() => blocks_snapshot(KeyRange::user()),
             Body::Fresh(fresh) => fresh.over.iter().cloned().flat_map(range_of).any(blocks_snapshot),

@@ -66,6 +66,7 @@ impl Connection for QuicConnection {
     }
 
     fn packet_counts(&self) -> Option<(u64, u64)> {
+        // quinn counts lost MTU probes separately, so a path without jumbo frames does not look lossy.
         let path = self.connection.stats().path;
         Some((path.sent_packets, path.lost_packets))
     }

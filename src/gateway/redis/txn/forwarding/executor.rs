@@ -25,6 +25,7 @@ use crate::txn::speculation::QueueHistory;
 use nodenomad_client::{Cause, Error, FinalizedTxn};
 use nodenomad_gateway::{Caller, Host, ReadPurpose};
 use nodenomad_model::key::{Database, Key};
+use nodenomad_model::reason::Reason;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::rng::Rng;
 
@@ -270,8 +271,9 @@ fn entry_for(args: &[Bytes]) -> Option<&'static CommandEntry> {
 }
 
 /// Whether the operation has used up its time without any effect. A retry at the origin would outlast the client.
+/// A node without a quorum refuses early, and the origin may still have one.
 fn is_outage(error: &Error) -> bool {
-    matches!(error, Error::Unreachable(_) | Error::TimedOut(_))
+    matches!(error, Error::Unreachable(_) | Error::TimedOut(_)) && error.reason() != Some(Reason::NoQuorum)
 }
 
 fn done(at: Timestamp) -> Response {

@@ -24,6 +24,8 @@ const (
 	// Discovery adds gateways only up to this total, which bounds the connections to a large cluster.
 	gatewaysMax  = 64
 	probeTimeout = 2 * time.Second
+	// How long other gateways are preferred to one that has reported that it reaches no quorum.
+	noQuorumPause = 5 * time.Second
 )
 
 // services has the methods of all services that the client calls.
@@ -51,6 +53,8 @@ type gateway struct {
 	connections atomic.Uint64
 	features    atomic.Pointer[features]
 	multiplexer multiplexer
+	// avoidedUntil is guarded by the lock of the pool.
+	avoidedUntil time.Time
 }
 
 func (g *gateway) recordResponse() {
@@ -192,7 +196,8 @@ func (p *pool) pickPreferring(address string, previous *gateway, outdated []*gat
 		if state == connectivity.Idle {
 			g.conn.Connect()
 		}
-		penalty := penalty(g.breaker.health(), slices.Contains(outdated, g), g == previous, state == connectivity.Ready)
+		avoided := !g.avoidedUntil.IsZero() && time.Now().Before(g.avoidedUntil)
+		penalty := penalty(g.breaker.health(), slices.Contains(outdated, g), g == previous, state == connectivity.Ready, avoided)
 		if penalty == 0 && g.address == address {
 			penalty = -1
 		}
@@ -209,9 +214,9 @@ func (p *pool) pickPreferring(address string, previous *gateway, outdated []*gat
 }
 
 // penalty ranks a gateway. Each defect outweighs all later ones together.
-func penalty(h health, outdated, justFailed, connected bool) int {
+func penalty(h health, outdated, justFailed, connected, avoided bool) int {
 	sum := 0
-	for _, defect := range [...]bool{h == broken, outdated, justFailed, !connected, h == suspect} {
+	for _, defect := range [...]bool{h == broken, outdated, justFailed, !connected, avoided, h == suspect} {
 		sum *= 2
 		if defect {
 			sum++
@@ -226,6 +231,11 @@ func (p *pool) record(g *gateway, failure *Error, timedOut bool) {
 	switch {
 	case failure == nil || failure.fromNode:
 		g.recordResponse()
+		if failure != nil && failure.Reason == "no_quorum" {
+			p.mu.Lock()
+			defer p.mu.Unlock()
+			g.avoidedUntil = time.Now().Add(noQuorumPause)
+		}
 	case g.conn.GetState() == connectivity.Shutdown:
 		// The client itself has closed the connection.
 	case timedOut:

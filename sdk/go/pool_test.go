@@ -5,6 +5,7 @@ import (
 	"net"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
@@ -51,4 +52,18 @@ func TestLoopbackAddressBypassesTheProxy(t *testing.T) {
 	client, err := Connect(t.Context(), Config{Gateways: []string{listener.Addr().String()}})
 	succeeds(t, err)
 	client.Close()
+}
+
+func TestGatewayWithoutQuorumIsAvoidedForAWhile(t *testing.T) {
+	withCluster(t, func(t *testing.T, f *fakeCluster) {
+		p := f.connect([]string{nodeA, nodeB}).pool
+		synctest.Wait()
+		isolated := p.pickPreferring(nodeA, nil, nil)
+		p.record(isolated, &Error{Reason: "no_quorum", fromNode: true}, false)
+		other := p.pickPreferring(nodeA, nil, nil)
+		equal(t, other.address, nodeB)
+		equal(t, p.pick(other).address, nodeA)
+		time.Sleep(noQuorumPause)
+		equal(t, p.pickPreferring(nodeA, nil, nil).address, nodeA)
+	})
 }

@@ -77,3 +77,22 @@ def test_a_rejected_token_fails_without_waiting_for_the_deadline(node: Node, cli
     node.listing = reported(grpc.StatusCode.UNAUTHENTICATED, "unauthenticated")
     with pytest.raises(nn.UnauthenticatedError):
         client.get("k", timeout=3600)
+
+
+def test_a_gateway_without_a_quorum_is_the_last_choice(
+    new_node: Callable[[], Node], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("nodenomad._pool._NO_QUORUM_PAUSE", 600)
+    isolated, healthy = new_node(), new_node()
+    isolated.will(reported(grpc.StatusCode.UNAVAILABLE, "unavailable", reason="no_quorum", retryable=True))
+    healthy.will(kv_pb2.GetResponse())
+    with nn.Client(nn.Context([isolated.address, healthy.address]), timeout=30) as client:
+        while not isolated.requests:
+            client.get("k")
+        isolated.requests.clear()
+        for _ in range(10):
+            client.get("k")
+        assert not isolated.requests
+        isolated.will(kv_pb2.GetResponse())
+        healthy.will(BUSY)
+        assert client.get("k") is None

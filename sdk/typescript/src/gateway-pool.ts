@@ -20,6 +20,8 @@ import type { Settings } from "./options.js";
 
 /** The maximum age of the list of gateways, and of the timestamp in a new write ID. */
 export const REFRESH_MS = 30_000;
+/** How long other gateways are preferred to one that has reported that it reaches no quorum. */
+const NO_QUORUM_PAUSE_MS = 5000;
 
 /** What the layers of a client share. */
 export interface Environment {
@@ -36,6 +38,7 @@ export interface Gateway {
   readonly breaker: Breaker;
   readonly liveness: Liveness;
   probing: boolean;
+  avoidedUntil: number;
 }
 
 export class GatewayPool {
@@ -110,8 +113,10 @@ export class GatewayPool {
     const healthy = this.#gateways.filter(isHealthy);
     const usable = healthy.length > 0 ? healthy : this.#gateways;
     if (usable.every((gateway) => tried.has(gateway))) tried.clear();
-    const candidates = usable.filter((gateway) => !tried.has(gateway));
-    const preferred = healthy.find(({ address, breaker }) => address === leader && !breaker.failing);
+    const untried = usable.filter((gateway) => !tried.has(gateway));
+    const serving = untried.filter((gateway) => gateway.avoidedUntil <= now);
+    const candidates = serving.length > 0 ? serving : untried;
+    const preferred = healthy.find((it) => it.address === leader && !it.breaker.failing && it.avoidedUntil <= now);
     const gateway = preferred ?? candidates[this.#turn++ % candidates.length];
     if (gateway === undefined) throw new Error("the pool always has the context's gateways");
     tried.add(gateway);
@@ -129,6 +134,7 @@ export class GatewayPool {
     let code = "client";
     if (error instanceof NodeFailure) {
       code = error.report.code;
+      if (error.report.reason === "no_quorum") gateway.avoidedUntil = now + NO_QUORUM_PAUSE_MS;
       this.observe(error.report.seen);
       this.recordAnswer(gateway);
     } else if (error instanceof TransportFailure) {
@@ -209,7 +215,7 @@ export class GatewayPool {
       (signal) => connection.ping(signal),
       (signal) => this.#pingOther(address, signal),
     );
-    return { address, connection, breaker, liveness, probing: false };
+    return { address, connection, breaker, liveness, probing: false, avoidedUntil: -Infinity };
   }
 
   async #pingOther(address: string, signal: AbortSignal): Promise<boolean> {

@@ -5,7 +5,7 @@ import { test } from "node:test";
 import { setImmediate } from "node:timers/promises";
 
 import { Breaker } from "../src/breaker.js";
-import { refused, ScriptedCluster, timedOut, unavailable } from "./scripted-cluster.js";
+import { nodeError, refused, ScriptedCluster, timedOut, unavailable } from "./scripted-cluster.js";
 
 const FIRST = "127.0.0.1:1";
 
@@ -85,4 +85,16 @@ test("discovery can be turned off", async () => {
   cluster.members = ["127.0.0.1:3"];
   await cluster.client.incr("k");
   assert.deepEqual(cluster.client.gateways, [FIRST, "127.0.0.1:2"]);
+});
+
+test("a gateway without a quorum is avoided for a while", async () => {
+  const refusal = nodeError(unavailable.status, { ...unavailable.report, reason: "no_quorum" });
+  const cluster = new ScriptedCluster([refusal, {}]);
+  await cluster.client.get("k");
+  const isolated = cluster.sent[0]?.gateway;
+  for (const expected of [false, true]) {
+    await attemptsAtFirst(cluster);
+    assert.equal(cluster.sent.map(({ gateway }) => gateway).includes(isolated ?? ""), expected);
+    cluster.time += 5000;
+  }
 });

@@ -65,6 +65,8 @@ class Gateway:
         # What the node has announced in its last response to a probe.
         self.features: frozenset[str] = frozenset()
         self.ready = False
+        # Until when other gateways are preferred, because this one has reported that it reaches no quorum.
+        self.avoided_until = float("-inf")
         self.probing = False
         self.retired = False
         self.probed_at = float("-inf")

@@ -36,6 +36,7 @@ from ._runtime import Runtime, log
 RELOAD_INTERVAL = 1.0
 DRAIN_INTERVAL = 1.0
 FEATURES_MAX_AGE = 1.0
+_NO_QUORUM_PAUSE = 5.0
 _REFRESH_INTERVAL = 15.0
 _REJECTED_PROBE_INTERVAL = 0.5
 # Calls wait this long for the first probes of a new context, because the old one may have stopped working unnoticed.
@@ -112,10 +113,11 @@ class Pool:
                     ready = self._capable([g for g in ready if g not in outdated], feature, began)
                 if ready and self._candidates and (switch_by := self._expected_switch(began, deadline)) > now:
                     wake = min(wake, switch_by)
-                elif prefer is not None and prefer in ready:
+                elif prefer is not None and prefer in ready and prefer.avoided_until <= now:
                     return prefer
                 elif ready:
                     choices = ready if avoid is None else [g for g in ready if g is not avoid] or ready
+                    choices = [g for g in choices if g.avoided_until <= now] or choices
                     self._turn += 1
                     return choices[self._turn % len(choices)]
                 changed = self._changed
@@ -127,6 +129,8 @@ class Pool:
         self._report_attempt(gateway, method, began, error)
         if error is None or error.report is not None:
             gateway.liveness.record_response()
+            if error and error.report and error.report.reason == "no_quorum":
+                gateway.avoided_until = time.monotonic() + _NO_QUORUM_PAUSE
             if error and error.status in _REFUSALS and self._can_switch(gateway, error):
                 error.retryable = True
             return

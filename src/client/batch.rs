@@ -17,6 +17,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 use super::effects::Effects;
 use super::error::{Cause, Error};
@@ -35,6 +36,8 @@ pub const WRITE_OPERATIONS_MAX: usize = 256;
 pub const WRITE_MAX_BYTES: usize = 1 << 20;
 /// Maximum number of concurrent writes of one batch.
 pub const WRITES_IN_FLIGHT_MAX: usize = 16;
+/// The initial and lowest limit on concurrent writes of at least half of [`WRITE_MAX_BYTES`].
+const LARGE_WINDOW_MIN: usize = 4;
 /// Number of operations to buffer before splitting them into writes. It is large, so that each shard gets
 /// large writes.
 pub const BUFFER_OPERATIONS_MAX: usize = 4096;
@@ -84,7 +87,9 @@ pub struct Batcher {
     buffered_bytes: usize,
     /// Writes that are ready but not yet started. Empty unless a `push` was cancelled.
     ready: VecDeque<Vec<(Key, Operation)>>,
-    in_flight: FuturesUnordered<JoinHandle<PartResult>>,
+    in_flight: FuturesUnordered<JoinHandle<(PartResult, Duration)>>,
+    /// Grows only while writes are quick, so that large writes do not time out behind each other on a slow link.
+    large_window: usize,
     in_flight_keys: BTreeSet<Key>,
     summary: BatchSummary,
     failed: Option<Error>,
@@ -126,6 +131,7 @@ impl Client {
             buffered_bytes: 0,
             ready: VecDeque::new(),
             in_flight: FuturesUnordered::new(),
+            large_window: LARGE_WINDOW_MIN,
             in_flight_keys: BTreeSet::new(),
             summary: BatchSummary::default(),
             failed: None,
@@ -231,7 +237,11 @@ impl Batcher {
         self.buffered_bytes = 0;
         self.ready.extend(split_into_parts(&self.client, std::mem::take(&mut self.buffer)));
         while let Some(part) = self.ready.front() {
-            if self.in_flight.len() >= knob(Knob::BatchWindow, WRITES_IN_FLIGHT_MAX) || self.overlaps(part) {
+            let bytes: usize = part.iter().map(|(_, operation)| size_of_operation(operation)).sum();
+            let window = if 2 * bytes >= WRITE_MAX_BYTES { self.large_window } else { WRITES_IN_FLIGHT_MAX };
+            if self.in_flight.len() >= knob(Knob::BatchWindow, WRITES_IN_FLIGHT_MAX).min(window)
+                || self.overlaps(part)
+            {
                 self.join_next().await;
                 continue;
             }
@@ -241,7 +251,9 @@ impl Batcher {
             let part = self.ready.pop_front().expect("the queue is not empty");
             self.in_flight_keys.extend(part.iter().map(|(key, _)| key.clone()));
             let client = self.client.clone();
-            self.in_flight.push(self.client.0.exec.spawn(async move { client.write_part(part).await }));
+            let begin = Instant::now();
+            let write = async move { (client.write_part(part).await, begin.elapsed()) };
+            self.in_flight.push(self.client.0.exec.spawn(write));
         }
     }
 
@@ -254,11 +266,14 @@ impl Batcher {
     /// Waits for one write to finish. Returns `false` if no write is in progress.
     async fn join_next(&mut self) -> bool {
         let Some(joined) = self.in_flight.next().await else { return false };
-        let Ok(part) = joined else {
+        let Ok((part, took)) = joined else {
             self.effects.doubt(1);
             self.failed.get_or_insert(Error::Unknown(Cause::Abandoned));
             return true;
         };
+        let window =
+            if took < self.client.0.timeout / 5 { self.large_window + 1 } else { self.large_window - 1 };
+        self.large_window = window.clamp(LARGE_WINDOW_MIN, WRITES_IN_FLIGHT_MAX);
         for key in &part.keys {
             self.in_flight_keys.remove(key);
         }

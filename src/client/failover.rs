@@ -1,4 +1,8 @@
-//! Failover: ends an attempt before its timeout if the member has failed and its shard has another leader.
+//! Failover: decides how long an attempt waits for its member.
+//!
+//! A second copy of a slow read or write would only queue behind the first. Such an attempt therefore continues until
+//! the operation's deadline while it makes *progress*: its member responds to other requests or to a probe, and still
+//! leads the shard. It ends before its timeout if the member has failed and its shard has another leader.
 //!
 //! A shorter timeout would repeat requests to a slow member, and would only be redirected to a dead one. Instead, a
 //! client that has had no response from a member for [`SILENCE`] and two round trips sends `AwaitLeader` to another
@@ -10,6 +14,9 @@
 //!
 //! - A request that may have been delivered stays in doubt, and a failed coordinator commits a transaction at most once:
 //!   guarded by `cluster::failover::transactions_resume_soon_after_their_coordinator_fails`.
+//! - A slow write is sent once, unless its member falls silent or stops leading: guarded by
+//!   `client::tests::writes::a_write_is_resent_only_without_progress`.
+//! - A watch resumes when writes do: guarded by `cluster::failover::watch_resumes_soon_after_its_leader_fails`.
 //! - A request that a window holds back starts no timer: guarded by `tests::wait_for_a_successor_starts_after_the_window`.
 
 use std::future::{pending, poll_fn};
@@ -22,17 +29,18 @@ use futures_util::future::Either;
 use prost::Message;
 use tokio::time::{Instant, sleep};
 
-use super::cluster::{Cluster, Progress};
+use super::cluster::Cluster;
+use super::congestion::Flow;
 use super::error::Cause;
-use super::retry::{AttemptError, Retry};
+use super::retry::{ATTEMPT_MS, AttemptError, Progress, Retry};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::Key;
 use nodenomad_model::version::FAILOVER_SINCE;
 use nodenomad_net::compile_once;
 use nodenomad_net::happy_eyeballs::first_of;
 use nodenomad_net::kind;
-use nodenomad_net::trailer::{AwaitLeader, AwaitLeaderReply, ReplyTrailer};
-use nodenomad_net::wire::{reply, request};
+use nodenomad_net::trailer::{AwaitLeader, AwaitLeaderReply, ReplyTrailer, RequestTrailer};
+use nodenomad_net::wire::{MapRequest, reply, request};
 
 /// How long a member can leave all requests unanswered before the client asks a voter about it.
 const SILENCE: Duration = Duration::from_millis(100);
@@ -47,7 +55,16 @@ pub(super) struct Attempt {
     pub(super) node: NodeId,
     /// The shard whose voters are asked about `node`.
     pub(super) shard: ShardId,
+    /// The timeout of an attempt that makes no progress.
     pub(super) within: Duration,
+}
+
+/// Why an attempt ends without a response.
+enum Stall {
+    /// The member has failed, and this node leads the shard.
+    Replaced(NodeId),
+    Silent,
+    NotLeading,
 }
 
 impl Cluster {
@@ -56,8 +73,8 @@ impl Cluster {
         near.and_then(|key| self.map().route(key).map(|route| route.shard)).unwrap_or(ShardId::META)
     }
 
-    /// Like [`Cluster::exchange`], but fails as soon as the member has a successor, unless the request was sent and
-    /// cannot be repeated.
+    /// Like [`Cluster::exchange`], but waits while the attempt makes progress. Fails as soon as the member has a
+    /// successor, unless the request was sent and cannot be repeated.
     pub(super) async fn exchange_or_fail_over(
         &self,
         attempt: Attempt,
@@ -65,30 +82,46 @@ impl Cluster {
         retry: &Retry,
     ) -> Result<(reply::Body, ReplyTrailer), AttemptError> {
         let Attempt { node, shard, within } = attempt;
+        // A commit keeps its timeout, which leaves time to query the outcome. Its coordinator need not lead.
+        let is_commit = matches!(body, request::Body::Commit(_));
+        let flow = Flow::of(node, self.caller_id(), &body).filter(|_| !is_commit && retry.is_idempotent());
+        let progress = Progress {
+            deadline: flow.map(|_| retry.deadline()),
+            connect_within: Some(within),
+            ..Progress::default()
+        };
+        let mut exchange = pin!(self.exchange_tracked(node, body, within, Some(&progress)));
         if self.local_member() == Some(node) {
-            return self.exchange(node, body, within).await;
+            // The node itself ends the requests of a leader that has lost its quorum.
+            return exchange.await;
         }
         let begin = Instant::now();
-        let progress = Progress::default();
-        let mut exchange = pin!(self.exchange_tracked(node, body, within, Some(&progress)));
-        let successor = pin!(async {
-            if self.map().cluster_version < FAILOVER_SINCE.0 {
-                return pending().await;
-            }
+        let stall = pin!(async {
             if retry.failed_attempts == 0 || !self.is_suspect(node) {
                 sleep(SILENCE).await;
             }
-            while self.has_responded(node, SILENCE) {
-                sleep(SILENCE).await;
+            let is_extended = progress.deadline.is_some_and(|deadline| deadline > begin + within + SILENCE);
+            let limit = if is_commit { Duration::from_millis(ATTEMPT_MS) } else { within };
+            tokio::select! {
+                biased;
+                leader = self.successor(node, shard) => Stall::Replaced(leader),
+                stall = self.wait_for_stall(node, flow.map(|_| shard), limit), if is_commit || is_extended => stall,
             }
-            self.successor(node, shard).await
         });
-        let leader = match race_after_window(exchange.as_mut(), successor, &progress).await {
+        match race_after_window(exchange.as_mut(), stall, &progress).await {
             Either::Left(response) => return response,
-            Either::Right(leader) => leader,
-        };
-        self.set_leader(shard, leader);
-        self.pool.record_response(node, false);
+            Either::Right(Stall::Replaced(leader)) => {
+                self.set_leader(shard, leader);
+                self.pool.record_response(node, false);
+            }
+            Either::Right(Stall::Silent) => {
+                self.pool.record_response(node, false);
+                if let Some(flow) = flow.filter(|_| progress.is_sent.load(Ordering::Relaxed)) {
+                    self.congestion.record_timeout(flow);
+                }
+            }
+            Either::Right(Stall::NotLeading) => {}
+        }
         let cause = Cause::NoAnswer { who: node.to_string(), waited_ms: begin.elapsed().as_millis() as u64 };
         if !progress.is_sent.load(Ordering::Relaxed) {
             return Err(AttemptError::Unsent(cause));
@@ -96,9 +129,59 @@ impl Cluster {
         if retry.is_idempotent() { Err(AttemptError::Lost(cause)) } else { exchange.await }
     }
 
+    /// Waits until a long poll that began at `begin` should check its member. The checks of an idle poll become rarer,
+    /// and their jitter lets one response serve all polls.
+    pub(super) async fn wait_for_silence(&self, node: NodeId, begin: Instant) {
+        loop {
+            let quiet_ms = (2 * begin.elapsed().max(SILENCE).as_millis() as u64).min(ATTEMPT_MS);
+            let quiet = Duration::from_millis(self.rng.between(quiet_ms, quiet_ms * 3 / 2));
+            sleep(quiet).await;
+            if !self.has_responded(node, quiet) {
+                return;
+            }
+        }
+    }
+
+    /// Returns after about `first_limit` at the earliest, once `node` is silent or denies that it leads `shard`.
+    #[compile_once]
+    async fn wait_for_stall(&self, node: NodeId, shard: Option<ShardId>, first_limit: Duration) -> Stall {
+        let mut limit = first_limit;
+        sleep((limit / 2).saturating_sub(SILENCE)).await;
+        loop {
+            if self.pool.begin_probe(node, limit / 4) {
+                // The attempt's trailer can hold writes.
+                self.exec.spawn(self.with_trailer(RequestTrailer::default()).probe_member(node, limit));
+            }
+            sleep(limit / 2).await;
+            if !self.has_responded(node, limit * 3 / 4) {
+                return Stall::Silent;
+            }
+            if shard.is_some_and(|shard| self.pool.denies_leading(node, shard, limit * 3 / 4)) {
+                return Stall::NotLeading;
+            }
+            // The member has responded, so the shorter limit of a suspect no longer applies.
+            limit = limit.max(Duration::from_millis(ATTEMPT_MS));
+        }
+    }
+
+    /// Asks `node` which shards it leads.
+    async fn probe_member(self, node: NodeId, within: Duration) {
+        let probe = request::Body::Map(MapRequest { newest: false, databases: true, hidden_keys: true });
+        if let Ok(reply::Body::Map(map)) = self.call(node, probe, within).await {
+            let own = map.leaders.iter().filter(|leader| leader.node == node.0);
+            self.pool.record_led_shards(node, own.map(|leader| ShardId(leader.shard)).collect());
+        }
+    }
+
     /// Waits until `node` has failed and another node leads `shard`, and returns that leader.
     #[compile_once]
     async fn successor(&self, node: NodeId, shard: ShardId) -> NodeId {
+        if self.map().cluster_version < FAILOVER_SINCE.0 {
+            return pending().await;
+        }
+        while self.has_responded(node, SILENCE) {
+            sleep(SILENCE).await;
+        }
         let shared = self.pool.successor(node, shard);
         *shared.get_or_init(|| self.find_successor(node, shard)).await
     }

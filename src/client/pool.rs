@@ -5,7 +5,7 @@
 //! authenticate with that ID. The pool does not choose members; it only records which members failed to
 //! respond to their last request ("suspect").
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -23,7 +23,7 @@ use nodenomad_net::transport::{Address, Class, Connection, Peer, Transport};
 
 /// The connections of one client.
 pub(super) struct Pool {
-    transport: Arc<dyn Transport>,
+    pub(super) transport: Arc<dyn Transport>,
     exec: Exec,
     slots: Arc<Mutex<BTreeMap<NodeId, Arc<Slot>>>>,
 }
@@ -45,6 +45,9 @@ struct Slot {
     ready: Mutex<Option<Caller>>,
     suspect: AtomicBool,
     last_response_at: Mutex<Option<Instant>>,
+    probed_at: Mutex<Option<Instant>>,
+    /// When the member last responded to a probe, and the shards that it led then.
+    led_shards: Mutex<Option<(Instant, BTreeSet<ShardId>)>>,
     /// How long it took to open the connection, which is at least two round trips.
     connect_time: Mutex<Duration>,
     /// For each shard with requests that this member leaves unanswered: the next leader, once it is known.
@@ -147,6 +150,30 @@ impl Pool {
             .is_some_and(|last_response_at| last_response_at.elapsed() < within)
     }
 
+    /// Returns true if the caller should probe the member, because no other caller has in the last `interval`.
+    pub(super) fn begin_probe(&self, node: NodeId, interval: Duration) -> bool {
+        let slot = self.slot(node);
+        let mut probed_at = slot.probed_at.lock();
+        let is_due = probed_at.is_none_or(|at| at.elapsed() >= interval);
+        if is_due {
+            *probed_at = Some(Instant::now());
+        }
+        is_due
+    }
+
+    pub(super) fn record_led_shards(&self, node: NodeId, shards: BTreeSet<ShardId>) {
+        *self.slot(node).led_shards.lock() = Some((Instant::now(), shards));
+    }
+
+    /// Whether a probe in the last `within` has found that the member does not lead `shard`.
+    pub(super) fn denies_leading(&self, node: NodeId, shard: ShardId, within: Duration) -> bool {
+        let slot = self.slot(node);
+        slot.led_shards
+            .lock()
+            .as_ref()
+            .is_some_and(|(at, led)| at.elapsed() < within && !led.contains(&shard))
+    }
+
     /// How long it took to open the last connection to a member.
     pub(super) fn connect_time(&self, node: NodeId) -> Duration {
         *self.slot(node).connect_time.lock()
@@ -200,6 +227,7 @@ impl Pool {
 
 impl Slot {
     fn ready(&self) -> Option<Caller> {
-        self.ready.lock().as_ref().filter(|caller| !caller.is_closed()).cloned()
+        let ready = self.ready.lock();
+        ready.as_ref().filter(|caller| !caller.is_closed() && !caller.connection().is_superseded()).cloned()
     }
 }

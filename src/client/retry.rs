@@ -9,6 +9,7 @@
 //!
 //! This module does not send requests or use the shard map.
 
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -72,6 +73,18 @@ impl AttemptError {
             AttemptError::Refused(node, reason) => Cause::Refused { node, reason },
         }
     }
+}
+
+/// How far an attempt has come.
+#[derive(Default)]
+pub(super) struct Progress {
+    /// Replaces the timeout once the attempt has passed its congestion window.
+    pub(super) deadline: Option<Instant>,
+    /// The timeout from which that of a new connection is derived, whatever the deadline is.
+    pub(super) connect_within: Option<Duration>,
+    pub(super) has_passed_window: AtomicBool,
+    /// Set before the request can reach a remote member.
+    pub(super) is_sent: AtomicBool,
 }
 
 /// What to do after a failed attempt.

@@ -8,7 +8,7 @@
 //! A watch that is polled stays within seconds of the newest write to its shards, whichever key that wrote. A consumer
 //! that pauses for longer than the retained history gets [`Error::TooOld`], so changes are never skipped silently.
 
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
@@ -20,22 +20,18 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::cluster::Cluster;
 use super::error::{Cause, Error};
+use super::failover::Attempt;
 use super::kv::{Client, unexpected_response};
-use super::map::Route;
-use super::retry::{AttemptError, Retry, RetryKind};
+use super::retry::{ATTEMPT_MS, AttemptError, Retry, RetryKind};
 use super::routing::ReplicaChoice;
 use nodenomad_model::feed::{Change, ChangeKind, ChangeMerger, ChangePage, ChangeSet};
-use nodenomad_model::id::NodeId;
+use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::wire::{self as net, reply, request};
 
 /// How long a long poll waits on the server for a change.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the client waits for the response beyond the long poll's own timeout.
-const RESPONSE_GRACE: Duration = Duration::from_secs(2);
-/// A member that has not responded for a random time in this range, in milliseconds, gets a liveness probe.
-const PROBE_AFTER_MS: (u64, u64) = (2000, 3000);
 /// Minimum interval between requests that ask lagging shards to advance their resolved timestamps. It is
 /// multiplied by the number of parts, so a watch over many shards gets larger batches instead of sending more
 /// requests.
@@ -340,7 +336,7 @@ impl Cluster {
             if permit.is_some() && query.resolve_upto.is_none() { LONG_POLL_TIMEOUT } else { Duration::ZERO };
         let mut retry = Retry::new(RetryKind::Read, self.timeout);
         loop {
-            let _ = retry.attempt()?;
+            retry.attempt()?;
             let map = self.map();
             let route = map.route(&query.range.start);
             let Some((node, route)) =
@@ -354,7 +350,8 @@ impl Cluster {
                 return Ok(None);
             }
             let begin = Instant::now();
-            match self.long_poll_member(node, &query, route, wait).await {
+            let attempt = Attempt { node, shard: route.shard, within: Duration::from_millis(ATTEMPT_MS) };
+            match self.long_poll_member(attempt, &query, wait, &retry).await {
                 Ok(reply::Body::Changes(response)) => {
                     self.set_leader(route.shard, node);
                     let rest =
@@ -373,7 +370,7 @@ impl Cluster {
                 }
                 Ok(_) => return Err(unexpected_response(node)),
                 Err(error) => {
-                    if begin.elapsed() > RESPONSE_GRACE {
+                    if begin.elapsed() > Duration::from_millis(ATTEMPT_MS) {
                         // The long poll was healthy until now, so restart the timeout.
                         retry = Retry::new(RetryKind::Read, self.timeout);
                     }
@@ -385,37 +382,52 @@ impl Cluster {
 }
 
 impl Cluster {
-    /// Sends one long poll to one member. The member may fail silently while the poll waits, so the client
-    /// periodically probes it with the same request without waiting.
+    /// Sends one long poll to one member. Silence is normal for such a poll, so the client checks a silent member with
+    /// a poll of one key that does not wait, which fails over like any other read.
     async fn long_poll_member(
         &self,
-        node: NodeId,
+        attempt: Attempt,
         query: &ChangesQuery,
-        route: &Route,
         wait: Duration,
+        retry: &Retry,
     ) -> Result<reply::Body, AttemptError> {
-        let mut result = pin!(self.call(node, query.to_wire(route, wait), wait + RESPONSE_GRACE));
-        loop {
-            let silent_for = Duration::from_millis(self.rng.between(PROBE_AFTER_MS.0, PROBE_AFTER_MS.1));
-            tokio::select! {
-                biased;
-                result = &mut result => return result,
-                () = sleep(silent_for) => {}
-            }
-            if !self.has_responded(node, silent_for) {
-                let response = self.call(node, query.to_wire(route, Duration::ZERO), RESPONSE_GRACE).await;
-                if !matches!(&response, Ok(reply::Body::Changes(response)) if response.changes.is_empty()) {
-                    return response;
+        let Attempt { node, shard, within } = attempt;
+        if wait.is_zero() {
+            return Ok(Box::pin(self.exchange_or_fail_over(attempt, query.to_wire(shard, wait), retry))
+                .await?
+                .0);
+        }
+        let begin = Instant::now();
+        let checks = async {
+            loop {
+                self.wait_for_silence(node, begin).await;
+                let first = KeyRange::of(&query.range.start).without_hidden();
+                let range = if first.is_empty() { query.range.clone() } else { first };
+                let check = ChangesQuery { range, ..*query }.to_wire(shard, Duration::ZERO);
+                // An early check can wait behind the first page.
+                let patient =
+                    Attempt { within: within.max((2 * within).saturating_sub(begin.elapsed())), ..attempt };
+                match Box::pin(self.exchange_or_fail_over(patient, check, retry)).await {
+                    // A bound need not be a valid key.
+                    Err(AttemptError::Failure(_, failure))
+                        if failure.code() == net::FailureCode::FailureInvalid => {}
+                    Err(error) => return error,
+                    Ok(_) => {}
                 }
             }
+        };
+        tokio::select! {
+            biased;
+            response = self.call(node, query.to_wire(shard, wait), wait + within) => response,
+            error = checks => Err(error),
         }
     }
 }
 
 impl ChangesQuery {
-    fn to_wire(&self, route: &Route, wait: Duration) -> request::Body {
+    fn to_wire(&self, shard: ShardId, wait: Duration) -> request::Body {
         request::Body::Changes(net::ChangesRequest {
-            shard: route.shard.0,
+            shard: shard.0,
             start: self.range.start.to_bytes(),
             end: self.range.end.as_ref().map(Key::to_bytes).unwrap_or_default(),
             after: self.after.0,

@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::StreamExt;
 use futures_util::future::join_all;
 use nodenomad_client::Client;
 use nodenomad_model::id::ShardId;
@@ -423,5 +424,36 @@ fn requests_for_a_successor_are_bounded() {
             assert_eq!(replies.iter().filter(|reply| reply.refused).count(), excess);
             assert!(replies.iter().all(|reply| reply.leader == 0), "the leader is healthy");
         }
+    });
+}
+
+#[test]
+fn watch_resumes_soon_after_its_leader_fails() {
+    for_seeds("watch_resumes_soon_after_its_leader_fails", [1], |world| async move {
+        let client = start(&world, "0").await;
+        let mut watch = world.client("watcher").await.watch_key(b"a", None).await.unwrap();
+        let write = async {
+            sleep(ms(50)).await;
+            Fault::Kill.inject(&world, 0).await;
+            client.put(b"a", "1").await.unwrap();
+            Instant::now()
+        };
+        let (change, written_at) = tokio::join!(watch.next(), write);
+        change.unwrap().unwrap();
+        assert!(written_at.elapsed() < ms(700), "{:?}", written_at.elapsed());
+    });
+}
+
+#[test]
+fn a_value_crosses_slow_links_once() {
+    for_seeds("a_value_crosses_slow_links_once", [1], |world| async move {
+        let client = start(&world, "0").await;
+        (1..3).for_each(|n| world.net.limit_inbound(&world.machine(n).address, 2_500_000));
+        let value: Vec<u8> = (0..1 << 20).flat_map(|_| world.rng.number().to_le_bytes()).collect();
+        let before = world.net.written_bytes();
+        client.put(b"a", value).await.unwrap();
+        sleep(Duration::from_secs(5)).await;
+        let copies = (world.net.written_bytes() - before) / (8 << 20);
+        assert_eq!(copies, 3, "one for the leader, and one for each follower");
     });
 }

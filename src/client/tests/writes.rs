@@ -14,7 +14,7 @@ use crate::{Cas, Client, Error, ErrorOutcome, Expected, PutOptions};
 use nodenomad_model::id::NodeId;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::Refusal;
-use nodenomad_net::wire::{FailureCode, admin_request, request};
+use nodenomad_net::wire::{FailureCode, Leader, MapReply, admin_request, reply, request};
 
 #[tokio::test(start_paused = true)]
 async fn lost_response_is_retried_and_applied_once() {
@@ -443,4 +443,27 @@ async fn admin_request_is_not_retried_after_it_may_have_arrived() {
     assert!(matches!(error, Error::Conflict(_)) && error.exit_code() == 5 && error.retryable());
     fake.faults(vec![Fault::Fail(failure(FailureCode::FailureNotFound))]);
     assert!(matches!(client.admin(config_set()).await.unwrap_err(), Error::NotFound(_)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_is_resent_only_without_progress() {
+    for (responds, leads, is_resent) in [(true, true, false), (true, false, true), (false, true, true)] {
+        let fake = FakeCluster::new(&[]);
+        let client = fake.client().await;
+        client.put(b"k", "0").await.unwrap();
+        fake.take_requests();
+        let mut delay = Some(Fault::Slow(8_000));
+        fake.rule(move |node, body| match body {
+            request::Body::Map(_) if responds => {
+                let leaders = Vec::from_iter(leads.then_some(Leader { shard: 1, node }));
+                Some(Fault::Respond(Box::new(reply::Body::Map(MapReply { leaders, ..MapReply::default() }))))
+            }
+            request::Body::Map(_) => Some(Fault::Hang),
+            _ => delay.take(),
+        });
+        let begin = Instant::now();
+        client.put(b"k", "1").await.unwrap();
+        assert_eq!(fake.take_requests().len() > 1, is_resent);
+        assert_eq!(begin.elapsed() < Duration::from_secs(3), is_resent);
+    }
 }

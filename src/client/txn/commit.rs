@@ -36,15 +36,10 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::{TransactionName, TxnId, span_of};
 use nodenomad_model::wire::{self, Identity, Outcome, Transaction, outcome};
 use nodenomad_net::compile_once;
-use nodenomad_net::trailer::ReplyTrailer;
 use nodenomad_net::wire::{
-    CommitRequest, FailureCode, MapRequest, OutcomeReply, OutcomeRequest, OutcomeState, ReadTimestampRequest,
-    reply, request,
+    CommitRequest, FailureCode, OutcomeReply, OutcomeRequest, OutcomeState, ReadTimestampRequest, reply,
+    request,
 };
-
-/// How long the coordinator of a commit can be silent before the client sends a liveness probe, and also the
-/// timeout of that probe, in milliseconds.
-const PROBE_INTERVAL_MS: u64 = 1_000;
 
 /// A transaction that is ready to be sent for commit, with the ID under which it is committed.
 pub struct FinalizedTxn {
@@ -376,10 +371,7 @@ impl Cluster {
                 Some(node) => {
                     let within = if again { within } else { retry.long_attempt()? };
                     let attempt = Attempt { node, shard: self.shard_near(Some(&finalized.primary)), within };
-                    let response = match again {
-                        true => self.exchange_or_fail_over(attempt, body, retry).await,
-                        false => self.exchange_while_alive(attempt, body, retry).await,
-                    };
+                    let response = self.exchange_or_fail_over(attempt, body, retry).await;
                     match response.map(|(body, _)| body) {
                         Ok(reply::Body::Commit(outcome)) => {
                             match self.interpret_commit_outcome(node, outcome) {
@@ -440,35 +432,6 @@ impl Cluster {
             Some(outcome::Kind::Ended(_)) => Ok(Ok(CommitResult::Aborted)),
             Some(outcome::Kind::Refused(refused)) => Err(AttemptError::Refused(node, refused.reason())),
             _ => Err(AttemptError::Lost(Cause::Garbled { node, what: "it is not the outcome of a commit" })),
-        }
-    }
-
-    /// Sends a request and waits as long as the member responds to liveness probes. A commit can take a long
-    /// time, and querying its outcome too early would abort it.
-    async fn exchange_while_alive(
-        &self,
-        attempt: Attempt,
-        body: request::Body,
-        retry: &Retry,
-    ) -> Result<(reply::Body, ReplyTrailer), AttemptError> {
-        let probe_interval = Duration::from_millis(PROBE_INTERVAL_MS);
-        let mut response = std::pin::pin!(self.exchange_or_fail_over(attempt, body, retry));
-        loop {
-            tokio::select! {
-                biased;
-                response = &mut response => return response,
-                () = sleep(probe_interval) => {}
-            }
-            let probe = request::Body::Map(MapRequest { newest: false, databases: true, hidden_keys: true });
-            tokio::select! {
-                biased;
-                response = &mut response => return response,
-                probe = self.call(attempt.node, probe, probe_interval) => {
-                    if let Err(AttemptError::Lost(cause) | AttemptError::Unsent(cause)) = probe {
-                        return Err(AttemptError::Lost(cause));
-                    }
-                }
-            }
         }
     }
 

@@ -59,8 +59,10 @@ const VOTE_TIMEOUT: Duration = Duration::from_millis(1000);
 const APPEND_TIMEOUT: Duration = Duration::from_millis(1000);
 /// The timeout of large appends and catch-up appends, which queue behind each other and are expensive to
 /// resend. With four 4 MiB appends in flight and a timeout of one heartbeat interval, copying a shard of 261
-/// MiB transferred 318 and 369 MiB in two runs.
-const LARGE_APPEND_TIMEOUT: Duration = Duration::from_millis(IDLE_TIMEOUT_MS);
+/// MiB transferred 318 and 369 MiB in two runs. The connection's idle timeout detects a silent peer earlier.
+const LARGE_APPEND_TIMEOUT: Duration = Duration::from_millis(6 * IDLE_TIMEOUT_MS);
+/// A small append gets another [`APPEND_TIMEOUT`] for each such part, because a slow link carries several at a time.
+const APPEND_TIMEOUT_BYTES: usize = 64 << 10;
 
 /// Creates connections from one replica to the other replicas of its shard.
 #[derive(Clone)]
@@ -291,7 +293,8 @@ impl RaftNetworkV2<Types> for ReplicaConnection {
                 route = Route::exclusive(route.class);
             }
             let is_large = route.class == Class::Bulk || body.len() > INLINE_MAX_BYTES;
-            let timeout = if is_large { LARGE_APPEND_TIMEOUT } else { APPEND_TIMEOUT };
+            let parts = 1 + (body.len() / APPEND_TIMEOUT_BYTES) as u32;
+            let timeout = if is_large { LARGE_APPEND_TIMEOUT } else { APPEND_TIMEOUT * parts };
             let sent = admitted.map(|_| connection.append(body, route.class, timeout));
             let (counts, backoff, replica) =
                 (connection.network.counts.clone(), connection.backoff.clone(), connection.replica);

@@ -99,6 +99,7 @@ impl Doctor {
                         placement(&client)
                     );
                     findings.extend(placement);
+                    findings.extend(tunnel(&client));
                     findings.extend(cluster.into_iter().chain(permission_finding).chain(backups));
                 }
             },
@@ -164,6 +165,11 @@ async fn cluster(client: &Client, member_timeout: Duration) -> Vec<Finding> {
         findings.push(finding);
         responses.record(node, answer);
     }
+    let responses = responses.ask_peers(client).await;
+    let out_of_reach = responses.reach_message(client);
+    if let Some(message) = &out_of_reach {
+        findings.insert(0, Finding::new(message.state, &message.text, &message.hint));
+    }
     let (lost_quorum, hint) = advice::quorum_loss(client, &responses).await.unzip();
     if let Some(cause) = &lost_quorum {
         findings.insert(0, Finding::new(Severity::Bad, cause, hint.unwrap_or_default()));
@@ -180,7 +186,8 @@ async fn cluster(client: &Client, member_timeout: Duration) -> Vec<Finding> {
         Ok(mut model) => {
             // The members' own reports are as old as the wait for the missing ones.
             let wall_ms = model.now_ms.saturating_sub(client.time_lead_ms());
-            findings.extend(clock(wall_ms).filter(|_| model.health.quorum));
+            findings.extend(clock(wall_ms).filter(|_| model.health.is_from_leader()));
+            model.messages.retain(|remark| out_of_reach.as_ref() != Some(remark));
             model.messages.retain(|remark| lost_quorum.as_ref() != Some(&remark.text));
             model.messages.retain(|remark| checked.iter().all(|known| known.topic != remark.topic));
             let (trends, hot_spots) =
@@ -192,6 +199,12 @@ async fn cluster(client: &Client, member_timeout: Duration) -> Vec<Finding> {
         }
     }
     findings
+}
+
+/// Reports that the client has fallen back to TCP.
+fn tunnel(client: &Client) -> Option<Finding> {
+    let text = format!("UDP gets no response, so requests go through TCP at {}", client.tunnel_entry()?);
+    Some(Finding::new(Severity::Busy, text, "for full speed, allow UDP to the addresses in nomad node ls"))
 }
 
 /// Reports the classes whose placement the nodes do not satisfy.

@@ -55,7 +55,7 @@ impl Status {
 pub async fn health(client: &Client) -> Result<Health, Failure> {
     let health =
         observation::health(client).await.or_fail(|| "cannot get the status of the nodes".to_owned())?;
-    if !health.quorum {
+    if !health.is_from_leader() {
         return Ok(health);
     }
     // Report health even if the backup status cannot be read.
@@ -84,6 +84,9 @@ fn render(health: &Health, verdict: &str, advice: Option<(String, String)>, colu
             1,
             ("source", "the members' own reports, because no meta leader has a quorum".to_owned()),
         );
+    }
+    if health.quorum && !health.is_from_leader() {
+        rows.insert(1, ("source", "the reports of the members that this machine reaches".to_owned()));
     }
     for region in &health.regions {
         let (name, up, nodes, leaders) =

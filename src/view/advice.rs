@@ -20,7 +20,7 @@ pub async fn advice(client: &Client, health: &Health) -> Option<(String, String)
         return None;
     }
     if health.leaderless > 0 {
-        return quorum_loss(client, &probe::members(client).await).await;
+        return quorum_loss(client, &probe::members(client).await.ask_peers(client).await).await;
     }
     let map = client.map();
     let has_two_voters = map.shards().any(|route| route.replicas.iter().filter(|one| one.voter).count() == 2);

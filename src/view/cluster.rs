@@ -491,6 +491,11 @@ impl ReplicaCounts {
 }
 
 impl Health {
+    /// Whether the meta leader has supplied the reports, so that further requests to it can succeed.
+    pub fn is_from_leader(&self) -> bool {
+        self.quorum && ProblemKind::LeaderOutOfReach.count_in(&self.problems) == 0
+    }
+
     /// Says why no leader of the meta shard has a quorum, if none has.
     pub fn outage(&self) -> Option<&HealthMessage> {
         self.problems.iter().find(|problem| problem.kind == ProblemKind::NoQuorum)?.message()

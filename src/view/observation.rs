@@ -7,15 +7,19 @@
 //! A node of release 0.3.0 reports without a confirmation, but confirms its leadership before it returns the newest map.
 //! Fetching that map first therefore directs the client to the leader of the majority.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
 use nodenomad_client::{Cause, Client, Error};
 use nodenomad_model::config::Settings;
-use nodenomad_model::id::ShardId;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::wire::ShardRecord;
+use nodenomad_net::compile_once;
 use nodenomad_net::wire::{MonitorReply, MonitorRequest};
 
+use super::cluster::problems::{Problem, ProblemKind, Subject};
 use super::cluster::{Cluster, Health};
 use super::metadata::to_wire;
 use super::probe::{self, Probe};
@@ -56,10 +60,9 @@ pub async fn observe<T>(
         probe = wait_for_outage(client), if wait == LeaderWait::Brief => return Ok(Observed::Members(probe)),
     };
     match from_leader {
-        Err(Error::Unreachable(_) | Error::TimedOut(_)) => Ok(Observed::Members(match wait {
-            LeaderWait::UntilTimeout => probe::members(client).await,
-            LeaderWait::Brief => probe_briefly(client).await,
-        })),
+        Err(Error::Unreachable(_) | Error::TimedOut(_)) => {
+            Ok(Observed::Members(ask_members(client, wait).await))
+        }
         observed => observed.map(Observed::Leader),
     }
 }
@@ -69,7 +72,7 @@ pub async fn observe<T>(
 async fn wait_for_outage(client: &Client) -> Probe {
     sleep(LEADER_TIMEOUT).await;
     loop {
-        let probe = probe_briefly(client).await;
+        let probe = ask_members(client, LeaderWait::Brief).await;
         if !probe.has_meta_leader() || !probe.has_meta_majority(client) {
             return probe;
         }
@@ -77,10 +80,13 @@ async fn wait_for_outage(client: &Client) -> Probe {
     }
 }
 
-async fn probe_briefly(client: &Client) -> Probe {
+#[compile_once]
+async fn ask_members(client: &Client, wait: LeaderWait) -> Probe {
+    let within = if wait == LeaderWait::Brief { MEMBER_TIMEOUT } else { probe::TIMEOUT };
     // The cached map is good enough if no newer one arrives in time.
     let refresh = timeout(MEMBER_TIMEOUT, client.refresh());
-    tokio::join!(probe::members_within(client, MEMBER_TIMEOUT), refresh).0
+    let (probe, _) = tokio::join!(probe::members_within(client, within), refresh);
+    probe.ask_peers(client).await
 }
 
 /// The health that `status` shows.
@@ -108,17 +114,17 @@ async fn health_from_leader(client: &Client) -> Result<Health, Error> {
 
 /// The view model for a caller that has already asked each member.
 pub async fn after_probe(client: &Client, probe: Probe) -> Result<ViewModel, Error> {
-    if probe.has_meta_majority(client) {
-        let confirmed = async {
-            client.newest_map().await?;
-            from_leader(client).await
-        };
-        match confirmed.await {
-            Err(Error::Unreachable(_) | Error::TimedOut(_)) => {}
-            observed => return observed,
-        }
+    if !probe.has_meta_majority(client) || probe.is_leader_out_of_reach(client) {
+        return from_members(client, probe, None);
     }
-    from_members(client, probe, None)
+    let confirmed = async {
+        client.newest_map().await?;
+        from_leader(client).await
+    };
+    match observe(client, LeaderWait::UntilTimeout, Box::pin(confirmed)).await? {
+        Observed::Leader(model) => Ok(model),
+        Observed::Members(probe) => from_members(client, probe, None),
+    }
 }
 
 /// The view model of the meta leader.
@@ -146,10 +152,32 @@ pub fn from_members(client: &Client, probe: Probe, replicas: Option<u64>) -> Res
         node,
         now_ms,
         replicas: replicas.unwrap_or_else(|| replication_factor(client)),
-        nodes: probe.statuses.into_values().collect(),
+        nodes: probe.statuses.values().cloned().collect(),
         ..MonitorReply::default()
     };
-    Ok(ViewModel::with_outage(&map, &response, &probe.evidence, Some(outage.as_str())).with_events(&[]))
+    let mut model =
+        ViewModel::with_outage(&map, &response, &probe.evidence, Some(outage.as_str())).with_events(&[]);
+    if let Some(message) = probe.reach_message(client).filter(|_| probe.is_leader_out_of_reach(client)) {
+        // Absent reports are no evidence against the shards, or against nodes that respond to their peers.
+        let health = &mut model.health;
+        health
+            .problems
+            .retain(|problem| problem.node().is_some_and(|node| !probe.out_of_reach.contains(&node)));
+        health
+            .problems
+            .insert(0, Problem { kind: ProblemKind::LeaderOutOfReach, subject: Subject::Cluster(message) });
+        health.quorum = true;
+        health.nodes_up = health.nodes - ProblemKind::NodeDown.count_in(&health.problems);
+        let reported: BTreeSet<u64> =
+            response.nodes.iter().flat_map(|it| &it.replicas).map(|it| it.shard).collect();
+        health.leaderless =
+            reported.iter().filter(|it| probe.leader(client, ShardId(**it)).is_none()).count() as u64;
+        let lacks_replica =
+            |shard: &&ShardRecord| shard.replicas.iter().any(|it| probe.missing.contains(&NodeId(it.node)));
+        health.under_replicated = map.shards.iter().filter(lacks_replica).count() as u64;
+        model.messages = health.problems.iter().filter_map(Problem::message).cloned().collect();
+    }
+    Ok(model)
 }
 
 /// Infers the replication factor from the shard map, because the settings cannot be read without a quorum.

@@ -2,15 +2,20 @@
 //! or status fields that its release does not know.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use nodenomad_client::{Cause, Client, Error};
-use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::id::{NodeId, ShardId, format_nodes};
 use nodenomad_net::compile_once;
 use nodenomad_net::trailer::{
-    NodeEvidence, ReplyTrailer, RequestTrailer, StopEvidence, WorkersRequest, request_trailer,
+    NodeEvidence, ReplyTrailer, RequestTrailer, StopEvidence, StopEvidenceRequest, WorkersRequest,
+    request_trailer,
 };
 use nodenomad_net::wire::{NodeStatus, StatusReply};
+
+use super::message::{HealthMessage, Topic};
+use super::severity::Severity;
 
 /// How long a member has to respond.
 pub const TIMEOUT: Duration = Duration::from_secs(3);
@@ -29,6 +34,8 @@ pub struct Probe {
     pub stop_evidence: BTreeMap<NodeId, StopEvidence>,
     /// Members that did not respond. A refusal is a response.
     pub missing: BTreeSet<NodeId>,
+    /// Members that respond only to their peers. [`Probe::ask_peers`] moves them here from `missing`.
+    pub out_of_reach: BTreeSet<NodeId>,
     /// The error of a member that responded without its status, for example because the caller lacks permission.
     pub refusal: Option<Error>,
     /// The error of a member that did not respond.
@@ -50,6 +57,53 @@ impl Probe {
             }
             Err(error) => self.refusal = Some(error),
         }
+    }
+
+    /// Finds the missing members that only this client cannot reach. A link counts as up for a moment after a failure,
+    /// so the members that report such a link send new heartbeats.
+    pub async fn ask_peers(mut self, client: &Client) -> Probe {
+        let mut requests = Vec::new();
+        for peer in &self.evidence {
+            let is_down = |node: &NodeId| peer.links.iter().any(|link| link.node == node.0 && link.is_down);
+            if !self.missing.iter().all(is_down) {
+                let body = Some(request_trailer::Body::StopEvidence(StopEvidenceRequest {}));
+                let request = client.node_status_with(NodeId(peer.node), RequestTrailer { body });
+                requests.push(tokio::time::timeout(TIMEOUT, request));
+            }
+        }
+        let responses = futures_util::future::join_all(requests).await;
+        for evidence in responses.into_iter().filter_map(|response| response.ok()?.ok()?.1.stop_evidence) {
+            self.out_of_reach
+                .extend(evidence.reached.iter().filter_map(|node| self.missing.take(&NodeId(*node))));
+        }
+        self
+    }
+
+    /// The node that leads `shard` according to the report with the highest term, unless that node is missing.
+    pub(crate) fn leader(&self, client: &Client, shard: ShardId) -> Option<NodeId> {
+        let reports = self.statuses.values().flat_map(|status| &status.replicas);
+        let newest = reports.filter(|report| report.shard == shard.0).max_by_key(|report| report.term)?;
+        let map = client.map();
+        let leader = map.shard(shard)?.replicas.iter().find(|it| it.replica.0 == newest.leader_replica)?;
+        Some(leader.node).filter(|node| !self.missing.contains(node))
+    }
+
+    /// Whether the meta shard has a majority, and a leader that only this client cannot reach.
+    pub(crate) fn is_leader_out_of_reach(&self, client: &Client) -> bool {
+        self.has_meta_majority(client)
+            && self.leader(client, ShardId::META).is_some_and(|leader| self.out_of_reach.contains(&leader))
+    }
+
+    /// Names the members that are out of reach, if there are any.
+    pub fn reach_message(&self, client: &Client) -> Option<HealthMessage> {
+        let (_, address) = client.members().into_iter().find(|(node, _)| self.out_of_reach.contains(node))?;
+        let nodes: Vec<NodeId> = self.out_of_reach.iter().copied().collect();
+        let text = format!("this machine cannot reach {}, but other members can", format_nodes(&nodes));
+        let hint = match address.to_string().parse::<SocketAddr>() {
+            Ok(_) => format!("let UDP pass from this machine to {address}"),
+            Err(_) => format!("check that this machine can resolve {address} in DNS, and that UDP passes"),
+        };
+        Some(HealthMessage::new(Topic::Quorum, Severity::Bad, text, hint))
     }
 
     /// Whether a majority of the meta shard's voters has responded.

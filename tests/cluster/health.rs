@@ -210,3 +210,21 @@ fn full_disk_is_unhealthy_in_status_and_in_the_metrics() {
         wait_until_healthy(&world, &client).await;
     });
 }
+
+#[test]
+fn nodes_that_only_the_client_cannot_reach_are_no_outage() {
+    for_seeds("nodes_that_only_the_client_cannot_reach_are_no_outage", [1], |world| async move {
+        healthy_cluster(&world).await;
+        let (address, client) = world.client_of("operator", &[2]).await;
+        // First the leader is out of reach, and then a majority.
+        for n in 0..2 {
+            world.net.partition(&address, &world.machine(n).address, true);
+            let health = observation::health(&client).await.unwrap();
+            assert_eq!((health.quorum, health.nodes_up, health.leaderless), (true, 3, 0));
+            let [problem] = &health.problems[..] else { panic!("{:?}", health.problems) };
+            assert!(problem.message().unwrap().text.starts_with("this machine cannot reach n1"));
+            let probe = probe::members(&client).await.ask_peers(&client).await;
+            assert_eq!(nodenomad_view::advice::quorum_loss(&client, &probe).await, None);
+        }
+    });
+}

@@ -69,6 +69,9 @@ pub const PUBLISH: u16 = 60;
 /// A client's subscription: a stream with the header `ChannelSubscribe`, which returns `ChannelFrame`s.
 #[doc(hidden)]
 pub const SUBSCRIBE: u16 = 61;
+/// Presents or requests endorsements of a member's key: `Endorsements` in both directions.
+#[doc(hidden)]
+pub const ENDORSE: u16 = 73;
 
 /// The kinds that the first release does not support. A node sends them only to peers that have advertised
 /// them.
@@ -160,6 +163,7 @@ pub const RULES: &[Rule] = &[
     rule(LINK, "LINK", RpcShape::Call, AllowedCallers::Members, BETWEEN_MEMBERS),
     rule(PUBLISH, "PUBLISH", RpcShape::Call, AllowedCallers::Known, &[Class::Client]),
     rule(SUBSCRIBE, "SUBSCRIBE", RpcShape::Stream, AllowedCallers::Known, &[Class::Client]),
+    rule(ENDORSE, "ENDORSE", RpcShape::Call, AllowedCallers::Anybody, &[Class::Control, Class::Join]),
 ];
 
 const fn rule(
@@ -285,6 +289,10 @@ mod tests {
             "Call PUBLISH on Client by client ann",
             "Stream SUBSCRIBE on Client by node n1",
             "Stream SUBSCRIBE on Client by client ann",
+            "Call ENDORSE on Control by node n1",
+            "Call ENDORSE on Join by node n1",
+            "Call ENDORSE on Join by client ann",
+            "Call ENDORSE on Join by a stranger",
         ];
         assert_eq!(allowed, expected);
     }

@@ -257,6 +257,14 @@ impl Server {
             // this node and retry.
             let certificate = CertificateRenewer::new(identity.clone(), transport, disk.clone(), &node)?;
             certificate.start().await;
+            let endorsements = super::meta::endorsements::Collector {
+                own: node.member.node,
+                addresses: node.addresses.clone(),
+                transport: node.transport.clone(),
+                disk: disk.clone(),
+                exec: node.exec,
+            };
+            node.until_stopped(endorsements.run(identity.clone()));
             let watch =
                 revocation::watch(node.requests.clone(), node.peers.clone(), key_hash(&identity.cert_der)?);
             node.until_stopped(watch);

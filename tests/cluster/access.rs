@@ -110,8 +110,8 @@ fn every_rpc_kind_is_authorized_by_peer_and_connection_class() {
         // bulk class; and a client request. The client is allowed a client request. All four peers may join,
         // request a certificate, authenticate and prove the secret. The members can also make both relay calls on
         // three classes. They may wait for a leader on two classes, and the client on one. All three can send a
-        // publication and a subscription.
-        assert_eq!(answered, 2 * (15 * 2 + 3 + 1) + 1 + 4 * 4 + 2 * 2 * 3 + (2 * 2 + 1) + 3 * 2);
+        // publication and a subscription. All four peers can present endorsements, and the members can request one.
+        assert_eq!(answered, 2 * (15 * 2 + 3 + 1) + 1 + 4 * 4 + 2 * 2 * 3 + (2 * 2 + 1) + 3 * 2 + (4 + 2));
         world.client("after").await.get(b"/a").await.unwrap();
     });
 }

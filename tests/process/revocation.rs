@@ -158,3 +158,31 @@ async fn a_killed_node_accepts_members_that_joined_after_its_last_flush() {
         cluster.nomad_with(&["kv", "put", "/k", "v", "--timeout", "2s", "-e", &endpoints], b"").0 == Some(0)
     });
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn a_returning_node_forms_a_majority_with_members_that_it_never_met() {
+    let mut cluster = Cluster::new(4);
+    cluster.nodes[0].start(&["--bootstrap"]);
+    let token = cluster.nomad(&["token", "new", "--uses", "3", "-o", "raw"]);
+    let first = cluster.quic(0);
+    let join = ["--join", first.as_str(), "--token", token.trim()];
+    cluster.nodes[1].start(&join);
+    cluster.nodes[2].start(&join);
+    cluster.wait_until_replicated(&cluster.client().await, 3).await;
+    cluster.nodes[2].terminate();
+    cluster.nodes[3].start(&join);
+    cluster.nomad(&["node", "drain", "n2", "--force", "-y"]);
+    eventually(|| cluster.nomad_with(&["node", "remove", "n2", "-y"], b"").0 == Some(0));
+    eventually(|| cluster.nodes[3].dir.join("endorsements").exists());
+
+    // The new member restarts too, so its endorsements come from its disk.
+    let endpoint = cluster.quic(3);
+    cluster.nodes[1].wait_for_exit();
+    cluster.nodes[0].kill();
+    cluster.nodes[3].kill();
+    let _outputs = [2, 3].map(|n| cluster.nodes[n].spawn(&[]));
+    eventually(|| {
+        cluster.nomad_with(&["kv", "put", "/k", "v", "--timeout", "2s", "-e", &endpoint], b"").0 == Some(0)
+    });
+}

@@ -6,7 +6,7 @@
 //!
 //! | Node | Responsibilities |
 //! |---|---|
-//! | every node | follows the metadata ([`view`]), opens and removes its replicas accordingly ([`agent`]), creates its child replicas after a split ([`split_children`]), rebuilds a shard without a quorum ([`recovery_agent`], [`survivor`]), reports its status to the meta leader ([`reports`]), and tracks the other members' addresses ([`addresses`]) and public keys ([`trusted_keys`]) |
+//! | every node | follows the metadata ([`view`]), opens and removes its replicas accordingly ([`agent`]), creates its child replicas after a split ([`split_children`]), rebuilds a shard without a quorum ([`recovery_agent`], [`survivor`]), reports its status to the meta leader ([`reports`]), and tracks the other members' addresses ([`addresses`]) and public keys ([`trusted_keys`], [`endorsements`]) |
 //! | the first node | creates the cluster ([`bootstrap`]) |
 //! | the meta leader | admits new nodes ([`join`], [`secret_join`]), and runs the [`controller`], which does all other cluster-wide work |
 //!
@@ -22,6 +22,7 @@ pub mod bootstrap;
 pub mod trusted_keys;
 pub mod token_use;
 pub mod addresses;
+pub mod endorsements;
 pub mod reports;
 pub mod join;
 pub mod secret_join;

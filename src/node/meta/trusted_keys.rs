@@ -2,8 +2,8 @@
 //!
 //! The keys come from the cluster metadata. A node that was down for a long time may not know the key of the
 //! current leader, and only the leader can replicate that key to it. So for nodes that are missing from its
-//! metadata, this node accepts keys reported by other members whose own keys it knows. Some keys expire, and
-//! the set is also republished when that happens.
+//! metadata, this node accepts keys reported by other members whose own keys it knows, or signed by them
+//! ([`super::endorsements`]). Some keys expire, and the set is also republished when that happens.
 //!
 //! ## Invariants and what guards each
 //!
@@ -15,16 +15,20 @@
 //!   guarded by `node::meta::view::tests::only_metadata_from_before_the_own_replica_is_history`.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use ring::signature::Ed25519KeyPair;
 use tokio::sync::watch;
 
 use crate::clock::Clock;
+use nodenomad_model::access::Directory;
 use nodenomad_model::access::directory::CredentialOwner;
 use nodenomad_model::id::NodeId;
+use nodenomad_model::map::ShardMap;
 use nodenomad_net::identity::KnownKeys;
+use nodenomad_net::trailer::Endorsement;
 
 use super::view::{ClusterMetadata, ClusterView};
 
@@ -35,7 +39,10 @@ const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Keeps the set of trusted keys up to date.
 pub struct TrustedKeys {
-    view: ClusterView,
+    pub(super) view: ClusterView,
+    /// This node and its key pair, unless the cluster is insecure.
+    pub(super) signer: OnceLock<(NodeId, Ed25519KeyPair)>,
+    endorsed: Mutex<BTreeMap<NodeId, Endorsement>>,
     clock: Clock,
     vouched: Mutex<BTreeMap<NodeId, [u8; 32]>>,
     known: watch::Sender<Arc<KnownKeys>>,
@@ -43,7 +50,14 @@ pub struct TrustedKeys {
 
 impl TrustedKeys {
     pub fn new(view: ClusterView, clock: Clock) -> Arc<TrustedKeys> {
-        let keys = TrustedKeys { view, clock, vouched: Mutex::default(), known: watch::Sender::default() };
+        let keys = TrustedKeys {
+            view,
+            signer: OnceLock::new(),
+            endorsed: Mutex::default(),
+            clock,
+            vouched: Mutex::default(),
+            known: watch::Sender::default(),
+        };
         keys.publish();
         Arc::new(keys)
     }
@@ -95,24 +109,51 @@ impl TrustedKeys {
         self.publish();
     }
 
+    /// Trusts the key in an endorsement with a valid signature, for as long as the endorsement [`applies`].
+    pub(super) fn add_endorsed(&self, endorsement: Endorsement) {
+        if self.endorsed.lock().len() < VOUCHED_MAX {
+            self.endorsed.lock().insert(NodeId(endorsement.node), endorsement);
+            self.publish();
+        }
+    }
+
     /// Publishes the keys of the current metadata, unless they are unchanged.
     pub fn publish(&self) {
-        let (cluster, now_ms) = (self.view.current(), self.clock.wall_ms());
+        // Locked first, so that a concurrent call cannot publish older metadata afterwards.
         let mut vouched = self.vouched.lock();
+        let (cluster, now_ms) = (self.view.current(), self.clock.wall_ms());
         vouched.retain(|node, _| cluster.map.node(*node).is_none());
+        let mut endorsed = self.endorsed.lock();
+        endorsed.retain(|_, endorsement| applies(endorsement, &cluster.map, &cluster.access));
+        let mut reported: BTreeMap<NodeId, [u8; 32]> = endorsed
+            .iter()
+            .filter_map(|(node, it)| Some((*node, <[u8; 32]>::try_from(&it.key_hash[..]).ok()?)))
+            .collect();
+        reported.extend(vouched.iter());
         self.known.send_if_modified(|known| {
             if cluster.is_history && !known.access.is_enforced() {
                 return false;
             }
             let has_expired = known.next_end_ms.is_some_and(|end_ms| end_ms <= now_ms);
             let is_unchanged =
-                known.access.is_same(&cluster.access) && known.told == *vouched && !has_expired;
+                known.access.is_same(&cluster.access) && known.told == reported && !has_expired;
             if !is_unchanged {
-                *known = Arc::new(KnownKeys::at(cluster.access.clone(), vouched.clone(), now_ms));
+                *known = Arc::new(KnownKeys::at(cluster.access.clone(), reported, now_ms));
             }
             !is_unchanged
         });
     }
+}
+
+/// Whether the metadata knows the signer's key, and is too old to know the endorsed node.
+pub(super) fn applies(endorsement: &Endorsement, map: &ShardMap, access: &Directory) -> bool {
+    endorsement.map_version > map.version().0
+        && map.node(NodeId(endorsement.node)).is_none()
+        && is_key_of(access, blake3::hash(&endorsement.signer_key).as_bytes(), NodeId(endorsement.signer))
+}
+
+pub(super) fn is_key_of(access: &Directory, key_hash: &[u8; 32], node: NodeId) -> bool {
+    matches!(access.owner_of_key(key_hash), Some(CredentialOwner::Node(owner)) if owner == node)
 }
 
 /// Returns the key hash of each node in the cluster metadata.

@@ -4,6 +4,7 @@
 //! LOCK           locked while a process uses the directory
 //! member.json    cluster and node IDs; written last, so its presence marks the directory as initialized
 //! identity.pem   the node's certificate, the cluster's CA certificate, and the node's key
+//! endorsements   the signatures with which older members confirm that key
 //! authority.bin  only during a bootstrap: the CA's key, until it is stored in the meta shard
 //! joining.bin    only while joining: the node's key and certificate signing request
 //! formation.json only with a list of founders: the directory's ID, and its state before it became a member

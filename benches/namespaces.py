@@ -18,6 +18,7 @@ CLONE_NEWNET = 0x4000_0000
 # The namespace of the calling thread.
 CURRENT = "/proc/thread-self/ns/net"
 SUBNET = "10.77.0"
+CLIENT_HOST = f"{SUBNET}.254"
 
 
 def call_libc(function: str, *args: int) -> None:
@@ -57,18 +58,40 @@ class Namespaces(Network):
 
     def drop_packets(self, share: float) -> None:
         """Makes each node drop this share of the packets that it receives."""
-        rule = f'iifname "uplink" numgen random mod 1000000 < {round(share * 1_000_000)} drop'
+        for number in range(len(self.nodes)):
+            self.drop(number, f"numgen random mod 1000000 < {round(share * 1_000_000)}")
+
+    def drop(self, number: int, packets: str) -> None:
+        """Makes a node drop the incoming packets that match this nftables expression."""
+        rule = f'iifname "uplink" {packets} drop'
         table = f"table ip loss {{\nchain input {{\ntype filter hook input priority 0\n{rule}\n}}\n}}\n"
+        with self.at_node(number):
+            subprocess.run(["nft", "-f", "-"], input=table, text=True, check=True)
+
+    def limit_links(self, bits_per_second: int) -> None:
+        """Limits the rate from each node to each other node. A link queues up to 100 ms of traffic."""
+        commands = ["qdisc add dev uplink root handle 1: htb"]
+        for peer in range(len(self.nodes)):
+            link = f"1:{peer + 1}"
+            commands += [
+                f"class add dev uplink parent 1: classid {link} htb rate {bits_per_second}bit burst 32k cburst 32k quantum 1500",
+                f"qdisc add dev uplink parent {link} bfifo limit {bits_per_second // 80}",
+                f"filter add dev uplink parent 1: protocol ip u32 match ip dst {self.host(peer)} flowid {link}",
+            ]
         for number in range(len(self.nodes)):
             with self.at_node(number):
-                subprocess.run(["nft", "-f", "-"], input=table, text=True, check=True)
+                subprocess.run(["tc", "-batch", "-"], input="\n".join(commands), text=True, check=True)
+
+    def received_bytes(self, number: int) -> int:
+        with self.at_node(number), open("/proc/thread-self/net/dev") as devices:
+            return int(devices.read().partition("uplink:")[2].split()[0])
 
 
 def enter_namespaces(stack: contextlib.ExitStack, nodes: int) -> Namespaces:
     """Creates the network, and keeps the calling thread in the namespace of the clients as long as `stack` lasts."""
     network = Namespaces([])
     stack.enter_context(inside(None))
-    ip("link set lo up", "link add switch type bridge", f"address add {SUBNET}.254/24 dev switch", "link set switch up")
+    ip("link set lo up", "link add switch type bridge", f"address add {CLIENT_HOST}/24 dev switch", "link set switch up")
     for number in range(nodes):
         with inside(None):
             network.nodes.append(stack.enter_context(open(CURRENT, "rb")).fileno())

@@ -37,6 +37,7 @@ mod jobs;
 mod shards;
 mod pending;
 mod export;
+mod mishaps;
 
 use nodenomad_net::planted_bug::{Bug, plant};
 

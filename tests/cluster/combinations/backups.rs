@@ -156,11 +156,11 @@ fn saved<'a>(call: &Call<'a>) -> &'a Saved {
     call.cluster.saved.as_ref().unwrap()
 }
 
-fn location() -> Location {
+pub fn location() -> Location {
     Location::on_disk(Arc::new(SimDisk::new()), EXEC)
 }
 
-async fn new_repository(world: &World) -> Repository {
+pub async fn new_repository(world: &World) -> Repository {
     Repository::create(location(), None, Secrets::Simulated(world.rng.fork())).await.unwrap()
 }
 
@@ -220,7 +220,7 @@ async fn with_log(cluster: &Cluster, changes: impl Future<Output = ()>) -> Repos
 }
 
 /// Selects a time in the log, or its end.
-async fn logged_point(repository: &Repository, id: &str, at: Option<Timestamp>) -> RestorePoint {
+pub async fn logged_point(repository: &Repository, id: &str, at: Option<Timestamp>) -> RestorePoint {
     for entry in repository.list_complete(id).await.unwrap().iter().rev() {
         let manifest = repository.read_manifest(entry).await.unwrap();
         if at.is_none_or(|at| manifest.at <= at) {
@@ -293,7 +293,7 @@ fn the_log_restores_the_fixture_at_any_time() {
 }
 
 /// Replaces the cluster with an empty one.
-async fn replace(cluster: &mut Cluster) {
+pub async fn replace(cluster: &mut Cluster) {
     cluster.world.end();
     let world = Rc::new(World::new(cluster.world.seed, cluster.world.rng.fork()));
     let saved = cluster.saved.take();

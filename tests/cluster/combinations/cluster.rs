@@ -82,14 +82,8 @@ impl Cluster {
         let admin = restricted_client(&world, "root", &Verb::ALL.map(|verb| (verb.name(), ""))).await;
         let user = restricted_client(&world, USER, &[("monitor", "")]).await;
         let gateways = RedisGateways::new(&world);
-        let log_in = async |name: &str| {
-            let token = issue_token(&world, name).await;
-            let mut connection = gateways.connect(0).await.unwrap();
-            let replies = connection.pipeline(&[split_args(&format!("AUTH {token}"))]).await;
-            assert_eq!(replies, Some(vec![RespReply::Status("OK".into())]));
-            Mutex::new(connection)
-        };
-        let (admin_redis, user_redis) = (log_in("root").await, log_in(USER).await);
+        let admin_redis = log_in(&world, &gateways, "root").await;
+        let user_redis = log_in(&world, &gateways, USER).await;
         Cluster {
             world,
             admin,
@@ -110,6 +104,11 @@ impl Cluster {
         }
         sleep(Duration::from_millis(EXPIRY_TOLERANCE_MS)).await;
         cluster
+    }
+
+    /// Replaces the connection of [`Cluster::redis`] after a restart of the first node.
+    pub async fn reconnect_redis(&mut self) {
+        self.admin_redis = log_in(&self.world, &RedisGateways::new(&self.world), "root").await;
     }
 
     pub async fn run_steps(&self, kind: &Kind, steps: &[Step]) {
@@ -313,6 +312,14 @@ pub async fn write(client: &Client, kind: &Kind, rows: Vec<(String, Option<Json>
         None => BatchOperation::Delete { key: key.into() },
     });
     client.database(Database::new(kind.database).unwrap()).batch(operations.collect()).await.map(drop)
+}
+
+async fn log_in(world: &World, gateways: &RedisGateways, user: &str) -> Mutex<RespConnection> {
+    let token = issue_token(world, user).await;
+    let mut connection = gateways.connect(0).await.unwrap();
+    let replies = connection.pipeline(&[split_args(&format!("AUTH {token}"))]).await;
+    assert_eq!(replies, Some(vec![RespReply::Status("OK".into())]));
+    Mutex::new(connection)
 }
 
 /// Stores a token directly, because a simulated cluster has no certificate authority and so issues no credentials.

@@ -83,7 +83,7 @@ async fn run_job(call: &Call<'_>, request: Body, is_done: impl Fn(&ClusterMap) -
     Ok(())
 }
 
-async fn wait_until_idle(cluster: &Cluster, is_done: impl Fn(&ClusterMap) -> bool) {
+pub async fn wait_until_idle(cluster: &Cluster, is_done: impl Fn(&ClusterMap) -> bool) {
     let (world, is_done) = (&cluster.world, &is_done);
     let is_idle = || world.machine(0).node().view.current().map.jobs().next().is_none() && world.is_settled();
     let condition = || async { is_idle() && cluster.admin.newest_map().await.is_ok_and(|map| is_done(&map)) };

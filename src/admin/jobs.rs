@@ -333,9 +333,15 @@ pub async fn revert(
         false => "the same command with".to_owned(),
     };
     let option = if overwrite { "overwrite" } else { "keep" };
-    let per_key = format!("{command} --on-conflict {option}, which reverts all other keys");
+    let has_policies = client.map().cluster_version() >= RESTORE_CHOICE_SINCE;
+    let per_key = match has_policies {
+        true => format!("{command} --on-conflict {option}, which reverts all other keys"),
+        false => {
+            "correct or delete these rows; --overwrite reverts those that the job has changed".to_owned()
+        }
+    };
     let is_resolvable = |error: &nodenomad_client::Error| match error.cause().reason() {
-        _ if choice.is_per_key() || error.partial().is_some() => false,
+        _ if !has_policies || choice.is_per_key() || error.partial().is_some() => false,
         // A definition has changed since the job.
         None => matches!(error, nodenomad_client::Error::Conflict(_)) && !target.has_defined,
         Some(reason) => matches!(reason, Reason::ClassConflict | Reason::DuplicateValue { .. }),

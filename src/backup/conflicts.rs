@@ -20,8 +20,8 @@ use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::FENCE_SINCE;
 
-/// A dry run remembers this many bytes of keys that have given up their unique values. Beyond that, it can report a
-/// conflict that the restore would not have.
+/// A dry run remembers this many bytes of keys that have given up their unique values. Beyond that, it assumes that
+/// every earlier key has done so, because a false conflict would refuse a restore that can complete.
 const RELEASED_MAX_BYTES: usize = 4 << 20;
 
 /// A key that differs from its source.
@@ -286,7 +286,11 @@ impl Resolver {
                     (Err(_), Some(yielding)) => {
                         self.choice.selects(holder) && yielding.contains(&stamps[holder])
                     }
-                    (Err(_), None) => self.released.contains(holder),
+                    (Err(_), None) => {
+                        let is_earlier = *holder < keys[*n].key && self.choice.selects(holder);
+                        self.released.contains(holder)
+                            || self.released_bytes >= RELEASED_MAX_BYTES && is_earlier
+                    }
                 };
                 if !yields {
                     obstacles[*n] = Some(belongs(field, holder));

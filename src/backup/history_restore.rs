@@ -47,6 +47,7 @@ pub const EXAMPLES_MAX: usize = 10;
 const UNCHANGED_KEYS_MAX: u64 = 50_000;
 
 /// The key range and target time of a restore from history.
+#[derive(Clone)]
 pub struct HistoryRestore {
     pub client: Client,
     pub range: KeyRange,

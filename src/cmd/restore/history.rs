@@ -18,6 +18,7 @@ use nodenomad_admin::jobs::{self, JobOptions};
 use nodenomad_backup::history_restore::{DefinitionPolicy, HistoryRestore, HistoryRestoreProgress};
 use nodenomad_backup::run_report::{RunKind, RunReporter};
 use nodenomad_client::Effects;
+use nodenomad_client::schema::SchemaError;
 use nodenomad_model::data_job::wire::{Range, RestoreHistory};
 use nodenomad_model::data_job::{JobKind, RestoreChoice, RestoreReport};
 use nodenomad_model::key::KeyRange;
@@ -164,14 +165,18 @@ async fn run_as_job(
         )
         .await
     };
-    let result = Follower::new(ui, client, options.job)
-        .run(run)
-        .await
-        .map_err(|error| jobs::failure(&failed(restore.at), error));
+    let result = Follower::new(ui, client, options.job).run(run).await;
+    let conflicts = match &result {
+        Err(SchemaError::Rows { examples, .. }) => Some(examples.join("; ")),
+        _ => None,
+    };
+    let result = result.map_err(|error| jobs::failure(&failed(restore.at), error));
     if let Some(reporter) = reporter {
-        reporter
-            .finish(result.as_ref().err().and_then(|error| error.cluster_error()).map(ToString::to_string))
-            .await;
+        let error = result.as_ref().err().and_then(|error| error.cluster_error()).map(ToString::to_string);
+        reporter.finish(error.or(conflicts.is_some().then(|| "a unique value is taken".to_owned()))).await;
+    }
+    if let Some(conflicts) = conflicts {
+        return Err(Failure::new(Exit::No, failed(restore.at)).because(conflicts).hint(super::PER_KEY_HINT));
     }
     let is_partial =
         result.as_ref().is_err_and(|error| error.cluster_error().is_some_and(|it| it.partial().is_some()));

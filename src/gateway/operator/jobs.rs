@@ -14,6 +14,7 @@ use utoipa_axum::routes;
 use nodenomad_admin::jobs::{self, JobOptions, Reversal};
 use nodenomad_admin::{Error, Outcome};
 use nodenomad_api::{Call, Json, Path, Problem, Query};
+use nodenomad_model::data_job::{OnConflict, RestoreChoice};
 use nodenomad_model::key::{Database, Key};
 use nodenomad_view::escape::text_or_b64;
 use nodenomad_view::jobs::JobView;
@@ -97,6 +98,18 @@ struct UndoOptions {
     /// Also revert the keys that other clients have written since.
     #[serde(default)]
     overwrite: bool,
+    /// Resolve each conflict for its own key, and revert all other keys. Needs cluster version 5.
+    #[schema(inline, nullable = false)]
+    on_conflict: Option<ConflictPolicy>,
+}
+
+/// What happens to a changed key. `rename` keeps it, and writes its old value to `restored/KEY`.
+#[derive(Clone, Copy, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum ConflictPolicy {
+    Keep,
+    Overwrite,
+    Rename,
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -263,7 +276,7 @@ async fn post_cancel(
     Path(id): Path<Quantity>,
     Json(options): Json<UndoOptions>,
 ) -> Result<Response, Problem> {
-    revert(&call, id.0, Reversal::Cancel, options.overwrite).await
+    revert(&call, id.0, Reversal::Cancel, options).await
 }
 
 /// Undo a complete job
@@ -281,7 +294,7 @@ async fn post_undo(
     Path(id): Path<Quantity>,
     Json(options): Json<UndoOptions>,
 ) -> Result<Response, Problem> {
-    revert(&call, id.0, Reversal::Undo, options.overwrite).await
+    revert(&call, id.0, Reversal::Undo, options).await
 }
 
 /// Forget a job
@@ -299,9 +312,16 @@ async fn post_forget(
     jobs::forget(call.client(), id.0).await.for_caller(&call).map(respond)
 }
 
-async fn revert(call: &Call, id: u64, reversal: Reversal, overwrite: bool) -> Result<Response, Problem> {
-    let options = JobOptions { detach: true, ..JobOptions::default() };
-    jobs::revert(call.client(), id, reversal, overwrite, &options).await.for_caller(call).map(accepted)
+async fn revert(call: &Call, id: u64, reversal: Reversal, undo: UndoOptions) -> Result<Response, Problem> {
+    let policy = match undo.on_conflict {
+        None => OnConflict::Unspecified,
+        Some(ConflictPolicy::Keep) => OnConflict::Keep,
+        Some(ConflictPolicy::Overwrite) => OnConflict::Overwrite,
+        Some(ConflictPolicy::Rename) => OnConflict::Rename,
+    };
+    let choice = RestoreChoice::new(&[], policy);
+    let options = JobOptions { detach: true, choice: Some(&choice), ..JobOptions::default() };
+    jobs::revert(call.client(), id, reversal, undo.overwrite, &options).await.for_caller(call).map(accepted)
 }
 
 fn respond(outcome: Outcome<JobView>) -> Response {

@@ -188,6 +188,11 @@ impl DataJob {
         (!self.is_unfinished()).then(|| Timestamp(self.ended_at).ms() + self.undo_window_ms)
     }
 
+    /// Whether the job has ended, and has an open undo window that is shorter than `window_ms`.
+    pub fn can_extend_window(&self, window_ms: u64, now_ms: u64) -> bool {
+        (1..window_ms).contains(&self.undo_window_ms) && self.undo_until_ms() > Some(now_ms)
+    }
+
     /// Fails unless the job's changes can be reverted, as far as its record shows.
     pub fn check_undo(&self, now_ms: u64) -> Result<(), JobRefusal> {
         let obstacle = match self.state() {

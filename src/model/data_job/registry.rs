@@ -49,6 +49,8 @@ pub enum WriteRefusal {
 /// What is due for an ended job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Cleanup {
+    /// Extends the undo window to this many milliseconds.
+    ExtendWindow(u64),
     /// Ends the undo window early, for this reason.
     EndWindow(String),
     /// Deletes the progress row and the receipts.

@@ -1,11 +1,13 @@
 //! Expires ended jobs: first their undo windows, then their receipts, and last their records.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::timeout;
 
 use crate::context::{Context, request_failed};
 use nodenomad_client::{Client, Error};
+use nodenomad_model::config::added::DATA_UNDO_WINDOW_MS;
 use nodenomad_model::data_job::{Cleanup, DataJob, progress_key, receipt_key};
 use nodenomad_model::key::Key;
 use nodenomad_node::meta::view::ClusterMetadata;
@@ -35,9 +37,10 @@ impl Worker for JobCleanup {
     async fn ready(&self, (): &mut ()) {
         let mut views = self.0.node.view.watch();
         loop {
+            let now_ms = self.0.node.clock.peek().ms();
             let due_ms =
-                views.borrow_and_update().data_jobs.cleanups().iter().map(|(due_ms, ..)| *due_ms).min();
-            let wait_ms = due_ms.unwrap_or(u64::MAX).saturating_sub(self.0.node.clock.peek().ms());
+                next_steps(&views.borrow_and_update(), now_ms).iter().map(|(due_ms, ..)| *due_ms).min();
+            let wait_ms = due_ms.unwrap_or(u64::MAX).saturating_sub(now_ms);
             // The channel is closed only while the node stops.
             if wait_ms == 0
                 || matches!(timeout(Duration::from_millis(wait_ms), views.changed()).await, Ok(Err(_)))
@@ -54,7 +57,7 @@ impl Worker for JobCleanup {
         }
         let cluster = node.view.current();
         let now_ms = node.clock.peek().ms();
-        let mut due = cluster.data_jobs.cleanups();
+        let mut due = next_steps(&cluster, now_ms);
         due.retain(|(due_ms, ..)| *due_ms <= now_ms);
         // The oldest come first, so that a backlog shrinks from its end.
         let due = due.iter().rev().take(STEP_JOBS_MAX);
@@ -63,6 +66,7 @@ impl Worker for JobCleanup {
         for (_, job, step) in due {
             let mut after = DataJob::clone(job);
             match step {
+                Cleanup::ExtendWindow(window_ms) => after.undo_window_ms = *window_ms,
                 Cleanup::EndWindow(obstacle) => after.give_up_undo(obstacle),
                 // The window ends in the record first, because an undo may be starting right now.
                 Cleanup::DeleteRows if job.undo_obstacle.is_empty() => {
@@ -81,6 +85,19 @@ impl Worker for JobCleanup {
         cleaned.map_err(|error| WorkerError::new("cannot update the records of ended jobs", error))?;
         Ok(Step::pause(STEP_INTERVAL))
     }
+}
+
+/// Returns the next step of each ended job, and when it is due. A raised setting first extends the open windows.
+fn next_steps(cluster: &ClusterMetadata, now_ms: u64) -> Vec<(u64, &Arc<DataJob>, Cleanup)> {
+    let window_ms = cluster.map.setting(&DATA_UNDO_WINDOW_MS);
+    let mut steps = cluster.data_jobs.cleanups();
+    for (due_ms, job, step) in &mut steps {
+        if *step == Cleanup::DeleteRows && job.can_extend_window(window_ms, now_ms) {
+            *due_ms = 0;
+            *step = Cleanup::ExtendWindow(window_ms);
+        }
+    }
+    steps
 }
 
 async fn delete_rows(client: &Client, jobs: &[DataJob]) -> Result<(), Error> {

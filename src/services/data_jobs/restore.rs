@@ -11,6 +11,7 @@ use nodenomad_backup::conflicts::{Decision, Resolver};
 use nodenomad_backup::graphs::repair_graphs;
 use nodenomad_backup::history_restore::{CHANGES_MAX, DefinitionPolicy, HistoryPlan, HistoryRestore};
 use nodenomad_client::TRIES_MAX;
+use nodenomad_client::schema::SchemaError;
 use nodenomad_model::access::Verb;
 use nodenomad_model::bulk::needs;
 use nodenomad_model::data_job::wire::{JobError, RestoreHistory};
@@ -44,6 +45,10 @@ pub(super) async fn from_history(run: &Run, request: &RestoreHistory) -> JobResu
     let plan = restore.plan(policy, job.choice(), Some(Timestamp(job.started_at))).await?;
     run.warn(plan.warnings.clone());
     if run.progress().await?.pages == 0 {
+        // Replacing a schema can drop its indexes until the rows are written.
+        if !(run.record().has_defined || job.choice().is_per_key() || request.replace_definitions) {
+            Box::pin(check_unique(run, &restore, &plan)).await?;
+        }
         plan.definitions.apply_before_rows(&run.client, &report).await?;
     }
     let resolver = restore.resolver(&plan).await?;
@@ -52,6 +57,29 @@ pub(super) async fn from_history(run: &Run, request: &RestoreHistory) -> JobResu
     run.unfreeze().await?;
     if progress.changed > 0 {
         run.warn(repair_graphs(&run.client, &job.keys()).await?);
+    }
+    Ok(())
+}
+
+/// Fails if a unique value would stop the restore after its first page. The check has the same pages as the restore, so
+/// it accepts rows that exchange their values within one.
+async fn check_unique(run: &Run, restore: &HistoryRestore, plan: &HistoryPlan) -> JobResult<()> {
+    let mut remaining = run.job.keys();
+    let preview = HistoryRestore { dry_run: true, ..restore.clone() };
+    let mut resolver = preview.resolver(plan).await?;
+    let mut checked = 0;
+    while !resolver.unique_spans(&remaining).is_empty() {
+        let now = run.client.fresh_snapshot_of(std::slice::from_ref(&remaining)).await?;
+        let page = preview.page((plan, &mut resolver), &now, &remaining, CHANGES_MAX).await?;
+        let report = page.decision.report;
+        if report.blocked > 0 && checked > 0 {
+            return Err(SchemaError::Rows { rows: report.blocked, examples: report.conflicts }.into());
+        }
+        // A node refuses the first page as a whole, with a reason that programs rely on.
+        let Some(next) = page.next.filter(|_| report.blocked == 0) else { break };
+        remaining.start = next;
+        checked += page.compared;
+        run.report(JobPhase::Checking, checked);
     }
     Ok(())
 }

@@ -102,6 +102,34 @@ fn with_a_policy_a_conflict_affects_only_its_own_key() {
 }
 
 #[test]
+fn raising_the_setting_extends_an_open_undo_window() {
+    for_seeds("raising_the_setting_extends_an_open_undo_window", [1], |world| async move {
+        let client = start(&world, 1).await;
+        world.configure(&client, "data_undo_window_ms", "20s").await;
+        fill(&client).await;
+        let flush = run(&client, deletion("p")).await.unwrap().id;
+        world.configure(&client, "data_undo_window_ms", "2m").await;
+        sleep(Duration::from_secs(25)).await;
+        assert_eq!(run(&client, undo_of(flush)).await.unwrap().counts().changed, ROWS);
+    });
+}
+
+#[test]
+fn a_restore_finds_a_taken_unique_value_before_its_first_page() {
+    for_seeds("a_restore_finds_a_taken_unique_value_before_its_first_page", [1], |world| async move {
+        let client = start(&world, 1).await;
+        fill_with_schema(&client).await;
+        let before = client.fresh_snapshot().await.unwrap().at();
+        run(&client, deletion("p")).await.unwrap();
+        client.put(b"pnew", row(16)).await.unwrap();
+        arm(Armed::generate(world.rng.fork()).without_points().with_knob(Knob::HistoryRestoreKeys, 10));
+        let refusal = explain(run(&client, restore("p", before)).await.unwrap_err());
+        assert_eq!(refusal, "p15: its old `n` now belongs to pnew");
+        assert_eq!(numbers(&client).await.len(), 1);
+    });
+}
+
+#[test]
 fn undo_keeps_later_writes() {
     for_first("undo_keeps_later_writes", [1, 2], |world| async move {
         let client = start(&world, 3).await;

@@ -163,7 +163,9 @@ impl Controller {
                 continue;
             }
             let is_held_by_undo = cluster.data_jobs.undo_of(other.id).is_some_and(|undo| undo.is_active());
-            if other.is_active() || is_held_by_undo || check_control(cluster, other, user).is_err() {
+            // A dry run must not make the cluster forget a job.
+            let must_stay = other.is_active() || is_held_by_undo || new.choice().dry_run;
+            if must_stay || check_control(cluster, other, user).is_err() {
                 return Err(self.reserved_by(other));
             }
             superseded.push(DataJob::clone(other));
@@ -200,7 +202,8 @@ impl Controller {
         }
         if let Some(id) = job.undoes() {
             let before = find_job(cluster, id)?;
-            let mut after = DataJob { is_acknowledged: true, ..before.clone() };
+            let mut after = before.clone();
+            after.is_acknowledged |= !job.choice().dry_run;
             if after.state() == JobState::Running {
                 after.enter(JobState::Paused, now);
             }

@@ -10,7 +10,8 @@
 //! - *A class* can set another number of replicas, and restrict the nodes ([`Policy`]). A shard stays
 //!   under-replicated rather than violate that restriction, unless the class spills.
 //! - *The meta shard* has a replica on every member. One, three or five of them vote, in different regions and
-//!   zones if possible, and the others are learners. A member never loses its meta replica.
+//!   zones if possible, and the others are learners. A member never loses its meta replica. If two of five voters
+//!   are lost, the other three can become the only voters.
 //! - *An unresponsive node* has its replicas replaced after `silent_after_ms`, if another node can take them.
 //!   Otherwise they stay, because the node may return and fewer voters would not be safer. The replicas of a
 //!   node that has left are replaced immediately.

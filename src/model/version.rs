@@ -243,6 +243,9 @@ pub const HISTORY_CUTS_SINCE: ClusterVersion = ClusterVersion(5);
 #[doc(hidden)]
 pub const MIGRATIONS_IN_BACKUPS_SINCE: ClusterVersion = ClusterVersion(5);
 
+/// From this version on, two lost voters of the meta shard can become learners. An older leader would promote them again.
+pub(crate) const META_DEMOTION_SINCE: ClusterVersion = ClusterVersion(5);
+
 /// A cluster version, which determines the behavior and the formats that all members use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterVersion(pub u32);

@@ -230,6 +230,20 @@ fn shrinking_to_three_nodes_keeps_every_quorum() {
 
 #[test]
 #[ignore = "slow"]
+fn shrinking_to_three_nodes_tolerates_another_failure() {
+    for_seeds("shrinking_to_three_nodes_tolerates_another_failure", [1], |world| async move {
+        shrink_to_three(&world, 5).await;
+        assert!(signal(&world, 2, 2 * LIMIT).await.unwrap(), "{}", world.describe());
+        world.machine(2).crash();
+        sleep(LIMIT).await;
+        let client = world.client("survivors").await;
+        client.put(b"a", "2").await.unwrap();
+        world.configure(&client, "rebalance", "0").await;
+    });
+}
+
+#[test]
+#[ignore = "slow"]
 fn shrinking_from_seven_nodes_moves_the_meta_voters() {
     for_seeds("shrinking_from_seven_nodes_moves_the_meta_voters", [1], |world| async move {
         shrink_to_three(&world, 7).await;

@@ -53,14 +53,15 @@ def test_no_acknowledged_write_is_lost(
         # The second release starts while the first one is repaired.
         second = Release(namespace, pod_image, "nodenomad2")
         second.apply(merge=QUICK)
-        for node in added:
-            eventually(partial(release.succeeds, "node", "remove", f"n{node}", "--yes"), f"n{node} is removed")
+        # The missing nodes stay members. This only shortens the wait until they lose their votes.
+        release.nomad("config", "set", "silent_after_ms", "30s")
         [first] = [node for node, pod in founders.items() if pod == release.pod(0)]
+        eventually(partial(vote_everywhere, release, set(founders)), "the missing nodes have lost their votes")
         release.nomad("node", "can-stop", f"n{first}", "--wait")
         release.wipe(0)
         release.wait_until_ready()
-        release.wait_until_healthy()
-        assert first not in release.members()
+        eventually(lambda: first not in release.members(), f"n{first} is replaced")
+        eventually(partial(vote_everywhere, release, release.members().keys() - added), "the new node votes")
         finish("replaced the first volume")
 
         backup = namespace.directory / "backup"
@@ -71,6 +72,13 @@ def test_no_acknowledged_write_is_lost(
         assert_stored(second, before_backup)
         finish("restored into a second release")
     application.check_writes()
+    for node in added:
+        eventually(partial(release.succeeds, "node", "remove", f"n{node}", "--yes"), f"n{node} is removed")
+    release.wait_until_healthy()
+
+
+def vote_everywhere(release: Release, nodes: set[int]) -> bool:
+    return all(voters(shard) == nodes for shard in release.query("shard", "ls"))
 
 
 def voters(shard: Any) -> set[int]:

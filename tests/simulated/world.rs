@@ -296,6 +296,8 @@ impl World {
                     let living = voters().filter(|one| !lost.contains(&one.node)).count();
                     let all = (voters().count(), living, shard.replicas.len());
                     match shard.shard {
+                        // Two voters that were lost together regain their votes only once five nodes respond.
+                        ShardId(0) if meta_living < meta_voters && all == (3, 3, self.count()) => true,
                         ShardId(0) => all == (meta_voters, meta_living, self.count()),
                         _ => all == (3, 3, 3),
                     }

@@ -4,8 +4,12 @@ use std::collections::BTreeSet;
 
 use super::super::config::Settings;
 use super::super::id::{NodeId, ReplicaId, ShardId};
+use super::super::locality::Locality;
 use super::super::map::{Node, Replica, Role, Shard, ShardMap};
-use super::{Limits, Liveness, META_VOTERS_MAX, Planner, Proposal, Reason, is_voter_count};
+use super::super::version::META_DEMOTION_SINCE;
+use super::{
+    Limits, Liveness, META_VOTERS_MAX, Planner, Proposal, Reason, TARGET_SILENT_MAX_MS, is_voter_count,
+};
 
 /// Returns true if the planner would leave the meta shard unchanged with `voters` as its voters.
 pub fn is_stable_meta_voter_set(
@@ -30,7 +34,7 @@ impl Planner<'_> {
             !matches!(self.fault(replica), Some(Reason::Leave | Reason::Retired | Reason::Damaged))
         };
         let can_vote =
-            |replica: &&Replica| replica.role == Role::Voter || !self.avoided.contains(&replica.node);
+            |replica: &&Replica| replica.role == Role::Voter || self.can_promote(shard, replica.node);
         let stay: Vec<&Replica> = shard.replicas.iter().filter(belongs).filter(can_vote).collect();
         let out = shard.replicas.iter().find(|replica| !belongs(replica));
         let absent = |node: &&Node| shard.replica_on(node.id).is_none() && self.can_receive(shard, node.id);
@@ -51,7 +55,7 @@ impl Planner<'_> {
     }
 
     /// Chooses as many voters as the cluster size requires, from the healthy replicas and, if necessary, from
-    /// draining nodes. If those are too few, the current voters keep voting.
+    /// draining nodes. If those are too few, the current voters keep voting, except for [`Self::surviving_voters`].
     fn meta_voters(
         &self,
         shard: &Shard,
@@ -74,9 +78,46 @@ impl Planner<'_> {
             return self.choose_voters(&fit, add, wanted);
         }
         let voting: Vec<&Replica> = stay.iter().copied().filter(|r| r.role == Role::Voter).collect();
+        let voting = self.surviving_voters(&voting).unwrap_or(voting);
         match voting.is_empty() {
             true => self.choose_voters(stay, None, 1),
             false => self.choose_voters(&voting, None, self.voter_count(shard, voting.len())),
         }
+    }
+
+    /// Returns true if the learner on `node` can become a voter. A new leader counts silence from its election, so it
+    /// waits for the node's report instead of returning the votes that [`Self::surviving_voters`] has taken.
+    fn can_promote(&self, shard: &Shard, node: NodeId) -> bool {
+        let has_reported = self.liveness.hears.is_empty() || self.liveness.hears.contains_key(&node);
+        let responds = has_reported && self.liveness.silent_ms(node) <= TARGET_SILENT_MAX_MS;
+        !self.avoided.contains(&node) && (responds || shard.replicas.len() < META_VOTERS_MAX)
+    }
+
+    /// Returns the three voters that remain if two of five are lost. Three of three tolerate another failure, and three
+    /// of five do not.
+    ///
+    /// A commit then needs only two disks. All five therefore keep their votes while a user shard still counts on a lost
+    /// node, or if a zone or a region would gain a majority, as it can during the outage of another one.
+    fn surviving_voters<'r>(&self, voting: &[&'r Replica]) -> Option<Vec<&'r Replica>> {
+        let is_lost = |replica: &Replica| self.fault(replica) == Some(Reason::Repair);
+        let survivors: Vec<&Replica> = voting.iter().copied().filter(|replica| !is_lost(replica)).collect();
+        let user_shards = self.map.shards().filter(|shard| shard.id != ShardId::META);
+        let is_safer = self.map.cluster_version() >= META_DEMOTION_SINCE
+            && (voting.len(), survivors.len()) == (META_VOTERS_MAX, 3)
+            && !user_shards.flat_map(|shard| shard.voters()).any(is_lost)
+            && self.majority_domains(&survivors).is_subset(&self.majority_domains(voting));
+        is_safer.then_some(survivors)
+    }
+
+    /// Returns the region, as `(region, None)`, and the zone that hold a majority of `voters`.
+    fn majority_domains(&self, voters: &[&Replica]) -> BTreeSet<(&str, Option<&str>)> {
+        let mut domains = Vec::new();
+        for node in voters.iter().filter_map(|voter| self.map.node(voter.node)) {
+            let Locality { region, zone } = Locality::parse(&node.zone);
+            domains.extend([(region, None), (region, Some(zone))]);
+        }
+        let all = domains.iter().copied();
+        all.filter(|domain| 2 * domains.iter().filter(|other| *other == domain).count() > voters.len())
+            .collect()
     }
 }

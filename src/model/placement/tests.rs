@@ -72,6 +72,45 @@ fn replicas_are_kept_if_there_is_no_spare_node() {
     assert_eq!(cluster.plan(), vec![]);
 }
 
+fn without_two_of_five(zones: [&str; 5], replicas: u64, version: ClusterVersion) -> Cluster {
+    let mut cluster = Cluster::single_node(2);
+    cluster.settings.replicas = replicas;
+    cluster.version = version;
+    (1..).zip(zones).for_each(|(id, zone)| cluster.join(id, zone));
+    cluster.converge();
+    (4..=5).for_each(|id| cluster.silence(id));
+    cluster.converge();
+    cluster
+}
+
+#[test]
+fn lost_meta_voters_are_demoted_only_if_that_is_safer() {
+    for (zones, replicas, version, roles) in [
+        ([""; 5], 3, 5, (3, 2)),
+        (["a", "b", "c", "a", "b"], 3, 5, (3, 2)),
+        (["a", "a", "b", "c", "c"], 3, 5, (5, 0)),
+        (["us/a", "us/b", "eu/a", "ap/a", "ap/b"], 3, 5, (5, 0)),
+        ([""; 5], 5, 5, (5, 0)),
+        ([""; 5], 3, 4, (5, 0)),
+    ] {
+        let cluster = without_two_of_five(zones, replicas, ClusterVersion(version));
+        assert_eq!(cluster.roles(0), roles, "{zones:?}, {replicas} replicas, version {version}");
+    }
+}
+
+#[test]
+fn demoted_meta_voters_are_promoted_only_after_they_report() {
+    let mut cluster = without_two_of_five([""; 5], 3, ClusterVersion(5));
+    // An election resets the silence of all nodes.
+    cluster.liveness = Liveness::default();
+    for id in 1..=5 {
+        assert_eq!(cluster.voters(0), [1, 2, 3]);
+        cluster.liveness.hears.insert(NodeId(id), BTreeSet::new());
+        cluster.converge();
+    }
+    assert_eq!(cluster.roles(0), (5, 0));
+}
+
 #[test]
 fn damaged_replica_is_rebuilt_on_the_same_node() {
     let mut cluster = Cluster::single_node(2);

@@ -216,6 +216,7 @@ impl Client {
 
     /// Like [`Client::catalog_rows`], with all fields of the request. The result has the rows of all pages.
     pub async fn read_catalog(&self, mut request: CatalogRequest) -> Result<Option<CatalogReply>, Error> {
+        request.from_context = self.0.renewing_transport.get().is_some();
         let mut rows = Vec::new();
         loop {
             let body = request_trailer::Body::Catalog(Box::new(request.clone()));

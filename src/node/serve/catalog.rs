@@ -109,7 +109,7 @@ impl NodeRequestHandler {
             && !request.encrypted_location.is_empty()
             && match user {
                 Some(_) => reader.has(Verb::Access),
-                None => self.controller.may_copy_hashes(&request.encrypted_location),
+                None => request.from_context || self.controller.may_copy_hashes(&request.encrypted_location),
             };
         let first = match request.start.is_empty() {
             true => Key::FIRST,
@@ -126,6 +126,10 @@ impl NodeRequestHandler {
             recovered_at.map_err(|error| self.admin_failure(error.into()))?.unwrap_or_default().0;
         if let Some(user) = user.filter(|_| request.guards_only && !reader.has(Verb::Read)) {
             reply.readable_prefixes = cluster.access.prefixes(user, Verb::Read);
+        }
+        if request.guards_only {
+            let graphs = self.controller.incomplete_graphs(user);
+            reply.incomplete_graphs = graphs.map_err(|error| self.admin_failure(error.into()))?;
         }
         let mut bytes = 0;
         for prefix in prefixes {

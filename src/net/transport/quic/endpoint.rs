@@ -117,7 +117,8 @@ pub(super) fn bind(
     let failed = |source| BindError::Socket { address: listen.unwrap_or(ANY_PORT), source };
     let socket = socket.and_then(|socket| CountingSocket::new(socket, Arc::clone(counts)));
     let socket = Arc::new(socket.map_err(failed)?);
-    let mut config = match reset_seed {
+    // A command can hold the key of a running member, and must not be able to reset that member's connections.
+    let mut config = match reset_seed.filter(|_| listen.is_some()) {
         None => EndpointConfig::default(),
         Some(seed) => {
             let mut config = EndpointConfig::new(Arc::new(hmac::Key::new(hmac::HMAC_SHA256, &seed)));

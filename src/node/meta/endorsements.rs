@@ -9,7 +9,7 @@
 //!
 //! ## Invariants and what guards each
 //!
-//! - An endorsement counts only while its signer is registered, and while it is newer than the local metadata. It
+//! - An endorsement counts only while its signer is a member, and while it is newer than the local metadata. It
 //!   therefore never overrides a known revocation: guarded by `tests::only_a_newer_statement_of_a_known_member_counts`.
 //! - A majority serves although one voter has missed the admission of the others: guarded by
 //!   `revocation::a_returning_node_forms_a_majority_with_members_that_it_never_met`.
@@ -70,7 +70,7 @@ pub fn serve(addresses: &AddressBook, from: &dyn Connection, body: Bytes) -> End
     let mut reply = Endorsements::default();
     if let (Peer::Node(node), Some(key_hash), Some((signer, key))) =
         (from.peer(), from.key_hash(), keys.signer.get())
-        && cluster.map.node(*node).is_some()
+        && cluster.map.members().any(|member| member.id == *node)
         && is_key_of(&cluster.access, &key_hash, *node)
     {
         let unsigned = Endorsement {
@@ -183,9 +183,10 @@ mod tests {
     use super::*;
     use nodenomad_model::access::Directory;
     use nodenomad_model::access::directory::key_id;
-    use nodenomad_model::map::ShardMap;
+    use nodenomad_model::map::{NodeState, ShardMap};
     use nodenomad_model::system::SystemKey;
-    use nodenomad_model::wire::{CredentialKind, CredentialRecord};
+    use nodenomad_model::time::Timestamp;
+    use nodenomad_model::wire::{CredentialKind, CredentialRecord, NodeRecord};
 
     #[test]
     fn only_a_newer_statement_of_a_known_member_counts() {
@@ -200,13 +201,16 @@ mod tests {
         };
         let mut access = Directory::default();
         access.set(&SystemKey::Credential(key_id(&hash)), Some(&record.encode_to_vec())).unwrap();
-        let map = ShardMap::default();
+        let mut map = ShardMap::default();
         let valid =
             sign(Endorsement { node: 4, map_version: 1, signer: 1, ..Endorsement::default() }, &known);
         assert!(is_signed(&valid) && applies(&valid, &map, &access));
         assert!(!applies(&valid, &map, &Directory::default()), "the signer is revoked");
         assert!(!applies(&sign(valid.clone(), &unknown), &map, &access));
         assert!(!applies(&Endorsement { map_version: 0, ..valid.clone() }, &map, &access));
+        let left = NodeRecord { node: 1, state: NodeState::Left.name().to_owned(), ..NodeRecord::default() };
+        map.set(&SystemKey::Node(NodeId(1)).key(), Some(&left.encode_to_vec()), Timestamp(0)).unwrap();
+        assert!(!applies(&valid, &map, &access), "the signer is removed");
         assert!(!is_signed(&Endorsement { key_hash: vec![7; 32].into(), ..valid }));
     }
 }

@@ -26,7 +26,7 @@ use crate::clock::Clock;
 use nodenomad_model::access::Directory;
 use nodenomad_model::access::directory::CredentialOwner;
 use nodenomad_model::id::NodeId;
-use nodenomad_model::map::ShardMap;
+use nodenomad_model::map::{NodeState, ShardMap};
 use nodenomad_net::identity::KnownKeys;
 use nodenomad_net::trailer::Endorsement;
 
@@ -149,6 +149,8 @@ impl TrustedKeys {
 pub(super) fn applies(endorsement: &Endorsement, map: &ShardMap, access: &Directory) -> bool {
     endorsement.map_version > map.version().0
         && map.node(NodeId(endorsement.node)).is_none()
+        // The key of a removed node stays registered until it is revoked.
+        && map.node(NodeId(endorsement.signer)).is_none_or(|signer| signer.state != NodeState::Left)
         && is_key_of(access, blake3::hash(&endorsement.signer_key).as_bytes(), NodeId(endorsement.signer))
 }
 

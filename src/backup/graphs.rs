@@ -7,10 +7,12 @@ use nodenomad_client::{Client, Error};
 use nodenomad_graph::{Graph, GraphError};
 use nodenomad_model::access::Verb;
 use nodenomad_model::fence::prefix_range;
+use nodenomad_model::history_cut::quoted;
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::wire::Owner;
 use nodenomad_model::wording::counted;
 use nodenomad_net::compile_once;
+use nodenomad_net::trailer::CatalogRequest;
 
 /// Repairs the graphs that have rows in `range`, and describes the repairs and the problems that remain.
 #[compile_once]
@@ -23,6 +25,15 @@ pub async fn repair_graphs(client: &Client, range: &KeyRange) -> Result<Vec<Stri
             continue;
         }
         let prefix = String::from_utf8_lossy(&guard.prefix);
+        // A repair would delete the edges whose other rows a restore can still return.
+        if is_incomplete(client, &guard.prefix).await? {
+            warnings.push(format!(
+                "the graph {prefix} is not repaired, because some of its rows await a restore; run the commands of \
+                 nomad recover status, and then nomad graph check --repair --graph {}",
+                quoted(&prefix)
+            ));
+            continue;
+        }
         let repair = async {
             // The client of a job is a member, whose requests no node refuses.
             client.require_permissions(&[Verb::Read, Verb::Write], &keys).await?;
@@ -52,4 +63,10 @@ pub async fn repair_graphs(client: &Client, range: &KeyRange) -> Result<Vec<Stri
         warnings.push(format!("cannot repair the graph {prefix}: {problem}; see nomad graph check"));
     }
     Ok(warnings)
+}
+
+async fn is_incomplete(client: &Client, prefix: &[u8]) -> Result<bool, Error> {
+    let request = CatalogRequest { guards_only: true, ..CatalogRequest::default() };
+    let reply = client.read_catalog(request).await?.unwrap_or_default();
+    Ok(reply.incomplete_graphs.iter().any(|graph| graph[..] == *prefix))
 }

@@ -38,6 +38,7 @@ use nodenomad_client::Client;
 use nodenomad_model::access::ADMIN;
 use nodenomad_model::wording::counted;
 use nodenomad_node::disk::real::is_in_use;
+use nodenomad_view::cluster::problems::ProblemKind;
 
 /// The maximum number of nodes in a local cluster.
 pub const NODES_MAX: u64 = 9;
@@ -278,7 +279,10 @@ async fn start(
 /// Waits until the shards have their voters. Until then, the first node alone acknowledges writes.
 async fn wait_until_replicated(ui: &Ui, client: &Client, nodes: usize) {
     let replicated = || async {
-        status::health(client).await.ok().filter(|health| health.healthy && health.nodes >= nodes as u64)
+        status::health(client).await.ok().filter(|health| {
+            health.nodes >= nodes as u64
+                && health.problems.iter().all(|it| it.kind == ProblemKind::HistoryCut)
+        })
     };
     if poll::until(REPLICATION_TIMEOUT, POLL_INTERVAL, replicated).await.is_none() {
         ui.warn("the cluster is not fully replicated yet; `nomad status` shows what is missing");

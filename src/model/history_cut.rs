@@ -23,6 +23,10 @@ const CUTS_MAX: usize = 16;
 /// A larger cut keeps only the range that encloses its keys.
 const CUT_MAX_BYTES: usize = 32 << 10;
 
+/// What the command of [`HistoryCut::with_restore`] cannot do.
+pub const RESTORE_LIMITS: &str = "does not repeat lost deletes, and also returns keys that were deleted after the \
+    recovery; if nomad backup ls shows that the log before the recovery ends after --at, use that time instead";
+
 /// Quotes an argument for a POSIX shell, if it needs that.
 pub fn quoted(argument: &str) -> String {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./:,=".contains(&byte);
@@ -87,6 +91,12 @@ impl HistoryCut {
     /// The keys whose loss is unresolved.
     pub fn keys(&self) -> Vec<KeyRange> {
         self.ranges.iter().filter_map(|range| range.parse().ok()).collect()
+    }
+
+    /// Whether a restore may still return rows of `keys`. The two other causes have no newer source than the cluster.
+    pub fn awaits_restore(&self, keys: &KeyRange) -> bool {
+        !matches!(self.cause(), CutCause::RestoredDisks | CutCause::OfflineRecovery)
+            && self.ranges.iter().any(|range| range.overlaps(keys))
     }
 
     /// Whether the derived data of `keys` awaits its rebuild.
@@ -198,24 +208,46 @@ impl HistoryCuts {
 
 impl DataJob {
     /// Stops the job permanently, because continuing could skip rows or change them twice.
-    pub fn cut(&mut self, version: ClusterVersion, now: Timestamp) {
+    pub fn cut(&mut self, cuts: &[HistoryCut], version: ClusterVersion, now: Timestamp) {
         // Earlier releases would resume a stopped job.
         self.is_cut = version >= HISTORY_CUTS_SINCE && !self.is_client_driven();
         self.is_halting = true;
         self.enter(if self.is_cut { JobState::Stopped } else { JobState::Forgotten }, now);
         self.give_up_undo("its rows or its progress may have been lost in a recovery");
+        let has_history = self.is_cut && !cuts.iter().any(|cut| cut.awaits_restore(&self.keys()));
         let message = format!(
-            "its rows or its progress may have been lost in a recovery, so it is partly applied, and repeating it can \
-             change rows twice; to return to its start, restore its keys with --at {}",
-            self.started_at
+            "its rows or its progress may have been lost in a recovery, so it is partly applied; {}",
+            self.way_back(has_history)
         );
         self.error = Some(JobError { message, ..JobError::default() });
+    }
+
+    /// Describes the return to the job's start. That discards other writes, so it is no part of [`HistoryCut::remedy`].
+    fn way_back(&self, has_history: bool) -> String {
+        let start = self.started_at;
+        if !matches!(self.kind(), Some(JobKind::Migrate(_))) {
+            return format!("to return to its start, restore its keys with --at {start}");
+        }
+        let options = format!("--at {start} {}", range_arguments(&[self.keys()]));
+        let history = has_history.then(|| {
+            format!(
+                "instead of forgetting the job, run `nomad restore --from history {options}`; if that fails, "
+            )
+        });
+        format!(
+            "to change no row twice, repeat it only with a --where that excludes the migrated rows, or after a return \
+             to its start, which discards all later writes of these rows: {}finish the recovery's commands, run \
+             `nomad restore LOCATION {options} --on-conflict overwrite`, and check the rows that were created later, \
+             which stay and may be migrated",
+            history.unwrap_or_default()
+        )
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::wire::BackupLog;
 
     fn keys(prefix: &str) -> [KeyRange; 1] {
         [KeyRange::with_prefix(prefix.as_bytes()).unwrap()]
@@ -229,6 +261,21 @@ mod tests {
         for (prefix, backup_at, left) in [("a", 11, 1), ("a", 8, 1), ("b", 9, 1), ("ab", 9, 2), ("a", 9, 0)] {
             cuts.resolve(&keys(prefix), |cut| cut.is_restored_by(backup_at));
             assert_eq!(cuts.open[0].ranges.len(), left, "{prefix} at {backup_at}");
+        }
+    }
+
+    #[test]
+    fn the_printed_restore_selects_the_lost_keys_at_the_end_of_the_log() {
+        let log = BackupLog { place: "/my log".into(), since: 1, upto: 9, ..BackupLog::default() };
+        let backups = Backups { log: Some(log), ..Backups::default() };
+        let restore = "nomad restore '/my log' --at 9 --range '0:a' '0:b' --on-conflict keep";
+        for (cause, intact_until, command) in [
+            (CutCause::MissingKeys, 0, restore.to_owned()),
+            (CutCause::ShardRecovery, 8, format!("{restore} --changed-after 9")),
+            (CutCause::ShardRecovery, 9, "nomad recover accept 0".to_owned()),
+        ] {
+            let cut = HistoryCut::of_shards(cause, &keys("a"), intact_until).with_restore(&backups);
+            assert_eq!(cut.remedy(|_| false), [command]);
         }
     }
 

@@ -72,7 +72,7 @@ impl CutRepair {
         let cluster = self.0.node.view.current();
         let has_graphs = cut.cause() == CutCause::RestoredDisks
             && cluster.fences.guards().any(|it| it.owner() == Owner::Graph);
-        if has_graphs && cluster.cuts.open.iter().any(|other| !other.restore.is_empty()) {
+        if has_graphs && cluster.cuts.open.iter().any(|other| other.awaits_restore(&KeyRange::user())) {
             findings.push("graphs need nomad graph check --repair after the pending restores".to_owned());
         } else if has_graphs {
             for warning in repair_graphs(&client, &KeyRange::user()).await.map_err(request_failed)? {

@@ -431,3 +431,23 @@ fn a_flush_skips_views_and_graphs() {
         assert_equals_query(&client, &view).await;
     });
 }
+
+#[test]
+fn a_history_cut_rebuilds_a_view() {
+    for_seeds("a_history_cut_rebuilds_a_view", [1], |world| async move {
+        let client = start_cluster(&world, 1).await;
+        client.put(b"h/1", r#"{"city": "a", "x": 1}"#).await.unwrap();
+        let maintainer = maintain(&world);
+        let view = create(&client, BY_CITY).await;
+        assert_eq!(assert_catches_up(&client, &view).await.rows, 1);
+        maintainer.abort();
+
+        let now = client.fresh_snapshot().await.unwrap().at();
+        world.machine(0).node().requests.controller.record_restored_disks(now).await.unwrap();
+        let is_reset = || async { nodenomad_admin::cuts::list(&client).await.unwrap()[0].is_rebuilt };
+        world.until("the view is reset", Duration::from_secs(60), is_reset).await;
+        assert!(client.first_key(KeyRange::with_prefix(b"v/").unwrap()).await.unwrap().is_none());
+        serve(&world, 0);
+        assert_eq!(assert_catches_up(&client, &view).await.rows, 1);
+    });
+}

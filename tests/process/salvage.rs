@@ -135,6 +135,9 @@ fn one_flipped_byte_costs_only_the_keys_of_its_block() {
     succeeds(&old, &format!("recover apply {rescue} {data} --accept-missing"));
     let new = Cluster::single();
     succeeds(&new, &format!("restore {rescue}"));
+    let cuts = run(&new, "recover status -o json").json();
+    assert_eq!(cuts[0]["cause"], "offline_recovery", "{cuts}");
+    assert_eq!(cuts[0]["ranges"].as_array().unwrap().len(), 1, "{cuts}");
     let rows = succeeds(&new, "range --prefix /k/ -o jsonl").lines();
     let is_outside = |row: &&Value| !gap.contains(&row["key"].as_str().unwrap().as_bytes().to_vec());
     assert!(rows.len() < KEYS, "{plan}");
@@ -146,4 +149,21 @@ fn one_flipped_byte_costs_only_the_keys_of_its_block() {
     fs::write(file.with_file_name("shard.redb"), [0xff; 4096]).unwrap();
     let lost = run(&old, &format!("recover plan {data} -o raw"));
     assert!(lost.code == 1 && lost.err.contains("holds the manifest"), "{lost:?}");
+}
+
+#[test]
+fn declared_snapshots_are_a_problem_until_their_loss_is_accepted() {
+    let mut cluster = Cluster::single();
+    succeeds(&cluster, "kv put /a kept");
+    let declare = format!("recover snapshots --yes --data {}", cluster.nodes[0].dir.display());
+    assert!(fails(&cluster, &declare, 2).err.contains("in use"));
+    assert_eq!(cluster.nodes[0].terminate(), Some(0));
+    succeeds(&cluster, &declare);
+    cluster.nodes[0].restart();
+
+    eventually(|| run(&cluster, "status").text().contains("nomad recover accept 1"));
+    assert_eq!(run(&cluster, "recover status -o json").json()[0]["cause"], "restored_disks");
+    assert_eq!(succeeds(&cluster, "kv get /a").out, b"kept");
+    succeeds(&cluster, "recover accept 1 --yes");
+    eventually(|| run(&cluster, "recover status").code == 0);
 }

@@ -1,6 +1,8 @@
 //! History cuts in health checks, and the rebuild of indexes.
 
 use nodenomad_admin::cuts;
+use nodenomad_backup::graphs::repair_graphs;
+use nodenomad_graph::{Edge, Graph, GraphOptions, Vertex};
 use nodenomad_model::time::Timestamp;
 use nodenomad_simulation::for_seeds;
 use nodenomad_view::cluster::problems::ProblemKind;
@@ -48,5 +50,43 @@ fn a_cut_repairs_an_index_and_names_its_duplicates() {
         assert!(cuts::accept(&client, 2).await.is_err());
         cuts::accept(&client, 1).await.unwrap();
         assert_eq!(unresolved(&client).await, 0);
+    });
+}
+
+#[test]
+fn a_graph_is_not_repaired_while_its_rows_await_a_restore() {
+    for_seeds("a_graph_is_not_repaired_while_its_rows_await_a_restore", [1], |world| async move {
+        let client = start(&world, 1).await;
+        settled(&client, frozen(&world, &client, "/g/Vb").await.id).await;
+        let graph = Graph::create(&client, "/g/", &GraphOptions::default()).await.unwrap();
+        graph.put_vertices(&["a", "b"].map(Vertex::new)).await.unwrap();
+        let at = client.fresh_snapshot().await.unwrap().at();
+        graph.put_edge(&Edge::new("a", "knows", "b")).await.unwrap();
+
+        let warnings = run(&client, undo::restore("/g/Va", at)).await.unwrap().warnings;
+        assert!(warnings.concat().contains("await a restore"), "{warnings:?}");
+        cuts::accept(&client, 1).await.unwrap();
+        let warnings = repair_graphs(&client, &keys("/g/")).await.unwrap();
+        assert!(warnings.concat().starts_with("repaired 1 row"), "{warnings:?}");
+    });
+}
+
+#[test]
+fn the_printed_way_out_of_a_stopped_migration_changes_each_row_once() {
+    for_seeds("the_printed_way_out_of_a_stopped_migration_changes_each_row_once", [1], |world| async move {
+        let client = start(&world, 1).await;
+        fill_with_schema(&client).await;
+        let id = paused(&world, &client, migration("n = n * 100")).await.id;
+        world.machine(0).node().requests.controller.record_restored_disks(Timestamp(1)).await.unwrap();
+        let is_rebuilt = || async { cuts::list(&client).await.unwrap()[0].is_rebuilt };
+        world.until("the index is rebuilt", LIMIT, is_rebuilt).await;
+
+        let job = settled(&client, id).await;
+        let command = format!("`nomad restore --from history --at {} --range '0:p' '0:q'`", job.started_at);
+        assert!(job.error.as_ref().unwrap().message.contains(&command), "{job:?}");
+        let restore = JobRequest { supersede: true, ..undo::restore("p", Timestamp(job.started_at)) };
+        run(&client, restore).await.unwrap();
+        run(&client, migration("n = n * 100")).await.unwrap();
+        assert_eq!(numbers(&client).await, expected(|n| n * 100));
     });
 }

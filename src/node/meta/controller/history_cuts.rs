@@ -2,18 +2,23 @@
 
 use std::cmp::Reverse;
 
+use bytes::Bytes;
 use prost::Message;
 
 use super::Controller;
 use super::admin::AdminError;
 use crate::meta::metadata::{MetaError, MetadataBatch, MetadataStore};
 use crate::meta::view::ClusterMetadata;
-use nodenomad_model::data_job::{DataJob, JobState};
+use nodenomad_model::access::Verb;
+use nodenomad_model::bulk::needs;
+use nodenomad_model::data_job::{DataJob, JobState, grants};
+use nodenomad_model::fence::prefix_range;
 use nodenomad_model::history_cut::{CutCause, HistoryCut, HistoryCuts};
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::meta_key::MetaKey;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::HISTORY_CUTS_SINCE;
+use nodenomad_model::wire::Owner;
 
 impl MetadataStore {
     fn cuts(&self) -> Result<(HistoryCuts, Option<Timestamp>), MetaError> {
@@ -37,6 +42,23 @@ impl MetadataStore {
 }
 
 impl Controller {
+    /// Returns the prefixes of the graphs that `user` can read, and whose rows await a restore.
+    pub fn incomplete_graphs(&self, user: Option<&str>) -> Result<Vec<Bytes>, MetaError> {
+        let cluster = self.view.current();
+        // The view can still have a cut that the caller's restore has just resolved.
+        let cuts = self.metadata.cuts()?.0.open;
+        let mut prefixes = Vec::new();
+        for guard in cluster.fences.guards().filter(|guard| guard.owner() == Owner::Graph) {
+            if let Ok(keys) = prefix_range(&guard.prefix)
+                && cuts.iter().any(|cut| cut.awaits_restore(&keys))
+                && grants(&cluster.access, user, &needs(&[Verb::Read], &keys)).is_ok()
+            {
+                prefixes.push(Bytes::copy_from_slice(&guard.prefix));
+            }
+        }
+        Ok(prefixes)
+    }
+
     /// Adds a change of the record to a batch.
     pub(super) fn edit_cuts(
         &self,
@@ -65,7 +87,7 @@ impl Controller {
             let Some(cut) = new.iter_mut().find(|cut| cut.stops(before)) else { continue };
             cut.jobs.push(before.id);
             let mut after = DataJob::clone(before);
-            after.cut(cluster.map.cluster_version(), now);
+            after.cut(&new, cluster.map.cluster_version(), now);
             batch = self.replace_job(batch, before, &after)?;
             stopped.push(after);
         }

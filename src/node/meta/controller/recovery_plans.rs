@@ -276,7 +276,7 @@ impl Controller {
         let mut follow_ups = Vec::new();
         let cuts = planned_cuts(cluster, plans);
         for job in cluster.data_jobs.iter().rev().filter(|job| cuts.iter().any(|cut| cut.stops(job))) {
-            let subject = format!("job {}, which stops permanently", job.id);
+            let subject = format!("job {0}, which stops permanently (read nomad job show {0} first)", job.id);
             follow_ups.push(RecoveryFollowUp { subject, command: format!("nomad job forget {}", job.id) });
         }
         for cut in cuts.into_iter().filter(|cut| !cut.restore.is_empty()) {

@@ -1,6 +1,6 @@
 //! Losses of writes that are neither restored nor accepted ([`nodenomad_model::history_cut`]).
 
-use nodenomad_model::history_cut::{CutCause, HistoryCut};
+use nodenomad_model::history_cut::{CutCause, HistoryCut, RESTORE_LIMITS};
 use nodenomad_model::time::Timestamp;
 
 use super::{Evidence, Problem, ProblemKind, Subject};
@@ -33,7 +33,11 @@ pub fn describe(cut: &HistoryCut) -> String {
     parts.extend(
         (cut.intact_until > 0).then(|| format!("the keys are intact up to {}", time(cut.intact_until))),
     );
-    parts.extend(cut.jobs.iter().map(|job| format!("job {job} is partly applied")));
+    parts.extend(
+        cut.jobs.iter().map(|job| format!("job {job} is partly applied (read nomad job show {job} first)")),
+    );
+    let has_restore = cut.source_at > 0 && cut.cause() != CutCause::UnfinishedRestore;
+    parts.extend(has_restore.then(|| format!("the restore {RESTORE_LIMITS}")));
     parts.extend(cut.rebuild.iter().map(|_| "indexes and views are not rebuilt yet".to_owned()));
     parts.extend_from_slice(&cut.findings);
     parts.join("; ")

@@ -43,6 +43,7 @@ pub enum LeaderWait {
 }
 
 /// Who has described the cluster.
+#[allow(clippy::large_enum_variant, reason = "callers match it at once")]
 pub enum Observed<T> {
     Leader(T),
     Members(Probe),

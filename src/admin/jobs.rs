@@ -333,7 +333,8 @@ pub async fn revert(
         false => "the same command with".to_owned(),
     };
     let option = if overwrite { "overwrite" } else { "keep" };
-    let has_policies = client.map().cluster_version() >= RESTORE_CHOICE_SINCE;
+    let has_policies =
+        client.has_version(RESTORE_CHOICE_SINCE).await.map_err(|error| Error::cluster(&what, error))?;
     let per_key = match has_policies {
         true => format!("{command} --on-conflict {option}, which reverts all other keys"),
         false => {

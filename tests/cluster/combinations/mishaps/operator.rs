@@ -9,15 +9,15 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use clap::{ArgMatches, FromArgMatches};
-use nodenomad::cmd::input::key_args::KeyArgs;
-use nodenomad::cmd::input::restore_args::RestoreArgs;
-use nodenomad::cmd::input::time_arg::TimeArg;
 use nodenomad_admin::jobs::{self, JobOptions, Reversal};
 use nodenomad_admin::{cuts, recovery};
 use nodenomad_backup::log::overlay::{LogOverlay, SORT_BUFFER_BYTES};
 use nodenomad_backup::repository::Repository;
 use nodenomad_backup::restore::{KeyMapping, RestoreJob, RestoreOptions, RestoreStep};
 use nodenomad_client::Client;
+use nodenomad_cmd::input::key_args::KeyArgs;
+use nodenomad_cmd::input::restore_args::RestoreArgs;
+use nodenomad_cmd::input::time_arg::TimeArg;
 use nodenomad_graph::Graph;
 use nodenomad_model::data_job::RestoreChoice;
 use nodenomad_model::id::{NodeId, ShardId};
@@ -67,7 +67,7 @@ impl Operator {
 
     pub async fn try_run(&self, line: &str) -> Output {
         self.announce(line);
-        let parsed = nodenomad::cmd::command().try_get_matches_from(split_words(line));
+        let parsed = nodenomad_cmd::command().try_get_matches_from(split_words(line));
         let parsed = parsed.unwrap_or_else(|error| panic!("`{line}` is not a command: {error}"));
         let output = Box::pin(self.execute(&parsed)).await;
         self.note(&format!("  {output:?}"));

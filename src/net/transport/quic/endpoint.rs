@@ -23,7 +23,7 @@ use ring::hmac;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::congestion::LongLinkConfig;
-use super::socket::CountingSocket;
+use super::socket::{CountingSocket, PACKET_MAX_BYTES};
 use super::{BindError, Class, HANDSHAKES_MAX, IDLE_TIMEOUT_MS, KEEP_ALIVE_MS, TransportCounts};
 
 /// The size of the kernel's send and receive buffers. With the default of 208 KiB, bursts were dropped.
@@ -33,8 +33,6 @@ const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 /// puts took 23 to 66 ms; with a window of 1 MiB, 19 to 47 ms.) This size fits into the kernel's default
 /// socket buffer.
 pub(super) const INITIAL_WINDOW_BYTES: u64 = 256 * 1024;
-/// The largest UDP payload. quinn passes ten packets to the kernel at once, which drops them if they exceed 64 KiB.
-pub(super) const PACKET_MAX_BYTES: u16 = 6400;
 const STREAM_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 /// The bytes that are buffered for each handshake until it is accepted, and for all handshakes together.
 const INCOMING_BUFFER_BYTES: u64 = 16 * 1024;

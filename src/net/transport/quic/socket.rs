@@ -31,8 +31,9 @@ use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 
 use super::TransportCounts;
-use super::endpoint::PACKET_MAX_BYTES;
 
+/// The largest UDP payload. quinn passes ten packets to the kernel at once, which drops them if they exceed 64 KiB.
+pub(super) const PACKET_MAX_BYTES: u16 = 6400;
 /// How often a failed send is repeated. Further errors can arrive between the attempts.
 const SEND_RETRIES: usize = 2;
 /// Whether a receive that leaves buffers unused makes another receive needless until the next readiness event.

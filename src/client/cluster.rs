@@ -396,11 +396,11 @@ impl Cluster {
         let full_attempt = self.timeout.min(Duration::from_millis(ATTEMPT_MS));
         if let Some(permits) = flow.and_then(|flow| self.congestion.permits(flow)) {
             // Boxed, so that requests to a healthy cluster don't each carry this future.
-            let acquired = Box::pin(congestion::acquire(permits, end, full_attempt / 2)).await;
+            let acquired = Box::pin(congestion::acquire(permits, end, full_attempt / 2)).await.map(Arc::new);
             (permit, sent_at) = (Some(acquired.ok_or_else(|| self.held_back(node, within))?), Instant::now());
         }
         if let Some(progress) = progress {
-            progress.has_passed_window.store(true, Ordering::Relaxed);
+            progress.pass_window(permit.as_ref(), sent_at + full_attempt);
         }
         let left = end.saturating_duration_since(sent_at);
         let end = progress.and_then(|progress| progress.deadline).unwrap_or(end);

@@ -216,7 +216,7 @@ pub(super) async fn acquire(
 
 /// Keeps the place of an abandoned request until `at`. Otherwise short attempts could pass through even the smallest
 /// window faster than the connection drains.
-pub(super) async fn release_at(_permit: Permit, at: Instant) {
+pub(super) async fn release_at(_permit: Arc<Permit>, at: Instant) {
     sleep_until(at).await;
 }
 
@@ -263,7 +263,7 @@ mod tests {
             acquire(Arc::clone(&permits), deadline, Duration::from_millis(50))
         };
         let first = request(10).await.expect("the place is free");
-        let release = release_at(first, Instant::now() + Duration::from_millis(60));
+        let release = release_at(Arc::new(first), Instant::now() + Duration::from_millis(60));
         let (late, timely, ()) = tokio::join!(request(100), request(200), release);
         assert!(late.is_none() && timely.is_some());
     }

@@ -30,7 +30,7 @@ use prost::Message;
 use tokio::time::{Instant, sleep};
 
 use super::cluster::Cluster;
-use super::congestion::Flow;
+use super::congestion::{Flow, release_at};
 use super::error::Cause;
 use super::retry::{ATTEMPT_MS, AttemptError, Progress, Retry};
 use nodenomad_model::id::{NodeId, ShardId};
@@ -118,6 +118,9 @@ impl Cluster {
                 self.pool.record_response(node, false);
                 if let Some(flow) = flow.filter(|_| progress.is_sent.load(Ordering::Relaxed)) {
                     self.congestion.record_timeout(flow);
+                    if let Some((permit, until)) = progress.place.get().cloned() {
+                        self.exec.spawn(release_at(permit, until));
+                    }
                 }
             }
             Either::Right(Stall::NotLeading) => {}

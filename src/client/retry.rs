@@ -9,7 +9,8 @@
 //!
 //! This module does not send requests or use the shard map.
 
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -19,6 +20,7 @@ use nodenomad_model::id::NodeId;
 use nodenomad_model::reason::Reason;
 use nodenomad_model::wire::Refusal;
 use nodenomad_net::backoff::Backoff;
+use nodenomad_net::fair_semaphore::Permit;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::rpc::CallError;
 use nodenomad_net::wire::{Failure, FailureCode};
@@ -85,6 +87,17 @@ pub(super) struct Progress {
     pub(super) has_passed_window: AtomicBool,
     /// Set before the request can reach a remote member.
     pub(super) is_sent: AtomicBool,
+    /// The attempt's place in its congestion window, and until when an abandoned attempt keeps it.
+    pub(super) place: OnceLock<(Arc<Permit>, Instant)>,
+}
+
+impl Progress {
+    pub(super) fn pass_window(&self, permit: Option<&Arc<Permit>>, keep_until: Instant) {
+        self.has_passed_window.store(true, Ordering::Relaxed);
+        if let Some(permit) = permit {
+            self.place.get_or_init(|| (Arc::clone(permit), keep_until));
+        }
+    }
 }
 
 /// What to do after a failed attempt.

@@ -447,6 +447,7 @@ fn watch_resumes_soon_after_its_leader_fails() {
 #[test]
 fn a_value_crosses_slow_links_once() {
     for_seeds("a_value_crosses_slow_links_once", [1], |world| async move {
+        world.segment_bytes.set(32 << 20);
         let client = start(&world, "0").await;
         (1..3).for_each(|n| world.net.limit_inbound(&world.machine(n).address, 2_500_000));
         let value: Vec<u8> = (0..1 << 20).flat_map(|_| world.rng.number().to_le_bytes()).collect();

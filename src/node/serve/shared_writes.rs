@@ -15,6 +15,7 @@
 //!   `cluster::shared_writes::each_write_is_authorized_and_traced_or_delegated_writes_share_nothing`.
 
 use std::pin::pin;
+use std::time::Duration;
 
 use futures_util::stream::{self, FuturesOrdered};
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
@@ -34,6 +35,9 @@ use super::NodeRequestHandler;
 use super::admission::caller_of;
 use super::client_request::ClientCall;
 use super::failures::{failure, invalid, not_leader};
+
+/// How long a write waits for its turn, however distant its deadline is. It delays the results of all the others.
+const TURN_WAIT_MAX: Duration = Duration::from_millis(950);
 
 impl NodeRequestHandler {
     /// Returns one outcome per write, which is empty if the write was skipped. An error applies to all writes.
@@ -80,7 +84,7 @@ impl NodeRequestHandler {
         let caller = caller_of(call.from, call.context);
         let now = Instant::now();
         // A write that is skipped needs time for its own request.
-        let until = now + call.deadline.saturating_duration_since(now) / 2;
+        let until = now + (call.deadline.saturating_duration_since(now) / 2).min(TURN_WAIT_MAX);
         let turns = waiting.into_iter().map(|write| {
             let slot = replica.write_gate.clone().admit(move || caller, &self.admission.waiting, until);
             slot.map(|slot| (slot.ok(), write))

@@ -21,6 +21,8 @@ use super::stored::StoredSchema;
 #[derive(Default)]
 pub struct IndexUpdate<'s> {
     entries: BTreeMap<Key, EntryChange<'s>>,
+    /// The stored keys of the entries that a repair writes again.
+    repaired: BTreeSet<Bytes>,
 }
 
 struct EntryChange<'s> {
@@ -33,6 +35,12 @@ struct EntryChange<'s> {
 }
 
 impl<'s> IndexUpdate<'s> {
+    /// Unless `entries` is empty, makes the check of a row write those of its entries that are among them.
+    #[doc(hidden)]
+    pub fn repair(&mut self, entries: BTreeSet<Bytes>) {
+        self.repaired = entries;
+    }
+
     /// Adds an operation on the row `key`, whose live version is `old`. An operation that only checks the row adds it
     /// to the indexes that are being built.
     pub fn add(&mut self, stored: &'s StoredSchema, key: &Key, operation: &Operation, old: Option<&Version>) {
@@ -47,8 +55,15 @@ impl<'s> IndexUpdate<'s> {
             Some(operation::Change::Put(put)) => (entries(Some(&put.value)), put.ttl_ms, put.expires_at_ms),
             Some(operation::Change::Delete(_)) => (Vec::new(), 0, 0),
             _ => {
-                before.retain(|(index, _)| index.ready_at == 0);
-                (before.clone(), u64::from(old_expiry.is_some()), old_expiry.map_or(0, |at| at.ms()))
+                before.retain(|(index, entry)| match self.repaired.is_empty() {
+                    true => index.ready_at == 0,
+                    false => self.repaired.contains(&entry.to_bytes()),
+                });
+                (
+                    std::mem::take(&mut before),
+                    u64::from(old_expiry.is_some()),
+                    old_expiry.map_or(0, |at| at.ms()),
+                )
             }
         };
         let old_keys: BTreeSet<&Key> = before.iter().map(|(_, entry)| entry).collect();

@@ -14,7 +14,7 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{Check, Delete, Operation, Owner, Transaction, operation};
 use nodenomad_schema::{RowRole, StoredSchema};
 
-fn operation_on(key: &Key, change: operation::Change) -> Operation {
+pub(super) fn operation_on(key: &Key, change: operation::Change) -> Operation {
     Operation { key: key.to_bytes(), condition: None, change: Some(change) }
 }
 

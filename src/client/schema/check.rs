@@ -12,7 +12,7 @@ use crate::kv::{Client, ReadOptions};
 use crate::range::StoredRow;
 use nodenomad_model::key::Key;
 use nodenomad_model::row::RowKind;
-use nodenomad_model::wire::{Delete, IndexRecord, Put, operation};
+use nodenomad_model::wire::IndexRecord;
 use nodenomad_schema::{Schema, StoredSchema, Violation};
 
 /// Maximum number of problems that a report describes.
@@ -57,19 +57,16 @@ pub(super) struct Duplicates {
 pub(super) struct WrongEntry {
     pub entry: Key,
     pub row: Key,
-    pub correction: operation::Change,
+    pub is_missing: bool,
 }
 
 impl WrongEntry {
     fn missing(entry: Key, row: &StoredRow) -> WrongEntry {
-        let expires_at_ms = row.expires_at_ms.unwrap_or(0);
-        let put =
-            Put { value: row.key.to_name(), ttl_ms: expires_at_ms.min(1), expires_at_ms, ..Put::default() };
-        WrongEntry { entry, row: row.key.clone(), correction: operation::Change::Put(put) }
+        WrongEntry { entry, row: row.key.clone(), is_missing: true }
     }
 
     fn stray(entry: Key, row: Key) -> WrongEntry {
-        WrongEntry { entry, row, correction: operation::Change::Delete(Delete {}) }
+        WrongEntry { entry, row, is_missing: false }
     }
 }
 

@@ -1,12 +1,14 @@
 //! Repairs indexes in place after a loss of writes, while clients keep writing.
 //!
 //! Each correction has its row and its entry in the read set. A page is compared again until it needs no correction.
+//! As in a backfill, the coordinator computes a missing entry from its row.
 
+use super::backfill::operation_on;
 use super::check::{CheckReport, WrongEntry};
 use crate::error::Error;
 use crate::kv::Client;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::{Operation, ReadSetEntry, Transaction, read_set_entry};
+use nodenomad_model::wire::{Check, Delete, Owner, ReadSetEntry, Transaction, operation, read_set_entry};
 use nodenomad_schema::StoredSchema;
 
 /// The number of corrections in one transaction, unless it conflicts.
@@ -49,19 +51,25 @@ impl Client {
     async fn correct_entries(&self, mut wrong: Vec<WrongEntry>, at: Timestamp) -> Result<(), Error> {
         wrong.sort_by(|one, other| one.entry.cmp(&other.entry));
         wrong.dedup_by(|one, other| one.entry == other.entry);
+        let writer = self.with_claim(Owner::Indexer, 0);
         let mut batches: Vec<&[WrongEntry]> = wrong.chunks(BATCH_ENTRIES).collect();
         while let Some(batch) = batches.pop() {
             let mut transaction = Transaction { snapshot: at.0, ..Transaction::default() };
-            for WrongEntry { entry, row, correction } in batch {
+            for WrongEntry { entry, row, is_missing } in batch {
                 for key in [entry, row] {
                     let what = Some(read_set_entry::What::Key(key.to_bytes()));
                     transaction.relies_on.push(ReadSetEntry { what, ..ReadSetEntry::default() });
                 }
-                let change = Some(correction.clone());
-                transaction.then.push(Operation { key: entry.to_bytes(), condition: None, change });
+                transaction.then.push(match *is_missing {
+                    true => operation_on(row, operation::Change::Check(Check {})),
+                    false => operation_on(entry, operation::Change::Delete(Delete {})),
+                });
             }
-            match self.forward_commit(transaction).await {
-                Err(Error::Conflict(_)) if batch.len() > 1 => {
+            transaction.then.sort_by(|one, other| one.key.cmp(&other.key));
+            transaction.then.dedup_by(|one, other| one.key == other.key);
+            match writer.forward_commit(transaction).await {
+                // A batch is invalid if two of its rows share a unique value.
+                Err(Error::Conflict(_) | Error::Invalid(_)) if batch.len() > 1 => {
                     batches.extend(batch.chunks(batch.len().div_ceil(2)))
                 }
                 Ok(_) | Err(Error::Conflict(_)) => {}

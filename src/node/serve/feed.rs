@@ -16,6 +16,7 @@ use nodenomad_net::fault::{Knob, knob};
 use nodenomad_net::wire::{
     self, ChangesReply, ChangesRequest, Failure, VersionsReply, VersionsRequest, reply,
 };
+use nodenomad_schema::index::{PROGRESS_ID, parse_key};
 
 use super::NodeRequestHandler;
 use super::failures::{HandlerResult, forbidden, invalid};
@@ -48,7 +49,9 @@ impl NodeRequestHandler {
 
     pub(super) async fn versions(&self, request: VersionsRequest) -> HandlerResult {
         self.check_version()?;
-        let range = match is_source_range(&request.start, &request.end) {
+        let is_logged =
+            is_source_range(&request.start, &request.end) || is_progress_range(&request.start, &request.end);
+        let range = match is_logged {
             true => range_of(Span { start: request.start, end: request.end }).map_err(invalid)?,
             false => user_range(request.start, request.end)?,
         };
@@ -69,6 +72,11 @@ impl NodeRequestHandler {
             page.next.as_ref().map(|(key, stamp)| (key.to_bytes(), stamp.0)).unwrap_or_default();
         Ok(reply::Body::Versions(VersionsReply { versions: versions.collect(), next, next_stamp }))
     }
+}
+
+/// Whether a range has only the migration progress of one schema, which the readers of that schema's rows may read.
+fn is_progress_range(start: &[u8], end: &[u8]) -> bool {
+    start < end && matches!(parse_key(start), Some((_, PROGRESS_ID))) && parse_key(start) == parse_key(end)
 }
 
 fn user_range(start: bytes::Bytes, end: bytes::Bytes) -> Result<KeyRange, Failure> {

@@ -74,6 +74,10 @@ impl TxnCoordinator {
             txn.snapshot = now.0;
         }
         let (snapshot, mut update) = (Timestamp(txn.snapshot), IndexUpdate::default());
+        if is_backfill {
+            // A repair names the missing entries in its read set.
+            update.repair(txn.relies_on.iter().filter_map(read_key).collect());
+        }
         // The client's snapshot may be older than the history that the shards retain.
         let at = if planted(Bug::IndexReadsNewest) { Timestamp::ZERO } else { snapshot.max(now) };
         for (keys, indexed) in keys.chunks(PARALLEL_READS).zip(indexed.chunks(PARALLEL_READS)) {

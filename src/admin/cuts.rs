@@ -44,7 +44,12 @@ pub async fn list(client: &Client) -> Result<Vec<Cut>, Error> {
 /// Accepts the loss of a cut. The cut stays listed until its indexes and views are rebuilt.
 pub async fn accept(client: &Client, id: u64) -> Result<(), Error> {
     let accepted = send(client, RecoverAction::AcceptCut, id).await;
-    accepted.map(drop).map_err(|error| Error::cluster(format!("cannot accept history cut {id}"), error))
+    accepted.map(drop).map_err(|error| match error {
+        nodenomad_client::Error::NotFound(_) => {
+            Error::missing(format!("history cut {id}"), "nomad recover status")
+        }
+        error => Error::cluster(format!("cannot accept history cut {id}"), error),
+    })
 }
 
 async fn send(

@@ -300,7 +300,7 @@ pub async fn revert(
     let refused =
         |because: &str, hint: String| Err(Error::new(ErrorKind::Refused, &what).because(because).hint(hint));
     match (reversal, target.state()) {
-        (Reversal::Undo, JobState::Running | JobState::Paused | JobState::Stopped) => {
+        (Reversal::Undo, JobState::Running | JobState::Paused | JobState::Stopped) if !target.is_cut => {
             return refused(
                 "the job is unfinished",
                 format!("nomad job cancel {id}, which undoes the finished part"),
@@ -320,8 +320,9 @@ pub async fn revert(
     }
     let mut choice = options.choice.cloned().unwrap_or_default();
     let policy = if overwrite { OnConflict::Overwrite } else { OnConflict::Keep };
-    let repetition =
-        format!("nomad job undo {id} --on-conflict rename restores the kept keys under other names");
+    let repetition = format!(
+        "to restore the kept keys under the prefix restored/: nomad job undo {id} --on-conflict rename"
+    );
     if target.has_kept_keys {
         if !(overwrite || choice.is_per_key() || choice.dry_run) {
             return refused(&format!("job {id} is {}", target.state().name()), repetition);
@@ -369,6 +370,10 @@ pub async fn revert(
             counted(report.restored + report.removed, "key", "keys")
         ),
         false => format!("{past} job {id}, and reverted {}", counted(job.changed, "key", "keys")),
+    };
+    let summary = match report.renamed {
+        0 => summary,
+        renamed => format!("{summary}, plus {renamed} under the prefix restored/"),
     };
     let can_rename = report.kept > 0 && choice.on_conflict() != OnConflict::Rename;
     let unseen = target.is_deletion().then(|| UNSEEN_DELETES.to_owned());

@@ -115,6 +115,12 @@ impl JobView {
                 format!("{phase} {} of {}", count(self.done), count(total))
             }
             (Some(phase), _) => format!("{phase} {}", count(self.done)),
+            // A recovery can lose the progress, and a killed restore never reports it.
+            (None, _)
+                if matches!(self.state, "stopped" | "forgotten") && !self.can_undo && self.changed == 0 =>
+            {
+                "unknown".to_owned()
+            }
             (None, _) => format!("{} changed", count(self.changed)),
         }
     }

@@ -40,6 +40,8 @@ pub const OPERATION_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 #[derive(Clone)]
 pub struct Location {
     name: Arc<str>,
+    /// The address that is valid in every working directory.
+    pub(crate) absolute: Arc<str>,
     backend: Backend,
 }
 
@@ -83,12 +85,17 @@ impl Location {
                 Backend::Bucket(bucket.map_err(|failure| failure.with_context(address, ""))?)
             }
         };
-        Ok(Location { name: address.into(), backend })
+        let absolute: Arc<str> = match std::path::absolute(address) {
+            Ok(path) if !address.contains("://") => path.display().to_string().into(),
+            _ => address.into(),
+        };
+        Ok(Location { name: address.into(), absolute, backend })
     }
 
     /// A location at the root of a disk.
     pub fn on_disk(disk: Arc<dyn Disk>, exec: Exec) -> Location {
-        Location { name: "the disk".into(), backend: Backend::Folder(Folder::new(disk, exec)) }
+        let name: Arc<str> = "the disk".into();
+        Location { absolute: name.clone(), name, backend: Backend::Folder(Folder::new(disk, exec)) }
     }
 
     /// The location's address, for messages.

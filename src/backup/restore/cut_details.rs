@@ -37,7 +37,7 @@ impl RestoreJob {
         flags.extend(options.replace_definitions.then(|| "--replace-definitions".to_owned()));
         flags.extend(options.users.then(|| "--with=users".to_owned()));
         flags.extend(options.settings.then(|| "--with=settings".to_owned()));
-        let mut arguments = vec![self.repository.location.name().to_owned()];
+        let mut arguments = vec![self.repository.location.absolute.to_string()];
         for flag in &flags {
             // A separate value that starts with a hyphen would be read as an option.
             arguments.extend(flag.splitn(if flag.contains("=-") { 1 } else { 2 }, '=').map(str::to_owned));

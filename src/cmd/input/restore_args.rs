@@ -19,7 +19,7 @@ pub struct RestoreArgs {
     #[arg(long, num_args = 2, value_names = ["START", "END"], conflicts_with = "prefix")]
     range: Vec<OsString>,
 
-    /// Resolve each conflict for its own key, and restore all other keys
+    /// Resolve each conflict for its own key, and restore all other keys; overrides --overwrite
     #[arg(long, value_name = "POLICY")]
     on_conflict: Option<Policy>,
 }

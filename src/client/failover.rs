@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use futures_util::future::Either;
 use prost::Message;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::cluster::Cluster;
 use super::congestion::{Flow, release_at};
@@ -97,6 +97,7 @@ impl Cluster {
         }
         let begin = Instant::now();
         let stall = pin!(async {
+            let since = Instant::now();
             if retry.failed_attempts == 0 || !self.is_suspect(node) {
                 sleep(SILENCE).await;
             }
@@ -105,7 +106,7 @@ impl Cluster {
             tokio::select! {
                 biased;
                 leader = self.successor(node, shard) => Stall::Replaced(leader),
-                stall = self.wait_for_stall(node, flow.map(|_| shard), limit), if is_commit || is_extended => stall,
+                stall = self.wait_for_stall(node, flow.map(|_| shard), since, limit), if is_commit || is_extended => stall,
             }
         });
         match race_after_window(exchange.as_mut(), stall, &progress).await {
@@ -145,11 +146,17 @@ impl Cluster {
         }
     }
 
-    /// Returns after about `first_limit` at the earliest, once `node` is silent or denies that it leads `shard`.
+    /// Returns `first_limit` after `since` at the earliest, once `node` is silent or denies that it leads `shard`.
     #[compile_once]
-    async fn wait_for_stall(&self, node: NodeId, shard: Option<ShardId>, first_limit: Duration) -> Stall {
+    async fn wait_for_stall(
+        &self,
+        node: NodeId,
+        shard: Option<ShardId>,
+        since: Instant,
+        first_limit: Duration,
+    ) -> Stall {
         let mut limit = first_limit;
-        sleep((limit / 2).saturating_sub(SILENCE)).await;
+        sleep_until(since + limit / 2).await;
         loop {
             if self.pool.begin_probe(node, limit / 4) {
                 // The attempt's trailer can hold writes.

@@ -186,8 +186,9 @@ impl Login {
         let request = LoginRequest { proof: Some(proof), csr_der: key.csr_der.into() };
         let timeout = global.timeout.unwrap_or(TIMEOUT_DEFAULT);
         let response = login(&transport, Exec::Threads, &addresses, &request, timeout).await;
+        let tunnel_entry = transport.tunnel_entry();
         transport.close().await;
-        let reply = response.map_err(|error| match &error {
+        let mut reply = response.map_err(|error| match &error {
             LoginError::Refused(_) => Failure::new(Exit::Forbidden, what())
                 .caused_by(&error)
                 .hint("retry, or ask a user with the access permission for a new password or token"),
@@ -198,6 +199,10 @@ impl Login {
                 Failure::new(Exit::Unreachable, what()).caused_by(&error).hint("retry in a moment")
             }
         })?;
+        // Behind a forwarded port, the members' addresses are silent, and their timeouts would hide a later refusal.
+        if tunnel_entry.is_some_and(|entry| !reply.members.contains(&entry.to_string())) {
+            reply.members.clear();
+        }
         let identity = Identity {
             ca_der: reply.ca_der.to_vec(),
             cert_der: reply.certificate_der.to_vec(),

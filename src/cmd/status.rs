@@ -1,5 +1,7 @@
 //! `nomad status`: a summary of the cluster's health.
 
+use std::time::Duration;
+
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::input::watch_args::WatchArgs;
@@ -14,11 +16,13 @@ use nodenomad_tui::humanize::short_duration;
 use nodenomad_view::advice::advice;
 use nodenomad_view::cluster::Health;
 use nodenomad_view::cluster::problems::Problem;
-use nodenomad_view::observation;
 use nodenomad_view::workers::WorkerView;
+use nodenomad_view::{observation, probe};
 
 /// The summary lists at most this many data classes.
 const CLASSES_SHOWN_MAX: usize = 8;
+/// How long the meta leader has before the members are queried, and again before their reports are used.
+const LEADER_GRACE: Duration = Duration::from_millis(700);
 
 /// Show whether the cluster is healthy
 ///
@@ -37,7 +41,11 @@ impl Status {
         let ui = global.ui();
         let client = session::connect(global).await?;
         let show_once = async |ui: &Ui| {
-            let health = health(&client).await?;
+            let health = tokio::select! {
+                biased;
+                fetched = health(&client) => fetched?,
+                Some(reported) = Box::pin(health_if_leader_is_out_of_reach(&client)) => reported,
+            };
             let advice = advice(&client, &health).await;
             let verdict = if health.healthy { "healthy" } else { "not healthy" };
             ui.show(&health, || render(&health, verdict, advice, ui.columns()), || verdict.to_owned())?;
@@ -64,6 +72,16 @@ pub async fn health(client: &Client) -> Result<Health, Failure> {
     let backup_log_ms = backups.log.and_then(|log| log.window_ms());
     let backup_time_ms = backups.last.map(|last| Timestamp(last.at).ms()).filter(|time_ms| *time_ms > 0);
     Ok(Health { backup_time_ms, backup_oldest_ms, backup_log_ms, ..health })
+}
+
+/// Returns the members' reports if they have a leader that only this client cannot reach. An election does not end that
+/// state, so there is no reason to wait for the timeout.
+async fn health_if_leader_is_out_of_reach(client: &Client) -> Option<Health> {
+    tokio::time::sleep(LEADER_GRACE).await;
+    let reports = probe::members(client).await.ask_peers(client).await;
+    let health = observation::from_members(client, reports, None).ok()?.health;
+    tokio::time::sleep(LEADER_GRACE).await;
+    health.quorum.then_some(health)
 }
 
 fn render(health: &Health, verdict: &str, advice: Option<(String, String)>, columns: Option<u16>) -> String {

@@ -450,11 +450,14 @@ fn a_value_crosses_slow_links_once() {
         world.segment_bytes.set(32 << 20);
         let client = start(&world, "0").await;
         (1..3).for_each(|n| world.net.limit_inbound(&world.machine(n).address, 2_500_000));
-        let value: Vec<u8> = (0..1 << 20).flat_map(|_| world.rng.number().to_le_bytes()).collect();
+        // The simulation delays each part of a write as if it were the whole remainder, so 4 MiB take about 4 s.
+        let value: Vec<u8> = (0..1 << 19).flat_map(|_| world.rng.number().to_le_bytes()).collect();
         let before = world.net.written_bytes();
+        let begin = Instant::now();
         client.put(b"a", value).await.unwrap();
+        assert!(begin.elapsed() > ms(3000), "the write must outlast the timeout of an attempt");
         sleep(Duration::from_secs(5)).await;
-        let copies = (world.net.written_bytes() - before) / (8 << 20);
+        let copies = (world.net.written_bytes() - before) / (4 << 20);
         assert_eq!(copies, 3, "one for the leader, and one for each follower");
     });
 }

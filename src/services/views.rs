@@ -41,10 +41,12 @@ impl Worker for Views {
         let views = self.0.node.requests.controller.views();
         let views =
             views.map_err(|error| WorkerError::new("cannot read the definitions of the views", error))?;
+        // A view that has lost its progress stops. A new task builds it as soon as the cut's repair has reset it.
+        let awaits_reset = cluster.cuts.open.iter().any(|cut| cut.rebuild.is_some());
         // The fence number changes when the view is dropped.
         let task = |view: ViewRecord| {
             let state = ViewTask { view: view.clone(), must_build: false, too_old: 0, hold: None };
-            Task::on_meta_leader(&view.name, view.since, state)
+            Task::on_meta_leader(&view.name, 2 * view.since + u64::from(awaits_reset), state)
         };
         Ok(views.into_iter().map(task).collect())
     }

@@ -19,6 +19,7 @@ use crate::error::{BackupError, format_time};
 use crate::row_writes::RowWrites;
 use nodenomad_client::schema::{OnProgress, Schema, UnfinishedMigration};
 use nodenomad_client::{Client, Error};
+use nodenomad_model::access::Verb;
 use nodenomad_model::class::{Classes, PrefixClass, Storage};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::RowKind;
@@ -134,10 +135,11 @@ impl RestoreJob {
             _ => BTreeMap::new(),
         };
 
-        let only = (self.mapping != KeyMapping::All).then(|| wanted.merge_functions());
+        let only = (!self.selects_all_functions(warnings).await?).then(|| wanted.merge_functions());
         let libraries = || BTreeMap::from([(catalog_key(), manifest.functions.0.clone())]);
         let function_rows = rows.map_or_else(libraries, |rows| rows.rows);
-        let scope = FunctionScope { only, replaces, may_configure };
+        let scope =
+            FunctionScope { only, replaces: replaces && self.mapping == KeyMapping::All, may_configure };
         let functions = FunctionChanges::plan(&self.client, &function_rows, scope, warnings).await?;
 
         let rebuilt =
@@ -163,6 +165,22 @@ impl RestoreJob {
             foreign,
             selects_graph,
         })
+    }
+
+    /// The functions are stored after the last key, so they are lost together with a range that extends to the end.
+    async fn selects_all_functions(&self, warnings: &mut Vec<String>) -> Result<bool, Error> {
+        let all = KeyMapping::All.range()?;
+        if !matches!(&self.mapping, KeyMapping::Ranges(choice) if choice.hull().end == Some(Key::FIRST_HIDDEN))
+        {
+            return Ok(self.mapping == KeyMapping::All);
+        }
+        match self.client.require_permissions(&[Verb::Read, Verb::Write, Verb::Config], &all).await {
+            Err(Error::Forbidden(cause)) => {
+                warnings.push(format!("cannot restore missing functions: {cause}"));
+                Ok(false)
+            }
+            allowed => allowed.map(|()| true),
+        }
     }
 
     /// A view can only be created on an empty prefix.

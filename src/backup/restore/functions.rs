@@ -1,7 +1,7 @@
 //! The Redis function libraries and the merge functions that a restore stores.
 //!
-//! Functions belong to no prefix. A restore of all keys brings back all of them, and another restore only the missing
-//! merge functions of its classes.
+//! Functions belong to no prefix. A restore of all keys brings back all of them, a range that extends to the end the
+//! missing ones, and another restore only the missing merge functions of its classes.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use nodenomad_net::wire::outbox_request::Body;
 use nodenomad_node::serve::function_rows::{catalog_key, merge_function_name};
 
 const LIBRARIES_STAY: &str = "the cluster's Redis function libraries differ from the backup's, and stay as they are; \
-                              --replace-definitions restores them";
+                              --replace-definitions restores them in a restore of all keys";
 
 /// Which functions a restore wants.
 pub(super) struct FunctionScope {
@@ -41,7 +41,7 @@ impl FunctionChanges {
         scope: FunctionScope,
         warnings: &mut Vec<String>,
     ) -> Result<FunctionChanges, Error> {
-        let replaces = scope.replaces && scope.only.is_none();
+        let replaces = scope.replaces;
         let mut changes = FunctionChanges { replaces, ..FunctionChanges::default() };
         let libraries = StoredFunctions(saved.get(&catalog_key()).cloned().unwrap_or_default());
         if scope.only.is_none() && (replaces || !libraries.is_empty()) {

@@ -33,6 +33,8 @@ class Application:
         self._fingerprint = authority["fingerprint"]
         self.trust = ssl.create_default_context(cadata=authority["certificate"] + authority["gateway_certificate"])
         self.acknowledged: dict[str, str] = {}
+        # The HTTP status or the exception of each write that was not acknowledged.
+        self.failures: list[str] = []
 
     def command(self, executable: Path, *arguments: str | Path) -> None:
         """Logs in and runs a command on this machine, as docs/deploy/kubernetes.md describes."""
@@ -97,10 +99,16 @@ class Application:
         number = next(self._numbers)
         key = f"{PREFIXES[number % len(PREFIXES)]}{number:06}"
         value = f"marker-{secrets.token_hex(16)}"
-        connection.request("PUT", f"/v1/kv?key={key}", value, {"Authorization": f"Bearer {self._token}"})
-        response = connection.getresponse()
+        try:
+            connection.request("PUT", f"/v1/kv?key={key}", value, {"Authorization": f"Bearer {self._token}"})
+            response = connection.getresponse()
+        except (OSError, HTTPException) as error:
+            self.failures.append(type(error).__name__)
+            raise
         if response.status < 300:
             self.acknowledged[key] = value
+        else:
+            self.failures.append(str(response.status))
         response.read()
         return key in self.acknowledged
 

@@ -53,7 +53,8 @@ class Namespace:
         (self.directory / "events.log").write_text(self.attempt("kubectl", "get", "events").stdout)
         for pod in self.objects("pods"):
             (self.directory / f"{pod}.log").write_text(self.attempt("kubectl", "logs", pod).stdout)
-        self.kubectl("delete", "namespace", self.name, "--wait=false", "--ignore-not-found")
+        # kubectl warns if a command that deletes a namespace also selects one.
+        self.kubectl("delete", "namespace", self.name, "--namespace=", "--wait=false", "--ignore-not-found")
         self.kubectl("delete", "pods", "--all", "--now")
 
     def attempt(self, tool: str, *arguments: str | Path, stdin: str = "") -> Result:
@@ -63,7 +64,7 @@ class Namespace:
     def run(self, tool: str, *arguments: str | Path, stdin: str = "") -> str:
         result = self.attempt(tool, *arguments, stdin=stdin)
         assert result.returncode == 0, f"{tool} {arguments}:\n{result.stdout}{result.stderr}"
-        assert "Warning" not in result.stderr
+        assert "Warning" not in result.stderr, result.stderr
         return result.stdout
 
     def kubectl(self, *arguments: str | Path, stdin: str = "") -> str:

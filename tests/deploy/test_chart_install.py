@@ -157,7 +157,7 @@ def test_an_upgrade_does_not_replace_a_lost_secret(namespace: Namespace, release
 
 
 def test_helm_can_create_the_namespace(namespace: Namespace, release: Release) -> None:
-    namespace.kubectl("delete", "namespace", namespace.name)
+    namespace.kubectl("delete", "namespace", namespace.name, "--namespace=")
     release.apply("--create-namespace", replicas=1)
     assert secret_of(namespace)
 

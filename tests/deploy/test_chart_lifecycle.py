@@ -1,6 +1,7 @@
 """One release under steady writes, from its installation to the restore of its backup. `pytest -s` shows the steps."""
 
 import time
+from collections import Counter
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -29,7 +30,8 @@ def test_no_acknowledged_write_is_lost(
     def finish(step: str) -> None:
         application.wait_for_writes()
         application.check_writes()
-        print(f"{time.monotonic() - began:4.0f} s: {step}; {len(application.acknowledged)} acknowledged writes")
+        writes = f"{len(application.acknowledged)} writes acknowledged, failed: {dict(Counter(application.failures))}"
+        print(f"{time.monotonic() - began:4.0f} s: {step}; {writes}")
 
     with application.load():
         release.image = pod_image

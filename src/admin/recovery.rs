@@ -132,6 +132,7 @@ pub async fn plan(client: &Client, shards: &[ShardId], lost: &[NodeId]) -> Resul
             .follow_ups
             .into_iter()
             .map(|it| FollowUp { subject: it.subject, command: it.command })
+            .chain(reply.shards.iter().find_map(restore_of_functions))
             .collect(),
         records: reply.shards,
     })
@@ -166,6 +167,16 @@ pub async fn wait(client: &Client, plan: &Plan, on_delay: impl Fn(&str)) -> Resu
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// A shard of hidden rows has no keys to restore, but the functions return with any range that extends to the end.
+fn restore_of_functions(record: &ShardRecovery) -> Option<FollowUp> {
+    let range = range_of(record.range.clone()?).ok()?;
+    range.start.is_hidden().then(|| FollowUp {
+        subject: "any Redis libraries and merge functions, from a time before the loss".to_owned(),
+        command: r"nomad restore LOCATION --at TIME --range '15:\xff\xff' end --escaped --on-conflict keep"
+            .to_owned(),
+    })
 }
 
 fn shard_plan(record: &ShardRecovery) -> ShardPlan {

@@ -15,7 +15,7 @@ from typing import Any
 from artifacts import CHART
 from namespaces import wait_until
 
-# Below the shutdown wait of 240 s, so that a pod that waits in vain fails its test.
+# Below the shutdown wait of 240 s, so that a pod that uses the whole wait fails its test.
 TIMEOUT = 200.0
 HTTP_PORT = 7301
 Result = subprocess.CompletedProcess[str]

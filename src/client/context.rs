@@ -168,6 +168,13 @@ impl Client {
         self.0.renewing_transport.get().map(RenewingTransport::validity)
     }
 
+    /// Returns the advertised address of the member through which the client discovered the cluster.
+    #[doc(hidden)]
+    pub fn nearest_address(&self) -> Option<String> {
+        let nearest = self.0.nearest_member()?;
+        self.members().into_iter().find(|(node, _)| *node == nearest).map(|(_, address)| address.0)
+    }
+
     /// Returns the TCP address through which the client opened its last connection, or `None` if it used UDP.
     #[doc(hidden)]
     pub fn tunnel_entry(&self) -> Option<std::net::SocketAddr> {

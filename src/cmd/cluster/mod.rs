@@ -5,6 +5,7 @@ pub mod node_file;
 pub mod data_dir;
 pub mod node_context;
 pub mod global;
+mod endpoint_hint;
 pub mod session;
 pub mod gateways;
 pub mod poll;

@@ -6,9 +6,10 @@
 
 use std::path::Path;
 use std::sync::OnceLock;
-use std::time::Duration;
+use std::time::{Duration, Instant, SystemTime};
 
 use crate::cluster::context_file::{Context, refresh_endpoints, sdk_fields, write_with_sdk_fields};
+use crate::cluster::endpoint_hint::EndpointHint;
 use crate::cluster::global::Global;
 use crate::output::exit::Exit;
 use crate::output::failure::{Failure, OrFail};
@@ -17,6 +18,7 @@ use nodenomad_client::{Client, ContextError, TraceParent};
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::map::NodeState;
 use nodenomad_model::wire::NodeRecord;
+use nodenomad_net::happy_eyeballs::STAGGER_MS;
 use nodenomad_net::identity::Identity;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::transport::quic::BindError;
@@ -29,11 +31,28 @@ const GRACE: Duration = Duration::from_millis(250);
 /// Connects to the cluster selected by the global options.
 pub async fn connect(global: &Global) -> Result<Client, Failure> {
     let target = global.target()?;
-    let client = connect_to(&target.context, target.timeout).await?;
+    let client = connect_with_hint(&target.context, target.timeout).await?;
     if let Some(file) = &target.file {
         update_context_file(file, &target.context, &client).await;
     }
     Ok(if global.trace { client.with_trace(trace(global)) } else { client })
+}
+
+/// Connects without waiting for endpoints that a recent command found silent.
+async fn connect_with_hint(context: &Context, timeout: Duration) -> Result<Client, Failure> {
+    let hint = EndpointHint::of(&context.endpoints);
+    let reordered = hint.as_ref().and_then(|hint| hint.reordered(SystemTime::now()));
+    let reordered = reordered.map(|endpoints| Context { endpoints, ..context.clone() });
+    let began = Instant::now();
+    let client = connect_to(reordered.as_ref().unwrap_or(context), timeout).await?;
+    if reordered.is_none()
+        && began.elapsed() >= Duration::from_millis(STAGGER_MS)
+        && client.tunnel_entry().is_none()
+        && let Some((hint, responder)) = hint.zip(client.nearest_address())
+    {
+        hint.record(&responder);
+    }
+    Ok(client)
 }
 
 /// Warns that `what`, such as "watches", skip the keys of `range` that are in the memory tier.

@@ -6,6 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
+use etcetera::BaseStrategy;
 use etcetera::base_strategy::Xdg;
 
 use crate::output::failure::Failure;
@@ -18,6 +19,12 @@ pub fn path_parser() -> impl TypedValueParser<Value = PathBuf> {
 /// Expands a leading `~` to the home directory, unless the literal path exists.
 pub fn expand_tilde(path: &Path) -> PathBuf {
     expand_with_home(path, etcetera::home_dir().ok())
+}
+
+/// Returns the XDG state directory, for data that is kept between runs of this program.
+pub fn state_folder() -> Result<PathBuf, Failure> {
+    let dirs = base_dirs()?;
+    Ok(dirs.state_dir().unwrap_or_else(|| dirs.data_dir()).join("nodenomad"))
 }
 
 /// Returns the user's XDG base directories.

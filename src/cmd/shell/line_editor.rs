@@ -19,10 +19,10 @@ use rustyline::{CompletionType, Config, Context, Editor, Helper};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
+use crate::input::path_arg::state_folder;
 use crate::output::failure::{Failure, OrFail};
 use crate::private_file;
 use crate::shell::{completion, is_unfinished, paste};
-use crate::txn::state::state_folder;
 use nodenomad_client::Client;
 
 /// Maximum number of history entries.

@@ -22,11 +22,10 @@ use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use etcetera::BaseStrategy;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::poll;
-use crate::input::path_arg::base_dirs;
+use crate::input::path_arg::state_folder;
 use crate::output::exit::Exit;
 use crate::output::failure::{Failure, OrFail};
 use crate::output::format;
@@ -312,12 +311,6 @@ impl LockedTxn {
         self.stored = stored;
         Ok(())
     }
-}
-
-/// Returns the XDG state directory, for data that is kept between runs of this program.
-pub fn state_folder() -> Result<PathBuf, Failure> {
-    let dirs = base_dirs()?;
-    Ok(dirs.state_dir().unwrap_or_else(|| dirs.data_dir()).join("nodenomad"))
 }
 
 fn write(folder: &Path, stored: &StoredTxn) -> Result<(), Failure> {

@@ -38,6 +38,8 @@ const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(30);
 const RESOLVE_INTERVAL: Duration = Duration::from_micros(250);
 /// Range of the random delay after a long poll that returned early with no changes, in milliseconds.
 const EMPTY_POLL_DELAY_MS: (u64, u64) = (100, 300);
+/// Minimum interval between requests for the leader of a watched shard.
+const LEADER_LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
 /// An empty page that advances the position by this many milliseconds is progress, and needs no delay.
 const PROGRESS_MIN_MS: u64 = 1000;
 /// A part is asked to catch up when another part is this many milliseconds ahead. The watch resumes from its slowest
@@ -353,7 +355,10 @@ impl Cluster {
             let attempt = Attempt { node, shard: route.shard, within: Duration::from_millis(ATTEMPT_MS) };
             match self.long_poll_member(attempt, &query, wait, &retry).await {
                 Ok(reply::Body::Changes(response)) => {
-                    self.set_leader(route.shard, node);
+                    match query.resolve_upto {
+                        Some(_) => self.set_leader(route.shard, node),
+                        None => self.look_up_leader(route.shard, node),
+                    }
                     let rest =
                         Some(response.rest.clone()).filter(|rest| !rest.is_empty()).map(Key::from_internal);
                     let rest = rest.transpose().map_err(|_| unexpected_response(node))?;
@@ -382,6 +387,19 @@ impl Cluster {
 }
 
 impl Cluster {
+    /// Asks `node` for the leader of `shard` in the background, unless the leader is known. A follower serves long polls
+    /// too, but learns of commits later.
+    fn look_up_leader(&self, shard: ShardId, node: NodeId) {
+        if let Some(leader) = self.leader(shard).filter(|leader| self.is_suspect(*leader)) {
+            self.clear_leader(shard, leader);
+        }
+        if self.leader(shard).is_none() && self.pool.begin_probe(node, LEADER_LOOKUP_INTERVAL) {
+            let cluster = self.clone();
+            let deadline = Instant::now() + LEADER_LOOKUP_INTERVAL;
+            self.exec.spawn(async move { drop(cluster.fetch_map(0, Some(node), deadline).await) });
+        }
+    }
+
     /// Sends one long poll to one member. Silence is normal for such a poll, so the client checks a silent member with
     /// a poll of one key that does not wait, which fails over like any other read.
     async fn long_poll_member(

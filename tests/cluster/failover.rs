@@ -445,6 +445,26 @@ fn watch_resumes_soon_after_its_leader_fails() {
 }
 
 #[test]
+fn watch_follows_the_new_leader() {
+    for_seeds("watch_follows_the_new_leader", [1], |world| async move {
+        let client = start(&world, "0").await;
+        let mut watch = world.client("watcher").await.watch_key(b"a", None).await.unwrap();
+        Fault::Kill.inject(&world, 0).await;
+        for round in 0..12 {
+            let write = async {
+                sleep(ms(300)).await;
+                client.put(b"a", "1").await.unwrap();
+                Instant::now()
+            };
+            let (change, written_at) = tokio::join!(watch.next(), write);
+            change.unwrap().unwrap();
+            // A follower learns of the commit 20 ms after the leader.
+            assert!(round < 8 || written_at.elapsed() < ms(15), "{:?}", written_at.elapsed());
+        }
+    });
+}
+
+#[test]
 fn a_value_crosses_slow_links_once() {
     for_seeds("a_value_crosses_slow_links_once", [1], |world| async move {
         world.segment_bytes.set(32 << 20);

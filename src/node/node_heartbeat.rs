@@ -236,6 +236,17 @@ struct Outgoing {
     quiet: Vec<(Arc<Replica>, usize)>,
 }
 
+impl Outgoing {
+    /// Addresses every member, but never the node `own`.
+    fn complete(&mut self, own: NodeId, members: Vec<NodeId>, heartbeat: impl Fn(NodeId) -> NodeHeartbeat) {
+        for node in members {
+            self.messages.entry(node).or_insert_with(|| heartbeat(node));
+        }
+        // A replica that replays old memberships can find its own predecessor on this node, which must not seem unreachable.
+        self.messages.remove(&own);
+    }
+}
+
 impl NodeHeartbeats {
     pub fn new(deps: HeartbeatDeps) -> NodeHeartbeats {
         let HeartbeatDeps { node, advertise, handshake, shards, wal, disk_space, clock, peers, exec } = deps;
@@ -547,9 +558,7 @@ impl NodeHeartbeats {
     /// tracked node is measured from now.
     fn start_round(&self, outgoing: &mut Outgoing, members: Vec<NodeId>) {
         let partners: BTreeSet<NodeId> = outgoing.messages.keys().copied().collect();
-        for node in members.into_iter().filter(|node| *node != self.0.node) {
-            outgoing.messages.entry(node).or_insert_with(|| self.0.handshake.heartbeat_for(node));
-        }
+        outgoing.complete(self.0.node, members, |node| self.0.handshake.heartbeat_for(node));
         self.0.links.lock().start_round(outgoing.messages.keys().copied());
         self.0.handshake.suspicions().prune(|node| outgoing.messages.contains_key(&node));
         let mut states = self.0.peer_states.lock();
@@ -660,6 +669,14 @@ impl NodeHeartbeats {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_old_membership_does_not_make_a_node_its_own_peer() {
+        let messages = [1, 2].map(|node| (NodeId(node), NodeHeartbeat::default())).into();
+        let mut outgoing = Outgoing { messages, quiet: Vec::new() };
+        outgoing.complete(NodeId(1), vec![NodeId(1), NodeId(3)], |_| NodeHeartbeat::default());
+        assert!(outgoing.messages.into_keys().eq([NodeId(2), NodeId(3)]));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn long_outage_is_logged_once_at_start_and_once_at_end() {

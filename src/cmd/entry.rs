@@ -23,7 +23,7 @@ const SHUTDOWN_YIELDS: usize = 8;
 
 /// Runs the command given by `args`.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let args: Vec<OsString> = args.into_iter().collect();
+    let args = crate::shell::child::expand_arguments(args.into_iter().collect());
     exit_on_panic();
     match tab_completion::try_complete(&args, cli::command) {
         Ok(false) => {}

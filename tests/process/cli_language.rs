@@ -139,18 +139,18 @@ fn top_does_not_log_onto_its_screen() {
 fn a_command_ends_when_top_is_killed() {
     let c = &Cluster::single();
     let key = format!("{}/watched", c.dir().display());
-    let is_watching = || {
-        std::fs::read_dir("/proc").unwrap().flatten().any(|process| {
-            std::fs::read_to_string(process.path().join("cmdline")).is_ok_and(|line| line.contains(&key))
-        })
-    };
     let mut top = Prompt::open(c, &["top"]);
     top.wait_until_idle();
     top.0.press(&format!("kv watch {key}\r"));
     eventually(|| run(c, &format!("kv put {key} delivered")).code == 0 && top.0.text().contains("delivered"));
-    assert!(is_watching());
+    let read = |file: std::path::PathBuf| std::fs::read_to_string(file).unwrap_or_default();
+    let parent = format!("PPid:\t{}\n", top.0.pid());
+    let mut processes = std::fs::read_dir("/proc").unwrap().flatten().map(|process| process.path());
+    let child = processes.find(|process| read(process.join("status")).contains(&parent)).unwrap();
+    let shown = read(child.join("cmdline"));
+    assert!(!shown.is_empty() && !shown.contains(&key), "ps shows {shown:?}");
     drop(top);
-    eventually(|| !is_watching());
+    eventually(|| read(child.join("cmdline")).is_empty());
 }
 
 #[test]
@@ -160,6 +160,10 @@ fn piped_input_mixes_scripts_and_commands() {
     let piped = run_with_input(c, "shell", input);
     assert_eq!((piped.code, piped.text()), (2, "/u/1\tx\n/a  --ttl\n"), "{piped:?}");
     assert!(piped.err.contains("line 5: `shell` cannot run at this prompt"), "{piped:?}");
+    // As in release 0.4.0, `--prefix` is the first key of this range.
+    let script = run_with_input(c, "shell", b"range --prefix /u/\n");
+    assert!(script.text() == "/a  --ttl\n" && script.err.contains("`nomad range`"), "{script:?}");
+    assert!(run_with_input(c, "shell", b"nomad range --prefix /u/\n").text().contains("/u/1"));
 }
 
 #[test]

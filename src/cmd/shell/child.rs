@@ -24,6 +24,9 @@ use nodenomad_tui::host::Output;
 
 /// Output is passed on in parts of about this size. A longer line is divided.
 const PART_BYTES: usize = 64 << 10;
+/// The last argument of a child. It stands for the typed arguments, which are in the environment because `ps` shows a
+/// command line to all users.
+const PLACEHOLDER: &str = "--arguments-from-prompt";
 
 /// The output pane of `top`.
 pub struct Pane {
@@ -76,8 +79,27 @@ pub fn command(global: &Global, args: &[OsString]) -> io::Result<Command> {
             command.arg(long);
         }
     }
-    command.args(args);
+    command.envs(args.iter().enumerate().map(|(index, arg)| (argument_variable(index), arg)));
+    command.env_remove(argument_variable(args.len())).arg(PLACEHOLDER);
     Ok(command)
+}
+
+/// Returns the arguments of this process, including those that a prompt has passed in the environment.
+pub fn expand_arguments(mut args: Vec<OsString>) -> Vec<OsString> {
+    let mut typed = (0..).map_while(|index| std::env::var_os(argument_variable(index))).peekable();
+    if args.last().is_some_and(|last| last == PLACEHOLDER) && typed.peek().is_some() {
+        args.pop();
+        args.extend(typed);
+    }
+    args
+}
+
+fn argument_variable(index: usize) -> String {
+    format!("NODENOMAD_PROMPT_ARGUMENT_{index}")
+}
+
+fn is_dry_run(args: &[OsString]) -> bool {
+    args.iter().any(|arg| arg == "--dry-run") || args.starts_with(&["migrate", "plan"].map(OsString::from))
 }
 
 fn value_name(value: impl ValueEnum) -> Option<String> {
@@ -105,8 +127,8 @@ impl Drop for InterruptOnDrop {
     }
 }
 
-/// Runs the process, and relays its output and its questions to the pane.
-pub async fn run_in_pane(mut command: Command, pane: &Pane) -> io::Result<ExitStatus> {
+/// Runs the process for `args`, and relays its output and its questions to the pane.
+pub async fn run_in_pane(mut command: Command, args: &[OsString], pane: &Pane) -> io::Result<ExitStatus> {
     let marker = format!("<{:016x}>", Rng::system().number());
     let (writer, reader) = pipe::pipe()?;
     let writer = writer.into_blocking_fd()?;
@@ -128,7 +150,11 @@ pub async fn run_in_pane(mut command: Command, pane: &Pane) -> io::Result<ExitSt
         if (&mut reader).take(PART_BYTES as u64).read_until(b'\n', &mut line).await? == 0 {
             let status = child.0.wait().await?;
             // Without an error, the monitor would offer to confirm a dry run that has failed.
-            if !has_error && result(status).is_err_and(|failure| failure.is_silent()) {
+            let has_failed = match result(status) {
+                Ok(exit) => exit == Exit::No && is_dry_run(args),
+                Err(failure) => failure.is_silent(),
+            };
+            if has_failed && !has_error {
                 pane.send(Output::Error(format!("error: the command ended with {status}"))).await;
             }
             return Ok(status);
@@ -161,10 +187,18 @@ mod tests {
 
     #[tokio::test]
     async fn a_silent_failure_becomes_an_error() {
-        let (sender, mut outputs) = mpsc::channel(1);
-        let mut command = Command::new("/bin/sh");
-        command.args(["-c", "exit 7"]);
-        run_in_pane(command, &Pane { sender, columns: 80 }).await.unwrap();
-        assert!(matches!(outputs.recv().await, Some(Output::Error(_))));
+        for (script, line, is_error) in [
+            ("exit 7", "status", true),
+            ("exit 1", "status", false),
+            ("exit 1", "node drain n2 --dry-run", true),
+            ("exit 1", "migrate plan s1", true),
+        ] {
+            let (sender, mut outputs) = mpsc::channel(1);
+            let mut command = Command::new("/bin/sh");
+            command.args(["-c", script]);
+            let args: Vec<OsString> = line.split(' ').map(OsString::from).collect();
+            run_in_pane(command, &args, &Pane { sender, columns: 80 }).await.unwrap();
+            assert_eq!(matches!(outputs.recv().await, Some(Output::Error(_))), is_error, "{line}");
+        }
     }
 }

@@ -23,6 +23,7 @@ use crate::txn::deletions::{self, Deletions};
 use crate::txn::steps::Source;
 use crate::txn::{report, steps};
 use nodenomad_client::{Client, Txn};
+use nodenomad_model::script;
 use nodenomad_sql::{Parameters, QueryOptions};
 use nodenomad_tui::host::Output;
 
@@ -157,7 +158,19 @@ impl Session {
         }
     }
 
-    pub async fn run_line(&mut self, source: Source<'_>, pane: Option<&Pane>) -> Result<Next, Failure> {
+    /// Runs a line of a program. Every valid script stays a script, as in release 0.4.0.
+    pub async fn run_piped(&mut self, source: Source<'_>) -> Result<Next, Failure> {
+        if script::parse(source.text).is_err() {
+            return self.run_line(source, None).await;
+        }
+        if !matches!(statement::parse(&self.tree, source), Ok(Statement::Script)) {
+            self.ui
+                .warn("in piped input, this `range` reads its option as a key; write `nomad range` instead");
+        }
+        self.execute(source).await.map(Next::Continue)
+    }
+
+    async fn run_line(&mut self, source: Source<'_>, pane: Option<&Pane>) -> Result<Next, Failure> {
         let parsed = statement::parse(&self.tree, source);
         self.has_failed |= parsed.is_err();
         let result = match parsed? {
@@ -254,7 +267,7 @@ impl Session {
         let mut command = child::command(&global, args).or_fail(what)?;
         let status = if let Some(pane) = pane {
             self.flush(pane).await;
-            child::run_in_pane(command, pane).await
+            child::run_in_pane(command, args, pane).await
         } else {
             // Piped input holds the next commands.
             command.stdin(if std::io::stdin().is_terminal() { Stdio::inherit() } else { Stdio::null() });

@@ -1,7 +1,8 @@
 //! `nomad kv import`, and query results as CSV.
 
 use std::fs;
-use std::process::Command;
+use std::io::Write;
+use std::process::{Command, Stdio};
 
 use crate::support::commands::{fails, run_with_input, succeeds};
 use crate::support::{Cluster, NOMAD};
@@ -103,6 +104,21 @@ fn numbered_rows_replace_an_earlier_import_only_on_request() {
     assert_eq!(import("b", " --start 11").json()["replaced"], 0);
     assert_eq!(succeeds(cluster, "kv get /n/10").text(), r#"{"name":"a"}"#);
     assert_eq!(import("c", " --start 1").json()["replaced"], 10);
+}
+
+#[test]
+fn only_one_of_two_simultaneous_numbered_imports_writes() {
+    let cluster = &Cluster::single();
+    let mut command = cluster.command(&["kv", "import", "-", "--prefix", "/n/"]);
+    let mut slow = command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    // The input exceeds the pipe's buffer, so the import has found the prefix empty when this write returns.
+    let rows = format!("{{\"name\":\"{}\"}}\n", "x".repeat(4000)).repeat(300);
+    slow.stdin.as_mut().unwrap().write_all(rows.as_bytes()).unwrap();
+    assert_eq!(run_with_input(cluster, "kv import - --prefix /n/", b"name\na\n").code, 0);
+    let refused = slow.wait_with_output().unwrap();
+    let error = String::from_utf8_lossy(&refused.stderr);
+    assert!(refused.status.code() == Some(2) && error.contains("has taken its number"), "{error}");
+    assert_eq!(succeeds(cluster, "range -o raw").text(), "/n/1\t{\"name\":\"a\"}\n");
 }
 
 #[test]

@@ -119,7 +119,9 @@ impl Import {
         if !self.dry_run {
             let mut notice =
                 InterruptionNotice::new(&ui, "the import may be partial; run it again to complete it");
-            let written = write(&ui, &client, &input, rows).await;
+            let appends =
+                self.options.key.is_empty() && (self.options.start.is_none() || replaced == Some(0));
+            let written = write(&ui, &client, &input, Checked { rows, appends }).await;
             notice.text.take();
             written?;
         }
@@ -156,10 +158,18 @@ fn shape_of<'s>(schemas: &'s [StoredSchema], prefix: &str) -> Option<&'s Shape> 
     stored.schema.shapes().first().map(|(_, shape)| *shape)
 }
 
-async fn write(ui: &Ui, client: &Client, input: &Input<'_>, checked_rows: u64) -> Result<(), Failure> {
+/// What the passes before the first write have found.
+struct Checked {
+    rows: u64,
+    /// The rows are numbered, and their numbers were free.
+    appends: bool,
+}
+
+async fn write(ui: &Ui, client: &Client, input: &Input<'_>, checked: Checked) -> Result<(), Failure> {
     let changed = |problem: String| Failure::usage("the file changed during the import").because(problem);
     let mut pass = input.pass(ui, "writing").await?;
     let mut writer = batch::new_writer(client.clone());
+    let mut has_claimed = false;
     let read = async {
         let mut rows = 0;
         while !writer.has_failed()
@@ -167,19 +177,26 @@ async fn write(ui: &Ui, client: &Client, input: &Input<'_>, checked_rows: u64) -
         {
             rows += 1;
             let Row { key, value } = row.map_err(|problem| changed(problem).at(position))?;
+            if rows == 1 && checked.appends && existing::claim_number(client, &key, value.clone()).await? {
+                has_claimed = true;
+                continue;
+            }
             let operation = BatchOperation::Put { key, value, ttl: None };
             writer.add(Change { operation, expires_at_ms: None }, position).await;
         }
-        if rows != checked_rows && !writer.has_failed() {
+        if rows != checked.rows && !writer.has_failed() {
             return Err(changed(format!(
                 "it had {}, and now has {rows}",
-                counted(checked_rows, "row", "rows")
+                counted(checked.rows, "row", "rows")
             )));
         }
         Ok::<(), Failure>(())
     }
     .await;
-    writer.finish(read).await.map(drop)
+    writer.finish(read).await.map(drop).map_err(|failure| match has_claimed {
+        true => failure.after_changes().because("the first row had been written before"),
+        false => failure,
+    })
 }
 
 impl Summary<'_> {

@@ -6,13 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use bytes::Bytes;
 use futures_util::TryStreamExt;
 
 use super::records::Input;
 use super::table::shown;
 use crate::output::failure::{Failure, OrFail};
 use crate::output::ui::Ui;
-use nodenomad_client::{Client, Error, FoundRow, RangeQuery, ReadOptions};
+use nodenomad_client::{Cas, Client, Error, Expected, FoundRow, PutOptions, RangeQuery, ReadOptions};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::wording::counted;
 use nodenomad_query::json::for_each_field;
@@ -96,6 +97,19 @@ pub async fn require_no_numbered_rows(client: &Client, prefix: &str) -> Result<(
     Err(Failure::usage(format!("{} already has numbered rows; nothing was imported", shown(prefix)))
         .because("without --key, the rows are numbered from 1 and could replace them")
         .hint(format!("--start {} to append, or --start 1 to repeat an import", last.saturating_add(1))))
+}
+
+/// Writes the first row unless its key exists, so that only one of the imports that start at this number continues.
+/// Returns false if the condition is refused, as in a class with available writes.
+pub async fn claim_number(client: &Client, key: &[u8], value: Bytes) -> Result<bool, Failure> {
+    let what = || format!("cannot import the row {}", shown(&String::from_utf8_lossy(key)));
+    match client.put_with(key, value, &PutOptions { ttl: None, condition: Some(Expected::Absent) }).await {
+        Ok(Cas::Failed { .. }) => Err(Failure::usage(what())
+            .because("another client has taken its number; nothing was imported")
+            .hint("wait for the other import, and run this one without --start to see the next free number")),
+        Err(Error::Invalid(_)) => Ok(false),
+        written => written.map(|_| true).or_fail(what),
+    }
 }
 
 async fn sample_types(client: &Client, query: RangeQuery) -> Result<BTreeMap<String, FieldTypes>, Error> {

@@ -679,21 +679,19 @@ impl Cluster {
 
     /// Discovers the cluster through the first endpoint that responds. While an endpoint is silent, the next
     /// one is tried in parallel, so that a machine that is down does not delay every client by a second.
-    async fn discover_any(&self, deadline: Instant) -> Result<(), Cause> {
+    async fn discover_any(&self, deadline: Instant) -> Result<(), Vec<Cause>> {
         let endpoints = self.endpoints.iter().map(|endpoint| self.discover_endpoint(endpoint, deadline));
-        first_of(endpoints).await.map_err(most_relevant_cause)
+        first_of(endpoints).await.map_err(|causes| causes.concat())
     }
 
     /// Discovers the cluster through one endpoint, whose name may resolve to several members.
-    async fn discover_endpoint(&self, endpoint: &Address, deadline: Instant) -> Result<(), Cause> {
+    async fn discover_endpoint(&self, endpoint: &Address, deadline: Instant) -> Result<(), Vec<Cause>> {
         let within = Duration::from_millis(MAP_ATTEMPT_MS);
         let until = deadline.min(Instant::now() + within);
         // If name resolution times out, connecting by name may still reach one of the members.
         let addresses = timeout_at(until, self.pool.resolve(endpoint)).await;
         let addresses = addresses.unwrap_or_else(|_| vec![endpoint.clone()]);
-        first_of(addresses.iter().map(|address| self.discover_address(address, deadline)))
-            .await
-            .map_err(most_relevant_cause)
+        first_of(addresses.iter().map(|address| self.discover_address(address, deadline))).await
     }
 
     async fn discover_address(&self, address: &Address, deadline: Instant) -> Result<(), Cause> {
@@ -719,12 +717,15 @@ impl Cluster {
             return Err(Error::Invalid(Cause::NoEndpoint));
         }
         let mut retry = super::retry::Retry::new(super::retry::RetryKind::Read, self.timeout);
+        // A lagging member can refuse a new certificate, so a refusal waits until the silent endpoints have timed out.
+        let mut refusal: Option<Cause> = None;
         loop {
-            retry.attempt()?;
-            match self.discover_any(retry.deadline()).await {
-                Ok(()) => return Ok(()),
-                Err(cause) if cause.is_permanent() => return Err(cause.into_unreachable_error()),
-                Err(cause) => retry.on_error(AttemptError::Unsent(cause)).map(drop)?,
+            retry.attempt().map_err(|error| refusal.take().map_or(error, Cause::into_unreachable_error))?;
+            let Err(causes) = self.discover_any(retry.deadline()).await else { return Ok(()) };
+            refusal = causes.iter().find(|cause| cause.is_refused_identity()).cloned().or(refusal);
+            match most_relevant_cause(causes) {
+                cause if cause.is_permanent() => return Err(cause.into_unreachable_error()),
+                cause => retry.on_error(AttemptError::Unsent(cause)).map(drop)?,
             }
             retry.back_off(&self.rng).await;
         }

@@ -181,3 +181,23 @@ fn an_open_cluster_does_not_enforce_permissions() {
     expect_exit(&ann, "kv put a 2", 4);
     expect_exit(&ann, "kv get a", 0);
 }
+
+#[test]
+fn a_silent_endpoint_does_not_hide_a_revocation() {
+    let c = &Cluster::single();
+    let ann = c.dir().join("ann.toml");
+    succeeds(c, "user add ann");
+    succeeds(c, &format!("user cert ann --file {}", ann.display()));
+    succeeds(c, "cert revoke ann -y");
+    // The client falls back to TCP at the same port.
+    let bind = |_| {
+        let udp = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        std::net::TcpListener::bind(udp.local_addr().unwrap()).ok().map(|tcp| (udp, tcp))
+    };
+    let (silent, _tcp) = (0..100).find_map(bind).unwrap();
+    let line = format!("kv get /a --timeout 1s --endpoint {},{}", c.quic(0), silent.local_addr().unwrap());
+    eventually(|| {
+        let refused = run_as(&ann, &line);
+        refused.code == 4 && refused.err.contains("revoked")
+    });
+}

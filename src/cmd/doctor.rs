@@ -91,16 +91,8 @@ impl Doctor {
                         session::update_context_file(file, &target.context, &client).await;
                     }
                     findings.extend(client.certificate().map(certificate));
-                    // In parallel, because each of them times out if the cluster has no quorum.
-                    let (cluster, permission_finding, backups, placement) = tokio::join!(
-                        cluster(&client, target.timeout.min(probe::TIMEOUT)),
-                        permissions(&client),
-                        backups(&client),
-                        placement(&client)
-                    );
-                    findings.extend(placement);
-                    findings.extend(tunnel(&client));
-                    findings.extend(cluster.into_iter().chain(permission_finding).chain(backups));
+                    let of_cluster = cluster(&client, target.timeout.min(probe::TIMEOUT)).await;
+                    findings.extend(tunnel(&client).into_iter().chain(of_cluster));
                 }
             },
         }
@@ -116,7 +108,7 @@ fn failure_finding(severity: Severity, failure: &Failure) -> Finding {
     Finding::new(severity, format!("{}{because}", failure.error), failure.hint.clone())
 }
 
-/// Checks that every member responds within `member_timeout`, and checks the cluster's own status.
+/// Checks that every member responds within `member_timeout`, and checks the cluster's status and configuration.
 async fn cluster(client: &Client, member_timeout: Duration) -> Vec<Finding> {
     let (mut findings, mut responses) = (Vec::new(), Probe::default());
     let members = client.members();
@@ -177,7 +169,16 @@ async fn cluster(client: &Client, member_timeout: Duration) -> Vec<Finding> {
     // A meta leader of release 0.3.0 does not relay these.
     let checked = checks::messages(responses.evidence.iter());
     findings.extend(checked.iter().map(|it| Finding::new(it.state, &it.text, &it.hint)));
-    match observation::after_probe(client, responses).await {
+    // Without a quorum, no leader can be elected, so these checks do not wait for one.
+    let brief = client.with_timeout(SLOW_RESPONSE);
+    let checker = if responses.has_meta_majority(client) { client } else { &brief };
+    let (observed, placement, permissions, backups) = tokio::join!(
+        observation::after_probe(client, responses),
+        placement(checker),
+        permissions(checker),
+        backups(checker)
+    );
+    match observed {
         Err(_) if lost_quorum.is_some() => {}
         Err(error) => {
             let text = format!("cannot get the cluster's status: {error}");
@@ -198,7 +199,7 @@ async fn cluster(client: &Client, member_timeout: Duration) -> Vec<Finding> {
             findings.extend(remarks.map(|remark| Finding::new(remark.state, remark.text, remark.hint)));
         }
     }
-    findings
+    placement.into_iter().chain(findings).chain(permissions).chain(backups).collect()
 }
 
 /// Reports that the client has fallen back to TCP.

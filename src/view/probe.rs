@@ -107,7 +107,8 @@ impl Probe {
     }
 
     /// Whether a majority of the meta shard's voters has responded.
-    pub(crate) fn has_meta_majority(&self, client: &Client) -> bool {
+    #[doc(hidden)]
+    pub fn has_meta_majority(&self, client: &Client) -> bool {
         client.map().shard(ShardId::META).is_some_and(|meta| {
             let voters = || meta.replicas.iter().filter(|replica| replica.voter);
             2 * voters().filter(|voter| !self.missing.contains(&voter.node)).count() > voters().count()

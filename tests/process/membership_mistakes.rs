@@ -75,7 +75,9 @@ async fn diagnose_a_lost_majority() {
     let status = run(&cluster, "status --timeout 2s");
     assert!(status.code == 3 && status.text().contains("the members' own reports"), "{status:?}");
     assert!(hint(&status).contains("nomad recover"), "{status:?}");
-    let doctor = run(&cluster, "doctor --timeout 2s");
+    let begin = Instant::now();
+    let doctor = run(&cluster, "doctor --timeout 60s");
+    assert!(begin.elapsed() < LIMIT, "doctor waited for a leader");
     assert!(doctor.text().contains("nomad recover") && !doctor.text().contains("nomad status"), "{doctor:?}");
     for n in 1..3 {
         let name = format!("n{} ({})", n + 1, cluster.quic(n));

@@ -120,6 +120,9 @@ impl ProbedNode {
     pub fn ready(&self, holds: &Readiness) -> (StatusCode, String) {
         let own = match self.requests.outdated.get() {
             Some(reason) => unavailable(reason),
+            None if self.requests.handshake.is_expelled() => {
+                unavailable("the node is excluded from the cluster")
+            }
             None if self.requests.disk_space.has_lost_files() => {
                 unavailable("files of this node are gone; see nomad doctor")
             }

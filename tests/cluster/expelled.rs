@@ -9,6 +9,7 @@ use futures_util::future::{join_all, select_all};
 use nodenomad_client::Client;
 use nodenomad_net::wire::{NodeRequest, NodeRequestKind, admin_request};
 use nodenomad_node::incarnation::IncarnationError;
+use nodenomad_node::readiness::Readiness;
 use nodenomad_node::running::{NodeError, StopReason};
 use tokio::time::{sleep, timeout};
 
@@ -40,8 +41,11 @@ fn a_removed_node_is_refused_and_stops() {
     for_first("a_removed_node_is_refused_and_stops", 1..=2, |world| async move {
         let client = world.start_cluster(5).await;
         let (running, is_down) = (4, 3);
+        let probes = world.machine(running).spawn(|node| async move { node.start_probes() }).await.unwrap();
         remove(&world, &client, running).await;
         assert!(matches!(wait_until_stopped(&world, running, LIMIT).await, StopReason::Removed));
+        assert_eq!(probes.ready(&Readiness::default()).0.as_u16(), 503);
+        drop(probes);
         world.machine(running).cut_power();
         // When this node restarts, its own map still lists it as a member.
         world.machine(is_down).cut_power();

@@ -276,7 +276,7 @@ fn drain_closes_undo_windows() {
     let mut map = map(3, None);
     let job = JobRecord { phase: JobPhase::JobRemove.into(), ..moving() };
     assert_eq!(close_undo_window_if_needed(&map, &job), None);
-    for (node, state) in [(3, "draining"), (3, "member"), (6, "draining")] {
+    for (node, state) in [(1, "draining"), (1, "member"), (3, "draining"), (3, "member"), (6, "draining")] {
         let record = NodeRecord { node, state: state.to_owned(), weight: 100, ..NodeRecord::default() };
         map.set(&SystemKey::Node(NodeId(node)).key(), Some(&record.encode_to_vec()), Timestamp(2)).unwrap();
         let kept = close_undo_window_if_needed(&map, &job);

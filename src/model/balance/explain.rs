@@ -17,6 +17,8 @@ pub struct Note {
     pub shard: Option<ShardId>,
     /// A sentence without its period. It contains no key.
     pub text: String,
+    /// Set if the note announces a step: why the planner takes it.
+    pub cause: Option<String>,
     /// Set if the node is busy and stays so: whether more nodes would help.
     pub needs_nodes: Option<bool>,
 }
@@ -56,7 +58,8 @@ fn of_step(inputs: Inputs<'_>, Step { shard, source, goal, action }: &Step) -> N
         }
         Action::Halve => format!("{shard} is split, so that half of it can move"),
     };
-    Note { node: *source, shard: Some(*shard), text: format!("{cause}; {remedy}"), needs_nodes: None }
+    let text = format!("{cause}; {remedy}");
+    Note { node: *source, shard: Some(*shard), text, cause: Some(cause), needs_nodes: None }
 }
 
 fn of_busy_node(inputs: Inputs<'_>, node: NodeId, held: &[(&ShardId, &ShardFacts)], has_steps: bool) -> Note {
@@ -96,7 +99,7 @@ fn of_busy_node(inputs: Inputs<'_>, node: NodeId, held: &[(&ShardId, &ShardFacts
         ("no other node can take a useful part of its load, so add nodes".to_owned(), Some(true))
     };
     let text = format!("{}; {outlook}", describe_use(inputs, node));
-    Note { node, shard: busiest.map(|(id, _)| *id), text, needs_nodes }
+    Note { node, shard: busiest.map(|(id, _)| *id), text, cause: None, needs_nodes }
 }
 
 fn describe_use(inputs: Inputs<'_>, node: NodeId) -> String {

@@ -212,7 +212,8 @@ fn member_reports_its_share() {
 }
 
 fn busy_note() -> Note {
-    Note { node: NodeId(1), shard: Some(ShardId(1)), text: "n1 is busy".to_owned(), needs_nodes: None }
+    let text = "n1 is busy".to_owned();
+    Note { node: NodeId(1), shard: Some(ShardId(1)), text, cause: None, needs_nodes: None }
 }
 
 #[test]

@@ -42,13 +42,7 @@ impl Controller {
             clocks: self.clocks(term),
             now_ms: self.clock.wall_ms(),
         };
-        let notes = self.reports.balance_notes().into_iter().map(|note| Note {
-            node: NodeId(note.node),
-            shard: (note.shard != 0).then_some(ShardId(note.shard)),
-            text: note.text,
-            needs_nodes: note.needs_nodes,
-        });
-        let notes: Vec<Note> = notes.collect();
+        let notes: Vec<Note> = self.reports.planner_notes();
         let not_found = |what: String| AdminError::NotFound(format!("{what} does not exist"));
         let mut sentences = match request.what {
             None => {

@@ -95,21 +95,26 @@ impl NodeReports {
 
     /// Sets what the planner has concluded in `term`.
     pub fn set_balance_notes(&self, term: u64, notes: Vec<Note>) {
-        let notes = notes.into_iter().take(NOTES_MAX).map(|note| BalanceNote {
+        let mut received = self.received.lock();
+        if received.term == term {
+            received.balance_notes = notes.into_iter().take(NOTES_MAX).collect();
+        }
+    }
+
+    /// Returns the planner's notes, or none if this node has lost the leadership in which it made them.
+    pub fn planner_notes(&self) -> Vec<Note> {
+        self.received_as_leader().map_or(Vec::new(), |received| received.balance_notes.clone())
+    }
+
+    /// Returns [`Self::planner_notes`] in their wire format.
+    pub fn balance_notes(&self) -> Vec<BalanceNote> {
+        let notes = self.planner_notes().into_iter().map(|note| BalanceNote {
             node: note.node.0,
             shard: note.shard.map_or(0, |shard| shard.0),
             text: note.text,
             needs_nodes: note.needs_nodes,
         });
-        let mut received = self.received.lock();
-        if received.term == term {
-            received.balance_notes = notes.collect();
-        }
-    }
-
-    /// Returns the planner's notes, or none if this node has lost the leadership in which it made them.
-    pub fn balance_notes(&self) -> Vec<BalanceNote> {
-        self.received_as_leader().map_or(Vec::new(), |received| received.balance_notes.clone())
+        notes.collect()
     }
 }
 

@@ -42,6 +42,7 @@ use crate::process::{ProcessorSupply, UsageSample};
 use crate::request_metrics::RequestMetrics;
 use crate::shards::Shards;
 use crate::wal::Wal;
+use nodenomad_model::balance::Note;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::locality::Locality;
 use nodenomad_model::map::ShardMap;
@@ -132,7 +133,7 @@ struct ReceivedReports {
     stalled_jobs: Vec<trailer::StalledJob>,
     shard_jobs: Vec<trailer::ShardJob>,
     loads: BTreeMap<NodeId, LoadReport>,
-    balance_notes: Vec<trailer::BalanceNote>,
+    balance_notes: Vec<Note>,
     traffic: TrafficStats,
     history: ActivityHistory,
 }

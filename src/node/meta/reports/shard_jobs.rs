@@ -4,12 +4,13 @@
 
 use std::collections::BTreeMap;
 
-use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::balance::Note;
+use nodenomad_model::id::ShardId;
 use nodenomad_model::job::JobReason;
 use nodenomad_model::job_summary;
 use nodenomad_model::map::ShardMap;
 use nodenomad_model::wire::JobRecord;
-use nodenomad_net::trailer::{BalanceNote, ShardJob};
+use nodenomad_net::trailer::ShardJob;
 
 use super::NodeReports;
 
@@ -54,13 +55,12 @@ fn keep_reported(jobs: &mut Vec<ShardJob>) {
     jobs.truncate(REPORTED_MAX);
 }
 
-fn describe(job: &JobRecord, map: &ShardMap, notes: &[BalanceNote]) -> ShardJob {
+fn describe(job: &JobRecord, map: &ShardMap, notes: &[Note]) -> ShardJob {
     let (kind, other) = job_summary::subject(job, map);
-    let note = notes.iter().find(|note| {
-        note.shard == job.shard && note.needs_nodes.is_none() && job_summary::relieves(job, NodeId(note.node))
-    });
-    // A note consists of a cause and a remedy, and the job is the remedy.
-    let cause = note.and_then(|note| note.text.split("; ").next());
+    let cause = notes
+        .iter()
+        .filter(|note| note.shard == Some(ShardId(job.shard)) && job_summary::relieves(job, note.node))
+        .find_map(|note| note.cause.as_deref());
     ShardJob {
         id: job.id,
         kind: kind.to_owned(),

@@ -41,6 +41,7 @@ pub fn write_recovered_file(
         version: contents.state.version,
         is_bottom: true,
         compress: true,
+        inline_factor: 1,
         first_run_bytes: run_bytes,
         run_bytes,
         undivided_upto: Vec::new(),

@@ -193,6 +193,7 @@ impl Shared {
             version: frozen.version(),
             is_bottom: true,
             compress: true,
+            inline_factor: 1,
             first_run_bytes: policy.partition_bytes,
             run_bytes: policy.partition_bytes,
             undivided_upto: Vec::new(),

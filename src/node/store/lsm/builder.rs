@@ -26,6 +26,8 @@ pub struct BuildOptions {
     /// Whether no other run has older versions of these keys.
     pub is_bottom: bool,
     pub compress: bool,
+    /// Multiplies the size below which a run is stored in the manifest.
+    pub inline_factor: usize,
     /// The bytes of newest versions at which the first run ends, and at which each further run ends.
     pub first_run_bytes: u64,
     pub run_bytes: u64,
@@ -37,8 +39,6 @@ pub struct BuildOptions {
 pub struct RunBuilder {
     directory: Arc<RunDirectory>,
     options: BuildOptions,
-    /// A smaller run is stored in the manifest.
-    pub inline_bytes: usize,
     open: Option<OpenRun>,
     finished: Vec<RunRef>,
     /// The key and the timestamp of the previous input row.
@@ -67,7 +67,6 @@ struct OpenRun {
 impl RunBuilder {
     pub fn new(directory: Arc<RunDirectory>, options: BuildOptions) -> RunBuilder {
         RunBuilder {
-            inline_bytes: directory.layout.writer.inline_bytes,
             directory,
             options,
             open: None,
@@ -110,7 +109,7 @@ impl RunBuilder {
             let options = WriterOptions {
                 compress,
                 outlines,
-                inline_bytes: self.inline_bytes,
+                inline_bytes: self.directory.layout.writer.inline_bytes * self.options.inline_factor,
                 ..self.directory.layout.writer
             };
             let (reservation, writer) = self.directory.create(now, options);

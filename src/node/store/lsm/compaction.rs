@@ -173,6 +173,7 @@ impl CompactionJob {
             version: due.version,
             is_bottom: due.is_full || ExtraBug::TombstoneDroppedEarly.is_planted(),
             compress: due.is_full,
+            inline_factor: 1,
             first_run_bytes: run_bytes,
             run_bytes,
             undivided_upto: Vec::new(),

@@ -3,6 +3,7 @@
 //! A flush does not read the rows that it replaces, except for a sample, from which it estimates the statistics. Keys
 //! beyond the last key of a full partition start a new partition, so an ascending load never rewrites earlier rows.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use nodenomad_model::key::{Key, KeyRange};
@@ -93,12 +94,10 @@ pub fn write(
         if frozen.tables.len() > 1 {
             rows.sort_by_key(|(key, _)| *key); // stable, so the newer tables stay first
         }
-        let mut sample = ReplacementSample::new(partition, rows.len(), stride, &mut disk_lookups_left);
+        let widest = (rows.len() / PARTITION_SAMPLE_KEYS).max(1);
+        let strides = stride.clamp(1, widest)..=if is_awaited { rows.len() } else { widest };
+        let mut sample = ReplacementSample::new(partition, strides, &mut disk_lookups_left);
         let mut builder = RunBuilder::new(directory.clone(), build_options(directory, partition, frozen));
-        if is_awaited {
-            builder.inline_bytes *= FROZEN_INLINE_FACTOR;
-            sample.stride_max = rows.len() as u64;
-        }
         for of_key in rows.chunk_by(|one, next| one.0 == next.0) {
             let (key, newest) = of_key[0];
             let mut oldest = Timestamp::ZERO;
@@ -136,6 +135,7 @@ fn build_options(directory: &RunDirectory, partition: &Partition, frozen: &Froze
         version: frozen.version(),
         is_bottom: partition.stack.is_empty(),
         compress: false,
+        inline_factor: if frozen.state.frozen_by != 0 { FROZEN_INLINE_FACTOR } else { 1 },
         // A few keys in the gap after a full partition must not start a new one.
         first_run_bytes: run_bytes.saturating_sub(partition.live_bytes()).max(run_bytes / 4),
         run_bytes,
@@ -144,12 +144,15 @@ fn build_options(directory: &RunDirectory, partition: &Partition, frozen: &Froze
 }
 
 impl<'a> ReplacementSample<'a> {
-    fn new(partition: &'a Partition, rows: usize, stride: usize, disk_lookups_left: &'a mut usize) -> Self {
-        let stride_max = (rows / PARTITION_SAMPLE_KEYS).max(1) as u64;
+    fn new(
+        partition: &'a Partition,
+        strides: RangeInclusive<usize>,
+        disk_lookups_left: &'a mut usize,
+    ) -> Self {
         ReplacementSample {
             partition,
-            stride: (stride as u64).clamp(1, stride_max),
-            stride_max,
+            stride: *strides.start() as u64,
+            stride_max: *strides.end() as u64,
             disk_lookups_left,
             puts: 0,
             sampled_puts: 0,

@@ -40,6 +40,7 @@ mod commit;
 mod snapshot;
 mod branches;
 mod strict;
+mod first_read;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -68,6 +69,8 @@ pub use commit::{Committed, FinalizedTxn, TransactionOutcome};
 pub use draft::{Draft, PlannedWrite};
 pub use snapshot::Snapshot;
 
+use first_read::RESTARTS_MAX;
+
 /// Maximum number of keys that one transaction can read and write. Each row that a range scan returns counts
 /// as a key.
 pub const TRANSACTION_KEYS_MAX: usize = KEYS_MAX;
@@ -86,11 +89,14 @@ pub struct Txn(Arc<TxnState>);
 
 struct TxnState {
     client: Client,
+    /// Unset while the snapshot is partial. The draft then has the timestamp.
     at: OnceCell<Timestamp>,
+    /// The keys for which a partial snapshot is fresh. `None` if the snapshot must not be partial.
+    named: Option<tokio::sync::Mutex<Vec<KeyRange>>>,
     /// `None` after the transaction has ended.
     draft: Mutex<Option<Draft>>,
-    /// Set if the snapshot is older than the retained history. The transaction must then restart with a new
-    /// snapshot.
+    /// Set if the snapshot is older than the retained history, or is partial and cannot advance. The transaction
+    /// must then restart with a new snapshot.
     snapshot_expired: Mutex<Option<Error>>,
     name: Mutex<Option<TransactionName>>,
     committed_at: OnceLock<Timestamp>,
@@ -110,6 +116,9 @@ impl Client {
     /// error, nothing is written. To use outer variables in `work`, borrow them first (`let name = &name;`)
     /// or clone them inside the closure.
     ///
+    /// The transaction needs only the shards that it uses. While another shard is unavailable or slow, even a
+    /// `work` that only reads can be called up to three times.
+    ///
     /// # Errors
     /// Returns the error from `work`. Returns [`Error::Conflict`] if every attempt conflicted; nothing was
     /// changed. Returns [`Error::Unknown`] if it is unknown whether the transaction committed.
@@ -119,12 +128,19 @@ impl Client {
         W: Future<Output = Result<T, E>>,
     {
         let mut attempts = TxnAttempts::new(self);
+        let mut restarts = 0;
+        let mut named: Vec<KeyRange> = Vec::new();
         loop {
-            let txn = self.begin();
+            let txn = self.start_txn(Draft::default(), (restarts < RESTARTS_MAX).then(|| named.clone()));
             let result = work(txn.clone()).await;
             let snapshot_expired = txn.0.snapshot_expired.lock().take();
             let error = match (result, snapshot_expired) {
                 (Err(own), None) => return Err(own),
+                (_, Some(Error::Conflict(_))) => {
+                    restarts += 1;
+                    named = txn.named_ranges().unwrap_or_default();
+                    continue;
+                }
                 (_, Some(snapshot_expired)) => snapshot_expired,
                 (Ok(value), None) => match txn.finish().await {
                     Ok(_) => return Ok(value),
@@ -142,10 +158,15 @@ impl Client {
 
     /// Resumes a transaction that was saved with [`Txn::draft`].
     pub fn resume(&self, draft: Draft) -> Txn {
+        self.start_txn(draft, None)
+    }
+
+    fn start_txn(&self, draft: Draft, named: Option<Vec<KeyRange>>) -> Txn {
         let at = draft.snapshot().map_or_else(OnceCell::new, |at| OnceCell::new_with(Some(at)));
         Txn(Arc::new(TxnState {
             client: self.clone(),
             at,
+            named: named.map(tokio::sync::Mutex::new),
             draft: Mutex::new(Some(draft)),
             snapshot_expired: Mutex::default(),
             name: Mutex::default(),
@@ -187,7 +208,8 @@ impl Txn {
         keys: &[Key],
         meter: &Meter<'_>,
     ) -> Result<BTreeMap<Key, Option<FoundRow>>, Error> {
-        let options = ReadOptions { at: Some(self.snapshot().await?.at()), ..ReadOptions::default() };
+        let at = self.snapshot_for(|| keys.iter().map(KeyRange::of).collect()).await?.at();
+        let options = ReadOptions { at: Some(at), ..ReadOptions::default() };
         let found = self
             .0
             .client
@@ -205,6 +227,12 @@ impl Txn {
     /// snapshot. `ends_at_ms` is the row's expiry time, in milliseconds since 1970.
     pub fn add_read_dependency(&self, key: Key, ends_at_ms: Option<u64>) -> Result<(), Error> {
         self.with_draft(|draft| draft.add_read_dependency(key, false, ends_at_ms))
+    }
+
+    /// Exempts `count` absent keys of the read set from [`TRANSACTION_KEYS_MAX`]. Only a member's commit can use this.
+    #[doc(hidden)]
+    pub fn exempt_absent_keys(&self, count: usize) {
+        self.0.draft.lock().iter_mut().for_each(|draft| draft.exempt_absent_keys(count));
     }
 
     /// Adds a range to the read set, for keys that the caller has listed with [`Snapshot::keys`].
@@ -262,6 +290,16 @@ impl Txn {
         })
     }
 
+    /// Gives the writes so far a timestamp of their own ([`nodenomad_model::layers`]). The transaction must write one of
+    /// their keys again, and must not read them.
+    #[doc(hidden)]
+    pub fn end_layer(&self) -> Result<(), Error> {
+        self.with_draft(|draft| {
+            draft.end_layer();
+            Ok(())
+        })
+    }
+
     /// Deletes a row of any kind when the transaction commits.
     pub fn remove(&self, key: Key) -> Result<(), Error> {
         self.with_draft(|draft| draft.put(key, Change::Delete(Delete {})))
@@ -283,7 +321,7 @@ impl Txn {
     /// applies only up to the last returned row.
     pub async fn range(&self, query: RangeQuery) -> Result<Vec<Row>, Error> {
         let query = RangeQuery { range: query.range.within_keyspace(), ..query };
-        let at = self.snapshot().await?;
+        let at = self.snapshot_for(|| vec![query.range.clone()]).await?;
         let wanted = self.with_draft(|draft| Ok(draft.rows_to_fetch(&query)))?;
         let mut stream = at.range(RangeQuery { limit: wanted, ..query.clone() });
         let (mut rows, mut bytes) = (Vec::new(), 0);
@@ -389,10 +427,11 @@ impl Txn {
         F: Future<Output = Result<Timestamp, Error>>,
     {
         let at = *self.0.at.get_or_try_init(fresh).await?;
-        self.with_draft(|draft| {
-            draft.at = at;
-            Ok(())
-        })?;
+        let earlier = self.with_draft(|draft| Ok(std::mem::replace(&mut draft.at, at)))?;
+        if earlier != Timestamp::ZERO && earlier != at {
+            // The earlier reads used a partial snapshot.
+            return Err(self.restart());
+        }
         Ok(self.0.client.snapshot(at))
     }
 
@@ -439,6 +478,10 @@ impl Txn {
         Ok(draft.at)
     }
 
+    fn named_ranges(&self) -> Option<Vec<KeyRange>> {
+        Some(self.0.named.as_ref()?.try_lock().ok()?.clone())
+    }
+
     fn database(&self) -> Database {
         self.0.client.1
     }
@@ -446,7 +489,7 @@ impl Txn {
     /// Reads a key from the snapshot and adds it to the read set. With `exists_only`, the transaction depends
     /// only on the key's existence.
     async fn read(&self, key: &Key, exists_only: bool) -> Result<Option<Value>, Error> {
-        let snapshot = self.snapshot().await?;
+        let snapshot = self.snapshot_for(|| vec![KeyRange::of(key)]).await?;
         let found = snapshot.get(key.name()).await.map_err(|error| self.record_if_too_old(error))?;
         let ends_at_ms = found.as_ref().and_then(|found| found.expires_at_ms);
         // A missing key must remain missing, which requires a full read dependency.

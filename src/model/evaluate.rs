@@ -46,6 +46,7 @@ use super::dedup::{DedupTable, DedupVerdict};
 use super::fence::{ShardFence, number_of};
 use super::id::{NodeId, ReplicaId, ShardId};
 use super::key::{Key, KeyRange};
+use super::layers::timestamps_of;
 use super::row::Version;
 use super::tier::TierState;
 use super::time::Timestamp;
@@ -407,9 +408,11 @@ impl ShardState {
         for (n, write) in batch.writes.into_iter().enumerate() {
             outcomes.push(self.apply_write(write, Timestamp(batch.stamp).plus(n as u64), rows)?);
         }
+        let mut stamp = Timestamp(batch.stamp).plus(outcomes.len() as u64);
         for step in batch.steps {
-            let stamp = Timestamp(batch.stamp).plus(outcomes.len() as u64);
+            let next = stamp.plus(timestamps_of(std::slice::from_ref(&step)));
             outcomes.push(self.apply_step(step, stamp, rows).map_err(ApplyError::Rows)?);
+            stamp = next;
         }
         if self.is_frozen() {
             return Ok(outcomes);

@@ -28,6 +28,7 @@
 //! | transaction scripts and name patterns | [`script`], [`glob`] |
 //! | encoding of text files | [`text`] |
 //! | numbers in messages | [`wording`] |
+//! | several versions of a key in one commit | [`layers`] |
 //! | ordered change feeds | [`feed`] |
 //! | distributed locks and their queues | [`lock`] |
 //! | consistency checks of client histories | [`history`] |
@@ -58,6 +59,7 @@ pub mod feed;
 pub mod version;
 pub mod dedup;
 pub mod txn;
+pub mod layers;
 pub mod fence;
 pub mod retention;
 pub mod memory;

@@ -235,6 +235,10 @@ pub const LINKED_MERGES_SINCE: ClusterVersion = ClusterVersion(5);
 #[doc(hidden)]
 pub const RESTORE_CHOICE_SINCE: ClusterVersion = ClusterVersion(5);
 
+/// From this version on, a transaction in one shard can write several versions of a key.
+#[doc(hidden)]
+pub const LAYERS_SINCE: ClusterVersion = ClusterVersion(5);
+
 /// The cluster metadata records where history was cut.
 #[doc(hidden)]
 pub const HISTORY_CUTS_SINCE: ClusterVersion = ClusterVersion(5);
@@ -242,6 +246,10 @@ pub const HISTORY_CUTS_SINCE: ClusterVersion = ClusterVersion(5);
 /// From this version on, backups and their log have the progress of schema migrations.
 #[doc(hidden)]
 pub const MIGRATIONS_IN_BACKUPS_SINCE: ClusterVersion = ClusterVersion(5);
+
+/// From this version on, pipelined scripts share commits. An older leader would run them as one `MULTI` block.
+#[doc(hidden)]
+pub const SCRIPT_BATCHES_SINCE: ClusterVersion = ClusterVersion(5);
 
 /// From this version on, two lost voters of the meta shard can become learners. An older leader would promote them again.
 pub(crate) const META_DEMOTION_SINCE: ClusterVersion = ClusterVersion(5);

@@ -66,6 +66,7 @@ mod redis_classes;
 mod redis_forwarding;
 mod redis_gateways;
 mod redis_order;
+mod redis_versions;
 mod regions;
 mod relay;
 mod replay;

@@ -12,6 +12,7 @@ use crate::error::Cause;
 use crate::range::{RangeQuery, Row};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
+use nodenomad_model::txn::ABSENT_KEYS_MAX;
 use nodenomad_model::wire::operation::Change;
 use nodenomad_model::wire::{
     self, Increment, Operation, Put, ReadSetEntry, Span, Transaction, read_set_entry,
@@ -27,10 +28,14 @@ pub struct Draft {
     /// The ranges in the read set, by start and end key, each with the earliest expiry time of its rows.
     spans: BTreeMap<(Key, Option<Key>), u64>,
     changes: BTreeMap<Key, Change>,
+    /// The writes that commit at lower timestamps than `changes`; see [`nodenomad_model::layers`].
+    earlier_layers: Vec<Operation>,
     /// Size of the buffered keys and values, in bytes.
     bytes: usize,
     /// Number of rows that range scans have returned.
     rows: usize,
+    /// Number of absent keys in the read set that do not count towards [`TRANSACTION_KEYS_MAX`].
+    exempt_keys: usize,
     /// Whether the puts may go to a prefix that is full.
     pub(super) is_removal: bool,
 }
@@ -130,6 +135,16 @@ impl Draft {
         self.check_keys()
     }
 
+    pub(super) fn end_layer(&mut self) {
+        for (key, change) in std::mem::take(&mut self.changes) {
+            self.earlier_layers.push(Operation {
+                key: key.to_bytes(),
+                condition: None,
+                change: Some(change),
+            });
+        }
+    }
+
     /// Adds a key to the read set. With `exists_only`, the transaction depends only on the key's existence.
     pub(super) fn add_read_dependency(
         &mut self,
@@ -202,13 +217,17 @@ impl Draft {
         query.limit.map(|limit| if limit == 0 { 0 } else { limit.saturating_add(deleted) })
     }
 
+    pub(super) fn exempt_absent_keys(&mut self, count: usize) {
+        self.exempt_keys = ABSENT_KEYS_MAX.min(self.exempt_keys + count);
+    }
+
     fn count_rows(&mut self, rows: usize) -> Result<(), Cause> {
         self.rows += rows;
         self.check_keys()
     }
 
     fn check_keys(&self) -> Result<(), Cause> {
-        match self.read_keys.len() + self.spans.len() + self.changes.len() + self.rows > TRANSACTION_KEYS_MAX
+        match self.read_keys.len() + self.spans.len() + self.changes.len() + self.rows > TRANSACTION_KEYS_MAX + self.exempt_keys
         {
             true => Err(Cause::TransactionKeys { max: TRANSACTION_KEYS_MAX }),
             false => Ok(()),
@@ -236,10 +255,11 @@ impl Draft {
             }
             operation
         });
+        let layer_mark = (!self.earlier_layers.is_empty()).then(ReadSetEntry::default);
         Transaction {
             snapshot: self.at.0,
-            relies_on: keys.chain(spans).collect(),
-            then: then.collect(),
+            relies_on: keys.chain(spans).chain(layer_mark).collect(),
+            then: self.earlier_layers.iter().cloned().chain(then).collect(),
             ..Transaction::default()
         }
     }
@@ -398,6 +418,14 @@ mod tests {
         let all = query("a", "z", None);
         let many = (0..TRANSACTION_KEYS_MAX).map(|n| row(&format!("k{n:06}"), "")).collect();
         assert!(matches!(draft.overlay(&all, many), Err(Cause::TransactionKeys { .. })));
+    }
+
+    #[test]
+    fn absent_keys_have_their_own_limit() {
+        let mut draft = Draft::default();
+        draft.exempt_absent_keys(ABSENT_KEYS_MAX + 1);
+        draft.count_rows(TRANSACTION_KEYS_MAX + ABSENT_KEYS_MAX).unwrap();
+        assert!(draft.add_read_dependency(key("a"), false, None).is_err());
     }
 
     #[test]

@@ -21,13 +21,14 @@ use bytes::Bytes;
 use crate::dedup::DedupVerdict;
 use crate::fence::number_of;
 use crate::key::{Key, KeyError, KeyRange};
+use crate::layers;
 use crate::row::PendingVersion;
 use crate::time::Timestamp;
 use crate::txn::{
     KeyAccess, KeyRequirement, LockConflict, PART_OPERATIONS_MAX, ReadDependency, TxnId, TxnOutcome,
     UnresolvedParts,
 };
-use crate::version::TRANSACTIONS_SINCE;
+use crate::version::{LAYERS_SINCE, TRANSACTIONS_SINCE};
 use crate::wire::{self, Identity, Operation, Outcome, Refusal, condition, operation, outcome, step};
 
 use super::operations::{Evaluation, evaluate_operations};
@@ -43,14 +44,21 @@ struct ValidatedPart {
     then: Vec<Operation>,
     otherwise: Vec<Operation>,
     fence_number: u64,
+    is_layered: bool,
 }
 
 impl ValidatedPart {
     fn from_wire(part: Option<wire::Transaction>) -> Option<ValidatedPart> {
-        let part = part?;
+        let mut part = part?;
+        let is_layered = layers::is_layered(&part);
+        part.relies_on.pop_if(|_| is_layered);
         let count = part.conditions.len() + part.then.len() + part.otherwise.len();
         let lists = [&part.conditions, &part.then, &part.otherwise];
-        if count > PART_OPERATIONS_MAX || lists.into_iter().any(|list| check_operations(list).is_err()) {
+        let is_valid = match is_layered {
+            true => layers::split(&part.then).all(|layer| check_operations(layer).is_ok()),
+            false => lists.into_iter().all(|list| check_operations(list).is_ok()),
+        };
+        if count > PART_OPERATIONS_MAX || !is_valid {
             return None;
         }
         let relies_on = part.relies_on.into_iter().map(|on| {
@@ -64,6 +72,7 @@ impl ValidatedPart {
             then: part.then,
             otherwise: part.otherwise,
             fence_number: number_of(&part.fence),
+            is_layered,
         })
     }
 
@@ -186,9 +195,10 @@ impl ShardState {
         if let Some(response) = self.outcome_if_ended(id) {
             return Ok(response);
         }
-        let (Some(part), Ok(primary)) =
-            (ValidatedPart::from_wire(prepare.part), Key::from_internal(prepare.home))
-        else {
+        let (Some(part), Ok(primary)) = (
+            ValidatedPart::from_wire(prepare.part).filter(|part| !part.is_layered),
+            Key::from_internal(prepare.home),
+        ) else {
             return Ok(self.refusal(Refusal::Invalid));
         };
         if let Some(reason) = self.part_rejection_reason(&part, true) {
@@ -259,6 +269,13 @@ impl ShardState {
             return Ok(self.refusal(Refusal::Invalid));
         };
         let has_others = !decide.others.is_empty();
+        let is_single_shard = !has_others && self.txns.part(id).is_none();
+        if part.is_layered && !(is_single_shard && self.version >= LAYERS_SINCE) {
+            return Ok(self.refusal(Refusal::Invalid));
+        }
+        let layered: &[Operation] = if part.is_layered { &part.then } else { &[] };
+        let first_stamp = stamp;
+        let stamp = stamp.plus(layers::split(layered).skip(1).count() as u64);
         let is_primary = self.range.as_ref().is_some_and(|range| range.contains(&primary));
         if let Some(reason) =
             self.part_rejection_reason(&part, has_others).or((!is_primary).then_some(Refusal::OutOfBounds))
@@ -273,10 +290,12 @@ impl ShardState {
             true => Err(conflict(&primary, None)),
             false => self.evaluate_part(&part, id, stamp, rows)?,
         };
-        let is_single_shard = !has_others && self.txns.part(id).is_none();
         let outcome = match evaluation {
             Err(outcome) => outcome,
             Ok(evaluated) => {
+                for (n, layer) in layers::split(layered).enumerate() {
+                    self.evaluate(layer, first_stamp.plus(n as u64), rows)?;
+                }
                 self.write_all(id, evaluated.evaluation.drafts, stamp, rows);
                 let mut outcome = applied(stamp, evaluated.evaluation.results);
                 if let Some(outcome::Kind::Applied(applied)) = &mut outcome.kind {
@@ -416,6 +435,8 @@ impl ShardState {
         if let Some(outcome) = self.txn_conflict(operations, id) {
             return Ok(Err(outcome));
         }
+        // Each layer is evaluated after the previous one is written, and has no results.
+        let operations: &[Operation] = if part.is_layered { &[] } else { operations };
         let evaluation = match evaluate_operations(operations, stamp, self.version, rows)? {
             Ok(evaluation) => evaluation,
             Err(failed) => return Ok(Err(failed.outcome(self.epoch))),

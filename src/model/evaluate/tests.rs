@@ -1,3 +1,4 @@
+mod layered;
 mod lifecycle;
 mod tiers;
 mod writes;

@@ -141,7 +141,7 @@ impl NodeRequestHandler {
 fn add_written_bytes(last: &mut Option<(Key, u64)>, key: &Key, put: &Put) -> u64 {
     let head = key.owner_of_page().filter(|_| put.kind == RowKind::Page.number());
     let head = head.map_or_else(|| key.clone(), |(head, _)| head);
-    let earlier = last.take().filter(|(last, _)| *last == head).map_or(0, |(_, bytes)| bytes);
+    let earlier = last.take().filter(|(last, _)| *last == head && head != *key).map_or(0, |(_, bytes)| bytes);
     last.insert((head, earlier + (key.name().len() + put.value.len()) as u64)).1
 }
 

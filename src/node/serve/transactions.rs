@@ -14,9 +14,10 @@ use tokio::time::Instant;
 use crate::replica::{ReadError, ReadRequest, Replica, WriteError};
 use nodenomad_model::evaluate::{LockHolder, check_operations};
 use nodenomad_model::key::Key;
+use nodenomad_model::layers;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::txn::{BYTES_MAX, KEYS_MAX, TxnId, range_of};
-use nodenomad_model::version::{STRICT_READS_SINCE, TRANSACTIONS_SINCE};
+use nodenomad_model::txn::{ABSENT_KEYS_MAX, BYTES_MAX, KEYS_MAX, TxnId, range_of};
+use nodenomad_model::version::{LAYERS_SINCE, STRICT_READS_SINCE, TRANSACTIONS_SINCE};
 use nodenomad_model::wire::{
     Locked, Operation, Outcome, Transaction, Write, operation, outcome, read_set_entry,
 };
@@ -35,6 +36,16 @@ use super::failures::{
 const LOCK_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of retries of a write that finds its keys locked.
 const LOCK_RETRIES_MAX: usize = 20;
+
+/// Checks the limit on keys. A read set does not show which keys were absent, so any `exempt_reads` entries are free.
+pub(super) fn check_key_count(txn: &Transaction, exempt_reads: usize) -> Result<(), Failure> {
+    let keys = txn.relies_on.len() + txn.conditions.len() + txn.then.len() + txn.otherwise.len();
+    if keys > KEYS_MAX + exempt_reads.min(txn.relies_on.len()) {
+        let message = format!("the transaction has {keys} keys; at most {KEYS_MAX} are allowed");
+        return Err(failure(FailureCode::FailureTooLarge, message));
+    }
+    Ok(())
+}
 
 impl NodeRequestHandler {
     pub(super) async fn snapshot_time(&self, request: ReadTimestampRequest) -> HandlerResult {
@@ -116,19 +127,18 @@ impl NodeRequestHandler {
     fn check_transaction(&self, txn: &Transaction) -> Result<(), Failure> {
         let too_large = |message: String| failure(FailureCode::FailureTooLarge, message);
         let lists = [&txn.conditions, &txn.then, &txn.otherwise];
-        let keys = txn.relies_on.len() + lists.iter().map(|list| list.len()).sum::<usize>();
-        if keys > KEYS_MAX {
-            return Err(too_large(format!(
-                "the transaction has {keys} keys; at most {KEYS_MAX} are allowed"
-            )));
-        }
+        check_key_count(txn, ABSENT_KEYS_MAX)?;
         let bytes = txn.encoded_len();
         if bytes > BYTES_MAX {
             let message = format!("the transaction has {bytes} bytes; at most {BYTES_MAX} are allowed");
             return Err(too_large(message));
         }
-        for list in lists {
-            check_operations(list).map_err(invalid)?;
+        let is_layered = layers::is_layered(txn);
+        if is_layered {
+            self.require_version("separate versions", LAYERS_SINCE)?;
+            layers::split(&txn.then).try_for_each(check_operations).map_err(invalid)?;
+        } else {
+            lists.into_iter().try_for_each(|list| check_operations(list)).map_err(invalid)?;
         }
         let is_check = |operation: &Operation| matches!(operation.change, Some(operation::Change::Check(_)));
         if !txn.conditions.iter().all(is_check) {
@@ -143,7 +153,7 @@ impl NodeRequestHandler {
                 return Err(value_too_large(put.value.len(), limit));
             }
         }
-        for dependency in &txn.relies_on {
+        for dependency in &txn.relies_on[..txn.relies_on.len() - usize::from(is_layered)] {
             match &dependency.what {
                 Some(read_set_entry::What::Key(key)) => {
                     self.check_hidden_keyspace_exists(key)?;

@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use nodenomad_model::evaluate::{committed_at, condition_holds};
 use nodenomad_model::key::{Key, KeyError, KeyRange};
+use nodenomad_model::layers;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::{COMMIT_LIMIT_MS, TxnId, UnresolvedParts};
 use nodenomad_model::wire::{
@@ -126,7 +127,13 @@ impl Commit {
         let is_backfill = txn.fence.as_ref().is_some_and(|claim| claim.owner() == Owner::Indexer);
         txn.fence = self.coordinator.admit(&rules, [&txn.then, &txn.otherwise], txn.fence.as_deref()).await?;
         let is_indexed = |operation: &Operation| indexed_by(&rules.schemas, operation, is_backfill).is_some();
-        if txn.then.iter().chain(&txn.otherwise).any(is_indexed) {
+        let has_index = txn.then.iter().chain(&txn.otherwise).any(is_indexed);
+        let is_layered = layers::is_layered(&txn);
+        if is_layered && (has_index || !is_single_part(&rules.map, &txn, &self.primary)?) {
+            let why = "a transaction that writes a key twice must fit in one log entry, and change no index";
+            return Err(CommitError::Rejected(why.to_owned()));
+        }
+        if has_index {
             if !txn.conditions.is_empty() {
                 txn = self.choose_branch(txn).await?;
             }
@@ -143,6 +150,9 @@ impl Commit {
                 if !should_reroute(&outcome) {
                     return self.client_response(outcome);
                 }
+            } else if is_layered {
+                // The shard has split. Only an abort shows that no earlier `Decide` commits.
+                return self.client_response(self.abort().await?);
             } else {
                 if !txn.conditions.is_empty() {
                     txn = self.choose_branch(txn).await?;

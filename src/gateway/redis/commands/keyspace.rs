@@ -22,11 +22,15 @@ mod size_limits;
 mod trial;
 mod staging;
 mod large_removal;
+pub mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
+use futures_util::future::poll_immediate;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -57,6 +61,7 @@ use expiring_fields::NamedFields;
 use savepoint::Savepoint;
 pub use staging::STAGING_TIMEOUT;
 use trial::Trial;
+use versions::VersionLog;
 
 /// The number of keys in one read request.
 const READ_BATCH_KEYS: usize = 64;
@@ -120,6 +125,8 @@ pub struct Keyspace {
     /// The rows read from the cluster, and (below) the limit on their size.
     found: BTreeMap<Key, Option<FoundRow>>,
     read_limit: ReadLimit,
+    /// Whether the last read from the cluster had to wait.
+    has_read_waited: AtomicBool,
     /// The number of keys in the ranges that have joined the read set.
     listed_keys: usize,
     written: BTreeMap<Bytes, Option<StoredValue>>,
@@ -133,6 +140,7 @@ pub struct Keyspace {
     named_fields: NamedFields,
     trial: Trial,
     savepoint: Savepoint,
+    versions: VersionLog,
     pub usage: TxnMemory,
     /// Set while keyspace notifications are on.
     pub journal: Option<Box<Journal>>,
@@ -226,6 +234,7 @@ impl Keyspace {
             returned_limit: ReadLimit::default(),
             found: BTreeMap::new(),
             read_limit: ReadLimit::default(),
+            has_read_waited: AtomicBool::new(false),
             listed_keys: 0,
             written: BTreeMap::new(),
             pages: BTreeMap::new(),
@@ -236,6 +245,7 @@ impl Keyspace {
             named_fields: NamedFields::default(),
             trial: Trial::Off,
             savepoint: Savepoint::default(),
+            versions: VersionLog::default(),
             usage: TxnMemory::default(),
             journal: None,
             rng,
@@ -315,14 +325,35 @@ impl Keyspace {
         for chunk in keys.chunks(READ_BATCH_KEYS) {
             self.snapshot_ms().await?;
             // Boxed, because most commands find their rows prefetched and need not carry this future.
-            let found = Box::pin(self.txn.get_rows(chunk, &|rows| self.count_read(rows))).await?;
+            let found = Box::pin(self.fetch(chunk)).await?;
             self.found.extend(found);
         }
         Ok(())
     }
 
+    /// Reads rows from the cluster, and records whether that had to wait.
+    async fn fetch(&self, keys: &[Key]) -> Result<BTreeMap<Key, Option<FoundRow>>, Error> {
+        let meter = |rows: &[Option<FoundRow>]| self.count_read(rows);
+        let mut read = pin!(self.txn.get_rows(keys, &meter));
+        let immediate = poll_immediate(read.as_mut()).await;
+        self.has_read_waited.store(immediate.is_none(), Ordering::Relaxed);
+        match immediate {
+            Some(found) => found,
+            None => read.await,
+        }
+    }
+
+    /// Whether a command will probably wait for the cluster. A shard's leader reads its cached rows without waiting.
+    pub fn expects_wait(&self, entry: &CommandEntry, args: &[Bytes]) -> bool {
+        let lacks_time = self.now_ms.get().is_none();
+        let reads_wait = self.has_read_waited.load(Ordering::Relaxed) || lacks_time && self.old_snapshot.is_none();
+        lacks_time && entry.command.uses_current_time()
+            || reads_wait && collections::keys(entry, args).iter().any(|name| self.loaded(name).is_err())
+    }
+
     fn count_read(&self, rows: &[Option<FoundRow>]) -> Result<(), Error> {
         self.read_limit.add(rows.iter().flatten().map(|row| row.value.value.len()).sum())?;
+        self.txn.exempt_absent_keys(rows.iter().filter(|row| row.is_none()).count());
         self.usage.retain_rows(rows)
     }
 
@@ -591,30 +622,21 @@ impl Keyspace {
             {
                 garbage.push(DeadGeneration { owner: key.clone(), generation });
             }
-            page_writes.extend(stored.as_ref().and_then(|stored| self.page_writes(&key, stored)));
-            let Some(stored @ StoredValue { kind, stays_permanent, .. }) = stored else {
-                self.txn.remove(key)?;
-                continue;
-            };
-            let (value, expires_at_ms) = self.row_to_commit(&key, stored);
-            match expires_at_ms {
-                None if *stays_permanent => self.txn.update_permanent(key.clone(), value, *kind)?,
-                None => self.txn.write(key.clone(), value, *kind, None)?,
-                Some(at_ms) if at_ms <= self.snapshot_ms().await? => {
-                    self.txn.remove(key)?;
-                    continue;
-                }
-                Some(at_ms) => self.txn.write_until(key.clone(), value, *kind, at_ms).await?,
+            if self.versions.is_in_last_layer(&key) {
+                page_writes.extend(stored.as_ref().and_then(|stored| self.page_writes(&key, stored)));
             }
-            if *kind == RowKind::Collection {
-                ready_keys.push(key);
+            if stored.as_ref().is_some_and(|stored| stored.kind == RowKind::Collection) {
+                ready_keys.push(key.clone());
+            }
+            if self.versions.units.is_empty() {
+                self.commit_row(key, stored.as_ref()).await?;
             }
         }
-        for (key, page) in self.pages {
-            match page {
-                Some(page) => self.txn.write(key, page, RowKind::Page, None)?,
-                None => self.txn.remove(key)?,
-            }
+        if self.versions.units.is_empty() {
+            let pages = std::mem::take(&mut self.pages);
+            pages.into_iter().try_for_each(|(key, page)| self.commit_page(key, page))?;
+        } else {
+            Box::pin(self.commit_layers()).await?;
         }
         Ok(PostCommit { garbage, ready_keys, page_writes, journal: self.journal })
     }

@@ -2,7 +2,8 @@
 //!
 //! If the commands ran one at a time, each write would wait for a quorum's disks. So commands on keys that
 //! arrive together run in one transaction, as in `MULTI`, and each gets its own reply. Commands for the memory
-//! tier and for the outbox form their own batches, which need no transaction.
+//! tier and for the outbox form their own batches, which need no transaction. Scripts form their own batches too
+//! ([`crate::script::commands::ScriptPipeline`]).
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -13,17 +14,21 @@ use crate::command_table::{Command, CommandEntry, KeyAccess};
 use crate::commands::blocking::BlockingCommand;
 use crate::commands::catalog::find;
 use crate::commands::fast_path;
+use crate::commands::keyspace::versions;
 use crate::commands::route::Route;
 use crate::commands::unnamed_keys::Destination;
 use crate::connection::session::{Response, Session};
 use crate::reply::Reply;
+use crate::script::ScriptPlan;
 use crate::txn::batch::may_be_job_specific;
+use crate::txn::forwarding::ARGUMENTS_MAX_BYTES;
 use crate::txn::job::{Job, JobOutcome};
 use crate::txn::side_effects::SideEffects;
 use crate::txn::strict_reads;
 use nodenomad_client::Error;
 use nodenomad_gateway::{CommandKind, ReadPurpose, SharedWrites};
 use nodenomad_model::key::Database;
+use nodenomad_model::version::SCRIPT_BATCHES_SINCE;
 
 /// The maximum number of commands in one batch, and (below) the maximum size of their arguments.
 pub const BATCH_MAX: usize = 256;
@@ -46,33 +51,53 @@ impl Batch {
     }
 
     pub fn is_full(&self) -> bool {
-        self.commands.len() >= BATCH_MAX || self.bytes >= BATCH_MAX_BYTES
+        // Scripts are much slower away from the leader, so their batch must be small enough to be forwarded.
+        let max_bytes = if self.has_scripts() { ARGUMENTS_MAX_BYTES / 2 } else { BATCH_MAX_BYTES };
+        self.commands.len() >= BATCH_MAX || self.bytes >= max_bytes
+    }
+
+    pub fn accepts(&self, command: Command, route: Route) -> bool {
+        self.commands.is_empty() || route == self.route && command.is_scripting() == self.has_scripts()
+    }
+
+    fn has_scripts(&self) -> bool {
+        self.commands.first().is_some_and(|(command, _)| command.is_scripting())
     }
 }
 
 impl Session {
-    /// Returns the command if it can join a batch, which requires that it is allowed and accesses only keys.
+    /// Returns the command if it can join a batch, which requires that it is allowed and is a script or accesses only keys.
     pub fn batchable(&self, args: &[Bytes]) -> Option<(Command, Route)> {
         let is_plain = self.queue.is_none() && self.watched.is_empty();
         let entry = find(&args[0]).filter(|entry| is_plain && entry.accepts_arity(args.len()))?;
         let is_key_command = entry.access != KeyAccess::None
             && entry.command != Command::Watch
             && BlockingCommand::parse(entry, args).is_none();
-        if !is_key_command || !self.is_allowed(entry, args) {
+        // Client-side caching must invalidate the writes of one script before it tracks the keys of the next.
+        let is_script = entry.kind() == CommandKind::Script
+            && self.tracking.is_none()
+            && self.gateway.host.cluster_version() >= SCRIPT_BATCHES_SINCE;
+        if !(is_key_command || is_script) || !self.is_allowed(entry, args) {
             return None;
         }
         Some((entry.command, self.route(entry, args).ok().filter(|route| *route != Route::KeyByKey)?))
     }
 
-    /// Ends a batch before the first command that needs another commit, because of a schema or of blocked clients.
-    /// Returns the rest.
+    /// Ends a batch before the first command that needs another commit, because of a schema, of blocked clients or of
+    /// separate versions. Returns the rest.
     pub fn split_batch(&self, batch: &mut Batch) -> Option<Batch> {
         if batch.commands.len() < 2 {
             return None;
         }
         let after_push = self.first_after_push(&batch.commands);
         let candidates = &batch.commands[..after_push.unwrap_or(batch.commands.len())];
-        let end = self.first_unshared_write(candidates).or(after_push)?;
+        let mut end = self.first_unshared_write(candidates);
+        if batch.route == Route::Ordinary && versions::is_enabled(&self.gateway.host) {
+            let map = self.cluster(ReadPurpose::ForCaller).map();
+            let shared = &candidates[..end.unwrap_or(candidates.len())];
+            end = versions::first_unfit_command(shared, self.database, &map).or(end);
+        }
+        let end = end.or(after_push)?;
         let mut rest = Batch::default();
         batch.commands.drain(end..).for_each(|(command, args)| rest.push(command, batch.route, args));
         Some(rest)
@@ -87,12 +112,17 @@ impl Session {
         })
     }
 
-    /// Executes a batch. Returns `None` if its commands must be executed one by one.
+    /// Executes a batch. Returns `None` if its commands must be executed one by one. A batch of scripts can end early,
+    /// and then has fewer responses than commands.
     pub async fn execute_batch(&self, batch: &Batch) -> Option<Vec<Response>> {
-        let [_, .., (_, last)] = &batch.commands[..] else { return None };
+        let [(first, first_args), .., (_, last)] = &batch.commands[..] else { return None };
         let started_at = Instant::now();
         self.connection.record_command(find(&last[0])?.name, started_at);
-        if let Some(pushes) = self.take_pushes_before_all(&batch.commands) {
+        let pushes = match batch.has_scripts() {
+            true => self.take_pushes_before(*first, first_args),
+            false => self.take_pushes_before_all(&batch.commands),
+        };
+        if let Some(pushes) = pushes {
             Box::pin(self.gateway.waiters.catch_up(&self.caller, pushes)).await;
         }
         let replies = match batch.route {
@@ -120,9 +150,19 @@ impl Session {
             let names = Vec::from_iter(batch.commands.iter().map(|(_, args)| &args[1]));
             let client = self.cluster(ReadPurpose::ForCaller);
             Box::pin(fast_path::get_all(&names, self.database, &client, &self.memory)).await.map(Some)
+        } else if batch.has_scripts() {
+            let scripts = ScriptPlan::plan(&self.gateway.interpreters, &self.caller, &batch.commands);
+            let scripts = Box::pin(scripts).await.ok()?;
+            let job = Job { scripts, is_pipeline: true, ..self.job(batch.commands.clone()) };
+            match Box::pin(self.run_planned(job)).await {
+                Ok(JobOutcome::Done(replies)) => Ok(Some(replies.into_iter().flatten().collect())),
+                // The conflict may concern only one of the scripts.
+                Ok(JobOutcome::WatchFailed) | Err(Error::Conflict(_)) => Ok(None),
+                Err(error) => Err(error),
+            }
         } else {
             let effects = self.may_feed_waiters(&batch.commands).then(|| SideEffects::new(true));
-            let job = Job { effects: effects.clone(), ..self.job(batch.commands.clone()) };
+            let job = Job { effects: effects.clone(), is_pipeline: true, ..self.job(batch.commands.clone()) };
             let outcome = self.gateway.contention_queues.try_execute(job).await;
             if let Some(effects) = effects {
                 self.record_pushes(&effects.written.lock());

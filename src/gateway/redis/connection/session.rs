@@ -269,6 +269,7 @@ impl Session {
             database: self.database,
             watched: Vec::new(),
             commands: Arc::new(commands),
+            is_pipeline: false,
             scripts: None,
             round: None,
             source: JobSource::Own(Arc::downgrade(&self.gateway)),

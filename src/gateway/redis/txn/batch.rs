@@ -218,6 +218,9 @@ impl BatchRunner {
         if jobs.len() > 1 || plan.is_some_and(|plan| plan.speculates || plan.reads_ahead) {
             prefetch(jobs, &mut keyspace, plan).await?;
         }
+        if jobs.len() > 1 || jobs[0].is_pipeline {
+            keyspace.keep_versions(&self.host);
+        }
         let mut outcomes = Vec::with_capacity(jobs.len());
         let mut shared = if jobs.len() > 1 { SharedWrites::new(&jobs[0].caller) } else { None };
         for job in jobs {

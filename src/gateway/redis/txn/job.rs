@@ -21,6 +21,7 @@ use crate::memory_usage::{KEY_OVERHEAD_BYTES, WRITE_COPIES};
 use crate::notifications::journal::Journal;
 use crate::reply::Reply;
 use crate::script::ScriptPlan;
+use crate::script::commands::ScriptPipeline;
 use crate::txn::round::Round;
 use crate::txn::side_effects::SideEffects;
 use nodenomad_client::{Cause, Error};
@@ -43,6 +44,8 @@ pub struct Job {
     /// The watched keys, each with the timestamp of its last write at the time of `WATCH`.
     pub watched: Vec<(Bytes, Option<Timestamp>)>,
     pub commands: Commands,
+    /// The commands are a pipelined batch, so each of them can have its own timestamp.
+    pub is_pipeline: bool,
     /// The scripts among the commands.
     pub scripts: Option<ScriptPlan>,
     /// The blocked clients that the job serves. `commands` then lists their commands, without adjacent duplicates.
@@ -70,7 +73,7 @@ pub type Commands = Arc<Vec<(Command, Vec<Bytes>)>>;
 /// The result of a job.
 #[derive(Clone, Debug, PartialEq)]
 pub enum JobOutcome {
-    /// A reply for each command, or `None` for a command that accesses no keys.
+    /// A reply for each command, or `None` for a command that accesses no keys. Pipelined scripts can end early.
     Done(Vec<Option<Reply>>),
     /// A watched key has been written, so no command was executed.
     WatchFailed,
@@ -186,7 +189,10 @@ impl Job {
     /// Executes the job in a transaction, without committing it. The keyspace must have a new savepoint.
     pub async fn run(&self, keyspace: &mut Keyspace) -> Result<JobOutcome, Error> {
         let first_event = keyspace.journal.as_ref().map_or(0, |journal| journal.position());
-        let outcome = self.run_commands(keyspace).await?;
+        let outcome = self.run_commands(keyspace).await;
+        let ended = keyspace.end_unit();
+        let outcome = outcome?;
+        ended?;
         let mut effect_bytes = 0;
         if let Some(effects) = &self.effects {
             let is_wanted = effects.wants_writes || self.publishes();
@@ -249,18 +255,24 @@ impl Job {
             return Box::pin(round.run(keyspace)).await.map(JobOutcome::Done);
         }
         self.scripts.iter().for_each(ScriptPlan::begin);
+        let mut pipeline = self.scripts.as_ref().filter(|_| self.is_pipeline).map(ScriptPipeline::new);
         let mut replies = Vec::with_capacity(self.commands.len());
         for (number, (command, args)) in self.commands.iter().enumerate() {
             // A transaction can have thousands of commands that never wait.
             if number % YIELD_INTERVAL == YIELD_INTERVAL - 1 {
                 yield_now().await;
             }
-            let script_reply = match &self.scripts {
-                Some(scripts) => scripts.run(number, keyspace).await?,
-                None => None,
+            if self.is_pipeline {
+                keyspace.begin_unit()?;
+            }
+            let script_reply = match (&mut pipeline, &self.scripts) {
+                (Some(pipeline), _) => pipeline.run(number, keyspace).await?,
+                (None, Some(scripts)) => scripts.run(number, keyspace).await?,
+                (None, None) => None,
             };
             let reply = match script_reply {
                 Some(reply) => Some(reply),
+                None if pipeline.is_some() => break,
                 None => dispatch::run(args, keyspace).await?,
             };
             keyspace.usage.retain(reply.as_ref().map_or(0, Reply::memory_bytes))?;

@@ -7,6 +7,9 @@
 //! leader waits until all earlier entries are applied, so that its timestamps are above every timestamp and
 //! ceiling in the log.
 //!
+//! Over long links, several entries are in flight ([`super::in_flight`]). An entry is proposed only after the previous
+//! one is in the log, so they cannot be reordered. A command, such as a split, never overlaps another entry.
+//!
 //! Each entry carries a *ceiling*, a timestamp slightly ahead of the clock. Reads are served only at
 //! timestamps up to the committed ceiling, and the next leader starts its clock above it. No later write can
 //! therefore get a timestamp below a read that was already served.
@@ -16,6 +19,8 @@
 //! - Timestamps increase in log order, across all terms: guarded by
 //!   `model::evaluate::tests::stale_out_of_bounds_and_invalid_writes_are_rejected`,
 //!   `cluster::node::read_at_a_timestamp_is_repeatable_after_a_restart`.
+//! - A read at a timestamp waits for all entries in flight below it: guarded by
+//!   `cluster::proposal_rounds::overlapping_entries_keep_snapshots_and_counts_across_leader_transfers`.
 //! - A write gets a timestamp above any that its client had seen at its first attempt, and is rejected if
 //!   that timestamp is too far in the future: guarded by
 //!   `cluster::node::write_timestamp_exceeds_what_its_client_has_seen`.
@@ -32,16 +37,19 @@ use bytes::Bytes;
 use openraft::EntryPayload;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::raft::group::{ConfirmError, Group, ProposeError};
 use crate::raft::types::decode_entry;
 use crate::stages::{self, EntryTimes};
 use nodenomad_machine::clock::Clock;
 use nodenomad_model::evaluate::uses_fence;
+use nodenomad_model::layers::timestamps_of;
 use nodenomad_model::stages::Milestone;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::{CLASSES_SINCE, ClusterVersion, FENCE_SINCE, TRANSACTIONS_SINCE};
+use nodenomad_model::version::{
+    CLASSES_SINCE, ClusterVersion, FENCE_SINCE, LAYERS_SINCE, TRANSACTIONS_SINCE,
+};
 use nodenomad_model::wire::{self, Outcome, Step, Write, step};
 use nodenomad_net::commit_delay::CommitDelay;
 use nodenomad_net::exec::Exec;
@@ -50,6 +58,7 @@ use nodenomad_store::Store;
 use nodenomad_wal::GroupLog;
 
 use super::history_retention::HistoryRetention;
+use super::in_flight::{Flight, InFlight};
 use super::metrics::ReplicaMetrics;
 use super::proposal_slots::ProposalSlots;
 use super::term_clock::TermClock;
@@ -104,19 +113,19 @@ enum Job {
 #[derive(Clone)]
 pub struct Proposer {
     jobs: mpsc::Sender<Job>,
-    /// A lower bound on the timestamps of the entry in flight.
-    in_flight: watch::Receiver<Option<Timestamp>>,
+    in_flight: watch::Receiver<InFlight>,
     pub(super) term_clock: Arc<TermClock>,
 }
 
 struct Worker {
-    group: Group,
+    group: Arc<Group>,
     store: Store,
     clock: Clock,
     retention: HistoryRetention,
     counts: Arc<ReplicaMetrics>,
     slots: ProposalSlots,
-    in_flight: watch::Sender<Option<Timestamp>>,
+    exec: Exec,
+    in_flight: watch::Sender<InFlight>,
     term_clock: Arc<TermClock>,
 }
 
@@ -132,15 +141,16 @@ impl Proposer {
         slots: ProposalSlots,
     ) -> Proposer {
         let (jobs, queue) = mpsc::channel(PROPOSAL_QUEUE_MAX);
-        let (sender, in_flight) = watch::channel(None);
+        let (sender, in_flight) = watch::channel(InFlight::default());
         let term_clock = Arc::new(TermClock::new(store.clone(), clock.clone()));
         let worker = Worker {
-            group,
+            group: Arc::new(group),
             store,
             clock,
             retention,
             counts,
             slots,
+            exec,
             in_flight: sender,
             term_clock: term_clock.clone(),
         };
@@ -215,7 +225,7 @@ impl Proposer {
     pub async fn wait_for_in_flight(&self, at: Timestamp) {
         let mut in_flight = self.in_flight.clone();
         // An error means that the worker has ended, so nothing is in flight.
-        let _ = in_flight.wait_for(|lowest| lowest.is_none_or(|lowest| lowest > at)).await;
+        let _ = in_flight.wait_for(|in_flight| in_flight.is_above(at)).await;
     }
 
     async fn submit<T>(&self, job: impl FnOnce(JobResponder<T>) -> Job) -> Result<T, WriteError> {
@@ -270,6 +280,9 @@ impl Worker {
             while let Some(job) = delay.wait_for(received.len() + queue.len(), queue.recv()).await {
                 received.push_back(job);
             }
+            if !self.may_overlap(received.len() + queue.len()) {
+                self.drain().await;
+            }
             let led = self.ready().await;
             self.group.next_entry().set_expected(led.is_ok());
             let _slot = if led.is_ok() { Some(self.slots.acquire().await) } else { None };
@@ -289,13 +302,27 @@ impl Worker {
                     self.propose(term, pending).await;
                     self.group.next_entry().set_expected(false);
                     // A full entry gains nothing from more writes.
-                    if received.is_empty() {
+                    if received.is_empty() && self.in_flight.borrow().entries.is_empty() {
                         delay.after_commit(began, count, queue.len());
                     }
                 }
                 Err(rejected) => pending.reject(&rejected, None),
             }
         }
+    }
+
+    /// Returns true if an entry with `queued` writes may follow those in flight. Together they hold no more writes than
+    /// one entry, so a backlog still forms full entries.
+    fn may_overlap(&self, queued: usize) -> bool {
+        let writes_max = knob(Knob::ProposalWrites, BATCH_MAX_WRITES).saturating_sub(queued);
+        // An entry that is not in the log may be waiting for a new lease, and the next entry could overtake it.
+        self.group.entry_tracker().are_all_appended() && self.in_flight.borrow().has_capacity(writes_max)
+    }
+
+    /// Waits until no entry is in flight.
+    async fn drain(&self) {
+        let mut in_flight = self.in_flight.subscribe();
+        let _ = in_flight.wait_for(|in_flight| in_flight.entries.is_empty()).await;
     }
 
     /// Waits for everything that an entry needs except a proposal slot, so that no slot is held while
@@ -308,6 +335,7 @@ impl Worker {
 
     async fn propose(&mut self, term: u64, mut pending: PendingBatch) {
         for (kind, responder) in std::mem::take(&mut pending.commands) {
+            self.drain().await;
             let entry = wire::Entry { rules: self.version(&kind).0, kind: Some(kind) };
             let done = self.group.propose(term, entry.encode_to_vec().into()).await;
             responder.send(done.map(|_| ()).map_err(WriteError::from));
@@ -318,13 +346,30 @@ impl Worker {
         }
         // Announce the entry before taking its timestamp. A reader that advances the clock then either
         // precedes the timestamp or sees the entry in flight.
-        self.in_flight.send_replace(Some(Timestamp::ZERO));
-        let entry = self.entry(&mut pending);
-        self.group.entry_tracker().begin(self.group.shard());
-        let proposed = self.group.propose(term, entry).await;
-        let times = self.group.entry_tracker().end(proposed.is_ok());
-        self.in_flight.send_replace(None);
-        pending.respond(proposed, times);
+        self.in_flight.send_modify(|in_flight| in_flight.is_stamping = true);
+        let (entry, flight) = self.entry(&mut pending);
+        let stamp = flight.stamp;
+        self.in_flight.send_modify(|in_flight| {
+            in_flight.entries.push(flight);
+            in_flight.is_stamping = false;
+        });
+        self.group.entry_tracker().begin(self.group.shard(), entry.clone());
+        let round_trip = self.group.quorum_round_trip();
+        let spacing = self.in_flight.borrow().spacing(round_trip);
+        let group = self.group.clone();
+        let in_flight = self.in_flight.clone();
+        let commit = async move {
+            let began = Instant::now();
+            let proposed = group.propose(term, entry.clone()).await;
+            let times = group.entry_tracker().end(&entry, proposed.is_ok());
+            in_flight.send_modify(|in_flight| in_flight.end(stamp, began));
+            pending.respond(proposed, times);
+        };
+        match spacing {
+            // The task continues after the timeout.
+            Some(spacing) => _ = timeout(spacing, self.exec.spawn(commit)).await,
+            None => commit.await,
+        }
     }
 
     /// Returns the term in which this replica is the leader, once all entries of earlier terms are applied.
@@ -341,10 +386,10 @@ impl Worker {
         Ok(leadership.term)
     }
 
-    fn entry(&self, pending: &mut PendingBatch) -> Bytes {
+    fn entry(&self, pending: &mut PendingBatch) -> (Bytes, Flight) {
+        let writes = pending.len();
         self.counts.entry_writes.observe(pending.len() as u64);
-        let stamp = self.clock.take(pending.len().max(1) as u64);
-        self.in_flight.send_replace(Some(stamp));
+        let stamp = self.clock.take((pending.writes.len() as u64 + timestamps_of(&pending.steps)).max(1));
         let ahead = Timestamp::from_ms(stamp.ms() + CEILING_AHEAD_MS);
         let limit = self.retention.watermark(&self.store, stamp.ms());
         let watermark = if pending.len() == 0 { self.store.idle_watermark(limit) } else { limit };
@@ -356,7 +401,10 @@ impl Worker {
             steps: std::mem::take(&mut pending.steps),
         };
         let kind = wire::entry::Kind::Batch(batch);
-        wire::Entry { rules: self.version(&kind).0, kind: Some(kind) }.encode_to_vec().into()
+        let version = self.version(&kind);
+        let entry = wire::Entry { rules: version.0, kind: Some(kind) }.encode_to_vec();
+        let flight = Flight { stamp, version, writes, bytes: entry.len() };
+        (entry.into(), flight)
     }
 
     /// The cluster version whose rules apply to an entry. It is the highest of the shard's version, the
@@ -365,11 +413,16 @@ impl Worker {
         let required = match kind {
             wire::entry::Kind::Ingest(ingest) => ClusterVersion::from_wire(ingest.version),
             // The coordinator of a step may know of an upgrade that has not reached this node yet.
+            wire::entry::Kind::Batch(batch) if timestamps_of(&batch.steps) > batch.steps.len() as u64 => {
+                LAYERS_SINCE
+            }
             wire::entry::Kind::Batch(batch) if batch.steps.iter().any(uses_fence) => FENCE_SINCE,
             wire::entry::Kind::Batch(batch) if !batch.steps.is_empty() => TRANSACTIONS_SINCE,
             wire::entry::Kind::SetTier(_) => CLASSES_SINCE,
             _ => ClusterVersion::FIRST,
         };
+        // An entry in flight may raise the shard's version, so it is read before the shard's state.
+        let required = self.in_flight.borrow().entries.last().map_or(required, |last| last.version.max(required));
         self.store.state(|state| state.version).max(self.store.versions().cluster()).max(required)
     }
 }
@@ -385,7 +438,7 @@ pub fn newest_timestamp(log: &GroupLog) -> Timestamp {
     let stamp = |index| match decode_entry(log.read(index..index + 1, 1).ok()?.pop()?.bytes).ok()?.payload {
         EntryPayload::Normal(proposal) => match wire::Entry::decode(proposal.entry).ok()?.kind? {
             wire::entry::Kind::Batch(batch) => {
-                Some(Timestamp(batch.stamp).plus((batch.writes.len() + batch.steps.len()) as u64))
+                Some(Timestamp(batch.stamp).plus(batch.writes.len() as u64 + timestamps_of(&batch.steps)))
             }
             _ => None,
         },

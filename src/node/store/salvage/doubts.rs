@@ -18,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use nodenomad_model::evaluate::{ApplyError, ShardState, access_kind, part_of};
 use nodenomad_model::fence::number_of;
 use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::layers::timestamps_of;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::{KeyAccess, ReadDependency, TxnId};
 use nodenomad_model::wire::{self, Identity, Operation, Refusal, entry, outcome, step};
@@ -81,10 +82,15 @@ impl Doubts {
             stamp = stamp.plus(1);
         }
         for step in std::mem::take(&mut batch.steps) {
+            let next = stamp.plus(timestamps_of(std::slice::from_ref(&step)));
             let footprint = Footprint::of_step(&step, stamp);
             let single = wire::Batch { stamp: stamp.0, steps: vec![step], ..Default::default() };
             self.apply_request(state, to_entry(single), footprint, rows)?;
-            stamp = stamp.plus(1);
+            if self.stamp >= stamp {
+                // The doubt covers all layers of the step.
+                self.stamp = self.stamp.max(next.previous());
+            }
+            stamp = next;
         }
         // The ceiling and the watermark remain.
         state.apply(to_entry(batch), rows).map(drop)

@@ -77,7 +77,12 @@ impl Keyspace {
                 let (value, expires_at_ms) = stored.to_row();
                 FoundRow { value: Value { value, stamp: Timestamp::ZERO, expires_at_ms }, kind: stored.kind }
             });
-            rows.extend(storage_key(self.database, name).map(|key| (key, row)));
+            let Some(key) = storage_key(self.database, name) else { continue };
+            // `WATCH` needs the exact timestamp of a row.
+            match self.versions.is_in_last_layer(&key) {
+                true => rows.insert(key, row),
+                false => rows.remove(&key),
+            };
         }
         rows
     }

@@ -15,6 +15,7 @@ pub(super) struct Savepoint {
     pub in_other_databases: BTreeMap<Key, Option<Option<StoredValue>>>,
     written_bytes: usize,
     journal_position: usize,
+    logged_units: usize,
 }
 
 /// The state that a nested savepoint restores when it ends.
@@ -28,8 +29,12 @@ impl Keyspace {
     /// Sets a savepoint, to which later writes can be rolled back.
     pub fn set_savepoint(&mut self) {
         let journal_position = self.journal.as_ref().map_or(0, |journal| journal.position());
-        self.savepoint =
-            Savepoint { written_bytes: self.usage.written_bytes, journal_position, ..Savepoint::default() };
+        self.savepoint = Savepoint {
+            written_bytes: self.usage.written_bytes,
+            journal_position,
+            logged_units: self.versions.units.len(),
+            ..Savepoint::default()
+        };
     }
 
     /// The names of the keys in database 0 that were written since the savepoint.
@@ -67,6 +72,7 @@ impl Keyspace {
         restore(&mut self.pages, &mut self.savepoint.pages);
         restore(&mut self.in_other_databases, &mut self.savepoint.in_other_databases);
         self.usage.written_bytes = self.savepoint.written_bytes;
+        self.versions.units.truncate(self.savepoint.logged_units);
     }
 
     /// Sets a savepoint within the current one.
@@ -85,8 +91,14 @@ impl Keyspace {
         fn merge<K: Ord, V>(outer: &mut BTreeMap<K, V>, inner: BTreeMap<K, V>) {
             inner.into_iter().for_each(|(key, before)| _ = outer.entry(key).or_insert(before));
         }
-        let Savepoint { rows, pages, in_other_databases, written_bytes: _, journal_position: _ } =
-            std::mem::replace(&mut self.savepoint, nested.outer);
+        let Savepoint {
+            rows,
+            pages,
+            in_other_databases,
+            written_bytes: _,
+            journal_position: _,
+            logged_units: _,
+        } = std::mem::replace(&mut self.savepoint, nested.outer);
         merge(&mut self.savepoint.rows, rows);
         merge(&mut self.savepoint.pages, pages);
         merge(&mut self.savepoint.in_other_databases, in_other_databases);

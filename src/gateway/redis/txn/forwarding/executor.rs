@@ -159,6 +159,7 @@ impl Executor {
             round: (!clients.is_empty()).then(|| Round::new(clients, request.source)),
             source,
             journal,
+            is_pipeline: request.is_pipeline,
             effects: request.wants_events.then_some(true).or(request.wants_writes).map(SideEffects::new),
             is_plain_write: false,
         })

@@ -53,6 +53,9 @@ pub struct JobRequest {
     /// Keyspace notifications are on. The result then has the job's events and written keys.
     #[prost(bool, tag = "1121")]
     pub wants_events: bool,
+    /// The commands are a pipelined batch, and not a `MULTI` block.
+    #[prost(bool, tag = "1190")]
+    pub is_pipeline: bool,
 }
 
 #[derive(Message)]

@@ -216,6 +216,7 @@ fn describe(job: &Job) -> JobRequest {
         source: job.round.as_ref().and_then(|round| round.source.clone()),
         wants_writes: job.effects.as_ref().map(|effects| effects.wants_writes),
         wants_events: job.journal.is_some(),
+        is_pipeline: job.is_pipeline,
     }
 }
 

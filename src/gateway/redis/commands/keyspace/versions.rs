@@ -1,0 +1,212 @@
+//! Gives each write of a string in a batch its own MVCC version, if the setting `redis_separate_versions` is on.
+//!
+//! A *unit* is what must be atomic: a job, or one command of a pipeline. Once a unit overwrites a string that an earlier
+//! unit has written, the keyspace logs the writes of each unit, including those of collections. The commit groups the units
+//! into [layers](nodenomad_model::layers), so every snapshot shows the state after some unit.
+//!
+//! A batch that cannot have layers fails with [`Error::Invalid`], and its units then commit one by one.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::savepoint::NestedSavepoint;
+use super::{Keyspace, StoredValue};
+use crate::collections;
+use crate::command_table::{Command, KeyAccess};
+use crate::commands::catalog::find;
+use crate::memory_usage::{KEY_OVERHEAD_BYTES, WRITE_COPIES};
+use nodenomad_client::{Cause, ClusterMap, Error};
+use nodenomad_gateway::Host;
+use nodenomad_model::config::added::REDIS_SEPARATE_VERSIONS;
+use nodenomad_model::key::{Database, Key};
+use nodenomad_model::row::RowKind;
+use nodenomad_model::version::LAYERS_SINCE;
+
+/// The maximum size of the logged writes. It includes their overhead, so that they fit in one step of a commit.
+const LOG_MAX_BYTES: usize = 2 << 20;
+
+/// The writes of each unit of a batch.
+#[derive(Default)]
+pub(super) struct VersionLog {
+    is_enabled: bool,
+    /// The savepoint of the pipelined command that is running.
+    command: Option<NestedSavepoint>,
+    /// Empty until a string is overwritten. The first element combines all units before that.
+    pub units: Vec<Unit>,
+}
+
+pub(super) struct Unit {
+    rows: Vec<(Key, Option<StoredValue>)>,
+    pages: Vec<(Key, Option<Bytes>)>,
+    /// The size of this unit and all earlier ones.
+    total_bytes: usize,
+}
+
+impl VersionLog {
+    /// Whether the last write of a key is certain to get the commit timestamp.
+    pub fn is_in_last_layer(&self, key: &Key) -> bool {
+        self.units.last().is_none_or(|unit| unit.rows.binary_search_by(|row| row.0.cmp(key)).is_ok())
+    }
+}
+
+impl Keyspace {
+    /// Applies the cluster's setting to this transaction.
+    pub fn keep_versions(&mut self, host: &Host) {
+        self.versions.is_enabled = is_enabled(host);
+    }
+
+    /// Ends the current unit, and starts another within the same job.
+    pub fn begin_unit(&mut self) -> Result<(), Error> {
+        if self.versions.is_enabled {
+            self.end_unit()?;
+            self.versions.command = Some(self.set_nested_savepoint());
+        }
+        Ok(())
+    }
+
+    /// Ends the last unit of a job. A job that has failed must call this too, before it is rolled back.
+    pub fn end_unit(&mut self) -> Result<(), Error> {
+        let logged = if self.versions.is_enabled { self.log_unit() } else { Ok(()) };
+        if let Some(command) = self.versions.command.take() {
+            self.end_nested_savepoint(command, true);
+        }
+        logged
+    }
+
+    fn log_unit(&mut self) -> Result<(), Error> {
+        if self.versions.units.is_empty() {
+            if !self.has_overwritten_string() {
+                return Ok(());
+            }
+            self.log_writes(Since::Start)?;
+        }
+        self.log_writes(Since::Savepoint)
+    }
+
+    /// Whether the current unit has replaced an earlier write or deletion of a string.
+    fn has_overwritten_string(&self) -> bool {
+        let was_string = |name: &Bytes| {
+            let found = self.database.key(name).ok().and_then(|key| self.found.get(&key)?.as_ref());
+            found.is_some_and(|row| row.kind == RowKind::Value)
+        };
+        self.savepoint.in_other_databases.values().flatten().flatten().any(StoredValue::is_string)
+            || self.savepoint.rows.iter().any(|(name, before)| match before {
+                Some(Some(stored)) => stored.is_string(),
+                Some(None) => was_string(name),
+                None => false,
+            })
+    }
+
+    fn log_writes(&mut self, since: Since) -> Result<(), Error> {
+        let mut rows = since.writes(&self.in_other_databases, &self.savepoint.in_other_databases);
+        for (name, stored) in since.writes(&self.written, &self.savepoint.rows) {
+            rows.push((self.database.key(&name)?, stored));
+        }
+        // Every write of a page also writes a row.
+        if rows.is_empty() {
+            return Ok(());
+        }
+        rows.sort_unstable_by(|one, other| one.0.cmp(&other.0));
+        let pages = since.writes(&self.pages, &self.savepoint.pages);
+        let values = rows.iter().map(|(key, stored)| (key, stored.as_ref().map(|stored| &stored.value)));
+        let values = values.chain(pages.iter().map(|(key, page)| (key, page.as_ref())));
+        let bytes: usize = values
+            .map(|(key, value)| KEY_OVERHEAD_BYTES + key.name().len() + value.map_or(0, Bytes::len))
+            .sum();
+        let total_bytes = bytes + self.versions.units.last().map_or(0, |unit| unit.total_bytes);
+        // A deletion in an earlier layer would expose staged pages to the garbage collector.
+        if total_bytes > LOG_MAX_BYTES || !self.staged.is_empty() {
+            return Err(Error::Invalid(Cause::TransactionBytes { max: LOG_MAX_BYTES }));
+        }
+        self.versions.units.push(Unit { rows, pages, total_bytes });
+        self.usage.retain(WRITE_COPIES * bytes)
+    }
+
+    /// Passes the logged writes to the transaction.
+    pub(super) async fn commit_layers(&self) -> Result<(), Error> {
+        // The keys that hold a string or a deletion in the current layer.
+        let mut taken = BTreeSet::<Key>::new();
+        for unit in &self.versions.units {
+            if unit.rows.iter().any(|(key, _)| taken.contains(key)) {
+                self.txn.end_layer()?;
+                taken.clear();
+            }
+            for (key, stored) in &unit.rows {
+                if stored.as_ref().is_none_or(StoredValue::is_string) {
+                    taken.insert(key.clone());
+                }
+                self.commit_row(key.clone(), stored.as_ref()).await?;
+            }
+            unit.pages.iter().cloned().try_for_each(|(key, page)| self.commit_page(key, page))?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn commit_row(&self, key: Key, stored: Option<&StoredValue>) -> Result<(), Error> {
+        let Some(stored) = stored else { return self.txn.remove(key) };
+        let (value, expires_at_ms) = self.row_to_commit(&key, stored);
+        match expires_at_ms {
+            None if stored.stays_permanent => self.txn.update_permanent(key, value, stored.kind),
+            None => self.txn.write(key, value, stored.kind, None),
+            Some(at_ms) if at_ms <= self.snapshot_ms().await? => self.txn.remove(key),
+            Some(at_ms) => self.txn.write_until(key, value, stored.kind, at_ms).await,
+        }
+    }
+
+    pub(super) fn commit_page(&self, key: Key, page: Option<Bytes>) -> Result<(), Error> {
+        match page {
+            Some(page) => self.txn.write(key, page, RowKind::Page, None),
+            None => self.txn.remove(key),
+        }
+    }
+}
+
+/// Selects the buffered writes from the start to the savepoint, or from the savepoint to now.
+#[derive(Clone, Copy)]
+enum Since {
+    Start,
+    Savepoint,
+}
+
+impl Since {
+    fn writes<K: Ord + Clone, V: Clone>(
+        self,
+        now: &BTreeMap<K, V>,
+        undo: &BTreeMap<K, Option<V>>,
+    ) -> Vec<(K, V)> {
+        let before = |key: &K| undo.get(key).map_or(now.get(key), Option::as_ref).cloned();
+        match self {
+            Since::Start => now.keys().filter_map(|key| Some((key.clone(), before(key)?))).collect(),
+            Since::Savepoint => {
+                undo.keys().filter_map(|key| Some((key.clone(), now.get(key)?.clone()))).collect()
+            }
+        }
+    }
+}
+
+pub fn is_enabled(host: &Host) -> bool {
+    host.setting(&REDIS_SEPARATE_VERSIONS) != 0 && host.cluster_version() >= LAYERS_SINCE
+}
+
+/// The position of the first command with which a pipeline would both span shards and write a string twice. Ending the
+/// batch there is cheaper than committing its commands one by one.
+pub fn first_unfit_command(
+    commands: &[(Command, Vec<Bytes>)],
+    database: Database,
+    map: &ClusterMap,
+) -> Option<usize> {
+    let mut written = BTreeSet::<Bytes>::new();
+    let mut shards = BTreeSet::new();
+    let mut has_repeat = false;
+    commands.iter().position(|(_, args)| {
+        let Some(entry) = find(&args[0]) else { return false };
+        let names = collections::keys(entry, args);
+        shards.extend(names.iter().filter_map(|name| Some(map.route(&database.key(name).ok()?)?.shard)));
+        if entry.access != KeyAccess::Read && collections::find(&args[0]).is_none() {
+            has_repeat |= names.iter().any(|name| written.contains(*name));
+            written.extend(names.into_iter().cloned());
+        }
+        has_repeat && shards.len() > 1
+    })
+}

@@ -19,6 +19,10 @@ pub enum Bug {
     /// An operation starts without checking its permissions.
     PermissionsNotPlanned,
 
+    // Transactions
+    /// A partial snapshot advances without checking the earlier reads.
+    ReadsNotRefreshed,
+
     // Encryption
     /// A key rotation ignores the files that get a new name while it runs.
     NewNamesNotRewrapped,

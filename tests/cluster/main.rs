@@ -25,6 +25,7 @@ mod expelled;
 mod failover;
 mod faults;
 mod feed;
+mod first_read;
 mod formation;
 mod field_expiry;
 mod gateway;

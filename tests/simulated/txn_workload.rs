@@ -10,15 +10,17 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use nodenomad_client::Client;
 use nodenomad_model::evaluate::committed_at;
 use nodenomad_model::history::{self, check_transactions};
+use nodenomad_model::key::KeyRange;
 use nodenomad_model::wire::{self, Refusal, outcome};
 use nodenomad_net::rng::Rng;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 use super::World;
-use super::wire_client::{WireClient, is_applied, put, unchanged};
+use super::wire_client::{WireClient, is_applied, key, put, unchanged};
 
 /// Key prefixes that cover all initial shards.
 const LETTERS: [&str; 6] = ["a", "e", "j", "n", "r", "z"];
@@ -30,6 +32,8 @@ const PAUSE_MS: u64 = 60;
 /// The state that all clients of the workload share, including the recorded history.
 pub struct TxnWorkload {
     begin: Instant,
+    /// Chooses the timestamps of reads.
+    client: Client,
     stop: Cell<bool>,
     next: Cell<u64>,
     pub transfers: Cell<u64>,
@@ -63,6 +67,7 @@ impl TxnWorkload {
     pub async fn start(world: &Rc<World>, workers: u32) -> (Rc<TxnWorkload>, Vec<JoinHandle<()>>) {
         let work = Rc::new(TxnWorkload {
             begin: world.begin,
+            client: world.client("timestamps").await,
             stop: Cell::new(false),
             next: Cell::new(0),
             transfers: Cell::new(0),
@@ -164,13 +169,41 @@ impl Worker {
         is_applied(&self.client.commit(begin, wire::Transaction { then, ..Default::default() }).await)
     }
 
+    /// Returns a timestamp, and the values of the keys at that timestamp.
+    async fn read(&self, names: &[String]) -> Option<(u64, Vec<Option<Bytes>>)> {
+        if let Some(read) = self.read_from_first_key(names).await {
+            return Some(read);
+        }
+        let at = self.client.snapshot().await;
+        let mut values = Vec::new();
+        for name in names {
+            values.push(self.client.get(name, at).await?);
+        }
+        Some((at, values))
+    }
+
+    /// Lets the first read choose the timestamp. Every third snapshot is partial even if all shards are available.
+    async fn read_from_first_key(&self, names: &[String]) -> Option<(u64, Vec<Option<Bytes>>)> {
+        let client = &self.work.client;
+        let ranges: Vec<KeyRange> = names.iter().map(|name| KeyRange::of(&key(name))).collect();
+        let (mut at, is_partial) = match self.rng.between(0, 3) {
+            0 => (client.fresh_snapshot_of(&ranges[..1]).await.ok()?.at(), true),
+            _ => client.first_timestamp(&ranges[..1]).await.map(|first| (first.at, first.is_partial)).ok()?,
+        };
+        let mut values = Vec::new();
+        for (n, name) in names.iter().enumerate() {
+            if is_partial && n > 0 {
+                at = client.extend_snapshot(at, &ranges[..n], &ranges[n..=n]).await.ok()??;
+            }
+            values.push(self.client.get(name, at.0).await?);
+        }
+        Some((at.0, values))
+    }
+
     /// Checks the sum of all balances at one snapshot. Returns false if the snapshot has expired.
     async fn check_total(&self) -> bool {
-        let (at, mut sum) = (self.client.snapshot().await, 0);
-        for letter in LETTERS {
-            let Some(found) = self.client.get(&account(letter), at).await else { return false };
-            sum += number(found);
-        }
+        let Some((at, balances)) = self.read(&LETTERS.map(account)).await else { return false };
+        let sum: i64 = balances.into_iter().map(number).sum();
         assert_eq!(sum, INITIAL_BALANCE * LETTERS.len() as i64, "accounts: wrong total at {at}");
         true
     }
@@ -202,9 +235,10 @@ impl Worker {
 
     /// Returns a snapshot timestamp and the contents of the lists at that timestamp.
     async fn lists(&self, letters: &[&str]) -> Option<(u64, Vec<(u64, Vec<u64>)>)> {
-        let (snapshot, mut reads) = (self.client.snapshot().await, Vec::new());
-        for letter in letters {
-            let found = self.client.get(&list(letter), snapshot).await?;
+        let names: Vec<String> = letters.iter().copied().map(list).collect();
+        let (snapshot, values) = self.read(&names).await?;
+        let mut reads = Vec::new();
+        for (letter, found) in letters.iter().zip(values) {
             reads.push((u64::from(letter.as_bytes()[0]), elements(found.as_ref())));
         }
         Some((snapshot, reads))

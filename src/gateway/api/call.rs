@@ -116,7 +116,7 @@ impl Call {
     }
 
     /// Notes the leader of the key that this request has read or written, if the client has asked for a hint.
-    pub(super) fn note_leader(&self, key: &[u8]) {
+    pub fn note_leader(&self, key: &[u8]) {
         if self.0.options.wants_leader_hint
             && let Some(hint) = leader_hint::find(self.host(), self.caller(), key)
         {

@@ -221,9 +221,27 @@ async fn update_collection(
 }
 
 async fn snapshot(call: Call, request: proto::SnapshotRequest) -> Result<proto::SnapshotResponse, Problem> {
-    let ranges =
-        request.ranges.iter().map(|range| convert::range(Some(range))).collect::<Result<Vec<_>, _>>()?;
-    Ok(proto::SnapshotResponse { at: read::snapshot(&call, &ranges).await?.0 })
+    const FAILED: &str = "cannot take a snapshot";
+    let ranges = convert::ranges(&request.ranges)?;
+    let reading = convert::ranges(&request.reading)?;
+    if reading.is_empty() {
+        return Ok(proto::SnapshotResponse { at: read::snapshot(&call, &ranges).await?.0, partial: false });
+    }
+    if !ranges.is_empty() {
+        return Err(Problem::invalid("`ranges` cannot be combined with `reading`"));
+    }
+    if request.extend == 0 {
+        let first = call.client().first_timestamp(&reading).await.or_problem(FAILED)?;
+        call.note_leader(reading[0].start.name());
+        return Ok(proto::SnapshotResponse { at: first.at.0, partial: first.is_partial });
+    }
+    let earlier = convert::ranges(&request.earlier)?;
+    let at = call
+        .client()
+        .extend_snapshot(Timestamp(request.extend), &earlier, &reading)
+        .await
+        .or_problem(FAILED)?;
+    Ok(proto::SnapshotResponse { at: at.map_or(0, |at| at.0), partial: at.is_some() })
 }
 
 async fn range(call: Call, request: proto::RangeRequest) -> Result<Messages<proto::RangeResponse>, Problem> {

@@ -38,6 +38,10 @@ pub fn range(range: Option<&proto::KeyRange>) -> Result<KeyRange, Problem> {
     Ok(KeyRange::new(bound(start)?, end).within_keyspace())
 }
 
+pub fn ranges(ranges: &[proto::KeyRange]) -> Result<Vec<KeyRange>, Problem> {
+    ranges.iter().map(|one| range(Some(one))).collect()
+}
+
 pub fn condition(condition: &proto::Condition) -> Result<wire::Condition, Problem> {
     let kind = match condition.test.clone().ok_or_else(|| Problem::invalid("a condition has no test"))? {
         Test::Exists(exists) => wire::condition::Kind::Absent(!exists),

@@ -263,7 +263,7 @@ impl Group {
         self.log.entry_max_bytes()
     }
 
-    /// The progress of the proposer's entry in flight.
+    /// The progress of the proposer's entries in flight.
     pub fn entry_tracker(&self) -> &EntryTracker {
         self.log.entry_tracker()
     }
@@ -344,9 +344,12 @@ impl Group {
                 Ok(Err(ClientWriteError::ForwardToLeader(forward))) => {
                     Err(ProposeError::NotLeader { node: forward_node(&forward) })
                 }
-                Ok(Err(ClientWriteError::LogEntryDiscarded(_))) => Err(ProposeError::Unknown),
+                // Another leader may still commit the entry, so reads must confirm leadership again.
+                Ok(Err(ClientWriteError::LogEntryDiscarded(_))) | Err(_) => {
+                    self.abandoned.add();
+                    Err(ProposeError::Unknown)
+                }
                 Ok(Err(error)) => Err(ProposeError::Stopped(error.to_string())),
-                Err(_) => Err(ProposeError::Unknown),
             };
         }
     }

@@ -28,6 +28,7 @@ mod parking;
 mod proposal_slots;
 mod term_clock;
 mod history_retention;
+mod in_flight;
 mod proposer;
 mod placement;
 mod reads;
@@ -178,6 +179,8 @@ pub struct Replica {
     /// The resolved timestamp: no new write gets a timestamp at or below it, and all earlier writes are
     /// applied locally.
     resolved_timestamp: AtomicU64,
+    /// The last term in which this replica, as the confirmed leader, has applied its whole log.
+    resolved_term: AtomicU64,
     clock: Clock,
     log: GroupLog,
     peers: Peers,
@@ -281,6 +284,7 @@ impl Replica {
             next_entry: Default::default(),
             announced_commit: Arc::default(),
             tracker: raft_log.entry_tracker().clone(),
+            last_appended: raft_log.last_appended(),
         };
         let group = Group::start(leads, id, network, raft_log, parts.exec, parts.wake_signal.clone()).await;
         let group = group.map_err(|error| match log.is_damaged() {
@@ -329,6 +333,7 @@ impl Replica {
             last_activity: Mutex::default(),
             undecided: Mutex::default(),
             resolved_timestamp: AtomicU64::new(0),
+            resolved_term: AtomicU64::new(0),
             clock,
             log,
             peers,

@@ -10,7 +10,8 @@
 //! entries in flight at or below T, confirms its leadership, applies everything that its log held at that
 //! point, and commits a ceiling at or above T. After that, neither this leader nor any other can give a write
 //! a timestamp at or below T, so the read is repeatable. This is done once: further reads at or below T need
-//! no round.
+//! no round. The confirmation and the ceiling share one round trip. Later in the same term, a read below the committed
+//! ceiling needs no confirmation, because every later leader starts above that ceiling.
 //!
 //! **Expiry** is evaluated at a time no higher than the committed ceiling, for the same reason: a key that
 //! was once seen as expired never reappears, whatever the clocks do. Writes that were in flight or abandoned
@@ -42,6 +43,7 @@
 
 use std::sync::atomic::Ordering;
 
+use futures_util::future::try_join;
 use tokio::time::Instant;
 
 use crate::raft::group::{ConfirmError, ConfirmedLeadership};
@@ -366,7 +368,11 @@ impl Replica {
             return Ok(());
         }
         self.clock.merge(at)?;
-        self.resolve_at(at).await.map(drop)
+        if self.store.state(|state| state.ceiling) >= at && self.resolve_locally(at).await {
+            return Ok(());
+        }
+        // Boxed, so that reads don't each carry this large future.
+        Box::pin(self.resolve_at(at)).await.map(drop)
     }
 
     /// Confirms leadership, and returns the present cluster time. The same round prepares reads at that time,
@@ -388,12 +394,43 @@ impl Replica {
 
     /// Makes the shard's state at `at` final. The clock must already be past `at`.
     async fn resolve_at(&self, at: Timestamp) -> Result<ConfirmedLeadership, ReadError> {
+        if self.can_resolve_locally() {
+            // The error of the confirmation takes precedence, because it names the new leader.
+            let reserve = async { Ok::<_, ReadError>(self.ensure_ceiling(at).await) };
+            let (confirmed, reserved) = try_join(self.confirm(), reserve).await?;
+            if reserved.is_ok() && self.resolve_locally(at).await {
+                return Ok(confirmed);
+            }
+        }
         self.proposer.wait_for_in_flight(at).await;
         let confirmed = self.confirm().await?;
         self.wait_for_log_end(confirmed).await?;
         self.ensure_ceiling(at).await?;
         self.resolved_timestamp.fetch_max(at.0, Ordering::AcqRel);
+        self.resolved_term.fetch_max(confirmed.term, Ordering::AcqRel);
         Ok(confirmed)
+    }
+
+    /// Tries to make the state at `at` final without a round. The clock and the applied ceiling must be past `at`.
+    async fn resolve_locally(&self, at: Timestamp) -> bool {
+        self.proposer.wait_for_in_flight(at).await;
+        let is_final = self.can_resolve_locally();
+        if is_final {
+            self.resolved_timestamp.fetch_max(at.0, Ordering::AcqRel);
+        }
+        is_final
+    }
+
+    /// Whether only this replica's proposer can still commit a write below the applied ceiling.
+    fn can_resolve_locally(&self) -> bool {
+        let term = self.resolved_term.load(Ordering::Acquire);
+        let leadership = self.group.leadership();
+        // The published leadership can lag behind the store, and a successor does write below its own ceiling.
+        leadership.here
+            && leadership.term == term
+            && self.store.applied().0.is_some_and(|applied| applied.term == term)
+            && !self.group.may_apply_abandoned()
+            && self.check_not_frozen().is_ok()
     }
 
     /// Waits until everything that the log held when leadership was confirmed is applied. The log may contain

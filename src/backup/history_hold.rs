@@ -18,7 +18,10 @@ const HOLD_TTL: Duration = Duration::from_secs(300);
 const RENEW_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Makes the cluster retain its history until this guard is dropped.
-pub struct HistoryHoldGuard(#[expect(dead_code, reason = "only dropping it matters")] oneshot::Sender<()>);
+pub struct HistoryHoldGuard {
+    held: oneshot::Sender<()>,
+    released: oneshot::Receiver<()>,
+}
 
 impl HistoryHoldGuard {
     /// Returns once the cluster has recorded the hold. Shard leaders learn of it shortly afterwards.
@@ -26,6 +29,7 @@ impl HistoryHoldGuard {
         let name: Arc<str> = name.into();
         request_hold(client, &name, HOLD_TTL).await?;
         let (held, mut dropped) = oneshot::channel::<()>();
+        let (releasing, released) = oneshot::channel::<()>();
         let client = client.clone();
         exec.spawn(async move {
             while timeout(RENEW_INTERVAL, &mut dropped).await.is_err() {
@@ -35,8 +39,15 @@ impl HistoryHoldGuard {
                 }
             }
             let _ = request_hold(&client, &name, Duration::ZERO).await; // if this fails, the hold expires
+            drop(releasing);
         });
-        Ok(HistoryHoldGuard(held))
+        Ok(HistoryHoldGuard { held, released })
+    }
+
+    /// Waits briefly until the hold is released, for a process that is about to exit.
+    pub async fn release(self) {
+        drop(self.held);
+        let _ = timeout(RENEW_INTERVAL / 10, self.released).await;
     }
 }
 

@@ -15,6 +15,7 @@ use nodenomad_client::{Client, Error, ReadOptions, Txn};
 use nodenomad_model::access::Verb;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::RowKind;
+use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::HIDDEN_KEYSPACE_SINCE;
 use nodenomad_net::wire::{Failure, request};
 use nodenomad_node::audit::AuditOutcome;
@@ -62,11 +63,11 @@ impl FunctionStore {
     /// there are no libraries.
     pub async fn read_if_changed(&self, cached: &[u8]) -> Result<Option<(Bytes, Bytes)>, FunctionStoreError> {
         self.check_version()?;
-        if read(&self.client, digest_key()).await? == cached {
+        if read(&self.client, digest_key(), None).await? == cached {
             return Ok(None);
         }
         // The catalog may be newer than the digest that was just read.
-        let catalog = read_catalog(&self.client).await?;
+        let catalog = read_catalog(&self.client, None).await?;
         Ok(Some((catalog.clone(), digest(&catalog))))
     }
 
@@ -109,9 +110,9 @@ impl FunctionStore {
     }
 }
 
-/// Reads the catalog with the permissions of `client`.
-pub async fn read_catalog(client: &Client) -> Result<Bytes, Error> {
-    read(client, catalog_key()).await
+/// Reads the catalog with the permissions of `client`, optionally from a snapshot.
+pub async fn read_catalog(client: &Client, at: Option<Timestamp>) -> Result<Bytes, Error> {
+    read(client, catalog_key(), at).await
 }
 
 /// The transaction of [`FunctionStore::change`], with the permissions of `client`.
@@ -140,7 +141,7 @@ pub async fn edit_catalog<R>(
     client.txn(work).await
 }
 
-async fn read(client: &Client, key: Key) -> Result<Bytes, Error> {
-    let found = client.get_many(&[key], &ReadOptions::default()).await?;
+async fn read(client: &Client, key: Key, at: Option<Timestamp>) -> Result<Bytes, Error> {
+    let found = client.get_many(&[key], &ReadOptions { at, ..ReadOptions::default() }).await?;
     Ok(found.into_values().flatten().next().map(|found| found.value.value).unwrap_or_default())
 }

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::error::{Cause, Error};
-use crate::kv::{Client, FoundRow, Meter, ReadOptions};
+use crate::kv::{Client, FoundRow, Meter, ReadOptions, Value};
 use crate::outbox::Overlay;
+use crate::range::StoredRow;
 use nodenomad_model::collection::{CollectionError, Kind, PageNumber, Pages};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::RowKind;
@@ -73,6 +74,19 @@ impl LoadedKey {
         let found = client.get_rows(std::slice::from_ref(&owner), &options, meter).await?;
         let rows = found.into_iter().filter_map(|(key, row)| Some((key, row?))).collect();
         Ok(LoadedKey { client: client.clone(), owner, rows, seen, pending: None })
+    }
+
+    /// Starts from a row that a scan has returned from the snapshot at `seen`.
+    pub fn from_row(client: &Client, row: StoredRow, seen: Timestamp) -> LoadedKey {
+        let StoredRow { key: owner, value, stamp, expires_at_ms, kind } = row;
+        let value = Value { value: value.unwrap_or_default(), stamp, expires_at_ms };
+        let rows = BTreeMap::from([(owner.clone(), FoundRow { value, kind })]);
+        LoadedKey { client: client.clone(), owner, rows, seen, pending: None }
+    }
+
+    /// Frees the pages of a snapshot read. They are loaded again when they are needed.
+    pub fn unload_pages(&mut self) {
+        self.rows.retain(|key, _| *key == self.owner);
     }
 
     /// The key's row, if the key exists.

@@ -31,6 +31,7 @@ pub fn describe(error: &ImportError, address: &str) -> Failure {
                 .hint("check the address, rediss:// and --source-ca for TLS, --user for a password")
         }
         ImportError::Cluster(cause) => Failure::from_client("cannot access the imported keys", cause),
+        ImportError::Output(cause) => Failure::from_io(error.to_string(), cause),
         ImportError::Write { source, .. } => Failure::from_client(error.to_string(), source),
         ImportError::Key { .. } | ImportError::Functions(_) => {
             failure(Exit::No).hint("add --dry-run to list what does not fit, and change it in the source")

@@ -1,9 +1,10 @@
-//! `nomad redis`: moves data from Redis into the cluster. [`nodenomad_redis::import`] does the work.
+//! `nomad redis`: moves data from Redis into the cluster and back. [`nodenomad_redis::import`] does the work.
 
 mod source;
 mod failures;
 mod report;
 mod follow;
+mod export;
 
 use std::path::PathBuf;
 
@@ -21,7 +22,7 @@ use nodenomad_net::exec::Exec;
 use nodenomad_net::rng::Rng;
 use nodenomad_redis::import::{FollowOptions, Import, ImportError, Source};
 
-/// Import data from Redis
+/// Move data from and to Redis
 #[derive(Debug, Subcommand)]
 pub enum Redis {
     /// Copy keys from Redis or from RDB files, once or continuously
@@ -30,6 +31,11 @@ pub enum Redis {
     /// --follow, the cluster keeps up with the source until you switch. Keys that already exist in this cluster are
     /// overwritten. Exits with 1 if a key was left out.
     Import(ImportArgs),
+    /// Write a snapshot of all databases and functions as an RDB file
+    ///
+    /// The cluster keeps serving. The file appears only when it is complete. Redis 7.2 loads it, unless hash fields
+    /// expire, which needs Redis 7.4.
+    Export(export::ExportArgs),
 }
 
 #[derive(Debug, Args)]
@@ -72,7 +78,10 @@ pub struct ImportArgs {
 
 impl Redis {
     pub async fn run(self, global: &Global) -> CommandResult {
-        let Redis::Import(args) = self;
+        let args = match self {
+            Redis::Import(args) => args,
+            Redis::Export(args) => return args.run(global).await,
+        };
         let ui = global.ui();
         let (source, url_database) =
             source::open(&args.from, args.user.clone(), args.source_ca.as_deref()).await?;

@@ -43,6 +43,7 @@ const READ_ONLY: &[(&str, &str)] = &[
     ("migrate", "ls plan plans show"),
     ("node", "can-stop links ls show"),
     ("outbox", "ls"),
+    ("redis", "export"),
     ("outbox merge", "get"),
     ("role", "ls"),
     ("schema", "check diff ls show"),

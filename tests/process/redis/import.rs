@@ -1,4 +1,4 @@
-//! `nomad redis import` from real Redis servers and from their files.
+//! `nomad redis import` from real Redis servers and from their files, and `nomad redis export`.
 
 use std::io::{BufRead, BufReader, Lines, Read};
 use std::process::{Child, ChildStdout, Stdio};
@@ -147,6 +147,39 @@ fn repeated_import_reports_and_removes_what_is_missing() {
     let files = format!("{FIXTURES}/redis-7.2.rdb {}", cluster.dir().join("dump.rdb").display());
     let partial = fails(&cluster, &format!("redis import {files}"), 6);
     assert!(partial.err.contains("key cart/ann") && partial.err.contains("is partial"), "{partial:?}");
+}
+
+#[test]
+fn an_export_equals_the_cluster_and_redis_loads_it() {
+    let (cluster, port) = start_gateway("admin");
+    let mut gateway = RespConnection::open(port);
+    succeeds(&cluster, "class set cache: ephemeral storage=memory max=1MiB -y");
+    import(&cluster, &format!("{FIXTURES}/redis-7.4.rdb --all-databases"), 0);
+    // These collections take several parts.
+    let pairs = Vec::from_iter((0..300).map(|n| format!("{n} element-number-{n}"))).join(" ");
+    for command in ["RPUSH l", "SADD s", "HSET h", "ZADD z"] {
+        execute(&mut gateway, &format!("{command} {pairs}"));
+    }
+    execute(&mut gateway, "HEXPIRE h 9000 FIELDS 2 7 250, SET cache:a 1, XGROUP CREATE empty g 0 MKSTREAM");
+    gateway.send(&[b"EVAL", b"for n = 1, 250 do redis.call('XADD', 'x', n, 'f', n) end return 1", b"0"]);
+    assert!(gateway.reply().starts_with(":1"));
+    execute(&mut gateway, "XGROUP CREATE x g 0, XREADGROUP GROUP g ann COUNT 120 STREAMS x >");
+
+    let file = cluster.dir().join("dump.rdb").display().to_string();
+    let result = run(&cluster, &format!("redis export {file} -o json")).json();
+    assert_eq!((&result["keys"], &result["min_redis_version"]), (&json!(16), &json!("7.4")), "{result}");
+    import(&cluster, &format!("{file} --all-databases --verify"), 0);
+    fails(&cluster, &format!("redis export {file}"), 2);
+
+    succeeds(&cluster, &format!("redis export {file} --force --drop-field-expiry"));
+    let Some((redis, mut loaded)) = start_source(&cluster, &["--sanitize-dump-payload", "yes"]) else {
+        return;
+    };
+    eventually(|| loaded.request("DBSIZE").starts_with(':'));
+    let (result, _) = import(&cluster, &format!("127.0.0.1:{} --all-databases --verify", redis.1), 1);
+    assert_eq!(named_keys(&result["differences"]), ["h", "large", "small"], "only these had expiring fields");
+    assert_eq!([integer(&mut loaded, "HLEN h"), integer(&mut loaded, "XLEN x")], [300, 250]);
+    assert!(loaded.request("FUNCTION LIST").contains("library_name"));
 }
 
 #[test]

@@ -19,6 +19,8 @@ pub enum ImportError {
     Key { key: Bytes, why: String },
     #[error("cannot read {name}: {why}")]
     Snapshot { name: String, why: String },
+    #[error("cannot write the exported data")]
+    Output(#[source] std::io::Error),
     #[error("cannot import the function libraries: {0}")]
     Functions(String),
     #[error("only {0} of the 16384 slots of the Redis Cluster have a primary")]

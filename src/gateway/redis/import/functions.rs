@@ -11,6 +11,7 @@ use crate::script::engine::ScriptEngine;
 use crate::script::functions::Library;
 use crate::script::libraries::{Libraries, LoadedLibrary};
 use nodenomad_gateway::function_store::{FunctionStoreError, edit_catalog, read_catalog};
+use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::HIDDEN_KEYSPACE_SINCE;
 
 impl Import {
@@ -38,7 +39,7 @@ impl Import {
         deletes_others: bool,
     ) -> Result<(), ImportError> {
         let new = self.load_libraries(codes).await?;
-        let stored = self.stored_libraries().await?;
+        let stored = self.stored_libraries(None).await?;
         if stored == *codes || !deletes_others && stored.is_superset(codes) {
             return Ok(());
         }
@@ -53,12 +54,15 @@ impl Import {
     }
 
     /// The code of the cluster's libraries.
-    pub(super) async fn stored_libraries(&self) -> Result<BTreeSet<Bytes>, ImportError> {
+    pub(super) async fn stored_libraries(
+        &self,
+        at: Option<Timestamp>,
+    ) -> Result<BTreeSet<Bytes>, ImportError> {
         if self.version < HIDDEN_KEYSPACE_SINCE {
             return Ok(BTreeSet::new());
         }
         let libraries =
-            Libraries::decode(&read_catalog(&self.client).await?).map_err(ImportError::Functions)?;
+            Libraries::decode(&read_catalog(&self.client, at).await?).map_err(ImportError::Functions)?;
         Ok(libraries.all().map(|loaded| loaded.library.code.text().clone()).collect())
     }
 }

@@ -1,4 +1,4 @@
-//! Moves data from Redis into the cluster, as a client of both.
+//! Moves data from Redis into the cluster and back, as a client of both.
 //!
 //! Every source is read into the same *pieces*: parts of values, in batches of bounded size. One writer stores them in
 //! transactions, with the gateway's own code for collections and commands.
@@ -12,6 +12,7 @@
 //! | the cluster's side | `target`, `writer`, `functions`, `key_filter` |
 //! | a single copy, and a dry run | `copy` |
 //! | comparing both sides | `verify` |
+//! | writing the cluster as an RDB file | `export` |
 //! | following a server as its replica | `follow`, with `checkpoint`, `deferral`, `replay`, `replica` and `lag` |
 
 pub mod resp_client;
@@ -30,6 +31,7 @@ mod writer;
 mod copy;
 mod deferral;
 mod verify;
+mod export;
 mod replay;
 mod replica;
 mod lag;
@@ -38,6 +40,7 @@ mod follow;
 pub use checkpoint::CHECKPOINT_KEY;
 pub use copy::{Copied, Inspection};
 pub use error::ImportError;
+pub use export::{ExportOptions, Exported};
 pub use follow::{FollowOptions, FollowState, FollowStatus};
 pub use piece::{NAMED_KEYS_MAX, NamedKey, Tally};
 pub use server::Server;

@@ -11,7 +11,7 @@ use super::piece::Scope;
 use super::scan::Clock;
 use crate::commands::keyspace::Keyspace;
 use nodenomad_client::{Client, Effects, Error, RangeQuery, Row, Txn};
-use nodenomad_model::bulk::{Kind, Operation, Request};
+use nodenomad_model::bulk::{Kind, Operation, Request, Span};
 use nodenomad_model::class::{Storage, Writes};
 use nodenomad_model::key::{Database, KeyRange, VALUE_MAX_BYTES};
 use nodenomad_model::time::Timestamp;
@@ -90,22 +90,32 @@ impl Import {
     pub(super) async fn stored_keys(
         &self,
     ) -> Result<BoxStream<'static, Result<(Database, Row), Error>>, Error> {
-        // Of all operations, only a restore is never refused for a part of its range.
-        let everything = KeyRange::user().without_hidden();
-        let plan = self.client.plan_bulk(&Request::new(Operation::Restore, everything, &[])).await?;
-        let databases = (0..Database::COUNT).filter(|number| self.scope.selects((*number).into()));
         let mut parts = Vec::new();
-        for database in databases.filter_map(Database::new) {
-            let spans = plan.spans.iter().filter(|span| !matches!(span.kind, Kind::Graph | Kind::View));
-            for range in
-                spans.map(|span| span.range.intersection(&database.range())).filter(|it| !it.is_empty())
-            {
-                let rows = self.client.database(database).range_with_types(RangeQuery::new(range));
+        for (database, span) in self.spans().await? {
+            if !matches!(span.kind, Kind::Graph | Kind::View) {
+                let rows = self.client.database(database).range_with_types(RangeQuery::new(span.range));
                 let is_listed =
                     move |row: &Row| ready(database != Database::default() || row.key != CHECKPOINT_KEY);
                 parts.push(rows.try_filter(is_listed).map_ok(move |row| (database, row)).boxed());
             }
         }
         Ok(stream::iter(parts).flatten().boxed())
+    }
+
+    /// Divides each selected database by the kind of its keys.
+    pub(super) async fn spans(&self) -> Result<Vec<(Database, Span)>, Error> {
+        // Of all operations, only a restore is never refused for a part of its range.
+        let everything = KeyRange::user().without_hidden();
+        let plan = self.client.plan_bulk(&Request::new(Operation::Restore, everything, &[])).await?;
+        let databases = (0..Database::COUNT).filter(|number| self.scope.selects((*number).into()));
+        let mut spans = Vec::new();
+        for database in databases.filter_map(Database::new) {
+            let clip =
+                |span: &Span| Span { range: span.range.intersection(&database.range()), ..span.clone() };
+            spans.extend(
+                plan.spans.iter().map(clip).filter(|it| !it.range.is_empty()).map(|it| (database, it)),
+            );
+        }
+        Ok(spans)
     }
 }

@@ -101,7 +101,7 @@ impl Import {
         verifier.find_surplus_keys().await?;
         let mut result = verifier.result;
         if self.scope.database.is_none() {
-            let stored: BTreeSet<Bytes> = self.stored_libraries().await?;
+            let stored: BTreeSet<Bytes> = self.stored_libraries(None).await?;
             result.differing_libraries = result.tally.libraries.difference(&stored).count() as u64;
         }
         Ok(result)

@@ -1,16 +1,16 @@
-//! A streaming reader of RDB files, which are also the snapshots that a Redis server sends to its replicas.
+//! A streaming reader and writer of RDB files, which are also the snapshots that Redis sends to its replicas.
 //!
 //! A file is a signature with a version, a sequence of records that each start with an opcode or a type byte, and a
 //! CRC-64. The reader holds one string at a time, and skips those that are too long to be stored. It verifies the
 //! checksum at the end, so a caller that must not act on damaged data reads the file twice.
 
-use std::io::Read;
+use std::io::{self, Read, Seek, Write};
 
 use bytes::Bytes;
 
 use super::decode;
 use super::element::Element;
-use super::rdb::{self, Reader, malformed};
+use super::rdb::{self, Reader, Writer, malformed};
 use crate::collections::view::CommandError;
 use crate::number::parse_integer;
 use crate::reply::Reply;
@@ -30,6 +30,8 @@ const END: u8 = 255;
 const FIRST_OPCODE: u8 = 240;
 /// The length of the random text after a snapshot that a primary has streamed. `redis-cli --rdb -` prints it too.
 const END_MARK_BYTES: usize = 40;
+/// The writer collects this much before it writes.
+const BUFFER_BYTES: usize = 256 << 10;
 
 /// What the reader finds, in order. The elements of a key come between its `Key` and its `End`.
 #[derive(Debug, PartialEq)]
@@ -174,6 +176,82 @@ fn verify_end(reader: &mut Reader) -> Result<(), CommandError> {
         return Ok(());
     }
     Err(CommandError::reject("more data follows its snapshot, as in an append-only file"))
+}
+
+/// An empty file.
+pub trait Output: Write + Seek {}
+
+impl<T: Write + Seek> Output for T {}
+
+/// Writes a file with the version of Redis 7.2, or with that of Redis 7.4 if a key needs it.
+pub struct FileWriter<'a> {
+    pub buffer: Writer,
+    output: &'a mut dyn Output,
+    progress: &'a mut dyn FnMut(u64),
+    database: Option<u8>,
+    /// The versions that are still possible, each with its checksum, which includes the signature.
+    versions: Vec<(u16, u64)>,
+}
+
+impl<'a> FileWriter<'a> {
+    pub fn new(output: &'a mut dyn Output, progress: &'a mut dyn FnMut(u64)) -> io::Result<FileWriter<'a>> {
+        output.write_all(&signature_of(rdb::VERSION))?;
+        let versions = [rdb::VERSION, rdb::VERSION_7_4].map(|it| (it, rdb::checksum(0, &signature_of(it))));
+        Ok(FileWriter {
+            buffer: Writer::default(),
+            output,
+            progress,
+            database: None,
+            versions: versions.into(),
+        })
+    }
+
+    pub fn select(&mut self, database: u8) {
+        if self.database.replace(database) != Some(database) {
+            self.buffer.raw(&[DATABASE]);
+            self.buffer.length(database.into());
+        }
+    }
+
+    /// Writes what precedes a value.
+    pub fn start_key(&mut self, encoding: u8, name: &[u8], expires_at_ms: Option<u64>) {
+        if encoding == rdb::HASH_EXPIRING {
+            self.versions.retain(|(version, _)| *version >= rdb::VERSION_7_4);
+        }
+        if let Some(at_ms) = expires_at_ms {
+            self.buffer.raw(&[EXPIRY_MS]);
+            self.buffer.raw(&i64::try_from(at_ms).unwrap_or(i64::MAX).to_le_bytes());
+        }
+        self.buffer.raw(&[encoding]);
+        self.buffer.string(name);
+    }
+
+    pub fn flush_if_full(&mut self) -> io::Result<()> {
+        if self.buffer.0.len() < BUFFER_BYTES { Ok(()) } else { self.flush() }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        let bytes = std::mem::take(&mut self.buffer.0);
+        self.versions.iter_mut().for_each(|(_, crc)| *crc = rdb::checksum(*crc, &bytes));
+        self.output.write_all(&bytes)?;
+        let written = self.output.stream_position()?;
+        (self.progress)(written);
+        Ok(())
+    }
+
+    /// Returns the version of the file.
+    pub fn finish(mut self) -> io::Result<u16> {
+        self.buffer.raw(&[END]);
+        self.flush()?;
+        let (version, crc) = self.versions[0];
+        self.output.write_all(&crc.to_le_bytes())?;
+        self.output.rewind()?;
+        self.output.write_all(&signature_of(version)).map(|()| version)
+    }
+}
+
+fn signature_of(version: u16) -> Vec<u8> {
+    format!("REDIS{version:04}").into_bytes()
 }
 
 /// Files that real servers have saved after the same commands. Redis 6.2 lacks functions, and field expiry needs 7.4.

@@ -11,6 +11,7 @@ use super::element::{Element, Pending};
 use super::input::Input;
 use super::rdb::{self, Reader, Writer, malformed, require};
 use crate::collections::view::CommandError;
+use nodenomad_model::collection::consumer_groups::{Consumer, Group, PendingEntry};
 use nodenomad_model::collection::stream::{Id, Stream};
 
 /// Stands for an unknown number of entries read, and for a consumer that has never been active.
@@ -21,26 +22,20 @@ pub fn write(stream: &mut Stream, writer: &mut Writer) -> Result<(), CommandErro
     let groups = stream.groups()?;
     writer.length(groups.len() as u64);
     for group in &groups {
-        writer.string(group.name());
-        let Id { ms, sequence } = group.last_delivered;
-        [ms, sequence, group.entries_read.unwrap_or(UNKNOWN)].into_iter().for_each(|it| writer.length(it));
+        write_group(group, writer);
         let (pending, mut owned) = (
             stream.pending_range(group, None, Id::default()..=LAST_ID, u64::MAX)?,
             BTreeMap::<_, Vec<Id>>::new(),
         );
         writer.length(pending.len() as u64);
         for entry in pending {
-            write_id(entry.id, writer);
-            writer.raw(&entry.delivered_ms.to_le_bytes());
-            writer.length(entry.deliveries);
+            write_pending(&entry, writer);
             owned.entry(entry.consumer).or_default().push(entry.id);
         }
         let consumers = stream.consumers(group)?;
         writer.length(consumers.len() as u64);
         for consumer in consumers {
-            writer.string(consumer.name());
-            writer.raw(&consumer.seen_ms.to_le_bytes());
-            writer.raw(&consumer.active_ms.unwrap_or(UNKNOWN).to_le_bytes());
+            write_consumer(&consumer, writer);
             let ids = owned.remove(&consumer.number()).unwrap_or_default();
             writer.length(ids.len() as u64);
             ids.into_iter().for_each(|id| write_id(id, writer));
@@ -49,7 +44,25 @@ pub fn write(stream: &mut Stream, writer: &mut Writer) -> Result<(), CommandErro
     Ok(())
 }
 
-fn write_id(id: Id, writer: &mut Writer) {
+pub fn write_group(group: &Group, writer: &mut Writer) {
+    writer.string(group.name());
+    let Id { ms, sequence } = group.last_delivered;
+    [ms, sequence, group.entries_read.unwrap_or(UNKNOWN)].into_iter().for_each(|it| writer.length(it));
+}
+
+pub fn write_pending(entry: &PendingEntry, writer: &mut Writer) {
+    write_id(entry.id, writer);
+    writer.raw(&entry.delivered_ms.to_le_bytes());
+    writer.length(entry.deliveries);
+}
+
+pub fn write_consumer(consumer: &Consumer, writer: &mut Writer) {
+    writer.string(consumer.name());
+    writer.raw(&consumer.seen_ms.to_le_bytes());
+    writer.raw(&consumer.active_ms.unwrap_or(UNKNOWN).to_le_bytes());
+}
+
+pub fn write_id(id: Id, writer: &mut Writer) {
     writer.raw(&[id.ms.to_be_bytes(), id.sequence.to_be_bytes()].concat());
 }
 

@@ -13,6 +13,7 @@ mod groups;
 pub(crate) mod decode;
 mod encode;
 pub(crate) mod file;
+pub(crate) mod paged;
 pub mod fuzzing;
 
 use bytes::Bytes;

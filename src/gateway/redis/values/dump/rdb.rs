@@ -40,7 +40,7 @@ pub const HASH_EXPIRING_LISTPACK: u8 = 25;
 pub const LIBRARY: u8 = 0xf5;
 
 /// The RDB versions of Redis 7.2, of Redis 7.4 and of Valkey 9.0.
-const VERSION: u16 = 11;
+pub const VERSION: u16 = 11;
 pub const VERSION_7_4: u16 = 12;
 pub const VERSION_VALKEY: u16 = 80;
 /// A file is read at least this far ahead.
@@ -65,7 +65,7 @@ const CRC_TABLE: [u64; 256] = {
     table
 };
 
-fn checksum(crc: u64, bytes: &[u8]) -> u64 {
+pub fn checksum(crc: u64, bytes: &[u8]) -> u64 {
     bytes.iter().fold(crc, |crc, byte| CRC_TABLE[usize::from(crc as u8 ^ byte)] ^ crc >> 8)
 }
 
@@ -78,7 +78,7 @@ pub fn require(condition: bool) -> Result<(), CommandError> {
 }
 
 #[derive(Default)]
-pub struct Writer(Vec<u8>);
+pub struct Writer(pub(super) Vec<u8>);
 
 impl Writer {
     pub fn raw(&mut self, bytes: &[u8]) {

@@ -15,25 +15,27 @@ use crate::collections::view::CommandError;
 use crate::number::parse_integer;
 use nodenomad_model::collection::stream::{Id, Stream};
 
-const NODE_ENTRIES: usize = 100;
+pub const NODE_ENTRIES: usize = 100;
 const FLAG_DELETED: i64 = 1;
 const FLAG_SHARED_NAMES: i64 = 2;
 
 pub fn write(stream: &mut Stream, writer: &mut Writer) -> Result<(), CommandError> {
     let entries = stream.range(0..stream.len())?;
     writer.length(entries.len().div_ceil(NODE_ENTRIES) as u64);
-    for node in entries.chunks(NODE_ENTRIES) {
-        writer.string(&[node[0].0.ms.to_be_bytes(), node[0].0.sequence.to_be_bytes()].concat());
-        writer.string(&packed::write_listpack(&node_elements(node)));
-    }
-    let first = entries.first().map_or(Id::default(), |(id, _)| *id);
-    writer.length(stream.len());
-    for id in [stream.last, first, stream.last_deleted] {
-        writer.length(id.ms);
-        writer.length(id.sequence);
-    }
-    writer.length(stream.added);
+    entries.chunks(NODE_ENTRIES).for_each(|node| write_node(node, writer));
+    counters(stream, entries.first().map(|(id, _)| *id)).into_iter().for_each(|number| writer.length(number));
     Ok(())
+}
+
+pub fn write_node(node: &[(Id, Vec<Bytes>)], writer: &mut Writer) {
+    writer.string(&[node[0].0.ms.to_be_bytes(), node[0].0.sequence.to_be_bytes()].concat());
+    writer.string(&packed::write_listpack(&node_elements(node)));
+}
+
+/// The numbers that follow the nodes. `first` is the ID of the first entry.
+pub fn counters(stream: &Stream, first: Option<Id>) -> Vec<u64> {
+    let ids = [stream.last, first.unwrap_or_default(), stream.last_deleted].map(|id| [id.ms, id.sequence]);
+    [stream.len()].into_iter().chain(ids.into_iter().flatten()).chain([stream.added]).collect()
 }
 
 fn node_elements(node: &[(Id, Vec<Bytes>)]) -> Vec<Bytes> {

@@ -242,6 +242,11 @@ impl Host {
         self.0.node.stopping().await;
     }
 
+    /// Whether the node refuses requests because it cannot reach a majority.
+    pub fn is_cut_off(&self) -> bool {
+        self.0.node.requests.heartbeats.cut_off_cause().is_some()
+    }
+
     pub fn cluster_id(&self) -> &str {
         &self.0.node.cluster_id
     }

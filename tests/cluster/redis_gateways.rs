@@ -1,9 +1,13 @@
-//! What the Redis gateways of several nodes present together: the cursors of scans, and the topology of cluster mode.
+//! What the Redis gateways of several nodes present together: the cursors of scans, the topology, and exports.
 
+use std::io::Cursor;
 use std::time::Duration;
 
+use nodenomad_backup::history_hold::HistoryHoldGuard;
 use nodenomad_model::id::NodeId;
+use nodenomad_net::exec::Exec;
 use nodenomad_redis::GatewayOptions;
+use nodenomad_redis::import::{ExportOptions, Import};
 use nodenomad_simulation::for_seeds;
 use nodenomad_simulation::resp::{RedisGateways, RespConnection, RespReply, split_args};
 use tokio::time::{Instant, sleep};
@@ -118,8 +122,10 @@ fn the_topology_follows_the_live_gateways() {
     for_seeds("the_topology_follows_the_live_gateways", [1], |world| async move {
         let client = world.start_cluster(3).await;
         world.transfer_all_leaders(&client, 1).await;
-        let gateways =
-            RedisGateways::with_options(&world, GatewayOptions { guest: None, cluster_mode: true });
+        let gateways = RedisGateways::with_options(
+            &world,
+            GatewayOptions { cluster_mode: true, ..GatewayOptions::default() },
+        );
         let mut connections = connect_to_all(&gateways).await;
         let nodes = [0, 1, 2].map(|n| world.machine(n).id());
         for connection in &mut connections {
@@ -153,6 +159,74 @@ fn the_topology_follows_the_live_gateways() {
         assert_error(&execute(&mut connections[0], "CLUSTER SLOTS").await, "CLUSTERDOWN");
         let info = text(&execute(&mut connections[0], "CLUSTER INFO").await);
         assert!(info.starts_with("cluster_state:fail"), "{info}");
+    });
+}
+
+/// The node that a reply of `SENTINEL` describes.
+fn described_node(reply: &RespReply) -> NodeId {
+    let field = items(reply).chunks(2).find(|pair| text(&pair[0]) == "runid").unwrap();
+    NodeId(u64::from_str_radix(&text(&field[1]), 16).unwrap())
+}
+
+#[test]
+fn sentinels_name_a_gateway_with_a_quorum_and_announce_the_next() {
+    for_seeds("sentinels_name_a_gateway_with_a_quorum_and_announce_the_next", [1], |world| async move {
+        let client = world.start_cluster(3).await;
+        world.transfer_all_leaders(&client, 1).await;
+        let gateways = RedisGateways::new(&world);
+        let mut connections = connect_to_all(&gateways).await;
+        let nodes = [0, 1, 2].map(|n| world.machine(n).id());
+        for (command, expected) in [
+            ("MASTERS", &nodes[..1]),
+            ("REPLICAS mymaster", &nodes[1..]),
+            ("SENTINELS mymaster", &nodes[..2]),
+        ] {
+            let reply = execute(&mut connections[2], &format!("SENTINEL {command}")).await;
+            assert_eq!(Vec::from_iter(items(&reply).iter().map(described_node)), expected, "{command}");
+        }
+        assert_error(&execute(&mut connections[2], "SENTINEL MASTER other").await, "ERR No such master");
+        let mut subscribers = connect_to_all(&gateways).await;
+        execute(&mut subscribers[1], "PSUBSCRIBE *").await;
+        execute(&mut subscribers[2], "SUBSCRIBE +switch-master").await;
+        execute(&mut connections[1], "PUBLISH +switch-master forged").await;
+        sleep(SECOND).await;
+
+        [1, 2].into_iter().for_each(|other| world.partition(0, other, true));
+        for subscriber in &mut subscribers[1..] {
+            let message = text(items(&subscriber.receive().await.unwrap()).last().unwrap());
+            assert!(message.starts_with("mymaster ") && message.split(' ').count() == 5, "{message}");
+        }
+        assert_eq!(described_node(&execute(&mut connections[2], "SENTINEL MASTER mymaster").await), nodes[1]);
+        assert!(items(&execute(&mut connections[0], "SENTINEL MASTERS").await).is_empty());
+        assert_error(
+            &execute(&mut connections[0], "SENTINEL GET-MASTER-ADDR-BY-NAME mymaster").await,
+            "LOADING",
+        );
+    });
+}
+
+#[test]
+fn an_export_reads_its_snapshot_after_the_retention_period() {
+    for_seeds("an_export_reads_its_snapshot_after_the_retention_period", [1], |world| async move {
+        let client = world.start_cluster(1).await;
+        world.configure(&client, "retention_ms", "1s").await;
+        let gateways = RedisGateways::new(&world);
+        let connection = &mut gateways.connect(0).await.unwrap();
+        execute(connection, &format!("RPUSH list {}", vec!["x".repeat(300); 50].join(" "))).await;
+        execute(connection, "SET text old PX 20000").await;
+        let exec = Exec::Inline { delay: Duration::ZERO, gate: None };
+        let _hold = HistoryHoldGuard::acquire(&client, exec, "export".to_owned()).await.unwrap();
+        let run = Import::new(&client, None, exec, world.rng.fork()).await.unwrap();
+        let mut files = [Cursor::new(Vec::<u8>::new()), Cursor::new(Vec::new())];
+        for file in &mut files {
+            assert_eq!(run.export(ExportOptions::default(), file, &mut |_| {}).await.unwrap().keys, 2);
+            execute(connection, "DEL list").await;
+            for _ in 0..6 {
+                execute(connection, "INCR later").await;
+                sleep(10 * SECOND).await;
+            }
+        }
+        assert!(files[0] == files[1]);
     });
 }
 

@@ -263,6 +263,14 @@ fn clients_need_authentication_and_the_default_user_has_only_its_roles() {
     let mut other = RespConnection::open(port);
     assert_eq!(other.request(&format!("AUTH {}", token.trim())), r"+OK\r\n");
     assert_eq!(other.request("GET app/x"), r"$1\r\n1\r\n");
+    // A password without a name belongs to the user `default`.
+    cluster.nomad(&["user", "add", "default", "--role", "app"]);
+    assert_eq!(cluster.nomad_with(&["user", "password", "default"], b"another-password\n").0, Some(0));
+    let mut unnamed = RespConnection::open(port);
+    unnamed.send(&[b"AUTH", b"open sesame"]);
+    assert!(unnamed.reply().starts_with("-WRONGPASS"));
+    assert_eq!(unnamed.request("AUTH another-password"), r"+OK\r\n");
+    assert!(unnamed.request("SUBSCRIBE +switch-master").starts_with("*3"), "it needs no permission");
     let audit = cluster.nomad(&["audit", "-o", "raw"]);
     for what in
         ["run get at the Redis gateway", "log in as ann with a password", "log in as ann with the token"]

@@ -155,6 +155,10 @@ pub struct Serve {
     #[serde(deserialize_with = "settings_file::switch")]
     pub redis_cluster: bool,
 
+    /// With --redis: the master name that Sentinel clients use, the same on every node; by default mymaster
+    #[arg(long, value_name = "NAME", env = "NODENOMAD_REDIS_SENTINEL_NAME", hide_env_values = true)]
+    pub redis_sentinel_name: Option<String>,
+
     /// PEM certificate chain for the gateways, instead of a certificate from the cluster's CAs; reloaded when
     /// it changes
     #[arg(long, value_name = "FILE", env = "NODENOMAD_TLS_CERT", hide_env_values = true)]
@@ -321,6 +325,7 @@ pub struct ServeConfig {
     pub redis: Option<SocketAddr>,
     pub redis_user: Option<String>,
     pub redis_cluster: bool,
+    pub redis_sentinel_name: Option<String>,
     /// The paths of the gateways' certificate and private key.
     pub tls: Option<(PathBuf, PathBuf)>,
     pub wal_dir: Option<PathBuf>,
@@ -442,6 +447,7 @@ impl Serve {
             redis: self.redis.or(file.redis),
             redis_user: self.redis_user.or(file.redis_user),
             redis_cluster: self.redis_cluster || file.redis_cluster,
+            redis_sentinel_name: self.redis_sentinel_name.or(file.redis_sentinel_name),
             tls: tls_files(self.tls_cert.or(file.tls_cert), self.tls_key.or(file.tls_key))?,
             wal_dir: self.wal_dir.or(file.wal_dir),
             key_source: self

@@ -176,6 +176,7 @@ async fn start_redis_gateway(
     let options = nodenomad_redis::GatewayOptions {
         guest: config.redis_user.clone(),
         cluster_mode: config.redis_cluster,
+        sentinel_name: config.redis_sentinel_name.clone(),
     };
     let opened = nodenomad_redis::open(listen, options, host).await;
     if let Err(error) = opened {

@@ -24,8 +24,8 @@
 //! | client-side caching | `client_tracking`, [`connection::tracking_table`] |
 //! | diagnostics | `diagnostics` with [`connection::monitors`], [`connection::slow_log`] and `command_stats` |
 //! | introspection | `client_command`, `info`, `server_commands`; `command_docs` with [`commands::syntax`] |
-//! | cluster mode | `topology` finds the gateways through a `peer_query`; `cluster_command` reports them |
-//! | importing from a Redis server | [`import`] |
+//! | cluster mode and Sentinel | `topology` finds the gateways through a `peer_query`; `cluster_command` and `sentinel` report them |
+//! | importing from Redis, and exporting | [`import`] |
 //!
 //! A simple command on one key is a single read or write of the cluster. Any other command is a transaction
 //! over the keys that it names, which it may share with the commands of other connections. A `MULTI` block is in one
@@ -76,6 +76,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt;
 use tokio::io::{BufStream, DuplexStream};
 use tokio::net::TcpStream;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use nodenomad_gateway::keyspace_events::subscribers::EventSubscribers;
@@ -98,7 +99,7 @@ use connection::slow_log::SlowLog;
 use connection::tracking_table::TrackingTable;
 use connection::transport::Transport;
 pub use connection::transport::WRITE_TIMEOUT;
-use peer_query::PeerQuery;
+use peer_query::{NoArguments, PeerQuery};
 use reply::{Protocol, Reply};
 use script::ScriptRuntime;
 use topology::Discovery;
@@ -108,6 +109,9 @@ use txn::wait_queue::WaitQueues;
 /// The interval between attempts to bind a port that is in use.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The master name in the sample configuration of Redis Sentinel, which most deployments keep.
+const DEFAULT_SENTINEL_NAME: &str = "mymaster";
+
 /// How a gateway presents itself to its clients.
 #[derive(Clone, Debug, Default)]
 pub struct GatewayOptions {
@@ -115,6 +119,8 @@ pub struct GatewayOptions {
     pub guest: Option<String>,
     /// Whether the gateway reports itself as a node of a Redis Cluster.
     pub cluster_mode: bool,
+    /// The master name for Sentinel clients, if it is not the default.
+    pub sentinel_name: Option<String>,
 }
 
 /// The state that all connections of one Redis listener share.
@@ -127,6 +133,10 @@ pub struct RedisGateway {
     guest: Option<String>,
     /// Set in cluster mode.
     discovery: Option<Discovery>,
+    sentinels: Discovery,
+    sentinel_name: String,
+    /// Set once a Sentinel client has used any gateway.
+    has_sentinel_clients: watch::Sender<bool>,
     cursors: Cursors,
     connections: Connections,
     statistics: Statistics,
@@ -191,9 +201,18 @@ impl RedisGateway {
             waiters,
             interpreters: scripts,
             guest: options.guest,
-            discovery: options
-                .cluster_mode
-                .then(|| Discovery::new(advertised_address(address, host.address()))),
+            discovery: options.cluster_mode.then(|| {
+                Discovery::new(
+                    advertised_address(address, host.address()),
+                    PeerQuery::ClusterAddress(NoArguments {}),
+                )
+            }),
+            sentinels: Discovery::new(
+                advertised_address(address, host.address()),
+                PeerQuery::SentinelAddress(NoArguments {}),
+            ),
+            sentinel_name: options.sentinel_name.unwrap_or_else(|| DEFAULT_SENTINEL_NAME.to_owned()),
+            has_sentinel_clients: watch::Sender::new(false),
             cursors: Cursors::new(host.node(), &rng),
             connections: Connections::new(host.clone()),
             statistics: Statistics::new(&rng),
@@ -238,6 +257,11 @@ impl RedisGateway {
             PeerQuery::ScanPosition(cursor) => self.cursors.find(cursor, caller.name()),
             PeerQuery::ClusterAddress(_) if self.host.stopping().now_or_never().is_some() => None,
             PeerQuery::ClusterAddress(_) => Some(self.discovery.as_ref()?.address.clone().into()),
+            PeerQuery::SentinelAddress(_) => {
+                self.has_sentinel_clients.send_replace(true);
+                let is_serving = !self.host.is_cut_off() && self.host.stopping().now_or_never().is_none();
+                is_serving.then(|| self.sentinels.address.clone().into())
+            }
         }
     }
 

@@ -10,7 +10,7 @@ use prost::{Message, Oneof};
 use nodenomad_gateway::{Caller, Host};
 use nodenomad_model::id::NodeId;
 
-#[derive(Oneof)]
+#[derive(Clone, Oneof)]
 pub enum PeerQuery {
     /// The stored key at which the caller's scan with this cursor continues.
     #[prost(uint64, tag = "1130")]
@@ -18,14 +18,17 @@ pub enum PeerQuery {
     /// The gateway's address for clients, if it runs in cluster mode.
     #[prost(message, tag = "1131")]
     ClusterAddress(NoArguments),
+    /// The gateway's address for Sentinel clients, if its node can serve requests.
+    #[prost(message, tag = "1132")]
+    SentinelAddress(NoArguments),
 }
 
-#[derive(Message)]
+#[derive(Clone, Message)]
 pub struct NoArguments {}
 
 #[derive(Message)]
 struct Request {
-    #[prost(oneof = "PeerQuery", tags = "1130, 1131")]
+    #[prost(oneof = "PeerQuery", tags = "1130, 1131, 1132")]
     query: Option<PeerQuery>,
 }
 

@@ -1,4 +1,4 @@
-//! The Redis Cluster topology that gateways in cluster mode report, so that clients learn of all gateways.
+//! The topology that gateways report to Sentinel clients and, in cluster mode, to Redis Cluster clients.
 //!
 //! The topology is one shard with all slots. The live gateway with the lowest node ID is its primary, and the others are
 //! its replicas. These roles only direct clients: every gateway serves every key, and none redirects. Clients send
@@ -22,7 +22,7 @@ use futures_util::future::join_all;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
-use crate::peer_query::{NoArguments, PeerQuery};
+use crate::peer_query::PeerQuery;
 use crate::reply::Reply;
 use nodenomad_gateway::{Caller, Host, ReadPurpose};
 use nodenomad_model::balance::split_points::hash_tag;
@@ -35,21 +35,23 @@ const TOPOLOGY_TTL: Duration = Duration::from_millis(200);
 /// How long a gateway that has found few others waits for the meta shard, before it considers itself cut off.
 const META_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A live gateway in cluster mode.
+/// A live gateway.
+#[derive(Clone, PartialEq)]
 pub struct Endpoint {
     pub node: NodeId,
     /// A name or an IP address, without brackets.
-    host: String,
-    port: u16,
+    pub host: String,
+    pub port: u16,
 }
 
 /// The live gateways in the order of their node IDs, so the primary is the first. Not empty.
 pub struct Topology(Vec<Endpoint>);
 
-/// Finds the live gateways for one gateway in cluster mode.
+/// Finds the live gateways that respond to one kind of query.
 pub struct Discovery {
     /// This gateway's address for clients, `HOST:PORT`.
     pub address: String,
+    query: PeerQuery,
     last: Mutex<Option<Lookup>>,
 }
 
@@ -59,8 +61,8 @@ struct Lookup {
 }
 
 impl Discovery {
-    pub fn new(address: String) -> Discovery {
-        Discovery { address, last: Mutex::default() }
+    pub fn new(address: String, query: PeerQuery) -> Discovery {
+        Discovery { address, query, last: Mutex::default() }
     }
 
     /// The current topology, or `None` if this node is cut off from the cluster.
@@ -85,14 +87,14 @@ impl Discovery {
                 .ok()?
                 .ok()?;
         }
-        (!live.is_empty()).then_some(Topology(live))
+        (!live.is_empty() && !host.is_cut_off()).then_some(Topology(live))
     }
 
     async fn query(&self, node: NodeId, caller: &Caller, host: &Host) -> Option<Endpoint> {
         if node == host.node() {
             return Endpoint::parse(node, &self.address);
         }
-        let address = PeerQuery::ClusterAddress(NoArguments {}).send(node, caller, host).await.ok()??;
+        let address = self.query.clone().send(node, caller, host).await.ok()??;
         Endpoint::parse(node, std::str::from_utf8(&address).ok()?)
     }
 }

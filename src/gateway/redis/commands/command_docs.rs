@@ -63,6 +63,7 @@ pub fn full_name(entry: &'static CommandEntry, args: &[Bytes]) -> &'static str {
             | Object
             | Pubsub
             | Script
+            | Sentinel
             | Slowlog
             | Xgroup
             | Xinfo

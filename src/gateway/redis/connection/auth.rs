@@ -11,6 +11,8 @@ use crate::reply::{Protocol, Reply};
 use nodenomad_gateway::{AuthError, PresentedSecret};
 use nodenomad_net::identity::user_token::UserToken;
 
+/// The user of a password that comes without a name.
+const DEFAULT_USER: &str = "default";
 const NO_AUTH: &str = "NOAUTH Authentication required.";
 const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
 
@@ -61,13 +63,15 @@ impl Session {
             _ => return Reply::error(SYNTAX),
         };
         let token = std::str::from_utf8(secret).ok().and_then(|text| text.parse::<UserToken>().ok());
-        let proof = match (token, &user) {
-            (Some(token), _) => PresentedSecret::Token {
+        let proof = match token {
+            Some(token) => PresentedSecret::Token {
                 id: token.id.clone(),
                 secret: Bytes::copy_from_slice(token.secret()),
             },
-            (None, Some(user)) => PresentedSecret::Password { user: user.clone(), password: secret.clone() },
-            (None, None) => return Reply::error(WRONG_PASSWORD),
+            None => PresentedSecret::Password {
+                user: user.as_deref().unwrap_or(DEFAULT_USER).to_owned(),
+                password: secret.clone(),
+            },
         };
         match self.gateway.host.authenticate(self.connection.peer.from, proof).await {
             Ok(caller) if user.is_none_or(|user| Some(user.as_str()) == caller.name()) => {

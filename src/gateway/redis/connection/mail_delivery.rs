@@ -51,6 +51,7 @@ impl Connection {
         let may_read = |key: &Key| caller.is_allowed(RequiredPermission::Key(Verb::Read, key.as_bytes()));
         let deliver = |mail: Mail| match mail {
             Mail::Event(key, event) => may_read(&key).then(|| message_reply(event)),
+            Mail::Switch(switch) => state.is_subscribed().then(|| message_reply(switch)),
             Mail::Monitored(line) if may_see_all_commands(caller) => Some(Reply::Line(line)),
             Mail::Monitored(_) => {
                 self.close();

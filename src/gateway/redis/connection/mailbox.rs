@@ -11,6 +11,8 @@ pub type Mailbox = nodenomad_gateway::mailbox::Mailbox<Mail>;
 pub enum Mail {
     /// A keyspace notification about this key.
     Event(Key, Delivery),
+    /// An announcement of another master to a Sentinel client.
+    Switch(Delivery),
     /// A line of `MONITOR`.
     Monitored(String),
     /// Keys that this connection tracks have changed. `None` stands for all keys.
@@ -25,6 +27,7 @@ impl MailSize for Mail {
         size_of::<Mail>()
             + match self {
                 Mail::Event(key, event) => key_bytes(key) + event.channel.len() + event.message.len(),
+                Mail::Switch(switch) => switch.message.len(),
                 Mail::Monitored(line) => line.len(),
                 Mail::Invalidation(keys) => keys.iter().flatten().map(key_bytes).sum(),
                 Mail::Redirected(payload) => payload.memory_bytes(),

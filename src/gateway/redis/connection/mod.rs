@@ -16,6 +16,7 @@ pub mod multi;
 pub(crate) mod client_tracking;
 pub(crate) mod client_command;
 pub(crate) mod cluster_command;
+pub(crate) mod sentinel;
 pub(crate) mod config_command;
 pub(crate) mod diagnostics;
 pub(crate) mod key_counts;

@@ -114,7 +114,9 @@ impl Session {
             }
             subscription_reply(command, Some(name), kind.count(subscription))
         };
-        Reply::Several(names.iter().map(add_one).collect())
+        let confirmations: Vec<Reply> = names.iter().map(add_one).collect();
+        self.update_switch_feed(names, is_pattern);
+        Reply::Several(confirmations)
     }
 
     /// `UNSUBSCRIBE`, `PUNSUBSCRIBE` and `SUNSUBSCRIBE`. Without names, removes all subscriptions of that kind.
@@ -141,6 +143,7 @@ impl Session {
             subscription_reply(command, Some(name), kind.count(subscription))
         };
         let confirmations: Vec<Reply> = names.iter().map(remove_one).collect();
+        self.update_switch_feed(&names, is_pattern);
         // After the last confirmation, a RESP2 client would take a notification for the reply to its next command.
         let mail = self.connection.deliver_mail(usize::MAX);
         Reply::Several(mail.into_iter().chain(confirmations).collect())

@@ -48,6 +48,7 @@ impl Session {
             Lastsave => Reply::Integer((self.gateway.host.now_ms() / 1000) as i64),
             CommandInfo => command_docs::describe(args),
             Cluster => Box::pin(self.cluster_command(args)).await.unwrap_or_else(|error_reply| error_reply),
+            Sentinel => Box::pin(self.sentinel_command(args)).await,
             // Every gateway serves every key, so these change nothing.
             Asking | Readonly | Readwrite if self.gateway.discovery.is_some() => Reply::OK,
             Asking | Readonly | Readwrite => Reply::error(NO_CLUSTER),

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::RedisGateway;
@@ -31,6 +32,7 @@ use crate::notifications::journal::Journal;
 use crate::number::parse_integer;
 use crate::reply::{Protocol, Reply};
 use crate::request::ARG_OVERHEAD_BYTES;
+use crate::topology::Endpoint;
 use crate::txn::job::{Job, JobOutcome, JobSource};
 use crate::txn::wait_queue::catch_up::Pushes;
 use nodenomad_client::{Client, Error};
@@ -82,6 +84,10 @@ pub struct Session {
     pub(crate) subscribed_bytes: usize,
     /// The subscriptions that can match keyspace notifications, by name and by whether the name is a pattern.
     pub(crate) event_subscriptions: BTreeMap<(Bytes, bool), EventSubscription>,
+    /// The master in the last reply to `SENTINEL`. A switch may happen before the client subscribes.
+    pub(crate) reported_master: Option<Box<Endpoint>>,
+    /// Dropping these ends the announcements of switches for the channel, and for the pattern.
+    pub(crate) switch_feeds: [Option<oneshot::Sender<()>>; 2],
     pub(crate) tracking: Option<Box<Tracking>>,
     pub(crate) monitor: Option<Monitor>,
     pub(crate) reply_mode: ReplyMode,
@@ -146,6 +152,8 @@ impl Session {
             subscription: None,
             subscribed_bytes: 0,
             event_subscriptions: BTreeMap::new(),
+            reported_master: None,
+            switch_feeds: [None, None],
             tracking: None,
             monitor: None,
             reply_mode: ReplyMode::On,

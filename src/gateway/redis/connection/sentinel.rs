@@ -1,0 +1,146 @@
+//! The discovery protocol of Redis Sentinel: `SENTINEL`, and the channel `+switch-master`.
+//!
+//! Every gateway is a sentinel. The master is the primary of the [`crate::topology`] of all gateways. Sentinels need not
+//! agree, because every gateway serves every key. A gateway polls the topology only while a client subscribes to switches.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::oneshot;
+use tokio::time::sleep;
+
+use crate::RedisGateway;
+use crate::commands::command_docs::help;
+use crate::connection::connections::Connection;
+use crate::connection::mailbox::Mail;
+use crate::connection::session::Session;
+use crate::connection::subcommands::wrong_subcommand;
+use crate::reply::Reply;
+use crate::topology::{Endpoint, cluster_node_id};
+use nodenomad_gateway::Delivery;
+use nodenomad_gateway::channels::SWITCH_CHANNEL;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const SUBCOMMANDS: &[&str] =
+    &["get-master-addr-by-name", "help", "master", "masters", "myid", "replicas", "sentinels", "slaves"];
+
+impl Session {
+    pub(crate) async fn sentinel_command(&mut self, args: &[Bytes]) -> Reply {
+        let RedisGateway { host, sentinels, sentinel_name: name, .. } = &*self.gateway;
+        let subcommand = args[1].to_ascii_uppercase();
+        match (subcommand.as_slice(), &args[2..]) {
+            (b"HELP", []) => return help("sentinel"),
+            (b"MYID", []) => return Reply::bulk(cluster_node_id(host.node())),
+            (b"MASTERS", []) => {}
+            (b"GET-MASTER-ADDR-BY-NAME" | b"MASTER" | b"REPLICAS" | b"SLAVES" | b"SENTINELS", [wanted]) => {
+                if &wanted[..] != name.as_bytes() {
+                    return Reply::error(format!(
+                        "ERR No such master with that name; use '{name}', or set --redis-sentinel-name"
+                    ));
+                }
+            }
+            _ => return wrong_subcommand("sentinel", SUBCOMMANDS, &args[1]),
+        }
+        self.gateway.has_sentinel_clients.send_replace(true);
+        let Some(topology) = sentinels.topology(&self.caller, host).await else {
+            // Clients then try their next sentinel. After most errors for `MASTERS`, redis-py would give up.
+            return match subcommand.as_slice() {
+                b"MASTERS" => Reply::Array(Vec::new()),
+                _ => Reply::error("LOADING this node cannot reach the cluster"),
+            };
+        };
+        let all = topology.endpoints();
+        let master = &all[0];
+        self.reported_master = Some(Box::new(master.clone()));
+        let others = (all.len() - 1).to_string();
+        let counts =
+            [("num-slaves", others.as_str()), ("num-other-sentinels", others.as_str()), ("quorum", "1")];
+        let port = master.port.to_string();
+        let link = [
+            ("master-link-status", "ok"),
+            ("master-host", master.host.as_str()),
+            ("master-port", port.as_str()),
+        ];
+        let replica = |it: &Endpoint| describe(it, &format!("{}:{}", it.host, it.port), "slave", &link);
+        let sentinel = |it: &Endpoint| describe(it, &cluster_node_id(it.node), "sentinel", &[]);
+        match subcommand.as_slice() {
+            b"MASTERS" => Reply::Array(vec![describe(master, name, "master", &counts)]),
+            b"MASTER" => describe(master, name, "master", &counts),
+            b"REPLICAS" | b"SLAVES" => Reply::Array(all[1..].iter().map(replica).collect()),
+            b"SENTINELS" => {
+                Reply::Array(all.iter().filter(|it| it.node != host.node()).map(sentinel).collect())
+            }
+            _ => Reply::Array(vec![Reply::bulk(&master.host), Reply::bulk(&port)]),
+        }
+    }
+
+    /// Starts or stops the announcements of switches, after the subscriptions have changed for these names.
+    pub(crate) fn update_switch_feed(&mut self, names: &[Bytes], is_pattern: bool) {
+        // Lettuce subscribes to all channels.
+        let wanted = Bytes::from_static(if is_pattern { b"*".as_slice() } else { SWITCH_CHANNEL });
+        if !names.contains(&wanted) {
+            return;
+        }
+        let feed = &mut self.switch_feeds[usize::from(is_pattern)];
+        if self.subscription.as_ref().is_none_or(|it| !it.names(is_pattern).contains(&wanted)) {
+            *feed = None;
+        } else if feed.is_none() {
+            let (guard, dropped) = oneshot::channel();
+            *feed = Some(guard);
+            let announcing = announce_switches(
+                Arc::clone(&self.gateway),
+                Arc::clone(&self.connection),
+                is_pattern.then_some(wanted),
+                self.reported_master.as_deref().cloned(),
+            );
+            self.gateway.host.until_stopped(async move {
+                tokio::select! {
+                    biased;
+                    _ = dropped => {}
+                    () = announcing => {}
+                }
+            });
+        }
+    }
+}
+
+/// All values are strings, as in Redis.
+fn describe(endpoint: &Endpoint, name: &str, flags: &str, more: &[(&'static str, &str)]) -> Reply {
+    let identity = [
+        ("name", Reply::bulk(name)),
+        ("ip", Reply::bulk(&endpoint.host)),
+        ("port", Reply::bulk(endpoint.port.to_string())),
+        ("runid", Reply::bulk(cluster_node_id(endpoint.node))),
+        ("flags", Reply::bulk(flags)),
+    ];
+    Reply::fields(identity.into_iter().chain(more.iter().map(|&(field, value)| (field, Reply::bulk(value)))))
+}
+
+async fn announce_switches(
+    gateway: Arc<RedisGateway>,
+    connection: Arc<Connection>,
+    pattern: Option<Bytes>,
+    mut known: Option<Endpoint>,
+) {
+    // Programs that know nothing of Sentinel use the pattern too, and must not keep an idle cluster busy.
+    if pattern.is_some() {
+        let _ = gateway.has_sentinel_clients.subscribe().wait_for(|is_set| *is_set).await;
+    }
+    while let Some(caller) = connection.state().caller {
+        if let Some(topology) = gateway.sentinels.topology(&caller, &gateway.host).await {
+            let new = &topology.endpoints()[0];
+            if let Some(old) = known.replace(new.clone()).filter(|old| old != new) {
+                let text =
+                    format!("{} {} {} {} {}", gateway.sentinel_name, old.host, old.port, new.host, new.port);
+                let channel = Bytes::from_static(SWITCH_CHANNEL);
+                connection.mailbox.send(Mail::Switch(Delivery {
+                    pattern: pattern.clone(),
+                    channel,
+                    message: text.into(),
+                }));
+            }
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}

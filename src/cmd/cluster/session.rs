@@ -6,7 +6,9 @@
 
 use std::path::Path;
 use std::sync::OnceLock;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
+
+use tokio::time::Instant;
 
 use crate::cluster::context_file::{Context, refresh_endpoints, sdk_fields, write_with_sdk_fields};
 use crate::cluster::endpoint_hint::EndpointHint;

@@ -117,7 +117,7 @@ impl Client {
     /// or clone them inside the closure.
     ///
     /// The transaction needs only the shards that it uses. While another shard is unavailable or slow, even a
-    /// `work` that only reads can be called up to three times.
+    /// `work` that only reads can be called again.
     ///
     /// # Errors
     /// Returns the error from `work`. Returns [`Error::Conflict`] if every attempt conflicted; nothing was

@@ -36,7 +36,7 @@ use nodenomad_net::planted_bug::{Bug, planted};
 use nodenomad_net::wire::{ReadTimestampRequest, reply, request};
 
 /// Maximum number of restarts of one transaction.
-pub(super) const RESTARTS_MAX: u32 = 2;
+pub(super) const RESTARTS_MAX: u32 = 8;
 /// The slower of the two requests gets as long again as the faster one took, and at least this time.
 const GRACE_MIN: Duration = Duration::from_millis(50);
 /// A partial snapshot with more keys and ranges restarts instead of growing.

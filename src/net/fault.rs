@@ -318,6 +318,8 @@ listed! {
         LogKeepBytes,
         /// Node: the delay of an automatic merge.
         MergeDelayMs,
+        /// Replication: the wait for an entry's outcome, after which the next entry is proposed anyway.
+        ProposalSpacingMs,
     }
 }
 
@@ -441,9 +443,8 @@ mod armed {
         ///
         /// The generator is separate from that of the fault points, so these fire as they do without knobs.
         pub fn with_knobs(mut self, rng: &Rng) -> Armed {
-            // A setting is shrunk only on request.
-            for &knob in Knob::ALL.iter().filter(|it| !matches!(it, Knob::LogKeepBytes | Knob::MergeDelayMs))
-            {
+            let only_on_request = [Knob::LogKeepBytes, Knob::MergeDelayMs, Knob::ProposalSpacingMs];
+            for &knob in Knob::ALL.iter().filter(|it| !only_on_request.contains(it)) {
                 if rng.between(0, 4) > 0 {
                     let (low, high) = knob.exponents();
                     let power = 1 << rng.between(low, high);

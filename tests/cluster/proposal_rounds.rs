@@ -1,14 +1,17 @@
 //! Concurrent entries of more shards than one proposal round holds (`src/node/replication/replica/proposal_slots.rs`).
+//! Also several entries of one shard in flight (`in_flight.rs` in the same folder).
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use nodenomad_client::Client;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::time::Timestamp;
+use nodenomad_net::wire::Consistency;
 use nodenomad_node::raft::silence::SilenceCause;
-use nodenomad_node::replica::Replica;
-use nodenomad_simulation::{World, for_seeds};
+use nodenomad_node::replica::{ReadRequest, Replica};
+use nodenomad_simulation::{World, for_seeds, wire_client};
 use tokio::time::{Instant, sleep};
 
 const SHARDS: usize = 32;
@@ -16,6 +19,11 @@ const SHARDS: usize = 32;
 const STALLED_SHARDS: usize = 10;
 /// The longest wait for a slot, and a margin for the resolution of timers.
 const WAIT_MAX: Duration = Duration::from_millis(20 + 5);
+const ROUND_TRIP: Duration = Duration::from_millis(40);
+const WRITERS: u64 = 8;
+const WRITES_EACH: u64 = 15;
+/// The shard of the keys that begin with `/`.
+const SHARD: ShardId = ShardId(1);
 
 /// Starts a cluster in which machine 0 leads all user shards. Returns its replicas.
 async fn start(world: &World) -> Vec<Arc<Replica>> {
@@ -96,5 +104,90 @@ fn slow_shards_followers_and_links_add_a_bounded_wait() {
         let without_peer = latency(healthy, 10).await;
         assert!(without_peer < usual * 3 / 2, "{without_peer:?} with a paused follower, against {usual:?}");
         world.machine(2).resume();
+    });
+}
+
+/// Starts three nodes with this round trip between them, and none to the client. Machine 0 leads all shards.
+async fn start_apart(world: &World, round_trip: Duration) -> Client {
+    let client = world.start_cluster(3).await;
+    world.pin_leaders(&client).await;
+    world.transfer_all_leaders(&client, 0).await;
+    for (n, region) in ["ap", "eu", "us"].into_iter().enumerate() {
+        world.net.set_region(&world.machine(n).address, region);
+    }
+    world.net.set_region_round_trip(round_trip);
+    // The estimates of the round trips rise slowly.
+    sleep(Duration::from_secs(18)).await;
+    // Wakes the group.
+    write_latency(world, &client, 1).await;
+    client
+}
+
+/// Increments one key from independent writers. Returns the mean latency.
+async fn write_latency(world: &World, client: &Client, writers: u64) -> Duration {
+    let totals = join_all((0..writers).map(|_| async move {
+        let mut total = Duration::ZERO;
+        for _ in 0..WRITES_EACH {
+            sleep(Duration::from_millis(world.rng.between(0, 30))).await;
+            let begin = Instant::now();
+            client.incr(b"/count", 1).await.unwrap();
+            total += begin.elapsed();
+        }
+        total
+    }));
+    totals.await.into_iter().sum::<Duration>() / (writers * WRITES_EACH) as u32
+}
+
+#[test]
+fn independent_writes_take_one_long_round_trip() {
+    for_seeds("independent_writes_take_one_long_round_trip", [1], |world| async move {
+        let client = start_apart(&world, ROUND_TRIP).await;
+        let alone = write_latency(&world, &client, 1).await;
+        assert!((ROUND_TRIP..ROUND_TRIP * 3 / 2).contains(&alone), "a single writer waits for {alone:?}");
+        let together = write_latency(&world, &client, WRITERS).await;
+        assert!(together < alone + ROUND_TRIP / 5, "{together:?}, against {alone:?} for a single writer");
+    });
+}
+
+#[test]
+fn slow_disks_keep_one_entry_in_flight() {
+    for_seeds("slow_disks_keep_one_entry_in_flight", [1], |world| async move {
+        let client = start_apart(&world, Duration::ZERO).await;
+        (0..3).for_each(|n| world.machine(n).slow_down(40));
+        let leader = world.replica(0, SHARD).unwrap();
+        let check = async {
+            for _ in 0..100 {
+                let status = leader.group.status();
+                assert!(status.last_index <= status.applied.index + 1, "{status:?}");
+                sleep(Duration::from_millis(5)).await;
+            }
+        };
+        tokio::join!(biased; write_latency(&world, &client, WRITERS), check);
+    });
+}
+
+#[test]
+fn overlapping_entries_keep_snapshots_and_counts_across_leader_transfers() {
+    for_seeds("overlapping_entries_keep_snapshots_and_counts", [1], |world| async move {
+        let client = start_apart(&world, ROUND_TRIP).await;
+        let key = wire_client::key("/count");
+        let read = async |n: usize, at: Timestamp| {
+            let request =
+                ReadRequest { consistency: Consistency::Linearizable, at: Some(at), seen: Timestamp::ZERO };
+            world.replica(n, SHARD).unwrap().get(&key, request).await.unwrap()
+        };
+        for (from, to) in [(0, 1), (1, 0)] {
+            let read_and_transfer = async {
+                sleep(4 * ROUND_TRIP).await;
+                let at = world.machine(from).node().requests.clock.now();
+                let seen = read(from, at).await;
+                world.transfer_leader(SHARD, to).await;
+                (at, seen)
+            };
+            let (_, (at, seen)) =
+                tokio::join!(biased; write_latency(&world, &client, WRITERS), read_and_transfer);
+            assert_eq!(read(to, at).await, seen);
+        }
+        assert_eq!(client.incr(b"/count", 0).await.unwrap() as u64, (1 + 2 * WRITERS) * WRITES_EACH);
     });
 }

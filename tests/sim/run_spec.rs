@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use nodenomad_net::fault::{Armed, arm, disarm};
+use nodenomad_net::fault::{Armed, Knob, arm, disarm};
 use nodenomad_net::planted_bug::plant;
 use nodenomad_net::rng::Rng;
 
@@ -115,6 +115,9 @@ impl RunSpec {
         let mut armed = Armed::generate(Rng::from_seed(self.seed ^ 0x7201_0B1E));
         if self.has_knobs {
             armed = armed.with_knobs(&Rng::from_seed(self.seed ^ KNOBS_SALT));
+        }
+        if self.plan.is_none() && self.seed % 3 == 2 {
+            armed = armed.with_knob(Knob::ProposalSpacingMs, 1);
         }
         arm(match self.plan {
             Some(plan) => plan.arm(armed),

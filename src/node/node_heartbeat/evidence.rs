@@ -64,6 +64,9 @@ impl NodeHeartbeats {
     /// Records a response that has taken `delay`, or with `None`, the first message of a new process.
     pub(super) fn record_contact(&self, node: NodeId, delay: Option<Duration>) {
         self.0.links.lock().record_contact(node, delay);
+        if let Some(delay) = delay {
+            self.0.shards.heartbeat().distances.record(node, delay);
+        }
         if self.0.isolation.verdict().unreachable.contains(&node) {
             self.0.isolation.recovered.notify_one();
         }

@@ -4,12 +4,13 @@
 //! Outside [`record`], as for a node's internal writes, marking a milestone does nothing.
 //!
 //! All writes of a log entry share its milestones. An [`EntryTracker`] takes those times once per entry, and the
-//! proposer returns them with each write's outcome. A shard has one such entry in flight at a time.
+//! proposer returns them with each write's outcome.
 
 use std::cell::Cell;
 use std::pin::Pin;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::task::futures::TaskLocalFuture;
 use tokio::time::Instant;
@@ -45,9 +46,10 @@ pub struct EntryTimes {
     follower_fsync_us: u32,
 }
 
-/// The times of the entry that a replica's proposer has in flight. Clones share state.
+/// The times of the entries that a replica's proposer has in flight, oldest first. An entry is identified by its buffer,
+/// because it has no index until it is appended. Clones share state.
 #[derive(Clone, Default)]
-pub struct EntryTracker(Arc<Mutex<Option<EntryTimes>>>);
+pub struct EntryTracker(Arc<Mutex<Vec<(Bytes, EntryTimes)>>>);
 
 /// A future whose milestones are recorded.
 pub type Recorded<F> = TaskLocalFuture<Cell<Timeline>, F>;
@@ -108,13 +110,14 @@ impl Timeline {
     }
 
     /// Completes the timeline of a write that timed out without an outcome. An entry takes the whole queue unless it
-    /// is full, so the write is assumed to be in the entry in flight if that was proposed after the write was queued.
+    /// is full, so the write is assumed to be in the first entry in flight that was proposed after the write was queued.
     pub fn add_entry_in_flight(&mut self, tracker: &EntryTracker) {
         let (last, after) = self.milestones.last();
-        let in_flight = *tracker.0.lock();
+        let queued = self.received + after;
+        let in_flight =
+            tracker.0.lock().iter().map(|(_, entry)| *entry).find(|entry| entry.proposed >= queued);
         if let Some(entry) = in_flight
             && last == Milestone::Queued
-            && entry.proposed >= self.received + after
         {
             self.add_entry(entry);
         }
@@ -123,52 +126,62 @@ impl Timeline {
 
 impl EntryTracker {
     /// Starts to track the entry that is about to be proposed.
-    pub fn begin(&self, shard: ShardId) {
-        let proposed = Instant::now();
-        *self.0.lock() = Some(EntryTimes {
+    pub fn begin(&self, shard: ShardId, encoded: Bytes) {
+        let times = EntryTimes {
             shard,
             index: 0,
-            proposed,
+            proposed: Instant::now(),
             synced: None,
             committed: None,
             applied: None,
             follower_fsync_us: 0,
-        });
+        };
+        self.0.lock().push((encoded, times));
     }
 
-    /// Notes the index of a proposal that is being appended to the log. Returns false if no entry is tracked, as on
+    /// Notes the index of a proposal that is being appended to the log. Returns false if it is not tracked, as on
     /// a follower.
-    pub fn appended(&self, index: u64) -> bool {
-        self.0.lock().as_mut().map(|entry| entry.index = index).is_some()
+    pub fn appended(&self, encoded: &Bytes, index: u64) -> bool {
+        let mut entries = self.0.lock();
+        let tracked = entries.iter_mut().find(|(own, _)| own.as_ptr() == encoded.as_ptr());
+        tracked.map(|(_, entry)| entry.index = index).is_some()
     }
 
-    /// Notes that the entry at `index` is on the local disk. After its commit, that delays no request.
+    /// Returns true if every entry in flight has its position in the log.
+    pub fn are_all_appended(&self) -> bool {
+        self.0.lock().iter().all(|(_, entry)| entry.index > 0)
+    }
+
+    /// Notes that the log is on the local disk up to `index`. After an entry's commit, that delays no request.
     pub fn synced(&self, index: u64) {
-        if let Some(entry) = self.0.lock().as_mut().filter(|it| it.index == index && it.committed.is_none()) {
-            entry.synced = Some(Instant::now());
-        }
+        self.update_uncommitted(index, |entry| _ = entry.synced.get_or_insert_with(Instant::now));
     }
 
     /// Notes that a follower has made its log durable up to `index`, which took `took_us`. The last such response
     /// before the commit completes the quorum.
     pub fn follower_synced(&self, index: u64, took_us: u32) {
-        let is_awaited =
-            |entry: &&mut EntryTimes| (1..=index).contains(&entry.index) && entry.committed.is_none();
-        if let Some(entry) = self.0.lock().as_mut().filter(is_awaited).filter(|_| took_us > 0) {
-            entry.follower_fsync_us = took_us;
+        if took_us > 0 {
+            self.update_uncommitted(index, |entry| entry.follower_fsync_us = took_us);
         }
     }
 
     /// Notes that the log is committed up to `index`.
     pub fn committed(&self, index: u64) {
-        if let Some(entry) = self.0.lock().as_mut().filter(|entry| (1..=index).contains(&entry.index)) {
-            entry.committed.get_or_insert_with(Instant::now);
+        self.update_uncommitted(index, |entry| entry.committed = Some(Instant::now()));
+    }
+
+    fn update_uncommitted(&self, up_to: u64, change: impl Fn(&mut EntryTimes)) {
+        for (_, entry) in self.0.lock().iter_mut() {
+            if (1..=up_to).contains(&entry.index) && entry.committed.is_none() {
+                change(entry);
+            }
         }
     }
 
-    /// Ends the tracking, and returns the entry's times.
-    pub fn end(&self, is_applied: bool) -> Option<EntryTimes> {
-        let entry = self.0.lock().take()?;
-        Some(EntryTimes { applied: is_applied.then(Instant::now), ..entry })
+    /// Ends the tracking of an entry, and returns its times.
+    pub fn end(&self, encoded: &Bytes, is_applied: bool) -> Option<EntryTimes> {
+        let mut entries = self.0.lock();
+        let position = entries.iter().position(|(own, _)| own.as_ptr() == encoded.as_ptr())?;
+        Some(EntryTimes { applied: is_applied.then(Instant::now), ..entries.remove(position).1 })
     }
 }

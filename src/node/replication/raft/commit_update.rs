@@ -12,6 +12,10 @@
 //! after the commit ([`super::pipeline`]). The read then waits for the rest of the delay. If no more writes arrive, the
 //! follower applies `COMMIT_UPDATE_DELAY` later, or at the next heartbeat if the stream breaks first.
 //!
+//! With several entries in flight, the commit of the first would create an update that ends at the last entry. The
+//! response to that entry would be withheld, and its commit would take up to another round trip. So the next request is
+//! taken from openraft only when that response has arrived, or when the log has more entries.
+//!
 //! ## Invariants and what guards each
 //!
 //! - Entries are never delayed, dropped or reordered: guarded by
@@ -30,6 +34,7 @@ use std::time::Duration;
 
 use futures_util::stream::{Fuse, Stream, StreamExt, unfold};
 use openraft::raft::AppendEntriesRequest;
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use super::pipeline::RequestEnds;
@@ -65,6 +70,9 @@ struct Coalescer<S> {
     /// The end positions of all requests taken from openraft, which considers them sent.
     ends: RequestEnds,
     next_entry: NextEntry,
+    last_appended: watch::Receiver<u64>,
+    /// The index of the last entry that was forwarded, if earlier entries were still uncommitted.
+    overlapping: Option<u64>,
     taken: u64,
     /// The end position of the last request that was forwarded.
     sent: Option<Option<LogId>>,
@@ -77,18 +85,38 @@ pub fn coalesce<S>(
     requests: S,
     ends: RequestEnds,
     next_entry: NextEntry,
+    last_appended: watch::Receiver<u64>,
 ) -> impl Stream<Item = NumberedRequest>
 where
     S: Stream<Item = Request> + Unpin,
 {
+    let requests = requests.fuse();
     unfold(
-        Coalescer { requests: requests.fuse(), ends, next_entry, taken: 0, sent: None, delayed: None },
+        Coalescer {
+            requests,
+            ends,
+            next_entry,
+            last_appended,
+            overlapping: None,
+            taken: 0,
+            sent: None,
+            delayed: None,
+        },
         Coalescer::next,
     )
 }
 
 impl<S: Stream<Item = Request> + Unpin> Coalescer<S> {
     async fn next(mut self) -> Option<(NumberedRequest, Self)> {
+        if let Some(sent) = self.overlapping.take() {
+            let last_appended = &mut self.last_appended;
+            let has_grown = async move { last_appended.wait_for(|index| *index > sent).await.is_ok() };
+            tokio::select! {
+                biased;
+                _ = has_grown => {}
+                () = self.ends.wait_for_response(self.taken) => {}
+            }
+        }
         loop {
             let mut next = self.requests.next();
             let received = match &self.delayed {
@@ -106,6 +134,9 @@ impl<S: Stream<Item = Request> + Unpin> Coalescer<S> {
                 return self.delayed.take().map(|(request, _)| (request, self));
             };
             let (is_commit_update, last) = (self.is_commit_update(&request), last_log_id(&request));
+            let committed = request.leader_commit.map_or(0, |id| id.index);
+            let last_entry = request.entries.last().map(|entry| entry.log_id.index);
+            self.overlapping = last_entry.filter(|index| *index > committed + 1);
             self.taken += 1;
             self.ends.record(self.taken, last);
             let request = NumberedRequest { number: self.taken, request };
@@ -172,7 +203,7 @@ mod tests {
     fn stream_with(next_entry: NextEntry) -> Channel {
         let (sender, mut receiver) = mpsc::unbounded_channel();
         let requests = futures_util::stream::poll_fn(move |context| receiver.poll_recv(context));
-        (sender, Box::pin(coalesce(requests, RequestEnds::default(), next_entry)))
+        (sender, Box::pin(coalesce(requests, RequestEnds::default(), next_entry, watch::channel(u64::MAX).1)))
     }
 
     #[tokio::test(start_paused = true)]

@@ -23,16 +23,19 @@ use tokio::sync::watch;
 
 use nodenomad_model::config::{HEARTBEAT_MAX_MS, HEARTBEAT_MIN_MS, Settings};
 
+use super::distance::Distances;
+
 /// The heartbeat interval of one node. Clones share state.
 #[derive(Clone, Debug)]
 pub struct HeartbeatInterval {
     settings: watch::Receiver<Settings>,
     round_trip_ms: Arc<AtomicU64>,
+    pub distances: Distances,
 }
 
 impl HeartbeatInterval {
     pub fn new(settings: watch::Receiver<Settings>) -> HeartbeatInterval {
-        HeartbeatInterval { settings, round_trip_ms: Arc::default() }
+        HeartbeatInterval { settings, round_trip_ms: Arc::default(), distances: Distances::default() }
     }
 
     /// Records the round-trip time to the most distant node.

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use futures_util::stream::{Stream, StreamExt, iter, unfold};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend, RaftLogReader};
+use tokio::sync::watch;
 
 use crate::stages::EntryTracker;
 use nodenomad_net::fault::{Knob, Point, fault, knob};
@@ -31,11 +32,17 @@ pub const APPEND_MAX_BYTES: usize = 512 << 10;
 
 /// The Raft log of one replica. Clones are cheap and share state.
 #[derive(Clone)]
-pub struct RaftLog(GroupLog, Arc<RaftMetricSet>, OutgoingTransfers, EntryTracker);
+pub struct RaftLog(GroupLog, Arc<RaftMetricSet>, OutgoingTransfers, EntryTracker, watch::Sender<u64>);
 
 impl RaftLog {
     pub fn new(group: GroupLog, counts: Arc<RaftMetricSet>, sending: OutgoingTransfers) -> RaftLog {
-        RaftLog(group, counts, sending, EntryTracker::default())
+        let last_appended = watch::Sender::new(group.state().last.map_or(0, |last| last.index));
+        RaftLog(group, counts, sending, EntryTracker::default(), last_appended)
+    }
+
+    /// Watches the index of the entry that was appended last.
+    pub fn last_appended(&self) -> watch::Receiver<u64> {
+        self.4.subscribe()
     }
 
     pub fn entry_tracker(&self) -> &EntryTracker {
@@ -208,17 +215,25 @@ impl RaftLogStorage<Types> for RaftLog {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
+        let mut is_tracked = false;
         let records: Vec<LogRecord> = entries
             .into_iter()
+            .inspect(|entry| {
+                if let EntryPayload::Normal(proposal) = &entry.payload {
+                    is_tracked |= self.3.appended(&proposal.entry, entry.log_id.index);
+                }
+            })
             .map(|entry| LogRecord { point: point(&entry.log_id), bytes: encode_for_log(&entry) })
             .collect();
         let index = records.last().map_or(0, |record| record.point.index);
-        let tracker = self.3.appended(index).then(|| self.3.clone());
+        let tracker = is_tracked.then(|| self.3.clone());
         let done = move |result| {
             tracker.iter().for_each(|tracker| tracker.synced(index));
             callback.io_completed(result);
         };
-        self.0.append(records, Box::new(done)).await.map_err(to_io)
+        self.0.append(records, Box::new(done)).await.map_err(to_io)?;
+        self.4.send_replace(index);
+        Ok(())
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {

@@ -117,6 +117,7 @@ pub mod catch_up;
 pub mod snapshot;
 pub mod pipeline;
 pub mod commit_update;
+pub mod distance;
 pub mod heartbeat;
 pub mod silence;
 pub mod backoff;

@@ -21,6 +21,7 @@ use openraft::raft::{
     VoteRequest, VoteResponse,
 };
 use prost::Message;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::stages::EntryTracker;
@@ -38,6 +39,7 @@ use super::backoff::AppendBackoff;
 use super::catch_up::{CatchUp, CopyPaused};
 use super::commit_update::{self, NextEntry};
 use super::compression;
+use super::distance::LONG_ROUND_TRIP;
 use super::heartbeat::HeartbeatInterval;
 use super::metrics::RaftMetricSet;
 use super::pipeline::{Append, RequestEnds, Route, Router, RpcFailure, send_in_order};
@@ -82,6 +84,7 @@ pub struct Network {
     /// served that entry to a client, even if this replica has not applied it yet.
     pub announced_commit: Arc<AtomicU64>,
     pub tracker: EntryTracker,
+    pub last_appended: watch::Receiver<u64>,
 }
 
 /// A connection from one replica to another.
@@ -276,7 +279,8 @@ impl RaftNetworkV2<Types> for ReplicaConnection {
         let connection: &'s ReplicaConnection = self;
         let (request_ends, mut router) = (RequestEnds::default(), Router::new(self.class));
         let next_entry = connection.network.next_entry.clone();
-        let admitted = commit_update::coalesce(input, request_ends.clone(), next_entry).then(
+        let last_appended = connection.network.last_appended.clone();
+        let admitted = commit_update::coalesce(input, request_ends.clone(), next_entry, last_appended).then(
             move |numbered| async move {
                 let Network { store, transfers, rate_limiter, .. } = &connection.network;
                 let admitted =
@@ -289,6 +293,9 @@ impl RaftNetworkV2<Types> for ReplicaConnection {
             let entries = request.entries.len() as u64;
             let body = connection.encode(&request);
             let mut route = router.choose(body.len(), admitted == Ok(true));
+            if connection.network.heartbeat.distances.round_trip(connection.node) >= Some(LONG_ROUND_TRIP) {
+                route = route.over_long_link(body.len());
+            }
             if connection.backoff.is_active() || fault(Point::OwnStream) {
                 route = Route::exclusive(route.class);
             }

@@ -23,7 +23,8 @@
 //!
 //! A response is therefore withheld if openraft has created a later request that ends at the same position.
 //! That request or a subsequent one gets its own, more recent response. No commit is delayed by this, because
-//! a request is delayed ([`super::commit_update`]) only when all entries sent are already committed.
+//! a request is delayed ([`super::commit_update`]) only when all entries sent are already committed, and
+//! none is created for a partial commit while the last entries are unanswered.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -35,7 +36,7 @@ use futures_util::{Stream, StreamExt};
 use openraft::errors::{NetworkError, RPCError};
 use openraft::raft::{AppendEntriesResponse, StreamAppendError, StreamAppendResult};
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 
 use nodenomad_net::rpc::inline_max_bytes;
 use nodenomad_net::transport::Class;
@@ -83,6 +84,12 @@ impl Route {
     pub fn exclusive(class: Class) -> Route {
         Route { class, permits: PERMITS }
     }
+
+    /// Allows [`PERMITS`] very small appends in flight, because over a long link they wait for the network, not for syncs.
+    pub fn over_long_link(self, bytes: usize) -> Route {
+        let is_small = self.permits < PERMITS && bytes <= COPIED_SMALL_MAX_BYTES;
+        if is_small { Route { permits: 1, ..self } } else { self }
+    }
 }
 
 /// Chooses the connection for each append of one stream.
@@ -120,14 +127,21 @@ impl Router {
     }
 }
 
-/// Maps each log position to the last request that ends there. Clones are cheap and share state.
+/// Maps each log position to the last request that ends there, and publishes the number of the last answered request.
+/// Clones are cheap and share state.
 #[derive(Clone, Debug, Default)]
-pub struct RequestEnds(Arc<Mutex<BTreeMap<Option<LogId>, u64>>>);
+pub struct RequestEnds(Arc<Mutex<BTreeMap<Option<LogId>, u64>>>, watch::Sender<u64>);
 
 impl RequestEnds {
     /// Records a request that openraft has created and considers sent.
     pub fn record(&self, number: u64, last: Option<LogId>) {
         self.0.lock().insert(last, number);
+    }
+
+    /// Waits until the request with this number has a result.
+    pub async fn wait_for_response(&self, number: u64) {
+        let mut answered = self.1.subscribe();
+        let _ = answered.wait_for(|answered| *answered >= number).await;
     }
 
     /// Returns true if no later request ends at the same position. Drops earlier positions, which this
@@ -173,6 +187,7 @@ where
             Ok(Ok(_)) => ends.is_latest(number, last),
             _ => true,
         };
+        ends.1.send_replace(number);
         ready(is_delivered.then_some(result))
     })
 }

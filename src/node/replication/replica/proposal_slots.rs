@@ -84,7 +84,7 @@ impl ProposalSlots {
         ProposalSlots(Arc::new(Mutex::new(Rounds { slots, ..Rounds::default() })))
     }
 
-    /// Waits for the shard's turn. Hold the slot until the entry has an outcome.
+    /// Waits for the shard's turn. Hold the slot until the entry has an outcome, or until the next entry may overlap it.
     pub async fn acquire(&self) -> Slot {
         let (ticket, granted) = self.0.lock().join();
         let slot = Slot { rounds: self.0.clone(), ticket };

@@ -422,7 +422,8 @@ impl Worker {
             _ => ClusterVersion::FIRST,
         };
         // An entry in flight may raise the shard's version, so it is read before the shard's state.
-        let required = self.in_flight.borrow().entries.last().map_or(required, |last| last.version.max(required));
+        let required =
+            self.in_flight.borrow().entries.last().map_or(required, |last| last.version.max(required));
         self.store.state(|state| state.version).max(self.store.versions().cluster()).max(required)
     }
 }

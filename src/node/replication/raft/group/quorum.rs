@@ -7,6 +7,7 @@ use openraft::{Instant as _, ServerState};
 use tokio::time::Instant;
 
 use crate::raft::silence::SilenceCause;
+use nodenomad_model::id::NodeId;
 
 use super::{ELECTION_TIMEOUT_MS, Group};
 
@@ -86,6 +87,21 @@ impl Group {
         let silent = quorum.check(now, leads);
         self.set_silent(SilenceCause::NoQuorum, silent);
         silent && !was_silent
+    }
+
+    /// The network round trip to the nearest voters that form a quorum with this replica, or zero if it is unknown.
+    pub fn quorum_round_trip(&self) -> Duration {
+        let stored = self.members();
+        let members = stored.membership();
+        let distances = &self.core.network().heartbeat.distances;
+        let round_trip = |voter: u64| match voter == self.replica.0 {
+            true => Some(Duration::ZERO),
+            false => distances.round_trip(NodeId(members.get_node(&voter)?.node)),
+        };
+        let Some(voters) = members.get_joint_config().last() else { return Duration::ZERO };
+        let mut round_trips: Vec<Duration> = voters.iter().copied().filter_map(round_trip).collect();
+        round_trips.sort_unstable();
+        round_trips.get(voters.len() / 2).copied().unwrap_or_default()
     }
 
     fn leader_status(&self, now: Instant) -> Option<LeaderStatus> {

@@ -279,6 +279,34 @@ mod tests {
     }
 
     #[test]
+    fn intersection_with_a_limit_reads_few_pages() {
+        for (add, count) in [("SADD # ", "SINTERCARD"), ("ZADD # 1 ", "ZINTERCARD")] {
+            let mut memory = MemoryView::default();
+            memory.sizes = Sizes { head_bytes: 320, page_bytes: 160, apart_bytes: 24 };
+            for n in 0..1000 {
+                run_line(&mut memory, &format!("{}{n}", add.replace('#', "a")));
+                run_line(&mut memory, &format!("{}{}", add.replace('#', "b"), n + 997));
+            }
+            for (limit, common) in [(0, 3), (2, 2), (9, 3)] {
+                assert_eq!(
+                    run_line(&mut memory, &format!("{count} 2 a b LIMIT {limit}")),
+                    Reply::Integer(common)
+                );
+            }
+            memory.is_cold = true;
+            let args = [count, "2", "a", "a", "LIMIT", "1"].map(Bytes::from);
+            let mut rows = 0;
+            while let Err(AttemptError::Missing(missing)) =
+                run(find(&args[0]).unwrap(), &args, &mut memory, CONTEXT)
+            {
+                rows += missing.len();
+                memory.read(missing);
+            }
+            assert!(rows <= 20, "{count} has read {rows} rows");
+        }
+    }
+
+    #[test]
     fn missing_pages_of_several_sets_are_reported_together() {
         let mut memory = MemoryView::default();
         memory.sizes = Sizes { head_bytes: 160, page_bytes: 160, apart_bytes: 24 };

@@ -8,6 +8,7 @@ use crate::collections::arguments::{
     Sample, ScanOptions, check_sample_bytes, empty_scan, integer_at_least, is_keyword, parse_cursor,
     pop_count, syntax_error,
 };
+use crate::collections::sorted_sets::combine::{Source, count_common};
 use crate::collections::view::{CommandError, WriteBuffer, collect_all};
 use crate::command_table::Command;
 use crate::reply::Reply;
@@ -183,8 +184,8 @@ fn intersection_size(args: &[Bytes], keys: &WriteBuffer) -> Result<Reply, Comman
             _ => return Err(syntax_error()),
         }
     }
-    let common = combine(Command::Sinter, names, keys)?.len() as u64;
-    Ok(Reply::Integer(if limit > 0 { common.min(limit) } else { common } as i64))
+    let sets = names.iter().map(|name| keys.open(name).map(Source::Plain));
+    count_common(sets.collect::<Result<Vec<_>, _>>()?, limit)
 }
 
 /// Computes the intersection, difference or union of sets.

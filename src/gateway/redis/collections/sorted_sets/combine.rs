@@ -14,6 +14,9 @@ use nodenomad_model::collection::Kind;
 use nodenomad_model::collection::dict::Set;
 use nodenomad_model::collection::sorted_set::SortedSet;
 
+/// The factor by which [`count_common`] enlarges the part that it examines.
+const PART_GROWTH: u64 = 16;
+
 /// The set operation to compute.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SetOperation {
@@ -76,13 +79,33 @@ pub fn run(command: Command, args: &[Bytes], keys: &mut WriteBuffer) -> Result<R
     let (names, options) = key_args[1..].split_at(count);
     let sources = names.iter().map(|name| open(name, keys)).collect::<Result<Vec<_>, _>>()?;
     let query = Query::parse(command, operation, count, options)?;
-    let members = query.run(sources)?;
-    Ok(match command {
-        Zintercard if query.limit > 0 => Reply::Integer((members.len() as u64).min(query.limit) as i64),
-        Zintercard => Reply::Integer(members.len() as i64),
-        _ if is_stored => return ranges::store(&args[1], members, keys),
-        _ => members_reply(members, query.with_scores),
-    })
+    match command {
+        Zintercard => count_common(sources, query.limit),
+        _ if is_stored => ranges::store(&args[1], query.run(sources)?, keys),
+        _ => Ok(members_reply(query.run(sources)?, query.with_scores)),
+    }
+}
+
+/// Counts the members of an intersection, up to `limit` unless that is 0. Examines growing parts of the smallest set.
+pub(crate) fn count_common(mut sources: Vec<Source<'_>>, limit: u64) -> Result<Reply, CommandError> {
+    sources.sort_by_key(Source::len);
+    let Some((smallest, others)) = sources.split_first_mut() else { return Ok(Reply::Integer(0)) };
+    let limit = if limit == 0 { u64::MAX } else { limit };
+    let mut examined = limit;
+    loop {
+        // Each missing page restarts the command, so a large part would cost more than the whole set.
+        let is_whole = examined >= smallest.len() / PART_GROWTH;
+        let members = if is_whole { smallest.all()? } else { smallest.part(examined)? };
+        let mut names = Vec::from_iter(members.into_iter().map(|(name, _)| name));
+        for other in others.iter_mut() {
+            let mut scores = other.scores(&names)?.into_iter();
+            names.retain(|_| scores.next().flatten().is_some());
+        }
+        if is_whole || names.len() as u64 >= limit {
+            return Ok(Reply::Integer(limit.min(names.len() as u64) as i64));
+        }
+        examined *= PART_GROWTH;
+    }
 }
 
 impl Query {
@@ -199,7 +222,7 @@ fn weighted(score: f64, weight: f64) -> f64 {
 }
 
 /// An input of a set operation. The members of a plain set have score 1.
-enum Source<'s> {
+pub(crate) enum Source<'s> {
     Sorted(SortedSet<'s>),
     Plain(Set<'s>),
 }
@@ -225,6 +248,14 @@ impl Source<'_> {
         Ok(match self {
             Source::Sorted(set) => set.range(0..set.len())?,
             Source::Plain(set) => set.names()?.into_iter().map(|name| (name, 1.0)).collect(),
+        })
+    }
+
+    /// At least `count` distinct members. The source must have that many.
+    fn part(&mut self, count: u64) -> Result<Vec<(Bytes, f64)>, CommandError> {
+        Ok(match self {
+            Source::Sorted(set) => set.range(0..count)?,
+            Source::Plain(set) => set.scan(0, count)?.1.into_iter().map(|(name, _)| (name, 1.0)).collect(),
         })
     }
 

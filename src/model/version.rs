@@ -251,6 +251,10 @@ pub const MIGRATIONS_IN_BACKUPS_SINCE: ClusterVersion = ClusterVersion(5);
 #[doc(hidden)]
 pub const SCRIPT_BATCHES_SINCE: ClusterVersion = ClusterVersion(5);
 
+/// From this version on, every node executes the Redis jobs of other nodes, in one queue for each shard.
+#[doc(hidden)]
+pub const JOBS_AT_LEADER_SINCE: ClusterVersion = ClusterVersion(5);
+
 /// From this version on, two lost voters of the meta shard can become learners. An older leader would promote them again.
 pub(crate) const META_DEMOTION_SINCE: ClusterVersion = ClusterVersion(5);
 

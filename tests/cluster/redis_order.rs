@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use nodenomad_redis::txn::contention_queue::QUEUE_PLAIN_WRITES_FOR;
+use nodenomad_redis::txn::escalation::REDIRECT_FOR;
 use nodenomad_redis::txn::wait_queue::catch_up::CATCH_UP_TIMEOUT;
 use nodenomad_simulation::resp::{RedisGateways, RespConnection, RespReply, split_args};
 use nodenomad_simulation::{World, for_first};
@@ -117,6 +117,28 @@ fn the_messages_of_a_block_keep_the_order_of_its_commands() {
                         MULTI; PUBLISH c 8; EXEC; PUBLISH c 9";
         assert_eq!(ask(&mut cluster.connect(2).await, pipeline).await, "1");
         assert_eq!(payloads(&mut subscriber, 5).await, "5 6 7 8 9");
+    });
+}
+
+#[test]
+fn pipelined_scripts_share_a_commit_and_fail_alone() {
+    for_first("pipelined_scripts_share_a_commit_and_fail_alone", [1], |world| async move {
+        let client = world.start_cluster(3).await;
+        world.transfer_all_leaders(&client, 0).await;
+        let cluster = Cluster { gateways: RedisGateways::new(&world), world };
+        let mut subscriber = cluster.connect(0).await;
+        ask(&mut subscriber, "SUBSCRIBE c").await;
+        let script = "redis.call('publish','c',KEYS[1])return(redis.call('incr',KEYS[1]))";
+        let [first, last] = ["a", "b"].map(|key| format!("EVAL {script} 1 {key}"));
+        let pipeline = [first.as_str(), "EVAL error() 0", last.as_str()].map(split_args);
+        for (node, count) in [(0, "1"), (1, "2")] {
+            let replies = cluster.connect(node).await.pipeline(&pipeline).await.unwrap();
+            assert_eq!([words(&replies[0]), words(&replies[2])], [count; 2]);
+            assert!(matches!(replies[1], RespReply::Error(_)));
+            assert_eq!(payloads(&mut subscriber, 2).await, "a b");
+            let first = client.get(b"a").await.unwrap().unwrap();
+            assert_eq!(first.stamp, client.get(b"b").await.unwrap().unwrap().stamp);
+        }
     });
 }
 
@@ -259,11 +281,7 @@ fn plain_writes_do_not_starve_a_transaction_on_their_key() {
                 for _ in 0..3 {
                     let begin = Instant::now();
                     assert_eq!(ask(&mut connection, commands).await, expected);
-                    assert!(
-                        begin.elapsed() < QUEUE_PLAIN_WRITES_FOR,
-                        "{commands} took {:?}",
-                        begin.elapsed()
-                    );
+                    assert!(begin.elapsed() < REDIRECT_FOR, "{commands} took {:?}", begin.elapsed());
                 }
                 is_done.set(true);
             };

@@ -227,7 +227,8 @@ impl Draft {
     }
 
     fn check_keys(&self) -> Result<(), Cause> {
-        match self.read_keys.len() + self.spans.len() + self.changes.len() + self.rows > TRANSACTION_KEYS_MAX + self.exempt_keys
+        match self.read_keys.len() + self.spans.len() + self.changes.len() + self.rows
+            > TRANSACTION_KEYS_MAX + self.exempt_keys
         {
             true => Err(Cause::TransactionKeys { max: TRANSACTION_KEYS_MAX }),
             false => Ok(()),

@@ -13,8 +13,8 @@ use tokio::time::Instant;
 pub const COMPUTE_TIME_MAX: Duration = Duration::from_secs(5);
 /// Maximum total run time of a script.
 pub const TOTAL_TIME_MAX: Duration = Duration::from_secs(60);
-/// Maximum time of an inline run, including its commands.
-pub const INLINE_TIME_MAX: Duration = Duration::from_millis(1);
+/// Maximum time of an inline run, including its commands and their local reads.
+pub const INLINE_TIME_MAX: Duration = Duration::from_millis(3);
 /// Maximum number of time checks in an inline run. It ends the run in a simulation, whose clock stands still.
 const INLINE_CHECKS_MAX: u32 = 5000;
 

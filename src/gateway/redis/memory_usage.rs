@@ -80,6 +80,8 @@ impl TxnMemory {
     pub fn retain_rows(&self, rows: &[Option<FoundRow>]) -> Result<(), Error> {
         let memory_bytes = |row: &FoundRow| match (row.kind, row.value.value.len()) {
             (RowKind::Value, bytes) => bytes,
+            // A script that visits many collections in turn has only one of them decoded at a time.
+            (RowKind::Collection, bytes) if rows.len() == 1 => bytes,
             (_, bytes) => page_memory_bytes(bytes),
         };
         self.retain(rows.len() * KEY_OVERHEAD_BYTES + rows.iter().flatten().map(memory_bytes).sum::<usize>())

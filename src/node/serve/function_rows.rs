@@ -21,6 +21,7 @@ use nodenomad_net::wire::{CommitRequest, FailureCode, reply};
 
 use super::NodeRequestHandler;
 use super::failures::HandlerResult;
+use super::transactions::check_key_count;
 
 const DIGEST_ROW: [u8; 2] = [0x48, 0x00];
 const CATALOG_ROW: [u8; 2] = [0x48, 0x01];
@@ -81,8 +82,14 @@ impl NodeRequestHandler {
         deadline: Instant,
         request: CommitRequest,
     ) -> BoxFuture<'_, HandlerResult> {
+        let is_member = matches!(from.peer(), Peer::Node(_));
+        if !is_member
+            && let Some(Err(refusal)) = request.transaction.as_ref().map(|txn| check_key_count(txn, 0))
+        {
+            return Box::pin(std::future::ready(Err(refusal)));
+        }
         let mut operations = request.transaction.iter().flat_map(|txn| txn.then.iter().chain(&txn.otherwise));
-        if matches!(from.peer(), Peer::Node(_)) || !operations.any(|it| is_function_row(&it.key)) {
+        if is_member || !operations.any(|it| is_function_row(&it.key)) {
             return Box::pin(self.commit(request, deadline));
         }
         let what = "restore the Redis function libraries".to_owned();

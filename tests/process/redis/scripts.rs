@@ -240,6 +240,31 @@ fn script_kill_stops_a_running_script() {
     assert_eq!(line.request("EXISTS k"), r":0\r\n");
 }
 
+#[test]
+fn a_pipelined_script_is_killed_alone() {
+    let (_cluster, port) = start_gateway("admin");
+    let [mut busy, mut line] = [port; 2].map(RespConnection::open);
+    let add = "EVAL return(redis.call('incr','k')) 0";
+    // `SCRIPT KILL` could also stop a short script on a thread, so the endless one is a function.
+    let library =
+        "#!lua name=l\nredis.register_function('f', function() redis.call('incr','k') while true do end end)";
+    line.send(&[b"FUNCTION", b"LOAD", library.as_bytes()]);
+    assert_eq!(line.next_words(), "l");
+    let replies = std::thread::spawn(move || busy.pipeline(&format!("{add}; FCALL f 0; {add}")));
+    crate::support::commands::eventually(|| line.ask("FUNCTION KILL") == "+OK");
+    let replies = replies.join().unwrap();
+    assert!(replies[0] == ":1" && replies[1].contains("killed") && replies[2] == ":2", "{replies:?}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn absent_keys_do_not_count_towards_the_limit_of_a_transaction() {
+    let (_cluster, port) = start_gateway("admin");
+    let script = "for i = 1, 20000 do redis.call('del', i, i..'a', i..'b', i..'c', i..'d', i..'e') end \
+                  return redis.call('incr', 'k')";
+    assert_eq!(eval(&mut RespConnection::open(port), script, "0"), r":1\r\n");
+}
+
 /// NodeNomad's error and status replies are UTF-8, so invalid bytes in them become U+FFFD.
 fn has_replacement_character(ours: &str) -> bool {
     ours.contains(r"\xef\xbf\xbd")

@@ -6,7 +6,7 @@ use nodenomad::gateway::redis::collections::{arguments, range_removal, reply_bud
 use nodenomad::gateway::redis::commands::{keyspace, scan};
 use nodenomad::gateway::redis::connection::multi;
 use nodenomad::gateway::redis::connection::{monitors, slow_log, tracking_table};
-use nodenomad::gateway::redis::txn::{forwarding, remote_waiters, round};
+use nodenomad::gateway::redis::txn::{escalation, forwarding, remote_waiters, round};
 use nodenomad::gateway::redis::values::{budget, lcs};
 use nodenomad::gateway::redis::{self, memory_usage, request};
 use nodenomad::gateway::{OPERATION_TIMEOUT, mailbox, memory, tls};
@@ -105,10 +105,10 @@ pub fn rows() -> Vec<Row> {
             "node::pubsub::subscribers::patterns_on_one_node_are_bounded",
         ),
         (
-            "internal: time for which other nodes wait for a node's turn on a contended key; keys for which a node arbitrates",
-            format!("{}; {}", duration(pubsub::TURN_MAX), pubsub::TURN_KEYS_MAX),
-            "the nodes compete without turns, and retry after conflicts",
-            "node::pubsub::turns::turns_on_too_many_keys_are_granted_without_a_queue",
+            "internal: minimum time for which the writes of a contended key are redirected to one queue; redirects per node",
+            format!("{}; {}", duration(escalation::REDIRECT_FOR), escalation::REDIRECTS_MAX),
+            "the writers compete, and retry after conflicts",
+            "gateway::redis::txn::escalation::redirects_are_ranked_bounded_and_expire",
         ),
         (
             "internal: arguments of a batch that is forwarded to the shard's leader; its replies",
@@ -119,7 +119,7 @@ pub fn rows() -> Vec<Row> {
         (
             "internal: forwarded batches in progress per node; time for which the leader waits for a node to confirm one",
             format!("{}; {}", forwarding::BATCHES_MAX, duration(forwarding::CONFIRM_TIMEOUT)),
-            "further batches wait; each node runs its commands itself",
+            "further batches wait briefly, and then run on their own node; that node runs its commands itself",
             "cluster::redis_forwarding::an_origin_that_confirms_too_late_runs_its_commands_itself",
         ),
         (
@@ -171,6 +171,12 @@ pub fn rows() -> Vec<Row> {
             TRANSACTION_KEYS_MAX.to_string(),
             "rejected",
             "process::redis::values::transactions_list_keys_with_their_own_writes",
+        ),
+        (
+            "absent keys that a command, script or `MULTI` block reads in addition to the keys per transaction",
+            nodenomad::model::txn::ABSENT_KEYS_MAX.to_string(),
+            "further ones count as keys",
+            "client::txn::draft::absent_keys_have_their_own_limit",
         ),
         (
             "entries that one `XREADGROUP` returns from a stream, or one `XAUTOCLAIM` claims",

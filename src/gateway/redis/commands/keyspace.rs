@@ -346,7 +346,8 @@ impl Keyspace {
     /// Whether a command will probably wait for the cluster. A shard's leader reads its cached rows without waiting.
     pub fn expects_wait(&self, entry: &CommandEntry, args: &[Bytes]) -> bool {
         let lacks_time = self.now_ms.get().is_none();
-        let reads_wait = self.has_read_waited.load(Ordering::Relaxed) || lacks_time && self.old_snapshot.is_none();
+        let reads_wait =
+            self.has_read_waited.load(Ordering::Relaxed) || lacks_time && self.old_snapshot.is_none();
         lacks_time && entry.command.uses_current_time()
             || reads_wait && collections::keys(entry, args).iter().any(|name| self.loaded(name).is_err())
     }

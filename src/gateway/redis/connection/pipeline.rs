@@ -163,7 +163,7 @@ impl Session {
         } else {
             let effects = self.may_feed_waiters(&batch.commands).then(|| SideEffects::new(true));
             let job = Job { effects: effects.clone(), is_pipeline: true, ..self.job(batch.commands.clone()) };
-            let outcome = self.gateway.contention_queues.try_execute(job).await;
+            let outcome = self.gateway.scheduler.try_execute(job).await;
             if let Some(effects) = effects {
                 self.record_pushes(&effects.written.lock());
             }

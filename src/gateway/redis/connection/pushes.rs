@@ -78,6 +78,9 @@ impl Session {
         if !self.may_feed_waiters(commands) {
             return None;
         }
+        if commands[0].0.is_scripting() {
+            return commands.iter().position(|(_, args)| args[1] != commands[0].1[1]);
+        }
         let mut pushed = BTreeSet::new();
         for (position, (command, args)) in commands.iter().enumerate() {
             if !pushed.is_empty() && self.must_wait(*command, args, &pushed) {

@@ -97,7 +97,7 @@ pub async fn run(session: &mut Session, stream: &mut Transport) -> io::Result<Cl
         match parsed {
             Ok(Some(args)) => match session.batchable(&args) {
                 Some((command, route)) => {
-                    if route != conn.batch.route && !conn.batch.commands.is_empty() {
+                    if !conn.batch.accepts(command, route) {
                         boxed(|| conn.execute_batch(session, true)).await?;
                     }
                     conn.batch.push(command, route, args);
@@ -233,10 +233,14 @@ impl ConnectionIo<'_> {
         while let Some(mut batch) = next {
             next = session.split_batch(&mut batch);
             let is_followed = is_followed || next.is_some();
-            if let Some(responses) = session.execute_batch(&batch).await {
+            while let Some(responses) = session.execute_batch(&batch).await {
                 record_batch(session, &batch, &responses);
-                self.send(session, responses, is_followed).await?;
-                continue;
+                let executed = batch.commands.drain(..responses.len()).count();
+                self.send(session, responses, is_followed || !batch.commands.is_empty()).await?;
+                // Scripts that cannot share a commit are cheaper one by one.
+                if executed < 2 {
+                    break;
+                }
             }
             let count = batch.commands.len();
             for (number, (_, args)) in (1..).zip(batch.commands) {

@@ -12,6 +12,7 @@ use crate::reply::Reply;
 use crate::script::ScriptPlan;
 use crate::txn::job::{Job, JobOutcome};
 use crate::txn::side_effects::SideEffects;
+use nodenomad_client::Error;
 
 impl Session {
     /// Executes a job's commands, including any scripts and `PUBLISH` commands, in one transaction.
@@ -20,17 +21,24 @@ impl Session {
     ///
     /// The error reply to send if the transaction failed.
     pub(crate) async fn run_transaction(&self, job: Job) -> Result<JobOutcome, Reply> {
-        let queues = &self.gateway.contention_queues;
         let scripts = ScriptPlan::plan(&self.gateway.interpreters, &self.caller, &job.commands).await;
         let scripts = scripts.map_err(|error| to_error_reply(&error))?;
+        let outcome = self.run_planned(Job { scripts: scripts.clone(), ..job }).await;
+        let stop_reply = || scripts.as_ref().and_then(ScriptPlan::stop_reply);
+        outcome.map_err(|error| stop_reply().unwrap_or_else(|| to_error_reply(&error)))
+    }
+
+    /// Like [`Session::run_transaction`], for a job whose scripts have been looked up.
+    pub(crate) async fn run_planned(&self, job: Job) -> Result<JobOutcome, Error> {
+        let queues = &self.gateway.scheduler;
         // The keys that a script writes are known only after it has run.
-        let invalidates = scripts.is_some() && self.tracking.is_some();
+        let invalidates = job.scripts.is_some() && self.tracking.is_some();
         let wants_writes = invalidates || self.may_feed_waiters(&job.commands);
-        if !wants_writes && scripts.is_none() && !job.publishes() {
-            return queues.execute(job).await.map_err(|error| to_error_reply(&error));
+        if !wants_writes && job.scripts.is_none() && !job.publishes() {
+            return queues.execute(job).await;
         }
         let effects = SideEffects::new(wants_writes);
-        let job = Job { scripts, effects: Some(Arc::clone(&effects)), ..job };
+        let job = Job { effects: Some(Arc::clone(&effects)), ..job };
         let mut outcome = queues.execute(job.clone()).await;
         if outcome.is_ok() && job.scripts.as_ref().is_some_and(ScriptPlan::must_rerun) {
             drop(outcome);
@@ -38,12 +46,12 @@ impl Session {
         }
         // A transaction that has failed with an unknown outcome may have written too.
         let written = std::mem::take(&mut *effects.written.lock());
-        self.record_pushes_of(&job.commands, &written);
+        // While clients are blocked, a pipelined batch calls only one script.
+        self.record_pushes_of(if job.is_pipeline { &job.commands[..1] } else { &job.commands[..] }, &written);
         if invalidates {
             self.invalidate_own_writes(written);
         }
-        let stop_reply = || job.scripts.as_ref().and_then(ScriptPlan::stop_reply);
-        let mut outcome = outcome.map_err(|error| stop_reply().unwrap_or_else(|| to_error_reply(&error)))?;
+        let mut outcome = outcome?;
         if let JobOutcome::Done(replies) = &mut outcome
             && job.publishes()
         {
@@ -70,7 +78,7 @@ impl Session {
                 (None, (Command::Publish, args)) => Some(&args[1]),
                 (None, _) => None,
             };
-            self.gateway.contention_queues.order().wait_for_turn(ticket, channel, &self.caller).await;
+            self.gateway.scheduler.order().wait_for_turn(ticket, channel, &self.caller).await;
         }
         let count = messages.len();
         for (position, (number, from_script)) in (1..).zip(messages) {

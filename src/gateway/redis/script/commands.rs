@@ -1,12 +1,14 @@
 //! `EVAL`, `EVALSHA`, `FCALL` and `SCRIPT`. Scripts and functions are looked up before the transaction begins, and then run inside
 //! it ([`ScriptPlan`]).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::cache::ScriptCache;
 use super::calls::{Code, ScriptAbort, ScriptCall, ScriptEffects, ScriptMessage};
@@ -26,13 +28,15 @@ use crate::number::parse_integer;
 use crate::reply::Reply;
 use nodenomad_client::{Cause, Error};
 use nodenomad_gateway::function_store::FunctionStore;
-use nodenomad_gateway::{Caller, ReadPurpose, SCRIPT_MAX_BYTES};
+use nodenomad_gateway::{Caller, ReadPurpose, SCRIPT_MAX_BYTES, SharedWrites};
 use nodenomad_model::access::Verb;
 use nodenomad_model::key::KeyRange;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::{ScriptFlush, ScriptLoad, admin_request::Body};
 
+/// No further pipelined script joins a transaction after this time, so that slow scripts do not delay all replies.
+const PIPELINE_TIME_MAX: Duration = Duration::from_millis(100);
 const NO_SCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
 
 /// A gateway's Lua engine, and its caches of scripts and functions.
@@ -51,13 +55,25 @@ struct PlanState {
     caller: Caller,
     /// Indexed by the command's position in the transaction.
     steps: BTreeMap<usize, Step>,
+    /// Each declared key once, because pipelined scripts mostly repeat their keys.
+    keys: Vec<Bytes>,
     effects: Mutex<ScriptEffects>,
+    running_since: Mutex<Option<Instant>>,
     /// A script has read undeclared keys.
     uses_undeclared_keys: AtomicBool,
     /// The whole transaction, including its other commands, has written nothing.
     wrote_nothing: AtomicBool,
     /// The error reply, if a script was stopped.
     stop_error: Mutex<Option<String>>,
+    /// The error replies of the pipelined scripts that were stopped, which a retry must not run again.
+    stopped: Mutex<BTreeMap<usize, Reply>>,
+}
+
+/// One execution of pipelined scripts. They share a commit, but each has its own limits and is stopped alone.
+pub struct ScriptPipeline<'a> {
+    plan: &'a ScriptPlan,
+    shared: Option<SharedWrites>,
+    started_at: Instant,
 }
 
 /// What an execution of a plan leaves for the client's node to do.
@@ -109,23 +125,29 @@ impl ScriptPlan {
                 steps.insert(number, runtime.step(caller, *command, args, &mut libraries).await?);
             }
         }
+        let declared = steps.values().flat_map(|step| match step {
+            Step::Run(invocation) => &invocation.keys[..],
+            Step::Replied(_) | Step::Report(..) => &[],
+        });
+        let mut seen = BTreeSet::new();
+        let keys = Vec::from_iter(declared.filter(|key| seen.insert(Bytes::clone(key))).cloned());
         Ok(Some(ScriptPlan(Arc::new(PlanState {
             runtime: Arc::clone(runtime),
             caller: caller.clone(),
             steps,
+            keys,
             effects: Mutex::default(),
+            running_since: Mutex::default(),
             uses_undeclared_keys: AtomicBool::new(false),
             wrote_nothing: AtomicBool::new(false),
             stop_error: Mutex::default(),
+            stopped: Mutex::default(),
         }))))
     }
 
     /// The keys that the scripts declare.
     pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
-        self.0.steps.values().flat_map(|step| match step {
-            Step::Run(invocation) => &invocation.keys[..],
-            Step::Replied(_) | Step::Report(..) => &[],
-        })
+        self.0.keys.iter()
     }
 
     /// Whether any of the scripts reads undeclared keys.
@@ -133,13 +155,36 @@ impl ScriptPlan {
         self.0.uses_undeclared_keys.load(Ordering::Relaxed)
     }
 
+    /// Makes the snapshot current for all keys, because an execution for another node has read undeclared ones.
+    pub fn set_uses_undeclared_keys(&self) {
+        self.0.uses_undeclared_keys.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether the current attempt is still executing its commands after this time.
+    pub fn has_run_for(&self, time: Duration) -> bool {
+        self.0.running_since.lock().is_some_and(|since| since.elapsed() >= time)
+    }
+
+    /// The source of each distinct script, for a node that may not have cached it.
+    pub fn sources(&self) -> Vec<Bytes> {
+        let scripts = self.0.steps.values().filter_map(|step| match step {
+            Step::Run(ScriptCall { code: Code::Script(script), .. }) => {
+                Some((&script.sha, script.text().clone()))
+            }
+            _ => None,
+        });
+        BTreeMap::from_iter(scripts).into_values().collect()
+    }
+
     /// Starts an attempt of the transaction, and discards the side effects of an aborted earlier attempt.
     pub fn begin(&self) {
+        *self.0.running_since.lock() = Some(Instant::now());
         *self.0.effects.lock() = ScriptEffects::default();
     }
 
     /// Records that all commands have run.
     pub fn end(&self, wrote_nothing: bool) {
+        *self.0.running_since.lock() = None;
         self.0.wrote_nothing.store(wrote_nothing, Ordering::Relaxed);
     }
 
@@ -185,7 +230,7 @@ impl ScriptPlan {
     /// Whether another node that has the same scripts would make the same plan from the commands alone.
     pub fn is_portable(&self) -> bool {
         let only_runs = self.0.steps.values().all(|step| matches!(step, Step::Run(_)));
-        only_runs && !self.uses_undeclared_keys() && self.0.stop_error.lock().is_none()
+        only_runs && self.0.stop_error.lock().is_none() && self.0.stopped.lock().is_empty()
     }
 
     /// Takes the results of the last execution, for the node that has forwarded the job.
@@ -218,6 +263,41 @@ impl ScriptPlan {
     /// Takes the messages to publish after the commit.
     pub fn take_published(&self) -> Vec<ScriptMessage> {
         std::mem::take(&mut self.0.effects.lock().published)
+    }
+}
+
+impl<'a> ScriptPipeline<'a> {
+    pub fn new(plan: &'a ScriptPlan) -> ScriptPipeline<'a> {
+        ScriptPipeline { plan, shared: SharedWrites::new(&plan.0.caller), started_at: Instant::now() }
+    }
+
+    /// Runs the script at this position. Returns `None` if that script and the later ones need another commit.
+    pub async fn run(&mut self, number: usize, keys: &mut Keyspace) -> Result<Option<Reply>, Error> {
+        let plan = self.plan;
+        // The keyspace events of a commit precede all its messages.
+        let would_reorder = keys.journal.is_some() && plan.has_published();
+        if number > 0 && (would_reorder || self.started_at.elapsed() >= PIPELINE_TIME_MAX) {
+            return Ok(None);
+        }
+        if let Some(reply) = plan.0.stopped.lock().get(&number) {
+            return Ok(Some(reply.clone()));
+        }
+        let mut effects = std::mem::take(&mut *plan.0.effects.lock());
+        let savepoint = keys.set_nested_savepoint();
+        let result = plan.run(number, keys).await;
+        let is_kept = result.is_ok()
+            && self.shared.as_mut().is_none_or(|shared| shared.admit(keys.default_database_writes()));
+        keys.end_nested_savepoint(savepoint, is_kept);
+        let mut own = plan.0.effects.lock();
+        if is_kept {
+            effects.published.append(&mut own.published);
+            effects.used_undeclared_keys |= own.used_undeclared_keys;
+        }
+        *own = effects;
+        let stop_reply = plan.0.stop_error.lock().take().map(Reply::error);
+        let Some(reply) = stop_reply else { return Ok(result?.filter(|_| is_kept)) };
+        plan.0.stopped.lock().insert(number, reply.clone());
+        Ok(Some(reply))
     }
 }
 

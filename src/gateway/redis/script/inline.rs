@@ -2,28 +2,30 @@
 //!
 //! Lua 5.1 cannot suspend a script in every place, so a script that waits for a read must block a thread, and giving
 //! it one costs more than most scripts do. So a script first runs *inline*, under low limits on time and memory, and
-//! each of its commands is polled only once.
+//! each of its commands is polled only once. On the leader of a shard, that is enough to read a row in memory.
 //!
 //! | the inline run | then |
 //! |---|---|
 //! | finishes | its writes and its reply stand |
-//! | reaches a command that needs a row from the cluster | the row is read, the writes are rolled back, and the script runs inline again, a few times at most |
+//! | reaches a command that must wait for a row | the row is read, the writes are rolled back, and the script runs inline again, a few times at most |
 //! | exceeds a limit, raises an error, or is about to do what takes long or cannot be rolled back | the writes are rolled back, and the script runs on a blocking thread |
 //!
 //! All attempts see the same snapshot, and the rows that they read stay in the transaction's read set. So a client
 //! cannot tell which way its script took.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures_util::FutureExt;
-use tokio::task::coop::consume_budget;
+use tokio::task::coop::{consume_budget, unconstrained};
+use tokio::task::yield_now;
+use tokio::time::Instant;
 
 use super::calls::{CommandExecutor, ScriptAbort, ScriptCall, ScriptEffects, run_on_thread};
 use super::engine::ScriptEngine;
 use super::library::{ScriptHost, ScriptRun};
 use super::source::WriteMode;
 use super::time_limit::{INLINE_TIME_MAX, ScriptTimer, StopReason};
-use crate::collections;
-use crate::collections::view::KeyView;
 use crate::command_table::{Command, KeyAccess};
 use crate::commands::catalog::find;
 use crate::commands::keyspace::Keyspace;
@@ -34,6 +36,8 @@ use nodenomad_gateway::Caller;
 
 /// Each attempt repeats the work of the one before it, so a script that keeps reading is faster on a thread.
 const ATTEMPTS_MAX: usize = 4;
+/// The task yields after an attempt of this length, because its budget counts only the number of scripts.
+const YIELD_AFTER: Duration = Duration::from_micros(250);
 
 /// Why an inline run has not produced a reply.
 enum Obstacle {
@@ -68,7 +72,11 @@ pub async fn run(
         for _ in 0..ATTEMPTS_MAX {
             let savepoint = commands.keys.set_nested_savepoint();
             commands.keys.begin_trial();
+            let started_at = Instant::now();
             let result = attempt(engine, invocation, &mut commands, random);
+            if started_at.elapsed() >= YIELD_AFTER {
+                yield_now().await;
+            }
             let is_finished = result.is_ok();
             let next = match result {
                 Ok(reply) => Some(Ok(reply)),
@@ -155,10 +163,11 @@ impl InlineHost<'_, '_> {
         }
         // Polling would find this out too, but only after sending a request whose response is then lost.
         let may_write_blindly = matches!(entry.command, Mset | Psetex | Set | Setex);
-        if !may_write_blindly && collections::keys(entry, &args).iter().any(|name| keys.row(name).is_err()) {
+        if !may_write_blindly && keys.expects_wait(entry, &args) {
             return Err(Obstacle::Read(args));
         }
-        let polled = self.commands.execute(&args).now_or_never();
+        // An exhausted budget of the task would make a local read look like one that waits.
+        let polled = unconstrained(self.commands.execute(&args)).now_or_never();
         polled.ok_or(Obstacle::Read(args))?.map_err(|error| Obstacle::Abort(error.into()))
     }
 }

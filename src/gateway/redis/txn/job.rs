@@ -2,7 +2,7 @@
 //! batch, one command that needs more than a single read or write, or a [`Round`] of blocked clients.
 //!
 //! Each command sees the effects of the earlier ones. A command that returns an error does not roll back the
-//! others. Queuing and retries are handled by [`crate::txn::contention_queue`].
+//! others. Queuing and retries are handled by [`crate::txn::scheduler`].
 
 use std::sync::{Arc, Weak};
 
@@ -54,8 +54,6 @@ pub struct Job {
     /// An empty journal, if keyspace notifications are on.
     pub journal: Option<Box<Journal>>,
     pub effects: Option<Arc<SideEffects>>,
-    /// The job is a write of the fast path, to which it returns after a conflict.
-    pub is_plain_write: bool,
 }
 
 /// Which node has a job's connection.

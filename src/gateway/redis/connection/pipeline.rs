@@ -21,7 +21,6 @@ use crate::connection::session::{Response, Session};
 use crate::reply::Reply;
 use crate::script::ScriptPlan;
 use crate::txn::batch::may_be_job_specific;
-use crate::txn::forwarding::ARGUMENTS_MAX_BYTES;
 use crate::txn::job::{Job, JobOutcome};
 use crate::txn::side_effects::SideEffects;
 use crate::txn::strict_reads;
@@ -51,9 +50,7 @@ impl Batch {
     }
 
     pub fn is_full(&self) -> bool {
-        // Scripts are much slower away from the leader, so their batch must be small enough to be forwarded.
-        let max_bytes = if self.has_scripts() { ARGUMENTS_MAX_BYTES / 2 } else { BATCH_MAX_BYTES };
-        self.commands.len() >= BATCH_MAX || self.bytes >= max_bytes
+        self.commands.len() >= BATCH_MAX || self.bytes >= BATCH_MAX_BYTES
     }
 
     pub fn accepts(&self, command: Command, route: Route) -> bool {

@@ -52,8 +52,10 @@ type fakeCluster struct {
 	// token, if not empty, is the only token that Gateways and Get accept.
 	token     string
 	snapshots uint64
-	attempts  []Attempt
-	breakers  []bool
+	// partial makes a first read choose a partial snapshot that cannot be extended.
+	partial  bool
+	attempts []Attempt
+	breakers []bool
 }
 
 type fakeServer struct {
@@ -235,10 +237,11 @@ func (n fakeNode) Gateways(ctx context.Context, _ *pb.GatewaysRequest) (*pb.Gate
 	return response, n.blockIfHanging(ctx)
 }
 
-func (n fakeNode) Snapshot(context.Context, *pb.SnapshotRequest) (response *pb.SnapshotResponse, _ error) {
+func (n fakeNode) Snapshot(_ context.Context, request *pb.SnapshotRequest) (response *pb.SnapshotResponse, _ error) {
 	n.cluster.locked(func() {
 		n.cluster.snapshots++
 		response = &pb.SnapshotResponse{At: n.cluster.snapshots}
+		response.Partial = n.cluster.partial && len(request.Reading) > 0 && request.Extend == 0
 	})
 	return response, nil
 }

@@ -261,16 +261,13 @@ func (c *Client) Persist(ctx context.Context, key string) (_ bool, err error) {
 
 // Snapshot returns a timestamp at or above every write that was acknowledged before the call, for use with [At] and
 // [After]. If ranges are given, that guarantee covers only their keys, and only their shards need a quorum.
-func (c *Client) Snapshot(ctx context.Context, ranges ...KeyRange) (_ Timestamp, err error) {
+func (c *Client) Snapshot(ctx context.Context, ranges ...KeyRange) (Timestamp, error) {
+	response, err := c.snapshot(ctx, &pb.SnapshotRequest{Ranges: protoRanges(ranges)})
+	return Timestamp(response.GetAt()), err
+}
+
+func (c *Client) snapshot(ctx context.Context, request *pb.SnapshotRequest) (_ *pb.SnapshotResponse, err error) {
 	ctx, end := c.settings.hooks.call(ctx, "Snapshot")
 	defer func() { end(err) }()
-	request := &pb.SnapshotRequest{}
-	for _, keys := range ranges {
-		request.Ranges = append(request.Ranges, keys.proto())
-	}
-	response, err := read(ctx, c, "Snapshot", services.Snapshot, request)
-	if err != nil {
-		return 0, err
-	}
-	return Timestamp(response.At), nil
+	return read(ctx, c, "Snapshot", services.Snapshot, request)
 }

@@ -35,6 +35,10 @@ func routingKey(request proto.Message) []byte {
 		if r.Consistency != pb.Consistency_CONSISTENCY_STALE {
 			return r.Key
 		}
+	case *pb.SnapshotRequest:
+		if len(r.Reading) > 0 {
+			return r.Reading[0].Start
+		}
 	case *pb.PutRequest:
 		return r.Key
 	case *pb.DeleteRequest:

@@ -7,6 +7,7 @@ import (
 	"context"
 	"math/rand/v2"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -65,7 +66,7 @@ func (a *attempts) begin(ctx context.Context) *Error {
 	if ctx.Err() != nil || waits && !c.sleep(ctx, max(backoffDelay(a.failures), a.last.retryAfter)) {
 		return c.interrupted(ctx, a.last)
 	}
-	if a.gateway = c.pool.pickPreferring(a.leader(), a.gateway, a.outdated); a.gateway == nil {
+	if a.gateway = c.pool.pickPreferring(cmp.Or(a.sticky(ctx), a.leader()), a.gateway, a.outdated); a.gateway == nil {
 		return c.interrupted(ctx, a.last)
 	}
 	if slices.Contains(a.outdated, a.gateway) {
@@ -74,9 +75,23 @@ func (a *attempts) begin(ctx context.Context) *Error {
 	if !a.keepToken {
 		a.token = c.pool.config.Load().Token
 	}
+	if last, ok := ctx.Value(lastGatewayKey{}).(*atomic.Pointer[gateway]); ok {
+		last.Store(a.gateway)
+	}
 	a.began = time.Now()
 	a.count++
 	return nil
+}
+
+// lastGatewayKey is the context key under which the requests of a transaction share their latest gateway.
+type lastGatewayKey struct{}
+
+// sticky returns the address of the transaction's gateway for a first attempt, or "".
+func (a *attempts) sticky(ctx context.Context) string {
+	if last, ok := ctx.Value(lastGatewayKey{}).(*atomic.Pointer[gateway]); ok && a.count == 0 && last.Load() != nil {
+		return last.Load().address
+	}
+	return ""
 }
 
 // route makes the request use leader hints, if it has a single key and the client knows the nodes.

@@ -10,9 +10,16 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"sync/atomic"
 
 	pb "nodenomad.invalid/sdk/go/internal/nomadv1"
 )
+
+// restartsMax is the number of restarts after which a transaction waits for a snapshot of all shards.
+const restartsMax = 8
+
+// errRestart ends a run whose partial snapshot cannot advance.
+var errRestart = &Error{Message: "the transaction's snapshot cannot advance", kind: ErrConflict}
 
 // TransactOption configures [Client.Transact].
 type TransactOption func(*transactSettings)
@@ -25,8 +32,8 @@ type transactSettings struct {
 // MaxRuns limits how often the closure runs before the transaction fails with its last conflict. The default is 20.
 func MaxRuns(runs int) TransactOption { return func(s *transactSettings) { s.maxRuns = runs } }
 
-// ReadsWithin declares that each read of the transaction lies within one of these ranges. The snapshot then needs a
-// quorum only of their shards, instead of all shards. Any other read fails with [ErrInvalid].
+// ReadsWithin declares that each read of the transaction lies within one of these ranges. The snapshot is then taken
+// from their shards alone, and never has to advance. Any other read fails with [ErrInvalid].
 func ReadsWithin(ranges ...KeyRange) TransactOption {
 	return func(s *transactSettings) { s.scope = append(s.scope, ranges...) }
 }
@@ -48,10 +55,19 @@ func (c *Client) Transact(
 	for _, option := range options {
 		option(&s)
 	}
+	var named []KeyRange
+	restarts := 0
 	for run := 1; ; run++ {
 		tx := &Tx{client: c, scope: s.scope, readKeys: map[string]bool{}, writes: map[string]*pb.Operation{}}
+		// The last run must not restart, because a transaction without writes never fails with a conflict.
+		tx.mayBePartial = len(s.scope) == 0 && restarts < restartsMax && run < s.maxRuns
+		tx.named = slices.Clone(named)
 		bodyErr := body(ctx, tx)
 		request, err := tx.finish()
+		if err == error(errRestart) {
+			restarts, named = restarts+1, tx.named
+			continue
+		}
 		// Only the transaction's own failures cause another run, not a conflict that body has met elsewhere.
 		if bodyErr != nil && !needsNewSnapshot(err) {
 			return 0, bodyErr
@@ -61,7 +77,7 @@ func (c *Client) Transact(
 		}
 		if err == nil {
 			var response *pb.TxnResponse
-			if response, err = c.commit(ctx, request); err == nil {
+			if response, err = c.commit(tx.sticky(ctx), request); err == nil {
 				return Timestamp(response.Ts), nil
 			}
 		}
@@ -85,12 +101,17 @@ type Tx struct {
 	scope  []KeyRange
 	// snapshotting serializes the first reads, so that they share one snapshot.
 	snapshotting sync.Mutex
+	mayBePartial bool
+	lastGateway  atomic.Pointer[gateway]
 
 	mu         sync.Mutex
 	at         Timestamp
 	readKeys   map[string]bool
 	readRanges []KeyRange
 	writes     map[string]*pb.Operation
+	// A partial snapshot is fresh only for the named keys. After a restart, the first read names them all.
+	partial bool
+	named   []KeyRange
 	// err is the first failure. Once it is set, every method returns it.
 	err error
 }
@@ -115,7 +136,7 @@ func (tx *Tx) Get(ctx context.Context, key string) (Row, error) {
 	if err != nil {
 		return Row{}, tx.fail(err)
 	}
-	row, err := tx.client.Get(ctx, key, At(at))
+	row, err := tx.client.Get(tx.sticky(ctx), key, At(at))
 	if err != nil && !errors.Is(err, ErrNotFound) {
 		return Row{}, tx.fail(err)
 	}
@@ -192,7 +213,7 @@ func (tx *Tx) scan(ctx context.Context, s scan, visit func(Row) bool) error {
 		// Each own write can hide one stored row. An overflow means no limit.
 		stored.limit = max(s.limit+len(overwritten), 0)
 	}
-	err := stored.run(ctx, tx.client, func(row Row) bool {
+	err := stored.run(tx.sticky(ctx), tx.client, func(row Row) bool {
 		for ; !stopped && len(own) > 0 && s.compare(own[0].Key, row.Key) <= 0; own = own[1:] {
 			deliver(own[0])
 		}
@@ -225,13 +246,44 @@ func (tx *Tx) snapshot(ctx context.Context, keys KeyRange) (at Timestamp, err er
 	}
 	tx.snapshotting.Lock()
 	defer tx.snapshotting.Unlock()
-	if err := tx.locked(func() { at = tx.at }); err != nil || at != 0 {
+	err = tx.locked(func() { at = tx.at })
+	if err != nil || at != 0 && (!tx.partial || slices.Contains(tx.named, keys)) {
 		return at, err
 	}
-	if at, err = tx.client.Snapshot(ctx, tx.scope...); err != nil {
+	response, err := tx.client.snapshot(tx.sticky(ctx), tx.snapshotRequest(keys))
+	if err != nil {
 		return 0, err
 	}
-	return at, tx.locked(func() { tx.at = at })
+	mustRestart := tx.partial && !response.Partial
+	at = Timestamp(response.At)
+	err = tx.locked(func() { tx.at, tx.partial, tx.named = at, response.Partial, append(tx.named, keys) })
+	if mustRestart {
+		return 0, tx.fail(errRestart)
+	}
+	return at, err
+}
+
+func (tx *Tx) snapshotRequest(keys KeyRange) *pb.SnapshotRequest {
+	reading := []*pb.KeyRange{keys.proto()}
+	switch {
+	case tx.partial:
+		return &pb.SnapshotRequest{Reading: reading, Extend: uint64(tx.at), Earlier: protoRanges(tx.named)}
+	case tx.mayBePartial:
+		return &pb.SnapshotRequest{Reading: append(reading, protoRanges(tx.named)...)}
+	}
+	return &pb.SnapshotRequest{Ranges: protoRanges(tx.scope)}
+}
+
+func protoRanges(ranges []KeyRange) (encoded []*pb.KeyRange) {
+	for _, keys := range ranges {
+		encoded = append(encoded, keys.proto())
+	}
+	return encoded
+}
+
+// sticky returns a context whose requests stay with the transaction's gateway.
+func (tx *Tx) sticky(ctx context.Context) context.Context {
+	return context.WithValue(ctx, lastGatewayKey{}, &tx.lastGateway)
 }
 
 // locked runs action with the lock held, unless the transaction has failed or ended.

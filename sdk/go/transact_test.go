@@ -47,6 +47,24 @@ func TestClosureRunsAgainOnlyAfterACertainConflict(t *testing.T) {
 	}
 }
 
+func TestPartialSnapshotRestartsWithAllItsKeysAtOneGateway(t *testing.T) {
+	withCluster(t, func(t *testing.T, f *fakeCluster) {
+		f.locked(func() { f.partial = true })
+		runs := 0
+		at, err := f.client().Transact(t.Context(), func(ctx context.Context, tx *Tx) error {
+			runs++
+			tx.Get(ctx, "a")
+			first := tx.lastGateway.Load()
+			tx.Get(ctx, "z")
+			equal(t, tx.lastGateway.Load().address, first.address)
+			return nil
+		})
+		succeeds(t, err)
+		equal(t, runs, 2)
+		equal(t, at, 3)
+	})
+}
+
 func TestTransactionsThatMustNotCommit(t *testing.T) {
 	withCluster(t, func(t *testing.T, f *fakeCluster) {
 		client, runs := f.client(), 0

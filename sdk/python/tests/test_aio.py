@@ -180,7 +180,7 @@ def test_a_cancelled_transaction_writes_nothing(node: Node) -> None:
             runs[0].put("a", "late")
         with pytest.raises(TypeError, match="async function"):
             await db.transaction(lambda txn: txn.put("a", "v"))  # type: ignore[arg-type, return-value]
-        assert node.requests == [kv_pb2.SnapshotRequest()]
+        assert node.requests == [kv_pb2.SnapshotRequest(reading=[kv_pb2.KeyRange(start=b"b", end=b"b\0")])]
 
 
 def test_concurrent_reads_of_a_transaction_share_one_snapshot(node: Node) -> None:

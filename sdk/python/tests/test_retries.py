@@ -95,6 +95,17 @@ def test_a_closure_runs_again_only_after_a_conflict(node: Node, client: nn.Clien
     assert len(runs) == 2
 
 
+def test_a_partial_snapshot_advances_or_restarts_with_all_its_keys(node: Node, client: nn.Client) -> None:
+    first, second, third = (kv_pb2.SnapshotResponse(at=at, partial=True) for at in (110, 120, 160))
+    row = kv_pb2.GetResponse()
+    node.will(first, row, second, row, SNAPSHOT, third, row, row, row)
+    assert client.transaction(lambda txn: [txn.get(key) for key in "abc"]) == [None] * 3
+    assert [get.at for get in node.requests if isinstance(get, kv_pb2.GetRequest)] == [110, 120, 160, 160, 160]
+    snapshots = [request for request in node.requests if isinstance(request, kv_pb2.SnapshotRequest)]
+    assert [(request.extend, len(request.earlier)) for request in snapshots] == [(0, 0), (110, 1), (120, 2), (0, 0)]
+    assert {keys.start for keys in snapshots[-1].reading} == {b"a", b"b", b"c"}
+
+
 def test_a_failed_batch_sends_nothing_more(node: Node, client: nn.Client) -> None:
     node.will(COMMITTED, FORBIDDEN, COMMITTED)
     batch = client.batch()

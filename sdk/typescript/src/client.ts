@@ -193,7 +193,8 @@ export class Client {
   /** Returns a timestamp for `at` or `after` that covers every write acknowledged before the call. */
   async snapshot(options: CallOptions = {}): Promise<bigint> {
     checkOptions("snapshot", options);
-    const { at } = await this.#retrier.read("snapshot", { ranges: [] }, this.#retrier.deadline(options));
+    const request = { ranges: [], reading: [], extend: 0n, earlier: [] };
+    const { at } = await this.#retrier.read("snapshot", request, this.#retrier.deadline(options));
     this.#retrier.pool.observe(at);
     return at;
   }

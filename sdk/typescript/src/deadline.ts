@@ -27,7 +27,14 @@ export const ATTEMPT_MAX_MS = 60_000;
 /** A retry with less time than this would probably time out, and turn a definite failure into an unknown outcome. */
 const RETRY_MIN_MS = 50;
 
+/** The gateway of a transaction's latest attempt, which its next call prefers. */
+export interface Affinity {
+  address?: string;
+}
+
 export class Deadline {
+  /** Set for the calls of a transaction, which share a deadline. */
+  affinity: Affinity | undefined;
   readonly signal: AbortSignal | undefined;
   readonly #clock: Clock;
   readonly #timeoutMs: number;

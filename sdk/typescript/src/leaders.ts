@@ -10,6 +10,7 @@ export const HINTS_MAX = 4096;
 
 /** The key whose leader executes a request, if there is one. */
 export function routingKey(method: Method, request: unknown): Buffer | undefined {
+  if (method === "snapshot") return (request as { reading: { start: Buffer }[] }).reading[0]?.start;
   const { key, consistency } = request as { key?: Buffer; consistency?: Consistency };
   return isSingleKey(method) && consistency !== Consistency.CONSISTENCY_STALE ? key : undefined;
 }

@@ -1,6 +1,7 @@
 // The range iterator. After a broken stream, it requests the remaining keys at the same timestamp.
 
 import { fromRow, type Row, toKeyRange, toTimestamp } from "./data.js";
+import type { Affinity } from "./deadline.js";
 import { type Bounds, splitAfter } from "./keys.js";
 import type { CallOptions } from "./options.js";
 import type { Retrier } from "./retry.js";
@@ -26,7 +27,12 @@ export function toLimit({ limit = Infinity }: ScanOptions): number {
   throw new RangeError(`limit must be an integer of at least 0, but is ${limit}`);
 }
 
-export async function* scan(retrier: Retrier, bounds: Bounds, options: RangeOptions): AsyncGenerator<Row, void> {
+export async function* scan(
+  retrier: Retrier,
+  bounds: Bounds,
+  options: RangeOptions,
+  affinity?: Affinity,
+): AsyncGenerator<Row, void> {
   const { reverse = false, keysOnly = false } = options;
   let at = toTimestamp("at", options.at);
   let remaining = toLimit(options);
@@ -36,7 +42,7 @@ export async function* scan(retrier: Retrier, bounds: Bounds, options: RangeOpti
     return { range: toKeyRange(rest), limit: remaining === Infinity ? 0n : BigInt(remaining), reverse, keysOnly, at };
   };
   let isFirst = true;
-  for await (const page of retrier.stream("range", { request, quietMs: 0, endless: false }, options)) {
+  for await (const page of retrier.stream("range", { request, quietMs: 0, endless: false, affinity }, options)) {
     if (isFirst) for (const prefix of page.skippedPrefixes) options.onSkipped?.(prefix);
     isFirst = false;
     at = page.at;

@@ -4,7 +4,7 @@
 // its ID until it succeeds or a node's error is conclusive. Only a write that has certainly failed gets a new ID.
 
 import type { Context } from "./context.js";
-import { type Clock, Deadline } from "./deadline.js";
+import { type Affinity, type Clock, Deadline } from "./deadline.js";
 import { UnavailableError } from "./errors.js";
 import { Interruption, isFailure, NodeFailure, publicError, TransportFailure, unknownOutcome } from "./failure.js";
 import { type Environment, type Gateway, GatewayPool } from "./gateway-pool.js";
@@ -27,6 +27,7 @@ export interface StreamPlan<M extends Method> {
   quietMs: number;
   /** Whether the stream must be resumed when the node ends it without an error. */
   endless: boolean;
+  affinity?: Affinity | undefined;
 }
 
 /** The state of one call across its attempts. */
@@ -139,6 +140,7 @@ export class Retrier {
   ): AsyncGenerator<Response<M>, void> {
     const call = this.#begin(method);
     let deadline = this.deadline(options);
+    deadline.affinity = plan.affinity;
     try {
       for (let request = plan.request(); request !== undefined; request = plan.request()) {
         const gateway = this.#pick(call, deadline);
@@ -251,7 +253,9 @@ export class Retrier {
   #pick(call: Call<Method>, deadline: Deadline, leader?: string): Gateway {
     deadline.signal?.throwIfAborted();
     if (deadline.remainingMs <= 0) throw new UnavailableError(`the timeout passed before ${call.method} could be sent`);
-    const gateway = this.pool.pick(call.tried, leader);
+    const { affinity } = deadline;
+    const gateway = this.pool.pick(call.tried, call.attempts === 0 ? (affinity?.address ?? leader) : leader);
+    if (affinity) affinity.address = gateway.address;
     call.attempts += 1;
     call.last = { gateway, context: call.pinned ?? this.#env.context.current };
     return gateway;

@@ -4,12 +4,23 @@ import { type Expiry, toKeyRange, toOperation } from "./data.js";
 import type { Deadline } from "./deadline.js";
 import { ConflictError, HistoryExpiredError, LeaseLostError, NomadError, UnavailableError } from "./errors.js";
 import * as wire from "./generated/nomad/v1/kv.js";
-import { type Bounds, type Bytes, contains, type KeyRange, mapKey, splitAfter, toBounds, toBuffer } from "./keys.js";
+import {
+  type Bounds,
+  boundsOfKey,
+  type Bytes,
+  contains,
+  type KeyRange,
+  mapKey,
+  splitAfter,
+  toBounds,
+  toBuffer,
+} from "./keys.js";
 import type { Lock } from "./lock.js";
 import { type CallOptions, checkOptions } from "./options.js";
 import { checkProperties } from "./properties.js";
 import { scan, type ScanOptions, toLimit } from "./range.js";
 import type { Retrier } from "./retry.js";
+import { TransactionSnapshot } from "./transaction-snapshot.js";
 
 /** A key and its value in a transaction. It has no timestamp, because it may be an uncommitted write. */
 export interface Entry {
@@ -19,7 +30,7 @@ export interface Entry {
 
 /** One run of a transaction's closure. Reads see the snapshot, overlaid with the transaction's own writes. */
 export interface Transaction {
-  /** The timestamp of the snapshot. */
+  /** The timestamp of the snapshot. Using it before the first read restarts the closure with a snapshot of all shards. */
   readonly at: bigint;
   /** Returns the key's value, or `undefined` if the key does not exist. */
   get(key: Bytes): Promise<Buffer | undefined>;
@@ -43,16 +54,23 @@ export async function runTransaction<T>(
 ): Promise<T> {
   checkOptions("transaction", options);
   const deadline = retrier.deadline(options);
+  let snapshot: TransactionSnapshot | undefined;
   for (;;) {
-    const { at } = await retrier.read("snapshot", { ranges: [] }, deadline);
-    retrier.pool.observe(at);
-    const run = new Run(retrier, deadline, at);
+    deadline.signal?.throwIfAborted();
+    deadline.affinity = {};
+    snapshot = new TransactionSnapshot(retrier, deadline, snapshot);
+    await snapshot.begin();
+    const run = new Run(retrier, deadline, snapshot);
     let result: T;
     try {
       result = await closure(run);
+    } catch (error) {
+      if (snapshot.mustRestart) continue;
+      throw error;
     } finally {
       run.finish();
     }
+    if (snapshot.mustRestart) continue;
     try {
       await run.commit();
       return result;
@@ -66,19 +84,22 @@ export async function runTransaction<T>(
 class Run implements Transaction {
   readonly #retrier: Retrier;
   readonly #deadline: Deadline;
+  readonly #snapshot: TransactionSnapshot;
   readonly #writes = new Map<string, wire.Operation>();
   readonly #readKeys = new Map<string, Buffer>();
   /** For each iteration, the part of its range that the closure has seen. */
   readonly #readRanges = new Map<symbol, Bounds>();
   #finished = false;
 
-  constructor(
-    retrier: Retrier,
-    deadline: Deadline,
-    readonly at: bigint,
-  ) {
+  constructor(retrier: Retrier, deadline: Deadline, snapshot: TransactionSnapshot) {
     this.#retrier = retrier;
     this.#deadline = deadline;
+    this.#snapshot = snapshot;
+  }
+
+  get at(): bigint {
+    if (!this.#finished) this.#snapshot.requireComplete();
+    return this.#snapshot.at;
   }
 
   async get(bytes: Bytes): Promise<Buffer | undefined> {
@@ -87,7 +108,7 @@ class Run implements Transaction {
     const own = this.#writes.get(mapKey(key));
     if (own) return own.put && Buffer.from(own.put.value);
     this.#readKeys.set(mapKey(key), key);
-    const request = wire.GetRequest.create({ key, at: this.at });
+    const request = wire.GetRequest.create({ key, at: await this.#snapshot.cover(boundsOfKey(key)) });
     return (await this.#retrier.read("get", request, this.#deadline)).row?.value;
   }
 
@@ -98,12 +119,13 @@ class Run implements Transaction {
     const reverse = options.reverse ?? false;
     let remaining = toLimit(options);
     if (remaining === 0) return;
-    const { remainingMs: timeoutMs, stepMs: attemptTimeoutMs, signal } = this.#deadline;
-    if (timeoutMs <= 0) throw new UnavailableError("the timeout passed before the range could be read");
     const own = [...this.#writes.values()].filter(({ key }) => contains(bounds, key));
+    const at = await this.#snapshot.cover(bounds);
+    const { remainingMs: timeoutMs, stepMs: attemptTimeoutMs, signal, affinity } = this.#deadline;
+    if (timeoutMs <= 0) throw new UnavailableError("the timeout passed before the range could be read");
     // Each own deletion can hide one stored row.
     const limit = remaining + own.filter((write) => write.delete).length;
-    const stored = scan(this.#retrier, bounds, { at: this.at, reverse, limit, timeoutMs, attemptTimeoutMs, signal });
+    const stored = scan(this.#retrier, bounds, { at, reverse, limit, timeoutMs, attemptTimeoutMs, signal }, affinity);
     const iteration = Symbol();
     for await (const entry of overlay(stored, own, reverse)) {
       this.#checkActive();
@@ -139,7 +161,10 @@ class Run implements Transaction {
       ...[...this.#readKeys.values()].map((key) => ({ key })),
       ...[...this.#readRanges.values()].map((bounds) => ({ range: toKeyRange(bounds) })),
     ];
-    const request = { conditions: [], then: [...this.#writes.values()], otherwise: [], at: this.at, reads };
+    // The first read has failed or is still pending, and a read set needs a timestamp.
+    const [first] = this.#readKeys.values();
+    if (first && this.#snapshot.at === 0n) await this.#snapshot.cover(boundsOfKey(first));
+    const request = { conditions: [], then: [...this.#writes.values()], otherwise: [], at: this.#snapshot.at, reads };
     await this.#retrier.write("txn", request, this.#deadline, true);
   }
 

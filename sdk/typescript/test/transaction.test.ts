@@ -38,11 +38,11 @@ test("the read set has missing keys, and the part of each range that the closure
 });
 
 test("a closure without writes does not commit, and its transaction cannot be used later", async () => {
-  const cluster = new ScriptedCluster([{ at: 9n }]);
-  const escaped = await cluster.client.transaction((tx) => tx);
+  const cluster = new ScriptedCluster([{ at: 9n }, {}]);
+  const escaped = await cluster.client.transaction((tx) => tx.get("k").then(() => tx));
   assert.deepEqual(
     cluster.sent.map(({ method }) => method),
-    ["snapshot"],
+    ["snapshot", "get"],
   );
   assert.throws(() => escaped.put("k", "v"), /after its closure/);
 });
@@ -56,8 +56,18 @@ test("a closure runs again at a new snapshot after a conflict", async () => {
   assert.equal(at, 10n);
 });
 
+test("a partial snapshot advances, or restarts with all its keys", async () => {
+  const partial = (at: bigint) => ({ at, partial: true });
+  const cluster = new ScriptedCluster([partial(7n), {}, partial(8n), {}, { at: 0n }, partial(9n), {}, {}, {}]);
+  await cluster.client.transaction(async (tx) => {
+    for (const key of ["a", "b", "c"]) await tx.get(key).catch(() => undefined);
+  });
+  const times = cluster.sent.filter(({ method }) => method === "get").map(({ request }) => request.at);
+  assert.deepEqual(times, [7n, 8n, 9n, 9n, 9n]);
+});
+
 test("a closure does not run again after an unknown outcome", async () => {
-  const { client } = new ScriptedCluster([{ at: 9n }, lost]);
+  const { client } = new ScriptedCluster([lost]);
   let runs = 0;
   await assert.rejects(
     client.transaction((tx) => tx.put("k", String(++runs))),

@@ -1968,6 +1968,7 @@ func (*SingleResult_Error) isSingleResult_Result() {}
 // A client asks for hints with the request metadata `nomad-leader-hints: 1`, which is safe to send to every node. A
 // successful `Get`, `Put`, `Delete` or `Incr` then has this message in the trailer `nomad-leader-bin` if another node
 // leads its key. `Multiplex` has it in its responses. A stale read and a failed call get no hint.
+// `Snapshot` has the hint for the start of `reading`, unless it extends a snapshot.
 //
 // A shard's bounds are derived from stored keys. The user therefore gets a hint only for a key that the user is allowed
 // to read, and the range is cut to the prefix of that permission.
@@ -2906,7 +2907,15 @@ func (x *OperationResult) GetValue() int64 {
 type SnapshotRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// If not empty, the timestamp is fresh only for these keys, and only their shards need a quorum.
-	Ranges        []*KeyRange `protobuf:"bytes,1,rep,name=ranges,proto3" json:"ranges,omitempty"`
+	Ranges []*KeyRange `protobuf:"bytes,1,rep,name=ranges,proto3" json:"ranges,omitempty"`
+	// Instead of `ranges`: the keys that a transaction is about to read. Only their shards need a quorum, and those shards
+	// prepare the read in the same round trip. A node that ignores this field returns a snapshot of all keys.
+	Reading []*KeyRange `protobuf:"bytes,2,rep,name=reading,proto3" json:"reading,omitempty"`
+	// Extends the partial snapshot at this timestamp to `reading`. If the response is `partial`, the transaction continues
+	// at its timestamp, at which `earlier` is unchanged. Otherwise the transaction must restart.
+	Extend uint64 `protobuf:"varint,3,opt,name=extend,proto3" json:"extend,omitempty"`
+	// With `extend`: the `reading` of all earlier requests for this snapshot.
+	Earlier       []*KeyRange `protobuf:"bytes,4,rep,name=earlier,proto3" json:"earlier,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2948,9 +2957,32 @@ func (x *SnapshotRequest) GetRanges() []*KeyRange {
 	return nil
 }
 
+func (x *SnapshotRequest) GetReading() []*KeyRange {
+	if x != nil {
+		return x.Reading
+	}
+	return nil
+}
+
+func (x *SnapshotRequest) GetExtend() uint64 {
+	if x != nil {
+		return x.Extend
+	}
+	return 0
+}
+
+func (x *SnapshotRequest) GetEarlier() []*KeyRange {
+	if x != nil {
+		return x.Earlier
+	}
+	return nil
+}
+
 type SnapshotResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	At            uint64                 `protobuf:"varint,1,opt,name=at,proto3" json:"at,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	At    uint64                 `protobuf:"varint,1,opt,name=at,proto3" json:"at,omitempty"`
+	// The timestamp is fresh only for `reading` and `earlier`. Extend the snapshot before reading other keys.
+	Partial       bool `protobuf:"varint,2,opt,name=partial,proto3" json:"partial,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2990,6 +3022,13 @@ func (x *SnapshotResponse) GetAt() uint64 {
 		return x.At
 	}
 	return 0
+}
+
+func (x *SnapshotResponse) GetPartial() bool {
+	if x != nil {
+		return x.Partial
+	}
+	return false
 }
 
 type RangeRequest struct {
@@ -4309,11 +4348,15 @@ const file_nomad_v1_kv_proto_rawDesc = "" +
 	"\x0fOperationResult\x12\x1f\n" +
 	"\x03row\x18\x01 \x01(\v2\r.nomad.v1.RowR\x03row\x12\x18\n" +
 	"\aexisted\x18\x02 \x01(\bR\aexisted\x12\x14\n" +
-	"\x05value\x18\x03 \x01(\x12R\x05value\"=\n" +
+	"\x05value\x18\x03 \x01(\x12R\x05value\"\xb1\x01\n" +
 	"\x0fSnapshotRequest\x12*\n" +
-	"\x06ranges\x18\x01 \x03(\v2\x12.nomad.v1.KeyRangeR\x06ranges\"\"\n" +
+	"\x06ranges\x18\x01 \x03(\v2\x12.nomad.v1.KeyRangeR\x06ranges\x12,\n" +
+	"\areading\x18\x02 \x03(\v2\x12.nomad.v1.KeyRangeR\areading\x12\x16\n" +
+	"\x06extend\x18\x03 \x01(\x04R\x06extend\x12,\n" +
+	"\aearlier\x18\x04 \x03(\v2\x12.nomad.v1.KeyRangeR\aearlier\"<\n" +
 	"\x10SnapshotResponse\x12\x0e\n" +
-	"\x02at\x18\x01 \x01(\x04R\x02at\"\x95\x01\n" +
+	"\x02at\x18\x01 \x01(\x04R\x02at\x12\x18\n" +
+	"\apartial\x18\x02 \x01(\bR\apartial\"\x95\x01\n" +
 	"\fRangeRequest\x12(\n" +
 	"\x05range\x18\x01 \x01(\v2\x12.nomad.v1.KeyRangeR\x05range\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\x04R\x05limit\x12\x18\n" +
@@ -4547,56 +4590,58 @@ var file_nomad_v1_kv_proto_depIdxs = []int32{
 	40, // 38: nomad.v1.TxnResponse.results:type_name -> nomad.v1.OperationResult
 	4,  // 39: nomad.v1.OperationResult.row:type_name -> nomad.v1.Row
 	5,  // 40: nomad.v1.SnapshotRequest.ranges:type_name -> nomad.v1.KeyRange
-	5,  // 41: nomad.v1.RangeRequest.range:type_name -> nomad.v1.KeyRange
-	4,  // 42: nomad.v1.RangeResponse.rows:type_name -> nomad.v1.Row
-	46, // 43: nomad.v1.QueryResponse.warnings:type_name -> nomad.v1.QueryWarning
-	49, // 44: nomad.v1.GraphEdge.id:type_name -> nomad.v1.GraphEdgeId
-	48, // 45: nomad.v1.GraphWriteRequest.put_vertex:type_name -> nomad.v1.GraphVertex
-	50, // 46: nomad.v1.GraphWriteRequest.put_edge:type_name -> nomad.v1.GraphEdge
-	49, // 47: nomad.v1.GraphWriteRequest.delete_edge:type_name -> nomad.v1.GraphEdgeId
-	5,  // 48: nomad.v1.ChangesRequest.range:type_name -> nomad.v1.KeyRange
-	55, // 49: nomad.v1.ChangesResponse.changes:type_name -> nomad.v1.Change
-	2,  // 50: nomad.v1.Change.kind:type_name -> nomad.v1.ChangeKind
-	58, // 51: nomad.v1.GatewaysResponse.gateways:type_name -> nomad.v1.Gateway
-	7,  // 52: nomad.v1.Kv.Get:input_type -> nomad.v1.GetRequest
-	9,  // 53: nomad.v1.Kv.GetMany:input_type -> nomad.v1.GetManyRequest
-	11, // 54: nomad.v1.Kv.Put:input_type -> nomad.v1.PutRequest
-	13, // 55: nomad.v1.Kv.Delete:input_type -> nomad.v1.DeleteRequest
-	15, // 56: nomad.v1.Kv.Incr:input_type -> nomad.v1.IncrRequest
-	17, // 57: nomad.v1.Kv.Expire:input_type -> nomad.v1.ExpireRequest
-	19, // 58: nomad.v1.Kv.Batch:input_type -> nomad.v1.BatchRequest
-	22, // 59: nomad.v1.Kv.Multiplex:input_type -> nomad.v1.MultiplexRequest
-	27, // 60: nomad.v1.Kv.Count:input_type -> nomad.v1.CountRequest
-	29, // 61: nomad.v1.Kv.DeletePrefix:input_type -> nomad.v1.DeletePrefixRequest
-	31, // 62: nomad.v1.Kv.Txn:input_type -> nomad.v1.TxnRequest
-	41, // 63: nomad.v1.Kv.Snapshot:input_type -> nomad.v1.SnapshotRequest
-	43, // 64: nomad.v1.Kv.Range:input_type -> nomad.v1.RangeRequest
-	45, // 65: nomad.v1.Kv.Query:input_type -> nomad.v1.QueryRequest
-	51, // 66: nomad.v1.Kv.GraphWrite:input_type -> nomad.v1.GraphWriteRequest
-	53, // 67: nomad.v1.Kv.Changes:input_type -> nomad.v1.ChangesRequest
-	56, // 68: nomad.v1.Kv.Gateways:input_type -> nomad.v1.GatewaysRequest
-	8,  // 69: nomad.v1.Kv.Get:output_type -> nomad.v1.GetResponse
-	10, // 70: nomad.v1.Kv.GetMany:output_type -> nomad.v1.GetManyResponse
-	12, // 71: nomad.v1.Kv.Put:output_type -> nomad.v1.PutResponse
-	14, // 72: nomad.v1.Kv.Delete:output_type -> nomad.v1.DeleteResponse
-	16, // 73: nomad.v1.Kv.Incr:output_type -> nomad.v1.IncrResponse
-	18, // 74: nomad.v1.Kv.Expire:output_type -> nomad.v1.ExpireResponse
-	20, // 75: nomad.v1.Kv.Batch:output_type -> nomad.v1.BatchResponse
-	24, // 76: nomad.v1.Kv.Multiplex:output_type -> nomad.v1.MultiplexResponse
-	28, // 77: nomad.v1.Kv.Count:output_type -> nomad.v1.CountResponse
-	30, // 78: nomad.v1.Kv.DeletePrefix:output_type -> nomad.v1.DeletePrefixResponse
-	39, // 79: nomad.v1.Kv.Txn:output_type -> nomad.v1.TxnResponse
-	42, // 80: nomad.v1.Kv.Snapshot:output_type -> nomad.v1.SnapshotResponse
-	44, // 81: nomad.v1.Kv.Range:output_type -> nomad.v1.RangeResponse
-	47, // 82: nomad.v1.Kv.Query:output_type -> nomad.v1.QueryResponse
-	52, // 83: nomad.v1.Kv.GraphWrite:output_type -> nomad.v1.GraphWriteResponse
-	54, // 84: nomad.v1.Kv.Changes:output_type -> nomad.v1.ChangesResponse
-	57, // 85: nomad.v1.Kv.Gateways:output_type -> nomad.v1.GatewaysResponse
-	69, // [69:86] is the sub-list for method output_type
-	52, // [52:69] is the sub-list for method input_type
-	52, // [52:52] is the sub-list for extension type_name
-	52, // [52:52] is the sub-list for extension extendee
-	0,  // [0:52] is the sub-list for field type_name
+	5,  // 41: nomad.v1.SnapshotRequest.reading:type_name -> nomad.v1.KeyRange
+	5,  // 42: nomad.v1.SnapshotRequest.earlier:type_name -> nomad.v1.KeyRange
+	5,  // 43: nomad.v1.RangeRequest.range:type_name -> nomad.v1.KeyRange
+	4,  // 44: nomad.v1.RangeResponse.rows:type_name -> nomad.v1.Row
+	46, // 45: nomad.v1.QueryResponse.warnings:type_name -> nomad.v1.QueryWarning
+	49, // 46: nomad.v1.GraphEdge.id:type_name -> nomad.v1.GraphEdgeId
+	48, // 47: nomad.v1.GraphWriteRequest.put_vertex:type_name -> nomad.v1.GraphVertex
+	50, // 48: nomad.v1.GraphWriteRequest.put_edge:type_name -> nomad.v1.GraphEdge
+	49, // 49: nomad.v1.GraphWriteRequest.delete_edge:type_name -> nomad.v1.GraphEdgeId
+	5,  // 50: nomad.v1.ChangesRequest.range:type_name -> nomad.v1.KeyRange
+	55, // 51: nomad.v1.ChangesResponse.changes:type_name -> nomad.v1.Change
+	2,  // 52: nomad.v1.Change.kind:type_name -> nomad.v1.ChangeKind
+	58, // 53: nomad.v1.GatewaysResponse.gateways:type_name -> nomad.v1.Gateway
+	7,  // 54: nomad.v1.Kv.Get:input_type -> nomad.v1.GetRequest
+	9,  // 55: nomad.v1.Kv.GetMany:input_type -> nomad.v1.GetManyRequest
+	11, // 56: nomad.v1.Kv.Put:input_type -> nomad.v1.PutRequest
+	13, // 57: nomad.v1.Kv.Delete:input_type -> nomad.v1.DeleteRequest
+	15, // 58: nomad.v1.Kv.Incr:input_type -> nomad.v1.IncrRequest
+	17, // 59: nomad.v1.Kv.Expire:input_type -> nomad.v1.ExpireRequest
+	19, // 60: nomad.v1.Kv.Batch:input_type -> nomad.v1.BatchRequest
+	22, // 61: nomad.v1.Kv.Multiplex:input_type -> nomad.v1.MultiplexRequest
+	27, // 62: nomad.v1.Kv.Count:input_type -> nomad.v1.CountRequest
+	29, // 63: nomad.v1.Kv.DeletePrefix:input_type -> nomad.v1.DeletePrefixRequest
+	31, // 64: nomad.v1.Kv.Txn:input_type -> nomad.v1.TxnRequest
+	41, // 65: nomad.v1.Kv.Snapshot:input_type -> nomad.v1.SnapshotRequest
+	43, // 66: nomad.v1.Kv.Range:input_type -> nomad.v1.RangeRequest
+	45, // 67: nomad.v1.Kv.Query:input_type -> nomad.v1.QueryRequest
+	51, // 68: nomad.v1.Kv.GraphWrite:input_type -> nomad.v1.GraphWriteRequest
+	53, // 69: nomad.v1.Kv.Changes:input_type -> nomad.v1.ChangesRequest
+	56, // 70: nomad.v1.Kv.Gateways:input_type -> nomad.v1.GatewaysRequest
+	8,  // 71: nomad.v1.Kv.Get:output_type -> nomad.v1.GetResponse
+	10, // 72: nomad.v1.Kv.GetMany:output_type -> nomad.v1.GetManyResponse
+	12, // 73: nomad.v1.Kv.Put:output_type -> nomad.v1.PutResponse
+	14, // 74: nomad.v1.Kv.Delete:output_type -> nomad.v1.DeleteResponse
+	16, // 75: nomad.v1.Kv.Incr:output_type -> nomad.v1.IncrResponse
+	18, // 76: nomad.v1.Kv.Expire:output_type -> nomad.v1.ExpireResponse
+	20, // 77: nomad.v1.Kv.Batch:output_type -> nomad.v1.BatchResponse
+	24, // 78: nomad.v1.Kv.Multiplex:output_type -> nomad.v1.MultiplexResponse
+	28, // 79: nomad.v1.Kv.Count:output_type -> nomad.v1.CountResponse
+	30, // 80: nomad.v1.Kv.DeletePrefix:output_type -> nomad.v1.DeletePrefixResponse
+	39, // 81: nomad.v1.Kv.Txn:output_type -> nomad.v1.TxnResponse
+	42, // 82: nomad.v1.Kv.Snapshot:output_type -> nomad.v1.SnapshotResponse
+	44, // 83: nomad.v1.Kv.Range:output_type -> nomad.v1.RangeResponse
+	47, // 84: nomad.v1.Kv.Query:output_type -> nomad.v1.QueryResponse
+	52, // 85: nomad.v1.Kv.GraphWrite:output_type -> nomad.v1.GraphWriteResponse
+	54, // 86: nomad.v1.Kv.Changes:output_type -> nomad.v1.ChangesResponse
+	57, // 87: nomad.v1.Kv.Gateways:output_type -> nomad.v1.GatewaysResponse
+	71, // [71:88] is the sub-list for method output_type
+	54, // [54:71] is the sub-list for method input_type
+	54, // [54:54] is the sub-list for extension type_name
+	54, // [54:54] is the sub-list for extension extendee
+	0,  // [0:54] is the sub-list for field type_name
 }
 
 func init() { file_nomad_v1_kv_proto_init() }

@@ -160,10 +160,10 @@ class Client(Session[ThreadRuntime]):
         while state:
             with state:
                 result = function(Transaction(state))
-            if inspect.iscoroutine(result) or inspect.isasyncgen(result):
-                if inspect.iscoroutine(result):
-                    result.close()
-                raise TypeError("this client cannot run an async function as a transaction; use nodenomad.aio")
+                if inspect.iscoroutine(result) or inspect.isasyncgen(result):
+                    if inspect.iscoroutine(result):
+                        result.close()
+                    raise TypeError("this client cannot run an async function as a transaction; use nodenomad.aio")
             state = run(state.commit())
         return result
 

@@ -24,6 +24,8 @@ def routing_key(request: object) -> bytes | None:
     """Returns the key whose leader executes a request, if there is one."""
     if isinstance(request, kv_pb2.GetRequest):
         return None if request.consistency == kv_pb2.CONSISTENCY_STALE else request.key
+    if isinstance(request, kv_pb2.SnapshotRequest):
+        return request.reading[0].start if request.reading else None
     return request.key if isinstance(request, kv_pb2.PutRequest | kv_pb2.DeleteRequest | kv_pb2.IncrRequest) else None
 
 

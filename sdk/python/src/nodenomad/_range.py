@@ -3,6 +3,7 @@
 import itertools
 from collections.abc import Iterable
 
+from ._gateway import Gateway
 from ._methods import RANGE
 from ._operations import Bounds
 from ._proto import kv_pb2
@@ -28,6 +29,7 @@ class RangeCursor:
         keys_only: bool,
         at: int | None,
         timeout: float | None,
+        prefer: Gateway | None = None,
     ) -> None:
         self._bounds = bounds
         self._remaining = limit
@@ -35,7 +37,7 @@ class RangeCursor:
         self._keys_only = keys_only
         self._at = at or 0
         self._last: bytes | None = None
-        self._stream = Stream(retrier, RANGE, self._request, timeout)
+        self._stream = Stream(retrier, RANGE, self._request, timeout, prefer=prefer)
         if selects_nothing(bounds, limit):
             self.close()
 

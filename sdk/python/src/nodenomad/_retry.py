@@ -53,6 +53,9 @@ class Deadline:
             raise ValueError("the timeout must be positive and finite")
         self.at = time.monotonic() + timeout
         self.per_attempt = min(attempt_timeout or timeout / 2, _MAX_ATTEMPT_TIMEOUT)
+        # The calls of a transaction share a deadline, and stay with the gateway that has responded last.
+        self.sticky = False
+        self.gateway: Gateway | None = None
 
     @property
     def remaining(self) -> float:
@@ -77,7 +80,7 @@ class _Attempts:
         # Whether to compress the request for a gateway that accepts that.
         self.gzip = False
         self._feature = feature
-        self._prefer = prefer
+        self._prefer = prefer or deadline.gateway
         self._key = routing_key(request)
         self._leaders = None if self._key is None else retrier.pool.leaders
         # The gateways whose release lacks the method.
@@ -101,7 +104,7 @@ class _Attempts:
         prefer = None if self._count else self._prefer
         if self._leaders and self._key is not None:
             if self._count == 0:
-                prefer = self._retrier.pool.at(self._leaders.address(self._key))
+                prefer = prefer or self._retrier.pool.at(self._leaders.address(self._key))
             elif self._count == 1:
                 # The hint may have caused the failure.
                 self._leaders.forget(self._key)
@@ -149,6 +152,8 @@ class _Attempts:
             raise
         else:
             self._retrier.pool.record(gateway, self._method, began, None)
+            if self._deadline.sticky:
+                self._deadline.gateway = gateway
             return response
         finally:
             gateway.liveness.untrack(self)
@@ -220,9 +225,13 @@ class Retrier:
         return await attempts.repeat(lambda gateway: attempts.make(gateway, send))
 
     async def snapshot(self, deadline: Deadline) -> int:
-        at = (await self.read(SNAPSHOT, kv_pb2.SnapshotRequest(), deadline)).at
-        self._ids.observe(at)
-        return at
+        return (await self.request_snapshot(kv_pb2.SnapshotRequest(), deadline)).at
+
+    async def request_snapshot(self, request: kv_pb2.SnapshotRequest, deadline: Deadline) -> kv_pb2.SnapshotResponse:
+        response = await self.read(SNAPSHOT, request, deadline)
+        if response.at:
+            self._ids.observe(response.at)
+        return response
 
     async def write(
         self,

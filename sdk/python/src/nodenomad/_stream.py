@@ -52,6 +52,7 @@ class Stream(Generic[Request, Response]):
         heartbeat: float = 0,
         endless: bool = False,
         resumable: bool = True,
+        prefer: Gateway | None = None,
     ) -> None:
         self.closed = False
         self._retrier = retrier
@@ -61,6 +62,7 @@ class Stream(Generic[Request, Response]):
         self._heartbeat = heartbeat
         self._endless = endless
         self._resumable = resumable
+        self._prefer = prefer
         self._connection: _Connection[Response] | None = None
         self._shield = retrier.runtime.shield(self._receive)
 
@@ -96,7 +98,8 @@ class Stream(Generic[Request, Response]):
                     raise error.public() from None
                 # A node that fails every stream after its first response must not cause a busy loop.
                 await retrier.runtime.closed.wait(max(error.retry_after, connection.began + 0.25 - time.monotonic()))
-        return await retrier.repeat(self._method.name, self._connect, retrier.deadline(self._timeout))
+        prefer, self._prefer = self._prefer, None
+        return await retrier.repeat(self._method.name, self._connect, retrier.deadline(self._timeout), prefer=prefer)
 
     async def _connect(self, gateway: Gateway, timeout: float) -> Response | None:
         reader = gateway.channel.stream(self._method, self._request(), gateway.metadata)

@@ -16,6 +16,9 @@ from ._results import Row, optional_row
 from ._retry import Deadline, Retrier
 from ._threads import run
 
+# After this many restarts, a transaction waits for a snapshot of all shards, which never restarts.
+_RESTARTS_MAX = 8
+
 
 class TransactionRun:
     """The reads and writes of one run of a transaction's function, which a `with` block encloses.
@@ -27,7 +30,14 @@ class TransactionRun:
         self._retrier = retrier
         self._deadline = deadline
         self._conflicts = conflicts
+        deadline.sticky = True
+        deadline.gateway = None
         self._at = 0
+        # A partial snapshot is fresh only for the named keys. The next run names them all in its first read.
+        self._partial = False
+        self._named: list[Bounds] = []
+        self._restarts = 0
+        self._must_restart = False
         self._rows: dict[bytes, Row | None] = {}
         self._ranges: list[Bounds] = []
         self._writes: dict[bytes, kv_pb2.Operation] = {}
@@ -36,8 +46,9 @@ class TransactionRun:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, _: object, error: BaseException | None, __: object) -> bool:
         self._ended = True
+        return self._must_restart and isinstance(error, Exception)
 
     async def get(self, key: Data) -> Row | None:
         self._check_active()
@@ -45,7 +56,7 @@ class TransactionRun:
         if write := self._writes.get(key):
             return _written_row(write)
         if key not in self._rows:
-            request = kv_pb2.GetRequest(key=key, at=await self._snapshot())
+            request = kv_pb2.GetRequest(key=key, at=await self._snapshot(Bounds.of_key(key)))
             self._rows[key] = optional_row(await self._retrier.read(GET, request, self._deadline))
         return self._rows[key]
 
@@ -61,8 +72,9 @@ class TransactionRun:
             limit=None if limit is None else limit + len(written),
             reverse=reverse,
             keys_only=False,
-            at=await self._snapshot(),
+            at=await self._snapshot(bounds),
             timeout=max(self._deadline.remaining, 0.001),
+            prefer=self._deadline.gateway,
         )
         stored: list[Row] = []
         with contextlib.closing(cursor):
@@ -90,6 +102,8 @@ class TransactionRun:
 
     async def commit(self) -> "TransactionRun | None":
         """Commits the writes. After a conflict, returns the next run if there is time for one."""
+        if self._must_restart:
+            return self._next_run(self._conflicts, self._restarts + 1)
         if not self._writes:
             return None
         reads = [kv_pb2.Read(key=key) for key in self._rows]
@@ -101,15 +115,32 @@ class TransactionRun:
         except ConflictError:
             if not await self._retrier.pause(backoff(self._conflicts + 1), self._deadline):
                 raise
-            return TransactionRun(self._retrier, self._deadline, self._conflicts + 1)
+            return self._next_run(self._conflicts + 1, self._restarts)
         return None
 
-    async def _snapshot(self) -> int:
-        if not self._at:
-            at = await self._retrier.snapshot(self._deadline)
-            # Concurrent first reads each obtain a timestamp, and must all use the same one.
-            self._at = self._at or at
-        return self._at
+    def _next_run(self, conflicts: int, restarts: int) -> "TransactionRun":
+        following = TransactionRun(self._retrier, self._deadline, conflicts)
+        following._restarts = restarts
+        following._named = list(self._named) if restarts else []
+        return following
+
+    async def _snapshot(self, bounds: Bounds) -> int:
+        """Returns a timestamp that is fresh for these keys."""
+        while not self._must_restart:
+            if self._at and (not self._partial or bounds in self._named):
+                return self._at
+            request = kv_pb2.SnapshotRequest(extend=self._at)
+            count = len(self._named)
+            if self._restarts < _RESTARTS_MAX:
+                request.reading.append(bounds.encode())
+                (request.earlier if self._at else request.reading).extend(named.encode() for named in self._named)
+            response = await self._retrier.request_snapshot(request, self._deadline)
+            # Of concurrent reads, the first response counts. The other responses do not cover its keys.
+            if count == len(self._named):
+                self._named.append(bounds)
+                self._must_restart = self._partial and not response.partial
+                self._at, self._partial = response.at, response.partial
+        raise ConflictError("the transaction's snapshot cannot advance, so its function runs again")
 
     def _check_active(self) -> None:
         if self._ended:

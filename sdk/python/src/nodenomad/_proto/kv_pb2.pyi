@@ -838,6 +838,7 @@ class LeaderHint(google.protobuf.message.Message):
     A client asks for hints with the request metadata `nomad-leader-hints: 1`, which is safe to send to every node. A
     successful `Get`, `Put`, `Delete` or `Incr` then has this message in the trailer `nomad-leader-bin` if another node
     leads its key. `Multiplex` has it in its responses. A stale read and a failed call get no hint.
+    `Snapshot` has the hint for the start of `reading`, unless it extends a snapshot.
 
     A shard's bounds are derived from stored keys. The user therefore gets a hint only for a key that the user is allowed
     to read, and the range is cut to the prefix of that permission.
@@ -1202,16 +1203,36 @@ class SnapshotRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     RANGES_FIELD_NUMBER: builtins.int
+    READING_FIELD_NUMBER: builtins.int
+    EXTEND_FIELD_NUMBER: builtins.int
+    EARLIER_FIELD_NUMBER: builtins.int
+    extend: builtins.int
+    """Extends the partial snapshot at this timestamp to `reading`. If the response is `partial`, the transaction continues
+    at its timestamp, at which `earlier` is unchanged. Otherwise the transaction must restart.
+    """
     @property
     def ranges(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___KeyRange]:
         """If not empty, the timestamp is fresh only for these keys, and only their shards need a quorum."""
+
+    @property
+    def reading(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___KeyRange]:
+        """Instead of `ranges`: the keys that a transaction is about to read. Only their shards need a quorum, and those shards
+        prepare the read in the same round trip. A node that ignores this field returns a snapshot of all keys.
+        """
+
+    @property
+    def earlier(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___KeyRange]:
+        """With `extend`: the `reading` of all earlier requests for this snapshot."""
 
     def __init__(
         self,
         *,
         ranges: collections.abc.Iterable[global___KeyRange] | None = ...,
+        reading: collections.abc.Iterable[global___KeyRange] | None = ...,
+        extend: builtins.int = ...,
+        earlier: collections.abc.Iterable[global___KeyRange] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["ranges", b"ranges"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["earlier", b"earlier", "extend", b"extend", "ranges", b"ranges", "reading", b"reading"]) -> None: ...
 
 global___SnapshotRequest = SnapshotRequest
 
@@ -1220,13 +1241,17 @@ class SnapshotResponse(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     AT_FIELD_NUMBER: builtins.int
+    PARTIAL_FIELD_NUMBER: builtins.int
     at: builtins.int
+    partial: builtins.bool
+    """The timestamp is fresh only for `reading` and `earlier`. Extend the snapshot before reading other keys."""
     def __init__(
         self,
         *,
         at: builtins.int = ...,
+        partial: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["at", b"at"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["at", b"at", "partial", b"partial"]) -> None: ...
 
 global___SnapshotResponse = SnapshotResponse
 

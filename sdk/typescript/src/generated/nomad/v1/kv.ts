@@ -404,6 +404,7 @@ export interface SingleResult {
  * A client asks for hints with the request metadata `nomad-leader-hints: 1`, which is safe to send to every node. A
  * successful `Get`, `Put`, `Delete` or `Incr` then has this message in the trailer `nomad-leader-bin` if another node
  * leads its key. `Multiplex` has it in its responses. A stale read and a failed call get no hint.
+ * `Snapshot` has the hint for the start of `reading`, unless it extends a snapshot.
  *
  * A shard's bounds are derived from stored keys. The user therefore gets a hint only for a key that the user is allowed
  * to read, and the range is cut to the prefix of that permission.
@@ -539,10 +540,24 @@ export interface OperationResult {
 export interface SnapshotRequest {
   /** If not empty, the timestamp is fresh only for these keys, and only their shards need a quorum. */
   ranges: KeyRange[];
+  /**
+   * Instead of `ranges`: the keys that a transaction is about to read. Only their shards need a quorum, and those shards
+   * prepare the read in the same round trip. A node that ignores this field returns a snapshot of all keys.
+   */
+  reading: KeyRange[];
+  /**
+   * Extends the partial snapshot at this timestamp to `reading`. If the response is `partial`, the transaction continues
+   * at its timestamp, at which `earlier` is unchanged. Otherwise the transaction must restart.
+   */
+  extend: bigint;
+  /** With `extend`: the `reading` of all earlier requests for this snapshot. */
+  earlier: KeyRange[];
 }
 
 export interface SnapshotResponse {
   at: bigint;
+  /** The timestamp is fresh only for `reading` and `earlier`. Extend the snapshot before reading other keys. */
+  partial: boolean;
 }
 
 export interface RangeRequest {
@@ -3864,13 +3879,25 @@ export const OperationResult: MessageFns<OperationResult> = {
 };
 
 function createBaseSnapshotRequest(): SnapshotRequest {
-  return { ranges: [] };
+  return { ranges: [], reading: [], extend: 0n, earlier: [] };
 }
 
 export const SnapshotRequest: MessageFns<SnapshotRequest> = {
   encode(message: SnapshotRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
     for (const v of message.ranges) {
       KeyRange.encode(v!, writer.uint32(10).fork()).join();
+    }
+    for (const v of message.reading) {
+      KeyRange.encode(v!, writer.uint32(18).fork()).join();
+    }
+    if (message.extend !== 0n) {
+      if (BigInt.asUintN(64, message.extend) !== message.extend) {
+        throw new globalThis.Error("value provided for field message.extend of type uint64 too large");
+      }
+      writer.uint32(24).uint64(message.extend);
+    }
+    for (const v of message.earlier) {
+      KeyRange.encode(v!, writer.uint32(34).fork()).join();
     }
     return writer;
   },
@@ -3896,6 +3923,30 @@ export const SnapshotRequest: MessageFns<SnapshotRequest> = {
             message.ranges.push(KeyRange.decode(reader, reader.uint32()));
             continue;
           }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.reading.push(KeyRange.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.extend = reader.uint64() as bigint;
+            continue;
+          }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.earlier.push(KeyRange.decode(reader, reader.uint32()));
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3914,12 +3965,15 @@ export const SnapshotRequest: MessageFns<SnapshotRequest> = {
   fromPartial(object: DeepPartial<SnapshotRequest>): SnapshotRequest {
     const message = createBaseSnapshotRequest();
     message.ranges = object.ranges?.map((e) => KeyRange.fromPartial(e)) || [];
+    message.reading = object.reading?.map((e) => KeyRange.fromPartial(e)) || [];
+    message.extend = (object.extend !== undefined && object.extend !== null) ? BigInt(object.extend) : 0n;
+    message.earlier = object.earlier?.map((e) => KeyRange.fromPartial(e)) || [];
     return message;
   },
 };
 
 function createBaseSnapshotResponse(): SnapshotResponse {
-  return { at: 0n };
+  return { at: 0n, partial: false };
 }
 
 export const SnapshotResponse: MessageFns<SnapshotResponse> = {
@@ -3929,6 +3983,9 @@ export const SnapshotResponse: MessageFns<SnapshotResponse> = {
         throw new globalThis.Error("value provided for field message.at of type uint64 too large");
       }
       writer.uint32(8).uint64(message.at);
+    }
+    if (message.partial !== false) {
+      writer.uint32(16).bool(message.partial);
     }
     return writer;
   },
@@ -3954,6 +4011,14 @@ export const SnapshotResponse: MessageFns<SnapshotResponse> = {
             message.at = reader.uint64() as bigint;
             continue;
           }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.partial = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3972,6 +4037,7 @@ export const SnapshotResponse: MessageFns<SnapshotResponse> = {
   fromPartial(object: DeepPartial<SnapshotResponse>): SnapshotResponse {
     const message = createBaseSnapshotResponse();
     message.at = (object.at !== undefined && object.at !== null) ? BigInt(object.at) : 0n;
+    message.partial = object.partial ?? false;
     return message;
   },
 };

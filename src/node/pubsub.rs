@@ -41,11 +41,9 @@ mod dedup;
 mod outgoing;
 mod subscribers;
 mod peers;
-mod turns;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -59,7 +57,7 @@ use nodenomad_model::id::NodeId;
 use nodenomad_model::key::VALUE_MAX_BYTES;
 use nodenomad_model::version::MESSAGE_BATCHES_SINCE;
 use nodenomad_net::wire::{
-    GatewayCall, KeyNotice, KeyTurn, ListenersReply, MessageReply, MessageRequest, MissedMessage, Publish,
+    GatewayCall, KeyNotice, ListenersReply, MessageReply, MessageRequest, MissedMessage, Publish,
     message_request::Body,
 };
 
@@ -72,7 +70,6 @@ pub use subscribers::{
     BACKLOG_MAX_BYTES, CHANNELS_MAX, Delivery, PATTERNS_MAX, QUEUED_OVERHEAD_BYTES, Subscriber,
     SubscriptionLimit,
 };
-pub use turns::{TURN_KEYS_MAX, TURN_MAX};
 
 /// Maximum size of a message: the same as that of a value.
 pub const MESSAGE_MAX_BYTES: usize = VALUE_MAX_BYTES;
@@ -96,18 +93,7 @@ pub struct PubSub {
     seen: Mutex<SeenMessages>,
     broadcast_locks: [tokio::sync::Mutex<()>; LOCK_STRIPES],
     notices: broadcast::Sender<KeyNotice>,
-    arbiter: turns::Arbiter,
-    last_ticket: AtomicU64,
     gateway: Mutex<Option<GatewayHandler>>,
-}
-
-/// This node's turn on a key, which must be passed to [`PubSub::end_turn`].
-pub struct Turn {
-    /// `None` if this node is the arbiter.
-    arbiter: Option<NodeId>,
-    request: KeyTurn,
-    /// The timestamp of the key's latest known commit. The holder sets it for the next node.
-    pub committed_at: u64,
 }
 
 impl PubSub {
@@ -123,8 +109,6 @@ impl PubSub {
             seen: Mutex::default(),
             broadcast_locks: std::array::from_fn(|_| tokio::sync::Mutex::default()),
             notices: broadcast::Sender::new(NOTICES_MAX),
-            arbiter: turns::Arbiter::default(),
-            last_ticket: AtomicU64::new(0),
             gateway: Mutex::default(),
         }
     }
@@ -233,31 +217,6 @@ impl PubSub {
         *self.gateway.lock() = Some(handler);
     }
 
-    /// Waits until the nodes that asked earlier have had their turns on a key (`turns`). `leader` is the leader of the
-    /// key's shard, if it is known.
-    pub async fn take_turn(&self, key: Bytes, leader: Option<NodeId>, committed_at: u64) -> Turn {
-        let ticket = self.last_ticket.fetch_add(1, Ordering::Relaxed);
-        let request = KeyTurn { key, node: self.node.0, ticket, ends: false, committed_at };
-        let arbiters = leader.into_iter().chain(self.sequencers(&request.key));
-        for arbiter in arbiters.take_while(|arbiter| *arbiter != self.node) {
-            if let Ok(reply) = self.remote.request(arbiter, Body::Turn(request.clone())).await {
-                return Turn { arbiter: Some(arbiter), request, committed_at: reply.committed_at };
-            }
-        }
-        let committed_at = self.arbiter.handle(&request).await;
-        Turn { arbiter: None, request, committed_at }
-    }
-
-    /// Lets the next node have its turn.
-    pub async fn end_turn(&self, Turn { arbiter, request, committed_at }: Turn) {
-        let request = KeyTurn { ends: true, committed_at, ..request };
-        match arbiter {
-            // If the request is lost, the turn expires.
-            Some(arbiter) => drop(self.remote.request(arbiter, Body::Turn(request)).await),
-            None => _ = self.arbiter.handle(&request).await,
-        }
-    }
-
     /// Collects subscription statistics from the whole cluster: the subscriber count of each given channel,
     /// the number of patterns, and the active channels that match `pattern`.
     pub async fn subscriptions(&self, channels: &[Bytes], pattern: Option<Bytes>) -> ListenersReply {
@@ -295,9 +254,8 @@ impl PubSub {
                 let _ = self.notices.send(notice); // this node may have no gateway
                 empty
             }
-            Some(Body::Turn(turn)) => {
-                MessageReply { committed_at: self.arbiter.handle(&turn).await, ..empty }
-            }
+            // The turns of earlier releases are advisory, so they can be granted at once.
+            Some(Body::Turn(turn)) => MessageReply { committed_at: turn.committed_at, ..empty },
             Some(Body::Gateway(call)) => {
                 let handler = self.gateway.lock().clone();
                 match handler {

@@ -1,4 +1,4 @@
-//! Group commit in the Redis gateway: shared transactions, turns on contended keys, and the page cache.
+//! Group commit in the Redis gateway: shared transactions, contended keys, and the page cache.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -65,9 +65,9 @@ fn a_queue_stays_fast_when_several_nodes_use_it() {
     for_seeds("a_queue_stays_fast_when_several_nodes_use_it", [1], |world| async move {
         let (_, gateways) = start(&world).await;
         let through_one = use_queue(&gateways, &[1], 25).await;
-        // The leader has no gateway yet, so the other nodes take turns.
-        let in_turns = use_queue(&gateways, &[1, 2], 25).await;
-        assert!(in_turns < 4 * through_one, "{in_turns:?} against {through_one:?}");
+        // The leader has no gateway yet, so one of the other nodes executes for both.
+        let redirected = use_queue(&gateways, &[1, 2], 25).await;
+        assert!(redirected < 4 * through_one, "{redirected:?} against {through_one:?}");
         connect(&gateways, &[0], 1).await;
         sleep(Duration::from_secs(3)).await;
         let through_all = use_queue(&gateways, &[0, 1, 2], 100).await;

@@ -1,4 +1,4 @@
-//! Redis commands on a contended key, which the shard's leader executes for the gateways of other nodes.
+//! Redis commands that the shard's leader executes for the gateways of other nodes.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -56,7 +56,7 @@ impl Cluster {
             .sum()
     }
 
-    /// Makes `key` contended, and leaves it absent.
+    /// Writes `key` until node 1 forwards its commands, and leaves it absent.
     async fn contend(&self, key: &str) {
         let before = self.forwarded(1);
         let write = async |n| {
@@ -131,8 +131,9 @@ fn forwarded_commands_reply_like_local_ones() {
             (3, "MULTI; SADD KEY a; PING; SMEMBERS KEY; EXEC"),
             (1, "WATCH KEY other; MULTI; APPEND KEY a; EXEC"),
             (2, "EVAL return{redis.call('incr',KEYS[1]),{ok='fine'},{{}}} 1 KEY; EVAL return(x.y) 1 KEY"),
-            // These run at their origin: an argument or a reply that is too large, a cursor, and an unknown script.
-            (1, &large_argument),
+            (2, &large_argument),
+            (3, "SET KEY value; STRLEN KEY; TTL KEY; TYPE KEY; GET KEY"),
+            // These run at their origin: a reply that is too large, a cursor, and an unknown script.
             (1, large_reply),
             (0, "EVAL redis.call('incr',KEYS[1])return(redis.call('scan',0,'match','none*')) 1 KEY"),
             (0, "MULTI; INCR KEY; EVALSHA 0000000000000000000000000000000000000000 0; EXEC"),
@@ -198,7 +199,8 @@ fn every_reply_survives_a_failure_of_the_leader() {
                         false => (1..3).for_each(|n| world.partition(0, n, true)),
                     }
                 };
-                cluster.count_during(&[1, 2], fail).await;
+                let slowest = cluster.count_during(&[1, 2], fail).await.slowest;
+                assert!(!is_crash || slowest <= Duration::from_millis(700), "{slowest:?}");
                 (1..3).for_each(|n| world.partition(0, n, false));
                 world.start_all().await;
                 sleep(5 * SECOND).await;
@@ -335,7 +337,6 @@ fn more_contended_keys_than_forwarded_batches_all_make_progress() {
             }
             replies
         };
-        // A node forwards only after it has lost a conflict. The leader takes part, so that both followers lose.
         for replies in join_all((0..KEYS).map(|key| join_all([0, 1, 2].map(|n| increment(n, key))))).await {
             let mut replies = replies.concat();
             replies.sort_unstable();
@@ -405,5 +406,53 @@ fn scripts_that_write_one_key_get_rising_times() {
         let times = BTreeSet::from_iter(replies.iter().map(microseconds));
         let last = microseconds(&execute(&mut cluster.connect(0).await, "GET last").await);
         assert_eq!((times.len(), times.last()), (15, Some(&last)));
+    });
+}
+
+#[test]
+fn long_scripts_finish_beside_other_writers() {
+    for_seeds("long_scripts_finish_beside_other_writers", [1], |world| async move {
+        let cluster = Cluster::start(&world).await;
+        // The rival's key is declared, undeclared, or written without a transaction. `SCAN` cannot be forwarded.
+        for (declared, rival, extra) in [
+            ("queue", "RPUSH queue x", ""),
+            ("other", "RPUSH queue x", ""),
+            ("other", "SET queue x", ""),
+            ("queue", "APPEND queue x", "redis.call('scan', 0, 'match', 'none*')"),
+        ] {
+            let is_done = Cell::new(false);
+            let produce = async {
+                let mut connection = cluster.connect(2).await;
+                while !is_done.get() {
+                    let reply = execute(&mut connection, rival).await;
+                    assert!(!matches!(reply, RespReply::Error(_)), "{rival}: {reply:?}");
+                }
+            };
+            let drain = async {
+                let reads = "redis.call('type', 'queue') for n = 1, 40 do redis.call('get', 'job' .. n) end";
+                let script = format!(
+                    "{extra} {reads} redis.call('del', 'queue') redis.call('set', 'other', 1) return 7"
+                );
+                let command = ["EVAL", &script, "1", declared].map(str::to_owned).to_vec();
+                let replies = cluster.connect(1).await.pipeline(&[command]).await;
+                assert_eq!(replies, Some(vec![RespReply::Integer(7)]), "{declared} beside {rival}");
+                is_done.set(true);
+            };
+            tokio::join!(biased; produce, drain);
+            sleep(3 * SECOND).await;
+        }
+    });
+}
+
+#[test]
+fn the_leader_receives_a_script_that_only_the_origin_has() {
+    for_seeds("the_leader_receives_a_script_that_only_the_origin_has", [1], |world| async move {
+        let cluster = Cluster::start(&world).await;
+        cluster.contend("hot").await;
+        let mut connection = cluster.connect(1).await;
+        let before = cluster.forwarded(1);
+        execute(&mut connection, "EVAL return(7) 0").await;
+        let reply = execute(&mut connection, "EVALSHA bc70ae583496ef68242126e5f723b4224435af02 1 hot").await;
+        assert_eq!((reply, cluster.forwarded(1)), (RespReply::Integer(7), before + 1));
     });
 }

@@ -172,7 +172,10 @@ async fn start_redis_gateway(
     server: &Server,
     host: &Host,
 ) -> Result<Option<SocketAddr>, Failure> {
-    let Some(listen) = config.redis else { return Ok(None) };
+    let Some(listen) = config.redis else {
+        nodenomad_redis::start_executor(host);
+        return Ok(None);
+    };
     let options = nodenomad_redis::GatewayOptions {
         guest: config.redis_user.clone(),
         cluster_mode: config.redis_cluster,

@@ -1,4 +1,4 @@
-//! Communication between the gateways of different nodes: notices, turns and calls.
+//! Communication between the gateways of different nodes: notices and calls.
 
 use std::sync::Arc;
 
@@ -8,9 +8,8 @@ use tokio::sync::broadcast;
 
 use super::Host;
 use crate::caller::Caller;
-use nodenomad_model::id::NodeId;
+use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::Key;
-use nodenomad_model::time::Timestamp;
 use nodenomad_net::wire::{GatewayCall, KeyNotice};
 use nodenomad_node::serve::GatewayCaller;
 
@@ -30,24 +29,15 @@ impl Host {
         self.0.node.requests.messages.notices()
     }
 
-    /// Runs `work` when it is this node's turn on a contended key. Turns are advisory and guarantee no exclusion.
-    ///
-    /// `committed_at` is the latest commit to the key that the caller knows. `work` gets the latest one that the nodes
-    /// have passed on, and returns the one to pass on.
-    pub async fn in_turn<F>(&self, key: &Key, committed_at: Timestamp, work: impl FnOnce(Timestamp) -> F)
-    where
-        F: Future<Output = Timestamp>,
-    {
-        let messages = Arc::clone(&self.0.node.requests.messages);
-        let mut turn = messages.take_turn(key.to_bytes(), self.leader_of(key), committed_at.0).await;
-        turn.committed_at = work(Timestamp(turn.committed_at)).await.0;
-        self.exec().spawn(async move { messages.end_turn(turn).await });
+    /// The shard of a key, as far as this node knows it.
+    pub fn shard_of(&self, key: &Key) -> Option<ShardId> {
+        Some(self.0.client.get()?.map().route(key)?.shard)
     }
 
     /// The leader of a key's shard, as far as this node knows it.
     pub fn leader_of(&self, key: &Key) -> Option<NodeId> {
         let client = self.0.client.get()?;
-        let shard = client.map().route(key)?.shard;
+        let shard = self.shard_of(key)?;
         match self.0.node.requests.shards.get(shard) {
             Some(replica) => replica.group.leadership().node,
             None => client.known_leader(shard),

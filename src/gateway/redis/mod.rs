@@ -10,7 +10,7 @@
 //! | commands on collections | [`collections`] dispatches to [`collections::hashes`], [`collections::lists`], [`collections::sets`], [`collections::sorted_sets`], [`collections::streams`] and [`collections::object_encoding`], which operate on a [`collections::view`] and share [`collections::arguments`]; [`commands::page_cache`] |
 //! | bitmaps, HyperLogLogs, locations, `SORT`, `DUMP` | [`values`] |
 //! | one command in a transaction | [`commands::dispatch`] |
-//! | several commands in a transaction | [`txn::job`]; [`txn::batch`] and [`txn::contention_queue`] for group commit; [`txn::speculation`]; [`txn::forwarding`] to the shard's leader; [`connection::pipeline`] |
+//! | several commands in a transaction | [`txn::job`]; [`txn::batch`] and [`txn::scheduler`] for group commit; [`txn::speculation`]; [`txn::forwarding`] to the shard's leader; [`connection::pipeline`] |
 //! | blocking commands | [`commands::blocking`] parses them, [`txn::wait_queue`] and [`txn::remote_waiters`] order the clients, [`txn::round`] serves them, `blocked_client` waits |
 //! | the order of side effects | [`txn::commit_order`] for messages, `pushes` for blocked clients; [`txn::side_effects`] |
 //! | permissions and memory | [`commands::permissions`]; [`memory_usage`] estimates a transaction's memory |
@@ -103,7 +103,7 @@ use peer_query::{NoArguments, PeerQuery};
 use reply::{Protocol, Reply};
 use script::ScriptRuntime;
 use topology::Discovery;
-use txn::contention_queue::ContentionQueues;
+use txn::scheduler::Scheduler;
 use txn::wait_queue::WaitQueues;
 
 /// The interval between attempts to bind a port that is in use.
@@ -126,7 +126,7 @@ pub struct GatewayOptions {
 /// The state that all connections of one Redis listener share.
 pub struct RedisGateway {
     host: Host,
-    contention_queues: Arc<ContentionQueues>,
+    scheduler: Arc<Scheduler>,
     waiters: Arc<WaitQueues>,
     interpreters: Arc<ScriptRuntime>,
     /// The default user for unauthenticated connections from localhost, if there is one.
@@ -184,20 +184,35 @@ pub async fn open(listen: SocketAddr, options: GatewayOptions, host: &Host) -> i
     Ok(address)
 }
 
+/// Lets a node without a gateway execute the jobs of other nodes, for the shards that it leads.
+pub fn start_executor(host: &Host) {
+    let task_host = host.clone();
+    host.until_stopped(async move {
+        let host = task_host;
+        let rng = Rng::system();
+        let scripts = script_runtime(&host, &rng).await;
+        let waiters = WaitQueues::new(host.clone());
+        let scheduler = Scheduler::new(Arc::clone(&waiters), scripts, host, rng);
+        tokio::join!(
+            scheduler.serve_other_nodes(|_, _| None),
+            waiters.receive_notices(),
+            waiters.poll_periodically()
+        );
+    });
+}
+
+/// Returns once the cluster is reachable.
+async fn script_runtime(host: &Host, rng: &Rng) -> Arc<ScriptRuntime> {
+    let functions = host.function_store().await;
+    ScriptRuntime::new(host.exec(), rng.fork(), host.budgets().gateway_scripts as usize, functions)
+}
+
 impl RedisGateway {
     async fn new(host: Host, options: GatewayOptions, address: SocketAddr, rng: Rng) -> Arc<RedisGateway> {
-        host.ready().await;
-        let functions = host.function_store().await;
-        let (exec, waiters) = (host.exec(), WaitQueues::new(host.clone()));
-        let scripts =
-            ScriptRuntime::new(exec, rng.fork(), host.budgets().gateway_scripts as usize, functions);
+        let scripts = script_runtime(&host, &rng).await;
+        let waiters = WaitQueues::new(host.clone());
         Arc::new(RedisGateway {
-            contention_queues: ContentionQueues::new(
-                Arc::clone(&waiters),
-                Arc::clone(&scripts),
-                host.clone(),
-                rng.fork(),
-            ),
+            scheduler: Scheduler::new(Arc::clone(&waiters), Arc::clone(&scripts), host.clone(), rng.fork()),
             waiters,
             interpreters: scripts,
             guest: options.guest,
@@ -254,6 +269,8 @@ impl RedisGateway {
     /// Responds to the query of another gateway, which acts for `caller`.
     fn answer(&self, caller: &Caller, query: PeerQuery) -> Option<Bytes> {
         match query {
+            // The scheduler answers it.
+            PeerQuery::Kill(_) => None,
             PeerQuery::ScanPosition(cursor) => self.cursors.find(cursor, caller.name()),
             PeerQuery::ClusterAddress(_) if self.host.stopping().now_or_never().is_some() => None,
             PeerQuery::ClusterAddress(_) => Some(self.discovery.as_ref()?.address.clone().into()),
@@ -271,9 +288,7 @@ impl RedisGateway {
         let gateway = Arc::downgrade(self);
         tokio::join!(
             close_revoked_connections(self),
-            self.contention_queues.serve_other_nodes(move |caller, request| {
-                PeerQuery::respond(request, |query| gateway.upgrade()?.answer(caller, query))
-            }),
+            self.scheduler.serve_other_nodes(move |caller, query| gateway.upgrade()?.answer(caller, query)),
             self.waiters.receive_notices(),
             self.waiters.poll_periodically()
         );

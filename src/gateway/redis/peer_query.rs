@@ -1,4 +1,4 @@
-//! Queries between the gateways of different nodes, which change nothing and are served from memory.
+//! Queries between the gateways of different nodes, which change no data and are served from memory.
 //!
 //! They share the calls between gateways with the forwarding of jobs, whose requests use other field numbers. A release
 //! that does not know a query returns an empty response, as does a gateway that has no result. So queries need no
@@ -21,6 +21,9 @@ pub enum PeerQuery {
     /// The gateway's address for Sentinel clients, if its node can serve requests.
     #[prost(message, tag = "1132")]
     SentinelAddress(NoArguments),
+    /// Kills the caller's functions if true, and otherwise their other scripts. Has an answer if there were any.
+    #[prost(bool, tag = "1140")]
+    Kill(bool),
 }
 
 #[derive(Clone, Message)]
@@ -28,7 +31,7 @@ pub struct NoArguments {}
 
 #[derive(Message)]
 struct Request {
-    #[prost(oneof = "PeerQuery", tags = "1130, 1131, 1132")]
+    #[prost(oneof = "PeerQuery", tags = "1130, 1131, 1132, 1140")]
     query: Option<PeerQuery>,
 }
 

@@ -212,8 +212,8 @@ pub(super) const METRICS: &[Metric] = &[
     unlabeled(
         Counter,
         "nodenomad_redis_forwarded_commands_total",
-        "Redis commands on contended keys that the shard's leader executed for this node",
-        "several nodes write the same keys; clients that connect to the leader save two round trips",
+        "Redis commands that the shard's leader executed for this node",
+        "other nodes lead the shards; clients that connect to the leader save two round trips",
         |scrape, out| out.value(scrape.requests.counts.redis.forwarded.get()),
     ),
     unlabeled(

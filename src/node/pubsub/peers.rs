@@ -3,8 +3,8 @@
 //!
 //! If a member is slow to respond, it is sent liveness probes, and the call waits as long as the probes
 //! succeed. A member that fails a probe is marked *silent*. It gets no requests until a periodic retry
-//! succeeds. A call for a contended key also ends as soon as [`crate::failover`] finds the member down, because the writes
-//! to that key wait for it. Other calls wait for the probe, because a missed message disconnects subscribers.
+//! succeeds. A call to a gateway also ends as soon as [`crate::failover`] finds the member down, because forwarded
+//! writes wait for it. Other calls wait for the probe, because a missed message disconnects subscribers.
 //!
 //! A member that has missed a message is notified of the gap, as long as both it and this node keep running.
 //! The message itself is not resent.
@@ -126,7 +126,7 @@ impl PubSubPeers {
         if self.is_silent(node) {
             return Err(NoResponse::Silent);
         }
-        let is_urgent = matches!(body, Body::Gateway(_) | Body::Turn(_));
+        let is_urgent = matches!(body, Body::Gateway(_));
         let give_up = async {
             sleep(PROBE_DELAY).await;
             // Boxed, so that requests that complete in time don't each carry this future.

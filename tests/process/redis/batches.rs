@@ -97,6 +97,9 @@ fn a_batch_reads_the_pages_of_its_commands_together() {
     const FIELDS: usize = 4000;
     const BATCH: usize = 40;
     let (cluster, ports) = two_gateways();
+    cluster.nomad(&["shard", "lead", "s1", "--to", "n1"]);
+    let count =
+        "EVAL redis.call('scan',0,'match','none*')return(redis.call('hincrby',KEYS[1],'rounds',1)) 1 hash";
     let [mut line, mut other] = ports.map(RespConnection::open);
     let value = "v".repeat(100);
     let fields: String = (0..FIELDS).map(|field| format!(" {field} {value}")).collect();
@@ -104,9 +107,9 @@ fn a_batch_reads_the_pages_of_its_commands_together() {
     let reads = read_counter(&cluster);
     let mut round = 0;
     eventually(|| {
-        // A write through another node makes the cached pages useless.
+        // A script with `SCAN` runs on its own node, so its write makes the leader's cached pages useless.
         round += 1;
-        assert_eq!(other.ask("HINCRBY hash rounds 1"), format!(":{round}"));
+        assert_eq!(other.ask(count), format!(":{round}"));
         let before = reads();
         let commands =
             Vec::from_iter((0..BATCH).map(|n| format!("HSET hash {} {round}", n * FIELDS / BATCH)));

@@ -173,12 +173,12 @@ impl Session {
             presence.0.set_waited();
         }
         let job = self.job_for(Round::new(vec![Arc::clone(&presence.0)], None));
-        Ok(replies_of(self.gateway.contention_queues.execute(job).await?).pop().flatten())
+        Ok(replies_of(self.gateway.scheduler.execute(job).await?).pop().flatten())
     }
 
     /// Serves the claimed clients in a task of its own, because this connection can close at any time.
     fn start_round(&self, mut claim: Claim) {
-        let (queues, host) = (Arc::clone(&self.gateway.contention_queues), &self.gateway.host);
+        let (queues, host) = (Arc::clone(&self.gateway.scheduler), &self.gateway.host);
         let job =
             Job { memory: host.execution_memory().reservation(), ..self.job_for(Arc::clone(&claim.round)) };
         host.exec().spawn(async move {
@@ -219,7 +219,7 @@ impl Session {
             let mut last = last.map(|arg| Bytes::from_static(arg.as_bytes())).to_vec();
             last[1] = args[at - count].clone();
             let JobOutcome::Done(replies) =
-                self.gateway.contention_queues.execute(self.job(vec![(Command::Xrevrange, last)])).await?
+                self.gateway.scheduler.execute(self.job(vec![(Command::Xrevrange, last)])).await?
             else {
                 continue;
             };

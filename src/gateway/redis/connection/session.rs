@@ -32,6 +32,7 @@ use crate::notifications::journal::Journal;
 use crate::number::parse_integer;
 use crate::reply::{Protocol, Reply};
 use crate::request::ARG_OVERHEAD_BYTES;
+use crate::script::NOT_BUSY;
 use crate::topology::Endpoint;
 use crate::txn::job::{Job, JobOutcome, JobSource};
 use crate::txn::wait_queue::catch_up::Pushes;
@@ -283,7 +284,6 @@ impl Session {
             source: JobSource::Own(Arc::downgrade(&self.gateway)),
             journal: self.journal(),
             effects: None,
-            is_plain_write: false,
         }
     }
 
@@ -483,10 +483,10 @@ impl Session {
                 if let Some(key) = permissions::storage_key(self.database, &args[1])
                     && !(is_write && self.has_events(entry, &args))
                 {
-                    let queues = &self.gateway.contention_queues;
-                    if is_write && queues.queues_plain_writes(&key) {
+                    let queues = &self.gateway.scheduler;
+                    if is_write && let Some(target) = queues.queue_for_plain_writes(&key) {
                         let job = self.job(vec![(entry.command, args.clone())]);
-                        if let Some(outcome) = queues.try_plain_write(key, job).await {
+                        if let Some(outcome) = queues.try_plain_write(target, job).await {
                             return outcome.map(single_reply);
                         }
                     }
@@ -494,10 +494,15 @@ impl Session {
                         return Ok(reply);
                     }
                 }
-                return Ok(match self.run_transaction(self.job(vec![(entry.command, args)])).await {
+                let reply = match self.run_transaction(self.job(vec![(entry.command, args)])).await {
                     Ok(outcome) => single_reply(outcome),
                     Err(txn_error) => txn_error,
-                });
+                };
+                let is_function = entry.command == Command::Function;
+                let has_killed = (is_function || entry.command == Command::Script)
+                    && reply == Reply::error(NOT_BUSY)
+                    && Box::pin(self.gateway.scheduler.kill_forwarded(&self.caller, is_function)).await;
+                return Ok(if has_killed { Reply::OK } else { reply });
             }
         };
         if !self.caller.is_allowed_on_range(verb, &range) {

@@ -31,5 +31,5 @@ pub use nodenomad_lua::*;
 
 pub use calls::{ScriptAbort, ScriptCall, ScriptEffects, ScriptMessage};
 pub use commands::{ScriptPlan, ScriptResults, ScriptRuntime};
-pub use function_commands::changes_libraries;
+pub use function_commands::{NOT_BUSY, changes_libraries};
 pub use inline::run;

@@ -4,13 +4,16 @@
 //! reason of its own is rolled back to a savepoint, and the others commit without it. So is a job whose writes would
 //! hide those of an earlier job from the validation against a schema.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tokio::time::sleep;
 
 use crate::commands::keyspace::read_ahead::is_point_command;
 use crate::commands::keyspace::{Keyspace, PostCommit};
 use crate::commands::page_cache::PageCache;
+use crate::txn::backlog::LONG_SCRIPT;
 use crate::txn::commit_order::{CommitOrder, PendingEvents, Ticket, TicketKind};
 use crate::txn::job::{Job, JobOutcome, JobSource};
 use crate::txn::side_effects::SideEffects;
@@ -18,7 +21,7 @@ use crate::txn::small_reads::SmallReads;
 use crate::txn::speculation::{BatchPlan, BatchReport, QueueHistory};
 use crate::txn::strict_reads;
 use crate::txn::wait_queue::WaitQueues;
-use nodenomad_client::{Client, Draft, Error, Txn};
+use nodenomad_client::{Cause, Client, Draft, Error, Txn};
 use nodenomad_gateway::memory::Exhausted;
 use nodenomad_gateway::{Host, ReadPurpose, SharedWrites, page_gc};
 use nodenomad_model::time::Timestamp;
@@ -116,22 +119,23 @@ impl BatchRunner {
         BatchRunner { host, rng, waiters, order, pages, small_reads }
     }
 
+    /// Executes the job with a single read, if it reads one small collection.
+    pub async fn try_small_read(&self, job: &Job) -> Result<Option<JobOutcome>, Error> {
+        let reply = self.small_reads.attempt(job, &client_for(std::slice::from_ref(job)), &self.rng).await?;
+        Ok(reply.map(|reply| JobOutcome::Done(vec![Some(reply)])))
+    }
+
     /// Tries a job in its own transaction. Only a strict read is retried after a conflict.
     pub async fn try_alone(&self, job: &Job) -> Result<JobOutcome, Error> {
         let jobs = std::slice::from_ref(job);
-        match self.small_reads.attempt(job, &client_for(jobs), &self.rng).await? {
-            Some(reply) => Ok(JobOutcome::Done(vec![Some(reply)])),
-            None => {
-                let executed = self.execute(jobs, client_for(jobs).begin(), None).await?;
-                match executed.txn.commit().await {
-                    Ok(_) => return Ok(single_outcome(self.after_commit(executed, None).await)),
-                    Err(Error::Conflict(_)) if executed.is_strict_read => {}
-                    Err(error) => return Err(error),
-                }
-                drop(executed);
-                Box::pin(self.retry_strict_read(job)).await
-            }
+        let executed = self.execute(jobs, client_for(jobs).begin(), None).await?;
+        match executed.txn.commit().await {
+            Ok(_) => return Ok(single_outcome(self.after_commit(executed, None).await)),
+            Err(Error::Conflict(_)) if executed.is_strict_read => {}
+            Err(error) => return Err(error),
         }
+        drop(executed);
+        Box::pin(self.retry_strict_read(job)).await
     }
 
     /// Validates a read for the second time. Keys that have changed again may never be still for long enough, so the
@@ -162,7 +166,10 @@ impl BatchRunner {
 
     /// Executes a job in its own transaction, and retries it on conflicts.
     pub async fn run_alone(&self, job: &Job) -> Result<JobOutcome, Error> {
-        self.run(std::slice::from_ref(job), None).await.map(single_outcome)
+        let jobs = std::slice::from_ref(job);
+        let client = client_for(jobs);
+        let executed = client.txn(|txn| self.execute(jobs, txn, None)).await?;
+        Ok(single_outcome(self.after_commit(executed, None).await))
     }
 
     /// Executes and commits the next batch of a queue, whose jobs [`can_share`] a transaction. Does not retry after a
@@ -200,14 +207,6 @@ impl BatchRunner {
         self.execute(jobs, client.begin(), Some(&plan)).await
     }
 
-    /// Executes jobs that [`can_share`] a transaction, and retries them on conflicts.
-    pub async fn run(&self, jobs: &[Job], history: Option<&QueueHistory>) -> Result<Outcomes, Error> {
-        let client = client_for(jobs);
-        let plan = history.map(|history| BatchPlan { speculates: false, ..history.plan() });
-        let executed = client.txn(|txn| self.execute(jobs, txn, plan.as_ref())).await?;
-        Ok(self.after_commit(executed, history).await)
-    }
-
     /// Executes the jobs, and passes their writes to `txn`. Only the batches of a queue have a plan.
     async fn execute(&self, jobs: &[Job], txn: Txn, plan: Option<&BatchPlan>) -> Result<Executed, Error> {
         let mut ranges: Vec<_> = jobs.iter().flat_map(Job::ranges).collect();
@@ -225,7 +224,12 @@ impl BatchRunner {
         let mut shared = if jobs.len() > 1 { SharedWrites::new(&jobs[0].caller) } else { None };
         for job in jobs {
             keyspace.set_savepoint();
-            let outcome = match job.run(&mut keyspace).await {
+            let result = tokio::select! {
+                biased;
+                result = job.run(&mut keyspace) => result,
+                () = preemption(job, jobs) => return Err(Error::Invalid(Cause::Aborted)),
+            };
+            let outcome = match result {
                 Ok(outcome) => {
                     let names = keyspace.default_database_writes();
                     shared.as_mut().is_none_or(|shared| shared.admit(names)).then_some(outcome)
@@ -298,6 +302,19 @@ impl BatchRunner {
         }
         outcomes
     }
+}
+
+/// Returns when a script has delayed the jobs on unrelated keys for too long. The batch then fails, and its jobs run alone.
+async fn preemption(job: &Job, batch: &[Job]) {
+    if job.scripts.is_some() && batch.len() > 1 {
+        // Pipelined scripts normally end their job before this time.
+        sleep(2 * LONG_SCRIPT).await;
+        let names = BTreeSet::from_iter(job.keys());
+        if batch.iter().any(|other| !other.keys().any(|name| names.contains(name))) {
+            return;
+        }
+    }
+    std::future::pending().await
 }
 
 /// Brings the rows that the jobs are known to need into memory, with one read for all jobs.
@@ -376,7 +393,8 @@ pub fn may_be_job_specific(error: &Error) -> bool {
 
 /// Whether a batch that has failed at an old snapshot might succeed at a fresh one. Nothing was written.
 fn may_be_due_to_speculation(error: &Error) -> bool {
-    matches!(error, Error::Conflict(_) | Error::TooOld(_)) || may_be_job_specific(error)
+    !matches!(error, Error::Invalid(Cause::Aborted))
+        && (matches!(error, Error::Conflict(_) | Error::TooOld(_)) || may_be_job_specific(error))
 }
 
 /// The result of a batch with one job.

@@ -1,4 +1,4 @@
-//! Execution of commands as optimistic transactions, with queues for contended keys and blocked clients.
+//! Execution of commands as optimistic transactions, with queues for writers and blocked clients.
 
 pub mod barrier;
 pub mod commit_order;
@@ -13,4 +13,5 @@ pub mod wait_queue;
 pub mod batch;
 pub mod forwarding;
 mod backlog;
-pub mod contention_queue;
+pub mod escalation;
+pub mod scheduler;

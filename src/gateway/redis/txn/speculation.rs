@@ -121,16 +121,6 @@ impl QueueHistory {
         BatchPlan { base: Arc::clone(base), speculates: streak >= required_streak, reads_ahead: *reads_ahead }
     }
 
-    /// The timestamp of the latest known commit, or zero.
-    pub fn last_commit(&self) -> Timestamp {
-        self.state.lock().base.at
-    }
-
-    /// Records a commit of another node, whose rows are unknown.
-    pub fn record_remote_commit(&self, at: Timestamp) {
-        self.state.lock().advance(CommittedRows { at, ..CommittedRows::default() });
-    }
-
     /// Records a batch that has committed at `at`, or has written nothing.
     pub fn record_success(&self, report: BatchReport, at: Timestamp, classes: &Classes) {
         let base = report.rows.map(|rows| self.budget.keep(at, rows, classes));
@@ -173,7 +163,7 @@ mod tests {
 
     fn commit(history: &QueueHistory, was_base_stale: bool) {
         let report = BatchReport { rows: Some(Rows::new()), was_base_stale, missed_pages: false };
-        history.record_success(report, history.last_commit().plus(1), &Classes::default());
+        history.record_success(report, history.plan().base.at.plus(1), &Classes::default());
     }
 
     #[test]

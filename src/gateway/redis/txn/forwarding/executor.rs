@@ -9,7 +9,7 @@ use futures_util::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{oneshot, watch};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::messages::{Execute, JobRequest, JobResult, Publication, Request, Response, Status, Step};
 use super::{CONFIRM_TIMEOUT, REPLIES_MAX_BYTES, reply_encoding};
@@ -18,10 +18,12 @@ use crate::commands::catalog::find;
 use crate::notifications::journal::Journal;
 use crate::script::{ScriptMessage, ScriptPlan, ScriptResults, ScriptRuntime};
 use crate::txn::batch::{BatchRunner, Outcomes, can_share};
+use crate::txn::escalation::{Isolation, contended_name};
 use crate::txn::job::{Job, JobOutcome, JobSource};
 use crate::txn::round::{BlockedClient, Round};
 use crate::txn::side_effects::SideEffects;
 use crate::txn::speculation::QueueHistory;
+use crate::txn::wait_queue::POLL_INTERVAL;
 use nodenomad_client::{Cause, Error, FinalizedTxn};
 use nodenomad_gateway::{Caller, Host, ReadPurpose};
 use nodenomad_model::key::{Database, Key};
@@ -38,6 +40,7 @@ pub struct Executor {
     host: Host,
     scripts: Arc<ScriptRuntime>,
     rng: Rng,
+    started_at: Instant,
     /// By token. Tokens are random, so that a request for an earlier incarnation of this node confirms nothing.
     prepared: Mutex<HashMap<u64, PreparedBatch>>,
 }
@@ -46,10 +49,12 @@ pub struct Executor {
 pub struct ForwardedJobs {
     /// Not empty. All can share a transaction.
     pub jobs: Vec<Job>,
+    pub isolation: Isolation,
     responder: oneshot::Sender<Response>,
 }
 
 struct PreparedBatch {
+    prepared_at: Instant,
     confirmation: Option<oneshot::Sender<()>>,
     /// The response to `Confirm`, once the transaction has ended. A late or repeated request gets the same one.
     verdict: watch::Receiver<Option<Response>>,
@@ -81,7 +86,7 @@ impl ForwardedJobs {
 
 impl Executor {
     pub fn new(host: Host, scripts: Arc<ScriptRuntime>, rng: Rng) -> Arc<Executor> {
-        Arc::new(Executor { host, scripts, rng, prepared: Mutex::default() })
+        Arc::new(Executor { host, scripts, rng, started_at: Instant::now(), prepared: Mutex::default() })
     }
 
     /// Handles an origin's request. `enqueue` must arrange for jobs on a key to reach [`Executor::commit`].
@@ -102,7 +107,8 @@ impl Executor {
             Some(Step::Confirm(token)) => self.confirm(token).await.unwrap_or_default(),
             None => Response::default(),
         };
-        response.encode_to_vec().into()
+        let may_miss_waiters = self.started_at.elapsed() < 2 * POLL_INTERVAL;
+        Response { may_miss_waiters, ..response }.encode_to_vec().into()
     }
 
     async fn execute(
@@ -115,6 +121,10 @@ impl Executor {
         let source =
             JobSource::Forwarded { reply_max_bytes: REPLIES_MAX_BYTES.checked_div(execute.jobs.len())? };
         caller.client(ReadPurpose::ForUpdate).observe(Timestamp(execute.seen));
+        for text in &execute.scripts {
+            self.scripts.cache.get_or_parse(text).ok()?;
+        }
+        let isolation = Isolation { is_alone: execute.is_alone, is_exclusive: execute.is_exclusive };
         let mut jobs = Vec::with_capacity(execute.jobs.len());
         for request in execute.jobs {
             jobs.push(self.rebuild(caller, database, source.clone(), request).await?);
@@ -124,7 +134,7 @@ impl Executor {
             return None;
         }
         let (responder, response) = oneshot::channel();
-        enqueue(database.key(&execute.key).ok()?, ForwardedJobs { jobs, responder });
+        enqueue(database.key(&execute.key).ok()?, ForwardedJobs { jobs, isolation, responder });
         response.await.ok()
     }
 
@@ -137,6 +147,7 @@ impl Executor {
         request: JobRequest,
     ) -> Option<Job> {
         let memory = self.host.execution_memory().reservation();
+        memory.try_grow(request.encoded_len()).ok()?;
         let commands = request.commands.into_iter().map(|it| Some((entry_for(&it.args)?.command, it.args)));
         let commands = commands.collect::<Option<Vec<_>>>()?;
         let clients = request.clients.into_iter().map(|client| {
@@ -145,6 +156,9 @@ impl Executor {
         });
         let clients = clients.collect::<Option<Vec<_>>>()?;
         let scripts = ScriptPlan::plan(&self.scripts, caller, &commands).await.ok()?;
+        if request.uses_undeclared_keys {
+            scripts.as_ref()?.set_uses_undeclared_keys();
+        }
         let journal = match request.wants_events {
             true => Some(Journal::new(&self.host.keyspace_events().publisher, database)?),
             false => None,
@@ -161,18 +175,19 @@ impl Executor {
             journal,
             is_pipeline: request.is_pipeline,
             effects: request.wants_events.then_some(true).or(request.wants_writes).map(SideEffects::new),
-            is_plain_write: false,
         })
     }
 
     async fn confirm(&self, token: u64) -> Option<Response> {
-        let mut verdict = {
+        let (mut verdict, is_late) = {
             let mut prepared = self.prepared.lock();
             let batch = prepared.get_mut(&token)?;
-            batch.confirmation.take().map(|confirmation| confirmation.send(()));
-            batch.verdict.clone()
+            let is_refused =
+                batch.confirmation.take().is_some_and(|confirmation| confirmation.send(()).is_err());
+            (batch.verdict.clone(), is_refused && batch.prepared_at.elapsed() >= CONFIRM_TIMEOUT)
         };
-        verdict.wait_for(Option::is_some).await.ok()?.clone()
+        let response = verdict.wait_for(Option::is_some).await.ok()?.clone()?;
+        Some(Response { is_late, ..response })
     }
 
     /// Tries forwarded jobs and this node's own jobs once, in one transaction. Responds to the origins, and returns the
@@ -192,8 +207,9 @@ impl Executor {
         let (finalized, executed) = match prepare.await {
             Ok(prepared) => prepared,
             Err(error) => {
-                let status = if is_outage(&error) { Status::Unavailable } else { Status::Declined };
-                forwarded.into_iter().for_each(|batch| batch.respond(status.into(), &[]));
+                let response =
+                    if is_outage(&error) { Response::from(Status::Unavailable) } else { declined(&error) };
+                forwarded.into_iter().for_each(|batch| batch.respond(response.clone(), &[]));
                 return Err(error);
             }
         };
@@ -225,9 +241,10 @@ impl Executor {
     fn register(&self, participants: &mut Participants, finalized: &FinalizedTxn) -> Response {
         let (token, verdict) = (self.rng.number(), participants.verdict.subscribe());
         let ((confirmation, confirmed), (_needed, need)) = (oneshot::channel(), oneshot::channel());
-        self.prepared
-            .lock()
-            .insert(token, PreparedBatch { confirmation: Some(confirmation), verdict, _needed });
+        self.prepared.lock().insert(
+            token,
+            PreparedBatch { prepared_at: Instant::now(), confirmation: Some(confirmation), verdict, _needed },
+        );
         participants.tokens.push(token);
         participants.confirmations.push(confirmed);
         participants.needs.push(need);
@@ -246,12 +263,12 @@ impl Executor {
             Err(Error::Unknown(_)) => Status::Unknown.into(),
             Err(error) if is_outage(error) => Status::Unavailable.into(),
             Err(
-                Error::Conflict(_)
+                error @ (Error::Conflict(_)
                 | Error::TooOld(_)
                 | Error::Full(_)
                 | Error::Invalid(_)
-                | Error::Forbidden(_),
-            ) => Status::Declined.into(),
+                | Error::Forbidden(_)),
+            ) => declined(error),
             // Any other error does not prove an abort, so the origins ask the shard.
             Err(_) => Response::default(),
         }));
@@ -275,6 +292,12 @@ fn entry_for(args: &[Bytes]) -> Option<&'static CommandEntry> {
 /// A node without a quorum refuses early, and the origin may still have one.
 fn is_outage(error: &Error) -> bool {
     matches!(error, Error::Unreachable(_) | Error::TimedOut(_)) && error.reason() != Some(Reason::NoQuorum)
+}
+
+fn declined(error: &Error) -> Response {
+    let is_conflict = matches!(error, Error::Conflict(_) | Error::TooOld(_));
+    let conflict = is_conflict.then(|| contended_name(error).cloned().unwrap_or_default());
+    Response { conflict, ..Status::Declined.into() }
 }
 
 fn done(at: Timestamp) -> Response {

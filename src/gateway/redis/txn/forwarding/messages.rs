@@ -25,7 +25,7 @@ pub enum Step {
 pub struct Execute {
     #[prost(uint32, tag = "1")]
     pub database: u32,
-    /// The name of the contended key.
+    /// The name of the key that selects the queue.
     #[prost(bytes = "bytes", tag = "2")]
     pub key: Bytes,
     #[prost(message, repeated, tag = "3")]
@@ -33,6 +33,14 @@ pub struct Execute {
     /// The highest timestamp that the origin has seen. The commit timestamp exceeds it.
     #[prost(uint64, tag = "1120")]
     pub seen: u64,
+    /// This field and the next are those of [`crate::txn::escalation::Isolation`].
+    #[prost(bool, tag = "1140")]
+    pub is_alone: bool,
+    #[prost(bool, tag = "1141")]
+    pub is_exclusive: bool,
+    /// The sources of the scripts of a job that the executor has declined before.
+    #[prost(bytes = "bytes", repeated, tag = "1142")]
+    pub scripts: Vec<Bytes>,
 }
 
 #[derive(Message)]
@@ -53,6 +61,9 @@ pub struct JobRequest {
     /// Keyspace notifications are on. The result then has the job's events and written keys.
     #[prost(bool, tag = "1121")]
     pub wants_events: bool,
+    /// The scripts need a snapshot that is current for the whole database.
+    #[prost(bool, tag = "1140")]
+    pub uses_undeclared_keys: bool,
     /// The commands are a pipelined batch, and not a `MULTI` block.
     #[prost(bool, tag = "1190")]
     pub is_pipeline: bool,
@@ -101,13 +112,22 @@ pub struct Response {
     /// The index of the batch's first job among the jobs of its transaction.
     #[prost(uint32, tag = "1120")]
     pub first_index: u32,
+    /// Set if a conflict has caused [`Status::Declined`]: the name of the key, which is empty if it is unknown.
+    #[prost(bytes = "bytes", optional, tag = "1140")]
+    pub conflict: Option<Bytes>,
+    /// The confirmation has arrived after the timeout.
+    #[prost(bool, tag = "1141")]
+    pub is_late: bool,
+    /// The executor has just started, so blocked clients may not have been announced to it.
+    #[prost(bool, tag = "1142")]
+    pub may_miss_waiters: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
 pub enum Status {
     /// The executor does not understand the request, or does not know the token.
     Unspecified = 0,
-    /// The jobs have had no effect, and the origin must run them.
+    /// The jobs have had no effect, and the origin must retry them.
     Declined = 1,
     /// The results are valid if the transaction commits.
     Prepared = 2,
@@ -121,7 +141,7 @@ pub enum Status {
 
 #[derive(Clone, Message)]
 pub struct JobResult {
-    /// False if the job was rolled back, so that the origin must run it.
+    /// False if the job was rolled back, so that the origin must retry it.
     #[prost(bool, tag = "1")]
     pub is_executed: bool,
     #[prost(bool, tag = "2")]

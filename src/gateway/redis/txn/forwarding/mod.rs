@@ -1,6 +1,7 @@
-//! Forwards the jobs on a contended key to the leader of its shard, which commits the jobs of all nodes together.
+//! Forwards jobs to the leader of their shard, which commits the jobs of all nodes together.
 //!
-//! The *origin* is the gateway that has the client's connection. The *executor* is the gateway of the shard's leader.
+//! The *origin* is the gateway that has the client's connection. The *executor* is normally the shard's leader, which needs
+//! no Redis port.
 //!
 //! ```text
 //! origin                                    executor
@@ -16,8 +17,9 @@
 //! - Without a response to `Confirm`, the origin asks the shard for the transaction's outcome, as it does for its own
 //!   commits. The executor makes the shard keep that outcome until the origin reports that it has it.
 //!
-//! If an origin does not confirm within [`CONFIRM_TIMEOUT`], the transaction is never sent, and all origins run their
-//! jobs themselves. Correctness does not depend on the executor being the leader, because the commit is validated.
+//! If an origin does not confirm within [`CONFIRM_TIMEOUT`], the transaction is never sent, and all jobs are retried.
+//! That origin runs its jobs itself for a while.
+//! Correctness does not depend on the executor being the leader, because the commit is validated.
 //!
 //! The origin publishes the messages and keyspace events of its jobs. It takes their [tickets](super::commit_order) before it confirms.
 //!
@@ -37,9 +39,9 @@ pub(super) mod executor;
 
 use std::time::Duration;
 
-/// The maximum size of the arguments in one forwarded batch. A larger job runs at its origin.
-pub const ARGUMENTS_MAX_BYTES: usize = 128 << 10;
-/// The jobs of a forwarded batch share this much for their replies. A job that exceeds its share runs at its origin.
+/// The maximum size of the arguments of a forwarded job. A larger job runs at its origin.
+pub const ARGUMENTS_MAX_BYTES: usize = 4 << 20;
+/// The jobs of a forwarded batch share this much for their replies. A job that exceeds its share is retried alone.
 pub const REPLIES_MAX_BYTES: usize = 2 << 20;
 /// The maximum number of batches that one gateway has forwarded at a time.
 pub const BATCHES_MAX: usize = 64;

@@ -7,18 +7,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, sleep};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::messages::{
     Arguments, Execute, JobRequest, JobResult, Publication, Request, Response, Status, Step, WaitingClient,
     WatchedKey,
 };
 use super::{ARGUMENTS_MAX_BYTES, BATCHES_MAX, reply_encoding};
+use crate::command_table::Command;
 use crate::reply::Reply;
 use crate::script::{ScriptMessage, ScriptPlan, ScriptResults};
 use crate::txn::batch::{MessageTickets, Outcomes, client_for};
 use crate::txn::commit_order::{CommitOrder, PendingEvents};
+use crate::txn::escalation::{Isolation, Target};
 use crate::txn::job::{Job, JobOutcome};
 use crate::txn::wait_queue::WaitQueues;
 use nodenomad_client::{Cause, Error, FinalizedTxn};
@@ -26,12 +28,16 @@ use nodenomad_gateway::{Caller, Host};
 use nodenomad_model::id::NodeId;
 use nodenomad_model::key::Key;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::FORWARDED_EVENTS_SINCE;
+use nodenomad_model::version::{FORWARDED_EVENTS_SINCE, JOBS_AT_LEADER_SINCE};
 use nodenomad_net::fault::{Point, fault};
 use nodenomad_net::wire::FailureCode;
 
 /// How long no jobs are forwarded to a node that has not responded, or has no gateway.
 const AVOID_FOR: Duration = Duration::from_secs(2);
+/// The same after a late confirmation, which has stalled the jobs of other nodes.
+const AVOID_IF_LATE_FOR: Duration = Duration::from_secs(10);
+/// The batches of one stalled shard can hold all permits, so a batch that gets none within this time counts as declined.
+const PERMIT_TIMEOUT: Duration = Duration::from_millis(250);
 /// A finished batch is reported with the next request, or after this long.
 const REPORT_AFTER: Duration = Duration::from_millis(20);
 
@@ -40,7 +46,7 @@ pub struct Origin {
     host: Host,
     waiters: Arc<WaitQueues>,
     order: Arc<CommitOrder>,
-    permits: Arc<Semaphore>,
+    permits: Semaphore,
     avoided_until: Mutex<BTreeMap<NodeId, Instant>>,
     /// The tokens of the finished batches that their executors still keep.
     unreported: Mutex<BTreeMap<NodeId, Vec<u64>>>,
@@ -48,7 +54,7 @@ pub struct Origin {
 
 impl Origin {
     pub fn new(host: Host, waiters: Arc<WaitQueues>, order: Arc<CommitOrder>) -> Arc<Origin> {
-        let permits = Arc::new(Semaphore::new(BATCHES_MAX));
+        let permits = Semaphore::new(BATCHES_MAX);
         Arc::new(Origin {
             host,
             waiters,
@@ -63,32 +69,32 @@ impl Origin {
     pub fn is_portable(&self, job: &Job) -> bool {
         (job.journal.is_none() || self.host.cluster_version() >= FORWARDED_EVENTS_SINCE)
             && job.scripts.as_ref().is_none_or(ScriptPlan::is_portable)
+            && (!job.scripts.as_ref().is_some_and(ScriptPlan::uses_undeclared_keys)
+                || self.host.cluster_version() >= JOBS_AT_LEADER_SINCE)
             && job.bytes() <= ARGUMENTS_MAX_BYTES
     }
 
-    /// The other node that should execute the jobs on a key, if there is one.
-    pub fn executor_for(&self, key: &Key) -> Option<NodeId> {
-        let leader = self.host.leader_of(key).filter(|leader| *leader != self.host.node())?;
+    /// Whether this node currently forwards no jobs to `node`.
+    pub fn avoids(&self, node: NodeId) -> bool {
         let mut avoided_until = self.avoided_until.lock();
         avoided_until.retain(|_, until| Instant::now() < *until);
-        (!avoided_until.contains_key(&leader)).then_some(leader)
+        avoided_until.contains_key(&node)
     }
 
-    /// Waits until another batch may be forwarded.
-    pub async fn acquire(&self) -> OwnedSemaphorePermit {
-        Arc::clone(&self.permits).acquire_owned().await.expect("the semaphore is never closed")
-    }
-
-    /// Lets the leader execute portable jobs that can share a transaction. A job without an outcome has had no effect.
-    pub async fn forward(self: &Arc<Origin>, key: &Key, jobs: &[Job]) -> Result<Outcomes, Error> {
-        let result = match self.executor_for(key) {
-            Some(node) => self.execute_at(node, key, jobs).await?,
-            None => None,
+    /// Lets another node try portable jobs that can share a transaction. A job without an outcome has had no effect. A
+    /// conflict stands for any failure after which the jobs can be retried together.
+    pub async fn forward(
+        self: &Arc<Origin>,
+        target: &Target,
+        jobs: &[Job],
+        isolation: Isolation,
+    ) -> Result<Outcomes, Error> {
+        let result = match timeout(PERMIT_TIMEOUT, self.permits.acquire()).await {
+            _ if self.avoids(target.node) => return Err(aborted()),
+            Ok(_permit) => self.execute_at(target, jobs, isolation).await?,
+            Err(_) => None,
         };
-        let Some((at, outcomes)) = result else {
-            jobs.iter().flat_map(|job| &job.round).for_each(|round| round.cancel());
-            return Ok(vec![None; jobs.len()]);
-        };
+        let Some((at, outcomes)) = result else { return Ok(vec![None; jobs.len()]) };
         client_for(jobs).observe(at);
         let executed = jobs.iter().zip(&outcomes).filter(|(_, outcome)| outcome.is_some());
         self.host.redis_counts().forwarded.inc_by(executed.map(|(job, _)| job.commands.len() as u64).sum());
@@ -98,17 +104,30 @@ impl Origin {
     /// Returns when the jobs took effect, and their outcomes, or `None` if they have had no effect.
     async fn execute_at(
         self: &Arc<Origin>,
-        node: NodeId,
-        key: &Key,
+        target: &Target,
         jobs: &[Job],
+        isolation: Isolation,
     ) -> Result<Option<(Timestamp, Outcomes)>, Error> {
         let (caller, database) = (&jobs[0].caller, jobs[0].database.number().into());
         let seen = client_for(jobs).seen().0;
-        let execute =
-            Execute { database, key: key.to_name(), jobs: jobs.iter().map(describe).collect(), seen };
+        let node = target.node;
+        let Isolation { is_alone, is_exclusive } = isolation;
+        let scripts =
+            jobs[0].scripts.as_ref().filter(|_| is_alone).map(ScriptPlan::sources).unwrap_or_default();
+        let execute = Execute {
+            database,
+            key: target.key.to_name(),
+            jobs: jobs.iter().map(describe).collect(),
+            seen,
+            is_alone,
+            is_exclusive,
+            scripts,
+        };
         let response = self.call(node, caller, Some(Step::Execute(execute))).await;
-        let (status, Response { results, token, transaction, at, first_index, .. }) =
-            (response.status(), response);
+        let (
+            status,
+            Response { results, token, transaction, at, first_index, conflict, may_miss_waiters, .. },
+        ) = (response.status(), response);
         let events = self.prepare_events(jobs, &results, first_index);
         let adopted = jobs.iter().zip(results).map(|(job, result)| adopt(job, result));
         let outcomes = adopted.collect::<Option<Outcomes>>().filter(|outcomes| outcomes.len() == jobs.len());
@@ -124,15 +143,22 @@ impl Origin {
             }
             (Status::Prepared, ..) => {
                 self.report_finished(node, caller, token, Duration::ZERO);
-                return Ok(None);
+                // A blocked client has probably left, which is no reason to separate the other jobs.
+                let has_round = jobs.iter().any(|job| job.round.is_some());
+                return if has_round && !is_alone { Err(aborted()) } else { Ok(None) };
             }
             (Status::Unavailable, ..) => return Err(Error::Unreachable(Cause::NoRoute)),
             (Status::Unspecified, ..) => {
                 self.avoided_until.lock().insert(node, Instant::now() + AVOID_FOR);
-                return Ok(None);
+                return Err(aborted());
             }
-            (Status::Done | Status::Declined | Status::Unknown, ..) => return Ok(None),
+            (Status::Done | Status::Declined | Status::Unknown, ..) => return declined(conflict),
         };
+        if may_miss_waiters {
+            for effects in jobs.iter().flat_map(|job| &job.effects) {
+                self.waiters.signal_ready(&effects.written.lock());
+            }
+        }
         if let Some(events) = events {
             self.order.publish_events(events, Some(at)).await;
         }
@@ -148,7 +174,7 @@ impl Origin {
             .then(|| self.order.prepare_events(journal, first_index, written(), &jobs[0].caller))
     }
 
-    /// Lets a prepared batch commit. Returns its commit timestamp, or `None` if it has aborted.
+    /// Lets a prepared batch commit. Returns its commit timestamp, or `None` if the shard has refused it.
     async fn confirm(
         &self,
         node: NodeId,
@@ -157,9 +183,12 @@ impl Origin {
         jobs: &[Job],
     ) -> Result<Option<Timestamp>, Error> {
         let response = self.call(node, &jobs[0].caller, Some(Step::Confirm(token))).await;
+        if response.is_late {
+            self.avoided_until.lock().insert(node, Instant::now() + AVOID_IF_LATE_FOR);
+        }
         match if fault(Point::LostAnswer) { Status::Unspecified } else { response.status() } {
             Status::Done => Ok(Some(Timestamp(response.at))),
-            Status::Declined => Ok(None),
+            Status::Declined => declined(response.conflict),
             Status::Unavailable => Err(Error::Unreachable(Cause::NoRoute)),
             Status::Unknown => {
                 let message = "the commit did not finish in time".to_owned();
@@ -173,7 +202,7 @@ impl Origin {
                 let keys =
                     jobs.iter().flat_map(|job| job.keys().filter_map(|name| job.database.key(name).ok()));
                 self.waiters.signal_ready(&Vec::from_iter(keys));
-                committed_at
+                committed_at?.map(Some).ok_or_else(aborted)
             }
         }
     }
@@ -199,6 +228,31 @@ impl Origin {
     }
 }
 
+/// Whether the job only reads, and its reply is usually much smaller than the rows that it needs.
+pub fn is_selective_read(job: &Job) -> bool {
+    use Command::*;
+    job.commands.iter().all(|(command, _)| {
+        matches!(command, Exists | Expiretime | Pexpiretime | Pttl | Touch | Ttl | Type)
+            || matches!(command, Bitcount | Bitpos | Getbit | Getrange | Strlen | Substr)
+            || matches!(command, Hexists | Hget | Hmget | Hstrlen | Lindex | Lpos | Xpending)
+            || matches!(command, Sdiff | Sinter | Sintercard | Sismember | Smismember)
+            || matches!(command, Geosearch | Zdiff | Zinter | Zintercard)
+            || matches!(command, Zcount | Zlexcount | Zmscore | Zrank | Zrevrank | Zscore)
+    })
+}
+
+fn aborted() -> Error {
+    Error::Conflict(Cause::Aborted)
+}
+
+fn declined<T>(conflict: Option<Bytes>) -> Result<Option<T>, Error> {
+    match conflict {
+        Some(key) if key.is_empty() => Err(aborted()),
+        Some(key) => Err(Error::Conflict(Cause::Changed { key })),
+        None => Ok(None),
+    }
+}
+
 fn describe(job: &Job) -> JobRequest {
     let clients = job.round.iter().flat_map(|round| &round.clients).map(|client| WaitingClient {
         args: client.args.clone(),
@@ -215,6 +269,7 @@ fn describe(job: &Job) -> JobRequest {
         clients: clients.collect(),
         source: job.round.as_ref().and_then(|round| round.source.clone()),
         wants_writes: job.effects.as_ref().map(|effects| effects.wants_writes),
+        uses_undeclared_keys: job.scripts.as_ref().is_some_and(ScriptPlan::uses_undeclared_keys),
         wants_events: job.journal.is_some(),
         is_pipeline: job.is_pipeline,
     }

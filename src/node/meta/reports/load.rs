@@ -33,6 +33,9 @@ impl NodeReports {
             gateway_requests: sources.requests.redis.commands() + http_requests,
         };
         let report = self.own.load_meter.lock().measure(reading, &sources.shards.all());
+        if let Some(processors) = report.processors.filter(|it| it.capacity > 0.0) {
+            sources.shards.heartbeat().distances.set_utilization(processors.used / processors.capacity);
+        }
         *self.own.load.lock() = report;
     }
 

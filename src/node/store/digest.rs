@@ -41,8 +41,8 @@ pub struct Digest {
     pub keys: u64,
 }
 
-/// A callback that long-running work calls after each chunk. It may sleep.
-type Throttle<'a> = Box<dyn FnMut() + 'a>;
+/// A callback that long-running work calls after each chunk. It may sleep, and returns false to cancel the work.
+type Throttle<'a> = Box<dyn FnMut() -> bool + 'a>;
 
 impl Store {
     /// Computes the digest as of the last entry applied when this method is *called*, not when the future is
@@ -75,10 +75,17 @@ impl Shared {
     pub(super) fn start_digest(self: &Arc<Shared>, applier: &Applier, request: wire::LogId, throttled: bool) {
         *self.digest_report.lock() = DigestReport { asked_index: request.index, ..DigestReport::default() };
         let (snapshot, shared) = (self.snapshot(applier, request), self.clone());
+        let voters = applier.membership.configs.clone();
         self.exec.spawn(async move {
             let make = {
                 let shared = shared.clone();
-                move || snapshot.digest(throttled.then(|| shared.throttle_for(&snapshot)))
+                move || {
+                    let throttle = match throttled {
+                        true => shared.throttle_for(&snapshot),
+                        false => shared.until_cutover(request.index, voters),
+                    };
+                    snapshot.digest(Some(throttle))
+                }
             };
             let digest = shared.exec.low_priority(make).await;
             let mut report = shared.digest_report.lock();
@@ -99,6 +106,16 @@ impl Shared {
             if snapshot.uses_file_snapshot(&self.view.read().snapshot) {
                 pacer.pause();
             }
+            true
+        })
+    }
+
+    /// Returns a throttle that cancels a migration's digest once the voters change or a newer request supersedes the
+    /// entry at `index`. The cutover waits only for a majority, so the busiest voter is often still hashing.
+    fn until_cutover(&self, index: u64, voters: Vec<wire::VoterSet>) -> Throttle<'_> {
+        Box::new(move || {
+            let has_same_voters = self.view.read().membership.configs == voters;
+            has_same_voters && self.digest_report.lock().asked_index == index
         })
     }
 }
@@ -126,6 +143,9 @@ impl StoreSnapshot {
         let mut buffered = Vec::new();
         let buffer_bytes = knob(Knob::ScanBytes, VERSION_BUFFER_BYTES);
         while let Some(key) = rows.next_key()? {
+            if content.is_cancelled {
+                return Err(EngineError::Disk("the digest was cancelled".into()));
+            }
             // The number of versions precedes them in the hash, so a history that exceeds the buffer is read twice.
             let mut count = 0;
             let mut bytes = 0;
@@ -179,6 +199,7 @@ struct BufferedHasher<'a> {
     /// Bytes that have not been hashed yet.
     bytes: Vec<u8>,
     throttle: Option<Throttle<'a>>,
+    is_cancelled: bool,
 }
 
 impl BufferedHasher<'_> {
@@ -194,7 +215,7 @@ impl BufferedHasher<'_> {
         if whole > 0 {
             self.hasher.update(&self.bytes[..whole]);
             self.bytes.drain(..whole);
-            self.throttle.iter_mut().for_each(|throttle| throttle());
+            self.is_cancelled |= self.throttle.as_mut().is_some_and(|throttle| !throttle());
         }
     }
 

@@ -209,3 +209,21 @@ fn catching_up_reads_no_run_below_the_changes() {
         assert!(disk.take_read_bytes() < KEYS * VALUE_BYTES / 10);
     });
 }
+
+#[test]
+fn cutover_cancels_the_digest_of_a_migration_but_not_of_a_scrub() {
+    simulate(small_layout(), async {
+        for (gently, last_voter, is_computed) in [(false, 3, true), (false, 4, false), (true, 4, true)] {
+            let store = open(&RamDisk::default(), "s");
+            let mut log = Log::new();
+            engines::put_rows(&mut log, 0..80, "0123456789");
+            log.entry(wire::entry::Kind::Verify(wire::Verify { gently }));
+            log.members(&[1, 2, last_voter]);
+            log.replay(&store);
+            tokio::time::sleep(std::time::Duration::from_secs(60)).await; // simulated time
+            let report = store.digest_report();
+            assert_eq!((report.asked_index > 0, report.digest.is_some()), (is_computed, is_computed));
+            assert!(store.digest().await.is_ok(), "the store stays usable");
+        }
+    });
+}

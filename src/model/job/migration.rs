@@ -715,15 +715,13 @@ fn is_in_undo_window(job: &JobRecord) -> bool {
 }
 
 /// Returns the migration's record with its undo window closed, if the window must end early. That is the case
-/// if a node of its shard is being emptied, if the meta shard must follow a change of the cluster's nodes, or if
+/// if one of its nodes is being emptied, if the meta shard must follow a change of the cluster's nodes, or if
 /// it is a rebalancing migration and too many newer ones are in their undo window.
 pub fn close_undo_window_if_needed(map: &ShardMap, job: &JobRecord) -> Option<JobRecord> {
     let migration = job.migration.as_ref()?;
     let leaves =
         |of: &ReplicaRecord| map.node(NodeId(of.node)).is_none_or(|node| node.state != NodeState::Member);
-    let drains = |node: NodeId| map.node(node).is_some_and(|node| node.state == NodeState::Draining);
     let emptied = migration.source.iter().chain(&migration.target).any(leaves)
-        || map.shard(ShardId(job.shard)).is_some_and(|shard| shard.replicas.iter().any(|it| drains(it.node)))
         || is_swap(job) && changing_node(map).is_some();
     let kept = Migration { direction: Direction::Keep.into(), ..migration.clone() };
     let age = |job: &JobRecord| (job.migration.as_ref().map_or(0, |of| of.cut_over_at_ms), job.id);

@@ -280,7 +280,8 @@ fn drain_closes_undo_windows() {
         let record = NodeRecord { node, state: state.to_owned(), weight: 100, ..NodeRecord::default() };
         map.set(&SystemKey::Node(NodeId(node)).key(), Some(&record.encode_to_vec()), Timestamp(2)).unwrap();
         let kept = close_undo_window_if_needed(&map, &job);
-        assert_eq!(kept.is_some(), state == "draining", "{node} {state}");
+        // Node 1 has a replica of the shard, but an undo does not involve it.
+        assert_eq!(kept.is_some(), state == "draining" && node != 1, "{node} {state}");
         assert!(kept.is_none_or(|kept| kept.migration.unwrap().direction() == Direction::Keep));
     }
     assert_eq!(close_undo_window_if_needed(&map, &moving()), None, "not before the cut-over");

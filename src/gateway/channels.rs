@@ -14,15 +14,6 @@ const SHARD_PREFIX: &[u8] = b"_/\0shard/";
 #[doc(hidden)]
 pub const RELAY_CHANNEL: Bytes = Bytes::from_static(b"_/\0relay");
 
-/// The channel on which a Redis gateway announces another master to Sentinel clients.
-pub const SWITCH_CHANNEL: &[u8] = b"+switch-master";
-
-/// Whether Sentinel clients subscribe to this channel. Every user may do so, but receives no published message: a forged
-/// switch would send clients and their passwords to another server.
-pub(super) fn is_sentinel_channel(channel: &[u8]) -> bool {
-    matches!(channel, SWITCH_CHANNEL | b"+replica-reconf-done" | b"+slave-reconf-done")
-}
-
 /// The channel that carries the shard channel `name`. It needs the same permissions as the channel `name`.
 pub fn shard_channel(name: &[u8]) -> Bytes {
     [SHARD_PREFIX, name].concat().into()

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::sync::{Notify, watch};
 
 use super::caller::{Caller, Denied};
-use super::channels::{is_reserved, is_sentinel_channel, shard_channel_name};
+use super::channels::{is_reserved, shard_channel_name};
 use nodenomad_node::meta::view::ClusterMetadata;
 use nodenomad_node::pubsub::{Delivery, Subscriber, SubscriptionLimit};
 
@@ -45,8 +45,7 @@ impl Subscription {
     }
 
     pub fn allows(&self, name: &[u8], is_pattern: bool) -> bool {
-        let is_public = !is_pattern && is_sentinel_channel(name) && self.caller.is_authenticated();
-        is_public || self.caller.is_allowed_to_subscribe(name, is_pattern)
+        self.caller.is_allowed_to_subscribe(name, is_pattern)
     }
 
     pub fn add(&mut self, name: &Bytes, is_pattern: bool) -> Result<(), SubscribeError> {
@@ -97,7 +96,6 @@ impl Subscription {
                 Ok(()) = self.metadata.changed() => {}
                 message = self.listener.next() => match message {
                     Some(Delivery { pattern: Some(_), channel, .. }) if is_reserved(&channel) => continue,
-                    Some(Delivery { channel, .. }) if is_sentinel_channel(&channel) => continue,
                     message => return message,
                 },
             }

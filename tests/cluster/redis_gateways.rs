@@ -186,9 +186,13 @@ fn sentinels_name_a_gateway_with_a_quorum_and_announce_the_next() {
         }
         assert_error(&execute(&mut connections[2], "SENTINEL MASTER other").await, "ERR No such master");
         let mut subscribers = connect_to_all(&gateways).await;
-        execute(&mut subscribers[1], "PSUBSCRIBE *").await;
-        execute(&mut subscribers[2], "SUBSCRIBE +switch-master").await;
-        execute(&mut connections[1], "PUBLISH +switch-master forged").await;
+        execute(&mut subscribers[2], "SENTINEL MASTER mymaster").await;
+        for subscriber in &mut subscribers[1..] {
+            execute(subscriber, "SUBSCRIBE +switch-master").await;
+        }
+        // Only the connection that has named the master ignores this message.
+        execute(&mut connections[1], "PUBLISH +switch-master published").await;
+        assert_eq!(text(items(&subscribers[1].receive().await.unwrap()).last().unwrap()), "published");
         sleep(SECOND).await;
 
         [1, 2].into_iter().for_each(|other| world.partition(0, other, true));

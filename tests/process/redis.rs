@@ -270,7 +270,7 @@ fn clients_need_authentication_and_the_default_user_has_only_its_roles() {
     unnamed.send(&[b"AUTH", b"open sesame"]);
     assert!(unnamed.reply().starts_with("-WRONGPASS"));
     assert_eq!(unnamed.request("AUTH another-password"), r"+OK\r\n");
-    assert!(unnamed.request("SUBSCRIBE +switch-master").starts_with("*3"), "it needs no permission");
+    assert!(unnamed.request("SUBSCRIBE +switch-master").starts_with("-NOPERM"));
     let audit = cluster.nomad(&["audit", "-o", "raw"]);
     for what in
         ["run get at the Redis gateway", "log in as ann with a password", "log in as ann with the token"]

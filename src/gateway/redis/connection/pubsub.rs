@@ -12,6 +12,7 @@ use crate::cluster_errors::to_error_reply;
 use crate::command_table::Command;
 use crate::commands::permissions::{deny, no_permission};
 use crate::connection::mail_delivery::message_reply;
+use crate::connection::sentinel::is_event_channel;
 use crate::connection::session::{Session, SubscriptionKind};
 use crate::error_replies::oversized_message;
 use crate::memory_usage::WRITE_COPIES;
@@ -24,9 +25,18 @@ use nodenomad_gateway::{Denied, SubscribeError, Subscription};
 use nodenomad_model::access::Verb;
 
 /// The next message, if there is a subscription. `None` means that the connection must close.
-pub async fn next_message(subscription: &mut Option<Subscription>) -> Option<Reply> {
+pub async fn next_message(
+    subscription: &mut Option<Subscription>,
+    is_sentinel_client: bool,
+) -> Option<Reply> {
     let Some(subscription) = subscription else { return std::future::pending().await };
-    subscription.next().await.map(message_reply)
+    loop {
+        let delivery = subscription.next().await?;
+        // A forged event would send the client and its password to another server.
+        if !(is_sentinel_client && is_event_channel(&delivery.channel)) {
+            return Some(message_reply(delivery));
+        }
+    }
 }
 
 impl SubscriptionKind {
@@ -115,7 +125,7 @@ impl Session {
             subscription_reply(command, Some(name), kind.count(subscription))
         };
         let confirmations: Vec<Reply> = names.iter().map(add_one).collect();
-        self.update_switch_feed(names, is_pattern);
+        self.update_switch_feed(names);
         Reply::Several(confirmations)
     }
 
@@ -143,7 +153,7 @@ impl Session {
             subscription_reply(command, Some(name), kind.count(subscription))
         };
         let confirmations: Vec<Reply> = names.iter().map(remove_one).collect();
-        self.update_switch_feed(&names, is_pattern);
+        self.update_switch_feed(&names);
         // After the last confirmation, a RESP2 client would take a notification for the reply to its next command.
         let mail = self.connection.deliver_mail(usize::MAX);
         Reply::Several(mail.into_iter().chain(confirmations).collect())

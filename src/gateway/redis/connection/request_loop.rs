@@ -196,7 +196,7 @@ impl ConnectionIo<'_> {
         tokio::select! {
             biased;
             () = timed_out => return Ok(NextAction::Close),
-            message = next_message(&mut session.subscription) => match message {
+            message = next_message(&mut session.subscription, session.reported_master.is_some()) => match message {
                 Some(message) => message.encode(session.protocol, &mut self.output),
                 None => return Ok(NextAction::Close),
             },
@@ -277,6 +277,7 @@ impl ConnectionIo<'_> {
     ) -> io::Result<Option<(Response, NextAction)>> {
         self.write().await?;
         let (protocol, mut subscription) = (session.protocol, session.subscription.take());
+        let is_sentinel_client = session.reported_master.is_some();
         let connection = Arc::clone(&session.connection);
         let result = {
             let mut executed = std::pin::pin!(session.execute(args));
@@ -289,7 +290,7 @@ impl ConnectionIo<'_> {
                     read = self.stream.read(&mut self.input), if may_read => if read? == 0 {
                         return Ok(None);
                     },
-                    message = next_message(&mut subscription) => {
+                    message = next_message(&mut subscription, is_sentinel_client) => {
                         let Some(message) = message else { return Ok(None) };
                         message.encode(protocol, &mut self.output);
                         self.write().await?;

@@ -2,6 +2,9 @@
 //!
 //! Every gateway is a sentinel. The master is the primary of the [`crate::topology`] of all gateways. Sentinels need not
 //! agree, because every gateway serves every key. A gateway polls the topology only while a client subscribes to switches.
+//!
+//! Sentinel's channels are also ordinary channels. Jedis connects to any announced address, but it first names the master
+//! on the same connection, which then ignores published events. After an announcement, ioredis and go-redis ask again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,8 +22,8 @@ use crate::connection::subcommands::wrong_subcommand;
 use crate::reply::Reply;
 use crate::topology::{Endpoint, cluster_node_id};
 use nodenomad_gateway::Delivery;
-use nodenomad_gateway::channels::SWITCH_CHANNEL;
 
+const SWITCH_CHANNEL: &[u8] = b"+switch-master";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const SUBCOMMANDS: &[&str] =
     &["get-master-addr-by-name", "help", "master", "masters", "myid", "replicas", "sentinels", "slaves"];
@@ -52,7 +55,10 @@ impl Session {
         };
         let all = topology.endpoints();
         let master = &all[0];
-        self.reported_master = Some(Box::new(master.clone()));
+        // StackExchange.Redis sends `MASTERS` on ordinary connections too.
+        if subcommand != b"MASTERS" {
+            self.reported_master = Some(Box::new(master.clone()));
+        }
         let others = (all.len() - 1).to_string();
         let counts =
             [("num-slaves", others.as_str()), ("num-other-sentinels", others.as_str()), ("quorum", "1")];
@@ -76,22 +82,19 @@ impl Session {
     }
 
     /// Starts or stops the announcements of switches, after the subscriptions have changed for these names.
-    pub(crate) fn update_switch_feed(&mut self, names: &[Bytes], is_pattern: bool) {
-        // Lettuce subscribes to all channels.
-        let wanted = Bytes::from_static(if is_pattern { b"*".as_slice() } else { SWITCH_CHANNEL });
-        if !names.contains(&wanted) {
+    pub(crate) fn update_switch_feed(&mut self, names: &[Bytes]) {
+        let channel = Bytes::from_static(SWITCH_CHANNEL);
+        if !names.contains(&channel) {
             return;
         }
-        let feed = &mut self.switch_feeds[usize::from(is_pattern)];
-        if self.subscription.as_ref().is_none_or(|it| !it.names(is_pattern).contains(&wanted)) {
-            *feed = None;
-        } else if feed.is_none() {
-            let (guard, dropped) = oneshot::channel();
-            *feed = Some(guard);
+        if self.subscription.as_ref().is_none_or(|it| !it.names(false).contains(&channel)) {
+            self.switch_feed = None;
+        } else if self.switch_feed.is_none() {
+            let (guard, dropped) = oneshot::channel::<()>();
+            self.switch_feed = Some(guard);
             let announcing = announce_switches(
                 Arc::clone(&self.gateway),
                 Arc::clone(&self.connection),
-                is_pattern.then_some(wanted),
                 self.reported_master.as_deref().cloned(),
             );
             self.gateway.host.until_stopped(async move {
@@ -103,6 +106,11 @@ impl Session {
             });
         }
     }
+}
+
+/// Whether a Sentinel client would take a message on this channel for an event, such as `+switch-master` or `-sdown`.
+pub fn is_event_channel(channel: &[u8]) -> bool {
+    matches!(channel, [b'+' | b'-', ..])
 }
 
 /// All values are strings, as in Redis.
@@ -120,13 +128,10 @@ fn describe(endpoint: &Endpoint, name: &str, flags: &str, more: &[(&'static str,
 async fn announce_switches(
     gateway: Arc<RedisGateway>,
     connection: Arc<Connection>,
-    pattern: Option<Bytes>,
     mut known: Option<Endpoint>,
 ) {
-    // Programs that know nothing of Sentinel use the pattern too, and must not keep an idle cluster busy.
-    if pattern.is_some() {
-        let _ = gateway.has_sentinel_clients.subscribe().wait_for(|is_set| *is_set).await;
-    }
+    // Until a client uses Sentinel, the channel carries only published messages.
+    let _ = gateway.has_sentinel_clients.subscribe().wait_for(|is_set| *is_set).await;
     while let Some(caller) = connection.state().caller {
         if let Some(topology) = gateway.sentinels.topology(&caller, &gateway.host).await {
             let new = &topology.endpoints()[0];
@@ -135,7 +140,7 @@ async fn announce_switches(
                     format!("{} {} {} {} {}", gateway.sentinel_name, old.host, old.port, new.host, new.port);
                 let channel = Bytes::from_static(SWITCH_CHANNEL);
                 connection.mailbox.send(Mail::Switch(Delivery {
-                    pattern: pattern.clone(),
+                    pattern: None,
                     channel,
                     message: text.into(),
                 }));

@@ -85,10 +85,10 @@ pub struct Session {
     pub(crate) subscribed_bytes: usize,
     /// The subscriptions that can match keyspace notifications, by name and by whether the name is a pattern.
     pub(crate) event_subscriptions: BTreeMap<(Bytes, bool), EventSubscription>,
-    /// The master in the last reply to `SENTINEL`. A switch may happen before the client subscribes.
+    /// Set for a Sentinel client: the master at its last query. A switch may happen before the client subscribes.
     pub(crate) reported_master: Option<Box<Endpoint>>,
-    /// Dropping these ends the announcements of switches for the channel, and for the pattern.
-    pub(crate) switch_feeds: [Option<oneshot::Sender<()>>; 2],
+    /// Dropping this ends the announcements of switches.
+    pub(crate) switch_feed: Option<oneshot::Sender<()>>,
     pub(crate) tracking: Option<Box<Tracking>>,
     pub(crate) monitor: Option<Monitor>,
     pub(crate) reply_mode: ReplyMode,
@@ -154,7 +154,7 @@ impl Session {
             subscribed_bytes: 0,
             event_subscriptions: BTreeMap::new(),
             reported_master: None,
-            switch_feeds: [None, None],
+            switch_feed: None,
             tracking: None,
             monitor: None,
             reply_mode: ReplyMode::On,

@@ -243,7 +243,7 @@ impl Restore {
         warn_if_unreliable(&global.ui(), manifest);
         note_excluded(&global.ui(), manifest);
         let begin = Instant::now();
-        let (outcome, existing, exit) = if self.dry_run {
+        let (outcome, existing) = if self.dry_run {
             let counted = self.preview(global, &repository, &point, &mapping).await;
             counted.or_backup_failure(context)?
         } else {
@@ -253,7 +253,7 @@ impl Restore {
             let written = self.write_keys(global, &job, &point).await;
             global.ui().warn_all(&warnings.take());
             let Some(outcome) = written? else { return Ok(Exit::No) };
-            (outcome, None, Exit::Done)
+            (outcome, None)
         };
         let restored = outcome.progress;
         let is_empty =
@@ -281,7 +281,7 @@ impl Restore {
         };
         let ui = if self.dry_run { global.ui() } else { global.ui().after_write() };
         ui.show(&report, || report.page(), || report.keys.to_string())?;
-        Ok(exit)
+        Ok(Exit::Done)
     }
 
     /// The key selection and renaming that `--prefix` and `--as` specify.
@@ -397,7 +397,7 @@ impl Restore {
         repository: &Repository,
         point: &RestorePoint,
         mapping: &KeyMapping,
-    ) -> Result<(RestoreOutcome, Option<u64>, Exit), BackupError> {
+    ) -> Result<(RestoreOutcome, Option<u64>), BackupError> {
         let ui = global.ui();
         let target = readable_target(global, mapping).await.inspect_err(|failure| {
             ui.note(&format!("existing keys are not counted: {}", escape::cell(failure.error.as_bytes())));
@@ -412,14 +412,12 @@ impl Restore {
             let progress =
                 preview.run(&point.manifest, &changes, |done| bar.set_position(done.bytes)).await?;
             bar.finish();
-            return Ok((RestoreOutcome { progress, ..RestoreOutcome::default() }, None, Exit::Done));
+            return Ok((RestoreOutcome { progress, ..RestoreOutcome::default() }, None));
         };
         let options = self.options(&client);
         let (repository, mapping) = (repository.clone(), mapping.clone());
         let job = RestoreJob { client, repository, mapping, overwrite: self.accepts_keys(), salt: 0 };
         let planned = job.plan(&point.manifest, &changes, options).await;
-        // The other refusals are only warnings, as in release 0.4.0.
-        let exit = if matches!(planned, Err(BackupError::Conflicts(_))) { Exit::No } else { Exit::Done };
         let plan =
             planned.or_backup_failure(|| "the restore would fail".to_owned()).map_err(with_conflict_hint);
         match &plan {
@@ -434,7 +432,7 @@ impl Restore {
         let Merged { progress, report, existing } =
             job.preview((&point.manifest, &changes), options, plan.as_ref().ok(), &show).await?;
         bar.into_inner().finish();
-        Ok((RestoreOutcome { progress, report, ..RestoreOutcome::default() }, Some(existing), exit))
+        Ok((RestoreOutcome { progress, report, ..RestoreOutcome::default() }, Some(existing)))
     }
 }
 

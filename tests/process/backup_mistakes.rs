@@ -390,18 +390,3 @@ fn a_watch_does_not_resume_across_a_restore_into_an_older_cluster() {
     succeeds(lost, &format!("restore {location} --overwrite"));
     assert_eq!(succeeds(lost, &watch("/b")).lines()[0]["change"], "deleted");
 }
-
-#[test]
-fn a_dry_run_fails_if_a_unique_value_is_taken() {
-    let (c, location, _) = &setup();
-    let schema =
-        br#"{"title": "u", "x-prefix": "/u/", "properties": {"e": {"type": "string", "x-unique": true}}}"#;
-    assert_eq!(run_with_input(c, "schema apply - --yes", schema).code, 0);
-    succeeds(c, r#"kv put /u/1 {"e":"a"}"#);
-    succeeds(c, &format!("backup now {location}"));
-    succeeds(c, "kv del /u/1");
-    succeeds(c, r#"kv put /u/2 {"e":"a"}"#);
-    let refused = run(c, &format!("restore {location} --overwrite --dry-run"));
-    assert!(refused.code == 1 && refused.err.contains("/u/2"), "{refused:?}");
-    succeeds(c, &format!("restore {location} --on-conflict keep --dry-run"));
-}

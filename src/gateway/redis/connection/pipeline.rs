@@ -5,6 +5,8 @@
 //! tier and for the outbox form their own batches, which need no transaction. Scripts form their own batches too
 //! ([`crate::script::commands::ScriptPipeline`]).
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use tokio::time::Instant;
 
@@ -24,7 +26,7 @@ use crate::txn::batch::may_be_job_specific;
 use crate::txn::job::{Job, JobOutcome};
 use crate::txn::side_effects::SideEffects;
 use crate::txn::strict_reads;
-use nodenomad_client::Error;
+use nodenomad_client::{ClusterMap, Error};
 use nodenomad_gateway::{CommandKind, ReadPurpose, SharedWrites};
 use nodenomad_model::key::Database;
 use nodenomad_model::version::SCRIPT_BATCHES_SINCE;
@@ -92,7 +94,7 @@ impl Session {
         if batch.route == Route::Ordinary && versions::is_enabled(&self.gateway.host) {
             let map = self.cluster(ReadPurpose::ForCaller).map();
             let shared = &candidates[..end.unwrap_or(candidates.len())];
-            end = versions::first_unfit_command(shared, self.database, &map).or(end);
+            end = first_unfit_command(shared, self.database, &map).or(end);
         }
         let end = end.or(after_push)?;
         let mut rest = Batch::default();
@@ -187,6 +189,28 @@ impl Session {
             strict_reads::spans_shards(&self.cluster(ReadPurpose::ForCaller).map(), &ranges)
         }
     }
+}
+
+/// The position of the first command with which a pipeline would both span shards and write a string twice. Ending the
+/// batch there is cheaper than committing its commands one by one.
+fn first_unfit_command(
+    commands: &[(Command, Vec<Bytes>)],
+    database: Database,
+    map: &ClusterMap,
+) -> Option<usize> {
+    let mut written = BTreeSet::<Bytes>::new();
+    let mut shards = BTreeSet::new();
+    let mut has_repeat = false;
+    commands.iter().position(|(_, args)| {
+        let Some(entry) = find(&args[0]) else { return false };
+        let names = collections::keys(entry, args);
+        shards.extend(names.iter().filter_map(|name| Some(map.route(&database.key(name).ok()?)?.shard)));
+        if entry.access != KeyAccess::Read && collections::find(&args[0]).is_none() {
+            has_repeat |= names.iter().any(|name| written.contains(*name));
+            written.extend(names.into_iter().cloned());
+        }
+        has_repeat && shards.len() > 1
+    })
 }
 
 /// The keys of database 0 that a command may write.

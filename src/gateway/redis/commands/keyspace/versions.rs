@@ -12,14 +12,11 @@ use bytes::Bytes;
 
 use super::savepoint::NestedSavepoint;
 use super::{Keyspace, StoredValue};
-use crate::collections;
-use crate::command_table::{Command, KeyAccess};
-use crate::commands::catalog::find;
 use crate::memory_usage::{KEY_OVERHEAD_BYTES, WRITE_COPIES};
-use nodenomad_client::{Cause, ClusterMap, Error};
+use nodenomad_client::{Cause, Error};
 use nodenomad_gateway::Host;
 use nodenomad_model::config::added::REDIS_SEPARATE_VERSIONS;
-use nodenomad_model::key::{Database, Key};
+use nodenomad_model::key::Key;
 use nodenomad_model::row::RowKind;
 use nodenomad_model::version::LAYERS_SINCE;
 
@@ -187,26 +184,4 @@ impl Since {
 
 pub fn is_enabled(host: &Host) -> bool {
     host.setting(&REDIS_SEPARATE_VERSIONS) != 0 && host.cluster_version() >= LAYERS_SINCE
-}
-
-/// The position of the first command with which a pipeline would both span shards and write a string twice. Ending the
-/// batch there is cheaper than committing its commands one by one.
-pub fn first_unfit_command(
-    commands: &[(Command, Vec<Bytes>)],
-    database: Database,
-    map: &ClusterMap,
-) -> Option<usize> {
-    let mut written = BTreeSet::<Bytes>::new();
-    let mut shards = BTreeSet::new();
-    let mut has_repeat = false;
-    commands.iter().position(|(_, args)| {
-        let Some(entry) = find(&args[0]) else { return false };
-        let names = collections::keys(entry, args);
-        shards.extend(names.iter().filter_map(|name| Some(map.route(&database.key(name).ok()?)?.shard)));
-        if entry.access != KeyAccess::Read && collections::find(&args[0]).is_none() {
-            has_repeat |= names.iter().any(|name| written.contains(*name));
-            written.extend(names.into_iter().cloned());
-        }
-        has_repeat && shards.len() > 1
-    })
 }

@@ -6,21 +6,24 @@
 
 Needs `redis-server` and `redis-benchmark` on the path. Repeat `--nomad` to compare builds. With three nodes,
 the row `queue` also compares one list that is used through one node with one that is used through all nodes.
+The other rows use the leader. With `--follower`, they also use a follower of the last build.
 """
 
 import argparse
 import contextlib
 import csv
+import signal
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 from cpu_profile import cpu_profile
-from launcher import free_port
-from local_cluster import running, start_cluster
+from launcher import free_port, wait_until
+from local_cluster import Cluster, running, start_cluster
 
 VALUE = "v" * 128
 RANDOM = "__rand_int__"
@@ -31,21 +34,44 @@ ROWS: dict[str, tuple[list[str], int]] = {
     "set-pipelined": (["-P", "16", "-t", "set"], 150_000),
     "get-pipelined": (["-P", "16", "-t", "get"], 300_000),
     "incr-one-key": (["incr", "counter"], 20_000),
+    "set-one-key-pipelined": (["-P", "16", "set", "value", VALUE], 100_000),
+    "incr-one-key-pipelined": (["-P", "16", "incr", "counter"], 100_000),
     "lpush": (["-t", "lpush"], 20_000),
     "rpop": (["-t", "rpop"], 20_000),
     "hset": (["-t", "hset"], 15_000),
     "zadd": (["zadd", "scores", RANDOM, f"member:{RANDOM}"], 10_000),
     "hset-small": (["hset", f"hash:{RANDOM}", "field", VALUE], 15_000),
     "eval": (["eval", "return redis.call('incr', KEYS[1])", "1", f"counter:{RANDOM}"], 10_000),
+    "eval-queue": (["eval", "redis.call('rpush', KEYS[1], 1) return redis.call('lpop', KEYS[1])", "1", "jobs"], 10_000),
 }
 QUEUE_CLIENTS = 66
 QUEUE_REQUESTS = 24_000
+LOAD_SECONDS_MAX = 120
 
 
-def start_redis(stack: contextlib.ExitStack) -> int:
+def add_setting_option(parser: argparse.ArgumentParser) -> None:
+    text = "a cluster setting for the last executable; can be repeated"
+    parser.add_argument("--set", action="append", default=[], metavar="NAME=VALUE", help=text)
+
+
+def pin_leaders(cluster: Cluster, settings: Sequence[str] = ()) -> None:
+    """Makes the first node the lasting leader of all shards. `settings` has more settings, each as NAME=VALUE."""
+    for setting in ["split_per_s=0", "balance_leaders=0", *settings]:
+        cluster.run("config", "set", *setting.split("=", 1))
+
+    def place_leaders() -> bool:
+        misplaced = [shard["id"] for shard in cluster.launcher.json("shard", "ls") if shard["leader"] != 1]
+        for shard in misplaced:
+            cluster.launcher.command("shard", "lead", str(shard), "--to", "1")
+        return not misplaced
+
+    wait_until("the first node to lead all shards", place_leaders)
+
+
+def start_redis(stack: contextlib.ExitStack, *flags: str) -> int:
     folder, port = Path(stack.enter_context(tempfile.TemporaryDirectory())), free_port()
     command = ["redis-server", "--port", str(port), "--bind", "127.0.0.1", "--dir", str(folder), "--save", ""]
-    command += ["--appendonly", "yes", "--appendfsync", "always", "--maxmemory", "2gb"]
+    command += ["--appendonly", "yes", "--appendfsync", "always", "--maxmemory", "2gb", *flags]
     stack.enter_context(running(command, folder / "log", "Ready to accept"))
     return port
 
@@ -55,9 +81,12 @@ def start_load(port: int, clients: int, requests: int, args: list[str]) -> "subp
     return subprocess.Popen([*command, "--csv", *args], stdout=subprocess.PIPE, text=True)
 
 
-def result_of(load: "subprocess.Popen[str]") -> dict[str, str]:
+def result_of(load: "subprocess.Popen[str]", timeout: float | None = None) -> dict[str, str]:
     """Waits for redis-benchmark, which stops at the first error reply."""
-    output = load.communicate()[0]
+    try:
+        output = load.communicate(timeout=timeout)[0]
+    finally:
+        load.kill()
     if load.returncode != 0:
         sys.exit(f"redis-benchmark failed: {output}")
     return list(csv.DictReader(output.splitlines()))[-1]
@@ -69,7 +98,7 @@ def measure_queue(ports: list[int]) -> tuple[float, float, float]:
     parts = len(ports) * len(commands)
     started = time.monotonic()
     loads = [start_load(port, QUEUE_CLIENTS // parts, QUEUE_REQUESTS // parts, args) for port in ports for args in commands]
-    results = [result_of(load) for load in loads]
+    results = [result_of(load, LOAD_SECONDS_MAX) for load in loads]
     rate = QUEUE_REQUESTS / (time.monotonic() - started)
     p99, slowest = (max(float(result[name]) for result in results) for name in ["p99_latency_ms", "max_latency_ms"])
     return rate, p99, slowest
@@ -94,26 +123,53 @@ def compare_queues(builds: list[str], clusters: list[list[int]], rounds: int) ->
         print(f"({min(p99s):.1f} to {max(p99s):.1f}), slowest {max(slowest):.0f} ms", flush=True)
 
 
+def compare_rates(row: str, ports: list[int], options: argparse.Namespace) -> None:
+    """`ports` has Redis, the leader of each build, and with `--follower` a follower of the last build."""
+    args, requests = ROWS[row]
+
+    def measure(port: int) -> float:
+        return float(result_of(start_load(port, 50, int(requests * options.scale), args), LOAD_SECONDS_MAX)["rps"])
+
+    rounds = [[measure(port) for port in ports] for _ in range(options.rounds)]
+    redis, *ours = (statistics.median(runs) for runs in zip(*rounds))
+    leaders = ours[: len(options.nomad)]
+    cells = [f"{rate:9,.0f} ({rate / redis:.2f})" for rate in leaders]
+    if len(leaders) > 1:
+        cells.append(f" last/first {leaders[-1] / leaders[0]:.2f}")
+    if options.follower:
+        cells.append(f" follower {ours[-1]:9,.0f} ({ours[-1] / leaders[-1]:.2f} of the leader)")
+    print(f"{row:22} Redis {redis:9,.0f}", *cells, flush=True)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--nomad", action="append", required=True)
     parser.add_argument("--nodes", type=int, default=3)
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--scale", type=float, default=1, help="multiplies the requests of each row except `queue`")
+    parser.add_argument("--follower", action="store_true", help="also measure through a follower of the last build")
+    add_setting_option(parser)
     parser.add_argument("--profile", action="store_true", help="profile each row on the last build with `perf`")
     parser.add_argument("rows", nargs="*", metavar="ROW", help=", ".join([*ROWS, "queue"]))
     options = parser.parse_args()
     rows = options.rows or [*ROWS, "queue"]
     if unknown := set(rows) - {*ROWS, "queue"}:
         parser.error(f"unknown rows: {', '.join(sorted(unknown))}")
+    if options.follower and options.nodes < 2:
+        parser.error("--follower needs several nodes")
+    # Ends the servers, as ctrl-C does.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     with contextlib.ExitStack() as stack:
         clusters = [start_cluster(stack, nomad, options.nodes) for nomad in options.nomad]
+        for cluster in clusters:
+            pin_leaders(cluster, options.set if cluster is clusters[-1] else [])
         ports = [start_redis(stack), *(cluster.redis_ports[0] for cluster in clusters)]
+        if options.follower:
+            ports.append(clusters[-1].redis_ports[1])
         for row in filter(ROWS.__contains__, rows):
-            args, requests = ROWS[row]
-            rounds = [[result_of(start_load(port, 50, requests, args)) for port in ports] for _ in range(options.rounds)]
-            redis, *ours = (statistics.median(float(run["rps"]) for run in runs) for runs in zip(*rounds))
-            print(f"{row:14} Redis {redis:9,.0f}", *(f"{rate:9,.0f} ({rate / redis:.2f})" for rate in ours), flush=True)
+            compare_rates(row, ports, options)
             if options.profile:
+                args, requests = ROWS[row]
                 with cpu_profile(clusters[-1].pids):
                     result_of(start_load(ports[-1], 50, requests, args))
         if "queue" in rows and options.nodes > 1:

@@ -25,9 +25,11 @@ HERE = Path(__file__).resolve().parent
 PROGRAMS = ["redis_py.py", "django_cache.py", "locks.py", "ioredis.js", "node_redis.js", "redlock.js", "rate_limits.js"]
 PROGRAMS += ["bullmq.js", "connect_redis.js", "socketio.js", "redis_cli.sh", "celery_tasks.py", "rq_jobs.py", "redis_rs"]
 PROGRAMS += ["sidekiq_jobs.rb", "spring_session", "django_channels.py", "python_limits.py", "redis_exporter.py"]
+# The killed node stays down until these programs have ended.
+SENTINEL_PROGRAMS = ["celery_sentinel.py", "ioredis_sentinel.js", "go_redis_sentinel"]
 # These programs run last, after the nodes have restarted with --redis-cluster.
 CLUSTER_PROGRAMS = ["redis_py_cluster.py", "ioredis_cluster.js", "go_redis_cluster"]
-PROGRAMS += ["redis_py_cache.py", *CLUSTER_PROGRAMS]
+PROGRAMS += ["redis_py_cache.py", *SENTINEL_PROGRAMS, *CLUSTER_PROGRAMS]
 NAME, PASSWORD = "app", "open sesame"
 # How long a program runs before the node is killed, while it is down, and after it has restarted, in seconds.
 BEFORE, DOWNTIME, AFTER = 2, 4, 2
@@ -74,7 +76,7 @@ def command_for(program, scratch):
         return None, "redis_exporter is not installed"
     if program.endswith(".py"):
         python = os.environ.get("PYTHON", sys.executable)
-        imports = "import redis, django_redis, celery, rq, channels_redis, limits"
+        imports = "import redis, celery" + ("" if program.startswith("celery") else ", django_redis, rq, channels_redis, limits")
         available = subprocess.run([python, "-c", imports], capture_output=True).returncode == 0
         return ([python, program], None) if available else (None, "the packages in requirements.txt are not installed")
     if program.endswith(".js"):
@@ -92,7 +94,7 @@ def command_for(program, scratch):
         options = ["--quiet", "--manifest-path", HERE / program / "Cargo.toml"]
         available = subprocess.run(["cargo", "fetch", *options], capture_output=True).returncode == 0
         return (["cargo", "run", *options], None) if available else (None, "redis-rs cannot be fetched")
-    if program == "go_redis_cluster":
+    if program.startswith("go_redis"):
         # The dependencies are resolved in a copy, so that the checkout stays unchanged.
         folder = shutil.copytree(HERE / program, scratch / program, dirs_exist_ok=True)
         tidy = ["go", "mod", "tidy"]
@@ -127,8 +129,9 @@ def run(program, gateways, scratch, cluster=None, victim=None):
     if victim:
         cluster.kill([victim])
         time.sleep(CLUSTER_DOWNTIME if program in CLUSTER_PROGRAMS else DOWNTIME)
-        cluster.start_node(victim)
-        time.sleep(AFTER)
+        if program not in SENTINEL_PROGRAMS:
+            cluster.start_node(victim)
+            time.sleep(AFTER)
     try:
         rest, _ = child.communicate(timeout=TIMEOUT)
     except subprocess.TimeoutExpired:
@@ -139,6 +142,8 @@ def run(program, gateways, scratch, cluster=None, victim=None):
         child.kill()
         rest = child.communicate()[0] + "\nthe program did not exit in time"
     output.append(rest)
+    if victim and victim not in cluster.running:
+        cluster.start_node(victim)
     text, passed = "".join(output).strip(), child.returncode == 0
     last = text.splitlines()[-1] if text else ""
     elapsed = time.monotonic() - start
@@ -164,8 +169,8 @@ def main():
                 if program in CLUSTER_PROGRAMS:
                     cluster.enable_cluster_mode()
                 cluster.wait_until_healthy()
-                # The first node is the primary, to which cluster clients send their writes.
-                victim = "n1" if program in CLUSTER_PROGRAMS else cluster.leader()
+                # The first node is the primary, to which cluster and Sentinel clients send their writes.
+                victim = "n1" if program in CLUSTER_PROGRAMS + SENTINEL_PROGRAMS else cluster.leader()
                 gateways = [gateway for name, gateway in cluster.gateways.items() if name != victim]
                 results.append(run(program, gateways, Path(folder), cluster, victim))
     return 1 if False in results else 0

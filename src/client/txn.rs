@@ -137,12 +137,15 @@ impl Client {
             let error = match (result, snapshot_expired) {
                 (Err(own), None) => return Err(own),
                 (_, Some(Error::Conflict(_))) => {
-                    restarts += 1;
+                    // A closure that asks for an explicit snapshot would do so in every run.
+                    restarts = if txn.0.at.initialized() { RESTARTS_MAX } else { restarts + 1 };
                     named = txn.named_ranges().unwrap_or_default();
                     continue;
                 }
                 (_, Some(snapshot_expired)) => snapshot_expired,
                 (Ok(value), None) => match txn.finish().await {
+                    // A read in another task has just ended this run, so nothing was written.
+                    Ok(None) if txn.has_restarted() => Error::Conflict(Cause::Aborted),
                     Ok(_) => return Ok(value),
                     Err(error) => error,
                 },
@@ -263,7 +266,13 @@ impl Txn {
         kind: RowKind,
         expires_at_ms: u64,
     ) -> Result<(), Error> {
-        let ttl_ms = expires_at_ms.saturating_sub(self.snapshot().await?.at().ms()).max(1);
+        // A partial snapshot suffices, and a request for a complete one would restart the transaction.
+        let chosen = self.with_draft(|draft| Ok(draft.snapshot()))?;
+        let at = match chosen {
+            Some(at) => at,
+            None => self.snapshot().await?.at(),
+        };
+        let ttl_ms = expires_at_ms.saturating_sub(at.ms()).max(1);
         let put = Put { value, ttl_ms, kind: kind.number(), expires_at_ms };
         self.with_draft(|draft| draft.put(key, Change::Put(put)))
     }
@@ -407,7 +416,8 @@ impl Txn {
         self.with_draft(|draft| Ok(draft.clone()))
     }
 
-    /// Returns the transaction's snapshot, which is taken at the first read.
+    /// Returns the transaction's snapshot, which is taken at the first read. If that read has not reached every shard,
+    /// [`Client::txn`] runs its closure again with a snapshot of all shards.
     pub async fn snapshot(&self) -> Result<Snapshot, Error> {
         self.snapshot_of(&[]).await
     }
@@ -426,6 +436,12 @@ impl Txn {
     where
         F: Future<Output = Result<Timestamp, Error>>,
     {
+        if let Some(named) = &self.0.named
+            && !self.0.at.initialized()
+        {
+            // A read that began earlier chooses the timestamp, because `fresh` may not cover its keys.
+            drop(named.lock().await);
+        }
         let at = *self.0.at.get_or_try_init(fresh).await?;
         let earlier = self.with_draft(|draft| Ok(std::mem::replace(&mut draft.at, at)))?;
         if earlier != Timestamp::ZERO && earlier != at {
@@ -476,6 +492,10 @@ impl Txn {
             Box::pin(self.0.client.validate_reads(draft)).await?;
         }
         Ok(draft.at)
+    }
+
+    fn has_restarted(&self) -> bool {
+        matches!(*self.0.snapshot_expired.lock(), Some(Error::Conflict(_)))
     }
 
     fn named_ranges(&self) -> Option<Vec<KeyRange>> {

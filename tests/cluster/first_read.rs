@@ -5,6 +5,7 @@ use std::time::Duration;
 use nodenomad_client::{Client, Error};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::KeyRange;
+use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::planted_bug::{Bug, plant};
 use nodenomad_simulation::wire_client::key;
@@ -138,5 +139,17 @@ fn a_partial_snapshot_advances_or_restarts() {
         let torn = read_during_writes(&reader, &writer, &["a", "z"]).await;
         plant(None);
         assert_eq!(torn, ([4, 14], 1));
+
+        writer.txn(|txn| async move { txn.put_for(b"z", "brief", 4 * IDLE) }).await.unwrap();
+        let expired = reader.txn(|txn| async move {
+            let a = txn.get(b"a").await?.unwrap();
+            // An absolute expiry time needs no snapshot of all shards.
+            txn.write_until(key("b"), "1".into(), RowKind::Value, a.stamp.ms() + 60_000).await?;
+            sleep(8 * IDLE).await;
+            let z = txn.get(b"z").await?;
+            txn.roll_back();
+            Ok::<_, Error>(z.is_none())
+        });
+        assert!(expired.await.unwrap(), "an expiry advances the timestamp");
     });
 }

@@ -4,7 +4,7 @@
 //! for their time, which also commits their read ceilings, so the read itself needs no further round.
 //!
 //! If the first request fails or is late, the transaction continues with a *partial snapshot*, which is fresh only for
-//! the keys that it has named. Each later read checks its keys for newer writes. If there are some, the timestamp advances,
+//! the keys that it has named. Each later read checks whether its keys have changed. If so, the timestamp advances,
 //! provided that the earlier reads have the same results at the new timestamp. Otherwise the transaction restarts, and
 //! names all those keys in its first read. After [`RESTARTS_MAX`] restarts it waits for all shards, so it cannot starve.
 //!
@@ -22,7 +22,6 @@ use futures_util::future::{Either, select};
 use tokio::time::{Instant, timeout};
 
 use super::Txn;
-use super::draft::Draft;
 use super::snapshot::Snapshot;
 use crate::error::{Cause, Error};
 use crate::failover::Attempt;
@@ -104,24 +103,21 @@ impl Client {
         earlier: &[KeyRange],
         reading: &[KeyRange],
     ) -> Result<Option<Timestamp>, Error> {
+        if reading.iter().all(|range| range.is_empty()) {
+            return Ok(Some(at));
+        }
         if earlier.len() > RANGES_MAX {
             return Ok(None);
         }
-        let mut unread = Draft::at(at);
-        for range in reading.iter().filter(|range| !range.is_empty()) {
-            unread.add_range_dependency(range.clone()).map_err(Error::Invalid)?;
+        let fresh = self.0.fresh_timestamp(self.0.timeout, reading).await?;
+        if fresh <= at || self.has_same_rows(reading, [at, fresh]).await? {
+            return Ok(Some(at));
         }
-        match self.validate_reads(&unread).await {
-            // Below cluster version 4, the request is invalid.
-            Err(Error::Conflict(_) | Error::Invalid(_)) => {}
-            validated => return validated.map(|()| Some(at)),
-        }
-        let fresh = self.0.fresh_timestamp(self.0.timeout, reading).await?.max(at);
         let is_valid = planted(Bug::ReadsNotRefreshed) || self.has_same_rows(earlier, [at, fresh]).await?;
         Ok(is_valid.then_some(fresh))
     }
 
-    /// Unlike validation, a read at the later timestamp also keeps the shards from committing below it.
+    /// Unlike validation, a read at the later timestamp notices expiry, and keeps the shards from committing below it.
     async fn has_same_rows(&self, ranges: &[KeyRange], times: [Timestamp; 2]) -> Result<bool, Error> {
         let mut rows = 0;
         for range in ranges {
@@ -196,8 +192,11 @@ impl Txn {
     /// Ends this run, and makes [`Client::txn`] start another, however its closure handles the returned error.
     pub(super) fn restart(&self) -> Error {
         let error = Error::Conflict(Cause::Aborted);
-        *self.0.snapshot_expired.lock() = Some(error.clone());
-        self.roll_back();
+        // A run whose commit has begun must not be repeated. The lock orders this call with that commit.
+        let mut draft = self.0.draft.lock();
+        if draft.take().is_some() {
+            *self.0.snapshot_expired.lock() = Some(error.clone());
+        }
         error
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use nodenomad_client::Client;
+use nodenomad_model::id::ShardId;
 use nodenomad_net::fault::{self, Armed, Point};
 use nodenomad_redis::txn::forwarding::{BATCHES_MAX, CONFIRM_TIMEOUT};
 use nodenomad_simulation::resp::{RedisGateways, RespConnection, RespReply, split_args};
@@ -454,5 +455,36 @@ fn the_leader_receives_a_script_that_only_the_origin_has() {
         execute(&mut connection, "EVAL return(7) 0").await;
         let reply = execute(&mut connection, "EVALSHA bc70ae583496ef68242126e5f723b4224435af02 1 hot").await;
         assert_eq!((reply, cluster.forwarded(1)), (RespReply::Integer(7), before + 1));
+    });
+}
+
+#[test]
+fn a_job_across_shards_finishes_beside_writers_on_both() {
+    for_seeds("a_job_across_shards_finishes_beside_writers_on_both", [1], |world| async move {
+        let cluster = Cluster::start(&world).await;
+        world.transfer_leader(ShardId(3), 2).await;
+        let is_done = Cell::new(false);
+        let push = async |(n, key): (usize, &str)| {
+            let mut connection = cluster.connect(n).await;
+            let mut count = 0;
+            while !is_done.get() {
+                let reply = execute(&mut connection, &format!("RPUSH {key} x")).await;
+                assert!(matches!(reply, RespReply::Integer(_)), "{reply:?}");
+                count += 1;
+            }
+            count
+        };
+        let mut connection = cluster.connect(1).await;
+        execute(&mut connection, "RPUSH a x x x").await;
+        let transfer = async {
+            for _ in 0..3 {
+                let reply = execute(&mut connection, "RPOPLPUSH a z").await;
+                assert_eq!(reply, RespReply::Bulk(Some("x".into())));
+            }
+            is_done.set(true);
+        };
+        let (counts, ()) = tokio::join!(biased; join_all([(0, "a"), (2, "z")].map(push)), transfer);
+        assert_eq!(execute(&mut connection, "LLEN a").await, RespReply::Integer(counts[0]));
+        assert_eq!(execute(&mut connection, "LLEN z").await, RespReply::Integer(counts[1] + 3));
     });
 }

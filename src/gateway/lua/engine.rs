@@ -142,8 +142,6 @@ impl ScriptEngine {
 
 impl Drop for ScriptPermit<'_> {
     fn drop(&mut self) {
-        // The thread of a script outlives a transaction that was cancelled.
-        self.kill.store(true, Ordering::Relaxed);
         self.engine.running.lock().retain(|running| !Arc::ptr_eq(&running.kill, &self.kill));
     }
 }

@@ -140,3 +140,51 @@ fn a_forwarded_script_has_the_permissions_of_its_user() {
     });
     assert_eq!(rival.ask("EXISTS b"), ":0");
 }
+
+/// Returns once n2, to which `origin` is connected, forwards its jobs to `leader`.
+fn forward_to(cluster: &Cluster, leader: &str, origin: &mut RespConnection) {
+    cluster.nomad(&["shard", "lead", "s1", "--to", leader]);
+    let forwarded = || cluster.nodes[1].metric("nodenomad_redis_forwarded_commands_total");
+    let before = forwarded();
+    eventually(|| {
+        assert_eq!(origin.ask("LPOP absent"), "nil");
+        forwarded() > before
+    });
+}
+
+#[test]
+fn a_long_script_delays_no_job_on_other_keys() {
+    let (cluster, [leader, origin]) = two_gateways();
+    let [mut first, mut remote] = [origin; 2].map(RespConnection::open);
+    let [mut second, mut pusher, mut local] = [leader; 3].map(RespConnection::open);
+    let library = "#!lua name=l\nredis.register_function('spin', function() while true do end end)";
+    local.send(&[b"FUNCTION", b"LOAD", library.as_bytes()]);
+    assert_eq!(local.next_words(), "l");
+    forward_to(&cluster, "n1", &mut remote);
+    first.post("FCALL spin 2 b c");
+    eventually(|| local.request("FUNCTION STATS").contains("spin"));
+    // These wait for the function, and then share a batch.
+    second.send(&[b"EVAL", b"while true do end", b"1", b"b"]);
+    pusher.post("RPUSH c x");
+    assert_eq!([remote.ask("RPUSH d x"), local.ask("RPUSH d x")], [":1", ":2"]);
+    assert_eq!(remote.ask("FUNCTION KILL"), "+OK");
+    assert!(first.reply().starts_with("-ERR Script killed"));
+    assert_eq!(pusher.next_words(), ":1");
+    eventually(|| local.ask("SCRIPT KILL") == "+OK");
+    assert!(second.reply().starts_with("-ERR Script killed"));
+}
+
+#[test]
+fn a_leader_without_a_redis_port_wakes_clients_and_kills_scripts() {
+    let (cluster, [_, origin]) = two_gateways();
+    let [mut busy, mut line] = [origin; 2].map(RespConnection::open);
+    forward_to(&cluster, "n3", &mut line);
+    busy.post("BLPOP b 0");
+    eventually(|| line.request("INFO clients").contains("blocked_clients:1"));
+    assert_eq!(line.ask("RPUSH b x"), ":1");
+    assert_eq!(busy.next_words(), "b x");
+    busy.send(&[b"EVAL", b"redis.call('set', KEYS[1], 1) while true do end", b"1", b"b"]);
+    eventually(|| line.ask("SCRIPT KILL") == "+OK");
+    assert!(busy.reply().starts_with("-ERR Script killed"));
+    assert_eq!(line.ask("EXISTS b"), ":0");
+}

@@ -28,6 +28,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::poll_immediate;
@@ -155,6 +156,8 @@ pub struct Keyspace {
     old_snapshot: Option<Timestamp>,
     /// `None` outside a job.
     pub job: Option<JobContext>,
+    /// Set if jobs share the transaction. A script that takes longer fails its job, which is retried alone.
+    pub(crate) script_time_slice: Option<Duration>,
 }
 
 impl StoredValue {
@@ -254,6 +257,7 @@ impl Keyspace {
             now_ms: OnceLock::new(),
             old_snapshot: None,
             job: None,
+            script_time_slice: None,
         }
     }
 

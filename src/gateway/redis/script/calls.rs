@@ -1,11 +1,12 @@
 //! Runs a script in a transaction, and executes the script's `redis.call` commands there in order.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::engine::{RunningFunction, ScriptEngine};
 use super::interpreter::Interpreter;
@@ -23,7 +24,7 @@ use crate::error_replies::oversized_message;
 use crate::memory_usage::WRITE_COPIES;
 use crate::number::parse_integer;
 use crate::reply::Reply;
-use nodenomad_client::Error;
+use nodenomad_client::{Cause, Error};
 use nodenomad_gateway::Caller;
 use nodenomad_gateway::channels::shard_channel;
 use nodenomad_model::access::Verb;
@@ -143,20 +144,46 @@ pub(super) async fn run_on_thread(
     random: u64,
 ) -> Result<Reply, ScriptAbort> {
     let user = commands.caller.name().unwrap_or_default();
-    let permit = engine.acquire(user, invocation.as_running_function()).await;
+    let deadline = commands.keys.script_time_slice.map(|slice| Instant::now() + slice);
+    let acquire = engine.acquire(user, invocation.as_running_function());
+    let permit = match deadline {
+        Some(deadline) => timeout_at(deadline, acquire).await.ok(),
+        None => Some(acquire.await),
+    };
+    let Some(permit) = permit else { return Err(preempt(commands.keys)) };
     let Ok(interpreter) = engine.take_interpreter() else {
         return Ok(Reply::error("ERR not enough memory to run a script"));
     };
+    // The script blocks this task, so only another task can preempt it.
+    let timer = deadline.map(|deadline| {
+        let kill = Arc::clone(&permit.kill);
+        engine.exec.spawn(async move {
+            sleep_until(deadline).await;
+            !kill.swap(true, Ordering::Relaxed)
+        })
+    });
     let (kill, invocation) = (Arc::clone(&permit.kill), invocation.clone());
     let work =
         move |send_request: RequestFn<'_>| interpret(interpreter, &invocation, send_request, kill, random);
     let (result, interpreter) = engine.exec.blocking_with_requests(work, &mut commands).await;
     interpreter.into_iter().for_each(|interpreter| engine.return_interpreter(interpreter));
+    if let Some(timer) = timer {
+        timer.abort();
+        if matches!(result, Err(StopReason::Killed)) && timer.await.unwrap_or(false) {
+            return Err(preempt(commands.keys));
+        }
+    }
     match (result, commands.error) {
         (Ok(reply), _) => Ok(reply),
         (Err(StopReason::NoReply), Some(error)) => Err(ScriptAbort::Cluster(error)),
         (Err(stop), _) => Err(ScriptAbort::Stopped(stop)),
     }
+}
+
+/// Fails a job that has used up its time slice. The other jobs of the transaction wait for no further slow script.
+fn preempt(keys: &mut Keyspace) -> ScriptAbort {
+    keys.script_time_slice = Some(Duration::ZERO);
+    ScriptAbort::Cluster(Error::Invalid(Cause::Aborted))
 }
 
 /// The callback through which a script executes commands. The inner value is `None` if the request failed.

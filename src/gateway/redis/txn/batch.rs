@@ -4,11 +4,9 @@
 //! reason of its own is rolled back to a savepoint, and the others commit without it. So is a job whose writes would
 //! hide those of an earlier job from the validation against a schema.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tokio::time::sleep;
 
 use crate::commands::keyspace::read_ahead::is_point_command;
 use crate::commands::keyspace::{Keyspace, PostCommit};
@@ -21,7 +19,7 @@ use crate::txn::small_reads::SmallReads;
 use crate::txn::speculation::{BatchPlan, BatchReport, QueueHistory};
 use crate::txn::strict_reads;
 use crate::txn::wait_queue::WaitQueues;
-use nodenomad_client::{Cause, Client, Draft, Error, Txn};
+use nodenomad_client::{Client, Draft, Error, Txn};
 use nodenomad_gateway::memory::Exhausted;
 use nodenomad_gateway::{Host, ReadPurpose, SharedWrites, page_gc};
 use nodenomad_model::time::Timestamp;
@@ -220,16 +218,12 @@ impl BatchRunner {
         if jobs.len() > 1 || jobs[0].is_pipeline {
             keyspace.keep_versions(&self.host);
         }
+        keyspace.script_time_slice = (jobs.len() > 1).then_some(2 * LONG_SCRIPT);
         let mut outcomes = Vec::with_capacity(jobs.len());
         let mut shared = if jobs.len() > 1 { SharedWrites::new(&jobs[0].caller) } else { None };
         for job in jobs {
             keyspace.set_savepoint();
-            let result = tokio::select! {
-                biased;
-                result = job.run(&mut keyspace) => result,
-                () = preemption(job, jobs) => return Err(Error::Invalid(Cause::Aborted)),
-            };
-            let outcome = match result {
+            let outcome = match job.run(&mut keyspace).await {
                 Ok(outcome) => {
                     let names = keyspace.default_database_writes();
                     shared.as_mut().is_none_or(|shared| shared.admit(names)).then_some(outcome)
@@ -302,19 +296,6 @@ impl BatchRunner {
         }
         outcomes
     }
-}
-
-/// Returns when a script has delayed the jobs on unrelated keys for too long. The batch then fails, and its jobs run alone.
-async fn preemption(job: &Job, batch: &[Job]) {
-    if job.scripts.is_some() && batch.len() > 1 {
-        // Pipelined scripts normally end their job before this time.
-        sleep(2 * LONG_SCRIPT).await;
-        let names = BTreeSet::from_iter(job.keys());
-        if batch.iter().any(|other| !other.keys().any(|name| names.contains(name))) {
-            return;
-        }
-    }
-    std::future::pending().await
 }
 
 /// Brings the rows that the jobs are known to need into memory, with one read for all jobs.
@@ -393,8 +374,7 @@ pub fn may_be_job_specific(error: &Error) -> bool {
 
 /// Whether a batch that has failed at an old snapshot might succeed at a fresh one. Nothing was written.
 fn may_be_due_to_speculation(error: &Error) -> bool {
-    !matches!(error, Error::Invalid(Cause::Aborted))
-        && (matches!(error, Error::Conflict(_) | Error::TooOld(_)) || may_be_job_specific(error))
+    matches!(error, Error::Conflict(_) | Error::TooOld(_)) || may_be_job_specific(error)
 }
 
 /// The result of a batch with one job.

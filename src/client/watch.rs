@@ -394,7 +394,7 @@ impl Cluster {
             self.clear_leader(shard, leader);
         }
         if self.leader(shard).is_none() && self.pool.begin_probe(node, LEADER_LOOKUP_INTERVAL) {
-            let cluster = self.clone();
+            let cluster = self.with_trailer(Default::default());
             let deadline = Instant::now() + LEADER_LOOKUP_INTERVAL;
             self.exec.spawn(async move { drop(cluster.fetch_map(0, Some(node), deadline).await) });
         }

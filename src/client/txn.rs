@@ -411,9 +411,17 @@ impl Txn {
     /// another process.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if the transaction has ended.
+    /// [`Error::Invalid`] if the transaction has ended. [`Error::Conflict`] in [`Client::txn`] if the first read has
+    /// not reached every shard; the closure then runs again with a snapshot of all shards.
     pub fn draft(&self) -> Result<Draft, Error> {
-        self.with_draft(|draft| Ok(draft.clone()))
+        let draft = self.with_draft(|draft| Ok(draft.clone()))?;
+        if draft.snapshot().is_none() || self.0.at.get() == Some(&draft.at) {
+            return Ok(draft);
+        }
+        // A resumed transaction may read any key, so a partial snapshot must not be saved.
+        let error = self.restart();
+        let _ = self.0.at.set(draft.at); // The next run then takes a snapshot of all shards.
+        Err(error)
     }
 
     /// Returns the transaction's snapshot, which is taken at the first read. If that read has not reached every shard,

@@ -151,5 +151,18 @@ fn a_partial_snapshot_advances_or_restarts() {
             Ok::<_, Error>(z.is_none())
         });
         assert!(expired.await.unwrap(), "an expiry advances the timestamp");
+
+        let mut runs = 0;
+        let saved = reader.txn(|txn| {
+            runs += 1;
+            let is_first = runs == 1;
+            async move {
+                if is_first {
+                    txn.get(b"a").await?;
+                }
+                txn.draft()
+            }
+        });
+        assert_eq!(saved.await.unwrap().snapshot(), None, "a partial snapshot cannot be saved");
     });
 }

@@ -12,6 +12,7 @@ import { Outcome } from "./generated/nomad/v1/error.js";
 import { routingKey } from "./leaders.js";
 import type { CallOptions } from "./options.js";
 import type { Method, Request, Response } from "./rpc.js";
+import type { SnapshotHints } from "./transaction-snapshot.js";
 import { WriteWindow } from "./write-window.js";
 
 type WriteMethod = "put" | "delete" | "incr" | "txn" | "update";
@@ -50,6 +51,7 @@ interface Call<M extends Method> {
 export class Retrier {
   readonly pool: GatewayPool;
   readonly clock: Clock;
+  readonly snapshotHints: SnapshotHints = {};
   readonly #env: Environment;
   readonly #window = new WriteWindow();
 

@@ -1,14 +1,25 @@
-// The snapshot of one run of a transaction. The first read chooses its timestamp, and later reads extend it if it is partial.
+// The snapshot of one run of a transaction. It is taken before the closure starts, because `tx.at` is synchronous. While a
+// shard is unavailable, the first read chooses the timestamp instead, and later reads extend it if it is partial.
 
 import { toKeyRange } from "./data.js";
 import type { Deadline } from "./deadline.js";
-import { ConflictError } from "./errors.js";
+import { ConflictError, UnavailableError } from "./errors.js";
 import { SnapshotRequest } from "./generated/nomad/v1/kv.js";
 import type { Bounds } from "./keys.js";
 import type { Retrier } from "./retry.js";
 
 /** After this many restarts, a transaction begins with a snapshot of all shards, which never restarts. */
 const RESTARTS_MAX = 8;
+/** How long a transaction waits for all shards before its closure starts without a snapshot. */
+const EAGER_MAX_MS = 2000;
+
+/** What a client has learned from its earlier transactions. */
+export interface SnapshotHints {
+  /** The latest first read. The next snapshot prepares its shard, which saves a round trip if that shard is read again. */
+  firstRead?: Bounds | undefined;
+  /** Set from the failure of a snapshot of all shards until the next success, so that other transactions do not wait. */
+  isDegraded?: boolean;
+}
 
 export class TransactionSnapshot {
   at = 0n;
@@ -18,6 +29,7 @@ export class TransactionSnapshot {
   /** A partial snapshot is fresh only for these keys. After a restart, the first read names them all. */
   readonly #named: Bounds[];
   #partial = false;
+  #hasRead = false;
   #restarts: number;
   #queue: Promise<unknown> = Promise.resolve();
 
@@ -29,7 +41,28 @@ export class TransactionSnapshot {
   }
 
   async begin(): Promise<void> {
-    if (this.#restarts >= RESTARTS_MAX) await this.#request({});
+    if (this.#restarts >= RESTARTS_MAX) return this.#request({});
+    const hints = this.#retrier.snapshotHints;
+    const { remainingMs, stepMs: attemptTimeoutMs, signal, affinity } = this.#deadline;
+    if (remainingMs <= 0) throw new UnavailableError("the timeout passed before the transaction could begin");
+    if (hints.isDegraded) return;
+    const timeoutMs = Math.min(EAGER_MAX_MS, remainingMs / 3);
+    const eager = this.#retrier.deadline({ timeoutMs, attemptTimeoutMs, signal });
+    eager.affinity = affinity;
+    if (hints.firstRead) {
+      // The key of another transaction, which may be invalid, must not make this one fail.
+      await this.#request({ reading: [toKeyRange(hints.firstRead)] }, eager).catch(() => (hints.firstRead = undefined));
+      if (this.at !== 0n && !this.#partial) return;
+      this.at = 0n;
+    }
+    try {
+      await this.#request({}, eager);
+    } catch (error) {
+      // Other failures, such as a rate limit, get the whole timeout.
+      if (!(error instanceof UnavailableError)) return this.#request({});
+      hints.isDegraded = true;
+      this.#deadline.affinity = {};
+    }
   }
 
   /** Restarts the transaction unless its timestamp is final, and fresh for all keys. */
@@ -46,6 +79,7 @@ export class TransactionSnapshot {
 
   async #cover(bounds: Bounds): Promise<bigint> {
     if (this.mustRestart) throw this.#restart(0);
+    if (!this.#hasRead) this.#recordFirstRead(bounds);
     const extend = this.at;
     const isSame = ({ start, end }: Bounds) => start.equals(bounds.start) && end.equals(bounds.end);
     if (extend !== 0n && (!this.#partial || this.#named.some(isSame))) return extend;
@@ -57,9 +91,18 @@ export class TransactionSnapshot {
     return this.at;
   }
 
-  async #request(fields: Partial<SnapshotRequest>): Promise<void> {
-    const { at, partial } = await this.#retrier.read("snapshot", SnapshotRequest.create(fields), this.#deadline);
+  #recordFirstRead(bounds: Bounds): void {
+    const hints = this.#retrier.snapshotHints;
+    // The gateway of the snapshot may not lead this key.
+    if (!hints.firstRead?.start.equals(bounds.start)) this.#deadline.affinity = {};
+    hints.firstRead = bounds;
+    this.#hasRead = true;
+  }
+
+  async #request(fields: Partial<SnapshotRequest>, deadline = this.#deadline): Promise<void> {
+    const { at, partial } = await this.#retrier.read("snapshot", SnapshotRequest.create(fields), deadline);
     if (at !== 0n) this.#retrier.pool.observe(at);
+    if (at !== 0n && !partial) this.#retrier.snapshotHints.isDegraded = false;
     this.at = at;
     this.#partial = partial;
   }

@@ -30,7 +30,7 @@ export interface Entry {
 
 /** One run of a transaction's closure. Reads see the snapshot, overlaid with the transaction's own writes. */
 export interface Transaction {
-  /** The timestamp of the snapshot. Using it before the first read restarts the closure with a snapshot of all shards. */
+  /** The timestamp of the snapshot. If a shard was unavailable, using it restarts the closure, which waits for all shards. */
   readonly at: bigint;
   /** Returns the key's value, or `undefined` if the key does not exist. */
   get(key: Bytes): Promise<Buffer | undefined>;

@@ -25,6 +25,7 @@ export interface Sent {
   request: Partial<
     wire.TxnRequest &
       wire.RangeRequest &
+      wire.SnapshotRequest &
       wire.ChangesRequest &
       wire.BatchRequest &
       wire.IncrRequest &

@@ -3,10 +3,14 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
+import { status as Status } from "@grpc/grpc-js";
+
 import { UnknownOutcomeError } from "../src/index.js";
-import { boundsOf, conflict, keysOf, lost, page, ScriptedCluster } from "./scripted-cluster.js";
+import { boundsOf, conflict, keysOf, lost, nodeError, page, ScriptedCluster } from "./scripted-cluster.js";
 
 const committed = { done: true, ts: 200n };
+const noQuorum = nodeError(Status.UNAVAILABLE, { code: "unavailable", retryable: true, retryAfterMs: 2000n });
+const partial = (at: bigint) => ({ at, partial: true });
 
 test("a closure reads its own writes in both directions", async () => {
   const cluster = new ScriptedCluster([{ at: 9n }, [page(9n, "b", "c", "d")], [page(9n, "d", "c", "b")], committed]);
@@ -38,11 +42,12 @@ test("the read set has missing keys, and the part of each range that the closure
 });
 
 test("a closure without writes does not commit, and its transaction cannot be used later", async () => {
-  const cluster = new ScriptedCluster([{ at: 9n }, {}]);
-  const escaped = await cluster.client.transaction((tx) => tx.get("k").then(() => tx));
+  const cluster = new ScriptedCluster([{ at: 9n }]);
+  const escaped = await cluster.client.transaction((tx) => tx);
+  assert.equal(escaped.at, 9n);
   assert.deepEqual(
     cluster.sent.map(({ method }) => method),
-    ["snapshot", "get"],
+    ["snapshot"],
   );
   assert.throws(() => escaped.put("k", "v"), /after its closure/);
 });
@@ -56,9 +61,26 @@ test("a closure runs again at a new snapshot after a conflict", async () => {
   assert.equal(at, 10n);
 });
 
+test("the timestamp is known before the first read, whatever the response to the previous key", async () => {
+  const invalid = nodeError(Status.INVALID_ARGUMENT, { code: "invalid" });
+  for (const replies of [[], [partial(8n)], [invalid]]) {
+    const cluster = new ScriptedCluster([{ at: 7n }, {}, ...replies, { at: 9n }]);
+    await cluster.client.transaction((tx) => tx.get("k"));
+    let runs = 0;
+    assert.deepEqual(await cluster.client.transaction((tx) => [++runs, tx.at]), [1, 9n]);
+    assert.deepEqual(cluster.sent[2]?.request.reading?.map(boundsOf), [["k", "k\0"]]);
+  }
+});
+
+test("transactions stop waiting for an unavailable shard until it responds again", async () => {
+  const { client, sent } = new ScriptedCluster([noQuorum, partial(7n), {}, { at: 8n }, {}, { at: 9n }]);
+  for (const key of ["a", "b"]) await client.transaction((tx) => tx.get(key));
+  assert.deepEqual(sent[3]?.request.reading?.map(boundsOf), [["b", "b\0"]]);
+  assert.equal((await client.transaction((tx) => tx)).at, 9n);
+});
+
 test("a partial snapshot advances, or restarts with all its keys", async () => {
-  const partial = (at: bigint) => ({ at, partial: true });
-  const cluster = new ScriptedCluster([partial(7n), {}, partial(8n), {}, { at: 0n }, partial(9n), {}, {}, {}]);
+  const cluster = new ScriptedCluster([noQuorum, partial(7n), {}, partial(8n), {}, { at: 0n }, partial(9n), {}]);
   await cluster.client.transaction(async (tx) => {
     for (const key of ["a", "b", "c"]) await tx.get(key).catch(() => undefined);
   });
@@ -67,7 +89,7 @@ test("a partial snapshot advances, or restarts with all its keys", async () => {
 });
 
 test("a closure does not run again after an unknown outcome", async () => {
-  const { client } = new ScriptedCluster([lost]);
+  const { client } = new ScriptedCluster([{ at: 9n }, lost]);
   let runs = 0;
   await assert.rejects(
     client.transaction((tx) => tx.put("k", String(++runs))),

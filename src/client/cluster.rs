@@ -599,7 +599,8 @@ impl Cluster {
         deadline: Instant,
     ) -> Result<(), Cause> {
         let mut fetched = Err(Cause::NoRoute);
-        for node in self.preferred_members(first) {
+        // An attempt without time would mark a healthy member as suspect, or cost it an aborted handshake.
+        for node in self.preferred_members(first).into_iter().take_while(|_| Instant::now() < deadline) {
             match self.fetch_from(node, deadline).await {
                 Ok(version) if version >= at_least => return Ok(()),
                 Ok(_) => fetched = Ok(()), // The fetch succeeded, although the map is older than requested.
@@ -609,6 +610,7 @@ impl Cluster {
         }
         match fetched {
             Ok(()) => Ok(()),
+            Err(cause) if Instant::now() >= deadline => Err(cause),
             // No known member responded. All members may have moved, so try the original endpoints.
             Err(cause) => match self.discover_any(deadline).await {
                 Ok(()) => Ok(()),

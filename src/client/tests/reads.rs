@@ -376,3 +376,14 @@ async fn member_requests_go_to_that_member() {
     assert!(matches!(client.node_status(NodeId(9)).await.unwrap_err(), Error::NotFound(_)));
     assert!(begun.elapsed() < Duration::from_secs(1));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_map_fetch_contacts_no_member_after_its_deadline() {
+    let fake = FakeCluster::new(&[]);
+    let client = fake.client().await;
+    fake.rule(|_, _| Some(Fault::Hang));
+    let connects = fake.network.connects();
+    let deadline = Instant::now() + Duration::from_millis(100);
+    assert!(client.0.fetch_map(0, None, deadline).await.is_err());
+    assert_eq!(fake.network.connects(), connects);
+}

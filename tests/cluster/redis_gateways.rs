@@ -212,7 +212,7 @@ fn sentinels_name_a_gateway_with_a_quorum_and_announce_the_next() {
 #[test]
 fn an_export_reads_its_snapshot_after_the_retention_period() {
     for_seeds("an_export_reads_its_snapshot_after_the_retention_period", [1], |world| async move {
-        let client = world.start_cluster(1).await;
+        let client = world.start_single_node().await;
         world.configure(&client, "retention_ms", "1s").await;
         let gateways = RedisGateways::new(&world);
         let connection = &mut gateways.connect(0).await.unwrap();

@@ -244,7 +244,7 @@ fn script_kill_stops_a_running_script() {
 fn a_pipelined_script_is_killed_alone() {
     let (_cluster, port) = start_gateway("admin");
     let [mut busy, mut line] = [port; 2].map(RespConnection::open);
-    let add = "EVAL return(redis.call('incr','k')) 0";
+    let add = "EVAL return(redis.call([[incr]],[[k]])) 0";
     // `SCRIPT KILL` could also stop a short script on a thread, so the endless one is a function.
     let library =
         "#!lua name=l\nredis.register_function('f', function() redis.call('incr','k') while true do end end)";

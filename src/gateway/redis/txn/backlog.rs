@@ -4,14 +4,13 @@
 //! waits, and claims its own keys against later work, so that it cannot starve.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use crate::script::ScriptPlan;
-use crate::txn::batch::can_share;
+use crate::txn::batch::{LONG_SCRIPT, can_share};
 use crate::txn::escalation::Isolation;
 use crate::txn::forwarding::executor::ForwardedJobs;
 use crate::txn::job::{Job, JobOutcome};
@@ -24,8 +23,6 @@ use nodenomad_net::commit_delay::CommitDelay;
 /// The maximum number of jobs that a queue starts at a time, and (below) the maximum size of their arguments.
 const BATCH_MAX: usize = 256;
 const BATCH_MAX_BYTES: usize = 1 << 20;
-/// Jobs on unrelated keys are separated from a job whose scripts have run for this long.
-pub const LONG_SCRIPT: Duration = Duration::from_millis(100);
 
 /// `None` means that the job had no effect, and must run alone or on its own node.
 pub type JobResult = Option<Result<JobOutcome, Error>>;

@@ -5,13 +5,13 @@
 //! hide those of an earlier job from the validation against a schema.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
 use crate::commands::keyspace::read_ahead::is_point_command;
 use crate::commands::keyspace::{Keyspace, PostCommit};
 use crate::commands::page_cache::PageCache;
-use crate::txn::backlog::LONG_SCRIPT;
 use crate::txn::commit_order::{CommitOrder, PendingEvents, Ticket, TicketKind};
 use crate::txn::job::{Job, JobOutcome, JobSource};
 use crate::txn::side_effects::SideEffects;
@@ -30,6 +30,8 @@ use nodenomad_net::rng::Rng;
 /// The outcome of each job, or `None` if that job failed and was rolled back.
 pub type Outcomes = Vec<Option<JobOutcome>>;
 
+/// Jobs on unrelated keys are separated from a job whose scripts have run for this long.
+pub const LONG_SCRIPT: Duration = Duration::from_millis(100);
 /// Reading ahead executes some commands twice. It pays off if a batch reads at least this many pages, and at least one
 /// page for this many commands.
 const READ_AHEAD_THRESHOLD: usize = 4;

@@ -39,9 +39,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::peer_query::PeerQuery;
 use crate::script::ScriptRuntime;
-use crate::txn::backlog::{Backlog, Batch, JobResult, LONG_SCRIPT, Source, Work, shards_of};
+use crate::txn::backlog::{Backlog, Batch, JobResult, Source, Work, shards_of};
 use crate::txn::barrier::{Barrier, BarrierReply, Condition};
-use crate::txn::batch::{BatchRunner, may_be_job_specific};
+use crate::txn::batch::{BatchRunner, LONG_SCRIPT, may_be_job_specific};
 use crate::txn::commit_order::CommitOrder;
 use crate::txn::escalation::{Escalation, Isolation, Redirects, Target, contended_name};
 use crate::txn::forwarding::executor::{Executor, ForwardedJobs};

@@ -132,8 +132,8 @@ def default_user(trial: Trial) -> None:
     """`AUTH PASSWORD` authenticates the user `default`."""
     trial.cluster.launcher.command("user", "add", "default", "--role", "writer")
     trial.cluster.launcher.command("user", "password", "default", stdin="open sesame\n")
-    replies = trial.connect(LEADER).pipeline([["AUTH", "open sesame"], ["ACL", "WHOAMI"]])
-    trial.check(replies == [b"OK", b"default"], f"AUTH and ACL WHOAMI replied {replies}")
+    replies = trial.connect(LEADER).pipeline([["AUTH", "open sesame"], ["CLIENT", "INFO"]])
+    trial.check(replies[0] == b"OK" and b" user=default" in replies[1], f"AUTH and CLIENT INFO replied {replies}")
     with contextlib.suppress(ClusterError):
         trial.connect(LEADER).call("AUTH", "another password")
         trial.check(False, "AUTH accepted a wrong password")

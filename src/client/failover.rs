@@ -221,7 +221,12 @@ impl Cluster {
         let replicas = map.shard(shard).into_iter().flat_map(|route| &route.replicas);
         let mut voters: Vec<NodeId> =
             replicas.filter(|replica| replica.voter).map(|replica| replica.node).collect();
-        voters.retain(|voter| *voter != node && Some(*voter) != self.local_member());
+        let is_other = |voter: &NodeId| *voter != node && Some(*voter) != self.local_member();
+        voters.retain(is_other);
+        if voters.is_empty() {
+            // The map may be older than the shard's other replicas. A member without a replica refuses.
+            voters.extend(map.members().map(|(member, _)| member).filter(is_other).take(2));
+        }
         voters.sort_by_cached_key(|voter| self.is_suspect(*voter));
         voters
     }

@@ -119,19 +119,21 @@ impl Host {
             let client = async { running.client().await.clone() };
             running.0.events.run(client.boxed()).await;
         });
-        host.until_stopped(host.clone().follow_members());
+        host.until_stopped(host.clone().follow_shard_map());
         host
     }
 
-    /// Updates the client's list of members. The client fetches a map only when a request is misrouted, so operations on
-    /// all members would miss a new one.
-    async fn follow_members(self) {
+    /// Keeps the members and replicas in the client's shard map current. By itself, the client fetches a map only when a
+    /// request is misrouted, so it would miss new members, and know no voter that can replace a failed leader.
+    async fn follow_shard_map(self) {
         let mut views = self.0.node.requests.view.watch();
         while views.changed().await.is_ok() {
             let Some(client) = self.0.client.get() else { continue };
-            let is_current = client.map().members().map(|(node, _)| node).eq(self.members());
-            if !is_current && let Err(error) = client.refresh().await {
-                tracing::debug!(%error, "cannot refresh the gateway's list of members");
+            let version = views.borrow().map.version().0;
+            if client.map().version < version
+                && let Err(error) = client.refresh().await
+            {
+                tracing::debug!(%error, "cannot refresh the gateway's shard map");
             }
         }
     }

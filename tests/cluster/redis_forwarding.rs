@@ -211,6 +211,25 @@ fn every_reply_survives_a_failure_of_the_leader() {
     });
 }
 
+/// A gateway fetches its first shard map before its own node has any replica.
+#[test]
+fn a_gateway_that_started_before_the_replicas_fails_over() {
+    for_seeds("a_gateway_that_started_before_the_replicas_fails_over", [1], |world| async move {
+        let client = world.start_single_node().await;
+        let gateways = RedisGateways::new(&world);
+        let token = world.token().await;
+        for n in 1..3 {
+            world.join(&token).await;
+            gateways.connect(n).await.unwrap();
+        }
+        world.wait_until_replicated(&client).await;
+        let cluster = Cluster { world: world.clone(), client: world.client("later").await, gateways };
+        cluster.restore_leader().await;
+        let slowest = cluster.count_during(&[1, 2], async { world.machine(0).crash() }).await.slowest;
+        assert!(slowest <= Duration::from_millis(700), "{slowest:?}");
+    });
+}
+
 #[test]
 fn every_event_survives_a_crash_of_the_leader() {
     for_seeds("every_event_survives_a_crash_of_the_leader", [1], |world| async move {

@@ -1,5 +1,6 @@
-//! Complete exports, imported into a new cluster.
+//! Complete exports, imported into a new cluster, and exports as an RDB file.
 
+use std::io::Cursor;
 use std::rc::Rc;
 
 use nodenomad_backup::export::{
@@ -11,6 +12,7 @@ use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
 use nodenomad_net::fault::{Armed, Knob, arm, disarm};
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::{MergeFunction, outbox_request};
+use nodenomad_redis::import::{ExportOptions as RdbOptions, Import as RedisImport};
 use nodenomad_simulation::machine::EXEC;
 use nodenomad_simulation::resp::split_args;
 use nodenomad_simulation::{World, simulate_seed};
@@ -105,6 +107,30 @@ fn the_fixture_returns_from_an_export() {
             assert_eq!(cluster.settled_state().await.differences(&expected), NO_DIFFERENCES, "{version}");
             assert_eq!(contents(&export(&cluster, "").await), contents(&lines), "{version}");
         }
+        cluster.world.end();
+    });
+}
+
+#[test]
+fn an_rdb_export_has_every_key_outside_graphs_and_views() {
+    with_small_batches(|world| async move {
+        let cluster = Cluster::with_fixture(world).await;
+        let before = cluster.settled_state().await;
+        let mut expected = before.keys.clone();
+        expected.retain(|(database, key), _| !before.is_owned(*database, key));
+
+        let run = RedisImport::new(&cluster.admin, None, EXEC, cluster.world.rng.fork()).await.unwrap();
+        let mut file = Cursor::new(Vec::<u8>::new());
+        let exported = run.export(RdbOptions::default(), &mut file, &mut |_| {}).await.unwrap();
+        // The file is not compressed, and the names of a state are escaped in the same way.
+        let text = file.get_ref().escape_ascii().to_string();
+        for (database, key) in expected.keys() {
+            assert!(text.contains(key.as_str()), "the file lacks {database}:{key}");
+        }
+        assert_eq!(exported.keys, expected.len() as u64);
+        assert_eq!(exported.libraries, 1);
+        assert_eq!(exported.skipped.len(), 2, "the view and the graph: {:?}", exported.skipped);
+        assert_eq!(cluster.settled_state().await.differences(&before), NO_DIFFERENCES);
         cluster.world.end();
     });
 }

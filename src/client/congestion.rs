@@ -61,8 +61,7 @@ pub(super) struct CongestionControl {
     /// Spares the requests to a healthy cluster the lock.
     has_windows: AtomicBool,
     windows: Mutex<BTreeMap<Flow, Window>>,
-    /// Until when the writes of each shard share no requests.
-    sharing_resumes_at: Mutex<BTreeMap<ShardId, Instant>>,
+    sharing_resumes_at: Mutex<Option<Instant>>,
     /// Until when the gets of each shard share no requests with those of other shards.
     separate_until: Mutex<BTreeMap<ShardId, Instant>>,
 }
@@ -95,26 +94,14 @@ impl Flow {
 }
 
 impl CongestionControl {
-    /// Whether the writes of `shard` can share requests. A window counts requests, so it would not limit such writes.
-    /// The windows of other shards and of former leaders do not count, because single writes would overload this leader too.
-    pub(super) fn allows_shared_writes(
-        &self,
-        shard: ShardId,
-        caller: CallerId,
-        leader: impl FnOnce() -> Option<NodeId>,
-    ) -> bool {
-        let gate = Gate::Writes { shard: shard.0 };
-        let flow = |node| Flow { node, gate, user: caller.user, connection: caller.connection };
-        let is_limited = self.has_windows.load(Ordering::Relaxed)
-            && leader().is_none_or(|node| self.permits(flow(node)).is_some());
-        !is_limited && self.sharing_resumes_at.lock().get(&shard).is_none_or(|at| *at <= Instant::now())
+    /// Whether writes can share requests. A window counts requests, so it would not limit such writes.
+    pub(super) fn allows_shared_writes(&self) -> bool {
+        !self.has_windows.load(Ordering::Relaxed)
+            && self.sharing_resumes_at.lock().is_none_or(|at| at <= Instant::now())
     }
 
-    pub(super) fn pause_shared_writes(&self, shard: ShardId) {
-        let now = Instant::now();
-        let mut resumes_at = self.sharing_resumes_at.lock();
-        resumes_at.retain(|_, at| *at > now);
-        resumes_at.insert(shard, now + SHARING_PAUSE);
+    pub(super) fn pause_shared_writes(&self) {
+        *self.sharing_resumes_at.lock() = Some(Instant::now() + SHARING_PAUSE);
     }
 
     /// Whether the gets of `shard` can share requests with those of other shards. A window belongs to one shard, so it
@@ -291,17 +278,5 @@ mod tests {
         advance(WINDOW_IDLE).await;
         assert_eq!(limit(&control, Flow { user: 1, ..FLOW }), None);
         assert!(!control.has_windows.load(Ordering::Relaxed), "any request drops an idle window");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn overload_ends_the_sharing_of_writes_only_where_it_occurs() {
-        let control = CongestionControl::default();
-        let caller = CallerId::default();
-        control.record_timeout(FLOW);
-        control.pause_shared_writes(ShardId(1));
-        let allows =
-            |shard, node| control.allows_shared_writes(ShardId(shard), caller, || Some(NodeId(node)));
-        assert_eq!([allows(1, 1), allows(2, 1), allows(3, 1)], [false, false, true]);
-        assert!(allows(2, 2), "the new leader is not overloaded");
     }
 }

@@ -17,8 +17,8 @@
 //! | the background task was cancelled | sends it alone, and is in doubt |
 //!
 //! A skipped write costs a round trip. If a node skips most writes of a request, as it does if its queue is long, the client
-//! therefore shares none of that shard for a while. The writes then wait in the node's fair queue and in the client's
-//! congestion windows one by one.
+//! therefore shares none for a while. The writes then wait in the node's fair queue and in the client's congestion
+//! windows one by one.
 //!
 //! A traced write needs its own record in the slow-request log, and shares no request. Neither do a gateway's callers.
 //!
@@ -121,13 +121,11 @@ impl Cluster {
     /// The shard whose queue a write can join.
     fn route_for_sharing(&self, key: &Key, operations: &[Operation]) -> Option<Arc<Route>> {
         let needs_own_request = self.is_delegated() || self.context.sampled || self.write_id.is_some();
-        if needs_own_request || !is_shareable(operations) {
+        if needs_own_request || !is_shareable(operations) || !self.congestion.allows_shared_writes() {
             return None;
         }
         let map = self.map();
-        let route = map.route(key).filter(|_| map.cluster_version >= SHARED_WRITES_SINCE.0)?;
-        let leader = || self.leader(route.shard);
-        self.congestion.allows_shared_writes(route.shard, self.caller_id(), leader).then(|| Arc::clone(route))
+        map.route(key).filter(|_| map.cluster_version >= SHARED_WRITES_SINCE.0).cloned()
     }
 
     #[compile_once]
@@ -186,7 +184,7 @@ impl Cluster {
         let attempts = split_response(node, response, callers.len());
         let skipped = attempts.iter().filter(|attempt| matches!(attempt, SharedAttempt::Skipped)).count();
         if 2 * skipped > attempts.len() {
-            self.congestion.pause_shared_writes(shard);
+            self.congestion.pause_shared_writes();
         }
         for (caller, attempt) in callers.into_iter().zip(attempts) {
             // The caller may have stopped waiting.

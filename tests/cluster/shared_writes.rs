@@ -224,22 +224,18 @@ fn each_write_takes_a_slot_and_only_a_long_queue_ends_the_sharing() {
         assert_eq!(counted_writes(&world) - before, keys.len() as u64, "each write is counted once");
         assert!(sent < 50, "the excess waits in its shared requests, but there were {sent} requests");
 
-        let block_gate = |ms: u64| {
-            let taken = replica.write_gate.admit_without_waiting(usize::MAX, Instant::now() + 10 * SECOND);
-            async move {
-                sleep(Duration::from_millis(ms)).await;
-                drop(taken);
-            }
+        // The writes of this request get no turn in half of their time.
+        let taken = replica.write_gate.admit_without_waiting(usize::MAX, Instant::now() + 10 * SECOND);
+        let release = async {
+            sleep(Duration::from_millis(1100)).await;
+            drop(taken);
         };
-        // The writes of this request get no turn in time.
-        let (skipped, ()) = join(count_requests(&world, &client, &keys[..30]), block_gate(4100)).await;
+        let (skipped, ()) = join(count_requests(&world, &client, &keys[..30]), release).await;
         assert!(skipped > 30, "skipped writes are sent alone, but there were {skipped} requests");
         let paused = count_requests(&world, &client, &keys[..30]).await;
         sleep(SECOND).await;
         let resumed = count_requests(&world, &client, &keys[..30]).await;
         assert!(paused >= 30 && resumed < 20, "30 writes took {paused} requests, and later {resumed}");
-        let (delayed, ()) = join(count_requests(&world, &client, &keys[..30]), block_gate(2000)).await;
-        assert!(delayed < 20, "a shorter wait skips no write, but there were {delayed} requests");
     });
 }
 

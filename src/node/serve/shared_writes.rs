@@ -37,8 +37,7 @@ use super::client_request::ClientCall;
 use super::failures::{failure, invalid, not_leader};
 
 /// How long a write waits for its turn, however distant its deadline is. It delays the results of all the others.
-/// But a skipped write returns to the same queue at a higher cost, so a short limit would keep a long queue long.
-const TURN_WAIT_MAX: Duration = Duration::from_millis(3950);
+const TURN_WAIT_MAX: Duration = Duration::from_millis(950);
 
 impl NodeRequestHandler {
     /// Returns one outcome per write, which is empty if the write was skipped. An error applies to all writes.

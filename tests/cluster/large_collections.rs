@@ -105,7 +105,9 @@ fn a_write_to_the_source_during_a_rename_is_kept() {
         let write = async {
             wait_for_staged_pages(&client).await;
             assert_eq!(execute(writer, "EXISTS z").await, RespReply::Integer(0));
-            execute(writer, &format!("RPUSH a {}", item(2 * ITEMS))).await
+            // A command that names the key would wait for the rename in the leader's queue.
+            let push = "EVAL return(redis.call('rpush','a',ARGV[1])) 0";
+            execute(writer, &format!("{push} {}", item(2 * ITEMS))).await
         };
         let replies = tokio::join!(biased; execute(renamer, "RENAME a z"), write);
         assert_eq!(replies, (RespReply::Status("OK".into()), RespReply::Integer(2 * ITEMS + 1)));

@@ -3,8 +3,9 @@
 //!
 //! A connection is returned only after the peer's identity and its permission to use the class are checked.
 //! Each refusal is logged with the peer, its address and the reason. The log is rate-limited: during a flood,
-//! only the first refusals and the number of the others are logged.
+//! only the first distinct refusals and the number of the others are logged.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +37,7 @@ const TLS_ALERTS: std::ops::Range<u64> = 0x100..0x200;
 const CONNECTION_REFUSED: u64 = 0x2;
 /// At most this many refusals are logged individually per [`LOG_PERIOD`], so that a flood cannot fill the
 /// disk.
-const LOG_MAX: u32 = 50;
+const LOG_MAX: usize = 50;
 const LOG_PERIOD: Duration = Duration::from_secs(10);
 
 /// The accepting side. The UDP endpoint and all tunnels share its limits.
@@ -107,26 +108,32 @@ impl Acceptor {
 
 /// A rate-limited log of refused connections.
 #[derive(Default)]
-struct RefusalLog(Mutex<Option<(Instant, u32)>>);
+struct RefusalLog(Mutex<Option<LogPeriod>>);
+
+struct LogPeriod {
+    since: Instant,
+    logged: BTreeSet<(SocketAddr, String)>,
+    unlogged: u64,
+}
 
 impl RefusalLog {
     fn refused(&self, from: SocketAddr, reason: &str) {
-        let now = Instant::now();
-        let mut period = self.0.lock();
-        let (since, count) = match *period {
-            Some((since, count)) if now - since < LOG_PERIOD => (since, count + 1),
-            old => {
-                if let Some((_, count)) = old.filter(|(_, count)| *count > LOG_MAX) {
-                    tracing::warn!(unlogged = count - LOG_MAX, "refused many connections");
-                }
-                (now, 1)
-            }
-        };
-        *period = Some((since, count));
-        drop(period);
-        if count <= LOG_MAX {
+        if self.should_log(from, reason, Instant::now()) {
             tracing::warn!(%from, reason, "refused a connection");
         }
+    }
+
+    /// Repetitions are only counted, because members keep dialing a replaced node at the address of its successor.
+    fn should_log(&self, from: SocketAddr, reason: &str, now: Instant) -> bool {
+        let mut current = self.0.lock();
+        let ended = current.take_if(|period| now - period.since >= LOG_PERIOD);
+        if let Some(ended) = ended.filter(|ended| ended.unlogged > 0) {
+            tracing::warn!(unlogged = ended.unlogged, "refused many connections");
+        }
+        let period = current.get_or_insert(LogPeriod { since: now, logged: BTreeSet::new(), unlogged: 0 });
+        let is_logged = period.logged.len() < LOG_MAX && period.logged.insert((from, reason.to_owned()));
+        period.unlogged += u64::from(!is_logged);
+        is_logged
     }
 }
 
@@ -286,5 +293,20 @@ fn classify_error(name: &str, error: ConnectionError) -> ConnectError {
             ConnectError::Refused { address, reason: reason.map_or_else(|| error.to_string(), str::to_owned) }
         }
         _ => ConnectError::Unreachable { address, source: error.into() },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn repeated_refusals_are_logged_once_per_period_and_hide_no_others() {
+        let log = RefusalLog::default();
+        let now = Instant::now();
+        let from = |port: u16| SocketAddr::from(([127, 0, 0, 1], port));
+        assert_eq!((0..100).filter(|_| log.should_log(from(1), "replaced", now)).count(), 1);
+        assert_eq!((1..100).filter(|port| log.should_log(from(*port), "revoked", now)).count(), LOG_MAX - 1);
+        assert!(log.should_log(from(1), "replaced", now + LOG_PERIOD));
     }
 }

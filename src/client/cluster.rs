@@ -394,7 +394,7 @@ impl Cluster {
         let (mut sent_at, flow) = (Instant::now(), Flow::of(node, self.caller_id(), &body));
         let (end, mut permit) = (sent_at + within, None);
         let full_attempt = self.timeout.min(Duration::from_millis(ATTEMPT_MS));
-        if let Some(permits) = flow.and_then(|flow| self.congestion.permits(flow)) {
+        if let Some(permits) = flow.and_then(|flow| self.congestion.permits_for(flow, &body)) {
             // Boxed, so that requests to a healthy cluster don't each carry this future.
             let acquired = Box::pin(congestion::acquire(permits, end, full_attempt / 2)).await.map(Arc::new);
             (permit, sent_at) = (Some(acquired.ok_or_else(|| self.held_back(node, within))?), Instant::now());
@@ -556,7 +556,7 @@ impl Cluster {
     }
 
     /// The error of a request that has `waited` behind other requests to `node` until its time was up.
-    fn held_back(&self, node: NodeId, waited: Duration) -> AttemptError {
+    pub(super) fn held_back(&self, node: NodeId, waited: Duration) -> AttemptError {
         AttemptError::Unsent(match self.has_responded(node, waited.max(Duration::from_millis(ATTEMPT_MS))) {
             true => Cause::Call { node, source: CallError::Busy },
             false => no_response(node, waited),

@@ -64,6 +64,15 @@ pub(super) struct CongestionControl {
     sharing_resumes_at: Mutex<Option<Instant>>,
     /// Until when the gets of each shard share no requests with those of other shards.
     separate_until: Mutex<BTreeMap<ShardId, Instant>>,
+    latencies: Mutex<BTreeMap<NodeId, Latency>>,
+}
+
+/// The latency of the shared writes to one node.
+struct Latency {
+    lowest: Duration,
+    /// Falls at once and rises slowly, so that one stall delays no later request.
+    recent: Duration,
+    measured_at: Instant,
 }
 
 struct Window {
@@ -74,6 +83,10 @@ struct Window {
 }
 
 impl Flow {
+    pub(super) fn of_writes(node: NodeId, caller: CallerId, shard: ShardId) -> Flow {
+        Flow { node, gate: Gate::Writes { shard: shard.0 }, user: caller.user, connection: caller.connection }
+    }
+
     /// Returns `None` for a request that is never limited.
     pub(super) fn of(node: NodeId, caller: CallerId, body: &request::Body) -> Option<Flow> {
         let needs_leader = |options: Option<ReadOptions>| {
@@ -94,20 +107,39 @@ impl Flow {
 }
 
 impl CongestionControl {
-    /// Whether writes can share requests. A window counts requests, so it would not limit such writes.
+    pub(super) fn has_windows(&self) -> bool {
+        self.has_windows.load(Ordering::Relaxed)
+    }
+
     pub(super) fn allows_shared_writes(&self) -> bool {
-        !self.has_windows.load(Ordering::Relaxed)
-            && self.sharing_resumes_at.lock().is_none_or(|at| at <= Instant::now())
+        self.sharing_resumes_at.lock().is_none_or(|at| at <= Instant::now())
     }
 
     pub(super) fn pause_shared_writes(&self) {
         *self.sharing_resumes_at.lock() = Some(Instant::now() + SHARING_PAUSE);
     }
 
+    /// Records how long a successful request with shared writes has taken.
+    pub(super) fn record_latency(&self, node: NodeId, took: Duration) {
+        let mut latencies = self.latencies.lock();
+        let (lowest, recent) = latencies.get(&node).map_or((took, took), |it| (it.lowest, it.recent * 3 / 2));
+        latencies.insert(
+            node,
+            Latency { lowest: lowest.min(took), recent: recent.min(took), measured_at: Instant::now() },
+        );
+    }
+
+    /// Returns how long writes now wait for each other in `node`. The constant delay of a long link does not count.
+    pub(super) fn queuing_delay(&self, node: NodeId) -> Duration {
+        let latencies = self.latencies.lock();
+        let current = latencies.get(&node).filter(|it| it.measured_at.elapsed() < 8 * it.recent);
+        current.map_or(Duration::ZERO, |it| it.recent.saturating_sub(it.lowest))
+    }
+
     /// Whether the gets of `shard` can share requests with those of other shards. A window belongs to one shard, so it
     /// would hold back the wrong gets.
     pub(super) fn allows_gets_across(&self, shard: ShardId) -> bool {
-        !self.has_windows.load(Ordering::Relaxed)
+        !self.has_windows()
             && self.separate_until.lock().get(&shard).is_none_or(|until| *until <= Instant::now())
     }
 
@@ -120,7 +152,7 @@ impl CongestionControl {
 
     /// The semaphore from which a request needs a permit, if its flow has a window.
     pub(super) fn permits(&self, flow: Flow) -> Option<Arc<FairSemaphore>> {
-        if !self.has_windows.load(Ordering::Relaxed) {
+        if !self.has_windows() {
             return None;
         }
         let mut windows = self.windows.lock();
@@ -130,8 +162,13 @@ impl CongestionControl {
         windows.get(&flow).map(|window| Arc::clone(&window.permits))
     }
 
+    /// Like [`Self::permits`], but the writes of a shared request already have their places.
+    pub(super) fn permits_for(&self, flow: Flow, body: &request::Body) -> Option<Arc<FairSemaphore>> {
+        self.permits(flow).filter(|_| !matches!(body, request::Body::Write(it) if it.write.is_none()))
+    }
+
     pub(super) fn record_success(&self, flow: Flow) {
-        if !self.has_windows.load(Ordering::Relaxed) {
+        if !self.has_windows() {
             return;
         }
         let mut windows = self.windows.lock();
@@ -266,6 +303,18 @@ mod tests {
         let release = release_at(Arc::new(first), Instant::now() + Duration::from_millis(60));
         let (late, timely, ()) = tokio::join!(request(100), request(200), release);
         assert!(late.is_none() && timely.is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_lasting_rise_of_the_latency_counts_as_queuing() {
+        let control = CongestionControl::default();
+        let delay_ms = |took_ms| {
+            control.record_latency(FLOW.node, Duration::from_millis(took_ms));
+            control.queuing_delay(FLOW.node).as_millis()
+        };
+        assert_eq!([80, 80, 5000, 80, 200, 200, 200].map(delay_ms), [0, 0, 40, 0, 40, 100, 120]);
+        advance(Duration::from_secs(2)).await;
+        assert_eq!(control.queuing_delay(FLOW.node), Duration::ZERO);
     }
 
     #[tokio::test(start_paused = true)]

@@ -5,7 +5,8 @@
 //! The requests therefore grow only with the load.
 //!
 //! The callers of one response spread over all nodes, so requests would shrink as the cluster grows. As in Nagle's
-//! algorithm, a queue therefore waits briefly while shared requests to its node are unanswered.
+//! algorithm, a queue therefore waits briefly while shared requests to its node are unanswered. If writes wait much
+//! longer inside the node, a short queue also waits for a part of that delay, because each request adds to the node's load.
 //!
 //! This module sends nothing; see [`super::shared_get`], [`super::shared_write`] and [`super::memory_tier`].
 
@@ -35,6 +36,12 @@ const UNANSWERED_MAX: usize = 2;
 const GATHER_MAX: Duration = Duration::from_millis(5);
 /// An older request no longer counts as unanswered, because its shard may have stalled.
 const PERMIT_LIFETIME: Duration = Duration::from_millis(50);
+/// A queue with this many operations does not wait for a saturated node.
+const GATHERED_ENOUGH: usize = 32;
+/// A shorter one waits for the node's queuing delay, divided by this number.
+const QUEUING_DIVISOR: u32 = 4;
+/// The longest such wait.
+const QUEUING_WAIT_MAX: Duration = Duration::from_millis(250);
 
 /// A kind of operation that can share a request.
 pub(super) trait Shareable {
@@ -90,9 +97,11 @@ impl Shareable for QueuedGet {
     const BATCH_MAX: usize = 64;
 }
 
-/// The first attempt of a write to the disk tier. Its sender does not wait for responses.
+/// One attempt of a write to the disk tier. Its sender does not wait for responses.
 pub(super) struct QueuedWrite {
     pub(super) write: Write,
+    /// The voter to try if the leader is unknown.
+    pub(super) node: NodeId,
     pub(super) deadline: Instant,
 }
 
@@ -245,6 +254,16 @@ impl Unanswered {
 }
 
 impl<T: Shareable> Sender<T> {
+    /// Lets a short queue grow for a part of the time that its operations would wait in the node.
+    pub(super) async fn fill(&self, queuing_delay: Duration, client_timeout: Duration) {
+        let end =
+            Instant::now() + (queuing_delay / QUEUING_DIVISOR).min(QUEUING_WAIT_MAX).min(client_timeout / 20);
+        let is_short = || self.queues.update(self.target, |queue| queue.waiting.len() < GATHERED_ENOUGH);
+        while Instant::now() + GATHER_MAX < end && is_short() {
+            sleep(GATHER_MAX).await;
+        }
+    }
+
     /// Lets further operations join the queue before it is sent to `node`.
     pub(super) async fn gather(&self, node: Option<NodeId>, client_timeout: Duration) -> Unanswered {
         let mut permit = None;
@@ -348,7 +367,7 @@ mod tests {
     #[test]
     fn a_busy_client_sends_no_direct_write_to_any_shard() {
         let queues = Arc::new(RequestQueues::<QueuedWrite>::default());
-        let write = || QueuedWrite { write: Write::default(), deadline: Instant::now() };
+        let write = || QueuedWrite { write: Write::default(), node: NodeId(1), deadline: Instant::now() };
         let enter = |shard: u64| queues.enter(ShardId(shard), write);
         let direct: Vec<_> = (0..8).map(enter).collect();
         assert!(direct.iter().all(|entry| matches!(entry, Entry::Direct(_))));
@@ -358,6 +377,25 @@ mod tests {
         assert!(matches!(enter(0), Entry::Queued(..)), "queued writes count too");
         queued.pop();
         assert!(matches!(enter(0), Entry::Direct(_)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_short_queue_waits_for_a_saturated_node() {
+        for (queued, delay_ms, expected_ms) in
+            [(1, 16, 0), (1, 404, 100), (1, 9000, 245), (GATHERED_ENOUGH, 404, 0)]
+        {
+            let queues = WriteQueues::default();
+            let _direct = enter(&queues, 0);
+            let writes: Vec<_> = (0..queued).map(|_| enqueue(&queues, 1)).collect();
+            let begin = Instant::now();
+            writes[0]
+                .1
+                .as_ref()
+                .unwrap()
+                .fill(Duration::from_millis(delay_ms), Duration::from_secs(10))
+                .await;
+            assert_eq!(begin.elapsed().as_millis(), expected_ms);
+        }
     }
 
     #[test]

@@ -7,18 +7,18 @@
 //! Unlike gets, the writes of different shards share no request. A node cannot skip a write that it has proposed, so the
 //! response would wait for the slowest shard.
 //!
-//! Only the first attempt of a write is shared. It already has its identity, and its caller keeps the retry state:
+//! A write already has its identity, and its caller keeps the retry state:
 //!
-//! | result of the shared attempt | what the caller does |
+//! | result of a shared attempt | what the caller does |
 //! |---|---|
 //! | the write was applied | returns its result |
-//! | the node has skipped the write, which was refused or would have had to wait | sends it alone, and is not in doubt |
-//! | the request has failed, or got no response | continues as if its own request had that error |
+//! | the request has failed, got no response, or used an old map | handles that error as its own, and joins a queue again |
+//! | the node has skipped the write for another reason, such as a lock | sends it alone; the attempt causes no doubt |
 //! | the background task was cancelled | sends it alone, and is in doubt |
 //!
-//! A skipped write costs a round trip. If a node skips most writes of a request, as it does if its queue is long, the client
-//! therefore shares none for a while. The writes then wait in the node's fair queue and in the client's congestion
-//! windows one by one.
+//! A node that shared requests saturate could not serve the same writes alone, and would not recover. Sharing therefore
+//! continues through splits, elections and congestion, where each write takes its own place in the congestion window. A
+//! skipped write costs a round trip, so the client shares none for a while after a node has skipped most of a request.
 //!
 //! A traced write needs its own record in the slow-request log, and shares no request. Neither do a gateway's callers.
 //!
@@ -30,6 +30,9 @@
 //!   `cluster::shared_writes::increments_are_exact_despite_a_split_lost_responses_and_a_crash`.
 //! - A write is in doubt exactly if its shared attempt may be applied: guarded by
 //!   `client::tests::shared_writes::only_an_attempt_that_may_be_applied_puts_its_writes_in_doubt`.
+//! - Redirects and congestion do not end the sharing: guarded by
+//!   `cluster::shared_writes::writes_stay_shared_after_a_split_and_a_leader_transfer`,
+//!   `client::tests::shared_writes::shared_writes_stay_within_a_congestion_window`.
 //! - A cancelled caller affects no other: guarded by `cluster::shared_writes::a_cancelled_write_affects_no_other`.
 //! - A write does not inherit the deadline of a much older one: guarded by
 //!   `client::tests::shared_writes::a_write_that_is_short_of_time_shares_no_request`.
@@ -42,6 +45,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
 use super::cluster::Cluster;
+use super::congestion::{Flow, acquire, release_at};
 use super::error::{Cause, Error};
 use super::failover::Attempt;
 use super::map::Route;
@@ -49,12 +53,13 @@ use super::request_queue::{
     DirectGuard, Entry, QueuedWrite, Responder, Sender, SharedAttempt, Unanswered, abandoned,
 };
 use super::retry::{ATTEMPT_MS, AttemptError, Retry, RetryKind};
+use super::routing::ReplicaChoice;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::Key;
 use nodenomad_model::shared_write::is_shareable;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::SHARED_WRITES_SINCE;
-use nodenomad_model::wire::{self, Identity, Operation, Outcome, Write, outcome};
+use nodenomad_model::wire::{self, Identity, Operation, Outcome, Refusal, Write, outcome};
 use nodenomad_net::compile_once;
 use nodenomad_net::trailer::{ReplyTrailer, RequestTrailer, SharedWrites, request_trailer};
 use nodenomad_net::wire::{FailureCode, WriteRequest, reply, request};
@@ -62,6 +67,8 @@ use nodenomad_net::wire::{FailureCode, WriteRequest, reply, request};
 /// How long after its deadline a caller still waits for the result of its attempt, which ends by that deadline. Without
 /// the result, it could not tell that the request was never sent.
 const RESULT_GRACE: Duration = Duration::from_millis(10);
+/// A write continues alone after this many failed attempts. Their backoffs add up to about one election.
+const SHARED_ATTEMPTS_MAX: usize = 8;
 
 /// What became of a write that could share a request.
 pub(super) enum SharedWrite {
@@ -71,7 +78,7 @@ pub(super) enum SharedWrite {
 }
 
 impl Cluster {
-    /// Makes the first attempt of a write, if it can share a request. Records a failure in `retry`.
+    /// Makes the attempts of a write that can share requests. Records their failures in `retry`.
     pub(super) async fn share_write(
         &self,
         retry: &mut Retry,
@@ -79,30 +86,64 @@ impl Cluster {
         key: &Key,
         operations: &[Operation],
     ) -> Result<SharedWrite, Error> {
-        let Some(route) = self.route_for_sharing(key, operations) else {
-            return Ok(SharedWrite::Alone(None));
-        };
-        let shard = route.shard;
+        while retry.failed_attempts < SHARED_ATTEMPTS_MAX
+            && let Some(route) = self.route_for_sharing(key, operations)
+            && let Some(node) = self.target(&route, ReplicaChoice::Leader, retry)
+            && !self.is_suspect(node)
+        {
+            let deadline = retry.deadline();
+            let write =
+                || QueuedWrite { write: self.write_for(identity, &route, operations), node, deadline };
+            let attempt = Attempt { node, shard: route.shard, within: retry.attempt()? };
+            if let Some(ended) = self.share_attempt(retry, attempt, write).await? {
+                return Ok(ended);
+            }
+        }
+        Ok(SharedWrite::Alone(None))
+    }
+
+    /// Returns `None` if the attempt has failed, and the next can be shared too.
+    async fn share_attempt(
+        &self,
+        retry: &mut Retry,
+        Attempt { node, shard, within }: Attempt,
+        write: impl FnOnce() -> QueuedWrite,
+    ) -> Result<Option<SharedWrite>, Error> {
+        let flow = Flow::of_writes(node, self.caller_id(), shard);
+        let mut place = None;
+        if let Some(permits) = self.congestion.permits(flow) {
+            let full_attempt = self.timeout.min(Duration::from_millis(ATTEMPT_MS));
+            let Some(permit) = Box::pin(acquire(permits, Instant::now() + within, full_attempt / 2)).await
+            else {
+                return self
+                    .handle_shard_error(retry, shard, node, self.held_back(node, within))
+                    .await
+                    .map(|()| None);
+            };
+            place = Some((Arc::new(permit), Instant::now() + full_attempt));
+        }
         let deadline = retry.deadline();
         let queues = self.queues.disk_writes.get_or_init(Arc::default);
-        let entry = queues
-            .enter(shard, || QueuedWrite { write: self.write_for(identity, &route, operations), deadline });
-        let (mut queued, sender) = match entry {
+        let (mut queued, sender) = match queues.enter(shard, write) {
             Entry::Queued(queued, sender) => (queued, sender),
-            Entry::Direct(guard) => return Ok(SharedWrite::Alone(guard)),
+            Entry::Direct(guard) => return Ok(Some(SharedWrite::Alone(guard))),
         };
         if let Some(sender) = sender {
-            self.exec.spawn(self.with_context(self.context).collect_writes(shard, sender));
+            self.exec.spawn(self.with_context(self.context).collect_writes(node, shard, sender));
         }
         let attempt = timeout_at(deadline + RESULT_GRACE, &mut queued.result).await;
         match attempt {
             Ok(Ok(SharedAttempt::Applied(stamp, results))) => {
                 self.session.observe(stamp);
-                return Ok(SharedWrite::Applied(stamp, results));
+                self.congestion.record_success(flow);
+                return Ok(Some(SharedWrite::Applied(stamp, results)));
             }
             Ok(Ok(SharedAttempt::Skipped)) => {}
             Ok(Ok(SharedAttempt::Failed(node, error))) => {
-                self.handle_shard_error(retry, shard, node, error).await?;
+                if let Some((permit, until)) = place.filter(|_| matches!(error, AttemptError::Lost(_))) {
+                    self.exec.spawn(release_at(permit, until));
+                }
+                return self.handle_shard_error(retry, shard, node, error).await.map(|()| None);
             }
             // The runtime of the background task has ended, or does not run.
             Ok(Err(_)) | Err(_) => {
@@ -115,7 +156,7 @@ impl Cluster {
                 retry.on_error(AttemptError::Lost(cause))?;
             }
         }
-        Ok(SharedWrite::Alone(None))
+        Ok(Some(SharedWrite::Alone(None)))
     }
 
     /// The shard whose queue a write can join.
@@ -129,8 +170,9 @@ impl Cluster {
     }
 
     #[compile_once]
-    async fn collect_writes(self, shard: ShardId, mut sender: Sender<QueuedWrite>) {
-        let mut permit = sender.gather(self.leader(shard), self.timeout).await;
+    async fn collect_writes(self, node: NodeId, shard: ShardId, mut sender: Sender<QueuedWrite>) {
+        sender.fill(self.congestion.queuing_delay(node), self.timeout).await;
+        let mut permit = sender.gather(Some(node), self.timeout).await;
         while let Some((queued, callers)) = sender.next_batch() {
             self.start_request(shard, queued, callers, std::mem::take(&mut permit));
         }
@@ -144,17 +186,18 @@ impl Cluster {
         permit: Unanswered,
     ) {
         // The request ends at the earliest deadline, so a write that is short of time would put the others in doubt.
-        let deadline_min = Instant::now() + self.timeout.min(Duration::from_millis(ATTEMPT_MS)) / 2;
+        let deadline_min = Instant::now() + self.timeout / 2;
         let (timely, late): (Vec<_>, Vec<_>) =
             queued.into_iter().zip(callers).partition(|(it, _)| it.deadline >= deadline_min);
         skip(late.into_iter().map(|(_, caller)| caller));
         let deadline = timely.iter().map(|(it, _)| it.deadline).min();
+        let mut candidates = self.leader(shard).into_iter().chain(timely.first().map(|(it, _)| it.node));
+        let node = candidates.find(|node| !self.is_suspect(*node));
         let (writes, callers): (Vec<Write>, Vec<_>) =
             timely.into_iter().map(|(it, caller)| (it.write, caller)).unzip();
-        // Writes search for an unknown leader one by one.
-        let leader = self.leader(shard).filter(|leader| !self.is_suspect(*leader));
-        match (leader, deadline) {
-            (Some(node), Some(deadline)) if writes.len() > 1 => {
+        match (node, deadline) {
+            // A single write that has a place in a window would lose it.
+            (Some(node), Some(deadline)) if writes.len() > 1 || self.congestion.has_windows() => {
                 let body = Some(request_trailer::Body::SharedWrites(SharedWrites { writes }));
                 let client = self.with_trailer(RequestTrailer { body });
                 self.exec.spawn(client.send_writes(node, shard, deadline, callers, permit));
@@ -175,13 +218,25 @@ impl Cluster {
         let retry = Retry::new(RetryKind::Write, deadline.saturating_duration_since(Instant::now()));
         let Ok(within) = retry.attempt() else { return skip(callers) };
         let body = request::Body::Write(WriteRequest { shard: shard.0, write: None });
+        let sent_at = Instant::now();
         let response = tokio::select! {
             biased;
             () = abandoned(&mut callers) => return,
             response = self.exchange_or_fail_over(Attempt { node, shard, within }, body, &retry) => response,
             () = permit.hold() => return,
         };
+        if let Ok((reply::Body::Write(Outcome { kind, .. }), _)) = &response {
+            self.set_leader(shard, node);
+            if let Some(outcome::Kind::Refused(refused)) = kind
+                && refused.reason() == Refusal::WrongEpoch
+            {
+                self.set_epoch(shard, refused.epoch);
+            }
+        }
         let attempts = split_response(node, response, callers.len());
+        if attempts.iter().any(|attempt| matches!(attempt, SharedAttempt::Applied(..))) {
+            self.congestion.record_latency(node, sent_at.elapsed());
+        }
         let skipped = attempts.iter().filter(|attempt| matches!(attempt, SharedAttempt::Skipped)).count();
         if 2 * skipped > attempts.len() {
             self.congestion.pause_shared_writes();
@@ -207,16 +262,21 @@ fn split_response(
     count: usize,
 ) -> Vec<SharedAttempt> {
     let garbled = || AttemptError::Lost(Cause::Garbled { node, what: "it does not match the request" });
-    let of_write = |outcome: Outcome| match outcome.kind {
-        None => SharedAttempt::Skipped,
+    let of_write = |outcome: Outcome, of_request: &Outcome| match outcome.kind {
+        None => match &of_request.kind {
+            Some(outcome::Kind::Refused(it)) => {
+                SharedAttempt::Failed(node, AttemptError::Refused(node, it.reason()))
+            }
+            _ => SharedAttempt::Skipped,
+        },
         Some(outcome::Kind::Applied(applied)) if applied.results.len() == 1 => {
             SharedAttempt::Applied(Timestamp(outcome.stamp), applied.results)
         }
         Some(_) => SharedAttempt::Failed(node, garbled()),
     };
     let error = match response {
-        Ok((reply::Body::Write(_), trailer)) if trailer.write_outcomes.len() == count => {
-            return trailer.write_outcomes.into_iter().map(of_write).collect();
+        Ok((reply::Body::Write(of_request), trailer)) if trailer.write_outcomes.len() == count => {
+            return trailer.write_outcomes.into_iter().map(|it| of_write(it, &of_request)).collect();
         }
         Ok(_) => garbled(),
         // Such an error is final, so each write must get it for its own request.

@@ -169,6 +169,34 @@ fn increments_are_exact_despite_a_split_lost_responses_and_a_crash() {
 }
 
 #[test]
+fn writes_stay_shared_after_a_split_and_a_leader_transfer() {
+    for_seeds("writes_stay_shared_after_a_split_and_a_leader_transfer", [1], |world| async move {
+        let client = start(&world, 10).await;
+        let operator = world.client("operator").await;
+        let parent = shard_of(&operator, "a").await;
+        let keys = [names("a", 100), names("c", 100)].concat();
+        let split = ShardSplit { shard: parent.0, at: key("b").to_bytes() };
+        let starts =
+            || async { operator.admin(admin_request::Body::ShardSplit(split.clone())).await.is_ok() };
+        world.until("the split starts", 30 * SECOND, starts).await;
+        world
+            .until("the shard has split", 30 * SECOND, || async { shard_of(&operator, "c").await != parent })
+            .await;
+        sleep(2 * SECOND).await;
+        world.transfer_all_leaders(&operator, 0).await;
+        let with_old_map = count_requests(&world, &client, &keys).await;
+
+        world.transfer_all_leaders(&operator, 1).await;
+        count_requests(&world, &client, &keys).await;
+        world.transfer_all_leaders(&operator, 0).await;
+        let with_old_leaders = count_requests(&world, &client, &keys).await;
+        assert!(with_old_map.max(with_old_leaders) < 60, "{with_old_map} and {with_old_leaders} requests");
+        let sums = increment_all(&client, &keys).await;
+        assert!(sums.iter().all(|(sum, _)| matches!(sum, Ok(4))), "{sums:?}");
+    });
+}
+
+#[test]
 fn writes_in_doubt_are_applied_at_most_once_and_end_by_their_deadline() {
     for_seeds(
         "writes_in_doubt_are_applied_at_most_once_and_end_by_their_deadline",
@@ -224,10 +252,10 @@ fn each_write_takes_a_slot_and_only_a_long_queue_ends_the_sharing() {
         assert_eq!(counted_writes(&world) - before, keys.len() as u64, "each write is counted once");
         assert!(sent < 50, "the excess waits in its shared requests, but there were {sent} requests");
 
-        // The writes of this request get no turn in half of their time.
+        // The writes of this request get no turn in three quarters of their time.
         let taken = replica.write_gate.admit_without_waiting(usize::MAX, Instant::now() + 10 * SECOND);
         let release = async {
-            sleep(Duration::from_millis(1100)).await;
+            sleep(Duration::from_millis(7500)).await;
             drop(taken);
         };
         let (skipped, ()) = join(count_requests(&world, &client, &keys[..30]), release).await;

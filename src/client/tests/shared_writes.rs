@@ -9,9 +9,11 @@ use futures_util::future::join_all;
 use super::fake::{FakeCluster, Fault, failure, identities};
 use crate::cluster::TIMEOUT_DEFAULT_MS;
 use crate::{Client, Error};
+use nodenomad_model::admission::{Overload, SendWindow};
+use nodenomad_model::shared_write::SHARED_WRITES_MAX;
 use nodenomad_model::version::SHARED_WRITES_SINCE;
 use nodenomad_model::wire::Outcome;
-use nodenomad_net::wire::{FailureCode, WriteRequest, reply, request};
+use nodenomad_net::wire::{Failure, FailureCode, WriteRequest, reply, request};
 
 const DIRECT: usize = 8;
 
@@ -93,4 +95,20 @@ async fn a_write_that_is_short_of_time_shares_no_request() {
     client.put(b"b", "2").await.unwrap();
     let requests = fake.take_requests();
     assert_eq!(identities(&requests).len(), requests.len(), "no request is shared");
+}
+
+#[tokio::test(start_paused = true)]
+async fn shared_writes_stay_within_a_congestion_window() {
+    let (fake, client) = start(SHARED_WRITES_SINCE.0).await;
+    let overloaded = Failure { message: Overload::Share.to_string(), ..failure(FailureCode::FailureBusy) };
+    fake.faults(vec![Fault::Fail(overloaded)]);
+    client.put(b"a", "1").await.unwrap();
+    fake.take_requests();
+
+    fake.rule(|_, _| Some(Fault::Hang));
+    let window = SendWindow::default().limit();
+    let writes = join_all((0..2 * window).map(|_| tokio::task::unconstrained(client.put(b"a", "2"))));
+    assert!(tokio::time::timeout(Duration::from_millis(90), writes).await.is_err());
+    let requests = fake.take_requests();
+    assert_eq!([identities(&requests).len(), requests.len()], [DIRECT, DIRECT + window / SHARED_WRITES_MAX]);
 }

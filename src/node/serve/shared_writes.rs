@@ -15,7 +15,6 @@
 //!   `cluster::shared_writes::each_write_is_authorized_and_traced_or_delegated_writes_share_nothing`.
 
 use std::pin::pin;
-use std::time::Duration;
 
 use futures_util::stream::{self, FuturesOrdered};
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
@@ -24,7 +23,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::disk_space::may_grow;
 use crate::replica::{Replica, WriteError};
 use nodenomad_model::shared_write::{SHARED_WRITES_MAX, is_shareable};
-use nodenomad_model::wire::{Outcome, Write, outcome};
+use nodenomad_model::wire::{Outcome, Refusal, Write, outcome};
 use nodenomad_net::compile_once;
 use nodenomad_net::fault::{Point, fault};
 use nodenomad_net::transport::Peer;
@@ -36,11 +35,8 @@ use super::admission::caller_of;
 use super::client_request::ClientCall;
 use super::failures::{failure, invalid, not_leader};
 
-/// How long a write waits for its turn, however distant its deadline is. It delays the results of all the others.
-const TURN_WAIT_MAX: Duration = Duration::from_millis(950);
-
 impl NodeRequestHandler {
-    /// Returns one outcome per write, which is empty if the write was skipped. An error applies to all writes.
+    /// Returns one outcome per write, which is empty or a refusal if the write was skipped. An error applies to all writes.
     pub(super) async fn write_each(
         &self,
         call: ClientCall<'_>,
@@ -84,7 +80,7 @@ impl NodeRequestHandler {
         let caller = caller_of(call.from, call.context);
         let now = Instant::now();
         // A write that is skipped needs time for its own request.
-        let until = now + (call.deadline.saturating_duration_since(now) / 2).min(TURN_WAIT_MAX);
+        let until = now + call.deadline.saturating_duration_since(now) * 3 / 4;
         let turns = waiting.into_iter().map(|write| {
             let slot = replica.write_gate.clone().admit(move || caller, &self.admission.waiting, until);
             slot.map(|slot| (slot.ok(), write))
@@ -114,6 +110,10 @@ impl NodeRequestHandler {
             if let Some(slot) = slot
                 && let Some((write, bytes)) = self.accept_shared_write(from.peer(), replica, write)
             {
+                if let Some(refused) = replica.reject_if_split_off(&write) {
+                    outcomes[position] = refused;
+                    continue;
+                }
                 slots.push(slot);
                 positions.push(position);
                 accepted.push(write);
@@ -145,10 +145,14 @@ impl NodeRequestHandler {
         }
         for (position, result) in positions.into_iter().zip(results) {
             match result {
-                Ok(applied @ Outcome { kind: Some(outcome::Kind::Applied(_)), .. }) => {
-                    outcomes[position] = applied;
+                Ok(
+                    known @ Outcome {
+                        kind: Some(outcome::Kind::Applied(_) | outcome::Kind::Refused(_)), ..
+                    },
+                ) => {
+                    outcomes[position] = known;
                 }
-                // The shard has refused the write, or has found a lock.
+                // The shard has found a lock.
                 Ok(_) => {}
                 Err(error) => self.check_has_no_effect(error)?,
             }
@@ -168,7 +172,7 @@ impl NodeRequestHandler {
         let bytes = self.prepare_write(replica.shard, &mut write).now_or_never()?.ok()?;
         let lacks_space = may_grow(&write)
             && (self.disk_space.check_growing(replica.shard).is_err() || replica.check_growing().is_err());
-        (!lacks_space && replica.reject_if_split_off(&write).is_none()).then_some((write, bytes))
+        (!lacks_space).then_some((write, bytes))
     }
 
     /// Fails the whole request with an unknown outcome, unless the write that got `error` can never be applied. Other
@@ -181,4 +185,18 @@ impl NodeRequestHandler {
             _ => Err(failure(FailureUnknown, refusal.message)),
         }
     }
+}
+
+/// Empties the outcomes of refused writes, which are skipped. Returns a refusal that an old shard map has caused, if there
+/// is one, so that the client can correct its map and share these writes again.
+pub(super) fn take_refusals(outcomes: &mut [Outcome]) -> Outcome {
+    let mut for_old_map = Outcome::default();
+    for outcome in outcomes {
+        let Some(outcome::Kind::Refused(refused)) = &outcome.kind else { continue };
+        match refused.reason() {
+            Refusal::WrongEpoch | Refusal::OutOfBounds => for_old_map = std::mem::take(outcome),
+            _ => *outcome = Outcome::default(),
+        }
+    }
+    for_old_map
 }

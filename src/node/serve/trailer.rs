@@ -1,6 +1,6 @@
 //! Builds the trailer of a reply ([`nodenomad_net::trailer`]).
 
-use nodenomad_model::wire::{Outcome, Write};
+use nodenomad_model::wire::Write;
 use nodenomad_net::trailer::ReplyTrailer;
 use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{AdminReply, Get, MonitorReply, MonitorRequest, Reply, StatusReply, reply};
@@ -8,6 +8,7 @@ use nodenomad_net::wire::{AdminReply, Get, MonitorReply, MonitorRequest, Reply, 
 use super::NodeRequestHandler;
 use super::client_request::ClientCall;
 use super::failures::HandlerResult;
+use super::shared_writes::take_refusals;
 
 /// What a handler adds to the trailer of its reply.
 #[derive(Default)]
@@ -87,9 +88,10 @@ impl NodeRequestHandler {
         writes: Vec<Write>,
         pending: &mut PendingTrailer,
     ) -> HandlerResult {
-        let write_outcomes = self.write_each(call, shard, writes).await?;
+        let mut write_outcomes = self.write_each(call, shard, writes).await?;
+        let refusal = take_refusals(&mut write_outcomes);
         pending.reply = Some(Box::new(ReplyTrailer { write_outcomes, ..ReplyTrailer::default() }));
-        Ok(reply::Body::Write(Outcome::default()))
+        Ok(reply::Body::Write(refusal))
     }
 
     /// Returns the trailer of `reply`.

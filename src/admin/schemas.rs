@@ -7,8 +7,8 @@ use nodenomad_client::schema::{
     StoredSchema,
 };
 use nodenomad_client::{Client, Effects, Error};
-use nodenomad_model::data_job::JobKind;
 use nodenomad_model::data_job::wire::{ApplySchema, Migrate};
+use nodenomad_model::data_job::{JobKind, JobState, JobStatus};
 use nodenomad_view::humanize::counted;
 
 use super::jobs::{self, JobOptions};
@@ -114,6 +114,30 @@ pub async fn unfinished(client: &Client, plan: &SchemaPlan) -> Result<Option<Str
     let all: Vec<_> =
         client.unfinished_migrations(&plan.next).await?.iter().map(ToString::to_string).collect();
     Ok((!all.is_empty()).then(|| format!("In {}, {}", plan.next.record.name, all.join("; "))))
+}
+
+/// Lists the jobs for notes about schemas. A command works without its notes, so an error gives an empty list.
+pub async fn visible_jobs(client: &Client) -> Vec<JobStatus> {
+    match client.has_jobs().await {
+        Ok(true) => client.jobs().await.unwrap_or_default(),
+        _ => Vec::new(),
+    }
+}
+
+/// Describes the last migration of a schema if a history cut has stopped it. Only its job shows that, because the cut
+/// discards the progress rows.
+pub fn cut_migration(jobs: &[JobStatus], name: &str) -> Option<String> {
+    let last = jobs
+        .iter()
+        .filter_map(|status| status.job.as_ref())
+        .filter(|job| job.subject == name && matches!(job.kind(), Some(JobKind::Migrate(_))))
+        .filter(|job| job.is_cut || job.state() == JobState::Done)
+        .max_by_key(|job| job.id);
+    let id = last.filter(|job| job.is_cut)?.id;
+    Some(format!(
+        "a recovery has stopped the last migration of {name}; unless its rows were restored, repeating it can change \
+         them twice; see nomad job show {id}"
+    ))
 }
 
 /// Rewrites the rows of a schema, and returns the number of changed rows. `effects` counts them meanwhile. `plan` belongs

@@ -271,12 +271,7 @@ async fn list(ui: &Ui, client: &Client, name: Option<&str>) -> Result<(), Failur
     ui.list(&all, &["NAME", "PREFIX", "KIND", ">VERSION", "STATE", "INDEXES"], row, |view| {
         view.name.clone()
     })?;
-    // The list is useful without these notes.
-    let jobs = if client.has_jobs().await.unwrap_or(false) {
-        client.jobs().await.unwrap_or_default()
-    } else {
-        Vec::new()
-    };
+    let jobs = schemas::visible_jobs(client).await;
     for (SchemaView { name, state, .. }, unfinished) in all.iter().zip(&migrations) {
         let is_own = |status: &&JobStatus| {
             status.job.as_ref().is_some_and(|job| job.is_unfinished() && job.subject == *name)
@@ -289,6 +284,7 @@ async fn list(ui: &Ui, client: &Client, name: Option<&str>) -> Result<(), Failur
             ui.note(&format!("{name}: job {id} is {state}; see nomad job show {id}"));
             continue;
         }
+        ui.warn_all(schemas::cut_migration(&jobs, name).as_slice());
         let command = match *state {
             "ready" => continue,
             "migrating" => {

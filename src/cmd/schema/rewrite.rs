@@ -87,6 +87,8 @@ impl Rewrite {
         }
         let failed = |error| migration_failure(&what, error);
         let others = self.other_migrations(&ui, &client, &plan, &migration).await.map_err(failed)?;
+        let jobs = schemas::visible_jobs(&client).await;
+        ui.warn_all(schemas::cut_migration(&jobs, &plan.next.record.name).as_slice());
         let steps = if self.dry_run { Steps::new(&ui) } else { Steps::resumable(&ui) };
         let options = MigrateOptions {
             restart: self.restart,

@@ -156,8 +156,9 @@ async fn run_full_node_scenario(count: usize) {
     assert_eq!(cluster.leader_of(&client, 1).await, 0, "the first node leads the shard that it created");
     let acknowledged = fill(&client).await;
     assert!(acknowledged > 100, "only {acknowledged} MiB");
-    // The log frees flushed segments shortly afterwards, which would briefly make space available again.
-    cluster.nomad(&["config", "set", "disk_reserve_bytes", "512MiB"]);
+    // The log frees flushed segments shortly afterwards. The slower the flushes were, the more space that returns, so
+    // only a reserve of the whole disk keeps the node full.
+    cluster.nomad(&["config", "set", "disk_reserve_bytes", &SIZE_BYTES.to_string()]);
     match count {
         1 => assert_write_refused(&cluster, &client, acknowledged).await,
         _ => assert_other_node_takes_over(&cluster, &client).await,

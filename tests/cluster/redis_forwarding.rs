@@ -507,3 +507,34 @@ fn a_job_across_shards_finishes_beside_writers_on_both() {
         assert_eq!(execute(&mut connection, "LLEN z").await, RespReply::Integer(counts[1] + 3));
     });
 }
+
+#[test]
+fn a_killed_pipelined_script_stays_stopped_after_a_conflict() {
+    for_seeds("a_killed_pipelined_script_stays_stopped_after_a_conflict", [1], |world| async move {
+        let cluster = Cluster::start(&world).await;
+        // `PUBSUB` asks every node, so each call takes this round trip.
+        world.net.set_region(&world.machine(0).address, "east");
+        world.net.set_region(&world.machine(2).address, "west");
+        world.net.set_region(&world.machine(1).address, "east");
+        world.net.set_region_round_trip(Duration::from_millis(20));
+        let add = "for i = 1, tonumber(redis.call('get', KEYS[1]) or 0) do redis.call('pubsub', 'numpat') end \
+                   return redis.call('incr', KEYS[1])";
+        let wait = "while redis.call('get', KEYS[1]) == '1' do redis.call('pubsub', 'numpat') end return 0";
+        // With the value 20, the first script is so slow that the retried batch ends before the second.
+        for (key, node, value) in [("a", 0, 1_i64), ("b", 1, 1), ("c", 0, 20), ("d", 1, 20)] {
+            let mut busy = cluster.connect(node).await;
+            let commands = [add, wait, add].map(|text| ["EVAL", text, "1", key].map(str::to_owned).to_vec());
+            let kill = async {
+                sleep(SECOND).await;
+                cluster.client.put(key.as_bytes(), value.to_string()).await.unwrap();
+                execute(&mut cluster.connect(node).await, "SCRIPT KILL").await
+            };
+            let (replies, killed) = tokio::join!(biased; busy.pipeline(&commands), kill);
+            assert_eq!(killed, RespReply::Status("OK".to_owned()), "{key}");
+            let error = "ERR Script killed by user with SCRIPT KILL; nothing changed".to_owned();
+            let expected =
+                [RespReply::Integer(value + 1), RespReply::Error(error), RespReply::Integer(value + 2)];
+            assert_eq!(replies.unwrap(), expected, "{key}");
+        }
+    });
+}

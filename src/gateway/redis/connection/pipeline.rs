@@ -5,7 +5,7 @@
 //! tier and for the outbox form their own batches, which need no transaction. Scripts form their own batches too
 //! ([`crate::script::commands::ScriptPipeline`]).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -41,6 +41,8 @@ pub struct Batch {
     pub commands: Vec<(Command, Vec<Bytes>)>,
     /// The route of all these commands.
     pub route: Route,
+    /// The error replies of the scripts that were stopped and must not run again, by the number of later commands.
+    pub stopped: BTreeMap<usize, String>,
     bytes: usize,
 }
 
@@ -113,7 +115,7 @@ impl Session {
 
     /// Executes a batch. Returns `None` if its commands must be executed one by one. A batch of scripts can end early,
     /// and then has fewer responses than commands.
-    pub async fn execute_batch(&self, batch: &Batch) -> Option<Vec<Response>> {
+    pub async fn execute_batch(&self, batch: &mut Batch) -> Option<Vec<Response>> {
         let [(first, first_args), .., (_, last)] = &batch.commands[..] else { return None };
         let started_at = Instant::now();
         self.connection.record_command(find(&last[0])?.name, started_at);
@@ -142,7 +144,7 @@ impl Session {
         )
     }
 
-    async fn execute_in_transaction(&self, batch: &Batch) -> Option<Vec<Reply>> {
+    async fn execute_in_transaction(&self, batch: &mut Batch) -> Option<Vec<Reply>> {
         let only_gets = batch.commands.iter().all(|(command, _)| *command == Command::Get);
         // The batch does not wait for memory, because single commands may need none.
         let result = if only_gets && !self.needs_validation(batch) {
@@ -152,8 +154,12 @@ impl Session {
         } else if batch.has_scripts() {
             let scripts = ScriptPlan::plan(&self.gateway.interpreters, &self.caller, &batch.commands);
             let scripts = Box::pin(scripts).await.ok()?;
-            let job = Job { scripts, is_pipeline: true, ..self.job(batch.commands.clone()) };
-            match Box::pin(self.run_planned(job)).await {
+            let job = Job { scripts: scripts.clone(), is_pipeline: true, ..self.job(batch.commands.clone()) };
+            let outcome = Box::pin(self.run_planned(job)).await;
+            for (number, text) in scripts.iter().flat_map(ScriptPlan::stopped) {
+                batch.stopped.insert(batch.commands.len() - 1 - number as usize, text);
+            }
+            match outcome {
                 Ok(JobOutcome::Done(replies)) => Ok(Some(replies.into_iter().flatten().collect())),
                 // The conflict may concern only one of the scripts.
                 Ok(JobOutcome::WatchFailed) | Err(Error::Conflict(_)) => Ok(None),

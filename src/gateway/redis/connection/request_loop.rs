@@ -233,18 +233,21 @@ impl ConnectionIo<'_> {
         while let Some(mut batch) = next {
             next = session.split_batch(&mut batch);
             let is_followed = is_followed || next.is_some();
-            while let Some(responses) = session.execute_batch(&batch).await {
+            while let Some(responses) = session.execute_batch(&mut batch).await {
                 record_batch(session, &batch, &responses);
                 let executed = batch.commands.drain(..responses.len()).count();
                 self.send(session, responses, is_followed || !batch.commands.is_empty()).await?;
-                // Scripts that cannot share a commit are cheaper one by one.
-                if executed < 2 {
+                // Scripts that cannot share a commit are cheaper one by one. Another batch could run a stopped script.
+                if executed < 2 || !batch.stopped.is_empty() {
                     break;
                 }
             }
             let count = batch.commands.len();
             for (number, (_, args)) in (1..).zip(batch.commands) {
-                let (response, _) = session.execute(args).await;
+                let response = match batch.stopped.remove(&(count - number)) {
+                    Some(text) => session.reject(Reply::error(text)),
+                    None => session.execute(args).await.0,
+                };
                 self.send(session, [response], is_followed || number < count).await?;
             }
         }

@@ -66,7 +66,7 @@ struct PlanState {
     /// The error reply, if a script was stopped.
     stop_error: Mutex<Option<String>>,
     /// The error replies of the pipelined scripts that were stopped, which a retry must not run again.
-    stopped: Mutex<BTreeMap<usize, Reply>>,
+    stopped: Mutex<BTreeMap<u32, String>>,
 }
 
 /// One execution of pipelined scripts. They share a commit, but each has its own limits and is stopped alone.
@@ -84,6 +84,8 @@ pub struct ScriptResults {
     pub may_be_stale: bool,
     /// The text of [`ScriptPlan::stop_reply`].
     pub stop_error: Option<String>,
+    /// See [`ScriptPlan::stopped`].
+    pub stopped: BTreeMap<u32, String>,
 }
 
 enum Step {
@@ -236,11 +238,13 @@ impl ScriptPlan {
     /// Takes the results of the last execution, for the node that has forwarded the job.
     pub fn take_results(&self) -> ScriptResults {
         let stop_error = self.0.stop_error.lock().clone();
-        ScriptResults { may_be_stale: self.may_be_stale(), published: self.take_published(), stop_error }
+        let may_be_stale = self.may_be_stale();
+        ScriptResults { may_be_stale, published: self.take_published(), stop_error, stopped: self.stopped() }
     }
 
     /// Takes over the results of an execution by another node.
-    pub fn adopt(&self, ScriptResults { published, may_be_stale, stop_error }: ScriptResults) {
+    pub fn adopt(&self, ScriptResults { published, may_be_stale, stop_error, stopped }: ScriptResults) {
+        self.0.stopped.lock().extend(stopped);
         *self.0.stop_error.lock() = stop_error;
         self.end(may_be_stale);
         let mut effects = self.0.effects.lock();
@@ -258,6 +262,11 @@ impl ScriptPlan {
     /// The error reply, if a script was stopped.
     pub fn stop_reply(&self) -> Option<Reply> {
         self.0.stop_error.lock().clone().map(Reply::error)
+    }
+
+    /// The error replies of the pipelined scripts that were stopped, by position.
+    pub fn stopped(&self) -> BTreeMap<u32, String> {
+        self.0.stopped.lock().clone()
     }
 
     /// Takes the messages to publish after the commit.
@@ -279,8 +288,8 @@ impl<'a> ScriptPipeline<'a> {
         if number > 0 && (would_reorder || self.started_at.elapsed() >= PIPELINE_TIME_MAX) {
             return Ok(None);
         }
-        if let Some(reply) = plan.0.stopped.lock().get(&number) {
-            return Ok(Some(reply.clone()));
+        if let Some(text) = plan.0.stopped.lock().get(&(number as u32)) {
+            return Ok(Some(Reply::error(text.clone())));
         }
         let mut effects = std::mem::take(&mut *plan.0.effects.lock());
         let savepoint = keys.set_nested_savepoint();
@@ -294,10 +303,9 @@ impl<'a> ScriptPipeline<'a> {
             effects.used_undeclared_keys |= own.used_undeclared_keys;
         }
         *own = effects;
-        let stop_reply = plan.0.stop_error.lock().take().map(Reply::error);
-        let Some(reply) = stop_reply else { return Ok(result?.filter(|_| is_kept)) };
-        plan.0.stopped.lock().insert(number, reply.clone());
-        Ok(Some(reply))
+        let Some(text) = plan.0.stop_error.lock().take() else { return Ok(result?.filter(|_| is_kept)) };
+        plan.0.stopped.lock().insert(number as u32, text.clone());
+        Ok(Some(Reply::error(text)))
     }
 }
 

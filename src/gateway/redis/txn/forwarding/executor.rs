@@ -305,9 +305,9 @@ fn done(at: Timestamp) -> Response {
 }
 
 fn describe(job: &Job, outcome: Option<&JobOutcome>) -> JobResult {
-    let ScriptResults { published, may_be_stale, stop_error } =
+    let ScriptResults { published, may_be_stale, stop_error, stopped } =
         job.scripts.as_ref().map(ScriptPlan::take_results).unwrap_or_default();
-    let Some(outcome) = outcome else { return JobResult { stop_error, ..JobResult::default() } };
+    let Some(outcome) = outcome else { return JobResult { stop_error, stopped, ..JobResult::default() } };
     let replies = match outcome {
         JobOutcome::Done(replies) => &replies[..],
         JobOutcome::WatchFailed => &[],
@@ -329,6 +329,7 @@ fn describe(job: &Job, outcome: Option<&JobOutcome>) -> JobResult {
         published: published.into_iter().map(publication).collect(),
         may_be_stale,
         stop_error,
+        stopped,
         written: written.unwrap_or_default(),
         events: job
             .effects

@@ -1,5 +1,7 @@
 //! The protobuf messages between an origin and an executor. Releases that share a cluster must agree on their tags.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use prost::{Enumeration, Message, Oneof};
 
@@ -167,6 +169,9 @@ pub struct JobResult {
     /// The encoded keyspace events, if the origin has requested them.
     #[prost(bytes = "bytes", tag = "1121")]
     pub events: Bytes,
+    /// The error replies of the pipelined scripts that were stopped, by position.
+    #[prost(btree_map = "uint32, string", tag = "1190")]
+    pub stopped: BTreeMap<u32, String>,
 }
 
 #[derive(Clone, Message)]

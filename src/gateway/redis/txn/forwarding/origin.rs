@@ -129,8 +129,9 @@ impl Origin {
             Response { results, token, transaction, at, first_index, conflict, may_miss_waiters, .. },
         ) = (response.status(), response);
         let events = self.prepare_events(jobs, &results, first_index);
-        let adopted = jobs.iter().zip(results).map(|(job, result)| adopt(job, result));
-        let outcomes = adopted.collect::<Option<Outcomes>>().filter(|outcomes| outcomes.len() == jobs.len());
+        // Every job must learn of its stopped scripts, even if an earlier job withdraws the batch.
+        let adopted = Vec::from_iter(jobs.iter().zip(results).map(|(job, result)| adopt(job, result)));
+        let outcomes = Option::<Outcomes>::from_iter(adopted).filter(|outcomes| outcomes.len() == jobs.len());
         let (at, outcomes) = match (status, outcomes, FinalizedTxn::from_bytes(&transaction)) {
             (Status::Done, Some(outcomes), _) => (Timestamp(at), outcomes),
             (Status::Prepared, Some(outcomes), Ok(transaction)) => {
@@ -291,6 +292,7 @@ fn adopt(job: &Job, result: JobResult) -> Option<Option<JobOutcome>> {
         published,
         may_be_stale,
         stop_error,
+        stopped,
         written,
         events: _,
     } = result;
@@ -302,7 +304,7 @@ fn adopt(job: &Job, result: JobResult) -> Option<Option<JobOutcome>> {
     let published = Vec::from_iter(published.into_iter().map(message));
     let published_bytes: usize = published.iter().map(|it| it.channel.len() + it.message.len()).sum();
     if let Some(scripts) = &job.scripts {
-        scripts.adopt(ScriptResults { published, may_be_stale, stop_error });
+        scripts.adopt(ScriptResults { published, may_be_stale, stop_error, stopped });
     }
     if let Some(effects) = &job.effects {
         *effects.written.lock() = decode_keys(&written);

@@ -538,3 +538,18 @@ fn a_killed_pipelined_script_stays_stopped_after_a_conflict() {
         }
     });
 }
+
+#[test]
+fn the_origin_counts_the_lookups_of_forwarded_reads() {
+    for_seeds("the_origin_counts_the_lookups_of_forwarded_reads", [1], |world| async move {
+        let cluster = Cluster::start(&world).await;
+        let mut connection = cluster.connect(1).await;
+        cluster.contend("hot").await;
+        execute(&mut connection, "HSET hot f 1").await;
+        let before = cluster.forwarded(1);
+        connection.pipeline(&["HGET hot f", "HGET hot g", "HGET hot2 f"].map(split_args)).await.unwrap();
+        assert_eq!(cluster.forwarded(1), before + 3);
+        let info = format!("{:?}", execute(&mut connection, "INFO stats").await);
+        assert!(info.contains(r"keyspace_hits:2\r\nkeyspace_misses:1\r\n"), "{info}");
+    });
+}

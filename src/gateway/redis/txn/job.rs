@@ -7,6 +7,7 @@
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::task::yield_now;
 
 use crate::RedisGateway;
@@ -62,7 +63,8 @@ pub enum JobSource {
     /// This node. The reference is weak, because the gateway's queues hold jobs.
     Own(Weak<RedisGateway>),
     /// Another node. The job fails, and runs there instead, if it calls `SCAN` or `INFO`, or exceeds the limit.
-    Forwarded { reply_max_bytes: usize },
+    /// `lookups` records for that node whether each read of elements has found its key.
+    Forwarded { reply_max_bytes: usize, lookups: Arc<Mutex<Vec<bool>>> },
 }
 
 /// Commands, each with all its arguments.
@@ -206,7 +208,7 @@ impl Job {
                 *effects.events.lock() = events;
             }
         }
-        if let (JobSource::Forwarded { reply_max_bytes }, JobOutcome::Done(replies)) =
+        if let (JobSource::Forwarded { reply_max_bytes, .. }, JobOutcome::Done(replies)) =
             (&self.source, &outcome)
         {
             let published_bytes = self.scripts.as_ref().map_or(0, ScriptPlan::published_bytes);
@@ -224,10 +226,20 @@ impl Job {
     /// Counts a hit or a miss for a command that has just run, if it reads elements.
     pub(crate) fn record_lookup(&self, command: Command, args: &[Bytes], keyspace: &Keyspace) {
         if reads_elements(command)
-            && let JobSource::Own(gateway) = &self.source
-            && let (Some(gateway), Ok(row)) = (gateway.upgrade(), keyspace.row(&args[1]))
+            && let Ok(row) = keyspace.row(&args[1])
         {
-            gateway.command_stats.add_lookups(row.is_some().into(), 1);
+            self.count_lookup(row.is_some());
+        }
+    }
+
+    pub(crate) fn count_lookup(&self, is_hit: bool) {
+        match &self.source {
+            JobSource::Own(gateway) => {
+                if let Some(gateway) = gateway.upgrade() {
+                    gateway.command_stats.add_lookups(is_hit.into(), 1);
+                }
+            }
+            JobSource::Forwarded { lookups, .. } => lookups.lock().push(is_hit),
         }
     }
 

@@ -118,8 +118,7 @@ impl Executor {
         enqueue: impl FnOnce(Key, ForwardedJobs),
     ) -> Option<Response> {
         let database = Database::new(u8::try_from(execute.database).ok()?)?;
-        let source =
-            JobSource::Forwarded { reply_max_bytes: REPLIES_MAX_BYTES.checked_div(execute.jobs.len())? };
+        let reply_max_bytes = REPLIES_MAX_BYTES.checked_div(execute.jobs.len())?;
         caller.client(ReadPurpose::ForUpdate).observe(Timestamp(execute.seen));
         for text in &execute.scripts {
             self.scripts.cache.get_or_parse(text).ok()?;
@@ -127,7 +126,8 @@ impl Executor {
         let isolation = Isolation { is_alone: execute.is_alone, is_exclusive: execute.is_exclusive };
         let mut jobs = Vec::with_capacity(execute.jobs.len());
         for request in execute.jobs {
-            jobs.push(self.rebuild(caller, database, source.clone(), request).await?);
+            let source = JobSource::Forwarded { reply_max_bytes, lookups: Arc::default() };
+            jobs.push(self.rebuild(caller, database, source, request).await?);
         }
         // The origin may have other data classes.
         if !jobs.iter().all(|job| can_share(&jobs[0], job)) {
@@ -330,6 +330,10 @@ fn describe(job: &Job, outcome: Option<&JobOutcome>) -> JobResult {
         may_be_stale,
         stop_error,
         stopped,
+        lookups: match &job.source {
+            JobSource::Forwarded { lookups, .. } => std::mem::take(&mut *lookups.lock()),
+            JobSource::Own(_) => Vec::new(),
+        },
         written: written.unwrap_or_default(),
         events: job
             .effects

@@ -172,6 +172,9 @@ pub struct JobResult {
     /// The error replies of the pipelined scripts that were stopped, by position.
     #[prost(btree_map = "uint32, string", tag = "1190")]
     pub stopped: BTreeMap<u32, String>,
+    /// Whether each read of elements has found its key, for `keyspace_hits` and `keyspace_misses`.
+    #[prost(bool, repeated, tag = "1191")]
+    pub lookups: Vec<bool>,
 }
 
 #[derive(Clone, Message)]

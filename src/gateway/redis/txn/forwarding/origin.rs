@@ -293,9 +293,11 @@ fn adopt(job: &Job, result: JobResult) -> Option<Option<JobOutcome>> {
         may_be_stale,
         stop_error,
         stopped,
+        lookups,
         written,
         events: _,
     } = result;
+    lookups.into_iter().for_each(|is_hit| job.count_lookup(is_hit));
     let message = |Publication { channel, message, command }| ScriptMessage {
         command: command as usize,
         channel,

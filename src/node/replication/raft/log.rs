@@ -32,47 +32,53 @@ pub const APPEND_MAX_BYTES: usize = 512 << 10;
 
 /// The Raft log of one replica. Clones are cheap and share state.
 #[derive(Clone)]
-pub struct RaftLog(GroupLog, Arc<RaftMetricSet>, OutgoingTransfers, EntryTracker, watch::Sender<u64>);
+pub struct RaftLog {
+    group: GroupLog,
+    counts: Arc<RaftMetricSet>,
+    sending: OutgoingTransfers,
+    entry_tracker: EntryTracker,
+    last_appended: watch::Sender<u64>,
+}
 
 impl RaftLog {
     pub fn new(group: GroupLog, counts: Arc<RaftMetricSet>, sending: OutgoingTransfers) -> RaftLog {
         let last_appended = watch::Sender::new(group.state().last.map_or(0, |last| last.index));
-        RaftLog(group, counts, sending, EntryTracker::default(), last_appended)
+        RaftLog { group, counts, sending, entry_tracker: EntryTracker::default(), last_appended }
     }
 
     /// Watches the index of the entry that was appended last.
     pub fn last_appended(&self) -> watch::Receiver<u64> {
-        self.4.subscribe()
+        self.last_appended.subscribe()
     }
 
     pub fn entry_tracker(&self) -> &EntryTracker {
-        &self.3
+        &self.entry_tracker
     }
 
     /// Maximum encoded size of an entry, in bytes.
     pub fn entry_max_bytes(&self) -> usize {
-        self.0.entry_max_bytes()
+        self.group.entry_max_bytes()
     }
 
     /// Reserves disk space for appending `bytes`.
     pub fn admit(&self, bytes: u64) -> Result<AppendPermit, NoHeadroom> {
-        self.0.admit(bytes)
+        self.group.admit(bytes)
     }
 
     /// The current state of the log, including changes that are not on disk yet.
     pub fn state(&self) -> GroupState {
-        self.0.state()
+        self.group.state()
     }
 
     /// Waits until all earlier changes of the log are durable.
     pub async fn synced(&self) -> io::Result<()> {
-        self.0.synced().await.map_err(to_io)
+        self.group.synced().await.map_err(to_io)
     }
 
     /// Returns the entries from `start` on that the log itself proves to be committed. They end with the second-last
     /// membership entry, because a leader appends a membership only after the previous one is committed.
     pub(super) fn proven_committed(&self, start: u64) -> io::Result<EntryCursor> {
-        let mut cursor = EntryCursor::new(&self.0, start..);
+        let mut cursor = EntryCursor::new(&self.group, start..);
         let mut committed_end = start;
         let mut membership_end = start;
         while !cursor.is_done() {
@@ -83,13 +89,13 @@ impl RaftLog {
                 }
             }
         }
-        Ok(EntryCursor::new(&self.0, start..committed_end))
+        Ok(EntryCursor::new(&self.group, start..committed_end))
     }
 
     /// Purges the entries up to `index`. Used while the Raft core is parked.
     pub async fn purge_to(&self, index: u64) -> Result<(), WalError> {
-        match self.0.read(index..index + 1, 1)?.first() {
-            Some(record) => self.0.purge(record.point).await,
+        match self.group.read(index..index + 1, 1)?.first() {
+            Some(record) => self.group.purge(record.point).await,
             None => Ok(()),
         }
     }
@@ -146,7 +152,7 @@ impl RaftLogReader<Types> for RaftLog {
         &mut self,
         range: R,
     ) -> io::Result<Vec<Entry>> {
-        let mut cursor = EntryCursor::new(&self.0, range);
+        let mut cursor = EntryCursor::new(&self.group, range);
         let mut entries = Vec::new();
         while !cursor.range.is_empty() {
             entries.extend(cursor.next_batch()?);
@@ -161,7 +167,7 @@ impl RaftLogReader<Types> for RaftLog {
         &mut self,
         range: R,
     ) -> impl Stream<Item = io::Result<Entry>> + OptionalSend {
-        let cursor = EntryCursor::new(&self.0, range);
+        let cursor = EntryCursor::new(&self.group, range);
         let batches = unfold((cursor, false), |(mut cursor, has_begun)| async move {
             // A yield makes the runtime poll for I/O, which is a system call.
             if has_begun && !cursor.range.is_empty() {
@@ -181,13 +187,14 @@ impl RaftLogReader<Types> for RaftLog {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        let max_bytes = if fault(Point::SmallAppend) { 1 } else { self.2.chunk_bytes(APPEND_MAX_BYTES) };
-        let records = self.0.read(start..end, max_bytes).map_err(to_io)?;
+        let max_bytes =
+            if fault(Point::SmallAppend) { 1 } else { self.sending.chunk_bytes(APPEND_MAX_BYTES) };
+        let records = self.group.read(start..end, max_bytes).map_err(to_io)?;
         records.into_iter().map(|record| decode_entry(record.bytes)).collect()
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(self.0.state().vote.as_ref().map(vote_from_wire))
+        Ok(self.group.state().vote.as_ref().map(vote_from_wire))
     }
 }
 
@@ -199,15 +206,15 @@ impl RaftLogStorage<Types> for RaftLog {
     }
 
     async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
-        let state = self.0.state();
+        let state = self.group.state();
         let id = |point: LogPoint| log_id(point.term, point.index);
         Ok(LogState { last_purged_log_id: state.purged.map(id), last_log_id: state.last.map(id) })
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let vote = vote_to_wire(vote);
-        self.1.record_vote(self.0.id().0, &vote);
-        self.0.save_vote(vote).await.map_err(to_io)
+        self.counts.record_vote(self.group.id().0, &vote);
+        self.group.save_vote(vote).await.map_err(to_io)
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> io::Result<()>
@@ -220,28 +227,28 @@ impl RaftLogStorage<Types> for RaftLog {
             .into_iter()
             .inspect(|entry| {
                 if let EntryPayload::Normal(proposal) = &entry.payload {
-                    is_tracked |= self.3.appended(&proposal.entry, entry.log_id.index);
+                    is_tracked |= self.entry_tracker.appended(&proposal.entry, entry.log_id.index);
                 }
             })
             .map(|entry| LogRecord { point: point(&entry.log_id), bytes: encode_for_log(&entry) })
             .collect();
         let index = records.last().map_or(0, |record| record.point.index);
-        let tracker = is_tracked.then(|| self.3.clone());
+        let tracker = is_tracked.then(|| self.entry_tracker.clone());
         let done = move |result| {
             tracker.iter().for_each(|tracker| tracker.synced(index));
             callback.io_completed(result);
         };
-        self.0.append(records, Box::new(done)).await.map_err(to_io)?;
-        self.4.send_replace(index);
+        self.group.append(records, Box::new(done)).await.map_err(to_io)?;
+        self.last_appended.send_replace(index);
         Ok(())
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
-        self.0.truncate_after(last.as_ref().map(point)).await.map_err(to_io)
+        self.group.truncate_after(last.as_ref().map(point)).await.map_err(to_io)
     }
 
     async fn purge(&mut self, up_to: LogId) -> io::Result<()> {
-        self.0.purge(point(&up_to)).await.map_err(to_io)
+        self.group.purge(point(&up_to)).await.map_err(to_io)
     }
 }
 

@@ -97,7 +97,7 @@ struct TxnState {
     draft: Mutex<Option<Draft>>,
     /// Set if the snapshot is older than the retained history, or is partial and cannot advance. The transaction
     /// must then restart with a new snapshot.
-    snapshot_expired: Mutex<Option<Error>>,
+    restart_cause: Mutex<Option<Error>>,
     name: Mutex<Option<TransactionName>>,
     committed_at: OnceLock<Timestamp>,
     is_strict: AtomicBool,
@@ -133,8 +133,8 @@ impl Client {
         loop {
             let txn = self.start_txn(Draft::default(), (restarts < RESTARTS_MAX).then(|| named.clone()));
             let result = work(txn.clone()).await;
-            let snapshot_expired = txn.0.snapshot_expired.lock().take();
-            let error = match (result, snapshot_expired) {
+            let restart_cause = txn.0.restart_cause.lock().take();
+            let error = match (result, restart_cause) {
                 (Err(own), None) => return Err(own),
                 (_, Some(Error::Conflict(_))) => {
                     // A closure that asks for an explicit snapshot would do so in every run.
@@ -142,7 +142,7 @@ impl Client {
                     named = txn.named_ranges().unwrap_or_default();
                     continue;
                 }
-                (_, Some(snapshot_expired)) => snapshot_expired,
+                (_, Some(restart_cause)) => restart_cause,
                 (Ok(value), None) => match txn.finish().await {
                     // A read in another task has just ended this run, so nothing was written.
                     Ok(None) if txn.has_restarted() => Error::Conflict(Cause::Aborted),
@@ -171,7 +171,7 @@ impl Client {
             at,
             named: named.map(tokio::sync::Mutex::new),
             draft: Mutex::new(Some(draft)),
-            snapshot_expired: Mutex::default(),
+            restart_cause: Mutex::default(),
             name: Mutex::default(),
             committed_at: OnceLock::new(),
             is_strict: AtomicBool::new(false),
@@ -503,7 +503,7 @@ impl Txn {
     }
 
     fn has_restarted(&self) -> bool {
-        matches!(*self.0.snapshot_expired.lock(), Some(Error::Conflict(_)))
+        matches!(*self.0.restart_cause.lock(), Some(Error::Conflict(_)))
     }
 
     fn named_ranges(&self) -> Option<Vec<KeyRange>> {
@@ -542,7 +542,7 @@ impl Txn {
     /// error.
     fn record_if_too_old(&self, error: Error) -> Error {
         if matches!(error, Error::TooOld(_)) {
-            *self.0.snapshot_expired.lock() = Some(error.clone());
+            *self.0.restart_cause.lock() = Some(error.clone());
         }
         error
     }

@@ -195,7 +195,7 @@ impl Txn {
         // A run whose commit has begun must not be repeated. The lock orders this call with that commit.
         let mut draft = self.0.draft.lock();
         if draft.take().is_some() {
-            *self.0.snapshot_expired.lock() = Some(error.clone());
+            *self.0.restart_cause.lock() = Some(error.clone());
         }
         error
     }

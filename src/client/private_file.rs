@@ -1,4 +1,4 @@
-//! Atomic replacement of small private files that belong to a user or a node.
+//! Atomic replacement of private files that belong to a user or a node.
 //!
 //! A reader sees either the old file or the new file, even after a power failure. A file may contain a key,
 //! so only its owner can read it from the moment it is created. Reads have a size limit. Files are not
@@ -7,29 +7,51 @@
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use nodenomad_model::text;
 
 /// Maximum size of a file to read, in bytes. A context with three PEM blocks is about a tenth of this size.
 pub const FILE_MAX_BYTES: u64 = 64 * 1024;
 
+/// A private file under a temporary name. Dropping it before the rename removes it.
+pub struct PartialFile {
+    path: PathBuf,
+    /// Open for writing.
+    pub file: File,
+}
+
+impl PartialFile {
+    /// Fails if `path` exists.
+    pub fn create(path: PathBuf) -> io::Result<PartialFile> {
+        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
+        Ok(PartialFile { path, file })
+    }
+
+    /// Durably replaces `destination`, which must be in the same folder.
+    pub fn rename_to(mut self, destination: &Path) -> io::Result<()> {
+        self.file.sync_all()?;
+        std::fs::rename(&self.path, destination)?;
+        self.path = PathBuf::new(); // Another writer can now take the temporary name.
+        File::open(destination.with_file_name("."))?.sync_all()
+    }
+}
+
+impl Drop for PartialFile {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_file(&self.path);
+    }
+}
+
 /// Atomically replaces `path` with a file that only its owner can access.
 pub fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?;
-    let folder = match path.parent() {
-        Some(folder) if folder != Path::new("") => folder,
-        _ => Path::new("."),
-    };
-    let temporary = folder.join(format!(".{}.{}.new", name.to_string_lossy(), std::process::id()));
+    let temporary = path.with_file_name(format!(".{}.{}.new", name.to_string_lossy(), std::process::id()));
     // A crashed process with the same process ID may have left this file behind.
     let _ = std::fs::remove_file(&temporary);
-    let written = write_new_file(&temporary, bytes).and_then(|()| std::fs::rename(&temporary, path));
-    if let Err(error) = written {
-        let _ = std::fs::remove_file(&temporary);
-        return Err(error);
-    }
-    File::open(folder)?.sync_all()
+    let mut partial = PartialFile::create(temporary)?;
+    partial.file.write_all(bytes)?;
+    partial.rename_to(path)
 }
 
 /// Creates an empty file that only its owner can access. Returns `false` if the file already exists.
@@ -67,12 +89,6 @@ fn invalid(error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
 /// Creates a directory and its missing parents, accessible only to their owner.
 pub fn make_folder(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
-}
-
-fn write_new_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
-    file.write_all(bytes)?;
-    file.sync_all()
 }
 
 #[cfg(test)]

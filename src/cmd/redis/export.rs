@@ -1,8 +1,6 @@
 //! `nomad redis export`: writes an RDB file under a temporary name, and renames it once it is complete and on disk.
 
-use std::fs::{self, File, OpenOptions};
-use std::io;
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -16,6 +14,7 @@ use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
 use crate::output::progress::{Progress, Unit};
 use crate::output::ui::Ui;
+use crate::private_file::PartialFile;
 use nodenomad_backup::history_hold::HistoryHoldGuard;
 use nodenomad_client::Error;
 use nodenomad_model::wording::counted;
@@ -43,12 +42,6 @@ struct Summary {
     bytes: u64,
     min_redis_version: &'static str,
     duration_ms: u64,
-}
-
-/// Removed when it is dropped, which also happens on Ctrl-C.
-struct PartialFile {
-    path: PathBuf,
-    file: File,
 }
 
 impl ExportArgs {
@@ -81,7 +74,8 @@ impl ExportArgs {
             ImportError::Output(cause) => Failure::from_io(cannot_write(), &cause),
             other => describe(&other, ""),
         })?;
-        let bytes = partial.rename_to(&self.file).or_fail(cannot_write)?;
+        let bytes = partial.file.metadata().or_fail(cannot_write)?.len();
+        partial.rename_to(&self.file).or_fail(cannot_write)?;
         report(&ui, &exported, bytes, progress.finish().as_millis() as u64)
     }
 
@@ -114,25 +108,4 @@ fn report(ui: &Ui, exported: &Exported, bytes: u64, duration_ms: u64) -> Command
         ui.warn("the file needs Redis 7.4, because hash fields expire; see --drop-field-expiry");
     }
     Ok(Exit::Done)
-}
-
-impl PartialFile {
-    fn create(path: PathBuf) -> io::Result<PartialFile> {
-        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
-        Ok(PartialFile { path, file })
-    }
-
-    /// Returns the size of the file.
-    fn rename_to(self, destination: &Path) -> io::Result<u64> {
-        self.file.sync_all()?;
-        fs::rename(&self.path, destination)?;
-        File::open(destination.with_file_name("."))?.sync_all()?;
-        Ok(self.file.metadata()?.len())
-    }
-}
-
-impl Drop for PartialFile {
-    fn drop(&mut self) {
-        let _ = fs::remove_file(&self.path);
-    }
 }

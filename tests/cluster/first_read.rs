@@ -166,3 +166,53 @@ fn a_partial_snapshot_advances_or_restarts() {
         assert_eq!(saved.await.unwrap().snapshot(), None, "a partial snapshot cannot be saved");
     });
 }
+
+#[test]
+fn a_partial_snapshot_restarts_beyond_its_limits() {
+    for_seeds("a_partial_snapshot_restarts_beyond_its_limits", [1], |world| async move {
+        let client = world.start_single_node().await;
+        let z = [KeyRange::of(&key("z"))];
+        let ranges = Vec::from_iter((0..1001).map(|n| KeyRange::of(&key(&format!("b{n}")))));
+        let at = client.fresh_snapshot().await.unwrap().at();
+        assert_eq!(client.extend_snapshot(at, &ranges[..1000], &z).await.unwrap(), Some(at));
+        assert_eq!(client.extend_snapshot(at, &ranges, &z).await.unwrap(), None);
+
+        let rows = [KeyRange::with_prefix(b"a").unwrap()];
+        for (added, advances) in [(0..10_000, true), (10_000..10_001, false)] {
+            let txn = client.begin();
+            added.for_each(|n| txn.put(format!("a{n}").as_bytes(), "v").unwrap());
+            txn.commit().await.unwrap();
+            let at = client.fresh_snapshot().await.unwrap().at();
+            let written = client.put(b"z", advances.to_string()).await.unwrap();
+            let extended = client.extend_snapshot(at, &rows, &z).await.unwrap();
+            assert_eq!(extended.map(|at| at >= written), advances.then_some(true));
+        }
+    });
+}
+
+#[test]
+fn a_transaction_needs_all_shards_after_eight_restarts() {
+    for_seeds("a_transaction_needs_all_shards_after_eight_restarts", [1], |world| async move {
+        lose_middle_shard(&world).await;
+        let reader = world.client_of("reader", &[0]).await.1;
+        let writer = &world.client_of("writer", &[1]).await.1;
+        increment(&reader, &["a", "z"]).await;
+        let mut runs = 0;
+        let result = reader.txn(|txn| {
+            runs += 1;
+            let run = runs;
+            async move {
+                txn.get(b"a").await?;
+                assert!(run <= 8, "run {run} has a partial snapshot");
+                // No earlier run has named this key.
+                let name = format!("z{run}");
+                sleep(IDLE).await;
+                increment(writer, &["a", name.as_str()]).await;
+                txn.get(name.as_bytes()).await
+            }
+        });
+        let result = result.await;
+        assert!(matches!(result, Err(Error::Unreachable(_) | Error::TimedOut(_))), "{result:?}");
+        assert_eq!(runs, 9);
+    });
+}

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::join_all;
-use nodenomad_client::{Change, ChangeKind, Client};
+use nodenomad_client::{Change, ChangeKind, Client, Watch};
 use nodenomad_model::key::KeyRange;
 use nodenomad_simulation::for_seeds;
-use nodenomad_simulation::resp::{RedisGateways, split_args};
+use nodenomad_simulation::resp::{RedisGateways, RespReply, split_args};
 use tokio::time::sleep;
 
 fn describe(change: &Change) -> String {
@@ -21,8 +21,12 @@ fn describe(change: &Change) -> String {
 
 /// The changes that a watch sees during `work`, with one string for each timestamp.
 async fn changes_during(client: &Client, work: impl Future) -> Vec<String> {
-    let mut watch = client.watch(KeyRange::user(), None).await.unwrap();
+    let watch = client.watch(KeyRange::user(), None).await.unwrap();
     work.await;
+    changes_until_now(client, watch).await
+}
+
+async fn changes_until_now(client: &Client, mut watch: Watch) -> Vec<String> {
     client.fresh_snapshot().await.unwrap();
     let end = client.put(b"end", "").await.unwrap();
     let mut seen = Vec::new();
@@ -65,5 +69,66 @@ fn a_watch_sees_each_batched_write() {
         };
         let seen = changes_during(&client, join_all((0..8).map(transfer))).await;
         assert_eq!(seen, Vec::from_iter((1..=40).map(|n| format!("d={n} e=-{n}"))));
+    });
+}
+
+#[test]
+fn a_batch_beyond_the_version_log_keeps_each_write() {
+    for_seeds("a_batch_beyond_the_version_log_keeps_each_write", [1], |world| async move {
+        let client = world.start_cluster(3).await;
+        let gateways = RedisGateways::new(&world);
+        world.transfer_all_leaders(&client, 0).await;
+        world.configure(&client, "redis_separate_versions", "1").await;
+        sleep(Duration::from_secs(2)).await;
+        // The 22 versions exceed 2 MiB.
+        let lengths = 100_001..=100_022_i64;
+        let pipeline = vec![split_args("APPEND a x"); 22];
+        for node in [0, 1] {
+            let mut connection = gateways.connect(node).await.unwrap();
+            let start = client.put(b"a", "x".repeat(100_000)).await.unwrap();
+            let replies = connection.pipeline(&pipeline).await.unwrap();
+            assert_eq!(replies, Vec::from_iter(lengths.clone().map(RespReply::Integer)));
+            let watch = client.watch(KeyRange::user(), Some(start)).await.unwrap();
+            let seen = changes_until_now(&client, watch).await;
+            let seen = Vec::from_iter(seen.iter().map(|change| (change.len() - "a=".len()) as i64));
+            assert_eq!(seen, Vec::from_iter(lengths.clone()), "on node {node}");
+        }
+    });
+}
+
+#[test]
+fn separate_versions_survive_a_crash_and_a_power_cut() {
+    for_seeds("separate_versions_survive_a_crash_and_a_power_cut", [1, 2], |world| async move {
+        let client = world.start_cluster(3).await;
+        let gateways = RedisGateways::new(&world);
+        world.transfer_all_leaders(&client, 0).await;
+        world.configure(&client, "redis_separate_versions", "1").await;
+        sleep(Duration::from_secs(2)).await;
+        gateways.connect(0).await.unwrap();
+        let mut connection = gateways.connect(1).await.unwrap();
+        let start = client.put(b"a", "0").await.unwrap();
+        let pipeline = vec![split_args("INCR a"); 5];
+        let write = async {
+            let mut count = 0_i64;
+            while world.machine(0).is_running() {
+                for reply in connection.pipeline(&pipeline).await.unwrap() {
+                    count += 1;
+                    assert_eq!(reply, RespReply::Integer(count));
+                }
+            }
+            count
+        };
+        let crash = async {
+            sleep(world.random_duration_ms(50, 100)).await;
+            world.machine(0).crash();
+        };
+        let (count, ()) = tokio::join!(biased; write, crash);
+        (1..3).for_each(|n| world.machine(n).cut_power());
+        world.start_all().await;
+        sleep(Duration::from_secs(5)).await;
+        let client = world.client("later").await;
+        let watch = client.watch(KeyRange::user(), Some(start)).await.unwrap();
+        let seen = changes_until_now(&client, watch).await;
+        assert_eq!(seen, Vec::from_iter((1..=count).map(|n| format!("a={n}"))));
     });
 }

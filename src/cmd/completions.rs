@@ -89,13 +89,28 @@ fn install_path(shell: Shell) -> Result<PathBuf, Failure> {
     }
 }
 
-/// On the first completion, zsh autoloads the script, which only defines the completion function. This suffix
-/// also calls it.
-const ZSH_AUTOLOAD_SUFFIX: &[u8] =
-    b"\nif [[ ${funcstack[1]} == _nomad ]]; then\n    _clap_dynamic_completer_nomad \"$@\"\nfi\n";
+/// The script of clap ends the word after a folder whose name has a colon. It also drops a candidate that equals the
+/// typed folder, so zsh would insert a prefix that only the listed keys share.
+const ZSH_SCRIPT: &str = r#"#compdef nomad
+_nomad() {
+    local found line
+    local -a folders others
+    found=$(_CLAP_COMPLETE_INDEX=$((CURRENT - 1)) NODENOMAD_COMPLETE=zsh nomad -- "${words[@]}" 2>/dev/null)
+    for line in ${(f)found}; do
+        # A description follows the first unescaped colon.
+        if [[ ${${line//\\?/x}%%:*} == */ ]]; then folders+=("$line"); else others+=("$line"); fi
+    done
+    _describe -V values folders -S '' -- others
+}
+# When zsh autoloads this file, a completion is already in progress.
+if [[ ${funcstack[1]} == _nomad ]] && (( CURRENT )); then _nomad "$@"; else compdef _nomad nomad; fi
+"#;
 
 /// Returns the completion script for a shell. The script calls this program to get the current candidates.
 pub fn script(shell: Shell) -> Vec<u8> {
+    if shell == Shell::Zsh {
+        return ZSH_SCRIPT.as_bytes().to_vec();
+    }
     let (all, mut script) = (Shells::builtins(), Vec::new());
     let completer = all.completer(&shell.to_string()).expect("every shell has a built-in completer");
     completer
@@ -104,9 +119,6 @@ pub fn script(shell: Shell) -> Vec<u8> {
     if shell == Shell::Bash {
         let with_line = format!("{LINE_VARIABLE}=\"${{COMP_LINE:0:COMP_POINT}}\" {VARIABLE}=");
         script = String::from_utf8_lossy(&script).replace(&format!("{VARIABLE}="), &with_line).into_bytes();
-    }
-    if shell == Shell::Zsh {
-        script.extend(ZSH_AUTOLOAD_SUFFIX);
     }
     script
 }

@@ -6,7 +6,7 @@ use nodenomad::cmd::help::runnable_examples;
 
 use crate::support::commands::{eventually, run, run_with_input, succeeds};
 use crate::support::terminal::Terminal;
-use crate::support::{Cluster, program};
+use crate::support::{Cluster, program, skip};
 
 /// `nomad shell`, or the prompt of `nomad top`.
 struct Prompt(Terminal);
@@ -201,5 +201,43 @@ fn keys_names_and_files_are_completed() {
         prompt.wait_until_idle();
         prompt.0.press("get /z");
         prompt.0.press_until("\t", r"get /zoo/big\ cat");
+    }
+}
+
+/// Completes files with the executable, and `kv get` with a truncated listing. A command prints its last argument.
+const ZSHRC: &str = r#"
+autoload compinit; compinit -u -D
+eval "$("$PROGRAM" completions zsh)"
+nomad() {
+    case $NODENOMAD_COMPLETE:$4 in
+    zsh:get) print -l /blob/ /blob/000 /blob/001 ;;
+    zsh:*) "$PROGRAM" "$@" ;;
+    *) print -r "<$@[-1]>" ;;
+    esac
+}
+PS1='ready> '
+"#;
+
+#[test]
+#[ignore = "slow"]
+fn zsh_completes_folders_with_colons_and_truncated_listings() {
+    if Command::new("zsh").arg("--version").output().is_err() {
+        skip("zsh", "zsh is not installed");
+        return;
+    }
+    let home = tempfile::tempdir().unwrap();
+    std::fs::create_dir(home.path().join("app:1")).unwrap();
+    std::fs::write(home.path().join("app:1/my file.csv"), "").unwrap();
+    std::fs::write(home.path().join(".zshrc"), ZSHRC).unwrap();
+    for (keys, expected) in
+        [("nomad kv import ap\tm\t\r", "<app:1/my file.csv>"), ("nomad kv get /blob/\t149\r", "</blob/149>")]
+    {
+        let mut command = Command::new("zsh");
+        command.arg("--no-global-rcs").current_dir(home.path());
+        command.env("ZDOTDIR", home.path()).env("PROGRAM", program());
+        let mut zsh = Terminal::start(command, 100, 24);
+        zsh.wait_for(&["ready>"]);
+        zsh.press(keys);
+        zsh.wait_for(&[expected]);
     }
 }

@@ -85,8 +85,11 @@ impl Loader {
 }
 
 async fn read_window(client: &Client, request: &WindowRequest) -> Result<Window, Error> {
-    let (earlier, later) =
-        try_join(read_side(client, request, true), read_side(client, request, false)).await?;
+    // Each refresh needs the current permissions, and the cluster time for the TTLs.
+    let catalog = Some(folder::catalog(client, folder::CATALOG_TIMEOUT).await);
+    let query = FolderQuery { catalog, ..FolderQuery::new(&request.folder) };
+    let side = |reverse| read_side(client, &request.anchor, FolderQuery { reverse, ..query.clone() });
+    let (earlier, later) = try_join(side(true), side(false)).await?;
     Ok(Window {
         has_earlier: earlier.next.is_some(),
         has_later: later.next.is_some(),
@@ -95,13 +98,13 @@ async fn read_window(client: &Client, request: &WindowRequest) -> Result<Window,
     })
 }
 
-async fn read_side(client: &Client, request: &WindowRequest, reverse: bool) -> Result<Listing, Error> {
-    let start = match (&request.anchor, reverse) {
+async fn read_side(client: &Client, anchor: &Position, query: FolderQuery) -> Result<Listing, Error> {
+    let start = match (anchor, query.reverse) {
         (Position::First, true) | (Position::Last, false) => return Ok(Listing::default()),
         (Position::At(name), _) => Some(Key::FIRST_USER.sibling(name)),
         _ => None,
     };
-    folder::list(client, &FolderQuery { start, reverse, ..FolderQuery::new(&request.folder) }).await
+    folder::list(client, &FolderQuery { start, ..query }).await
 }
 
 async fn read_content(client: &Client, request: &ContentRequest) -> Result<Content, String> {

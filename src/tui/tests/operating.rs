@@ -201,7 +201,8 @@ impl Host for EchoHost {
     }
 
     fn complete(&self, _: &str) -> LocalBoxFuture<'static, Completions> {
-        future::pending().boxed_local()
+        // The result arrives at the second poll.
+        tokio::task::yield_now().map(|()| Completions::default()).boxed_local()
     }
 
     fn edit(&self, _: Vec<u8>) -> LocalBoxFuture<'static, Result<Vec<u8>, String>> {
@@ -240,4 +241,14 @@ fn background_operations_beyond_the_limit_are_refused() {
     }
     assert_shows(&app, &["Nothing was started"]);
     assert_eq!(std::iter::from_fn(|| tasks.next().now_or_never()).count(), BACKGROUND_MAX);
+}
+
+#[test]
+fn a_repeated_tab_does_not_restart_a_slow_completion() {
+    let mut app = cluster(false);
+    let mut tasks = Tasks::new(&EchoHost);
+    for (line, has_result) in [("get /", false), ("get /a", false), ("get /a", true)] {
+        tasks.start(Effect::Complete(line.to_owned()), &mut app);
+        assert_eq!(tasks.next().now_or_never().is_some(), has_result, "{line}");
+    }
 }

@@ -14,6 +14,10 @@
 //!   also reduces the losses at the end of slow start. With plain Cubic, they can leave more than 1,024 gaps in
 //!   a stream, and quinn then closes the connection.
 //!
+//! quinn paces packets at about one window per round trip, and does not make up for the time in which the process
+//! did not run. Under a CPU quota, a small window thus causes a low rate, which in turn would keep the window small.
+//! So in a data center, which short round trips and jumbo frames indicate, the window can always grow to 2 MiB.
+//!
 //! The *base round trip* is the smallest sample since the connection last had nothing in flight. Connections
 //! live for months, so a minimum over their lifetime would mistake a longer route for a queue.
 //!
@@ -57,6 +61,10 @@ const HEAVY_LOSSES: usize = 10;
 /// The delay that the window covers in addition to twice the base round trip. On a local network, the round
 /// trip consists mostly of scheduling delays, which are far longer than its minimum.
 const DELAY_ALLOWANCE: Duration = Duration::from_millis(10);
+/// A path that carries larger packets has jumbo frames.
+const ETHERNET_MTU: u16 = 1500;
+/// Half of the receiver's socket buffer.
+const DATA_CENTER_WINDOW_BYTES: u64 = 2 << 20;
 
 /// Creates a [`LongLinkCubic`] for each connection.
 pub(super) struct LongLinkConfig(pub(super) Arc<CubicConfig>);
@@ -165,6 +173,12 @@ impl LongLinkCubic {
     fn new(config: Arc<CubicConfig>, now: Instant, mtu: u16) -> LongLinkCubic {
         LongLinkCubic { cubic: Cubic::new(config, now, mtu), mtu, path: PathEstimate::new(now) }
     }
+
+    /// The window, in bytes, at which growth stops. `rtt_min` is the connection's shortest round trip so far.
+    fn window_limit(&self, rtt_min: Duration) -> u64 {
+        let is_in_data_center = self.mtu > ETHERNET_MTU && rtt_min < DELAY_ALLOWANCE;
+        self.path.useful_window().max(if is_in_data_center { DATA_CENTER_WINDOW_BYTES } else { 0 })
+    }
 }
 
 impl Controller for LongLinkCubic {
@@ -174,7 +188,7 @@ impl Controller for LongLinkCubic {
 
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
         self.path.record_ack(now, sent, bytes);
-        if self.cubic.window() < self.path.useful_window() {
+        if self.cubic.window() < self.window_limit(rtt.min()) {
             self.cubic.on_ack(now, sent, bytes, app_limited, rtt);
         }
     }

@@ -77,6 +77,16 @@ fn only_light_loss_without_a_queue_is_ignored() {
 }
 
 #[test]
+fn low_rate_does_not_keep_the_window_small_in_a_data_center() {
+    let start = Instant::now();
+    for (mtu, rtt_min, can_grow) in [(6400, ms(1), true), (6400, ms(20), false), (MTU, ms(1), false)] {
+        let mut controller = LongLinkCubic::new(Arc::default(), start, mtu);
+        acknowledge(&mut controller.path, start + ms(1000), 100, ms(20));
+        assert_eq!(controller.window_limit(rtt_min) >= DATA_CENTER_WINDOW_BYTES, can_grow);
+    }
+}
+
+#[test]
 fn lossless_link_is_filled() {
     for sender in [Sender::Snapshot, Sender::Cubic] {
         assert!(transfer(LONG, &[sender], ms(1000)).shares[0] > 0.8);

@@ -72,6 +72,9 @@ const CONTROL_FRAME_MAX_BYTES: usize = 64;
 /// When the log is larger than this many segments and more than half of its bytes are dead, the oldest
 /// segment is compacted by rewriting its live entries.
 const COMPACTION_THRESHOLD_SEGMENTS: u64 = 8;
+/// While disk space is plentiful, that compaction waits if the live bytes of both the log and its oldest segment exceed
+/// their size divided by this number. A leader retains that much for a new replica, and purges it after the transfer.
+const DENSE_DIVISOR: u64 = 4;
 /// Above this many segments, a rollover compacts the oldest segments as long as it copies at most a segment's size
 /// divided by [`CHEAP_COPY_DIVISOR`]. A few entries of idle groups would otherwise prevent the reuse of all later
 /// segments.
@@ -327,8 +330,11 @@ impl Committer {
         self.reclaim()?;
         let total_bytes: u64 = self.segments.iter().map(|segment| segment.bytes).sum();
         let live_bytes: u64 = self.shared.groups.lock().live.values().sum();
+        let is_dense = live_bytes > total_bytes / DENSE_DIVISOR
+            && self.oldest_live_bytes() > self.segments[0].bytes / DENSE_DIVISOR;
         if total_bytes > COMPACTION_THRESHOLD_SEGMENTS * self.shared.segment_bytes
             && total_bytes > 2 * live_bytes
+            && (!is_dense || self.shared.disk.free_bytes()? < total_bytes)
         {
             self.compact_oldest()?;
             self.reclaim()?;

@@ -1,4 +1,4 @@
-//! Tests a power cut at each step of a segment rollover.
+//! Tests what a segment rollover copies, and a power cut at each of its steps.
 
 use super::*;
 
@@ -46,4 +46,27 @@ pub(super) fn purge_frees_no_segment_until_it_is_durable() {
         purged >= 5 && intact >= 3,
         "power cuts must occur both before and after the purge: {purged}, {intact}"
     );
+}
+
+#[test]
+fn densely_retained_entries_are_rewritten_only_if_disk_space_is_scarce() {
+    const SEGMENT_BYTES: u64 = 16 * SEGMENT;
+    for (free_segments, is_rewritten) in [(100, false), (6, true)] {
+        simulate(async {
+            let disk = SimDisk::new();
+            let exec = Exec::Inline { delay: Duration::from_micros(100), gate: None };
+            let options = WalOptions { segment_bytes: SEGMENT_BYTES, ..options() };
+            let wal = Wal::open(encrypted::mount(&disk), Path::new("wal"), exec, options).unwrap();
+            let retained = wal.group(GroupId(1));
+            let purged = wal.group(GroupId(2));
+            for index in 0..300 {
+                disk.leave_free(free_segments * SEGMENT_BYTES);
+                append(&retained, vec![record(1, index, 5000)]).await;
+                append(&purged, vec![record(1, index, 6000)]).await;
+                purged.purge(LogPoint { term: 1, index }).await.unwrap();
+            }
+            assert_eq!(wal.metrics().rewritten_bytes.get() > 0, is_rewritten);
+            assert_eq!(read_all(&retained).len(), 300);
+        });
+    }
 }

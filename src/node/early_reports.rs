@@ -4,6 +4,8 @@
 //! would cost a migration up to one report interval. This task polls the local replicas of the shards that are in those
 //! phases, and requests one report for each such event. It does nothing while there is no such migration.
 //!
+//! The task also slows the digest of a migration's source, which is needed only if another voter fails or differs.
+//!
 //! `cluster::migration::a_migration_does_not_wait_for_periodic_reports` guards the gain.
 
 use std::collections::BTreeSet;
@@ -40,6 +42,13 @@ pub async fn run(view: ClusterView, shards: Shards, reports: NodeReports) {
             reports.report_now();
         }
         reported = reached;
+        for job in waiting_jobs(&cluster.map) {
+            if let Some(replica) = shards.get(ShardId(job.shard))
+                && spare_replica(job) == Some(replica.id.0)
+            {
+                replica.store.mark_digest_as_spare();
+            }
+        }
         let is_involved = waiting_jobs(&cluster.map).any(|job| shards.get(ShardId(job.shard)).is_some());
         if is_involved {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -57,6 +66,12 @@ fn waiting_jobs(map: &ShardMap) -> impl Iterator<Item = &JobRecord> {
     })
 }
 
+/// The source of a migration, if the other voters are a majority without it.
+fn spare_replica(job: &JobRecord) -> Option<u64> {
+    let migration = job.migration.as_ref().filter(|migration| migration.voters_before.len() > 2)?;
+    migration.source.map(|source| source.replica)
+}
+
 fn milestone(job: &JobRecord, shards: &Shards) -> Option<Milestone> {
     let shard = ShardId(job.shard);
     let replica = shards.get(shard)?;
@@ -66,4 +81,20 @@ fn milestone(job: &JobRecord, shards: &Shards) -> Option<Milestone> {
     }
     let leadership = replica.group.leadership();
     leadership.here.then_some(Milestone::Leader { shard, term: leadership.term })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use nodenomad_model::wire::{Migration, ReplicaRecord};
+
+    #[test]
+    fn source_is_spare_only_if_the_other_voters_are_a_majority() {
+        let spare = |voters: u64| {
+            let source = Some(ReplicaRecord { replica: 1, ..Default::default() });
+            let migration = Migration { source, voters_before: (1..=voters).collect(), ..Default::default() };
+            spare_replica(&JobRecord { migration: Some(migration), ..Default::default() })
+        };
+        assert_eq!([1, 2, 3, 5].map(spare), [None, None, Some(1), Some(1)]);
+    }
 }

@@ -12,6 +12,7 @@
 //! ([`Store::digest_report`]).
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use prost::Message;
 
@@ -67,6 +68,11 @@ impl Store {
         let applied_index = self.shared.view.read().applied.map_or(0, |applied| applied.index);
         DigestReport { applied_index, ..report }
     }
+
+    /// Makes the migration's digest in progress continue with pauses, which leaves the processors to other digests.
+    pub fn mark_digest_as_spare(&self) {
+        self.shared.is_digest_spare.store(true, Ordering::Relaxed);
+    }
 }
 
 impl Shared {
@@ -74,6 +80,7 @@ impl Shared {
     /// background on a snapshot, so later entries do not affect it.
     pub(super) fn start_digest(self: &Arc<Shared>, applier: &Applier, request: wire::LogId, throttled: bool) {
         *self.digest_report.lock() = DigestReport { asked_index: request.index, ..DigestReport::default() };
+        self.is_digest_spare.store(false, Ordering::Relaxed);
         let (snapshot, shared) = (self.snapshot(applier, request), self.clone());
         let voters = applier.membership.configs.clone();
         self.exec.spawn(async move {
@@ -113,7 +120,11 @@ impl Shared {
     /// Returns a throttle that cancels a migration's digest once the voters change or a newer request supersedes the
     /// entry at `index`. The cutover waits only for a majority, so the busiest voter is often still hashing.
     fn until_cutover(&self, index: u64, voters: Vec<wire::VoterSet>) -> Throttle<'_> {
+        let mut pacer = self.exec.duty_cycle();
         Box::new(move || {
+            if self.is_digest_spare.load(Ordering::Relaxed) {
+                pacer.pause();
+            }
             let has_same_voters = self.view.read().membership.configs == voters;
             has_same_voters && self.digest_report.lock().asked_index == index
         })

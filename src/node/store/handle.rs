@@ -158,6 +158,8 @@ pub(super) struct Shared {
     pub borrowers: Arc<tokio::sync::RwLock<()>>,
     /// The result for the last entry that requested a digest. Lock it after all other locks.
     pub digest_report: Mutex<DigestReport>,
+    /// Whether that digest is computed with pauses, because its migration can do without it.
+    pub is_digest_spare: AtomicBool,
     /// Lock it after all other locks.
     pub usage: Mutex<FileUsage>,
     /// The change feed. Lock it after `view`.
@@ -273,6 +275,7 @@ impl Store {
             compacting: tokio::sync::Mutex::default(),
             borrowers: Arc::default(),
             digest_report: Mutex::default(),
+            is_digest_spare: AtomicBool::new(false),
             usage: Mutex::default(),
             feed,
         };

@@ -183,6 +183,35 @@ fn an_export_equals_the_cluster_and_redis_loads_it() {
 }
 
 #[test]
+#[ignore = "slow"]
+fn an_export_has_pending_entries_beyond_one_part() {
+    let (cluster, port) = start_gateway("admin");
+    let mut gateway = RespConnection::open(port);
+    for _ in 0..7 {
+        gateway.send(&[
+            b"EVAL",
+            b"for n = 1, 600 do redis.call('XADD', 'x', '*', 'f', n) end return 1",
+            b"0",
+        ]);
+        assert!(gateway.reply().starts_with(":1"));
+    }
+    // A part has 4,096 entries, which both the group and its first consumer exceed.
+    execute(&mut gateway, "XGROUP CREATE x g 0, XREADGROUP GROUP g ann COUNT 4097 STREAMS x >");
+    execute(&mut gateway, "XREADGROUP GROUP g bob STREAMS x >");
+    let pending = gateway.request("XPENDING x g");
+    assert!(pending.starts_with(r"*4\r\n:4200\r\n") && pending.contains(r"\n4097\r"), "{pending}");
+
+    let file = cluster.dir().join("dump.rdb").display().to_string();
+    succeeds(&cluster, &format!("redis export {file}"));
+    import(&cluster, &format!("{file} --all-databases --verify"), 0);
+    let Some((_redis, mut loaded)) = start_source(&cluster, &["--sanitize-dump-payload", "yes"]) else {
+        return;
+    };
+    eventually(|| loaded.request("DBSIZE").starts_with(':'));
+    assert_eq!(loaded.request("XPENDING x g"), pending);
+}
+
+#[test]
 fn files_of_all_releases_are_imported_unless_they_are_damaged() {
     let (cluster, port) = start_gateway("admin");
     let mut target = RespConnection::open(port);

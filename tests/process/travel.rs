@@ -37,7 +37,7 @@ const END_TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of operations of each kind.
 type OperationCounts = BTreeMap<&'static str, u64>;
 
-fn shards(cluster: &Cluster) -> Vec<Value> {
+pub fn shards(cluster: &Cluster) -> Vec<Value> {
     let mut all = succeeds(cluster, "shard ls -o json").json();
     let mut all = std::mem::take(all.as_array_mut().expect("a list"));
     all.retain(|shard| shard["id"] != 0);
@@ -49,7 +49,7 @@ fn shards(cluster: &Cluster) -> Vec<Value> {
     all
 }
 
-fn nodes_of(shard: &Value) -> Vec<u64> {
+pub fn nodes_of(shard: &Value) -> Vec<u64> {
     let replicas = shard["replicas"].as_array().expect("a list").iter();
     replicas.filter_map(|replica| replica["node"].as_u64()).collect()
 }

@@ -36,6 +36,24 @@ impl RespConnection {
         words(&self.request(line))
     }
 
+    /// Connects once, to a server that may be down.
+    pub fn try_open(port: u16) -> Option<RespConnection> {
+        let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).ok()?;
+        stream.set_read_timeout(Some(TIMEOUT)).ok()?;
+        Some(RespConnection { stream, input: Vec::new() })
+    }
+
+    /// Like [`RespConnection::ask`], but returns `None` if the connection fails.
+    pub fn try_ask(&mut self, line: &str) -> Option<String> {
+        self.stream.write_all(format!("{line}\r\n").as_bytes()).ok()?;
+        while reply_end(&self.input, 0).is_none() {
+            let mut more = [0; 4096];
+            let read = read_uninterrupted(&mut self.stream, &mut more).ok().filter(|read| *read > 0)?;
+            self.input.extend_from_slice(&more[..read]);
+        }
+        Some(self.next_words())
+    }
+
     pub(super) fn next_words(&mut self) -> String {
         words(&self.reply())
     }

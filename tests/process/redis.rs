@@ -146,7 +146,7 @@ fn assert_ttl(reply: &str, seconds: u64, before_set: Instant) {
 
 /// Starts a node with a Redis gateway whose default user is `user`. Returns the cluster and the gateway's
 /// port.
-fn start_gateway(user: &str) -> (Cluster, u16) {
+pub fn start_gateway(user: &str) -> (Cluster, u16) {
     start_gateway_with(user, &[])
 }
 

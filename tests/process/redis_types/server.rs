@@ -29,7 +29,7 @@ impl RespServer {
         RespServer::owning(spawn_redis_server(program))
     }
 
-    fn owning((child, port): (Child, u16)) -> RespServer {
+    pub fn owning((child, port): (Child, u16)) -> RespServer {
         let mut redis = RespServer::connect(port);
         redis.child = Some(child);
         redis

@@ -100,7 +100,7 @@ pub fn spawn_redis_server(program: &str) -> (Child, u16) {
     spawn_redis_server_with(program, &[])
 }
 
-fn spawn_redis_server_with(program: &str, options: &[&str]) -> (Child, u16) {
+pub fn spawn_redis_server_with(program: &str, options: &[&str]) -> (Child, u16) {
     let (mut command, port) = (Command::new(program), free_port());
     command.args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no"]);
     (command.args(options).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap(), port)

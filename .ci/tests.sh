@@ -20,7 +20,8 @@ optimized-idle three_hundred_idle_shards
 optimized-soak requests_stay_fast_and_resources_level_off'
 
 # Runs the tests that `grep ARGUMENT...` selects, in the programs of `cargo test` whose names match PATTERN. Of every
-# PARTS tests, it runs the one with the number PART. It fails if it selects no test.
+# PARTS tests, it runs the one with the number PART. It fails if it selects no test. With ONLY_IGNORED=1, it omits the
+# tests that `cargo test` runs.
 #
 #   run_tests PATTERN PART PARTS ARGUMENT...
 run_tests() {
@@ -34,7 +35,7 @@ run_tests() {
         name=$(basename "${program%-*}")
         # shellcheck disable=SC2053
         [[ $name == $1 && $name != @(sim|scenarios) ]] || continue
-        listing=$("$program" --list)
+        listing=$("$program" --list ${ONLY_IGNORED:+--ignored})
         mapfile -t names < <(sed -n "s/\(.*\): test$/$name \1/p" <<<"$listing" | grep "${@:4}" | sed -n "$2~$3s/^$name //p")
         ((${#names[@]})) || continue
         count=$((count + ${#names[@]}))

@@ -41,7 +41,8 @@ jobs:
       matrix:
         steps:
           - slow
-          - release documentation http tables sdks console redis-8 graph-files discovery
+          - release documentation http tables console redis-8 graph-files discovery
+          - sdks-scenarios sdks-contention sdks-maintenance sdks-examples sdks-released sdks-round-trips
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     permissions:

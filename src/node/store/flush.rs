@@ -7,7 +7,6 @@
 
 use std::sync::Arc;
 
-use nodenomad_model::time::Timestamp;
 use tokio::sync::OwnedMutexGuard;
 
 use super::budget::FlushPacer;
@@ -126,11 +125,6 @@ impl Store {
         let view = self.shared.view.read();
         let header = view.snapshot.header();
         header.has_foreign && header.state.as_ref().is_some_and(record::is_settled)
-    }
-
-    /// The watermark stored in the file, which sweeps and compactions use.
-    pub fn flushed_watermark(&self) -> Timestamp {
-        self.shared.view.read().snapshot.header().watermark()
     }
 }
 

@@ -407,31 +407,3 @@ fn a_class_with_a_max_returns_after_its_rows() {
         assert!(client.newest_map().await.unwrap().classes().get(b"p").is_some());
     });
 }
-
-/// The nodes refuse to link the files, so the merge tries to copy the rows.
-#[test]
-fn a_merge_spares_the_history_of_an_undo() {
-    for_seeds("a_merge_spares_the_history_of_an_undo", [1], |world| async move {
-        const LEFT: ShardId = ShardId(1);
-        const RIGHT: ShardId = ShardId(2);
-        let client = start(&world, 1).await;
-        let resharder = Resharder::new(&world).await;
-        fill(&client).await;
-        let job = run(&client, deletion("p4")).await.unwrap();
-        world.configure(&client, "retention_ms", "1000").await;
-        let has_passed = || async {
-            client.put(b"a", "1").await.unwrap();
-            world.replica(0, LEFT).unwrap().store.state(|state| state.watermark) > Timestamp(job.started_at)
-        };
-        world.until("the left watermark passes the job", LIMIT, has_passed).await;
-        world.configure(&client, "retention_ms", "300000").await;
-
-        let merge = || async { nodenomad_admin::shards::merge(&client, LEFT).await.is_ok() };
-        world.until("the merge begins", LIMIT, merge).await;
-        assert!(resharder.wait_until_settled(RIGHT).await, "the merge is abandoned");
-        run(&client, undo_of(job.id)).await.unwrap();
-        assert_eq!(numbers(&client).await, expected(|n| n));
-        world.until("the second merge begins", LIMIT, merge).await;
-        assert!(!resharder.wait_until_settled(RIGHT).await, "the hold has ended");
-    });
-}

@@ -9,7 +9,6 @@ use tokio::time::Instant;
 
 use crate::meta::metadata::{MetaError, MetadataBatch};
 use crate::meta::reports::leaders::leaders;
-use nodenomad_model::backup::ShardHistory;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::job::JobReason;
 use nodenomad_model::job::merge::{self, FROZEN_MAX_MS, MergeShardStatus, MergeSide, MergeStatus, Step};
@@ -18,7 +17,6 @@ use nodenomad_model::map::{Shard, ShardMap};
 use nodenomad_model::placement::Policy;
 use nodenomad_model::sizing::MERGED_MAX_BYTES;
 use nodenomad_model::system::{Counter, SystemKey};
-use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::LINKED_MERGES_SINCE;
 use nodenomad_model::wire::{Ingest, JobPhase, JobRecord, MergeJob, ShardRecord};
 use nodenomad_net::wire::{
@@ -269,13 +267,10 @@ impl Controller {
                     (left, leaders.0, WireStep::Ingest(ingest))
                 }
                 Step::Compare => {
-                    let compared = with_deadline(deadline, self.rows_match(round, &merge, leaders)).await;
-                    let Some((is_same, watermark)) = compared else { return Ok(()) };
-                    if let Some(shard) = self.shard_losing_undo(round, &merge, watermark) {
-                        let reason = format!("a job needs history of {shard} that the merge would discard");
-                        return self.abandon_merge((&job, &merge), reason).await.map(drop);
+                    same = with_deadline(deadline, self.rows_match(round, &merge, leaders)).await;
+                    if same.is_none() {
+                        return Ok(());
                     }
-                    same = Some(is_same);
                     continue;
                 }
                 _ => match self.apply_merge_step((&job, &merge), step).await? {
@@ -333,13 +328,13 @@ impl Controller {
     }
 
     /// Compares digests to check that both shards hold identical copies of the right shard's rows. Returns
-    /// the result with the higher of their watermarks, or `None` if either shard did not return a comparable digest.
+    /// `None` if either shard did not return a comparable digest.
     async fn rows_match(
         &self,
         round: &ControllerRound<'_>,
         merge: &MergeJob,
         leaders: (Option<NodeId>, Option<NodeId>),
-    ) -> Option<(bool, Timestamp)> {
+    ) -> Option<bool> {
         let right_shard = round.cluster.map.shard(ShardId(merge.right)).map(ShardRecord::from)?;
         let compare = |watermark: u64| {
             let (start, end) = (right_shard.start.clone(), right_shard.end.clone());
@@ -358,26 +353,7 @@ impl Controller {
             .await?;
         let has_digests = !left_side.rows_digest.is_empty() && !right_side.rows_digest.is_empty();
         let same_watermark = left_side.digest_watermark == right_side.digest_watermark;
-        let is_same = left_side.rows_digest == right_side.rows_digest;
-        (has_digests && same_watermark).then_some((is_same, Timestamp(left_side.digest_watermark)))
-    }
-
-    /// Returns a shard that holds history for a job below the `merged` watermark. Backups hold both shards alike.
-    fn shard_losing_undo(
-        &self,
-        round: &ControllerRound<'_>,
-        merge: &MergeJob,
-        merged: Timestamp,
-    ) -> Option<ShardId> {
-        let reports = leaders(round.statuses);
-        [merge.left, merge.right].into_iter().find_map(|id| {
-            let shard = round.cluster.map.shard(ShardId(id))?;
-            let watermark = Timestamp(reports.get(&shard.id)?.status.watermark);
-            // The watermark already shows whether the shard has dropped a hold because of its size.
-            let history = ShardHistory { range: &shard.range, watermark, live_bytes: 0, history_bytes: 0 };
-            let allowed = round.cluster.backups.holds.undo_limit(history, self.clock.peek().ms());
-            (allowed.max(watermark) < merged).then_some(shard.id)
-        })
+        (has_digests && same_watermark).then_some(left_side.rows_digest == right_side.rows_digest)
     }
 
     /// Writes the metadata change of a step. Returns the updated job of the left shard if the merge

@@ -1,10 +1,14 @@
 #!/usr/bin/env python3
-"""Compares the Redis gateway with one Redis server that runs with `appendfsync always`, in alternating runs.
+"""Compares the Redis gateway with single servers of Redis, Valkey or Kvrocks, in alternating runs.
 
     cargo build --release --package nodenomad
     benches/redis_gateway.py --nomad target/release/nomad [--nodes 1] [ROW ...]
 
-Needs `redis-server` and `redis-benchmark` on the path. Repeat `--nomad` to compare builds. With three nodes,
+Each peer syncs its log before it acknowledges a write, and has no replica: Redis and Valkey run with
+`appendfsync always`, and Kvrocks with `rocksdb.write_options.sync yes`. conda-forge has `redis-server`, `valkey-server`
+and `kvrocks`. `--seconds` needs a `valkey-benchmark` with `--duration`, such as that of Valkey 9.1.
+
+Needs the peers and `redis-benchmark` on the path. Repeat `--nomad` to compare builds. With three nodes,
 the row `queue` also compares one list that is used through one node with one that is used through all nodes.
 The other rows use the leader. With `--follower`, they also use a follower of the last build.
 """
@@ -12,13 +16,14 @@ The other rows use the leader. With `--follower`, they also use a follower of th
 import argparse
 import contextlib
 import csv
+import functools
 import signal
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from cpu_profile import cpu_profile
@@ -68,16 +73,33 @@ def pin_leaders(cluster: Cluster, settings: Sequence[str] = ()) -> None:
     wait_until("the first node to lead all shards", place_leaders)
 
 
-def start_redis(stack: contextlib.ExitStack, *flags: str) -> int:
+def start_redis(stack: contextlib.ExitStack, *flags: str, program: str = "redis-server") -> int:
     folder, port = Path(stack.enter_context(tempfile.TemporaryDirectory())), free_port()
-    command = ["redis-server", "--port", str(port), "--bind", "127.0.0.1", "--dir", str(folder), "--save", ""]
+    command = [program, "--port", str(port), "--bind", "127.0.0.1", "--dir", str(folder), "--save", ""]
     command += ["--appendonly", "yes", "--appendfsync", "always", "--maxmemory", "2gb", *flags]
     stack.enter_context(running(command, folder / "log", "Ready to accept"))
     return port
 
 
-def start_load(port: int, clients: int, requests: int, args: list[str]) -> "subprocess.Popen[str]":
-    command = ["redis-benchmark", "-p", str(port), "-c", str(clients), "-n", str(requests), "-r", "100000", "-d", "128"]
+def start_kvrocks(stack: contextlib.ExitStack) -> int:
+    folder, port = Path(stack.enter_context(tempfile.TemporaryDirectory())), free_port()
+    command = ["kvrocks", "--port", str(port), "--bind", "127.0.0.1", "--dir", str(folder), "--log-dir", "stdout"]
+    command += ["--rocksdb.compression", "lz4", "--rocksdb.write_options.sync", "yes"]
+    stack.enter_context(running(command, folder / "log", "Ready to accept"))
+    return port
+
+
+PEERS: dict[str, Callable[[contextlib.ExitStack], int]] = {
+    "redis": start_redis,
+    "valkey": functools.partial(start_redis, program="valkey-server"),
+    "kvrocks": start_kvrocks,
+}
+
+
+def start_load(port: int, clients: int, requests: int, args: list[str], seconds: int = 0) -> "subprocess.Popen[str]":
+    """`seconds`, unless it is 0, ends the load instead of `requests`."""
+    command = ["valkey-benchmark", "--duration", str(seconds)] if seconds else ["redis-benchmark", "-n", str(requests)]
+    command += ["-p", str(port), "-c", str(clients), "-r", "100000", "-d", "128"]
     return subprocess.Popen([*command, "--csv", *args], stdout=subprocess.PIPE, text=True)
 
 
@@ -124,21 +146,26 @@ def compare_queues(builds: list[str], clusters: list[list[int]], rounds: int) ->
 
 
 def compare_rates(row: str, ports: list[int], options: argparse.Namespace) -> None:
-    """`ports` has Redis, the leader of each build, and with `--follower` a follower of the last build."""
+    """`ports` has the peers, the leader of each build, and with `--follower` a follower of the last build."""
     args, requests = ROWS[row]
+    # A timed run could empty the list, and would then count pops that write nothing.
+    seconds = 0 if row == "rpop" else options.seconds
 
     def measure(port: int) -> float:
-        return float(result_of(start_load(port, 50, int(requests * options.scale), args), LOAD_SECONDS_MAX)["rps"])
+        load = start_load(port, 50, int(requests * options.scale), args, seconds)
+        return float(result_of(load, seconds + LOAD_SECONDS_MAX)["rps"])
 
     rounds = [[measure(port) for port in ports] for _ in range(options.rounds)]
-    redis, *ours = (statistics.median(runs) for runs in zip(*rounds))
+    rates = [statistics.median(runs) for runs in zip(*rounds)]
+    ours = rates[len(options.peer) :]
     leaders = ours[: len(options.nomad)]
-    cells = [f"{rate:9,.0f} ({rate / redis:.2f})" for rate in leaders]
+    cells = [f"{peer.title()} {rate:9,.0f} " for peer, rate in zip(options.peer, rates)]
+    cells += ["NodeNomad", *(f"{rate:9,.0f} ({rate / rates[0]:.2f})" for rate in leaders)]
     if len(leaders) > 1:
         cells.append(f" last/first {leaders[-1] / leaders[0]:.2f}")
     if options.follower:
         cells.append(f" follower {ours[-1]:9,.0f} ({ours[-1] / leaders[-1]:.2f} of the leader)")
-    print(f"{row:22} Redis {redis:9,.0f}", *cells, flush=True)
+    print(f"{row:22}", *cells, flush=True)
 
 
 def main() -> None:
@@ -147,11 +174,14 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, default=3)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--scale", type=float, default=1, help="multiplies the requests of each row except `queue`")
+    parser.add_argument("--seconds", type=int, default=0, help="runs each row except `rpop` and `queue` for this long")
+    parser.add_argument("--peer", action="append", choices=PEERS, help="can be repeated; ratios use the first [default: redis]")
     parser.add_argument("--follower", action="store_true", help="also measure through a follower of the last build")
     add_setting_option(parser)
     parser.add_argument("--profile", action="store_true", help="profile each row on the last build with `perf`")
     parser.add_argument("rows", nargs="*", metavar="ROW", help=", ".join([*ROWS, "queue"]))
     options = parser.parse_args()
+    options.peer = options.peer or ["redis"]
     rows = options.rows or [*ROWS, "queue"]
     if unknown := set(rows) - {*ROWS, "queue"}:
         parser.error(f"unknown rows: {', '.join(sorted(unknown))}")
@@ -163,7 +193,7 @@ def main() -> None:
         clusters = [start_cluster(stack, nomad, options.nodes) for nomad in options.nomad]
         for cluster in clusters:
             pin_leaders(cluster, options.set if cluster is clusters[-1] else [])
-        ports = [start_redis(stack), *(cluster.redis_ports[0] for cluster in clusters)]
+        ports = [PEERS[peer](stack) for peer in options.peer] + [cluster.redis_ports[0] for cluster in clusters]
         if options.follower:
             ports.append(clusters[-1].redis_ports[1])
         for row in filter(ROWS.__contains__, rows):

@@ -47,9 +47,10 @@ struct Options {
     /// Value size in bytes
     #[arg(long, default_value_t = VALUE_BYTES)]
     value_bytes: usize,
-    /// Run only workloads whose name starts with this, such as "put" or "get linearizable, 64"
+    /// Run only workloads whose name starts with this, such as "put" or "get linearizable, 64"; can be
+    /// repeated
     #[arg(long, default_value = "")]
-    only: String,
+    only: Vec<String>,
     /// Path of the nomad binary to measure
     #[arg(long, default_value = "target/release/nomad")]
     nomad: PathBuf,
@@ -228,7 +229,8 @@ fn workloads(options: &Options) -> Vec<Workload> {
             ["a", "b", "c", "d", "e", "f"].map(|letter| workload(Operation::Ycsb(letter), 64)).into()
         }
     };
-    all.into_iter().filter(|workload| workload.name().starts_with(&options.only)).collect()
+    let is_selected = |name: &str| options.only.iter().any(|prefix| name.starts_with(prefix.as_str()));
+    all.into_iter().filter(|workload| is_selected(&workload.name())).collect()
 }
 
 #[tokio::main]

@@ -19,6 +19,7 @@
 //! A node that shared requests saturate could not serve the same writes alone, and would not recover. Sharing therefore
 //! continues through splits, elections and congestion, where each write takes its own place in the congestion window. A
 //! skipped write costs a round trip, so the client shares none for a while after a node has skipped most of a request.
+//! That includes writes that got no turn in three quarters of their time.
 //!
 //! A traced write needs its own record in the slow-request log, and shares no request. Neither do a gateway's callers.
 //!
@@ -30,7 +31,7 @@
 //!   `cluster::shared_writes::increments_are_exact_despite_a_split_lost_responses_and_a_crash`.
 //! - A write is in doubt exactly if its shared attempt may be applied: guarded by
 //!   `client::tests::shared_writes::only_an_attempt_that_may_be_applied_puts_its_writes_in_doubt`.
-//! - Redirects and congestion do not end the sharing: guarded by
+//! - Redirects and congestion windows do not end the sharing: guarded by
 //!   `cluster::shared_writes::writes_stay_shared_after_a_split_and_a_leader_transfer`,
 //!   `client::tests::shared_writes::shared_writes_stay_within_a_congestion_window`.
 //! - A cancelled caller affects no other: guarded by `cluster::shared_writes::a_cancelled_write_affects_no_other`.
@@ -87,6 +88,7 @@ impl Cluster {
         operations: &[Operation],
     ) -> Result<SharedWrite, Error> {
         while retry.failed_attempts < SHARED_ATTEMPTS_MAX
+            && retry.deadline() >= self.shared_deadline_min()
             && let Some(route) = self.route_for_sharing(key, operations)
             && let Some(node) = self.target(&route, ReplicaChoice::Leader, retry)
             && !self.is_suspect(node)
@@ -140,7 +142,9 @@ impl Cluster {
             }
             Ok(Ok(SharedAttempt::Skipped)) => {}
             Ok(Ok(SharedAttempt::Failed(node, error))) => {
-                if let Some((permit, until)) = place.filter(|_| matches!(error, AttemptError::Lost(_))) {
+                if let Some((permit, until)) =
+                    place.filter(|_| matches!(error, AttemptError::Lost(Cause::NoAnswer { .. })))
+                {
                     self.exec.spawn(release_at(permit, until));
                 }
                 return self.handle_shard_error(retry, shard, node, error).await.map(|()| None);
@@ -157,6 +161,11 @@ impl Cluster {
             }
         }
         Ok(Some(SharedWrite::Alone(None)))
+    }
+
+    /// A request ends at its earliest deadline, so a write that is short of time would put the others in doubt.
+    fn shared_deadline_min(&self) -> Instant {
+        Instant::now() + self.timeout / 2
     }
 
     /// The shard whose queue a write can join.
@@ -185,8 +194,7 @@ impl Cluster {
         callers: Vec<Responder<QueuedWrite>>,
         permit: Unanswered,
     ) {
-        // The request ends at the earliest deadline, so a write that is short of time would put the others in doubt.
-        let deadline_min = Instant::now() + self.timeout / 2;
+        let deadline_min = self.shared_deadline_min();
         let (timely, late): (Vec<_>, Vec<_>) =
             queued.into_iter().zip(callers).partition(|(it, _)| it.deadline >= deadline_min);
         skip(late.into_iter().map(|(_, caller)| caller));
@@ -238,7 +246,7 @@ impl Cluster {
             self.congestion.record_latency(node, sent_at.elapsed());
         }
         let skipped = attempts.iter().filter(|attempt| matches!(attempt, SharedAttempt::Skipped)).count();
-        if 2 * skipped > attempts.len() {
+        if skipped > 1 && 2 * skipped > attempts.len() {
             self.congestion.pause_shared_writes();
         }
         for (caller, attempt) in callers.into_iter().zip(attempts) {

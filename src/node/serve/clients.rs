@@ -147,7 +147,7 @@ impl NodeRequestHandler {
                 let limit = LEADER_WAIT_TIMEOUT.min(timeout.saturating_sub(start.elapsed()));
                 Err(boxed(|| self.with_leader(shard, failure, limit)).await)
             }
-            result if is_redirect(&result) => {
+            result if is_redirect(&result) && !pending.has_applied_writes() => {
                 boxed(|| self.wait_for_map(shard, timeout.saturating_sub(start.elapsed()))).await;
                 // Return the new map version. With the old map, the client would send the request here again.
                 result.map_err(|refusal| Failure { map_version: self.map_version(), ..refusal })

@@ -2,7 +2,8 @@
 //!
 //! Each write is authorized, admitted and validated by itself. A write that is refused, or that would have to wait for
 //! anything but its turn and backpressure, is *skipped*: its client sends it again alone, and [`super::writes`] then waits,
-//! audits and reports the error. So this module has no rule of its own for locks, splits, full queues or refusals.
+//! audits and reports the error. So this module has no rule of its own for locks or full queues. Only a refusal for an old
+//! shard map is passed on, because a split affects all of a client's writes at once.
 //!
 //! ## Invariants and what guards each
 //!
@@ -79,7 +80,7 @@ impl NodeRequestHandler {
     ) -> Result<Vec<Outcome>, Failure> {
         let caller = caller_of(call.from, call.context);
         let now = Instant::now();
-        // A write that is skipped needs time for its own request.
+        // A write that is skipped needs time for its own request. An earlier limit would add such requests to a long queue.
         let until = now + call.deadline.saturating_duration_since(now) * 3 / 4;
         let turns = waiting.into_iter().map(|write| {
             let slot = replica.write_gate.clone().admit(move || caller, &self.admission.waiting, until);

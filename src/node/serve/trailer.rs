@@ -32,6 +32,11 @@ impl PendingTrailer {
         included.saturating_sub(skipped)
     }
 
+    /// Whether the reply has results of shared writes, which must not wait for those that were skipped.
+    pub fn has_applied_writes(&self) -> bool {
+        self.reply.as_ref().is_some_and(|reply| reply.write_outcomes.iter().any(|it| it.kind.is_some()))
+    }
+
     /// Stores the response to an admin request without a body, and returns the empty envelope for it.
     pub fn admin_reply(&mut self, response: ReplyTrailer) -> reply::Body {
         self.reply = Some(Box::new(response));

@@ -22,7 +22,7 @@ use nodenomad_net::wire::{FailureCode, reply, request};
 /// The shard map is refreshed after this many failed attempts of one operation, whatever their cause.
 const MAP_REFRESH_ATTEMPTS: usize = 3;
 /// The timeout of an attempt is divided by this number if the member is suspect.
-const SUSPECT_TIMEOUT_DIVISOR: u32 = 4;
+pub(super) const SUSPECT_TIMEOUT_DIVISOR: u32 = 4;
 
 /// Which replicas can serve a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -54,7 +54,7 @@ use super::request_queue::{
     DirectGuard, Entry, QueuedWrite, Responder, Sender, SharedAttempt, Unanswered, abandoned,
 };
 use super::retry::{ATTEMPT_MS, AttemptError, Retry, RetryKind};
-use super::routing::ReplicaChoice;
+use super::routing::{ReplicaChoice, SUSPECT_TIMEOUT_DIVISOR};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::Key;
 use nodenomad_model::shared_write::is_shareable;
@@ -68,8 +68,8 @@ use nodenomad_net::wire::{FailureCode, WriteRequest, reply, request};
 /// How long after its deadline a caller still waits for the result of its attempt, which ends by that deadline. Without
 /// the result, it could not tell that the request was never sent.
 const RESULT_GRACE: Duration = Duration::from_millis(10);
-/// A write continues alone after this many failed attempts. Their backoffs add up to about one election.
-const SHARED_ATTEMPTS_MAX: usize = 8;
+/// A write continues alone after this many failed attempts. Their backoffs outlast a slow election.
+const SHARED_ATTEMPTS_MAX: usize = 14;
 
 /// What became of a write that could share a request.
 pub(super) enum SharedWrite {
@@ -91,7 +91,6 @@ impl Cluster {
             && retry.deadline() >= self.shared_deadline_min()
             && let Some(route) = self.route_for_sharing(key, operations)
             && let Some(node) = self.target(&route, ReplicaChoice::Leader, retry)
-            && !self.is_suspect(node)
         {
             let deadline = retry.deadline();
             let write =
@@ -165,7 +164,7 @@ impl Cluster {
 
     /// A request ends at its earliest deadline, so a write that is short of time would put the others in doubt.
     fn shared_deadline_min(&self) -> Instant {
-        Instant::now() + self.timeout / 2
+        Instant::now() + self.timeout.min(Duration::from_millis(ATTEMPT_MS)) / 2
     }
 
     /// The shard whose queue a write can join.
@@ -183,35 +182,35 @@ impl Cluster {
         sender.fill(self.congestion.queuing_delay(node), self.timeout).await;
         let mut permit = sender.gather(Some(node), self.timeout).await;
         while let Some((queued, callers)) = sender.next_batch() {
-            self.start_request(shard, queued, callers, std::mem::take(&mut permit));
+            let deadline_min = self.shared_deadline_min();
+            let (timely, late): (Vec<_>, Vec<_>) =
+                queued.into_iter().zip(callers).partition(|(it, _)| it.deadline >= deadline_min);
+            skip(late.into_iter().map(|(_, caller)| caller));
+            // Retried writes would leave the new ones too little time for a long queue.
+            let half_time = Instant::now() + self.timeout / 2;
+            let (new, old) = timely.into_iter().partition(|(it, _)| it.deadline >= half_time);
+            self.start_request(shard, old, Unanswered::default());
+            self.start_request(shard, new, std::mem::take(&mut permit));
         }
     }
 
     fn start_request(
         &self,
         shard: ShardId,
-        queued: Vec<QueuedWrite>,
-        callers: Vec<Responder<QueuedWrite>>,
+        timely: Vec<(QueuedWrite, Responder<QueuedWrite>)>,
         permit: Unanswered,
     ) {
-        let deadline_min = self.shared_deadline_min();
-        let (timely, late): (Vec<_>, Vec<_>) =
-            queued.into_iter().zip(callers).partition(|(it, _)| it.deadline >= deadline_min);
-        skip(late.into_iter().map(|(_, caller)| caller));
-        let deadline = timely.iter().map(|(it, _)| it.deadline).min();
-        let mut candidates = self.leader(shard).into_iter().chain(timely.first().map(|(it, _)| it.node));
-        let node = candidates.find(|node| !self.is_suspect(*node));
+        let Some(deadline) = timely.iter().map(|(it, _)| it.deadline).min() else { return };
+        let node = self.leader(shard).filter(|leader| !self.is_suspect(*leader)).unwrap_or(timely[0].0.node);
         let (writes, callers): (Vec<Write>, Vec<_>) =
             timely.into_iter().map(|(it, caller)| (it.write, caller)).unzip();
-        match (node, deadline) {
-            // A single write that has a place in a window would lose it.
-            (Some(node), Some(deadline)) if writes.len() > 1 || self.congestion.has_windows() => {
-                let body = Some(request_trailer::Body::SharedWrites(SharedWrites { writes }));
-                let client = self.with_trailer(RequestTrailer { body });
-                self.exec.spawn(client.send_writes(node, shard, deadline, callers, permit));
-            }
-            _ => skip(callers),
+        // A single write that has a place in a window would lose it.
+        if writes.len() == 1 && !self.congestion.has_windows() {
+            return skip(callers);
         }
+        let body = Some(request_trailer::Body::SharedWrites(SharedWrites { writes }));
+        let client = self.with_trailer(RequestTrailer { body });
+        self.exec.spawn(client.send_writes(node, shard, deadline, callers, permit));
     }
 
     /// Makes one attempt to send the writes in this client's trailer.
@@ -223,8 +222,13 @@ impl Cluster {
         mut callers: Vec<Responder<QueuedWrite>>,
         permit: Unanswered,
     ) {
-        let retry = Retry::new(RetryKind::Write, deadline.saturating_duration_since(Instant::now()));
-        let Ok(within) = retry.attempt() else { return skip(callers) };
+        let mut retry = Retry::new(RetryKind::Write, deadline.saturating_duration_since(Instant::now()));
+        let Ok(mut within) = retry.attempt() else { return skip(callers) };
+        if self.is_suspect(node) {
+            // As for a write that is retried alone, the search for a successor starts at once.
+            retry.failed_attempts = 1;
+            within /= SUSPECT_TIMEOUT_DIVISOR;
+        }
         let body = request::Body::Write(WriteRequest { shard: shard.0, write: None });
         let sent_at = Instant::now();
         let response = tokio::select! {

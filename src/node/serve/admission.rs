@@ -35,7 +35,7 @@ use nodenomad_model::id::ShardId;
 use nodenomad_model::stages::Milestone;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::transport::{Connection, Peer};
-use nodenomad_net::wire::{Consistency, FailureCode, ReadOptions, RequestContext, request};
+use nodenomad_net::wire::{Consistency, Failure, FailureCode, ReadOptions, RequestContext, request};
 use nodenomad_replication::gate::AdmissionGate;
 use nodenomad_replication::stages;
 
@@ -148,7 +148,7 @@ impl NodeRequestHandler {
         timeout_at(deadline, served).await.ok()
     }
 
-    fn refuse_overload(&self, overload: Overload) -> HandlerResult {
+    pub(super) fn refuse_overload<T>(&self, overload: Overload) -> Result<T, Failure> {
         self.counts.overload.inc();
         match overload {
             Overload::Deadline { .. } => self.admission.refused_late.inc(),

@@ -2,8 +2,8 @@
 //!
 //! Each write is authorized, admitted and validated by itself. A write that is refused, or that would have to wait for
 //! anything but its turn and backpressure, is *skipped*: its client sends it again alone, and [`super::writes`] then waits,
-//! audits and reports the error. So this module has no rule of its own for locks or full queues. Only a refusal for an old
-//! shard map is passed on, because a split affects all of a client's writes at once.
+//! audits and reports the error. So this module has no rule of its own for locks. Only the refusals for an old shard map
+//! and for a long queue are passed on, because they affect all of a client's writes at once.
 //!
 //! ## Invariants and what guards each
 //!
@@ -80,12 +80,16 @@ impl NodeRequestHandler {
     ) -> Result<Vec<Outcome>, Failure> {
         let caller = caller_of(call.from, call.context);
         let now = Instant::now();
-        // A write that is skipped needs time for its own request. An earlier limit would add such requests to a long queue.
-        let until = now + call.deadline.saturating_duration_since(now) * 3 / 4;
-        let turns = waiting.into_iter().map(|write| {
-            let slot = replica.write_gate.clone().admit(move || caller, &self.admission.waiting, until);
-            slot.map(|slot| (slot.ok(), write))
-        });
+        let left = call.deadline.saturating_duration_since(now);
+        let turn = |until| replica.write_gate.clone().admit(move || caller, &self.admission.waiting, until);
+        // One refusal slows the client down, whereas each skipped write would return with its own request.
+        if admitted.is_empty()
+            && let Some(Err(overload)) = turn(now + left / 2).now_or_never()
+        {
+            return self.refuse_overload(overload);
+        }
+        // A write that is skipped needs time for its own request.
+        let turns = waiting.into_iter().map(|write| turn(now + left * 3 / 4).map(|slot| (slot.ok(), write)));
         let turns: FuturesOrdered<_> = turns.collect();
         let groups = stream::iter(admitted).chain(turns).ready_chunks(SHARED_WRITES_MAX);
         groups

@@ -262,10 +262,7 @@ fn absent_keys_do_not_count_towards_the_limit_of_a_transaction() {
     let (_cluster, port) = start_gateway("admin");
     let script = "for i = 1, 20000 do redis.call('del', i, i..'a', i..'b', i..'c', i..'d', i..'e') end \
                   return redis.call('incr', 'k')";
-    let mut line = RespConnection::open(port);
-    // The reply takes seconds even on an idle machine. The node's own time limit for scripts still applies.
-    line.stream.set_read_timeout(Some(5 * TIMEOUT)).unwrap();
-    assert_eq!(eval(&mut line, script, "0"), r":1\r\n");
+    assert_eq!(eval(&mut RespConnection::open(port), script, "0"), r":1\r\n");
 }
 
 /// NodeNomad's error and status replies are UTF-8, so invalid bytes in them become U+FFFD.

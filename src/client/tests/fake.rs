@@ -26,6 +26,7 @@ use nodenomad_model::wire::{self, Outcome, outcome};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::rpc::{FrameStream, Service};
+use nodenomad_net::trailer::{ReplyTrailer, encode};
 use nodenomad_net::transport::Connection;
 use nodenomad_net::wire::{self as net, FailureCode, Reply, Request, reply, request};
 
@@ -45,6 +46,8 @@ pub enum Fault {
     ExecuteAndFail(net::Failure),
     /// The request gets this response.
     Respond(Box<reply::Body>),
+    /// A request with this many shared writes is refused as a whole.
+    RefuseShared(usize, wire::Refused),
     /// The connection breaks, and the request is held until [`FakeCluster::execute_delayed`] is called.
     Late,
     /// The response is delayed by this many milliseconds.
@@ -456,10 +459,15 @@ impl Service for Member {
         let fault = (state.rule)(self.node, &request_body);
         let mut never = false;
         let mut slow_ms = 0;
+        let mut write_outcomes = Vec::new();
         let body = match fault {
             None => state.execute(self.node, request_body),
             Some(Fault::Fail(failure)) => reply::Body::Failure(failure),
             Some(Fault::Respond(body)) => *body,
+            Some(Fault::RefuseShared(count, refusal)) => {
+                write_outcomes = vec![Outcome::default(); count];
+                reply::Body::Write(Outcome { stamp: 0, kind: Some(outcome::Kind::Refused(refusal)) })
+            }
             Some(Fault::ExecuteAndFail(failure)) => {
                 state.execute(self.node, request_body);
                 reply::Body::Failure(failure)
@@ -487,7 +495,7 @@ impl Service for Member {
                 std::future::pending::<()>().await;
             }
             tokio::time::sleep(std::time::Duration::from_millis(slow_ms)).await;
-            reply.encode_to_vec().into()
+            encode(&reply, &ReplyTrailer { write_outcomes, ..ReplyTrailer::default() }).into()
         }
         .boxed()
     }

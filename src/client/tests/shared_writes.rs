@@ -6,13 +6,14 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 
-use super::fake::{FakeCluster, Fault, failure, identities};
+use super::fake::{FakeCluster, Fault, failure, identities, nodes};
 use crate::cluster::TIMEOUT_DEFAULT_MS;
 use crate::{Client, Error};
 use nodenomad_model::admission::{Overload, SendWindow};
+use nodenomad_model::id::NodeId;
 use nodenomad_model::shared_write::SHARED_WRITES_MAX;
 use nodenomad_model::version::SHARED_WRITES_SINCE;
-use nodenomad_model::wire::Outcome;
+use nodenomad_model::wire::{Outcome, Refusal, Refused};
 use nodenomad_net::wire::{Failure, FailureCode, WriteRequest, reply, request};
 
 const DIRECT: usize = 8;
@@ -111,4 +112,54 @@ async fn shared_writes_stay_within_a_congestion_window() {
     assert!(tokio::time::timeout(Duration::from_millis(90), writes).await.is_err());
     let requests = fake.take_requests();
     assert_eq!([identities(&requests).len(), requests.len()], [DIRECT, DIRECT + window / SHARED_WRITES_MAX]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn retries_to_a_suspect_leader_stay_shared() {
+    let (fake, client) = start(SHARED_WRITES_SINCE.0).await;
+    client.0.pool.record_response(NodeId(2), false);
+    fake.rule(|node, body| match node != 2 && is_shared(body) {
+        true => Some(Fault::Fail(Failure { leader_node: 2, ..failure(FailureCode::FailureNotLeader) })),
+        false => Some(Fault::Hang),
+    });
+    let writes = join_all((0..DIRECT + 4).map(|_| client.put(b"a", "1")));
+    assert!(tokio::time::timeout(Duration::from_millis(50), writes).await.is_err());
+    let mut requests = fake.take_requests();
+    assert_eq!(identities(&requests).len(), DIRECT);
+    requests.retain(|(_, it)| it.body.as_ref().is_some_and(is_shared));
+    assert_eq!(nodes(&requests), [NodeId(1), NodeId(2)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn old_and_new_writes_get_separate_requests() {
+    let (fake, client) = start(SHARED_WRITES_SINCE.0).await;
+    fake.rule(|_, _| Some(Fault::Hang));
+    let mut older = Box::pin(join_all((0..DIRECT + 2).map(|_| client.put(b"a", "1"))));
+    assert!(older.as_mut().now_or_never().is_none());
+    // No other task runs, so the older writes stay in the queue.
+    let _ = tokio::time::advance(Duration::from_millis(TIMEOUT_DEFAULT_MS * 6 / 10)).now_or_never();
+    let newer = join_all((0..2).map(|_| client.put(b"b", "2")));
+    assert!(tokio::time::timeout(Duration::from_millis(50), newer).await.is_err());
+    let mut requests = fake.take_requests();
+    requests.retain(|(_, it)| it.body.as_ref().is_some_and(is_shared));
+    let long = requests.iter().filter(|(_, it)| u64::from(it.timeout_ms) > TIMEOUT_DEFAULT_MS / 2).count();
+    assert_eq!([requests.len(), long], [2, 1], "{requests:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn writes_of_a_refused_request_stay_shared_and_are_not_in_doubt() {
+    let (fake, client) = start(SHARED_WRITES_SINCE.0).await;
+    let mut refusal = Some(Fault::RefuseShared(4, Refused { reason: Refusal::WrongEpoch.into(), epoch: 0 }));
+    fake.rule(move |_, body| match body {
+        request::Body::Map(_) => None,
+        _ if is_shared(body) => {
+            refusal.take().or_else(|| Some(Fault::Fail(failure(FailureCode::FailureFull))))
+        }
+        // The direct writes keep the client busy during the retry.
+        _ => Some(Fault::Slow(50)),
+    });
+    let written = join_all((0..DIRECT + 4).map(|_| client.incr(b"a", 1))).await;
+    assert!(written[..DIRECT].iter().all(Result::is_ok), "{written:?}");
+    assert!(written[DIRECT..].iter().all(|it| matches!(it, Err(Error::Full(_)))), "{written:?}");
+    assert_eq!(fake.take_requests().len(), DIRECT + 2);
 }

@@ -28,7 +28,7 @@ pub(super) struct Site {
     amounts: [f64; 2],
     pub free_bytes: f64,
     /// The work that stays here until the running copies have finished.
-    pub leaving_work: f64,
+    leaving_work: f64,
     /// The node is a responsive member that is not draining.
     pub is_available: bool,
     pub can_take_work: bool,
@@ -72,6 +72,8 @@ pub(super) struct Layout<'a> {
     /// Sorted by ID.
     pub sites: Vec<Site>,
     pub pieces: Vec<Piece<'a>>,
+    /// The pieces with a voter that leaves when a running copy has finished.
+    moving: Vec<usize>,
 }
 
 impl Site {
@@ -102,7 +104,8 @@ impl Piece<'_> {
 
 impl<'a> Layout<'a> {
     pub fn new(inputs: Inputs<'a>, groups: &'a Groups<'a>) -> Layout<'a> {
-        let mut layout = Layout { inputs, groups, sites: sites(inputs, groups), pieces: Vec::new() };
+        let mut layout =
+            Layout { inputs, groups, sites: sites(inputs, groups), pieces: Vec::new(), moving: Vec::new() };
         for shard in inputs.map.shards().filter(|shard| shard.id != ShardId::META) {
             if let Some(piece) = layout.piece_of(shard) {
                 layout.count_leaving(&piece);
@@ -155,8 +158,24 @@ impl<'a> Layout<'a> {
                 let leads = piece.facts.is_some_and(|facts| facts.leader == voter.node);
                 self.sites[at].leaving_work +=
                     if leads { piece.work.of_leader() } else { piece.work.following };
+                self.moving.push(self.pieces.len());
             }
         }
+    }
+
+    /// Returns true while a replica with requests is being moved.
+    pub fn is_moving_work(&self) -> bool {
+        self.sites.iter().any(|site| site.leaving_work > 0.0)
+    }
+
+    /// Calls `change` while both the source and the target of each running copy have its work, and its leader stays.
+    pub fn during_copies(&mut self, change: impl FnOnce(&mut Layout<'a>)) {
+        let mut held = self.moving.clone();
+        held.retain(|index| std::mem::take(&mut self.pieces[*index].can_transfer));
+        self.sites.iter_mut().for_each(|site| site.amounts[Resource::Work as usize] += site.leaving_work);
+        change(self);
+        self.sites.iter_mut().for_each(|site| site.amounts[Resource::Work as usize] -= site.leaving_work);
+        held.into_iter().for_each(|index| self.pieces[index].can_transfer = true);
     }
 
     pub fn site_of(&self, node: NodeId) -> Option<usize> {

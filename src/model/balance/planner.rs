@@ -53,10 +53,10 @@ pub struct Step {
 
 /// Returns the steps that can start now, the most valuable first. A shard's transfer precedes its move.
 pub fn plan(inputs: Inputs<'_>, limits: Limits) -> Vec<Step> {
-    plan_with(inputs, limits, true)
+    plan_with(inputs, limits, false)
 }
 
-fn plan_with(inputs: Inputs<'_>, limits: Limits, may_split: bool) -> Vec<Step> {
+fn plan_with(inputs: Inputs<'_>, limits: Limits, is_forecast: bool) -> Vec<Step> {
     let Inputs { map, settings, liveness, facts } = inputs;
     if !facts.shards.keys().any(|shard| inputs.is_weighed(*shard)) {
         return Vec::new();
@@ -67,7 +67,8 @@ fn plan_with(inputs: Inputs<'_>, limits: Limits, may_split: bool) -> Vec<Step> {
     let search = Search::new(&start, !busy.is_empty());
     let mut layout = start.clone();
     let goal = if search.is_urgent { Goal::Relief } else { Goal::Load };
-    search.transfer(&mut layout);
+    // A copy can take minutes, and its source has no spare capacity before it ends.
+    layout.during_copies(|layout| search.transfer(layout));
     // The transfers that follow a move are planned again once that move has started.
     let transfers: Vec<Step> = layout
         .pieces
@@ -76,7 +77,7 @@ fn plan_with(inputs: Inputs<'_>, limits: Limits, may_split: bool) -> Vec<Step> {
         .take(TRANSFER_BATCH_MAX)
         .collect();
     let is_uneven = search.run(&mut layout, Resource::Work) > 0 || !transfers.is_empty();
-    let splits = if may_split { splitting::for_load(&start, &layout, search, &busy) } else { Vec::new() };
+    let splits = if is_forecast { Vec::new() } else { splitting::for_load(&start, &layout, search, &busy) };
     let step = |index: usize, site: usize, goal: Goal, action: Action| Step {
         shard: start.pieces[index].shard.id,
         source: start.sites[site].id,
@@ -89,7 +90,7 @@ fn plan_with(inputs: Inputs<'_>, limits: Limits, may_split: bool) -> Vec<Step> {
         return splits.into_iter().map(split).collect();
     }
     if search.run(&mut layout, Resource::Bytes) == 0 && !is_uneven {
-        let is_settled = may_split && facts.phase != Phase::Relieving && map.jobs().all(has_final_voters);
+        let is_settled = !is_forecast && facts.phase != Phase::Relieving && map.jobs().all(has_final_voters);
         let halved = is_settled.then(|| splitting::for_size(&layout, search)).flatten();
         // The load of the halves is unknown, and a busy cluster would not move the one that has it.
         let halved =
@@ -100,7 +101,13 @@ fn plan_with(inputs: Inputs<'_>, limits: Limits, may_split: bool) -> Vec<Step> {
             .collect();
     }
 
-    transfers.into_iter().chain(moves(&layout, goal, limits)).collect()
+    let mut steps: Vec<Step> = transfers.into_iter().chain(moves(&layout, goal, limits)).collect();
+    // A move for size would compete with the relief for the processors, and block the transfers of its shard.
+    let is_relief_running = facts.phase == Phase::Relieving && start.is_moving_work();
+    if !is_forecast && (is_relief_running || steps.iter().any(|step| step.goal == Goal::Relief)) {
+        steps.retain(|step| step.goal != Goal::Size);
+    }
+    steps
 }
 
 fn transfer(layout: &Layout<'_>, piece: &Piece<'_>, goal: Goal) -> Option<Step> {
@@ -111,13 +118,6 @@ fn transfer(layout: &Layout<'_>, piece: &Piece<'_>, goal: Goal) -> Option<Step> 
     // A new leader would restart a copy.
     let is_free = || map.job(shard).is_none_or(|job| job.migration.is_some() && has_final_voters(job));
     if from == to || !piece.can_transfer || piece.work.leading == 0.0 || !is_free() {
-        return None;
-    }
-    // A copy can take minutes, and its source has no spare capacity before it ends.
-    let source = &layout.sites[layout.site_of(from)?];
-    let target = &layout.sites[piece.leader];
-    let before = source.level_with(Resource::Work, source.leaving_work + piece.work.leading);
-    if target.leaving_work > 0.0 && target.level_with(Resource::Work, target.leaving_work) >= before {
         return None;
     }
     let heir = transfer_target(map, liveness, shard, to).ok().filter(|_| liveness.can_follow(from, to))?;
@@ -174,7 +174,7 @@ pub fn forecast(inputs: Inputs<'_>) -> Vec<PredictedChange> {
     let mut facts = inputs.facts.clone();
     forecast_by(inputs.map, inputs.settings, inputs.liveness, &mut |map, liveness| {
         let now = Inputs { map, liveness, facts: &facts, ..inputs };
-        let steps = plan_with(now, Limits::NONE, false);
+        let steps = plan_with(now, Limits::NONE, true);
         if !steps.iter().any(|step| matches!(step.action, Action::Move(_))) {
             return rebalance_by_count(now, &BTreeSet::new(), Limits::NONE);
         }

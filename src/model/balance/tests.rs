@@ -14,6 +14,7 @@ use crate::placement::Limits;
 use crate::placement::tests::cluster::Cluster;
 use crate::system::SystemKey;
 use crate::time::Timestamp;
+use crate::wire::{JobPhase, JobRecord};
 
 const MIB: u64 = 1 << 20;
 const KEYS: u64 = 600_000_000;
@@ -172,6 +173,22 @@ impl Model {
         read(Inputs { map: &map, settings, liveness, facts: &facts }, &mut self.schedule)
     }
 
+    /// Plans while the replicas of `shards` are being copied from n1 to `target`.
+    fn plan_during_copies(&mut self, shards: &[u64], target: u64) -> Vec<Step> {
+        self.with_inputs(|inputs, _| {
+            let mut map = inputs.map.clone();
+            for shard in shards.iter().copied().map(ShardId) {
+                let remove = map.shard(shard).unwrap().replica_on(NodeId(1)).unwrap().id.0;
+                let phase = JobPhase::JobLearn.into();
+                let mut job = JobRecord { id: shard.0, shard: shard.0, remove, phase, ..Default::default() };
+                job.add.get_or_insert_default().node = target;
+                let record = prost::Message::encode_to_vec(&job);
+                map.set(&SystemKey::Job(shard).key(), Some(&record), Timestamp(2)).unwrap();
+            }
+            plan(Inputs { map: &map, ..inputs }, Limits::NONE)
+        })
+    }
+
     /// Lets five seconds pass. Returns the number of planned steps, and of those that were due.
     fn round(&mut self, limits: Limits) -> (usize, usize) {
         self.now_ms += 5000;
@@ -284,20 +301,33 @@ fn three_more_nodes_take_half_of_the_load_with_three_moves() {
 #[test]
 fn no_leadership_moves_to_a_node_before_its_copy_has_relieved_it() {
     let mut model = Model { cost: GETS, ..Model::spread(4, 1, 9, 3) };
-    model.with_inputs(|inputs, _| {
-        let mut map = inputs.map.clone();
-        for shard in [1, 4, 7].map(ShardId) {
-            let remove = map.shard(shard).unwrap().replica_on(NodeId(1)).unwrap().id.0;
-            let phase = crate::wire::JobPhase::JobLearn.into();
-            let mut job =
-                crate::wire::JobRecord { id: shard.0, shard: shard.0, remove, phase, ..Default::default() };
-            job.add.get_or_insert_default().node = 4;
-            map.set(&SystemKey::Job(shard).key(), Some(&prost::Message::encode_to_vec(&job)), Timestamp(2))
-                .unwrap();
-        }
-        let steps = plan(Inputs { map: &map, ..inputs }, Limits::NONE);
-        assert!(!steps.iter().any(|step| matches!(step.action, Action::Transfer(_))), "{steps:?}");
-    });
+    let steps = model.plan_during_copies(&[1, 4, 7], 4);
+    assert!(!steps.iter().any(|step| matches!(step.action, Action::Transfer(_))), "{steps:?}");
+}
+
+#[test]
+fn leadership_moves_to_an_idle_replica_while_copies_run() {
+    // n1 leads two of three shards, but only one once its copy has finished.
+    let mut model = Model { cost: GETS, ..Model::spread(5, 1, 3, 3) };
+    model.leaders.insert(ShardId(3), NodeId(1));
+    model.cluster.shards.get_mut(&ShardId(1)).unwrap().replicas[2].node = NodeId(4);
+    let steps = model.plan_during_copies(&[3], 5);
+    let [Step { action: Action::Transfer(transfer), .. }] = steps.as_slice() else { panic!("{steps:?}") };
+    assert_eq!((transfer.shard, transfer.from, transfer.to), (ShardId(1), NodeId(1), NodeId(4)));
+}
+
+#[test]
+fn no_move_for_size_starts_while_a_busy_node_is_being_relieved() {
+    // Only s1 and s2 have requests, and n4 is empty.
+    let mut model = Model { cost: GETS, hot: 0..KEYS / 4, ..Model::spread(4, 1, 8, 3) };
+    model.cluster.settings.split_per_s = 0;
+    model.cluster.liveness.stored_bytes.values_mut().for_each(|bytes| *bytes = 64 * MIB);
+    let goals = |steps: Vec<Step>| steps.iter().map(|step| step.goal).collect::<Vec<_>>();
+    assert!(goals(model.plan_during_copies(&[], 4)).contains(&Goal::Size), "no relief is possible");
+    model.leaders.insert(ShardId(2), NodeId(1));
+    assert_eq!(goals(model.plan_during_copies(&[], 4)), [Goal::Relief], "a transfer relieves n1");
+    assert_eq!([(); 2].map(|()| model.round(Limits::NONE).1), [0, 1]);
+    assert!(model.plan_during_copies(&[1], 4).is_empty(), "a copy relieves n1");
 }
 
 #[test]

@@ -262,7 +262,7 @@ def parse_options() -> argparse.Namespace:
     add("--parts", nargs="+", choices=list(PARTS), default=["puts"], help="the parts, which run in the order shown here")
     add("--rate", type=float, default=2000, help="puts/s during all parts but `puts`")
     add("--absence", type=float, default=300, help="seconds for which the follower is down")
-    command("many-shards", many_shards, shards=[1, 64], load="gets", seconds=15, **unlimited)
+    command("many-shards", many_shards, shards=[1, 64], load="gets", seconds=60, **unlimited)
     command("no-quotas", no_quotas, seconds=300, **unlimited)
 
     options = parser.parse_args()

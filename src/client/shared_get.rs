@@ -55,6 +55,10 @@ use nodenomad_net::wire::{Get, GetReply, Row, reply, request};
 /// After a shared request has timed out, a get with less time left gets that error instead of sending its own request.
 const OWN_REQUEST_MIN: Duration = Duration::from_millis(10);
 
+/// With this many shards, even one shard's keys in a node's queue are sent as a request across shards. An ordinary get
+/// would wake its shard, and occasional ones would keep all shards awake.
+const MANY_SHARDS: usize = 16;
+
 /// What became of a get that could share a request.
 pub(super) enum Sharing {
     Done(Result<Option<Row>, Error>),
@@ -94,13 +98,17 @@ impl Cluster {
         Some((shard, leader.map_or(GetTarget::Shard(shard), GetTarget::Node)))
     }
 
+    fn has_many_shards(&self) -> bool {
+        self.map().shards().nth(MANY_SHARDS - 1).is_some()
+    }
+
     #[compile_once]
     async fn collect_gets(self: Arc<Self>, target: GetTarget, mut sender: Sender<QueuedGet>) {
         let node = if let GetTarget::Node(node) = target { Some(node) } else { None };
         let mut permit = sender.gather(node, self.timeout).await;
         while let Some((gets, callers)) = sender.next_batch() {
-            // A get that is alone loses its responder, and then sends its own request.
-            if gets.len() > 1 {
+            // With few shards, a get that is alone loses its responder, and then sends its own request.
+            if gets.len() > 1 || node.is_some() && self.has_many_shards() {
                 self.exec.spawn(Arc::clone(&self).send_gets(
                     target,
                     gets,
@@ -157,7 +165,7 @@ impl Cluster {
         let mut retry =
             Retry::new(RetryKind::Read, oldest.deadline.saturating_duration_since(Instant::now()));
         if let GetTarget::Node(node) = target
-            && gets.iter().any(|get| get.shard != oldest.shard)
+            && (gets.iter().any(|get| get.shard != oldest.shard) || self.has_many_shards())
         {
             return self.request_across_shards(node, gets, &mut retry).await;
         }

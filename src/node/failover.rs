@@ -5,7 +5,7 @@
 //!
 //! | occasion | groups |
 //! |---|---|
-//! | A port has closed, or a node has restarted. | Those that are awake. Hibernating groups keep their staggered elections. |
+//! | A port has closed, or a node has restarted. | Those that are awake or serve reads. Idle groups keep their staggered elections. |
 //! | A client or a coordinator waits for a node that does not respond (`AwaitLeader`). | The group of the request. |
 //! | The early ballot of a worse candidate arrives. | The group of the ballot. |
 //!
@@ -55,6 +55,8 @@ use super::raft::types::Types;
 use super::shards::Shards;
 use super::suspicion::{PROBE_INTERVAL, Suspicions};
 
+/// A hibernating group that has served a read this recently will probably get further ones.
+const RECENT_READ: Duration = Duration::from_secs(2);
 /// Maximum number of `AwaitLeader` requests that wait on one node. They must not fill a connection.
 pub const WAITERS_MAX: usize = 512;
 /// How long a voter waits before it responds to `AwaitLeader`. A failure within this time concerns the caller's request.
@@ -233,7 +235,7 @@ impl Failover {
                 biased;
                 _ = stop.wait_for(|stop| *stop) => return,
                 () = sleep_until(check_at.unwrap_or_else(Instant::now)), if check_at.is_some() => {
-                    self.campaign_in_awake_groups();
+                    self.campaign_in_used_groups();
                     check_at = None;
                     false
                 }
@@ -253,8 +255,8 @@ impl Failover {
         !nodes.is_empty()
     }
 
-    fn campaign_in_awake_groups(&self) {
-        for replica in self.deps.shards.all().iter().filter(|replica| !replica.group.is_asleep()) {
+    fn campaign_in_used_groups(&self) {
+        for replica in self.deps.shards.all().iter().filter(|replica| replica.is_in_use(RECENT_READ)) {
             self.campaign(&replica.group);
         }
     }

@@ -27,7 +27,8 @@
 //!
 //! - *Use*: a write, a read round, a placement step or a leadership transfer. The leader resumes ticking. Its
 //!   lease has expired, so it first runs a ReadIndex round, which renews the lease and wakes the followers.
-//!   Followers resume ticking only after receiving the leader's heartbeat, so no election is due.
+//!   Followers resume ticking only after receiving the leader's heartbeat, so no election is due. A get across shards is no
+//!   use, unless its vote check fails.
 //! - *A vote request*: another replica suspects that the leader has failed. If this replica is the leader, or
 //!   the leader's node is responding, it rejects one pre-vote (which it would otherwise grant, because all
 //!   leases have expired), wakes, and asks the leader to wake. From then on normal Raft rules apply.

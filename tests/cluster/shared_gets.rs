@@ -9,11 +9,12 @@ use futures_util::future::{join, join_all};
 use nodenomad_client::{Client, Error};
 use nodenomad_gateway::{Host, ReadPurpose};
 use nodenomad_model::id::ShardId;
+use nodenomad_node::raft::group::Wake;
 use nodenomad_node::raft::silence::SilenceCause;
 use nodenomad_simulation::resharder::Resharder;
 use nodenomad_simulation::wire_client::{WireClient, prepare};
 use nodenomad_simulation::{World, for_seeds};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::query::restricted_client;
 
@@ -302,4 +303,130 @@ fn gets_and_increments_are_exact_while_shards_split_merge_and_change_leaders() {
         };
         join(work, disturb).await;
     });
+}
+
+/// Time allowed for a group to hibernate, or to park.
+const HIBERNATE_LIMIT: Duration = Duration::from_secs(60);
+
+fn is_hibernating(world: &World, shard: ShardId) -> bool {
+    (0..3).all(|n| world.replica(n, shard).unwrap().group.is_asleep())
+}
+
+fn is_parked(world: &World, shard: ShardId) -> bool {
+    (0..3).all(|n| world.replica(n, shard).unwrap().group.is_parked())
+}
+
+/// Parks the replicas of a hibernating shard without waiting for the flusher.
+async fn park(world: &World, shard: ShardId) {
+    let try_park = || async {
+        for n in 0..3 {
+            let replica = world.replica(n, shard).unwrap();
+            replica.purge_log().await;
+            replica.park(Duration::ZERO).await.unwrap();
+        }
+        is_parked(world, shard)
+    };
+    world.until("all replicas are parked", HIBERNATE_LIMIT, try_park).await;
+}
+
+/// Reads `a` and `i` in one request across shards. The eight direct gets go to the third shard.
+async fn assert_gets_across(client: &Client, expected: [&str; 2]) {
+    let found = get_all(client, &["x", "x", "x", "x", "x", "x", "x", "x", "a", "i"]).await;
+    assert!(has_value(&found[8], expected[0]) && has_value(&found[9], expected[1]), "{found:?}");
+}
+
+#[test]
+fn gets_across_shards_let_groups_hibernate() {
+    const SHARDS: [ShardId; 2] = [ShardId(1), ShardId(2)];
+    for_seeds("gets_across_shards_let_groups_hibernate", [1], |world| async move {
+        let client = start(&world).await;
+        world.net.set_latency(Duration::from_millis(1), Duration::from_millis(1));
+        put_names(&client, &["x", "a", "i"]).await;
+        let terms = world.terms(&SHARDS);
+        let hibernate = || async {
+            // Shorter than the quiet state, so that some gets find a quiet leader.
+            sleep(Duration::from_millis(200)).await;
+            assert_gets_across(&client, ["a", "i"]).await;
+            SHARDS.iter().all(|shard| is_hibernating(&world, *shard))
+        };
+        world.until("the shards hibernate under gets", HIBERNATE_LIMIT, hibernate).await;
+        assert!(!is_hibernating(&world, ShardId(3)), "direct gets keep their shard awake");
+
+        for shard in SHARDS {
+            assert_gets_across(&client, ["a", "i"]).await;
+            assert!(is_hibernating(&world, shard), "{}", world.describe());
+            park(&world, shard).await;
+        }
+        // Longer than the lease and the election timeout.
+        for _ in 0..6 {
+            assert_gets_across(&client, ["a", "i"]).await;
+            sleep(Duration::from_millis(500)).await;
+            assert!(SHARDS.iter().all(|shard| is_parked(&world, *shard)), "{}", world.describe());
+        }
+
+        client.put(b"a", "new").await.unwrap();
+        assert_gets_across(&client, ["new", "i"]).await;
+        assert!(!is_hibernating(&world, SHARDS[0]) && is_parked(&world, SHARDS[1]), "{}", world.describe());
+        assert_eq!(client.get(b"i").await.unwrap().unwrap().value, "i");
+        assert!(!is_hibernating(&world, SHARDS[1]), "an ordinary get wakes its shard");
+        assert_eq!(world.terms(&SHARDS), terms, "no election took place");
+    });
+}
+
+#[test]
+fn a_replaced_hibernating_leader_confirms_no_read() {
+    const SHARD: ShardId = ShardId(1);
+    for parks in [false, true] {
+        for_seeds("a_replaced_hibernating_leader_confirms_no_read", [1], |world| async move {
+            let client = start(&world).await;
+            world.transfer_leader(ShardId::META, 1).await;
+            client.put(b"a", "old").await.unwrap();
+            let hibernates = || async { is_hibernating(&world, SHARD) };
+            world.until("the shard hibernates", HIBERNATE_LIMIT, hibernates).await;
+            if parks {
+                park(&world, SHARD).await;
+            }
+            let old = world.replica(0, SHARD).unwrap();
+            assert!(old.confirm_reads(Wake::IfNeeded).await.is_ok());
+
+            // The writer is cut off too, because its request would wake the old leader.
+            let (address, writer) = world.client_of("writer", &[1, 2]).await;
+            world.net.partition(&address, &world.machine(0).address, true);
+            for n in [1, 2] {
+                world.partition(0, n, true);
+            }
+            writer.put(b"a", "new").await.unwrap();
+            assert!(old.group.is_asleep() && (!parks || old.group.is_parked()), "{}", world.describe());
+            assert!(old.group.claim(Wake::IfNeeded).is_some(), "the old leader knows of no successor");
+
+            let confirmed = timeout(Duration::from_secs(10), old.confirm_reads(Wake::IfNeeded)).await;
+            assert!(confirmed.unwrap().is_err(), "the old leader would serve a stale value");
+            assert!(!old.group.is_asleep(), "a failed vote check wakes the leader");
+            assert_eq!(writer.get(b"a").await.unwrap().unwrap().value, "new");
+        });
+    }
+}
+
+#[test]
+fn hibernating_groups_that_serve_gets_replace_a_killed_leader_at_once() {
+    const SHARDS: [ShardId; 2] = [ShardId(1), ShardId(2)];
+    for_seeds(
+        "hibernating_groups_that_serve_gets_replace_a_killed_leader_at_once",
+        [1],
+        |world| async move {
+            let client = start(&world).await;
+            put_names(&client, &["x", "a", "i"]).await;
+            let hibernate = || async { SHARDS.iter().all(|shard| is_hibernating(&world, *shard)) };
+            world.until("the shards hibernate", HIBERNATE_LIMIT, hibernate).await;
+            assert_gets_across(&client, ["a", "i"]).await;
+            assert!(hibernate().await);
+
+            world.machine(0).crash();
+            let has_leader = |shard| (1..3).any(|n| world.replica(n, shard).unwrap().group.leadership().here);
+            let have_leaders = || async { SHARDS.into_iter().all(has_leader) };
+            // Idle groups would wait for 1.5 s of silence.
+            world.until("the shards have new leaders", Duration::from_secs(1), have_leaders).await;
+            assert_gets_across(&client, ["a", "i"]).await;
+        },
+    );
 }

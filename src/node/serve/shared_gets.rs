@@ -1,14 +1,17 @@
 //! Serves a get whose keys have separate callers. `src/client/shared_get.rs` describes the protocol.
 //!
-//! A request for one shard waits for admission and for a quorum like any get. A request for several shards takes one
+//! A request for one shard waits for admission and for a quorum like any get. A request across shards takes one
 //! slot of each shard's gate, and confirms all leaderships with one vote check. It *skips* the keys of a shard that has no
 //! free slot, is not led here, is in the memory tier, or is confirmed much later than the first. The client sends
-//! those gets again alone.
+//! those gets again alone. Such a request lets its shards hibernate, because heartbeats cost more with each shard.
 //!
 //! ## Invariants and what guards each
 //!
 //! - A stalled shard delays the others only briefly: guarded by `tests::only_a_success_starts_the_wait_for_stragglers`,
 //!   `cluster::shared_gets::a_shard_without_a_quorum_or_a_slot_leaves_the_requests_of_its_node`.
+//! - A hibernating leader serves these gets only until it is replaced: guarded by
+//!   `cluster::shared_gets::gets_across_shards_let_groups_hibernate`,
+//!   `cluster::shared_gets::a_replaced_hibernating_leader_confirms_no_read`.
 //! - Each get counts for its own shard: guarded by `cluster::shared_gets::gets_of_many_shards_share_requests`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,8 +19,9 @@ use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt, stream};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
+use crate::raft::group::Wake;
 use crate::replica::{ConfirmedReads, Replica};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::Key;
@@ -41,7 +45,8 @@ impl NodeRequestHandler {
     pub(super) async fn get_each(&self, get: &Get) -> Result<SharedRows, Failure> {
         let keys = self.shared_keys(get)?;
         let replica = self.shard(get.shard)?;
-        let confirmed = replica.confirm_reads().await.map_err(|error| self.read_failure(error))?;
+        let confirmed =
+            replica.confirm_reads(Wake::Always).await.map_err(|error| self.read_failure(error))?;
         let reads: Vec<_> = keys.iter().map(|key| read(&confirmed, key)).collect();
         Ok(fill_page(reads).await)
     }
@@ -93,7 +98,7 @@ impl NodeRequestHandler {
 }
 
 async fn confirm(replica: &Replica) -> Option<(u64, ConfirmedReads<'_>)> {
-    let confirmed = replica.confirm_reads().await.ok()?;
+    let confirmed = replica.confirm_reads(Wake::IfNeeded).await.ok()?;
     Some((replica.shard.0, confirmed))
 }
 
@@ -122,7 +127,13 @@ async fn read(confirmed: &ConfirmedReads<'_>, key: &Key) -> Option<GetReply> {
 
 /// A confirmed shard can still stall, because the read of an expired key may need a commit.
 async fn read_until(confirmed: Option<&ConfirmedReads<'_>>, key: &Key, until: Instant) -> Option<GetReply> {
-    timeout_at(until, read(confirmed?, key)).await.ok()?
+    let confirmed = confirmed?;
+    tokio::select! {
+        biased;
+        found = read(confirmed, key) => found,
+        // Few reads wait, and only those create a timer.
+        () = async { Box::pin(sleep_until(until)).await } => None,
+    }
 }
 
 /// `reads` must not be empty.

@@ -51,7 +51,7 @@ use super::types::{
 };
 
 use claim::AbandonedProposals;
-pub use claim::LeaderClaim;
+pub use claim::{LeaderClaim, Voters, Wake};
 use early_election::EarlyElection;
 use quorum::QuorumMonitor;
 pub use quorum::{QUORUM_TIMEOUT, SILENCE_DURATION};

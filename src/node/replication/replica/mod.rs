@@ -173,6 +173,8 @@ pub struct Replica {
     cleanup: Arc<CleanupState>,
     /// The operation count last seen during sleep, and when that value was first seen.
     last_activity: Mutex<Option<(u64, Instant)>>,
+    /// When a leader last checked this replica's vote for a read.
+    vote_checked_at: Mutex<Option<Instant>>,
     /// Transactions that were still undecided when their status was queried, each with the timestamp up to
     /// which it is known to be undecided.
     undecided: Mutex<BTreeMap<TxnId, Timestamp>>,
@@ -331,6 +333,7 @@ impl Replica {
             first_failed_read: Mutex::default(),
             cleanup: Arc::default(),
             last_activity: Mutex::default(),
+            vote_checked_at: Mutex::default(),
             undecided: Mutex::default(),
             resolved_timestamp: AtomicU64::new(0),
             resolved_term: AtomicU64::new(0),
@@ -429,6 +432,7 @@ impl Replica {
     /// A vote is stored before it is granted, so this returns false once the replica has helped to elect
     /// another leader.
     pub fn holds_vote(&self, term: u64, leader: ReplicaId) -> bool {
+        *self.vote_checked_at.lock() = Some(Instant::now());
         let leaders = log_wire::Vote { term, replica: leader.0, committed: true };
         let holds = match self.log.state().vote {
             Some(held) => held == leaders,
@@ -436,6 +440,11 @@ impl Replica {
             None => planted(Bug::LostVoteCounts),
         };
         cached_if_planted(Bug::OldAnswerCounts, (self.id.0, term), holds)
+    }
+
+    /// Returns true if the group is awake, or if its leader has served a read within `period` without waking it.
+    pub fn is_in_use(&self, period: Duration) -> bool {
+        !self.group.is_asleep() || self.vote_checked_at.lock().is_some_and(|at| at.elapsed() < period)
     }
 
     /// The bytes this replica's log holds.

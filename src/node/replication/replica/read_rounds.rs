@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::raft::group::{ConfirmError, ConfirmedLeadership, Group};
+use crate::raft::group::{ConfirmError, ConfirmedLeadership, Group, Wake};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::{Bug, planted};
 
@@ -43,11 +43,15 @@ impl ReadRounds {
     /// Waits until this replica may serve a linearizable read from its applied state. Returns `None` if too
     /// many reads are waiting.
     pub async fn join(&self) -> Option<Result<ConfirmedLeadership, ConfirmError>> {
+        self.join_with(Wake::Always).await
+    }
+
+    pub(super) async fn join_with(&self, wake: Wake) -> Option<Result<ConfirmedLeadership, ConfirmError>> {
         let leadership = planted(Bug::ReadWithoutRound).then(|| self.group.leadership());
         if let Some(leadership) = leadership.filter(|leadership| leadership.here) {
             return Some(Ok(ConfirmedLeadership { term: leadership.term, ..ConfirmedLeadership::default() }));
         }
-        match self.readers.join().await? {
+        match self.readers.join(wake).await? {
             Some(confirmed) if self.group.wait_for_applied(confirmed.index).await => Some(Ok(confirmed)),
             Some(_) => Some(Err(ConfirmError::NotLeader { node: None })),
             // Boxed, so that reads don't each carry this large, rarely needed future.

@@ -46,7 +46,7 @@ use std::sync::atomic::Ordering;
 use futures_util::future::try_join;
 use tokio::time::Instant;
 
-use crate::raft::group::{ConfirmError, ConfirmedLeadership};
+use crate::raft::group::{ConfirmError, ConfirmedLeadership, Wake};
 use crate::stages::{self, Timeline};
 use nodenomad_model::evaluate::{LockHolder, ShardState};
 use nodenomad_model::feed::VersionQuery;
@@ -126,9 +126,11 @@ impl ConfirmedReads<'_> {
 
 impl Replica {
     /// Waits until this replica may serve the linearizable reads that have arrived so far.
-    pub async fn confirm_reads(&self) -> Result<ConfirmedReads<'_>, ReadError> {
+    pub async fn confirm_reads(&self, wake: Wake) -> Result<ConfirmedReads<'_>, ReadError> {
         let begin = Instant::now();
-        self.prepare(NEWEST).await?;
+        self.confirm_with(wake).await?;
+        stages::update(Timeline::confirm);
+        self.store.ensure_open().await;
         Ok(ConfirmedReads { replica: self, begin })
     }
 
@@ -482,7 +484,11 @@ impl Replica {
     /// Waits until a round that began after the call confirms this replica as leader. Its clock is then past
     /// every timestamp that an earlier leader may have served.
     pub(super) async fn confirm(&self) -> Result<ConfirmedLeadership, ReadError> {
-        let confirmed = self.rounds.join().await.ok_or(ReadError::Busy)??;
+        self.confirm_with(Wake::Always).await
+    }
+
+    async fn confirm_with(&self, wake: Wake) -> Result<ConfirmedLeadership, ReadError> {
+        let confirmed = self.rounds.join_with(wake).await.ok_or(ReadError::Busy)??;
         self.proposer.term_clock.enter(confirmed.term);
         self.check_not_frozen()?;
         Ok(confirmed)

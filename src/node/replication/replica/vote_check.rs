@@ -56,9 +56,11 @@
 //! because every majority of one voter set overlaps every majority of the next, and a second change starts
 //! only after the first is published. The committed membership could lag by two changes.
 //!
+//! No rule depends on a timer, so a check also confirms the leader of a sleeping group ([`Wake::IfNeeded`]).
+//!
 //! ## When ReadIndex is still used
 //!
-//! ReadIndex is used after sleep (it wakes the followers), at the start of a term, to renew the lease for
+//! ReadIndex is used to wake the followers, at the start of a term, to renew the lease for
 //! writes, for membership changes, with peers whose version does not support vote checks, and whenever a
 //! check finds no majority.
 //!
@@ -87,10 +89,11 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use prost::Message;
+use smallvec::SmallVec;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
-use crate::raft::group::{ConfirmedLeadership, Group, LeaderClaim};
+use crate::raft::group::{ConfirmedLeadership, Group, LeaderClaim, Voters, Wake};
 use nodenomad_model::config::HEARTBEAT_MAX_MS;
 use nodenomad_model::id::NodeId;
 use nodenomad_net::exec::Exec;
@@ -130,6 +133,13 @@ const _: () = assert!(RESPONSE_TIMEOUT.as_millis() / CHECK_INTERVAL.as_millis() 
 
 /// Sends a reader its result. `None` means that no majority was found, and the read must use ReadIndex.
 type Responder = oneshot::Sender<Option<ConfirmedLeadership>>;
+
+/// The reads of one shard that share a check.
+#[derive(Default)]
+struct Readers {
+    responders: SmallVec<[Responder; 2]>,
+    wake: Wake,
+}
 
 /// The vote checks of one node. Clones are cheap and share state.
 #[derive(Clone)]
@@ -182,19 +192,19 @@ struct NextCheck {
 pub struct WaitingReads {
     group: Group,
     checks: VoteChecks,
-    waiting: Mutex<Vec<Responder>>,
+    waiting: Mutex<Readers>,
 }
 
 /// One shard in a check.
 struct Round {
     shard: Arc<WaitingReads>,
     claim: LeaderClaim,
-    readers: Vec<Responder>,
+    readers: Readers,
     is_answered: bool,
     /// The number of peers that may still respond, including the spare ones.
     awaited: usize,
     /// The voters that have not been asked yet.
-    spare: Vec<(u64, NodeId)>,
+    spare: Voters,
 }
 
 /// The request to one peer, with the index of the round that each vote belongs to.
@@ -214,15 +224,16 @@ impl WaitingReads {
 
     /// Waits for a check that begins after the call. Returns `None` if too many reads are waiting, and
     /// `Some(None)` if the check found no majority.
-    pub async fn join(self: &Arc<Self>) -> Option<Option<ConfirmedLeadership>> {
+    pub async fn join(self: &Arc<Self>, wake: Wake) -> Option<Option<ConfirmedLeadership>> {
         let (answer, answered) = oneshot::channel();
         let is_first = {
             let mut waiting = self.waiting.lock();
-            if waiting.len() >= READERS_MAX {
+            if waiting.responders.len() >= READERS_MAX {
                 return None;
             }
-            waiting.push(answer);
-            waiting.len() == 1
+            waiting.wake = waiting.wake.max(wake);
+            waiting.responders.push(answer);
+            waiting.responders.len() == 1
         };
         if is_first {
             self.checks.add(self.clone());
@@ -231,11 +242,11 @@ impl WaitingReads {
     }
 
     pub fn waiting(&self) -> usize {
-        self.waiting.lock().len()
+        self.waiting.lock().responders.len()
     }
 
     /// Takes the waiting reads. Reads that arrive later wait for the next check.
-    fn close(&self) -> Vec<Responder> {
+    fn close(&self) -> Readers {
         std::mem::take(&mut *self.waiting.lock())
     }
 }
@@ -248,7 +259,7 @@ impl Round {
         let request = requests.entry(node).or_default();
         request.rounds.push(index);
         request.votes.push(HeldVote { shard, replica, term: vote.term, leader: vote.replica });
-        request.reads += self.readers.len();
+        request.reads += self.readers.responders.len();
     }
 
     /// Responds to the readers if the claim has a quorum, or if no more responses can arrive.
@@ -264,7 +275,7 @@ impl Round {
         match has_quorum {
             true => {
                 metrics.round_seconds.observe_time(begin.elapsed());
-                metrics.round_reads.observe(self.readers.len() as u64);
+                metrics.round_reads.observe(self.readers.responders.len() as u64);
             }
             false => _ = metrics.check_fallbacks.inc(),
         }
@@ -272,8 +283,8 @@ impl Round {
     }
 }
 
-fn respond(readers: Vec<Responder>, confirmed: Option<ConfirmedLeadership>) {
-    for reader in readers {
+fn respond(readers: Readers, confirmed: Option<ConfirmedLeadership>) {
+    for reader in readers.responders {
         // Ignore readers that were cancelled.
         let _ = reader.send(confirmed);
     }
@@ -356,7 +367,8 @@ impl VoteChecks {
             next.shards.drain(..count).collect::<Vec<_>>()
         };
         let begin = Instant::now();
-        let mut rounds: Vec<Round> = shards.into_iter().filter_map(|shard| self.open(shard)).collect();
+        let mut rounds: Vec<Round> = Vec::with_capacity(shards.len());
+        rounds.extend(shards.into_iter().filter_map(|shard| self.open(shard)));
         let ranking = self.0.prompt.lock().ranking(begin);
         let requests = first_requests(&mut rounds, &ranking);
         let mut unanswered: Vec<NodeId> = requests.keys().copied().collect();
@@ -414,13 +426,14 @@ impl VoteChecks {
     /// the peers.
     fn open(&self, shard: Arc<WaitingReads>) -> Option<Round> {
         let stays_open = planted(Bug::LateReaderJoins);
-        let readers = if stays_open { Vec::new() } else { shard.close() };
-        let Some(claim) = shard.group.claim() else {
+        let readers =
+            if stays_open { Readers { wake: Wake::Always, ..Readers::default() } } else { shard.close() };
+        let Some(claim) = shard.group.claim(readers.wake) else {
             self.0.metrics.check_fallbacks.inc();
             respond(if stays_open { shard.close() } else { readers }, None);
             return None;
         };
-        Some(Round { shard, claim, readers, is_answered: false, awaited: 0, spare: Vec::new() })
+        Some(Round { shard, claim, readers, is_answered: false, awaited: 0, spare: Voters::new() })
     }
 
     /// Returns the arguments together with the indexes of the votes that the peer holds, or `None` if it did

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use openraft::ServerState;
+use smallvec::{SmallVec, smallvec};
 
 use crate::raft::types::StoredMembership;
 use nodenomad_model::id::NodeId;
@@ -12,6 +13,18 @@ use nodenomad_model::wire::Vote;
 use nodenomad_net::fault::{Bug, planted};
 
 use super::{ConfirmedLeadership, Group};
+
+/// Whether a read counts as a use of its group, which wakes the group or keeps it awake.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Wake {
+    /// Only if a vote check cannot confirm the leader.
+    #[default]
+    IfNeeded,
+    Always,
+}
+
+/// Voters with their nodes. Each check lists them for each shard, so usual numbers need no allocation.
+pub type Voters = SmallVec<[(u64, NodeId); 2]>;
 
 /// A replica's claim that it is still the leader.
 #[derive(Debug)]
@@ -22,7 +35,7 @@ pub struct LeaderClaim {
     pub confirmed: ConfirmedLeadership,
     members: Arc<StoredMembership>,
     /// The distinct replicas that hold the leader's vote, including the leader.
-    acked_by: Vec<u64>,
+    acked_by: SmallVec<[u64; 3]>,
 }
 
 impl LeaderClaim {
@@ -40,7 +53,7 @@ impl LeaderClaim {
 
     /// Returns the voters that a quorum does not need if the first nodes of `preferred` acknowledge the claim.
     /// Returns none if all of `preferred` together are too few.
-    pub fn spare_voters(&self, preferred: &[NodeId]) -> Vec<(u64, NodeId)> {
+    pub fn spare_voters(&self, preferred: &[NodeId]) -> Voters {
         let mut needed = self.acked_by.clone();
         for next in preferred {
             needed.extend(self.other_voters().filter(|(_, node)| node == next).map(|(replica, _)| replica));
@@ -48,7 +61,7 @@ impl LeaderClaim {
                 return self.other_voters().filter(|(replica, _)| !needed.contains(replica)).collect();
             }
         }
-        Vec::new()
+        Voters::new()
     }
 
     fn is_quorum(&self, replicas: &[u64]) -> bool {
@@ -109,9 +122,13 @@ impl AbandonedProposals {
 
 impl Group {
     /// Returns this replica's current leadership claim. Returns `None` if it is not the leader, or if a
-    /// ReadIndex round is required: after sleep, at the start of a term, and after abandoned proposals.
-    pub fn claim(&self) -> Option<LeaderClaim> {
-        if self.record_use() || self.is_silent() || self.abandoned.has_pending() {
+    /// ReadIndex round is required: to wake the group, at the start of a term, and after abandoned proposals.
+    pub fn claim(&self, wake: Wake) -> Option<LeaderClaim> {
+        if wake == Wake::Always && self.record_use() || self.is_silent() || self.abandoned.has_pending() {
+            return None;
+        }
+        // The metrics of a parked core do not show that it was shut down.
+        if wake == Wake::IfNeeded && self.core.is_shut_down() {
             return None;
         }
         let own = self.replica.0;
@@ -133,7 +150,7 @@ impl Group {
             index: applied.index.max(announced_commit),
             log_end: log.last.map_or(0, |last| last.index),
         };
-        Some(LeaderClaim { vote, confirmed, members, acked_by: vec![own] })
+        Some(LeaderClaim { vote, confirmed, members, acked_by: smallvec![own] })
     }
 
     /// Returns true if an abandoned proposal may still be applied.
@@ -159,7 +176,7 @@ mod tests {
         let members = StoredMembership::new(None, Membership::new(sets, nodes).unwrap());
         let vote = Vote { term: 3, replica: own, committed: true };
         let confirmed = ConfirmedLeadership { term: 3, index: 0, log_end: 0 };
-        LeaderClaim { vote, confirmed, members: Arc::new(members), acked_by: vec![own] }
+        LeaderClaim { vote, confirmed, members: Arc::new(members), acked_by: smallvec![own] }
     }
 
     /// Returns how many acknowledgements from `order` the claim needs to reach a quorum.

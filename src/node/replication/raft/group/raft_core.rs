@@ -210,7 +210,7 @@ impl RaftCore {
         }
     }
 
-    fn is_shut_down(&self) -> bool {
+    pub(super) fn is_shut_down(&self) -> bool {
         self.parts.applied.lock().is_none()
     }
 

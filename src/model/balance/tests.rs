@@ -327,7 +327,8 @@ fn no_move_for_size_starts_while_a_busy_node_is_being_relieved() {
     model.leaders.insert(ShardId(2), NodeId(1));
     assert_eq!(goals(model.plan_during_copies(&[], 4)), [Goal::Relief], "a transfer relieves n1");
     assert_eq!([(); 2].map(|()| model.round(Limits::NONE).1), [0, 1]);
-    assert!(model.plan_during_copies(&[1], 4).is_empty(), "a copy relieves n1");
+    let kept = if model.leaders[&ShardId(1)] == NodeId(1) { 1 } else { 2 };
+    assert_eq!(model.plan_during_copies(&[kept], 4), [], "a copy relieves n1");
 }
 
 #[test]

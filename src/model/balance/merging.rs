@@ -2,6 +2,7 @@
 //!
 //! Only automatic boundaries are removed. Small, idle shards always merge. Others merge while the cluster has more
 //! shards than it needs, unless the planner would split the result again, or the user has set `merge_after_ms`.
+//! Active shards merge only if there are more of them than the planner makes to spread their load.
 
 use super::facts::Inputs;
 use super::layout::{Layout, Piece, Resource};
@@ -45,6 +46,15 @@ pub fn merge_candidates(inputs: Inputs<'_>, limits: MergeLimits<'_>) -> Vec<(Sha
     let all_work: f64 = facts.shards.values().map(|shard| shard.work.of_leader()).sum();
     let work_max = WORK_MAX * all_work * capacities().fold(0.0, f64::max) / capacities().sum::<f64>();
     let merges_under_load = has_surplus && inputs.splits_for_load();
+    // Splits make parts for the smallest node, so nodes of different sizes need more than one shard each.
+    let parts = capacities().sum::<f64>() / capacities().fold(f64::MAX, f64::min);
+    let parts = (parts.round() as usize).min(2 * members().count());
+    let is_busy = !inputs.busy_nodes().is_empty();
+    let spreads_load = |pair: [ShardId; 2]| {
+        // A busy cluster copies replicas for a merge only if even parts of half the size would be fewer.
+        let factor = || if is_busy && needs_colocation(inputs, pair.into()) { 2 } else { 1 };
+        pair.iter().any(|id| facts.active.contains(id)) && facts.active.len() <= parts * factor()
+    };
     let bytes_max = |shard: ShardId| match (limits.split_bytes)(shard) {
         large if has_surplus && large > settings.split_bytes => large / 2,
         _ => settings.split_bytes / MERGE_BYTES_DIVISOR,
@@ -54,7 +64,7 @@ pub fn merge_candidates(inputs: Inputs<'_>, limits: MergeLimits<'_>) -> Vec<(Sha
         let is_idle = is_idle(inputs, pair);
         let is_light = merges_under_load && left.work.of_leader() + right.work.of_leader() <= work_max;
         inputs.bytes(pair[0]) + inputs.bytes(pair[1]) <= bytes_max(pair[0])
-            && (is_idle || is_light)
+            && (is_idle || is_light && !spreads_load(pair))
             && (is_copied(inputs, pair.into()) || pair.into_iter().all(limits.can_link))
     };
     let can_merge = |left: &Shard, right: &Shard| {

@@ -480,6 +480,20 @@ fn shards_merge_back_after_nodes_leave() {
 }
 
 #[test]
+fn no_merge_undoes_the_splits_for_unequal_nodes() {
+    for (cost, peak_use) in [(PUTS, 0.98), (GETS, 0.98), (GETS, 0.6)] {
+        let mut model = Model::new(6, cost);
+        model.quotas.insert(6, 0.4);
+        model.converge();
+        let before = (model.leaders.clone(), model.moves);
+        assert!(before.0.len() > 6, "{cost:?}: {before:?}");
+        model.peak_use = peak_use;
+        model.merge_all(6);
+        assert_eq!((model.leaders, model.moves), before);
+    }
+}
+
+#[test]
 fn an_explicit_delay_merges_only_small_and_idle_shards() {
     let limits = MergeLimits { needed_shards: 3, split_bytes: &|_| 8 << 30, can_link: &|_| true };
     for (peak_use, mib, pairs) in [(0.0, 8, 11), (0.98, 8, 0), (0.0, 500, 0)] {

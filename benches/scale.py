@@ -115,7 +115,7 @@ def scale_in(bed: Testbed) -> None:
     bed.record("shards after the merges", len(user_shards(cluster)))
     bed.start_load(cluster)
     bed.record("failed requests during the drain and merges", sum(client.failed for client in clients))
-    bed.record("share of the rate before the growth", bed.measure(bed.options.before).rate / before)
+    bed.record("share of the rate before the growth", bed.measure(bed.options.seconds).rate / before)
 
 
 def hot_range(bed: Testbed) -> None:
@@ -247,7 +247,8 @@ def parse_options() -> argparse.Namespace:
 
     add = command("out", scale_out, nodes=[6])
     add("--layout", nargs="+", choices=["auto", "hand", "triples", "separate"], help="layouts to compare")
-    add = command("in", scale_in, nodes=[6])
+    # Any layout slows down until it holds its five minutes of history, so both rates are measured after that.
+    add = command("in", scale_in, nodes=[6], before=360)
     add("--share", type=float, default=0.4, help="the load during the drain, as a share of the peak of three nodes")
     add("--limit", type=float, default=900, help="the most seconds to wait for the drain, and for the merges")
     add = command("valkey", valkey, nodes=[3, 6], seconds=20)

@@ -13,7 +13,7 @@ use serde::Serialize;
 use crate::output::embedded::{self, Message};
 use crate::output::exit::Exit;
 use crate::output::failure::Failure;
-use crate::output::{stdio, table, wrap};
+use crate::output::{json_text, stdio, table, wrap};
 
 /// The output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -348,8 +348,8 @@ impl StdoutWriter {
 
 /// Serializes a value as JSON, either pretty-printed or on one line.
 pub fn json(value: &impl Serialize, pretty: bool) -> String {
-    let text = if pretty { serde_json::to_string_pretty(value) } else { serde_json::to_string(value) };
-    text.expect("output types have string keys and always serialize")
+    let text = serde_json::to_string(value).expect("output types have string keys and always serialize");
+    if pretty { json_text::indented(&text) } else { text }
 }
 
 fn write_failed(error: &io::Error, has_written: bool) -> Failure {

@@ -2,7 +2,7 @@
 
 use crate::input::restore_args::PER_KEY_HINT;
 use crate::output::exit::Exit;
-use crate::output::failure::{Failure, OrFail};
+use crate::output::failure::Failure;
 use nodenomad_backup::error::BackupError;
 use nodenomad_backup::location::LocationError;
 
@@ -13,82 +13,7 @@ pub trait OrBackupFailure<T> {
 
 impl<T> OrBackupFailure<T> for Result<T, BackupError> {
     fn or_backup_failure(self, context: impl FnOnce() -> String) -> Result<T, Failure> {
-        let error = match self {
-            Ok(value) => return Ok(value),
-            Err(BackupError::Cluster(error)) => return Err(error).or_fail(context),
-            Err(BackupError::Location(error)) => return Err(location_failure(&error, context())),
-            Err(error) => error,
-        };
-        let (exit, hint) = match &error {
-            BackupError::NoRepository { location } => return Err(no_backups(location)),
-            BackupError::LogGap { after, .. } => {
-                let hint = format!(
-                    "the same command with --at {after}, the last time before the gap; or use a later backup"
-                );
-                return Err(Failure::new(Exit::Damaged, context()).caused_by(&error).hint(hint));
-            }
-            BackupError::LogEnds { at } => {
-                return Err(Failure::new(Exit::No, context())
-                    .caused_by(&error)
-                    .hint(format!("the same command with --at {at}, the end of the log")));
-            }
-            BackupError::HeadMissing { location } | BackupError::HeadAltered { location } => {
-                let exit = if matches!(error, BackupError::HeadAltered { .. }) {
-                    Exit::Usage
-                } else {
-                    Exit::Damaged
-                };
-                let hint =
-                    format!("nomad backup repair {location}, with --key-file if the backups are encrypted");
-                return Err(Failure::new(exit, context()).caused_by(&error).hint(hint));
-            }
-            BackupError::KeyMissing { .. } => (
-                Exit::Damaged,
-                "recover keys/ from a copy of the location; a lifecycle rule may have deleted it",
-            ),
-            BackupError::NotEncrypted { .. } => (
-                Exit::Usage,
-                "a new location for encrypted backups; or omit --key-file and NODENOMAD_BACKUP_KEY_FILE",
-            ),
-            BackupError::Busy { .. } => (
-                Exit::Conflict,
-                "run the command again; the lock of a crashed command expires after 10 minutes",
-            ),
-            BackupError::NotFound(_) => (Exit::No, "nomad backup ls LOCATION lists the available backups"),
-            BackupError::UnsupportedVersion { .. } => {
-                (Exit::Usage, "upgrade nomad, then run the command again")
-            }
-            BackupError::NeedsKey { .. } => {
-                (Exit::Forbidden, "add --key-file FILE with the key file that encrypted these backups")
-            }
-            BackupError::WrongKey { .. } => {
-                (Exit::Forbidden, "--key-file with the file that encrypted these backups")
-            }
-            BackupError::NotEmpty { .. } => (
-                Exit::No,
-                "--on-conflict keep to restore only the absent keys, --overwrite to replace the existing keys, or \
-                 --prefix P --as Q to restore under another prefix",
-            ),
-            BackupError::Conflicts(_) => (Exit::No, PER_KEY_HINT),
-            BackupError::Mismatch { .. } => (
-                Exit::Damaged,
-                "nomad doctor, then run the backup again; report this as a bug. Earlier backups are unaffected",
-            ),
-            BackupError::Unverified { .. } => (
-                Exit::Damaged,
-                "nomad doctor, then the same command with --overwrite, which writes those rows; report this as a bug",
-            ),
-            BackupError::HistoryPruned(_) => (
-                Exit::Unreachable,
-                "run the command again to resume the backup; if it fails again, increase retention_ms",
-            ),
-            _ => (
-                Exit::Damaged,
-                "nomad backup check LOCATION; nomad backup ls LOCATION lists older backups, which may be \
-                 intact",
-            ),
-        };
-        Err(Failure::new(exit, context()).caused_by(&error).hint(hint))
+        self.map_err(|error| backup_failure(&error, context()))
     }
 }
 
@@ -107,6 +32,74 @@ pub fn no_backups(location: &str) -> Failure {
     }
     Failure::new(Exit::No, format!("there are no backups in {location}"))
         .hint(format!("nomad backup now {location} creates the first backup"))
+}
+
+fn backup_failure(error: &BackupError, context: String) -> Failure {
+    let (exit, hint) = match error {
+        BackupError::Cluster(error) => return Failure::from_client(context, error),
+        BackupError::Location(error) => return location_failure(error, context),
+        BackupError::NoRepository { location } => return no_backups(location),
+        BackupError::LogGap { after, .. } => {
+            let hint = format!(
+                "the same command with --at {after}, the last time before the gap; or use a later backup"
+            );
+            return Failure::new(Exit::Damaged, context).caused_by(error).hint(hint);
+        }
+        BackupError::LogEnds { at } => {
+            return Failure::new(Exit::No, context)
+                .caused_by(error)
+                .hint(format!("the same command with --at {at}, the end of the log"));
+        }
+        BackupError::HeadMissing { location } | BackupError::HeadAltered { location } => {
+            let exit =
+                if matches!(error, BackupError::HeadAltered { .. }) { Exit::Usage } else { Exit::Damaged };
+            let hint =
+                format!("nomad backup repair {location}, with --key-file if the backups are encrypted");
+            return Failure::new(exit, context).caused_by(error).hint(hint);
+        }
+        BackupError::KeyMissing { .. } => {
+            (Exit::Damaged, "recover keys/ from a copy of the location; a lifecycle rule may have deleted it")
+        }
+        BackupError::NotEncrypted { .. } => (
+            Exit::Usage,
+            "a new location for encrypted backups; or omit --key-file and NODENOMAD_BACKUP_KEY_FILE",
+        ),
+        BackupError::Busy { .. } => {
+            (Exit::Conflict, "run the command again; the lock of a crashed command expires after 10 minutes")
+        }
+        BackupError::NotFound(_) => (Exit::No, "nomad backup ls LOCATION lists the available backups"),
+        BackupError::UnsupportedVersion { .. } => (Exit::Usage, "upgrade nomad, then run the command again"),
+        BackupError::NeedsKey { .. } => {
+            (Exit::Forbidden, "add --key-file FILE with the key file that encrypted these backups")
+        }
+        BackupError::WrongKey { .. } => {
+            (Exit::Forbidden, "--key-file with the file that encrypted these backups")
+        }
+        BackupError::NotEmpty { .. } => (
+            Exit::No,
+            "--on-conflict keep to restore only the absent keys, --overwrite to replace the existing keys, or \
+                 --prefix P --as Q to restore under another prefix",
+        ),
+        BackupError::Conflicts(_) => (Exit::No, PER_KEY_HINT),
+        BackupError::Mismatch { .. } => (
+            Exit::Damaged,
+            "nomad doctor, then run the backup again; report this as a bug. Earlier backups are unaffected",
+        ),
+        BackupError::Unverified { .. } => (
+            Exit::Damaged,
+            "nomad doctor, then the same command with --overwrite, which writes those rows; report this as a bug",
+        ),
+        BackupError::HistoryPruned(_) => (
+            Exit::Unreachable,
+            "run the command again to resume the backup; if it fails again, increase retention_ms",
+        ),
+        _ => (
+            Exit::Damaged,
+            "nomad backup check LOCATION; nomad backup ls LOCATION lists older backups, which may be \
+                 intact",
+        ),
+    };
+    Failure::new(exit, context).caused_by(error).hint(hint)
 }
 
 fn location_failure(error: &LocationError, context: String) -> Failure {

@@ -40,26 +40,27 @@ pub trait ForCaller<T> {
 
 impl<T> ForCaller<T> for Result<T, nodenomad_admin::Error> {
     fn for_caller(self, call: &Call) -> Result<T, Problem> {
-        self.map_err(|nodenomad_admin::Error { kind, what, because, hint }| {
-            let code = match kind {
-                ErrorKind::Cluster { error, request: sent } => {
-                    let sent = sent.map(|body| {
-                        request::Body::Admin(AdminRequest { body: Some(*body), on_behalf_of: None })
-                    });
-                    let is_permitted = sent.is_some_and(|sent| call.caller().is_allowed_to_send(&sent));
-                    return classify(&error, is_permitted, &what, hint);
-                }
-                ErrorKind::Missing => Code::NotFound,
-                ErrorKind::Invalid | ErrorKind::Refused | ErrorKind::NotReady => Code::Refused,
-                ErrorKind::Taken => Code::Conflict,
-                ErrorKind::ClusterVersion => Code::ClusterVersion,
-                ErrorKind::Unknown => Code::UnknownOutcome,
-                ErrorKind::Internal => Code::Internal,
-            };
-            hint.into_iter()
-                .fold(because.into_iter().fold(Problem::new(code, what), Problem::because), Problem::hint)
-        })
+        self.map_err(|error| problem_for(call, error))
     }
+}
+
+fn problem_for(call: &Call, error: nodenomad_admin::Error) -> Problem {
+    let nodenomad_admin::Error { kind, what, because, hint } = error;
+    let code = match kind {
+        ErrorKind::Cluster { error, request: sent } => {
+            let sent =
+                sent.map(|body| request::Body::Admin(AdminRequest { body: Some(*body), on_behalf_of: None }));
+            let is_permitted = sent.is_some_and(|sent| call.caller().is_allowed_to_send(&sent));
+            return classify(&error, is_permitted, &what, hint);
+        }
+        ErrorKind::Missing => Code::NotFound,
+        ErrorKind::Invalid | ErrorKind::Refused | ErrorKind::NotReady => Code::Refused,
+        ErrorKind::Taken => Code::Conflict,
+        ErrorKind::ClusterVersion => Code::ClusterVersion,
+        ErrorKind::Unknown => Code::UnknownOutcome,
+        ErrorKind::Internal => Code::Internal,
+    };
+    hint.into_iter().fold(because.into_iter().fold(Problem::new(code, what), Problem::because), Problem::hint)
 }
 
 /// The error for an object that does not exist, such as `node n9`.

@@ -6,6 +6,8 @@
 special_tests='upgrades ^process upgrade::
 conversion upgrade_power_cuts::
 redis-8 redis_types::field_expiry::replies_match_redis_8
+object-stores location::tests::real::
+json-suite suite::each_case_is_right_or_clearly_refused
 large-outbox outbox::random::many_random_runs
 large-indexes indexes_equal_the_data_for_many_seeds
 large-undo the_undo_window_ends_at_the_bound_of_held_history

@@ -186,7 +186,7 @@ fn constant_load_causes_no_step_and_shards_merge_after_a_drain() {
         let (client, load) = start_and_grow(&world).await;
         wait_until_all_lead(&world, LIMIT).await;
         // With an explicit `merge_after_ms`, busy shards would not merge.
-        arm(Armed::generate(Rng::from_seed(1)).without_points().with_knob(Knob::MergeDelayMs, 5000));
+        arm(Armed::generate(Rng::from_seed(1)).without_points().with_knob(Knob::MergeDelayMs, 60_000));
         wait_until_quiet(&world).await;
         assert!(stays_unchanged(&world, LIMIT).await, "a step under constant load\n{}", world.describe());
         assert_eq!(leading_nodes(&world), 6);
@@ -205,6 +205,7 @@ fn constant_load_causes_no_step_and_shards_merge_after_a_drain() {
         world.until("the shards merge", LIMIT * 3, || ready(layout(&world).len() <= 4)).await;
         wait_until_quiet(&world).await;
         assert!(layout(&world).len() <= 4, "a merged shard was split again: {:?}", layout(&world));
+        assert!(stays_unchanged(&world, LIMIT).await, "a merge waited twice\n{}", world.describe());
         assert_eq!(leading_nodes(&world), 3);
         disarm();
         load.stop_and_verify(&world, &client).await;

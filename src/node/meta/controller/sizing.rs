@@ -35,6 +35,8 @@ const OVERLOAD_MIN_DURATION: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Two shards that have not reached the same nodes and started no copy for this long are left as they are.
 const COLOCATION_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the reported load is unreliable after a merge or a balancing step.
+const DISTURBANCE: Duration = Duration::from_secs(10);
 
 /// Tracks which shards are too large, too busy or too small, and since when.
 #[derive(Default)]
@@ -49,6 +51,8 @@ struct SizerState {
     mergeable: BTreeMap<ShardId, Instant>,
     /// The pair that is merged next, and the time of its last progress. Merges are never urgent, so there is only one.
     merging: Option<((ShardId, ShardId), Instant)>,
+    /// When a merge or balancing was last in progress.
+    disturbed_at: Option<Instant>,
     /// For each shard whose split or merge was refused: the time and the reason.
     refused: BTreeMap<ShardId, (Instant, String)>,
 }
@@ -242,8 +246,7 @@ impl SizerState {
         is_ready: &dyn Fn((ShardId, ShardId)) -> bool,
     ) -> Option<(ShardId, ShardId)> {
         let now = Instant::now();
-        let since = |right: ShardId| self.mergeable.get(&right).copied().unwrap_or(now);
-        self.mergeable = candidates.iter().map(|(_, right)| (*right, since(*right))).collect();
+        self.update_mergeable(inputs, candidates, now);
         if let Some((pair, progress_at)) = &mut self.merging {
             if inputs.map.job(pair.0).or(inputs.map.job(pair.1)).is_some() {
                 *progress_at = now;
@@ -273,7 +276,25 @@ impl SizerState {
             return None;
         }
         self.merging = Some((pair, now));
+        self.disturbed_at = Some(now);
         Some(pair)
+    }
+
+    /// Starts the waiting periods of new candidates, and ends those of former ones.
+    ///
+    /// A merged shard or a new leader briefly reports too little load, so that other pairs seem too busy. Their periods
+    /// continue, or each merge would postpone the next by a whole period. An explicit period must be uninterrupted.
+    fn update_mergeable(&mut self, inputs: Inputs<'_>, candidates: &[(ShardId, ShardId)], now: Instant) {
+        if inputs.facts.phase != Phase::Steady || inputs.map.jobs().any(|job| job.merge.is_some()) {
+            self.disturbed_at = Some(now);
+        }
+        let is_disturbed = self.disturbed_at.is_some_and(|at| now - at < DISTURBANCE);
+        let since = |right: ShardId| self.mergeable.get(&right).copied().unwrap_or(now);
+        let current = candidates.iter().map(|(_, right)| (*right, since(*right))).collect();
+        let previous = std::mem::replace(&mut self.mergeable, current);
+        if is_disturbed && inputs.map.explicit_setting("merge_after_ms").is_none() {
+            self.mergeable.extend(previous);
+        }
     }
 }
 
@@ -304,6 +325,31 @@ mod tests {
         assert_eq!(next(&[pair]), Some(pair));
         tokio::time::advance(COLOCATION_TIMEOUT / 2).await;
         assert_eq!((next(&[]), sizer.merging()), (None, Some(pair)), "the pair stays chosen");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_an_absence_that_no_merge_explains_restarts_the_delay() {
+        let inputs = Inputs {
+            map: &ShardMap::default(),
+            settings: &Settings::default(),
+            liveness: &Liveness::default(),
+            facts: &Facts::default(),
+        };
+        let pairs = [1, 3, 5].map(|left| (ShardId(left), ShardId(left + 1)));
+        let mut state = SizerState::default();
+        let mut start_next = |candidates: &[(ShardId, ShardId)]| {
+            let pair = state.merge(inputs, candidates, &|_| true);
+            state.merging = None;
+            pair
+        };
+        assert_eq!(start_next(&pairs), None);
+        tokio::time::advance(Duration::from_millis(inputs.settings.merge_after_ms)).await;
+        assert_eq!(start_next(&pairs), Some(pairs[0]));
+        assert_eq!(start_next(&[]), None);
+        assert_eq!(start_next(&pairs[1..]), Some(pairs[1]));
+        tokio::time::advance(DISTURBANCE).await;
+        assert_eq!(start_next(&[]), None);
+        assert_eq!(start_next(&pairs[2..]), None);
     }
 
     #[tokio::test(start_paused = true)]

@@ -186,13 +186,15 @@ fn constant_load_causes_no_step_and_shards_merge_after_a_drain() {
         let (client, load) = start_and_grow(&world).await;
         wait_until_all_lead(&world, LIMIT).await;
         // With an explicit `merge_after_ms`, busy shards would not merge.
-        arm(Armed::generate(Rng::from_seed(1)).without_points().with_knob(Knob::MergeDelayMs, 60_000));
+        arm(Armed::generate(Rng::from_seed(1)).without_points().with_knob(Knob::MergeDelayMs, 5000));
         wait_until_quiet(&world).await;
         assert!(stays_unchanged(&world, LIMIT).await, "a step under constant load\n{}", world.describe());
         assert_eq!(leading_nodes(&world), 6);
         let moves = client.admin(Body::MigrationList(MigrationList {})).await.unwrap().migrations.len();
         assert!(moves <= 18, "{moves} moves for 18 replicas");
 
+        // With a longer delay, a pair that waits twice merges after the quiet period.
+        arm(Armed::generate(Rng::from_seed(1)).without_points().with_knob(Knob::MergeDelayMs, 60_000));
         let drained: BTreeSet<NodeId> = (3..6).map(|n| world.machine(n).id()).collect();
         for node in &drained {
             let order = NodeRequestKind::NodeDrain.into();

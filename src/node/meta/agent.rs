@@ -130,10 +130,12 @@ async fn reconcile_replicas(map: &ShardMap, shards: &Shards, own: NodeId) -> boo
             done &= log_failure(remove(shards, shard, id).await, shard);
         }
     }
-    for (shard, replica) in replicas_to_open(map, own) {
-        if shards.get(shard).is_none() && !map.is_retired(replica) {
+    for (shard, replica) in replicas_to_open(map, own).into_iter().filter(|(_, id)| !map.is_retired(*id)) {
+        if shards.get(shard).is_none() {
             done &= log_failure(shards.open(shard, replica).await.map(|_| ()), shard);
         }
+        // Another replica of the shard can be set aside without a change to the map.
+        done &= shards.get(shard).is_none_or(|open| open.id == replica);
     }
     done
 }

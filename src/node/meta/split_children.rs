@@ -31,6 +31,8 @@ pub async fn follow(view: ClusterView, shards: Shards, disk_space: Arc<DiskSpace
                 tracing::warn!(%shard, %child, %error, "cannot create the child replica of a split");
                 done = false;
             }
+            // A replacement has opened first. If its job is abandoned, the shard needs the child replica after all.
+            done &= shards.get(child).is_none_or(|open| open.id == id);
         }
         let retry = async {
             match done {

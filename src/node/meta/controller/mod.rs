@@ -117,7 +117,7 @@ use placement::RebalanceCache;
 use placement_client::PlacementClient;
 use progress::ProgressTracker;
 use sizing::ShardSizer;
-use splits::lost_child_replicas;
+use splits::{displaced_replicas, lost_child_replicas};
 use stalls::StallTracker;
 use tiering::UsageTracker;
 use upgrade::UpgradeTracker;
@@ -229,6 +229,7 @@ impl Controller {
         self.repair_map(&cluster, &leaders).await?;
         let mut liveness = self.reports.liveness(term, &cluster.map, &statuses);
         liveness.damaged.extend(lost_child_replicas(&cluster.map, &statuses));
+        liveness.damaged.extend(displaced_replicas(&cluster.map, &statuses));
         let blocked_stops = self.reports.blocked_stops();
         if !blocked_stops.is_empty() {
             expedite_repairs(&mut liveness, &cluster.settings);

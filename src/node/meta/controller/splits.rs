@@ -413,6 +413,20 @@ pub fn lost_child_replicas(map: &ShardMap, statuses: &[Arc<NodeStatus>]) -> Vec<
     lost
 }
 
+/// Returns the new replicas that cannot be opened, because the replica that they replace is open again on the same node.
+/// A lost child replica returns if its parent is rebuilt first. The new replicas count as damaged, which ends their jobs.
+pub fn displaced_replicas(map: &ShardMap, statuses: &[Arc<NodeStatus>]) -> Vec<ReplicaId> {
+    let displaced = |job: &JobRecord| {
+        let new = job.add.as_ref()?;
+        let node = statuses.iter().find(|status| status.node == new.node)?;
+        // A replica that is being set aside can be reported twice.
+        let old = || node.replicas.iter().filter(|one| one.replica == job.remove);
+        (old().next().is_some() && !old().any(ReplicaStatus::is_damaged)).then_some(ReplicaId(new.replica))
+    };
+    // A node replaces its open replica of the meta shard by itself.
+    map.jobs().filter(|job| job.shard != ShardId::META.0).filter_map(displaced).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

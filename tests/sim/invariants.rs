@@ -4,7 +4,7 @@
 //! |---|---|
 //! | *election safety* | a shard never has two leaders in the same term |
 //! | *log matching* | once an entry is applied at an index of a shard, every replica applies the same entry there, permanently |
-//! | *monotone applied* | a replica's applied index never decreases while its process lives |
+//! | *monotone applied* | a replica's applied index never decreases while its process lives, unless it was closed as a split's child without a file |
 //! | *ranges* | all replicas of a shard have the same range in the same epoch, and the ranges cover the key space without overlaps or gaps |
 //! | *monotone terms* | a replica's term never decreases while its process lives; a term that is not yet on disk may be lost with the process |
 //! | *epoch* | a write never takes effect under a different membership than it was issued for (see `epochs`) |
@@ -12,7 +12,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use nodenomad_model::id::{ReplicaId, ShardId};
@@ -50,6 +50,8 @@ pub struct InvariantChecker {
     /// The applied index of each store. Raft does not notice if a snapshot moves it back.
     stored: RefCell<HashMap<(Process, ReplicaId), u64>>,
     terms: RefCell<HashMap<(Process, ReplicaId), u64>>,
+    /// The children of splits that had no file at their last check.
+    without_file: RefCell<HashMap<(Process, ReplicaId), Weak<Replica>>>,
     epochs: EpochChecker,
     /// For each shard, the newest epoch seen, its range in that epoch, and its furthest progress there.
     newest: RefCell<BTreeMap<ShardId, (u64, KeyRange, Progress)>>,
@@ -90,10 +92,25 @@ impl InvariantChecker {
         self.applied.borrow_mut().retain(|(process, _), _| is_alive(process));
         self.stored.borrow_mut().retain(|(process, _), _| is_alive(process));
         self.terms.borrow_mut().retain(|(process, _), _| is_alive(process));
+        self.without_file.borrow_mut().retain(|(process, _), _| is_alive(process));
+    }
+
+    /// A child without a file is closed with its parent. When it opens again, it replays its log, as after a crash.
+    fn forget_reopened_child(&self, process: Process, replica: &Arc<Replica>) {
+        let key = (process, replica.id);
+        let mut without_file = self.without_file.borrow_mut();
+        if without_file.remove(&key).is_some_and(|before| before.as_ptr() != Arc::as_ptr(replica)) {
+            self.applied.borrow_mut().remove(&key);
+            self.stored.borrow_mut().remove(&key);
+        }
+        if !replica.store.is_file_complete() {
+            without_file.insert(key, Arc::downgrade(replica));
+        }
     }
 
     fn check_node(&self, process: Process, node: &Node) {
         for replica in node.shards.all().iter() {
+            self.forget_reopened_child(process, replica);
             let (shard, id) = (replica.shard, replica.id);
             let status = replica.group.status();
             let term = status.leadership.term;

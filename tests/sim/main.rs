@@ -26,6 +26,7 @@ mod txn_scenarios;
 mod fault_injector;
 mod run_spec;
 mod services;
+mod split_scenarios;
 mod storage;
 mod time_workload;
 mod totals;
@@ -217,6 +218,7 @@ fn main() -> ExitCode {
     if is_fixed {
         faults::check_text_format();
         health::check_detection();
+        split_scenarios::check_reopened_child();
         let slow = if std::env::var_os("NODENOMAD_TEST_ALL").is_some() { SLOW_RUNS } else { &[] };
         runs.extend(FIXED_RUNS.iter().chain(slow).map(|line| Options::parse_from(line.split(' '))));
     }

@@ -282,8 +282,8 @@ impl SizerState {
 
     /// Starts the waiting periods of new candidates, and ends those of former ones.
     ///
-    /// A merged shard or a new leader briefly reports too little load, so that other pairs seem too busy. Their periods
-    /// continue, or each merge would postpone the next by a whole period. An explicit period must be uninterrupted.
+    /// The load that a merged shard or a new leader reports is briefly unreliable, so other pairs can seem too busy. Their
+    /// periods continue, or each merge could postpone the next by a whole period. An explicit period must be uninterrupted.
     fn update_mergeable(&mut self, inputs: Inputs<'_>, candidates: &[(ShardId, ShardId)], now: Instant) {
         if inputs.facts.phase != Phase::Steady || inputs.map.jobs().any(|job| job.merge.is_some()) {
             self.disturbed_at = Some(now);
@@ -302,6 +302,8 @@ impl SizerState {
 mod tests {
     use super::*;
     use nodenomad_model::placement::Liveness;
+    use nodenomad_model::system::SystemKey;
+    use nodenomad_model::time::Timestamp;
 
     #[tokio::test(start_paused = true)]
     async fn pair_that_makes_no_progress_is_released_and_waits_again() {
@@ -350,6 +352,26 @@ mod tests {
         tokio::time::advance(DISTURBANCE).await;
         assert_eq!(start_next(&[]), None);
         assert_eq!(start_next(&pairs[2..]), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn absence_during_balancing_restarts_only_an_explicit_delay() {
+        let settings = Settings::default();
+        let facts = Facts { phase: Phase::Balancing, ..Facts::default() };
+        let mut explicit = ShardMap::default();
+        let key = SystemKey::Config("merge_after_ms".to_owned()).key();
+        explicit.set(&key, Some(settings.merge_after_ms.to_string().as_bytes()), Timestamp(1)).unwrap();
+        for (map, is_kept) in [(&ShardMap::default(), true), (&explicit, false)] {
+            let inputs = Inputs { map, settings: &settings, liveness: &Liveness::default(), facts: &facts };
+            let pair = [(ShardId(1), ShardId(2))];
+            let mut state = SizerState::default();
+            let first = Instant::now();
+            for candidates in [&pair[..], &[], &pair] {
+                state.update_mergeable(inputs, candidates, Instant::now());
+                tokio::time::advance(Duration::from_secs(1)).await;
+            }
+            assert_eq!(state.mergeable[&ShardId(2)] == first, is_kept);
+        }
     }
 
     #[tokio::test(start_paused = true)]

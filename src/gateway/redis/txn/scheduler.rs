@@ -7,7 +7,7 @@
 //!
 //! A job that may write joins the queue for the shard of its lowest key. Whatever has queued up during one commit runs as
 //! the next batch ([`super::batch`]), so an idle queue adds no delay. When a batch takes long, the queue continues with the
-//! jobs that share no key with it ([`super::backlog`]). A job that the leader cannot execute joins the shard's queue on its
+//! jobs that share no key with it (`super::backlog`). A job that the leader cannot execute joins the shard's queue on its
 //! own node. Reads wait for no writing job, and are forwarded only if their reply is smaller than their rows.
 //!
 //! The order only prevents wasted work. Every commit is validated, because undeclared keys, plain writes

@@ -85,7 +85,7 @@ impl Route {
         Route { class, permits: PERMITS }
     }
 
-    /// Allows [`PERMITS`] very small appends in flight, because over a long link they wait for the network, not for syncs.
+    /// Allows `PERMITS` very small appends in flight, because over a long link they wait for the network, not for syncs.
     pub fn over_long_link(self, bytes: usize) -> Route {
         let is_small = self.permits < PERMITS && bytes <= COPIED_SMALL_MAX_BYTES;
         if is_small { Route { permits: 1, ..self } } else { self }

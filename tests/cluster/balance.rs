@@ -200,8 +200,12 @@ fn many_migrations_resume_after_a_power_cut() {
         let operator = Operator::new(&world).await;
         world.until("the cluster is balanced", LIMIT, || operator.migrations_finished()).await;
         let before = operator.migrations().await.len();
-        let node = world.machine(1).id();
-        let shard_count = operator.shard_count(node).await;
+        // The planner tolerates small differences, so only the fullest node is sure to have enough shards.
+        let mut counts = Vec::new();
+        for node in (0..world.count()).map(|n| world.machine(n).id()) {
+            counts.push((operator.shard_count(node).await, node));
+        }
+        let (shard_count, node) = counts.into_iter().max().unwrap();
         assert!(shard_count >= 20, "{shard_count} shards");
         operator.send_node_request(node, NodeRequestKind::NodeDrain, false).await.unwrap();
         let half = || async { operator.shard_count(node).await <= shard_count / 2 };

@@ -260,8 +260,9 @@ fn a_pipelined_script_is_killed_alone() {
 #[ignore = "slow"]
 fn absent_keys_do_not_count_towards_the_limit_of_a_transaction() {
     let (_cluster, port) = start_gateway("admin");
-    let script = "for i = 1, 20000 do redis.call('del', i, i..'a', i..'b', i..'c', i..'d', i..'e') end \
-                  return redis.call('incr', 'k')";
+    // Each call waits for its reads, so the 120,000 keys are in few calls.
+    let script = "for i = 1, 120 do local keys = {} for j = 1, 1000 do keys[j] = i..':'..j end \
+                  redis.call('del', unpack(keys)) end return redis.call('incr', 'k')";
     assert_eq!(eval(&mut RespConnection::open(port), script, "0"), r":1\r\n");
 }
 

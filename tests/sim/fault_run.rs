@@ -181,7 +181,7 @@ impl Runner {
         let (operations, undecided) = registers.check();
         let mut work = BTreeMap::from([("corrupt replicas found by scrubs", injector.scrub_findings())]);
         if let Some(checker) = health_checker {
-            health::wait_until_green(world, healed_at).await;
+            health::wait_until_green(world, healed_at, &injector.fired()).await;
             work.extend(checker.counts());
         }
         stop_checker(supervisor);

@@ -5,6 +5,9 @@
 //! | *honest health* | if a client has been unable to write a key for 15 s, health names a problem |
 //! | *green again* | within a minute after the faults have ended, health names no problem but a lost machine |
 //!
+//! A machine whose monotonic clock jumps while it is cut off can put the cluster time ahead. Health rightly names that
+//! lead until it is slewed away (`src/model/clock_steps.rs`), so that problem alone has more time after such a fault.
+//!
 //! Every failed write counts. No fault cuts a client's links, and a `put` without a class or permissions has no refusal
 //! that a healthy cluster gives: `Error::Full` means a full disk, which health must name. A status that fails or finds
 //! no quorum names a problem.
@@ -28,6 +31,8 @@ use nodenomad_view::cluster::problems::{Problem, ProblemKind, Subject};
 use nodenomad_view::observation;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::faults::FaultKind;
+
 /// Two keys in each of the first shards, so that most children of splits have one too.
 const KEYS: [&str; 6] = ["a/health", "e/health", "h/health", "m/health", "q/health", "w/health"];
 /// The pause between two writes of a key, and between two requests for the status.
@@ -37,6 +42,8 @@ const NAMED_WITHIN: Duration = Duration::from_secs(15);
 const GREEN_POLLS: u32 = 6;
 const POLL_AFTER: Duration = Duration::from_secs(10);
 const GREEN_WITHIN: Duration = Duration::from_secs(60);
+/// The time that slewing needs for each millisecond of a lead.
+const SLEW_TIME: Duration = Duration::from_millis(20);
 
 /// The names of the counts in the summary. Without a meta leader, health is never green, so the second count is the
 /// more meaningful one.
@@ -148,7 +155,7 @@ async fn status(world: &World) -> Result<Health, Error> {
 }
 
 /// Checks *green again*.
-pub async fn wait_until_green(world: &World, healed_at: Instant) {
+pub async fn wait_until_green(world: &World, healed_at: Instant, faults: &BTreeMap<FaultKind, u64>) {
     let lost: Vec<NodeId> = world.lost().into_iter().map(|n| world.machine(n).id()).collect();
     // A lost machine is a member until an operator removes it, and a voter of the meta shard if no node can replace it.
     let keeps_vote = !lost.is_empty() && world.count() == META_VOTERS_MAX;
@@ -159,6 +166,8 @@ pub async fn wait_until_green(world: &World, healed_at: Instant) {
         }
         _ => false,
     };
+    let may_lead = faults.get(&FaultKind::Counter).is_some_and(|count| *count > 0);
+    let mut lead_ms: u64 = 0;
     loop {
         let health = status(world).await;
         let is_green = health.as_ref().is_ok_and(|health| match lost.is_empty() {
@@ -168,8 +177,13 @@ pub async fn wait_until_green(world: &World, healed_at: Instant) {
         if is_green {
             return;
         }
+        let running = (0..world.count()).map(|n| world.machine(n)).filter(|machine| machine.is_running());
+        lead_ms = running.map(|machine| machine.node().requests.clock.lead_ms()).fold(lead_ms, u64::max);
+        let is_lead = |problem: &Problem| problem.kind == ProblemKind::TimeAhead || is_expected(problem);
+        let is_slewing = may_lead && health.as_ref().is_ok_and(|health| health.problems.iter().all(is_lead));
+        let slewing = if is_slewing { SLEW_TIME * lead_ms as u32 } else { Duration::ZERO };
         assert!(
-            healed_at.elapsed() < GREEN_WITHIN,
+            healed_at.elapsed() < GREEN_WITHIN + slewing,
             "green again: {:?} after the faults, with the lost nodes {lost:?}, the problems are {:#?}\n{}",
             healed_at.elapsed(),
             health.map(|health| health.problems),
@@ -215,7 +229,7 @@ async fn shard_without_quorum(world: Rc<World>) {
 
 async fn outage_that_no_node_sees(world: Rc<World>) {
     world.start_cluster(3).await;
-    wait_until_green(&world, Instant::now()).await;
+    wait_until_green(&world, Instant::now(), &BTreeMap::new()).await;
     let (address, writer) = world.client_of("cut off", &[0, 1, 2]).await;
     (0..3).for_each(|n| world.net.partition(&address, &world.machine(n).address, true));
     let _ = timeout(NAMED_WITHIN + 3 * PAUSE, HealthChecker::new(&world, writer).watch()).await;
@@ -225,5 +239,5 @@ async fn node_that_stays_down(world: Rc<World>) {
     world.start_cluster(3).await;
     world.machine(2).crash();
     sleep(POLL_AFTER).await;
-    wait_until_green(&world, Instant::now()).await;
+    wait_until_green(&world, Instant::now(), &BTreeMap::new()).await;
 }

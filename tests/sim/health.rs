@@ -178,7 +178,10 @@ pub async fn wait_until_green(world: &World, healed_at: Instant, faults: &BTreeM
             return;
         }
         let running = (0..world.count()).map(|n| world.machine(n)).filter(|machine| machine.is_running());
-        lead_ms = running.map(|machine| machine.node().requests.clock.lead_ms()).fold(lead_ms, u64::max);
+        // A lead that keeps growing must not extend its own time limit.
+        if lead_ms == 0 || healed_at.elapsed() < GREEN_WITHIN {
+            lead_ms = running.map(|machine| machine.node().requests.clock.lead_ms()).fold(lead_ms, u64::max);
+        }
         let is_lead = |problem: &Problem| problem.kind == ProblemKind::TimeAhead || is_expected(problem);
         let is_slewing = may_lead && health.as_ref().is_ok_and(|health| health.problems.iter().all(is_lead));
         let slewing = if is_slewing { SLEW_TIME * lead_ms as u32 } else { Duration::ZERO };

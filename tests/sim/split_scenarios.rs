@@ -1,4 +1,4 @@
-//! The one case in which a replica opens twice in a process: a split's child that is closed before it has its file.
+//! A split's child that is closed before it has its file, and opens again in the same process.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -44,7 +44,7 @@ async fn parent_is_rebuilt_before_its_child(world: Rc<World>) {
     let own = Key::from_name(b"m2").expect("a key");
     client.put(b"m2", "own").await.expect("the write succeeds");
     check_until(&world, &checker, || child.store.get(&own, None).is_ok_and(|found| found.is_some())).await;
-    // The controller must first roll this migration back, and meanwhile rebuilds the parent instead of the child.
+    // The rollback of this migration occupies the child, so the controller rebuilds the parent first.
     let migration = MigrationBegin { shard: shard.0, from_node: 2, to_node: 4, force: false, keep_p99_us: 0 };
     while client.admin(Body::MigrationBegin(migration)).await.is_err() {
         assert!(!child.store.is_file_complete(), "the migration starts before the child has its file");
@@ -67,7 +67,7 @@ async fn parent_is_rebuilt_before_its_child(world: Rc<World>) {
     }
 }
 
-/// Checks the invariants every millisecond, because a child replays a short log in little more than that.
+/// Checks the invariants every millisecond, to observe the child before it has replayed its log.
 async fn check_until(world: &World, checker: &InvariantChecker, condition: impl Fn() -> bool) {
     let begin = Instant::now();
     loop {

@@ -11,8 +11,8 @@ use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::wire::{PlanRecord, PlannedMove};
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{
-    LeadSet, MigrationList, MigrationStatus, NodeRequest, NodeRequestKind, PlanApply, PlanGet, PlanList,
-    plan_get,
+    LeadSet, MigrationList, MigrationRequest, MigrationRequestKind, MigrationStatus, NodeRequest,
+    NodeRequestKind, PlanApply, PlanGet, PlanList, plan_get,
 };
 use tokio::time::{Instant, sleep};
 
@@ -129,6 +129,43 @@ fn drained_node_is_empty_and_can_be_removed() {
         assert_eq!(ledger.first_error(), None, "no writer receives an error");
         world.machine(1).lose();
         ledger.verify(&client).await;
+    });
+}
+
+#[test]
+fn drain_does_not_fill_a_node_that_is_drained_next() {
+    for_first("drain_does_not_fill_a_node_that_is_drained_next", 1..=3, |world| async move {
+        let client = world.start_cluster(5).await;
+        let operator = Operator::new(&world).await;
+        world.until("the cluster is balanced", LIMIT, || operator.migrations_finished()).await;
+        let ledger = Ledger::new(world.now_ms());
+        let workers = ledger.start(&client, &world.rng, 3, 40);
+        let first = world.machine(1).id();
+        operator.send_node_request(first, NodeRequestKind::NodeDrain, false).await.unwrap();
+        // The pause stands in for a long copy.
+        let begin = Instant::now();
+        let slow = loop {
+            assert!(begin.elapsed() < LIMIT, "the drain starts no migration");
+            let mut running = operator.migrations().await.into_iter().filter(|it| it.ended_at_ms == 0);
+            if let Some(status) = running.find(|it| it.source_node == first.0 && it.shard != ShardId::META.0)
+            {
+                break status;
+            }
+        };
+        let pause = MigrationRequest { id: slow.id, order: MigrationRequestKind::OrderPause.into() };
+        operator.client.admin(Body::MigrationOrder(pause)).await.unwrap();
+        let second = NodeId(slow.target_node);
+        operator.send_node_request(second, NodeRequestKind::NodeDrain, false).await.unwrap();
+        for node in [first, second] {
+            world.until("the node is empty", LIMIT, || async { operator.shard_count(node).await == 0 }).await;
+        }
+        let ended = operator.migrations().await.into_iter().find(|it| it.id == slow.id).unwrap();
+        assert_eq!(ended.state, "rolled_back", "{ended:?}");
+        assert!(ended.reason.contains(&format!("{second} is being drained too")), "{ended:?}");
+        ledger.stop(workers).await;
+        assert_eq!(ledger.first_error(), None, "no writer receives an error");
+        ledger.verify(&client).await;
+        world.wait_until_replicated(&client).await;
     });
 }
 

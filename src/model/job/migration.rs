@@ -687,8 +687,8 @@ fn drained_node(job: &JobRecord) -> Option<NodeId> {
     (job.reason == Reason::Drain.to_string()).then_some(NodeId(source.node))
 }
 
-/// Returns why a migration is obsolete, if it is: its drain was cancelled, or the meta shard must follow a
-/// change of the cluster's nodes.
+/// Returns why a migration is obsolete, if it is: its drain was cancelled, it drains to a node that is now draining
+/// too, or the meta shard must follow a change of the cluster's nodes.
 pub fn superseded(map: &ShardMap, job: &JobRecord) -> Option<String> {
     let is_active = matches!(job.migration.as_ref()?.direction(), Direction::Forward | Direction::Paused);
     let over = has_final_voters(job);
@@ -703,8 +703,13 @@ pub fn superseded(map: &ShardMap, job: &JobRecord) -> Option<String> {
         return is_excluded.then(|| format!("the shard's class no longer allows {target}"));
     }
     let node = drained_node(job).filter(|_| is_active && !over)?;
-    let stays = map.node(node).is_some_and(|known| known.state == NodeState::Member);
-    stays.then(|| format!("{node} is no longer being drained"))
+    let state = |node: NodeId| map.node(node).map(|known| known.state);
+    if state(node) == Some(NodeState::Member) {
+        return Some(format!("{node} is no longer being drained"));
+    }
+    // Nodes are drained one command at a time. If the copy finished, the replica would have to move again.
+    let target = NodeId(job.add.as_ref()?.node);
+    (state(target) == Some(NodeState::Draining)).then(|| format!("{target} is being drained too"))
 }
 
 /// Returns whether a job is complete except for its undo window.

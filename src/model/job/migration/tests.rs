@@ -272,6 +272,20 @@ fn drain_migration_is_cancelled_only_with_the_drain() {
 }
 
 #[test]
+fn drain_migration_to_a_draining_node_is_rolled_back() {
+    let mut map = map(4, None);
+    let requested = try_begin(&map, &Liveness::default(), request(4, 6)).unwrap().job(9, ReplicaId(40), 0, 5);
+    let job = JobRecord { reason: Reason::Drain.to_string(), ..requested.clone() };
+    assert_eq!(superseded(&map, &job), None);
+    let record = NodeRecord { node: 6, state: "draining".to_owned(), weight: 100, ..NodeRecord::default() };
+    map.set(&SystemKey::Node(NodeId(6)).key(), Some(&record.encode_to_vec()), Timestamp(2)).unwrap();
+    assert_eq!(superseded(&map, &job).as_deref(), Some("n6 is being drained too"));
+    let over = JobRecord { phase: JobPhase::JobRemove.into(), ..job };
+    assert_eq!(superseded(&map, &over), None, "too late");
+    assert_eq!(superseded(&map, &requested), None, "a user requested this migration");
+}
+
+#[test]
 fn drain_closes_undo_windows() {
     let mut map = map(3, None);
     let job = JobRecord { phase: JobPhase::JobRemove.into(), ..moving() };

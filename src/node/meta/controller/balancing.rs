@@ -183,7 +183,7 @@ impl Controller {
         let limits = Limits::of(inputs.settings);
         let mut plan = balance::plan(inputs, limits);
         // Reading the past migrations is too expensive for every round.
-        let reverted = if plan.is_empty() { BTreeSet::new() } else { self.recently_reverted()? };
+        let reverted = if plan.is_empty() { BTreeSet::new() } else { self.recently_reverted(inputs.map)? };
         if plan.iter().any(|step| reverted.contains(&step.shard)) {
             let facts = Facts { pinned: &facts.pinned | &reverted, ..facts.clone() };
             plan = balance::plan(round.inputs(&facts), limits);

@@ -12,6 +12,7 @@ use nodenomad_model::id::{MigrationId, NodeId, ReplicaId, ShardId};
 use nodenomad_model::job::migration::{
     self, KEPT_MAX, KEPT_MS, MigrationAction, MigrationRefusal, MoveRequest, Stage,
 };
+use nodenomad_model::map::{NodeState, ShardMap};
 use nodenomad_model::state::MigrationState;
 use nodenomad_model::system::{Counter, Listing, SystemKey};
 use nodenomad_model::time::Timestamp;
@@ -190,12 +191,12 @@ impl Controller {
 
     /// Returns the shards with a recent migration that was reverted or failed. The cluster does not rebalance
     /// them automatically.
-    pub(super) fn recently_reverted(&self) -> Result<BTreeSet<ShardId>, MetaError> {
+    pub(super) fn recently_reverted(&self, map: &ShardMap) -> Result<BTreeSet<ShardId>, MetaError> {
         let now_ms = self.clock.wall_ms();
         let ended = self.metadata.list(Listing::Migrations, KEPT_MAX + 1)?.into_iter();
         let ended = ended.filter_map(|row| MigrationRecord::decode(row.value).ok());
         let recent = ended.filter(|record| now_ms.saturating_sub(record.ended_at_ms) <= REVERT_COOLDOWN_MS);
-        let back = recent.filter(|record| record.end() != MigrationEnd::EndDone);
+        let back = recent.filter(|record| suspends_rebalancing(map, record));
         Ok(back.map(|record| ShardId(record.shard)).collect())
     }
 
@@ -353,9 +354,39 @@ impl From<MigrationRefusal> for AdminError {
     }
 }
 
+/// Returns true if a migration was reverted or has failed, unless both of its nodes are leaving: rebalancing cannot
+/// repeat such a migration, and the remaining nodes must be able to share the shard's load.
+fn suspends_rebalancing(map: &ShardMap, record: &MigrationRecord) -> bool {
+    let mut ends = record.migration.iter().flat_map(|it| [it.source, it.target]).flatten();
+    let stays =
+        |end: ReplicaRecord| map.node(NodeId(end.node)).is_some_and(|it| it.state == NodeState::Member);
+    record.end() != MigrationEnd::EndDone && ends.any(stays)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use nodenomad_model::wire::NodeRecord;
+
+    #[test]
+    fn rollback_between_leaving_nodes_does_not_suspend_rebalancing() {
+        let mut map = ShardMap::default();
+        for (node, state) in [(1, "member"), (2, "draining"), (3, "left")] {
+            let record = NodeRecord { node, state: state.to_owned(), ..NodeRecord::default() };
+            map.set(&SystemKey::Node(NodeId(node)).key(), Some(&record.encode_to_vec()), Timestamp(1))
+                .unwrap();
+        }
+        let suspends = |source: u64, target: u64, end: MigrationEnd| {
+            let [source, target] =
+                [source, target].map(|node| Some(ReplicaRecord { node, ..Default::default() }));
+            let migration = Some(Migration { source, target, ..Default::default() });
+            suspends_rebalancing(&map, &MigrationRecord { migration, end: end.into(), ..Default::default() })
+        };
+        assert!(suspends(1, 2, MigrationEnd::EndRolledBack));
+        assert!(suspends(2, 1, MigrationEnd::EndFailed));
+        assert!(!suspends(2, 3, MigrationEnd::EndRolledBack));
+        assert!(!suspends(2, 1, MigrationEnd::EndDone));
+    }
 
     #[test]
     fn concurrent_migration_is_a_conflict_and_late_action_is_forbidden() {

@@ -96,7 +96,7 @@ impl Controller {
         if settings.rebalance == 0 || is_cached || balance::is_even_by_count(inputs) {
             return Ok(Vec::new());
         }
-        let mut pinned = self.recently_reverted()?;
+        let mut pinned = self.recently_reverted(map)?;
         pinned.extend(self.state.sizer.merging().into_iter().flat_map(<[ShardId; 2]>::from));
         let mut proposals = balance::rebalance_by_count(inputs, &pinned, Limits::of(settings));
         proposals.retain(|proposal| proposal.add.is_none_or(|node| !facts.avoided.contains(&node)));

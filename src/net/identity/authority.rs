@@ -208,7 +208,7 @@ impl Authority {
     fn issue(&self, peer: &Peer, now_ms: u64) -> Result<Identity, IdentityError> {
         let key = KeyPair::generate_for(&PKCS_ED25519)?;
         let cert_der = self.sign(&key, peer, now_ms)?;
-        Ok(Identity { ca_der: self.ca_der.clone(), cert_der, key_der: key.serialize_der() })
+        Ok(Identity { ca_der: self.ca_der.clone(), cert_der, key_der: portable_key_der(&key) })
     }
 
     fn sign(&self, key: &impl PublicKeyData, peer: &Peer, now_ms: u64) -> Result<Vec<u8>, IdentityError> {
@@ -233,7 +233,7 @@ impl NodeKey {
     /// Generates an Ed25519 key and a signing request for it.
     pub fn generate() -> Result<NodeKey, IdentityError> {
         let key = KeyPair::generate_for(&PKCS_ED25519)?;
-        Ok(NodeKey { key_der: key.serialize_der(), csr_der: request(&key)? })
+        Ok(NodeKey { key_der: portable_key_der(&key), csr_der: request(&key)? })
     }
 }
 
@@ -242,6 +242,15 @@ impl Identity {
     pub fn signing_request(&self) -> Result<Vec<u8>, IdentityError> {
         request(&key_pair(&self.key_der)?)
     }
+}
+
+/// Encodes a generated Ed25519 key in version 1 of PKCS #8 (RFC 8410). The library writes version 2, which appends the
+/// public key, and which OpenSSL 3.0 cannot load.
+fn portable_key_der(key: &KeyPair) -> Vec<u8> {
+    const BODY_BYTES: u8 = 43;
+    // The sequence's tag and length, and the version. The algorithm and the private key follow in both versions.
+    let header = [0x30, 3 + BODY_BYTES, 0x02, 1, 0];
+    [&header, &key.serialized_der()[header.len()..][..usize::from(BODY_BYTES)]].concat()
 }
 
 fn key_pair(key_der: &[u8]) -> Result<KeyPair, IdentityError> {

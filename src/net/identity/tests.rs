@@ -23,6 +23,18 @@ fn certificates_name_members_and_clients() {
 }
 
 #[test]
+fn private_keys_have_the_form_that_openssl_loads() {
+    // From the example in section 10.3 of RFC 8410.
+    let prefix = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+    let client = authority().issue_client("ann", NOW_MS).unwrap();
+    for key_der in [&client.key_der, &NodeKey::generate().unwrap().key_der] {
+        assert_eq!(key_der.strip_prefix(prefix).map(<[u8]>::len), Some(32));
+    }
+    let requested = request_key_hash(&client.signing_request().unwrap()).unwrap();
+    assert_eq!(key_hash(&client.cert_der).unwrap(), requested);
+}
+
+#[test]
 fn gateway_certificate_is_not_a_member_or_client_identity() {
     let hosts = ["db1.example.com", "10.0.0.1", "::1"].map(str::to_owned);
     let server = authority().issue_server(&hosts, NOW_MS).unwrap();

@@ -185,21 +185,23 @@ impl MigrationView {
         self.state == MigrationState::Done && self.p99_before_us.is_some() && self.p99_after_us.is_none()
     }
 
-    /// Describes the result in one line. It omits the duration, which is known only at the time of the cutover.
+    /// Describes the result in one line.
     pub fn outcome(&self) -> String {
         let (shard, source, target) = (ShardId(self.shard), NodeId(self.source), NodeId(self.target));
         match self.state {
             MigrationState::Done => format!("{shard} moved from {source} to {target}"),
-            _ => self.summary(self.started_at_ms),
+            _ => self.summary(None),
         }
     }
 
-    /// Describes the result of the migration and how to undo it.
-    pub fn summary(&self, now_ms: u64) -> String {
+    /// Describes the result of the migration and how to undo it. Only a caller that saw the cutover knows the duration,
+    /// because `ended_at_ms` is the end of the undo window.
+    pub fn summary(&self, cut_over_at_ms: Option<u64>) -> String {
         let (id, shard) = (MigrationId(self.id), ShardId(self.shard));
         let (source, target) = (NodeId(self.source), NodeId(self.target));
-        let took =
-            humanize::format_duration(self.ended_at_ms.unwrap_or(now_ms).saturating_sub(self.started_at_ms));
+        let took = cut_over_at_ms.map_or(String::new(), |at_ms| {
+            format!(" in {}", humanize::format_duration(at_ms.saturating_sub(self.started_at_ms)))
+        });
         let because = self.reason.as_ref().map_or(String::new(), |reason| format!(": {reason}"));
         match self.state {
             MigrationState::Done => {
@@ -216,11 +218,11 @@ impl MigrationView {
                     .map_or(String::new(), |latency| format!("\nclient latency: {latency}"));
                 if shard == ShardId::META {
                     return format!(
-                        "{target} replaced {source} as a voter of {shard} in {took}, no data was \
+                        "{target} replaced {source} as a voter of {shard}{took}, no data was \
                          copied{pause}{latency}{undo}"
                     );
                 }
-                format!("{shard} moved from {source} to {target} in {took}: {size}{pause}{latency}{undo}")
+                format!("{shard} moved from {source} to {target}{took}: {size}{pause}{latency}{undo}")
             }
             MigrationState::Undone if shard == ShardId::META => {
                 format!("{source} is a voter of {shard} again, as it was before {id}")
@@ -335,12 +337,14 @@ mod tests {
         let done =
             MigrationView { write_pause_us: Some(12_345), undo_left_ms: 60_000, ..view("cleanup", "done") };
         assert_eq!(
-            done.summary(4_000),
+            done.summary(Some(4_000)),
             "s3 moved from n1 to n4 in 3s: 120.0 MiB, writes waited at most 13ms\nundo within 1m: nomad migrate undo m7"
         );
+        let later = MigrationView { ended_at_ms: Some(64_000), undo_left_ms: 0, ..done };
+        assert_eq!(later.summary(None), "s3 moved from n1 to n4: 120.0 MiB, writes waited at most 13ms");
         let back =
             MigrationView { reason: Some("it was cancelled".to_owned()), ..view("transfer", "rolled_back") };
-        assert_eq!(back.summary(4_000), "s3 stayed on n1: it was cancelled");
-        assert_eq!(view("cleanup", "undone").summary(4_000), "s3 is back on n1, as it was before m7");
+        assert_eq!(back.summary(None), "s3 stayed on n1: it was cancelled");
+        assert_eq!(view("cleanup", "undone").summary(None), "s3 is back on n1, as it was before m7");
     }
 }

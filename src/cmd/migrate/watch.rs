@@ -124,6 +124,8 @@ struct ProgressReporter {
     bar: Option<ProgressBar>,
     previous: Option<MigrationView>,
     polls: u32,
+    /// When the migration was seen to settle. `None` if it had settled before the first report.
+    settled_at_ms: Option<u64>,
 }
 
 impl ProgressReporter {
@@ -133,13 +135,17 @@ impl ProgressReporter {
             let bar = ProgressBar::with_draw_target(Some(0), ProgressDrawTarget::stderr());
             bar.with_style(progress::style(LabelPosition::Above))
         });
-        ProgressReporter { ui: ui.clone(), bar, previous: None, polls: 0 }
+        ProgressReporter { ui: ui.clone(), bar, previous: None, polls: 0, settled_at_ms: None }
     }
 
     /// Reports a change of stage or state immediately, and other progress periodically. Prints nothing with
     /// `-o json`, whose output must be a single document.
     fn report(&mut self, view: &MigrationView, last: bool) -> Result<(), Failure> {
         self.polls += 1;
+        if view.is_settled() && self.previous.as_ref().is_some_and(|previous| !previous.is_settled()) {
+            self.settled_at_ms =
+                SystemTime::now().duration_since(UNIX_EPOCH).ok().map(|since| since.as_millis() as u64);
+        }
         let same = |previous: &MigrationView| {
             (&previous.stage, &previous.state, &previous.reason) == (&view.stage, &view.state, &view.reason)
         };
@@ -171,8 +177,7 @@ impl ProgressReporter {
         if self.ui.format() == Some(Format::Jsonl) {
             return Ok(()); // the last event already reported the outcome
         }
-        let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
-        self.ui.show(view, || view.summary(now_ms), || view.state.to_string())
+        self.ui.show(view, || view.summary(self.settled_at_ms), || view.state.to_string())
     }
 
     fn clear(&self) {

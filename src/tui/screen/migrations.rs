@@ -89,7 +89,7 @@ fn details(activity: &Activity, model: &ViewModel, buffer: &mut Buffer, area: Re
         }
         if migration.is_settled() {
             // The summary includes the cause of a rollback, and the undo command.
-            migration.summary(model.now_ms).lines().for_each(|line| writer.text(line, 2));
+            migration.summary(None).lines().for_each(|line| writer.text(line, 2));
             return;
         }
         write_progress(migration, &mut writer);

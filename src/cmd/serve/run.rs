@@ -328,6 +328,11 @@ fn announce(
             let members =
                 if config.lan { "--peers lan".to_owned() } else { format!("--join {}", ready.quic) };
             ui.line(&format!("  nomad serve --data DIR {members} --token {token}"))?;
+            if quic.parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback()) {
+                ui.note(&format!(
+                    "only this machine can reach {quic}; to join a node here, add --listen with a free port"
+                ));
+            }
         }
         _ => {}
     }

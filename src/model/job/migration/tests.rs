@@ -273,8 +273,9 @@ fn drain_migration_is_cancelled_only_with_the_drain() {
 
 #[test]
 fn drain_migration_to_a_draining_node_is_rolled_back() {
-    let mut map = map(4, None);
-    let requested = try_begin(&map, &Liveness::default(), request(4, 6)).unwrap().job(9, ReplicaId(40), 0, 5);
+    let mut map = map(3, None);
+    let mut requested = moving();
+    requested.migration.as_mut().unwrap().source.as_mut().unwrap().node = 4;
     let job = JobRecord { reason: Reason::Drain.to_string(), ..requested.clone() };
     assert_eq!(superseded(&map, &job), None);
     let record = NodeRecord { node: 6, state: "draining".to_owned(), weight: 100, ..NodeRecord::default() };

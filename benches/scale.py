@@ -34,6 +34,9 @@ from scale_testbed import Keys, Testbed, configure, node_mib, user_shards, voter
 from scale_valkey import valkey
 from storage import KEY_BYTES, Figures, Run, compare
 
+TURN_WARM_UP_SECONDS = 2
+TURN_SECONDS = 10
+
 
 def start_by_hand(bed: Testbed, nodes: int, shards: int) -> Cluster:
     """Starts a loaded cluster with equal shards, and spreads their replicas and leaders evenly."""
@@ -98,6 +101,22 @@ def scale_out(bed: Testbed) -> None:
     bed.record("ops/s", bed.measure(bed.options.seconds).rate)
 
 
+def alternate_with_control(bed: Testbed, cluster: Cluster) -> tuple[float, float]:
+    """Returns the mean peak rates of `cluster` and of three new nodes. They take turns, because the host's speed drifts."""
+    control = bed.start_cluster()
+    bed.fill(control, bed.keys)
+    bed.start_load(control)
+    bed.wait(bed.options.before)
+
+    def turn(loaded: Cluster) -> float:
+        bed.start_load(loaded)
+        bed.wait(TURN_WARM_UP_SECONDS)
+        return bed.measure(TURN_SECONDS).rate
+
+    peaks, controls = zip(*((turn(cluster), turn(control)) for _ in range(bed.options.turns)))
+    return statistics.mean(peaks), statistics.mean(controls)
+
+
 def scale_in(bed: Testbed) -> None:
     """Grows like `out`, drains the new nodes under a lighter load, waits for merges, and measures the peak again."""
     cluster = grow_under_load(bed)
@@ -113,9 +132,11 @@ def scale_in(bed: Testbed) -> None:
     bed.wait(bed.options.limit, lambda: len(user_shards(cluster)) <= max(3, bed.figures["shards before the growth"]))
     bed.record("seconds of waiting for merges", time.monotonic() - started)
     bed.record("shards after the merges", len(user_shards(cluster)))
-    bed.start_load(cluster)
+    finish(clients)
     bed.record("failed requests during the drain and merges", sum(client.failed for client in clients))
-    bed.record("share of the rate before the growth", bed.measure(bed.options.seconds).rate / before)
+    peak, control = alternate_with_control(bed, cluster)
+    bed.record("share of the rate before the growth", peak / before)
+    bed.record("share of the rate of a cluster that never grew", peak / control)
 
 
 def hot_range(bed: Testbed) -> None:
@@ -247,10 +268,10 @@ def parse_options() -> argparse.Namespace:
 
     add = command("out", scale_out, nodes=[6])
     add("--layout", nargs="+", choices=["auto", "hand", "triples", "separate"], help="layouts to compare")
-    # Any layout slows down until it holds its five minutes of history, so both rates are measured after that.
-    add = command("in", scale_in, nodes=[6], before=360)
+    add = command("in", scale_in, nodes=[6])
     add("--share", type=float, default=0.4, help="the load during the drain, as a share of the peak of three nodes")
     add("--limit", type=float, default=900, help="the most seconds to wait for the drain, and for the merges")
+    add("--turns", type=int, default=10, help="how often the final peak and that of the control cluster are measured")
     add = command("valkey", valkey, nodes=[3, 6], seconds=20)
     add("--replicas", type=int, default=2, help="replicas of each primary")
     command("hot-range", hot_range, nodes=[6], before=90, seconds=105)

@@ -294,6 +294,8 @@ def parse_options() -> argparse.Namespace:
         parser.error("--quota must be 0 or at least 0.05")
     if not all("=" in setting for setting in options.set):
         parser.error("--set needs NAME=VALUE")
+    if options.name == "in" and options.turns < 1:
+        parser.error("--turns must be positive")
     if options.name == "in" and options.load == "redis":
         parser.error("`in` does not support --load redis, whose clients would stay on the drained nodes")
     if options.load == "large":

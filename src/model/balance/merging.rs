@@ -20,6 +20,9 @@ const WORK_MAX: f64 = 1.2;
 /// A merge may raise the cost of the layout by this factor. A split must lower it by more.
 const COST_MAX: f64 = 1.05;
 
+/// How many waiting periods a boundary waits for a newer one beside it. That one may need two, if it is refused once.
+const PERIODS_BESIDE_NEWER: u32 = 3;
+
 /// The limits that depend on the size of the cluster.
 #[derive(Clone, Copy)]
 pub struct MergeLimits<'a> {
@@ -75,6 +78,17 @@ pub fn merge_candidates(inputs: Inputs<'_>, limits: MergeLimits<'_>) -> Vec<(Sha
             && Policy::of_shard(map, left) == Policy::of_shard(map, right)
     };
     shards.windows(2).filter(|two| can_merge(two[0], two[1])).map(|two| (two[0].id, two[1].id)).collect()
+}
+
+/// Returns for how many waiting periods two shards must be candidates before they are merged.
+///
+/// Splits for load are undone in reverse order, which restores the balanced layout that preceded them. Another order
+/// can leave two small shards that are not neighbors. A boundary is as old as the shard that starts at it.
+pub fn waiting_periods(inputs: Inputs<'_>, (left, right): (ShardId, ShardId)) -> u32 {
+    let map = inputs.map;
+    let next = map.shard(right).and_then(|shard| map.shard_of(shard.range.end.as_ref()?));
+    let is_beside_newer = map.shard(left).into_iter().chain(next).any(|it| it.by_itself && it.id > right);
+    if is_beside_newer && !is_idle(inputs, [left, right]) { PERIODS_BESIDE_NEWER } else { 1 }
 }
 
 fn is_idle(inputs: Inputs<'_>, pair: [ShardId; 2]) -> bool {

@@ -40,7 +40,9 @@ mod explain;
 
 pub use explain::{Note, explain};
 pub use facts::{Facts, Inputs, NodeFacts, Phase, ShardFacts};
-pub use merging::{MergeLimits, colocating_move, is_worth_merging, merge_candidates, needs_colocation};
+pub use merging::{
+    MergeLimits, colocating_move, is_worth_merging, merge_candidates, needs_colocation, waiting_periods,
+};
 pub use planner::{Action, Goal, Step, forecast, is_even_by_count, plan, rebalance_by_count};
 pub use schedule::{ManualMoves, Schedule};
 

@@ -254,8 +254,12 @@ impl Model {
 
     fn merge_all(&mut self, needed_shards: usize) {
         let limits = MergeLimits { needed_shards, split_bytes: &|_| 8 << 30, can_link: &|_| true };
+        // The waiting periods begin at slightly different times.
+        let mut began = Rng::new(self.rng.below(u64::MAX));
         while let Some(pair @ (left, right)) = self.with_inputs(|inputs, _| {
-            merge_candidates(inputs, limits).into_iter().find(|pair| is_worth_merging(inputs, *pair))
+            let mut pairs = merge_candidates(inputs, limits);
+            pairs.sort_by_cached_key(|pair| (waiting_periods(inputs, *pair), began.below(1000)));
+            pairs.into_iter().find(|pair| is_worth_merging(inputs, *pair))
         }) {
             while self.with_inputs(|inputs, _| needs_colocation(inputs, pair)) {
                 let proposal = self.with_inputs(|inputs, _| colocating_move(inputs, pair)).unwrap();
@@ -467,16 +471,18 @@ fn data_is_balanced_by_size_and_oversized_shards_are_split() {
 
 #[test]
 fn shards_merge_back_after_nodes_leave() {
-    let mut model = Model::grown(GETS);
-    model.converge();
-    model.merge_all(6);
-    assert_eq!(model.leaders.len(), 6);
-    (4..=6).for_each(|n| model.cluster.set_state(n, NodeState::Draining));
-    model.cluster.converge();
-    model.leaders.clone().into_keys().for_each(|shard| model.elect(shard));
-    model.converge();
-    model.merge_all(3);
-    assert!(model.leaders.len() == 3 && model.efficiency() > 0.95, "{:?}", model.leaders);
+    for seed in 0..10 {
+        let mut model = Model { rng: Rng::new(seed), ..Model::grown(GETS) };
+        model.converge();
+        model.merge_all(6);
+        assert_eq!(model.leaders.len(), 6);
+        (4..=6).for_each(|n| model.cluster.set_state(n, NodeState::Draining));
+        model.cluster.converge();
+        model.leaders.clone().into_keys().for_each(|shard| model.elect(shard));
+        model.converge();
+        model.merge_all(3);
+        assert!(model.leaders.len() == 3 && model.efficiency() > 0.95, "seed {seed}: {:?}", model.leaders);
+    }
 }
 
 #[test]
@@ -504,7 +510,12 @@ fn an_explicit_delay_merges_only_small_and_idle_shards() {
             let mut map = inputs.map.clone();
             let setting = SystemKey::Config("merge_after_ms".to_owned()).key();
             map.set(&setting, Some(b"600000".as_slice()), Timestamp(2)).unwrap();
-            assert_eq!(merge_candidates(Inputs { map: &map, ..inputs }, limits).len(), pairs);
+            let inputs = Inputs { map: &map, ..inputs };
+            let candidates = merge_candidates(inputs, limits).into_iter();
+            assert_eq!(
+                candidates.map(|pair| waiting_periods(inputs, pair)).collect::<Vec<_>>(),
+                vec![1; pairs]
+            );
         });
     }
 }

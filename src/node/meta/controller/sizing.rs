@@ -267,7 +267,7 @@ impl SizerState {
         let after =
             Duration::from_millis(knob(Knob::MergeDelayMs, inputs.settings.merge_after_ms as usize) as u64);
         let pair = candidates.iter().copied().find(|pair| {
-            self.mergeable[&pair.1].elapsed() >= after
+            self.mergeable[&pair.1].elapsed() >= after * balance::waiting_periods(inputs, *pair)
                 && !self.refused.contains_key(&pair.0)
                 && is_ready(*pair)
         })?;

@@ -168,6 +168,8 @@ pub const UNKNOWN_KEY: &str =
 /// Refuses a plain write of an indexed key.
 pub const NEEDS_TRANSACTION: &str =
     "the key has an index, so this release of the client must write it in a transaction";
+/// Refuses a plain read of a collection. It has no reason.
+pub const HOLDS_COLLECTION: &str = "the key holds a Redis collection, not a plain value";
 /// Refuses a write to the log of a memory shard.
 pub const LOGGED_WRITE_REFUSED: &str =
     "the key is in the memory tier, which this client cannot write to; upgrade the client";

@@ -192,6 +192,11 @@ fn hint_for(error: &client::Error) -> Option<&'static str> {
         (client::Error::Invalid(_), Some(Reason::SchemaViolation { .. } | Reason::DuplicateValue { .. })) => {
             Some("correct the value; nomad schema show NAME has the rules")
         }
+        (client::Error::Invalid(client::Cause::Failure { message, .. }), _)
+            if message == reason::HOLDS_COLLECTION =>
+        {
+            Some("nomad kv get KEY --elements prints the collection")
+        }
         _ if error.cause().is_foreign() => Some(
             "-c with a context for that cluster (DIR/admin.toml on its first node), or -e with another \
                  endpoint",
@@ -392,6 +397,12 @@ mod tests {
         let accepted = refusal(client::Error::Unknown, reason::ACCEPTED[0].to_owned());
         assert_eq!(accepted.reason(), Some(Reason::Accepted { copies: 1 }));
         assert_eq!(effects.error(accepted).reason(), None, "the rest of the batch was not accepted");
+    }
+
+    #[test]
+    fn a_plain_read_of_a_collection_gets_the_hint_to_print_it() {
+        let error = refusal(client::Error::Invalid, reason::HOLDS_COLLECTION.to_owned());
+        assert!(Failure::from_client("cannot read /a", &error).hint.contains("kv get KEY --elements"));
     }
 
     #[test]

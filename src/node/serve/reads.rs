@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::replica::{PageRequest, ReadError, ReadRequest, Replica};
 use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::reason::HOLDS_COLLECTION;
 use nodenomad_model::row::{RowKind, Version};
 use nodenomad_model::system::{SystemKey, is_sealed};
 use nodenomad_model::time::{CLOCK_BOUND_MS, Timestamp};
@@ -179,10 +180,7 @@ impl NodeRequestHandler {
             found => found,
         };
         match found {
-            Some(Version { kind: RowKind::Collection, .. }) if !collections => {
-                let message = "the key holds a Redis collection, not a plain value";
-                Err(invalid(message))
-            }
+            Some(Version { kind: RowKind::Collection, .. }) if !collections => Err(invalid(HOLDS_COLLECTION)),
             Some(Version { kind: RowKind::Page, .. }) if !collections => Ok(None),
             found => Ok(found.map(|version| point_row(&replica, &key, version))),
         }

@@ -171,11 +171,15 @@ impl Check<'_> {
             true => format!("add nodes without the label {}", label::COLD),
             false => format!("nomad node label NODE {}", labels.join(" ")),
         };
-        let predicate = format!(
-            "spills to {}, because there are too few {}",
-            format_nodes(&others),
-            policy.describe_nodes()
-        );
+        let has_cold_node = others.iter().any(|node| policy.accepts(self.map, *node));
+        let tier = if has_cold_node { " outside the cold tier" } else { "" };
+        let kind = if labels.is_empty() {
+            String::new()
+        } else {
+            format!(" with the label {}", labels.join(" and "))
+        };
+        let predicate =
+            format!("spills to {}, because there are too few nodes{tier}{kind}", format_nodes(&others));
         Some(Finding { missing_nodes: 0, predicate, hint })
     }
 

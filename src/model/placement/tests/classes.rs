@@ -165,6 +165,16 @@ fn cold_nodes_hold_only_cold_data_unless_the_others_are_too_few() {
 }
 
 #[test]
+fn a_spill_to_a_cold_node_names_the_tier_as_its_cause() {
+    let nodes = ["a disk=ssd", "b disk=ssd", "c disk=ssd storage=cold"];
+    for (option, kind) in [("placement=performance", " with the label disk=ssd"), ("placement=cost", "")] {
+        let found = findings(&with_class(&nodes, &[option]));
+        let end = format!("spills to n3, because there are too few nodes outside the cold tier{kind}");
+        assert!(found.iter().any(|(_, text)| text.contains(PREFIX) && text.ends_with(&end)), "{found:?}");
+    }
+}
+
+#[test]
 fn filters_keep_the_spread_over_regions_or_warn() {
     let nodes = ["us/a", "eu/a", "ap/a", "us/a disk=ssd", "us/b disk=ssd", "eu/a disk=ssd", "ap/a disk=ssd"];
     let mut cluster = cluster(&nodes);

@@ -75,6 +75,8 @@ pub enum Reason {
     TimeAhead,
     /// The node cannot get the request committed, because it is cut off from a quorum. Another node may be able to.
     NoQuorum,
+    /// A read of a plain value has found a collection.
+    HoldsCollection,
 }
 
 impl Reason {
@@ -101,6 +103,7 @@ impl Reason {
             Reason::Reserved { .. } => "reserved",
             Reason::TimeAhead => "time_ahead",
             Reason::NoQuorum => "no_quorum",
+            Reason::HoldsCollection => "holds_collection",
         }
     }
 
@@ -168,7 +171,7 @@ pub const UNKNOWN_KEY: &str =
 /// Refuses a plain write of an indexed key.
 pub const NEEDS_TRANSACTION: &str =
     "the key has an index, so this release of the client must write it in a transaction";
-/// Refuses a plain read of a collection. It has no reason.
+/// Refuses a plain read of a collection.
 pub const HOLDS_COLLECTION: &str = "the key holds a Redis collection, not a plain value";
 /// Refuses a write to the log of a memory shard.
 pub const LOGGED_WRITE_REFUSED: &str =
@@ -185,7 +188,7 @@ pub const REMOVED: &str = "{} was removed from the cluster";
 /// Separates the error of an expression from the key of the row on which it occurred.
 const AT_KEY: &str = ", at the key ";
 
-const TEMPLATES: [(&str, Reason); 17] = [
+const TEMPLATES: [(&str, Reason); 18] = [
     (TIME_AHEAD, Reason::TimeAhead),
     (NO_QUORUM, Reason::NoQuorum),
     (STALE_CLAIM, Reason::SchemaChanged),
@@ -203,6 +206,7 @@ const TEMPLATES: [(&str, Reason); 17] = [
     (UNKNOWN_KEY, Reason::CertificateRevoked),
     (NEEDS_TRANSACTION, Reason::NeedsTransaction),
     (LOGGED_WRITE_REFUSED, Reason::NeedsMemoryWrite),
+    (HOLDS_COLLECTION, Reason::HoldsCollection),
 ];
 
 /// Builds a message by replacing each `{}` of a template with the next argument.
@@ -375,6 +379,11 @@ mod tests {
                 LOGGED_WRITE_REFUSED.into(),
                 "the key is in the memory tier, which this client cannot write to; upgrade the client",
                 "needs_memory_write",
+            ),
+            (
+                HOLDS_COLLECTION.into(),
+                "the key holds a Redis collection, not a plain value",
+                "holds_collection",
             ),
             (
                 fill(RESERVED, &[&7, &"paused", &"resume it"]),

@@ -192,9 +192,7 @@ fn hint_for(error: &client::Error) -> Option<&'static str> {
         (client::Error::Invalid(_), Some(Reason::SchemaViolation { .. } | Reason::DuplicateValue { .. })) => {
             Some("correct the value; nomad schema show NAME has the rules")
         }
-        (client::Error::Invalid(client::Cause::Failure { message, .. }), _)
-            if message == reason::HOLDS_COLLECTION =>
-        {
+        (client::Error::Invalid(_), Some(Reason::HoldsCollection)) => {
             Some("nomad kv get KEY --elements prints the collection")
         }
         _ if error.cause().is_foreign() => Some(

@@ -28,17 +28,17 @@ from control_groups import own_groups
 from core import MIB, split_at
 from launcher import ClusterError, wait_until
 from local_cluster import Cluster
-from scale_clients import finish
+from scale_clients import ClientProcess, finish
 from scale_large import PARTS, large_data
 from scale_testbed import Keys, Testbed, configure, node_mib, user_shards, voters
 from scale_valkey import valkey
 from storage import KEY_BYTES, Figures, Run, compare
 
-TURN_WARM_UP_SECONDS = 2
-TURN_SECONDS = 10
+# The host's speed can halve within ten seconds, and a paused client must not time out.
+TURN_SECONDS = 0.5
 
 
-def start_by_hand(bed: Testbed, nodes: int, shards: int) -> Cluster:
+def start_by_hand(bed: Testbed, nodes: int, shards: int, layout: str = "hand") -> Cluster:
     """Starts a loaded cluster with equal shards, and spreads their replicas and leaders evenly."""
     cluster = bed.start_cluster(*split_at(shards, bed.keys.count))
     configure(cluster, rebalance=0, balance_leaders=0, split_bytes=0, split_per_s=0, merge_after_ms=0, undo_window_ms=0)
@@ -47,7 +47,7 @@ def start_by_hand(bed: Testbed, nodes: int, shards: int) -> Cluster:
 
     def place(number: int) -> None:
         shard = listed[number]
-        first = number - number % 3 if bed.options.layout == "triples" else number
+        first = number - number % 3 if layout == "triples" else number
         wanted = {(first + offset) % nodes + 1 for offset in range(3)}
         for source, target in zip(voters(shard) - wanted, wanted - voters(shard)):
             cluster.launcher.command("migrate", f"--shard={shard['id']}", f"--from={source}", f"--to={target}", "--wait")
@@ -88,33 +88,46 @@ def grow_under_load(bed: Testbed) -> Cluster:
     return cluster
 
 
+def alternate(bed: Testbed, cluster: Cluster, control: Cluster) -> tuple[float, float]:
+    """Returns the peak rates of two clusters. They take turns, so that changes of the host's speed affect both."""
+    finish(bed.clients)
+    sides: list[list[ClientProcess]] = []
+    for loaded in [cluster, control]:
+        sides.append(bed.start_clients(bed.commands([loaded], bed.keys)))
+        for client in sides[-1]:
+            client.pause()
+    for clients in sides * bed.options.turns:
+        for client in clients:
+            client.resume()
+        bed.wait(TURN_SECONDS)
+        for client in clients:
+            client.pause()
+    for clients in sides:
+        for client in clients:
+            client.resume()
+        finish(clients)
+    peak, other = (sum(client.rate_between_pauses() for client in clients) for clients in sides)
+    return peak, other
+
+
 def scale_out(bed: Testbed) -> None:
     """Adds nodes to three saturated nodes, or measures a fixed layout with the same clients."""
     nodes = bed.options.nodes
-    if bed.options.layout == "auto":
-        grow_under_load(bed)
+    layout = bed.options.layout
+    if layout == "auto":
+        # The control starts first, because the grown cluster would change its layout if it waited without load.
+        control = start_by_hand(bed, nodes, nodes, bed.options.control) if bed.options.control else None
+        cluster = grow_under_load(bed)
+        if control:
+            peak, by_hand = alternate(bed, cluster, control)
+            bed.record("ops/s during the turns", peak)
+            bed.record("share of the rate of the control", peak / by_hand)
         return
-    sizes = [3] * (nodes // 3) if bed.options.layout == "separate" else [nodes]
+    sizes = [3] * (nodes // 3) if layout == "separate" else [nodes]
     bed.keys = Keys(bed.keys.count // len(sizes))
-    bed.start_clients(bed.commands([start_by_hand(bed, size, size) for size in sizes], bed.keys))
+    bed.start_clients(bed.commands([start_by_hand(bed, size, size, layout) for size in sizes], bed.keys))
     # A new cluster is faster until its first flush, so a fixed layout runs as long as a growth.
     bed.record("ops/s", bed.measure(bed.options.seconds).rate)
-
-
-def alternate_with_control(bed: Testbed, cluster: Cluster) -> tuple[float, float]:
-    """Returns the mean peak rates of `cluster` and of three new nodes. They take turns, because the host's speed drifts."""
-    control = bed.start_cluster()
-    bed.fill(control, bed.keys)
-    bed.start_load(control)
-    bed.wait(bed.options.before)
-
-    def turn(loaded: Cluster) -> float:
-        bed.start_load(loaded)
-        bed.wait(TURN_WARM_UP_SECONDS)
-        return bed.measure(TURN_SECONDS).rate
-
-    peaks, controls = zip(*((turn(cluster), turn(control)) for _ in range(bed.options.turns)))
-    return statistics.mean(peaks), statistics.mean(controls)
 
 
 def scale_in(bed: Testbed) -> None:
@@ -134,9 +147,13 @@ def scale_in(bed: Testbed) -> None:
     bed.record("shards after the merges", len(user_shards(cluster)))
     finish(clients)
     bed.record("failed requests during the drain and merges", sum(client.failed for client in clients))
-    peak, control = alternate_with_control(bed, cluster)
+    control = bed.start_cluster()
+    bed.fill(control, bed.keys)
+    bed.start_load(control)
+    bed.wait(bed.options.before)
+    peak, never_grown = alternate(bed, cluster, control)
     bed.record("share of the rate before the growth", peak / before)
-    bed.record("share of the rate of a cluster that never grew", peak / control)
+    bed.record("share of the rate of a cluster that never grew", peak / never_grown)
 
 
 def hot_range(bed: Testbed) -> None:
@@ -246,6 +263,7 @@ def add_common_options(parser: argparse.ArgumentParser) -> None:
     add("--before", type=float, default=70, help="seconds of the phase before a change")
     add("--seconds", type=float, default=90, help="seconds of the main phase")
     add("--window", type=float, default=45, help="seconds at the end of a phase that give its rate")
+    add("--turns", type=int, default=100, help="the turns of half a second for a cluster, and for its control")
     add("--interval", type=float, default=5, help="seconds between the lines of the timeline")
     add("--set", action="append", default=[], metavar="NAME=VALUE", help="a cluster setting; can be repeated")
     add("--logs", type=Path, help="a folder in which to keep the nodes' logs")
@@ -268,10 +286,10 @@ def parse_options() -> argparse.Namespace:
 
     add = command("out", scale_out, nodes=[6])
     add("--layout", nargs="+", choices=["auto", "hand", "triples", "separate"], help="layouts to compare")
+    add("--control", choices=["hand", "triples"], help="a layout that takes turns with `auto` after its growth")
     add = command("in", scale_in, nodes=[6])
     add("--share", type=float, default=0.4, help="the load during the drain, as a share of the peak of three nodes")
     add("--limit", type=float, default=900, help="the most seconds to wait for the drain, and for the merges")
-    add("--turns", type=int, default=10, help="how often the final peak and that of the control cluster are measured")
     add = command("valkey", valkey, nodes=[3, 6], seconds=20)
     add("--replicas", type=int, default=2, help="replicas of each primary")
     command("hot-range", hot_range, nodes=[6], before=90, seconds=105)
@@ -294,7 +312,7 @@ def parse_options() -> argparse.Namespace:
         parser.error("--quota must be 0 or at least 0.05")
     if not all("=" in setting for setting in options.set):
         parser.error("--set needs NAME=VALUE")
-    if options.name == "in" and options.turns < 1:
+    if options.turns < 1:
         parser.error("--turns must be positive")
     if options.name == "in" and options.load == "redis":
         parser.error("`in` does not support --load redis, whose clients would stay on the drained nodes")

@@ -147,12 +147,15 @@ def scale_in(bed: Testbed) -> None:
     bed.record("shards after the merges", len(user_shards(cluster)))
     finish(clients)
     bed.record("failed requests during the drain and merges", sum(client.failed for client in clients))
+    # The earlier rate was measured without pauses, in which a cluster would catch up on its compactions.
+    clients = bed.start_load(cluster)
+    bed.record("share of the rate before the growth", bed.measure(bed.options.before).rate / before)
+    finish(clients)
     control = bed.start_cluster()
     bed.fill(control, bed.keys)
     bed.start_load(control)
     bed.wait(bed.options.before)
     peak, never_grown = alternate(bed, cluster, control)
-    bed.record("share of the rate before the growth", peak / before)
     bed.record("share of the rate of a cluster that never grew", peak / never_grown)
 
 

@@ -204,6 +204,14 @@ impl Retry {
         self.kind != RetryKind::Once
     }
 
+    /// Whether the first attempt has just been refused by a member that is cut off. That says nothing about the other
+    /// members, and every new client whose first endpoint is that member would otherwise back off.
+    pub(super) fn began_at_cut_off_member(&self) -> bool {
+        self.failed_attempts == 1
+            && matches!(self.last_cause, Cause::Failure { code: FailureCode::FailureNotLeader, .. })
+            && self.last_cause.reason() == Some(Reason::NoQuorum)
+    }
+
     /// Sleeps with exponential backoff and jitter, but not past the deadline.
     pub(super) async fn back_off(&mut self, rng: &Rng) {
         let end = Instant::now() + self.backoff.half_jitter(rng);

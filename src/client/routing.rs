@@ -208,6 +208,7 @@ impl Cluster {
         match next {
             RetryAction::Redirect(leader) if self.map().member(leader).is_some() => {}
             RetryAction::Redirect(_) => self.refresh_map(retry, 0, node, false).await,
+            RetryAction::OtherMember if retry.began_at_cut_off_member() => {}
             // The map may be so old that none of the members that it lists still hosts the shard.
             RetryAction::OtherMember if retry.failed_attempts.is_multiple_of(MAP_REFRESH_ATTEMPTS) => {
                 self.refresh_map(retry, 0, None, true).await;

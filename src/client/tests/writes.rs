@@ -12,9 +12,10 @@ use super::network::MemberState;
 use crate::session::IN_FLIGHT_MAX;
 use crate::{Cas, Client, Error, ErrorOutcome, Expected, PutOptions};
 use nodenomad_model::id::NodeId;
+use nodenomad_model::reason::{NO_QUORUM, fill};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::Refusal;
-use nodenomad_net::wire::{FailureCode, Leader, MapReply, admin_request, reply, request};
+use nodenomad_net::wire::{Failure, FailureCode, Leader, MapReply, admin_request, reply, request};
 
 #[tokio::test(start_paused = true)]
 async fn lost_response_is_retried_and_applied_once() {
@@ -129,6 +130,26 @@ async fn redirect_loop_does_not_cause_a_retry_storm() {
     assert!(matches!(error, Error::TimedOut(_)), "{error:?}");
     let asked = fake.take_requests().len();
     assert!((10..100).contains(&asked), "{asked} attempts in 10 s");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_is_cut_off_costs_no_backoff() {
+    let cut_off = || {
+        let message = fill(NO_QUORUM, &[&"is isolated"]);
+        Fault::Fail(Failure { message, ..failure(FailureCode::FailureNotLeader) })
+    };
+    let is_delayed = async |faults| {
+        let fake = FakeCluster::new(&[]);
+        let client = fake.client().await;
+        fake.faults(faults);
+        let begin = Instant::now();
+        client.put(b"k", "v").await.unwrap();
+        !begin.elapsed().is_zero()
+    };
+    assert!(!is_delayed(vec![cut_off()]).await);
+    // No member may have a quorum, or an election may be in progress.
+    assert!(is_delayed(vec![cut_off(), cut_off()]).await);
+    assert!(is_delayed(vec![Fault::Fail(failure(FailureCode::FailureNotLeader))]).await);
 }
 
 #[tokio::test(start_paused = true)]

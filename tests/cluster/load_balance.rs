@@ -203,10 +203,9 @@ fn constant_load_causes_no_step_and_shards_merge_after_a_drain() {
         }
         let are_empty = || ready(layout(&world).values().all(|shard| shard.voters.is_disjoint(&drained)));
         world.until("the drained nodes are empty", LIMIT, are_empty).await;
-        // Merges of neighbors can leave two small shards that are not adjacent.
-        world.until("the shards merge", LIMIT * 3, || ready(layout(&world).len() <= 4)).await;
+        world.until("the shards merge", LIMIT * 3, || ready(layout(&world).len() == 3)).await;
         wait_until_quiet(&world).await;
-        assert!(layout(&world).len() <= 4, "a merged shard was split again: {:?}", layout(&world));
+        assert!(layout(&world).len() == 3, "a merged shard was split again: {:?}", layout(&world));
         assert!(stays_unchanged(&world, LIMIT).await, "a merge waited twice\n{}", world.describe());
         assert_eq!(leading_nodes(&world), 3);
         disarm();

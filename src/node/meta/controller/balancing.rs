@@ -146,6 +146,7 @@ impl Controller {
         join_all(transfers.map(|transfer| self.transfer_for_load(transfer))).await;
         let mut moves: Vec<Proposal> = Vec::new();
         let is_final = steps.iter().any(|step| step.goal == Goal::Relief);
+        let has_steps = !steps.is_empty();
         for Step { shard, goal, action, .. } in steps {
             match action {
                 Action::Transfer(_) => {
@@ -166,7 +167,7 @@ impl Controller {
             self.split_for_balance(round, shard, SplitPosition::At(key.to_bytes())).await;
         }
         let is_load_known = self.state.load_balancer.state(round.term).unmeasured_until <= Instant::now();
-        Ok(Rebalancing { moves, is_final, is_load_known })
+        Ok(Rebalancing { moves, is_final, is_load_known, has_steps })
     }
 
     fn due_steps(&self, round: &ControllerRound<'_>, facts: &Facts) -> Result<Vec<Step>, MetaError> {

@@ -33,6 +33,8 @@ pub(super) struct Rebalancing {
     pub is_final: bool,
     /// False shortly after a split, when busy shards would be taken for idle ones.
     pub is_load_known: bool,
+    /// The planner has made a step of any kind, which the reports do not show yet.
+    pub has_steps: bool,
 }
 
 impl Controller {

@@ -92,7 +92,9 @@ impl Controller {
             };
             (shard, self.start_split(shard, position, None).await.map(drop))
         } else if let Some((left, right)) = self.prepare_merge(round, facts, &sizes, &limits, rebalancing) {
-            (left, self.start_merge(left, right, "").await)
+            let started = self.start_merge(left, right, "").await;
+            sizer.0.lock().release(right, &started);
+            (left, started)
         } else {
             return;
         };
@@ -132,7 +134,7 @@ impl Controller {
         candidates.retain(|(left, right)| !is_held(*left) && !is_held(*right));
         let free: BTreeSet<ShardId> =
             sizes.iter().filter(|size| !size.stays).map(|size| size.shard).collect();
-        let is_calm = rebalancing.is_load_known && rebalancing.moves.is_empty();
+        let is_calm = rebalancing.is_load_known && !rebalancing.has_steps;
         let is_ready = |pair: (ShardId, ShardId)| is_calm && free.contains(&pair.0) && free.contains(&pair.1);
         let mut state = self.state.sizer.0.lock();
         let pair = state.merge(inputs, &candidates, &is_ready).filter(|pair| is_ready(*pair))?;
@@ -141,9 +143,6 @@ impl Controller {
             rebalancing.is_final = true;
             return None;
         }
-        // Whatever the outcome, the waiting period of this pair starts again.
-        state.mergeable.remove(&pair.1);
-        state.merging = None;
         Some(pair)
     }
 
@@ -280,6 +279,14 @@ impl SizerState {
         Some(pair)
     }
 
+    /// Ends the attempt to start the chosen merge. The pair waits for another period, unless its obstacle is temporary.
+    fn release(&mut self, right: ShardId, started: &Result<(), AdminError>) {
+        self.merging = None;
+        if !matches!(started, Err(AdminError::Busy(_))) {
+            self.mergeable.remove(&right);
+        }
+    }
+
     /// Starts the waiting periods of new candidates, and ends those of former ones.
     ///
     /// The load that a merged shard or a new leader reports is briefly unreliable, so other pairs can seem too busy. Their
@@ -327,6 +334,27 @@ mod tests {
         assert_eq!(next(&[pair]), Some(pair));
         tokio::time::advance(COLOCATION_TIMEOUT / 2).await;
         assert_eq!((next(&[]), sizer.merging()), (None, Some(pair)), "the pair stays chosen");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn pair_that_is_briefly_busy_keeps_its_waiting_period() {
+        let inputs = Inputs {
+            map: &ShardMap::default(),
+            settings: &Settings::default(),
+            liveness: &Liveness::default(),
+            facts: &Facts::default(),
+        };
+        let pair = (ShardId(1), ShardId(2));
+        let outcomes =
+            [Err(AdminError::Busy("no leader".into())), Err(AdminError::Invalid("no".into())), Ok(())];
+        for (started, retried) in outcomes.into_iter().zip([Some(pair), None, None]) {
+            let mut state = SizerState::default();
+            assert_eq!(state.merge(inputs, &[pair], &|_| true), None);
+            tokio::time::advance(Duration::from_millis(inputs.settings.merge_after_ms)).await;
+            assert_eq!(state.merge(inputs, &[pair], &|_| true), Some(pair));
+            state.release(pair.1, &started);
+            assert_eq!(state.merge(inputs, &[pair], &|_| true), retried, "{started:?}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -266,7 +266,6 @@ def add_common_options(parser: argparse.ArgumentParser) -> None:
     add("--before", type=float, default=70, help="seconds of the phase before a change")
     add("--seconds", type=float, default=90, help="seconds of the main phase")
     add("--window", type=float, default=45, help="seconds at the end of a phase that give its rate")
-    add("--turns", type=int, default=100, help="the turns of half a second for a cluster, and for its control")
     add("--interval", type=float, default=5, help="seconds between the lines of the timeline")
     add("--set", action="append", default=[], metavar="NAME=VALUE", help="a cluster setting; can be repeated")
     add("--logs", type=Path, help="a folder in which to keep the nodes' logs")
@@ -284,13 +283,15 @@ def parse_options() -> argparse.Namespace:
             sub.add_argument("--nodes", type=int, nargs="+", choices=[3, 6, 9, 12], help="cluster sizes to compare")
         if "shards" in defaults:
             sub.add_argument("--shards", type=int, nargs="+", help="shard counts to compare; 0 in `large-data` is automatic")
+        if "turns" in defaults:
+            sub.add_argument("--turns", type=int, help="the turns of half a second for a cluster, and for its control")
         sub.set_defaults(**{"run": run, "nodes": [3], "shards": [0], "layout": ["auto"], **defaults})
         return sub.add_argument
 
-    add = command("out", scale_out, nodes=[6])
+    add = command("out", scale_out, nodes=[6], turns=100)
     add("--layout", nargs="+", choices=["auto", "hand", "triples", "separate"], help="layouts to compare")
     add("--control", choices=["hand", "triples"], help="a layout that takes turns with `auto` after its growth")
-    add = command("in", scale_in, nodes=[6])
+    add = command("in", scale_in, nodes=[6], turns=100)
     add("--share", type=float, default=0.4, help="the load during the drain, as a share of the peak of three nodes")
     add("--limit", type=float, default=900, help="the most seconds to wait for the drain, and for the merges")
     add = command("valkey", valkey, nodes=[3, 6], seconds=20)
@@ -315,8 +316,10 @@ def parse_options() -> argparse.Namespace:
         parser.error("--quota must be 0 or at least 0.05")
     if not all("=" in setting for setting in options.set):
         parser.error("--set needs NAME=VALUE")
-    if options.turns < 1:
+    if "turns" in options and options.turns < 1:
         parser.error("--turns must be positive")
+    if options.name == "out" and options.control and "auto" not in options.layout:
+        parser.error("--control needs the layout `auto`")
     if options.name == "in" and options.load == "redis":
         parser.error("`in` does not support --load redis, whose clients would stay on the drained nodes")
     if options.load == "large":

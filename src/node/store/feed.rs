@@ -372,7 +372,8 @@ impl ExpiryIndex {
     /// Returns the next time at which a key in `range` may expire, or `None` if none will.
     pub fn next(&self, range: &KeyRange, after: Timestamp) -> Option<Timestamp> {
         let next = self.later(after).find(|(_, key)| range.contains(key)).map(|(end, _)| *end);
-        next.or(Some(self.complete_upto).filter(|complete_upto| *complete_upto < Timestamp::MAX))
+        // Queries that miss the cache do not extend the index, so its end can be below the watermark.
+        next.or((self.complete_upto < Timestamp::MAX).then(|| self.complete_upto.max(after)))
     }
 
     fn later(&self, after: Timestamp) -> impl Iterator<Item = &(Timestamp, Key)> {

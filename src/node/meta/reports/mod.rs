@@ -67,6 +67,16 @@ pub const SILENT_AFTER: Duration = Duration::from_secs(4);
 const BUCKETS_MAX: usize = 64;
 /// Maximum number of nodes whose reports are kept.
 const NODES_MAX: usize = 10_000;
+/// How many other members get a report to which the known leader has not responded.
+const SEARCHED_MEMBERS: usize = 4;
+
+/// What became of a report to one node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReportOutcome {
+    Accepted,
+    Refused,
+    Unanswered,
+}
 
 /// Builds and sends this node's status reports, and stores the reports received as the meta leader. Cheap to
 /// clone; clones share their state.
@@ -431,9 +441,13 @@ impl NodeReports {
     ///
     /// - No leader is known, because this node has just joined or has lost its replica of the meta shard, or
     ///   the members have changed addresses.
-    /// - The known leader does not accept the report. A node that is no longer a member of the meta shard
-    ///   never learns of a new leader through Raft.
+    /// - The known leader refuses the report. A node that is no longer a member of the meta shard never learns of
+    ///   a new leader through Raft.
+    ///
+    /// A leader that does not respond may only be congested, and all nodes would then send to all others. Such a
+    /// report therefore goes to [`SEARCHED_MEMBERS`] members, which rotate until one of them accepts.
     pub async fn run(self, addresses: Arc<AddressBook>) {
+        let mut searched = 0;
         let mut ticks = tokio::time::interval(REPORT_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -455,21 +469,28 @@ impl NodeReports {
                 addresses.set_leader_found(true);
                 continue;
             }
-            if let Some(leader) = leadership.node
-                && self.send_report(&addresses, leader).await
-            {
+            let outcome = match leadership.node {
+                Some(leader) => self.send_report(&addresses, leader).await,
+                None => ReportOutcome::Refused,
+            };
+            if outcome == ReportOutcome::Accepted {
                 addresses.set_leader_found(true);
                 continue;
             }
-            let others = addresses.members().into_iter();
-            let others = others.filter(|node| *node != self.node() && Some(*node) != leadership.node);
-            let accepted = join_all(others.map(|node| self.send_report(&addresses, node))).await;
-            addresses.set_leader_found(accepted.contains(&true));
+            let mut others = addresses.members();
+            others.retain(|node| *node != self.node() && Some(*node) != leadership.node);
+            if outcome == ReportOutcome::Unanswered {
+                others = members_to_search(others, searched);
+            }
+            let outcomes = join_all(others.iter().map(|node| self.send_report(&addresses, *node))).await;
+            let is_found = outcomes.contains(&ReportOutcome::Accepted);
+            searched += usize::from(!is_found);
+            addresses.set_leader_found(is_found);
         }
     }
 
-    /// Sends a report to one node. Returns true if that node is the leader and accepted the report.
-    async fn send_report(&self, addresses: &AddressBook, leader: NodeId) -> bool {
+    /// Sends a report to one node, which accepts it only if it is the leader.
+    async fn send_report(&self, addresses: &AddressBook, leader: NodeId) -> ReportOutcome {
         let (handshake, clock) = (self.own.sources.heartbeats.handshake(), &self.own.sources.clock);
         let report = wire::Report { status: Some(self.own_status()), own: handshake.own() };
         let load = Some(self.own.load.lock().clone());
@@ -483,9 +504,9 @@ impl NodeReports {
             wire::ReportReply::decode(response_bytes).ok()
         });
         // A leader that does not respond will be replaced, and the next report goes to its successor.
-        let Ok(Some(reply)) = response.await else { return false };
+        let Ok(Some(reply)) = response.await else { return ReportOutcome::Unanswered };
         if !handshake.verify_peer(leader, None, reply.seen) {
-            return false;
+            return ReportOutcome::Refused;
         }
         // For a joining node, this is the first sample of the cluster's time.
         clock.record_sample(
@@ -497,11 +518,12 @@ impl NodeReports {
             self.own.meta_replacement.send_replace(Some(ReplicaId(reply.meta_replica)));
         }
         addresses.learn_from(leader, reply.members);
-        if reply.accepted {
-            self.own.sources.requests.classes.set_reported(reply.measured_shards);
-            self.record_contact();
+        if !reply.accepted {
+            return ReportOutcome::Refused;
         }
-        reply.accepted
+        self.own.sources.requests.classes.set_reported(reply.measured_shards);
+        self.record_contact();
+        ReportOutcome::Accepted
     }
 
     fn record_contact(&self) {
@@ -511,6 +533,12 @@ impl NodeReports {
             sources.requests.outbox.record_contact(sources.clock.agreed().ms());
         }
     }
+}
+
+/// Returns the members that get a report after `searched` rounds in which no member accepted it.
+fn members_to_search(members: Vec<NodeId>, searched: usize) -> Vec<NodeId> {
+    let first = (searched * SEARCHED_MEMBERS).checked_rem(members.len()).unwrap_or(0);
+    members.iter().cycle().skip(first).take(SEARCHED_MEMBERS.min(members.len())).copied().collect()
 }
 
 /// Returns the interval that a report covers, from its node's uptime in this report and the previous one. An
@@ -524,6 +552,17 @@ fn report_interval(before_ms: Option<u64>, now_ms: u64) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn search_for_the_leader_reaches_every_member_with_few_reports_per_round() {
+        for count in [0, 1, 4, 5, 98] {
+            let members: Vec<NodeId> = (1..=count).map(NodeId).collect();
+            let rounds = 7..7 + members.len().div_ceil(SEARCHED_MEMBERS).max(1);
+            let rounds: Vec<_> = rounds.map(|round| members_to_search(members.clone(), round)).collect();
+            assert!(rounds.iter().all(|round| round.len() == members.len().min(SEARCHED_MEMBERS)));
+            assert!(members.iter().all(|member| rounds.concat().contains(member)), "{rounds:?}");
+        }
+    }
 
     #[test]
     fn early_report_does_not_inflate_rates() {

@@ -55,8 +55,11 @@ pub struct Schedule {
     active_at_ms: BTreeMap<ShardId, u64>,
     /// Since when every plan has relieved each node.
     source_since_ms: BTreeMap<NodeId, u64>,
+    /// Since when some node has been busy.
+    busy_since_ms: Option<u64>,
     average: Average,
     members: usize,
+    members_since_ms: u64,
     phase: Phase,
     phase_since_ms: u64,
     last_step_ms: u64,
@@ -78,6 +81,7 @@ impl Schedule {
         if has_other_members {
             self.active_at_ms.retain(|_, at_ms| *at_ms == now_ms);
             self.source_since_ms.clear();
+            self.members_since_ms = now_ms;
         }
         if has_other_members
             || now_ms - self.last_step_ms > LINGER_MS
@@ -96,6 +100,8 @@ impl Schedule {
         for node in sources {
             self.source_since_ms.entry(node).or_insert(now_ms);
         }
+        self.busy_since_ms = self.busy_since_ms.or(Some(now_ms)).filter(|_| !inputs.busy_nodes().is_empty());
+        let overload_ms = self.overload_ms(now_ms);
         let lasted_ms = |step: &Step| now_ms - self.source_since_ms[&step.source];
         let has_begun =
             self.phase != Phase::Steady || plan.iter().any(|step| lasted_ms(step) >= START_DELAY_MS);
@@ -104,7 +110,10 @@ impl Schedule {
             match (step.goal, &step.action) {
                 (Goal::Size, _) => has_begun,
                 (Goal::Load, Action::Move(_)) => lasted_ms(step) >= CALM_DELAY_MS + copy_ms,
-                (_, Action::Move(_)) => has_begun && lasted_ms(step) >= copy_ms.max(MOVE_DELAY_MS),
+                (_, Action::Move(_)) => {
+                    let lasted_ms = lasted_ms(step);
+                    has_begun && lasted_ms >= MOVE_DELAY_MS && lasted_ms.max(overload_ms) >= copy_ms
+                }
                 // A split is hard to undo, and the load is unsteady while other steps run.
                 (_, Action::Split(_)) => plan.iter().any(|step| lasted_ms(step) >= START_DELAY_MS),
                 _ => has_begun,
@@ -119,5 +128,15 @@ impl Schedule {
             self.last_step_ms = now_ms;
         }
         due
+    }
+
+    /// Returns for how long the overload has already proved to be no spike: before new nodes gave it a remedy, or during
+    /// the earlier steps of the relief.
+    fn overload_ms(&self, now_ms: u64) -> u64 {
+        match self.busy_since_ms {
+            Some(since_ms) if now_ms - self.members_since_ms <= PHASE_MAX_MS => now_ms - since_ms,
+            Some(since_ms) if self.phase == Phase::Relieving => now_ms - since_ms.max(self.phase_since_ms),
+            _ => 0,
+        }
     }
 }

@@ -422,9 +422,22 @@ fn a_spike_causes_no_step_and_large_shards_wait_longer() {
         model.peak_use = peak_use;
         assert_eq!(model.round(Limits::NONE).1, 0);
     }
-    let mut model = Model::grown(PUTS);
+    let mut model = Model { peak_use: 0.3, ..Model::grown(PUTS) };
+    model.cluster.settings.rebalance = 0;
+    model.round(Limits::NONE);
+    model.cluster.settings.rebalance = 1;
+    model.peak_use = 1.0;
     model.cluster.liveness.stored_bytes.values_mut().for_each(|bytes| *bytes = 4096 * MIB);
     assert_eq!((0..20).position(|_| model.round(Limits::NONE).1 > 0), Some(14));
+}
+
+#[test]
+fn large_shards_move_at_once_when_nodes_join_after_a_long_overload() {
+    let mut model = Model::spread(3, 1, 3, 3);
+    model.cluster.liveness.stored_bytes.values_mut().for_each(|bytes| *bytes = 4096 * MIB);
+    assert!((0..60).all(|_| model.round(Limits::NONE) == (0, 0)));
+    (4..=6).for_each(|n| model.cluster.join(n, "z0"));
+    assert_eq!([(); 2].map(|()| model.round(Limits::NONE).1), [0, 3]);
 }
 
 #[test]

@@ -222,10 +222,31 @@ impl Exec {
         match self {
             Exec::Threads => {
                 let (job, result) = erased(work);
-                spawn_low_priority(job);
+                spawn_background(job, true);
                 outcome(result.await)
             }
             Exec::Inline { .. } => self.blocking(work).await,
+        }
+    }
+
+    /// Like [`Exec::low_priority`], but the work has normal priority until it calls [`Exec::lower_priority`].
+    #[doc(hidden)]
+    pub async fn on_own_thread<R: Send + 'static>(&self, work: impl FnOnce() -> R + Send + 'static) -> R {
+        match self {
+            Exec::Threads => {
+                let (job, result) = erased(work);
+                spawn_background(job, false);
+                outcome(result.await)
+            }
+            Exec::Inline { .. } => self.blocking(work).await,
+        }
+    }
+
+    /// Permanently lowers the priority of the calling thread, which must come from [`Exec::on_own_thread`].
+    #[doc(hidden)]
+    pub fn lower_priority(&self) {
+        if let Exec::Threads = self {
+            lower_thread_priority();
         }
     }
 
@@ -397,10 +418,12 @@ fn spawn_blocking(job: Job) {
     });
 }
 
-/// Runs a job on a new thread of low priority.
-fn spawn_low_priority(job: Job) {
+/// Runs a job on a new thread.
+fn spawn_background(job: Job, is_low_priority: bool) {
     let body = move || {
-        lower_thread_priority();
+        if is_low_priority {
+            lower_thread_priority();
+        }
         job();
     };
     let thread = std::thread::Builder::new().name("behind".to_owned());

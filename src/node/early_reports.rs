@@ -4,7 +4,7 @@
 //! would cost a migration up to one report interval. This task polls the local replicas of the shards that are in those
 //! phases, and requests one report for each such event. It does nothing while there is no such migration.
 //!
-//! The task also slows the digest of a migration's source, which is needed only if another voter fails or differs.
+//! The task also sets the priority of a migration's digests.
 //!
 //! `cluster::migration::a_migration_does_not_wait_for_periodic_reports` guards the gain.
 
@@ -14,6 +14,7 @@ use std::time::Duration;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::map::ShardMap;
 use nodenomad_model::wire::{Direction, JobPhase, JobRecord};
+use nodenomad_store::DigestPace;
 
 use super::meta::reports::NodeReports;
 use super::meta::view::ClusterView;
@@ -43,10 +44,8 @@ pub async fn run(view: ClusterView, shards: Shards, reports: NodeReports) {
         }
         reported = reached;
         for job in waiting_jobs(&cluster.map) {
-            if let Some(replica) = shards.get(ShardId(job.shard))
-                && spare_replica(job) == Some(replica.id.0)
-            {
-                replica.store.mark_digest_as_spare();
+            if let Some(replica) = shards.get(ShardId(job.shard)) {
+                replica.store.set_digest_pace(digest_pace(job, replica.id.0, reports.is_saturated()));
             }
         }
         let is_involved = waiting_jobs(&cluster.map).any(|job| shards.get(ShardId(job.shard)).is_some());
@@ -64,6 +63,16 @@ fn waiting_jobs(map: &ShardMap) -> impl Iterator<Item = &JobRecord> {
         matches!(job.phase(), JobPhase::JobVerify | JobPhase::JobPromote)
             && job.migration.as_ref().is_some_and(|migration| migration.direction() != Direction::Paused)
     })
+}
+
+/// The source's digest is needed only if another voter fails or differs. On a saturated node, a digest of low priority
+/// would get a tenth of the processor time, and would take longer than the copy.
+fn digest_pace(job: &JobRecord, replica: u64, is_node_saturated: bool) -> DigestPace {
+    match (spare_replica(job) == Some(replica), is_node_saturated) {
+        (true, _) => DigestPace::Spare,
+        (false, true) => DigestPace::Urgent,
+        (false, false) => DigestPace::Background,
+    }
 }
 
 /// The source of a migration, if the other voters are a majority without it.
@@ -96,5 +105,15 @@ mod tests {
             spare_replica(&JobRecord { migration: Some(migration), ..Default::default() })
         };
         assert_eq!([1, 2, 3, 5].map(spare), [None, None, Some(1), Some(1)]);
+    }
+
+    #[test]
+    fn only_a_needed_digest_on_a_saturated_node_competes_with_requests() {
+        let source = Some(ReplicaRecord { replica: 1, ..Default::default() });
+        let migration = Migration { source, voters_before: vec![1, 2, 3], ..Default::default() };
+        let job = JobRecord { migration: Some(migration), ..Default::default() };
+        let paces = |replica| [false, true].map(|is_saturated| digest_pace(&job, replica, is_saturated));
+        assert_eq!(paces(1), [DigestPace::Spare, DigestPace::Spare]);
+        assert_eq!(paces(2), [DigestPace::Background, DigestPace::Urgent]);
     }
 }

@@ -17,7 +17,7 @@ const PROPOSE_NS: u64 = 11_000;
 const PROPOSE_BYTE_NS: u64 = 3;
 
 /// A node that has used this share of the processor time that it can get is busy.
-pub(super) const BUSY: f64 = 0.8;
+pub const BUSY: f64 = 0.8;
 /// A node can take no work if other processes take this share of its capacity and leave less than this share unused.
 const CONTENDED: f64 = 0.25;
 

@@ -12,7 +12,6 @@
 //! ([`Store::digest_report`]).
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use prost::Message;
 
@@ -42,6 +41,17 @@ pub struct Digest {
     pub keys: u64,
 }
 
+/// How a migration's digest shares the processors. Its thread cannot regain normal priority, so it starts as `Urgent`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DigestPace {
+    /// Normal priority.
+    Urgent,
+    /// Low priority.
+    Background,
+    /// Low priority and pauses, which leave the processors to other digests.
+    Spare,
+}
+
 /// A callback that long-running work calls after each chunk. It may sleep, and returns false to cancel the work.
 type Throttle<'a> = Box<dyn FnMut() -> bool + 'a>;
 
@@ -69,9 +79,9 @@ impl Store {
         DigestReport { applied_index, ..report }
     }
 
-    /// Makes the migration's digest in progress continue with pauses, which leaves the processors to other digests.
-    pub fn mark_digest_as_spare(&self) {
-        self.shared.is_digest_spare.store(true, Ordering::Relaxed);
+    /// Sets the pace of the migration's digest in progress.
+    pub fn set_digest_pace(&self, pace: DigestPace) {
+        *self.shared.digest_pace.lock() = pace;
     }
 }
 
@@ -80,7 +90,7 @@ impl Shared {
     /// background on a snapshot, so later entries do not affect it.
     pub(super) fn start_digest(self: &Arc<Shared>, applier: &Applier, request: wire::LogId, throttled: bool) {
         *self.digest_report.lock() = DigestReport { asked_index: request.index, ..DigestReport::default() };
-        self.is_digest_spare.store(false, Ordering::Relaxed);
+        *self.digest_pace.lock() = DigestPace::Urgent;
         let (snapshot, shared) = (self.snapshot(applier, request), self.clone());
         let voters = applier.membership.configs.clone();
         self.exec.spawn(async move {
@@ -94,7 +104,10 @@ impl Shared {
                     snapshot.digest(Some(throttle))
                 }
             };
-            let digest = shared.exec.low_priority(make).await;
+            let digest = match throttled {
+                true => shared.exec.low_priority(make).await,
+                false => shared.exec.on_own_thread(make).await,
+            };
             let mut report = shared.digest_report.lock();
             match digest.map_err(|error| shared.classify_error(error)) {
                 _ if report.asked_index != request.index => {} // a newer request superseded this one
@@ -121,8 +134,13 @@ impl Shared {
     /// entry at `index`. The cutover waits only for a majority, so the busiest voter is often still hashing.
     fn until_cutover(&self, index: u64, voters: Vec<wire::VoterSet>) -> Throttle<'_> {
         let mut pacer = self.exec.duty_cycle();
+        let mut is_lowered = false;
         Box::new(move || {
-            if self.is_digest_spare.load(Ordering::Relaxed) {
+            let pace = *self.digest_pace.lock();
+            if pace != DigestPace::Urgent && !std::mem::replace(&mut is_lowered, true) {
+                self.exec.lower_priority();
+            }
+            if pace == DigestPace::Spare {
                 pacer.pause();
             }
             let has_same_voters = self.view.read().membership.configs == voters;

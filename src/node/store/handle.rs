@@ -30,6 +30,7 @@ use super::budget::{MemoryBudget, MemoryReservation};
 use super::cache::CacheBudget;
 use super::database::UNFINISHED_SUFFIX;
 use super::deletions::Deletions;
+use super::digest::DigestPace;
 use super::engine::{BoxError, EngineError, ReadSnapshot};
 use super::error::{FailedEarlier, StoreError};
 use super::expiring_hashes::ExpiringHashes;
@@ -158,8 +159,8 @@ pub(super) struct Shared {
     pub borrowers: Arc<tokio::sync::RwLock<()>>,
     /// The result for the last entry that requested a digest. Lock it after all other locks.
     pub digest_report: Mutex<DigestReport>,
-    /// Whether that digest is computed with pauses, because its migration can do without it.
-    pub is_digest_spare: AtomicBool,
+    /// How that digest shares the processors, if a migration has requested it.
+    pub digest_pace: Mutex<DigestPace>,
     /// Lock it after all other locks.
     pub usage: Mutex<FileUsage>,
     /// The change feed. Lock it after `view`.
@@ -275,7 +276,7 @@ impl Store {
             compacting: tokio::sync::Mutex::default(),
             borrowers: Arc::default(),
             digest_report: Mutex::default(),
-            is_digest_spare: AtomicBool::new(false),
+            digest_pace: Mutex::new(DigestPace::Urgent),
             usage: Mutex::default(),
             feed,
         };

@@ -164,7 +164,7 @@ pub use checksum::{BYTES_MAX as CHECKSUM_MAX_BYTES, ChecksumPage, KEYS_MAX as CH
 pub use copy::{FileCopy, inspect};
 pub use database::catches_panics;
 pub use deletions::{Deletion, Deletions};
-pub use digest::Digest;
+pub use digest::{Digest, DigestPace};
 pub use error::StoreError;
 pub use expiring_hashes::{EXPIRING_HASHES_MAX_BYTES, ExpiringHashes};
 pub use feed::{CHANGE_CACHE_MAX_BYTES, ChangeListener, FeedBudget};

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use tokio::time::Instant;
 
 use nodenomad_model::balance::split_points::{Obstacle, QUANTILES, SplitPoint};
-use nodenomad_model::balance::work::{Processors, Work};
+use nodenomad_model::balance::work::{BUSY, Processors, Work};
 use nodenomad_model::balance::{Facts, NodeFacts, Note, ShardFacts};
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::key::Key;
@@ -37,6 +37,11 @@ impl NodeReports {
             sources.shards.heartbeat().distances.set_utilization(processors.used / processors.capacity);
         }
         *self.own.load.lock() = report;
+    }
+
+    /// Returns true if this node itself uses nearly all of its quota or its machine.
+    pub fn is_saturated(&self) -> bool {
+        self.own.load.lock().processors.is_some_and(|it| f64::from(it.used / it.capacity) >= BUSY)
     }
 
     /// Records the load of a node whose report has just been recorded.

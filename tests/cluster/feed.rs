@@ -276,27 +276,27 @@ fn watch_from_an_expired_timestamp_fails() {
 #[test]
 fn watch_within_the_history_survives_an_outdated_expiry_index() {
     for_seeds("watch_within_the_history_survives_an_outdated_expiry_index", [1], |world| async move {
-        let client = world.start_cluster(1).await;
+        arm(Armed::generate(world.rng.fork()).without_points().with_knob(Knob::ChangeCacheBytes, 1));
+        let client = world.start_single_node().await;
         world.configure(&client, "retention_ms", "10000").await;
         let options = PutOptions { ttl: Some(Duration::from_secs(3600)), condition: None };
-        let Cas::Done { stamp } = client.put_with(b"x", "1", &options).await.unwrap() else { panic!() };
+        let Cas::Done { stamp } = client.put_with(b"zx", "1", &options).await.unwrap() else { panic!() };
         assert_eq!(client.watch_until(KeyRange::user(), stamp.previous(), stamp).count().await, 1);
         let mut position = stamp;
         for _ in 0..30 {
             sleep(Duration::from_secs(1)).await;
-            position = client.put(b"y", "1").await.unwrap();
+            position = client.put(b"zy", "1").await.unwrap();
         }
         // Evicts the position from the cache.
-        for n in 0..40 {
-            client.put(format!("z{n}").as_bytes(), vec![7; 256 << 10]).await.unwrap();
-        }
+        client.put(b"zy", "2").await.unwrap();
 
-        let range = KeyRange::new(Key::from_name(b"a").unwrap(), Some(Key::from_name(b"b").unwrap()));
+        let range = KeyRange::new(Key::from_name(b"za").unwrap(), Some(Key::from_name(b"zb").unwrap()));
         let mut watch = client.watch(range, Some(position)).await.unwrap();
         let early = timeout(Duration::from_secs(1), watch.next()).await;
         assert!(early.is_err(), "{early:?}");
-        let stamp = client.put(b"a", "1").await.unwrap();
+        let stamp = client.put(b"za", "1").await.unwrap();
         assert_eq!(watch.next().await.unwrap().unwrap().stamp, stamp);
+        disarm();
     });
 }
 

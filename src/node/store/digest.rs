@@ -25,7 +25,7 @@ use nodenomad_runs::LazyVersion;
 
 use super::engine::EngineError;
 use super::error::StoreError;
-use super::handle::{Applier, Shared, Store};
+use super::handle::{Applier, DigestPace, Shared, Store};
 use super::record::{self, VersionHeader};
 use super::store_snapshot::StoreSnapshot;
 
@@ -39,17 +39,6 @@ pub struct Digest {
     pub digest: [u8; 32],
     /// Number of keys hashed.
     pub keys: u64,
-}
-
-/// How a migration's digest shares the processors. Its thread cannot regain normal priority, so it starts as `Urgent`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DigestPace {
-    /// Normal priority.
-    Urgent,
-    /// Low priority.
-    Background,
-    /// Low priority and pauses, which leave the processors to other digests.
-    Spare,
 }
 
 /// A callback that long-running work calls after each chunk. It may sleep, and returns false to cancel the work.

@@ -30,7 +30,6 @@ use super::budget::{MemoryBudget, MemoryReservation};
 use super::cache::CacheBudget;
 use super::database::UNFINISHED_SUFFIX;
 use super::deletions::Deletions;
-use super::digest::DigestPace;
 use super::engine::{BoxError, EngineError, ReadSnapshot};
 use super::error::{FailedEarlier, StoreError};
 use super::expiring_hashes::ExpiringHashes;
@@ -54,6 +53,17 @@ pub const COPY_SUFFIX: &str = ".copy";
 pub const RECEIVED_SUFFIX: &str = ".received";
 /// The limit of open run files, unless the options set another.
 const RUN_DESCRIPTORS: usize = 256;
+
+/// How a migration's digest shares the processors. Its thread cannot regain normal priority, so it starts as `Urgent`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DigestPace {
+    /// Normal priority.
+    Urgent,
+    /// Low priority.
+    Background,
+    /// Low priority and pauses, which leave the processors to other digests.
+    Spare,
+}
 
 /// Memory budgets and other resources that the stores of a node share.
 #[derive(Clone, Debug)]

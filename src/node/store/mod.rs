@@ -164,11 +164,11 @@ pub use checksum::{BYTES_MAX as CHECKSUM_MAX_BYTES, ChecksumPage, KEYS_MAX as CH
 pub use copy::{FileCopy, inspect};
 pub use database::catches_panics;
 pub use deletions::{Deletion, Deletions};
-pub use digest::{Digest, DigestPace};
+pub use digest::Digest;
 pub use error::StoreError;
 pub use expiring_hashes::{EXPIRING_HASHES_MAX_BYTES, ExpiringHashes};
 pub use feed::{CHANGE_CACHE_MAX_BYTES, ChangeListener, FeedBudget};
-pub use handle::{COPY_SUFFIX, DurableState, FILE_NAME, RECEIVED_SUFFIX, Store, StoreOptions};
+pub use handle::{COPY_SUFFIX, DigestPace, DurableState, FILE_NAME, RECEIVED_SUFFIX, Store, StoreOptions};
 pub use legacy::compaction_policy::COMPACTION_MAX_BYTES;
 pub use lsm::compaction::DueCompaction;
 pub use lsm::directory::{RUN_SUFFIX, RunLayout, RunOptions};

@@ -67,16 +67,8 @@ pub const SILENT_AFTER: Duration = Duration::from_secs(4);
 const BUCKETS_MAX: usize = 64;
 /// Maximum number of nodes whose reports are kept.
 const NODES_MAX: usize = 10_000;
-/// How many other members get a report to which the known leader has not responded.
-const SEARCHED_MEMBERS: usize = 4;
-
-/// What became of a report to one node.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum ReportOutcome {
-    Accepted,
-    Refused,
-    Unanswered,
-}
+/// How many other members get the first report that the known leader has not accepted.
+const SEARCHED_MEMBERS_MIN: usize = 8;
 
 /// Builds and sends this node's status reports, and stores the reports received as the meta leader. Cheap to
 /// clone; clones share their state.
@@ -437,17 +429,17 @@ impl NodeReports {
             .collect()
     }
 
-    /// Sends status reports forever. A report goes to all known members in two cases:
+    /// Sends status reports forever. A report goes to the other known members in two cases:
     ///
     /// - No leader is known, because this node has just joined or has lost its replica of the meta shard, or
     ///   the members have changed addresses.
-    /// - The known leader refuses the report. A node that is no longer a member of the meta shard never learns of
-    ///   a new leader through Raft.
+    /// - The known leader does not accept the report. A node that is no longer a member of the meta shard
+    ///   never learns of a new leader through Raft.
     ///
-    /// A leader that does not respond may only be congested, and all nodes would then send to all others. Such a
-    /// report therefore goes to [`SEARCHED_MEMBERS`] members, which rotate until one of them accepts.
+    /// A change of the leader affects all nodes at once, and Raft soon tells most of them the successor. To avoid quadratic
+    /// traffic, a node that has known the leader therefore starts with a few members, and doubles them after each failure.
     pub async fn run(self, addresses: Arc<AddressBook>) {
-        let mut searched = 0;
+        let mut searched_members = usize::MAX;
         let mut ticks = tokio::time::interval(REPORT_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -467,30 +459,29 @@ impl NodeReports {
                 self.record_contact();
                 self.own.sources.requests.classes.set_reported(self.measured_shards());
                 addresses.set_leader_found(true);
+                searched_members = SEARCHED_MEMBERS_MIN;
                 continue;
             }
-            let outcome = match leadership.node {
-                Some(leader) => self.send_report(&addresses, leader).await,
-                None => ReportOutcome::Refused,
-            };
-            if outcome == ReportOutcome::Accepted {
+            if let Some(leader) = leadership.node
+                && self.send_report(&addresses, leader).await
+            {
                 addresses.set_leader_found(true);
+                searched_members = SEARCHED_MEMBERS_MIN;
                 continue;
             }
-            let mut others = addresses.members();
-            others.retain(|node| *node != self.node() && Some(*node) != leadership.node);
-            if outcome == ReportOutcome::Unanswered {
-                others = members_to_search(others, searched);
-            }
-            let outcomes = join_all(others.iter().map(|node| self.send_report(&addresses, *node))).await;
-            let is_found = outcomes.contains(&ReportOutcome::Accepted);
-            searched += usize::from(!is_found);
+            let others = addresses.members().into_iter();
+            let others = others.filter(|node| *node != self.node() && Some(*node) != leadership.node);
+            let reports = others.take(searched_members).map(|node| self.send_report(&addresses, node));
+            let is_found = join_all(reports).await.contains(&true);
             addresses.set_leader_found(is_found);
+            if !is_found {
+                searched_members = searched_members.saturating_mul(2);
+            }
         }
     }
 
-    /// Sends a report to one node, which accepts it only if it is the leader.
-    async fn send_report(&self, addresses: &AddressBook, leader: NodeId) -> ReportOutcome {
+    /// Sends a report to one node. Returns true if that node is the leader and accepted the report.
+    async fn send_report(&self, addresses: &AddressBook, leader: NodeId) -> bool {
         let (handshake, clock) = (self.own.sources.heartbeats.handshake(), &self.own.sources.clock);
         let report = wire::Report { status: Some(self.own_status()), own: handshake.own() };
         let load = Some(self.own.load.lock().clone());
@@ -504,9 +495,9 @@ impl NodeReports {
             wire::ReportReply::decode(response_bytes).ok()
         });
         // A leader that does not respond will be replaced, and the next report goes to its successor.
-        let Ok(Some(reply)) = response.await else { return ReportOutcome::Unanswered };
+        let Ok(Some(reply)) = response.await else { return false };
         if !handshake.verify_peer(leader, None, reply.seen) {
-            return ReportOutcome::Refused;
+            return false;
         }
         // For a joining node, this is the first sample of the cluster's time.
         clock.record_sample(
@@ -518,12 +509,11 @@ impl NodeReports {
             self.own.meta_replacement.send_replace(Some(ReplicaId(reply.meta_replica)));
         }
         addresses.learn_from(leader, reply.members);
-        if !reply.accepted {
-            return ReportOutcome::Refused;
+        if reply.accepted {
+            self.own.sources.requests.classes.set_reported(reply.measured_shards);
+            self.record_contact();
         }
-        self.own.sources.requests.classes.set_reported(reply.measured_shards);
-        self.record_contact();
-        ReportOutcome::Accepted
+        reply.accepted
     }
 
     fn record_contact(&self) {
@@ -533,12 +523,6 @@ impl NodeReports {
             sources.requests.outbox.record_contact(sources.clock.agreed().ms());
         }
     }
-}
-
-/// Returns the members that get a report after `searched` rounds in which no member accepted it.
-fn members_to_search(members: Vec<NodeId>, searched: usize) -> Vec<NodeId> {
-    let first = (searched * SEARCHED_MEMBERS).checked_rem(members.len()).unwrap_or(0);
-    members.iter().cycle().skip(first).take(SEARCHED_MEMBERS.min(members.len())).copied().collect()
 }
 
 /// Returns the interval that a report covers, from its node's uptime in this report and the previous one. An
@@ -552,17 +536,6 @@ fn report_interval(before_ms: Option<u64>, now_ms: u64) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn search_for_the_leader_reaches_every_member_with_few_reports_per_round() {
-        for count in [0, 1, 4, 5, 98] {
-            let members: Vec<NodeId> = (1..=count).map(NodeId).collect();
-            let rounds = 7..7 + members.len().div_ceil(SEARCHED_MEMBERS).max(1);
-            let rounds: Vec<_> = rounds.map(|round| members_to_search(members.clone(), round)).collect();
-            assert!(rounds.iter().all(|round| round.len() == members.len().min(SEARCHED_MEMBERS)));
-            assert!(members.iter().all(|member| rounds.concat().contains(member)), "{rounds:?}");
-        }
-    }
 
     #[test]
     fn early_report_does_not_inflate_rates() {

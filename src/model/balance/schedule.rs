@@ -55,6 +55,8 @@ pub struct Schedule {
     active_at_ms: BTreeMap<ShardId, u64>,
     /// Since when every plan has relieved each node.
     source_since_ms: BTreeMap<NodeId, u64>,
+    /// Since when every plan has had a split for load.
+    split_since_ms: Option<u64>,
     /// Since when some node has been busy.
     busy_since_ms: Option<u64>,
     average: Average,
@@ -81,6 +83,7 @@ impl Schedule {
         if has_other_members {
             self.active_at_ms.retain(|_, at_ms| *at_ms == now_ms);
             self.source_since_ms.clear();
+            self.split_since_ms = None;
             self.members_since_ms = now_ms;
         }
         if has_other_members
@@ -100,6 +103,8 @@ impl Schedule {
         for node in sources {
             self.source_since_ms.entry(node).or_insert(now_ms);
         }
+        let has_split = plan.iter().any(|step| matches!(step.action, Action::Split(_)));
+        self.split_since_ms = self.split_since_ms.or(Some(now_ms)).filter(|_| has_split);
         self.busy_since_ms = self.busy_since_ms.or(Some(now_ms)).filter(|_| !inputs.busy_nodes().is_empty());
         let overload_ms = self.overload_ms(now_ms);
         let lasted_ms = |step: &Step| now_ms - self.source_since_ms[&step.source];
@@ -114,8 +119,8 @@ impl Schedule {
                     let lasted_ms = lasted_ms(step);
                     has_begun && lasted_ms >= MOVE_DELAY_MS && lasted_ms.max(overload_ms) >= copy_ms
                 }
-                // A split is hard to undo, and the load is unsteady while other steps run.
-                (_, Action::Split(_)) => plan.iter().any(|step| lasted_ms(step) >= START_DELAY_MS),
+                // A split is hard to undo, and the reports misstate the shares of the shards just after a transfer.
+                (_, Action::Split(_)) => self.split_since_ms.is_some_and(|it| now_ms - it >= START_DELAY_MS),
                 _ => has_begun,
             }
         };

@@ -432,6 +432,21 @@ fn a_spike_causes_no_step_and_large_shards_wait_longer() {
 }
 
 #[test]
+fn shares_that_are_misstated_just_after_a_transfer_cause_no_split() {
+    let mut model = Model::new(3, GETS);
+    while model.leaders.values().all(|leader| *leader == NodeId(1)) {
+        model.round(Limits::NONE);
+    }
+    // While the rate rises, a report that is a second newer than the others has more work.
+    model.adjust =
+        |facts| facts.shards.values_mut().find(|it| it.leader == NodeId(1)).unwrap().work.leading *= 3.0;
+    assert_eq!(model.round(Limits::NONE), (1, 0));
+    model.adjust = |_| {};
+    model.converge();
+    assert_eq!(model.leaders.len(), 3);
+}
+
+#[test]
 fn large_shards_move_at_once_when_nodes_join_after_a_long_overload() {
     let mut model = Model::spread(3, 1, 3, 3);
     model.cluster.liveness.stored_bytes.values_mut().for_each(|bytes| *bytes = 4096 * MIB);

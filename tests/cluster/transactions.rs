@@ -5,14 +5,17 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use nodenomad_model::id::ShardId;
+use nodenomad_model::key::VALUE_MAX_BYTES;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::{BYTES_MAX, KEYS_MAX, LOCK_LIMIT_MS, TxnId};
 use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
-use nodenomad_model::wire::{Identity, Resolve, Transaction, condition, outcome, step};
+use nodenomad_model::wire::{Identity, Operation, Resolve, Transaction, condition, outcome, step};
 use nodenomad_net::wire::{
     CommitRequest, FailureCode, OutcomeRequest, OutcomeState, Range, ReadTimestampRequest, ShardSplit,
     TxnStatusRequest, admin_request, reply, request,
 };
+use nodenomad_node::wal::SEGMENT_BYTES;
+use prost::Message;
 use tokio::time::{Instant, sleep};
 
 use nodenomad_simulation::resharder::Resharder;
@@ -558,6 +561,28 @@ fn transactions_are_refused_below_the_required_cluster_version() {
 }
 
 #[test]
+fn the_largest_operation_is_replicated() {
+    for_seeds("the_largest_operation_is_replicated", [1], |world| async move {
+        world.segment_bytes.set(SEGMENT_BYTES);
+        let client = world.start_cluster(3).await;
+        let wire_client = WireClient::new(&world, "desk");
+        let new = "n".repeat(VALUE_MAX_BYTES);
+        let swap = |old: &str| {
+            let expected = check("a", condition::Kind::Value(old.to_owned().into()));
+            Operation { condition: expected.condition, ..put("a", &new) }
+        };
+        let framing = swap(&"o".repeat(3 << 20)).encoded_len() - (3 << 20);
+        let old = "o".repeat((20224 << 10) - framing);
+        for operation in [put("a", &old), swap(&old)] {
+            let transaction = Transaction { then: vec![operation], ..Transaction::default() };
+            assert!(is_applied(&wire_client.commit(wire_client.snapshot().await, transaction).await));
+        }
+        assert!(wire_client.get("a", 0).await == Some(Some(new.into())));
+        world.assert_equal_digests(&client).await;
+    });
+}
+
+#[test]
 fn invalid_transactions_are_refused_and_change_nothing() {
     for_seeds("invalid_transactions_are_refused_and_change_nothing", [1], |world| async move {
         world.start_single_node().await;
@@ -570,12 +595,20 @@ fn invalid_transactions_are_refused_and_change_nothing() {
         let twice = Transaction { then: [then.clone(), then].concat(), ..Transaction::default() };
         let many = Transaction { relies_on: vec![unchanged("b"); KEYS_MAX], ..whole.clone() };
         let large = Transaction { then: vec![put("a", &"x".repeat(BYTES_MAX))], ..Transaction::default() };
+        let value = "x".repeat(VALUE_MAX_BYTES);
+        let expected = check("a", condition::Kind::Value(value.clone().into()));
+        let swap = vec![Operation { condition: expected.condition, ..put("a", &value) }];
+        let indivisible = Transaction { then: swap.clone(), ..Transaction::default() };
+        let conditions = vec![check("b", condition::Kind::Absent(false))];
+        let indivisible_otherwise = Transaction { conditions, otherwise: swap, ..whole.clone() };
         let refused = [
             (begin, system, FailureCode::FailureForbidden),
             (begin, changing, FailureCode::FailureInvalid),
             (begin, twice, FailureCode::FailureInvalid),
             (begin, many, FailureCode::FailureTooLarge),
             (begin, large, FailureCode::FailureTooLarge),
+            (begin, indivisible, FailureCode::FailureTooLarge),
+            (begin, indivisible_otherwise, FailureCode::FailureTooLarge),
             (u64::MAX, whole, FailureCode::FailureInvalid),
         ];
         for (n, (begin, transaction, code)) in refused.into_iter().enumerate() {

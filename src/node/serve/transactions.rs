@@ -22,6 +22,7 @@ use nodenomad_model::wire::{
     Locked, Operation, Outcome, Transaction, Write, operation, outcome, read_set_entry,
 };
 use nodenomad_net::fault::{Point, fault};
+use nodenomad_net::rpc::FRAME_MAX_BYTES;
 use nodenomad_net::wire::{
     CommitRequest, Failure, FailureCode, OutcomeRequest, ReadTimestampReply, ReadTimestampRequest,
     TxnStatusRequest, reply,
@@ -36,6 +37,11 @@ use super::failures::{
 const LOCK_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of retries of a write that finds its keys locked.
 const LOCK_RETRIES_MAX: usize = 20;
+/// Maximum encoded size of one operation, including the value in its condition. An operation cannot be divided, and an
+/// entry that exceeds a frame could never be replicated.
+const OPERATION_MAX_BYTES: usize = 20224 << 10;
+// The rest of the frame is left for the step and its entry.
+const _: () = assert!(OPERATION_MAX_BYTES + (256 << 10) <= FRAME_MAX_BYTES);
 
 /// Checks the limit on keys. A read set does not show which keys were absent, so any `exempt_reads` entries are free.
 pub(super) fn check_key_count(txn: &Transaction, exempt_reads: usize) -> Result<(), Failure> {
@@ -152,6 +158,13 @@ impl NodeRequestHandler {
             if put.value.len() as u64 > limit && !Key::is_hidden_bytes(&operation.key) {
                 return Err(value_too_large(put.value.len(), limit));
             }
+        }
+        let largest = txn.then.iter().chain(&txn.otherwise).map(Operation::encoded_len).max();
+        if let Some(bytes) = largest.filter(|bytes| *bytes > OPERATION_MAX_BYTES) {
+            return Err(too_large(format!(
+                "an operation of the transaction has {bytes} bytes, including its condition; \
+                 at most {OPERATION_MAX_BYTES} are allowed"
+            )));
         }
         for dependency in &txn.relies_on[..txn.relies_on.len() - usize::from(is_layered)] {
             match &dependency.what {

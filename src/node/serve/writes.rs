@@ -247,5 +247,7 @@ mod tests {
         let entry_bytes = WRITE_MAX_BYTES + (64 << 10);
         assert!(entry_bytes as u64 <= WalOptions::default().record_max_bytes());
         assert!(entry_bytes <= FRAME_MAX_BYTES);
+        // An operation of a transaction can nearly fill a frame.
+        assert!(FRAME_MAX_BYTES as u64 <= WalOptions::default().record_max_bytes());
     }
 }

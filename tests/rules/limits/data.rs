@@ -6,7 +6,7 @@ use nodenomad::model::time::CLOCK_BOUND_MS;
 use nodenomad::model::{dedup, txn};
 use nodenomad::node::serve;
 
-use super::{NO_TEST, Row, bytes, ms};
+use super::{NO_TEST, Row, bytes, ms, private_constant};
 
 pub fn rows() -> Vec<Row> {
     const RULES: &str = "cluster::access::invalid_requests_fail_and_change_nothing";
@@ -22,6 +22,12 @@ pub fn rows() -> Vec<Row> {
         (
             "bytes written by a transaction; its total encoded size",
             format!("{}; {}", bytes(txn::WRITTEN_MAX_BYTES), bytes(txn::BYTES_MAX)),
+            "rejected",
+            TRANSACTIONS,
+        ),
+        (
+            "size of one operation of a transaction, including the value in its condition",
+            bytes(private_constant("src/node/serve/transactions.rs", "OPERATION_MAX_BYTES")),
             "rejected",
             TRANSACTIONS,
         ),

@@ -219,14 +219,12 @@ impl Exec {
     /// gets a new thread, because a thread that has lowered its priority is not allowed to raise it again. A
     /// panic in `work` is propagated to the caller.
     pub async fn low_priority<R: Send + 'static>(&self, work: impl FnOnce() -> R + Send + 'static) -> R {
-        match self {
-            Exec::Threads => {
-                let (job, result) = erased(work);
-                spawn_background(job, true);
-                outcome(result.await)
-            }
-            Exec::Inline { .. } => self.blocking(work).await,
-        }
+        let exec = *self;
+        self.on_own_thread(move || {
+            exec.lower_priority();
+            work()
+        })
+        .await
     }
 
     /// Like [`Exec::low_priority`], but the work has normal priority until it calls [`Exec::lower_priority`].
@@ -235,7 +233,7 @@ impl Exec {
         match self {
             Exec::Threads => {
                 let (job, result) = erased(work);
-                spawn_background(job, false);
+                spawn_background(job);
                 outcome(result.await)
             }
             Exec::Inline { .. } => self.blocking(work).await,
@@ -419,15 +417,9 @@ fn spawn_blocking(job: Job) {
 }
 
 /// Runs a job on a new thread.
-fn spawn_background(job: Job, is_low_priority: bool) {
-    let body = move || {
-        if is_low_priority {
-            lower_thread_priority();
-        }
-        job();
-    };
+fn spawn_background(job: Job) {
     let thread = std::thread::Builder::new().name("behind".to_owned());
-    thread.spawn(body).expect("the operating system must be able to start a thread");
+    thread.spawn(job).expect("the operating system must be able to start a thread");
 }
 
 // Aliases for the names in earlier releases.

@@ -66,7 +66,7 @@ fn waiting_jobs(map: &ShardMap) -> impl Iterator<Item = &JobRecord> {
 }
 
 /// The source's digest is needed only if another voter fails or differs. On a saturated node, a digest of low priority
-/// would get a tenth of the processor time, and would take longer than the copy.
+/// would get little processor time, and could take longer than the copy.
 fn digest_pace(job: &JobRecord, replica: u64, is_node_saturated: bool) -> DigestPace {
     match (spare_replica(job) == Some(replica), is_node_saturated) {
         (true, _) => DigestPace::Spare,

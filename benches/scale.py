@@ -40,8 +40,16 @@ TURN_SECONDS = 0.5
 
 def start_by_hand(bed: Testbed, nodes: int, shards: int, layout: str = "hand") -> Cluster:
     """Starts a loaded cluster with equal shards, and spreads their replicas and leaders evenly."""
-    cluster = bed.start_cluster(*split_at(shards, bed.keys.count))
+    boundaries = split_at(shards, bed.keys.count)
+    # A split moves the keys from memtables to sorted runs, whose gets cost more. No write would do that here later.
+    is_loaded_first = bed.options.name == "out" and bed.options.load == "gets"
+    cluster = bed.start_cluster(*([] if is_loaded_first else boundaries))
     configure(cluster, rebalance=0, balance_leaders=0, split_bytes=0, split_per_s=0, merge_after_ms=0, undo_window_ms=0)
+    if is_loaded_first:
+        with bed.without_quotas():
+            bed.fill(cluster, bed.keys)
+            for flag in reversed(boundaries):
+                cluster.run("shard", "split", 1, flag.replace("--split-at", "--at"))
     bed.grow(cluster, nodes)
     listed = user_shards(cluster)
 
@@ -56,7 +64,8 @@ def start_by_hand(bed: Testbed, nodes: int, shards: int, layout: str = "hand") -
 
     with bed.without_quotas(), ThreadPoolExecutor(4) as threads:
         list(threads.map(place, range(shards)))
-        bed.fill(cluster, bed.keys)
+        if not is_loaded_first:
+            bed.fill(cluster, bed.keys)
     return cluster
 
 

@@ -12,6 +12,9 @@ use nodenomad_model::id::ShardId;
 use nodenomad_model::key::Key;
 use nodenomad_model::reason::Reason;
 use nodenomad_model::row::RowKind;
+use nodenomad_model::time::{CLOCK_BOUND_MS, Timestamp};
+use nodenomad_net::wire::Consistency;
+use nodenomad_node::replica::ReadRequest;
 use nodenomad_view::cluster::problems::ProblemKind;
 use nodenomad_view::observation;
 use tokio::time::{Instant, sleep};
@@ -164,6 +167,60 @@ fn one_clock_an_hour_ahead_has_no_effect() {
         world.start_all().await;
         world.transfer_all_leaders(&client, 0).await;
         write_for(&world, &client, Duration::from_secs(5)).await;
+    });
+}
+
+/// Until another member responds, a node has only its wall clock, which must not reach its timestamps.
+#[test]
+fn isolated_start_with_a_clock_that_is_ahead_has_no_effect() {
+    for_seeds("isolated_start_with_a_clock_that_is_ahead_has_no_effect", [1], |world| async move {
+        let client = world.start_cluster(3).await;
+        let machine = world.machine(2);
+        machine.crash();
+        machine.wall.set_offset_ms(HOUR_MS);
+        (0..2).for_each(|n| world.partition(2, n, true));
+        world.start_all().await;
+
+        let node = machine.node();
+        let lead_ms = || node.requests.clock.latest().ms().saturating_sub(world.now_ms());
+        let replica = node.shards.get(ShardId(1)).unwrap();
+        let stale = ReadRequest { consistency: Consistency::Stale, at: None, seen: Timestamp::ZERO };
+        replica.prepare_scan(Vec::new(), stale).await.unwrap();
+        assert!(lead_ms() <= CLOCK_BOUND_MS, "a stale read advanced the timestamps");
+        replica.idle_watermark();
+        assert!(lead_ms() <= CLOCK_BOUND_MS, "garbage collection advanced the timestamps");
+        let (address, local) = world.client_of("local", &[2]).await;
+        (0..2).for_each(|n| world.net.partition(&address, &world.machine(n).address, true));
+        assert!(local.catalog_rows(None).await.is_err());
+        assert!(lead_ms() <= CLOCK_BOUND_MS, "a read of the catalog advanced the timestamps");
+
+        (0..2).for_each(|n| world.partition(2, n, false));
+        world.transfer_all_leaders(&client, 2).await;
+        write_for(&world, &client, Duration::from_secs(2)).await;
+    });
+}
+
+/// A restarted leader can reach its quorum before its node has requested the time again.
+#[test]
+fn leader_that_starts_with_a_clock_that_is_ahead_waits_for_the_time() {
+    for_seeds("leader_that_starts_with_a_clock_that_is_ahead_waits_for_the_time", [1], |world| async move {
+        let client = world.start_cluster(3).await;
+        world.pin_leaders(&client).await;
+        let machine = world.machine(2);
+        machine.wall.set_offset_ms(HOUR_MS);
+        for isolated_ms in (50..1_000).step_by(100) {
+            world.transfer_all_leaders(&client, 2).await;
+            machine.crash();
+            (0..2).for_each(|n| world.partition(2, n, true));
+            assert!(machine.start().await);
+            let heal = async {
+                sleep(Duration::from_millis(isolated_ms)).await;
+                (0..2).for_each(|n| world.partition(2, n, false));
+            };
+            tokio::join!(biased; heal, write_for(&world, &client, Duration::from_secs(2)));
+            let lead_ms = machine.node().requests.clock.latest().ms().saturating_sub(world.now_ms());
+            assert!(lead_ms <= CLOCK_BOUND_MS, "{lead_ms} ms ahead after an isolation of {isolated_ms} ms");
+        }
     });
 }
 

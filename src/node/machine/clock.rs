@@ -15,12 +15,16 @@
 //! - A timestamp beyond the clock bound is not merged, so a wrong clock does not advance the clocks of other
 //!   nodes: guarded by `model::time::tests::far_future_timestamp_is_rejected`,
 //!   `cluster::clocks::one_clock_an_hour_ahead_has_no_effect`.
+//! - After a start, timestamps follow the wall clock only if a leader cannot obtain the cluster time: guarded by
+//!   `cluster::clocks::isolated_start_with_a_clock_that_is_ahead_has_no_effect`,
+//!   `cluster::clocks::leader_that_starts_with_a_clock_that_is_ahead_waits_for_the_time`.
 //! - Adjusting the wall clocks causes no write to fail, and TTLs keep running: guarded by
 //!   `cluster::clocks::setting_all_clocks_back_an_hour_has_no_effect`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
@@ -36,6 +40,8 @@ use super::wall_clock::WallClock;
 const SAMPLE_TTL_MS: u64 = 2_500;
 /// Maximum number of nodes whose time samples are kept.
 const SAMPLES_MAX: usize = 10_000;
+/// How often a node that has just started checks whether it knows the cluster time.
+const KNOWN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A node whose timestamps are further than this ahead of the other members' time must not lead any shard.
 /// This is half the offset at which the other members reject its timestamps.
 pub const AHEAD_MAX_MS: u64 = CLOCK_BOUND_MS / 2;
@@ -141,6 +147,9 @@ impl Clock {
     }
 
     /// The current time. No timestamp at or below it will be issued afterwards.
+    ///
+    /// Code that can run without a quorum uses [`Clock::peek`] or [`Clock::snapshot_time`]. A node that starts in isolation
+    /// has only its wall clock, and if that is ahead, its peers would refuse its timestamps until they have caught up.
     pub fn now(&self) -> Timestamp {
         self.with_current_time(Hlc::now)
     }
@@ -172,6 +181,13 @@ impl Clock {
     /// Whether the node knows the cluster time. False after startup until other members have reported it.
     pub fn is_known(&self) -> bool {
         self.state.lock().time != ClusterTime::New
+    }
+
+    /// Waits until the node knows the cluster time.
+    pub async fn wait_until_known(&self) {
+        while !self.is_known() {
+            tokio::time::sleep(KNOWN_POLL_INTERVAL).await;
+        }
     }
 
     /// The highest timestamp that this node has issued or merged.
@@ -272,7 +288,7 @@ mod tests {
         assert_eq!(clock.snapshot_time(), None, "the cluster time is not known yet");
         assert_eq!(sync_with(NOW_MS, NOW_MS), (NOW_MS, NOW_MS));
         assert_eq!(sync_with(NOW_MS, LATER_MS), (NOW_MS, NOW_MS));
-        tokio::time::advance(std::time::Duration::from_millis(STEP_DELAY_MS)).await;
+        tokio::time::advance(Duration::from_millis(STEP_DELAY_MS)).await;
         let [now_ms, later_ms] = [NOW_MS, LATER_MS].map(|ms| ms + STEP_DELAY_MS);
         assert_eq!(sync_with(now_ms, later_ms), (later_ms, now_ms));
         assert_eq!(sync_with(later_ms, later_ms), (later_ms, later_ms));

@@ -26,7 +26,7 @@ use crate::change_feed::ChangeFeedServer;
 use crate::meta::controller::data_jobs::may_read;
 use crate::meta::controller::schemas::is_visible;
 use crate::meta::view::ClusterMetadata;
-use crate::replica::{PageRequest, ReadRequest};
+use crate::replica::{PageRequest, ReadError, ReadRequest};
 use crate::store::Projection;
 use nodenomad_model::access::{Directory, Rule, Verb};
 use nodenomad_model::bulk::needs;
@@ -100,7 +100,10 @@ impl NodeRequestHandler {
         request: &CatalogRequest,
         user: Option<&str>,
     ) -> Result<CatalogReply, Failure> {
-        let upto = if request.at == 0 { self.clock.now() } else { Timestamp(request.at) };
+        let upto = match request.at {
+            0 => self.clock.snapshot_time().ok_or_else(|| self.read_failure(ReadError::Busy))?,
+            at => Timestamp(at),
+        };
         let after = Timestamp(request.after);
         let cluster = self.view.current();
         let mut reader = Reader { cluster: &cluster, user, sees_users: false, sees_hashes: false };

@@ -72,7 +72,7 @@ impl NodeRequestHandler {
         let mut views = self.view.watch();
         let Some(job) = self.view.current().data_jobs.get(get.id).cloned() else { return };
         if get.is_caller && job.is_deletion() && user.is_none_or(|user| user == job.user) {
-            self.controller.with_job_activity(job.id, |activity| activity.caller_seen_at = self.clock.now());
+            self.controller.with_job_activity(job.id, |activity| activity.caller_seen_at = self.clock.peek());
         }
         if get.waits {
             let now = Instant::now();

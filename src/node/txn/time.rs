@@ -83,8 +83,6 @@ const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
 /// A member whose clock is further ahead than this is treated as not responding. This is twice the offset
 /// that leaders accept, so no leader would serve a read at that time.
 const CLOCK_AHEAD_MAX_MS: u64 = 2 * CLOCK_BOUND_MS;
-/// How often a node that has just started checks whether it knows the cluster time.
-const CLUSTER_TIME_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of requests that wait for a timestamp.
 const WAITING_MAX: usize = 16_384;
 /// Maximum number of leaders asked for one snapshot. A snapshot over more shards asks all members instead.
@@ -218,9 +216,7 @@ impl TxnCoordinator {
     async fn highest_clock(&self) -> Option<Timestamp> {
         // Wait for the cluster time. The wall clock may be far ahead and timestamps never decrease, so every
         // later snapshot would be equally far ahead.
-        while !self.deps.clock.is_known() {
-            tokio::time::sleep(CLUSTER_TIME_POLL_INTERVAL).await;
-        }
+        self.deps.clock.wait_until_known().await;
         let mut views = self.deps.view.watch();
         loop {
             let cluster = views.borrow_and_update().clone();

@@ -68,7 +68,7 @@ impl Replica {
     pub(crate) async fn probe_overflows(&self, right: &Replica, request: &LinkRequest) -> bool {
         request.is_automatic
             && request.step == ReplicaStep::Probe as u32
-            && self.store.merge_overflows(&right.store, self.clock.now().ms()).await
+            && self.store.merge_overflows(&right.store, self.clock.peek().ms()).await
     }
 
     async fn probe_links(&self, right: &Replica) -> Result<(), Refusal> {
@@ -92,7 +92,7 @@ impl Replica {
             }
             let store = &replica.store;
             let allowed =
-                replica.retention.limited_by_holds(store, &store.stats(), merged, self.clock.now().ms());
+                replica.retention.limited_by_holds(store, &store.stats(), merged, self.clock.peek().ms());
             if allowed.max(watermark(replica)) < merged {
                 return Err(format!(
                     "a backup, job or watch needs history of {shard} that the merge would discard"

@@ -486,7 +486,7 @@ impl Replica {
 
     /// The watermark that an empty entry would carry, if this replica were the leader.
     pub fn idle_watermark(&self) -> Timestamp {
-        self.store.idle_watermark(self.retention.watermark(&self.store, self.clock.now().ms()))
+        self.store.idle_watermark(self.retention.watermark(&self.store, self.clock.peek().ms()))
     }
 
     /// Returns true once corruption has been detected in the store or the log.

@@ -381,7 +381,8 @@ impl Worker {
             return Err(ProposeError::NotLeader { node: leadership.node }.into());
         }
         if !self.term_clock.has_entered(leadership.term) {
-            self.term_clock.enter(self.group.confirm().await?.term);
+            let confirmed = self.group.confirm().await?;
+            self.term_clock.enter(&self.group, confirmed.term).await;
         }
         Ok(leadership.term)
     }

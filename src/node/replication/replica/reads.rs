@@ -489,7 +489,7 @@ impl Replica {
 
     async fn confirm_with(&self, wake: Wake) -> Result<ConfirmedLeadership, ReadError> {
         let confirmed = self.rounds.join_with(wake).await.ok_or(ReadError::Busy)??;
-        self.proposer.term_clock.enter(confirmed.term);
+        self.proposer.term_clock.enter(&self.group, confirmed.term).await;
         self.check_not_frozen()?;
         Ok(confirmed)
     }
@@ -512,11 +512,12 @@ impl Replica {
         if planted(Bug::LocalExpiry) {
             return Ok(Timestamp::from_ms(self.clock.wall_ms()));
         }
-        let now = self.clock.now();
-        let committed = self.store.state(|state| state.ceiling.max(state.highest_stamp));
+        let committed = || self.store.state(|state| state.ceiling.max(state.highest_stamp));
         if request.consistency != Consistency::Linearizable {
-            return Ok(committed.min(now));
+            return Ok(committed().min(self.clock.peek()));
         }
+        let now = self.clock.now();
+        let committed = committed();
         if expires_at <= now {
             self.proposer.wait_for_in_flight(now).await;
             if self.group.may_apply_abandoned() {

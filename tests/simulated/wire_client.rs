@@ -121,6 +121,9 @@ impl WireClient {
             let request = CommitRequest { identity: Some(identity), transaction, again };
             match self.send(self.random_machine(), request::Body::Commit(request)).await {
                 Some(reply::Body::Commit(outcome)) => return outcome,
+                Some(reply::Body::Failure(failure)) if failure.code() == FailureCode::FailureTooLarge => {
+                    panic!("no retry can succeed: {}", failure.message);
+                }
                 // This attempt had no effect and never will.
                 Some(reply::Body::Failure(failure))
                     if !again && failure.code() != FailureCode::FailureUnknown =>

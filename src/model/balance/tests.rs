@@ -434,9 +434,11 @@ fn a_spike_causes_no_step_and_large_shards_wait_longer() {
 #[test]
 fn shares_that_are_misstated_just_after_a_transfer_cause_no_split() {
     let mut model = Model::new(3, GETS);
-    while model.leaders.values().all(|leader| *leader == NodeId(1)) {
+    let has_transferred = (0..60).any(|_| {
         model.round(Limits::NONE);
-    }
+        model.leaders.values().any(|leader| *leader != NodeId(1))
+    });
+    assert!(has_transferred);
     // While the rate rises, a report that is a second newer than the others has more work.
     model.adjust =
         |facts| facts.shards.values_mut().find(|it| it.leader == NodeId(1)).unwrap().work.leading *= 3.0;

@@ -12,6 +12,9 @@ use super::error::Malformed;
 use super::row::{Row, SortKey};
 
 const OFFSET_BYTES: usize = size_of::<u32>();
+const CACHE_LINE_BYTES: usize = 64;
+/// Enough for a block of the default size.
+const PREFETCH_LINES: usize = 64;
 
 /// A valid, uncompressed block. Clones share their bytes.
 #[derive(Clone)]
@@ -73,6 +76,13 @@ impl Block {
 
     pub fn iter(&self) -> impl Iterator<Item = Row<'_>> {
         (0..self.rows).map(|n| self.row(n))
+    }
+
+    /// Loads the block into the processor's cache. These loads overlap, whereas each probe of [`Block::seek`] would wait
+    /// for its own cache miss. A prefetch instruction would need unsafe code.
+    pub fn prefetch(&self) {
+        let lines = self.bytes.iter().step_by(CACHE_LINE_BYTES).take(PREFETCH_LINES);
+        std::hint::black_box(lines.fold(0, |sum, byte| sum ^ byte));
     }
 
     /// The number of the first row at or after `target`, or of the last row if all rows are before it.

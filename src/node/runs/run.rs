@@ -154,12 +154,16 @@ impl Run {
 
     /// The block that an entry of a root refers to.
     pub(crate) fn index_block(&self, entry: Row<'_>, mode: ReadMode) -> Result<Block, RunError> {
-        self.check_child(entry, self.block(self.handle(entry)?, &self.context.cache.indexes, mode)?)
+        self.check_child(entry, self.child(entry, &self.context.cache.indexes, mode)?)
     }
 
     /// The block that an entry of an index refers to.
     pub(crate) fn data_block(&self, entry: Row<'_>, mode: ReadMode) -> Result<Block, RunError> {
-        self.check_data(entry, self.block(self.handle(entry)?, &self.context.cache.data, mode)?)
+        self.check_data(entry, self.child(entry, &self.context.cache.data, mode)?)
+    }
+
+    fn child(&self, entry: Row<'_>, cache: &BlockCache, mode: ReadMode) -> Result<Block, RunError> {
+        self.block(self.handle(entry)?, cache, mode).inspect(Block::prefetch)
     }
 
     /// Checks what readers conclude from an index entry without reading its data block.

@@ -125,6 +125,10 @@ impl Memtable {
 
     /// The versions of `key` in this table.
     pub fn get(&self, key: &Key) -> Option<&VersionChain> {
+        // A shard that is only read would otherwise hash every key in vain.
+        if self.rows() == 0 {
+            return None;
+        }
         self.find(key, self.hasher.hash_one(key)).map(|row| &self.rows.get(row).1)
     }
 

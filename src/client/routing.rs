@@ -87,6 +87,7 @@ impl Cluster {
     }
 
     /// Like [`Cluster::call_member`], and also returns the trailer of the response.
+    #[compile_once]
     pub(super) async fn exchange_with_member(
         &self,
         retry: &mut Retry,

@@ -94,18 +94,23 @@ impl<T: DeserializeOwned, S: Sync> FromRequest<S> for Json<T> {
 
 impl<T: Serialize> IntoResponse for Json<T> {
     fn into_response(self) -> Response {
-        match serde_json::to_vec(&self.0) {
-            Ok(mut body) => {
-                // The newline keeps the shell's prompt off the output of curl.
-                body.push(b'\n');
-                let mut response = Response::new(Body::from(body));
-                response.headers_mut().reserve(RESPONSE_HEADERS);
-                response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-                response
-            }
-            Err(error) => {
-                Problem::new(Code::Internal, "cannot encode the response").because(error).into_response()
-            }
+        json_response(serde_json::to_vec(&self.0))
+    }
+}
+
+/// The part of a [`Json`] response that all types share, so that it is compiled once.
+fn json_response(encoded: serde_json::Result<Vec<u8>>) -> Response {
+    match encoded {
+        Ok(mut body) => {
+            // The newline keeps the shell's prompt off the output of curl.
+            body.push(b'\n');
+            let mut response = Response::new(Body::from(body));
+            response.headers_mut().reserve(RESPONSE_HEADERS);
+            response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+            response
+        }
+        Err(error) => {
+            Problem::new(Code::Internal, "cannot encode the response").because(error).into_response()
         }
     }
 }

@@ -36,36 +36,38 @@ from storage import KEY_BYTES, Figures, Run, compare
 
 # The host's speed can halve within ten seconds, and a paused client must not time out.
 TURN_SECONDS = 0.5
+FIXED_LAYOUTS = ["hand", "triples", "leaders"]
 
 
-def start_by_hand(bed: Testbed, nodes: int, shards: int, layout: str = "hand") -> Cluster:
-    """Starts a loaded cluster with equal shards, and spreads their replicas and leaders evenly."""
-    boundaries = split_at(shards, bed.keys.count)
-    # A split moves the keys from memtables to sorted runs, whose gets cost more. No write would do that here later.
-    is_loaded_first = bed.options.name == "out" and bed.options.load == "gets"
-    cluster = bed.start_cluster(*([] if is_loaded_first else boundaries))
+def replica_nodes(layout: str, number: int, nodes: int) -> list[int]:
+    """The nodes of a shard in a layout made by hand, counted from 0. The first one leads."""
+    half = nodes // 2
+    if layout == "leaders":
+        return [half + number, number, (number + 1) % half]
+    if layout == "triples":
+        return [(number - number % 3 + (number + offset) % 3) % nodes for offset in range(3)]
+    return [(number + offset) % nodes for offset in range(3)]
+
+
+def start_by_hand(bed: Testbed, nodes: int, shards: int = 0, layout: str = "hand") -> Cluster:
+    """Starts a loaded cluster with equal shards in a fixed layout. By default, each leading node has one shard."""
+    shards = shards or (nodes // 2 if layout == "leaders" else nodes)
+    cluster = bed.start_cluster(*split_at(shards, bed.keys.count))
     configure(cluster, rebalance=0, balance_leaders=0, split_bytes=0, split_per_s=0, merge_after_ms=0, undo_window_ms=0)
-    if is_loaded_first:
-        with bed.without_quotas():
-            bed.fill(cluster, bed.keys)
-            for flag in reversed(boundaries):
-                cluster.run("shard", "split", 1, flag.replace("--split-at", "--at"))
     bed.grow(cluster, nodes)
     listed = user_shards(cluster)
 
     def place(number: int) -> None:
         shard = listed[number]
-        first = number - number % 3 if layout == "triples" else number
-        wanted = {(first + offset) % nodes + 1 for offset in range(3)}
-        for source, target in zip(voters(shard) - wanted, wanted - voters(shard)):
+        wanted = [node + 1 for node in replica_nodes(layout, number, nodes)]
+        for source, target in zip(voters(shard) - set(wanted), set(wanted) - voters(shard)):
             cluster.launcher.command("migrate", f"--shard={shard['id']}", f"--from={source}", f"--to={target}", "--wait")
-        lead = ["shard", "lead", str(shard["id"]), f"--to={number % nodes + 1}"]
+        lead = ["shard", "lead", str(shard["id"]), f"--to={wanted[0]}"]
         wait_until("a leader transfer", lambda: cluster.launcher.json(*lead), 10)
 
     with bed.without_quotas(), ThreadPoolExecutor(4) as threads:
         list(threads.map(place, range(shards)))
-        if not is_loaded_first:
-            bed.fill(cluster, bed.keys)
+        bed.fill(cluster, bed.keys)
     return cluster
 
 
@@ -125,7 +127,7 @@ def scale_out(bed: Testbed) -> None:
     layout = bed.options.layout
     if layout == "auto":
         # The control starts first, because the grown cluster would change its layout if it waited without load.
-        control = start_by_hand(bed, nodes, nodes, bed.options.control) if bed.options.control else None
+        control = start_by_hand(bed, nodes, layout=bed.options.control) if bed.options.control else None
         cluster = grow_under_load(bed)
         if control:
             peak, by_hand = alternate(bed, cluster, control)
@@ -134,7 +136,7 @@ def scale_out(bed: Testbed) -> None:
         return
     sizes = [3] * (nodes // 3) if layout == "separate" else [nodes]
     bed.keys = Keys(bed.keys.count // len(sizes))
-    bed.start_clients(bed.commands([start_by_hand(bed, size, size, layout) for size in sizes], bed.keys))
+    bed.start_clients(bed.commands([start_by_hand(bed, size, layout=layout) for size in sizes], bed.keys))
     # A new cluster is faster until its first flush, so a fixed layout runs as long as a growth.
     bed.record("ops/s", bed.measure(bed.options.seconds).rate)
 
@@ -298,8 +300,8 @@ def parse_options() -> argparse.Namespace:
         return sub.add_argument
 
     add = command("out", scale_out, nodes=[6], turns=100)
-    add("--layout", nargs="+", choices=["auto", "hand", "triples", "separate"], help="layouts to compare")
-    add("--control", choices=["hand", "triples"], help="a layout that takes turns with `auto` after its growth")
+    add("--layout", nargs="+", choices=["auto", *FIXED_LAYOUTS, "separate"], help="layouts to compare")
+    add("--control", choices=FIXED_LAYOUTS, help="a layout that takes turns with `auto` after its growth")
     add = command("in", scale_in, nodes=[6], turns=100)
     add("--share", type=float, default=0.4, help="the load during the drain, as a share of the peak of three nodes")
     add("--limit", type=float, default=900, help="the most seconds to wait for the drain, and for the merges")
@@ -329,6 +331,8 @@ def parse_options() -> argparse.Namespace:
         parser.error("--turns must be positive")
     if options.name == "out" and options.control and "auto" not in options.layout:
         parser.error("--control needs the layout `auto`")
+    if "leaders" in [*options.layout, vars(options).get("control")] and not set(options.nodes) <= {6, 12}:
+        parser.error("the layout `leaders` needs 6 or 12 nodes")
     if options.name == "in" and options.load == "redis":
         parser.error("`in` does not support --load redis, whose clients would stay on the drained nodes")
     if options.load == "large":

@@ -4,7 +4,8 @@
 //! large difference to the wall clocks of a majority therefore has no effect until it has lasted for [`STEP_DELAY_MS`]:
 //!
 //! - If the wall clocks are ahead, the time then jumps. It jumps at once if another member already has, because members
-//!   with different times cannot form a quorum.
+//!   with different times cannot form a quorum. For the same reason, while a member is silent, the others follow the
+//!   latest time among them, but not beyond the wall clocks.
 //! - If the wall clocks are behind, the time has a *lead*. It then runs 5% slower until the lead is gone. TTLs and leases
 //!   then last longer, never shorter.
 //!
@@ -14,6 +15,8 @@
 //!
 //! - A brief step does not move the time, and a lasting one does: guarded by `tests::only_a_lasting_step_is_followed`,
 //!   `cluster::clocks::brief_jump_of_all_clocks_has_no_effect`.
+//! - The survivors of a failure agree while a step is delayed: guarded by
+//!   `tests::survivors_agree_while_a_step_is_delayed`.
 //! - A lead ends by itself: guarded by `tests::lead_is_slewed_away`, `cluster::clocks::small_lead_ends_under_load`.
 
 use crate::cluster_time::{ClockReading, ClusterTime, TimeSample, wall_clocks};
@@ -65,7 +68,13 @@ impl StepFilter {
         let step_ms = clocks.reached_ms.saturating_sub(latest_ms);
         let has_lasted = self.observe(now, step_ms, held_ms.saturating_sub(clocks.not_passed_ms));
         if self.step_ms > 0 && !has_lasted {
-            return held;
+            // No member has reached the wall clocks, or there would be no step.
+            return match latest_survivor(now, others, samples) {
+                Some(ms) if ms > held_ms => {
+                    ClusterTime::Known { offset_ms: ms as i64 - now.counter_ms as i64 }
+                }
+                _ => held,
+            };
         }
         self.step_ms = 0;
         if self.lead_ms == 0 || !has_lasted {
@@ -95,6 +104,13 @@ impl StepFilter {
     pub fn lead_ms(&self) -> u64 {
         if self.lead_ms > TOLERANCE_MS { self.lead_ms } else { 0 }
     }
+}
+
+/// Returns the latest time that another member has certainly reached, or `None` if all members report a time. With a
+/// silent member there may be no majority for either time, and only the wall clocks would end the disagreement.
+fn latest_survivor(now: ClockReading, others: Option<usize>, samples: &[TimeSample]) -> Option<u64> {
+    let times = samples.iter().filter_map(|sample| sample.lower_bound(now));
+    if times.clone().count() < others? { times.max() } else { None }
 }
 
 /// Refuses an absolute expiry time that the cluster time `now_ms` has passed only because of its lead.
@@ -155,6 +171,31 @@ mod tests {
             let peer = TimeSample { asked_ms: 0, heard_ms: 0, time_ms: Some(peer_ms), wall_ms: now.wall_ms };
             assert_eq!(StepFilter::default().adjust(time, now, Some(2), &[peer], 0).at(now), peer_ms);
         }
+    }
+
+    #[test]
+    fn survivors_agree_while_a_step_is_delayed() {
+        let now = ClockReading { counter_ms: 0, wall_ms: NOON_MS + 10_000 };
+        // Returns the adjusted time of one member. All times are offsets from noon.
+        let adjust = |own_ms: u64, others: usize, peers_ms: &[u64]| {
+            let sample = |ms| TimeSample {
+                asked_ms: 0,
+                heard_ms: 0,
+                time_ms: Some(NOON_MS + ms),
+                wall_ms: now.wall_ms,
+            };
+            let samples: Vec<TimeSample> = peers_ms.iter().map(sample).collect();
+            let time = ClusterTime::Known { offset_ms: (NOON_MS + own_ms) as i64 };
+            StepFilter::default().adjust(time, now, Some(others), &samples, 0).at(now) - NOON_MS
+        };
+        assert_eq!([adjust(0, 2, &[1_800]), adjust(1_800, 2, &[0])], [1_800; 2], "two of three");
+        assert_eq!(
+            [adjust(0, 4, &[0, 1_800, 1_800]), adjust(1_800, 4, &[0, 0, 1_800])],
+            [1_800; 2],
+            "four of five"
+        );
+        assert_eq!([adjust(0, 2, &[0, 1_800]), adjust(1_800, 2, &[0, 0])], [0; 2], "a majority decides");
+        assert_eq!(adjust(0, 2, &[3_600_000]), 10_000, "the wall clocks limit a faulty member");
     }
 
     #[test]

@@ -89,7 +89,7 @@ pub enum ClusterTime {
 
 impl TimeSample {
     /// Returns a lower bound on the responder's current cluster time.
-    fn lower_bound(&self, now: ClockReading) -> Option<u64> {
+    pub(crate) fn lower_bound(&self, now: ClockReading) -> Option<u64> {
         Some(self.time_ms? + now.counter_ms.saturating_sub(self.heard_ms))
     }
 

@@ -9,7 +9,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use crate::redis::RespConnection;
 use crate::support::commands::{eventually, fails, run, succeeds};
@@ -25,6 +25,8 @@ use serde_json::{Value, json};
 /// The number of writes that must succeed between two steps.
 const WRITES: u64 = 100;
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// The default of the class option `offline_max` in the releases.
+const OFFLINE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 const UNCONVERTED: &str = "nodenomad_unconverted_replicas ";
 const RUNS: &str = "nodenomad_runs ";
 
@@ -333,12 +335,31 @@ fn directories_and_backups_of_release_4_keep_all_data() {
     assert_directories_and_backups_keep_all_data(4);
 }
 
+/// Starts the cluster, and lets the recorded write in its outbox take effect. Once the archive is older than
+/// `offline_max`, that write becomes a dead letter, which an operator must apply.
+fn deliver_outbox(cluster: &mut Cluster) {
+    cluster.restart_all();
+    let list = || succeeds(cluster, "outbox ls -o json").json();
+    eventually(|| {
+        let listed = list();
+        listed["lanes"] == json!([]) && listed["unreachable_nodes"] == json!([])
+    });
+    for letter in list()["dead_letters"].as_array().unwrap() {
+        let accepted = UNIX_EPOCH + Duration::from_millis(letter["accepted_ms"].as_u64().unwrap());
+        // `offline_max` counts from the node's last contact, which was shortly before it accepted the write.
+        let offline = accepted.elapsed().unwrap() + Duration::from_secs(600);
+        assert!(letter["reason"] == "expired" && offline > OFFLINE_MAX, "{letter}");
+        succeeds(cluster, &format!("outbox apply {}", letter["number"]));
+    }
+}
+
 fn assert_directories_and_backups_keep_all_data(release: u32) {
     let recorded = recorded_contents(release);
     let expected = redis_contents_in_release(release, &recorded["redis"]);
     let mut cluster = cluster_of_release(release);
     assert!(redis_contents(&mut cluster, &recorded["redis"]) == expected, "the Redis keys differ");
     // The outbox of n1 holds an increment that the backup lacks.
+    deliver_outbox(&mut cluster);
     assert_recorded_contents(&mut cluster, &recorded, "2");
     assert_rows_unchanged(
         &succeeds(&cluster, "range --prefix /k/ -o jsonl").lines(),

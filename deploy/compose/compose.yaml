@@ -2,7 +2,7 @@
 name: nodenomad
 
 x-node: &node
-  image: ${NODENOMAD_IMAGE:-nodenomad:0.5.0}
+  image: ${NODENOMAD_IMAGE:-nodenomad:0.6.0}
   restart: unless-stopped
   # A node transfers leadership of its shards before it exits. Docker would wait only 10 seconds.
   stop_grace_period: 5m

@@ -157,7 +157,7 @@ spec:
               app.kubernetes.io/instance: "nodenomad"
       containers:
         - name: nodenomad
-          image: "nodenomad:0.5.0"
+          image: "nodenomad:0.6.0"
           args:
             - serve
             # Only the founders are listed, so that adding a pod restarts no other.

@@ -53,7 +53,7 @@ use super::wire;
 /// differently starts here, by raising `highest`. The new behavior is then enabled only by the shard's
 /// version (for log entries) or the cluster's version (for everything else).
 pub const SUPPORTED: VersionRange =
-    VersionRange { lowest: ClusterVersion::FIRST, highest: ClusterVersion(5) };
+    VersionRange { lowest: ClusterVersion::FIRST, highest: ClusterVersion(6) };
 
 /// From this version on, transactions are supported ([`super::txn`]): their steps in log entries, and their
 /// state on shards.

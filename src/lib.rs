@@ -94,10 +94,6 @@ pub mod model {
         retention, ring, row, script, setting_history, sizing, stages, state, system, text, tier, tiering,
         time, timeline, token, trace_parent, txn, version, why, wire, workload,
     };
-
-    // Aliases for the names in earlier releases.
-    #[doc(hidden)]
-    pub use nodenomad_model::{life, merge, migration, pacing, plan, repeat, split, verify};
 }
 
 /// Authenticated connections and remote procedure calls.
@@ -121,9 +117,6 @@ pub mod net {
 
         // As in release 0.2.0, these functions are `const` unless the feature `simulation` is enabled.
         #[cfg(feature = "simulation")]
-        #[doc(hidden)]
-        pub use nodenomad_net::fault::first_told;
-        #[cfg(feature = "simulation")]
         #[doc(inline)]
         pub use nodenomad_net::fault::{fault, planted};
 
@@ -138,23 +131,7 @@ pub mod net {
         pub const fn planted(_: Bug) -> bool {
             false
         }
-
-        #[cfg(not(feature = "simulation"))]
-        #[doc(hidden)]
-        pub const fn first_told(_: Bug, _: (u64, u64), now: bool) -> bool {
-            now
-        }
     }
-
-    /// The name of [`fault`] in release 0.1.0.
-    #[doc(hidden)]
-    pub mod trouble {
-        pub use super::fault::{Bug, Point, fault as trouble, planted};
-    }
-
-    // Aliases for the names in earlier releases.
-    #[doc(hidden)]
-    pub use nodenomad_net::{chance, passage};
 }
 
 #[cfg(feature = "server")]

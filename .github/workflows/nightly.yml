@@ -63,20 +63,6 @@ jobs:
       - run: sudo apt-get update && sudo apt-get install --yes ruby-sidekiq prometheus-redis-exporter
       - run: .ci/clients
 
-  signatures:
-    name: Rust API against the last release
-    runs-on: ubuntu-24.04
-    timeout-minutes: 30
-    permissions:
-      contents: read
-    steps:
-      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
-        with:
-          fetch-depth: 0
-          persist-credentials: false
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
-      - run: .ci/signatures
-
   advisories:
     name: Security advisories
     runs-on: ubuntu-24.04

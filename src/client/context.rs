@@ -436,10 +436,6 @@ pub fn invalid_endpoint_message(text: &str) -> String {
     }
 }
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{invalid_endpoint_message as no_endpoint, refresh_endpoints as refreshed};
-
 #[cfg(test)]
 mod tests {
     use super::*;

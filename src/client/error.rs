@@ -73,10 +73,6 @@ pub enum ErrorOutcome {
     Unknown,
 }
 
-/// The name of [`Cause`] in version 0.1.0.
-#[doc(hidden)]
-pub type Trouble = Cause;
-
 /// The last failure that an operation encountered before it ended.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Cause {

@@ -124,7 +124,3 @@ pub struct CallerWriteId {
     /// Whether an earlier attempt with this identity may have been applied.
     pub in_doubt: bool,
 }
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{LocalNode as Here, RequestHandler as Member};

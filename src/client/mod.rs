@@ -223,7 +223,7 @@ pub use data_jobs::{OnJobStatus, StartedJob, job_error};
 pub use deletion::PrefixDeletion;
 #[doc(hidden)]
 pub use effects::Effects;
-pub use error::{Cause, Error, ErrorOutcome, Reason, Trouble};
+pub use error::{Cause, Error, ErrorOutcome, Reason};
 #[doc(hidden)]
 pub use kv::Meter;
 pub use kv::{Cas, Client, Consistency, Expected, FoundRow, PutOptions, ReadOptions, Value};
@@ -254,14 +254,6 @@ pub use warnings::Warnings;
 pub use watch::Watch;
 
 pub use nodenomad_model::feed::{Change, ChangeKind, ChangeSet};
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{
-    BranchOutcome as Branched, FinalizedTxn as Sealed, FoundRow as Found, ListedKey as Listed,
-    PENDING_WATCHES_MAX as LISTENING_MAX, ParseTransactionNameError as NoTransactionName,
-    PlannedWrite as Planned, local_node as here,
-};
 
 #[cfg(test)]
 mod tests;

@@ -565,15 +565,3 @@ impl TxnAttempts {
         Ok(())
     }
 }
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-impl Txn {
-    pub async fn look_at(&self, keys: &[Key]) -> Result<BTreeMap<Key, Option<FoundRow>>, Error> {
-        self.get_many(keys).await
-    }
-
-    pub fn rely(&self, key: Key, ends_at_ms: Option<u64>) -> Result<(), Error> {
-        self.add_read_dependency(key, ends_at_ms)
-    }
-}

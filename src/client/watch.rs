@@ -485,11 +485,3 @@ fn decode_page(node: NodeId, response: net::ChangesReply, query: &ChangesQuery) 
 fn abandoned() -> Error {
     Error::Internal(Cause::Abandoned)
 }
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-impl Watch {
-    pub fn told(&self) -> Timestamp {
-        self.progress()
-    }
-}

@@ -485,9 +485,5 @@ fn water_fill(total: f64, buckets: &[(f64, f64)]) -> Vec<f64> {
     }
 }
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{CandidateNode as Site, ShardPlacement as Placed, count_new_replicas as copies};
-
 #[cfg(test)]
 mod tests;

@@ -216,17 +216,6 @@ impl Backups {
     }
 }
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{INTERVAL_MAX_MS as EVERY_MAX_MS, INTERVAL_MIN_MS as EVERY_MIN_MS};
-
-#[doc(hidden)]
-impl Holds {
-    pub fn spare(&self, watermark: Timestamp, now_ms: u64, live_bytes: u64, history_bytes: u64) -> Timestamp {
-        self.limit_watermark(watermark, now_ms, live_bytes, history_bytes)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

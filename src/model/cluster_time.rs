@@ -222,23 +222,6 @@ fn not_passed_by(count: usize, times: impl IntoIterator<Item = u64>) -> Option<u
     times.get(count - 1).copied()
 }
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{ClockReading as Reading, TimeSample as Told, majority_upper_bound as not_passed_by_most};
-
-#[doc(hidden)]
-impl ClusterTime {
-    pub fn put_right(
-        self,
-        now: ClockReading,
-        others: Option<usize>,
-        samples: &[TimeSample],
-        newest_ms: u64,
-    ) -> ClusterTime {
-        self.adjust(now, others, samples, newest_ms)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

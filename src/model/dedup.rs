@@ -289,29 +289,6 @@ fn truncate_results(applied: &wire::Applied) -> wire::Applied {
     wire::Applied { results, otherwise: applied.otherwise, results_left_out: true }
 }
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{DedupTable as RepeatTable, DedupTableSize as RepeatSize, DedupVerdict as Verdict};
-
-#[doc(hidden)]
-impl DedupTable {
-    pub fn judge(&self, identity: &Identity) -> DedupVerdict {
-        self.check(identity)
-    }
-
-    pub fn note(&mut self, identity: &Identity, stamp: Timestamp, outcome: &Outcome) {
-        self.record(identity, stamp, outcome)
-    }
-
-    pub fn forgotten(&self) -> Timestamp {
-        self.eviction_watermark()
-    }
-
-    pub fn absorb(&mut self, other: &DedupTable) {
-        self.merge(other)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -555,43 +555,5 @@ pub fn check(write: &Write) -> Result<(), WriteError> {
     check_operations(&write.operations)
 }
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{
-    LockHolder as Holder, MergeIngest as Taking, SplitChild as Birth, TxnStatus as Fate,
-    access_kind as touch_of, condition_holds as holds,
-};
-
-#[doc(hidden)]
-impl SplitChild {
-    pub fn on(&self, node: NodeId) -> Option<ReplicaId> {
-        self.replica_on(node)
-    }
-}
-
-#[doc(hidden)]
-impl ShardState {
-    pub fn apply_by<R: Rows>(
-        &mut self,
-        supported: VersionRange,
-        entry: wire::Entry,
-        rows: &mut R,
-    ) -> Result<Vec<Outcome>, ApplyError<R::Error>> {
-        self.apply_with_versions(supported, entry, rows)
-    }
-
-    pub fn birth_id(&self) -> u64 {
-        self.split_child_id()
-    }
-
-    pub fn birth_replicas(&self) -> Vec<u64> {
-        self.split_child_replicas()
-    }
-
-    pub fn remembers(&self, at: Timestamp) -> bool {
-        self.retains_history_at(at)
-    }
-}
-
 #[cfg(test)]
 mod tests;

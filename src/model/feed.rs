@@ -44,10 +44,6 @@
 mod merger;
 mod versions;
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{ChangeMerger as Order, ChangePageBuilder as Earliest, VersionPageBuilder as FirstVersions};
-
 #[cfg(test)]
 mod tests;
 

@@ -216,11 +216,5 @@ impl DryRun<'_> {
     }
 }
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{
-    PredictedChange as Change, forecast_with_rebalance as evened_out, with_jobs_finished as settled,
-};
-
 #[cfg(test)]
 mod tests;

@@ -26,13 +26,6 @@
 mod search;
 mod transactions;
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{
-    CasOutcome as Swapped, CycleKind as Circle, check_linearizability as judge,
-    check_transactions as judge_transactions,
-};
-
 #[cfg(test)]
 mod tests;
 

@@ -16,12 +16,12 @@ macro_rules! id {
         }
 
         impl std::str::FromStr for $name {
-            type Err = NotAnId;
+            type Err = ParseIdError;
 
             /// Accepts both the bare number and the displayed form, such as `7` and `n7`.
             fn from_str(text: &str) -> Result<Self, Self::Err> {
                 let number = text.strip_prefix($letter).unwrap_or(text).parse();
-                number.map($name).map_err(|_| NotAnId($letter))
+                number.map($name).map_err(|_| ParseIdError($letter))
             }
         }
     };
@@ -70,7 +70,3 @@ impl ShardId {
     /// The shard that holds the cluster metadata.
     pub const META: ShardId = ShardId(0);
 }
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{ParseIdError as NotAnId, format_nodes as listed};

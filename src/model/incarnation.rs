@@ -38,10 +38,6 @@ impl Incarnation {
     }
 }
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::Incarnation as Life;
-
 #[cfg(test)]
 mod tests {
     use super::*;

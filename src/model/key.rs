@@ -379,18 +379,6 @@ impl KeyRange {
     }
 }
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-impl Key {
-    pub fn beside(&self, name: &[u8]) -> Result<Key, KeyError> {
-        self.in_same_keyspace(name)
-    }
-
-    pub fn is_of_version_1(&self) -> bool {
-        self.is_known_to_version_1()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -64,17 +64,6 @@ pub fn between(before: &[u64], after: &[u64]) -> Option<Vec<u64>> {
     (0..before.len().max(after.len())).map(|n| of(after, n).checked_sub(of(before, n))).collect()
 }
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::subtract as less;
-
-#[doc(hidden)]
-impl Scale {
-    pub fn part_us(self, counts: &[u64], permille: u64) -> u64 {
-        self.percentile_us(counts, permille)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

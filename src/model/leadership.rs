@@ -349,16 +349,5 @@ fn eligible_voters<'a>(
     })
 }
 
-// The name in release 0.1.0.
-#[doc(hidden)]
-pub use self::LeadershipRefusal as Refusal;
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{
-    LeaderTransfer as HandOver, ShardLoad as Led, TRANSFER_BATCH_MAX as EVENED_AT_ONCE,
-    TRANSFER_COOLDOWN_MS as STAYS_MS, plan_transfers as relieve, transfer_target as heir,
-};
-
 #[cfg(test)]
 mod tests;

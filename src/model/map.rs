@@ -38,10 +38,6 @@ pub const WEIGHT_DEFAULT: u32 = 100;
 /// The maximum weight, ten times the default. Larger weights in records are clamped to it.
 pub const WEIGHT_MAX: u32 = 1_000;
 
-/// The name of [`ShardMap`] in release 0.1.0.
-#[doc(hidden)]
-pub type ClusterMap = ShardMap;
-
 /// The cluster as its metadata describes it. Clones share unchanged data (copy-on-write).
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ShardMap {
@@ -630,10 +626,6 @@ fn set_or_remove<K: Ord, V>(rows: &mut BTreeMap<K, V>, key: K, value: Option<V>)
 fn check_id_matches(id_matches: bool) -> Result<(), RecordError> {
     id_matches.then_some(()).ok_or(RecordError::Misfiled)
 }
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::CoverageProblem as Problem;
 
 #[cfg(test)]
 mod tests;

@@ -180,13 +180,5 @@ fn remove(
     Ok(NodeState::Left)
 }
 
-// The name in release 0.1.0.
-#[doc(hidden)]
-pub use self::MembershipRefusal as Refusal;
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{MembershipAction as Order, next_state as ordered};
-
 #[cfg(test)]
 mod tests;

@@ -123,11 +123,3 @@ pub mod script;
 pub mod glob;
 pub mod lock;
 pub mod history;
-
-// Re-exported at the paths that programs written for version 1 use.
-#[doc(hidden)]
-pub use job::{merge, migration, pacing, plan, split, verify};
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{dedup as repeat, incarnation as life};

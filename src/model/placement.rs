@@ -688,19 +688,5 @@ fn largest_odd(count: usize) -> usize {
     count - usize::from(count > 0 && count.is_multiple_of(2))
 }
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{
-    UNDOABLE_MIGRATIONS_MAX as KEPT_MAX, can_start as may_start, has_final_voters as is_past_voters,
-    healthy_replica_count as sound, is_stable_meta_voter_set as stays_elected,
-};
-
-#[doc(hidden)]
-impl Liveness {
-    pub fn lacks_room(&self, node: NodeId, shard: ShardId) -> Option<(u64, u64)> {
-        self.disk_shortfall(node, shard)
-    }
-}
-
 #[cfg(test)]
 pub(super) mod tests;

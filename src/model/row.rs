@@ -101,7 +101,3 @@ impl Version {
         self.expires_at.is_some_and(|end| end <= at)
     }
 }
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{Expiry as Life, PendingVersion as Draft};

@@ -486,9 +486,5 @@ fn listed(words: &[&str]) -> String {
     words.iter().map(|word| format!("`{word}`")).collect::<Vec<_>>().join(" or ")
 }
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{ScriptCommand as Act, SourcePosition as Place};
-
 #[cfg(test)]
 mod tests;

@@ -186,12 +186,5 @@ pub fn load_split_key(sampled: &[Key]) -> Option<Key> {
     Some(best).filter(|(percent, _)| *percent >= SIDE_MIN_PERCENT).map(|(_, key)| key.clone())
 }
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{
-    ShardSize as Size, SplitReason as By, load_split_key as halving_key, shards_to_merge as too_little,
-    shards_to_split as too_much,
-};
-
 #[cfg(test)]
 mod tests;

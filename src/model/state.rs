@@ -128,21 +128,6 @@ impl MigrationState {
     }
 }
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-impl ReplicaState {
-    pub fn is_sound(self) -> bool {
-        self.is_healthy()
-    }
-}
-
-#[doc(hidden)]
-impl MigrationState {
-    pub fn is_settled(self) -> bool {
-        self.is_finished()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

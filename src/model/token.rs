@@ -102,10 +102,6 @@ fn constant_time_eq(a: &[u8], b: &[u8]) -> bool {
     a.len() == b.len() && std::hint::black_box(difference) == 0
 }
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::redact as public;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -381,10 +381,6 @@ pub fn upgrade_stage(
     }
 }
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{UpgradeStage as Stage, upgrade_stage as stage};
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -533,9 +533,5 @@ fn ordinal(number: usize) -> String {
     format!("{number}{suffix}")
 }
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::ClusterFacts as Facts;
-
 #[cfg(test)]
 mod tests;

@@ -40,32 +40,3 @@ impl Membership {
         self.configs.iter().any(|set| set.replicas.contains(&replica))
     }
 }
-
-// The names in release 0.1.0.
-#[doc(hidden)]
-pub use self::Direction as Course;
-
-#[doc(hidden)]
-impl Migration {
-    pub fn course(&self) -> Direction {
-        self.direction()
-    }
-
-    pub fn set_course(&mut self, value: Direction) {
-        self.set_direction(value);
-    }
-}
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{
-    AbortMerge as Forgo, CachedOutcome as Remembered, IncomingMerge as Taking, PendingSplit as Birth,
-    ReadSetEntry as Reliance, SplitComplete as Settled, read_set_entry as reliance,
-};
-
-#[doc(hidden)]
-impl CredentialRecord {
-    pub fn has_ended(&self, now_ms: u64) -> bool {
-        self.is_expired(now_ms)
-    }
-}

@@ -422,45 +422,6 @@ fn spawn_background(job: Job) {
     thread.spawn(job).expect("the operating system must be able to start a thread");
 }
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{DutyCycle as Gentle, Responder as Asked};
-
-#[doc(hidden)]
-impl Exec {
-    pub async fn behind<R: Send + 'static>(&self, work: impl FnOnce() -> R + Send + 'static) -> R {
-        self.low_priority(work).await
-    }
-
-    pub async fn converse<Q, A, R>(
-        &self,
-        work: impl FnOnce(&mut dyn FnMut(Q) -> Option<A>) -> R + Send + 'static,
-        responder: &mut dyn Responder<Q, A>,
-    ) -> R
-    where
-        Q: Send + 'static,
-        A: Send + 'static,
-        R: Send + 'static,
-    {
-        self.blocking_with_requests(work, responder).await
-    }
-
-    pub fn gentle(&self) -> DutyCycle {
-        self.duty_cycle()
-    }
-
-    pub fn give_way(&self) {
-        self.yield_thread()
-    }
-}
-
-#[doc(hidden)]
-impl DutyCycle {
-    pub fn rest(&mut self) {
-        self.pause()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -521,10 +521,6 @@ mod armed {
     }
 }
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::cached_if_planted as first_told;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -29,14 +29,3 @@ impl fmt::Debug for IoDigest {
         write!(f, "{}:{:08x}", self.pieces, self.checksum)
     }
 }
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::IoDigest as Passage;
-
-#[doc(hidden)]
-impl IoDigest {
-    pub fn note(&mut self, context: &[u64], bytes: &[u8]) {
-        self.record(context, bytes)
-    }
-}

@@ -188,10 +188,6 @@ pub fn allows(shape: RpcShape, kind: u16, class: Class, peer: &Peer) -> bool {
     })
 }
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{AllowedCallers as Who, RpcShape as Shape};
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -131,14 +131,3 @@ impl Drop for ConnectionPermit {
         }
     }
 }
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{AcceptOutcome as Arrival, ConnectionLimiter as Places, ConnectionPermit as Place};
-
-#[doc(hidden)]
-impl ConnectionLimiter {
-    pub fn enter(self: &Arc<ConnectionLimiter>, from: IpAddr) -> Option<ConnectionPermit> {
-        self.try_acquire(from)
-    }
-}

@@ -118,13 +118,3 @@ pub mod event_stream;
 
 #[doc(hidden)]
 pub use nodenomad_macros::compile_once;
-
-/// The name of [`fault`] in release 0.1.0.
-#[doc(hidden)]
-pub mod trouble {
-    pub use crate::fault::{Bug, Point, fault as trouble, planted};
-}
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{io_digest as passage, rng as chance};

@@ -13,17 +13,6 @@
 //!
 //! The pool does not discover addresses. It detects dead peers only through the transport's idle timeout.
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::PeerHandshake as Greeter;
-
-#[doc(hidden)]
-impl Peers {
-    pub fn greet_with(&self, handshake: Arc<dyn PeerHandshake>) {
-        self.set_handshake(handshake)
-    }
-}
-
 #[cfg(test)]
 mod tests;
 

@@ -88,7 +88,3 @@ fn validate_reply(current: &Identity, reply: &CertificateReply) -> Result<Identi
     };
     is_same_identity.then_some(newer).ok_or_else(|| mismatch().into())
 }
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::renew as ask;

@@ -41,7 +41,3 @@ impl Rng {
         Rng::from_seed(self.number())
     }
 }
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::Rng as Chance;

@@ -64,17 +64,3 @@ impl MigrationStatus {
         MigrationState::of(&self.state)
     }
 }
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{
-    AuthorityRequest as AuthorityOrder, AuthorityRequestKind as AuthorityOrderKind, KeyNotice as Notice,
-    LoadSample as Moment, MembershipView as Known, MergeRowsRequest as Leftover,
-    MigrationRequest as MigrationOrder, MigrationRequestKind as MigrationOrderKind, MissedMessage as Missed,
-    NodeDiskSpace as NodeRoom, NodeHeartbeat as Pulse, NodeHeartbeatReply as PulseReply,
-    NodeIncarnation as Life, NodeRequest as NodeOrder, NodeRequestKind as NodeOrderKind,
-    QuiesceRequest as Sleep, ReadTimestampReply as FreshReply, ReadTimestampRequest as FreshRequest,
-    ShardVoters as KnownShard, SnapshotProgress as Sent, StepGetReply as Found,
-    TransactionContention as TransactionTrouble, TxnStatusRequest as Fate, UpgradeRequest as UpgradeOrder,
-    UpgradeRequestKind as UpgradeOrderKind, WakeRequest as Rouse,
-};

@@ -8,7 +8,6 @@ mod house_rules;
 mod limits;
 mod links;
 mod placement_scale;
-mod public_api;
 mod redis_commands;
 mod scenario_language;
 mod workspace;

@@ -463,11 +463,3 @@ fn primary_key(transaction: &Transaction) -> Result<Key, Error> {
     let first = first.ok_or(Error::Invalid(Cause::NothingToCommit))?;
     Ok(Key::from_internal(first.key.clone())?)
 }
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-impl Client {
-    pub async fn settle(&self, finalized: &FinalizedTxn) -> Result<Option<Timestamp>, Error> {
-        self.resolve_commit(finalized).await
-    }
-}

@@ -101,11 +101,3 @@ impl Snapshot {
         ReadOptions { consistency: Consistency::Linearizable, at: Some(self.at) }
     }
 }
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-impl Snapshot {
-    pub async fn look_at(&self, keys: &[Key]) -> Result<BTreeMap<Key, Option<FoundRow>>, Error> {
-        self.get_many(keys).await
-    }
-}

@@ -304,37 +304,6 @@ fn set_or_remove<T: Clone>(all: &mut Arc<BTreeMap<String, T>>, name: &str, value
     }
 }
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{CredentialOwner as Owner, redact as public};
-
-#[doc(hidden)]
-impl Directory {
-    pub fn check_room_for_user(&self) -> Result<(), AccessError> {
-        self.check_user_limit()
-    }
-
-    pub fn check_room_for_role(&self) -> Result<(), AccessError> {
-        self.check_role_limit()
-    }
-
-    pub fn check_room_for_credential(
-        &self,
-        owner: CredentialOwner<'_>,
-        now_ms: u64,
-    ) -> Result<Vec<String>, AccessError> {
-        self.check_credential_limit(owner, now_ms)
-    }
-
-    pub fn somebody_may_change_rights(&self, at_ms: u64) -> bool {
-        self.has_access_admin(at_ms)
-    }
-
-    pub fn why(&self, user: &str, verb: Verb, key: &[u8]) -> Result<(bool, String), AccessError> {
-        self.explain(user, verb, key)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     mod records;

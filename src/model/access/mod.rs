@@ -252,17 +252,6 @@ pub fn check_role(role: &RoleRecord) -> Result<(), AccessError> {
     Ok(())
 }
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{Permissions as Rights, permissions as rights};
-
-#[doc(hidden)]
-impl Verb {
-    pub fn of(name: &str) -> Option<Verb> {
-        Self::from_name(name)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -99,17 +99,6 @@ fn max_end(a: Option<Key>, b: Option<Key>) -> Option<Key> {
     Some(a?.max(b?))
 }
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::Permissions as Rights;
-
-#[doc(hidden)]
-impl Permissions {
-    pub fn of(rules: &[Rule]) -> Permissions {
-        Self::from_rules(rules)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

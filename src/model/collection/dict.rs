@@ -333,26 +333,3 @@ impl<const HAS_VALUES: bool> Dict<'_, HAS_VALUES> {
         }
     }
 }
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::INLINE_ENTRIES_MAX as FEW_MAX;
-
-#[doc(hidden)]
-impl<const HAS_VALUES: bool> Dict<'_, HAS_VALUES> {
-    pub fn look_for(&mut self, names: &[Bytes]) -> Result<(), CollectionError> {
-        self.prefetch(names)
-    }
-
-    pub fn draw(&mut self, times: u64, rng: &mut Rng) -> Result<Vec<(Bytes, Bytes)>, CollectionError> {
-        self.sample(times, rng)
-    }
-
-    pub fn draw_different(
-        &mut self,
-        count: u64,
-        rng: &mut Rng,
-    ) -> Result<Vec<(Bytes, Bytes)>, CollectionError> {
-        self.sample_distinct(count, rng)
-    }
-}

@@ -82,17 +82,6 @@ pub mod consumer_groups;
 #[doc(hidden)]
 pub mod elements;
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{CollectionError as Stop, rng as chance};
-
-#[doc(hidden)]
-impl Kind {
-    pub fn of(head: &[u8]) -> Option<Kind> {
-        Self::from_head(head)
-    }
-}
-
 #[cfg(test)]
 mod tests;
 

@@ -45,21 +45,6 @@ impl Rng {
     }
 }
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::Rng as Chance;
-
-#[doc(hidden)]
-impl Rng {
-    pub fn number(&mut self) -> u64 {
-        self.next_u64()
-    }
-
-    pub fn some_below(&mut self, limit: u64, count: u64) -> Vec<u64> {
-        self.sample_below(limit, count)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

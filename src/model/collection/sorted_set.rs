@@ -320,27 +320,3 @@ impl SortedSet<'_> {
         found.iter().map(scored).collect()
     }
 }
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-impl SortedSet<'_> {
-    pub fn look_for(&mut self, members: &[Bytes]) -> Result<(), CollectionError> {
-        self.prefetch(members)
-    }
-
-    pub fn look_for_places(&mut self, members: &[(Bytes, Option<f64>)]) -> Result<(), CollectionError> {
-        self.prefetch_for_update(members)
-    }
-
-    pub fn draw(&mut self, times: u64, rng: &mut Rng) -> Result<Vec<(Bytes, f64)>, CollectionError> {
-        self.sample(times, rng)
-    }
-
-    pub fn draw_different(
-        &mut self,
-        count: u64,
-        rng: &mut Rng,
-    ) -> Result<Vec<(Bytes, f64)>, CollectionError> {
-        self.sample_distinct(count, rng)
-    }
-}

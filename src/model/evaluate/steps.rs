@@ -3,14 +3,6 @@
 //! A step may arrive late, twice or not at all, and from several coordinators at once. Each step is therefore
 //! idempotent: it first checks whether the transaction has ended, and it leaves existing locks unchanged.
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-impl ShardState {
-    pub fn fate(&self, id: TxnId) -> TxnStatus {
-        self.txn_status(id)
-    }
-}
-
 #[cfg(test)]
 mod tests;
 

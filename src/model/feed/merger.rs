@@ -102,23 +102,3 @@ impl ChangeMerger {
         (self.parts[part].resolved < first).then_some(last)
     }
 }
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-impl ChangeMerger {
-    pub fn told(&self) -> Timestamp {
-        self.delivered()
-    }
-
-    pub fn settled(&self, part: usize) -> Timestamp {
-        self.resolved(part)
-    }
-
-    pub fn hear(&mut self, part: usize, page: ChangePage) {
-        self.add_page(part, page)
-    }
-
-    pub fn wanted(&self, part: usize) -> Option<Timestamp> {
-        self.timestamp_to_resolve(part)
-    }
-}

@@ -271,13 +271,5 @@ pub fn merged(left: &ShardRecord, right: &ShardRecord, epoch: u64) -> ShardRecor
     ShardRecord { end: right.end.clone(), epoch: epoch.max(left.epoch), ..left.clone() }
 }
 
-// The name in release 0.1.0.
-#[doc(hidden)]
-pub use self::MergeStatus as Seen;
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{MergeShardStatus as Side, MergeSide as Which};
-
 #[cfg(test)]
 mod tests;

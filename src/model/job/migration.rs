@@ -762,23 +762,5 @@ pub fn end(migration: &Migration, replicas: &[ReplicaRecord]) -> MigrationEnd {
     }
 }
 
-// The names in release 0.1.0.
-#[doc(hidden)]
-pub use self::{MigrationRefusal as Refusal, MoveRequest as Wish};
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{
-    MigrationAction as Order, apply_action as ordered, close_undo_window_if_needed as outrun,
-    rolled_back as turned_back,
-};
-
-#[doc(hidden)]
-impl Stage {
-    pub fn of_word(word: &str) -> Stage {
-        Self::from_name(word)
-    }
-}
-
 #[cfg(test)]
 mod tests;

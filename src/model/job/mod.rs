@@ -121,7 +121,3 @@ pub enum JobReason {
     #[error("the job's record is invalid")]
     Malformed,
 }
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::JobReason as Reason;

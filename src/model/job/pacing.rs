@@ -88,10 +88,6 @@ impl Pacing {
     }
 }
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::latency_target_us as bearable_us;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -265,13 +265,5 @@ fn is_transient(refusal: &MigrationRefusal) -> bool {
     )
 }
 
-// The name in release 0.1.0.
-#[doc(hidden)]
-pub use self::PlanRefusal as Refusal;
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{PlanStep as Next, PlannedMoveStatus as Stands, placement_fingerprint as placement_of};
-
 #[cfg(test)]
 mod tests;

@@ -182,13 +182,5 @@ pub fn halves(parent: &ShardRecord, split: &SplitJob, epoch: u64) -> (ShardRecor
     (lower, upper)
 }
 
-// The name in release 0.1.0.
-#[doc(hidden)]
-pub use self::SplitStatus as Seen;
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::pending_replica as waits;
-
 #[cfg(test)]
 mod tests;

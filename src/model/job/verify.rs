@@ -111,10 +111,6 @@ impl DigestReport {
     }
 }
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{DigestReport as Word, compare_digests as judge};
-
 #[cfg(test)]
 mod tests {
     use super::*;

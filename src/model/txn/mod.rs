@@ -95,32 +95,6 @@
 mod name;
 mod encoding;
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{
-    KeyAccess as Touch, KeyRequirement as Need, LockConflict as Obstacle,
-    ParseTransactionNameError as NoTransactionName, ReadDependency as Reliance, TxnLocks as Part,
-    TxnOutcome as End, UnresolvedParts as Open, WriteIntent as Held,
-};
-
-#[doc(hidden)]
-impl TxnTable {
-    pub fn obstacle(&self, key: &Key, access: KeyAccess, by: Option<TxnId>) -> Option<LockConflict> {
-        self.conflicting_lock(key, access, by)
-    }
-
-    pub fn forget(&mut self, now: Timestamp) {
-        self.prune(now)
-    }
-}
-
-#[doc(hidden)]
-impl TxnLocks {
-    pub fn told(&self) -> Option<(Key, u64, Timestamp)> {
-        self.summary()
-    }
-}
-
 #[cfg(test)]
 mod tests;
 

@@ -1,6 +1,6 @@
 use prost::Message;
 
-use super::super::migration::{self, MigrationAction, MoveRequest, apply_action};
+use super::super::job::migration::{self, MigrationAction, MoveRequest, apply_action};
 use super::super::placement::tests::cluster::Cluster;
 use super::super::system::SystemKey;
 use super::super::time::Timestamp;

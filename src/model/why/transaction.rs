@@ -206,17 +206,6 @@ fn display_key(key: &Key) -> String {
     }
 }
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{AbortReason as Because, LockSummary as Lock, TxnFacts as Facts, TxnState as State};
-
-#[doc(hidden)]
-impl TxnFacts {
-    pub fn of(state: TxnState) -> TxnFacts {
-        Self::new(state)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

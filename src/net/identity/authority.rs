@@ -332,22 +332,3 @@ impl fmt::Debug for NodeKey {
         f.debug_struct("NodeKey").finish_non_exhaustive()
     }
 }
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::CertificateLifetimes as Lives;
-
-#[doc(hidden)]
-impl Authority {
-    pub fn lasting(self, lifetime: Duration) -> Authority {
-        self.with_lifetime(lifetime)
-    }
-
-    pub fn with_lives(self, lifetimes: CertificateLifetimes) -> Authority {
-        self.with_lifetimes(lifetimes)
-    }
-
-    pub fn lasting_at_most(self, lifetime: Duration) -> Authority {
-        self.with_max_lifetime(lifetime)
-    }
-}

@@ -137,26 +137,3 @@ fn parse(cert_der: &[u8]) -> Result<X509Certificate<'_>, IdentityError> {
 fn malformed(reason: &str) -> IdentityError {
     IdentityError::Malformed { what: "certificate", reason: reason.to_owned() }
 }
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{certificate_expiry_ms as good_until_ms, parse_subject as named};
-
-#[doc(hidden)]
-impl Validity {
-    pub fn life_ms(self) -> u64 {
-        self.lifetime_ms()
-    }
-
-    pub fn is_due(self, now_ms: u64) -> bool {
-        self.needs_renewal(now_ms)
-    }
-
-    pub fn has_ended(self, now_ms: u64) -> bool {
-        self.is_expired(now_ms)
-    }
-
-    pub fn is_early(self, now_ms: u64) -> bool {
-        self.is_not_yet_valid(now_ms)
-    }
-}

@@ -53,12 +53,6 @@ pub mod gateway_ca;
 pub mod trust;
 pub mod known_keys;
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{
-    CertificateLifetimes as Lives, certificate_expiry_ms as good_until_ms, parse_subject as named,
-};
-
 #[cfg(test)]
 mod tests;
 

@@ -58,7 +58,3 @@ pub fn parse(text: &str) -> Option<(String, CertificateSubject)> {
     // Accept only the canonical form: `node/+7` and `node/007` are invalid.
     (uri(cluster_id, &subject) == text).then(|| (cluster_id.to_owned(), subject))
 }
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::CertificateSubject as Named;

@@ -100,25 +100,6 @@ fn hash(password: &[u8], salt: &[u8]) -> [u8; HASH_BYTES] {
     hash
 }
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::PasswordHash as KeptPassword;
-
-#[doc(hidden)]
-impl PasswordHash {
-    pub fn of(password: &[u8], secrets: &Secrets) -> PasswordHash {
-        Self::new(password, secrets)
-    }
-
-    pub fn of_nobody() -> PasswordHash {
-        Self::dummy()
-    }
-
-    pub fn is(&self, password: &[u8]) -> bool {
-        self.matches(password)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

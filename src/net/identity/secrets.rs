@@ -32,11 +32,3 @@ impl Secrets {
         bytes
     }
 }
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-impl Secrets {
-    pub fn draw<const N: usize>(&self) -> [u8; N] {
-        self.generate()
-    }
-}

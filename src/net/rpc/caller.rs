@@ -274,18 +274,6 @@ async fn write(
     Ok(())
 }
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-impl Caller {
-    pub fn learn(&self, supported_kinds: Vec<u16>) {
-        self.set_supported_kinds(supported_kinds)
-    }
-
-    pub fn knows(&self, kind: u16) -> bool {
-        self.supports(kind)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::pin::pin;

@@ -291,7 +291,3 @@ impl fmt::Display for Address {
         f.write_str(&self.0)
     }
 }
-
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::{resolve_all as places, source_network as source};

@@ -34,17 +34,6 @@ mod stream_socket;
 mod tunnel;
 mod fallback;
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-pub use self::UNAUTHENTICATED_MAX as STRANGERS_MAX;
-
-#[doc(hidden)]
-impl QuicTransport {
-    pub fn show(&self, identity: &Identity, trust: &Trust) -> Result<(), BindError> {
-        self.set_identity(identity, trust)
-    }
-}
-
 #[cfg(test)]
 mod tests;
 
@@ -61,9 +50,6 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 
 pub use endpoint::{UNKNOWN, Windows, windows};
-// The names in release 0.1.0.
-#[doc(hidden)]
-pub use endpoint::{Windows as Room, windows as room};
 pub use tls::now_ms;
 
 use super::{

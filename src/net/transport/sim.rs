@@ -31,14 +31,6 @@ mod topology;
 mod state;
 mod pipe;
 
-// Aliases for the names in earlier releases.
-#[doc(hidden)]
-impl SimNet {
-    pub fn hold_back(&self, address: &str, within: Duration) {
-        self.delay_unread(address, within)
-    }
-}
-
 #[cfg(test)]
 pub(crate) mod tests;
 

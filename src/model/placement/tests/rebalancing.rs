@@ -1,6 +1,6 @@
 use std::collections::BTreeSet;
 
-use super::super::super::migration::{MOVES_MAX, Move};
+use super::super::super::job::migration::{MOVES_MAX, Move};
 use super::super::*;
 use super::Cluster;
 

@@ -541,6 +541,7 @@ impl Cluster {
         let garbled = |_| AttemptError::Lost(Cause::Garbled { node, what: "it cannot be decoded" });
         let trailer = ReplyTrailer::decode(&response[..]).map_err(garbled)?;
         self.session.time_lead_ms.store(trailer.time_lead_ms, Ordering::Relaxed);
+        self.session.time_step_ms.store(trailer.time_step_ms, Ordering::Relaxed);
         Ok((self.handle_reply(node, Reply::decode(response).map_err(garbled)?)?, trailer))
     }
 

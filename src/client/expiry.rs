@@ -19,7 +19,7 @@ use super::error::{Cause, Error};
 use super::kv::{self, Cas, Client, Expected, FoundRow, ReadOptions, ttl_to_ms};
 use super::retry::{Retry, RetryKind};
 use super::write::WriteOutcome;
-use nodenomad_model::clock_steps::check_expiry;
+use nodenomad_model::cluster_time::{PendingStep, check_expiry};
 use nodenomad_model::collection::field_expiry;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::reason;
@@ -84,6 +84,16 @@ impl Client {
         }
     }
 
+    /// The step of the wall clocks that would consume a TTL that counts from the cluster time `from_ms`. Nodes extend the
+    /// TTLs that they receive, so this is for code that computes an expiry time by itself.
+    #[doc(hidden)]
+    pub fn step_after(&self, from_ms: u64) -> PendingStep {
+        match &self.0.local_node {
+            Some(local_node) => local_node.member.step_after(from_ms),
+            None => PendingStep { ms: self.0.session.time_step_ms.load(Ordering::Relaxed) },
+        }
+    }
+
     /// Fails if the cluster time `now_ms` has passed one of these expiry times only because of its lead. Nodes check the
     /// puts that they receive, so this is for code that drops expired data by itself.
     #[doc(hidden)]
@@ -107,7 +117,7 @@ impl Client {
         let mut put = Put { value: row.value.value, ttl_ms, kind: row.kind.number(), ..Put::default() };
         if row.kind == RowKind::Collection && field_expiry::has_expiring_fields(&put.value) {
             let now_ms = Box::pin(self.fresh_snapshot_of(&[KeyRange::of(key)])).await?.at().ms();
-            let key_ms = (ttl_ms > 0).then(|| now_ms.saturating_add(ttl_ms));
+            let key_ms = (ttl_ms > 0).then(|| now_ms.saturating_add(self.step_after(now_ms).extend(ttl_ms)));
             let (value, row_ms) = field_expiry::to_row(put.value.clone(), key_ms);
             put.value = value;
             put.ttl_ms = row_ms.map_or(0, |row_ms| row_ms.saturating_sub(now_ms).max(1));

@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 
 use nodenomad_model::admission::CallerId;
 use nodenomad_model::class::Classes;
+use nodenomad_model::cluster_time::PendingStep;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::wire::Identity;
 use nodenomad_net::trailer::{ReplyTrailer, RequestTrailer};
@@ -49,6 +50,12 @@ pub trait RequestHandler: Send + Sync + 'static {
     #[doc(hidden)]
     fn time_lead_ms(&self) -> u64 {
         0
+    }
+
+    /// The step of the wall clocks that would consume a TTL that counts from the cluster time `from_ms`.
+    #[doc(hidden)]
+    fn step_after(&self, _from_ms: u64) -> PendingStep {
+        PendingStep::default()
     }
 
     /// The node's current data classes, which the client then prefers to those of its cached shard map.

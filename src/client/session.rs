@@ -34,6 +34,8 @@ pub(super) struct Session {
     seen: AtomicU64,
     /// The lead of the cluster time, according to the latest reply from the network.
     pub(super) time_lead_ms: AtomicU64,
+    /// The pending step of the cluster time, according to the same reply.
+    pub(super) time_step_ms: AtomicU64,
     lanes: Mutex<BTreeMap<ShardId, Lane>>,
 }
 
@@ -64,6 +66,7 @@ impl Session {
             next_client: AtomicU64::new(first_client),
             seen: AtomicU64::new(0),
             time_lead_ms: AtomicU64::new(0),
+            time_step_ms: AtomicU64::new(0),
             lanes: Mutex::default(),
         }
     }

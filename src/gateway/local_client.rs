@@ -8,6 +8,7 @@ use futures_util::future::BoxFuture;
 use nodenomad_client::local_node::{LocalNode, RequestHandler};
 use nodenomad_client::{Client, Options};
 use nodenomad_model::class::Classes;
+use nodenomad_model::cluster_time::PendingStep;
 use nodenomad_model::id::NodeId;
 use nodenomad_net::compile_once;
 use nodenomad_net::rng::Rng;
@@ -46,6 +47,10 @@ impl RequestHandler for LocalMember {
 
     fn time_lead_ms(&self) -> u64 {
         self.1.clock.lead_ms()
+    }
+
+    fn step_after(&self, from_ms: u64) -> PendingStep {
+        self.1.clock.step_after(from_ms)
     }
 
     fn classes(&self) -> Option<Classes> {

@@ -12,24 +12,30 @@
 //!
 //! ## Rules
 //!
-//! 1. A new member adopts the time of the members that know it, whether that is earlier or later. If no
+//! [`ClusterTime::adjust`] applies these rules in order. A later rule overrides an earlier one.
+//!
+//! 1. **Start.** A new member adopts the time of the members that know it, whether that is earlier or later. If no
 //!    member knows the time, all have just started, and the time is the latest that the wall clocks of a
 //!    majority have reached. In both cases the time is no earlier than the newest write in this member's own
-//!    log, so it resumes from the highest known value.
-//! 2. A known time jumps forward only if a majority of the *other* members have already reached the later
-//!    time (this machine was suspended, or its counter is slow), or if the wall clocks of a majority of *all*
-//!    members have reached it (the machines were suspended, or all their clocks were corrected). The member
-//!    of a single-node cluster is a majority. A node follows a large step of the wall clocks only once the step has
-//!    lasted (`clock_steps`).
-//! 3. A known time moves backward only if a majority of all members are behind it, which means that this
+//!    log, so it resumes from the highest known value. The other rules apply to a known time.
+//! 2. **Backward.** The time moves backward if a majority of all members are behind it, which means that this
 //!    machine's counter is fast. Timestamps do not move backward with it ([`super::time::Hlc`]): they wait
-//!    until the time catches up.
-//! 4. If too few members report a time for rule 3, this machine's wall clock counts in place of one of them.
-//!    Without this, the two survivors of three members could never resolve a disagreement: the slower one would
-//!    reject the timestamps of the faster one, and no write would reach a quorum. If the wall clocks have also
-//!    been set back, a slow survivor thus holds back the time of the others until it has caught up.
-//! 5. No other wall clock reading makes the time jump. A time that stays ahead of the wall clocks is slewed
-//!    (`clock_steps`).
+//!    until the time catches up. If too few members report a time, this machine's wall clock counts in place of one of
+//!    them. Otherwise the two survivors of three members could never resolve a disagreement: the slower one would
+//!    reject the timestamps of the faster one, and no write would reach a quorum.
+//! 3. **Forward.** The time jumps to a later one that a majority of the *other* members have reached (this machine was
+//!    suspended, or its counter is slow), or that a write in the log has reached, minus the clock bound.
+//! 4. **Wall clocks.** The time jumps to the wall clocks of a majority of *all* members. That cannot be undone, so, as in
+//!    NTP, a large step is *pending* until it has lasted for [`STEP_DELAY_MS`]. It is not pending if another member has
+//!    followed it, because members with different times cannot form a quorum. For the same reason, while a step is
+//!    pending and a member is silent, the others follow the latest time among them.
+//! 5. **Slewing.** A time that stays ahead of those wall clocks for as long has a *lead*. It then runs 5% slower until the
+//!    lead is gone.
+//!
+//! A suspend is no step, because the monotonic counter includes it. The pause of a virtual machine can look like one.
+//!
+//! A TTL may last longer than it should, but one that starts after a step never lasts shorter. The jump would consume it,
+//! so each new TTL is extended by the [`PendingStep`].
 //!
 //! The age of a sample is known within bounds, because the peer read its time between the sending of the
 //! request and the arrival of the response. Once the time is known, forward jumps assume the later of those
@@ -46,11 +52,28 @@
 //!   `tests::wall_clock_replaces_a_silent_member`.
 //! - The time is never earlier than a write that a majority accepted, minus the clock bound: guarded by
 //!   `tests::time_resumes_from_the_newest_write`.
+//! - A brief step does not move the time, and a lasting one does: guarded by `tests::only_a_lasting_step_is_followed`,
+//!   `cluster::clocks::brief_jump_of_all_clocks_has_no_effect`.
+//! - The survivors of a failure agree while a step is pending: guarded by
+//!   `tests::survivors_agree_while_a_step_is_pending`.
+//! - A TTL that starts after a step lasts in full: guarded by `tests::step_extends_the_ttls_that_count_from_before_its_jump`,
+//!   `cluster::clocks::ttl_that_starts_after_a_step_lasts_in_full`.
+//! - A lead ends by itself: guarded by `tests::lead_is_slewed_away`, `cluster::clocks::small_lead_ends_under_load`.
 //!
 //! This module gives no guarantees about timestamps. They increase monotonically regardless of the cluster
 //! time.
 
+use super::reason::{TIME_AHEAD, fill};
 use super::time::CLOCK_BOUND_MS;
+
+/// A difference up to this size is neither a step nor a lead.
+const TOLERANCE_MS: u64 = 1_000;
+/// How long a larger difference must last before the time follows.
+pub const STEP_DELAY_MS: u64 = 60_000;
+/// Slewing removes one millisecond of the lead in this many.
+const SLEW_DIVISOR: u64 = 20;
+/// The limit of one correction. It keeps a member that has stalled well within the clock bound of the others.
+const SLEW_MAX_MS: u64 = 50;
 
 /// A machine's monotonic clock and wall clock, read at the same moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -75,26 +98,43 @@ pub struct TimeSample {
 }
 
 /// One member's view of the cluster time.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ClusterTime {
+    /// What is added to the monotonic counter to get the time. `None` while the member is new.
+    offset_ms: Option<i64>,
+    /// The monotonic counter at the last adjustment.
+    adjusted_ms: u64,
+    difference: ClockDifference,
+    /// The latest step that is pending or was followed, and the time to which it leads.
+    step: (PendingStep, u64),
+}
+
+/// How the wall clocks of a majority differed from the time at the last adjustment.
+#[derive(Clone, Copy, Debug, Default)]
+struct ClockDifference {
+    /// How far they were ahead of every member's time.
+    step_ms: u64,
+    /// How far they were behind this member's time.
+    lead_ms: u64,
+    /// The monotonic counter when this difference appeared.
+    since_ms: u64,
+}
+
+/// The size of a jump that the cluster time is about to make. Normally 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum ClusterTime {
-    /// The member has just started and uses its wall clock.
-    #[default]
-    New,
-    /// The member has synchronized and uses its monotonic counter.
-    Known {
-        /// The offset that is added to the monotonic counter to get the cluster time.
-        offset_ms: i64,
-    },
+pub struct PendingStep {
+    /// The size, in milliseconds.
+    pub ms: u64,
 }
 
 impl TimeSample {
     /// Returns a lower bound on the responder's current cluster time.
-    pub(crate) fn lower_bound(&self, now: ClockReading) -> Option<u64> {
+    fn lower_bound(&self, now: ClockReading) -> Option<u64> {
         Some(self.time_ms? + now.counter_ms.saturating_sub(self.heard_ms))
     }
 
     /// Returns an upper bound on the responder's current cluster time.
-    pub(crate) fn upper_bound(&self, now: ClockReading) -> Option<u64> {
+    fn upper_bound(&self, now: ClockReading) -> Option<u64> {
         Some(self.time_ms? + now.counter_ms.saturating_sub(self.asked_ms))
     }
 
@@ -111,11 +151,25 @@ impl TimeSample {
 
 impl ClusterTime {
     /// Returns the cluster time at the reading `now`, in milliseconds since the Unix epoch.
-    pub fn at(self, now: ClockReading) -> u64 {
-        match self {
-            ClusterTime::New => now.wall_ms,
-            ClusterTime::Known { offset_ms } => now.counter_ms.saturating_add_signed(offset_ms),
-        }
+    pub fn at(&self, now: ClockReading) -> u64 {
+        self.offset_ms.map_or(now.wall_ms, |offset_ms| now.counter_ms.saturating_add_signed(offset_ms))
+    }
+
+    /// Whether the member has synchronized, and uses its monotonic counter.
+    pub fn is_known(&self) -> bool {
+        self.offset_ms.is_some()
+    }
+
+    /// How far the time is ahead of the wall clocks of a majority, or 0 if that is within the tolerance.
+    pub fn lead_ms(&self) -> u64 {
+        if self.difference.lead_ms > TOLERANCE_MS { self.difference.lead_ms } else { 0 }
+    }
+
+    /// The step that lies ahead of the cluster time `from_ms`. A time from before the jump, such as that of a snapshot,
+    /// has the step ahead of it even after this member has jumped.
+    pub fn step_after(&self, from_ms: u64) -> PendingStep {
+        let (step, end_ms) = self.step;
+        if from_ms < end_ms { step } else { PendingStep::default() }
     }
 
     /// Adjusts the time according to the rules in the module documentation.
@@ -124,57 +178,110 @@ impl ClusterTime {
     /// the recent responses of those members. `newest_ms` is the time of the newest write that this member
     /// knows of.
     pub fn adjust(
-        self,
+        &mut self,
         now: ClockReading,
         others: Option<usize>,
         samples: &[TimeSample],
         newest_ms: u64,
-    ) -> ClusterTime {
-        let by_clocks = wall_clocks(now, others, samples).map(|clocks| clocks.reached_ms);
-        self.adjust_to(by_clocks, now, others, samples, newest_ms)
+    ) {
+        let elapsed_ms =
+            now.counter_ms.saturating_sub(std::mem::replace(&mut self.adjusted_ms, now.counter_ms));
+        let clocks = wall_clocks(now, others, samples);
+        // Rule 1.
+        if !self.is_known() {
+            let times: Vec<u64> = samples.iter().filter_map(|sample| sample.estimate(now)).collect();
+            let by_known_peers = reached_by(majority(times.len()), times);
+            if let Some(time_ms) = by_known_peers.or(clocks.map(|clocks| clocks.reached_ms)) {
+                self.set(now, time_ms.max(newest_ms));
+            }
+            return;
+        }
+        // Rule 2.
+        let mut time_ms = self.at(now).min(latest_plausible_time(now, others, samples).unwrap_or(u64::MAX));
+        // Rule 3.
+        let reached = samples.iter().filter_map(|sample| sample.lower_bound(now));
+        let by_others = others.and_then(|others| reached_by(majority(others), reached.clone()));
+        time_ms = time_ms.max(by_others.unwrap_or(0)).max(newest_ms.saturating_sub(CLOCK_BOUND_MS));
+        // Rule 4.
+        let Some(clocks) = clocks else { return self.set(now, time_ms) };
+        let own_ms = time_ms.max(self.at(now));
+        let latest_ms = samples.iter().filter_map(|sample| sample.upper_bound(now)).fold(own_ms, u64::max);
+        let (step_ms, lead_ms) =
+            (clocks.reached_ms.saturating_sub(latest_ms), time_ms.saturating_sub(clocks.not_passed_ms));
+        let has_lasted = self.difference.observe(now, step_ms, lead_ms);
+        if self.difference.step_ms > 0 && !has_lasted {
+            if is_any_silent(others, samples) {
+                time_ms = reached.fold(time_ms, u64::max);
+            }
+            self.step = (PendingStep { ms: clocks.reached_ms - time_ms }, clocks.reached_ms);
+            return self.set(now, time_ms);
+        }
+        self.difference.step_ms = 0;
+        time_ms = time_ms.max(clocks.reached_ms);
+        if time_ms < self.step.1 {
+            // The wall clocks have been set back, so the step was never followed.
+            self.step = Default::default();
+        }
+        // Rule 5.
+        if self.difference.lead_ms > 0 && has_lasted {
+            // A correction toward members that have slewed already counts as this member's own.
+            let slew_ms = (elapsed_ms / SLEW_DIVISOR).min(SLEW_MAX_MS).min(self.difference.lead_ms);
+            time_ms = time_ms.min(own_ms - slew_ms);
+        }
+        self.set(now, time_ms);
     }
 
-    /// Like [`ClusterTime::adjust`]. `by_clocks` is the time of the wall clocks, or `None` to ignore them.
-    pub(crate) fn adjust_to(
-        self,
-        by_clocks: Option<u64>,
-        now: ClockReading,
-        others: Option<usize>,
-        samples: &[TimeSample],
-        newest_ms: u64,
-    ) -> ClusterTime {
-        let time_ms = match self {
-            ClusterTime::New => {
-                let times: Vec<u64> = samples.iter().filter_map(|sample| sample.estimate(now)).collect();
-                let by_known_peers = reached_by(majority(times.len()), times);
-                let Some(time_ms) = by_known_peers.or(by_clocks) else { return ClusterTime::New };
-                time_ms.max(newest_ms)
-            }
-            ClusterTime::Known { .. } => {
-                let times = samples.iter().filter_map(|sample| sample.lower_bound(now));
-                let by_others = others.and_then(|others| reached_by(majority(others), times));
-                let latest = latest_plausible_time(now, others, samples).unwrap_or(u64::MAX);
-                let earliest = [by_others, by_clocks, newest_ms.checked_sub(CLOCK_BOUND_MS)];
-                self.at(now).min(latest).max(earliest.into_iter().flatten().max().unwrap_or(0))
-            }
-        };
-        ClusterTime::Known { offset_ms: time_ms as i64 - now.counter_ms as i64 }
+    fn set(&mut self, now: ClockReading, time_ms: u64) {
+        self.offset_ms = Some(time_ms as i64 - now.counter_ms as i64);
+    }
+}
+
+impl ClockDifference {
+    /// Records the difference, and returns whether it has lasted.
+    fn observe(&mut self, now: ClockReading, step_ms: u64, lead_ms: u64) -> bool {
+        let step_ms = if step_ms > TOLERANCE_MS { step_ms } else { 0 };
+        // Slewing continues below the tolerance.
+        let lead_ms = if lead_ms > TOLERANCE_MS || self.lead_ms > 0 { lead_ms } else { 0 };
+        let is_same_step = self.step_ms > 0 && step_ms.abs_diff(self.step_ms) <= TOLERANCE_MS;
+        let is_same_lead = self.lead_ms > 0 && lead_ms > 0;
+        if !is_same_step && !is_same_lead {
+            self.since_ms = now.counter_ms;
+        }
+        self.step_ms = step_ms;
+        self.lead_ms = lead_ms;
+        now.counter_ms.saturating_sub(self.since_ms) >= STEP_DELAY_MS
+    }
+}
+
+impl PendingStep {
+    /// Returns the TTL to count from the cluster time, so that `ttl_ms` is left after the jump. 0 stays 0.
+    pub fn extend(self, ttl_ms: u64) -> u64 {
+        if ttl_ms == 0 { 0 } else { ttl_ms.saturating_add(self.ms) }
+    }
+
+    /// The inverse of [`PendingStep::extend`]. A TTL that the jump will consume is returned unchanged.
+    pub fn deduct(self, left_ms: u64) -> u64 {
+        if left_ms > self.ms { left_ms - self.ms } else { left_ms }
+    }
+}
+
+/// Refuses an absolute expiry time that the cluster time `now_ms` has passed only because of its lead.
+pub fn check_expiry(expires_at_ms: u64, now_ms: u64, lead_ms: u64) -> Result<(), String> {
+    match now_ms.checked_sub(expires_at_ms) {
+        Some(passed_ms) if passed_ms < lead_ms => Err(fill(TIME_AHEAD, &[&lead_ms.div_ceil(1000)])),
+        _ => Ok(()),
     }
 }
 
 /// The wall clocks of a majority of all members.
 #[derive(Clone, Copy)]
-pub(crate) struct WallClocks {
-    pub reached_ms: u64,
-    pub not_passed_ms: u64,
+struct WallClocks {
+    reached_ms: u64,
+    not_passed_ms: u64,
 }
 
 /// Returns `None` if there are too few samples.
-pub(crate) fn wall_clocks(
-    now: ClockReading,
-    others: Option<usize>,
-    samples: &[TimeSample],
-) -> Option<WallClocks> {
+fn wall_clocks(now: ClockReading, others: Option<usize>, samples: &[TimeSample]) -> Option<WallClocks> {
     let count = majority(others? + 1);
     let clocks = samples.iter().map(|sample| sample.wall_lower_bound(now)).chain([now.wall_ms]);
     Some(WallClocks {
@@ -183,25 +290,21 @@ pub(crate) fn wall_clocks(
     })
 }
 
-/// Returns a time that a majority of all members have certainly not passed, or `None` if there are too few
-/// samples.
-pub fn majority_upper_bound(now: ClockReading, others: Option<usize>, samples: &[TimeSample]) -> Option<u64> {
-    not_passed_by(majority(others? + 1), samples.iter().filter_map(|sample| sample.upper_bound(now)))
-}
-
-/// Returns the time to which rules 3 and 4 limit this member. Unlike [`majority_upper_bound`], it counts the
-/// local wall clock if too few members report a time.
+/// Returns the time to which rule 2 limits this member, or `None` if there are too few samples.
 pub fn latest_plausible_time(
     now: ClockReading,
     others: Option<usize>,
     samples: &[TimeSample],
 ) -> Option<u64> {
-    let members = others? + 1;
-    majority_upper_bound(now, others, samples).or_else(|| {
-        let times = samples.iter().filter_map(|sample| sample.upper_bound(now));
-        let is_any_silent = times.clone().count() + 1 < members;
-        not_passed_by(majority(members), times.chain(is_any_silent.then_some(now.wall_ms)))
-    })
+    let count = majority(others? + 1);
+    let times = samples.iter().filter_map(|sample| sample.upper_bound(now));
+    not_passed_by(count, times.clone())
+        .or_else(|| not_passed_by(count, times.chain(is_any_silent(others, samples).then_some(now.wall_ms))))
+}
+
+/// Whether one of the other members reports no time.
+fn is_any_silent(others: Option<usize>, samples: &[TimeSample]) -> bool {
+    others.is_some_and(|others| samples.iter().filter(|sample| sample.time_ms.is_some()).count() < others)
 }
 
 fn majority(members: usize) -> usize {
@@ -223,169 +326,4 @@ fn not_passed_by(count: usize, times: impl IntoIterator<Item = u64>) -> Option<u
 }
 
 #[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    const HOUR_MS: u64 = 3_600_000;
-    /// The true time at the start of a test.
-    const NOON_MS: u64 = 100 * HOUR_MS;
-
-    /// Creates samples with zero network delay from (cluster time, wall clock) pairs.
-    fn samples(now: ClockReading, times: &[(Option<u64>, u64)]) -> Vec<TimeSample> {
-        let heard_ms = now.counter_ms;
-        times
-            .iter()
-            .map(|&(time_ms, wall_ms)| TimeSample { asked_ms: heard_ms, heard_ms, time_ms, wall_ms })
-            .collect()
-    }
-
-    fn known(now: ClockReading, time_ms: u64) -> ClusterTime {
-        ClusterTime::Known { offset_ms: time_ms as i64 - now.counter_ms as i64 }
-    }
-
-    #[test]
-    fn new_member_adopts_a_known_time() {
-        for wall_ms in [NOON_MS - HOUR_MS, NOON_MS + HOUR_MS] {
-            let now = ClockReading { counter_ms: 7, wall_ms };
-            let knows = samples(now, &[(None, wall_ms), (Some(NOON_MS), 0)]);
-            for others in [None, Some(2), Some(4)] {
-                assert_eq!(ClusterTime::New.adjust(now, others, &knows, 0).at(now), NOON_MS);
-            }
-            let only_new_peers = samples(now, &[(None, NOON_MS)]);
-            assert_eq!(
-                ClusterTime::New.adjust(now, None, &only_new_peers, 0),
-                ClusterTime::New,
-                "the member is still joining"
-            );
-            assert_eq!(
-                ClusterTime::New.adjust(now, Some(3), &only_new_peers, 0),
-                ClusterTime::New,
-                "two of four"
-            );
-            assert_eq!(ClusterTime::New.adjust(now, Some(0), &[], 0).at(now), wall_ms, "single-node cluster");
-        }
-        let now = ClockReading { counter_ms: 7, wall_ms: NOON_MS + HOUR_MS };
-        let started = samples(now, &[(None, NOON_MS), (None, NOON_MS - 5)]);
-        assert_eq!(ClusterTime::New.adjust(now, Some(2), &started, 0).at(now), NOON_MS, "the median clock");
-    }
-
-    #[test]
-    fn time_resumes_from_the_newest_write() {
-        let now = ClockReading { counter_ms: 7, wall_ms: NOON_MS - HOUR_MS };
-        let back = samples(now, &[(None, now.wall_ms), (None, now.wall_ms)]);
-        let time = ClusterTime::New.adjust(now, Some(2), &back, NOON_MS);
-        assert_eq!(time.at(now), NOON_MS);
-        let later = ClockReading { counter_ms: now.counter_ms + 900, ..now };
-        assert_eq!(time.at(later), NOON_MS + 900, "at its usual rate");
-        let suspended = time.adjust(later, Some(2), &[], NOON_MS + HOUR_MS);
-        assert_eq!(
-            suspended.at(later),
-            NOON_MS + HOUR_MS - CLOCK_BOUND_MS,
-            "a write that a majority accepted"
-        );
-    }
-
-    #[test]
-    fn one_faulty_member_does_not_move_the_time() {
-        for wrong_ms in [0, NOON_MS - HOUR_MS, NOON_MS + HOUR_MS] {
-            let now = ClockReading { counter_ms: 7, wall_ms: NOON_MS };
-            let time = known(now, NOON_MS);
-            let others = samples(now, &[(Some(wrong_ms), wrong_ms), (Some(NOON_MS), NOON_MS)]);
-            assert_eq!(time.adjust(now, Some(2), &others, 0), time);
-            assert_eq!(time.adjust(now, Some(2), &others[..1], 0), time, "the third member is down");
-            let own_clock = ClockReading { wall_ms: wrong_ms, ..now };
-            let right = samples(now, &[(Some(NOON_MS), NOON_MS); 2]);
-            assert_eq!(time.adjust(own_clock, Some(2), &right, 0), time);
-        }
-    }
-
-    #[test]
-    fn majority_of_members_or_clocks_moves_the_time() {
-        let now = ClockReading { counter_ms: 7, wall_ms: NOON_MS };
-        let others = samples(now, &[(Some(NOON_MS), NOON_MS), (Some(NOON_MS + 3), NOON_MS)]);
-        assert_eq!(known(now, NOON_MS - 30_000).adjust(now, Some(2), &others, 0).at(now), NOON_MS);
-        assert_eq!(known(now, NOON_MS + 30_000).adjust(now, Some(2), &others, 0).at(now), NOON_MS + 3);
-        let suspended = samples(now, &[(Some(5), NOON_MS), (Some(5), NOON_MS)]);
-        assert_eq!(known(now, 5).adjust(now, Some(2), &suspended, 0).at(now), NOON_MS);
-        let again = samples(now, &[(Some(5), NOON_MS), (Some(5), NOON_MS)]);
-        assert_eq!(
-            known(now, NOON_MS).adjust(now, Some(2), &again, 0).at(now),
-            NOON_MS,
-            "the other members will catch up soon"
-        );
-    }
-
-    #[test]
-    fn wall_clock_replaces_a_silent_member() {
-        let now = ClockReading { counter_ms: 7, wall_ms: NOON_MS };
-        let fast = known(now, NOON_MS + 7_000);
-        let right = samples(now, &[(Some(NOON_MS + 3), NOON_MS); 2]);
-        for (others, responding) in [(2, 1), (3, 2), (4, 2)] {
-            let adjusted = fast.adjust(now, Some(others), &right[..responding], 0);
-            assert_eq!(adjusted.at(now), NOON_MS + 3, "{responding} of {others} other members respond");
-        }
-        assert_eq!(fast.adjust(now, Some(4), &right[..1], 0), fast, "two of five are no majority");
-        assert_eq!(fast.adjust(now, Some(2), &[], 0), fast, "the wall clock alone is no majority");
-        assert_eq!(fast.adjust(now, Some(0), &[], 0), fast, "a single node has no silent member");
-        assert_eq!(fast.adjust(now, Some(1), &right[..1], 0), fast, "the other of two members moves forward");
-        let set_back = ClockReading { wall_ms: NOON_MS - HOUR_MS, ..now };
-        let peer = samples(now, &[(Some(NOON_MS), set_back.wall_ms)]);
-        assert_eq!(fast.adjust(set_back, Some(2), &peer, 0).at(now), NOON_MS, "not behind the other member");
-    }
-
-    /// One of three members is down, all wall clocks were set back, and one survivor has been suspended.
-    #[test]
-    fn slow_survivor_holds_back_the_time_no_further_than_the_newest_write() {
-        let now = ClockReading { counter_ms: 7, wall_ms: NOON_MS - HOUR_MS };
-        let slow = samples(now, &[(Some(NOON_MS - 30_000), now.wall_ms)]);
-        let held_back = known(now, NOON_MS).adjust(now, Some(2), &slow, NOON_MS);
-        assert_eq!(held_back.at(now), NOON_MS - CLOCK_BOUND_MS);
-        // The slow survivor catches up as soon as it learns of that write.
-        let peer = samples(now, &[(Some(held_back.at(now)), now.wall_ms)]);
-        assert_eq!(known(now, NOON_MS - 30_000).adjust(now, Some(2), &peer, NOON_MS), held_back);
-    }
-
-    proptest! {
-        /// Members whose wall clocks are stepped arbitrarily sample each other over a slow network.
-        #[test]
-        fn members_agree_despite_clock_steps(
-            count in 1usize..6,
-            steps in prop::collection::vec((0usize..6, 0i64..7_200_000, 0u64..300, 1u64..1000), 1..80),
-        ) {
-            let mut walls = [0i64; 6];
-            let mut times = [ClusterTime::New; 6];
-            let mut true_ms = NOON_MS;
-            let reading = |n: usize, true_ms: u64, walls: &[i64; 6]| ClockReading {
-                counter_ms: true_ms - NOON_MS + 1000 * n as u64,
-                wall_ms: true_ms.saturating_add_signed(walls[n]),
-            };
-            let mut highest = 0;
-            for (n, clock_ms, one_way_ms, pause_ms) in steps {
-                let n = n % count;
-                walls[n] = clock_ms - HOUR_MS as i64;
-                for requester in 0..count {
-                    let asked = reading(requester, true_ms, &walls);
-                    let heard = reading(requester, true_ms + 2 * one_way_ms, &walls);
-                    let samples: Vec<TimeSample> = (0..count).filter(|other| *other != requester).map(|other| {
-                        let there = reading(other, true_ms + one_way_ms, &walls);
-                        TimeSample {
-                            asked_ms: asked.counter_ms,
-                            heard_ms: heard.counter_ms,
-                            time_ms: (times[other] != ClusterTime::New).then(|| times[other].at(there)),
-                            wall_ms: there.wall_ms,
-                        }
-                    }).collect();
-                    times[requester] = times[requester].adjust(heard, Some(count - 1), &samples, 0);
-                }
-                true_ms += 2 * one_way_ms + pause_ms;
-                let all: Vec<u64> = (0..count).map(|n| times[n].at(reading(n, true_ms, &walls))).collect();
-                let (first, last) = (all.iter().min().unwrap(), all.iter().max().unwrap());
-                prop_assert!(last - first <= 2 * 300, "{all:?}");
-                prop_assert!(*last + 300 >= highest + pause_ms, "time advances");
-                highest = *last;
-            }
-        }
-    }
-}
+mod tests;

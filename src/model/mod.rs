@@ -9,7 +9,7 @@
 //! | stored data | [`id`], [`key`], [`time`], [`row`]; [`wire`] has the stored protobuf messages |
 //! | structured values | [`collection`]: hashes, lists, sets, sorted sets, streams |
 //! | the replicated state machine of a shard | [`evaluate`]; [`dedup`] for idempotent retries, [`txn`] for transactions, [`fence`] for changes of the write rules, [`retention`] for MVCC garbage collection |
-//! | time and node identity despite faulty machines | [`cluster_time`], [`clock_steps`], [`incarnation`] |
+//! | time and node identity despite faulty machines | [`cluster_time`], [`incarnation`] |
 //! | cluster metadata | [`system`] and [`meta_key`] define its keys, [`map`] is its in-memory form; [`config`] has settings, [`version`] the cluster version, [`token`] join tokens, [`access`] permissions |
 //! | options of key prefixes | [`class`]; [`tier`] is a shard's storage tier |
 //! | target placement of replicas | [`ring`] and [`assign`]; [`voters`] is their number; [`locality`] names regions and zones, and [`label`] the kinds of nodes |
@@ -49,7 +49,6 @@ pub mod id;
 pub mod incarnation;
 pub mod time;
 pub mod cluster_time;
-pub mod clock_steps;
 pub mod key;
 pub mod materialized;
 pub mod row;

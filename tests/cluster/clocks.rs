@@ -7,7 +7,7 @@ use nodenomad_backup::create::BackupJob;
 use nodenomad_backup::log::overlay::SORT_BUFFER_BYTES;
 use nodenomad_backup::restore::{KeyMapping, RestoreJob};
 use nodenomad_client::{Client, PutOptions, Txn};
-use nodenomad_model::clock_steps::STEP_DELAY_MS;
+use nodenomad_model::cluster_time::STEP_DELAY_MS;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::Key;
 use nodenomad_model::reason::Reason;
@@ -289,6 +289,45 @@ fn pause_of_all_machines_is_followed() {
             let stamp = client.put(key, "1").await.unwrap();
             assert!(stamp.ms().abs_diff(world.now_ms() + HOUR_MS as u64) < 700);
         }
+    });
+}
+
+#[test]
+fn ttl_that_starts_after_a_step_lasts_in_full() {
+    for_seeds("ttl_that_starts_after_a_step_lasts_in_full", [1], |world| async move {
+        let client = world.start_single_node().await;
+        client.set_class(b"class/", "persistent", &["ttl=100s"]).await.unwrap();
+        let mut redis = RedisGateways::new(&world).connect(0).await.unwrap();
+        let mut execute =
+            async |command: &str| redis.pipeline(&[split_args(command)]).await.unwrap().remove(0);
+        set_all_clocks(&world, HOUR_MS);
+        sleep(Duration::from_secs(3)).await;
+
+        let ttl = Duration::from_secs(100);
+        client.put_with(b"put", "1", &PutOptions { ttl: Some(ttl), ..PutOptions::default() }).await.unwrap();
+        client.incr_for(b"counter", 1, ttl).await.unwrap();
+        client.put(b"class/key", "1").await.unwrap();
+        let absolute = format!("SET absolute 1 PXAT {}", world.now_ms() + HOUR_MS as u64 + 100_000);
+        let commands =
+            ["SET set 1 EX 100", "SET nx 1 NX EX 100", "SADD expire a", "EXPIRE expire 100", &absolute];
+        for command in
+            commands.into_iter().chain(["HSETEX hash EX 100 FIELDS 1 f v", "SET gone 1", "EXPIRE gone 0"])
+        {
+            assert!(!matches!(execute(command).await, RespReply::Error(_)), "{command}");
+        }
+        assert_eq!(
+            execute("HTTL hash FIELDS 1 f").await,
+            RespReply::Array(Some(vec![RespReply::Integer(100)]))
+        );
+        for (wait_s, left_s) in [(0, 100), (90, 10)] {
+            sleep(Duration::from_secs(wait_s)).await;
+            for key in ["put", "counter", "class/key", "set", "nx", "expire", "absolute"] {
+                assert_eq!(execute(&format!("TTL {key}")).await, RespReply::Integer(left_s), "{key}");
+            }
+            assert_eq!(execute("EXISTS hash gone").await, RespReply::Integer(1));
+        }
+        sleep(Duration::from_secs(11)).await;
+        assert_eq!(execute("DBSIZE").await, RespReply::Integer(0));
     });
 }
 

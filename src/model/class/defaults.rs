@@ -5,6 +5,7 @@
 //! An update, such as an increment or a change of a collection, keeps the key's expiry time, even if that is "never".
 //! Most updates reach the node as puts, which [`Put::stay_permanent`] distinguishes from a replacement of the key.
 
+use super::super::cluster_time::PendingStep;
 use super::super::row::RowKind;
 use super::super::wire::{Operation, Put, operation};
 use super::set::Classes;
@@ -23,6 +24,18 @@ impl Put {
     /// Whether this put declines the default TTL.
     pub fn stays_permanent(&self) -> bool {
         self.ttl_ms == 0 && self.expires_at_ms == STAYS_PERMANENT
+    }
+}
+
+#[doc(hidden)]
+impl Operation {
+    /// Extends a TTL that will count from the timestamp of the write.
+    pub fn extend_ttl(&mut self, step: PendingStep) {
+        match &mut self.change {
+            Some(operation::Change::Put(put)) => put.ttl_ms = step.extend(put.ttl_ms),
+            Some(operation::Change::Increment(increment)) => increment.ttl_ms = step.extend(increment.ttl_ms),
+            _ => {}
+        }
     }
 }
 

@@ -23,14 +23,15 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 
-use nodenomad_model::clock_steps::StepFilter;
-use nodenomad_model::cluster_time::{ClockReading, ClusterTime, TimeSample, latest_plausible_time};
+use nodenomad_model::cluster_time::{
+    ClockReading, ClusterTime, PendingStep, TimeSample, latest_plausible_time,
+};
 use nodenomad_model::id::NodeId;
 use nodenomad_model::time::{CLOCK_BOUND_MS, ClockTooFarAhead, Hlc, Timestamp};
 
@@ -54,6 +55,8 @@ pub struct Clock {
     applied: Arc<AtomicU64>,
     /// Outside the lock, because every reply reads it.
     lead_ms: Arc<AtomicU64>,
+    /// Likewise, whether a step was pending at the last synchronization.
+    is_step_pending: Arc<AtomicBool>,
     rejected: Counter,
 }
 
@@ -61,7 +64,6 @@ pub struct Clock {
 struct State {
     hlc: Hlc,
     time: ClusterTime,
-    steps: StepFilter,
     /// Timestamp of the newest write in this node's logs and files.
     newest: Timestamp,
     /// The latest time sample from each node.
@@ -91,6 +93,7 @@ impl Clock {
             state: Arc::default(),
             applied: Arc::default(),
             lead_ms: Arc::default(),
+            is_step_pending: Arc::default(),
             rejected: Counter::default(),
         }
     }
@@ -175,12 +178,12 @@ impl Clock {
     pub fn snapshot_time(&self) -> Option<Timestamp> {
         let mut state = self.state.lock();
         let agreed_ms = state.time.at(self.read()).saturating_sub(state.jump_ms);
-        (state.time != ClusterTime::New).then(|| state.hlc.now(agreed_ms))
+        state.time.is_known().then(|| state.hlc.now(agreed_ms))
     }
 
     /// Whether the node knows the cluster time. False after startup until other members have reported it.
     pub fn is_known(&self) -> bool {
-        self.state.lock().time != ClusterTime::New
+        self.state.lock().time.is_known()
     }
 
     /// Waits until the node knows the cluster time.
@@ -203,7 +206,7 @@ impl Clock {
     /// Returns this node's response to a time request.
     pub fn report_time(&self) -> TimeReport {
         let (now, time) = (self.read(), self.state.lock().time);
-        let time_ms = if time == ClusterTime::New { 0 } else { time.at(now) };
+        let time_ms = if time.is_known() { time.at(now) } else { 0 };
         TimeReport { time_ms, wall_ms: now.wall_ms }
     }
 
@@ -235,25 +238,39 @@ impl Clock {
         let now = self.read();
         state.samples.retain(|_, sample| sample.heard_ms + SAMPLE_TTL_MS >= now.counter_ms);
         // A node that does not know the cluster time accepts it from any member that does.
-        let counts = |node: &NodeId| {
-            state.time == ClusterTime::New || others.is_some_and(|others| others.contains(node))
-        };
+        let counts =
+            |node: &NodeId| !state.time.is_known() || others.is_some_and(|others| others.contains(node));
         let sample: Vec<TimeSample> =
             state.samples.iter().filter(|(node, _)| counts(node)).map(|(_, sample)| *sample).collect();
         let (before, others) = (state.time, others.map(<[NodeId]>::len));
         let newest_ms = state.newest.ms();
-        state.time = state.steps.adjust(before, now, others, &sample, newest_ms);
-        self.lead_ms.store(state.steps.lead_ms(), Ordering::Relaxed);
+        state.time.adjust(now, others, &sample, newest_ms);
+        self.lead_ms.store(state.time.lead_ms(), Ordering::Relaxed);
+        self.is_step_pending.store(state.time.step_after(state.time.at(now)).ms > 0, Ordering::Relaxed);
         let majority = latest_plausible_time(now, others, &sample);
         state.ahead_ms =
             majority.map_or(0, |majority_ms| state.hlc.latest().ms().saturating_sub(majority_ms));
         state.jump_ms = majority.map_or(0, |majority_ms| state.time.at(now).saturating_sub(majority_ms));
-        (before != ClusterTime::New).then(|| state.time.at(now) as i64 - before.at(now) as i64)
+        before.is_known().then(|| state.time.at(now) as i64 - before.at(now) as i64)
     }
 
     /// How far the cluster time is ahead of the wall clocks of a majority. Normally 0.
     pub fn lead_ms(&self) -> u64 {
         self.lead_ms.load(Ordering::Relaxed)
+    }
+
+    /// The step of the wall clocks that would consume a duration that counts from the cluster time `from_ms`.
+    pub fn step_after(&self, from_ms: u64) -> PendingStep {
+        self.state.lock().time.step_after(from_ms)
+    }
+
+    /// The step that would consume a duration that starts now.
+    pub fn pending_step(&self) -> PendingStep {
+        if !self.is_step_pending.load(Ordering::Relaxed) {
+            return PendingStep::default();
+        }
+        let state = self.state.lock();
+        state.time.step_after(state.time.at(self.read()))
     }
 
     /// How far this node's timestamps are ahead of the time of a majority of the members, which reject
@@ -268,7 +285,7 @@ impl Clock {
 mod tests {
     use super::*;
     use crate::wall_clock::SimWallClock;
-    use nodenomad_model::clock_steps::STEP_DELAY_MS;
+    use nodenomad_model::cluster_time::STEP_DELAY_MS;
 
     /// Regression test for a bug found by simulation: a snapshot taken just after a clock jump was unreadable
     /// for half an hour.

@@ -32,14 +32,16 @@ impl NodeRequestHandler {
 
     /// Fills in the default TTLs of operations that are about to be proposed, and refuses them if they exceed a size limit.
     pub(super) fn apply_classes(&self, operations: &mut [Operation]) -> Result<(), Failure> {
-        let classes = self.view.classes();
+        let (classes, step) = (self.view.classes(), self.clock.pending_step());
         if classes.is_empty() {
+            operations.iter_mut().for_each(|operation| operation.extend_ttl(step));
             return Ok(());
         }
         let mut last_written = None;
         for operation in operations {
             let is_removal = operation.take_removal_mark();
             classes.fill_default_ttl(operation);
+            operation.extend_ttl(step);
             let class = classes.of_stored(&operation.key);
             let is_increment = matches!(operation.change, Some(operation::Change::Increment(_)));
             // An increment keeps the expiry time, so it needs a renewal like a read.

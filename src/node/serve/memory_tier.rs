@@ -34,8 +34,10 @@ use super::failures::{HandlerResult, failure, invalid, value_too_large};
 const REQUEST_MAX_BYTES: usize = 17 << 20;
 
 impl NodeRequestHandler {
-    pub(super) async fn memory_request(&self, request: MemoryRequest) -> HandlerResult {
+    pub(super) async fn memory_request(&self, mut request: MemoryRequest) -> HandlerResult {
         let (begin, writes) = (Instant::now(), self.check_memory_request(&request)?);
+        let step = self.clock.pending_step();
+        request.operations.iter_mut().for_each(|operation| operation.extend_ttl(step));
         let (replica, cluster) = (self.shard(request.shard)?, self.view.current());
         if writes && self.delays_writes() {
             return Err(failure(FailureCode::FailureBusy, "the node has just restarted"));

@@ -113,6 +113,10 @@ impl NodeRequestHandler {
             },
             _ => pending.reply.map(|reply| *reply).unwrap_or_default(),
         };
-        ReplyTrailer { time_lead_ms: self.clock.lead_ms(), ..trailer }
+        ReplyTrailer {
+            time_lead_ms: self.clock.lead_ms(),
+            time_step_ms: self.clock.pending_step().ms,
+            ..trailer
+        }
     }
 }

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::disk_space::may_grow;
 use crate::txn::OUTDATED_RULES;
-use nodenomad_model::clock_steps::check_expiry;
+use nodenomad_model::cluster_time::check_expiry;
 use nodenomad_model::evaluate::check;
 use nodenomad_model::fence::{claim, is_write};
 use nodenomad_model::id::ShardId;

@@ -11,7 +11,7 @@ use crate::commands::keyspace::Keyspace;
 use crate::reply::Reply;
 use crate::values::dump;
 use nodenomad_client::Error;
-use nodenomad_model::clock_steps::check_expiry;
+use nodenomad_model::cluster_time::check_expiry;
 
 /// Returns the error reply if the command has such a time.
 pub async fn refusal(

@@ -87,7 +87,7 @@ mod tests {
 
     fn run_restore(view: &mut MemoryView, payload: Bytes) -> Reply {
         let args = ["RESTORE".into(), "copy".into(), "0".into(), payload, "REPLACE".into()];
-        attempt(view, |keys| restore(&args, keys, 0)).unwrap()
+        attempt(view, |keys| restore(&args, keys, 0, PendingStep::default())).unwrap()
     }
 
     fn run_dump(view: &mut MemoryView, key: &'static str) -> Bytes {

@@ -53,7 +53,7 @@ pub struct Changed {
     pub plan: PlanView,
     /// False only if the prefix is known to be empty.
     pub has_keys: bool,
-    /// The warning that existing keys can be deleted, if there is one.
+    /// How the change puts existing keys at risk, if it does. The command line asks for confirmation.
     pub loss: Option<String>,
 }
 
@@ -79,6 +79,11 @@ impl Change {
         let parse =
             |(name, options): &(String, Vec<String>)| PrefixClass::new(&prefix, Class::parse(name, options)?);
         let parsed = class.as_ref().map(parse).transpose().map_err(invalid)?;
+        if parsed.as_ref().is_some_and(|parsed| parsed.class.has_former_default_reads()) {
+            return Err(Error::new(ErrorKind::Invalid, &what)
+                .because("the classes session and ephemeral cannot have reads=session")
+                .hint("start from the class persistent, as in: persistent ttl=30m renew=yes backup=no reads=session"));
+        }
         // A node of an earlier release parses only the stored spelling, and not `on` or `1GB`.
         let record = parsed.as_ref().map(PrefixClass::to_record).unwrap_or_default();
         Ok(Change {
@@ -193,7 +198,6 @@ pub async fn advise(client: &Client, idle_ms: u64) -> Result<Outcome<Vec<IdleVie
 fn warnings_for_existing_keys(before: &Class, after: &Class) -> Vec<String> {
     let stays_on_disk = before.storage != Storage::Memory && after.storage != Storage::Memory;
     let warnings = [
-        (before.backup && !after.backup, "the keys under this prefix will be missing from future backups"),
         (
             before.ttl_ms.is_none() && after.ttl_ms.is_some(),
             "existing keys without a TTL get one when they are replaced, but not when they are incremented or updated",
@@ -210,12 +214,20 @@ fn warnings_for_existing_keys(before: &Class, after: &Class) -> Vec<String> {
         .collect()
 }
 
-/// Describes how the change can delete existing keys, unless the user has already asked for that.
-fn possible_loss(before: &Class, after: &Class, discard: bool) -> Option<&'static str> {
+/// Describes how the change puts existing keys at risk, unless the user has already asked for that.
+fn possible_loss(before: &Class, after: &Class, discard: bool) -> Option<String> {
     let limit = |class: &Class| class.disk_limit().filter(|_| class.evict != Evict::No).unwrap_or(u64::MAX);
-    match (before.storage == Storage::Memory, after.storage == Storage::Memory) {
-        (true, false) if !discard => Some("they are lost when they leave the memory tier"),
-        (false, false) if limit(after) < limit(before) => Some("the oldest are deleted if they exceed `max`"),
-        _ => None,
-    }
+    let [was_on_disk, is_on_disk] = [before, after].map(|class| class.storage != Storage::Memory);
+    let stays_on_disk = was_on_disk && is_on_disk;
+    let risks = [
+        (!was_on_disk && is_on_disk && !discard, "they are lost when they leave the memory tier"),
+        (stays_on_disk && limit(after) < limit(before), "the oldest are deleted if they exceed `max`"),
+        (stays_on_disk && before.backup && !after.backup, "they leave the backups unless you add backup=yes"),
+        (
+            was_on_disk == is_on_disk && !before.renew && after.renew,
+            "reads will extend the TTLs that they have unless you add renew=no",
+        ),
+    ];
+    let risks: Vec<&str> = risks.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text).collect();
+    (!risks.is_empty()).then(|| risks.join(", and "))
 }

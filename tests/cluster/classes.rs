@@ -286,10 +286,28 @@ fn sessions_live_while_they_are_used() {
 }
 
 #[test]
+fn a_login_and_a_logout_are_seen_by_the_next_request() {
+    for_seeds("a_login_and_a_logout_are_seen_by_the_next_request", [1], |world| async move {
+        let client = world.start_cluster(3).await;
+        client.set_class(b"s/", "session", &[]).await.unwrap();
+        world.transfer_all_leaders(&client, 0).await;
+        let gateways = RedisGateways::new(&world);
+        let (mut writer, mut reader) =
+            (gateways.connect(0).await.unwrap(), gateways.connect(2).await.unwrap());
+        for round in 0..30 {
+            execute(&mut writer, "SET s/ada 1").await;
+            assert_ne!(execute(&mut reader, "GET s/ada").await, RespReply::Bulk(None), "round {round}");
+            execute(&mut writer, "DEL s/ada").await;
+            assert_eq!(execute(&mut reader, "GET s/ada").await, RespReply::Bulk(None), "round {round}");
+        }
+    });
+}
+
+#[test]
 fn a_weak_read_never_returns_an_expired_session() {
     for_seeds("a_weak_read_never_returns_an_expired_session", [1], |world| async move {
         let client = cluster_with_upkeep(&world).await;
-        client.set_class(b"s/", "session", &["ttl=20s"]).await.unwrap();
+        client.set_class(b"s/", "persistent", &["ttl=20s", "reads=session"]).await.unwrap();
         client.put(b"s/1", "v").await.unwrap();
         // Nothing is committed after the put, so the shard's own time stands still.
         sleep(22 * SECOND).await;

@@ -39,6 +39,14 @@ async fn a_class_applies_to_every_protocol_and_appears_in_the_displays() {
         crate::support::process::commands::run(&cluster, "class set /s/ session max=1MiB evict=lru");
     assert!(unconfirmed.code == 2 && unconfirmed.err.contains("confirmation required"), "{unconfirmed:?}");
 
+    succeeds(&cluster, "kv put /app/config 1");
+    let unconfirmed = fails(&cluster, "class set /app/ session", 2).err;
+    assert!(
+        unconfirmed.contains("confirmation required") && unconfirmed.contains("backup=yes"),
+        "{unconfirmed}"
+    );
+    assert!(fails(&cluster, "class set /new/ session reads=session", 2).err.contains("persistent"));
+
     let limited = json!({"class": "persistent", "options": {"max": "64KiB"}});
     let changed = http.put("/v1/classes?prefix=/q/").json(limited).await.ok();
     assert_eq!(

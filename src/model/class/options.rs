@@ -201,20 +201,21 @@ impl Class {
 
     /// Returns the preset's class without any overrides.
     pub fn preset(preset: Preset) -> Class {
-        let expiring =
-            |ttl_ms, reads| Class { preset, ttl_ms: Some(ttl_ms), reads, backup: false, ..Class::PERSISTENT };
+        let expiring = |ttl_ms| Class { preset, ttl_ms: Some(ttl_ms), backup: false, ..Class::PERSISTENT };
         match preset {
-            Preset::Ephemeral => Class {
-                storage: Storage::Memory,
-                evict: Evict::Lru,
-                ..expiring(10 * MINUTE_MS, Reads::Session)
-            },
-            Preset::Computational => {
-                Class { placement: Placement::Performance, ..expiring(DAY_MS, Reads::Linearizable) }
+            Preset::Ephemeral => {
+                Class { storage: Storage::Memory, evict: Evict::Lru, ..expiring(10 * MINUTE_MS) }
             }
-            Preset::Session => Class { renew: true, ..expiring(30 * MINUTE_MS, Reads::Session) },
+            Preset::Computational => Class { placement: Placement::Performance, ..expiring(DAY_MS) },
+            Preset::Session => Class { renew: true, ..expiring(30 * MINUTE_MS) },
             Preset::Persistent => Class::PERSISTENT,
         }
+    }
+
+    /// Whether the class has the `reads=session` that releases up to 0.5.0 stored as the default of its preset. A stored
+    /// record does not show whether a user chose that value, so these presets cannot have it.
+    pub fn has_former_default_reads(&self) -> bool {
+        self.reads == Reads::Session && matches!(self.preset, Preset::Session | Preset::Ephemeral)
     }
 
     /// Returns true if an option applies to whole shards, so that the class cannot share a shard with other keys.

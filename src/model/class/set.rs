@@ -98,7 +98,11 @@ impl PrefixClass {
     ///
     /// Fails if this release does not understand the record.
     pub fn from_record(record: &ClassRecord) -> Result<PrefixClass, ClassError> {
-        PrefixClass::new(&record.prefix, Class::parse(&record.class, &record.options)?)
+        let mut class = Class::parse(&record.class, &record.options)?;
+        if class.has_former_default_reads() {
+            class.reads = Class::preset(class.preset).reads;
+        }
+        PrefixClass::new(&record.prefix, class)
     }
 
     /// Returns the stored form.

@@ -106,10 +106,26 @@ fn presets_have_the_documented_options() {
     );
     assert_eq!(
         options("session"),
-        "storage=disk copies=default placement=balanced tier=fixed max=none ttl=30m renew=yes reads=session \
+        "storage=disk copies=default placement=balanced tier=fixed max=none ttl=30m renew=yes reads=linearizable \
          backup=no writes=ordered"
     );
     assert_eq!(class("persistent"), Ok(Class::PERSISTENT));
+}
+
+#[test]
+fn stored_presets_read_linearizably() {
+    let stored = |text: &str| {
+        let record = PrefixClass::new(b"/p/", class(text).unwrap()).unwrap().to_record();
+        PrefixClass::from_record(&record).unwrap().class.reads
+    };
+    for text in ["session", "session reads=session", "ephemeral storage=disk reads=session", "computational"]
+    {
+        assert_eq!(stored(text), Reads::Linearizable, "{text}");
+    }
+    assert_eq!(
+        ["persistent reads=session", "session reads=stale"].map(stored),
+        [Reads::Session, Reads::Stale]
+    );
 }
 
 #[test]

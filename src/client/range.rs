@@ -1,14 +1,21 @@
 //! Paginated range scans across shards, returned as streams.
 //!
-//! Rows arrive in ascending or descending key order. Each key appears at most once, and a key that exists
-//! throughout the scan appears exactly once. With `at`, the whole range is read at that timestamp. The next
-//! page is requested only after the previous page has been consumed, so a scan holds at most one page in
-//! memory.
+//! Rows arrive in ascending or descending key order, and each key appears at most once. The next page is requested only
+//! after the previous page has been consumed, so a scan holds at most one page in memory. The client's timeout applies to
+//! each page separately.
 //!
-//! Without `at`, a scan is not a snapshot. The consistency level applies to each page when it is fetched. A
-//! row that changes during the scan may appear with its old or its new value, and of two rows that were
-//! written together, one may be old and the other new. With [`Consistency::Stale`](super::kv::Consistency), a
-//! later page may even be older than an earlier page. The client's timeout applies to each page separately.
+//! With `at`, the whole range is read at that timestamp. Without it, a linearizable [`Client::range`] reads a fresh
+//! snapshot. A single page is atomic by itself, so the scan takes the snapshot only if one request does not suffice, and
+//! then starts again. The memory tier has no snapshots, and its shards are read as they are.
+//!
+//! The other scans are *cursors*. The consistency level applies to each page when it is fetched, so they never outlast the
+//! history. A key that exists throughout the scan appears exactly once, but of two rows that were written together, one
+//! may be old and the other new. With [`Consistency::Stale`], a later page may even be older than an earlier page.
+//!
+//! ## Invariants and what guards each
+//!
+//! - A range shows each transaction completely or not at all: guarded by
+//!   `cluster::ranges::a_range_is_one_snapshot_beside_transfers`.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -17,13 +24,15 @@ use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, Stream, StreamExt, TryStreamExt};
 
 use super::error::{Cause, Error};
-use super::kv::{self, Client, ReadOptions};
+use super::kv::{self, Client, Consistency, ReadOptions};
 use super::map::{ClusterMap, Route};
 use super::retry::{Retry, RetryKind};
+use nodenomad_model::class::Storage;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::TRANSACTIONS_SINCE;
 use nodenomad_net::wire::{self as net, reply, request};
 
 /// Maximum number of rows in one page. A page has fewer rows if they fill a frame.
@@ -122,6 +131,8 @@ struct Projection {
     keys_only: bool,
     /// The server may omit the values of rows that were written at or before this timestamp.
     known: Timestamp,
+    /// Whether all pages must belong to one snapshot, if the query is linearizable.
+    is_snapshot: bool,
 }
 
 /// The position of a scan in progress.
@@ -135,15 +146,21 @@ struct RangeCursor {
     /// need a request for each of those rows.
     min_limit: u32,
     projection: Projection,
+    /// The snapshot that the scan has taken for a query without `at`.
+    snapshot: Option<Timestamp>,
 }
 
 impl Projection {
     fn keys(which: net::Rows) -> Projection {
-        Projection { which, keys_only: true, known: Timestamp::ZERO }
+        Projection { which, keys_only: true, known: Timestamp::ZERO, is_snapshot: false }
     }
 
     fn rows(which: net::Rows, known: Timestamp) -> Projection {
-        Projection { which, keys_only: false, known }
+        Projection { which, keys_only: false, known, is_snapshot: false }
+    }
+
+    fn in_snapshot(self) -> Projection {
+        Projection { is_snapshot: true, ..self }
     }
 }
 
@@ -155,20 +172,29 @@ impl RangeQuery {
 }
 
 impl Client {
-    /// Scans the rows of a range.
+    /// Scans the rows of a range in one snapshot, unless the query asks for a weaker consistency level. Keys in the memory
+    /// tier have no snapshots, and are read as they are.
+    ///
+    /// The stream fails with [`Error::TooOld`] if it is consumed more slowly than the cluster discards history.
     pub fn range(&self, query: RangeQuery) -> RangeStream {
-        RangeStream(
-            self.scan(query, Projection::rows(net::Rows::Values, Timestamp::ZERO)).map_ok(Row::from).boxed(),
-        )
+        let projection = Projection::rows(net::Rows::Values, Timestamp::ZERO).in_snapshot();
+        RangeStream(self.scan(query, projection).map_ok(Row::from).boxed())
+    }
+
+    /// Like [`Client::range`], but reads each page separately. The scan can take any time, and needs only the shard that it
+    /// is reading, but it can show one key from before a transaction and the next from after it.
+    pub fn range_cursor(&self, query: RangeQuery) -> RangeStream {
+        let projection = Projection::rows(net::Rows::Values, Timestamp::ZERO);
+        RangeStream(self.scan(query, projection).map_ok(Row::from).boxed())
     }
 
     /// Like [`Client::range`], but also returns the heads of collections, which count towards the limit.
     #[doc(hidden)]
     pub fn range_with_heads(&self, query: RangeQuery) -> BoxStream<'static, Result<StoredRow, Error>> {
-        self.scan(query, Projection::rows(net::Rows::Keys, Timestamp::ZERO)).boxed()
+        self.scan(query, Projection::rows(net::Rows::Keys, Timestamp::ZERO).in_snapshot()).boxed()
     }
 
-    /// Like [`Client::range`], but the rows have empty values.
+    /// Like [`Client::range_cursor`], but the rows have empty values.
     #[doc(hidden)]
     pub fn range_without_values(&self, query: RangeQuery) -> RangeStream {
         let rows = self.scan(query, Projection::keys(net::Rows::Values));
@@ -181,9 +207,14 @@ impl Client {
         RangeStream(self.scan(query, Projection::keys(net::Rows::Keys)).map_ok(Row::from).boxed())
     }
 
-    /// Scans the keys of a range without transferring their values.
+    /// Like [`Client::range_cursor`], but lists the keys without transferring their values.
     pub fn keys(&self, query: RangeQuery) -> BoxStream<'static, Result<ListedKey, Error>> {
         self.scan(query, Projection::keys(net::Rows::Keys)).map_ok(ListedKey::from_row).boxed()
+    }
+
+    /// Like [`Client::keys`], but in one snapshot, as [`Client::range`] is.
+    pub fn keys_in_snapshot(&self, query: RangeQuery) -> BoxStream<'static, Result<ListedKey, Error>> {
+        self.scan(query, Projection::keys(net::Rows::Keys).in_snapshot()).map_ok(ListedKey::from_row).boxed()
     }
 
     /// Like [`Client::keys`], but also returns the keys of collection pages.
@@ -223,12 +254,7 @@ impl Client {
         query: RangeQuery,
         projection: Projection,
     ) -> impl Stream<Item = Result<Vec<StoredRow>, Error>> + Send + use<> {
-        // A range without an end extends to the end of its keyspace.
-        let remaining = query.range.clone().within_keyspace();
-        let rows_left = query.limit;
-        let cursor =
-            RangeCursor { client: self.clone(), query, remaining, rows_left, min_limit: 1, projection };
-        stream::try_unfold(cursor, |mut cursor| async move {
+        stream::try_unfold(RangeCursor::new(self.clone(), query, projection), |mut cursor| async move {
             let page = cursor.next_page().await?;
             Ok::<_, Error>(page.map(|rows| (rows, cursor)))
         })
@@ -244,46 +270,89 @@ impl Stream for RangeStream {
 }
 
 impl RangeCursor {
+    fn new(client: Client, query: RangeQuery, mut projection: Projection) -> RangeCursor {
+        let ReadOptions { at, consistency } = query.options;
+        projection.is_snapshot &= at.is_none() && consistency == Consistency::Linearizable;
+        // A range without an end extends to the end of its keyspace.
+        let (remaining, rows_left) = (query.range.clone().within_keyspace(), query.limit);
+        RangeCursor { client, query, remaining, rows_left, min_limit: 1, projection, snapshot: None }
+    }
+
     /// Returns the next non-empty page, or `None` at the end of the scan.
     async fn next_page(&mut self) -> Result<Option<Vec<StoredRow>>, Error> {
-        while !self.remaining.is_empty() && self.rows_left != Some(0) {
-            let mut retry = Retry::new(RetryKind::Read, self.client.0.timeout);
-            let options = Some(self.client.read_options(&self.query.options));
-            let limit = self.request_limit();
-            let make_request = |route: &Route| {
-                let part = self.remaining.intersection(&route.range);
-                let (shard, start, end) = (route.shard.0, part.start.to_bytes(), part.end_to_wire());
-                let Projection { which, keys_only, known } = self.projection;
-                let (reverse, which, known) = (self.query.reverse, which.into(), known.0);
-                request::Body::Range(net::Range {
-                    shard,
-                    start,
-                    end,
-                    limit,
-                    reverse,
-                    options,
-                    keys_only,
-                    which,
-                    known,
-                })
-            };
-            let find = |map: &ClusterMap| self.find(map).cloned();
-            let start = find(&self.client.0.map()).map(|route| route.range.start.clone());
-            let choice = self.client.replica_choice(start.as_ref().unwrap_or(&self.remaining.start), options);
-            let response = self.client.0.call_shard(&mut retry, choice, find, make_request).await?;
-            // After the request, which has updated the client's classes. Backups copy whole shards, and skip these.
-            if self.query.options.at.is_some() && self.projection.which != net::Rows::All {
-                self.client.0.check_not_only_memory("transactions and snapshot reads", &self.query.range)?;
+        while !self.is_finished() {
+            let rows = self.read_page().await?;
+            let lacks_snapshot =
+                self.projection.is_snapshot && self.snapshot.is_none() && !self.is_finished();
+            if lacks_snapshot && Box::pin(self.restart_in_snapshot()).await? {
+                continue;
             }
-            let reply::Body::Range(page) = response.body else {
-                return Err(kv::unexpected_response(response.node));
-            };
-            let rows = self.accept_page(response.node, &response.route, page)?;
             if !rows.is_empty() {
                 return Ok(Some(rows));
             }
         }
         Ok(None)
+    }
+
+    fn is_finished(&self) -> bool {
+        self.remaining.is_empty() || self.rows_left == Some(0)
+    }
+
+    /// Returns `false` if the range has no snapshots, and the scan continues as a cursor.
+    async fn restart_in_snapshot(&mut self) -> Result<bool, Error> {
+        let (client, range) = (self.client.clone(), self.query.range.clone().within_keyspace());
+        if client.is_only_memory(&range) || !client.has_version(TRANSACTIONS_SINCE).await? {
+            self.projection.is_snapshot = false;
+            return Ok(false);
+        }
+        let snapshot = Some(client.fresh_snapshot_of(&[range]).await?.at());
+        *self = RangeCursor { snapshot, ..RangeCursor::new(client, self.query.clone(), self.projection) };
+        Ok(true)
+    }
+
+    async fn read_page(&mut self) -> Result<Vec<StoredRow>, Error> {
+        let mut retry = Retry::new(RetryKind::Read, self.client.0.timeout);
+        let options = self.client.read_options(&self.query.options);
+        let limit = self.request_limit();
+        let make_request = |route: &Route| {
+            let part = self.remaining.intersection(&route.range);
+            let (shard, start, end) = (route.shard.0, part.start.to_bytes(), part.end_to_wire());
+            let Projection { which, keys_only, known, .. } = self.projection;
+            let (reverse, which, known) = (self.query.reverse, which.into(), known.0);
+            let snapshot = self.snapshot.filter(|_| !self.is_in_memory(route));
+            let options = Some(net::ReadOptions { at: snapshot.map_or(options.at, |at| at.0), ..options });
+            request::Body::Range(net::Range {
+                shard,
+                start,
+                end,
+                limit,
+                reverse,
+                options,
+                keys_only,
+                which,
+                known,
+            })
+        };
+        let find = |map: &ClusterMap| self.find(map).cloned();
+        let start = find(&self.client.0.map()).map(|route| route.range.start.clone());
+        let choice =
+            self.client.replica_choice(start.as_ref().unwrap_or(&self.remaining.start), Some(options));
+        let response = self.client.0.call_shard(&mut retry, choice, find, make_request).await?;
+        // After the request, which has updated the client's classes. Backups copy whole shards, and skip these.
+        if self.query.options.at.is_some() && self.projection.which != net::Rows::All {
+            self.client.0.check_not_only_memory("transactions and snapshot reads", &self.query.range)?;
+        }
+        let reply::Body::Range(page) = response.body else {
+            return Err(kv::unexpected_response(response.node));
+        };
+        self.accept_page(response.node, &response.route, page)
+    }
+
+    fn is_in_memory(&self, route: &Route) -> bool {
+        self.client
+            .classes()
+            .covering(&route.range)
+            .is_some_and(|owner| owner.class.storage == Storage::Memory)
     }
 
     fn request_limit(&self) -> u32 {

@@ -46,11 +46,13 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
 
 fn run(tree: Cli) -> CommandResult {
     let Cli { global, command } = tree;
-    // The monitor decodes large responses on another thread than the one that handles keys.
-    let mut builder = match command.is_long_running() || matches!(command, Command::Top(_)) {
-        true => tokio::runtime::Builder::new_multi_thread(),
-        false => tokio::runtime::Builder::new_current_thread(),
-    };
+    // The monitor decodes large responses on another thread than the one that handles keys. A range holds its
+    // history while its output is blocked.
+    let mut builder =
+        match command.is_long_running() || matches!(command, Command::Top(_) | Command::Range(_)) {
+            true => tokio::runtime::Builder::new_multi_thread(),
+            false => tokio::runtime::Builder::new_current_thread(),
+        };
     builder.on_thread_park(heap::collect_on_idle).thread_keep_alive(heap::THREAD_KEEP_ALIVE);
     nodenomad_net::exec::AFTER_BLOCKING_JOB.get_or_init(|| heap::collect_on_idle);
     // Uses one thread per CPU, unless `TOKIO_WORKER_THREADS` is set.

@@ -1,9 +1,11 @@
 //! `nomad range`: prints keys with their values, in order.
 
 use std::ffi::OsString;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt};
+use tokio::sync::oneshot;
 
 use crate::cluster::global::Global;
 use crate::cluster::session;
@@ -13,19 +15,25 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::ui::{Format, StdoutWriter, Ui, json};
 use nodenomad_backup::export::{Export, ExportOptions};
-use nodenomad_client::{RangeQuery, Row};
+use nodenomad_backup::history_hold::HistoryHoldGuard;
+use nodenomad_client::{Client, Consistency, RangeQuery, ReadOptions, Row};
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::row::RowKind;
+use nodenomad_model::time::Timestamp;
 use nodenomad_model::wording::counted;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::rng::Rng;
 use nodenomad_tui::escape::{self, JsonRow};
 
+/// A scan that runs this long holds its history. A hold costs two writes, and shards keep at least 30 s without one.
+const HOLD_AFTER: Duration = Duration::from_secs(5);
+
 /// Print a range of keys and values in key order
 ///
 /// Prints from START (inclusive) to END (exclusive), or to the last key if END is omitted. Rows are printed
 /// as they arrive: as escaped text on a terminal, and as JSON lines on a pipe. With -o raw, each row is the
-/// unescaped key, a tab, the value and a newline.
+/// unescaped key, a tab, the value and a newline. All rows come from one snapshot, unless the consistency
+/// level is weaker than linearizable.
 ///
 /// Only the plain values of database 0 are printed. To export everything, pass --complete.
 #[derive(Debug, clap::Args)]
@@ -69,8 +77,22 @@ impl Range {
         let ui = global.ui();
         let range = self.range()?;
         let client = session::connect(global).await?;
-        let (limit, reverse, options) =
-            (self.limit, self.reverse, self.reading.options(&ui, &client, &range).await?);
+        let options = self.reading.options(&ui, &client, &range).await?;
+        if options.at.is_none() && options.consistency != Consistency::Linearizable {
+            return self.print(&ui, &client, range, options).await;
+        }
+        // A task of its own, because printing blocks while the reader of a pipe is slow.
+        let (running, finished) = oneshot::channel();
+        let since = options.at.unwrap_or_else(|| client.seen());
+        let holder = tokio::spawn(hold_history(client.clone(), since, finished));
+        let printed = self.print(&ui, &client, range, options).await;
+        drop(running);
+        let _ = holder.await;
+        printed
+    }
+
+    async fn print(&self, ui: &Ui, client: &Client, range: KeyRange, options: ReadOptions) -> CommandResult {
+        let (limit, reverse) = (self.limit, self.reverse);
         let query = RangeQuery { range: range.clone(), limit, reverse, options };
         // `None` stands for a collection. Collections would use up a limit, so they are not counted with one.
         let mut rows = match limit {
@@ -81,7 +103,7 @@ impl Range {
                 .boxed(),
         };
         let mut collections: u64 = 0;
-        let mut printer = RowPrinter::new(&ui);
+        let mut printer = RowPrinter::new(ui);
         while let Some(row) = rows.next().await {
             match row.or_fail(|| "cannot read the range".to_owned()) {
                 Ok(Some(row)) => printer.row(&row)?,
@@ -101,7 +123,7 @@ impl Range {
             ));
         }
         if options.at.is_some() {
-            session::warn_of_memory_prefixes(&ui, &client, &range, "snapshots");
+            session::warn_of_memory_prefixes(ui, client, &range, "snapshots");
         }
         Ok(Exit::Done)
     }
@@ -135,6 +157,25 @@ impl Range {
             Some(prefix) => self.naming.prefix(prefix),
             None => self.naming.range(self.start.as_ref(), self.end.as_ref()),
         }
+    }
+}
+
+/// Holds the history of a long scan until it has `finished`. A hold needs the permission to read all keys. Without one,
+/// the scan fails if it outlasts the history.
+async fn hold_history(client: Client, since: Timestamp, mut finished: oneshot::Receiver<()>) {
+    let acquire = async {
+        tokio::time::sleep(HOLD_AFTER).await;
+        let name = format!("range-{:016x}", Rng::system().number());
+        HistoryHoldGuard::acquire_since(&client, Exec::Threads, name, since).await
+    };
+    let hold = tokio::select! {
+        biased;
+        _ = &mut finished => return,
+        hold = acquire => hold,
+    };
+    if let Ok(hold) = hold {
+        let _ = finished.await;
+        hold.release().await;
     }
 }
 

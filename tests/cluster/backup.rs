@@ -468,7 +468,7 @@ fn history_holds_are_bounded() {
     for_seeds("history_holds_are_bounded", 1..=1, |world| async move {
         let client = world.start_single_node().await;
         let hold = async |name: String, for_ms| {
-            let body = Some(backup_request::Body::Hold(HistoryHold { name, for_ms }));
+            let body = Some(backup_request::Body::Hold(HistoryHold { name, for_ms, since: 0 }));
             client.admin(admin_request::Body::Backup(BackupRequest { body })).await
         };
         for n in 0..HOLDS_MAX {

@@ -62,6 +62,7 @@ mod placement;
 mod progress;
 mod proposal_rounds;
 mod quorum;
+mod ranges;
 mod readiness;
 mod redis_classes;
 mod redis_forwarding;

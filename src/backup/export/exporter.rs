@@ -141,7 +141,7 @@ impl Export {
     /// Releases the history hold before the process exits. A cluster allows only a few holds, and backups need them.
     pub async fn close(self) {
         let Some((name, _guard)) = self.hold else { return };
-        let release = backup_request::Body::Hold(HistoryHold { name, for_ms: 0 });
+        let release = backup_request::Body::Hold(HistoryHold { name, for_ms: 0, since: 0 });
         let _ = send_backup_request(&self.client, release).await; // If this fails, the hold expires.
     }
 }

@@ -139,7 +139,7 @@ impl PageQuery {
         let options = ReadOptions { at: self.at, ..ReadOptions::default() };
         let query = RangeQuery { range, limit: Some(limit), reverse: self.reverse, options };
         match self.projection {
-            Projection::Values => client.range(query),
+            Projection::Values => client.range_cursor(query),
             Projection::Keys => client.range_without_values(query),
             Projection::Types => client.range_with_types(query),
         }

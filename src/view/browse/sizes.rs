@@ -49,7 +49,7 @@ pub(super) async fn measure(
         sizes.extend(head.and_then(|row| length(&row.value.value, now_ms)).map(|it| (key.to_name(), it)));
     }
     for range in value_ranges(page) {
-        let mut rows = client.range(RangeQuery::new(range));
+        let mut rows = client.range_cursor(RangeQuery::new(range));
         while *budget > 0
             && let Some(row) = rows.try_next().await?
         {

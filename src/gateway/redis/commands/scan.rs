@@ -123,8 +123,9 @@ pub async fn keys(
     pattern: &Bytes,
     memory: &Reservation,
 ) -> Result<Reply, Error> {
-    let matching =
-        client.keys(RangeQuery::new(range)).try_filter(|item| ready(glob::matches(pattern, &item.key)));
+    let matching = client
+        .keys_in_snapshot(RangeQuery::new(range))
+        .try_filter(|item| ready(glob::matches(pattern, &item.key)));
     Ok(Reply::bulks(collect(matching.boxed(), memory).await?.into_iter().map(|item| item.key)))
 }
 

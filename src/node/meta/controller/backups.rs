@@ -190,8 +190,11 @@ impl Controller {
         }
         // An expired hold no longer protects old history, so its replacement starts now.
         let unexpired = held.filter(|(record, _)| record.until_ms > now_ms);
-        let since = unexpired.map_or(Timestamp::from_ms(now_ms).0, |(record, _)| record.since);
-        let record = HoldRecord { since, until_ms: now_ms + hold.for_ms.min(HOLD_MAX_MS) };
+        let now = Timestamp::from_ms(now_ms).0;
+        let start = if hold.since == 0 { now } else { hold.since.min(now) };
+        let since = unexpired.map_or(start, |(record, _)| record.since);
+        let for_ms = self.clock.step_after(now_ms).extend(hold.for_ms.min(HOLD_MAX_MS));
+        let record = HoldRecord { since, until_ms: now_ms + for_ms };
         self.metadata.commit(change.put(&key, record.encode_to_vec(), read_at)).await?;
         Ok(())
     }

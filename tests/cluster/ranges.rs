@@ -1,0 +1,74 @@
+//! Range scans beside writers: one snapshot across pages, shards and tiers.
+
+use std::cell::Cell;
+
+use futures_util::TryStreamExt;
+use nodenomad_client::{Client, RangeQuery, Row, Txn};
+use nodenomad_model::key::KeyRange;
+use nodenomad_simulation::for_seeds;
+use nodenomad_simulation::resp::{RedisGateways, RespReply, split_args};
+
+/// One account in each user shard.
+const ACCOUNTS: [&[u8]; 3] = [b"a", b"k", b"z"];
+
+async fn transfer(client: &Client, from: &[u8], to: &[u8]) {
+    let transfer = async |txn: Txn| {
+        txn.incr(from, -1).await?;
+        txn.incr(to, 1).await
+    };
+    client.txn(transfer).await.unwrap();
+}
+
+fn sum(rows: &[Row]) -> i64 {
+    rows.iter().map(|row| std::str::from_utf8(&row.value).unwrap().parse::<i64>().unwrap()).sum()
+}
+
+#[test]
+fn a_range_is_one_snapshot_beside_transfers() {
+    for_seeds("a_range_is_one_snapshot_beside_transfers", [1], |world| async move {
+        let client = world.start_cluster(3).await;
+        client.set_class(b"cache/", "ephemeral", &[]).await.unwrap();
+        client.put(b"cache/page", "0").await.unwrap();
+        for account in ACCOUNTS {
+            client.put(account, "100").await.unwrap();
+        }
+        for (reverse, limit) in [(false, None), (true, None), (false, Some(4))] {
+            let query = RangeQuery { reverse, limit, ..RangeQuery::new(KeyRange::with_prefix(b"").unwrap()) };
+            for (mut stream, is_snapshot) in
+                [(client.range(query.clone()), true), (client.range_cursor(query), false)]
+            {
+                let mut rows = Vec::new();
+                while let Some(row) = stream.try_next().await.unwrap() {
+                    rows.push(row);
+                    transfer(&client, b"a", b"z").await;
+                }
+                assert_eq!((rows.len(), sum(&rows) == 300), (4, is_snapshot), "{rows:?}");
+            }
+        }
+    });
+}
+
+#[test]
+fn redis_keys_sees_a_renamed_key_once() {
+    for_seeds("redis_keys_sees_a_renamed_key_once", [1], |world| async move {
+        let client = world.start_cluster(3).await;
+        client.put(b"a", "1").await.unwrap();
+        let gateways = RedisGateways::new(&world);
+        let (mut writer, mut reader) =
+            (gateways.connect(0).await.unwrap(), gateways.connect(1).await.unwrap());
+        let is_done = Cell::new(false);
+        let rename = async {
+            for command in ["RENAME a z", "RENAME z a"].repeat(20) {
+                writer.pipeline(&[split_args(command)]).await.unwrap();
+            }
+            is_done.set(true);
+        };
+        let list = async {
+            while !is_done.get() {
+                let reply = reader.pipeline(&[split_args("KEYS *")]).await.unwrap().remove(0);
+                assert!(matches!(&reply, RespReply::Array(Some(keys)) if keys.len() == 1), "{reply:?}");
+            }
+        };
+        tokio::join!(biased; rename, list);
+    });
+}

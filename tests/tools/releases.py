@@ -27,7 +27,7 @@ from launcher import ClusterError, Launcher, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 # A release is numbered by its highest cluster version.
-COMMITS = {1: "b858b0a", 2: "9e0303c", 3: "7691ae3", 4: "70e2800f"}
+COMMITS = {1: "b858b0a", 2: "9e0303c", 3: "7691ae3", 4: "70e2800f", 5: "32321548"}
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 # The commands with which upgrade.rs reads a whole Redis key of each type.
 REDIS_READS = {

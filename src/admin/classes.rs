@@ -36,6 +36,8 @@ pub struct Change {
 pub struct Options {
     /// Deletes the existing keys if they move from disk to memory.
     pub discard: bool,
+    /// Proceeds even if the change puts existing keys at risk ([`Changed::loss`]).
+    pub force: bool,
     /// Only checks and describes the change.
     pub dry_run: bool,
 }
@@ -104,7 +106,7 @@ impl Change {
 pub async fn change(
     client: &Client,
     change: &Change,
-    Options { discard, dry_run }: Options,
+    Options { discard, force, dry_run }: Options,
 ) -> Result<Outcome<Changed>, Error> {
     let Change { request, what, range, parsed } = change;
     require_version(client, CLASSES_SINCE, what, "data classes").await?;
@@ -118,9 +120,17 @@ pub async fn change(
     let effective = ClassView::new(classes.find(&range.start).map(|owner| &**owner));
     // The user may not be allowed to read the range, and its shard may have no quorum.
     let reader = client.with_timeout(KEY_PROBE_TIMEOUT);
-    let has_keys = !matches!(reader.first_key(range.clone()).await, Ok(None));
+    let first_key = reader.first_key(range.clone()).await;
+    let has_keys = !matches!(first_key, Ok(None));
+    let has = if first_key.is_ok() { "has" } else { "may have" };
+    let label = display_prefix(&request.prefix);
+    let loss = possible_loss(&old, &effective.definition, discard).filter(|_| has_keys);
+    let loss = loss.map(|loss| format!("{label} {has} keys, and {loss}"));
+    let refusal = loss.clone().filter(|_| !force && !dry_run);
 
-    let reply = client.change_class_and_wait(ClassChange { discard, dry_run, ..request.clone() }).await;
+    // A change that needs `force` is still checked, because the option would not help against another refusal.
+    let request = ClassChange { discard, dry_run: dry_run || refusal.is_some(), ..request.clone() };
+    let reply = client.change_class_and_wait(request).await;
     let reply = reply.map_err(|error| {
         let hint = match error {
             client::Error::NotFound(_) | client::Error::Unknown(_) => Some("nomad class ls"),
@@ -131,8 +141,10 @@ pub async fn change(
         };
         Error { hint: hint.map(str::to_owned), ..Error::cluster(what, error) }
     })?;
+    if let Some(loss) = refusal {
+        return Err(Error::new(ErrorKind::Refused, what).because(format!("{loss}; force=true accepts that")));
+    }
     let effects = reply.class.unwrap_or_default();
-    let label = display_prefix(&request.prefix);
     let (is, adds) = if dry_run { ("would be", "would add") } else { ("is now", "added") };
     let shards = match effects.shards_added {
         0 => String::new(),
@@ -140,8 +152,6 @@ pub async fn change(
         count => format!("; this {adds} {count} shards"),
     };
     let summary = format!("{label} {is} {}{shards}", effective.definition);
-    let loss = possible_loss(&old, &effective.definition, discard).filter(|_| has_keys);
-    let loss = loss.map(|loss| format!("{label} has keys, and {loss}"));
     let existing = warnings_for_existing_keys(&old, &effective.definition).into_iter().filter(|_| has_keys);
     let warnings = reply.sentences.into_iter().chain(effects.warnings).chain(existing).chain(loss.clone());
     let view = |record: Option<_>| Some(ClassView::new(Some(&PrefixClass::from_record(&record?).ok()?)));

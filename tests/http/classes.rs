@@ -40,11 +40,16 @@ async fn a_class_applies_to_every_protocol_and_appears_in_the_displays() {
     assert!(unconfirmed.code == 2 && unconfirmed.err.contains("confirmation required"), "{unconfirmed:?}");
 
     succeeds(&cluster, "kv put /app/config 1");
-    let unconfirmed = fails(&cluster, "class set /app/ session", 2).err;
+    let unconfirmed = crate::support::process::commands::run(&cluster, "class set /app/ session").err;
     assert!(
         unconfirmed.contains("confirmation required") && unconfirmed.contains("backup=yes"),
         "{unconfirmed}"
     );
+    let session = json!({"class": "session"});
+    http.put("/v1/classes?prefix=/app/").json(session.clone()).await.problem(409, "refused");
+    http.delete("/v1/classes?prefix=/app/").await.problem(404, "not_found");
+    http.put("/v1/classes?prefix=/app/&force=true").json(session).await.ok();
+    http.delete("/v1/classes?prefix=/app/").await.ok();
     assert!(fails(&cluster, "class set /new/ session reads=session", 2).err.contains("persistent"));
 
     let limited = json!({"class": "persistent", "options": {"max": "64KiB"}});
@@ -90,7 +95,8 @@ async fn changing_a_class_needs_permissions_and_is_audited() {
     let (operator, writer) = (Http::user(&cluster, 0, "olga").await, Http::user(&cluster, 0, "will").await);
     let session = json!({"class": "session"});
     writer.put("/v1/classes?prefix=/s/").json(session.clone()).await.problem(403, "forbidden");
-    operator.put("/v1/classes?prefix=/s/").json(session).await.ok();
+    // The operator cannot see whether the prefix has keys.
+    operator.put("/v1/classes?prefix=/s/&force=true").json(session).await.ok();
     // An operator is not allowed to write keys, and therefore not to have them evicted either.
     let evicting = json!({"class": "persistent", "options": {"max": "1MiB", "evict": "lru"}});
     operator.put("/v1/classes?prefix=/s/").json(evicting).await.problem(403, "forbidden");

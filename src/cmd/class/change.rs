@@ -61,7 +61,10 @@ impl ChangeArgs {
         // Reject invalid arguments before connecting.
         let change = Change::new(prefix.clone(), class)?;
         let client = session::connect(global).await?;
-        let send = |dry_run| classes::change(&client, &change, Options { discard: self.discard, dry_run });
+        // The command asks before it puts keys at risk.
+        let send = |dry_run| {
+            classes::change(&client, &change, Options { discard: self.discard, force: true, dry_run })
+        };
         let mut preview = send(true).await.map_err(|error| match error.kind {
             ErrorKind::ClusterVersion => Failure { exit: Exit::No, ..Failure::from(error) },
             _ => Failure::from(error),

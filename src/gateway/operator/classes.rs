@@ -75,6 +75,9 @@ pub struct ChangeQuery {
     /// Deletes the existing keys if they move from disk to memory. Needs the permission to write them.
     #[serde(default)]
     discard: bool,
+    /// Proceeds even if the change can delete existing keys, takes them out of the backups, or starts to renew them.
+    #[serde(default)]
+    force: bool,
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -204,12 +207,13 @@ async fn change(
     query: ChangeQuery,
     class: Option<(String, Vec<String>)>,
 ) -> Result<Warned<Json<DataClassChange>>, Problem> {
-    let ChangeQuery { prefix, prefix_b64, dry_run, discard } = query;
+    let ChangeQuery { prefix, prefix_b64, dry_run, discard, force } = query;
     let prefix = either("prefix", prefix, prefix_b64)?
         .ok_or_else(|| Problem::invalid("either `prefix` or `prefix_b64` is required"))?;
     let change = Change::new(prefix, class).for_caller(call)?;
-    let outcome =
-        classes::change(call.client(), &change, Options { discard, dry_run }).await.for_caller(call)?;
+    let outcome = classes::change(call.client(), &change, Options { discard, force, dry_run })
+        .await
+        .for_caller(call)?;
     let changed = DataClassChange {
         before: outcome.result.before.as_ref().map(DataClass::from),
         after: outcome.result.after.as_ref().map(DataClass::from),

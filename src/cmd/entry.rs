@@ -15,6 +15,7 @@ use crate::output::failure::{CommandResult, Failure};
 use crate::output::log;
 use crate::output::ui::{ColorChoice, Format, Ui};
 use crate::{tab_completion, usage};
+use nodenomad_net::containment::OnPanic;
 use nodenomad_node::heap;
 
 /// Scheduler yields that let connections close: one notifies the connection task, the next sends the close
@@ -127,13 +128,15 @@ fn requested_format(args: &[OsString]) -> Option<Format> {
     (joined || separate || set).then_some(Format::Json)
 }
 
-/// Makes a panic end the process, because continuing after a violated invariant would act on undefined state.
+/// Makes a panic end the process, unless it is contained.
 fn exit_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
-        if nodenomad_node::store::catches_panics() || nodenomad_redis::script::catches_panics() {
-            return;
-        }
         let location = panic.location().map_or(String::new(), |at| format!(" ({}:{})", at.file(), at.line()));
+        match OnPanic::current() {
+            OnPanic::Exit => {}
+            OnPanic::FailWork => return tracing::error!("internal error (a bug in nomad){location}"),
+            OnPanic::RejectInput => return,
+        }
         let what = panic.payload_as_str().unwrap_or("no message");
         let failure = Failure::new(Exit::Bug, format!("internal error (a bug in nomad): {what}{location}"));
         Ui::new(None, ColorChoice::Auto, false, false).failure(&failure);
@@ -153,7 +156,7 @@ mod tests {
 
     /// The panic hook belongs to the whole process, so this test runs itself in a child process.
     #[test]
-    fn a_panic_ends_the_process_unless_it_is_in_a_script_library() {
+    fn a_panic_ends_the_process_unless_it_is_contained() {
         use nodenomad_redis::script::interpreter::Interpreter;
         use nodenomad_redis::script::library::{ScriptHost, ScriptRun};
         use nodenomad_redis::script::source::Script;
@@ -178,6 +181,10 @@ mod tests {
                 ScriptRun::new(&mut host, ScriptTimer::start(Duration::from_secs(60), <_>::default()), 0);
             let stopped = Interpreter::new().unwrap().run(&script, &[], &[], &mut run);
             assert_eq!(stopped, Err(StopReason::Panicked));
+            let blocking = std::pin::pin!(Exec::Threads.blocking(|| panic!("in a blocking job")));
+            let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+            let caught: Result<(), _> = runtime.block_on(OnPanic::FailWork.catch_async(blocking));
+            assert_eq!(caught.unwrap_err().to_string(), "in a blocking job");
             panic!("after the script");
         }
         let child = std::process::Command::new(std::env::current_exe().unwrap())

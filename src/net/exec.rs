@@ -18,6 +18,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use super::containment::OnPanic;
 use super::fault::{Point, fault};
 use super::rng::Rng;
 
@@ -395,6 +396,8 @@ fn erased<R: Send + 'static>(
     work: impl FnOnce() -> R + Send + 'static,
 ) -> (Job, oneshot::Receiver<std::thread::Result<R>>) {
     let (done, result) = oneshot::channel();
+    let policy = OnPanic::current();
+    let work = move || policy.apply(work);
     // The caller may have stopped waiting.
     let job = move || _ = done.send(std::panic::catch_unwind(std::panic::AssertUnwindSafe(work)));
     (Box::new(job), result)

@@ -91,6 +91,7 @@ pub mod future;
 pub mod io_digest;
 pub mod fault;
 pub mod planted_bug;
+pub mod containment;
 pub mod exec;
 pub mod identity;
 pub mod tls;

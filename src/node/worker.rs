@@ -13,6 +13,8 @@
 //! - A failure is retried with backoff, and is reported until a step succeeds: guarded by
 //!   `cluster::workers::a_failing_task_backs_off_and_reports_its_error`,
 //!   `cluster::workers::a_failed_listing_is_reported_and_repeated`.
+//! - A panic stops only its task, which is reported and later starts again with a new state: guarded by
+//!   `cluster::workers::a_panic_stops_only_its_task`.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -22,13 +24,14 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::meta::view::ClusterMetadata;
 use crate::running::NodeHandle;
 use crate::worker_states::{TaskId, WorkerStates};
 use nodenomad_model::id::ShardId;
 use nodenomad_net::backoff::Backoff;
+use nodenomad_net::containment::{OnPanic, Panicked};
 use nodenomad_net::rng::Rng;
 
 pub use crate::worker_states::WorkerError;
@@ -112,6 +115,13 @@ impl Step {
     }
 }
 
+impl From<Panicked> for WorkerError {
+    fn from(panic: Panicked) -> WorkerError {
+        let summary = "internal error (a bug in nomad); see the node's log";
+        WorkerError { is_stopped: true, ..WorkerError::new(summary, panic) }
+    }
+}
+
 /// Runs a worker until the node stops. `rng` provides the jitter of retries.
 pub fn start<W: Worker>(node: &NodeHandle, worker: W, rng: &Rng) {
     let runner = Runner { node: node.clone(), worker, rng: rng.clone() };
@@ -134,9 +144,11 @@ impl<W: Worker> Runner<W> {
         let mut running = BTreeMap::<TaskId, Option<oneshot::Sender<()>>>::new();
         let mut futures = FuturesUnordered::new();
         let listing: TaskId = (W::NAME, String::new(), u64::MAX);
+        let mut finished: Option<TaskId> = None;
         loop {
             let cluster = metadata.borrow_and_update().clone();
-            let (tasks, has_failed) = match self.worker.tasks(&cluster) {
+            let listed = OnPanic::FailWork.catch(|| self.worker.tasks(&cluster));
+            let (tasks, has_failed) = match listed.unwrap_or_else(|panic| Err(panic.into())) {
                 Ok(tasks) => {
                     self.states().remove(&listing);
                     (tasks, false)
@@ -162,9 +174,13 @@ impl<W: Worker> Runner<W> {
                     Some(end)
                 });
             }
+            // A task that starts again keeps its failure until a step succeeds.
+            if let Some(id) = finished.take().filter(|id| !running.contains_key(id)) {
+                self.states().remove(&id);
+            }
             tokio::select! {
                 biased;
-                Some(id) = futures.next() => drop(running.remove(&id)),
+                Some(id) = futures.next() => finished = running.remove_entry(&id).map(|(id, _)| id),
                 changed = metadata.changed() => if changed.is_err() { return },
                 () = sleep(CHECK_INTERVAL), if needs_timer => {}
             }
@@ -177,37 +193,47 @@ impl<W: Worker> Runner<W> {
     }
 
     async fn run_task(&self, id: TaskId, mut state: W::State, mut ended: oneshot::Receiver<()>) -> TaskId {
-        self.states().update(&id, |task| task.lag_max = W::LAG_MAX);
+        let stepped = OnPanic::FailWork.catch_async(pin!(self.run_steps(&id, &mut state, &mut ended))).await;
+        let cleaned_up = OnPanic::FailWork.catch(|| self.worker.end(state));
+        if let Err(panic) = stepped.and(cleaned_up) {
+            tracing::error!(worker = W::NAME, subject = id.1, %panic, "a task has panicked");
+            self.states().record_failure(&id, panic.into());
+            if !ended.is_terminated() {
+                let _ = timeout(STOPPED_DELAY, ended).await;
+            }
+        }
+        id
+    }
+
+    async fn run_steps(&self, id: &TaskId, state: &mut W::State, ended: &mut oneshot::Receiver<()>) {
+        self.states().update(id, |task| task.lag_max = W::LAG_MAX);
         let mut backoff = W::RETRY;
         let mut pause = Duration::ZERO;
         loop {
             tokio::select! {
                 biased;
-                _ = &mut ended => break,
-                () = self.wait(&id, &mut state, pause) => {}
+                _ = &mut *ended => break,
+                () = self.wait(id, state, pause) => {}
             }
             let result = tokio::select! {
                 biased;
-                _ = &mut ended, if W::IS_CANCELLABLE => break,
-                result = self.worker.step(&mut state) => result,
+                _ = &mut *ended, if W::IS_CANCELLABLE => break,
+                result = self.worker.step(state) => result,
             };
             match result {
                 Ok(step) => {
                     (backoff, pause) = (W::RETRY, step.pause);
-                    self.states().update(&id, |task| {
+                    self.states().update(id, |task| {
                         (task.is_idle, task.advanced) = (true, (Instant::now(), step.lag));
                         (task.failure, task.failures) = (None, 0);
                     });
                 }
                 Err(error) => {
                     pause = if error.is_stopped { STOPPED_DELAY } else { backoff.half_jitter(&self.rng) };
-                    self.states().record_failure(&id, error);
+                    self.states().record_failure(id, error);
                 }
             }
         }
-        self.states().remove(&id);
-        self.worker.end(state);
-        id
     }
 
     /// Waits until the next step is due.

@@ -8,6 +8,7 @@
 //! This module never creates a backup location. The user decides whether to encrypt it when creating the
 //! first backup.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,6 +32,7 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::SHARD_RECOVERY_SINCE;
 use nodenomad_model::wire::{BackupDone, BackupLog, BackupSchedule};
 use nodenomad_net::backoff::Backoff;
+use nodenomad_net::containment::OnPanic;
 use nodenomad_net::wire::backup_request::Body;
 use nodenomad_node::meta::controller::backups::LocationProbe;
 use nodenomad_node::meta::view::ClusterMetadata;
@@ -153,11 +155,12 @@ impl Backups {
     pub async fn serve_probes(self) {
         let mut probes = self.context.node.requests.controller.location_probes();
         while let Some(LocationProbe { location, mut reply }) = probes.recv().await {
+            let probe = pin!(async { self.probe(&location).await.map_err(|error| error.reason()) });
             tokio::select! {
                 biased;
                 () = reply.closed() => {}
-                outcome = self.probe(&location) => {
-                    _ = reply.send(outcome.map_err(|error| error.reason()));
+                outcome = OnPanic::FailWork.catch_async(probe) => {
+                    _ = reply.send(outcome.unwrap_or_else(|panic| Err(WorkerError::from(panic).summary)));
                 }
             }
         }

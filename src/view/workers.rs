@@ -83,10 +83,10 @@ impl WorkerView {
         let task = escape::value(format!("{} {}", self.kind, self.subject).trim_end().as_bytes());
         let (node, duration) = (NodeId(self.node), short_duration(self.for_ms));
         let text = match (self.kind.as_str(), self.state) {
+            (_, "stopped") => format!("{task} has stopped"),
             // The records of the backups have more detail, and give their own warnings.
             ("backup schedule" | "backup log", _) => return None,
             ("schema", "lagging") => format!("the last change of {task} has not finished"),
-            (_, "stopped") => format!("{task} has stopped"),
             (_, "lagging") => format!("{task} is {duration} behind"),
             (_, "retrying") if self.for_ms >= RETRY_WARNING_MS => {
                 format!("{task} has been failing on {node} for {duration}")

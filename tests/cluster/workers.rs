@@ -15,6 +15,7 @@ use nodenomad_graph::{DELETION_ROWS, Deletion, Edge, Graph, GraphOptions, Vertex
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::KeyRange;
 use nodenomad_net::backoff::Backoff;
+use nodenomad_net::containment::OnPanic;
 use nodenomad_net::trailer::WorkerState::{self, WorkerBusy, WorkerLagging, WorkerRetrying, WorkerStopped};
 use nodenomad_net::trailer::WorkerStatus;
 use nodenomad_net::wire::{SchemaApply, SchemaRequest, admin_request, schema_request};
@@ -143,6 +144,48 @@ fn a_failing_task_backs_off_and_reports_its_error() {
 
         record.lock().fails = false;
         assert_eq!(wait_for_state(&world, &client, "recorder", WorkerState::WorkerIdle).await.detail, "");
+    });
+}
+
+/// A worker whose steps panic while the flag is set. Its state says whether a step has panicked.
+struct Buggy(Arc<AtomicBool>);
+
+impl Worker for Buggy {
+    /// The health check leaves other failures of this worker to the records of the backups.
+    const NAME: &'static str = "backup log";
+    type State = bool;
+
+    fn tasks(&self, _: &ClusterMetadata) -> Result<Vec<Task<bool>>, WorkerError> {
+        Ok(vec![Task::on_every_node(false)])
+    }
+
+    async fn step(&self, has_panicked: &mut bool) -> Result<Step, WorkerError> {
+        assert_eq!((OnPanic::current(), *has_panicked), (OnPanic::FailWork, false));
+        if self.0.load(Ordering::Relaxed) {
+            *has_panicked = true;
+            // This bypasses the panic hook of the simulation, which would fail the test.
+            std::panic::resume_unwind(Box::new("a secret"));
+        }
+        Ok(Step::pause(Duration::from_secs(1)))
+    }
+}
+
+#[test]
+fn a_panic_stops_only_its_task() {
+    for_seeds("a_panic_stops_only_its_task", [1], |world| async move {
+        let client = world.start_single_node().await;
+        let (machine, rng, panics) = (world.machine(0), world.rng.fork(), Arc::new(AtomicBool::new(true)));
+        let (address, buggy) = (machine.address.clone(), Buggy(panics.clone()));
+        machine.spawn(|node| async move { worker::start(&node.handle(address), buggy, &rng) });
+        sleep(Duration::from_secs(45)).await;
+        let task = wait_for_state(&world, &client, Buggy::NAME, WorkerStopped).await;
+        assert!(task.for_ms > 40_000, "the finding outlasts a restart of the task: {task:?}");
+        let (finding, _) = nodenomad_view::workers::views(&[task], |_| true)[0].warning().unwrap();
+        assert_eq!(finding, "backup log has stopped: internal error (a bug in nomad); see the node's log");
+        client.put(b"a", "1").await.unwrap();
+
+        panics.store(false, Ordering::Relaxed);
+        wait_for_state(&world, &client, Buggy::NAME, WorkerState::WorkerIdle).await;
     });
 }
 

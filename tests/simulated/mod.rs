@@ -26,6 +26,7 @@ use std::rc::Rc;
 use std::sync::Once;
 use std::time::Duration;
 
+use nodenomad_net::containment::OnPanic;
 use nodenomad_net::rng::Rng;
 use nodenomad_node::raft::runtime::simulate;
 use tokio::runtime::{Builder, Runtime};
@@ -184,7 +185,8 @@ fn count_panics() {
     HOOK.call_once(|| {
         let default_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
-            if nodenomad_node::store::catches_panics() {
+            // A contained bug still fails the test.
+            if OnPanic::current() == OnPanic::RejectInput {
                 return;
             }
             PANICS.set(PANICS.get() + 1);

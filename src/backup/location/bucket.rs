@@ -8,6 +8,9 @@
 //! exponential backoff for [`Timeouts::retry_for`]. An endpoint that has never responded is retried for only
 //! a few seconds. Nothing here depends on conditional writes, because some servers accept the condition and
 //! ignore it.
+//!
+//! `object_store` panics on text that is invalid in a header or a URL. Variables are checked beforehand, but the replies
+//! of a credential service cannot be, so the location contains such panics ([`invalid_text`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,6 +53,10 @@ pub const DEFAULT_TIMEOUTS: Timeouts = Timeouts {
 };
 
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
+/// The variables, other than endpoints, that become part of a header or a URL.
+const HEADER_VARIABLES: [&str; 4] =
+    ["AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_DEFAULT_REGION"];
+const NOT_A_WORD: &str = "must contain only printable ASCII characters, and no spaces";
 
 #[derive(Clone)]
 pub struct Bucket {
@@ -67,6 +74,11 @@ impl Bucket {
         env: Environment,
         timeouts: Timeouts,
     ) -> Result<Bucket, BackendError> {
+        // A secret that was made with `echo` ends in a line break.
+        let env: Environment = &|name| env(name).map(|value| value.trim().to_owned());
+        if let Some(name) = HEADER_VARIABLES.iter().find(|name| env(name).is_some_and(|it| !is_word(&it))) {
+            return Err(BackendError::Invalid(format!("{name} {NOT_A_WORD}")));
+        }
         let endpoint = env("AWS_ENDPOINT_URL_S3").or_else(|| env("AWS_ENDPOINT_URL"));
         let plain = endpoint.as_deref().map_or(Ok(false), |url| is_plain_http("AWS_ENDPOINT_URL", url))?;
         let region = env("AWS_REGION").or_else(|| env("AWS_DEFAULT_REGION"));
@@ -164,6 +176,17 @@ fn refused(error: impl std::error::Error + 'static) -> BackendError {
     BackendError::Refused(FailureReason::from_root_cause(&error))
 }
 
+/// The error for a panic of `object_store`, whose message may quote a credential.
+pub fn invalid_text() -> BackendError {
+    let why =
+        "a credential, a reply of the credential service or an AWS_* variable is not valid in a request";
+    BackendError::Refused(FailureReason(why.to_owned()))
+}
+
+fn is_word(text: &str) -> bool {
+    text.bytes().all(|byte| byte.is_ascii_graphic())
+}
+
 /// Whether the endpoint's URL selects HTTP without TLS.
 fn is_plain_http(variable: &str, endpoint: &str) -> Result<bool, BackendError> {
     let invalid = |why: &str| Err(BackendError::Invalid(format!("{variable} {why}")));
@@ -171,6 +194,7 @@ fn is_plain_http(variable: &str, endpoint: &str) -> Result<bool, BackendError> {
         _ if endpoint.contains(['@', '?']) => {
             invalid("must contain only the server's address, without credentials or a query")
         }
+        _ if !is_word(endpoint) => invalid(NOT_A_WORD),
         Some(("http", _)) => Ok(true),
         Some(("https", _)) => Ok(false),
         _ => invalid("must start with https:// or http://"),

@@ -11,6 +11,7 @@ mod address;
 mod folder;
 mod bucket;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,9 +21,10 @@ pub use self::error::{FailureReason, LocationError};
 
 use self::address::Address;
 use self::bucket::credentials::Environment;
-use self::bucket::{Bucket, DEFAULT_TIMEOUTS, Timeouts};
+use self::bucket::{Bucket, DEFAULT_TIMEOUTS, Timeouts, invalid_text};
 use self::error::BackendError;
 use self::folder::Folder;
+use nodenomad_net::containment::OnPanic;
 use nodenomad_net::exec::Exec;
 use nodenomad_node::disk::Disk;
 use nodenomad_node::disk::real::RealDisk;
@@ -81,7 +83,8 @@ impl Location {
         let backend = match Address::parse(address)? {
             Address::Folder(root) => Backend::Folder(Folder::new(Arc::new(RealDisk::shared(root)), exec)),
             Address::Bucket { name, prefix } => {
-                let bucket = Bucket::open(&name, &prefix, env, timeouts);
+                let bucket = OnPanic::RejectInput.catch(|| Bucket::open(&name, &prefix, env, timeouts));
+                let bucket = bucket.unwrap_or_else(|_| Err(invalid_text()));
                 Backend::Bucket(bucket.map_err(|failure| failure.with_context(address, ""))?)
             }
         };
@@ -112,7 +115,7 @@ impl Location {
         }
         match &self.backend {
             Backend::Folder(folder) => self.with_timeout(name, folder.put(name, content)).await,
-            Backend::Bucket(bucket) => self.with_timeout(name, bucket.put(name, content)).await,
+            Backend::Bucket(bucket) => self.with_timeout(name, contained(bucket.put(name, content))).await,
         }
     }
 
@@ -121,7 +124,7 @@ impl Location {
         self.validate_name(name)?;
         match &self.backend {
             Backend::Folder(folder) => self.with_timeout(name, folder.get(name)).await,
-            Backend::Bucket(bucket) => self.with_timeout(name, bucket.get(name)).await,
+            Backend::Bucket(bucket) => self.with_timeout(name, contained(bucket.get(name))).await,
         }
     }
 
@@ -133,7 +136,7 @@ impl Location {
         }
         let mut listed = match &self.backend {
             Backend::Folder(backend) => self.with_timeout(folder, backend.list(folder)).await,
-            Backend::Bucket(backend) => self.with_timeout(folder, backend.list(folder)).await,
+            Backend::Bucket(backend) => self.with_timeout(folder, contained(backend.list(folder))).await,
         }?;
         listed.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(listed)
@@ -146,7 +149,7 @@ impl Location {
         }
         let mut names = match &self.backend {
             Backend::Folder(backend) => self.with_timeout(folder, backend.folders(folder)).await,
-            Backend::Bucket(backend) => self.with_timeout(folder, backend.folders(folder)).await,
+            Backend::Bucket(backend) => self.with_timeout(folder, contained(backend.folders(folder))).await,
         }?;
         names.retain(|name| is_valid_name(name));
         names.sort();
@@ -158,7 +161,7 @@ impl Location {
         self.validate_name(name)?;
         match &self.backend {
             Backend::Folder(folder) => self.with_timeout(name, folder.remove(name)).await,
-            Backend::Bucket(bucket) => self.with_timeout(name, bucket.remove(name)).await,
+            Backend::Bucket(bucket) => self.with_timeout(name, contained(bucket.remove(name))).await,
         }
     }
 
@@ -191,6 +194,11 @@ impl Location {
     fn validate_name(&self, name: &str) -> Result<(), LocationError> {
         if is_valid_name(name) { Ok(()) } else { Err(LocationError::invalid_name(&self.name, name)) }
     }
+}
+
+/// Turns a panic of a bucket's operation into an error.
+async fn contained<R>(work: impl Future<Output = Result<R, BackendError>>) -> Result<R, BackendError> {
+    OnPanic::RejectInput.catch_async(pin!(work)).await.unwrap_or_else(|_| Err(invalid_text()))
 }
 
 /// Whether a name is valid in every file system and bucket. Its components consist of letters, digits, `-`,

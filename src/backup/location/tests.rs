@@ -387,6 +387,48 @@ async fn unreachable_or_invalid_endpoint_is_reported() {
 }
 
 #[tokio::test]
+async fn variables_are_trimmed_or_named() {
+    let server = MockS3Server::start().await;
+    let endpoint = format!("http://{}", server.address);
+    let valid = environment(&endpoint, SECRET_KEY);
+    let open = |changed: &str, suffix: &str| {
+        let env = |name: &str| match name == changed {
+            true => Some(valid(name).unwrap_or("word".to_owned()) + suffix),
+            false => valid(name),
+        };
+        Location::open_with("s3://bucket", Exec::Threads, &env, SHORT_TIMEOUTS)
+    };
+    for name in ["AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_ENDPOINT_URL"] {
+        for suffix in ["\n", " ", "\r\n"] {
+            open(name, suffix).unwrap().put("a", Bytes::new()).await.unwrap();
+        }
+        let error = open(name, "\nMARKED").map(drop).unwrap_err().to_string();
+        assert!(error.starts_with(name) && !error.contains("MARKED"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn invalid_replies_of_a_credential_service_are_errors() {
+    const BROKEN_KEY: &str = r#"{"AccessKeyId": "MARKED\n", "SecretAccessKey": "s", "Token": "t",
+        "Expiration": "2100-01-01T00:00:00Z"}"#;
+    let (bucket, issuer) = (MockS3Server::start().await, MockS3Server::start().await);
+    let env = |name: &str| match name {
+        "AWS_ENDPOINT_URL" => Some(format!("http://{}", bucket.address)),
+        "AWS_EC2_METADATA_SERVICE_ENDPOINT" => Some(format!("http://{}", issuer.address)),
+        "NODENOMAD_S3_CREDENTIALS" => Some("instance".to_owned()),
+        _ => None,
+    };
+    issuer.always(Some(Fault::ErrorResponse(404, "")));
+    for responses in [&["t", BROKEN_KEY][..], &["t", "name", BROKEN_KEY]] {
+        responses.iter().copied().for_each(|body| issuer.once(Fault::Returns(body)));
+        let location = Location::open_with("s3://bucket", Exec::Threads, &env, SHORT_TIMEOUTS).unwrap();
+        let error = location.list("").await.unwrap_err();
+        assert!(kind(&error) == "refused" && !format!("{error:?}").contains("MARKED"), "{error:?}");
+        assert_eq!((issuer.requests(), bucket.requests()), (responses.len(), 0));
+    }
+}
+
+#[tokio::test]
 async fn untrusted_certificate_fails_without_retry() {
     let identity = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let key = identity.signing_key.serialize_der().try_into().unwrap();

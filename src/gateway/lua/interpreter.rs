@@ -241,10 +241,8 @@ impl Interpreter {
             (done, &mut *context)
         };
         if let Some(panic) = context.panic.take() {
-            let message =
-                panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied());
             let script = invocation.script.sha.as_str();
-            tracing::error!(script, panic = message, "a Lua library function panicked");
+            tracing::error!(script, %panic, "a Lua library function panicked");
             return Err(StopReason::Panicked);
         }
         if let Some(stop) = run.timer.stopped() {

@@ -39,7 +39,5 @@ pub mod interpreter;
 pub mod engine;
 pub mod fuzzing;
 
-pub use natives::catches_panics;
-
 #[cfg(test)]
 mod tests;

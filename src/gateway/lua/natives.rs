@@ -4,13 +4,12 @@
 //! All of them follow the rule in [`super::stack`]: hold no value with a destructor across a call in which
 //! Lua can raise an error.
 
-use std::any::Any;
-use std::cell::Cell;
 use std::ffi::{CStr, c_int};
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::ptr::{self, NonNull};
 
 use mlua::ffi::{self, lua_CFunction, lua_Debug, lua_State, lua_upvalueindex};
+
+use nodenomad_net::containment::{OnPanic, Panicked};
 
 use super::library::{FUNCTIONS, ScriptRun};
 use super::stack::{self, CopyMode, ValueBuffer};
@@ -27,15 +26,6 @@ const INLINE_HOOK_INSTRUCTIONS: c_int = 100;
 const GC_PAUSE: c_int = 200;
 const GC_PAUSE_NEAR_LIMIT: c_int = 110;
 
-thread_local! {
-    static IN_LIBRARY: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Whether a panic on this thread would only fail the running script. The process's panic hook then lets it unwind.
-pub fn catches_panics() -> bool {
-    IN_LIBRARY.get()
-}
-
 /// Registry key under which the hook finds the context.
 static CONTEXT_KEY: u8 = 0;
 
@@ -47,8 +37,8 @@ pub struct Context {
     run: Option<NonNull<ScriptRun<'static>>>,
     pub buffer: ValueBuffer,
     failure: Option<LibraryError>,
-    /// The payload of a panic in a library function, which is a bug in NodeNomad.
-    pub panic: Option<Box<dyn Any + Send>>,
+    /// A panic in a library function, which is a bug in NodeNomad.
+    pub panic: Option<Panicked>,
     /// Where the script failed: Lua's name for the source, and the line number.
     pub error_location: Option<(String, i32)>,
     /// Half of the memory limit, until the script has reached it.
@@ -144,9 +134,7 @@ impl Context {
         let Some(run) = self.run() else { return };
         // SAFETY: the caller guarantees the stack contents, and library functions never call into Lua.
         let arguments = unsafe { stack::arguments(state, count, &tables) };
-        IN_LIBRARY.set(true);
-        let result = catch_unwind(AssertUnwindSafe(|| (FUNCTIONS[number].run)(run, Arguments(&arguments))));
-        IN_LIBRARY.set(false);
+        let result = OnPanic::FailWork.catch(|| (FUNCTIONS[number].run)(run, Arguments(&arguments)));
         match result {
             Ok(Ok(values)) => self.buffer.values = values,
             Ok(Err(failure)) => self.failure = Some(failure),

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use nodenomad_net::containment::OnPanic;
 use tokio::time::Instant;
 
 use super::functions::{FUNCTIONS_MAX, Library, TEXT_MAX_BYTES};
@@ -24,7 +25,7 @@ impl ScriptHost for Echo {
         match &args[..] {
             [name, word] if name == "echo" => Some(Reply::Bulk(word.clone())),
             [name] if name == "silence" => None,
-            [name] if name == "panic" => panic!("caught: {}", super::catches_panics()),
+            [name] if name == "panic" => panic!("in a library"),
             _ => Some(Reply::error("ERR unknown")),
         }
     }
@@ -252,7 +253,7 @@ fn a_panic_in_a_library_stops_only_the_script() {
         run_for(&mut interpreter, "pcall(redis.call, 'panic') return 1", STOP_TIMEOUT),
         Err(StopReason::Panicked)
     );
-    assert!(!super::catches_panics());
+    assert_eq!(OnPanic::current(), OnPanic::Exit);
     assert_eq!(run(&mut interpreter, "return redis.call('echo', 'x')"), Reply::bulk("x"));
 }
 

@@ -2,6 +2,7 @@
 //! commit changes.
 
 use std::fmt::Display;
+use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -24,6 +25,7 @@ use nodenomad_model::wire::{
     ShardRecord, VersionRecord, Write, condition, operation, outcome,
 };
 use nodenomad_net::compile_once;
+use nodenomad_net::containment::OnPanic;
 use nodenomad_net::fault::{Bug, planted};
 
 /// Maximum size of one listing of records, in bytes.
@@ -344,7 +346,9 @@ impl MetadataStore {
     #[compile_once]
     pub async fn commit(&self, change: MetadataBatch) -> Result<Timestamp, MetaError> {
         let write = Write { identity: None, epoch: 0, operations: change.0, ..Default::default() };
-        let outcome = self.replica()?.write(write).await?;
+        let replica = self.replica()?;
+        // A background task may be the caller, but the proposal modifies the replica's state.
+        let outcome = OnPanic::Exit.apply_async(pin!(replica.write(write))).await?;
         match outcome.kind {
             Some(outcome::Kind::Applied(_)) => Ok(Timestamp(outcome.stamp)),
             Some(outcome::Kind::ConditionFailed(_)) => Err(MetaError::Conflict),

@@ -3,6 +3,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 
 use futures_util::future::{BoxFuture, pending, ready};
@@ -10,6 +11,7 @@ use prost::Message;
 
 use nodenomad_model::id::NodeId;
 use nodenomad_net::compile_once;
+use nodenomad_net::containment::OnPanic;
 use nodenomad_net::trailer::{ReplyTrailer, RequestTrailer};
 use nodenomad_net::transport::{Class, Connection, Peer, Pipe};
 use nodenomad_net::wire::{Reply, Request, RequestContext};
@@ -69,7 +71,9 @@ impl NodeRequestHandler {
             address: SocketAddr::from(([127, 0, 0, 1], 0)),
             key_hash: None,
         };
-        self.admit_and_serve(&own, bytes, || Ok((request, context, trailer)), pending).await
+        let served = pin!(self.admit_and_serve(&own, bytes, || Ok((request, context, trailer)), pending));
+        // The request runs on its caller's task, but modifies the node's state.
+        OnPanic::Exit.apply_async(served).await
     }
 }
 

@@ -2,8 +2,6 @@
 //!
 //! The header's format number says which engine the other tables belong to.
 
-use std::cell::Cell;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -14,6 +12,7 @@ use redb::{
 
 use nodenomad_machine::disk::{Disk, DiskFile};
 use nodenomad_model::wire;
+use nodenomad_net::containment::OnPanic;
 
 use super::backend::{ChecksumBackend, CorruptionFlag, WriteFence};
 use super::block_checksums::BlockChecksums;
@@ -163,29 +162,10 @@ pub fn put_state(transaction: &WriteTransaction, state: &wire::ShardState) -> Re
     Ok(())
 }
 
-thread_local! {
-    static CATCHES_PANICS: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Returns true while this thread works on a file that may be corrupt. redb panics on some corrupt files, and
-/// the store catches these panics and reports corruption. A panic hook must not abort the process while this
-/// is true.
-pub fn catches_panics() -> bool {
-    CATCHES_PANICS.get()
-}
-
-/// Runs `work` on a file that may be corrupt, and converts a panic into a `Damaged` error.
+/// Runs `work` on a file that may be corrupt. redb panics on some corrupt files, which becomes a `Damaged` error.
 pub fn catch_corruption<R>(work: impl FnOnce() -> Result<R, EngineError>) -> Result<R, EngineError> {
-    let outer = CATCHES_PANICS.replace(true);
-    let done = catch_unwind(AssertUnwindSafe(work));
-    CATCHES_PANICS.set(outer);
-    done.unwrap_or_else(|panic| {
-        let text = panic
-            .downcast_ref::<String>()
-            .map(String::as_str)
-            .or_else(|| panic.downcast_ref::<&str>().copied())
-            .unwrap_or("no message");
-        Err(EngineError::Damaged(format!("the storage engine panicked while reading it: {text}")))
+    OnPanic::RejectInput.catch(work).unwrap_or_else(|panic| {
+        Err(EngineError::Damaged(format!("the storage engine panicked while reading it: {panic}")))
     })
 }
 

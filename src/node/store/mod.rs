@@ -162,7 +162,6 @@ pub use cache::{CacheBudget, FILE_MIN_BYTES as CACHE_MIN_BYTES};
 pub use changes::{ChangeQuery, PendingChanges};
 pub use checksum::{BYTES_MAX as CHECKSUM_MAX_BYTES, ChecksumPage, KEYS_MAX as CHECKSUM_KEYS_MAX};
 pub use copy::{FileCopy, inspect};
-pub use database::catches_panics;
 pub use deletions::{Deletion, Deletions};
 pub use digest::Digest;
 pub use error::StoreError;

@@ -14,6 +14,7 @@ use tokio::time::{sleep, timeout};
 use super::manifest::BackupPart;
 use super::restore::KeyMapping;
 use nodenomad_client::{Client, Error};
+use nodenomad_model::balance::boundary::shorten;
 use nodenomad_model::key::Key;
 use nodenomad_model::shard_size::{self, SMALL_SPLIT_BYTES, SizeFacts};
 use nodenomad_model::sizing::SHARDS_MAX;
@@ -61,12 +62,14 @@ pub fn choose_split_keys(
     // Use at most half of the shard limit, so that the cluster can still split shards that grow.
     let shards = total.div_ceil(split_bytes.div_ceil(2)).min(SHARDS_MAX as u64 / 2);
     let (share, mut before, mut shard, mut split_keys) = (total.div_ceil(shards), 0_u64, 0, Vec::new());
-    for part in parts {
+    let first = mapping.range()?.start;
+    for (n, part) in parts.iter().enumerate() {
         let next = before.saturating_add(part.bytes / 2) / share;
         if next > shard && before > 0 && part.bytes > 0 {
             shard = next;
+            let boundary = shorten(&part.start, &parts[n - 1].start).max(first.clone());
             // Skip a key that would be too long with its new prefix.
-            split_keys.extend(mapping.map_key(part.start.clone()).ok());
+            split_keys.extend(mapping.map_key(boundary).ok());
         }
         before = before.saturating_add(part.bytes);
     }
@@ -123,7 +126,7 @@ mod tests {
     #[test]
     fn split_keys_use_only_selected_keys_with_their_new_prefix() {
         let parts = parts(&[10; 30]);
-        assert_eq!(choose_split_keys(&parts, &KeyMapping::All, 200).unwrap(), [key("a10"), key("a20")]);
+        assert_eq!(choose_split_keys(&parts, &KeyMapping::All, 200).unwrap(), [key("a1"), key("a2")]);
         assert_eq!(choose_split_keys(&parts, &KeyMapping::All, 301).unwrap(), []);
         assert_eq!(choose_split_keys(&parts, &KeyMapping::All, 0).unwrap(), []);
         let some = KeyMapping::Prefix { from: "a2".into(), to: "then/".into() };
@@ -138,7 +141,7 @@ mod tests {
                                                 split_bytes in 128..800_u64) {
             let parts = parts(&sizes);
             let split_keys = choose_split_keys(&parts, &KeyMapping::All, split_bytes).unwrap();
-            let shards = parts.chunk_by(|_, next| !split_keys.contains(&next.start));
+            let shards = parts.chunk_by(|part, next| !split_keys.contains(&shorten(&next.start, &part.start)));
             for bytes in shards.map(|parts| parts.iter().map(|part| part.bytes).sum::<u64>()) {
                 prop_assert!(bytes < split_bytes && (bytes > 0 || split_keys.is_empty()), "{bytes}");
             }

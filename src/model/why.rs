@@ -497,11 +497,15 @@ fn hint(waits: Waiting, id: Option<MigrationId>) -> String {
             "The copied data is discarded; the job starts again once the shard's replicas are healthy."
                 .to_owned()
         }
+        Waiting::Trimming(node) => {
+            format!(
+                "This resolves automatically once {node} has the disk space to rewrite the shard's files."
+            )
+        }
         Waiting::Outrun(_) => "Free disk space on the shard's leader, then start again.".to_owned(),
         Waiting::CatchingUp { .. }
         | Waiting::Verifying
         | Waiting::Preparing
-        | Waiting::Trimming(_)
         | Waiting::Uncommitted
         | Waiting::Window { .. } => "This resolves automatically.".to_owned(),
         Waiting::Paused

@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,6 +18,7 @@ use nodenomad_net::wire::{
 };
 use tokio::time::{Instant, sleep};
 
+use nodenomad_simulation::machine::Machine;
 use nodenomad_simulation::{World, for_seeds};
 
 const LIMIT: Duration = Duration::from_secs(180);
@@ -129,6 +131,77 @@ async fn assert_keys_intact(client: &Client) {
 fn assert_refused(result: Result<AdminReply, Error>, reason: &str) {
     let error = result.expect_err(reason).cause().to_string();
     assert!(error.contains(reason), "{error}");
+}
+
+/// Waits until a machine has applied all of one shard's log.
+async fn wait_for_applied(world: &World, n: usize, shard: ShardId) {
+    let (_, last) = world.log_bounds(world.wait_for_leader(shard).await, shard);
+    let has_applied =
+        || async { world.replica(n, shard).is_some_and(|it| it.applied().borrow().index >= last) };
+    world.until("the replica catches up", LIMIT, has_applied).await;
+}
+
+/// Whether a file at or below `path` contains `text`.
+fn stores(machine: &Machine, path: &Path, text: &str) -> bool {
+    match machine.disk().list(path).unwrap() {
+        names if !names.is_empty() => names.iter().any(|name| stores(machine, &path.join(name), text)),
+        _ => {
+            machine.disk().open(path, false).is_ok()
+                && String::from_utf8_lossy(&machine.content(path)).contains(text)
+        }
+    }
+}
+
+#[test]
+fn a_node_that_a_class_excludes_receives_no_rows_from_before_the_split() {
+    const MARK: &str = "stays in Germany";
+    for is_full in [false, true] {
+        for_seeds("a_node_that_a_class_excludes_receives_no_rows", [1], move |world| async move {
+            world.labels.replace(vec!["country=de".to_owned()]);
+            let client = world.start_cluster_split_at(3, vec![b"d0".to_vec()]).await;
+            world.configure(&client, "rebalance", "0").await;
+            world.configure(&client, "undo_window_ms", "0").await;
+            world.labels.replace(Vec::new());
+            world.join(&world.token().await).await;
+            let (shard, outsider) = (shard_of(&world, "a"), world.machine(3));
+            let outdated = world.client("outdated").await;
+            for n in 0..100 {
+                client.put(format!("a/{n}").as_bytes(), format!("anywhere {n}")).await.unwrap();
+                client.put(format!("d/{n}").as_bytes(), format!("{MARK} {n}")).await.unwrap();
+            }
+            for n in (0..3).filter(|_| is_full) {
+                wait_for_applied(&world, n, shard).await;
+                let replica = world.replica(n, shard).unwrap();
+                replica.flush().await.unwrap();
+                replica.purge_log().await;
+            }
+            set_class(&client, "placement=performance label=country=de", false).await.unwrap();
+            // A full disk refuses the split, and one with space soon compacts the files.
+            let start = Instant::now();
+            while shard_of(&world, "d/1") == shard {
+                assert!(start.elapsed() < LIMIT);
+                sleep(Duration::from_millis(1)).await;
+            }
+            (0..3).filter(|_| is_full).for_each(|n| world.machine(n).disk.borrow().leave_free(200 << 20));
+            settle(&world).await;
+
+            let begin = MigrationBegin { shard: shard.0, to_node: 4, ..MigrationBegin::default() };
+            client.admin(Body::MigrationBegin(begin)).await.unwrap();
+            if is_full {
+                sleep(Duration::from_secs(20)).await;
+                assert!(!stores(&outsider, Path::new(""), "anywhere"), "the migration waits");
+                (0..3).for_each(|n| world.machine(n).disk.borrow().set_capacity(1 << 40));
+            }
+            world
+                .until("the replica has moved", LIMIT, || async { nodes_of(&world, "a").contains(&4) })
+                .await;
+            settle(&world).await;
+            outdated.put(b"d/late", MARK).await.unwrap();
+            wait_for_applied(&world, 3, shard).await;
+            assert!(stores(&outsider, Path::new(""), "anywhere"));
+            assert!(!stores(&outsider, Path::new(""), MARK), "is_full: {is_full}");
+        });
+    }
 }
 
 #[test]

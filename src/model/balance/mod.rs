@@ -27,6 +27,7 @@
 //! - A merged shard is not split again: guarded by `tests::shards_merge_back_after_nodes_leave`.
 
 pub mod work;
+pub mod boundary;
 pub mod split_points;
 mod facts;
 mod layout;

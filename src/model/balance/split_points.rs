@@ -5,8 +5,7 @@
 
 use std::ops::Range;
 
-use bytes::Bytes;
-
+use super::boundary::{Boundaries, TOLERANCE_DIVISOR};
 use crate::key::Key;
 
 /// The number of quantiles. It allows 2, 3, 4, 5, 6, 10 or 12 equal parts.
@@ -18,7 +17,7 @@ const STABLE_SHARE: f64 = 0.5;
 /// A split makes the transactions that cross it several times as expensive, so they must be below this share.
 const CROSSING_MAX: f64 = 0.1;
 /// Split keys travel in every status report, so longer ones are truncated.
-const KEY_MAX_BYTES: usize = 256;
+pub const KEY_MAX_BYTES: usize = 256;
 
 /// One requested key.
 #[derive(Clone, Debug, PartialEq)]
@@ -70,8 +69,13 @@ pub fn find(samples: &[Sample]) -> Result<Vec<SplitPoint>, Obstacle> {
     let mut obstacle = Obstacle::MovingKeys;
     let mut below = 0;
     let mut older_below = 0;
+    let boundaries = Boundaries::new((0..).zip(sorted.iter().map(|(group, _)| *group)));
     for quantile in 1..QUANTILES {
-        let Some(key) = boundary(&sorted, quantile * count / QUANTILES) else { continue };
+        let target = quantile * count / QUANTILES;
+        // An index entry contains a field's value, which many rows can share.
+        let divisor =
+            if Key::is_hidden_bytes(sorted[target].0) { TOLERANCE_DIVISOR } else { 2 * QUANTILES as u64 };
+        let Some(key) = boundaries.shortest_near(target as u64, count as u64 / divisor) else { continue };
         let position = sorted.partition_point(|(group, _)| *group < key.as_bytes());
         if position <= below {
             continue;
@@ -115,25 +119,6 @@ pub fn hash_tag(key: &[u8]) -> Option<Range<usize>> {
     (length > 0).then_some(start..start + length)
 }
 
-/// Returns the split key before the sample at `position`.
-fn boundary(sorted: &[(&[u8], bool)], position: usize) -> Option<Key> {
-    let key_at = |at: usize| Key::from_internal(Bytes::copy_from_slice(sorted[at].0)).ok();
-    let lower = sorted.partition_point(|(group, _)| *group < sorted[position].0) * 2 / 3;
-    Some(shorten_hidden_key(key_at(position)?, &key_at(lower)?))
-}
-
-/// Shortens a split key in the hidden keyspace to its shortest prefix that is greater than `below`. Every client can
-/// see the bounds of shards, and an index entry contains a field's value. The result reveals only what all keys from
-/// `below` to `key` have in common, and one more byte.
-pub fn shorten_hidden_key(key: Key, below: &Key) -> Key {
-    if !key.is_hidden() {
-        return key;
-    }
-    let common = key.as_bytes().iter().zip(below.as_bytes()).take_while(|(one, other)| one == other).count();
-    // The name excludes the keyspace byte. Its first byte, which identifies the table, always stays.
-    key.sibling(&key.name()[..common.max(1).min(key.name().len())])
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -149,9 +134,12 @@ mod tests {
 
     #[test]
     fn points_are_the_quantiles_of_a_stable_load() {
-        let all = points(|_, any| key(format!("{any:03}"))).unwrap();
+        let all = points(|_, any| key(format!("{any:03}:secret"))).unwrap();
         assert_eq!(all.len(), QUANTILES - 1);
-        assert!(all.iter().all(|point| point.key == key(format!("{:03.0}", point.below * 1000.0))));
+        for (quantile, point) in (1..).zip(all) {
+            assert_eq!(point.key, key(format!("{:03.0}", point.below * 1000.0).trim_end_matches('0').into()));
+            assert!((point.below * QUANTILES as f64 - f64::from(quantile)).abs() < 0.55, "{point:?}");
+        }
         assert_eq!(find(&[]), Ok(Vec::new()));
     }
 
@@ -167,7 +155,7 @@ mod tests {
         assert_eq!(points(|_, any| key("list".into()).page(7, any)), Err(Obstacle::HotKey));
         assert_eq!(points(|_, any| key(format!("bull:{{mail}}:{any}"))), Err(Obstacle::HotKey));
         let two = points(|n, any| key(format!("bull:{{q{}}}:{any}", n % 2)));
-        assert_eq!(two, Ok(vec![SplitPoint { key: key("bull:{q1}".into()), below: 0.5 }]));
+        assert_eq!(two, Ok(vec![SplitPoint { key: key("bull:{q1".into()), below: 0.5 }]));
     }
 
     #[test]
@@ -180,6 +168,6 @@ mod tests {
             find(&(0..2000).map(sample).collect::<Vec<_>>())
         };
         assert_eq!(of_queues(1), Err(Obstacle::Transactions));
-        assert_eq!(of_queues(2), Ok(vec![SplitPoint { key: key("q1:0".into()), below: 0.5 }]));
+        assert_eq!(of_queues(2), Ok(vec![SplitPoint { key: key("q1".into()), below: 0.5 }]));
     }
 }

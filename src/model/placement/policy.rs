@@ -73,6 +73,11 @@ impl Policy {
         self.required_labels().all(|label| map.has_label(node, label))
     }
 
+    /// Returns true if the class of some prefix requires a label that `node` lacks.
+    pub fn any_excludes(map: &ShardMap, node: NodeId) -> bool {
+        map.classes().iter().any(|owner| !Policy::of_class(&owner.class).accepts(map, node))
+    }
+
     /// Returns true if `node` has the required labels, and is not a cold node that would hold other data.
     pub fn suits(&self, map: &ShardMap, node: NodeId) -> bool {
         self.accepts(map, node) && (!map.has_label(node, label::COLD) || self.wants_cold_nodes())

@@ -175,7 +175,7 @@ impl NodeRequestHandler {
                 || purpose == ReadPurpose::ForUpdate && permission.as_write().is_some_and(is_enough)
             {
                 true => Ok(()),
-                false => Err(forbidden(denial_message(permission, body, name.unwrap_or("nobody")))),
+                false => Err(forbidden(permission.request_denial(body, name.unwrap_or("nobody")))),
             }
         };
         let checked = match self.has_valid_credential(caller, &cluster) {
@@ -214,19 +214,6 @@ impl NodeRequestHandler {
             !cluster.is_history && credential.is_valid(&cluster.access, || self.clock.wall_ms())
         };
         self.join_handler.insecure || caller.user.as_ref().is_some_and(is_valid)
-    }
-}
-
-/// A scan requests the part of its range in one shard, whose bounds can be the keys of other users. A gateway's caller
-/// has no shard map, so the message quotes no bounds.
-fn denial_message(permission: RequiredPermission<'_>, body: &request::Body, name: &str) -> String {
-    use request::Body;
-    match (permission, body) {
-        (
-            RequiredPermission::Range(..),
-            Body::Range(_) | Body::Scan(_) | Body::Changes(_) | Body::Versions(_) | Body::Checksum(_),
-        ) => format!("{name} may not read all of the requested keys"),
-        _ => permission.denial_message(name),
     }
 }
 

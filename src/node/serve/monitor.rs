@@ -104,8 +104,10 @@ impl NodeRequestHandler {
         };
         let readable: Vec<Span> = ranges.into_iter().map(to_span).collect();
         for point in busiest.iter_mut().flat_map(|shard| &mut shard.split_points) {
-            point.key = match readable.iter().rfind(|span| span.start <= point.key) {
-                Some(span) => std::cmp::min(&point.key, &span.end).clone(),
+            // A leader of release 0.5.0 reports the sampled key in `key`.
+            let key = std::mem::take(&mut point.sampled_key).max(point.key.clone());
+            point.key = match readable.iter().rfind(|span| span.start <= key) {
+                Some(span) => key.min(span.end.clone()),
                 None => Key::FIRST_USER.to_bytes(),
             };
         }

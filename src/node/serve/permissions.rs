@@ -108,7 +108,7 @@ impl NodeRequestHandler {
         let access = &cluster.access;
         required_permissions(body, &mut |permission| match is_permitted(access, Some(name), permission) {
             true => Ok(()),
-            false => Err(forbidden(permission.denial_message(name))),
+            false => Err(forbidden(permission.request_denial(body, name))),
         })
     }
 
@@ -193,6 +193,19 @@ impl<'a> RequiredPermission<'a> {
             RequiredPermission::Cluster(verb) => permissions.allows(verb),
             RequiredPermission::Key(verb, key) => permissions.allows_key(verb, key),
             RequiredPermission::Range(verb, start, end) => permissions.allows_range(verb, start, end),
+        }
+    }
+
+    /// Like [`RequiredPermission::denial_message`], for a permission that `body` requires. Only an admin request has the
+    /// range that the user named. Any other has the part of it in one shard, so its bounds are not quoted.
+    pub(super) fn request_denial(self, body: &request::Body, name: &str) -> String {
+        match self {
+            RequiredPermission::Range(verb, ..)
+                if !matches!(body, request::Body::Admin(_)) && !self.is_hidden() =>
+            {
+                format!("{name} may not {verb} all of the requested keys")
+            }
+            _ => self.denial_message(name),
         }
     }
 

@@ -1,6 +1,6 @@
-//! Chooses the key at which a shard is split: the weighted median of a sample of its keys.
+//! Chooses the key at which a shard is split: a short prefix near the weighted median of a sample of its keys.
 
-use nodenomad_model::balance::split_points::shorten_hidden_key;
+use nodenomad_model::balance::boundary::{Boundaries, TOLERANCE_DIVISOR};
 use nodenomad_model::key::Key;
 
 use super::error::StoreError;
@@ -19,7 +19,7 @@ const PAGE_BYTES: usize = 1 << 20;
 const INDEXED_MIN_PARTITIONS: u64 = 4;
 
 impl Store {
-    /// Returns the key that divides the bytes of keys and newest values roughly in half, or `None` if there
+    /// Returns a boundary that divides the bytes of keys and newest values roughly in half, or `None` if there
     /// are fewer than two keys. Reads the indexes of a large shard's runs, and otherwise all rows.
     ///
     /// # Errors
@@ -100,19 +100,17 @@ impl KeySamples {
         self.before += bytes;
     }
 
-    /// Returns the sample closest to the middle, other than the first key. A shortened key can move the split back to
-    /// the end of the first third.
+    /// Returns the shortest boundary near the middle.
     fn split_key(self) -> Option<Key> {
-        let half = self.before / 2;
-        let (middle, key) = self.samples.iter().skip(1).min_by_key(|(before, _)| before.abs_diff(half))?;
-        let (_, below) = self.samples.iter().rfind(|(before, _)| *before <= middle * 2 / 3)?;
-        Some(shorten_hidden_key(key.clone(), below))
+        let sorted = self.samples.iter().map(|(before, key)| (*before, key.as_bytes()));
+        Boundaries::new(sorted).shortest_near(self.before / 2, self.before / TOLERANCE_DIVISOR)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use nodenomad_net::rng::Rng;
 
     #[test]
     fn split_key_halves_the_bytes() {
@@ -137,9 +135,15 @@ mod tests {
         let mut samples = KeySamples::new(1);
         (0..200).for_each(|n| samples.add(entry(&format!("123-45-{:04}/row", 17 + n)), 40));
         assert_eq!(samples.split_key(), Some(entry("123-45-01")));
-        let user = Key::from_name(b"user").unwrap();
-        assert_eq!(shorten_hidden_key(entry("a"), &user), Key::FIRST_HIDDEN.sibling(b"\x10"));
-        assert_eq!(shorten_hidden_key(entry("abc"), &entry("a")), entry("ab"));
-        assert_eq!(shorten_hidden_key(user.clone(), &Key::FIRST_USER), user);
+    }
+
+    #[test]
+    fn split_key_contains_no_whole_session_key() {
+        let rng = Rng::from_seed(1);
+        let mut names = Vec::from_iter((0..2000).map(|_| format!("session:{:016x}", rng.number())));
+        names.sort();
+        let mut samples = KeySamples::new(80);
+        names.iter().for_each(|name| samples.add(Key::from_name(name.as_bytes()).unwrap(), 40));
+        assert_eq!(samples.split_key().unwrap().name(), b"session:8");
     }
 }

@@ -14,6 +14,7 @@ use nodenomad_runs::RunError;
 use super::database::catch_corruption;
 use super::error::StoreError;
 use super::handle::{DurableState, Shared, Store, durable_state_of};
+use super::lsm::compaction::DueCompaction;
 use super::lsm::transfer::{IncomingFiles, OutgoingFiles};
 use super::writer::Engine;
 
@@ -38,8 +39,9 @@ pub struct RunImport {
 impl Store {
     /// Pins the durable runs for a transfer. Returns `None` if the store has a B-tree, which [`Store::copy_file`] copies.
     ///
-    /// Files that still hold the rows of another shard are rewritten first, because placement rules may keep those rows
-    /// off the receiving node. Without disk space for that, they are sent as they are, and their bounds hide the rows.
+    /// Files that still hold the rows of another shard are rewritten first, so that those rows are not copied. Without
+    /// disk space for that, they are sent as they are, and their bounds hide the rows. No such file remains when a
+    /// replica is added on a node that a class excludes, because the meta leader waits for [`Store::has_foreign_runs`].
     ///
     /// # Errors
     /// `Damaged`, `Failed` and `Closed`.
@@ -78,12 +80,23 @@ impl Store {
         Ok(RunImport { files, shared: self.shared.clone() })
     }
 
-    async fn rewrite_foreign_rows(&self) -> Result<(), StoreError> {
-        let next = || {
-            let runs = self.own_runs()?;
-            runs.manifest().partitions().iter().find_map(|one| runs.rules().due_for_foreign_rows(one))
-        };
-        while let Some(due) = next() {
+    /// Like [`Store::has_foreign_rows`], but also true while a file has rows that only its bounds hide.
+    pub fn has_foreign_runs(&self) -> bool {
+        self.has_foreign_rows() || self.due_for_foreign_rows().is_some()
+    }
+
+    fn due_for_foreign_rows(&self) -> Option<DueCompaction> {
+        let runs = self.own_runs()?;
+        runs.manifest().partitions().iter().find_map(|one| runs.rules().due_for_foreign_rows(one))
+    }
+
+    /// Rewrites the files that hold rows outside the flushed bounds, as far as the disk has space.
+    ///
+    /// # Errors
+    /// `Damaged`, `Failed` and `Closed`.
+    #[compile_once]
+    pub async fn rewrite_foreign_rows(&self) -> Result<(), StoreError> {
+        while let Some(due) = self.due_for_foreign_rows() {
             let disk = self.shared.disk.clone();
             let free_bytes = self.shared.exec.blocking(move || disk.free_bytes()).await.unwrap_or(0);
             if free_bytes < due.output_bytes() + REWRITE_RESERVE_BYTES {

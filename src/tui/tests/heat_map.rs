@@ -27,8 +27,10 @@ fn everything() -> Span {
 
 /// `points` are the quantiles of s1.
 fn trailer(readable: Span, points: &[(&str, f32)]) -> ReplyTrailer {
-    let split_points =
-        points.iter().map(|(name, below)| LoadSplitPoint { key: key(name), below: *below }).collect();
+    let split_points = points
+        .iter()
+        .map(|(name, below)| LoadSplitPoint { key: key(name), below: *below, ..Default::default() })
+        .collect();
     let busiest = vec![ShardWork { shard: 1, split_points, ..ShardWork::default() }];
     ReplyTrailer {
         key_space: Some(Box::new(KeySpace { readable: vec![readable], busiest })),

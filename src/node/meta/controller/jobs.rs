@@ -82,6 +82,7 @@ impl Controller {
             seen_membership: seen.and_then(|membership| membership.log_id),
             step,
             throttle,
+            rewrite_runs: false,
         };
         let reply = self.placement_client.send_to_leader(leader, message).await?;
         self.state.progress.record_write_pause(job, reply.write_pause_us);

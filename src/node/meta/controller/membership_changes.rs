@@ -2,24 +2,34 @@
 //!
 //! Each step requests the status from the shard's leader, lets [`membership_change::next`] decide what to do,
 //! and does it.
+//!
+//! ## Invariants and what guards each
+//!
+//! - A new replica receives no row from before a split if a class may exclude its node: guarded by
+//!   `cluster::placement::a_node_that_a_class_excludes_receives_no_rows_from_before_the_split`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use futures_util::future::join_all;
 use prost::Message;
 
 use crate::meta::metadata::{MetaError, MetadataBatch};
 use nodenomad_model::fitness::LAG_MAX;
 use nodenomad_model::id::{MigrationId, NodeId, ReplicaId, ShardId};
+use nodenomad_model::job::JobReason;
 use nodenomad_model::job::membership_change::{self, Observation, Step};
 use nodenomad_model::job::migration;
 use nodenomad_model::job::shard_record;
 use nodenomad_model::job::verify::DigestReport;
+use nodenomad_model::placement::Policy;
 use nodenomad_model::stall::Sample;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{Direction, JobPhase, JobRecord, Membership, Migration, ReplicaRecord, VoterSet};
-use nodenomad_net::wire::{NodeStatus, PlacementReply, ReplicaStatus, Throttle, placement_step};
+use nodenomad_net::wire::{
+    NodeStatus, PlacementReply, PlacementStep, ReplicaStatus, Throttle, placement_step,
+};
 
 use super::{Controller, ControllerRound, stalls};
 
@@ -88,6 +98,7 @@ impl Controller {
             None => None,
         };
         let step = next_step(round, job, observation.as_ref(), &self.reports.marked_replicas());
+        let step = self.hold_until_clean(round, job, observation.as_ref(), step).await;
         let step = self.state.progress.hold_until_copied(job, reply.as_ref(), step);
         self.state.progress.observe(job, reply.as_ref(), &step);
         let sample = Sample::of_membership_change(job, observation.as_ref(), &step, |replica| {
@@ -135,6 +146,50 @@ impl Controller {
             other => unreachable!("{other:?} must be sent to the shard's leader"),
         }
         Ok(StepResult::default())
+    }
+
+    /// Returns `step`, or a wait if it would add a replica on a node that a class excludes. The shard's log and files can
+    /// still hold rows of that class from before a split, so every voter that could lead the copying erases them first.
+    async fn hold_until_clean(
+        &self,
+        round: &ControllerRound<'_>,
+        job: &JobRecord,
+        observed: Option<&Observation>,
+        step: Step,
+    ) -> Step {
+        let (&Step::AddLearner(target), Some(observed)) = (&step, observed) else { return step };
+        let members = &observed.membership.members;
+        if ShardId(job.shard) == ShardId::META
+            || members.contains(&target)
+            || !Policy::any_excludes(&round.cluster.map, NodeId(target.node))
+        {
+            return step;
+        }
+        // A parked leader needs its last entry.
+        let index = self.state.progress.cleanup_index(job, observed.applied_index.saturating_sub(1));
+        let tidy = Some(placement_step::Step::Tidy(index));
+        let request =
+            PlacementStep { shard: job.shard, step: tidy, rewrite_runs: true, ..PlacementStep::default() };
+        let mut voters = Vec::new();
+        for member in members.iter().filter(|member| observed.membership.votes(member.replica)) {
+            let (id, node) = (ReplicaId(member.replica), NodeId(member.node));
+            let is_fit = observed.alive.contains(&node) && !round.liveness.unfit.contains(&node);
+            // A repair must not wait for a failed voter.
+            if id == observed.leader || (is_fit && !observed.damaged.contains(&id)) {
+                voters.push(node);
+            }
+        }
+        let own = self.reports.node();
+        let replies =
+            voters.iter().map(|node| self.placement_client.send_to_replica(own, *node, request.clone()));
+        let replies = join_all(replies).await;
+        let is_clean = |reply: &PlacementReply| {
+            let has_replica = reply.membership.is_some();
+            !has_replica || (reply.tidied_index >= index && !reply.has_foreign_runs)
+        };
+        let unclean =
+            voters.into_iter().zip(replies).find(|(_, reply)| !reply.as_ref().is_some_and(is_clean));
+        unclean.map_or(step, |(node, _)| Step::Wait(JobReason::Trimming(node)))
     }
 
     /// Returns the job's record in its next phase. If this is a migration's cutover, the record also gets the

@@ -67,6 +67,8 @@ pub struct MigrationProgress {
     skipped_bytes: Option<u64>,
     /// The entries that the target must receive before the transfer can end.
     pass: Option<Backlog>,
+    /// The entry up to which the voters purge their logs before the target is added.
+    cleanup_index: Option<u64>,
     observed_at: Option<Instant>,
     copy_rate: MovingRate,
     /// The rate at which the remaining bytes decrease. It is higher than the copy rate if the shard shrinks,
@@ -110,6 +112,11 @@ impl ProgressTracker {
             Some(_) => Step::Wait(JobReason::CatchingUp { replica: ReplicaId(add.replica), entries }),
             None => step,
         }
+    }
+
+    /// Returns the `index` of the job's first call, so that a cleanup does not chase a growing log.
+    pub fn cleanup_index(&self, job: &JobRecord, index: u64) -> u64 {
+        *self.0.lock().entry(MigrationId(job.id)).or_default().cleanup_index.get_or_insert(index)
     }
 
     /// Records what a job is waiting for. Used for splits and merges, which have no other progress.

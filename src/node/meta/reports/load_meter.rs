@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use crate::process::ProcessorSupply;
 use crate::replica::Replica;
-use nodenomad_model::balance::split_points::Obstacle;
+use nodenomad_model::balance::split_points::{KEY_MAX_BYTES, Obstacle};
 use nodenomad_model::balance::work::{self, Work};
 use nodenomad_model::id::{ReplicaId, ShardId};
 use nodenomad_net::trailer::{LoadReport, LoadSplitPoint, ProcessorUse, ShardWork, SplitObstacle};
@@ -123,8 +123,13 @@ impl LoadMeter {
 fn with_split_points(replica: &Replica) -> ShardWork {
     let obstacle = match replica.split_points() {
         Ok(points) => {
-            let points =
-                points.iter().map(|it| LoadSplitPoint { key: it.key.to_bytes(), below: it.below as f32 });
+            let mut sampled = replica.requested_keys();
+            sampled.sort_unstable();
+            let points = points.iter().map(|it| {
+                let next = sampled.get(sampled.partition_point(|key| *key < it.key)).unwrap_or(&it.key);
+                let sampled_key = next.to_bytes().slice(..next.as_bytes().len().min(KEY_MAX_BYTES));
+                LoadSplitPoint { key: it.key.to_bytes(), below: it.below as f32, sampled_key }
+            });
             return ShardWork { split_points: points.collect(), ..ShardWork::default() };
         }
         Err(Obstacle::InMemory) => SplitObstacle::ObstacleInMemory,

@@ -1,4 +1,5 @@
-//! Removes the rows that a shard no longer owns, before a merge gives it rows with the same keys.
+//! Removes the rows that a shard no longer owns, before a merge gives it rows with the same keys, and before it is
+//! copied to a node that a class excludes.
 //!
 //! Removing them from the local file and memory is not enough, because a replica added later would replay
 //! them from the log. The log is therefore purged too, up to an entry after which the shard has given up no
@@ -34,15 +35,22 @@ impl Replica {
     }
 
     /// Starts cleaning the replica as of the entry `index`. Returns immediately; call it repeatedly until the
-    /// cleanup is complete.
-    pub(super) fn start_cleanup(&self, index: u64) {
+    /// cleanup is complete. With `rewrite_runs`, the rows are also erased from the files that hide them.
+    pub(super) fn start_cleanup(&self, index: u64, rewrite_runs: bool) {
         let cleanup = self.cleanup.clone();
-        if self.cleaned_index() >= index || cleanup.in_progress.swap(true, Ordering::AcqRel) {
+        let rewrite_runs = rewrite_runs && self.store.has_foreign_runs();
+        if (self.cleaned_index() >= index && !rewrite_runs)
+            || cleanup.in_progress.swap(true, Ordering::AcqRel)
+        {
             return;
         }
         let (store, group, log) = (self.store.clone(), self.group.clone(), self.log.clone());
         self.store.exec().spawn(async move {
-            match run_cleanup(&store, &group, &log, index).await {
+            let cleaned = match run_cleanup(&store, &group, &log, index).await {
+                Ok(true) if rewrite_runs => store.rewrite_foreign_rows().await.map(|()| true),
+                cleaned => cleaned,
+            };
+            match cleaned {
                 Ok(true) => _ = cleanup.index.fetch_max(index, Ordering::AcqRel),
                 Ok(false) => {}
                 Err(error) => {

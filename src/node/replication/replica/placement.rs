@@ -8,7 +8,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::raft::group::MembershipError;
 use crate::raft::transfers::{Throttle, TransferProgress};
-use nodenomad_model::balance::split_points::shorten_hidden_key;
+use nodenomad_model::balance::boundary::{Boundaries, TOLERANCE_DIVISOR};
 use nodenomad_model::evaluate::{MergeIngest, ShardState};
 use nodenomad_model::id::{ReplicaId, ShardId};
 use nodenomad_model::key::{Key, KeyRange};
@@ -105,6 +105,7 @@ impl Replica {
             taking_after: taking.map(|taking| taking.after.clone()).unwrap_or_default(),
             taking_all: taking.is_some_and(|taking| taking.rest.is_some()),
             tidied_index: if self.store.has_foreign_rows() { 0 } else { self.cleaned_index() },
+            has_foreign_runs: self.store.has_foreign_runs(),
             stored_bytes: stats.live_bytes + stats.history_bytes + stats.memtable_bytes,
             ..reply
         }
@@ -186,15 +187,16 @@ impl Replica {
         self.proposer.propose_command(kind).await.map_err(refused)
     }
 
-    /// Returns the key that divides the recent requests in half, if there is one.
+    /// Returns a boundary that divides the recent requests roughly in half, if there is one.
     fn load_split_point(&self) -> Option<Key> {
         // A split would lose half the keys of a memory shard.
         let range = self.store.state(|state| state.range.clone().filter(|_| !state.tier.is_memory()))?;
         let mut sampled = self.requested_keys();
         let key = sizing::load_split_key(&sampled).filter(|key| *key > range.start)?;
-        sampled.retain(|other| *other < key);
         sampled.sort();
-        Some(shorten_hidden_key(key, sampled.get(sampled.len() * 2 / 3)?))
+        let below = sampled.partition_point(|other| *other < key);
+        let boundaries = Boundaries::new((0..).zip(sampled.iter().map(Key::as_bytes)));
+        boundaries.shortest_near(below as u64, sampled.len() as u64 / TOLERANCE_DIVISOR)
     }
 
     async fn placement_step(&self, step: wire::PlacementStep) -> Result<(), MembershipError> {
@@ -235,7 +237,7 @@ impl Replica {
                 Ok(())
             }
             Some(Step::Tidy(index)) => {
-                self.start_cleanup(index);
+                self.start_cleanup(index, step.rewrite_runs);
                 Ok(())
             }
             // Read-only steps.

@@ -166,19 +166,16 @@ impl Replica {
         self.store.is_file_complete() && self.store.state(|state| state.birth.is_none() && owns_key(state))
     }
 
-    /// Rejects a write to a key that was just split off from this shard. The client would get the same result
-    /// through the log, but later. If the write was already applied, the child shard remembers that too.
+    /// Rejects a write to a key that was split off from this shard. The client would get the same result through the
+    /// log, but the row would then reach nodes that its class may exclude.
+    /// If the write was already applied, the child shard remembers that too.
     /// Multi-key writes still go through the log, because their keys may now be in two shards and the whole
     /// write may already have been applied.
     pub fn reject_if_split_off(&self, write: &Write) -> Option<Outcome> {
         let [operation] = write.operations.as_slice() else { return None };
-        let is_split_off = |state: &ShardState| {
-            let child_range = state.birth.as_ref().and_then(|birth| birth.child.range.as_ref());
-            let key = Key::from_internal(operation.key.clone());
-            child_range.is_some_and(|child_range| key.is_ok_and(|key| child_range.contains(&key)))
-        };
-        let refuse = |state: &ShardState| is_split_off(state).then(|| state.refusal(Refusal::OutOfBounds));
-        // Other writes do not take the store's lock here.
-        self.expected_child().and_then(|_| self.store.state(refuse))
+        self.store.state(|state| {
+            let is_split_off = state.range.as_ref().is_some_and(|own| !own.contains_stored(&operation.key));
+            is_split_off.then(|| state.refusal(Refusal::OutOfBounds))
+        })
     }
 }

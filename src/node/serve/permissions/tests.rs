@@ -340,6 +340,12 @@ fn denial_names_the_user_and_the_missing_permission() {
         message(RequiredPermission::Range(Verb::Read, Key::FIRST_USER.as_bytes(), b"")),
         "ann may not read all keys"
     );
+    assert_eq!(
+        RequiredPermission::Range(Verb::Read, &start, &end)
+            .request_denial(&request::Body::Range(Default::default()), "ann"),
+        "ann may not read all of the requested keys",
+        "the end may be a shard's boundary"
+    );
 }
 
 #[test]

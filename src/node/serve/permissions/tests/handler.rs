@@ -192,10 +192,12 @@ async fn monitor_receives_only_the_sampled_keys_that_its_user_may_read() {
         set_record(handler, reader_record("ann")).await;
         set_record(handler, enforcement_record()).await;
         let report = |keys: [Bytes; 4]| {
-            let split_points = keys.map(|key| trailer::LoadSplitPoint { key, below: 0.5 }).to_vec();
+            let split_points =
+                keys.map(|key| trailer::LoadSplitPoint { key, below: 0.5, ..Default::default() }).to_vec();
             vec![trailer::ShardWork { split_points, ..Default::default() }]
         };
-        let sampled = report([key("a"), key("app/x"), key("z"), Key::FIRST_HIDDEN.sibling(b"x").to_bytes()]);
+        let mut sampled = report([key("a"), key("ap"), key("z"), Key::FIRST_HIDDEN.sibling(b"x").to_bytes()]);
+        sampled[0].split_points[1].sampled_key = key("app/x");
         let sent_to = |name: &str| handler.key_space(&Peer::Client(name.into()), sampled.clone());
         let first = || Key::FIRST_USER.to_bytes();
         assert_eq!(

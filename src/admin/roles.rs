@@ -6,7 +6,7 @@ use nodenomad_model::version::RATE_LIMITS_SINCE;
 use nodenomad_model::wire::RoleRecord;
 use nodenomad_net::wire::access_request::Body;
 use nodenomad_net::wire::{RolePut, RoleRemove};
-use nodenomad_view::access::{RoleView, roles};
+use nodenomad_view::access::{RoleView, ambiguity, roles, unescape_rule};
 use nodenomad_view::escape;
 
 use super::access::is_taken;
@@ -24,19 +24,25 @@ pub struct Definition {
     pub replace: bool,
 }
 
-/// Parses one rule for a role.
+/// Parses one rule for a role, in the syntax in which roles are listed.
 pub fn parse_rule(role: &str, text: &[u8]) -> Result<Rule, Error> {
     let invalid = |cause: String| {
         Error::new(ErrorKind::Invalid, format!("cannot create the role {role}")).because(cause)
     };
-    match Rule::parse(text) {
+    match Rule::parse(&unescape_rule(text)) {
         Err(error) => Err(invalid(error.to_string()).hint("nomad role add --help shows the syntax of rules")),
         // Usually the result of an unset shell variable.
         Ok(Rule { verb, prefix }) if prefix.is_empty() && text.ends_with(b":") => {
             let error = invalid(format!("`{verb}:` has an empty prefix, which would allow all keys"));
             Err(error.hint(format!("{verb}:PREFIX for some keys, or {verb} without a colon for all keys")))
         }
-        Ok(rule) => Ok(rule),
+        Ok(rule) => match ambiguity(text) {
+            Some((cause, hint)) => Err(Error {
+                kind: ErrorKind::Refused,
+                ..invalid(format!("`{}` {cause}", escape::value(text))).hint(hint)
+            }),
+            None => Ok(rule),
+        },
     }
 }
 
@@ -67,7 +73,7 @@ pub async fn put(client: &Client, name: &str, definition: Definition) -> Result<
         .map(|limit| format!("the role {name} limits REST and gRPC to {limit}/s per user and node"));
     let stored = only(roles(&reply.roles).into_iter().filter(|role| !role.built_in).collect(), "role", LIST)?;
     let summary = Vec::from_iter(allows.into_iter().chain(limits)).join("\n");
-    Ok(outcome.warn(rules.iter().filter_map(probable_mistake)).with(summary, stored))
+    Ok(outcome.with(summary, stored))
 }
 
 /// Removes a role that no user has.
@@ -82,19 +88,6 @@ pub async fn remove(client: &Client, name: &str) -> Result<Outcome, Error> {
             Err(Error { kind: ErrorKind::Refused, ..error }.because(AccessError::BuiltIn(name.to_owned())))
         }
         sent => Ok(sent?.1.with(format!("removed the role {name}"), ())),
-    }
-}
-
-/// A warning for a prefix that is valid, but looks like a pattern or a list of rules.
-fn probable_mistake(rule: &Rule) -> Option<String> {
-    let prefix = escape::cell(&rule.prefix);
-    let starts_a_rule = |part: &[u8]| Rule::parse(part.trim_ascii()).is_ok();
-    if rule.prefix.split(|byte| b", ".contains(byte)).skip(1).any(starts_a_rule) {
-        Some(format!("`{prefix}` is one prefix; pass each rule as a separate argument"))
-    } else {
-        rule.prefix
-            .contains(&b'*')
-            .then(|| format!("the * in `{prefix}` is a literal character, not a wildcard"))
     }
 }
 

@@ -25,7 +25,7 @@ pub enum Role {
         /// Name of the role (characters: a-z 0-9 . _ -)
         name: String,
         /// Permissions: read:PREFIX or write:PREFIX (omit :PREFIX for all keys), monitor, operate, config,
-        /// access
+        /// access. In a prefix, \\ is a backslash, and \xNN is any byte
         #[arg(required_unless_present = "rate_limit", value_name = "RULE")]
         rules: Vec<OsString>,
         /// Limit each user with this role to N REST and gRPC requests per second at each node. If several of a

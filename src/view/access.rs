@@ -158,12 +158,48 @@ pub fn permitted_users<'a>(
     Ok(permitted)
 }
 
-/// Formats a permission rule in its input syntax, even if this release does not know its verb.
+/// Formats a permission rule in its input syntax, even if this release does not know its verb. See [`unescape_rule`].
 pub fn rule(rule: &RuleRecord) -> String {
-    match rule.prefix.is_empty() {
-        true => escape::cell(rule.verb.as_bytes()),
-        false => escape::cell(&[rule.verb.as_bytes(), b":", &rule.prefix].concat()),
+    let mut text = escape::cell(rule.verb.as_bytes()) + if rule.prefix.is_empty() { "" } else { ":" };
+    let ambiguous = if ambiguity(&rule.prefix).is_some() { "*, " } else { "" };
+    let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect::<String>();
+    for chunk in rule.prefix.utf8_chunks() {
+        for character in chunk.valid().chars().map(String::from) {
+            let cell = escape::cell(character.as_bytes());
+            let keeps_cell = character == "\\" || cell == character && !ambiguous.contains(&character);
+            text += &if keeps_cell { cell } else { hex(character.as_bytes()) };
+        }
+        text += &hex(chunk.invalid());
     }
+    text
+}
+
+/// The inverse of [`rule`]. Only `\\` and `\xNN` are escape sequences, so the prefix `CORP\tom/` needs none.
+pub fn unescape_rule(mut text: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    while !text.is_empty() {
+        let length = match text {
+            [b'\\', b'\\', ..] => 2,
+            [b'\\', b'x', high, low, ..] if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() => 4,
+            _ => 1,
+        };
+        let (piece, rest) = text.split_at(length);
+        let escaped = str::from_utf8(piece).ok().and_then(|piece| escape::unescape(piece).ok());
+        bytes.extend_from_slice(escaped.as_deref().unwrap_or(piece));
+        text = rest;
+    }
+    bytes
+}
+
+/// The cause and the hint for the text of a rule that looks like a pattern or a list of rules.
+pub fn ambiguity(text: &[u8]) -> Option<(&'static str, &'static str)> {
+    let starts_a_rule = |part: &[u8]| Rule::parse(part.trim_ascii()).is_ok();
+    if text.split(|byte| b", ".contains(byte)).skip(1).any(starts_a_rule) {
+        let hint = "pass each rule separately; for a comma or a space in a prefix, write \\x2c or \\x20";
+        return Some(("looks like several rules", hint));
+    }
+    let hint = "omit the *; for a * in a prefix, write \\x2a";
+    text.contains(&b'*').then_some(("has a *, but a prefix is not a pattern", hint))
 }
 
 /// Lists the users and unregistered certificates that would lose full access.

@@ -178,6 +178,60 @@ test('a restricted user browses and writes the allowed prefix without an error',
   }
 });
 
+test('an undo restores a permanent key under a class with a TTL', async (t) => {
+  await cluster.nomad(['kv', 'put', '/kept/1', 'v']);
+  await nomad('class set /kept/ persistent ttl=1h');
+  const page = await start(t, keyPath('/kept/1'));
+  await button(page, 'Delete').click();
+  await page.getByText('The key does not exist').waitFor();
+  await page.locator('[data-undo]').click();
+  await button(page, 'Edit').waitFor();
+  assert.equal((await row('/kept/1')).expires_at_ms, undefined);
+});
+
+test('an undo restores the rules of a role, and keeps roles that have changed since', async (t) => {
+  await nomad('role add corp read:CORP\\ann/');
+  await nomad('user add ann');
+  const role = await cluster.json('v1/roles/corp');
+  const page = await start(t, 'access');
+  await button(page, 'Remove role corp').click();
+  await page.locator('[data-undo]').click();
+  await page.locator('.notice').getByText('Restored role corp').waitFor();
+  assert.deepEqual(await cluster.json('v1/roles/corp'), role);
+
+  await page.getByRole('button', { name: /^Roles.* ann$/ }).click();
+  await page.locator('dialog').getByLabel('corp').check();
+  await button(page, 'Save').click();
+  await page.locator('[data-undo]').waitFor();
+  await nomad('user grant ann monitor');
+  await page.locator('[data-undo]').click();
+  await page.locator('.notice .failure').waitFor();
+  assert.deepEqual((await cluster.json('v1/users/ann')).roles, ['corp', 'monitor']);
+});
+
+test('an undo restores a setting that was set to its default', async (t) => {
+  await nomad('config set split_bytes 768MiB');
+  const page = await start(t, 'settings');
+  await button(page, 'Change split_bytes').click();
+  await page.getByLabel('Value', { exact: true }).fill('1GiB');
+  await button(page, 'Save').click();
+  await page.locator('[data-undo]').click();
+  await page.locator('.notice').getByText('split_bytes is now 768').waitFor();
+  assert.equal((await cluster.json('v1/config/history')).changes[0].new, '768MiB');
+});
+
+test('the undo of a rate limit keeps a later limit', async (t) => {
+  const page = await start(t, 'migrations');
+  await button(page, 'Limit rate').click();
+  await page.getByLabel('MiB per second').fill('5');
+  await button(page, 'Set limit').click();
+  await page.locator('[data-undo]').waitFor();
+  await nomad('migrate limit 7MiB/s');
+  await page.locator('[data-undo]').click();
+  await page.locator('.notice .failure').waitFor();
+  assert.equal((await cluster.json('v1/config/migration_bytes_per_s')).value, 7 << 20);
+});
+
 test('change a setting, undo the change, and see both in the history', async (t) => {
   const value = async () => (await cluster.json('v1/config/undo_window_ms')).value;
   const original = await value();

@@ -52,9 +52,13 @@ $ upgrade finish
 
 $ role add shop read:shop/*
 > POST /roles {"name":"shop","rules":["read:shop/*"]}
+= 1 409
+? roles not shop
+
+$ role add shop read:shop/
+> POST /roles {"name":"shop","rules":["read:shop/"]}
 = 0 201
-! the * in `shop/*` is a literal character
-? roles/shop "rules":["read:shop/*"]
+? roles/shop "rules":["read:shop/"]
 
 $ role add shop monitor
 > POST /roles {"name":"shop","rules":["monitor"]}
@@ -63,8 +67,12 @@ $ role add shop monitor
 
 $ role add shop read:a,write:b --replace --rate-limit 50
 > PUT /roles/shop {"rules":["read:a,write:b"],"requests_per_s":50}
+= 1 409
+? roles/shop "requests_per_s":null
+
+$ role add shop read:a write:b --replace --rate-limit 50
+> PUT /roles/shop {"rules":["read:a","write:b"],"requests_per_s":50}
 = 0 200
-! pass each rule as a separate argument
 ? roles/shop "requests_per_s":50
 
 $ role rm reader

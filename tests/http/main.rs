@@ -11,6 +11,7 @@ mod browse;
 mod changes;
 mod classes;
 mod everyday_calls;
+mod exact_undo;
 mod collections;
 mod graph;
 mod graphql;

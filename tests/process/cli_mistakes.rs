@@ -39,14 +39,11 @@ fn a_rule_with_an_empty_prefix_is_refused() {
 }
 
 #[test]
-fn a_rule_that_looks_like_a_pattern_or_a_list_gets_a_warning() {
+fn a_rule_that_looks_like_a_pattern_or_a_list_is_refused() {
     let c = &Cluster::single();
-    let pattern = succeeds(c, "role add a read:/app/*").err;
-    assert!(
-        pattern.contains("not a wildcard") && pattern.contains("keys that start with /app/*"),
-        "{pattern}"
-    );
-    assert!(succeeds(c, "role add b read:/a,write:/a").err.contains("separate argument"));
+    assert!(fails(c, "role add a read:/app/*", 1).err.contains("not a pattern"));
+    assert!(fails(c, "role add a read:/a,write:/a", 1).err.contains("several rules"));
+    assert!(succeeds(c, r"role add a read:/app/\x2a").err.contains("keys that start with /app/*"));
     assert!(!succeeds(c, "role add c read:/a,b monitor").err.contains("warning"));
 }
 

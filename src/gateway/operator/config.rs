@@ -26,6 +26,8 @@ pub struct Setting {
     /// The same value with a suffix, such as `5m`.
     pub text: String,
     pub default: u64,
+    /// Whether a value is stored, which may equal the default. A reset removes it.
+    pub is_set: bool,
     /// `count`, `ms` or `bytes`.
     pub unit: String,
     pub doc: &'static str,
@@ -157,11 +159,11 @@ pub async fn list(call: &Call) -> Result<Vec<Setting>, Problem> {
         Err(error) => return Err(Problem::from_error(FAILED, &error)),
     };
     let version = |name: &str| versions.iter().find(|it| it.name == name).map_or(0, |it| it.stamp);
-    let value = |setting: &config::Setting| setting.value_of(values.get(setting.name).map(String::as_str));
-    Ok(added::all()
-        .into_iter()
-        .map(|setting| Setting::new(setting, value(setting), version(setting.name)))
-        .collect())
+    let current = |setting: &config::Setting| {
+        let stored = values.get(setting.name).map(String::as_str);
+        Setting::new(setting, setting.value_of(stored), stored.is_some(), version(setting.name))
+    };
+    Ok(added::all().into_iter().map(current).collect())
 }
 
 pub async fn read(call: &Call, name: &str) -> Result<Setting, Problem> {
@@ -177,7 +179,7 @@ pub async fn change(
     value: Option<String>,
     if_version: Option<u64>,
 ) -> Result<Warned<Setting>, Problem> {
-    let setting = definition(name)?;
+    let (setting, is_set) = (definition(name)?, value.is_some());
     let mut change = Change::new(setting, value).for_caller(call)?;
     change.if_version = if_version;
     let value = change.value;
@@ -190,7 +192,7 @@ pub async fn change(
             problem
         },
     )?;
-    Ok(Warned(changed.warnings, Setting::new(setting, value, changed.result)))
+    Ok(Warned(changed.warnings, Setting::new(setting, value, is_set, changed.result)))
 }
 
 fn definition(name: &str) -> Result<&'static config::Setting, Problem> {
@@ -214,9 +216,9 @@ async fn change_if_match(
 }
 
 impl Setting {
-    fn new(setting: &config::Setting, value: u64, version: u64) -> Setting {
+    fn new(setting: &config::Setting, value: u64, is_set: bool, version: u64) -> Setting {
         let SettingView { name, value, default, unit, doc, shown } = SettingView::new(setting, value);
-        Setting { name, value, text: shown, default, unit, doc, allowed: setting.expected(), version }
+        Setting { name, value, text: shown, default, is_set, unit, doc, allowed: setting.expected(), version }
     }
 }
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::openapi::{RefOr, Schema};
 use utoipa::{PartialSchema, ToSchema};
 
-use nodenomad_admin::{access::directory, roles};
+use nodenomad_admin::{ErrorKind, access::directory, roles};
 use nodenomad_api::{Call, Json, Path, Problem};
 use nodenomad_model::access::{AccessError, RULES_MAX, Rule};
 use nodenomad_view::access::{self, RoleView};
@@ -21,14 +21,14 @@ use super::values::{Name, NoBody, NoQuery, RequestRate, parsed, text_schema};
 #[derive(Serialize, ToSchema)]
 pub struct Role {
     name: String,
-    /// The permissions. Unprintable bytes in a prefix are escaped.
+    /// The permissions, in the syntax that a request accepts.
     rules: Vec<String>,
     /// The rate limit for each user with this role, at each node.
     requests_per_s: Option<u32>,
     /// The role is predefined and cannot be changed.
     built_in: bool,
     description: &'static str,
-    /// In the response to a change: probable mistakes in the rules, and nodes that have not confirmed the change.
+    /// In the response to a change: the nodes that have not confirmed the change.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     warnings: Vec<String>,
 }
@@ -69,9 +69,10 @@ impl FromStr for RuleText {
     type Err = String;
 
     fn from_str(text: &str) -> Result<RuleText, String> {
+        // A reserved or ambiguous prefix has valid syntax, and is refused later.
+        let is_reserved = Rule::parse(&access::unescape_rule(text.as_bytes())) == Err(AccessError::System);
         match roles::parse_rule("", text.as_bytes()) {
-            // A reserved prefix has valid syntax, and is refused later.
-            Err(error) if Rule::parse(text.as_bytes()) != Err(AccessError::System) => {
+            Err(error) if matches!(error.kind, ErrorKind::Invalid) && !is_reserved => {
                 Err(error.because.unwrap_or(error.what))
             }
             _ => Ok(RuleText(text.to_owned())),
@@ -87,8 +88,8 @@ impl<'de> Deserialize<'de> for RuleText {
 
 impl PartialSchema for RuleText {
     fn schema() -> RefOr<Schema> {
-        let description =
-            "`read` or `write`, optionally with `:PREFIX`; or `monitor`, `operate`, `config` or `access`.";
+        let description = "`read` or `write`, optionally with `:PREFIX`; or `monitor`, `operate`, `config` or \
+                           `access`. In a prefix, `\\\\` is a backslash, and `\\xNN` is any byte.";
         text_schema(description, r"^(monitor|operate|config|access|(read|write)(:[\s\S]+)?)$", "read:shop/")
     }
 }

@@ -88,8 +88,22 @@ pub async fn write(
     condition: Option<proto::Condition>,
     id: Option<proto::WriteId>,
 ) -> Result<Written, Problem> {
+    write_expiring(call, operation, condition, id, None).await
+}
+
+/// Like [`write()`]. With `expires_at_ms`, a put expires at that time, or never if it is 0, whatever its class is.
+pub async fn write_expiring(
+    call: &Call,
+    operation: proto::Operation,
+    condition: Option<proto::Condition>,
+    id: Option<proto::WriteId>,
+    expires_at_ms: Option<u64>,
+) -> Result<Written, Problem> {
     let condition = condition.as_ref().map(convert::condition).transpose()?;
-    let forwarded = wire::Operation { condition, ..convert::operation(&operation)? };
+    let mut forwarded = wire::Operation { condition, ..convert::operation(&operation)? };
+    if let (Some(at_ms), Some(wire::operation::Change::Put(put))) = (expires_at_ms, &mut forwarded.change) {
+        *put = with_expiry(call, &operation.key, std::mem::take(put), at_ms)?;
+    }
     check_increments(call, std::slice::from_ref(&operation)).await?;
     let outcome = client_for(call, id)?.forward_write(forwarded).await;
     if let Some(copies) = outcome.as_ref().err().and_then(Error::accepted_copies) {
@@ -118,6 +132,22 @@ pub async fn write(
             Ok(Written::ConditionFailed(convert::found_row(operation.key, FoundRow { value, kind })))
         }
     }
+}
+
+fn with_expiry(call: &Call, key: &[u8], put: wire::Put, expires_at_ms: u64) -> Result<wire::Put, Problem> {
+    let refused = |cause: &str| Problem::new(Code::Refused, CANNOT_WRITE).because(cause);
+    if expires_at_ms != 0 {
+        return match expires_at_ms.saturating_sub(call.host().cluster_time_ms()) {
+            0 => Err(refused("its expiry time has passed")),
+            ttl_ms => Ok(wire::Put { ttl_ms, expires_at_ms, ..put }),
+        };
+    }
+    let has_class_ttl = call.host().classes().of(&convert::key(key)?).ttl_ms.is_some();
+    if has_class_ttl && call.client().has_available_writes(key) {
+        return Err(refused("its class has writes=available, and gives every new value its TTL")
+            .with_reason(Some(Reason::ClassConflict)));
+    }
+    Ok(put.stay_permanent())
 }
 
 /// Determines whether a failed condition has found a value or a collection, which the shard does not report. Only a

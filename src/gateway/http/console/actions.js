@@ -1,6 +1,6 @@
 // The actions on nodes, shards and migrations. The server computes each dry run, and words each outcome.
 import { html, useState } from './vendor/preact.js';
-import { call, get, post } from './api.js';
+import { call, get, post, send, warningsOf } from './api.js';
 import { quote } from './bytes.js';
 import { actionDialog, openDialog } from './dialog.js';
 import { capital, count, duration, NONE, size } from './format.js';
@@ -245,30 +245,59 @@ export const RebalanceDialog = () =>
     }),
   });
 
+/** @typedef {{ name: string, value: number, text: string, is_set: boolean, etag: string }} SettingVersion */
+
+/**
+ * @param {Response} response
+ * @returns {Promise<SettingVersion>}
+ */
+const settingIn = async (response) => ({ ...(await response.json()), etag: response.headers.get('ETag') });
+
+/**
+ * @param {string} name
+ * @param {AbortSignal} signal
+ */
+export const readSetting = async (name, signal) => settingIn(await send('GET', `config/${name}`, { signal }));
+
+/**
+ * Changes a setting unless it has changed since `before`. The undo has the same condition.
+ * @param {SettingVersion} before
+ * @param {string | number | null} value Null restores the default.
+ * @returns {Promise<Outcome>}
+ */
+export async function changeSetting(before, value) {
+  const options = { headers: { 'If-Match': before.etag }, json: value === null ? undefined : { value } };
+  const response = await send(value === null ? 'DELETE' : 'PUT', `config/${before.name}`, options);
+  const after = await settingIn(response);
+  return {
+    text: `${after.name} is now ${after.text}.`,
+    warnings: warningsOf(response),
+    undo: async () => ({ ...(await changeSetting(after, before.is_set ? before.value : null)), undo: undefined }),
+  };
+}
+
 export function LimitDialog() {
   const [text, setText] = useState('');
   const rate = (/** @type {number} */ bytes) => (bytes ? `${size(bytes)}/s` : 'unlimited');
-  /** @param {number} bytes_per_s */
-  async function setLimit(bytes_per_s) {
-    await call('PUT', 'migrations/limit', { json: { bytes_per_s } });
-    return { text: `The copy rate is now ${rate(bytes_per_s)}.` };
-  }
   const wanted = Number(text) * 2 ** 20;
   return actionDialog({
     title: 'Limit the copy rate',
     fields: html`<label>MiB per second, or 0 for no limit<input type="number" min="0" required
       value=${text} onInput=${typed(setText)} /></label>`,
-    dryRun: async (signal) => Number((await get('migrations/limit', {}, signal)).bytes_per_s),
+    dryRun: (signal) => readSetting('migration_bytes_per_s', signal),
     effects: (current) =>
       html`${facts([
-        ['Now', rate(current)],
+        ['Now', rate(current.value)],
         ['Afterwards', text ? rate(wanted) : NONE],
       ])}
         <p>The limit also applies to migrations in progress.</p>`,
     command: `nomad migrate limit ${text === '0' ? 0 : `${text || 'N'}MiB/s`}`,
     verb: 'Set limit',
     incomplete: !text,
-    run: async (current) => ({ ...(await setLimit(wanted)), undo: () => setLimit(current) }),
+    run: async (current) => ({
+      ...(await changeSetting(current, wanted)),
+      text: `The copy rate is now ${rate(wanted)}.`,
+    }),
   });
 }
 

@@ -2,11 +2,13 @@
 // a plain value can be undone.
 import { absent, ApiError, get, send } from './api.js';
 import { escapeName, field, startsWith, toBase64 } from './bytes.js';
-import { timestampToMs } from './format.js';
 
 /** @typedef {import('./bytes.js').Bytes} Bytes */
 /** @typedef {import('./notices.js').Outcome} Outcome */
-/** @typedef {{ bytes: Bytes, expiresAtMs: number | null }} Content */
+/**
+ * `expiresAtMs` is 0 for a value that never expires, and null for one that gets the TTL of its class.
+ * @typedef {{ bytes: Bytes, expiresAtMs: number | null }} Content
+ */
 /**
  * `bytes` may be only the start of a value. A collection has `length`, and one page of `elements`.
  * @typedef {Content & { type: string, class: string, storage: string, ts: string, nowMs: number, size: number,
@@ -47,17 +49,18 @@ export const wholeValue = (key, at) => ({
 });
 
 /**
- * Returns a version of a plain value with all of its bytes.
+ * Returns what restores a version of a plain value exactly.
  * @param {Bytes} key
  * @param {Version} version
  * @param {string | null} at
  * @returns {Promise<Content>}
  */
 export async function complete(key, version, at) {
-  if (version.bytes.length === version.size) return version;
+  const expiresAtMs = version.expiresAtMs ?? 0;
+  if (version.bytes.length === version.size) return { bytes: version.bytes, expiresAtMs };
   const response = await send('GET', 'kv', { query: wholeValue(key, at), timeoutMs: TRANSFER_MS });
   if (response.headers.get('Nomad-Ts') !== version.ts) throw changed();
-  return { bytes: new Uint8Array(await response.arrayBuffer()), expiresAtMs: version.expiresAtMs };
+  return { bytes: new Uint8Array(await response.arrayBuffer()), expiresAtMs };
 }
 
 /**
@@ -93,9 +96,6 @@ export const isAvailable = (owner) => owner?.options.writes === 'available';
  * @returns {Promise<string | null | undefined>}
  */
 async function write(key, content, expected) {
-  // The browser's clock may differ from the cluster's.
-  const ttl_ms = content?.expiresAtMs ? content.expiresAtMs - timestampToMs((await get('snapshot')).at) : null;
-  if (ttl_ms !== null && ttl_ms <= 0) throw new ApiError(0, { error: 'this version has expired; nothing was changed' });
   /** @type {Record<string, string>} */
   let headers = expected ? { 'If-Match': `"${expected}"` } : { 'If-None-Match': '*' };
   if (isAvailable(classOf(await dataClasses(), key))) {
@@ -103,7 +103,8 @@ async function write(key, content, expected) {
     if (((await read(key))?.ts ?? null) !== expected) throw changed();
     headers = {};
   }
-  const options = { query: { key_b64: toBase64(key), ttl_ms }, headers, body: content?.bytes, timeoutMs: TRANSFER_MS };
+  const query = { key_b64: toBase64(key), expires_at_ms: content?.expiresAtMs };
+  const options = { query, headers, body: content?.bytes, timeoutMs: TRANSFER_MS };
   const response = await send(content ? 'PUT' : 'DELETE', 'kv', options);
   if (response.status === 202) return undefined;
   return content ? (await response.json()).ts : null;

@@ -16,8 +16,13 @@ use nodenomad_api::{Call, Code, OrProblem, Problem};
 use nodenomad_client::{RangeQuery, ReadOptions};
 use nodenomad_model::key::KeyRange;
 
-/// Applies an operation under the condition and the idempotency key in `headers`.
-pub async fn apply(call: &Call, operation: Operation, headers: &HeaderMap) -> Result<Written, Problem> {
+/// Applies an operation under the condition and the idempotency key in `headers`. See [`write::write_expiring`].
+pub async fn apply(
+    call: &Call,
+    operation: Operation,
+    expires_at_ms: Option<u64>,
+    headers: &HeaderMap,
+) -> Result<Written, Problem> {
     let mut tests = alternatives(headers)?;
     let key = headers.get(IDEMPOTENCY_KEY);
     // A failed condition would be recorded as the response, so the first attempt must have the right one.
@@ -31,7 +36,7 @@ pub async fn apply(call: &Call, operation: Operation, headers: &HeaderMap) -> Re
             Some(key) => {
                 Box::pin(idempotent::write(call, key.as_bytes(), operation.clone(), condition)).await
             }
-            None => write::write(call, operation.clone(), condition, None).await,
+            None => write::write_expiring(call, operation.clone(), condition, None, expires_at_ms).await,
         };
         match &written {
             Ok(Written::ConditionFailed(Some(row))) if key.is_none() => {

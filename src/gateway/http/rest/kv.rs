@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::conditional;
-use super::headers::{self, ByteRange, entity_tag};
+use super::headers::{self, ByteRange, IDEMPOTENCY_KEY, entity_tag};
 use super::row::Row;
 use nodenomad_api::data::read;
 use nodenomad_api::data::write::Written;
@@ -61,6 +61,9 @@ pub struct PutParameters {
     /// The time to live, in milliseconds. Without it, the key has the TTL of its data class, or does not expire.
     #[param(value_type = Option<u64>, minimum = 1)]
     ttl_ms: Option<NonZeroU64>,
+    /// The expiry time, in milliseconds since 1970, or 0 for none even if the key's class has a TTL. It cannot be combined
+    /// with `ttl_ms` or `Idempotency-Key`.
+    expires_at_ms: Option<u64>,
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -250,9 +253,14 @@ pub async fn put(
     let key = required("key", query.key, query.key_b64)?;
     let value = take_body(&mut request, BODY_MAX_BYTES).await?;
     let headers = request.into_parts().0.headers;
+    if query.expires_at_ms.is_some() && (query.ttl_ms.is_some() || headers.contains_key(IDEMPOTENCY_KEY)) {
+        return Err(Problem::invalid(
+            "`expires_at_ms` cannot be combined with `ttl_ms` or `Idempotency-Key`",
+        ));
+    }
     let kind = Kind::Put(proto::PutOperation { value, ttl_ms: query.ttl_ms.map_or(0, NonZeroU64::get) });
     let respond = |ts, _| ([(ETAG, entity_tag(ts))], Json(PutResult { ts: Ts(ts) })).into_response();
-    apply(&call, proto::Operation { key, kind: Some(kind) }, &headers, respond).await
+    apply(&call, proto::Operation { key, kind: Some(kind) }, query.expires_at_ms, &headers, respond).await
 }
 
 /// Delete a key
@@ -280,7 +288,7 @@ pub async fn delete(
     let respond = |ts, result: proto::OperationResult| {
         Json(DeleteResult { existed: result.existed, ts: Ts(ts) }).into_response()
     };
-    apply(&call, proto::Operation { key, kind: Some(kind) }, &headers, respond).await
+    apply(&call, proto::Operation { key, kind: Some(kind) }, None, &headers, respond).await
 }
 
 /// Increment a key
@@ -308,7 +316,7 @@ pub async fn incr(
     let respond = |ts, proto::OperationResult { value, .. }| {
         Json(IncrementResult { value, value_text: value.to_string(), ts: Ts(ts) }).into_response()
     };
-    apply(&call, increment.into_operation()?, &headers, respond).await
+    apply(&call, increment.into_operation()?, None, &headers, respond).await
 }
 
 impl AcceptedResult {
@@ -330,10 +338,11 @@ impl Increment {
 async fn apply(
     call: &Call,
     operation: proto::Operation,
+    expires_at_ms: Option<u64>,
     headers: &HeaderMap,
     respond: impl FnOnce(u64, proto::OperationResult) -> Response,
 ) -> Result<Response, Problem> {
-    match conditional::apply(call, operation, headers).await? {
+    match conditional::apply(call, operation, expires_at_ms, headers).await? {
         Written::Applied { ts, result } => Ok(respond(ts, result)),
         Written::Accepted { copies } => Ok(AcceptedResult::response(copies)),
         Written::ConditionFailed(current) => {

@@ -26,6 +26,9 @@ const DAY_MS = 86_400_000;
  */
 const pathOf = (collection, name) => `${collection}/${encodeURIComponent(name)}`;
 
+/** @type {(all: string[], others: string[]) => string[]} */
+const without = (all, others) => all.filter((one) => !others.includes(one));
+
 /** @param {string[]} names */
 export const list = (names) => (names.length ? prose(names.join(', ')) : 'None');
 
@@ -42,6 +45,24 @@ async function assertUnused(collection, name, signal) {
 }
 
 /**
+ * Changes the roles of a user who still has the roles `before`. The undo has the same condition.
+ * @param {string} name
+ * @param {string[]} before
+ * @param {string[]} after
+ * @returns {Promise<import('../notices.js').Outcome>}
+ */
+async function changeRoles(name, before, after) {
+  /** @type {User} */
+  const { roles } = await get(pathOf('users', name));
+  if (without(roles, before).length || without(before, roles).length) {
+    throw new ApiError(0, { error: `the roles of ${name} have changed in the meantime; nothing was changed` });
+  }
+  await post(`${pathOf('users', name)}/roles`, { grant: without(after, before), revoke: without(before, after) });
+  const undo = async () => ({ ...(await changeRoles(name, after, before)), undo: undefined });
+  return { text: `Changed the roles of ${name}.`, undo };
+}
+
+/**
  * Adds a user, or changes the roles of `user`.
  * @param {{ user?: User, roles: Role[] }} props
  */
@@ -51,10 +72,7 @@ export function UserDialog({ user, roles }) {
   const [chosen, setChosen] = useState(before);
   const toggle = (/** @type {string} */ role) =>
     setChosen(chosen.includes(role) ? chosen.filter((one) => one !== role) : [...chosen, role]);
-  const [grant, revoke] = [
-    chosen.filter((role) => !before.includes(role)),
-    before.filter((role) => !chosen.includes(role)),
-  ];
+  const [grant, revoke] = [without(chosen, before), without(before, chosen)];
   /** @type {(held: string[], other: string[]) => string[]} */
   const rulesOnlyIn = (held, other) => {
     const rules = (/** @type {string[]} */ names) =>
@@ -64,9 +82,6 @@ export function UserDialog({ user, roles }) {
   /** @type {(verb: string, names: string[]) => string[]} */
   const line = (verb, names) =>
     names.length ? [['nomad user', verb, quote(name), ...names.map(quote)].join(' ')] : [];
-  /** @param {{ grant: string[], revoke: string[] }} change */
-  const change = (change) =>
-    post(`${pathOf('users', name)}/roles`, change).then(() => ({ text: `Changed the roles of ${name}.` }));
   return actionDialog({
     title: user ? html`Roles of ${prose(name)}` : 'Add a user',
     fields: html`${!user && nameField(name, setName)}
@@ -91,7 +106,7 @@ export function UserDialog({ user, roles }) {
     verb: user ? 'Save' : 'Add user',
     incomplete: user ? !grant.length && !revoke.length : !name,
     async run() {
-      if (user) return { ...(await change({ grant, revoke })), undo: () => change({ grant: revoke, revoke: grant }) };
+      if (user) return changeRoles(name, before, chosen);
       await post('users', { name, roles: chosen });
       return { text: `Added user ${name}.` };
     },

@@ -1,7 +1,8 @@
 // The Settings screen: the cluster's settings, and who changed them. A change is conditional on the value that the user
 // saw, and can be undone.
 import { html, useState } from '../vendor/preact.js';
-import { ApiError, get, send, warningsOf } from '../api.js';
+import { changeSetting, readSetting } from '../actions.js';
+import { ApiError, get } from '../api.js';
 import { quote } from '../bytes.js';
 import { actionDialog, openDialog } from '../dialog.js';
 import { capital, NONE, plural, settingText } from '../format.js';
@@ -20,30 +21,7 @@ import { facts, Filter, Heading, loaded, matches, Panel, prose, table, time, typ
 const REFRESH_MS = 5000;
 
 /** @param {Setting} setting */
-const pathOf = ({ name }) => `config/${encodeURIComponent(name)}`;
-
-/** @param {Setting} setting */
 const defaultText = (setting) => settingText(setting.default, setting.unit);
-
-/**
- * Changes a setting that still has the version `etag`.
- * @param {Setting} before
- * @param {string | null} value Null restores the default.
- * @param {string} etag
- * @returns {Promise<import('../notices.js').Outcome>}
- */
-async function change(before, value, etag) {
-  const options = { headers: { 'If-Match': etag }, json: value === null ? undefined : { value } };
-  const response = await send(value === null ? 'DELETE' : 'PUT', pathOf(before), options);
-  /** @type {Setting} */
-  const after = await response.json();
-  const previous = before.value === before.default ? null : before.text;
-  return {
-    text: `${after.name} is now ${after.text}.`,
-    warnings: warningsOf(response),
-    undo: async () => ({ ...(await change(after, previous, response.headers.get('ETag') ?? '')), undo: undefined }),
-  };
-}
 
 /** @param {{ setting: Setting }} props */
 function SettingDialog({ setting }) {
@@ -57,8 +35,8 @@ function SettingDialog({ setting }) {
           aria-describedby="allowed" value=${draft} onInput=${typed(setDraft)} /></label>
       <p id="allowed" class="muted">Allowed: ${prose(setting.allowed)}. Leave it empty to restore the default.</p>`,
     async dryRun(signal) {
-      const response = await send('GET', pathOf(setting), { signal });
-      if ((await response.json()).value === setting.value) return response.headers.get('ETag') ?? '';
+      const current = await readSetting(setting.name, signal);
+      if (current.value === setting.value) return current;
       const error = 'the setting has changed since you opened it';
       throw new ApiError(0, { error, try: 'Close this dialog to see the current value.' });
     },
@@ -71,7 +49,7 @@ function SettingDialog({ setting }) {
     command: `nomad config ${value ? 'set' : 'reset'} ${quote(setting.name)}${value ? ` ${quote(value)}` : ''}`,
     verb: 'Save',
     incomplete: value === setting.text,
-    run: (etag) => change(setting, value, etag),
+    run: (current) => changeSetting(current, value),
   });
 }
 

@@ -174,10 +174,6 @@ def large_values(trial: Trial) -> None:
 
 def watch(trial: Trial) -> None:
     """A watch reports each write of a plain value, also if the writes share a commit."""
-    # A release without this setting still runs the scenario, and shows what its watches miss.
-    subprocess.run(trial.cluster.command("config", "set", "redis_separate_versions", 1), stdout=sys.stderr)
-    # The other nodes learn of a setting after its commit.
-    time.sleep(1)
     connection = trial.connect()
     trial.cluster.run("kv", "put", "start", "now")
     start = trial.cluster.run("kv", "get", "start")["ts_text"]

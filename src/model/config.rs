@@ -595,7 +595,7 @@ impl Settings {
     /// understood.
     pub fn from_rows<'a>(rows: impl IntoIterator<Item = (&'a str, &'a str)>) -> (Settings, Vec<ConfigError>) {
         let (mut all, mut errors) = (Settings::default(), Vec::new());
-        for (name, value) in rows {
+        for (name, value) in rows.into_iter().filter(|(name, _)| !added::REMOVED.contains(name)) {
             match setting(name).and_then(|setting| Ok((setting, setting.parse(value)?))) {
                 Ok((setting, number)) => setting.store(&mut all, number),
                 Err(error) => errors.push(error),
@@ -691,6 +691,13 @@ mod tests {
         assert_eq!(error, "there is no setting `retention`; did you mean `retention_ms`?");
         let error = setting("something else").unwrap_err().to_string();
         assert_eq!(error, "there is no setting `something else`; `nomad config ls` lists them");
+    }
+
+    #[test]
+    fn row_of_a_removed_setting_is_ignored() {
+        let (settings, errors) = Settings::from_rows([("redis_separate_versions", "0")]);
+        assert_eq!((settings, errors), (Settings::default(), Vec::new()));
+        assert!(setting("redis_separate_versions").is_err());
     }
 
     #[test]

@@ -1,14 +1,17 @@
-//! The versions that batched Redis commands leave with the setting `redis_separate_versions`.
+//! The versions that batched Redis commands leave.
 
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use nodenomad_client::{Change, ChangeKind, Client, Watch};
 use nodenomad_model::key::KeyRange;
 use nodenomad_simulation::for_seeds;
 use nodenomad_simulation::resp::{RedisGateways, RespReply, split_args};
 use tokio::time::sleep;
+
+/// The usual segments of a simulation are too small for a commit with a full log of versions.
+const LARGE_SEGMENT_BYTES: u64 = 16 << 20;
 
 fn describe(change: &Change) -> String {
     let name = change.key.name().escape_ascii();
@@ -45,40 +48,80 @@ fn a_watch_sees_each_batched_write() {
         let client = world.start_cluster(3).await;
         let gateways = RedisGateways::new(&world);
         world.transfer_all_leaders(&client, 0).await;
-        world.configure(&client, "redis_separate_versions", "1").await;
         sleep(Duration::from_secs(2)).await;
         for node in [0, 1] {
             let mut connection = gateways.connect(node).await.unwrap();
             for (commands, expected) in [
                 ("SET a new; SET a paid; DEL a; INCR a", "a=new; a=paid; -a; a=1"),
                 ("SET a 1; RPUSH c x; MSET a 2 b 2; RPUSH c y; SET b 3", "a=1 [c]; a=2 b=2 [c]; b=3"),
+                ("SET n 1; DEL n", "n=1; -n"),
+                (
+                    "RPUSH l x; RPUSH l y; LPOP l 2; HSET l f 1; EXPIRE l 900; DEL l",
+                    "[l]; [l]; -l; [l]; [l]; -l",
+                ),
                 ("MULTI; SET a 1; SET a 2; EXEC", "a=2"),
                 // `z` is in another shard.
                 ("SET a 1; SET z 1; SET a 2; SET a 3; SET z 2", "a=1 z=1; a=2; a=3; z=2"),
+                ("RPUSH c x; RPUSH y x; RPUSH y y; RPUSH c y", "[c] [y]; [c] [y]"),
             ] {
                 let pipeline = Vec::from_iter(commands.split("; ").map(split_args));
                 let seen = changes_during(&client, connection.pipeline(&pipeline)).await;
                 assert_eq!(seen.join("; "), expected, "{commands} on node {node}");
             }
         }
-        let transfer = async |n: usize| {
-            let mut connection = gateways.connect(n % 3).await.unwrap();
-            for _ in 0..5 {
-                connection.pipeline(&["MULTI", "INCR d", "DECR e", "EXEC"].map(split_args)).await.unwrap();
-            }
+        // With `w`, the transactions span shards.
+        for (from, to) in [("d", "e"), ("f", "w")] {
+            let commands =
+                ["MULTI".to_owned(), format!("INCR {from}"), format!("DECR {to}"), "EXEC".to_owned()];
+            let transfer = async |n: usize| {
+                let mut connection = gateways.connect(n % 3).await.unwrap();
+                for _ in 0..5 {
+                    connection.pipeline(&commands.each_ref().map(|line| split_args(line))).await.unwrap();
+                }
+            };
+            let seen = changes_during(&client, join_all((0..8).map(transfer))).await;
+            assert_eq!(seen, Vec::from_iter((1..=40).map(|n| format!("{from}={n} {to}=-{n}"))));
+        }
+    });
+}
+
+#[test]
+fn a_watch_sees_each_push_and_each_blocked_pop() {
+    for_seeds("a_watch_sees_each_push_and_each_blocked_pop", [1], |world| async move {
+        world.segment_bytes.set(LARGE_SEGMENT_BYTES);
+        let client = world.start_cluster(3).await;
+        let gateways = RedisGateways::new(&world);
+        world.transfer_all_leaders(&client, 0).await;
+        // Concurrent first connections to a node would each start a gateway.
+        let _open = join_all((0..3).map(|node| gateways.connect(node))).await;
+        sleep(Duration::from_secs(2)).await;
+        let send = async |node: usize, line: &str| {
+            gateways.connect(node).await.unwrap().pipeline(&[split_args(line)]).await.unwrap()
         };
-        let seen = changes_during(&client, join_all((0..8).map(transfer))).await;
-        assert_eq!(seen, Vec::from_iter((1..=40).map(|n| format!("d={n} e=-{n}"))));
+        let pops = join_all((0..4).map(|_| send(1, "BLPOP b 0")));
+        let push = async {
+            sleep(Duration::from_secs(1)).await;
+            send(0, "RPUSH b 1 2 3 4").await
+        };
+        assert_eq!(changes_during(&client, join(pops, push)).await, ["[b]", "[b]", "[b]", "[b]", "-b"]);
+        let pushes = join_all((0..12).map(|n| send(n % 3, "RPUSH c x")));
+        assert_eq!(changes_during(&client, pushes).await, ["[c]"; 12]);
+
+        // The pipeline exceeds one batch, and the versions of the list's pages exceed one commit.
+        let pipeline = vec![split_args(&format!("RPUSH d {}", "x".repeat(3000))); 300];
+        let mut connection = gateways.connect(1).await.unwrap();
+        assert_eq!(changes_during(&client, connection.pipeline(&pipeline)).await, ["[d]"; 300]);
+        assert_eq!(send(2, "LLEN d").await, [RespReply::Integer(300)]);
     });
 }
 
 #[test]
 fn a_batch_beyond_the_version_log_keeps_each_write() {
     for_seeds("a_batch_beyond_the_version_log_keeps_each_write", [1], |world| async move {
+        world.segment_bytes.set(LARGE_SEGMENT_BYTES);
         let client = world.start_cluster(3).await;
         let gateways = RedisGateways::new(&world);
         world.transfer_all_leaders(&client, 0).await;
-        world.configure(&client, "redis_separate_versions", "1").await;
         sleep(Duration::from_secs(2)).await;
         // The 22 versions exceed 2 MiB.
         let lengths = 100_001..=100_022_i64;
@@ -102,7 +145,6 @@ fn separate_versions_survive_a_crash_and_a_power_cut() {
         let client = world.start_cluster(3).await;
         let gateways = RedisGateways::new(&world);
         world.transfer_all_leaders(&client, 0).await;
-        world.configure(&client, "redis_separate_versions", "1").await;
         sleep(Duration::from_secs(2)).await;
         gateways.connect(0).await.unwrap();
         let mut connection = gateways.connect(1).await.unwrap();

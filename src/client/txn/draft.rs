@@ -248,10 +248,13 @@ impl Draft {
             let what = Some(read_set_entry::What::Span(Span { start: start.to_bytes(), end }));
             ReadSetEntry { what, there: false, ends_at_ms: *ends_at_ms }
         });
-        let then = self.changes.iter().map(|(key, change)| {
-            let mut operation =
-                Operation { key: key.to_bytes(), condition: None, change: Some(change.clone()) };
-            if self.is_removal && matches!(change, Change::Put(_)) {
+        let last_layer = self.changes.iter().map(|(key, change)| Operation {
+            key: key.to_bytes(),
+            condition: None,
+            change: Some(change.clone()),
+        });
+        let then = self.earlier_layers.iter().cloned().chain(last_layer).map(|mut operation| {
+            if self.is_removal && matches!(operation.change, Some(Change::Put(_))) {
                 operation.mark_as_removal();
             }
             operation
@@ -260,7 +263,7 @@ impl Draft {
         Transaction {
             snapshot: self.at.0,
             relies_on: keys.chain(spans).chain(layer_mark).collect(),
-            then: self.earlier_layers.iter().cloned().chain(then).collect(),
+            then: then.collect(),
             ..Transaction::default()
         }
     }

@@ -45,24 +45,11 @@ pub static MOVE_DEGRADED_LEADERS: Setting = Setting {
     field: None,
 };
 
-/// Whether Redis commands that share a commit write separate versions of a string. Has no effect below cluster version 5.
-pub static REDIS_SEPARATE_VERSIONS: Setting = Setting {
-    name: "redis_separate_versions",
-    default: 0,
-    unit: Unit::Count,
-    allowed: Allowed::OneOf(&[0, 1]),
-    doc: "1: watches and history show each pipelined or concurrent Redis write of a string; \
-          0: only the last one of each batch",
-    field: None,
-};
+static ADDED: [&Setting; 4] =
+    [&DATA_UNDO_WINDOW_MS, &STRICT_READS, &SCRUB_INTERVAL_MS, &MOVE_DEGRADED_LEADERS];
 
-static ADDED: [&Setting; 5] = [
-    &DATA_UNDO_WINDOW_MS,
-    &STRICT_READS,
-    &SCRUB_INTERVAL_MS,
-    &MOVE_DEGRADED_LEADERS,
-    &REDIS_SEPARATE_VERSIONS,
-];
+/// The settings that only earlier releases have. A cluster can still have their rows, which are ignored.
+pub(super) const REMOVED: [&str; 1] = ["redis_separate_versions"];
 
 /// Returns the settings of both tables, ordered by name.
 pub fn all() -> Vec<&'static Setting> {

@@ -31,7 +31,7 @@ use super::{Cluster, ask, words};
 const CLIENTS: usize = 12;
 const REQUESTS_PER_CLIENT: usize = 10;
 const REDIS_TIMEOUT: Duration = Duration::from_secs(20);
-/// They are in three shards.
+/// In database 0 they are in three shards. In database 1 they are in one, so that their writes share commits.
 const KEYS: &str = "clock log text list hash zset";
 /// `#` stands for a unique value that starts with the request's ID.
 const COMMANDS: [&str; 13] = [
@@ -100,6 +100,14 @@ fn script(lines: &[String]) -> Vec<String> {
     [vec!["EVAL".to_owned(), SCRIPT.to_owned(), keys.len().to_string()], keys, lines.to_vec()].concat()
 }
 
+fn writes_same_key(one: &str, other: &str) -> bool {
+    let writes = |line: &str, key: &str| {
+        !["GET ", "LRANGE ", "HGET "].iter().any(|read| line.starts_with(read))
+            && line.split(' ').any(|word| word == key)
+    };
+    KEYS.split(' ').any(|key| writes(one, key) && writes(other, key))
+}
+
 fn random_commands(rng: &Rng, id: &str) -> Vec<Vec<String>> {
     let pick = |choices: &[&'static str]| choices[rng.between(0, choices.len() as u64) as usize];
     let kind = rng.between(0, 5);
@@ -107,6 +115,10 @@ fn random_commands(rng: &Rng, id: &str) -> Vec<Vec<String>> {
     for number in 0..4 {
         // `PUBLISH` would end the transaction of a pipeline.
         let line = if kind > 1 && rng.between(0, 2) == 0 { pick(&PUBLICATIONS) } else { pick(&COMMANDS) };
+        // So would a second write of a key, because the keys are in several shards.
+        if kind == 1 && lines.iter().any(|earlier| writes_same_key(earlier, line)) {
+            continue;
+        }
         lines.push(line.replace('#', &format!("{id}/{number}")));
     }
     let plain = |lines: &[String]| Vec::from_iter(lines.iter().map(|line| split_args(line)));
@@ -122,12 +134,22 @@ fn random_commands(rng: &Rng, id: &str) -> Vec<Vec<String>> {
 }
 
 /// Runs the clients. With `kills_leader`, node 0 crashes after a third of their requests.
-async fn record(cluster: &Cluster, subscribers: &mut [RespConnection], kills_leader: bool) -> History {
-    let mut observer = cluster.connect(1).await;
+async fn record(
+    cluster: &Cluster,
+    subscribers: &mut [RespConnection],
+    database: u8,
+    kills_leader: bool,
+) -> History {
+    let connect = async |n: usize| {
+        let mut connection = cluster.connect(n).await;
+        assert_eq!(ask(&mut connection, &format!("SELECT {database}")).await, "OK");
+        connection
+    };
+    let mut observer = connect(1).await;
     ask(&mut observer, &format!("DEL {KEYS}")).await;
     let requests = RefCell::new(Vec::new());
     let client = async |n: usize| {
-        let mut connection = cluster.connect(n).await;
+        let mut connection = connect(n).await;
         for number in 0..REQUESTS_PER_CLIENT {
             sleep(cluster.world.random_duration_ms(0, 20)).await;
             let id = format!("{n}-{number}");
@@ -339,17 +361,25 @@ fn concurrent_clients_see_what_redis_shows_in_commit_order() {
             for subscriber in &mut subscribers {
                 ask(subscriber, &SUBSCRIPTIONS.join("; ")).await;
             }
-            let healthy = record(&cluster, &mut subscribers, false).await;
+            let healthy = [
+                record(&cluster, &mut subscribers, 0, false).await,
+                record(&cluster, &mut subscribers, 1, false).await,
+            ];
             let mut with_bugs = Vec::new();
             for bug in BUGS {
                 plant(Some(bug));
-                with_bugs.push(record(&cluster, &mut subscribers, false).await);
+                with_bugs.push(record(&cluster, &mut subscribers, 1, false).await);
             }
             plant(None);
-            (healthy, with_bugs, record(&cluster, &mut subscribers, true).await)
+            (healthy, with_bugs, record(&cluster, &mut subscribers, 0, true).await)
         });
-    assert_eq!(healthy.requests.iter().filter_map(Request::position).count(), CLIENTS * REQUESTS_PER_CLIENT);
-    assert_eq!(healthy.replay(&redis), Ok(()));
+    for healthy in healthy {
+        assert_eq!(
+            healthy.requests.iter().filter_map(Request::position).count(),
+            CLIENTS * REQUESTS_PER_CLIENT
+        );
+        assert_eq!(healthy.replay(&redis), Ok(()));
+    }
     assert!(with_crash.requests.iter().any(|request| request.replies.is_none()), "all outcomes are known");
     assert_eq!(with_crash.replay(&redis), Ok(()), "with a crash");
     for (bug, history) in BUGS.iter().zip(with_bugs) {

@@ -37,11 +37,13 @@ fn many_blocked_clients_share_a_commit_and_keep_their_order() {
     let (cluster, port) = start_gateway("admin");
     let mut line = RespConnection::open(port);
     assert_eq!(line.ask("XGROUP CREATE stream group 0 MKSTREAM"), "+OK");
-    let pops = ["BLPOP empty list 0", "BLMOVE list done# LEFT LEFT 0", "BLMPOP 0 1 list LEFT"];
-    for (count, commands, push) in [
-        (CLIENTS, &pops[..], "RPUSH list item#"),
-        (30, &["BZPOPMIN zset 0", "BZMPOP 0 1 zset MIN"], "ZADD zset # item#"),
-        (30, &["XREADGROUP GROUP group c# COUNT 1 BLOCK 0 STREAMS stream >"], "XADD stream 1-# item# v"),
+    let pops = ["BLPOP list:empty list 0", "BLMOVE list list:done# LEFT LEFT 0", "BLMPOP 0 1 list LEFT"];
+    for (count, commands, push, commits_max) in [
+        (CLIENTS, &pops[..], "RPUSH list item#", 6.0),
+        // Only a commit within one shard can have several versions of a key.
+        (12, &["BLPOP empty list 0", "BLMOVE list done# LEFT LEFT 0"], "RPUSH list item#", 12.0),
+        (30, &["BZPOPMIN zset 0", "BZMPOP 0 1 zset MIN"], "ZADD zset # item#", 6.0),
+        (30, &["XREADGROUP GROUP group c# COUNT 1 BLOCK 0 STREAMS stream >"], "XADD stream 1-# item# v", 6.0),
     ] {
         let numbered = |text: &str, number: usize| text.replace('#', &number.to_string());
         let mut clients = block_all(port, (0..count).map(|n| numbered(commands[n % commands.len()], n)));
@@ -51,7 +53,7 @@ fn many_blocked_clients_share_a_commit_and_keep_their_order() {
         for (number, client) in clients.iter_mut().enumerate() {
             if number == count - 1 {
                 let commits = cluster.nodes[0].current_metric(COMMITS) - commits;
-                assert!((1.0..=6.0).contains(&commits), "{commits} commits for {push}");
+                assert!((1.0..=commits_max).contains(&commits), "{commits} commits for {push}");
                 wait_for_blocked(&mut line, 1);
                 line.ask(&numbered(push, number));
             }
@@ -59,7 +61,10 @@ fn many_blocked_clients_share_a_commit_and_keep_their_order() {
             assert!(reply.split(' ').any(|word| word == format!("item{number}")), "{number}: {reply}");
         }
     }
-    assert_eq!(line.pipeline("EXISTS list zset; LRANGE done136 0 -1"), [":0", "item136"]);
+    assert_eq!(
+        line.pipeline("EXISTS list zset; LRANGE list:done136 0 -1; LRANGE done9 0 -1"),
+        [":0", "item136", "item9"]
+    );
 }
 
 #[test]

@@ -22,7 +22,7 @@ mod size_limits;
 mod trial;
 mod staging;
 mod large_removal;
-pub mod versions;
+mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;

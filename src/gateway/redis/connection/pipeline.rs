@@ -16,7 +16,6 @@ use crate::command_table::{Command, CommandEntry, KeyAccess};
 use crate::commands::blocking::BlockingCommand;
 use crate::commands::catalog::find;
 use crate::commands::fast_path;
-use crate::commands::keyspace::versions;
 use crate::commands::route::Route;
 use crate::commands::unnamed_keys::Destination;
 use crate::connection::session::{Response, Session};
@@ -29,7 +28,7 @@ use crate::txn::strict_reads;
 use nodenomad_client::{ClusterMap, Error};
 use nodenomad_gateway::{CommandKind, ReadPurpose, SharedWrites};
 use nodenomad_model::key::Database;
-use nodenomad_model::version::SCRIPT_BATCHES_SINCE;
+use nodenomad_model::version::{LAYERS_SINCE, SCRIPT_BATCHES_SINCE};
 
 /// The maximum number of commands in one batch, and (below) the maximum size of their arguments.
 pub const BATCH_MAX: usize = 256;
@@ -93,7 +92,7 @@ impl Session {
         let after_push = self.first_after_push(&batch.commands);
         let candidates = &batch.commands[..after_push.unwrap_or(batch.commands.len())];
         let mut end = self.first_unshared_write(candidates);
-        if batch.route == Route::Ordinary && versions::is_enabled(&self.gateway.host) {
+        if batch.route == Route::Ordinary && self.gateway.host.cluster_version() >= LAYERS_SINCE {
             let map = self.cluster(ReadPurpose::ForCaller).map();
             let shared = &candidates[..end.unwrap_or(candidates.len())];
             end = first_unfit_command(shared, self.database, &map).or(end);
@@ -113,8 +112,8 @@ impl Session {
         })
     }
 
-    /// Executes a batch. Returns `None` if its commands must be executed one by one. A batch of scripts can end early,
-    /// and then has fewer responses than commands.
+    /// Executes a batch. Returns `None` if its commands must be executed one by one. A batch can end early, and then
+    /// has fewer responses than commands.
     pub async fn execute_batch(&self, batch: &mut Batch) -> Option<Vec<Response>> {
         let [(first, first_args), .., (_, last)] = &batch.commands[..] else { return None };
         let started_at = Instant::now();
@@ -197,26 +196,30 @@ impl Session {
     }
 }
 
-/// The position of the first command with which a pipeline would both span shards and write a string twice. Ending the
+/// The position of the first command with which a pipeline would both span shards and write a key twice. Ending the
 /// batch there is cheaper than committing its commands one by one.
 fn first_unfit_command(
     commands: &[(Command, Vec<Bytes>)],
     database: Database,
     map: &ClusterMap,
 ) -> Option<usize> {
-    let mut written = BTreeSet::<Bytes>::new();
-    let mut shards = BTreeSet::new();
-    let mut has_repeat = false;
-    commands.iter().position(|(_, args)| {
-        let Some(entry) = find(&args[0]) else { return false };
+    let mut written = BTreeSet::new();
+    let first_repeat = commands.iter().position(|(_, args)| {
+        let Some(entry) = find(&args[0]).filter(|entry| entry.access != KeyAccess::Read) else {
+            return false;
+        };
         let names = collections::keys(entry, args);
+        let is_repeat = names.iter().any(|name| written.contains(name));
+        written.extend(names);
+        is_repeat
+    })?;
+    let mut shards = BTreeSet::new();
+    let first_in_other_shard = commands.iter().position(|(_, args)| {
+        let names = find(&args[0]).map(|entry| collections::keys(entry, args)).unwrap_or_default();
         shards.extend(names.iter().filter_map(|name| Some(map.route(&database.key(name).ok()?)?.shard)));
-        if entry.access != KeyAccess::Read && collections::find(&args[0]).is_none() {
-            has_repeat |= names.iter().any(|name| written.contains(*name));
-            written.extend(names.into_iter().cloned());
-        }
-        has_repeat && shards.len() > 1
-    })
+        shards.len() > 1
+    })?;
+    Some(first_repeat.max(first_in_other_shard))
 }
 
 /// The keys of database 0 that a command may write.

@@ -23,7 +23,7 @@ use nodenomad_client::{Client, Draft, Error, Txn};
 use nodenomad_gateway::memory::Exhausted;
 use nodenomad_gateway::{Host, ReadPurpose, SharedWrites, page_gc};
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::ABSOLUTE_EXPIRY_SINCE;
+use nodenomad_model::version::{ABSOLUTE_EXPIRY_SINCE, LAYERS_SINCE};
 use nodenomad_model::wire::Owner;
 use nodenomad_net::rng::Rng;
 
@@ -217,8 +217,8 @@ impl BatchRunner {
         if jobs.len() > 1 || plan.is_some_and(|plan| plan.speculates || plan.reads_ahead) {
             prefetch(jobs, &mut keyspace, plan).await?;
         }
-        if jobs.len() > 1 || jobs[0].is_pipeline {
-            keyspace.keep_versions(&self.host);
+        if self.host.cluster_version() >= LAYERS_SINCE {
+            keyspace.keep_versions();
         }
         keyspace.script_time_slice = (jobs.len() > 1).then_some(2 * LONG_SCRIPT);
         let mut outcomes = Vec::with_capacity(jobs.len());

@@ -73,7 +73,7 @@ pub type Commands = Arc<Vec<(Command, Vec<Bytes>)>>;
 /// The result of a job.
 #[derive(Clone, Debug, PartialEq)]
 pub enum JobOutcome {
-    /// A reply for each command, or `None` for a command that accesses no keys. Pipelined scripts can end early.
+    /// A reply for each command, or `None` for a command that accesses no keys. A pipeline can end early.
     Done(Vec<Option<Reply>>),
     /// A watched key has been written, so no command was executed.
     WatchFailed,
@@ -274,6 +274,10 @@ impl Job {
             }
             if self.is_pipeline {
                 keyspace.begin_unit()?;
+                // After a batch of one command, the connection would run all others one by one.
+                if number > 1 && keyspace.has_long_version_log() {
+                    break;
+                }
             }
             let script_reply = match (&mut pipeline, &self.scripts) {
                 (Some(pipeline), _) => pipeline.run(number, keyspace).await?,

@@ -186,7 +186,8 @@ impl Round {
             if let Some(source) = self.source.as_ref().filter(|_| position > 0) {
                 is_drained = !keyspace.exists(source).await?;
             }
-            if is_drained || bytes >= ROUND_BYTES {
+            keyspace.begin_unit()?;
+            if is_drained || bytes >= ROUND_BYTES || position > 0 && keyspace.has_long_version_log() {
                 break;
             }
             // The clients of `BLMOVE` often have their own destinations. Reading those of all clients would make the

@@ -1,10 +1,10 @@
-//! Gives each write of a string in a batch its own MVCC version, if the setting `redis_separate_versions` is on.
+//! Gives each write in a batch its own MVCC version, so that a watch reports every acknowledged write.
 //!
-//! A *unit* is what must be atomic: a job, or one command of a pipeline. Once a unit overwrites a string that an earlier
-//! unit has written, the keyspace logs the writes of each unit, including those of collections. The commit groups the units
+//! A *unit* is what must be atomic: a job, one command of a pipeline, or the command of one blocked client. Once a unit
+//! writes a key that an earlier unit has written, the keyspace logs the writes of each unit. The commit groups the units
 //! into [layers](nodenomad_model::layers), so every snapshot shows the state after some unit.
 //!
-//! A batch that cannot have layers fails with [`Error::Invalid`], and its units then commit one by one.
+//! A unit that cannot have a layer fails with [`Error::Invalid`], and its job then commits alone or command by command.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,11 +14,8 @@ use super::savepoint::NestedSavepoint;
 use super::{Keyspace, StoredValue};
 use crate::memory_usage::{KEY_OVERHEAD_BYTES, WRITE_COPIES};
 use nodenomad_client::{Cause, Error};
-use nodenomad_gateway::Host;
-use nodenomad_model::config::added::REDIS_SEPARATE_VERSIONS;
 use nodenomad_model::key::Key;
 use nodenomad_model::row::RowKind;
-use nodenomad_model::version::LAYERS_SINCE;
 
 /// The maximum size of the logged writes. It includes their overhead, so that they fit in one step of a commit.
 const LOG_MAX_BYTES: usize = 2 << 20;
@@ -29,7 +26,7 @@ pub(super) struct VersionLog {
     is_enabled: bool,
     /// The savepoint of the pipelined command that is running.
     command: Option<NestedSavepoint>,
-    /// Empty until a string is overwritten. The first element combines all units before that.
+    /// Empty until a key is written again. The first element combines all units before that.
     pub units: Vec<Unit>,
 }
 
@@ -48,9 +45,14 @@ impl VersionLog {
 }
 
 impl Keyspace {
-    /// Applies the cluster's setting to this transaction.
-    pub fn keep_versions(&mut self, host: &Host) {
-        self.versions.is_enabled = is_enabled(host);
+    /// Makes the transaction keep the writes of each unit. The cluster must support layers.
+    pub fn keep_versions(&mut self) {
+        self.versions.is_enabled = true;
+    }
+
+    /// Whether a job that can end early should do so, because further units may not fit in the commit.
+    pub fn has_long_version_log(&self) -> bool {
+        self.versions.units.last().is_some_and(|unit| unit.total_bytes > LOG_MAX_BYTES / 2)
     }
 
     /// Ends the current unit, and starts another within the same job.
@@ -73,26 +75,31 @@ impl Keyspace {
 
     fn log_unit(&mut self) -> Result<(), Error> {
         if self.versions.units.is_empty() {
-            if !self.has_overwritten_string() {
+            if !self.has_overwritten_key() {
                 return Ok(());
+            }
+            // The commit would be refused too, but together with all other jobs of the batch.
+            if self.spans_shards() {
+                return Err(Error::Invalid(Cause::Aborted));
             }
             self.log_writes(Since::Start)?;
         }
         self.log_writes(Since::Savepoint)
     }
 
-    /// Whether the current unit has replaced an earlier write or deletion of a string.
-    fn has_overwritten_string(&self) -> bool {
-        let was_string = |name: &Bytes| {
-            let found = self.database.key(name).ok().and_then(|key| self.found.get(&key)?.as_ref());
-            found.is_some_and(|row| row.kind == RowKind::Value)
-        };
-        self.savepoint.in_other_databases.values().flatten().flatten().any(StoredValue::is_string)
-            || self.savepoint.rows.iter().any(|(name, before)| match before {
-                Some(Some(stored)) => stored.is_string(),
-                Some(None) => was_string(name),
-                None => false,
-            })
+    /// Whether the current unit has replaced a write of an earlier one.
+    fn has_overwritten_key(&self) -> bool {
+        self.savepoint.rows.values().chain(self.savepoint.in_other_databases.values()).any(Option::is_some)
+    }
+
+    /// Whether the keys that were read or written so far are in several shards.
+    fn spans_shards(&self) -> bool {
+        let names = [self.written.keys().next(), self.written.keys().next_back()].into_iter().flatten();
+        let written = Vec::from_iter(names.filter_map(|name| self.database.key(name).ok()));
+        let read = [self.found.keys().next(), self.found.keys().next_back()].into_iter().flatten();
+        let map = self.txn.client().map();
+        let keys = written.iter().chain(read).chain(self.in_other_databases.keys());
+        BTreeSet::from_iter(keys.map(|key| map.route(key).map(|route| route.shard))).len() > 1
     }
 
     fn log_writes(&mut self, since: Since) -> Result<(), Error> {
@@ -122,7 +129,7 @@ impl Keyspace {
 
     /// Passes the logged writes to the transaction.
     pub(super) async fn commit_layers(&self) -> Result<(), Error> {
-        // The keys that hold a string or a deletion in the current layer.
+        // The keys of the current layer.
         let mut taken = BTreeSet::<Key>::new();
         for unit in &self.versions.units {
             if unit.rows.iter().any(|(key, _)| taken.contains(key)) {
@@ -130,9 +137,7 @@ impl Keyspace {
                 taken.clear();
             }
             for (key, stored) in &unit.rows {
-                if stored.as_ref().is_none_or(StoredValue::is_string) {
-                    taken.insert(key.clone());
-                }
+                taken.insert(key.clone());
                 self.commit_row(key.clone(), stored.as_ref()).await?;
             }
             unit.pages.iter().cloned().try_for_each(|(key, page)| self.commit_page(key, page))?;
@@ -180,8 +185,4 @@ impl Since {
             }
         }
     }
-}
-
-pub fn is_enabled(host: &Host) -> bool {
-    host.setting(&REDIS_SEPARATE_VERSIONS) != 0 && host.cluster_version() >= LAYERS_SINCE
 }

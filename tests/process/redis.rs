@@ -634,7 +634,7 @@ fn import_copies_the_keys_of_a_redis_server() {
     target.request("SELECT 3");
     target.request("RPUSH long replaced");
     let from = format!("127.0.0.1:{}", redis.1);
-    let output = cluster.nomad(&["redis", "import", &from, "--database", "3", "-o", "json"]);
+    let output = cluster.nomad(&["redis", "import", &from, "--database", "3", "--overwrite", "-o", "json"]);
     let output: serde_json::Value = serde_json::from_str(&output).unwrap();
     let counts =
         ["keys", "collections_left_out", "unfit_left_out"].map(|name| output[name].as_u64().unwrap());

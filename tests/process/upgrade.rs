@@ -637,7 +637,7 @@ fn a_node_of_release_1_is_named_and_hides_no_upgraded_node() {
     // Importing strings needs no transactions.
     let dump = c.dir().join("dump.rdb");
     std::fs::write(&dump, b"REDIS0011\x00\x01k\x01v\xff\0\0\0\0\0\0\0\0").unwrap();
-    succeeds(c, &format!("redis import {}", dump.display()));
+    succeeds(c, &format!("redis import {} --overwrite", dump.display()));
     assert_eq!(succeeds(c, "kv get k").out, b"v");
 
     let backup = format!("backup now {}", c.dir().join("backup").display());

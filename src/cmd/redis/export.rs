@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 use serde::Serialize;
 
 use super::failures::describe;
@@ -20,7 +20,7 @@ use nodenomad_client::Error;
 use nodenomad_model::wording::counted;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::rng::Rng;
-use nodenomad_redis::import::{ExportOptions, Exported, Import, ImportError};
+use nodenomad_redis::import::{BackLength, ExportOptions, Exported, Import, ImportError};
 
 #[derive(Debug, Args)]
 pub struct ExportArgs {
@@ -33,6 +33,22 @@ pub struct ExportArgs {
     /// Make expiring hash fields permanent, so that Redis 7.2 and Valkey can load the file
     #[arg(long)]
     drop_field_expiry: bool,
+    /// Server that will load the file; needed only if a stream has a field that their releases store differently
+    #[arg(long, value_name = "SERVER")]
+    target: Option<Target>,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Target {
+    /// Redis 7.2 to 8.6, or Valkey up to 9.0
+    #[value(name = "redis-7.2")]
+    Redis72,
+    /// Redis 8.8 or later
+    #[value(name = "redis-8.8")]
+    Redis88,
+    /// Valkey 9.1 or later
+    #[value(name = "valkey-9.1")]
+    Valkey91,
 }
 
 #[derive(Serialize)]
@@ -55,7 +71,11 @@ impl ExportArgs {
         // As for a backup, the hold is optional: without it, the export may still finish in time.
         let hold = HistoryHoldGuard::acquire(&client, Exec::Threads, name).await;
         let mut progress = Progress::start(&ui, "exporting", Unit::Bytes, None);
-        let options = ExportOptions { drops_field_expiry: self.drop_field_expiry };
+        let back_length = self.target.map(|target| match target {
+            Target::Redis72 => BackLength::Padded,
+            Target::Redis88 | Target::Valkey91 => BackLength::Minimal,
+        });
+        let options = ExportOptions { drops_field_expiry: self.drop_field_expiry, back_length };
         let exported = match Import::new(&client, None, Exec::Threads, Rng::system()).await {
             Ok(run) => {
                 run.export(options, &mut partial.file, &mut |bytes| progress.set_position(bytes)).await

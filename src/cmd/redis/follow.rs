@@ -9,7 +9,6 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use super::failures::describe;
-use super::report::warn_about_databases;
 use crate::input::keypress::KeypressReader;
 use crate::input::signals::Signals;
 use crate::output::exit::Exit;
@@ -145,9 +144,7 @@ impl Display<'_> {
         if self.shown.is_some_and(|(state, at)| state == status.state && at.elapsed() < interval) {
             return;
         }
-        if self.shown.replace((status.state, Instant::now())).is_none() {
-            warn_about_databases(self.ui, &status.unselected);
-        }
+        self.shown = Some((status.state, Instant::now()));
         if let Some(why) = &status.interruption {
             self.ui.warn(&format!("connecting again: {}", escape::cell(why.as_bytes())));
         }

@@ -1,8 +1,9 @@
 //! `nomad redis`: moves data from Redis into the cluster and back. [`nodenomad_redis::import`] does the work.
 
 mod source;
-mod failures;
 mod report;
+mod failures;
+mod copy;
 mod follow;
 mod export;
 
@@ -12,15 +13,18 @@ use clap::{ArgGroup, Args, Subcommand};
 
 use crate::cluster::global::Global;
 use crate::cluster::session;
+use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
-use crate::output::interruption::InterruptionNotice;
 use crate::output::progress::{Progress, Unit};
 use crate::output::ui::Ui;
 use failures::to_failure;
 use nodenomad_model::key::Database;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::rng::Rng;
-use nodenomad_redis::import::{FollowOptions, Import, ImportError, Source};
+use nodenomad_redis::import::{FollowOptions, Import, ImportOptions, Source};
+
+const FOLLOW_QUESTION: &str = "Delete any unfinished copy of another source, and with --all-databases the function \
+                               libraries that this source does not have? This cannot be undone.";
 
 /// Move data from and to Redis
 #[derive(Debug, Subcommand)]
@@ -28,8 +32,8 @@ pub enum Redis {
     /// Copy keys from Redis or from RDB files, once or continuously
     ///
     /// The source is only read and can keep serving. A single copy may miss concurrent changes; with
-    /// --follow, the cluster keeps up with the source until you switch. Keys that already exist in this cluster are
-    /// overwritten. Exits with 1 if a key was left out.
+    /// --follow, the cluster keeps up with the source until you switch. Without --overwrite, the command refuses to
+    /// replace different values. Exits with 1 if a key was left out.
     Import(ImportArgs),
     /// Write a snapshot of all databases and functions as an RDB file
     ///
@@ -44,7 +48,7 @@ pub struct ImportArgs {
     /// HOST:PORT or a redis:// or rediss:// URL of a server or of any node of a Redis Cluster, or RDB files
     #[arg(value_name = "SOURCE", required = true)]
     from: Vec<String>,
-    /// Redis database to copy, into the database with the same number; by default that of the URL, or 0
+    /// Redis database to copy, into the database with the same number; by default that of the URL, or 0 if it is the only one
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(..16))]
     database: Option<u8>,
     /// Copy all databases, and the function libraries
@@ -56,9 +60,18 @@ pub struct ImportArgs {
     /// Verify a rediss:// server with the CA certificates in this PEM file, instead of the system's
     #[arg(long, value_name = "FILE")]
     source_ca: Option<PathBuf>,
-    /// Delete the keys of the selected databases that the source does not have
-    #[arg(long, conflicts_with_all = ["verify", "dry_run"])]
+    /// Replace the keys and function libraries that differ from those of the source
+    #[arg(long, conflicts_with = "verify")]
+    overwrite: bool,
+    /// Delete the keys of the selected databases that the source does not have; nomad job undo brings them back
+    #[arg(long, conflicts_with = "verify")]
     delete_missing: bool,
+    /// With --delete-missing, delete without a job, and keep no history for nomad job undo
+    #[arg(long, requires = "delete_missing")]
+    no_undo: bool,
+    /// Accept the base file of an append-only log, which lacks the writes since the log's last rewrite
+    #[arg(long)]
+    base_only: bool,
     /// Load empty databases, and keep applying the source's changes; press s or send SIGUSR1 to switch
     #[arg(long)]
     follow: bool,
@@ -71,7 +84,7 @@ pub struct ImportArgs {
     /// Compare the cluster with the source without writing; exits with 1 if they differ
     #[arg(long)]
     verify: bool,
-    /// Report what would not fit without writing; exits with 1 if anything would not
+    /// Make all checks without writing; exits with 1 if anything would not fit
     #[arg(long)]
     dry_run: bool,
 }
@@ -97,13 +110,21 @@ impl Redis {
         };
         let client = session::connect(global).await?;
         let import = Import::new(&client, database, Exec::Threads, Rng::system()).await;
-        let import = import.or_fail(|| "cannot start the import".to_owned())?;
-        let Some(server) = server else { return args.run_once(&ui, &import, &source).await };
-        let options = FollowOptions {
+        let import = import.or_fail(|| "cannot start the import".to_owned())?.with_options(ImportOptions {
+            overwrites: args.overwrite,
             deletes_missing: args.delete_missing,
-            must_resume: args.finish,
-            is_forced: args.force,
-        };
+            skips_undo: args.no_undo,
+            accepts_unselected: args.all_databases || args.database.or(url_database).is_some(),
+            accepts_log_base: args.base_only,
+        });
+        if args.verify || args.dry_run {
+            return args.read_only(&ui, &import, &source).await;
+        }
+        let Some(server) = server else { return copy::run(&ui, &import, &source).await };
+        if args.delete_missing && !ui.confirm(FOLLOW_QUESTION)? {
+            return Ok(Exit::No);
+        }
+        let options = FollowOptions { must_resume: args.finish, is_forced: args.force };
         follow::run(&ui, &import, server, options).await
     }
 }
@@ -118,28 +139,16 @@ impl ImportArgs {
         Ok(Database::new(self.database.or(in_url).unwrap_or(0)).filter(|_| !self.all_databases))
     }
 
-    async fn run_once(&self, ui: &Ui, import: &Import, source: &Source) -> CommandResult {
-        let address = if let Source::Server(server) = source { server.address.as_str() } else { "" };
-        let failed = |error: ImportError| to_failure(&error, address, import);
-        let label = if self.verify || self.dry_run { "reading" } else { "copying" };
-        let mut progress = Progress::start(ui, label, Unit::Keys, None);
+    /// Runs a comparison or a dry run.
+    async fn read_only(&self, ui: &Ui, import: &Import, source: &Source) -> CommandResult {
+        let failed = |error| to_failure(&error, source, import);
+        let mut progress = Progress::start(ui, "reading", Unit::Keys, None);
         let mut show_progress = |keys| progress.set_position(keys);
         if self.verify {
             let verification = import.verify(source, &mut show_progress).await.map_err(failed)?;
             return report::verification(ui, &verification, progress.finish());
         }
-        if self.dry_run {
-            let inspection = import.inspect(source, &mut show_progress).await.map_err(failed)?;
-            return report::inspection(ui, &inspection, progress.finish(), self.all_databases);
-        }
-        let mut notice =
-            InterruptionNotice::new(ui, "the import may be partial; run it again to complete it");
-        let copied = import.copy(source, self.delete_missing, &mut show_progress).await;
-        notice.text.take();
-        let options = report::CopyOptions {
-            deletes_missing: self.delete_missing,
-            copies_functions: self.all_databases,
-        };
-        report::copy(&ui.after_write(), &copied.map_err(failed)?, progress.finish(), options)
+        let inspection = import.inspect(source, &mut show_progress).await.map_err(failed)?;
+        report::inspection(ui, &inspection, progress.finish())
     }
 }

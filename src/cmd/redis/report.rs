@@ -10,15 +10,10 @@ use crate::output::failure::CommandResult;
 use crate::output::format;
 use crate::output::ui::Ui;
 use nodenomad_model::wording::counted;
-use nodenomad_redis::import::{Copied, Inspection, NamedKey, Tally, Verification};
+use nodenomad_redis::import::{Copied, Inspection, NamedKey, Plan, Tally, Verification};
 use nodenomad_tui::escape::{self, JsonKey};
 
-const KEY_COLUMNS: usize = 28;
-
-pub struct CopyOptions {
-    pub deletes_missing: bool,
-    pub copies_functions: bool,
-}
+pub const KEY_COLUMNS: usize = 28;
 
 #[derive(Serialize)]
 struct KeyNote {
@@ -51,6 +46,8 @@ struct CopySummary<'a> {
     /// The keys of the cluster that the source does not have.
     deleted: u64,
     not_in_source: Option<u64>,
+    /// The job that has deleted keys.
+    job: Option<u64>,
 }
 
 #[derive(Serialize)]
@@ -58,6 +55,10 @@ struct DryRunSummary<'a> {
     #[serde(flatten)]
     source: SourceSummary<'a>,
     unsupported_commands: Vec<&'a String>,
+    /// The number of keys that would be deleted, and (below) the first of them.
+    deleted: u64,
+    missing: Vec<KeyNote>,
+    missing_libraries: &'a [String],
 }
 
 #[derive(Serialize)]
@@ -113,45 +114,17 @@ fn exit(is_complete: bool) -> CommandResult {
     Ok(if is_complete { Exit::Done } else { Exit::No })
 }
 
-pub fn warn_about_databases(ui: &Ui, unselected: &BTreeMap<u64, u64>) {
-    for (database, keys) in unselected {
-        ui.warn(&format!(
-            "database {database} ({}) is not selected; see --all-databases",
-            counted(*keys, "key", "keys")
-        ));
-    }
+/// A phrase such as "2 keys and 1 function library", or `None` if both are 0.
+pub fn keys_and_libraries(keys: u64, libraries: u64) -> Option<String> {
+    let keys = (keys > 0).then(|| counted(keys, "key", "keys"));
+    let libraries = (libraries > 0).then(|| counted(libraries, "function library", "function libraries"));
+    keys.into_iter().chain(libraries).reduce(|keys, libraries| format!("{keys} and {libraries}"))
 }
 
-fn warn_about_source(ui: &Ui, tally: &Tally) {
-    warn_about_databases(ui, &tally.unselected);
-    if tally.has_log_base {
-        ui.warn(
-            "the base file of an append-only log lacks the writes since the log's last rewrite; \
-             start Redis on the whole log, and import from that server",
-        );
-    }
-}
-
-fn warn_about_unselected(ui: &Ui, tally: &Tally, copies_functions: bool) {
-    warn_about_source(ui, tally);
-    if !copies_functions && !tally.libraries.is_empty() {
-        let libraries = counted(tally.libraries.len(), "function library", "function libraries");
-        ui.warn(&format!("only --all-databases copies the source's {libraries}"));
-    }
-}
-
-pub fn copy(
-    ui: &Ui,
-    Copied { tally, missing }: &Copied,
-    duration: Duration,
-    options: CopyOptions,
-) -> CommandResult {
-    let result = CopySummary {
-        source: summary(tally, duration),
-        libraries: if options.copies_functions { tally.libraries.len() } else { 0 },
-        deleted: missing.filter(|_| options.deletes_missing).unwrap_or(0),
-        not_in_source: *missing,
-    };
+pub fn copy(ui: &Ui, copied: &Copied, job: Option<u64>, duration: Duration) -> CommandResult {
+    let &Copied { ref tally, libraries, missing, deleted } = copied;
+    let result =
+        CopySummary { source: summary(tally, duration), libraries, deleted, not_in_source: missing, job };
     let page = || {
         let mut text = format!("imported {}", counted(tally.keys, "key", "keys"));
         if result.libraries > 0 {
@@ -164,8 +137,7 @@ pub fn copy(
         text + &key_list("left out", left_out(tally), &tally.left_out)
     };
     ui.show(&result, page, || tally.keys.to_string())?;
-    warn_about_unselected(ui, tally, options.copies_functions);
-    if let Some(count) = missing.filter(|count| *count > 0 && !options.deletes_missing) {
+    if let Some(count) = missing.filter(|count| *count > deleted) {
         ui.warn(&format!(
             "{} not in the source; see --delete-missing",
             counted(count, "key here is", "keys here are")
@@ -174,20 +146,21 @@ pub fn copy(
     exit(left_out(tally) == 0)
 }
 
-pub fn inspection(
-    ui: &Ui,
-    inspection: &Inspection,
-    duration: Duration,
-    copies_functions: bool,
-) -> CommandResult {
-    let Inspection { tally, unsupported_commands } = inspection;
+pub fn inspection(ui: &Ui, inspection: &Inspection, duration: Duration) -> CommandResult {
+    let Inspection { plan: Plan { tally, missing, missing_libraries, .. }, unsupported_commands } =
+        inspection;
     let result = DryRunSummary {
         source: summary(tally, duration),
         unsupported_commands: unsupported_commands.iter().collect(),
+        deleted: missing.keys,
+        missing: notes(&missing.named),
+        missing_libraries,
     };
     let page = || {
         let mut text = format!("would import {}", counted(tally.keys, "key", "keys"));
         text += &key_list("would leave out", left_out(tally), &tally.left_out);
+        text += &key_list("would delete", missing.keys, &missing.named);
+        missing_libraries.iter().for_each(|name| text += &format!("\nwould delete the library {name}"));
         if !unsupported_commands.is_empty() {
             text += "\ncommands that the source has run, and that are not supported:";
             unsupported_commands
@@ -197,7 +170,6 @@ pub fn inspection(
         text
     };
     ui.show(&result, page, || tally.keys.to_string())?;
-    warn_about_unselected(ui, tally, copies_functions);
     exit(left_out(tally) == 0 && unsupported_commands.is_empty())
 }
 
@@ -222,6 +194,5 @@ pub fn verification(ui: &Ui, verification: &Verification, duration: Duration) ->
         text
     };
     ui.show(&result, page, || total.to_string())?;
-    warn_about_source(ui, tally);
     exit(total == 0)
 }

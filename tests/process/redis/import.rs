@@ -114,27 +114,26 @@ fn repeated_import_reports_and_removes_what_is_missing() {
     load_library(&mut source);
     (0..30).for_each(|n| execute(&mut source, &format!("RPUSH long {n}{}", "x".repeat(200_000))));
 
-    let (result, warnings) = import(&cluster, &from, 0);
+    let (result, _) = import(&cluster, &format!("{from} --database 0"), 0);
     assert_eq!((&result["keys"], &result["other_databases"]), (&json!(4), &json!({"1": 1})), "{result}");
-    assert!(warnings.contains("database 1 (1 key)") && warnings.contains("1 function library"), "{warnings}");
 
     execute(&mut source, "LPOP q, DEL session");
-    let (result, warnings) = import(&cluster, &from, 0);
+    let (result, warnings) = import(&cluster, &format!("{from} --database 0"), 0);
     assert!(result["not_in_source"] == 2 && warnings.contains("--delete-missing"), "{result} {warnings}");
     execute(&mut target, "HSET h b changed");
-    let (result, _) = import(&cluster, &format!("{from} --verify"), 1);
+    let (result, _) = import(&cluster, &format!("{from} --database 0 --verify"), 1);
     assert_eq!(named_keys(&result["differences"]), ["h", "q", "session"]);
 
-    let (result, _) = import(&cluster, &format!("{from} --all-databases --delete-missing"), 0);
+    let (result, _) = import(&cluster, &format!("{from} --all-databases --overwrite --delete-missing -y"), 0);
     assert_eq!((&result["keys"], &result["deleted"]), (&json!(3), &json!(2)), "{result}");
     assert_eq!([integer(&mut target, "EXISTS q session"), integer(&mut target, "FCALL one 0")], [0, 1]);
     import(&cluster, &format!("{from} --all-databases --verify"), 0);
 
     execute(&mut source, "SETBIT bloom 200000000 1, SET _/reserved 1, SWAPDB 5 6, DEL long");
-    let (result, _) = import(&cluster, &format!("{from} --dry-run"), 1);
+    let (result, _) = import(&cluster, &format!("{from} --database 0 --dry-run"), 1);
     assert_eq!(named_keys(&result["left_out"]), ["_/reserved", "bloom"]);
     assert_eq!(result["unsupported_commands"], json!(["SWAPDB"]));
-    let output = run(&cluster, &format!("redis import {from}"));
+    let output = run(&cluster, &format!("redis import {from} --database 0"));
     assert!(output.code == 1 && output.text().contains("bloom: a value is too large"), "{output:?}");
 
     execute(&mut source, "ACL SETUSER default -psync");
@@ -145,8 +144,97 @@ fn repeated_import_reports_and_removes_what_is_missing() {
     succeeds(&cluster, "class set cart/ persistent writes=available -y");
     execute(&mut source, "FLUSHALL, RPUSH cart/ann milk, SAVE");
     let files = format!("{FIXTURES}/redis-7.2.rdb {}", cluster.dir().join("dump.rdb").display());
-    let partial = fails(&cluster, &format!("redis import {files}"), 6);
+    let partial = fails(&cluster, &format!("redis import {files} --database 0"), 6);
     assert!(partial.err.contains("key cart/ann") && partial.err.contains("is partial"), "{partial:?}");
+}
+
+/// Writes an RDB file of strings in database 0, and returns its path.
+fn write_strings(
+    cluster: &Cluster,
+    name: &str,
+    pairs: impl IntoIterator<Item = (String, &'static str)>,
+) -> String {
+    let mut file = b"REDIS0011".to_vec();
+    for (key, value) in pairs {
+        file.extend(
+            [&[0, key.len() as u8][..], key.as_bytes(), &[value.len() as u8], value.as_bytes()].concat(),
+        );
+    }
+    let path = cluster.dir().join(name);
+    std::fs::write(&path, [&file[..], b"\xff\0\0\0\0\0\0\0\0"].concat()).unwrap();
+    path.display().to_string()
+}
+
+#[test]
+fn different_values_need_overwrite() {
+    let (cluster, port) = start_gateway("admin");
+    let mut target = RespConnection::open(port);
+    // The existing keys are in the second batch.
+    let file = write_strings(&cluster, "a.rdb", (0..5000).map(|n| (format!("k{n}"), "new")));
+    execute(&mut target, "SET k4997 new, SET k4998 own, RPUSH k4999 own");
+    for mode in ["", " --dry-run"] {
+        let refused = fails(&cluster, &format!("redis import {file}{mode}"), 2);
+        assert!(refused.err.contains("2 keys differ") && refused.err.contains("--overwrite"), "{refused:?}");
+    }
+    assert_eq!(integer(&mut target, "DBSIZE"), 3);
+    assert_eq!(import(&cluster, &format!("{file} --overwrite"), 0).0["keys"], 5000);
+    assert_eq!(import(&cluster, &file, 0).0["keys"], 5000, "equal values pass");
+
+    let files = [("b.rdb", "one"), ("c.rdb", "two")];
+    let files = files.map(|(name, value)| write_strings(&cluster, name, [("twice".to_owned(), value)]));
+    let refused = fails(&cluster, &format!("redis import {}", files.join(" ")), 6);
+    assert!(refused.err.contains("key twice") && target.request("GET twice").contains("one"), "{refused:?}");
+}
+
+#[test]
+fn a_server_is_checked_before_the_first_write() {
+    let (cluster, port) = start_gateway("admin");
+    let Some((redis, mut source)) = start_source(&cluster, &[]) else { return };
+    let mut target = RespConnection::open(port);
+    let from = format!("redis import 127.0.0.1:{}", redis.1);
+    execute(&mut source, "SELECT 1, SET other 1, SELECT 0, HSET h a 1");
+    load_library(&mut source);
+    for mode in ["", " --dry-run", " --verify", " --follow"] {
+        let refused = fails(&cluster, &format!("{from}{mode}"), 2);
+        assert!(refused.err.contains("1 key in database 1, 1 function library"), "{refused:?}");
+    }
+    target.send(&[
+        b"FUNCTION",
+        b"LOAD",
+        b"#!lua name=one\nredis.register_function('one', function() return 2 end)",
+    ]);
+    assert!(target.reply().contains("one"));
+    for mode in ["", " --dry-run", " --follow"] {
+        let refused = fails(&cluster, &format!("{from} --all-databases{mode}"), 2);
+        assert!(refused.err.contains("function library one"), "{refused:?}");
+    }
+    assert_eq!([integer(&mut target, "DBSIZE"), integer(&mut target, "FCALL one 0")], [0, 2]);
+
+    execute(&mut target, "HSET h a 1 b 2");
+    assert!(fails(&cluster, &format!("{from} --database 0"), 2).err.contains("1 key differs"));
+    succeeds(&cluster, &format!("{from} --all-databases --overwrite"));
+    assert_eq!([integer(&mut target, "HLEN h"), integer(&mut target, "FCALL one 0")], [1, 1]);
+}
+
+#[test]
+fn a_stream_that_releases_store_differently_needs_a_target() {
+    let (cluster, port) = start_gateway("admin");
+    let mut gateway = RespConnection::open(port);
+    execute(&mut gateway, &format!("XADD s 1-1 a {}", "x".repeat(16_378)));
+    assert!(gateway.request("DUMP s").starts_with("-ERR the stream has a field of 16378 bytes"));
+    let path = cluster.dir().join("dump.rdb");
+    let refused = fails(&cluster, &format!("redis export {}", path.display()), 2);
+    assert!(refused.err.contains("--target") && !path.exists(), "{refused:?}");
+    for (target, end) in [("valkey-9.1", b"xx\x7f\xff"), ("redis-7.2", b"x\x00\xff\xff")] {
+        succeeds(&cluster, &format!("redis export {} --force --target {target}", path.display()));
+        assert!(std::fs::read(&path).unwrap().windows(4).any(|bytes| bytes == end), "{target}");
+        import(&cluster, &format!("{} --verify", path.display()), 0);
+    }
+    let Some((_redis, mut loaded)) = start_source(&cluster, &["--sanitize-dump-payload", "yes"]) else {
+        return;
+    };
+    eventually(|| loaded.request("DBSIZE").starts_with(':'));
+    assert_eq!(loaded.request("XRANGE s - +"), gateway.request("XRANGE s - +"));
 }
 
 #[test]
@@ -223,7 +311,7 @@ fn files_of_all_releases_are_imported_unless_they_are_damaged() {
     assert!(refused.err.contains("checksum") && integer(&mut target, "DBSIZE") == 0, "{refused:?}");
     for release in ["redis-6.2", "redis-7.2", "redis-7.4", "redis-8.8", "valkey-9.1"] {
         let args = format!("{FIXTURES}/{release}.rdb --all-databases");
-        assert_eq!(import(&cluster, &args, 0).0["keys"], 9, "{release}");
+        assert_eq!(import(&cluster, &format!("{args} --overwrite"), 0).0["keys"], 9, "{release}");
         import(&cluster, &format!("{args} --verify"), 0);
         let expected = if release >= "redis-7.4" { ":4102444800000" } else { ":-1" };
         let reply = target.request("HPEXPIRETIME large FIELDS 1 a");
@@ -252,8 +340,14 @@ fn append_only_files_do_not_pass_for_complete_snapshots() {
         std::fs::write(&path, [start, &[u8::from(is_base)][..], rest, mark].concat()).unwrap();
         // The comparison also shows that the refused files have written nothing.
         for mode in modes {
-            let (_, warnings) = import(&cluster, &format!("{}{mode}", path.display()), 0);
-            assert_eq!(warnings.contains("last rewrite"), is_base, "{mode}: {warnings}");
+            let mut args = format!("{}{mode}", path.display());
+            if is_base {
+                let refused = fails(&cluster, &format!("redis import {args}"), 2);
+                assert!(refused.err.contains("last rewrite"), "{mode}: {refused:?}");
+                assert_eq!(run(&cluster, "kv get k").code == 0, mode == " --verify");
+                args += " --base-only";
+            }
+            import(&cluster, &args, 0);
         }
     }
 }
@@ -290,7 +384,7 @@ fn follower_applies_each_change_once_and_defers_expiry() {
 
     // The first snapshot ends with a mark, and the one after `FLUSHALL` has a length.
     execute(&mut source, "SET flushed 1");
-    let mut first = Follower::start(&cluster, &format!("{from} --delete-missing"));
+    let mut first = Follower::start(&cluster, &format!("{from} --delete-missing -y"));
     assert_eq!(integer(&mut target, "EXISTS flushed"), 1);
     execute(&mut source, "CONFIG SET repl-diskless-sync no, FLUSHALL, SET loaded 1 EX 1000");
     eventually(|| integer(&mut target, "EXISTS loaded") == 1 && integer(&mut target, "EXISTS flushed") == 0);
@@ -358,7 +452,7 @@ fn empty_source_deletes_keys_only_if_it_has_been_written() {
         execute(&mut source, "RPUSH q job, SET session 1");
         import(&cluster, &from, 0);
         execute(&mut source, removal);
-        let (result, _) = import(&cluster, &format!("{from} --delete-missing"), 0);
+        let (result, _) = import(&cluster, &format!("{from} --delete-missing -y"), 0);
         assert!(
             result["deleted"] == 2 && integer(&mut target, "EXISTS q session") == 0,
             "{removal}: {result}"
@@ -377,7 +471,7 @@ fn follower_survives_a_failover_and_keeps_its_copy_if_the_source_is_replaced() {
     execute(&mut primary, "INCR n");
     execute(&mut source, &format!("REPLICAOF 127.0.0.1 {}", first.1));
     eventually(|| integer(&mut source, "EXISTS n") == 1);
-    let mut follower = Follower::start(&cluster, &format!("{from} --delete-missing"));
+    let mut follower = Follower::start(&cluster, &format!("{from} --delete-missing -y"));
 
     // A replica without its primary may lack writes, so the copy does not count as caught up.
     drop(first);
@@ -392,7 +486,7 @@ fn follower_survives_a_failover_and_keeps_its_copy_if_the_source_is_replaced() {
     // The follower's last `PSYNC` has started a snapshot, and Redis refuses `SAVE` until that has ended.
     eventually(|| source.request("INFO persistence").contains("rdb_bgsave_in_progress:0"));
     execute(&mut source, "SAVE, CONFIG RESETSTAT");
-    let refused = fails(&cluster, &format!("redis import {from} --follow --delete-missing"), 2);
+    let refused = fails(&cluster, &format!("redis import {from} --follow --delete-missing -y"), 2);
     assert!(refused.err.contains("no keys"), "{refused:?}");
     import(&cluster, &format!("{from} --finish --force"), 0);
     assert_eq!(target.request("GET n"), r"$1\r\n2\r\n");

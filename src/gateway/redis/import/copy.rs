@@ -11,6 +11,7 @@ use futures_util::TryStreamExt;
 
 use super::error::ImportError;
 use super::piece::{Found, Tally};
+use super::plan::Plan;
 use super::source::Source;
 use super::target::Import;
 use super::writer::{Block, Change, Writer};
@@ -24,37 +25,29 @@ const REPLICATION_COMMANDS: [&str; 4] = ["cluster", "psync", "replconf", "sync"]
 
 pub struct Copied {
     pub tally: Tally,
-    /// The number of keys of the cluster that the source does not have. They were deleted if that was requested. `None`
-    /// if they cannot be listed: without the permission, or at cluster version 1.
+    /// The number of function libraries that were copied.
+    pub libraries: usize,
+    /// The number of keys of the cluster that the source does not have. `None` if they cannot be listed: without the
+    /// permission, or at cluster version 1.
     pub missing: Option<u64>,
+    /// How many of them were deleted.
+    pub deleted: u64,
 }
 
 pub struct Inspection {
-    pub tally: Tally,
+    pub plan: Plan,
     /// The commands that the source has executed since its statistics were reset, and that the gateway lacks.
     pub unsupported_commands: BTreeSet<String>,
 }
 
 impl Import {
-    /// Copies the source over the cluster's keys. `progress` gets the number of keys so far.
+    /// Executes a plan, except for its job. `progress` gets the number of keys so far.
     pub async fn copy(
         &self,
         source: &Source,
-        deletes_missing: bool,
+        plan: &Plan,
         progress: &mut dyn FnMut(u64),
     ) -> Result<Copied, ImportError> {
-        let has_transactions = self.version >= TRANSACTIONS_SINCE;
-        // Without transactions, this read refuses a deletion before the first write.
-        if has_transactions || deletes_missing {
-            match self.checkpoint().await {
-                Ok(found) if found.exists() => return Err(ImportError::Unfinished(found.source)),
-                Ok(_) | Err(Error::Forbidden(_)) => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
-        if matches!(source, Source::Files(..)) {
-            self.tally(source, &mut |_| {}).await?;
-        }
         let mut tally = Tally::default();
         let mut writer = Writer::new(self);
         let write = async |batch: Vec<Found>| {
@@ -64,19 +57,24 @@ impl Import {
             Ok::<_, ImportError>(())
         };
         self.read(source, write).await?;
-        if deletes_missing && tally.keys == 0 && self.has_keys().await? && !source.has_been_written().await? {
-            return Err(ImportError::EmptySource);
+        let mut copied = Copied { tally, libraries: 0, missing: None, deleted: 0 };
+        if plan.missing.keys > 0 {
+            // The source can have restarted since the plan.
+            self.check_not_blank(source, &copied.tally).await?;
         }
         if self.scope.database.is_none() {
-            self.store_libraries(&tally.libraries, deletes_missing).await?;
+            self.store_libraries(&copied.tally.libraries, !plan.missing_libraries.is_empty()).await?;
+            copied.libraries = copied.tally.libraries.len();
         }
-        if deletes_missing {
-            return Ok(Copied { tally, missing: Some(writer.delete_until(self.started_at).await?) });
+        if plan.missing.keys > 0 {
+            let is_own = |database, name: &[u8]| !plan.needs_job || !self.is_transactional(database, name);
+            copied.deleted = writer.delete_until(self.started_at, &is_own).await?;
+            return Ok(Copied { missing: Some(copied.deleted), ..copied });
         }
         match self.count_older_keys(&writer).await {
-            Err(_) if !has_transactions => Ok(Copied { tally, missing: None }),
-            Err(Error::Forbidden(_)) => Ok(Copied { tally, missing: None }),
-            count => Ok(Copied { tally, missing: Some(count?) }),
+            Err(_) if self.version < TRANSACTIONS_SINCE => Ok(copied),
+            Err(Error::Forbidden(_)) => Ok(copied),
+            count => Ok(Copied { missing: Some(count?), ..copied }),
         }
     }
 
@@ -86,21 +84,6 @@ impl Import {
             ready(Ok(count + u64::from(writer.is_older(database, &row, self.started_at))))
         })
         .await
-    }
-
-    /// Reads the whole source, and writes nothing.
-    async fn tally(&self, source: &Source, progress: &mut dyn FnMut(u64)) -> Result<Tally, ImportError> {
-        let mut tally = Tally::default();
-        let count = async |batch: Vec<Found>| {
-            batch.iter().for_each(|found| tally.add(found));
-            progress(tally.keys);
-            Ok::<_, ImportError>(())
-        };
-        self.read(source, count).await?;
-        if self.scope.database.is_none() {
-            self.load_libraries(&tally.libraries).await?;
-        }
-        Ok(tally)
     }
 
     /// Finds out what would not fit, and writes nothing.
@@ -119,7 +102,7 @@ impl Import {
                 unsupported_commands.extend(unsupported.map(|name| name.replace('|', " ").to_uppercase()));
             }
         }
-        Ok(Inspection { tally: self.tally(source, progress).await?, unsupported_commands })
+        Ok(Inspection { plan: self.plan(source, true, progress).await?, unsupported_commands })
     }
 }
 

@@ -1,8 +1,12 @@
 //! The errors of an import, classified by what the user can do about them.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 
+use super::piece::NamedKey;
 use super::resp_client::RespClientError;
+use crate::values::dump::packed::AmbiguousLength;
 use nodenomad_client::Error;
 
 /// A failed import.
@@ -17,10 +21,27 @@ pub enum ImportError {
     Write { key: Bytes, source: Box<Error> },
     #[error("cannot import key {}: {why}", .key.escape_ascii())]
     Key { key: Bytes, why: String },
+    /// `keys` are the first of them.
+    #[error("the import would replace different values")]
+    KeysDiffer { count: u64, keys: Vec<NamedKey> },
+    #[error("the import would replace the function library {0}, whose code differs")]
+    LibraryDiffers(String),
+    #[error("key {} has got a different value since the import began", .0.escape_ascii())]
+    WrittenMeanwhile(Bytes),
+    /// `keys` has the number of keys in each other database.
+    #[error("the source has more than database 0")]
+    Unselected { keys: BTreeMap<u64, u64>, libraries: usize },
+    #[error("the file is only the base of an append-only log")]
+    LogBase,
+    /// Contains the reason.
+    #[error("the deletion of the missing keys could not be undone")]
+    NoUndo(String),
     #[error("cannot read {name}: {why}")]
     Snapshot { name: String, why: String },
     #[error("cannot write the exported data")]
     Output(#[source] std::io::Error),
+    #[error("cannot export key {} without knowing the target server", .key.escape_ascii())]
+    NeedsTarget { key: Bytes, source: AmbiguousLength },
     #[error("cannot import the function libraries: {0}")]
     Functions(String),
     #[error("only {0} of the 16384 slots of the Redis Cluster have a primary")]

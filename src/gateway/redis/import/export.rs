@@ -8,6 +8,7 @@ use futures_util::TryStreamExt;
 use super::error::ImportError;
 use super::target::Import;
 use crate::values::dump::file::{FileWriter, Output};
+use crate::values::dump::packed::BackLength;
 use crate::values::dump::paged::{EncodeError, PagedEncoder};
 use crate::values::dump::rdb;
 use nodenomad_client::types::LoadedKey;
@@ -18,6 +19,8 @@ use nodenomad_model::bulk::Kind;
 pub struct ExportOptions {
     /// Makes expiring hash fields permanent, because Redis 7.2 cannot load them.
     pub drops_field_expiry: bool,
+    /// The form that the target server reads. Without it, a key that depends on the form is refused.
+    pub back_length: Option<BackLength>,
 }
 
 pub struct Exported {
@@ -27,15 +30,6 @@ pub struct Exported {
     pub needs_redis_7_4: bool,
     /// A warning for each graph and view.
     pub skipped: Vec<String>,
-}
-
-impl From<EncodeError> for ImportError {
-    fn from(error: EncodeError) -> ImportError {
-        match error {
-            EncodeError::Cluster(error) => ImportError::Cluster(error),
-            EncodeError::Output(error) => ImportError::Output(error),
-        }
-    }
 }
 
 impl Import {
@@ -74,9 +68,13 @@ impl Import {
                 file.select(database.number());
                 let name = row.key.to_name();
                 let key = LoadedKey::from_row(&client, row, at);
-                let encoder =
-                    PagedEncoder { key, file: &mut file, drops_field_expiry: options.drops_field_expiry };
-                encoder.write(&name).await?;
+                let ExportOptions { drops_field_expiry, back_length } = options;
+                let encoder = PagedEncoder { key, file: &mut file, drops_field_expiry, back_length };
+                encoder.write(&name).await.map_err(|error| match error {
+                    EncodeError::Cluster(error) => ImportError::Cluster(error),
+                    EncodeError::Output(error) => ImportError::Output(error),
+                    EncodeError::Ambiguous(source) => ImportError::NeedsTarget { key: name.clone(), source },
+                })?;
                 keys += 1;
             }
         }

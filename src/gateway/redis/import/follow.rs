@@ -24,7 +24,7 @@
 //!   `redis::import::follower_applies_each_change_once_and_defers_expiry` and
 //!   `redis::import::follower_survives_a_failover_and_keeps_its_copy_if_the_source_is_replaced`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -56,8 +56,6 @@ const QUEUED_MESSAGES: usize = 16;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FollowOptions {
-    /// Allows replacing an unfinished copy of another source, and deleting the libraries that this source lacks.
-    pub deletes_missing: bool,
     /// Fail unless an earlier run has left a checkpoint.
     pub must_resume: bool,
     /// Switch with the copy as it is, without contacting the source.
@@ -87,14 +85,11 @@ pub struct FollowStatus {
     pub lag: Option<Duration>,
     /// Why the follower is connecting again.
     pub interruption: Option<String>,
-    /// The number of keys in each database that was not selected, when loading began.
-    pub unselected: BTreeMap<u64, u64>,
 }
 
 struct Follower<'a> {
     import: &'a Import,
     server: &'a Server,
-    options: FollowOptions,
     is_switch_requested: &'a AtomicBool,
     report: &'a mut dyn FnMut(&FollowStatus),
     writer: Writer<'a>,
@@ -120,15 +115,18 @@ impl Import {
         let found = self.checkpoint().await?;
         self.check(&found, options).await?;
         if !found.is_switched && !options.is_forced {
-            server.primaries().await?;
+            let tally = self.survey(&mut server.primaries().await?).await?;
+            // Once the import has begun, the cluster's libraries are its own earlier copies.
+            if !found.exists() {
+                self.check_libraries(&tally.libraries).await?;
+            }
         }
         let writer = Writer::take_over(self).await?;
         self.check(writer.checkpoint(), options).await?;
-        let may_delete_foreign_keys = options.deletes_missing && writer.checkpoint().exists();
+        let may_delete_foreign_keys = self.options.deletes_missing && writer.checkpoint().exists();
         let mut follower = Follower {
             import: self,
             server,
-            options,
             is_switch_requested,
             report,
             writer,
@@ -360,6 +358,8 @@ impl Follower<'_> {
                 return Err(RespClientError::from(io::Error::other("a primary has failed over")).into());
             }
         }
+        // The source can have got other databases since the start.
+        self.import.survey(&mut primaries).await?;
         self.copy_libraries(&mut primaries).await
     }
 
@@ -376,11 +376,8 @@ impl Follower<'_> {
         self.copy_libraries(primaries).await?;
         self.writer.save(checkpoint).await?;
         self.status.keys = 0;
-        // A Redis Cluster has only one database.
-        self.status.unselected = primaries[0].databases().await?.unwrap_or_default();
-        self.status.unselected.retain(|number, _| !self.import.scope.selects(*number));
         self.enter(FollowState::Loading);
-        self.writer.delete_until(Timestamp::MAX).await.map(drop)
+        self.writer.delete_until(Timestamp::MAX, &|_, _| true).await.map(drop)
     }
 
     /// Commits `blocks` with those that are waiting. Returns whether a client of the source has caused any of them.
@@ -416,6 +413,6 @@ impl Follower<'_> {
         for primary in primaries {
             codes.extend(primary.libraries().await?);
         }
-        self.import.store_libraries(&codes, self.options.deletes_missing).await
+        self.import.store_libraries(&codes, self.import.options.deletes_missing).await
     }
 }

@@ -16,7 +16,7 @@ use nodenomad_model::version::HIDDEN_KEYSPACE_SINCE;
 
 impl Import {
     /// Runs the top level of each library, which declares its functions. Writes nothing.
-    pub(super) async fn load_libraries(&self, codes: &BTreeSet<Bytes>) -> Result<Libraries, ImportError> {
+    async fn load_libraries(&self, codes: &BTreeSet<Bytes>) -> Result<Libraries, ImportError> {
         if !codes.is_empty() && self.version < HIDDEN_KEYSPACE_SINCE {
             return Err(ImportError::Functions(FunctionStoreError::NotYet.to_string()));
         }
@@ -30,6 +30,24 @@ impl Import {
         }
         libraries.encode().map_err(ImportError::Functions)?;
         Ok(libraries)
+    }
+
+    /// Fails unless the source's libraries can be stored. Returns the names of the cluster's other libraries.
+    pub(super) async fn check_libraries(&self, codes: &BTreeSet<Bytes>) -> Result<Vec<String>, ImportError> {
+        if self.scope.database.is_some() {
+            return Ok(Vec::new());
+        }
+        let new = self.load_libraries(codes).await?;
+        let mut others = Vec::new();
+        for code in self.stored_libraries(None).await?.difference(codes) {
+            let name = Library::new(code.clone()).map_err(ImportError::Functions)?.name;
+            if new.all().all(|loaded| loaded.library.name != name) {
+                others.push(name);
+            } else if !self.options.overwrites {
+                return Err(ImportError::LibraryDiffers(name));
+            }
+        }
+        Ok(others)
     }
 
     /// Replaces the libraries of the same names. With `deletes_others`, the cluster keeps no other library.

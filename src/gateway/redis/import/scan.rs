@@ -76,28 +76,38 @@ pub struct Scanner<'a> {
     pub batch: Batch,
 }
 
-impl Scanner<'_> {
-    pub async fn read(&mut self, primary: &mut Primary) -> Result<(), ImportError> {
-        let databases = match (primary.databases().await?, self.scope.database) {
+impl Primary {
+    /// Returns the selected databases, and the notes about the others and about the libraries.
+    pub async fn survey(&mut self, scope: Scope) -> Result<(Vec<u64>, Vec<Found>), ImportError> {
+        let databases = match (self.databases().await?, scope.database) {
             (Some(databases), _) => databases,
             (None, Some(_)) => Default::default(),
             (None, None) => {
                 return Err(RespClientError::Refused("INFO does not list the databases".to_owned()).into());
             }
         };
-        let mut selected: Vec<u64> = self.scope.database.iter().map(|it| it.number().into()).collect();
+        let mut selected: Vec<u64> = scope.database.iter().map(|it| it.number().into()).collect();
+        let mut notes = Vec::new();
         for (database, keys) in databases {
-            if !self.scope.selects(database) {
-                self.batch.push(Found::Unselected { database, keys });
-            } else if self.scope.database.is_none() {
+            if !scope.selects(database) {
+                notes.push(Found::Unselected { database, keys });
+            } else if scope.database.is_none() {
                 selected.push(database);
             }
         }
-        match primary.libraries().await {
-            // The libraries only cause a warning then.
-            Err(ImportError::Functions(_)) if self.scope.database.is_some() => {}
-            libraries => libraries?.into_iter().for_each(|code| self.batch.push(Found::Library(code))),
+        match self.libraries().await {
+            // The copy of one database needs no permission for the libraries.
+            Err(ImportError::Functions(_)) if scope.database.is_some() => {}
+            libraries => notes.extend(libraries?.into_iter().map(Found::Library)),
         }
+        Ok((selected, notes))
+    }
+}
+
+impl Scanner<'_> {
+    pub async fn read(&mut self, primary: &mut Primary) -> Result<(), ImportError> {
+        let (selected, notes) = primary.survey(self.scope).await?;
+        notes.into_iter().for_each(|found| self.batch.push(found));
         for database in selected {
             self.read_database(&mut primary.connection, database).await?;
         }

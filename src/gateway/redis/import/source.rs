@@ -7,7 +7,7 @@ use futures_util::future::join;
 use tokio::sync::mpsc::{self, Sender};
 
 use super::error::ImportError;
-use super::piece::{Batch, Found};
+use super::piece::{Batch, Found, Tally};
 use super::scan::Scanner;
 use super::server::Server;
 use super::snapshot;
@@ -53,6 +53,17 @@ impl Import {
         };
         let (produced, consumed) = join(self.produce(source, sender), consuming).await;
         consumed.and(produced)
+    }
+
+    /// Fails if the import would lack data of the source, unless the user has chosen that.
+    pub(super) fn check_complete(&self, tally: &Tally) -> Result<(), ImportError> {
+        if tally.has_log_base && !self.options.accepts_log_base {
+            return Err(ImportError::LogBase);
+        }
+        if self.options.accepts_unselected || tally.unselected.is_empty() && tally.libraries.is_empty() {
+            return Ok(());
+        }
+        Err(ImportError::Unselected { keys: tally.unselected.clone(), libraries: tally.libraries.len() })
     }
 
     async fn produce(&self, source: &Source, output: Sender<Vec<Found>>) -> Result<(), ImportError> {

@@ -19,10 +19,25 @@ use nodenomad_model::version::{ClusterVersion, TRANSACTIONS_SINCE};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::rng::Rng;
 
+/// What the user has allowed.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ImportOptions {
+    /// Replace keys and libraries that differ from those of the source.
+    pub overwrites: bool,
+    /// Delete the keys and libraries that the source lacks. A follower may replace an unfinished copy of another source.
+    pub deletes_missing: bool,
+    /// The copy deletes all missing keys itself, and leaves none to [`Import::deletion_job`].
+    pub skips_undo: bool,
+    /// The user has selected the databases, so the source can have others.
+    pub accepts_unselected: bool,
+    pub accepts_log_base: bool,
+}
+
 /// One run of an import. The modules for its modes add the methods.
 pub struct Import {
     pub(super) client: Client,
     pub(super) scope: Scope,
+    pub(super) options: ImportOptions,
     pub(super) exec: Exec,
     pub(super) rng: Rng,
     pub(super) version: ClusterVersion,
@@ -54,6 +69,7 @@ impl Import {
         Ok(Import {
             client: client.database(Database::default()),
             scope: Scope { database, value_max_bytes },
+            options: ImportOptions::default(),
             exec,
             rng,
             version,
@@ -61,6 +77,10 @@ impl Import {
             started_at,
             effects: Effects::default(),
         })
+    }
+
+    pub fn with_options(self, options: ImportOptions) -> Import {
+        Import { options, ..self }
     }
 
     pub(super) fn keyspace(&self, txn: &Txn, database: Database) -> Keyspace {

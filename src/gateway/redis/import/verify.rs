@@ -14,7 +14,7 @@ use futures_util::TryStreamExt;
 use super::deferral::undefer;
 use super::error::ImportError;
 use super::key_filter::KeyFilter;
-use super::piece::{Found, NamedKey, Piece, Tally, name_key};
+use super::piece::{Found, NAMED_KEYS_MAX, NamedKey, Piece, Tally, name_key};
 use super::source::Source;
 use super::target::Import;
 use crate::collections::view::{CommandError, KeyContent, WriteBuffer};
@@ -48,6 +48,16 @@ pub struct Verification {
     pub differing_libraries: u64,
 }
 
+/// The keys that only the cluster has.
+#[derive(Default)]
+pub struct Surplus {
+    pub keys: u64,
+    /// The first of them.
+    pub named: Vec<NamedKey>,
+    /// How many of them have a class that rules out an undo.
+    pub without_history: u64,
+}
+
 /// What the pieces of one key have shown so far.
 #[derive(Clone, Copy, Debug, Default)]
 struct Comparison {
@@ -68,14 +78,16 @@ struct Now {
     is_deferred: bool,
 }
 
-struct Verifier<'a> {
+pub(super) struct Verifier<'a> {
     import: &'a Import,
     is_deferred: bool,
+    /// Only the keys that a copy would replace count as different.
+    is_for_copy: bool,
     in_progress: BTreeMap<(Database, Bytes), Comparison>,
     filter: KeyFilter,
     /// The number of the source's keys that the cluster has.
     shared_keys: u64,
-    result: Verification,
+    pub result: Verification,
 }
 
 impl Import {
@@ -84,31 +96,72 @@ impl Import {
         source: &Source,
         progress: &mut dyn FnMut(u64),
     ) -> Result<Verification, ImportError> {
-        let mut verifier = Verifier {
-            import: self,
-            is_deferred: self.checkpoint().await?.exists(),
-            in_progress: BTreeMap::new(),
-            filter: KeyFilter::default(),
-            shared_keys: 0,
-            result: Verification::default(),
-        };
-        let compare = async |batch: Vec<Found>| {
-            verifier.compare_batch(&batch).await?;
-            progress(verifier.result.tally.keys);
-            Ok::<_, ImportError>(())
-        };
-        self.read(source, compare).await?;
-        verifier.find_surplus_keys().await?;
+        let is_deferred = self.checkpoint().await?.exists();
+        let mut verifier = Verifier { is_deferred, is_for_copy: false, ..Verifier::for_copy(self) };
+        verifier.compare(source, progress).await?;
+        let surplus = verifier.find_surplus_keys().await?;
         let mut result = verifier.result;
+        result.differing += surplus.keys;
+        result.differences.extend(surplus.named);
+        result.differences.truncate(NAMED_KEYS_MAX);
         if self.scope.database.is_none() {
             let stored: BTreeSet<Bytes> = self.stored_libraries(None).await?;
             result.differing_libraries = result.tally.libraries.difference(&stored).count() as u64;
         }
         Ok(result)
     }
+
+    /// Fails if a first piece would replace a different value that is too new for the checks of the plan.
+    pub(super) async fn check_late_write(
+        &self,
+        piece: &Piece,
+        keyspace: &mut Keyspace,
+    ) -> Result<(), ImportError> {
+        if keyspace.last_write_timestamp(&piece.key).await? <= Some(self.started_at) {
+            return Ok(());
+        }
+        let now = Now { ms: self.clock.now_ms(), is_deferred: false };
+        match keyspace.run_direct(|keys| Comparison::default().continued(piece, keys, now)).await? {
+            Ok(found) if !found.exists || piece.is_last && found.difference.is_none() => Ok(()),
+            _ => Err(ImportError::WrittenMeanwhile(piece.key.clone())),
+        }
+    }
 }
 
-impl Verifier<'_> {
+impl<'a> Verifier<'a> {
+    pub fn for_copy(import: &'a Import) -> Verifier<'a> {
+        Verifier {
+            import,
+            is_deferred: false,
+            is_for_copy: true,
+            in_progress: BTreeMap::new(),
+            filter: KeyFilter::default(),
+            shared_keys: 0,
+            result: Verification::default(),
+        }
+    }
+
+    /// Reads and checks the whole source, and looks its keys up in the cluster.
+    pub async fn compare(
+        &mut self,
+        source: &Source,
+        progress: &mut dyn FnMut(u64),
+    ) -> Result<(), ImportError> {
+        let import = self.import;
+        let compare = async |batch: Vec<Found>| {
+            self.compare_batch(&batch).await?;
+            progress(self.result.tally.keys);
+            Ok::<_, ImportError>(())
+        };
+        import.read(source, compare).await?;
+        import.check_complete(&self.result.tally)
+    }
+
+    fn add_difference(&mut self, database: Database, key: &[u8], why: &'static str) {
+        self.result.differing += 1;
+        name_key(&mut self.result.differences, database.number().into(), key, why);
+    }
+
     fn now(&self) -> Now {
         Now { ms: self.import.clock.now_ms(), is_deferred: self.is_deferred }
     }
@@ -151,7 +204,13 @@ impl Verifier<'_> {
                         self.compare_piece(piece, &mut only).await?;
                     }
                 },
-                Found::Abandoned(database, key) => _ = self.in_progress.remove(&(*database, key.clone())),
+                Found::Abandoned(database, key) => {
+                    let comparison = self.in_progress.remove(&(*database, key.clone()));
+                    // A copy deletes the key whose pieces it withdraws.
+                    if self.is_for_copy && comparison.is_some_and(|it| it.exists) {
+                        self.add_difference(*database, key, VALUE);
+                    }
+                }
                 _ => {}
             }
         }
@@ -170,17 +229,16 @@ impl Verifier<'_> {
         }
         self.filter.insert(piece.database, &piece.key);
         self.shared_keys += u64::from(comparison.exists);
-        if let Some(why) = comparison.difference {
-            self.result.differing += 1;
-            name_key(&mut self.result.differences, piece.database.number().into(), &piece.key, why);
+        if let Some(why) = comparison.difference.filter(|_| comparison.exists || !self.is_for_copy) {
+            self.add_difference(piece.database, &piece.key, why);
         }
         Ok(())
     }
 
-    async fn find_surplus_keys(&mut self) -> Result<(), ImportError> {
+    pub async fn find_surplus_keys(&self) -> Result<Surplus, ImportError> {
         let mut keys = self.import.stored_keys().await?;
         let mut stored = 0_u64;
-        let mut certain = 0;
+        let mut certain = Surplus::default();
         while let Some((database, row)) = keys.try_next().await? {
             let now = self.now();
             if now.is_due(now.effective(row.expires_at_ms)) {
@@ -188,12 +246,12 @@ impl Verifier<'_> {
             }
             stored += 1;
             if !self.filter.may_contain(database, &row.key) {
-                certain += 1;
-                name_key(&mut self.result.differences, database.number().into(), &row.key, SURPLUS);
+                certain.keys += 1;
+                certain.without_history += u64::from(!self.import.is_transactional(database, &row.key));
+                name_key(&mut certain.named, database.number().into(), &row.key, SURPLUS);
             }
         }
-        self.result.differing += stored.saturating_sub(self.shared_keys).max(certain);
-        Ok(())
+        Ok(Surplus { keys: stored.saturating_sub(self.shared_keys).max(certain.keys), ..certain })
     }
 }
 

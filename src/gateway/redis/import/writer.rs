@@ -46,6 +46,8 @@ use nodenomad_net::compile_once;
 pub const OUTAGE_MAX: Duration = Duration::from_secs(10 * 60);
 pub const RETRY_DELAY: Duration = Duration::from_millis(200);
 
+type KeySelection<'a> = &'a (dyn Fn(Database, &[u8]) -> bool + Sync);
+
 #[derive(Clone, Debug, PartialEq)]
 pub enum Change {
     Piece(Piece),
@@ -151,14 +153,18 @@ impl<'a> Writer<'a> {
         row.stamp <= at && !self.unordered.may_contain(database, &row.key)
     }
 
-    /// Deletes the keys that were last written at or before a timestamp, and returns their number.
+    /// Deletes the selected keys that were last written at or before a timestamp, and returns their number.
     #[compile_once]
-    pub async fn delete_until(&mut self, at: Timestamp) -> Result<u64, ImportError> {
+    pub async fn delete_until(
+        &mut self,
+        at: Timestamp,
+        is_selected: KeySelection<'_>,
+    ) -> Result<u64, ImportError> {
         let mut keys = self.import.stored_keys().await?;
         let mut blocks = Vec::new();
         let mut deleted = 0;
         while let Some((database, row)) = keys.try_next().await? {
-            if self.is_older(database, &row, at) {
+            if self.is_older(database, &row, at) && is_selected(database, &row.key) {
                 blocks.push(Change::Delete(database, Bytes::copy_from_slice(&row.key)).into());
                 deleted += 1;
             }
@@ -285,13 +291,19 @@ impl<'a> Writer<'a> {
         for change in blocks.iter().flat_map(|block| &block.changes) {
             by_database.entry(change.database()).or_default().push(change);
         }
+        let keeps_values = self.checkpoint.is_none() && !self.import.options.overwrites;
         let mut pages = Vec::new();
         for (database, changes) in by_database {
             let mut keyspace = self.import.keyspace(txn, database).with_cache(&self.cache);
-            read_ahead(&changes, &mut keyspace).await?;
+            read_ahead(&changes, keeps_values, &mut keyspace).await?;
             for change in changes {
                 match change {
-                    Change::Piece(piece) => write_piece(piece, self.import.version, &mut keyspace).await?,
+                    Change::Piece(piece) => {
+                        if keeps_values && piece.is_first {
+                            self.import.check_late_write(piece, &mut keyspace).await?;
+                        }
+                        write_piece(piece, self.import.version, &mut keyspace).await?;
+                    }
                     Change::Delete(_, key) => keyspace.delete(key),
                     Change::Command(_, args) => run_command(args, &mut keyspace).await?,
                 }
@@ -314,13 +326,14 @@ fn name_first_key(blocks: &[Block], error: Error) -> ImportError {
     }
 }
 
-/// Reads the rows that the changes will need in few requests. A first piece and a plain `SET` need none.
-async fn read_ahead(changes: &[&Change], keyspace: &mut Keyspace) -> Result<(), Error> {
+/// Reads the rows that the changes will need in few requests. A plain `SET` needs none, and a first piece
+/// only with `keeps_values`.
+async fn read_ahead(changes: &[&Change], keeps_values: bool, keyspace: &mut Keyspace) -> Result<(), Error> {
     let mut names = Vec::new();
     let mut lookups = Vec::new();
     for change in changes {
         match change {
-            Change::Piece(piece) if !piece.is_first => names.push(piece.key.clone()),
+            Change::Piece(piece) if keeps_values || !piece.is_first => names.push(piece.key.clone()),
             Change::Command(_, args) if args[0] != "set" || args.len() == 4 => {
                 names.extend(change.keys().into_iter().cloned());
                 lookups.extend(find(&args[0]).filter(|it| is_point_command(it.command)).map(|_| &args[..]));

@@ -203,7 +203,10 @@ fn dump_payloads_are_interchangeable() {
     // The size of a listpack element has more bytes from 128 and from 16,383 on.
     for bytes in [100, 125, 126, 4095, 4096, 16_377, 16_378, 16_379] {
         cases.push((format!("RPUSH k a {0} b", long(bytes)), "LRANGE k 0 -1"));
-        cases.push((format!("XADD k 1-1 f {0}", long(bytes)), "XRANGE k - +;XREVRANGE k + -"));
+    }
+    let read_stream = "XRANGE k - +;XREVRANGE k + -";
+    for bytes in [100, 125, 126, 4095, 4096, 16_377, 16_379] {
+        cases.push((format!("XADD k 1-1 f {0}", long(bytes)), read_stream));
     }
     with_both(|_, ports| {
         let mut both = ports.map(RespConnection::open);
@@ -224,5 +227,11 @@ fn dump_payloads_are_interchangeable() {
                 assert_eq!(run(line, read), expected, "{case}");
             }
         }
+        // No payload of this stream suits all releases, so the gateway only reads one.
+        let [gateway, redis] = &mut both;
+        run(redis, &format!("DEL k;XADD k 1-1 f {}", long(16_378)));
+        assert_eq!(call(gateway, &[b"RESTORE", b"k", b"0", &bulk(redis, "DUMP k"), b"REPLACE"]), OK);
+        assert_eq!(run(gateway, read_stream), run(redis, read_stream));
+        assert!(gateway.request("DUMP k").starts_with("-ERR the stream has a field of 16378 bytes"));
     });
 }

@@ -5,7 +5,7 @@
 //! encodings of Redis 6.2 to 8 and of Valkey, whatever the version in the footer.
 
 pub(crate) mod rdb;
-mod packed;
+pub(crate) mod packed;
 pub(crate) mod element;
 mod input;
 mod stream;

@@ -12,6 +12,27 @@ const END: u8 = 0xff;
 const LISTPACK_HEADER_BYTES: usize = 6;
 /// The element count in a header stops at this value.
 const COUNT_UNKNOWN: u16 = u16::MAX;
+/// The sizes that have two forms of [`BackLength`].
+const AMBIGUOUS_SIZES: [usize; 3] = [(1 << 14) - 1, (1 << 21) - 1, (1 << 28) - 1];
+
+/// How a server stores the size after a listpack element of exactly 2^14-1, 2^21-1 or 2^28-1 bytes. A server that gets the
+/// other form loads it, and crashes when it reads the element. All other sizes have only one form.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BackLength {
+    /// With a leading zero, up to Redis 8.6 and Valkey 9.0.
+    Padded,
+    /// From Redis 8.8 and Valkey 9.1 on.
+    Minimal,
+}
+
+/// The listpack needs a [`BackLength`].
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the stream has a field of {bytes} bytes, which Redis 8.8 and Valkey 9.1 store differently from earlier releases"
+)]
+pub struct AmbiguousLength {
+    bytes: usize,
+}
 
 pub fn read_intset(bytes: Bytes, budget: &mut Budget) -> Result<Vec<Bytes>, CommandError> {
     let mut reader = Reader::new(bytes);
@@ -36,7 +57,8 @@ pub fn read_listpack(bytes: Bytes, budget: &mut Budget) -> Result<Vec<Bytes>, Co
             0xf4 => reader.integer(8)?,
             _ => return Err(malformed()),
         };
-        let expected = back_length(1 + before - reader.rest.len());
+        let form = if reader.rest.starts_with(&[0]) { BackLength::Padded } else { BackLength::Minimal };
+        let expected = back_length(1 + before - reader.rest.len(), form);
         require(reader.take(expected.len() as u64)? == expected)?;
         Ok(element)
     })
@@ -80,7 +102,8 @@ fn read_sequence(
     Ok(elements)
 }
 
-pub fn write_listpack(elements: &[Bytes]) -> Vec<u8> {
+/// Without `form`, the listpack must suit every server.
+pub fn write_listpack(elements: &[Bytes], form: Option<BackLength>) -> Result<Vec<u8>, AmbiguousLength> {
     let mut bytes = vec![0; LISTPACK_HEADER_BYTES];
     for element in elements {
         let start = bytes.len();
@@ -95,19 +118,49 @@ pub fn write_listpack(elements: &[Bytes]) -> Vec<u8> {
                 bytes.extend([0xf0].iter().chain(&(length as u32).to_le_bytes()).chain(element))
             }
         }
-        bytes.extend(back_length(bytes.len() - start));
+        let size = bytes.len() - start;
+        if form.is_none() && AMBIGUOUS_SIZES.contains(&size) {
+            return Err(AmbiguousLength { bytes: element.len() });
+        }
+        bytes.extend(back_length(size, form.unwrap_or(BackLength::Minimal)));
     }
     bytes.push(END);
     let (total_bytes, count) = (bytes.len() as u32, u16::try_from(elements.len()).unwrap_or(COUNT_UNKNOWN));
     bytes[..4].copy_from_slice(&total_bytes.to_le_bytes());
     bytes[4..LISTPACK_HEADER_BYTES].copy_from_slice(&count.to_le_bytes());
-    bytes
+    Ok(bytes)
 }
 
 /// The size that follows a listpack element, in groups of seven bits, for reading backward.
-fn back_length(bytes: usize) -> Vec<u8> {
-    // From two groups on, Redis does not use the highest value that would fit.
-    let groups = 1 + [128, 16_383, 2_097_151, 268_435_455].iter().filter(|limit| bytes >= **limit).count();
+fn back_length(bytes: usize, form: BackLength) -> Vec<u8> {
+    let is_padded = form == BackLength::Padded && AMBIGUOUS_SIZES.contains(&bytes);
+    let groups = bytes.ilog2() as usize / 7 + 1 + usize::from(is_padded);
     let group = |at: usize| (bytes >> (7 * at) & 0x7f) as u8 | if at + 1 < groups { 0x80 } else { 0 };
     (0..groups).rev().map(group).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The expected bytes for 16,378 are those of Redis 8.6.2 and of Redis 8.8.0.
+    #[test]
+    fn both_forms_of_a_back_length_are_read_and_neither_is_written_by_default() {
+        let cases: [(usize, &[u8], &[u8]); 4] = [
+            (16_377, b"\x7f\xfe", b"\x7f\xfe"),
+            (16_378, b"\x00\xff\xff", b"\x7f\xff"),
+            (16_379, b"\x01\x80\x80", b"\x01\x80\x80"),
+            (2_097_146, b"\x00\xff\xff\xff", b"\x7f\xff\xff"),
+        ];
+        for (bytes, padded, minimal) in cases {
+            let elements = [Bytes::from(vec![b'x'; bytes]), Bytes::from("a")];
+            for (form, expected) in [(BackLength::Padded, padded), (BackLength::Minimal, minimal)] {
+                let listpack = write_listpack(&elements, Some(form)).unwrap();
+                assert!(listpack.ends_with(&[b"x", expected, b"\x81a\x02\xff"].concat()), "{bytes} {form:?}");
+                assert_eq!(read_listpack(listpack.into(), &mut Budget::default()).unwrap(), elements);
+            }
+            let refusal = (padded != minimal).then_some(AmbiguousLength { bytes });
+            assert_eq!(write_listpack(&elements, None).err(), refusal);
+        }
+    }
 }

@@ -5,6 +5,7 @@ use std::io;
 use bytes::Bytes;
 
 use super::file::FileWriter;
+use super::packed::{AmbiguousLength, BackLength};
 use super::{groups, rdb, stream};
 use nodenomad_client::types::LoadedKey;
 use nodenomad_client::{Cause, Error};
@@ -27,12 +28,15 @@ pub enum EncodeError {
     Cluster(#[from] Error),
     #[error(transparent)]
     Output(#[from] io::Error),
+    #[error(transparent)]
+    Ambiguous(#[from] AmbiguousLength),
 }
 
 pub struct PagedEncoder<'a, 'w> {
     pub key: LoadedKey,
     pub file: &'a mut FileWriter<'w>,
     pub drops_field_expiry: bool,
+    pub back_length: Option<BackLength>,
 }
 
 impl PagedEncoder<'_, '_> {
@@ -131,9 +135,9 @@ impl PagedEncoder<'_, '_> {
         for part in parts(fitting - fitting % node_entries) {
             let entries = self.read_stream(|it| it.range(part.clone())).await?;
             first = first.or(entries.first().map(|(id, _)| *id));
-            entries
-                .chunks(node_entries as usize)
-                .for_each(|node| stream::write_node(node, &mut self.file.buffer));
+            for node in entries.chunks(node_entries as usize) {
+                stream::write_node(node, self.back_length, &mut self.file.buffer)?;
+            }
             self.end_part()?;
         }
         let counters = self.read_stream(|it| Ok(stream::counters(it, first))).await?;

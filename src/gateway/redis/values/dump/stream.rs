@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::element::Element;
 use super::input::Input;
-use super::packed;
+use super::packed::{self, AmbiguousLength, BackLength};
 use super::rdb::{self, Reader, Writer, malformed, require};
 use crate::collections::view::CommandError;
 use crate::number::parse_integer;
@@ -22,14 +22,23 @@ const FLAG_SHARED_NAMES: i64 = 2;
 pub fn write(stream: &mut Stream, writer: &mut Writer) -> Result<(), CommandError> {
     let entries = stream.range(0..stream.len())?;
     writer.length(entries.len().div_ceil(NODE_ENTRIES) as u64);
-    entries.chunks(NODE_ENTRIES).for_each(|node| write_node(node, writer));
+    for node in entries.chunks(NODE_ENTRIES) {
+        write_node(node, None, writer).map_err(|error| {
+            CommandError::reject(format!("ERR {error}; use COPY, or nomad redis export --target"))
+        })?;
+    }
     counters(stream, entries.first().map(|(id, _)| *id)).into_iter().for_each(|number| writer.length(number));
     Ok(())
 }
 
-pub fn write_node(node: &[(Id, Vec<Bytes>)], writer: &mut Writer) {
+pub fn write_node(
+    node: &[(Id, Vec<Bytes>)],
+    form: Option<BackLength>,
+    writer: &mut Writer,
+) -> Result<(), AmbiguousLength> {
     writer.string(&[node[0].0.ms.to_be_bytes(), node[0].0.sequence.to_be_bytes()].concat());
-    writer.string(&packed::write_listpack(&node_elements(node)));
+    writer.string(&packed::write_listpack(&node_elements(node), form)?);
+    Ok(())
 }
 
 /// The numbers that follow the nodes. `first` is the ID of the first entry.

@@ -6,6 +6,7 @@ import (
 	"bytes"
 	"encoding/json"
 	"reflect"
+	"strconv"
 	"strings"
 )
 
@@ -71,8 +72,18 @@ func exactNumber(number json.Number) any {
 			return integer
 		}
 	}
-	if float, err := number.Float64(); err == nil {
-		return float
+	float, err := number.Float64()
+	digits := significantDigits(string(number))
+	for _, precision := range []int{-1, len(digits) - 1} {
+		if err == nil && digits == significantDigits(strconv.FormatFloat(float, 'e', precision, 64)) {
+			return float
+		}
 	}
 	return number
+}
+
+// significantDigits drops the sign, the point, the exponent and the outer zeros of a number.
+func significantDigits(number string) string {
+	mantissa, _, _ := strings.Cut(strings.ToLower(number), "e")
+	return strings.Trim(strings.Replace(mantissa, ".", "", 1), "-0")
 }

@@ -43,7 +43,7 @@ func Strict() QueryOption {
 
 // QueryWarning is a probable mistake in a query, such as a field that no row has. It does not change the rows.
 type QueryWarning struct {
-	// Kind is unknown_field, hidden_field, type_mismatch, never_true or empty_prefix. Later releases can add kinds.
+	// Kind is unknown_field, type_mismatch, never_true or empty_prefix. Later releases can add kinds.
 	Kind string
 	// Message says what was found. The wording can change between releases.
 	Message string
@@ -69,7 +69,8 @@ type QueryRow struct {
 }
 
 // Scan replaces the destinations with the columns, which it decodes like [json.Unmarshal]. A null stores the zero value.
-// In an interface, a number is a float64, except that an integer beyond ±2^53 is an int64, or else a [json.Number].
+// In an interface, a number is a float64, except that an integer beyond ±2^53 is an int64. A number whose digits
+// neither can hold is a [json.Number].
 func (r QueryRow) Scan(destinations ...any) error {
 	if len(destinations) != len(r.Values) {
 		return fmt.Errorf("the row has %d columns, but Scan got %d destinations", len(r.Values), len(destinations))

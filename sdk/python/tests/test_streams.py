@@ -66,6 +66,11 @@ def test_a_query_reports_its_warnings_once(node: Node, client: nn.Client) -> Non
     assert [request.strict for request in node.requests] == [False, False, True]
 
 
+def test_a_query_keeps_the_digits_of_fractions(node: Node, client: nn.Client) -> None:
+    node.will([kv_pb2.QueryResponse(columns=["n"], rows_json=["[[99999999999999.99,19.90,0.10000000000000001,0.00]]"])])
+    assert repr(next(client.query("SELECT"))["n"]) == "[Decimal('99999999999999.99'), 19.9, 0.1, 0.0]"
+
+
 def test_a_query_is_retried_only_before_its_first_row(node: Node, client: nn.Client) -> None:
     header = kv_pb2.QueryResponse(columns=["id", "tags"])
     batch = kv_pb2.QueryResponse(rows_json=['[9007199254740993,["a"]]'])

@@ -7,12 +7,12 @@ import { UnavailableError } from "./errors.js";
 import { type CallOptions, checkOptions } from "./options.js";
 import type { Retrier } from "./retry.js";
 
-/** A JSON value. An integer that a `number` cannot hold exactly is a `bigint`. */
+/** A JSON value. An integer that a `number` cannot hold exactly is a `bigint`, and such a fraction is a string. */
 export type Json = null | boolean | number | bigint | string | Json[] | { [field: string]: Json };
 
 /** A probable mistake in a query, such as a field that no row has. It does not change the rows. */
 export interface QueryWarning {
-  /** `unknown_field`, `hidden_field`, `type_mismatch`, `never_true` or `empty_prefix`. Later releases can add kinds. */
+  /** `unknown_field`, `type_mismatch`, `never_true` or `empty_prefix`. Later releases can add kinds. */
   kind: string;
   /** What was found. The wording can change between releases. */
   message: string;
@@ -46,13 +46,23 @@ export function encode(value: Json): string {
   throw new TypeError("a parameter must be a JSON value or a bigint");
 }
 
+/** Whether the nearest `number` has the same significant digits as the text. */
+function fitsNumber(text: string): boolean {
+  const significant = (number: string) => number.replace(/e.*|\D/gi, "").replace(/^0+|0+$/g, "");
+  const digits = significant(text);
+  const nearest = Number(text);
+  if (digits === significant(String(nearest))) return true;
+  return digits.length <= 100 && digits === significant(nearest.toPrecision(digits.length));
+}
+
 /** `JSON.parse` would round large integers, so they are first replaced by objects that no stored value can imitate. */
 function decode(row: string): Json[] {
-  if (!/\d{16}/.test(row)) return JSON.parse(row) as Json[];
+  if (!/[\d.]{16}/.test(row)) return JSON.parse(row) as Json[];
   const mark = randomUUID();
-  const marked = row.replace(/"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g, (token) =>
-    /^-?\d+$/.test(token) && !Number.isSafeInteger(Number(token)) ? `{"${mark}":"${token}"}` : token,
-  );
+  const marked = row.replace(/"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g, (token) => {
+    if (/^-?\d+$/.test(token)) return Number.isSafeInteger(Number(token)) ? token : `{"${mark}":"${token}"}`;
+    return token.startsWith('"') || fitsNumber(token) ? token : `"${token}"`;
+  });
   return JSON.parse(marked, (_name, value: Json) => {
     const digits = value !== null && typeof value === "object" && !Array.isArray(value) ? value[mark] : undefined;
     return typeof digits === "string" ? BigInt(digits) : value;

@@ -94,6 +94,13 @@ test("a query reports its warnings once", async () => {
   );
 });
 
+test("a query returns a fraction as a number unless that changes a digit", async () => {
+  const rowsJson = ["[[99999999999999.99,19.90,0.10000000000000001,0.00,1.5e-7]]"];
+  const cluster = new ScriptedCluster([[{ columns: ["n"], rowsJson, warnings: [] }]]);
+  const n = ["99999999999999.99", 19.9, 0.1, 0, 1.5e-7];
+  assert.deepEqual((await cluster.client.query("SELECT").next()).value, { n });
+});
+
 test("a query keeps large integers exact, and is retried only before its first row", async () => {
   const header = { columns: ["id", "text", "x"], rowsJson: [], warnings: [] };
   const batch = { ...header, columns: [], rowsJson: ['[-9007199254740993,"\\"9007199254740993",0.12345678901234567]'] };
@@ -102,7 +109,7 @@ test("a query keeps large integers exact, and is retried only before its first r
     [header, batch, lost],
   ]);
   const rows = cluster.client.query("SELECT", { parameters: { ids: [2n ** 60n, "a"] } });
-  const row = { id: -9007199254740993n, text: '"9007199254740993', x: 0.12345678901234566 };
+  const row = { id: -9007199254740993n, text: '"9007199254740993', x: "0.12345678901234567" };
   assert.deepEqual((await rows.next()).value, row);
   await assert.rejects(rows.next(), UnavailableError);
   const parametersJson = '{"ids":[1152921504606846976,"a"]}';

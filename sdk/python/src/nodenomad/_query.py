@@ -3,6 +3,7 @@
 import json
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
+from decimal import Decimal
 from typing import Any
 
 from ._errors import UnavailableError
@@ -16,7 +17,7 @@ from ._stream import Stream
 class QueryWarning:
     """A probable mistake in a query, such as a field that no row has. It does not change the rows.
 
-    `kind` is `unknown_field`, `hidden_field`, `type_mismatch`, `never_true` or `empty_prefix`, and later releases can
+    `kind` is `unknown_field`, `type_mismatch`, `never_true` or `empty_prefix`, and later releases can
     add kinds. The wording of `message` can change. `hint` says what to write instead, and can be empty.
     """
 
@@ -26,6 +27,16 @@ class QueryWarning:
 
 
 OnWarning = Callable[[QueryWarning], object]
+
+
+def _fraction(text: str) -> float | Decimal:
+    """Returns a float, unless that would change a digit."""
+    nearest = float(text)
+    if repr(nearest) == text:
+        return nearest
+    exact = Decimal(text)
+    digits = len("".join(map(str, exact.as_tuple().digits)).rstrip("0"))
+    return nearest if exact in (Decimal(repr(nearest)), Decimal(f"{nearest:.{digits}g}")) else exact
 
 
 class QueryCursor:
@@ -70,7 +81,7 @@ class QueryCursor:
         self._warnings = [QueryWarning(found.kind, found.message, found.hint) for found in batch.warnings]
         columns = self._columns = list(batch.columns) or self._columns
         self._has_rows |= bool(batch.rows_json)
-        return (dict(zip(columns, json.loads(row), strict=True)) for row in batch.rows_json)
+        return (dict(zip(columns, json.loads(row, parse_float=_fraction), strict=True)) for row in batch.rows_json)
 
     def close(self) -> None:
         self._stream.close()

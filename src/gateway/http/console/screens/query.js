@@ -8,7 +8,7 @@ import { count, moment, plural, timestampToMs } from '../format.js';
 import { Drawing } from '../graph-drawing.js';
 import { useResource } from '../resource.js';
 import { dataClasses } from '../values.js';
-import { Choice, Escaped, Failure, Heading, Panel, prose, table, typed } from '../widgets.js';
+import { Choice, Escaped, Failure, Heading, Panel, prose, source, table, typed } from '../widgets.js';
 
 /**
  * @typedef {object} Result
@@ -67,21 +67,36 @@ async function firstStatement(signal) {
 const select = (prefix) => `SELECT * FROM '${prefix.replaceAll("'", "''")}' LIMIT 100`;
 
 /**
- * Keeps the digits of an integer that a JavaScript number would round, in browsers that reveal them.
+ * Keeps the digits of a number that JavaScript would print differently, in browsers that reveal them.
  * @param {string} _name
  * @param {unknown} value
  * @param {{ source?: string }} [context]
  */
 function exact(_name, value, context) {
-  const isRounded = typeof value === 'number' && Number.isInteger(value) && !Number.isSafeInteger(value);
-  return isRounded && context?.source ? /** @type {any} */ (JSON).rawJSON(context.source) : value;
+  const digits = typeof value === 'number' && context?.source;
+  return digits && digits !== String(value) ? /** @type {any} */ (JSON).rawJSON(digits) : value;
+}
+
+/** @param {unknown} value */
+const isNumber = (value) => typeof value === 'number' || /** @type {any} */ (JSON).isRawJSON?.(value);
+
+/**
+ * The whole text is rendered only while the cell is open, because a result can have many long cells.
+ * @param {{ text: string, children: unknown }} props
+ */
+function LongCell({ text, children }) {
+  const [isOpen, setOpen] = useState(false);
+  /** @param {Event} event */
+  const toggle = (event) => setOpen(/** @type {HTMLDetailsElement} */ (event.target).open);
+  return html`<details onToggle=${toggle}><summary>${children}</summary>${isOpen && source('Value', text)}</details>`;
 }
 
 /** @param {unknown} value */
 function cell(value) {
   if (value === null) return html`<span class="muted">NULL</span>`;
   const text = typeof value === 'string' ? value : JSON.stringify(value);
-  return html`<span class="mono"><${Escaped} data=${text} keep=${'\\'} max=${CELL_MAX} isName /></span>`;
+  const start = html`<span class="mono"><${Escaped} data=${text} keep=${'\\'} max=${CELL_MAX} isName /></span>`;
+  return text.length > CELL_MAX ? html`<${LongCell} text=${text}>${start}<//>` : start;
 }
 
 /** @param {Result} result */
@@ -97,7 +112,7 @@ function Rows({ result }) {
   const { columns, rows } = result;
   /** @type {import('../widgets.js').Column<unknown[]>[]} */
   const shown = columns.map((name, at) => {
-    const isNumeric = rows.every((row) => row[at] === null || typeof row[at] === 'number');
+    const isNumeric = rows.every((row) => row[at] === null || isNumber(row[at]));
     return [name, (row) => cell(row[at]), isNumeric ? 'number' : ''];
   });
   return html`<${Panel} title="Result" note=${summary(result)}>

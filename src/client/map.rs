@@ -23,7 +23,8 @@ pub struct ClusterMap {
     /// The ID of the cluster that the map describes.
     pub cluster_id: String,
     /// 0 if the member that sent the map is too old to report it.
-    pub(super) cluster_version: u32,
+    #[doc(hidden)]
+    pub cluster_version: u32,
     created_at_ms: Option<u64>,
     restored: Option<RestoreRecord>,
     classes: Classes,

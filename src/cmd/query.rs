@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use serde_json::json;
+use serde_json::value::RawValue;
 use tokio::time::Instant;
 
 use crate::cluster::global::Global;
@@ -18,6 +19,7 @@ use nodenomad_client::Client;
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::reason::Reason;
 use nodenomad_query::TEXT_MAX_BYTES;
+use nodenomad_query::json::parse_text;
 use nodenomad_sql::{self as sql, Budget, Parameters, QueryError, QueryOptions, QueryStats, Rows, Value};
 use nodenomad_view::humanize::counted;
 
@@ -91,9 +93,9 @@ pub(crate) fn parse_parameter(argument: &str) -> Result<(String, Value), String>
     let (name, text) = argument.split_once('=').ok_or("expected NAME=TEXT or NAME:=JSON")?;
     let (name, value) = match name.strip_suffix(':') {
         Some(name) => {
-            let json: serde_json::Value =
+            let json: &RawValue =
                 serde_json::from_str(text).map_err(|error| format!("invalid JSON: {error}"))?;
-            (name, json.into())
+            (name, parse_text(json.get()).ok().flatten().ok_or("the JSON value is too large")?)
         }
         None => (name, text.into()),
     };

@@ -251,22 +251,11 @@ pub(crate) fn validate_properties(properties: &Properties) -> Result<(), GraphEr
 }
 
 /// Parses JSON. Unlike `serde_json`, this rounds every fraction correctly, so a number survives any number of rewrites.
+/// Returns `None` instead of rounding an integer that has more than 64 bits.
 pub fn parse_json(text: &[u8]) -> Option<Json> {
-    nodenomad_query::json::parse(text).ok().flatten().map(to_json)
-}
-
-pub(crate) fn to_json(value: Value) -> Json {
-    match value {
-        Value::Null | Value::Bytes(_) => Json::Null,
-        Value::Bool(truth) => truth.into(),
-        Value::Int(integer) => integer.into(),
-        Value::Float(float) => float.into(),
-        Value::Text(text) => text.into(),
-        Value::List(items) => items.into_iter().map(to_json).collect(),
-        Value::Object(members) => {
-            Json::Object(members.into_iter().map(|(name, item)| (name, to_json(item))).collect())
-        }
-    }
+    let is_too_long = |it: &Value| matches!(it, Value::BigInt(digits) if digits.parse::<u64>().is_err());
+    let value = nodenomad_query::json::parse(text).ok().flatten();
+    value.filter(|value| !value.any(is_too_long)).map(Value::into_json)
 }
 
 fn properties_bytes(properties: &Properties) -> usize {

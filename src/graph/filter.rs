@@ -12,7 +12,9 @@ pub struct Filter(pub(crate) Expr);
 impl Filter {
     /// Parses a condition.
     pub fn parse(text: &str) -> Result<Filter, GraphError> {
-        Ok(Filter::from_expr(Parser::parse_scalar(text, Dialect::Sql)?))
+        Ok(Filter::from_expr(
+            Parser::new(text, Dialect::Sql)?.without_columns().only_scalar("this expression")?,
+        ))
     }
 
     /// Uses a parsed condition, for example one that had parameters.
@@ -52,5 +54,16 @@ impl Filter {
         ]);
         let fields = Value::from(serde_json::Value::Object(fields));
         self.0.is_true(&fields).map_err(|error| GraphError::Evaluation(error.to_string()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn key_and_value_name_properties_in_their_own_spelling() {
+        let vertex = Vertex::new("a").with("Value", 7).with("key", 1);
+        assert!(Filter::parse("Value = 7 AND key = 1 AND value IS NULL").unwrap().accepts(&vertex).unwrap());
     }
 }

@@ -23,7 +23,10 @@ impl Element {
         let object = match parse_json(text) {
             Some(Json::Object(object)) => Ok(object),
             // This parser describes the mistake.
-            _ => serde_json::from_slice(text).map_err(|error| format!("invalid JSON object: {error}")),
+            _ => Err(match serde_json::from_slice::<Properties>(text) {
+                Ok(_) => "the object is too large, or has an integer of more than 64 bits".to_owned(),
+                Err(error) => format!("invalid JSON object: {error}"),
+            }),
         };
         object.and_then(|object| from_object(object, defaults)).map_err(GraphError::Invalid)
     }
@@ -95,9 +98,13 @@ mod tests {
     #[test]
     fn flat_records_are_accepted_and_ambiguous_ones_are_not() {
         assert_eq!(parse(r#"{"id":7,"age":3}"#).unwrap(), Element::Vertex(Vertex::new("7").with("age", 3)));
-        for invalid in
-            [r#"{"from":"a","to":"b"}"#, r#"{"id":1.5}"#, r#"{"id":"a","x":1,"properties":{}}"#, "[]"]
-        {
+        for invalid in [
+            r#"{"id":"a","n":123456789012345678901}"#,
+            r#"{"from":"a","to":"b"}"#,
+            r#"{"id":1.5}"#,
+            r#"{"id":"a","x":1,"properties":{}}"#,
+            "[]",
+        ] {
             assert!(parse(invalid).is_err(), "{invalid}");
         }
     }

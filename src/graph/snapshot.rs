@@ -11,7 +11,7 @@ use futures_util::{FutureExt, StreamExt, TryStreamExt};
 use serde_json::Value as Json;
 
 use crate::budget::{Budget, Meter, ReadCounter};
-use crate::element::{Edge, EdgeId, Element, Properties, Vertex, to_json, validate_id};
+use crate::element::{Edge, EdgeId, Element, Properties, Vertex, validate_id};
 use crate::error::GraphError;
 use crate::graph::{Definition, Graph, Header, Present};
 use crate::layout::Layout;
@@ -19,7 +19,7 @@ use crate::shared_scan::ScanStart;
 use nodenomad_client::{Error, ReadOptions, Scan, ScanPage, ScanRange, Snapshot};
 use nodenomad_model::key::Key;
 use nodenomad_model::time::Timestamp;
-use nodenomad_query::{Expr, Output, Program, ScannedRow};
+use nodenomad_query::{Expr, Output, Program, ScannedRow, Value};
 
 /// The number of vertices in the first batch of a read that may stop early.
 const FIRST_BATCH: usize = 32;
@@ -85,7 +85,7 @@ pub(crate) fn rows_output(needs_values: bool) -> Output {
 
 /// Takes the value of a row from [`rows_output`]. A value that was not requested is an empty object.
 pub(crate) fn document_of(row: &mut ScannedRow) -> Json {
-    row.values.pop().map_or_else(|| Json::Object(Properties::new()), to_json)
+    row.values.pop().map_or_else(|| Json::Object(Properties::new()), Value::into_json)
 }
 
 pub(crate) fn rows_of(pages: Pages) -> RowPages {

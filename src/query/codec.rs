@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::aggregate::{Accumulator, State};
 use super::error::DecodeError;
 use super::expr::{Aggregate, AggregateKind, BinaryOp, Builtin, Case, Expr, Function, NESTING_MAX, UnaryOp};
-use super::json::{DEPTH_MAX, OBJECT_WEIGHT};
+use super::json::{DEPTH_MAX, OBJECT_WEIGHT, parse};
 use super::sum::ExactSum;
 use super::value::Value;
 
@@ -80,6 +80,7 @@ impl Encoder {
             Value::Null => self.tag(0),
             Value::Bool(value) => self.tag(1 + u8::from(*value)),
             Value::Int(int) => self.tag(3).signed(*int),
+            Value::BigInt(digits) => self.tag(9).bytes(digits.as_bytes()),
             Value::Float(float) => self.tag(4).fixed(&float.to_le_bytes()),
             Value::Text(text) => self.tag(5).bytes(text.as_bytes()),
             Value::Bytes(bytes) => self.tag(6).bytes(bytes),
@@ -251,6 +252,10 @@ impl<'a> Decoder<'a> {
             8 => Value::Object(
                 self.list::<_, BTreeMap<_, _>>(|input| Ok((input.text()?, input.nested_value(levels)?)))?,
             ),
+            9 => {
+                let number = parse(self.bytes()?).ok().flatten().filter(Value::is_big_int);
+                number.ok_or(DecodeError("a long integer is malformed"))?
+            }
             _ => return Err(UNKNOWN_TAG),
         })
     }

@@ -17,7 +17,7 @@ pub(super) fn call(
     arguments: &[&Value],
     budget: &mut WorkBudget,
 ) -> Result<Value, EvalError> {
-    use Value::{Bool, Bytes, Float, Int, List, Null, Object, Text};
+    use Value::{BigInt, Bool, Bytes, Float, Int, List, Null, Object, Text};
     Ok(match (function, arguments) {
         (Function::NullIf, [a, b]) if a != b => (*a).clone(),
         (Function::Between, [value, low, high]) => {
@@ -46,9 +46,13 @@ pub(super) fn call(
         }
         (Function::Abs, [Int(int)]) => int.checked_abs().ok_or(EvalError::Overflow("abs"))?.into(),
         (Function::Abs, [Float(float)]) => Float(float.abs()),
-        (Function::Round | Function::Floor | Function::Ceil | Function::ToInteger, [Int(int)]) => Int(*int),
+        (Function::Abs, [BigInt(digits)]) => BigInt(digits.trim_start_matches('-').into()),
+        (
+            Function::Round | Function::Floor | Function::Ceil | Function::ToInteger,
+            [int @ (Int(_) | BigInt(_))],
+        )
+        | (Function::Round, [int @ (Int(_) | BigInt(_)), Int(0..)]) => (*int).clone(),
         (Function::Round, [Float(float)]) => Float(float.round()),
-        (Function::Round, [Int(int), Int(0..)]) => Int(*int),
         (Function::Round, [number, Int(digits)]) => number.as_float().map(|x| round(x, *digits)).into(),
         (Function::Floor, [Float(float)]) => Float(float.floor()),
         (Function::Ceil, [Float(float)]) => Float(float.ceil()),
@@ -65,7 +69,7 @@ pub(super) fn call(
         (Function::ToString, [value @ (List(_) | Object(_))]) => value.to_string().into(),
         (Function::ToString, [value]) => scalar_text(value).map(String::from).into(),
         (Function::ToBoolean, [Bool(value)]) => Bool(*value),
-        (Function::ToBoolean, [Int(int)]) => Bool(*int != 0),
+        (Function::ToBoolean, [int @ (Int(_) | BigInt(_))]) => Bool(**int != Int(0)),
         (Function::ToBoolean, [Text(text)]) => text.trim().to_ascii_lowercase().parse::<bool>().ok().into(),
         _ => Null,
     })

@@ -75,9 +75,13 @@ impl Extension for () {
 impl Parser<'_> {
     /// Parses a text that is exactly one expression without aggregates.
     pub fn parse_scalar(text: &str, dialect: Dialect) -> Parsed {
-        let mut parser = Parser::new(text, dialect)?;
-        let expr = parser.scalar("this expression")?;
-        if parser.is_at_end() { Ok(expr) } else { Err(parser.expected("an operator or the end of the text")) }
+        Parser::new(text, dialect)?.only_scalar("this expression")
+    }
+
+    /// Like [`Parser::scalar`], but the text must end after the expression.
+    pub fn only_scalar(mut self, clause: &'static str) -> Parsed {
+        let expr = self.scalar(clause)?;
+        if self.is_at_end() { Ok(expr) } else { Err(self.expected("an operator or the end of the text")) }
     }
 
     /// Parses an expression, which may contain aggregates.
@@ -364,6 +368,7 @@ impl Grammar<'_, '_> {
             return Ok(expr);
         }
         let expr = match self.parser.peek().kind.clone() {
+            TokenKind::Int(int) if self.is_sql() => Expr::literal(serde_json::Value::from(int)),
             TokenKind::Int(int) => {
                 Expr::literal(i64::try_from(int).map_err(|_| self.parser.error("the number is too large"))?)
             }
@@ -382,6 +387,9 @@ impl Grammar<'_, '_> {
     fn parameter(&mut self, name: &str) -> Parsed {
         let value = self.parser.parameters.and_then(|parameters| parameters.get(name));
         let value = value.ok_or_else(|| self.parser.error(format!("the parameter ${name} has no value")))?;
+        if !self.is_sql() && value.any(Value::is_big_int) {
+            return Err(self.parser.error(format!("a number in ${name} is too large")));
+        }
         self.parser.parameter_bytes += value.size();
         match self.parser.parameter_bytes > PARAMETERS_MAX_BYTES {
             true => Err(self.parser.error(format!("the parameters exceed {PARAMETERS_MAX_BYTES} bytes"))),
@@ -434,12 +442,12 @@ impl Grammar<'_, '_> {
                 let hint = format!("if {word} is a field, write {quote}{word}{quote}");
                 return Err(self.parser.expected("an expression").with_hint(hint));
             }
+            "KEY" if self.is_sql() => return self.column(word, Expr::Key),
+            "VALUE" if self.is_sql() => return self.column(word, Expr::Document),
             _ if is_call => return self.call(&word),
             "NULL" => Expr::Literal(Value::Null),
             "TRUE" => Expr::literal(true),
             "FALSE" => Expr::literal(false),
-            "KEY" if self.is_sql() => Expr::Key,
-            "VALUE" if self.is_sql() => Expr::Document,
             _ if self.is_sql() && self.is_at_time(&upper) => return self.time(&upper),
             // This would otherwise be a missing field, and every comparison with it would be null.
             "CURRENT_USER" if self.is_sql() => {
@@ -449,6 +457,19 @@ impl Grammar<'_, '_> {
         };
         self.parser.advance();
         Ok(expr)
+    }
+
+    /// Parses `key` or `value`. Unlike `key()` and `value()`, the bare words could also be meant as fields.
+    fn column(&mut self, word: String, column: Expr) -> Parsed {
+        self.parser.advance();
+        if self.parser.accept("(") {
+            self.parser.expect(")")?;
+        } else if !self.parser.has_columns && !self.parser.is_at(".") {
+            return Ok(Expr::Field(word));
+        } else if !self.parser.is_at(". key") && !self.parser.is_at(". value") {
+            self.parser.column_words.insert(word);
+        }
+        Ok(column)
     }
 
     fn case(&mut self) -> Parsed {

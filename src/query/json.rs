@@ -3,8 +3,8 @@
 //! [`for_each_field`] checks a whole document in one pass without allocating, and passes the text of each top-level
 //! field to its caller. Whether a document counts as JSON therefore does not depend on the fields that are used.
 //!
-//! Of two fields with the same name, the last one counts. An integer outside the signed 64-bit range becomes the
-//! nearest fraction, and a number outside the range of fractions becomes null.
+//! Of two fields with the same name, the last one counts. Integers are exact. Any other number becomes the nearest
+//! fraction, or null if it is outside the range of fractions.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -221,7 +221,11 @@ impl<'a> Reader<'a> {
                 let start = self.at;
                 self.skip_number()?;
                 let number = &self.text[start..self.at];
-                number.parse().map(Value::Int).ok().or_else(|| number.parse::<f64>().ok().map(Value::from))
+                match number.parse() {
+                    Ok(int) => Some(Value::Int(int)),
+                    Err(_) if number.contains(['.', 'e', 'E']) => number.parse::<f64>().ok().map(Value::from),
+                    Err(_) => Some(Value::BigInt(number.into())),
+                }
             }
         }
     }

@@ -72,7 +72,7 @@ pub use evaluate::{Scope, StoredValue};
 pub use expr::{Aggregate, AggregateKind, BinaryOp, Builtin, Case, Expr, Function, NESTING_MAX, UnaryOp};
 pub use grammar::Extension;
 pub use lexer::{Dialect, TEXT_MAX_BYTES, Token, TokenKind};
-pub use observations::{OBSERVE, Observations, Path, path_of, paths_in};
+pub use observations::{OBSERVE, Observations, Path, describe_hidden, path_of, paths_in};
 pub use parser::{Parameters, Parser};
 pub use program::{Output, PageBuilder, PageData, Program, ScannedRow};
 pub use refusal::{Refusal, quoted, type_in_words};

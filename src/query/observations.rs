@@ -1,7 +1,7 @@
 //! What the shards notice about the rows of a query, from which the client derives warnings.
 //!
 //! If a client sends [`OBSERVE`] before its program, each page starts with its [`Observations`]. Release
-//! 0.3.0 refuses that byte. A row costs nothing more once every field has occurred, unless it has a type mismatch.
+//! 0.3.0 refuses that byte. Once every field has occurred, a row is checked only for type mismatches and hidden fields.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,7 +34,7 @@ pub struct Observations {
     pub rows: u64,
     /// The program's fields that none of them had.
     pub missing: BTreeSet<Path>,
-    /// Some fields that they had.
+    /// Some fields that they had, including all that the program's `key` or `value` could hide.
     pub present: BTreeSet<Path>,
     /// For the message and the hint of each type mismatch, the number of rows in which it was the first.
     pub mismatches: BTreeMap<(String, String), u64>,
@@ -48,7 +48,6 @@ pub(super) struct Observer {
     columns: Vec<Expr>,
     /// The fields that have not occurred yet, each with the slot of its first name.
     missing: Vec<(usize, Path)>,
-    has_value_field: bool,
     refusals: Vec<(Refusal, (String, &'static str), u64)>,
 }
 
@@ -77,6 +76,18 @@ pub fn paths_in(mut exprs: Vec<&Expr>) -> BTreeSet<Path> {
     paths
 }
 
+/// Explains that `key` or `value`, in any case, could also mean the field with this name.
+pub fn describe_hidden(field: &str) -> String {
+    let column = field.to_ascii_lowercase();
+    format!(
+        "{column} is ambiguous: write \"{field}\" for the field, or {column}() for the row's whole {column}"
+    )
+}
+
+fn is_column_word(name: &str) -> bool {
+    name.eq_ignore_ascii_case("key") || name.eq_ignore_ascii_case("value")
+}
+
 fn follow<'a>(value: &'a Value, names: &[String]) -> Option<&'a Value> {
     names.iter().try_fold(value, |value, name| value.get(name))
 }
@@ -89,7 +100,11 @@ impl Observations {
         } else if other.rows > 0 {
             self.rows += other.rows;
             self.missing.retain(|path| other.missing.contains(path));
-            self.present.extend(other.present.into_iter().take(PATHS_MAX.saturating_sub(self.present.len())));
+            for path in other.present {
+                if self.present.len() < PATHS_MAX || matches!(&path[..], [name] if is_column_word(name)) {
+                    self.present.insert(path);
+                }
+            }
             for (words, rows) in other.mismatches {
                 if self.mismatches.len() < WARNINGS_MAX || self.mismatches.contains_key(&words) {
                     *self.mismatches.entry(words).or_default() += rows;
@@ -131,23 +146,13 @@ impl Observations {
 
 impl Observer {
     pub(super) fn new(columns: Vec<Expr>, missing: Vec<(usize, Path)>) -> Observer {
-        Observer {
-            found: Observations::default(),
-            columns,
-            missing,
-            has_value_field: false,
-            refusals: Vec::new(),
-        }
+        Observer { found: Observations::default(), columns, missing, refusals: Vec::new() }
     }
 
-    /// Looks for a field that the column `value` hides, because the sampled rows can lack it.
-    pub(super) fn add_document(&mut self, document: &Value) {
-        if !self.has_value_field
-            && let Value::Object(fields) = document
-            && let Some(name) = fields.keys().find(|name| name.eq_ignore_ascii_case("value"))
-        {
-            self.has_value_field = true;
-            self.found.add_present(&[], name);
+    /// Notes a field that `key` or `value` hides, because the sampled rows can lack it.
+    pub(super) fn add_name(&mut self, name: &str) {
+        if is_column_word(name) {
+            self.found.present.insert(vec![name.to_owned()]);
         }
     }
 

@@ -13,6 +13,7 @@ pub(super) fn unary(op: UnaryOp, operand: &Value) -> Result<Value, EvalError> {
         (UnaryOp::IsNull, _) => operand.is_null().into(),
         (UnaryOp::IsNotNull, _) => (!operand.is_null()).into(),
         (UnaryOp::Negate, Value::Int(int)) => int.checked_neg().ok_or(EvalError::Overflow("-"))?.into(),
+        (UnaryOp::Negate, Value::BigInt(_)) => return Err(EvalError::Overflow("-")),
         (UnaryOp::Negate, Value::Float(float)) => Value::Float(-float),
         (UnaryOp::Negate, _) => Value::Null,
     })
@@ -74,7 +75,9 @@ pub(super) fn all(terms: impl IntoIterator<Item = Option<bool>>) -> Option<bool>
 pub(super) fn scalar_text(value: &Value) -> Option<Cow<'_, str>> {
     match value {
         Value::Text(text) => Some(Cow::Borrowed(text)),
-        Value::Bool(_) | Value::Int(_) | Value::Float(_) => Some(Cow::Owned(value.to_string())),
+        Value::Bool(_) | Value::Int(_) | Value::BigInt(_) | Value::Float(_) => {
+            Some(Cow::Owned(value.to_string()))
+        }
         _ => None,
     }
 }
@@ -125,6 +128,7 @@ fn arithmetic(
 ) -> Result<Value, EvalError> {
     let result = match (left, right, left.as_float().zip(right.as_float())) {
         (Value::Int(a), Value::Int(b), _) => on_ints(*a, *b).map(Value::Int),
+        (Value::Int(_) | Value::BigInt(_), Value::Int(_) | Value::BigInt(_), _) => None,
         (_, _, Some((a, b))) => Some(on_floats(a, b)).filter(|result| result.is_finite()).map(Value::Float),
         _ => Some(Value::Null),
     };

@@ -1,6 +1,6 @@
 //! The token cursor of the recursive-descent parsers. Each language builds its clauses from these methods.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use super::error::SyntaxError;
@@ -31,6 +31,9 @@ pub struct Parser<'a> {
     pub(super) has_clock: bool,
     /// Whether the expressions so far have syntax that release 0.3.0 refuses.
     pub(super) has_newer_syntax: bool,
+    /// Whether the words `key` and `value` mean the row's key and its whole value.
+    pub(super) has_columns: bool,
+    pub(super) column_words: BTreeSet<String>,
 }
 
 impl<'a> Parser<'a> {
@@ -47,12 +50,24 @@ impl<'a> Parser<'a> {
             scalar_clause: None,
             has_clock: false,
             has_newer_syntax: false,
+            has_columns: true,
+            column_words: BTreeSet::new(),
         })
     }
 
     /// Sets the parameters. Each `$name` in an expression becomes a constant, so its value is never parsed.
     pub fn with_parameters(self, parameters: &'a Parameters) -> Parser<'a> {
         Parser { parameters: Some(parameters), ..self }
+    }
+
+    /// Makes `key` and `value` name fields like any other word.
+    pub fn without_columns(self) -> Parser<'a> {
+        Parser { has_columns: false, ..self }
+    }
+
+    /// The spellings of `key` and `value` in the expressions so far that would hide a field of that name.
+    pub fn column_words(&self) -> &BTreeSet<String> {
+        &self.column_words
     }
 
     /// Allows `now()`. The caller must replace it before it evaluates an expression.

@@ -1,8 +1,8 @@
 //! The program that a shard runs over the rows of a scan, and the page of results that it returns.
 //!
 //! Before the first row, each column that the program uses is assigned a slot. For each row, one pass over the JSON
-//! text finds the fields of those slots, and only these fields are parsed. A program that uses no field does not
-//! look at the values at all.
+//! text finds the fields of those slots, and only these fields are parsed. A program that uses no column does
+//! not look at the values at all.
 
 use std::collections::BTreeMap;
 
@@ -260,6 +260,9 @@ impl PageBuilder {
         }
         if !self.fields.is_empty() {
             self.extract_fields(value)?;
+        } else if let Some(observer) = self.observer.as_mut().filter(|_| self.uses_key || self.uses_document)
+        {
+            json::for_each_field(value, |name, _| observer.add_name(name));
         }
         let mut budget = WorkBudget::default();
         let passes = match &self.program.filter {
@@ -278,7 +281,6 @@ impl PageBuilder {
             Output::Groups(grouping) => self.groups.add(grouping, &self.slots, &mut budget)?,
         }
         if let Some(observer) = &mut self.observer {
-            observer.add_document(&self.slots[DOCUMENT_SLOT]);
             observer.add_row(value, &self.slots, &self.has_occurred);
             if let Some(refusal) = budget.refusal {
                 observer.add_refusal(refusal, || self.program.exprs());
@@ -292,6 +294,9 @@ impl PageBuilder {
         self.slots[FIRST_FIELD_SLOT..].fill(Value::Null);
         let (mut result, mut values) = (Ok(()), 0);
         let is_json = json::for_each_field(value, |name, text| {
+            if let Some(observer) = &mut self.observer {
+                observer.add_name(name);
+            }
             if let Some(slot) = self.fields.get(name) {
                 self.has_occurred[*slot] = true;
                 match json::parse_part(text, &mut values) {

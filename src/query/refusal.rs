@@ -37,7 +37,7 @@ pub fn type_in_words(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
         Value::Bool(_) => BOOLEAN,
-        Value::Int(_) | Value::Float(_) => NUMBER,
+        Value::Int(_) | Value::BigInt(_) | Value::Float(_) => NUMBER,
         Value::Text(_) => TEXT,
         Value::Bytes(_) => "bytes",
         Value::List(_) => ARRAY,
@@ -57,7 +57,7 @@ impl Fault {
     pub(super) fn of_operands(expr: &Expr, operands: &[&Value]) -> Option<Fault> {
         use BinaryOp::{CypherIn, Divide, In, Index, Power, Remainder};
         use Function::{Between, NullIf, ToBoolean, ToFloat, ToInteger};
-        use Value::{Float, Int, List, Object, Text};
+        use Value::{BigInt, Float, Int, List, Object, Text};
         if operands.iter().any(|operand| operand.is_null()) || Builtin::GroupConcat.is(expr) {
             return None;
         }
@@ -65,7 +65,10 @@ impl Fault {
             (_, [])
             | (Expr::Call(NullIf, _), _)
             | (Expr::Call(ToInteger | ToFloat | ToBoolean, _), [Text(_)])
-            | (Expr::Binary(Divide | Remainder | Power, ..), [Int(_) | Float(_), Int(_) | Float(_)])
+            | (
+                Expr::Binary(Divide | Remainder | Power, ..),
+                [Int(_) | BigInt(_) | Float(_), Int(_) | Float(_)],
+            )
             | (Expr::Binary(Index, ..), [List(_), Int(_)] | [Object(_), Text(_)])
             | (Expr::Binary(CypherIn, ..), [_, List(_)]) => return None,
             (Expr::Binary(In, ..), [value, List(items)]) => {

@@ -26,6 +26,7 @@ impl ExactSum {
     pub(super) fn add(&mut self, term: &Value) -> Result<(), EvalError> {
         match *term {
             Value::Int(int) => self.integers += i128::from(int),
+            Value::BigInt(_) => return Err(OVERFLOW),
             Value::Float(float) => {
                 self.add_partial(float)?;
                 self.fractions += 1;

@@ -6,7 +6,9 @@ use std::fmt;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use serde::ser::{Serialize, SerializeMap, Serializer};
+use serde::ser::{Error, Serialize, SerializeMap, Serializer};
+use serde_json::Value as Json;
+use serde_json::value::RawValue;
 
 /// 2^63, the smallest fraction above all integers.
 const INT_END: f64 = 9_223_372_036_854_775_808.0;
@@ -30,6 +32,8 @@ pub enum Value {
     Bool(bool),
     /// An integer.
     Int(i64),
+    /// The JSON text of an integer outside the signed 64-bit range. Integer arithmetic on it is an overflow.
+    BigInt(Box<str>),
     /// A finite fraction.
     Float(f64),
     /// Text, ordered by its UTF-8 bytes.
@@ -73,8 +77,35 @@ impl Value {
     pub fn as_float(&self) -> Option<f64> {
         match *self {
             Value::Int(value) => Some(value as f64),
+            Value::BigInt(ref digits) => digits.parse().ok().filter(|float: &f64| float.is_finite()),
             Value::Float(value) => Some(value),
             _ => None,
+        }
+    }
+
+    /// Whether `test` holds for this value, or for a value within it.
+    pub fn any(&self, test: fn(&Value) -> bool) -> bool {
+        test(self)
+            || match self {
+                Value::List(items) => items.iter().any(|item| item.any(test)),
+                Value::Object(fields) => fields.values().any(|field| field.any(test)),
+                _ => false,
+            }
+    }
+
+    /// Returns true for an integer outside the signed 64-bit range.
+    pub fn is_big_int(&self) -> bool {
+        matches!(self, Value::BigInt(_))
+    }
+
+    /// Converts the value without rounding. An integer that `serde_json` cannot hold becomes a string.
+    pub fn into_json(self) -> Json {
+        match self {
+            Value::BigInt(digits) => digits.parse::<u64>().map_or_else(|_| Json::from(&*digits), Json::from),
+            Value::Text(text) => text.into(),
+            Value::List(items) => items.into_iter().map(Value::into_json).collect(),
+            Value::Object(fields) => fields.into_iter().map(|(name, it)| (name, it.into_json())).collect(),
+            other => serde_json::to_value(other).expect("a scalar is serializable"),
         }
     }
 
@@ -93,7 +124,7 @@ impl Value {
         match self {
             Value::Null => "null",
             Value::Bool(_) => "boolean",
-            Value::Int(_) => "integer",
+            Value::Int(_) | Value::BigInt(_) => "integer",
             Value::Float(_) => "real",
             Value::Text(_) => "text",
             Value::Bytes(_) => "bytes",
@@ -111,6 +142,7 @@ impl Value {
     pub fn size(&self) -> usize {
         size_of::<Value>()
             + match self {
+                Value::BigInt(digits) => digits.len(),
                 Value::Text(text) => text.len(),
                 Value::Bytes(bytes) => bytes.len(),
                 Value::List(items) => items.iter().map(Value::size).sum(),
@@ -141,7 +173,7 @@ impl Value {
         match self {
             Value::Null => 0,
             Value::Bool(_) => 1,
-            Value::Int(_) | Value::Float(_) => 2,
+            Value::Int(_) | Value::BigInt(_) | Value::Float(_) => 2,
             Value::Text(_) => 3,
             Value::Bytes(_) => 4,
             Value::List(_) => 5,
@@ -156,6 +188,14 @@ fn compare_numbers(int: i64, float: f64) -> Ordering {
     whole.then_with(|| 0.0.partial_cmp(&float.fract()).unwrap_or(Ordering::Equal))
 }
 
+fn compare_digits(a: &str, b: &str) -> Ordering {
+    match (a.starts_with('-'), b.starts_with('-')) {
+        (false, false) => (a.len(), a).cmp(&(b.len(), b)),
+        (true, true) => (b.len(), b).cmp(&(a.len(), a)),
+        (is_a_negative, is_b_negative) => is_b_negative.cmp(&is_a_negative),
+    }
+}
+
 impl Ord for Value {
     fn cmp(&self, other: &Value) -> Ordering {
         match (self, other) {
@@ -164,6 +204,11 @@ impl Ord for Value {
             (Value::Float(a), Value::Float(b)) => a.partial_cmp(b).unwrap_or_else(|| a.total_cmp(b)),
             (Value::Int(a), Value::Float(b)) => compare_numbers(*a, *b),
             (Value::Float(a), Value::Int(b)) => compare_numbers(*b, *a).reverse(),
+            (Value::BigInt(a), Value::BigInt(b)) => compare_digits(a, b),
+            (Value::BigInt(a), Value::Int(b)) => compare_digits(a, &b.to_string()),
+            // A fraction of this magnitude is whole, so all its digits are printed exactly.
+            (Value::BigInt(a), Value::Float(b)) => compare_digits(a, &format!("{b:.0}")),
+            (Value::Int(_) | Value::Float(_), Value::BigInt(_)) => other.cmp(self).reverse(),
             (Value::Text(a), Value::Text(b)) => a.cmp(b),
             (Value::Bytes(a), Value::Bytes(b)) => a.cmp(b),
             (Value::List(a), Value::List(b)) => a.cmp(b),
@@ -193,6 +238,9 @@ impl Serialize for Value {
             Value::Null => serializer.serialize_unit(),
             Value::Bool(value) => serializer.serialize_bool(*value),
             Value::Int(value) => serializer.serialize_i64(*value),
+            Value::BigInt(digits) => {
+                RawValue::from_string(digits.to_string()).map_err(S::Error::custom)?.serialize(serializer)
+            }
             Value::Float(value) => serializer.serialize_f64(*value),
             Value::Text(text) => serializer.serialize_str(text),
             Value::Bytes(bytes) => {
@@ -250,13 +298,15 @@ impl<T: Into<Value>> From<Option<T>> for Value {
     }
 }
 
-impl From<serde_json::Value> for Value {
-    fn from(json: serde_json::Value) -> Value {
-        use serde_json::Value as Json;
+impl From<Json> for Value {
+    fn from(json: Json) -> Value {
         match json {
             Json::Null => Value::Null,
             Json::Bool(value) => Value::Bool(value),
-            Json::Number(number) => number.as_i64().map_or_else(|| number.as_f64().into(), Value::Int),
+            Json::Number(number) if number.is_f64() => number.as_f64().into(),
+            Json::Number(number) => {
+                number.as_i64().map_or_else(|| Value::BigInt(number.to_string().into()), Value::Int)
+            }
             Json::String(text) => Value::Text(text),
             Json::Array(items) => Value::List(items.into_iter().map(Value::from).collect()),
             Json::Object(fields) => Value::Object(fields.into_iter().map(|(k, v)| (k, v.into())).collect()),

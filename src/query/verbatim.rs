@@ -1,7 +1,7 @@
-//! Result columns that carry their stored JSON text, because a [`Value`] rounds long numbers.
+//! Result columns that carry their stored JSON text, because a [`Value`] rounds long fractions.
 //!
-//! A client wraps a column with [`request`]. The shard then returns a fraction, an array or an object as
-//! [`Value::Bytes`] with its stored text; no other such value is valid UTF-8. Evaluating the wrapper changes nothing,
+//! A client wraps a column with [`request`]. The shard then returns a fraction, a long integer, an array or an object
+//! as [`Value::Bytes`] with its stored text; no other such value is valid UTF-8. Evaluating the wrapper changes nothing,
 //! so release 0.4.0 returns the parsed value.
 
 use std::collections::BTreeMap;
@@ -35,6 +35,14 @@ pub fn text(value: &Value) -> Option<&str> {
     if let Value::Bytes(bytes) = value { str::from_utf8(bytes).ok() } else { None }
 }
 
+/// Formats a result row as a JSON array on one line.
+pub fn json_row(row: &[Value]) -> String {
+    // In JSON, a line break can only be white space.
+    let cell =
+        |value: &Value| text(value).map_or_else(|| value.to_string(), |it| it.replace(['\n', '\r'], ""));
+    format!("[{}]", row.iter().map(cell).collect::<Vec<_>>().join(","))
+}
+
 impl VerbatimColumns {
     /// Removes the wrappers from the columns.
     pub(super) fn take(columns: &mut [Expr]) -> VerbatimColumns {
@@ -55,10 +63,9 @@ impl VerbatimColumns {
         row: &mut [Value],
         budget: &mut WorkBudget,
     ) -> Result<(), EvalError> {
-        let columns = self
-            .0
-            .iter()
-            .filter(|(at, _)| matches!(row[*at], Value::Float(_) | Value::List(_) | Value::Object(_)));
+        let columns = self.0.iter().filter(|(at, _)| {
+            matches!(row[*at], Value::BigInt(_) | Value::Float(_) | Value::List(_) | Value::Object(_))
+        });
         let columns: Vec<(usize, &[String])> = columns.map(|(at, path)| (*at, &path[..])).collect();
         copy_parts(stored, &columns, row, budget)
     }

@@ -14,8 +14,6 @@ pub(super) const NAME_MAX_BYTES: usize = 64;
 pub enum WarningKind {
     /// The schema excludes a field, or no row had it.
     UnknownField,
-    /// `key` or `value` was read as the row's key or whole value, although the rows have a field of that name.
-    HiddenField,
     /// An operator, a function or an aggregate met a value that it does not accept.
     TypeMismatch,
     /// A condition cannot be true for any row.
@@ -41,7 +39,6 @@ impl WarningKind {
     pub fn name(self) -> &'static str {
         match self {
             WarningKind::UnknownField => "unknown_field",
-            WarningKind::HiddenField => "hidden_field",
             WarningKind::TypeMismatch => "type_mismatch",
             WarningKind::NeverTrue => "never_true",
             WarningKind::EmptyPrefix => "empty_prefix",

@@ -10,7 +10,8 @@
 //! | row, unless the index is unique and no value is null | the rest of the row's key after the prefix |
 //!
 //! An entry's value is the name of its row's key, and it expires together with the row. Long text and long keys are cut
-//! and end with a hash, so an entry always fits in a key. A lookup can therefore return extra rows, but never misses one.
+//! and end with a hash, so an entry always fits in a key. An integer outside the signed 64-bit range has the entry of the
+//! nearest float. A lookup can therefore return extra rows, but never misses one.
 //!
 //! An index from `x-index` or `x-unique` has one field, and no entry for a missing field, null, an array or an object.
 //! An index from `x-indexes` has one entry for every row, or one for each distinct item of its array.
@@ -171,7 +172,7 @@ impl Span {
 
     /// Whether the span has exactly one value, which `start` encodes.
     pub fn is_point(&self) -> bool {
-        self.end.strip_suffix(&[u8::MAX]) == Some(&self.start[..])
+        self.end.strip_suffix(&[u8::MAX]) == Some(&self.start[..]) && !is_rounded(&self.start)
     }
 
     pub fn has_null(&self) -> bool {
@@ -219,7 +220,7 @@ pub(crate) fn sorted_bytes(encoded: &[u8], fields: usize) -> (usize, bool) {
         let (length, is_exact) = match rest.first() {
             Some(&NULL) => (1, true),
             Some(&BOOLEAN) => (2, true),
-            Some(&NUMBER) => (NUMBER_BYTES, true),
+            Some(&NUMBER) => (NUMBER_BYTES, !is_rounded(rest)),
             Some(&TEXT) => match rest.windows(2).position(|pair| pair[0] == 0 && pair[1] != u8::MAX) {
                 Some(end) => (end + 2, rest[end + 1] == 1),
                 None => (rest.len(), false),
@@ -263,7 +264,7 @@ fn encode(value: &Value) -> Option<Vec<u8>> {
     Some(match value {
         Value::Bool(value) => vec![BOOLEAN, u8::from(*value)],
         Value::Int(int) => encode_number(*int as f64, (i128::from(*int) - *int as f64 as i128) as i16),
-        Value::Float(float) => encode_number(*float, 0),
+        Value::BigInt(_) | Value::Float(_) => encode_number(value.as_float()?, 0),
         Value::Text(text) if text.len() <= TEXT_SORTED_BYTES => [&sorted_part(text)[..], &[0, 1]].concat(),
         Value::Text(text) => {
             [&sorted_part(text)[..], &[0, 2], blake3::hash(text.as_bytes()).as_bytes()].concat()
@@ -274,14 +275,33 @@ fn encode(value: &Value) -> Option<Vec<u8>> {
 
 /// Like [`encode`], but also for null, arrays and objects.
 fn encode_any(value: &Value) -> Vec<u8> {
-    if value.is_null() {
-        return vec![NULL];
-    }
     encode(value).unwrap_or_else(|| {
-        let mut normal = value.clone();
+        let mut normal = rounded(value);
+        if normal.is_null() {
+            return vec![NULL];
+        }
         normal.normalize();
         [&[COMPOUND][..], blake3::hash(normal.to_string().as_bytes()).as_bytes()].concat()
     })
+}
+
+/// Replaces long integers by the nearest floats, from which stored entries were computed.
+fn rounded(value: &Value) -> Value {
+    match value {
+        Value::BigInt(_) => value.as_float().into(),
+        Value::List(items) => Value::List(items.iter().map(rounded).collect()),
+        Value::Object(fields) => {
+            Value::Object(fields.iter().map(|(name, it)| (name.clone(), rounded(it))).collect())
+        }
+        other => other.clone(),
+    }
+}
+
+/// Whether the first encoded value is a number that stands for several long integers.
+fn is_rounded(encoded: &[u8]) -> bool {
+    let number = encoded.get(..NUMBER_BYTES).filter(|number| number[0] == NUMBER);
+    let end = -(i64::MIN as f64);
+    number.is_some_and(|number| *number <= *encode_number(-end, 0) || *number >= *encode_number(end, 0))
 }
 
 /// Integers and fractions sort together: by the nearest float, and then by the difference from it.
@@ -302,13 +322,17 @@ fn sorted_part(text: &str) -> Vec<u8> {
 }
 
 /// Returns the position before or after the entries of `value`. Long texts with the same start are in no particular
-/// order, so the start of a range is before them all, and its end is after them all.
+/// order, so the start of a range is before them all, and its end is after them all. The same holds for rounded integers.
 fn edge(value: &Value, is_after: bool, is_end: bool) -> Option<Vec<u8>> {
     match value {
         Value::Text(text) if text.len() > TEXT_SORTED_BYTES => {
             Some([&sorted_part(text)[..], &[0, 2 + u8::from(is_end)]].concat())
         }
-        _ if is_after => Some([&encode(value)?[..], &[u8::MAX]].concat()),
-        _ => encode(value),
+        _ => {
+            let mut encoded = encode(value)?;
+            let is_after = if is_rounded(&encoded) { is_end } else { is_after };
+            encoded.extend(is_after.then_some(u8::MAX));
+            Some(encoded)
+        }
     }
 }

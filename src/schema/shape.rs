@@ -90,7 +90,7 @@ impl JsonType {
         match value {
             Value::Null => JsonType::Null,
             Value::Bool(_) => JsonType::Boolean,
-            Value::Int(_) => JsonType::Integer,
+            Value::Int(_) | Value::BigInt(_) => JsonType::Integer,
             Value::Float(number) if number.fract() == 0.0 => JsonType::Integer,
             Value::Float(_) => JsonType::Number,
             Value::Text(_) | Value::Bytes(_) => JsonType::String,

@@ -138,7 +138,7 @@ impl Validator<'_> {
             self.require(shape.choices.contains(value), || wrong_choice(shape.choices.clone(), value))?;
         }
         match value {
-            Value::Int(_) | Value::Float(_) => self.check_number(rule, value),
+            Value::Int(_) | Value::BigInt(_) | Value::Float(_) => self.check_number(rule, value),
             Value::Text(text) => {
                 self.spend(text.len() / STEP_BYTES)?;
                 self.check_bounds(&(text.chars().count() as u64), &shape.length, " characters long")?;
@@ -329,6 +329,11 @@ fn is_multiple(value: &Value, divisor: &Value) -> bool {
 fn decimal(number: &Value) -> (u128, i32) {
     if let Value::Int(int) = number {
         return (u128::from(int.unsigned_abs()), 0);
+    }
+    if let Value::BigInt(digits) = number
+        && let Ok(int) = digits.trim_start_matches('-').parse::<u64>()
+    {
+        return (int.into(), 0);
     }
     let text = format!("{:e}", number.as_float().unwrap_or_default());
     let (mantissa, exponent) = text.split_once('e').unwrap_or_default();

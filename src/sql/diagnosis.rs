@@ -116,7 +116,6 @@ impl Evidence<'_> {
             |path: &[String]| !self.unconfirmed.contains(path) || shape_at(self.shape, path).is_some();
         let outermost = self.unconfirmed.iter().filter(|path| is_known(&path[..path.len() - 1]));
         let mut warnings: Vec<Warning> = outermost.filter_map(|path| self.unknown(path)).collect();
-        warnings.extend(self.hidden_fields());
         let conditions = self.query.program.filter.iter().flat_map(Expr::conjuncts);
         warnings.extend(conditions.filter_map(|condition| self.never_true(condition)));
         warnings.extend(self.key_outside_prefix());
@@ -188,27 +187,6 @@ impl Evidence<'_> {
         Some(Warning::new(WarningKind::UnknownField, message, hint))
     }
 
-    /// Finds `key`, `value` and aliases without `AS` that were probably meant as the fields of those names.
-    fn hidden_fields(&self) -> Vec<Warning> {
-        let names = self.names_in(&[]);
-        let read = paths_in(self.query.program.exprs());
-        let is_hidden = |name: &str| names.contains(&name) && !read.contains(&[name.to_owned()][..]);
-        let warning = |message, hint| Warning::new(WarningKind::HiddenField, message, Some(hint));
-        let columns = self.query.written.columns.iter().filter_map(|(column, what)| {
-            let field = names.iter().find(|name| name.eq_ignore_ascii_case(column))?;
-            // Reading the field elsewhere does not make `ORDER BY value` right.
-            let is_sort_key = *column == "value" && self.query.written.sorts_by_value;
-            let message = format!("{field} is the row's {what}, not its field of that name");
-            (is_sort_key || is_hidden(field))
-                .then(|| warning(message, format!("for the field, write \"{field}\"")))
-        });
-        let aliases = self.query.written.bare_aliases.iter().filter(|name| is_hidden(name)).map(|name| {
-            let message = format!("{name} is read as an alias, although the rows have such a field");
-            warning(message, format!("add a comma before {name}, or AS"))
-        });
-        columns.chain(aliases).collect()
-    }
-
     fn never_true(&self, condition: &Expr) -> Option<Warning> {
         use BinaryOp::{Equal, Greater, GreaterOrEqual, In, Less, LessOrEqual, NotEqual};
         let is_null = |expr: &Expr| matches!(expr, Expr::Literal(Value::Null));
@@ -268,7 +246,7 @@ impl Evidence<'_> {
             }
             _ => false,
         })?;
-        let hint = format!("key is the whole key, which starts with {prefix}; for a field, write \"key\"");
+        let hint = format!("key is the whole key, which starts with {prefix}");
         Some(Warning::new(WarningKind::NeverTrue, format!("{} is never true", quoted(condition)), Some(hint)))
     }
 }
@@ -278,7 +256,7 @@ fn is_comparable(shape: &Shape, constant: &Value) -> bool {
     shape.allows(match constant {
         Value::Null => return true,
         Value::Bool(_) => JsonType::Boolean,
-        Value::Int(_) | Value::Float(_) => JsonType::Integer,
+        Value::Int(_) | Value::BigInt(_) | Value::Float(_) => JsonType::Integer,
         Value::Text(_) | Value::Bytes(_) => JsonType::String,
         Value::List(_) => JsonType::Array,
         Value::Object(_) => JsonType::Object,

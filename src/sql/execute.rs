@@ -2,6 +2,7 @@
 //! pulling stops the query.
 
 use std::collections::BTreeSet;
+use std::sync::PoisonError;
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
@@ -240,6 +241,7 @@ impl Rows {
 
     /// Returns the rows of the page that can go to the caller now.
     fn add_page(&mut self, page: ScanPage) -> Result<Vec<Row>, QueryError> {
+        self.plan.query.check_observed(&self.plan.observed.lock().unwrap_or_else(PoisonError::into_inner))?;
         self.shards.insert(page.shard);
         self.stats.shards = self.shards.len() as u64;
         self.stats.read_rows += page.rows_read;

@@ -30,6 +30,8 @@
 //!   `cluster::query::a_query_over_its_budget_fails`.
 //! - A mistake causes a warning, and an ordinary correct query causes none: guarded by
 //!   `cluster::query_warnings::mistakes_cause_warnings_and_correct_queries_do_not`.
+//! - `key` and `value` hide no field of a row that was read: guarded by
+//!   `cluster::query_warnings::a_hidden_field_fails_a_query_and_a_view`.
 //! - Syntax outside the subset is refused by name: guarded by `sql::tests::unsupported_syntax_is_refused_by_name`.
 
 #![warn(missing_docs)]
@@ -42,6 +44,7 @@ mod select;
 mod key_ranges;
 mod written;
 mod compile;
+mod hidden_fields;
 mod index_lookup;
 mod sorter;
 mod pacing;
@@ -58,6 +61,8 @@ pub use compile::Query;
 pub use error::QueryError;
 pub use execute::{QueryStats, Rows};
 pub use index_lookup::INDEX_ENTRIES_MAX;
+#[doc(hidden)]
+pub use nodenomad_query::verbatim::json_row;
 pub use nodenomad_query::{Parameters, SyntaxError, Value, Warning, WarningKind};
 pub use plan::{Budget, Plan, PlanStep, QueryOptions};
 pub use select::COLUMNS_MAX;

@@ -84,6 +84,10 @@ impl Query {
         client: &Client,
         mut options: QueryOptions,
     ) -> Result<Plan, QueryError> {
+        // `Key = 'a'` excludes all keys of the prefix, so no page would reveal the field.
+        if self.ranges.is_empty() && self.program.filter.is_some() {
+            Box::pin(self.check_first_row(client)).await?;
+        }
         let source = [with_prefix(self.prefix.as_bytes())];
         let over = if self.ranges.len() == 1 { &self.ranges[..] } else { &source[..] };
         options.read.at = match (self.as_of, options.read.at) {

@@ -9,6 +9,7 @@ use super::error::QueryError;
 use super::index_lookup::Access;
 use super::plan::Plan;
 use super::select::COLUMNS_MAX;
+use super::written::HidingWords;
 
 /// Maximum length of a name that `value.*` expands to, in bytes.
 const NAME_MAX_BYTES: usize = 1024;
@@ -68,6 +69,8 @@ impl Plan {
     /// Reads the matching rows, and returns their fields in the order of first occurrence.
     async fn field_names(&self) -> Result<Vec<String>, QueryError> {
         let mut query = self.query.clone();
+        // The query itself is checked once it reads these fields.
+        query.written.hiding = HidingWords::default();
         query.columns = vec![String::new(); 2];
         query.program.output = Output::Rows(vec![Expr::Key, Expr::Document]);
         if !self.is_streamed() {

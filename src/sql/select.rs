@@ -192,16 +192,11 @@ impl Table {
 /// Parses `table.field` as a member of the row's value, so that no alias replaces it. See `Term::unqualified`.
 impl Extension for &Table {
     fn operand(&mut self, parser: &mut Parser<'_>) -> Parsed<Option<Expr>> {
-        if !self.accept(parser) {
+        // The built-in rules parse the columns.
+        if !self.accept(parser) || parser.is_at("key") || parser.is_at("value") {
             return Ok(None);
         }
-        Ok(Some(if parser.accept("key") {
-            Expr::Key
-        } else if parser.accept("value") {
-            Expr::Document
-        } else {
-            Expr::Member(Box::new(Expr::Document), parser.name("a field name")?)
-        }))
+        Ok(Some(Expr::Member(Box::new(Expr::Document), parser.name("a field name")?)))
     }
 }
 

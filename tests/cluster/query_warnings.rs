@@ -1,8 +1,9 @@
-//! The warnings of SQL queries, and the forms that need the cluster: schema names, the current time and `group_concat`.
+//! The warnings and refusals of SQL queries, and the forms that need the cluster, such as schema names and the current time.
 
 use serde_json::json;
 
 use crate::query::{load, query, restricted_client, try_query};
+use crate::views::serve;
 use nodenomad_client::Client;
 use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
 use nodenomad_simulation::for_seeds;
@@ -60,8 +61,6 @@ fn mistakes_cause_warnings_and_correct_queries_do_not() {
                 "no row has the field place; did you mean Place?",
             ),
             ("SELECT n + 1 AS m FROM 'plain/' WHERE m > 1", "no row has the field m; m is a result column"),
-            ("SELECT avg(value) FROM person", "value is the row's whole value, not its field of that name"),
-            ("SELECT n city FROM 'plain/'", "city is read as an alias"),
             (
                 "SELECT n FROM 'plain/' WHERE city IN ($c)",
                 "in 40 rows, `city IN [[\"Oslo\"]]` compares text with an array",
@@ -115,6 +114,81 @@ fn mistakes_cause_warnings_and_correct_queries_do_not() {
         let bob = restricted_client(&world, "bob", &[("read", "person/7")]).await;
         let found = warnings(&bob, "SELECT n FROM 'person/700'").await;
         assert!(found.starts_with("no row has the prefix"), "a hidden schema must have no effect: {found}");
+    });
+}
+
+#[test]
+fn a_hidden_field_fails_a_query_and_a_view() {
+    for_seeds("a_hidden_field_fails_a_query_and_a_view", [1], |world| async move {
+        let client = world.start_single_node().await;
+        load_people(&client).await;
+        let rare = (0..300).map(|n| (format!("pop/{n:03}"), json!({ "n": n }).to_string()));
+        let last = ("pop/300".to_owned(), json!({"n": 300, "Key": "a", "Value": {"x": 5}}).to_string());
+        load(&client, rare.chain([last])).await;
+        for (text, word) in [
+            ("SELECT avg(value) FROM person", "value"),
+            ("SELECT \"value\" FROM person WHERE value > 1", "value"),
+            ("SELECT n city FROM 'plain/'", "city"),
+            ("SELECT n FROM 'pop/' ORDER BY Value DESC LIMIT 1", "value"),
+            ("SELECT Value.x FROM 'pop/'", "value"),
+            ("SELECT Key FROM 'pop/'", "key"),
+            ("SELECT n FROM 'pop/3' WHERE Key = 'a'", "key"),
+        ] {
+            let error = try_query(&client, text, QueryOptions::default()).await.unwrap_err().to_string();
+            assert!(error.starts_with(&format!("{word} is ambiguous")), "{text}: {error}");
+        }
+        for (text, expected) in [
+            ("SELECT key(), typeof(value()) FROM 'pop/' WHERE \"Key\" = 'a'", json!([["pop/300", "object"]])),
+            ("SELECT key, value.Value.x FROM 'pop/' WHERE key > 'pop/299'", json!([["pop/300", 5]])),
+            ("SELECT count(*) AS value FROM person ORDER BY value", json!([[40]])),
+        ] {
+            assert_eq!(query(&client, text).await, expected, "{text}");
+        }
+
+        serve(&world, 0);
+        let sum = |prefix| ViewQuery::parse(&format!("SELECT sum(Value) FROM '{prefix}'")).unwrap();
+        let refused = View::create(&client, "first", &sum("plain/"), "first/").await.unwrap_err();
+        assert!(refused.to_string().contains("is ambiguous"), "{refused}");
+        let view = View::create(&client, "last", &sum("pop/"), "last/").await.unwrap();
+        assert!(view.wait_for(&client, None).await.unwrap().error.unwrap().contains("is ambiguous"));
+    });
+}
+
+#[test]
+fn long_integers_are_exact_or_the_statement_fails() {
+    for_seeds("long_integers_are_exact_or_the_statement_fails", [1], |world| async move {
+        let client = world.start_single_node().await;
+        // These IDs have the same nearest float, and descend with their keys.
+        let id = |n: u64| 12_345_678_901_234_567_892 - n;
+        load(&client, (0..3).map(|n| (format!("u/{n}"), json!({ "id": id(n) }).to_string()))).await;
+        for index in ["false", "true"] {
+            let schema = format!(
+                r#"{{"title": "u", "x-prefix": "u/", "properties": {{"id": {{"type": "integer", "x-index": {index}}}}}}}"#
+            );
+            client.apply_schema(&schema).await.unwrap();
+            for (text, expected) in [
+                ("SELECT key FROM u WHERE id = 12345678901234567891", json!([["u/1"]])),
+                ("SELECT key FROM u WHERE id > 12345678901234567891", json!([["u/0"]])),
+                ("SELECT id FROM u ORDER BY id LIMIT 1", json!([[id(2)]])),
+                (
+                    "SELECT key FROM u WHERE id IN (12345678901234567891, 12345678901234567892) ORDER BY id LIMIT 1",
+                    json!([["u/1"]]),
+                ),
+                ("SELECT count(DISTINCT id), min(CAST(id AS TEXT)) FROM u", json!([[3, id(2).to_string()]])),
+            ] {
+                assert_eq!(query(&client, text).await, expected, "{text}");
+            }
+        }
+        let overflow =
+            try_query(&client, "SELECT sum(id) FROM u", QueryOptions::default()).await.unwrap_err();
+        assert!(format!("{overflow:?}").contains("overflow"), "{overflow:?}");
+        serve(&world, 0);
+        for (name, key, rows) in [("number", "id", 0), ("text", "CAST(id AS TEXT)", 3)] {
+            let query = ViewQuery::parse(&format!("SELECT count(*) FROM u GROUP BY {key}")).unwrap();
+            let view = View::create(&client, name, &query, &format!("{name}/")).await.unwrap();
+            let status = view.wait_for(&client, None).await.unwrap();
+            assert_eq!((status.rows, status.error.is_some()), (rows, rows == 0), "{status:?}");
+        }
     });
 }
 

@@ -49,7 +49,7 @@ async fn start_cluster(world: &World, nodes: usize) -> Client {
 }
 
 /// Runs the view task of `nomad serve` on a node, until the node dies.
-fn serve(world: &World, n: usize) {
+pub fn serve(world: &World, n: usize) {
     world.machine(n).start_services(Services { views: true, ..Services::default() }, world.rng.fork());
 }
 

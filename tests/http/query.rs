@@ -17,6 +17,47 @@ async fn grpc_query(http: &Http, text: &str, strict: bool) -> Result<Vec<proto::
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn every_interface_keeps_the_digits_of_numbers() {
+    const ROW: &str = "[123456789012345678901,99999999999999.99]";
+    let cluster = Cluster::single();
+    let http = Http::admin(&cluster, 0).await;
+    for n in 0..3 {
+        let value = format!(r#"{{"id": 12345678901234567890{n}, "balance": 99999999999999.99}}"#);
+        http.put(&format!("/v1/kv?key=/u/{n}")).body(value).await.expect(200);
+    }
+    let text = "SELECT id, balance FROM '/u/' WHERE id = $i";
+    let parameters = r#"{"i": 123456789012345678901}"#;
+    let body = format!(r#"{{"query": "{text}", "parameters": {parameters}}}"#);
+    let rest = http.post("/v1/query").header("content-type", "application/json").body(body).await.expect(200);
+    assert!(rest.text().contains(&format!("[{ROW}]")), "{}", rest.text());
+    let sorted =
+        grpc_query(&http, "SELECT id, balance FROM '/u/' ORDER BY balance, id LIMIT 1 OFFSET 1", true);
+    assert_eq!(
+        Vec::from_iter(sorted.await.unwrap().into_iter().flat_map(|message| message.rows_json)),
+        [ROW]
+    );
+    let printed = cluster.nomad(&["query", text, "-p", "i:=123456789012345678901", "-o", "raw"]);
+    assert_eq!(printed, "123456789012345678901\t99999999999999.99\n");
+
+    let schema = json!({"title": "u", "x-prefix": "/u/", "properties": {"id": {"type": "integer"}}});
+    http.put("/v1/schemas/u").json(schema).await.ok();
+    let graphql = |query: &str| http.post("/v1/graphql?schema=u").json(json!({ "query": query }));
+    let row = graphql(r#"{ row(key: "/u/1") { id } }"#).await.ok();
+    assert_eq!(row["data"]["row"]["id"], "123456789012345678901", "{row}");
+    let rounded = r#"{ rows(where: "id = $i", parameters: {i: 123456789012345678901}) { nodes { id } } }"#;
+    assert!(graphql(rounded).await.ok()["errors"].to_string().contains("too large"));
+
+    succeeds(&cluster, "graph create -g /g/");
+    let long = json!({"n": 12345678901234567891u64});
+    http.put("/v1/graph/vertex?graph=/g/&id=a")
+        .json(json!({ "properties": long }))
+        .await
+        .problem(400, "invalid");
+    let cypher = json!({"query": "RETURN $n AS n", "parameters": long});
+    http.post("/v1/graph/query?graph=/g/").json(cypher).await.problem(400, "invalid");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_query_returns_one_object_or_a_stream_of_lines() {
     let cluster = Cluster::single();
     let http = Http::admin(&cluster, 0).await;

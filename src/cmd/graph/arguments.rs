@@ -134,9 +134,11 @@ pub fn filter(text: Option<&str>) -> Result<Option<Filter>, Failure> {
 pub fn parse_property(argument: &str) -> Result<(String, serde_json::Value), String> {
     let (name, text) = argument.split_once('=').ok_or("expected NAME=TEXT or NAME:=JSON")?;
     let (name, value) = match name.strip_suffix(':') {
-        Some(name) => {
-            (name, parse_json(text.as_bytes()).ok_or("the value after := must be JSON; use = for text")?)
-        }
+        Some(name) => (
+            name,
+            parse_json(text.as_bytes())
+                .ok_or("the value after := must be JSON, with integers of 64 bits; use = for text")?,
+        ),
         None => (name, text.into()),
     };
     if name.is_empty() { Err("the name is empty".to_owned()) } else { Ok((name.to_owned(), value)) }

@@ -33,7 +33,7 @@ impl CsvLines {
     pub fn row(self, row: &[Value]) -> String {
         let cells = row.iter().map(|value| match value {
             Value::Null => String::new(),
-            Value::Bool(_) | Value::Int(_) | Value::Float(_) => value.to_string(),
+            Value::Bool(_) | Value::Int(_) | Value::BigInt(_) | Value::Float(_) => value.to_string(),
             Value::Text(text)
                 if self.is_for_spreadsheets && is_nested_json(text.trim_start_matches('\'')) =>
             {

@@ -49,12 +49,15 @@ pub fn indented(json: &str) -> String {
     output
 }
 
-/// Whether parsing and printing the text would change one of its long numbers.
+/// Whether the text has a number that neither a signed 64-bit integer nor a float can reproduce.
 pub fn would_be_rounded(json: &str) -> bool {
     let mut is_outside = outside_strings();
     json.split(|c: char| !(is_outside(c) && matches!(c, '0'..='9' | '-' | '+' | '.' | 'e' | 'E')))
         .filter(|number| number.len() > FLOAT_DIGITS)
-        .any(|number| Value::from_stored(number.as_bytes()).map(|it| it.to_string()).as_deref() != Ok(number))
+        .any(|number| {
+            !Value::from_stored(number.as_bytes())
+                .is_ok_and(|it| !it.is_big_int() && it.to_string() == number)
+        })
 }
 
 #[cfg(test)]

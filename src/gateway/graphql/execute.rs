@@ -124,8 +124,9 @@ async fn prepare(
     }
     governor.charge(api_bytes + PARSED_BYTES * (request.query.len() + variables.len())).await?;
     let variables = parse_json(variables.as_bytes()).filter(serde_json::Value::is_object);
-    let variables =
-        variables.ok_or_else(|| Failure::Invalid("`variables` must be a JSON object".to_owned()))?;
+    let variables = variables.ok_or_else(|| {
+        Failure::Invalid("`variables` must be a JSON object, with integers of 64 bits".to_owned())
+    })?;
     let document = Document::parse(request.query, request.operation, Variables::from_json(variables))?;
     governor.charge(document.working_bytes).await?;
     Ok(document)

@@ -16,6 +16,7 @@ use crate::source::{Condition, EdgeList, Link, Node, Page, Source, Window};
 use nodenomad_graph::Direction;
 use nodenomad_model::reason::Reason;
 use nodenomad_query::Parameters;
+use nodenomad_query::json::parse_text;
 use nodenomad_schema::{JsonType, Shape};
 
 pub const JSON: &str = "JSON";
@@ -206,12 +207,15 @@ pub fn coerce(value: &Json, scalar: &str) -> Option<Value> {
     // In JSON Schema, `5.0` is an integer too.
     let is_whole = value.as_f64().is_some_and(|number| number.fract() == 0.0);
     let integer = || nodenomad_query::Value::from(value.clone()).as_int();
+    // An integer of more than 64 bits has become a string.
+    let is_long_integer = |text: &str| parse_text(text).is_ok_and(|it| it.is_some_and(|it| it.is_big_int()));
     match (scalar, value) {
         (_, Json::Null) => Some(Value::Null),
         (TypeRef::INT, _) if is_whole => {
             integer().filter(|integer| i32::try_from(*integer).is_ok()).map(Value::from)
         }
         (LONG, _) if is_whole => Some(integer().map_or_else(|| from_json(value.clone()), Value::from)),
+        (LONG | TypeRef::FLOAT, Json::String(text)) if is_long_integer(text) => Some(text.as_str().into()),
         (TypeRef::STRING, Json::String(_))
         | (TypeRef::BOOLEAN, Json::Bool(_))
         | (TypeRef::FLOAT, Json::Number(_))
@@ -275,6 +279,11 @@ async fn window(context: &ResolverContext<'_>) -> Result<Window, Failure> {
         }
         Some(_) => return Err(Failure::Invalid("`parameters` must be an object".to_owned())),
     };
+    // The GraphQL parser turns a longer integer into a float.
+    let is_rounded = |it: &nodenomad_query::Value| matches!(it, nodenomad_query::Value::Float(float) if float.abs() >= i64::MAX as f64);
+    if parameters.values().any(|value| value.any(is_rounded)) {
+        return Err(Failure::Invalid("a number in `parameters` is too large".to_owned()));
+    }
     let condition = text(context, "where").map(|text| Condition::parse(&text, parameters)).transpose()?;
     source(context).window(first, after, condition).await
 }

@@ -97,14 +97,12 @@ impl From<Vertex> for Node {
 
 impl Condition {
     pub fn parse(text: &str, parameters: Parameters) -> Result<Condition, Failure> {
+        // Graphs use this expression, while the query for rows parses the text again.
         let parse = || {
-            let mut parser = Parser::new(text, Dialect::Sql)?.with_parameters(&parameters);
-            let parsed = parser.scalar("a condition")?;
-            if parser.is_at_end() {
-                Ok(parsed)
-            } else {
-                Err(parser.expected("an operator or the end of the text"))
-            }
+            Parser::new(text, Dialect::Sql)?
+                .with_parameters(&parameters)
+                .without_columns()
+                .only_scalar("a condition")
         };
         let parsed = parse().map_err(invalid_condition)?;
         Ok(Condition { text: text.to_owned(), parameters, parsed })
@@ -245,7 +243,7 @@ impl Source {
             return Err(Failure::Invalid(format!("the key must start with {}", self.prefix)));
         }
         let condition =
-            Condition::parse("key = $wanted", Parameters::from([("wanted".to_owned(), key.into())]))?;
+            Condition::parse("key() = $wanted", Parameters::from([("wanted".to_owned(), key.into())]))?;
         let window = self.window(1, None, Some(condition)).await?;
         let node = self.governor.read(|bytes| self.query(&window, bytes)).await?.pop();
         self.governor.charge(node.as_ref().map_or(0, |node| node.bytes)).await?;
@@ -269,7 +267,7 @@ impl Source {
         };
         parameters.insert(PREFIX_PARAMETER.to_owned(), self.prefix.as_str().into());
         let text =
-            format!("SELECT * FROM ${PREFIX_PARAMETER} {clause} ORDER BY key LIMIT {}", window.first + 1);
+            format!("SELECT * FROM ${PREFIX_PARAMETER} {clause} ORDER BY key() LIMIT {}", window.first + 1);
         let mut query = Query::parse(&text, &parameters).map_err(invalid_condition)?;
         if let Some(after) = &window.after {
             let key = Key::from_name(after).ok().filter(|key| self.range.contains(key));
@@ -291,8 +289,7 @@ impl Source {
                     Ok([Value::Bytes(key), value]) => (key, value),
                     _ => unreachable!("the statement selects a key and a value"),
                 };
-                let value = serde_json::to_value(value).expect("a value is serializable");
-                nodes.push(Node { name, label: None, value, bytes });
+                nodes.push(Node { name, label: None, value: value.into_json(), bytes });
             }
         }
         self.add_warnings(rows.warnings().await);

@@ -263,13 +263,10 @@ async fn query(call: Call, request: proto::QueryRequest) -> Result<Messages<prot
     if !request.graph.is_empty() {
         return query_graph(call, request).await;
     }
-    let json = if request.parameters_json.is_empty() { "{}" } else { &request.parameters_json };
-    let json = serde_json::from_str(json);
-    let json =
-        json.map_err(|error| Problem::invalid("`parameters_json` is not a JSON object").because(error))?;
+    let json = Some(request.parameters_json.as_str()).filter(|json| !json.is_empty());
     let at = (request.at != 0).then_some(Timestamp(request.at));
     let max_rows_read = Some(request.max_rows_read).filter(|rows| *rows != 0);
-    let run = QueryRun::start(call, &request.query, parameters(json), at, max_rows_read)
+    let run = QueryRun::start(call, &request.query, parameters(json)?, at, max_rows_read)
         .await?
         .strict(request.strict);
     let columns = Some(run.columns().to_vec());

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use serde::{Serialize, Serializer};
 use serde_json::Value as Json;
 
-use crate::element::{Edge, OVERHEAD_BYTES, Path, Properties, Vertex, to_json};
+use crate::element::{Edge, OVERHEAD_BYTES, Path, Properties, Vertex};
 
 /// A value in a Cypher query or its result.
 #[derive(Clone, Debug, Default)]
@@ -297,7 +297,7 @@ impl From<&Json> for Value {
 
 impl From<nodenomad_query::Value> for Value {
     fn from(value: nodenomad_query::Value) -> Value {
-        Value::from(&to_json(value))
+        Value::from(&value.into_json())
     }
 }
 

@@ -139,6 +139,7 @@ impl View {
         }
         if !View::list(client).await?.iter().any(|view| view.target == target) {
             check_empty(client, target).await?;
+            query.query.check_first_row(client).await?;
         }
         let (name, source, target) = (name.to_owned(), query.query.prefix.clone(), target.to_owned());
         let record = ViewRecord { name, query: query.text.clone(), source, target, ..ViewRecord::default() };
@@ -211,7 +212,8 @@ impl View {
 
     async fn status_in(&self, snapshot: &Snapshot) -> Result<ViewStatus, QueryError> {
         let found = snapshot.get_many(&[progress_key(&self.target)]).await?;
-        let ViewProgress { at, rows, error, builds } = decode_progress(found.into_values().next().flatten())?;
+        let ViewProgress { at, rows, error, builds, .. } =
+            decode_progress(found.into_values().next().flatten())?;
         let (at, error) = ((at != 0).then_some(Timestamp(at)), Some(error).filter(|error| !error.is_empty()));
         Ok(ViewStatus { at, read_at: snapshot.at(), rows, builds, error })
     }

@@ -1,6 +1,7 @@
 //! The steps that build one view, advance it, and delete it.
 
 use std::collections::BTreeSet;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
@@ -13,10 +14,11 @@ use nodenomad_model::materialized::{VIEW_ROWS_MAX, progress_key};
 use nodenomad_model::reason;
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::ClusterVersion;
 use nodenomad_model::wire::Owner;
 use nodenomad_net::fault::{Knob, knob};
 use nodenomad_net::wire::{ViewProgress, ViewRecord};
-use nodenomad_query::Groups;
+use nodenomad_query::{Groups, Value};
 
 use super::catalog::{check_empty, decode_progress};
 use super::definition::ViewQuery;
@@ -25,6 +27,9 @@ use crate::error::QueryError;
 use crate::key_ranges::with_prefix;
 use crate::plan::PARALLEL_SHARDS;
 
+/// From this version on, all shards evaluate long integers exactly. A step would not find the groups that earlier
+/// releases have formed from rounded ones, so each view is built once more.
+const EXACT_INTEGERS_SINCE: ClusterVersion = ClusterVersion(6);
 /// After a change, the step waits this long, so that it covers the following changes too.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
 /// An idle view advances this often, so that garbage collection does not pass its timestamp.
@@ -92,9 +97,13 @@ impl Maintainer {
             return Err(QueryError::Refused(format!("{} is in the memory tier", prefix.escape_ascii())));
         }
         let (_, before) = self.begin().await?;
-        let was_build = must_build || before.at == 0 || !before.error.is_empty();
-        let after =
-            if was_build { self.build(&query, before).await? } else { self.step(&query, before).await? };
+        let is_exact = self.client.map().cluster_version >= EXACT_INTEGERS_SINCE.0;
+        let was_build =
+            must_build || before.at == 0 || !before.error.is_empty() || is_exact && !before.is_exact;
+        let after = match was_build {
+            true => self.build(&query, ViewProgress { is_exact, ..before }).await?,
+            false => self.step(&query, before).await?,
+        };
         Ok(Advanced { at: Timestamp(after.at), was_build })
     }
 
@@ -152,15 +161,25 @@ impl Maintainer {
         ranges: Vec<KeyRange>,
         at: Timestamp,
     ) -> Result<Groups, QueryError> {
-        let mut pages = self.client.scan_pages(Scan {
+        let scan = Scan {
             ranges: ranges.into_iter().map(ScanRange::new).collect(),
             program: query.program(),
             reverse: false,
             options: ReadOptions { at: Some(at), ..ReadOptions::default() },
             parallel: PARALLEL_SHARDS,
-        });
+        };
+        let observed = Arc::default();
+        let mut pages = self.client.observed_scan_pages(scan, &observed);
         let mut groups = Groups::default();
         while let Some(page) = pages.try_next().await? {
+            query.query.check_observed(&observed.lock().unwrap_or_else(PoisonError::into_inner))?;
+            // Earlier releases could not decode the bucket of such a group.
+            if page.groups.iter().flat_map(|(keys, _)| keys).any(|key| key.any(Value::is_big_int)) {
+                return Err(QueryError::Refused(
+                    "a view cannot group by an integer outside the signed 64-bit range; use CAST(x AS TEXT)"
+                        .to_owned(),
+                ));
+            }
             groups.merge(page.groups)?;
             if groups.len() > VIEW_ROWS_MAX {
                 return Err(too_many_rows());
@@ -190,7 +209,8 @@ impl Maintainer {
             return Err(too_many_rows());
         }
         let builds = current.builds + u64::from(matches!(update, Update::Replace(_)));
-        let progress = ViewProgress { at: at.0, rows, error: String::new(), builds };
+        let progress =
+            ViewProgress { at: at.0, rows, error: String::new(), builds, is_exact: before.is_exact };
         self.commit_progress(&txn, &progress).await.map(|()| progress)
     }
 

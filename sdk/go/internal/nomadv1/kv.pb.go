@@ -3270,7 +3270,7 @@ func (x *QueryRequest) GetStrict() bool {
 // A probable mistake in a query. It does not change the rows.
 type QueryWarning struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// `unknown_field`, `hidden_field`, `type_mismatch`, `never_true` or `empty_prefix`. Later releases can add kinds.
+	// `unknown_field`, `type_mismatch`, `never_true` or `empty_prefix`. Later releases can add kinds.
 	Kind string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
 	// What was found. The wording can change between releases.
 	Message string `protobuf:"bytes,2,opt,name=message,proto3" json:"message,omitempty"`

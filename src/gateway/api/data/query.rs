@@ -5,7 +5,7 @@ use crate::problem::{Code, Problem};
 use crate::proto;
 use nodenomad_client::ReadOptions;
 use nodenomad_model::time::Timestamp;
-use nodenomad_sql::{Budget, Parameters, Query, QueryError, QueryOptions, QueryStats, Rows, Value};
+use nodenomad_sql::{Budget, Parameters, Query, QueryError, QueryOptions, QueryStats, Rows, Value, json_row};
 
 pub use nodenomad_sql::Warning;
 
@@ -42,8 +42,12 @@ pub fn check_strict(warnings: &[Warning], is_strict: bool) -> Result<(), Problem
 }
 
 /// Parses the parameters of a query from a JSON object.
-pub fn parameters(json: serde_json::Map<String, serde_json::Value>) -> Parameters {
-    json.into_iter().map(|(name, value)| (name, value.into())).collect()
+pub fn parameters(json: Option<&str>) -> Result<Parameters, Problem> {
+    match Value::from_stored(json.unwrap_or("{}").as_bytes()) {
+        Ok(Value::Object(parameters)) => Ok(parameters),
+        Ok(_) => Err(Problem::invalid("the parameters must be a JSON object")),
+        Err(error) => Err(Problem::invalid("invalid parameters").because(error)),
+    }
 }
 
 impl QueryRun {
@@ -65,7 +69,7 @@ impl QueryRun {
             read: ReadOptions { at, ..ReadOptions::default() },
             budget: Budget { memory_bytes: QUERY_MEMORY_MAX_BYTES, rows_read: max_rows_read, time: None },
         };
-        let rows = query.run(call.client(), options).await.map_err(problem)?;
+        let rows = query.plan(call.client(), options).await.map_err(problem)?.verbatim().run();
         Ok(QueryRun { call, rows, base_bytes, is_strict: false, warnings: None })
     }
 
@@ -96,7 +100,7 @@ impl QueryRun {
             }
             return check_strict(self.warnings(), self.is_strict).map(|()| None);
         };
-        let rows: Vec<String> = rows.into_iter().map(|row| Value::List(row).to_string()).collect();
+        let rows: Vec<String> = rows.into_iter().map(|row| json_row(&row)).collect();
         // The rows are copied once more, into the response.
         let rows_bytes = 2 * (held_bytes + rows.iter().map(String::len).sum::<usize>());
         let bytes = self.base_bytes + self.rows.memory_bytes() + rows_bytes;

@@ -33,7 +33,7 @@ pub struct QueryRequest {
     query: String,
     /// The value of each `$name` in the statement.
     #[schema(value_type = Option<Object>)]
-    parameters: Option<serde_json::Map<String, serde_json::Value>>,
+    parameters: Option<Box<RawValue>>,
     /// Reads the state at this timestamp. The default is a fresh snapshot.
     at: Option<Ts>,
     /// The query fails if the shards read more rows.
@@ -47,7 +47,7 @@ pub struct QueryRequest {
 /// A probable mistake in a query.
 #[derive(Serialize, ToSchema)]
 pub struct QueryWarning {
-    /// `unknown_field`, `hidden_field`, `type_mismatch`, `never_true` or `empty_prefix`. Later releases can add kinds.
+    /// `unknown_field`, `type_mismatch`, `never_true` or `empty_prefix`. Later releases can add kinds.
     kind: String,
     /// What was found. The wording can change between releases.
     message: String,
@@ -102,7 +102,7 @@ pub async fn query(
     Json(request): Json<QueryRequest>,
 ) -> Result<Response, Problem> {
     let (request_id, parameters) =
-        (call.request_id().to_owned(), parameters(request.parameters.unwrap_or_default()));
+        (call.request_id().to_owned(), parameters(request.parameters.as_deref().map(RawValue::get))?);
     let at = request.at.filter(|at| at.0 != 0).map(|at| Timestamp(at.0));
     let run =
         QueryRun::start(call, &request.query, parameters, at, request.max_rows_read.map(NonZeroU64::get));

@@ -1368,7 +1368,7 @@ class QueryWarning(google.protobuf.message.Message):
     MESSAGE_FIELD_NUMBER: builtins.int
     HINT_FIELD_NUMBER: builtins.int
     kind: builtins.str
-    """`unknown_field`, `hidden_field`, `type_mismatch`, `never_true` or `empty_prefix`. Later releases can add kinds."""
+    """`unknown_field`, `type_mismatch`, `never_true` or `empty_prefix`. Later releases can add kinds."""
     message: builtins.str
     """What was found. The wording can change between releases."""
     hint: builtins.str

@@ -68,7 +68,9 @@ pub async fn properties(call: &Call, text: Option<&str>) -> Result<Properties, P
     call.reserve(JSON_EXPANSION * text.len()).await?;
     match parse_json(text.as_bytes()) {
         Some(serde_json::Value::Object(properties)) => Ok(properties),
-        _ => Err(Problem::invalid("properties and parameters must be a JSON object")),
+        _ => {
+            Err(Problem::invalid("properties and parameters must be a JSON object, with integers of 64 bits"))
+        }
     }
 }
 

@@ -609,7 +609,7 @@ export interface QueryRequest {
 
 /** A probable mistake in a query. It does not change the rows. */
 export interface QueryWarning {
-  /** `unknown_field`, `hidden_field`, `type_mismatch`, `never_true` or `empty_prefix`. Later releases can add kinds. */
+  /** `unknown_field`, `type_mismatch`, `never_true` or `empty_prefix`. Later releases can add kinds. */
   kind: string;
   /** What was found. The wording can change between releases. */
   message: string;

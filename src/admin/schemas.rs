@@ -8,7 +8,7 @@ use nodenomad_client::schema::{
 };
 use nodenomad_client::{Client, Effects, Error};
 use nodenomad_model::data_job::wire::{ApplySchema, Migrate};
-use nodenomad_model::data_job::{JobKind, JobState, JobStatus};
+use nodenomad_model::data_job::{JobKind, JobStatus};
 use nodenomad_view::humanize::counted;
 
 use super::jobs::{self, JobOptions};
@@ -124,22 +124,6 @@ pub async fn visible_jobs(client: &Client) -> Vec<JobStatus> {
     }
 }
 
-/// Describes the last migration of a schema if a history cut has stopped it. Only its job shows that, because the cut
-/// discards the progress rows.
-pub fn cut_migration(jobs: &[JobStatus], name: &str) -> Option<String> {
-    let last = jobs
-        .iter()
-        .filter_map(|status| status.job.as_ref())
-        .filter(|job| job.subject == name && matches!(job.kind(), Some(JobKind::Migrate(_))))
-        .filter(|job| job.is_cut || job.state() == JobState::Done)
-        .max_by_key(|job| job.id);
-    let id = last.filter(|job| job.is_cut)?.id;
-    Some(format!(
-        "a recovery has stopped the last migration of {name}; unless its rows were restored, repeating it can change \
-         them twice; see nomad job show {id}"
-    ))
-}
-
 /// Rewrites the rows of a schema, and returns the number of changed rows. `effects` counts them meanwhile. `plan` belongs
 /// to `request.to`, or else to the current version. Without a job, `progress` receives the steps.
 ///
@@ -160,7 +144,7 @@ pub async fn migrate(
         let options = MigrateOptions {
             restart: request.restart,
             ignore_unfinished: request.ignore_unfinished,
-            progress,
+            ..MigrateOptions::new(progress)
         };
         let (client, warnings) = client.collecting_warnings();
         client.migrate_with(plan, &migration, &options, effects).await?;

@@ -27,6 +27,8 @@
 //!   `cluster::schema::faults::indexes_equal_the_data_despite_faults`.
 //! - A migration changes each row once, however often it is interrupted: guarded by
 //!   `cluster::schema::changes::interrupted_migration_changes_each_row_once`.
+//! - A migration leaves the rows alone that clients write in the new form: guarded by
+//!   `cluster::schema::migrations::rows_in_the_new_form_are_not_migrated_again`.
 //! - A migration that its check refuses changes nothing, and its preview fails too: guarded by
 //!   `cluster::schema::migrations::a_refused_migration_changes_nothing`.
 

@@ -284,7 +284,6 @@ async fn list(ui: &Ui, client: &Client, name: Option<&str>) -> Result<(), Failur
             ui.note(&format!("{name}: job {id} is {state}; see nomad job show {id}"));
             continue;
         }
-        ui.warn_all(schemas::cut_migration(&jobs, name).as_slice());
         let command = match *state {
             "ready" => continue,
             "migrating" => {

@@ -32,7 +32,7 @@ impl SharedWrites {
         let wanted = Vec::from_iter(names.filter_map(|name| {
             let mut records = self.cluster.schemas.iter().map(|stored| &stored.record);
             let record = records.find(|record| !record.dropped && name.starts_with(&record.prefix))?;
-            let has_unique_index = record.indexes.iter().any(|index| index.unique);
+            let has_unique_index = record.indexes.iter().chain(&record.replaced).any(|index| index.unique);
             Some(if has_unique_index { record.prefix.clone() } else { Bytes::copy_from_slice(name) })
         }));
         let is_free = wanted.iter().all(|name| !self.taken.contains(name));

@@ -76,7 +76,7 @@ impl Graph {
     async fn put_vertex_in_group(&self, id: &str, value: &Bytes) -> Outcome<bool> {
         let definition = self.definition();
         // The limit on the value bounds the size of a shared commit.
-        if value.len() > EDGE_MAX_BYTES || !definition.schema.record.indexes.is_empty() {
+        if value.len() > EDGE_MAX_BYTES || definition.schema.has_indexes() {
             return Ok(false);
         }
         let write = BlindWrite {

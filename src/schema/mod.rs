@@ -13,10 +13,10 @@
 //!
 //! | step | who | state in the record afterwards |
 //! |---|---|---|
-//! | 1. Store the next version, by compare-and-set ([`StoredSchema::successor`]). | meta leader | `unverified`; new indexes have no `ready_at` |
+//! | 1. Store the next version, by compare-and-set ([`StoredSchema::successor`]). | meta leader | `unverified`; new indexes have no `ready_at`; dropped unique indexes are `replaced`, and still enforced |
 //! | 2. Wait until all writers obey it ([`nodenomad_model::fence`]). | meta leader | the change is in force |
 //! | 3. Validate the existing rows, if the new version is stricter. | client | verified |
-//! | 4. Add the entries of the existing rows to new indexes, in transactions that read those rows. | client | `ready_at` is set, and queries use the index |
+//! | 4. Add the entries of the existing rows to new indexes, in transactions that read those rows. | client | `ready_at` is set, and queries use the index; replaced indexes are dropped, with another fence |
 //! | 5. Delete the entries of dropped indexes. | client | `garbage` is empty |
 //!
 //! The client of steps 3 to 5 is normally a data job on the meta leader. These steps are idempotent, so any client can
@@ -76,7 +76,7 @@ pub use registry::{SCHEMAS_MAX, Schemas};
 #[doc(hidden)]
 pub use released::newer_keyword;
 pub use shape::{JsonType, Shape, Violation};
-pub use stored::{StoredSchema, VERSIONS_KEPT};
+pub use stored::{REPLACED_INDEXES_SINCE, StoredSchema, VERSIONS_KEPT};
 #[doc(hidden)]
 pub use subschemas::{COMPOSITION_MAX, PATTERNS_SIZE_MAX};
 pub use update::IndexUpdate;

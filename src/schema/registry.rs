@@ -62,7 +62,7 @@ impl Schemas {
 
     /// Returns the schema of a key, given in its stored form, if writes of the key must update indexes.
     pub fn indexed(&self, stored: &[u8]) -> Option<&StoredSchema> {
-        self.of_document(stored, |schema| !schema.record.indexes.is_empty()).map(|(schema, _)| schema)
+        self.of_document(stored, StoredSchema::has_indexes).map(|(schema, _)| schema)
     }
 
     /// Returns the schema and the index to which an entry belongs.
@@ -70,7 +70,7 @@ impl Schemas {
     pub fn index_of_entry(&self, entry: &Key) -> Option<(&StoredSchema, &IndexRecord)> {
         let (prefix, id) = parse_key(entry.as_bytes())?;
         let stored = self.0.get(prefix)?;
-        Some((stored.as_ref(), stored.record.indexes.iter().find(|index| index.id == id)?))
+        Some((stored.as_ref(), stored.maintained().find(|index| index.id == id)?))
     }
 
     /// Returns the steps that [`Schemas::validate`] can take at worst, or 0 if it reads the value only once.

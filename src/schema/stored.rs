@@ -1,19 +1,24 @@
 //! A schema's record in the cluster metadata, and its transitions: a new version, finished work, and a drop.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use nodenomad_model::fence::prefix_range;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::{FieldName, IndexRecord, Owner, SchemaProgress, SchemaRecord};
+use nodenomad_model::version::ClusterVersion;
+use nodenomad_model::wire::{FieldName, IndexColumn, IndexRecord, Owner, SchemaProgress, SchemaRecord};
 use nodenomad_query::Value;
 
+use super::column::Column;
 use super::definition::{IndexedField, Schema};
 use super::evolution::{Impact, compare};
 use super::index::{Index, PROGRESS_ID};
 use super::keywords::DefinitionError;
 use super::parse::INDEXES_MAX;
 
+/// From this version on, a record can list replaced indexes ([`StoredSchema::keep_unique_indexes`]).
+pub const REPLACED_INDEXES_SINCE: ClusterVersion = ClusterVersion(6);
 /// Number of versions of each schema that the cluster keeps.
 pub const VERSIONS_KEPT: u64 = 100;
 /// Maximum number of removed field names that a record remembers.
@@ -26,6 +31,10 @@ pub struct StoredSchema {
     pub record: SchemaRecord,
     /// The parsed text.
     pub schema: Schema,
+}
+
+fn is_complete(record: &SchemaRecord) -> bool {
+    !record.unverified && record.indexes.iter().all(|index| index.ready_at != 0)
 }
 
 impl StoredSchema {
@@ -44,7 +53,9 @@ impl StoredSchema {
         let before = previous.map(|previous| previous.record.clone()).unwrap_or_default();
         let kept = |wanted: &IndexedField| {
             let previous = previous?;
-            previous.record.indexes.iter().find(|old| previous.definition_of(old) == Some(wanted)).cloned()
+            let old =
+                previous.maintained().find(|old| previous.maintained_as(old).as_deref() == Some(wanted))?;
+            Some(IndexRecord { columns: Vec::new(), ..old.clone() })
         };
         let indexes = schema.indexes.iter().zip(0..).map(|(wanted, position)| {
             kept(wanted).unwrap_or_else(|| IndexRecord {
@@ -53,10 +64,12 @@ impl StoredSchema {
                 field: wanted.field.clone(),
                 unique: wanted.is_unique,
                 ready_at: 0,
+                columns: Vec::new(),
             })
         });
         let indexes: Vec<_> = indexes.collect();
-        let dropped = before.indexes.iter().filter(|old| !indexes.contains(old)).map(|old| old.id);
+        let dropped = before.indexes.iter().chain(&before.replaced).map(|old| old.id);
+        let dropped = dropped.filter(|id| indexes.iter().all(|index| index.id != *id));
         let is_stricter = |previous: &StoredSchema| {
             // A new index on an array limits the number of items.
             let mut added = schema.indexes.iter().filter(|index| !previous.schema.indexes.contains(index));
@@ -76,6 +89,54 @@ impl StoredSchema {
             ..SchemaRecord::default()
         };
         StoredSchema { record, schema }
+    }
+
+    /// Keeps enforcing the unique indexes that this version drops, until it is complete. They prevent duplicates while
+    /// their replacements are built, and a return to `previous` finds them ready.
+    ///
+    /// Unless `keeps_all` is set, only those stay whose rule this version has too, because a migration or a restore
+    /// can write duplicates into the others.
+    pub fn keep_unique_indexes(&mut self, previous: &StoredSchema, keeps_all: bool) {
+        for old in previous.maintained().filter(|old| old.unique && old.ready_at != 0) {
+            let Some(definition) = previous.maintained_as(old) else { continue };
+            let implies = |new: &IndexedField| {
+                let is_covered = |column: &Column| definition.columns.iter().any(|it| it.path == column.path);
+                new.is_unique && new.label == old.label && new.columns.iter().all(is_covered)
+            };
+            let is_needed = !self.is_complete() && (keeps_all || self.schema.indexes.iter().any(implies));
+            if is_needed && self.record.garbage.contains(&old.id) {
+                self.record.garbage.retain(|id| *id != old.id);
+                let columns = definition.columns.iter().filter(|_| !definition.omits_nulls);
+                let columns = columns.map(|it| IndexColumn { path: it.path.clone(), is_array: it.is_array });
+                self.record.replaced.push(IndexRecord { columns: columns.collect(), ..old.clone() });
+            }
+        }
+    }
+
+    /// Returns the indexes that writers maintain: those of this version, and the replaced ones.
+    pub fn maintained(&self) -> impl Iterator<Item = &IndexRecord> {
+        self.record.indexes.iter().chain(&self.record.replaced)
+    }
+
+    /// Returns true if writers must update an index.
+    pub fn has_indexes(&self) -> bool {
+        self.maintained().next().is_some()
+    }
+
+    /// Like [`StoredSchema::definition_of`], but also for a replaced index, which the text no longer declares.
+    #[doc(hidden)]
+    pub fn maintained_as(&self, index: &IndexRecord) -> Option<Cow<'_, IndexedField>> {
+        if self.record.replaced.iter().all(|replaced| replaced.id != index.id) {
+            return self.definition_of(index).map(Cow::Borrowed);
+        }
+        let mut definition = IndexedField::on_property(&index.label, &index.field, index.unique);
+        if !index.columns.is_empty() {
+            let columns =
+                index.columns.iter().map(|it| Column { path: it.path.clone(), is_array: it.is_array });
+            definition.columns = columns.collect();
+            definition.omits_nulls = false;
+        }
+        Some(Cow::Owned(definition))
     }
 
     /// Returns the top-level fields that some version had, but `next` does not have.
@@ -112,12 +173,13 @@ impl StoredSchema {
     pub fn dropped(&self, number: u64) -> SchemaRecord {
         let mut record =
             SchemaRecord { dropped: true, since: number, unverified: false, ..self.record.clone() };
-        record.garbage.extend(record.indexes.drain(..).map(|index| index.id).chain([PROGRESS_ID]));
+        let indexes = record.indexes.drain(..).chain(record.replaced.drain(..));
+        record.garbage.extend(indexes.map(|index| index.id).chain([PROGRESS_ID]));
         record
     }
 
     /// Returns the record after a client has reported finished work. Work on an index that no longer exists, or a check
-    /// against another version, has no effect.
+    /// against another version, has no effect. A version that becomes complete drops its replaced indexes.
     pub fn advanced(&self, progress: &SchemaProgress) -> SchemaRecord {
         let mut record = self.record.clone();
         record.unverified &= progress.verified_since != record.since;
@@ -129,12 +191,15 @@ impl StoredSchema {
         {
             index.ready_at = progress.built_at;
         }
+        if is_complete(&record) {
+            record.garbage.extend(record.replaced.drain(..).map(|index| index.id));
+        }
         record
     }
 
     /// Returns true if the existing rows are validated and all indexes are ready.
     pub fn is_complete(&self) -> bool {
-        !self.record.unverified && self.record.indexes.iter().all(|index| index.ready_at != 0)
+        is_complete(&self.record)
     }
 
     /// Returns true if a client must still read the rows or the index entries to finish the last change.
@@ -158,7 +223,7 @@ impl StoredSchema {
     pub fn owner(&self) -> Option<Owner> {
         match self.schema.graph() {
             Some(_) => Some(Owner::Graph),
-            None => (!self.record.indexes.is_empty()).then_some(Owner::Indexer),
+            None => self.has_indexes().then_some(Owner::Indexer),
         }
     }
 
@@ -185,9 +250,9 @@ impl StoredSchema {
     pub fn entries(&self, name: &[u8], document: &Value) -> Vec<(&IndexRecord, Key)> {
         let label = self.schema.label_of(document);
         let mut entries = Vec::new();
-        for index in self.record.indexes.iter().filter(|index| index.label == label) {
+        for index in self.maintained().filter(|index| index.label == label) {
             let layout = self.index_of(index);
-            match self.definition_of(index).filter(|definition| !definition.omits_nulls) {
+            match self.maintained_as(index).filter(|definition| !definition.omits_nulls) {
                 Some(definition) => {
                     let keys = layout.entries(&definition.columns, document, name);
                     entries.extend(keys.into_iter().map(|key| (index, key)));

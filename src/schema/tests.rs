@@ -205,29 +205,56 @@ fn unchecked_changes_accept_all_earlier_values() {
 }
 
 #[test]
+fn a_dropped_unique_index_stays_until_the_next_version_is_complete() {
+    let unique =
+        |field: &str| text_with(&format!(r#""x-indexes": [{{"fields": ["{field}"], "unique": true}}]"#));
+    let (first, text) = (applied(None, &unique("a.b")), unique("c"));
+    let document = Schema::parse_document(br#"{"a": {"b": 1}}"#).unwrap();
+    let old_entry = &first.entries(b"/p/1", &document)[0].1;
+    for keeps_all in [false, true] {
+        let mut next = StoredSchema::successor(Some(&first), Schema::parse(&text).unwrap(), &text, 2);
+        next.keep_unique_indexes(&first, keeps_all);
+        assert_eq!(next.entries(b"/p/1", &document).iter().any(|(_, entry)| entry == old_entry), keeps_all);
+        let back = StoredSchema::successor(Some(&next), first.schema.clone(), &first.record.text, 3);
+        assert_eq!(back.record.indexes == first.record.indexes, keeps_all);
+        let built = vec![next.record.indexes[0].id];
+        let done = next.advanced(&SchemaProgress { built, built_at: 9, ..Default::default() });
+        assert_eq!((done.replaced, done.garbage), (Vec::new(), vec![first.record.indexes[0].id]));
+    }
+}
+
+#[test]
 fn lookups_agree_with_comparisons() {
     let ints = [i64::MIN, -3, 0, 1, 1 << 53, (1 << 53) + 1, i64::MAX - 1, i64::MAX].map(Value::Int);
     let floats = [-1e300, -2.5, -0.0, 1.0, 1.5, 9_007_199_254_740_992.0, 9_223_372_036_854_775_808.0]
         .map(Value::Float);
+    let long_ints = ["-9223372036854775809", "9223372036854775808", "9223372036854775809"];
     let long = "\0".repeat(256);
     let texts =
         ["", "\0", "a", "a\0", "a\0b", "a\u{1}", "é", &long, &format!("{long}a"), &format!("{long}b")];
     let values: Vec<Value> = ints
         .into_iter()
         .chain(floats)
+        .chain(long_ints.map(|digits| Value::from_stored(digits.as_bytes()).unwrap()))
         .chain(texts.map(Value::from))
         .chain([false, true].map(Value::Bool))
         .collect();
     let bounds =
         |value: &Value| [Bound::Included(value.clone()), Bound::Excluded(value.clone()), Bound::Unbounded];
     let is_cut = |value: &Value| value.as_text().is_some_and(|text| text.len() > 256);
+    // These numbers share their entries with long integers.
+    let is_rounded = |value: &Value| {
+        value.as_float().is_some() && (*value <= Value::Int(i64::MIN) || *value > Value::Int(i64::MAX))
+    };
     let prefix = [b'/'; 512];
     for (index, name) in [(true, vec![]), (false, vec![0xff; 3584])]
         .map(|(unique, rest)| (Index::new(&prefix, 7, unique), [&prefix[..], &rest].concat()))
     {
         let entries: Vec<Key> = values.iter().map(|value| index.entry(value, &name).unwrap()).collect();
         for (low, high) in values.iter().flat_map(|low| values.iter().map(move |high| (low, high))) {
-            assert_eq!(index.entry(low, &name) == index.entry(high, &name), low == high, "{low} {high}");
+            let is_same =
+                low == high || is_rounded(low) && is_rounded(high) && low.as_float() == high.as_float();
+            assert_eq!(index.entry(low, &name) == index.entry(high, &name), is_same, "{low} {high}");
             let pairs =
                 bounds(low).into_iter().flat_map(|lower| bounds(high).map(|upper| (lower.clone(), upper)));
             for pair in pairs
@@ -237,7 +264,10 @@ fn lookups_agree_with_comparisons() {
                 for (value, entry) in values.iter().zip(&entries) {
                     let is_inside = value.compare(low).is_some() && pair.contains(value);
                     let is_found = range.contains(entry);
-                    assert!(is_found == is_inside || is_found && is_cut(value), "{value} in {pair:?}");
+                    assert!(
+                        is_found == is_inside || is_found && (is_cut(value) || is_rounded(value)),
+                        "{value} in {pair:?}"
+                    );
                 }
             }
         }

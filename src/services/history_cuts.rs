@@ -61,8 +61,7 @@ impl CutRepair {
         let schemas = client.schemas().await.map_err(request_failed)?;
         let mut findings = Vec::new();
         for stored in schemas {
-            let is_affected =
-                !stored.record.dropped && !stored.record.indexes.is_empty() && cut.affects(&stored.range());
+            let is_affected = !stored.record.dropped && stored.has_indexes() && cut.affects(&stored.range());
             if is_affected && !client.repair_indexes(&stored).await.map_err(request_failed)? {
                 let name = &stored.record.name;
                 findings.push(format!("rows of {name} share a unique value (see nomad schema check {name})"));

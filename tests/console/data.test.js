@@ -165,6 +165,21 @@ test('the first query works beside a memory prefix, and for a restricted user', 
   }
 });
 
+test('a query shows the stored digits, and a long cell opens', async (t) => {
+  const value = `{"hash":14695981039346656037,"balance":99999999999999.99,"text":"${'x'.repeat(500)}end"}`;
+  await cluster.nomad(['kv', 'put', 'digits/1', value]);
+  const page = await start(t, 'query');
+  await page.locator('textarea').fill("SELECT hash, balance, text FROM 'digits/'");
+  await button(page, 'Run').click();
+  await page.locator('.result summary').click();
+  assert.match(await page.locator('.result .value-text').innerText(), /x{500}end/);
+  assert.deepEqual(await page.locator('.result td.number').allInnerTexts(), [
+    '14695981039346656037',
+    '99999999999999.99',
+  ]);
+  await nomad('kv del digits/1');
+});
+
 test('a restricted user browses and writes the allowed prefix without an error', async (t) => {
   const page = await start(t, 'keys', shopToken);
   await page.getByRole('link', { name: '1', exact: true }).click();

@@ -178,7 +178,7 @@ fn a_column_named_value_is_not_hidden_silently() {
         ("SELECT value FROM '/pop/'", "Value"),
         ("SELECT KEY FROM '/pop/'", "KEY"),
     ] {
-        let (code, _, error) = cluster.nomad_with(&["query", text, "--strict"], b"");
+        let (code, _, error) = cluster.nomad_with(&["query", text], b"");
         assert!(code == Some(2) && error.contains(&format!("write \"{field}\"")), "{text}: {error}");
     }
     for text in [

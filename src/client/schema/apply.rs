@@ -18,7 +18,8 @@ use nodenomad_model::wire::{FieldName, SchemaProgress};
 use nodenomad_net::compile_once;
 use nodenomad_net::wire::{SchemaApply, schema_request};
 use nodenomad_schema::{
-    Change, Impact, Index, RowRole, Schema, StoredSchema, Violation, compare, newer_keyword,
+    Change, Impact, Index, REPLACED_INDEXES_SINCE, RowRole, Schema, StoredSchema, Violation, compare,
+    newer_keyword,
 };
 
 /// Minimum time to wait for a change to come into force.
@@ -173,12 +174,17 @@ impl Client {
         self.require_schema_keywords(&schema.name, &text).await?;
         let current = self.schema(&schema.name).await?;
         let changes = current.as_ref().map(|current| compare(&current.schema, &schema)).unwrap_or_default();
-        let next = match &current {
+        let mut next = match &current {
             Some(current) if current.record.text == text => current.clone(),
             // The cluster assigns the real number.
             Some(current) => StoredSchema::successor(Some(current), schema, &text, current.record.since + 1),
             None => StoredSchema::successor(None, schema, &text, 1),
         };
+        if let Some(current) = &current
+            && self.has_version(REPLACED_INDEXES_SINCE).await?
+        {
+            next.keep_unique_indexes(current, false);
+        }
         Ok(SchemaPlan { current, next, changes })
     }
 

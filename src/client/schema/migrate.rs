@@ -2,6 +2,10 @@
 //!
 //! Each transaction rewrites one page and advances a progress row, and has both in its read set. An interrupted
 //! migration therefore continues at the right key when it is run again, even if its expressions are not idempotent.
+//!
+//! If the migration brings a new version of the schema, clients write the new form while it runs. It skips those rows.
+
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
@@ -9,11 +13,12 @@ use super::apply::SchemaPlan;
 use super::error::SchemaError;
 use super::pages::{OnProgress, PAGE_ROWS, Phase};
 use super::preview::{Checked, MigrateOptions};
-use super::progress::{Details, Progress};
+use super::progress::{Details, MIGRATION_MARKS_SINCE, Progress};
 use super::rewrite::Migration;
 use crate::effects::Effects;
 use crate::error::Error;
-use crate::kv::Client;
+use crate::kv::{Client, ReadOptions};
+use crate::range::StoredRow;
 use nodenomad_model::access::Verb;
 use nodenomad_model::bulk::{self, Request};
 use nodenomad_model::key::{Key, KeyRange};
@@ -133,7 +138,7 @@ impl Client {
             return Err(self.refusal(other.to_string()).into());
         }
         let resume = earlier.as_ref().filter(|_| !options.restart);
-        let checked = self.check_migration(plan, migration, resume, options.progress).await?;
+        let checked = self.check_migration(plan, migration, resume, options).await?;
         checked.preview.report.require_valid_rows()?;
         let total = resume.map_or(0, |resume| resume.changed) + checked.preview.changed;
         let stored = plan.next.clone();
@@ -158,6 +163,9 @@ impl Client {
         effects: &Effects,
     ) -> Result<(), SchemaError> {
         if run.plan.is_new_version() {
+            if self.has_version(MIGRATION_MARKS_SINCE).await? {
+                run.checked.new_form_since = Some(self.fresh_snapshot_of(&[run.stored.range()]).await?.at());
+            }
             self.store_plan(run.plan).await?;
             // Only rows are counted, so any other change is recorded as a doubt.
             effects.doubt(1);
@@ -199,7 +207,7 @@ impl Client {
     ) -> Result<(), SchemaError> {
         // Without the old progress row, a first page with an unknown outcome can be told from no page.
         if std::mem::take(&mut run.restarts) {
-            self.reset_migration(&run.stored, run.migration).await?;
+            self.rewind_migration(&run.stored, run.migration).await?;
             effects.doubt(1);
         }
         let owner = run.stored.owner().filter(|owner| *owner == Owner::Graph);
@@ -279,6 +287,12 @@ impl Client {
             }
             remaining.start = end;
         }
+        let read = rows.len() as u64;
+        if let Some(since) = run.checked.new_form_since {
+            self.skip_new_form(run, since, &mut rows).await?;
+            progress.details.new_form_since = since.0;
+            progress.details.version_at_ms = run.stored.record.at_ms;
+        }
         let mut transaction =
             Transaction { snapshot: at.0, relies_on: vec![read_of(&run.progress_key)], ..Default::default() };
         let mut changed = Vec::new();
@@ -299,6 +313,31 @@ impl Client {
         transaction
             .then
             .extend(progress.encode(&run.progress_key).map(|(key, value)| put(&key, value, None)));
-        Ok(Some(MigrationPage { transaction, read: rows.len() as u64, changed, changed_before }))
+        Ok(Some(MigrationPage { transaction, read, changed, changed_before }))
+    }
+
+    /// Removes the rows that clients have written in the new form after `since`.
+    async fn skip_new_form(
+        &self,
+        run: &MigrationRun<'_>,
+        since: Timestamp,
+        rows: &mut Vec<StoredRow>,
+    ) -> Result<(), Error> {
+        let newer: Vec<Key> =
+            rows.iter().filter(|row| row.stamp > since).map(|row| row.key.clone()).collect();
+        if newer.is_empty() {
+            return Ok(());
+        }
+        let earlier =
+            match self.get_many(&newer, &ReadOptions { at: Some(since), ..ReadOptions::default() }).await {
+                // Without their history, the rows count as new.
+                Err(Error::TooOld(_)) => BTreeMap::new(),
+                earlier => earlier?,
+            };
+        rows.retain(|row| {
+            let earlier = earlier.get(&row.key).and_then(Option::as_ref).map(|found| &found.value.value[..]);
+            row.stamp <= since || !run.checked.rewriter.is_in_new_form(row, earlier)
+        });
+        Ok(())
     }
 }

@@ -6,7 +6,7 @@ use super::apply::SchemaPlan;
 use super::check::{CheckReport, validate};
 use super::error::SchemaError;
 use super::pages::OnProgress;
-use super::progress::Progress;
+use super::progress::{MIGRATION_MARKS_SINCE, Progress};
 use super::rewrite::{Migration, Rewriter, ValueWord, parse_row};
 use super::unique::{Groups, UniqueValues};
 use crate::error::Error;
@@ -15,6 +15,7 @@ use crate::range::StoredRow;
 use nodenomad_model::access::Verb;
 use nodenomad_model::bulk::{Operation, Request};
 use nodenomad_model::key::VALUE_MAX_BYTES;
+use nodenomad_model::time::Timestamp;
 use nodenomad_net::compile_once;
 use nodenomad_schema::{Impact, Schema};
 
@@ -51,6 +52,8 @@ pub struct MigrateOptions<'a> {
     pub restart: bool,
     /// Starts although another migration of the schema is unfinished.
     pub ignore_unfinished: bool,
+    /// An interrupted attempt of this run has stored the current version of the schema.
+    pub has_defined: bool,
     /// Receives the progress.
     pub progress: OnProgress<'a>,
 }
@@ -61,12 +64,14 @@ pub(super) struct Checked<'a> {
     pub rewriter: Rewriter<'a>,
     pub value_word: ValueWord,
     pub groups: Groups,
+    /// If the migration has stored a new version, clients may have written the new form since this timestamp.
+    pub new_form_since: Option<Timestamp>,
 }
 
 impl<'a> MigrateOptions<'a> {
     /// Returns the default options.
     pub fn new(progress: OnProgress<'a>) -> Self {
-        MigrateOptions { restart: false, ignore_unfinished: false, progress }
+        MigrateOptions { restart: false, ignore_unfinished: false, has_defined: false, progress }
     }
 }
 
@@ -93,7 +98,7 @@ impl Client {
         self.plan_bulk(&Request::new(Operation::Migrate, plan.next.range(), &[Verb::Read])).await?;
         let resume = self.read_progress(&migration.progress_key(&plan.next), None).await?;
         let resume = resume.filter(|_| !options.restart);
-        Ok(self.check_migration(plan, migration, resume.as_ref(), options.progress).await?.preview)
+        Ok(self.check_migration(plan, migration, resume.as_ref(), options).await?.preview)
     }
 
     /// Rewrites and validates all rows in memory. The rows before `resume` are only validated.
@@ -103,8 +108,9 @@ impl Client {
         plan: &'a SchemaPlan,
         migration: &'a Migration,
         resume: Option<&Progress>,
-        progress: OnProgress<'_>,
+        options: &MigrateOptions<'_>,
     ) -> Result<Checked<'a>, SchemaError> {
+        let progress = options.progress;
         if let Some(change) = plan.changes.iter().find(|change| change.impact == Impact::Refused) {
             return Err(SchemaError::Impossible(change.clone()));
         }
@@ -128,8 +134,21 @@ impl Client {
         let mut reused = plan.reused_fields();
         reused.retain(|name| !migration.replaces_everywhere(&name.field));
         let max_bytes = self.value_max_bytes().await?;
+        let at_ms = plan.next.record.at_ms;
+        let new_form_since = match resume.map(|resume| &resume.details) {
+            Some(details) if at_ms != 0 && details.version_at_ms == at_ms => {
+                Some(Timestamp(details.new_form_since))
+            }
+            // The exact timestamp is stored only with the first page.
+            _ if options.has_defined && self.has_version(MIGRATION_MARKS_SINCE).await? => {
+                Some(Timestamp::from_ms(at_ms))
+            }
+            _ => None,
+        };
         let result_of = |row: &StoredRow| -> Result<StoredRow, String> {
-            let is_done = resume.is_some_and(|resume| row.key < resume.next);
+            let is_done = resume.is_some_and(|resume| row.key < resume.next)
+                || new_form_since
+                    .is_some_and(|since| row.stamp > since && rewriter.is_in_new_form(row, None));
             match if is_done { None } else { rewriter.rewrite(row)? } {
                 Some(after) if after.len() > max_bytes => {
                     Err(format!("the value would have {} bytes; the maximum is {max_bytes}", after.len()))
@@ -161,7 +180,7 @@ impl Client {
             let rule = |row: &StoredRow| unique.add(row, &result_of(row)?);
             preview.report = self.check_rows(&plan.next, rule, progress).await?;
         }
-        Ok(Checked { preview, rewriter, value_word, groups: unique.groups })
+        Ok(Checked { preview, rewriter, value_word, groups: unique.groups, new_form_since })
     }
 
     /// Returns the setting `value_max_bytes`, or its upper limit if the user is not allowed to read settings.

@@ -4,6 +4,9 @@
 //! |---|---|
 //! | [`Migration::progress_key`] | the number of changed rows in 8 bytes, and the name of the next key |
 //! | its successor | [`Details`]; clients up to release 0.3.0 neither read nor write this row |
+//!
+//! After a recovery, a position may be outdated. Such a migration has rows without a position, under another key
+//! ([`cut_key`]), so it counts as unfinished but cannot be continued.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,15 +16,20 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use prost::Message;
 
+use super::backfill::operation_on;
 use super::rewrite::{Migration, ValueWord};
 use crate::error::Error;
 use crate::kv::{Client, ReadOptions};
 use crate::range::StoredRow;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::ClusterVersion;
+use nodenomad_model::wire::{Put, Transaction, operation};
 use nodenomad_schema::index::{PROGRESS_ID, fingerprint, progress_key};
 use nodenomad_schema::{Index, StoredSchema};
 
+/// From this version on, progress rows record a cut, and the time of the schema's new version.
+pub(super) const MIGRATION_MARKS_SINCE: ClusterVersion = ClusterVersion(6);
 /// A list of schemas comes from the meta leader, and waits only this long for the shard with the progress rows.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -44,6 +52,12 @@ pub(super) struct Details {
     /// The first and the last changed row. If both have their old values again, the migration was undone.
     #[prost(message, repeated, tag = "3")]
     pub witnesses: Vec<Witness>,
+    /// The timestamp before the migration stored a new version of the schema.
+    #[prost(fixed64, tag = "4")]
+    pub new_form_since: u64,
+    /// The `at_ms` of that version, or 0. Rows that a restore has written since belong to another version.
+    #[prost(uint64, tag = "5")]
+    pub version_at_ms: u64,
 }
 
 #[derive(Clone, Message)]
@@ -63,7 +77,7 @@ pub struct UnfinishedMigration {
     pub description: String,
     /// The number of rows that were changed.
     pub changed: u64,
-    /// The last key that the migration has passed.
+    /// The last key that the migration has passed. Empty if a recovery has stopped it.
     pub position: Bytes,
 }
 
@@ -80,6 +94,12 @@ impl UnfinishedMigration {
         let all = positions.filter_map(|(key, it)| Progress::decode(it, rows.get(&key.successor()).cloned()));
         all.filter_map(Progress::into_unfinished).collect()
     }
+}
+
+/// Returns the key of the row which records that a recovery has stopped a migration.
+fn cut_key(stored: &StoredSchema, migration: &Migration) -> Key {
+    let own = migration.progress_key(stored);
+    progress_key(&stored.record.prefix, &format!("cut {}", own.as_bytes().escape_ascii()))
 }
 
 impl Progress {
@@ -124,6 +144,10 @@ impl fmt::Display for UnfinishedMigration {
             true => f.write_str("a migration")?,
             false => write!(f, "the migration `{}`", self.description.replace(char::is_control, " "))?,
         }
+        if self.position.is_empty() {
+            return f
+                .write_str(" is unfinished; a recovery has stopped it, so any row may be changed already");
+        }
         let rows = if self.changed == 1 { "row" } else { "rows" };
         write!(
             f,
@@ -146,7 +170,30 @@ impl Client {
 
     /// Discards the progress of an interrupted migration, so that its next run starts at the first row.
     pub async fn reset_migration(&self, stored: &StoredSchema, migration: &Migration) -> Result<(), Error> {
+        self.delete_progress(&[migration.progress_key(stored), cut_key(stored, migration)]).await
+    }
+
+    /// Like [`Client::reset_migration`], but an earlier run that a recovery has stopped stays unfinished.
+    #[doc(hidden)]
+    pub async fn rewind_migration(&self, stored: &StoredSchema, migration: &Migration) -> Result<(), Error> {
         self.delete_progress(&[migration.progress_key(stored)]).await
+    }
+
+    /// Discards the positions of all migrations of a schema after a recovery, and leaves this one unfinished.
+    #[doc(hidden)]
+    pub async fn cut_migration(&self, stored: &StoredSchema, migration: &Migration) -> Result<(), Error> {
+        let key = cut_key(stored, migration);
+        if self.has_version(MIGRATION_MARKS_SINCE).await? {
+            let details = Details { description: migration.describe(), ..Details::default() };
+            // The number of rows is unknown, and a migration without changed rows is not listed.
+            let rows = Progress { next: Key::FIRST_USER, changed: 1, details }.encode(&key);
+            let put = |value| operation::Change::Put(Put { value, ..Put::default() }.stay_permanent());
+            let then = rows.map(|(key, value)| operation_on(&key, put(value))).into();
+            self.forward_commit(Transaction { then, ..Transaction::default() }).await?;
+        }
+        let mut others = self.progress_keys(stored).await?;
+        others.retain(|other| *other != key);
+        self.delete_progress(&others).await
     }
 
     /// Discards the progress of all migrations of a schema. Their rows stay as they are.

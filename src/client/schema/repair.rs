@@ -19,14 +19,8 @@ impl Client {
     #[doc(hidden)]
     pub async fn repair_indexes(&self, stored: &StoredSchema) -> Result<bool, Error> {
         // Stray entries come first, because they can hold the unique values of other rows.
-        let passes: Vec<_> = stored
-            .record
-            .indexes
-            .iter()
-            .filter(|index| index.ready_at != 0)
-            .map(Some)
-            .chain([None])
-            .collect();
+        let passes: Vec<_> =
+            stored.maintained().filter(|index| index.ready_at != 0).map(Some).chain([None]).collect();
         let mut is_complete = true;
         for index in passes {
             let mut remaining = index.map_or_else(|| stored.range(), |index| stored.index_of(index).all());

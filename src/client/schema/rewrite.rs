@@ -1,8 +1,10 @@
 //! Computes the new value of one row in a migration. This module does no I/O.
 //!
 //! Fields that the migration does not name keep their exact text and their order, and a copied field keeps its text. In
-//! a query, a mistake yields null. A migration would store that null in place of the data, so here it is an error.
+//! a query, a mistake yields null. A migration would store that null in place of the data, so here it is an error,
+//! and a field keeps its value in a row that lacks the fields from which it is computed.
 
+use std::collections::BTreeSet;
 use std::fmt::Write;
 
 use bytes::Bytes;
@@ -11,7 +13,8 @@ use crate::range::StoredRow;
 use nodenomad_model::key::Key;
 use nodenomad_model::row::RowKind;
 use nodenomad_query::{
-    BinaryOp, Dialect, Expr, Extension, Function, Parser, StoredValue, SyntaxError, UnaryOp, Value, json,
+    BinaryOp, Dialect, Expr, Extension, Function, Parser, StoredValue, SyntaxError, UnaryOp, Value,
+    describe_hidden, json,
 };
 use nodenomad_schema::index::progress_key;
 use nodenomad_schema::{
@@ -52,6 +55,8 @@ pub(super) struct Rewriter<'a> {
     schema: &'a Schema,
     fields: Vec<(&'a str, Option<Expr>)>,
     filter: Option<Expr>,
+    /// The spellings of `key` and `value` that would hide a field.
+    column_words: BTreeSet<String>,
 }
 
 /// The names that lead to a field, as in `address.city`.
@@ -159,7 +164,8 @@ impl Extension for ValueWord {
             ValueWord::Field => !parser.is_at("value ."),
             ValueWord::ObjectField => true,
         };
-        Ok((is_field && parser.accept("value")).then(|| Expr::Field("value".to_owned())))
+        Ok((is_field && !parser.is_at("value (") && parser.accept("value"))
+            .then(|| Expr::Field("value".to_owned())))
     }
 }
 
@@ -169,14 +175,20 @@ impl<'a> Rewriter<'a> {
         schema: &'a Schema,
         mut word: ValueWord,
     ) -> Result<Self, SyntaxError> {
+        let mut column_words = BTreeSet::new();
         let mut resolve = |term: &Option<Term>| {
-            let parse =
-                |term: &Term| Parser::new(&term.text, Dialect::Sql)?.scalar_with("a migration", &mut word);
+            let parse = |term: &Term| {
+                let mut parser = Parser::new(&term.text, Dialect::Sql)?;
+                let expr = parser.scalar_with("a migration", &mut word);
+                column_words.extend(parser.column_words().iter().cloned());
+                expr
+            };
             term.as_ref().map(parse).transpose()
         };
         let filter = resolve(&migration.filter)?;
         let fields = migration.fields.iter().map(|(name, term)| resolve(term).map(|expr| (&name[..], expr)));
-        Ok(Rewriter { schema, filter, fields: fields.collect::<Result<_, _>>()? })
+        let fields = fields.collect::<Result<_, _>>()?;
+        Ok(Rewriter { schema, filter, fields, column_words })
     }
 
     /// Returns the fields that an assignment reads, but none of these versions declares.
@@ -208,6 +220,12 @@ impl<'a> Rewriter<'a> {
     /// Returns the new value of a row, or `None` if the row stays as it is.
     pub fn rewrite(&self, row: &StoredRow) -> Result<Option<Bytes>, String> {
         let Some((before, mut document)) = parse_row(self.schema, row) else { return Ok(None) };
+        let is_hidden = |name: &&String| self.column_words.iter().any(|word| word.eq_ignore_ascii_case(name));
+        if let Value::Object(fields) = &document
+            && let Some(field) = fields.keys().find(is_hidden)
+        {
+            return Err(describe_hidden(field));
+        }
         let vertex_id = self.schema.vertex_id(row.key.name());
         if let (Some(id), Value::Object(fields)) = (vertex_id, &mut document) {
             fields.insert("id".to_owned(), Value::from_bytes(id));
@@ -235,16 +253,14 @@ impl<'a> Rewriter<'a> {
                 Some(_) => copied == old,
                 None => value.as_deref() == scope.document.get(field).filter(|_| old.is_some()),
             };
-            if is_unchanged {
+            let is_null = value.as_deref().is_none_or(Value::is_null);
+            let is_kept =
+                |expr: &Expr| old.is_some() && self.is_migrated(field, expr, is_null, &scope.document);
+            if is_unchanged || expr.as_ref().is_some_and(is_kept) {
                 continue;
             }
             if vertex_id.is_some() {
                 check_property(field, value.as_deref())?;
-            }
-            if old.is_some() && self.reads_column(field) {
-                return Err(format!(
-                    "`{field}` is ambiguous: write \"{field}\", in double quotes, to read the field"
-                ));
             }
             changed.push((*field, copied.or_else(|| value.map(|value| value.to_string()))));
         }
@@ -266,10 +282,31 @@ impl<'a> Rewriter<'a> {
         self.fields.iter().filter_map(|(_, expr)| expr.as_ref())
     }
 
-    /// Whether an assignment reads the column `key` or `value` that hides this field.
-    fn reads_column(&self, field: &str) -> bool {
-        let hides = |part: &Expr| matches!((part, field), (Expr::Key, "key") | (Expr::Document, "value"));
-        self.expressions().any(|expr| expr.find(&hides).is_some())
+    /// Whether a field that a row has is the result of its assignment, as `mail` is for `mail = email` in a row without
+    /// `email`. A field that the migration reads, as in a swap, belongs to the old form too.
+    fn is_migrated(&self, field: &str, expr: &Expr, yields_null: bool, row: &Value) -> bool {
+        let sources = paths_in(expr);
+        let is_unset =
+            |path: &FieldPath| self.fields.iter().any(|(name, it)| *name == path[0] && it.is_none());
+        !sources.is_empty()
+            && sources.iter().all(|path| row.get(&path[0]).is_none())
+            && (yields_null || sources.iter().any(is_unset))
+            && self.expressions().flat_map(paths_in).all(|path| path[0] != field)
+    }
+
+    /// Whether a row that a client has written under the new version of the schema is in the new form. `earlier` is its
+    /// value from before that version.
+    ///
+    /// The new version may also accept the old form. A row is still in that form if the client has changed none of the
+    /// migration's fields, or if it has a field to remove and none to set.
+    pub fn is_in_new_form(&self, row: &StoredRow, earlier: Option<&[u8]>) -> bool {
+        let Some((_, now)) = parse_row(self.schema, row) else { return false };
+        let earlier = earlier.and_then(|earlier| Schema::parse_document(earlier).ok());
+        let is_touched =
+            earlier.is_none_or(|it| self.fields.iter().any(|(name, _)| it.get(name) != now.get(name)));
+        let has =
+            |is_set| self.fields.iter().any(|(name, it)| it.is_some() == is_set && now.get(name).is_some());
+        is_touched && (has(true) || !has(false)) && self.schema.validate(&now).is_ok()
     }
 }
 
@@ -291,6 +328,9 @@ fn check_property(field: &str, value: Option<&Value>) -> Result<(), String> {
     }
     match (field, value) {
         ("label", _) => Err("a migration cannot change the label of a vertex".to_owned()),
+        (_, Some(value)) if value.any(Value::is_big_int) => {
+            Err(format!("the property `{field}` does not fit in a signed 64-bit integer"))
+        }
         ("id", Some(_)) => Err("a vertex cannot have a property named `id`".to_owned()),
         (_, Some(value)) if depth(value) > PROPERTY_NESTING_MAX => {
             Err(format!("the property `{field}` is nested more than {PROPERTY_NESTING_MAX} levels deep"))
@@ -386,6 +426,27 @@ mod tests {
         assert!(
             Migration::default().set("a = 1, a = 2").is_err() && Migration::default().set("a = 1 b").is_err()
         );
+    }
+
+    #[test]
+    fn a_row_in_the_new_form_keeps_its_value() {
+        let row = r#"{"mail":"new"}"#;
+        for migration in [set("mail = email"), set("mail = coalesce(lower(email), '')").unset("email")] {
+            assert_eq!(rewrite(PLAIN, &migration, row), "unchanged");
+            assert!(rewrite(PLAIN, &migration, r#"{"mail":"a","email":"b"}"#).contains(r#""mail":"b""#));
+        }
+        assert_eq!(rewrite(PLAIN, &set("mail = NULL"), row), r#"{"mail":null}"#);
+        assert_eq!(rewrite(PLAIN, &set("mail = email IS NULL"), row), r#"{"mail":true}"#);
+        assert_eq!(rewrite(PLAIN, &set("mail = email, email = mail"), row), r#"{"mail":null,"email":"new"}"#);
+    }
+
+    #[test]
+    fn long_integers_are_not_rounded_and_fields_are_not_hidden() {
+        let result = |migration| rewrite(PLAIN, &migration, r#"{"Value":12345678901234567891}"#);
+        assert_eq!(result(set(r#"Value = CAST("Value" AS TEXT)"#)), r#"{"Value":"12345678901234567891"}"#);
+        assert_eq!(result(set(r#"Value = "Value" + 1"#)), "numeric overflow in +");
+        assert!(result(set("n = 1").filter("Value > 5").unwrap()).contains("is ambiguous"));
+        assert!(result(set("n = typeof(value())")).ends_with(r#""n":"object"}"#));
     }
 
     #[test]

@@ -82,9 +82,10 @@ impl Groups {
 
 impl<'a> UniqueValues<'a> {
     pub fn new(stored: &'a StoredSchema, migration: &Migration) -> Self {
-        let unique = stored.record.indexes.iter().filter(|index| index.unique);
+        let unique = stored.maintained().filter(|index| index.unique);
         let affected = unique.filter(|index| {
-            let mut columns = stored.definition_of(index).into_iter().flat_map(|it| &it.columns);
+            let definition = stored.maintained_as(index);
+            let mut columns = definition.iter().flat_map(|it| &it.columns);
             index.ready_at == 0 || columns.any(|column| migration.sets(&column.path[0]))
         });
         UniqueValues {

@@ -29,12 +29,12 @@ const VALUE_COLUMNS: usize = 400;
 /// Rewrite rows with expressions, while clients keep writing
 ///
 ///   nomad schema migrate person --set "label = city || ' ' || zip" --where "label IS NULL"
-///   nomad schema migrate person --to v2.json --set "a = b" --unset b --where "b IS NOT NULL"
+///   nomad schema migrate person --to v2.json --set "a = b" --unset b
 ///
 /// All results are validated first, and each row is then changed once.
 /// Ctrl-C pauses the migration, and the same command continues it.
 /// nomad job undo reverts it, except in rows that clients have written since.
-/// Use --where to skip the rows that clients have already written in the new form.
+/// With --to, rows that clients write in the new form meanwhile stay as they are.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Rewrite {
@@ -87,12 +87,11 @@ impl Rewrite {
         }
         let failed = |error| migration_failure(&what, error);
         let others = self.other_migrations(&ui, &client, &plan, &migration).await.map_err(failed)?;
-        let jobs = schemas::visible_jobs(&client).await;
-        ui.warn_all(schemas::cut_migration(&jobs, &plan.next.record.name).as_slice());
         let steps = if self.dry_run { Steps::new(&ui) } else { Steps::resumable(&ui) };
         let options = MigrateOptions {
             restart: self.restart,
             ignore_unfinished: others.is_some(),
+            has_defined: false,
             progress: &|phase, rows| steps.report(phase, rows),
         };
         if self.dry_run {
@@ -102,9 +101,7 @@ impl Rewrite {
             return show_preview(&ui, &preview.map_err(failed)?);
         }
         if let Some(others) = &others
-            && !ui.confirm(&format!(
-                "{others}. Run a different migration, which may change these rows again?"
-            ))?
+            && !ui.confirm(&format!("{others}. Start a new migration, which may change these rows again?"))?
         {
             return Ok(Exit::No);
         }

@@ -318,7 +318,7 @@ async fn post_migrate(
     let options = MigrateOptions {
         restart: body.restart,
         ignore_unfinished: body.ignore_unfinished,
-        progress: &progress,
+        ..MigrateOptions::new(&progress)
     };
     let migrate = async {
         let plan = client.plan_schema(&current(client, &name).await?.record.text).await?;

@@ -14,7 +14,6 @@ use nodenomad_model::data_job::{JobClaim, JobKind, WriteRefusal};
 use nodenomad_model::fence::{is_write, prefix_range};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::system::SystemKey;
-use nodenomad_model::wire::operation::Change;
 use nodenomad_model::wire::{
     FenceMark, Identity, Operation, Owner, PendingChange, RaiseFence, Refusal, Step, outcome, step,
 };
@@ -212,10 +211,9 @@ fn check_jobs(
             let rows = Key::FIRST_USER.sibling(prefix);
             let mut migrations =
                 jobs.unfinished().filter(|job| matches!(job.kind(), Some(JobKind::Migrate(_))));
-            // After a history cut, a job deletes these rows while it halts, when it no longer has a claim.
-            let is_delete = matches!(operation.change, Some(Change::Delete(_)));
+            // After a history cut, a job replaces these rows while it halts, when it no longer has a claim.
             let owner = migrations.find(|job| job.keys().start == rows);
-            if let Some(job) = owner.filter(|job| !(is_delete && job.is_cut && job.is_halting)) {
+            if let Some(job) = owner.filter(|job| !(job.is_cut && job.is_halting)) {
                 let id = job.id;
                 return Err(CommitError::Rejected(format!(
                     "job {id} migrates this schema; see nomad job show {id}"

@@ -139,11 +139,8 @@ async fn halt(run: &Run) -> JobResult<()> {
         true => restore::after_client(run).await?,
         false => sweep::fence_off_pages(run).await?,
     };
-    // The migration's own position may be outdated too, and must not be offered for a continuation.
-    if let Some(JobKind::Migrate(request)) = run.job.kind().filter(|_| run.job.is_cut)
-        && let Some(stored) = run.member.schema(&request.name).await?
-    {
-        run.member.abandon_migrations(&stored).await?;
+    if let Some(JobKind::Migrate(request)) = run.job.kind().filter(|_| run.job.is_cut) {
+        schemas::cut(run, request).boxed().await?;
     }
     run.update(&|job, now| job.finish_halting(progress.clone(), now)).await
 }

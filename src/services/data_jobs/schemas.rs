@@ -61,6 +61,7 @@ pub(super) async fn migrate(run: &Run, request: &Migrate) -> JobResult<()> {
         let options = MigrateOptions {
             restart: request.restart && is_new,
             ignore_unfinished: request.ignore_unfinished || !is_new,
+            has_defined: run.record().has_defined,
             progress: &report,
         };
         let mut migration = client.begin_migration(&plan, &migration, &options).await?;
@@ -69,8 +70,10 @@ pub(super) async fn migrate(run: &Run, request: &Migrate) -> JobResult<()> {
     }
     // The released progress row outlives the verification. If the job is given up before, a new one rewrites no row again.
     let finished = client.finish_schema(&request.name, &report).await;
-    if matches!(finished, Ok(_) | Err(SchemaError::Rows { .. })) {
-        reset_released_progress(run, request).await?;
+    if matches!(finished, Ok(_) | Err(SchemaError::Rows { .. }))
+        && let Some(stored) = client.schema(&request.name).await?
+    {
+        client.reset_migration(&stored, &parse(request)?).await?;
     }
     Ok(finished.map(drop)?)
 }
@@ -78,7 +81,13 @@ pub(super) async fn migrate(run: &Run, request: &Migrate) -> JobResult<()> {
 /// Makes the next run of a migration start at the first row.
 pub(super) async fn reset_released_progress(run: &Run, request: &Migrate) -> JobResult<()> {
     let Some(stored) = run.client.schema(&request.name).await? else { return Ok(()) };
-    Ok(run.client.reset_migration(&stored, &parse(request)?).await?)
+    Ok(run.client.rewind_migration(&stored, &parse(request)?).await?)
+}
+
+/// Keeps the schema `migrating` after a recovery. The position may be outdated, so no run may continue from it.
+pub(super) async fn cut(run: &Run, request: &Migrate) -> JobResult<()> {
+    let Some(stored) = run.member.schema(&request.name).await? else { return Ok(()) };
+    Ok(run.member.cut_migration(&stored, &parse(request)?).await?)
 }
 
 fn parse(request: &Migrate) -> JobResult<Migration> {

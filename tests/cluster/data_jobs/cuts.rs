@@ -1,7 +1,6 @@
 //! History cuts in health checks, and the rebuild of indexes.
 
 use nodenomad_admin::cuts;
-use nodenomad_admin::schemas::{cut_migration, visible_jobs};
 use nodenomad_backup::graphs::repair_graphs;
 use nodenomad_graph::{Edge, Graph, GraphOptions, Vertex};
 use nodenomad_model::time::Timestamp;
@@ -14,6 +13,11 @@ use super::*;
 
 async fn unresolved(client: &Client) -> u64 {
     ProblemKind::HistoryCut.count_in(&observation::health(client).await.unwrap().problems)
+}
+
+fn confirmed(assignment: &str) -> JobRequest {
+    let Some(JobKind::Migrate(migrate)) = migration(assignment).kind else { unreachable!() };
+    request(JobKind::Migrate(Migrate { ignore_unfinished: true, ..migrate }))
 }
 
 #[test]
@@ -87,28 +91,34 @@ fn the_printed_way_out_of_a_stopped_migration_changes_each_row_once() {
         assert!(job.error.as_ref().unwrap().message.contains(&command), "{job:?}");
         let restore = JobRequest { supersede: true, ..undo::restore("p", Timestamp(job.started_at)) };
         run(&client, restore).await.unwrap();
-        run(&client, migration("n = n * 100")).await.unwrap();
+        run(&client, confirmed("n = n * 100")).await.unwrap();
         assert_eq!(numbers(&client).await, expected(|n| n * 100));
     });
 }
 
 #[test]
-fn a_forgotten_cut_migration_is_named_until_another_completes() {
-    for_seeds("a_forgotten_cut_migration_is_named_until_another_completes", [1], |world| async move {
-        let client = start(&world, 1).await;
-        fill_with_schema(&client).await;
-        let id = paused(&world, &client, migration("n = n * 100")).await.id;
-        assert_eq!(cut_migration(&visible_jobs(&client).await, "person"), None);
-        world.machine(0).node().requests.controller.record_restored_disks(Timestamp(1)).await.unwrap();
-        let is_rebuilt = || async { cuts::list(&client).await.unwrap()[0].is_rebuilt };
-        world.until("the index is rebuilt", LIMIT, is_rebuilt).await;
-        settled(&client, id).await;
-        nodenomad_admin::jobs::forget(&client, id).await.unwrap();
+fn a_cut_migration_stays_unfinished_and_its_repeat_needs_a_confirmation() {
+    for_seeds(
+        "a_cut_migration_stays_unfinished_and_its_repeat_needs_a_confirmation",
+        [1],
+        |world| async move {
+            let client = start(&world, 1).await;
+            fill_with_schema(&client).await;
+            let id = paused(&world, &client, migration("n = n * 100")).await.id;
+            world.machine(0).node().requests.controller.record_restored_disks(Timestamp(1)).await.unwrap();
+            let is_rebuilt = || async { cuts::list(&client).await.unwrap()[0].is_rebuilt };
+            world.until("the index is rebuilt", LIMIT, is_rebuilt).await;
+            settled(&client, id).await;
+            nodenomad_admin::jobs::forget(&client, id).await.unwrap();
 
-        let jobs = visible_jobs(&client).await;
-        assert!(cut_migration(&jobs, "person").unwrap().ends_with(&format!("nomad job show {id}")));
-        assert_eq!(cut_migration(&jobs, "other"), None);
-        run(&client, migration("n = n + 100000")).await.unwrap();
-        assert_eq!(cut_migration(&visible_jobs(&client).await, "person"), None);
-    });
+            let (stored, before) = (client.schema("person").await.unwrap().unwrap(), numbers(&client).await);
+            let unfinished = client.unfinished_migrations(&stored).await.unwrap();
+            assert_eq!(nodenomad_view::schema::SchemaView::current(&stored, &unfinished).state, "migrating");
+            let refusal = explain(run(&client, migration("n = n * 100")).await.unwrap_err());
+            assert!(refusal.contains("a recovery has stopped it"), "{refusal}");
+            assert_eq!(numbers(&client).await, before);
+            run(&client, confirmed("n = n * 100")).await.unwrap();
+            assert_eq!(client.unfinished_migrations(&stored).await.unwrap(), []);
+        },
+    );
 }

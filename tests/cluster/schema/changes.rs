@@ -157,6 +157,48 @@ fn a_duplicate_that_arrives_during_the_change_rolls_it_back() {
 }
 
 #[test]
+fn a_unique_index_is_enforced_until_its_replacement_is_ready() {
+    for_seeds("a_unique_index_is_enforced_until_its_replacement_is_ready", [1], |world| async move {
+        let client = world.start_single_node().await;
+        let moved = person(&[r#""mail": {}"#]).replacen(
+            '{',
+            r#"{"x-indexes": [{"fields": ["mail"], "unique": true}], "#,
+            1,
+        );
+        let stricter = person(&[MAIL, r#""age": {"type": "integer", "x-unique": true}"#]);
+        client.apply_schema(&person(&[MAIL])).await.unwrap();
+        for n in 10..30 {
+            client.put(format!("p{n}").as_bytes(), row(n, n)).await.unwrap();
+        }
+        arm(Armed::generate(world.rng.fork()).without_points().with_knob(Knob::BatchOperations, 3));
+        // The second change fails, because the ages are no longer unique when its index is built.
+        for (text, mail, age) in [(&moved, "a", 1), (&stricter, "b", 29)] {
+            let page_done = tokio::sync::Notify::new();
+            let progress = |phase, _| {
+                if phase == Phase::Indexing {
+                    page_done.notify_one();
+                }
+            };
+            let options = ApplyOptions { progress: Some(&progress), ..Default::default() };
+            let mut apply = Box::pin(client.apply_schema_with(text, &options));
+            tokio::select! {
+                biased;
+                () = page_done.notified() => {}
+                ended = &mut apply => panic!("{ended:?}"),
+            }
+            assert_violates(client.put(b"p0", row(29, 0)).await, "must be unique");
+            client.put(b"p1", row(mail, age)).await.unwrap();
+            assert_eq!(apply.await.is_ok(), *text == moved);
+            let stored = client.schema("person").await.unwrap().unwrap();
+            assert_eq!((stored.state(), stored.maintained().count()), ("ready", 1));
+            assert_eq!(stored.record.text.trim_end(), moved);
+            assert_violates(client.put(b"p0", row(mail, 0)).await, "must be unique");
+            assert!(check(&client).await.is_clean());
+        }
+    });
+}
+
+#[test]
 fn interrupted_migration_changes_each_row_once() {
     for_first("interrupted_migration_changes_each_row_once", 1..3, |world| async move {
         let (client, text) = (world.start_cluster_split_at(3, vec![b"p3".to_vec()]).await, person(&[AGE]));

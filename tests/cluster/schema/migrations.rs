@@ -146,6 +146,37 @@ fn a_failed_migration_reports_its_rows_and_stays_visible() {
 }
 
 #[test]
+fn rows_in_the_new_form_are_not_migrated_again() {
+    for_seeds("rows_in_the_new_form_are_not_migrated_again", [1], |world| async move {
+        let (client, _) = start(&world).await;
+        let text = person(&[AGE, RANK, r#""email": {"type": "string"}"#]);
+        let migration = set("email = mail, age = age * 100").unset("mail");
+        let plan = client.plan_schema(&text).await.unwrap();
+        let page_done = Notify::new();
+        let progress = |phase, _| {
+            if phase == Phase::Migrating {
+                page_done.notify_one();
+            }
+        };
+        tokio::select! {
+            biased;
+            () = page_done.notified() => {}
+            ended = client.migrate(&plan, &migration, &progress) => panic!("{ended:?}"),
+        }
+        for (key, value) in [
+            ("p19", json!({"mail": "U19", "age": 1, "rank": 99})),
+            ("p21", json!({"email": "changed", "age": 700})),
+            ("p22", json!({"email": "added", "age": 800})),
+        ] {
+            client.put(key.as_bytes(), value.to_string()).await.unwrap();
+        }
+        assert_eq!(migrate(&client, &text, &migration).await.unwrap(), 11);
+        assert_eq!(field(&client, "email").await[9..], ["U19", "U20", "changed", "added"]);
+        assert_eq!(field(&client, "age").await[9..], [100, 100, 700, 800]);
+    });
+}
+
+#[test]
 fn a_migration_reads_the_id_of_a_vertex_but_cannot_set_it() {
     for_seeds("a_migration_reads_the_id_of_a_vertex_but_cannot_set_it", [1], |world| async move {
         let client = world.start_single_node().await;

@@ -282,8 +282,7 @@ impl Controller {
         for cut in cuts.into_iter().filter(|cut| !cut.restore.is_empty()) {
             follow_ups.push(RecoveryFollowUp { subject: "the lost writes".to_owned(), command: cut.restore });
         }
-        for schema in cluster.schemas.iter().filter(|it| !it.record.dropped && !it.record.indexes.is_empty())
-        {
+        for schema in cluster.schemas.iter().filter(|it| !it.record.dropped && it.has_indexes()) {
             if has_hidden || overlaps(&schema.range()) {
                 let name = &schema.record.name;
                 let subject = format!("the indexes of {name}");

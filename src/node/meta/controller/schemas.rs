@@ -17,7 +17,9 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::{FENCE_SINCE, SCHEMA_KEYWORDS_SINCE};
 use nodenomad_model::wire::{Owner, SchemaProgress, SchemaRecord};
 use nodenomad_net::wire::{AdminReply, SchemaApply, SchemaGet, SchemaReply, SchemaRequest, schema_request};
-use nodenomad_schema::{Impact, SCHEMAS_MAX, Schema, StoredSchema, VERSIONS_KEPT, compare, newer_keyword};
+use nodenomad_schema::{
+    Impact, REPLACED_INDEXES_SINCE, SCHEMAS_MAX, Schema, StoredSchema, VERSIONS_KEPT, compare, newer_keyword,
+};
 
 use super::Controller;
 use super::admin::AdminError;
@@ -114,6 +116,11 @@ impl Controller {
             StoredSchema::successor(previous.as_ref(), schema, &apply.text, cluster.fences.number() + 1);
         (next.record.author, next.record.at_ms) = (user.to_owned(), self.clock.wall_ms());
         let kind = job.and_then(|claim| cluster.data_jobs.get(claim.job)?.kind());
+        if let Some(previous) = &previous
+            && cluster.map.cluster_version() >= REPLACED_INDEXES_SINCE
+        {
+            next.keep_unique_indexes(previous, matches!(kind, Some(JobKind::ApplySchema(_))));
+        }
         if let (Some(previous), Some(JobKind::Undo(_) | JobKind::RestoreHistory(_))) = (&previous, kind) {
             // The fields of a reverted version were not removed by a user, so they can be declared again.
             let same = self.last_version_with(&previous.record, &apply.text)?;
@@ -195,6 +202,14 @@ impl Controller {
                 .try_fold(batch, |batch, key| self.metadata.delete_if_present(batch, &key))?;
             self.metadata.commit(batch).await?;
             return Ok(None);
+        }
+        if record.replaced != stored.record.replaced {
+            // The entries can be deleted only once no writer maintains them.
+            let record = SchemaRecord { since: self.view.current().fences.number() + 1, ..record };
+            let next = StoredSchema { record, ..stored };
+            let batch = MetadataBatch::default().put(&key, next.record.encode_to_vec(), Some(stamp));
+            self.commit_fenced(batch, &next.record, true, next.owner()).await?;
+            return Ok(Some(next.record));
         }
         if record != stored.record {
             self.metadata.write(&key, &record, Some(stamp)).await?;

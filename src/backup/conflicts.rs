@@ -56,6 +56,8 @@ pub struct Resolver {
     /// For a check that visits the keys in another order than the restore: the timestamps of the rows that will give up
     /// their unique values in time.
     pub yielding: Option<BTreeSet<Timestamp>>,
+    /// The keys of the locks that are blocked; see [`nodenomad_model::lock::spared_by`].
+    pub locks: Option<KeyRange>,
     spans: bulk::Plan,
     /// The schemas that apply while the rows are written.
     schemas: Vec<(KeyRange, Schema)>,
@@ -68,8 +70,8 @@ pub struct Resolver {
 }
 
 impl Resolver {
-    /// Reads the rules as `changes` leave them. Without a policy in `choice`, only a dry run checks rules, and only unique
-    /// fields.
+    /// Reads the rules as `changes` leave them. Without a policy in `choice`, only a dry run checks rules, and only those of
+    /// schemas.
     pub async fn open(
         client: &Client,
         choice: RestoreChoice,
@@ -81,6 +83,7 @@ impl Resolver {
             policy: choice.policy_or(default),
             choice,
             yielding: None,
+            locks: None,
             spans: bulk::Plan::default(),
             schemas: Vec::new(),
             unique: Vec::new(),
@@ -107,7 +110,7 @@ impl Resolver {
                 continue;
             }
             let after = returning.iter().find(|it| it.name == stored.record.name).unwrap_or(&stored.schema);
-            resolver.schemas.extend(is_per_key.then(|| (stored.range(), after.clone())));
+            resolver.schemas.push((stored.range(), after.clone()));
             stored.record.indexes.retain(|index| {
                 let mut unique = after.indexes.iter().filter(|it| it.is_unique);
                 index.unique && unique.any(|it| (&it.label, &it.field) == (&index.label, &index.field))
@@ -117,6 +120,11 @@ impl Resolver {
             }
         }
         Ok(resolver)
+    }
+
+    /// Whether a schema covers a key of `range`.
+    pub fn has_schema(&self, range: &KeyRange) -> bool {
+        self.schemas.iter().any(|(own, _)| !own.intersection(range).is_empty())
     }
 
     /// The parts of `range` that have unique fields.
@@ -135,7 +143,9 @@ impl Resolver {
     pub async fn resolve(&mut self, now: &Snapshot, keys: &[Candidate]) -> Result<Decision, Error> {
         let mut obstacles: Vec<Option<String>> = vec![None; keys.len()];
         for (key, obstacle) in keys.iter().zip(&mut obstacles) {
-            if self.choice.is_per_key() && self.verdict(key, false) == Verdict::Restore {
+            if self.locks.as_ref().is_some_and(|locks| locks.contains(&key.key)) {
+                *obstacle = Some("a lock returns only with --prefix /locks/ --on-conflict keep".to_owned());
+            } else if self.verdict(key, false) == Verdict::Restore {
                 *obstacle = self.admit(now, key, &key.key).await?;
             }
         }

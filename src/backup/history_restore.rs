@@ -7,7 +7,7 @@
 //! several pages, in key order.
 //!
 //! Afterwards each key has its old value and expiry time, unless another client has written it since, and a second run
-//! changes nothing. Keys outside the range are not touched.
+//! changes nothing. Keys outside the range are not touched, and locks only if the range names them.
 //!
 //! From cluster version 4 on, a data job performs the steps, and holds the history. [`HistoryRestore::run`] performs
 //! them in the caller's process, and fails if the old snapshot expires before it finishes.
@@ -29,8 +29,11 @@ use nodenomad_client::schema::{OnProgress, SchemaError};
 use nodenomad_client::{Client, Effects, Error, Snapshot, StoredRow, TRIES_MAX};
 use nodenomad_model::access::Verb;
 use nodenomad_model::bulk::{Action, Kind, Operation, Request};
+use nodenomad_model::data_job::wire::Range;
 use nodenomad_model::data_job::{OnConflict, RestoreChoice, RestoreReport};
+use nodenomad_model::history_cut::subtract;
 use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::lock;
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wording::counted;
@@ -275,6 +278,15 @@ impl HistoryRestore {
         for span in hidden_views(&self.client, &spans).await? {
             plan.warnings.push(span.skipped());
             plan.view_rows.push(span.range);
+        }
+        if let Some(locks) = lock::spared_by(&plan.choice, &range) {
+            match self.differs(&plan.choice, &locks.intersection(&range)).await {
+                // The job holds no history of the locks.
+                Ok(true) | Err(Error::TooOld(_)) => plan.warnings.push(lock::SPARED_WARNING.to_owned()),
+                differs => _ = differs?,
+            }
+            plan.choice.ranges =
+                subtract(plan.choice.spans(&range), &[locks]).iter().map(Range::new).collect();
         }
         // Snapshots skip the memory tier, so no key differs there.
         for span in spans.spans.iter().filter(|span| span.kind == Kind::Available) {

@@ -66,7 +66,9 @@ use nodenomad_client::{BatchOperation, Batcher, Client, Effects, Error, StoredRo
 use nodenomad_model::collection::field_expiry::has_expiring_fields;
 use nodenomad_model::collection::may_have_pages;
 use nodenomad_model::data_job::{OnConflict, RestoreChoice};
+use nodenomad_model::history_cut::subtract;
 use nodenomad_model::key::{Database, Key, KeyError, KeyRange};
+use nodenomad_model::lock;
 use nodenomad_model::row::RowKind;
 use nodenomad_model::txn::span_of;
 use nodenomad_model::version::RESTORE_RECORD_SINCE;
@@ -315,7 +317,8 @@ impl RestoreJob {
         if self.overwrite {
             return Ok(());
         }
-        for span in self.mapping.choice(OnConflict::Unspecified).spans(&self.mapping.target()?) {
+        let (choice, target) = (self.mapping.choice(OnConflict::Unspecified), self.mapping.target()?);
+        for span in subtract(choice.spans(&target), lock::spared_by(&choice, &target).as_slice()) {
             if let Some(found) = self.client.first_key(span).await? {
                 return Err(BackupError::NotEmpty { example: found.key.escape_ascii().to_string() });
             }

@@ -47,11 +47,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::data_job::RestoreChoice;
 use super::key::{KEY_MAX_BYTES, Key, KeyRange};
 use super::time::Timestamp;
 
 /// The prefix of the keys of all locks.
 pub const PREFIX: &[u8] = b"/locks/";
+/// The warning of a restore that leaves out locks; see [`spared_by`].
+pub const SPARED_WARNING: &str = "locks are not restored, unless you name them with --prefix /locks/";
 /// Maximum length of a holder ID, in bytes.
 pub const HOLDER_MAX_BYTES: usize = 128;
 /// Maximum length of a lock's name, in bytes.
@@ -121,6 +124,15 @@ pub struct Entry {
     pub token: Option<Timestamp>,
     /// What the contender publishes while it holds the lock.
     pub value: Bytes,
+}
+
+/// Returns the keys of all locks, if a restore or an undo of `range` selects some of them without naming them. It must
+/// leave them alone, because an old state could take a lock from its holder, or bring back a finished acquisition.
+pub fn spared_by(choice: &RestoreChoice, range: &KeyRange) -> Option<KeyRange> {
+    let locks = KeyRange::with_prefix(PREFIX).expect("the prefix is a valid key");
+    let mut requested = choice.ranges.iter().filter_map(|it| it.parse().ok()).chain([range.clone()]);
+    let is_named = requested.any(|keys| keys.intersection(&locks) == keys);
+    (!is_named && !choice.spans(&range.intersection(&locks)).iter().all(KeyRange::is_empty)).then_some(locks)
 }
 
 impl LockKeys {

@@ -24,6 +24,7 @@ use nodenomad_model::bulk::{self, Action, Kind, Operation, Request};
 use nodenomad_model::data_job::wire::{Range, RestoreBackup};
 use nodenomad_model::data_job::{JobKind, JobRequest, OnConflict, RestoreChoice};
 use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::lock;
 use nodenomad_model::reason;
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
@@ -157,6 +158,11 @@ impl RestoreJob {
             may_read,
             may_configure,
         };
+        if let Some(locks) = lock::spared_by(&self.mapping.choice(options.on_conflict), &target) {
+            plan.warnings
+                .extend(self.has_rows(source, &locks).await?.then(|| lock::SPARED_WARNING.to_owned()));
+            plan.skipped.push(locks);
+        }
         self.check_spans(source, &mut plan).await?;
         if !is_per_key {
             for (range, schema) in plan.definitions.foreign_schemas() {

@@ -204,7 +204,7 @@ fn hint_for(error: &client::Error) -> Option<&'static str> {
             Some("delete keys with nomad kv del, or raise max with nomad class set")
         }
         (client::Error::Full(_), _) => {
-            Some("free disk space on that node, or delete keys with nomad kv del, which still works")
+            Some("free disk space on that node, or delete keys with nomad kv del --prefix P --no-undo")
         }
         (client::Error::TimedOut(_), _) => Some("nomad status, then retry with a longer --timeout"),
         _ => None,

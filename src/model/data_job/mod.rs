@@ -49,7 +49,7 @@ pub use registry::{
     Cleanup, DataJobs, JOBS_MAX, RECORDS_PER_USER_MAX, UNDOABLE_PER_USER_MAX, UNFINISHED_MAX, WriteRefusal,
 };
 pub use restore::{KeyState, RENAMED_PREFIX, Verdict, range_arguments};
-pub use rows::{KEPT_EXAMPLES_MAX, is_progress_key, progress_key, receipt_key};
+pub use rows::{KEPT_EXAMPLES_MAX, is_job_key, progress_key, receipt_key};
 pub use wire::job_request::Kind as JobKind;
 pub use wire::{
     DataJob, JobClaim, JobOrder, JobPhase, JobProgress, JobRequest, JobState, JobStatus, OnConflict,

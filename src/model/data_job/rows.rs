@@ -21,9 +21,9 @@ pub fn receipt_key(job: u64, number: u64) -> Key {
     Key::FIRST_HIDDEN.sibling(&[&[RECEIPT_TABLE][..], &job.to_be_bytes(), &number.to_be_bytes()].concat())
 }
 
-/// Whether a key, in its stored form, is that of a progress row.
-pub fn is_progress_key(stored: &[u8]) -> bool {
-    Key::is_hidden_bytes(stored) && stored.get(1) == Some(&PROGRESS_TABLE)
+/// Whether a key, in its stored form, is that of a progress row or of a receipt.
+pub fn is_job_key(stored: &[u8]) -> bool {
+    Key::is_hidden_bytes(stored) && matches!(stored.get(1), Some(&(PROGRESS_TABLE | RECEIPT_TABLE)))
 }
 
 impl KeyList {

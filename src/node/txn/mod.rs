@@ -52,7 +52,7 @@ use prost::Message;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use nodenomad_model::data_job::is_progress_key;
+use nodenomad_model::data_job::is_job_key;
 use nodenomad_model::evaluate::{self, LockHolder, from_row, to_row};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::{Key, KeyRange};
@@ -365,11 +365,12 @@ impl TxnCoordinator {
     }
 }
 
-/// Whether a full disk refuses a part. A deletion job must be able to free space, so its progress row may use the reserve.
+/// Whether a full disk refuses a part. A deletion must work there and keep its undo, so the rows of jobs may use the
+/// reserve.
 fn may_grow(part: &Transaction) -> bool {
     let grows = |operation: &Operation| {
         matches!(operation.change, Some(operation::Change::Put(_) | operation::Change::Increment(_)))
-            && !is_progress_key(&operation.key)
+            && !is_job_key(&operation.key)
     };
     part.then.iter().chain(&part.otherwise).any(grows)
 }

@@ -15,9 +15,9 @@ mod run;
 mod sweep;
 mod delete;
 mod schemas;
-mod restore;
 mod receipts;
 mod undo_check;
+mod restore;
 mod undo;
 mod cleanup;
 

@@ -6,6 +6,7 @@ use tokio::time::{Instant, sleep};
 
 use super::run::{JobResult, Run};
 use super::sweep::{Page, PageRequest, Sweep, remaining_span, sweep};
+use super::undo_check::check_history;
 use nodenomad_backup::catalog::finish_schemas;
 use nodenomad_backup::conflicts::{Decision, Resolver};
 use nodenomad_backup::graphs::repair_graphs;
@@ -45,9 +46,10 @@ pub(super) async fn from_history(run: &Run, request: &RestoreHistory) -> JobResu
     let plan = restore.plan(policy, job.choice(), Some(Timestamp(job.started_at))).await?;
     run.warn(plan.warnings.clone());
     if run.progress().await?.pages == 0 {
+        check_history(run, restore.at).await?;
         // Replacing a schema can drop its indexes until the rows are written.
         if !(run.record().has_defined || job.choice().is_per_key() || request.replace_definitions) {
-            Box::pin(check_unique(run, &restore, &plan)).await?;
+            Box::pin(check_schemas(run, &restore, &plan)).await?;
         }
         plan.definitions.apply_before_rows(&run.client, &report).await?;
     }
@@ -61,14 +63,14 @@ pub(super) async fn from_history(run: &Run, request: &RestoreHistory) -> JobResu
     Ok(())
 }
 
-/// Fails if a unique value would stop the restore after its first page. The check has the same pages as the restore, so
-/// it accepts rows that exchange their values within one.
-async fn check_unique(run: &Run, restore: &HistoryRestore, plan: &HistoryPlan) -> JobResult<()> {
+/// Fails if a schema would stop the restore after its first page. The check has the same pages as the restore, so
+/// it accepts rows that exchange their unique values within one.
+async fn check_schemas(run: &Run, restore: &HistoryRestore, plan: &HistoryPlan) -> JobResult<()> {
     let mut remaining = run.job.keys();
     let preview = HistoryRestore { dry_run: true, ..restore.clone() };
     let mut resolver = preview.resolver(plan).await?;
     let mut checked = 0;
-    while !resolver.unique_spans(&remaining).is_empty() {
+    while resolver.has_schema(&remaining) {
         let now = run.client.fresh_snapshot_of(std::slice::from_ref(&remaining)).await?;
         let page = preview.page((plan, &mut resolver), &now, &remaining, CHANGES_MAX).await?;
         let report = page.decision.report;

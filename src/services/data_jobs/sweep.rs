@@ -105,8 +105,7 @@ async fn next_page<S: Sweep>(run: &Run, pages: &mut S, rows: usize, failures: u3
     progress.kept += kept.len() as u64;
     let examples = kept.iter().take(KEPT_EXAMPLES_MAX - progress.kept_examples.len().min(KEPT_EXAMPLES_MAX));
     progress.kept_examples.extend(examples.map(Key::to_bytes));
-    let has_receipt = run.record().undo_window_ms > 0 && !(writes.keys.is_empty() && kept.is_empty());
-    if has_receipt {
+    if run.record().undo_window_ms > 0 && !(writes.keys.is_empty() && kept.is_empty()) {
         writes.keys.sort_unstable();
         let receipt = Receipt { changed: Some(KeyList::new(&writes.keys)), kept: Some(KeyList::new(&kept)) };
         writes.put(
@@ -120,11 +119,6 @@ async fn next_page<S: Sweep>(run: &Run, pages: &mut S, rows: usize, failures: u3
     add_progress(run, &mut writes, &progress, deadline_ms);
     let first_key = writes.keys.first().cloned();
     match run.client.forward_commit(writes.transaction).await {
-        // A deletion must be able to free the disk, so it goes on without receipts and history.
-        Err(error @ Error::Full(_)) if has_receipt && run.job.is_deletion() => {
-            run.update(&|job, _| job.give_up_undo("a disk was full, so no history was kept")).await?;
-            Err(Interruption::Transient(Box::new(error)))
-        }
         // A shard also reports a conflict if a page misses its deadline, or if the page's snapshot has expired.
         Err(Error::Conflict(_)) if (1..=run.node.clock.peek().ms()).contains(&deadline_ms) => {
             Err(Interruption::busy(&"the page missed its deadline"))

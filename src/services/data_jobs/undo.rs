@@ -12,8 +12,11 @@ use super::undo_check::{check_definitions, check_history, check_prefix_is_free, 
 use nodenomad_backup::catalog::{Definition, DefinitionChanges, compare};
 use nodenomad_backup::conflicts::{Decision, Resolver};
 use nodenomad_backup::graphs::repair_graphs;
+use nodenomad_client::Error;
 use nodenomad_model::data_job::wire::Undo;
 use nodenomad_model::data_job::{DataJob, JobKind, JobPhase, JobProgress, OnConflict};
+use nodenomad_model::key::KeyRange;
+use nodenomad_model::lock;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wording::counted;
 use nodenomad_net::wire::FailureCode;
@@ -50,7 +53,15 @@ pub(super) async fn revert(run: &Run, request: Undo) -> JobResult<()> {
     let progress = run.progress().await?;
     run.activity(|activity| activity.total = target.counts().changed);
     run.report(JobPhase::Checking, 0);
-    check_history(run, &target).await?;
+    // The plan has left out the lost keys, but only as far as the reports of the nodes showed them.
+    match check_history(run, Timestamp(target.started_at)).await {
+        Err(Error::TooOld(_)) => {
+            let message =
+                format!("a shard has discarded history of job {0}; see nomad job show {0}", target.id);
+            return Err(Interruption::refused(FailureCode::FailureTooOld, message));
+        }
+        checked => checked?,
+    }
     let choice = run.job.choice();
     let default = if request.overwrite { OnConflict::Overwrite } else { OnConflict::Keep };
     // With a policy, the resolver checks each key against the current definitions.
@@ -68,7 +79,9 @@ pub(super) async fn revert(run: &Run, request: Undo) -> JobResult<()> {
             changes.apply_before_rows(&run.client, &report).await?;
         }
     }
-    let resolver = Resolver::open(&run.member, choice.clone(), default, &changes).await?;
+    let mut resolver = Resolver::open(&run.member, choice.clone(), default, &changes).await?;
+    // The locks count as kept keys, so that a repeated undo can still name them.
+    resolver.locks = lock::spared_by(&choice, &target.keys());
     sweep(run, &mut Reversion { run, receipts, target: &target, resolver }).await?;
     if choice.dry_run {
         run.warn(changes.describe().iter().map(|change| format!("the undo would {change}")));
@@ -134,6 +147,7 @@ impl Sweep for Reversion<'_> {
         if progress.reverted_receipts < count {
             let mut receipt = self.receipts.page(count - 1 - progress.reverted_receipts).await?;
             receipt.keys.retain(|key| key.as_bytes() >= &progress.next[..]);
+            receipt.keys.retain(|key| self.run.job.overlaps(&KeyRange::of(key)));
             let is_migration = matches!(self.target.kind(), Some(JobKind::Migrate(_)));
             let max_bytes = if is_migration { MIGRATION_PAGE_MAX_BYTES } else { PAGE_MAX_BYTES };
             let reversal = self.receipts.reverse(&receipt, request.now, &self.resolver, max_bytes).await?;

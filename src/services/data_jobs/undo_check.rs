@@ -19,25 +19,15 @@ use nodenomad_net::wire::FailureCode;
 /// The old rows of one step of the check have at most about this many bytes.
 const STEP_MAX_BYTES: u64 = 8 << 20;
 
-/// Fails if a shard has discarded history that the undo needs.
-pub(super) async fn check_history(run: &Run, target: &DataJob) -> JobResult<()> {
+/// Fails with [`Error::TooOld`] if a shard has discarded the history of the job's keys at `at`.
+pub(super) async fn check_history(run: &Run, at: Timestamp) -> Result<(), Error> {
     let cluster = run.node.view.current();
-    let spans = target.key_spans();
+    let spans = run.job.key_spans();
     let firsts = spans
         .iter()
         .flat_map(|span| cluster.map.shards_in(span).map(|shard| shard.range.intersection(span).start));
     let firsts: Vec<Key> = firsts.collect();
-    let options = ReadOptions { at: Some(Timestamp(target.started_at)), ..ReadOptions::default() };
-    match run.member.get_many(&firsts, &options).await {
-        Err(Error::TooOld(_)) => {
-            let message = format!(
-                "job {} cannot be undone: a shard has exceeded the limit of its held history",
-                target.id
-            );
-            Err(Interruption::refused(FailureCode::FailureTooOld, message))
-        }
-        found => Ok(found.map(drop)?),
-    }
+    run.member.get_many(&firsts, &ReadOptions { at: Some(at), ..ReadOptions::default() }).await.map(drop)
 }
 
 /// Fails if a definition in the job's keys has changed since the job has ended.
@@ -115,6 +105,7 @@ pub(super) async fn check_rows(
     let mut checked = 0;
     for number in 0..count {
         let mut page = receipts.page(number).await?;
+        page.keys.retain(|key| run.job.overlaps(&KeyRange::of(key)));
         while let Some(last) = page.keys.last().cloned() {
             let now = run.client.fresh_snapshot_of(&[target.keys()]).await?;
             let mut reversal = receipts.reverse(&page, &now, &resolver, STEP_MAX_BYTES).await?;

@@ -69,7 +69,9 @@ const INTO_NEW_CLUSTER: Operation = Operation {
     model: |state, call| {
         let saved = &saved(call).state;
         *state = saved.clone();
-        state.keys.retain(|(database, key), _| saved.class_of(*database, key).backup);
+        state
+            .keys
+            .retain(|(database, key), _| saved.class_of(*database, key).backup && !is_spared_lock(key, ""));
         Ok(())
     },
     ..USUAL
@@ -154,6 +156,11 @@ pub const OPERATIONS: &[Operation] = &[
 
 fn saved<'a>(call: &Call<'a>) -> &'a Saved {
     call.cluster.saved.as_ref().unwrap()
+}
+
+/// Whether a restore into `prefix` leaves a key alone, because it belongs to a lock.
+pub fn is_spared_lock(key: &str, prefix: &str) -> bool {
+    key.starts_with("/locks/") && !prefix.starts_with("/locks/")
 }
 
 pub fn location() -> Location {
@@ -343,7 +350,10 @@ fn write_saved(state: &mut State, call: &Call<'_>, (from, to): (&str, &str)) -> 
             continue;
         };
         let (database, target) = (*database, format!("{to}{rest}"));
-        if !saved.class_of(database, key).backup || state.is_in_view(database, &target) {
+        if !saved.class_of(database, key).backup
+            || state.is_in_view(database, &target)
+            || is_spared_lock(&target, to)
+        {
             continue;
         }
         restored += 1;
@@ -383,8 +393,9 @@ async fn restore_history(call: &Call<'_>) -> Reply {
 fn roll_back(state: &mut State, call: &Call<'_>) -> Verdict {
     let (saved, prefix) = (&saved(call).state, call.prefix);
     refuse_if(state.is_available(0, prefix) && !state.under(prefix).eq(saved.under(prefix)))?;
-    let is_restored =
-        |(database, key): &(u8, String)| key.starts_with(prefix) && !saved.is_in_memory(*database, key);
+    let is_restored = |(database, key): &(u8, String)| {
+        key.starts_with(prefix) && !saved.is_in_memory(*database, key) && !is_spared_lock(key, prefix)
+    };
     state.keys.retain(|key, _| !is_restored(key));
     state.keys.extend(saved.keys.clone().into_iter().filter(|(key, _)| is_restored(key)));
     state.schemas.extend(saved.schemas.clone().into_iter().filter(|(own, _)| own.starts_with(prefix)));

@@ -3,7 +3,7 @@
 
 use nodenomad_model::access::Verb::Write;
 use nodenomad_model::data_job::wire::{ApplySchema, Migrate, Range, RestoreHistory};
-use nodenomad_model::data_job::{JobKind, JobOrder, JobRequest};
+use nodenomad_model::data_job::{JobKind, JobOrder, JobRequest, OnConflict, RestoreChoice};
 use nodenomad_model::key::{Database, KeyRange};
 
 use super::backups::{FROM_HISTORY, history_target};
@@ -91,6 +91,11 @@ pub async fn run_job(call: &Call<'_>, kind: JobKind, ending: Ending) -> Reply {
     }
     if ending != Ending::Complete {
         run(client, undo_of(id)).await.unwrap();
+        if settled(client, id).await.has_kept_keys {
+            let locks = KeyRange::with_prefix(b"/locks/").unwrap();
+            let choice = Some(RestoreChoice::new(&[locks], OnConflict::Keep));
+            run(client, JobRequest { choice, ..undo_of(id) }).await.unwrap();
+        }
     }
     client.order_job(id, JobOrder::Acknowledge).await?;
     Ok(())

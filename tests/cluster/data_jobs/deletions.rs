@@ -139,20 +139,24 @@ fn a_slow_deletion_does_not_blame_other_clients() {
 }
 
 #[test]
-fn a_deletion_works_on_a_full_disk_and_holds_no_history() {
-    for_seeds("a_deletion_works_on_a_full_disk_and_holds_no_history", [1], |world| async move {
+fn a_deletion_on_a_full_disk_keeps_its_undo() {
+    for_seeds("a_deletion_on_a_full_disk_keeps_its_undo", [1], |world| async move {
         let client = start(&world, 1).await;
         fill(&client).await;
         world.machine(0).disk.borrow().leave_free(32 << 20);
         let is_full = || async { matches!(client.put(b"other", "1").await, Err(Error::Full(_))) };
         world.until("the disk is full", LIMIT, is_full).await;
 
-        let job = run(&client, deletion("p")).await.unwrap();
-        assert_eq!((job.counts().changed, job.counts().receipts), (ROWS, 0));
-        assert_eq!(numbers(&client).await, BTreeMap::new());
-        let refused = explain(run(&client, undo_of(job.id)).await.unwrap_err());
-        assert!(refused.contains("a disk was full"), "{refused}");
+        let job = run(&client, JobRequest { no_undo: true, ..deletion("p0") }).await.unwrap();
+        assert_eq!((job.counts().changed, job.counts().receipts), (10, 0));
         assert!(world.machine(0).node().view.current().data_jobs.holds().is_empty());
+        let id = run(&client, deletion("p")).await.unwrap().id;
+        assert_eq!(numbers(&client).await, BTreeMap::new());
+
+        world.machine(0).disk.borrow().leave_free(8 << 30);
+        world.until("the disk has space", LIMIT, || async { !is_full().await }).await;
+        run(&client, undo_of(id)).await.unwrap();
+        assert_eq!(numbers(&client).await, expected(|n| n).into_iter().skip(10).collect());
     });
 }
 

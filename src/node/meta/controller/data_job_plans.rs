@@ -3,20 +3,21 @@
 //! The plan checks every permission and every span, so that a refusal changes nothing. Whether the rows allow the job
 //! is found out by its worker, which also precedes the first write.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use nodenomad_model::access::Verb;
 use nodenomad_model::bulk::{self, Action, Catalog, Kind, Operation, Refusal};
 use nodenomad_model::config::added::DATA_UNDO_WINDOW_MS;
 use nodenomad_model::data_job::wire::{ApplySchema, Range};
-use nodenomad_model::data_job::{DataJob, JobKind, JobRequest, grants};
+use nodenomad_model::data_job::{DataJob, JobKind, JobRequest, grants, range_arguments};
 use nodenomad_model::fence::prefix_range;
+use nodenomad_model::history_cut::subtract;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::KeyRange;
+use nodenomad_model::lock;
 use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::RESTORE_CHOICE_SINCE;
-use nodenomad_net::wire::NodeStatus;
 use nodenomad_schema::{Schema, StoredSchema, TEXT_MAX_BYTES};
 use prost::Message;
 
@@ -34,6 +35,13 @@ struct Scope {
     verbs: Vec<Verb>,
     /// `None` if the job treats the whole range alike.
     operation: Option<Operation>,
+}
+
+/// The keys of a job whose history their shards have discarded.
+struct LostHistory {
+    ranges: Vec<KeyRange>,
+    /// Names no key, because users who may not read the job's keys see it.
+    cause: String,
 }
 
 impl Controller {
@@ -80,9 +88,6 @@ impl Controller {
                 job.history_since = restore.at.min(started_at);
             }
             JobKind::DropGraph(_) => job.freezes = true,
-            JobKind::Delete(_) if self.has_full_disk() => {
-                job.give_up_undo("a disk was full, so no history was kept")
-            }
             _ => {}
         }
         if request.no_undo && job.undoes().is_none() {
@@ -152,7 +157,8 @@ impl Controller {
 
     fn plan_undo(&self, cluster: &ClusterMetadata, id: u64, job: &mut DataJob) -> Result<(), AdminError> {
         let mut target = DataJob::clone(find_job(cluster, id)?);
-        self.note_lost_history(cluster, std::slice::from_mut(&mut target));
+        let lost = LostHistory::of(cluster, &self.watermarks(), &target);
+        lost.iter().for_each(|lost| lost.note_in(&mut target));
         target
             .check_undo(self.clock.peek().ms())
             .map_err(|refusal| AdminError::Invalid(refusal.to_string()))?;
@@ -170,7 +176,21 @@ impl Controller {
         if let Some(obstacle) = obstacle {
             return Err(AdminError::Invalid(format!("job {id} {obstacle}")));
         }
-        job.spans = target.spans;
+        let mut spans: Vec<KeyRange> =
+            target.key_spans().iter().flat_map(|span| choice.spans(span)).collect();
+        if let Some(lost) = lost {
+            let intact = subtract(spans.clone(), &lost.ranges);
+            if intact != spans && (intact.is_empty() || !choice.is_per_key()) {
+                let rest = if intact.is_empty() { "" } else { "; --on-conflict keep reverts the other keys" };
+                return Err(AdminError::Invalid(format!(
+                    "job {id} cannot be undone: {}{rest}",
+                    lost.describe()
+                )));
+            }
+            job.warnings.push(lost.describe());
+            spans = intact;
+        }
+        job.spans = spans.iter().map(Range::new).collect();
         job.freezes = target.freezes && !choice.dry_run;
         job.history_since = target.started_at;
         // The undo of an earlier job needs these receipts for as long as those of the target.
@@ -181,22 +201,17 @@ impl Controller {
 
     /// Marks the jobs whose history a shard has discarded, as far as the reports of the nodes show.
     pub(super) fn note_lost_history(&self, cluster: &ClusterMetadata, jobs: &mut [DataJob]) {
-        let Some(term) = self.metadata.leader_term() else { return };
-        let statuses = self.reports.statuses(term);
-        let leaders = leaders(&statuses);
+        let watermarks = self.watermarks();
         let now_ms = self.clock.peek().ms();
         for job in jobs.iter_mut().filter(|job| job.check_undo(now_ms).is_ok()) {
-            let spans = job.key_spans();
-            let shards = spans.iter().flat_map(|span| cluster.map.shards_in(span)).map(|shard| shard.id);
-            let is_lost = |shard: &ShardId| {
-                leaders
-                    .get(shard)
-                    .is_some_and(|it| Timestamp(it.status.watermark) > Timestamp(job.started_at))
-            };
-            if let Some(shard) = shards.chain([ShardId::META]).find(is_lost) {
-                job.give_up_undo(&format!("shard {shard} has exceeded the limit of its held history"));
-            }
+            LostHistory::of(cluster, &watermarks, job).iter().for_each(|lost| lost.note_in(job));
         }
+    }
+
+    pub(super) fn watermarks(&self) -> BTreeMap<ShardId, Timestamp> {
+        let statuses =
+            self.metadata.leader_term().map(|term| self.reports.statuses(term)).unwrap_or_default();
+        leaders(&statuses).into_iter().map(|(shard, it)| (shard, Timestamp(it.status.watermark))).collect()
     }
 
     /// Estimates the keys of a flush or of a graph from the reports of their shards, which can also hold other keys.
@@ -213,12 +228,50 @@ impl Controller {
             spans.iter().flat_map(|span| cluster.map.shards_in(span)).map(|shard| shard.id).collect();
         shards.iter().filter_map(|shard| leaders.get(shard)).map(|leader| leader.status.keys).sum()
     }
+}
 
-    fn has_full_disk(&self) -> bool {
-        let is_full = |status: &NodeStatus| status.free_bytes < status.reserve_bytes;
-        self.metadata
-            .leader_term()
-            .is_some_and(|term| self.reports.statuses(term).iter().any(|it| is_full(it)))
+impl LostHistory {
+    fn of(
+        cluster: &ClusterMetadata,
+        watermarks: &BTreeMap<ShardId, Timestamp>,
+        job: &DataJob,
+    ) -> Option<Self> {
+        let started_at = Timestamp(job.started_at);
+        let is_lost = |shard: ShardId| watermarks.get(&shard).is_some_and(|it| *it > started_at);
+        let mut shards = Vec::new();
+        let mut ranges = Vec::new();
+        for span in job.key_spans() {
+            for shard in cluster.map.shards_in(&span).filter(|shard| is_lost(shard.id)) {
+                let KeyRange { start, end } = shard.range.intersection(&span);
+                // A collection cannot return without its pages.
+                ranges.push(KeyRange::new(start.owner_of_page().map_or(start, |(owner, _)| owner), end));
+                shards.push(shard.id);
+            }
+        }
+        // Every undo reads the old definitions.
+        if is_lost(ShardId::META) {
+            ranges = job.key_spans();
+            shards = vec![ShardId::META];
+        }
+        let shard = shards.first()?;
+        let cause = match cluster.recovered_at > started_at {
+            true => format!("a recovery has discarded the history of shard {shard}"),
+            false => format!("shard {shard} has exceeded the limit of its held history"),
+        };
+        Some(LostHistory { ranges, cause })
+    }
+
+    /// Ends the job's undo window, unless its other keys can return by themselves.
+    fn note_in(&self, job: &mut DataJob) {
+        let is_indivisible = job.is_unfinished() || job.has_defined && !job.has_kept_keys;
+        match is_indivisible || subtract(job.key_spans(), &self.ranges).is_empty() {
+            true => job.give_up_undo(&self.cause),
+            false => job.warnings.push(self.describe()),
+        }
+    }
+
+    fn describe(&self) -> String {
+        format!("{}, so only a backup has the old keys of {}", self.cause, range_arguments(&self.ranges))
     }
 }
 
@@ -280,12 +333,16 @@ fn divide(cluster: &ClusterMetadata, operation: Operation, job: &mut DataJob) ->
         guards: cluster.fences.guards().cloned().collect(),
     };
     let plan = bulk::plan(&bulk::Request::new(operation, job.keys(), &[]), &catalog, &Default::default())?;
+    // A freeze would also keep the holders of these locks from renewing them.
+    let locks = lock::spared_by(&job.choice(), &job.keys()).filter(|_| operation == Operation::Restore);
     job.spans.clear();
     for span in &plan.spans {
         match (span.action, span.kind) {
             (_, Kind::Memory) => job.memory.push(Range::new(&span.range)),
             (Action::Skip, _) if operation == Operation::Delete => job.warnings.push(span.skipped()),
-            _ => job.spans.push(Range::new(&span.range)),
+            _ => {
+                job.spans.extend(subtract(vec![span.range.clone()], locks.as_slice()).iter().map(Range::new))
+            }
         }
     }
     Ok(())

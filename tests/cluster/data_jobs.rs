@@ -3,9 +3,11 @@
 mod default_ttl;
 mod cuts;
 mod deletions;
+mod history;
 mod pages;
 mod permissions;
 pub mod reservations;
+mod restores;
 mod undo;
 
 use std::collections::BTreeMap;

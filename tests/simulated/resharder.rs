@@ -129,6 +129,8 @@ impl Resharder {
                 let left = users[self.random_index(users.len() - 1)].shard;
                 match self.client.admin(Body::ShardMerge(ShardMerge { shard: left.0 })).await {
                     Ok(response) => return Some((left, ShardId(response.gone))),
+                    // This refusal lasts as long as an undo window.
+                    Err(error) if error.cause().to_string().contains("a job needs history") => return None,
                     Err(error) => last = format!("{error}: {}", error.cause()),
                 }
             }

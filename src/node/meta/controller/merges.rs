@@ -9,6 +9,8 @@ use tokio::time::Instant;
 
 use crate::meta::metadata::{MetaError, MetadataBatch};
 use crate::meta::reports::leaders::leaders;
+use crate::meta::view::ClusterMetadata;
+use nodenomad_model::backup::ShardHistory;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::job::JobReason;
 use nodenomad_model::job::merge::{self, FROZEN_MAX_MS, MergeShardStatus, MergeSide, MergeStatus, Step};
@@ -17,6 +19,7 @@ use nodenomad_model::map::{Shard, ShardMap};
 use nodenomad_model::placement::Policy;
 use nodenomad_model::sizing::MERGED_MAX_BYTES;
 use nodenomad_model::system::{Counter, SystemKey};
+use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::LINKED_MERGES_SINCE;
 use nodenomad_model::wire::{Ingest, JobPhase, JobRecord, MergeJob, ShardRecord};
 use nodenomad_net::wire::{
@@ -115,7 +118,33 @@ impl Controller {
                 "a shard that was split off from {left} or {right} is still being created"
             )));
         }
+        self.check_holds(&cluster, [left, right], Timestamp::ZERO).map_err(AdminError::Invalid)?;
         self.record_merge(&cluster.map, (left, right), left_side.applied_index, user).await
+    }
+
+    /// Fails if a data job holds history that a merge would discard, because the merged shard gets the higher watermark.
+    /// The reports of the nodes can lag, so `confirmed` is that watermark, if the leaders have just stated it.
+    fn check_holds(
+        &self,
+        cluster: &ClusterMetadata,
+        pair: [ShardId; 2],
+        confirmed: Timestamp,
+    ) -> Result<(), String> {
+        let reported = self.watermarks();
+        let own = |shard: ShardId| reported.get(&shard).copied().unwrap_or_default();
+        let merged = pair.into_iter().map(own).fold(confirmed, Timestamp::max);
+        for shard in pair.into_iter().filter_map(|id| cluster.map.shard(id)) {
+            let watermark = own(shard.id);
+            let history = ShardHistory { range: &shard.range, watermark, live_bytes: 0, history_bytes: 0 };
+            if cluster.backups.holds.undo_limit(history, self.clock.peek().ms()).max(watermark) < merged {
+                return Err(format!(
+                    "a job needs history of {} that the merge would discard; wait for the end of its undo window, or \
+                     give the undo up with nomad job forget",
+                    shard.id
+                ));
+            }
+        }
+        Ok(())
     }
 
     async fn record_merge(
@@ -267,10 +296,12 @@ impl Controller {
                     (left, leaders.0, WireStep::Ingest(ingest))
                 }
                 Step::Compare => {
-                    same = with_deadline(deadline, self.rows_match(round, &merge, leaders)).await;
-                    if same.is_none() {
-                        return Ok(());
+                    let compared = with_deadline(deadline, self.rows_match(round, &merge, leaders)).await;
+                    let Some((is_same, watermark)) = compared else { return Ok(()) };
+                    if let Err(reason) = self.check_holds(&self.view.current(), [left, right], watermark) {
+                        return self.abandon_merge((&job, &merge), reason).await.map(drop);
                     }
+                    same = Some(is_same);
                     continue;
                 }
                 _ => match self.apply_merge_step((&job, &merge), step).await? {
@@ -327,14 +358,14 @@ impl Controller {
         join_all(all).await.into_iter().flatten().collect()
     }
 
-    /// Compares digests to check that both shards hold identical copies of the right shard's rows. Returns
-    /// `None` if either shard did not return a comparable digest.
+    /// Compares digests to check that both shards hold identical copies of the right shard's rows. Also returns
+    /// the higher of their watermarks, or `None` if either shard did not return a comparable digest.
     async fn rows_match(
         &self,
         round: &ControllerRound<'_>,
         merge: &MergeJob,
         leaders: (Option<NodeId>, Option<NodeId>),
-    ) -> Option<bool> {
+    ) -> Option<(bool, Timestamp)> {
         let right_shard = round.cluster.map.shard(ShardId(merge.right)).map(ShardRecord::from)?;
         let compare = |watermark: u64| {
             let (start, end) = (right_shard.start.clone(), right_shard.end.clone());
@@ -353,7 +384,8 @@ impl Controller {
             .await?;
         let has_digests = !left_side.rows_digest.is_empty() && !right_side.rows_digest.is_empty();
         let same_watermark = left_side.digest_watermark == right_side.digest_watermark;
-        (has_digests && same_watermark).then_some(left_side.rows_digest == right_side.rows_digest)
+        let is_same = left_side.rows_digest == right_side.rows_digest;
+        (has_digests && same_watermark).then_some((is_same, Timestamp(left_side.digest_watermark)))
     }
 
     /// Writes the metadata change of a step. Returns the updated job of the left shard if the merge

@@ -51,13 +51,10 @@ impl HistoryRetention {
         let (live_bytes, history_bytes) = (stats.live_max_bytes, stats.history_min_bytes);
         let holds = self.holds.borrow();
         let undo_limit = store.state(|state| {
-            let shard = ShardHistory {
-                range: state.range.as_ref()?,
-                watermark: state.watermark,
-                live_bytes,
-                history_bytes,
-            };
-            Some(holds.undo_limit(shard, now_ms))
+            // A merge is about to give this watermark to the absorbed keys too.
+            let absorbed = state.taking.as_ref().and_then(|taking| taking.rest.as_ref()?.range.as_ref());
+            let shard = |range| ShardHistory { range, watermark: state.watermark, live_bytes, history_bytes };
+            state.range.iter().chain(absorbed).map(|range| holds.undo_limit(shard(range), now_ms)).min()
         });
         holds
             .limit_watermark(watermark, now_ms, live_bytes, history_bytes)

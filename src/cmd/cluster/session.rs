@@ -15,7 +15,7 @@ use crate::cluster::endpoint_hint::EndpointHint;
 use crate::cluster::global::Global;
 use crate::output::exit::Exit;
 use crate::output::failure::{Failure, OrFail};
-use crate::output::ui::Ui;
+use crate::output::ui::{Ui, set_cluster};
 use nodenomad_client::{Client, ContextError, TraceParent};
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::map::NodeState;
@@ -34,6 +34,11 @@ const GRACE: Duration = Duration::from_millis(250);
 pub async fn connect(global: &Global) -> Result<Client, Failure> {
     let target = global.target()?;
     let client = connect_with_hint(&target.context, target.timeout).await?;
+    // With `--endpoint`, an insecure context can reach another cluster than the one that it names.
+    set_cluster(match target.context.name.as_str() {
+        name if !name.is_empty() && global.endpoint.is_empty() => format!("context {}", name.escape_debug()),
+        _ => format!("cluster at {}", target.context.endpoints.join(", ")),
+    });
     if let Some(file) = &target.file {
         update_context_file(file, &target.context, &client).await;
     }

@@ -45,6 +45,14 @@ pub enum ColorChoice {
 /// The maximum length of a reply to a prompt, in bytes.
 const REPLY_MAX_BYTES: u64 = 64;
 
+/// Names the cluster that this process has last connected to. A command that connects to none changes none.
+static CLUSTER: Mutex<Option<String>> = Mutex::new(None);
+
+/// Makes the following confirmations name this cluster.
+pub fn set_cluster(description: String) {
+    *CLUSTER.lock() = Some(description);
+}
+
 /// Prints a command's results, notes and prompts.
 #[derive(Clone, Debug)]
 pub struct Ui {
@@ -254,13 +262,15 @@ impl Ui {
         if self.yes {
             return Ok(true);
         }
+        let cluster = CLUSTER.lock().as_ref().map(|cluster| format!("[{cluster}] ")).unwrap_or_default();
         if !self.is_interactive() {
-            return Err(Failure::usage(format!("confirmation required: {question}"))
+            return Err(Failure::usage(format!("confirmation required: {cluster}{question}"))
                 .because("cannot prompt without a terminal")
                 .hint("rerun with --yes"));
         }
+        // The header of `top` names the cluster.
         if !self.send_to_top(&Message::Question(question.to_owned())) {
-            eprint!("{question} [y/N] ");
+            eprint!("{cluster}{question} [y/N] ");
         }
         let mut reply = String::new();
         let read = stdio::interruptible(|| {

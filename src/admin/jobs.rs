@@ -129,6 +129,23 @@ pub async fn run(
     Ok(Outcome { job: Some(Box::new(view)), ..outcome })
 }
 
+/// Makes the checks with which [`run`] starts a job, for a dry run. Returns the warnings.
+pub async fn check(
+    client: &Client,
+    kind: JobKind,
+    choice: Option<&RestoreChoice>,
+) -> Result<Vec<String>, nodenomad_client::Error> {
+    if !client.has_jobs().await? {
+        return Ok(Vec::new());
+    }
+    let choice = choice.filter(|it| **it != RestoreChoice::default()).cloned();
+    let planned = client.plan_job(&JobRequest { kind: Some(kind), choice, ..JobRequest::default() }).await?;
+    let blockers = planned.superseded.iter().map(JobView::from);
+    Ok(blockers
+        .map(|it| format!("the command would ask to give up job {}: {}", it.id, it.description))
+        .collect())
+}
+
 /// Records that the user has seen the result of a migration, so that the same command starts a new one.
 pub async fn acknowledge(client: &Client, job: &JobView) -> Option<String> {
     let failed = client.order_job(job.id, JobOrder::Acknowledge).await.err()?;
@@ -146,11 +163,11 @@ pub struct Deletion {
 }
 
 impl Deletion {
-    /// Checks the permissions and counts the keys. Changes nothing. `progress` receives the count so far.
+    /// Checks the permissions and counts the keys. Changes nothing. `visit` receives the name of each key.
     pub async fn plan(
         client: &Client,
         range: KeyRange,
-        mut progress: impl FnMut(u64),
+        mut visit: impl FnMut(&[u8]),
     ) -> Result<Deletion, Error> {
         let failed = |error| Error::cluster("cannot delete the keys", error);
         let plan = client
@@ -163,9 +180,9 @@ impl Deletion {
             for span in plan.with_action(Action::Write) {
                 let before = total;
                 let mut keys = client.keys(RangeQuery::new(span.range.clone()));
-                while keys.try_next().await?.is_some() {
+                while let Some(listed) = keys.try_next().await? {
                     total += 1;
-                    progress(total);
+                    visit(&listed.key);
                 }
                 if span.kind == Kind::Memory && total > before {
                     let keys = counted(total - before, "key", "keys");
@@ -324,13 +341,13 @@ pub async fn revert(
         "to restore the kept keys under the prefix restored/: nomad job undo {id} --on-conflict rename"
     );
     if target.has_kept_keys {
-        if !(overwrite || choice.is_per_key() || choice.dry_run) {
+        if !(overwrite || choice.is_per_key()) {
             return refused(&format!("job {id} is {}", target.state().name()), repetition);
         }
         choice.set_on_conflict(choice.policy_or(policy));
     }
-    let command = match choice.ranges.is_empty() && !choice.dry_run {
-        true => format!("nomad job {verb} {id}"),
+    let command = match choice.ranges.is_empty() {
+        true => format!("nomad job {verb} {id}{}", if choice.dry_run { " --dry-run" } else { "" }),
         false => "the same command with".to_owned(),
     };
     let option = if overwrite { "overwrite" } else { "keep" };

@@ -10,7 +10,7 @@ use serde::Serialize;
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::input::key_args::KeyArgs;
-use crate::input::restore_args::RestoreArgs;
+use crate::input::restore_args::{RestoreArgs, check_prefix};
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::ui::Ui;
@@ -83,7 +83,7 @@ pub struct Revert {
 
     /// Count the keys and name the conflicts of an undo, and change nothing
     #[arg(long)]
-    dry_run: bool,
+    pub dry_run: bool,
 
     /// Restore only keys with this prefix
     #[arg(long, value_name = "P")]
@@ -142,6 +142,7 @@ impl Revert {
         client: &Client,
         reversal: Reversal,
     ) -> Result<Outcome<JobView>, Failure> {
+        check_prefix(self.prefix.as_ref(), self.keys.all, "reverted")?;
         let follower = Follower::new(ui, client, JobArgs { detach: self.detach, no_undo: false });
         let mut choice = RestoreChoice { dry_run: self.dry_run, ..self.keys.choice(&self.naming)? };
         if let Some(prefix) = self.prefix.as_ref().filter(|prefix| !prefix.is_empty()) {

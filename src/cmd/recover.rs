@@ -20,6 +20,7 @@ use crate::output::failure::{CommandResult, Failure};
 use crate::output::format;
 use crate::output::progress::{Progress, Unit};
 use nodenomad_backup::recovery::{RangeCondition, RecoveredRange, RecoveryPlan};
+use nodenomad_model::history_cut::quoted;
 use nodenomad_model::key::Key;
 use nodenomad_model::wording::counted;
 use nodenomad_net::transport::quic::now_ms;
@@ -43,7 +44,7 @@ pub enum Recover {
     ///
     ///   nomad recover apply /mnt/rescue --data /var/lib/nomad
     ///   nomad serve --data DIR --bootstrap      (in a new directory; then join the other nodes)
-    ///   nomad restore /mnt/rescue
+    ///   nomad restore /mnt/rescue --with users,settings
     #[command(verbatim_doc_comment)]
     Apply {
         #[command(flatten)]
@@ -302,7 +303,14 @@ async fn apply(
     let shown = crate::backup::report::BackupDetails::new(&repository, &record);
     let page = || {
         let rows = counted(record.rows(), "row", "rows");
-        format!("{rows} saved; to load them into a new cluster: nomad restore {}", location_args.place)
+        let mut command = format!("nomad restore {}", quoted(&location_args.place));
+        if record.catalog.as_ref().is_some_and(|catalog| catalog.has_users) {
+            command += " --with users,settings";
+        }
+        if let Some(file) = &location_args.key.key_file {
+            command += &format!(" --key-file {}", quoted(&file.to_string_lossy()));
+        }
+        format!("{rows} saved; to load them into a new cluster: {command}")
     };
     ui.show(&shown, page, || record.id.clone())?;
     Ok(Exit::Done)

@@ -7,7 +7,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::TryStreamExt;
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::Instant;
@@ -18,7 +17,7 @@ use crate::backup::report::{describe_prefix, describe_range, note_excluded, warn
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::input::key_args::KeyArgs;
-use crate::input::restore_args::{PER_KEY_HINT, RestoreArgs};
+use crate::input::restore_args::{PER_KEY_HINT, RestoreArgs, check_prefix};
 use crate::input::time_arg::TimeArg;
 use crate::job::follow::{JobArgs, release_if_interrupted};
 use crate::output::exit::Exit;
@@ -41,7 +40,7 @@ use nodenomad_backup::restore::{
     RestoreProgress, RestoreStep,
 };
 use nodenomad_backup::run_report::{RunKind, RunReporter};
-use nodenomad_client::Client;
+use nodenomad_client::{Client, Error};
 use nodenomad_model::data_job::{self, OnConflict};
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::reason::Reason;
@@ -49,7 +48,6 @@ use nodenomad_model::wording::counted;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::Secrets;
 use nodenomad_net::rng::Rng;
-use nodenomad_net::transport::quic::now_ms;
 use nodenomad_tui::escape;
 use nodenomad_view::settings;
 
@@ -74,6 +72,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
 /// restore has verified all rows.
 ///
 /// With --prefix, a partial backup that has all those keys is used if it is newer.
+/// Locks are restored only if the prefix starts with /locks/.
 ///
 /// With --from history, keys that were changed or deleted after that time get their
 /// old values back, keys that were created after it are removed, and unchanged keys
@@ -90,7 +89,7 @@ pub struct Restore {
     #[arg(long, value_name = "SOURCE", requires = "at")]
     from: Option<RestoreSource>,
 
-    /// Restore only keys with this prefix; "" selects all keys
+    /// Restore only keys with this prefix
     #[arg(long, value_name = "P")]
     prefix: Option<OsString>,
 
@@ -113,7 +112,7 @@ pub struct Restore {
     #[arg(requires = "on_conflict", conflicts_with = "from")]
     changed_after: Option<TimeArg>,
 
-    /// Count the keys that would be restored and overwritten, and change nothing
+    /// Make the checks of the restore, count its keys, and change nothing
     #[arg(long)]
     dry_run: bool,
 
@@ -180,7 +179,7 @@ struct RestoreReport {
     expired: u64,
     /// How many of `keys` the cluster already held, so that `--overwrite` did not write them.
     unchanged: u64,
-    /// In a dry run with access to the cluster: how many of `keys` exist there.
+    /// In a dry run by a user who may read the keys: how many of `keys` exist in the cluster.
     existing: Option<u64>,
     duration_ms: u64,
     /// The base backup lacks the mark [`Manifest::reliable_scan`].
@@ -189,16 +188,14 @@ struct RestoreReport {
     verified: bool,
     job: Option<u64>,
     report: data_job::RestoreReport,
+    /// What a restore of all keys into another cluster leaves to its operator.
+    remaining_steps: Vec<&'static str>,
 }
 
 impl Restore {
     pub async fn run(self, global: &Global) -> CommandResult {
-        let ui = global.ui();
+        check_prefix(self.prefix.as_ref(), self.keys.all, "restored")?;
         let choice = self.keys.choice(&self.naming)?;
-        let is_ambiguous = self.which.at.iter().chain(&self.changed_after).any(|at| at.warn_about_zone(&ui));
-        if is_ambiguous && !self.dry_run && !ui.confirm_on_terminal("Restore to the UTC time?")? {
-            return Ok(Exit::No);
-        }
         match (&self.place, &self.prefix, self.which.at) {
             (Some(location), ..) => {
                 let location_args = LocationArgs { place: location.clone(), key: self.key.clone() };
@@ -243,18 +240,13 @@ impl Restore {
         warn_if_unreliable(&global.ui(), manifest);
         note_excluded(&global.ui(), manifest);
         let begin = Instant::now();
-        let (outcome, existing) = if self.dry_run {
-            let counted = self.preview(global, &repository, &point, &mapping).await;
-            counted.or_backup_failure(context)?
-        } else {
-            let (client, warnings) = connect_for_restore(global).await?.collecting_warnings();
-            let salt = Rng::system().number();
-            let job = RestoreJob { client, repository, mapping, overwrite: self.accepts_keys(), salt };
-            let written = self.write_keys(global, &job, &point).await;
-            global.ui().warn_all(&warnings.take());
-            let Some(outcome) = written? else { return Ok(Exit::No) };
-            (outcome, None)
-        };
+        let (client, warnings) = connect_for_restore(global).await?.collecting_warnings();
+        let is_new_cluster = mapping == KeyMapping::All && manifest.cluster != client.map().cluster_id;
+        let salt = Rng::system().number();
+        let job = RestoreJob { client, repository, mapping, overwrite: self.accepts_keys(), salt };
+        let ran = self.check_and_run(global, &job, &point).await;
+        global.ui().warn_all(&warnings.take());
+        let Some((outcome, existing)) = ran? else { return Ok(Exit::No) };
         let restored = outcome.progress;
         let is_empty =
             restored == RestoreProgress::default() && !self.keys.choice(&self.naming)?.ranges.is_empty();
@@ -278,10 +270,41 @@ impl Restore {
             verified: outcome.is_verified,
             job: outcome.job,
             report: outcome.report,
+            remaining_steps: if is_new_cluster { self.remaining_steps(manifest) } else { Vec::new() },
         };
         let ui = if self.dry_run { global.ui() } else { global.ui().after_write() };
         ui.show(&report, || report.page(), || report.keys.to_string())?;
+        if is_new_cluster && !ui.is_json() {
+            ui.note(&format!("remaining steps:\n  {}", report.remaining_steps.join("\n  ")));
+        }
         Ok(Exit::Done)
+    }
+
+    fn remaining_steps(&self, manifest: &Manifest) -> Vec<&'static str> {
+        let has_accounts = manifest.catalog.as_ref().is_some_and(|catalog| catalog.has_users);
+        let with = |extra| self.with.contains(&extra);
+        let left_out = match (with(RestoreExtra::Users), with(RestoreExtra::Settings)) {
+            (true, true) => None,
+            (false, false) if !has_accounts => {
+                Some("create the users, roles and settings, which this backup lacks")
+            }
+            (false, false) => Some(
+                "users, roles and settings are left out; before clients write, add them with --with users,settings \
+                 --overwrite",
+            ),
+            (false, true) => Some(
+                "users and roles are left out; before clients write, add them with --with users --overwrite",
+            ),
+            (true, false) => {
+                Some("settings are left out; before clients write, add them with --with settings --overwrite")
+            }
+        };
+        let others = [
+            "issue the passwords and tokens that users lack; see nomad user --help",
+            "give the clients new contexts, because the old certificates are not valid in this cluster",
+            "set up nomad backup schedule and nomad backup log again",
+        ];
+        left_out.into_iter().chain(others).collect()
     }
 
     /// The key selection and renaming that `--prefix` and `--as` specify.
@@ -324,13 +347,13 @@ impl Restore {
         }
     }
 
-    /// Returns `None` if the user declines the changes of definitions.
-    async fn write_keys(
+    /// Returns the outcome with [`RestoreReport::existing`], or `None` if the user declines the changes of definitions.
+    async fn check_and_run(
         &self,
         global: &Global,
         job: &RestoreJob,
         point: &RestorePoint,
-    ) -> Result<Option<RestoreOutcome>, Failure> {
+    ) -> Result<Option<(RestoreOutcome, Option<u64>)>, Failure> {
         let ui = global.ui();
         // Expiry is decided by the cluster's clock, so fetch a current timestamp.
         let seen = job.client.fresh_snapshot().await;
@@ -350,7 +373,12 @@ impl Restore {
         job.check_target_empty().await.or_backup_failure(context)?;
         let plan = job.plan(manifest, &changes, self.options(&job.client)).await;
         let plan = plan.or_backup_failure(context).map_err(with_conflict_hint)?;
-        describe_plan(&ui, &plan, "will");
+        describe_plan(&ui, &plan, if self.dry_run { "would" } else { "will" });
+        if self.dry_run {
+            let counted = self.preview(&ui, job, point, (&plan, &changes)).await;
+            let (outcome, existing) = counted.or_backup_failure(context)?;
+            return Ok(Some((unless_empty(outcome, &job.mapping, &plan)?, existing)));
+        }
         if self.replace_definitions
             && !plan.describe().is_empty()
             && !ui.confirm("Change these definitions?")?
@@ -382,57 +410,34 @@ impl Restore {
             ),
         })?;
         ui.warn_all(&outcome.warnings);
-        match &job.mapping {
-            KeyMapping::Prefix { from, .. } if outcome.progress == RestoreProgress::default() => {
-                Err(nothing_restored(from, &plan))
-            }
-            _ => Ok(Some(outcome)),
-        }
+        Ok(Some((unless_empty(outcome, &job.mapping, &plan)?, None)))
     }
 
-    /// Counts the keys that a restore would write and, if the cluster can be read, those that exist there.
+    /// Counts the keys that a restore would write and, if the user may read them, those that exist in the cluster.
     async fn preview(
         &self,
-        global: &Global,
-        repository: &Repository,
+        ui: &Ui,
+        job: &RestoreJob,
         point: &RestorePoint,
-        mapping: &KeyMapping,
+        (plan, changes): (&RestorePlan, &LogOverlay),
     ) -> Result<(RestoreOutcome, Option<u64>), BackupError> {
-        let ui = global.ui();
-        let target = readable_target(global, mapping).await.inspect_err(|failure| {
-            ui.note(&format!("existing keys are not counted: {}", escape::cell(failure.error.as_bytes())));
-        });
-        let scratch = ScratchDir::new();
-        let changes = read_log(global, repository, point, mapping, &scratch).await?;
-        let total = point.segments.is_empty().then_some(max_restore_bytes(&point.manifest, mapping)?);
-        let start = || Progress::start(&ui, "counting", Unit::Bytes, total);
-        let Ok(client) = target else {
-            let mut bar = start();
-            let preview = RestorePreview { repository, mapping, now_ms: now_ms() };
-            let progress =
-                preview.run(&point.manifest, &changes, |done| bar.set_position(done.bytes)).await?;
-            bar.finish();
-            return Ok((RestoreOutcome { progress, ..RestoreOutcome::default() }, None));
-        };
-        let options = self.options(&client);
-        let (repository, mapping) = (repository.clone(), mapping.clone());
-        let job = RestoreJob { client, repository, mapping, overwrite: self.accepts_keys(), salt: 0 };
-        let planned = job.plan(&point.manifest, &changes, options).await;
-        let plan =
-            planned.or_backup_failure(|| "the restore would fail".to_owned()).map_err(with_conflict_hint);
-        match &plan {
-            Ok(plan) => describe_plan(&ui, plan, "would"),
-            Err(failure) => {
-                let text = format!("{}; try: {}", failure.one_line(), failure.hint);
-                ui.warn(&escape::cell(text.as_bytes()));
-            }
-        }
-        let bar = Mutex::new(start());
+        let (RestoreJob { client, repository, mapping, .. }, manifest) = (job, &point.manifest);
+        let total = point.segments.is_empty().then_some(max_restore_bytes(manifest, mapping)?);
+        let bar = Mutex::new(Progress::start(ui, "counting", Unit::Bytes, total));
         let show = |done: RestoreProgress| bar.lock().set_position(done.bytes);
-        let Merged { progress, report, existing } =
-            job.preview((&point.manifest, &changes), options, plan.as_ref().ok(), &show).await?;
+        let counted = match job.preview((manifest, changes), self.options(client), Some(plan), &show).await {
+            Err(BackupError::Cluster(Error::Forbidden(_))) => {
+                let preview = RestorePreview { repository, mapping, now_ms: client.seen().ms() };
+                let progress = preview.run(manifest, changes, |done| show(*done)).await?;
+                (RestoreOutcome { progress, ..RestoreOutcome::default() }, None)
+            }
+            merged => {
+                let Merged { progress, report, existing } = merged?;
+                (RestoreOutcome { progress, report, ..RestoreOutcome::default() }, Some(existing))
+            }
+        };
         bar.into_inner().finish();
-        Ok((RestoreOutcome { progress, report, ..RestoreOutcome::default() }, Some(existing)))
+        Ok(counted)
     }
 }
 
@@ -485,10 +490,18 @@ async fn run_with_progress(
     restored
 }
 
-/// Explains why a restore of the prefix `from` has found no key to write.
-fn nothing_restored(from: &[u8], plan: &RestorePlan) -> Failure {
+/// Fails if the restore of a prefix has found no key to write, and explains why.
+fn unless_empty(
+    outcome: RestoreOutcome,
+    mapping: &KeyMapping,
+    plan: &RestorePlan,
+) -> Result<RestoreOutcome, Failure> {
+    let from = match mapping {
+        KeyMapping::Prefix { from, .. } if outcome.progress == RestoreProgress::default() => from,
+        _ => return Ok(outcome),
+    };
     let failure = Failure::new(Exit::No, "nothing was restored");
-    if plan.displaced > 0 {
+    Err(if plan.displaced > 0 {
         failure
             .because("a view now has the prefix of the keys")
             .hint("--as to restore them under another prefix, or --replace-definitions to drop the view")
@@ -500,7 +513,7 @@ fn nothing_restored(from: &[u8], plan: &RestorePlan) -> Failure {
         failure
             .because(format!("no key in the backup starts with {}", escape::short(from, 60)))
             .hint("--prefix with the literal start of the keys; * is not a wildcard")
-    }
+    })
 }
 
 /// Replaces the hint for a restore that a class or a schema has refused.
@@ -540,17 +553,6 @@ fn limit_to_backup(ui: &Ui, mapping: KeyMapping, manifest: &Manifest) -> Result<
     };
     ui.note(&partial);
     Ok(mapping)
-}
-
-/// A client, if the user is allowed to read the keys that a restore would write.
-async fn readable_target(global: &Global, mapping: &KeyMapping) -> Result<Client, Failure> {
-    let client = session::connect(global).await?;
-    let probe = async {
-        let snapshot = client.fresh_snapshot().await?;
-        snapshot.stored(mapping.target()?, snapshot.at()).try_next().await.map(drop)
-    };
-    OrFail::or_fail(probe.await, || "cannot read the cluster's keys".to_owned())?;
-    Ok(client)
 }
 
 /// Connects with a long timeout for writes. A first connection with the normal timeout reports an unreachable
@@ -631,7 +633,7 @@ impl RestoreReport {
                 Some(_) if self.report.kept > 0 => String::new(),
                 None => String::new(),
                 Some(0) => "; none of them exists in the cluster".to_owned(),
-                Some(count) => format!("; --overwrite would replace {} of them", format::count(count)),
+                Some(count) => format!("; {} of them exist, and would be replaced", format::count(count)),
             };
             return format!("would restore {keys}, {size}, as of {time}{existing}");
         }

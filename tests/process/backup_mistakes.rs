@@ -226,13 +226,11 @@ fn a_dry_run_counts_matching_and_existing_keys() {
         0
     );
     succeeds(c, "kv put /w/1 v");
-    for (arguments, keys, existing) in [
-        ("", COUNT + 1, COUNT / 3 * 2 + 1),
-        (" --prefix /a", 1, 1),
-        (" --prefix /k/000 --as /w/", 10, 1),
-        (" --prefix /none", 0, 0),
-    ] {
-        let plan = succeeds(c, &format!("restore {location} --dry-run -o json{arguments}")).json();
+    for (arguments, keys, existing) in
+        [("", COUNT + 1, COUNT / 3 * 2 + 1), (" --prefix /a", 1, 1), (" --prefix /k/000 --as /w/", 10, 1)]
+    {
+        let plan =
+            succeeds(c, &format!("restore {location} --dry-run --overwrite -o json{arguments}")).json();
         assert_eq!((&plan["keys"], &plan["existing"]), (&keys.into(), &existing.into()), "{arguments}");
     }
     assert_eq!(run(c, "kv get /k/0000").code, 1, "a dry run writes nothing");
@@ -240,6 +238,53 @@ fn a_dry_run_counts_matching_and_existing_keys() {
     let overwritten = succeeds(c, &format!("restore {location} --overwrite"));
     assert!(overwritten.err.contains("keys that the backup does not contain stay"), "{overwritten:?}");
     succeeds(c, "kv get /w/1");
+}
+
+#[test]
+fn a_dry_run_has_the_exit_code_of_its_restore() {
+    let (c, location, _) = &setup();
+    let schema =
+        r#"{"title": "p", "x-prefix": "/p/", "properties": {"n": {"type": "integer", "x-unique": true}}}"#;
+    assert_eq!(run_with_input(c, "schema apply -", schema.as_bytes()).code, 0);
+    let at = succeeds(c, r#"kv put /p/1 {"n":1} -o json"#).json()["ts_text"].as_str().unwrap().to_owned();
+    succeeds(c, &format!("backup now {location}"));
+    succeeds(c, "kv del /p/1");
+    succeeds(c, r#"kv put /p/2 {"n":1}"#);
+    for (arguments, code, cause) in [
+        (location.clone(), 1, "--overwrite"),
+        (format!("{location} --overwrite"), 1, "now belongs to /p/2"),
+        (format!("{location} --prefix /none"), 1, "no key in the backup starts with"),
+        (format!("{location} --prefix= --overwrite"), 2, "--all"),
+        (format!("--from history --prefix /p/1 --at {at}"), 2, "--on-conflict"),
+    ] {
+        for mode in ["--dry-run", "--yes"] {
+            let output = fails(c, &format!("restore {arguments} {mode}"), code);
+            assert!(output.err.contains(cause), "{arguments} {mode}: {output:?}");
+        }
+    }
+}
+
+#[test]
+fn the_restore_that_a_recovery_prints_brings_back_users_and_settings_but_no_lock() {
+    let (mut old, location, _) = setup();
+    succeeds(&old, "user add ann");
+    succeeds(&old, "config set undo_window_ms 7m");
+    succeeds(&old, "kv put /locks/nightly holder --ttl 1h");
+    assert_eq!(old.nodes[0].terminate(), Some(0));
+    let saved = succeeds(&old, &format!("recover apply {location} --data {}", old.nodes[0].dir.display()));
+    let printed = saved.text().trim_end().rsplit_once("nomad ").unwrap().1;
+
+    let new = &Cluster::single();
+    succeeds(new, "kv put /locks/early holder --ttl 1h");
+    let plain = succeeds(new, &format!("restore {location} --dry-run"));
+    assert!(plain.err.contains("users, roles and settings are left out"), "{plain:?}");
+    let restored = succeeds(new, printed);
+    assert!(restored.err.contains("backup schedule") && !restored.err.contains("left out"), "{restored:?}");
+    assert!(succeeds(new, "user ls").text().contains("ann"));
+    assert!(succeeds(new, "config get undo_window_ms").text().contains("7m"));
+    assert_eq!((succeeds(new, "kv get /a").text(), run(new, "kv get /locks/nightly").code), ("1", 1));
+    succeeds(new, &format!("restore {location} --prefix /locks/nightly"));
+    succeeds(new, "kv get /locks/nightly");
 }
 
 #[test]

@@ -110,8 +110,9 @@ fn from_history(c: &Cluster) {
     assert_has_fields(&planned, "dry_run ts ts_text keys put_back removed transactions duration_ms");
     assert_eq!((planned["put_back"].as_u64(), planned["removed"].as_u64()), (Some(2), Some(1)));
     assert!(succeeds(c, &format!("{undo} --dry-run")).text().contains("restore  /shop/a"));
-    let everything = succeeds(c, &format!("restore --from history --prefix= --at {at} --dry-run"));
-    assert!(everything.err.contains("all databases"), "{everything:?}");
+    let everything = format!("restore --from history --prefix= --at {at}");
+    assert!(fails(c, &format!("{everything} --yes"), 2).err.contains("--all"));
+    assert!(succeeds(c, &format!("{everything} --all --dry-run")).text().contains("remove   /other"));
     assert_eq!(succeeds(c, "kv get /shop/a").text(), "wrong");
     let unconfirmed = run(c, &undo);
     assert!(
@@ -169,7 +170,7 @@ fn from_folder(c: &Cluster, folder: &Path) {
         &first,
         "id cluster state ts ts_text time_ms rows bytes written_bytes place encrypted stored_bytes files",
     );
-    for command in ["backup ls", "backup show", "backup check", "restore --dry-run"] {
+    for command in ["backup ls", "backup show", "backup check", "restore --dry-run --overwrite"] {
         assert_scan_warning(c, &format!("{command} {location}"), false);
     }
     // The second backup merges small parts.
@@ -188,11 +189,12 @@ fn from_folder(c: &Cluster, folder: &Path) {
     assert_eq!(succeeds(c, "kv get /then/a").text(), "1");
     let planned = |more: &str| {
         let first = first["id"].as_str().unwrap();
-        succeeds(c, &format!("restore {location} --backup {first} --dry-run -o json{more}")).json()["keys"]
+        succeeds(c, &format!("restore {location} --backup {first} --dry-run --overwrite -o json{more}"))
+            .json()["keys"]
             .as_u64()
     };
     assert!(
-        planned(" --prefix zebra") == Some(0) && planned("") > Some(300),
+        planned(" --prefix /bulk/") == Some(300) && planned("") > Some(300),
         "only keys with the prefix are counted"
     );
     succeeds(c, &format!("restore {location} --prefix /shop/ --as /now/"));
@@ -281,7 +283,7 @@ fn point_in_time_restore(c: &Cluster, folder: &Path) {
 }
 
 fn log_of_format_version_1_stays_readable(c: &Cluster) {
-    for command in ["backup ls", "backup show", "backup check", "restore --dry-run"] {
+    for command in ["backup ls", "backup show", "backup check", "restore --dry-run --overwrite"] {
         for location in ["plain", "logged"] {
             assert_scan_warning(
                 c,

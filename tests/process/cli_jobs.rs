@@ -6,7 +6,7 @@ use std::process::Stdio;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::Cluster;
-use crate::support::commands::succeeds;
+use crate::support::commands::{fails, succeeds};
 use nodenomad_model::data_job::wire::Migrate;
 use nodenomad_model::data_job::{JobKind, JobRequest};
 
@@ -72,4 +72,27 @@ async fn ctrl_c_pauses_the_job_of_a_command() {
     succeeds(&cluster, &format!("job resume {id}"));
     assert_eq!(succeeds(&cluster, &format!("job watch {id} -o json --timeout 60s")).json()["state"], "done");
     assert_eq!(n(), 2);
+}
+
+#[test]
+fn a_deletion_names_its_context_and_the_folders_that_its_prefix_matches() {
+    let c = &Cluster::single();
+    for key in ["/order/1", "/order/2", "/order-archive/1", "/orders"] {
+        succeeds(c, &format!("kv put {key} 1"));
+    }
+    let keys = "4 keys starting with /order (1 under /order-archive/, 2 under /order/, 1 other)";
+    assert_eq!(succeeds(c, "kv del --prefix /order --dry-run").text(), format!("would delete {keys}\n"));
+    let question = fails(c, "kv del --prefix /order", 2).err;
+    assert!(question.contains("[context ") && question.contains(&format!("] Delete {keys}?")), "{question}");
+    assert_eq!(
+        succeeds(c, "kv del --prefix /order/ --dry-run").text(),
+        "would delete 2 keys under /order/\n"
+    );
+
+    succeeds(c, "kv del --prefix /order --yes");
+    assert!(fails(c, "job undo 1 --prefix=", 2).err.contains("--all"));
+    succeeds(c, "class set /order/ persistent ttl=1h --yes");
+    for command in ["undo --dry-run", "undo --yes --quiet"] {
+        assert!(fails(c, command, 5).err.contains("has changed since"), "{command}");
+    }
 }

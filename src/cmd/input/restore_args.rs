@@ -11,6 +11,10 @@ pub const PER_KEY_HINT: &str = "the same command with --on-conflict overwrite, w
 
 #[derive(Debug, Default, clap::Args)]
 pub struct RestoreArgs {
+    /// Accept an empty prefix, which selects the keys of all databases
+    #[arg(long, requires = "prefix")]
+    pub all: bool,
+
     /// Restore only this database; can be repeated
     #[arg(long, value_name = "N", conflicts_with = "prefix")]
     database: Vec<u8>,
@@ -62,6 +66,16 @@ impl RestoreArgs {
         }
         Ok(RestoreChoice::new(&ranges, self.policy()))
     }
+}
+
+/// Refuses an empty `--prefix` without `--all`. `participle` says what happens to the keys.
+pub fn check_prefix(prefix: Option<&OsString>, all: bool, participle: &str) -> Result<(), Failure> {
+    if prefix.is_some_and(|prefix| prefix.is_empty()) && !all {
+        return Err(Failure::usage(format!("the prefix is empty, so all keys would be {participle}"))
+            .because("an unset shell variable expands to an empty prefix")
+            .hint("add --all to select the keys of all databases"));
+    }
+    Ok(())
 }
 
 fn parse_bound(text: &[u8]) -> Option<Key> {

@@ -70,11 +70,8 @@ impl<'a> Follower<'a> {
             .iter()
             .map(|job| format!("Job {} is {}: {}.", job.id, job.state, job.description))
             .collect();
-        let question = format!("{} Give that up, and keep its changes?", list.join(" "));
-        match jobs::are_schema_jobs(blockers) {
-            true => self.has_confirmed || self.ui.confirm_on_terminal(&question).unwrap_or(false),
-            false => self.ui.confirm(&question).unwrap_or(false),
-        }
+        let question = format!("{} Give that up, and keep its changes permanently?", list.join(" "));
+        self.has_confirmed && jobs::are_schema_jobs(blockers) || self.ui.confirm(&question).unwrap_or(false)
     }
 
     fn start(&self, job: &JobView, has_attached: bool) {

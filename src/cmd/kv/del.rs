@@ -1,5 +1,6 @@
 //! `nomad kv del`: deletes a key, or all keys with a prefix.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 
 use serde::Serialize;
@@ -7,14 +8,22 @@ use serde::Serialize;
 use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::input::key_args::KeyArgs;
+use crate::input::restore_args::check_prefix;
 use crate::job::follow::{Follower, JobArgs, note_undo, show_detached};
 use crate::kv::write_state::{ResultKind, SeenArg, report};
 use crate::output::exit::Exit;
-use crate::output::failure::{CommandResult, Failure, OrFail};
+use crate::output::failure::{CommandResult, OrFail};
 use crate::output::progress::{Progress, Unit};
-use nodenomad_admin::jobs::Deletion;
+use nodenomad_admin::jobs::{self, Deletion};
+use nodenomad_model::data_job::JobKind;
+use nodenomad_model::data_job::wire::Range;
 use nodenomad_tui::escape::{self, JsonKey};
-use nodenomad_view::humanize::counted;
+use nodenomad_view::humanize::{count, counted};
+
+/// The bytes that end a segment of a key.
+const SEPARATORS: &[u8] = b"/:";
+/// Maximum number of folders that a question names.
+const FOLDERS_MAX: usize = 8;
 
 /// Delete a key, or all keys with a prefix
 ///
@@ -65,6 +74,48 @@ struct PrefixOutput {
     job: Option<u64>,
 }
 
+/// The keys of a prefix by folder. A prefix that ends inside a segment, such as `/order`, also matches `/order-archive/`.
+struct Matches<'a> {
+    prefix: &'a [u8],
+    folders: BTreeMap<Vec<u8>, u64>,
+    keys: u64,
+}
+
+impl Matches<'_> {
+    fn is_folder(&self) -> bool {
+        self.prefix.last().is_none_or(|byte| SEPARATORS.contains(byte))
+    }
+
+    fn add(&mut self, key: &[u8]) {
+        self.keys += 1;
+        let end = (self.prefix.len()..key.len()).find(|at| SEPARATORS.contains(&key[*at]));
+        let Some(folder) = end.map(|end| &key[..=end]) else { return };
+        if let Some(keys) = self.folders.get_mut(folder) {
+            *keys += 1;
+        } else if self.folders.len() < FOLDERS_MAX {
+            self.folders.insert(folder.to_vec(), 1);
+        }
+    }
+
+    /// Says where the keys are, as in `under /order/`.
+    fn describe(&self) -> String {
+        let prefix = escape::short(self.prefix, 60);
+        if self.is_folder() {
+            return if prefix.is_empty() { "in all databases".to_owned() } else { format!("under {prefix}") };
+        }
+        if self.folders.is_empty() {
+            return format!("starting with {prefix}");
+        }
+        let folders = self.folders.iter();
+        let mut parts: Vec<String> = folders
+            .map(|(folder, keys)| format!("{} under {}", count(*keys), escape::short(folder, 60)))
+            .collect();
+        let others = self.keys - self.folders.values().sum::<u64>();
+        parts.extend((others > 0).then(|| counted(others, "other", "others")));
+        format!("starting with {prefix} ({})", parts.join(", "))
+    }
+}
+
 impl Del {
     pub async fn run(self, global: &Global) -> CommandResult {
         let ui = global.ui();
@@ -88,21 +139,23 @@ impl Del {
 
     async fn delete_prefix(&self, global: &Global) -> CommandResult {
         let (ui, prefix) = (global.ui(), self.prefix.clone().unwrap_or_default());
-        if prefix.is_empty() && !self.all {
-            return Err(Failure::usage("the prefix is empty, so all keys would be deleted")
-                .because("an unset shell variable expands to an empty prefix")
-                .hint("add --all to delete the keys of all databases"));
-        }
+        check_prefix(Some(&prefix), self.all, "deleted")?;
         let range = self.naming.prefix(&prefix)?;
-        let place = match prefix.is_empty() {
-            true => "in all databases".to_owned(),
-            false => format!("under {}", escape::short(range.start.name(), 60)),
-        };
+        let mut matches = Matches { prefix: range.start.name(), folders: BTreeMap::new(), keys: 0 };
         let client = session::connect(global).await?;
         let mut progress = Progress::start(&ui, "counting", Unit::Keys, None);
-        let deletion = Deletion::plan(&client, range, |keys| progress.set_position(keys)).await;
+        let deletion = Deletion::plan(&client, range.clone(), |key| {
+            matches.add(key);
+            progress.set_position(matches.keys);
+        })
+        .await;
         progress.finish();
         let deletion = deletion?;
+        let place = matches.describe();
+        if self.dry_run && deletion.keys != Some(0) {
+            let checked = jobs::check(&client, JobKind::Delete(Range::new(&range)), None).await;
+            ui.warn_all(&checked.or_fail(|| "cannot delete the keys".to_owned())?);
+        }
         ui.warn_all(&deletion.warnings);
         let keys = deletion.keys.map_or("all keys".to_owned(), |keys| counted(keys, "key", "keys"));
         if self.dry_run || deletion.keys == Some(0) {

@@ -64,8 +64,9 @@ pub async fn run(global: &Global, range: KeyRange, when: TimeArg, options: Optio
             .because(format!("the cluster's time is {}", format::datetime(now.ms())))
             .hint("the same command with --at -3m for three minutes ago"));
     }
-    if range == KeyRange::user() {
-        ui.warn("an empty prefix restores all databases, not only database 0");
+    let has_jobs = client.has_jobs().await.or_fail(|| failed(at))?;
+    if !has_jobs && (options.freeze || options.job.detach) {
+        return Err(Failure::usage("--freeze and --detach need cluster version 4").hint("nomad upgrade"));
     }
     let restore = |dry_run| HistoryRestore {
         client: client.clone(),
@@ -74,15 +75,18 @@ pub async fn run(global: &Global, range: KeyRange, when: TimeArg, options: Optio
         dry_run,
         rng: Rng::system(),
     };
+    if options.dry_run {
+        let checked = jobs::check(&client, job_kind(&restore(false), options), Some(options.choice)).await;
+        ui.warn_all(&checked.or_fail(|| failed(at))?);
+    }
     let mut seen = Vec::new();
     if options.dry_run || !global.yes {
         let (report, outcome) = run_here(&ui, &restore(true), options).await?;
-        ui.warn_all(&outcome.warnings);
-        let is_refused = outcome.report.blocked > 0 && !options.choice.is_per_key();
-        if is_refused {
-            ui.warn(&format!("these conflicts fail the restore; try: {}", super::PER_KEY_HINT));
+        if outcome.report.blocked > 0 && !options.choice.is_per_key() {
+            return Err(refusal(at, &outcome.report.conflicts));
         }
-        if options.dry_run || !(has_changes(&outcome) || is_refused) {
+        ui.warn_all(&outcome.warnings);
+        if options.dry_run || !has_changes(&outcome) {
             ui.show(&report, || page(&report, &outcome), || report.put_back.to_string())?;
             return Ok(Exit::Done);
         }
@@ -95,10 +99,6 @@ pub async fn run(global: &Global, range: KeyRange, when: TimeArg, options: Optio
             return Ok(Exit::No);
         }
         seen = outcome.warnings;
-    }
-    let has_jobs = client.has_jobs().await.or_fail(|| failed(at))?;
-    if !has_jobs && (options.freeze || options.job.detach) {
-        return Err(Failure::usage("--freeze and --detach need cluster version 4").hint("nomad upgrade"));
     }
     if has_jobs {
         return run_as_job(&ui, &restore(false), options, &seen).await;
@@ -144,13 +144,6 @@ async fn run_as_job(
     seen: &[String],
 ) -> CommandResult {
     let (client, started) = (&restore.client, Instant::now());
-    let Options { replace_definitions, freeze, .. } = options;
-    let request = RestoreHistory {
-        range: Some(Range::new(&restore.range)),
-        at: restore.at.0,
-        replace_definitions,
-        freeze,
-    };
     let reporter = (!options.job.detach).then(|| start_reporter(restore));
     let run = async |job: &JobOptions<'_>| {
         let progress = |view: &JobView| {
@@ -159,7 +152,7 @@ async fn run_as_job(
         };
         jobs::run(
             client,
-            JobKind::RestoreHistory(request),
+            job_kind(restore, options),
             &JobOptions { progress: &progress, choice: Some(options.choice), ..*job },
             &Effects::default(),
         )
@@ -167,16 +160,16 @@ async fn run_as_job(
     };
     let result = Follower::new(ui, client, options.job).run(run).await;
     let conflicts = match &result {
-        Err(SchemaError::Rows { examples, .. }) => Some(examples.join("; ")),
+        Err(SchemaError::Rows { examples, .. }) => Some(examples.clone()),
         _ => None,
     };
     let result = result.map_err(|error| jobs::failure(&failed(restore.at), error));
     if let Some(reporter) = reporter {
         let error = result.as_ref().err().and_then(|error| error.cluster_error()).map(ToString::to_string);
-        reporter.finish(error.or(conflicts.is_some().then(|| "a unique value is taken".to_owned()))).await;
+        reporter.finish(error.or(conflicts.is_some().then(|| "a schema refuses a row".to_owned()))).await;
     }
     if let Some(conflicts) = conflicts {
-        return Err(Failure::new(Exit::No, failed(restore.at)).because(conflicts).hint(super::PER_KEY_HINT));
+        return Err(refusal(restore.at, &conflicts));
     }
     let is_partial =
         result.as_ref().is_err_and(|error| error.cluster_error().is_some_and(|it| it.partial().is_some()));
@@ -233,6 +226,16 @@ impl HistoryRestoreReport {
             report: done.report.clone(),
         }
     }
+}
+
+fn job_kind(restore: &HistoryRestore, Options { replace_definitions, freeze, .. }: Options<'_>) -> JobKind {
+    let range = Some(Range::new(&restore.range));
+    JobKind::RestoreHistory(RestoreHistory { range, at: restore.at.0, replace_definitions, freeze })
+}
+
+/// Has the exit code with which a node refuses such rows in the first page.
+fn refusal(at: Timestamp, conflicts: &[String]) -> Failure {
+    Failure::usage(failed(at)).because(conflicts.join("; ")).hint(super::PER_KEY_HINT)
 }
 
 fn start_reporter(restore: &HistoryRestore) -> RunReporter {

@@ -181,7 +181,11 @@ impl Controller {
         if let Some(lost) = lost {
             let intact = subtract(spans.clone(), &lost.ranges);
             if intact != spans && (intact.is_empty() || !choice.is_per_key()) {
-                let rest = if intact.is_empty() { "" } else { "; --on-conflict keep reverts the other keys" };
+                let rest = if intact.is_empty() {
+                    ""
+                } else {
+                    "; job undo with --on-conflict keep reverts the other keys"
+                };
                 return Err(AdminError::Invalid(format!(
                     "job {id} cannot be undone: {}{rest}",
                     lost.describe()

@@ -7,7 +7,6 @@ import (
 	"cmp"
 	"crypto/tls"
 	"crypto/x509"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -17,7 +16,7 @@ import (
 	"path/filepath"
 	"strconv"
 	"strings"
-	"unicode/utf16"
+	"unicode/utf8"
 
 	"github.com/BurntSushi/toml"
 )
@@ -81,7 +80,10 @@ func ParseConfig(text []byte) (Config, error) {
 		TLS       bool     `toml:"tls"`
 		Insecure  bool     `toml:"insecure"`
 	}
-	if err := toml.Unmarshal(toUTF8(text), &file); err != nil {
+	if !utf8.Valid(text) || bytes.IndexByte(text, 0) >= 0 {
+		return Config{}, invalid("the context is not UTF-8 text")
+	}
+	if err := toml.Unmarshal(normalized(text), &file); err != nil {
 		if syntax, ok := errors.AsType[toml.ParseError](err); ok {
 			return Config{}, invalid("line %d of the context is not valid TOML", syntax.Position.Line)
 		}
@@ -104,27 +106,8 @@ func ParseConfig(text []byte) (Config, error) {
 	return config, nil
 }
 
-// toUTF8 decodes the encodings that the CLI accepts, which Windows editors and shells produce.
-func toUTF8(text []byte) []byte {
-	for _, order := range []binary.ByteOrder{binary.LittleEndian, binary.BigEndian} {
-		const byteOrderMark = 0xfeff
-		isASCII := func(unit []byte) bool { return order.Uint16(unit) > 0 && order.Uint16(unit) < 0x80 }
-		switch {
-		case len(text) < 4:
-		case order.Uint32(text) == byteOrderMark:
-			var runes []rune
-			for ; len(text) >= 4; text = text[4:] {
-				runes = append(runes, rune(order.Uint32(text)))
-			}
-			text = append([]byte(string(runes)), text...)
-		case order.Uint16(text) == byteOrderMark || isASCII(text) && isASCII(text[2:]):
-			var units []uint16
-			for ; len(text) >= 2; text = text[2:] {
-				units = append(units, order.Uint16(text))
-			}
-			text = append([]byte(string(utf16.Decode(units))), text...)
-		}
-	}
+// normalized removes the byte order mark, and ends every line with LF.
+func normalized(text []byte) []byte {
 	text = bytes.TrimPrefix(text, []byte("\ufeff"))
 	return []byte(strings.NewReplacer("\r\n", "\n", "\r", "\n").Replace(string(text)))
 }

@@ -1,7 +1,6 @@
 package nodenomad
 
 import (
-	"encoding/binary"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -73,20 +72,11 @@ func TestConnectRejectsAnotherCluster(t *testing.T) {
 	})
 }
 
-func TestContextCanHaveEachEncodingThatTheCLIAccepts(t *testing.T) {
-	const text = "gateways = ['a:1']\r\ntoken = 'sé'\r"
-	encodings := [][]byte{[]byte("\ufeff" + text)}
-	for _, order := range []binary.AppendByteOrder{binary.LittleEndian, binary.BigEndian} {
-		var utf16, utf32 []byte
-		for _, r := range "\ufeff" + text {
-			utf16 = order.AppendUint16(utf16, uint16(r))
-			utf32 = order.AppendUint32(utf32, uint32(r))
-		}
-		encodings = append(encodings, utf16, utf16[2:], utf32)
-	}
-	for _, encoded := range encodings {
-		config, err := ParseConfig(encoded)
-		succeeds(t, err)
-		equal(t, config.Token, "sé")
-	}
+func TestContextIsUTF8WithAnyLineEnd(t *testing.T) {
+	config, err := ParseConfig([]byte("\ufeffgateways = ['a:1']\r\ntoken = 'sé'\r"))
+	succeeds(t, err)
+	equal(t, config.Token, "sé")
+	_, err = ParseConfig([]byte("\xff\xfet\x00"))
+	failsWith(t, err, ErrInvalid)
+	equal(t, strings.Contains(err.Error(), "not UTF-8"), true)
 }

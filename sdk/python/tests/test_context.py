@@ -42,14 +42,11 @@ def test_usable_contexts_load_and_hide_their_token(tmp_path: Path, text: str, en
 
 
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
-@pytest.mark.parametrize(
-    ("mark", "encoding"),
-    [
-        *(("\ufeff", name) for name in ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"]),
-        *(("", name) for name in ["utf-16-le", "utf-16-be"]),
-    ],
-)
-def test_a_context_can_have_any_encoding_of_the_cli(tmp_path: Path, mark: str, encoding: str, newline: str) -> None:
+@pytest.mark.parametrize("mark", ["", "\ufeff"])
+def test_a_context_is_utf_8_with_any_line_end(tmp_path: Path, mark: str, newline: str) -> None:
     text = f'{mark}name = "ø"\ngateways = ["db:1"]\ntoken = "t"\ngateway-ca = """\nP\nEM"""\n'
-    (tmp_path / "c.toml").write_bytes(text.replace("\n", newline).encode(encoding))
+    (tmp_path / "c.toml").write_bytes(text.replace("\n", newline).encode())
     assert nn.Context.load(tmp_path / "c.toml") == nn.Context(("db:1",), "t", "P\nEM")
+    (tmp_path / "c.toml").write_bytes(text.encode("utf-16"))
+    with pytest.raises(nn.ContextError, match="utf-8"):
+        nn.Context.load(tmp_path / "c.toml")

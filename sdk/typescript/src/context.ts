@@ -45,24 +45,11 @@ export function defaultContextPath(): string {
 export async function readContext(path: string | URL): Promise<Context> {
   let text: string;
   try {
-    text = decodeText(await readFile(path));
+    text = new TextDecoder("utf-8", { fatal: true }).decode(await readFile(path));
   } catch (cause) {
     throw new ContextError(`cannot read the context file ${path.toString()}`, { cause, hint: EXPORT });
   }
   return parseContext(text);
-}
-
-/** Decodes UTF-8, UTF-16 or UTF-32, as docs/reference/files.md describes. */
-function decodeText(bytes: Buffer): string {
-  const start = bytes.toString("hex", 0, 4);
-  if (start === "fffe0000" || start === "0000feff") {
-    const little = start === "fffe0000" ? bytes : bytes.swap32();
-    return Array.from({ length: bytes.length / 4 }, (_, at) => String.fromCodePoint(little.readUInt32LE(4 * at))).join(
-      "",
-    );
-  }
-  if (/^(fffe|..00..00)/.test(start)) return bytes.toString("utf16le");
-  return /^(feff|00..00..)/.test(start) ? bytes.swap16().toString("utf16le") : bytes.toString();
 }
 
 /** Parses and validates the text of a context file. */

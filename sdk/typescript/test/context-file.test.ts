@@ -31,13 +31,12 @@ async function connect(t: TestContext, text: string) {
   return { client, path };
 }
 
-test("a context file can have every encoding that the CLI reads", async (t) => {
+test("a context file is UTF-8, with or without a byte order mark", async (t) => {
   const path = await contextPath(t);
   const text = 'Gateways = ["localhost:1"]\r\ntoken = "secret"\r\n';
-  const utf16 = (content: string) => Buffer.from(content, "utf16le");
-  const utf32 = () => Buffer.from(Uint32Array.from(`\uFEFF${text}`, (char) => char.charCodeAt(0)).buffer);
-  const files = [`\uFEFF${text}`, text].flatMap((content) => [content, utf16(content), utf16(content).swap16()]);
-  for (const file of [...files, utf32(), utf32().swap32()]) {
+  await writeFile(path, Buffer.from(`\uFEFF${text}`, "utf16le"));
+  await assert.rejects(readContext(path), ContextError);
+  for (const file of [`\uFEFF${text}`, text]) {
     await writeFile(path, file);
     const { gateways, token } = await readContext(path);
     assert.deepEqual([gateways, token], [["localhost:1"], "secret"]);

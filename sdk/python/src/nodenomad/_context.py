@@ -1,6 +1,5 @@
 """Context files: a cluster's gateway addresses and a user's token."""
 
-import codecs
 import ipaddress
 import os
 import re
@@ -14,13 +13,6 @@ from ._errors import ContextError
 from ._runtime import log
 
 _EXPORT = "nomad context export --sdk"
-# The patterns that select an encoding, as in the CLI. UTF-32 comes first, because its mark begins with that of UTF-16.
-_ENCODINGS = (
-    (codecs.BOM_UTF32_LE + b"|" + codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE + b"|" + codecs.BOM_UTF16_BE, "utf-16"),
-    (rb"([\x01-\x7f]\0){2}", "utf-16-le"),
-    (rb"(\0[\x01-\x7f]){2}", "utf-16-be"),
-)
 T = TypeVar("T")
 
 
@@ -53,14 +45,13 @@ class Context:
 
     @classmethod
     def load(cls, path: str | os.PathLike[str]) -> Self:
-        """Reads a file that `nomad context export --sdk` has printed, in UTF-8, UTF-16 or UTF-32."""
+        """Reads a file that `nomad context export --sdk` has printed, in UTF-8."""
         return cls._parse(_read(path), path)
 
     @classmethod
     def _parse(cls, data: bytes, path: str | os.PathLike[str]) -> Self:
-        encoding = next((name for pattern, name in _ENCODINGS if re.match(pattern, data)), "utf-8-sig")
         try:
-            table = tomllib.loads(re.sub("\r\n?", "\n", data.decode(encoding)))
+            table = tomllib.loads(re.sub("\r\n?", "\n", data.decode("utf-8-sig")))
         except ValueError as error:
             raise _unreadable(path, error) from error
 

@@ -115,14 +115,14 @@ async fn run_from_stdin(mut session: Session) -> CommandResult {
         if is_unfinished(&text) && text.len() <= SCRIPT_MAX_BYTES {
             continue;
         }
-        match session.run_piped(Source { text: &std::mem::take(&mut text), lines_before }).await? {
+        match session.run_line(Source { text: &std::mem::take(&mut text), lines_before }, None).await? {
             Next::Continue(Exit::Done) => {}
             Next::Continue(code) => exit = code,
             Next::Quit => break,
         }
     }
     // Execute any incomplete command at the end of the input, to report its error.
-    session.run_piped(Source { text: &text, lines_before }).await?;
+    session.run_line(Source { text: &text, lines_before }, None).await?;
     match session.is_in_transaction() {
         false => Ok(exit),
         true => Err(Failure::usage("the input ended before `commit`; nothing was written")

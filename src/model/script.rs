@@ -56,26 +56,6 @@ pub struct Environment {
     pub lines_before: u32,
 }
 
-/// The result of [`read`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Script {
-    /// The top-level commands, in order.
-    pub steps: Vec<Step>,
-    /// The likely mistakes that were found, in order.
-    pub warnings: Vec<Warning>,
-}
-
-/// A word that probably does not mean what its author intended.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Warning {
-    /// Where the word starts.
-    pub position: SourcePosition,
-    /// The word after quote removal and unescaping.
-    pub word: Bytes,
-    /// An explanation for the user.
-    pub reason: &'static str,
-}
-
 /// A command and its position in the script.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
@@ -211,18 +191,20 @@ impl ScriptCommand {
 
 /// Parses a script. Words may contain any bytes, and variables are not expanded.
 pub fn parse(text: &[u8]) -> Result<Vec<Step>, ScriptError> {
-    parse_tokens(tokenize(text, None)?)
+    parse_tokens(tokenize(text, None)?, false)
 }
 
-/// Parses a script that a person wrote, after [`text::decode`]. Unlike [`parse`], it expands [`VARIABLES`], warns about
-/// likely quoting mistakes, and refuses words that are not UTF-8 or contain unquoted invisible characters.
-pub fn read(text: &[u8], environment: &Environment) -> Result<Script, ScriptError> {
+/// Parses a script that a person wrote, after [`text::decode`]. Unlike [`parse`], it expands [`VARIABLES`], and refuses
+/// likely mistakes: misplaced quotes, unquoted invisible characters, and a prefix in the place of a key.
+pub fn read(text: &[u8], environment: &Environment) -> Result<Vec<Step>, ScriptError> {
     let tokens = tokenize(text, Some(environment))?;
-    let warnings = tokens.tokens.iter().filter_map(|token| match token {
-        Token::Word(word) => warning(word),
-        Token::End(_) => None,
-    });
-    Ok(Script { warnings: warnings.collect(), steps: parse_tokens(tokens)? })
+    for token in &tokens.tokens {
+        if let Token::Word(word @ Word { lint: Some(lint), .. }) = token {
+            let what = format!("this word would be read as `{}`: {}", word.truncated(), lint.explain());
+            return Err(ScriptError::new(word.position, what));
+        }
+    }
+    parse_tokens(tokens, true)
 }
 
 /// A word of a command that is not part of the script language.
@@ -234,8 +216,8 @@ pub struct Argument {
     pub text: Bytes,
     /// No part of the word is quoted.
     pub is_bare: bool,
-    /// A likely quoting mistake.
-    pub warning: Option<Warning>,
+    /// [`read`] refuses the word as a likely quoting mistake.
+    pub is_misquoted: bool,
 }
 
 /// Splits text into commands and words as [`read`] does, without parsing them. No command is empty.
@@ -244,7 +226,7 @@ pub fn split(text: &[u8], environment: &Environment) -> Result<Vec<Vec<Argument>
     let tokens = tokenize(text, Some(environment))?.tokens;
     let argument = |token: &Token| match token {
         Token::Word(word) => {
-            Some(Argument { text: word.text.clone(), is_bare: word.bare, warning: warning(word) })
+            Some(Argument { text: word.text.clone(), is_bare: word.bare, is_misquoted: word.lint.is_some() })
         }
         Token::End(_) => None,
     };
@@ -252,14 +234,10 @@ pub fn split(text: &[u8], environment: &Environment) -> Result<Vec<Vec<Argument>
     Ok(commands.map(|words| words.iter().filter_map(argument).collect()).collect())
 }
 
-fn warning(word: &Word) -> Option<Warning> {
-    Some(Warning { position: word.position, reason: word.lint?.explain(), word: word.text.clone() })
-}
-
 /// Whether the text needs another line: a quote or an `if` is open, or the last line ends with a `\`.
 pub fn is_incomplete(text: &[u8]) -> bool {
     match tokenize(text, None) {
-        Ok(tokens) => tokens.is_continued || parse_tokens(tokens).is_err_and(|error| error.unfinished),
+        Ok(tokens) => tokens.is_continued || parse_tokens(tokens, false).is_err_and(|error| error.unfinished),
         Err(error) => error.unfinished,
     }
 }
@@ -272,8 +250,17 @@ fn tokenize(text: &[u8], environment: Option<&Environment>) -> Result<Tokens, Sc
     tokenizer::split(text, environment)
 }
 
-fn parse_tokens(Tokens { tokens, end, .. }: Tokens) -> Result<Vec<Step>, ScriptError> {
-    let mut parser = Parser { tokens: tokens.into_iter().peekable(), end, depth: 0, is_capitalized: false };
+fn parse_tokens(
+    Tokens { tokens, end, .. }: Tokens,
+    refuses_prefixes: bool,
+) -> Result<Vec<Step>, ScriptError> {
+    let mut parser = Parser {
+        tokens: tokens.into_iter().peekable(),
+        end,
+        depth: 0,
+        is_capitalized: false,
+        refuses_prefixes,
+    };
     let steps = parser.steps(&[])?;
     match parser.tokens.next() {
         None => Ok(steps),
@@ -291,6 +278,7 @@ struct Parser {
     depth: usize,
     /// The enclosing `if` is not written in lower case.
     is_capitalized: bool,
+    refuses_prefixes: bool,
 }
 
 impl Parser {
@@ -322,6 +310,7 @@ impl Parser {
                 format!("`{}` is not a command; the commands are {}", word.truncated(), names.join(", "));
             return Err(ScriptError::new(position, what));
         };
+        let is_bare = matches!(self.tokens.peek(), Some(Token::Word(key)) if key.bare);
         let command = match *name {
             "get" => ScriptCommand::Get { key: self.argument(usage)? },
             "put" => ScriptCommand::Put { key: self.argument(usage)?, value: self.argument(usage)? },
@@ -347,7 +336,10 @@ impl Parser {
                 );
                 Err(ScriptError::new(word.position, what))
             }
-            None => Ok(Step { place: position, act: command }),
+            None => match lint::misused_prefix(&command, is_bare).filter(|_| self.refuses_prefixes) {
+                Some(what) => Err(ScriptError::new(position, what)),
+                None => Ok(Step { place: position, act: command }),
+            },
         }
     }
 

@@ -160,10 +160,8 @@ fn piped_input_mixes_scripts_and_commands() {
     let piped = run_with_input(c, "shell", input);
     assert_eq!((piped.code, piped.text()), (2, "/u/1\tx\n/a  --ttl\n"), "{piped:?}");
     assert!(piped.err.contains("line 5: `shell` cannot run at this prompt"), "{piped:?}");
-    // As in release 0.4.0, `--prefix` is the first key of this range.
-    let script = run_with_input(c, "shell", b"range --prefix /u/\n");
-    assert!(script.text() == "/a  --ttl\n" && script.err.contains("`nomad range`"), "{script:?}");
-    assert!(run_with_input(c, "shell", b"nomad range --prefix /u/\n").text().contains("/u/1"));
+    let listed = run_with_input(c, "shell", b"range --prefix /u/\n");
+    assert!(listed.text().contains("/u/1") && !listed.text().contains("/a"), "{listed:?}");
 }
 
 #[test]

@@ -23,7 +23,6 @@ use crate::txn::deletions::{self, Deletions};
 use crate::txn::steps::Source;
 use crate::txn::{report, steps};
 use nodenomad_client::{Client, Txn};
-use nodenomad_model::script;
 use nodenomad_sql::{Parameters, QueryOptions};
 use nodenomad_tui::host::Output;
 
@@ -158,19 +157,8 @@ impl Session {
         }
     }
 
-    /// Runs a line of a program. Every valid script stays a script, as in release 0.4.0.
-    pub async fn run_piped(&mut self, source: Source<'_>) -> Result<Next, Failure> {
-        if script::parse(source.text).is_err() {
-            return self.run_line(source, None).await;
-        }
-        if !matches!(statement::parse(&self.tree, source), Ok(Statement::Script)) {
-            self.ui
-                .warn("in piped input, this `range` reads its option as a key; write `nomad range` instead");
-        }
-        self.execute(source).await.map(Next::Continue)
-    }
-
-    async fn run_line(&mut self, source: Source<'_>, pane: Option<&Pane>) -> Result<Next, Failure> {
+    /// Runs one statement.
+    pub async fn run_line(&mut self, source: Source<'_>, pane: Option<&Pane>) -> Result<Next, Failure> {
         let parsed = statement::parse(&self.tree, source);
         self.has_failed |= parsed.is_err();
         let result = match parsed? {
@@ -233,7 +221,6 @@ impl Session {
     }
 
     async fn run_client_command(&mut self, command: &ClientCommand, pane: Option<&Pane>) -> CommandResult {
-        command.warnings.iter().for_each(|warning| self.ui.warn(warning));
         if !self.is_in_transaction() {
             let global = match command.names_context() {
                 // The prompt's endpoints would override those of the other context.
@@ -280,8 +267,7 @@ impl Session {
         // Set first, so that an error or an interruption leaves it set.
         let had_failed = self.has_failed;
         self.has_failed |= steps::parse(source, true).is_err();
-        let (steps, warnings) = steps::parse(source, false)?;
-        warnings.iter().for_each(|warning| self.ui.warn(warning));
+        let steps = steps::parse(source, false)?;
         let Some(txn) = self.open.take() else {
             if steps.is_empty() {
                 return Ok(Exit::Done);

@@ -14,9 +14,8 @@ use clap::parser::ValueSource;
 use super::{is_query, query_text, shell_command};
 use crate::output::failure::Failure;
 use crate::txn::steps::{self, Source};
-use crate::txn::warnings;
 use crate::usage;
-use nodenomad_model::script::{self, Argument, COMMANDS, Script};
+use nodenomad_model::script::{self, Argument, COMMANDS};
 
 /// The commands that take over the terminal, run servers or other programs, or select a cluster for later commands.
 pub const UNAVAILABLE: [&str; 10] =
@@ -76,7 +75,6 @@ pub struct ClientCommand {
     pub args: Vec<OsString>,
     /// The name without aliases, such as `kv del`.
     pub name: String,
-    pub warnings: Vec<String>,
     /// The arguments of the last subcommand, including the global options.
     matches: ArgMatches,
 }
@@ -90,7 +88,8 @@ pub fn parse(tree: &clap::Command, source: Source) -> Result<Statement, Failure>
         return Ok(Statement::Query(query_text(text)));
     }
     // The script parser reports quoting errors with their position.
-    let Ok(commands) = script::split(source.text, &source.environment()) else {
+    let commands = script::split(source.text, &source.environment()).ok();
+    let Some(commands) = commands.filter(|all| !all.iter().flatten().any(|word| word.is_misquoted)) else {
         return Ok(Statement::Script);
     };
     let valid_script = script::parse(source.text).is_ok().then_some(source.text);
@@ -114,7 +113,7 @@ pub fn is_change(tree: &clap::Command, text: &str) -> bool {
     match parse(tree, source) {
         Ok(Statement::Client(command)) => command.is_change(),
         Ok(Statement::Script) => {
-            steps::parse(source, false).is_ok_and(|(steps, _)| steps.iter().any(|step| step.act.writes()))
+            steps::parse(source, false).is_ok_and(|steps| steps.iter().any(|step| step.act.writes()))
         }
         Ok(Statement::Control(_) | Statement::Query(_) | Statement::Help(_)) | Err(_) => false,
     }
@@ -209,13 +208,7 @@ fn parse_client_command(tree: &clap::Command, words: &[Argument]) -> Result<Stat
         path.push(name);
         matches = below;
     }
-    let warnings = words.iter().filter_map(|word| word.warning.clone()).collect();
-    let command = ClientCommand {
-        args: args.split_off(1),
-        name: path.join(" "),
-        warnings: warnings::for_script(&Script { steps: Vec::new(), warnings }),
-        matches,
-    };
+    let command = ClientCommand { args: args.split_off(1), name: path.join(" "), matches };
     match command.name.as_str() {
         "help" => Ok(Statement::Help(command.args)),
         name if UNAVAILABLE.contains(&name) => {
@@ -258,6 +251,13 @@ impl ClientCommand {
         }
         let mut words = vec![verb.to_owned()];
         words.extend(ids.iter().flat_map(|id| self.values(id)).map(script::quoted));
+        // A script needs quotes to delete a key that looks like a prefix.
+        if let [verb, key] = &mut words[..]
+            && verb == "del"
+            && !key.starts_with(['\'', '"'])
+        {
+            *key = format!("'{key}'");
+        }
         if let Some(prefix) = self.values("prefix").pop()
             && let Some(last) = prefix.iter().rposition(|byte| *byte < u8::MAX)
         {
@@ -381,6 +381,7 @@ mod tests {
     fn a_command_joins_a_transaction_only_if_no_option_is_lost() {
         for (line, script) in [
             ("kv put /a 'x; y'", Some("put /a 'x; y'")),
+            ("kv del /a/", Some("del '/a/'")),
             ("kv incr /a", Some("incr /a 1")),
             ("range --prefix /u/", Some("range /u/ /u0")),
             ("put /a x --ttl 5m", None),

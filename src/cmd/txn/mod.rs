@@ -9,7 +9,6 @@
 //! transactions.
 
 pub mod state;
-pub mod warnings;
 pub mod steps;
 pub mod deletions;
 pub mod report;

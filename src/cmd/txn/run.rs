@@ -71,13 +71,11 @@ impl Run {
                 }
             })?;
         // Decoding could shrink a truncated UTF-16 script below the limit.
-        let text =
-            if saved.len() > SCRIPT_MAX_BYTES { Ok(saved.as_slice().into()) } else { text::decode(&saved) };
-        let text =
-            text.map_err(|error| Failure::usage(what()).caused_by(&error).hint("save the script as UTF-8"))?;
-        let (steps, warnings) =
-            steps::parse(Source { text: &text, lines_before: 0 }, self.snapshot.is_read_only())?;
-        warnings.iter().for_each(|warning| ui.warn(warning));
+        let decoded = (saved.len() <= SCRIPT_MAX_BYTES).then(|| text::decode(&saved)).transpose();
+        let decoded = decoded
+            .map_err(|error| Failure::usage(what()).caused_by(&error).hint("save the script as UTF-8"))?;
+        let text = decoded.as_deref().map_or(&saved[..], str::as_bytes);
+        let steps = steps::parse(Source { text, lines_before: 0 }, self.snapshot.is_read_only())?;
         if steps.is_empty() {
             ui.warn("the script has no commands");
         }

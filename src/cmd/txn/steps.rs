@@ -12,7 +12,6 @@ use crate::output::exit::Exit;
 use crate::output::failure::{Failure, OrFail};
 use crate::output::format;
 use crate::output::ui::Ui;
-use crate::txn::warnings;
 use nodenomad_client::{self as client, Cause, Client, Draft, RangeQuery, Row, Txn, Value};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::script::{self, Condition, Environment, ScriptCommand, SourcePosition, Step};
@@ -68,17 +67,15 @@ pub struct Source<'t> {
     pub lines_before: u32,
 }
 
-/// Parses a script, and returns its steps and warnings. An error shows the position of its cause.
-pub fn parse(source: Source, read_only: bool) -> Result<(Vec<Step>, Vec<String>), Failure> {
-    let script = script::read(source.text, &source.environment());
-    let script = script.map_err(|error| {
+/// Parses and validates a script. An error shows the position of its cause.
+pub fn parse(source: Source, read_only: bool) -> Result<Vec<Step>, Failure> {
+    let steps = script::read(source.text, &source.environment()).map_err(|error| {
         let mut failure = Failure::usage(error.what).hint("nomad help txn run (shows all commands)");
         failure.because.extend(text::find_lookalike(&source.line(error.place)));
         with_excerpt(source, error.place, failure)
     })?;
-    validate(source, &script.steps, read_only)?;
-    let warnings = warnings::for_script(&script);
-    Ok((script.steps, warnings))
+    validate(source, &steps, read_only)?;
+    Ok(steps)
 }
 
 impl Source<'_> {

@@ -1,8 +1,9 @@
 //! Detection of words that are valid, but probably do not mean what their author intended.
 //!
-//! Shell quoting removes the quotes from `{"a":1}` and the backslashes from `C:\temp`. Released scripts may rely on
-//! that, so these cases are warnings. Text whose bytes the author cannot see is refused.
+//! Shell quoting would remove the quotes from `{"a":1}` and the backslashes from `C:\temp`, so such words are refused.
+//! So is text whose bytes the author cannot see, and a prefix in the place of a key.
 
+use super::{ScriptCommand, quoted};
 use crate::text;
 
 /// Why a word is suspicious.
@@ -47,11 +48,46 @@ impl QuotingLint {
             }
             QuotingLint::SpaceAfterBackslash => "a `\\` continues a line only if no space follows it",
             QuotingLint::TypographicQuotes => {
-                "typographic quotes are ordinary characters; quote with ' or \""
+                "typographic quotes are ordinary characters; replace them with ' or \", or quote them"
             }
-            QuotingLint::Variable => "scripts expand only the variables that `nomad lock` sets",
+            QuotingLint::Variable => {
+                "scripts expand only the variables of `nomad lock`; to keep the text, use single quotes"
+            }
         }
     }
+}
+
+/// Returns the reason to reject a command that takes a prefix or a pattern for a key. `is_bare` says that the key has
+/// no quotes.
+pub(super) fn misused_prefix(command: &ScriptCommand, is_bare: bool) -> Option<String> {
+    match command {
+        ScriptCommand::Range { start: Some(start), end: None } => {
+            let (prefix, end) = prefix_bounds(start)?;
+            Some(format!(
+                "a range without END does not stop after a prefix; write `range {prefix} {end}` for the prefix, or \
+                 `range {prefix} \"\\xff\"` to read on"
+            ))
+        }
+        ScriptCommand::Del { key } if is_bare => {
+            let (prefix, _) = prefix_bounds(key)?;
+            Some(format!(
+                "`del` removes one key, without wildcards or prefixes; put the key in quotes to confirm that, or run \
+                 `nomad kv del --prefix {prefix}`"
+            ))
+        }
+        _ => None,
+    }
+}
+
+/// If a key looks like a prefix or a pattern, returns the quoted bounds of the keys with that prefix.
+fn prefix_bounds(key: &[u8]) -> Option<(String, String)> {
+    let prefix = match key {
+        [prefix @ .., b'*'] => prefix,
+        [_, .., b'/' | b':'] => key,
+        _ => return None,
+    };
+    let (last, rest) = prefix.split_last()?;
+    Some((quoted(prefix), quoted(&[rest, &[last.checked_add(1)?]].concat())))
 }
 
 fn is_unescaped_windows_path(path: &str) -> bool {

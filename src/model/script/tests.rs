@@ -135,11 +135,8 @@ fn an_apostrophe_does_not_swallow_the_next_line() {
 }
 
 #[test]
-fn likely_quoting_mistakes_are_warnings() {
-    let warned = |word: &str| {
-        let script = read(format!("put k {word}\n").as_bytes(), &Environment::default()).unwrap();
-        script.warnings.first().map(|warning| warning.word.clone())
-    };
+fn likely_quoting_mistakes_are_refused() {
+    let refusal = |word: &str| read(format!("put k {word}\n").as_bytes(), &Environment::default()).err();
     for (word, stored) in [
         (r#"{"a":1}"#, "{a:1}"),
         (r#""{"a":1}""#, "{a:1}"),
@@ -151,13 +148,26 @@ fn likely_quoting_mistakes_are_warnings() {
         ("“x”", "“x”"),
         ("$HOME", "$HOME"),
     ] {
-        assert_eq!(warned(word), Some(stored.into()), "{word}");
+        assert!(refusal(word).unwrap().what.contains(&format!("read as `{stored}`")), "{word}");
     }
     for word in
         [r#"'{"a":1}'"#, r#""a\nb""#, r#""C:\\temp""#, r"'C:\temp'", "/u/'a b'/c", "$5", r"a\ b", "it’s"]
     {
-        assert_eq!(warned(word), None, "{word}");
+        assert_eq!(refusal(word), None, "{word}");
     }
+}
+
+#[test]
+fn a_prefix_in_the_place_of_a_key_is_refused() {
+    let read = |text: &str| read(text.as_bytes(), &Environment::default());
+    for (text, hint) in [
+        ("range '/shop/'", "`range /shop/ /shop0`"),
+        ("if exists a then range user:* end", "`range user: 'user;'`"),
+        ("del /shop/*", "--prefix /shop/`"),
+    ] {
+        assert!(read(text).unwrap_err().what.contains(hint), "{text}");
+    }
+    read("range; range /; range a; range /shop/ /shop0; del /shop/1; del '/shop/'; del '/shop/*'").unwrap();
 }
 
 #[test]
@@ -174,7 +184,7 @@ fn only_lock_variables_are_expanded() {
     let variables = BTreeMap::from([(VARIABLES[0], Bytes::from("a b;'"))]);
     let environment = Environment { variables, lines_before: 6 };
     let key = |word: &str| match read(format!("get {word}").as_bytes(), &environment) {
-        Ok(Script { steps, .. }) => match &steps[0].act {
+        Ok(steps) => match &steps[0].act {
             ScriptCommand::Get { key } => String::from_utf8_lossy(key).into_owned(),
             other => panic!("{other:?}"),
         },
@@ -205,6 +215,8 @@ proptest! {
         let script = format!("range {}", quoted(&bytes));
         let range = ScriptCommand::Range { start: Some(Bytes::from(bytes)), end: None };
         prop_assert_eq!(&parse(script.as_bytes()).unwrap()[0].act, &range, "{}", script);
+        let put = format!("put k {}", &script["range ".len()..]);
+        prop_assert_eq!(read(put.as_bytes(), &Environment::default()), parse(put.as_bytes()));
     }
 
     #[test]

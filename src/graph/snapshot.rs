@@ -144,6 +144,27 @@ impl GraphSnapshot {
         found.map(|found| self.layout().edge_in(&key, &found)).transpose()
     }
 
+    /// Returns the stored vertex or edge with the ID of each element, with one request for each shard. The IDs must be
+    /// valid.
+    pub async fn counterparts(&self, elements: &[Element]) -> Result<Vec<Option<Element>>, GraphError> {
+        let layout = self.layout();
+        let key = |element: &Element| match element {
+            Element::Vertex(vertex) => layout.vertex(&vertex.id),
+            Element::Edge(edge) => layout.edge(&edge.id),
+        };
+        let keys: Vec<Key> = elements.iter().map(key).collect();
+        let rows = self.rows.get_many(&keys).await?;
+        let decode = |(element, key): (&Element, &Key)| {
+            let row = &rows.get(key)?.as_ref()?.value;
+            match element {
+                Element::Vertex(_) => Some(layout.vertex_in(key, row).map(Element::Vertex)),
+                Element::Edge(edge) if self.hides(&edge.id.from, &edge.id.to) => None,
+                Element::Edge(_) => Some(layout.edge_in(key, row).map(Element::Edge)),
+            }
+        };
+        elements.iter().zip(&keys).map(decode).map(Option::transpose).collect()
+    }
+
     pub(crate) async fn require_vertex(&self, id: &str) -> Result<(), GraphError> {
         self.vertex(id).await?.map(drop).ok_or_else(|| GraphError::NoVertex(id.to_owned()))
     }

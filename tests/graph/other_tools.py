@@ -76,11 +76,7 @@ def networkx_graphml(server: node.Node, directory: Path) -> None:
     graph.add_node("bob", label="person", name="", age=2.5, score=math.nan)
     graph.add_edge("ann", "bob", type="paid", age=10)
     graph.add_edge("ann", "bob", type="paid", age=20)
-    for name in ["last.graphml", "parallel.graphml"]:
-        nx.write_graphml(graph, directory / name)
-    last = Imported(server, directory / "last.graphml")
-    assert "1 edge replaces" in last.warnings, last.warnings
-    equal(last.edges, [("ann", "paid", "bob", {"age": 20})])
+    nx.write_graphml(graph, directory / "parallel.graphml")
     both = Imported(server, directory / "parallel.graphml", "--parallel")
     equal(both.warnings, "")
     equal(both.labels, {"ann": "person", "bob": "person"})

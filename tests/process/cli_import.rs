@@ -4,7 +4,7 @@ use std::fs;
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-use crate::support::commands::{fails, run_with_input, succeeds};
+use crate::support::commands::{fails, run, run_with_input, succeeds};
 use crate::support::{Cluster, NOMAD};
 
 const BY_CITY: &str = "SELECT city, sum(total) AS total FROM '/order/' GROUP BY city ORDER BY city";
@@ -16,6 +16,9 @@ fn a_spreadsheet_is_grouped_in_two_commands_and_survives_a_round_trip() {
     let saved = b"Orders;;;\r\n;;;\r\nid;city ;total;\r\n007;K\xf6ln;1.200,50;\r\n;;;\r\n8;K\xf6ln;2;\r\n9;=Oslo;-3;\r\n";
     fs::write(&path, saved).unwrap();
     let import = format!("kv import {} --prefix /order/ --key id -o json", path.display());
+    let refused = run(cluster, &import);
+    assert!(refused.code == 2 && refused.err.contains("--encoding windows-1252"), "{refused:?}");
+    let import = import + " --encoding windows-1252";
     let preview = succeeds(cluster, &format!("{import} --dry-run")).json();
     assert!(preview["rows"] == 3 && preview["columns"][2]["type"] == "number", "{preview}");
     assert_eq!(succeeds(cluster, "range --prefix /order/").text(), "");
@@ -31,7 +34,8 @@ fn a_spreadsheet_is_grouped_in_two_commands_and_survives_a_round_trip() {
     let export = ["query", "SELECT * FROM '/order/' ORDER BY key", "-o", "csv"];
     let before = cluster.nomad(&export);
     succeeds(cluster, "kv put /order/8 changed");
-    let piped = run_with_input(cluster, "kv import - --prefix /order/ --key key", before.as_bytes());
+    let piped =
+        run_with_input(cluster, "kv import - --prefix /order/ --key key --overwrite", before.as_bytes());
     assert!(piped.code == 0 && piped.err.contains("imported 3 rows"), "{piped:?}");
     assert_eq!(cluster.nomad(&export), before);
     assert_eq!(cluster.nomad(&["query", "SELECT key FROM '/none/'", "-o", "csv-raw"]), "key\n");
@@ -62,33 +66,74 @@ fn invalid_input_is_listed_by_line_and_nothing_is_written() {
     succeeds(cluster, &format!("user cert ann --file {context}"));
     let file = cluster.dir().join("items.csv");
     fs::write(&file, "id,n\n1,007\n").unwrap();
-    for (prefix, code) in [("/other/", 4), ("/item/", 0)] {
+    // Without the permission to read, the import cannot tell whether it replaces anything.
+    for (prefix, flag, code) in
+        [("/other/", "--overwrite", 4), ("/item/", "--quiet", 4), ("/item/", "--overwrite", 0)]
+    {
         let mut command = Command::new(NOMAD);
-        command.args(["-c", context, "kv", "import", "--key", "id", "--prefix", prefix]).arg(&file);
+        command.args(["-c", context, "kv", "import", "--key", "id", "--prefix", prefix, flag]).arg(&file);
         let output = command.output().unwrap();
         assert_eq!(output.status.code(), Some(code), "{prefix}: {output:?}");
     }
     assert_eq!(succeeds(cluster, "range -o raw").text(), "/item/1\t{\"id\":1,\"n\":7}\n");
 }
 
+/// Checks that the dry run and the run both refuse the input with this cause, and change nothing.
+#[track_caller]
+fn assert_refused(cluster: &Cluster, command: &str, input: &str, cause: &str) {
+    let before = succeeds(cluster, "range").out;
+    for flag in [" --dry-run", ""] {
+        let refused = run_with_input(cluster, &format!("{command}{flag}"), input.as_bytes());
+        assert!(refused.code == 2 && refused.err.contains(cause), "{flag}: {refused:?}");
+    }
+    assert!(succeeds(cluster, "range").out == before);
+}
+
 #[test]
-fn an_import_reports_replaced_keys_and_differing_types() {
+fn an_import_changes_existing_keys_and_types_only_on_request() {
+    const IMPORT: &str = "kv import - --prefix /z/ --key id -o json";
     let cluster = &Cluster::single();
-    let import = |rows: &str, flags: &str| {
-        let command = format!("kv import - --prefix /z/ --key id -o json{flags}");
-        let done = run_with_input(cluster, &command, format!("id,zip\n{rows}").as_bytes());
-        assert_eq!(done.code, 0, "{done:?}");
-        (done.json()["replaced"].as_u64(), done.err.to_owned())
+    let import = |table: &str, flags: &str| {
+        let done = run_with_input(cluster, &format!("{IMPORT}{flags}"), table.as_bytes());
+        assert!(done.code == 0 && done.err.is_empty(), "{done:?}");
+        done.json()["replaced"].as_u64().unwrap()
     };
-    assert_eq!(import("1,01067\n2,50667\n", "").1, "");
-    let (_, warning) = import("3,50667\n", " --dry-run");
-    assert!(warning.contains("`zip` has the type number in the input, but string"), "{warning}");
-    assert_eq!(import("3,50667\n4,\n", " --type zip=string"), (Some(0), String::new()));
-    // The existing keys are in two lookups.
-    let many: String = (4..1100).chain([1]).map(|id| format!("{id},x\n")).collect();
-    assert_eq!(import(&many, " --dry-run").0, Some(2));
-    let (replaced, warning) = import("1,x\n", "");
-    assert!(replaced == Some(1) && warning.contains("replaces 1 existing key: `/z/1`"), "{warning}");
+    assert_eq!(import("id,zip\n1,01067\n2,50667\n", ""), 0);
+    assert_eq!(import("id,zip\n1,01067\n2,50667\n", ""), 2, "equal values pass");
+    assert_refused(cluster, IMPORT, "id,zip\n3,50667\n", "--type COLUMN=string");
+    assert_eq!(import("id,zip\n3,50667\n", " --type zip=string") + import("id,zip\n4,\n", ""), 0);
+
+    // The existing key is in the second lookup.
+    let many = format!("id,zip\n{}", String::from_iter((5..1100).chain([1]).map(|id| format!("{id},x\n"))));
+    assert_refused(cluster, IMPORT, &many, "line 1097: `/z/1` exists with another value");
+    assert_eq!(import(&many, " --overwrite"), 1);
+    assert_eq!(succeeds(cluster, "kv get /z/1").text(), r#"{"id":1,"zip":"x"}"#);
+
+    cluster.nomad(&["kv", "put", "/z/4", r#"{"id":4}"#, "--ttl", "1h"]);
+    assert_refused(cluster, IMPORT, "id\n4\n", "--overwrite");
+}
+
+#[test]
+fn a_taken_unique_value_is_refused_before_the_first_write() {
+    let cluster = &Cluster::single();
+    let schema = cluster.dir().join("user.json");
+    let text =
+        r#"{"title": "u", "x-prefix": "/u/", "properties": {"mail": {"type": "string", "x-unique": true}}}"#;
+    fs::write(&schema, text).unwrap();
+    succeeds(cluster, &format!("schema apply {} --yes", schema.display()));
+    for _ in 0..2 {
+        assert_eq!(
+            run_with_input(cluster, "kv import - --prefix /u/old/ --key id", b"id,mail\n1,ann\n").code,
+            0
+        );
+    }
+    let table = format!("id,mail\n{}x,ann\n", String::from_iter((0..1100).map(|id| format!("{id},m{id}\n"))));
+    assert_refused(
+        cluster,
+        "kv import - --prefix /u/new/ --key id",
+        &table,
+        "line 1102: `mail` must be unique",
+    );
 }
 
 #[test]
@@ -103,13 +148,16 @@ fn numbered_rows_replace_an_earlier_import_only_on_request() {
     assert!(refused.code == 2 && refused.err.contains("--start 11 to append"), "{refused:?}");
     assert_eq!(import("b", " --start 11").json()["replaced"], 0);
     assert_eq!(succeeds(cluster, "kv get /n/10").text(), r#"{"name":"a"}"#);
-    assert_eq!(import("c", " --start 1").json()["replaced"], 10);
+    assert_eq!(import("b", " --start 10").code, 2);
+    assert_eq!(import("a", " --start 1").json()["replaced"], 10);
+    assert_eq!(import("c", " --start 1 --overwrite").json()["replaced"], 10);
 }
 
 #[test]
 fn only_one_of_two_simultaneous_numbered_imports_writes() {
     let cluster = &Cluster::single();
-    let mut command = cluster.command(&["kv", "import", "-", "--prefix", "/n/"]);
+    // With --overwrite, only the conditional write of the first row can refuse the import.
+    let mut command = cluster.command(&["kv", "import", "-", "--prefix", "/n/", "--overwrite"]);
     let mut slow = command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     // The input exceeds the pipe's buffer, so the import has found the prefix empty when this write returns.
     let rows = format!("{{\"name\":\"{}\"}}\n", "x".repeat(4000)).repeat(300);

@@ -50,29 +50,32 @@ fn scripts_run_in_every_saved_form() {
 }
 
 #[test]
-fn quoting_mistakes_in_scripts_are_reported() {
+fn quoting_mistakes_in_scripts_are_refused() {
     let c = &Cluster::single();
     for command in ["txn run -", "shell"] {
         let refused = run_with_input(c, command, b"\nput /t/a O'Brien\nput /t/b O'Neil\n");
         assert!(refused.code == 2 && refused.err.contains("line 2, column 11: this quote"), "{refused:?}");
         assert_eq!(take_rows(c), "");
-        let warned = accepted(c, command, b"put /t/a {\"a\":1}\nput /t/b \"C:\\temp\\new\"\n").err;
-        assert!(warned.contains("warning: line 1, column 10: this word is read as `{a:1}`"), "{warned}");
-        assert!(
-            warned.contains("warning: line 2, column 10: this word is read as `C:\\temp\\new`"),
-            "{warned}"
-        );
-        assert_eq!(take_rows(c), "/t/a\t{a:1}\n/t/b\tC:\temp\new\n");
+        for (line, cause) in [
+            (&br#"put /t/a {"a":1}"#[..], "line 1, column 10: this word would be read as `{a:1}`"),
+            (br#"put /t/a "C:\temp" --ttl 1h"#, "a backslash starts an escape"),
+            (b"put /t/a 1; del /t/*", "without wildcards"),
+            (b"put /t/a 1; range /t/", "`range /t/ /t0`"),
+            (b"put /t/a \0", "contains NUL"),
+        ] {
+            let refused = run_with_input(c, command, line);
+            assert!(refused.code == 2 && refused.err.contains(cause), "{refused:?}");
+        }
+        assert_eq!(take_rows(c), "");
     }
 }
 
 #[test]
-fn scripts_count_deletions_and_explain_prefixes() {
+fn scripts_count_deletions() {
     let c = &Cluster::single();
     accepted(c, "txn run -", b"put /shop/1 a; put /shop/2 b; put /shop/3 c; put /z z");
-    assert!(accepted(c, "txn run -", b"range /shop/").err.contains("`range /shop/ /shop0`"));
-    let pattern = accepted(c, "txn run -", b"del /shop/*").err;
-    assert!(pattern.contains("without wildcards") && pattern.contains("deleted 0 of 1 key"), "{pattern}");
+    let pattern = accepted(c, "txn run -", b"del '/shop/*'").err;
+    assert!(pattern.contains("deleted 0 of 1 key"), "{pattern}");
     let script = b"del /shop/1; del /shop/1; del /none; del /z; put /z again";
     assert_eq!(accepted(c, "txn run - -o json", script).json()["deleted"], 1);
     let shell = accepted(c, "shell", b"begin\ndel /shop/1\ndel /shop/2\ncommit\n").err;
@@ -149,7 +152,7 @@ fn a_file_is_checked_before_its_first_write() {
 }
 
 #[test]
-fn a_graph_import_reports_replaced_records_missing_vertices_and_unused_options() {
+fn a_graph_import_refuses_repeated_records_missing_vertices_and_unused_mappings() {
     let c = &Cluster::single();
     succeeds(c, "graph create -g /g/");
     let counts = || {
@@ -160,33 +163,30 @@ fn a_graph_import_reports_replaced_records_missing_vertices_and_unused_options()
     let products = file(c, "products", b"id,label,name\n1,product,Tea\n");
     let payments = b"from,to,type,amount\n1,2,paid,10\n1,2,paid,20\n";
 
-    let refused = run_with_input(c, &format!("graph import -g /g/ {products} -"), payments);
+    let refused = run_with_input(c, &format!("graph import -g /g/ {products} - --parallel"), payments);
     assert!(
         refused.code == 1 && refused.err.contains("stdin, line 2: there is no vertex `2`"),
         "{refused:?}"
     );
     assert_eq!(counts(), [0, 0]);
 
-    let options = "--label thing --type t --map nmae=title -o json";
-    let imported = accepted(c, &format!("graph import -g /g/ - {users} {products} {options}"), payments);
-    for part in [
-        "1 vertex replaces",
-        ":ID(space)",
-        "1 edge replaces",
-        "--parallel",
-        "--label has no effect",
-        "--type has no effect",
-        "--map has no effect on `nmae`",
+    for (arguments, cause) in [
+        (format!("{users} {products}"), "1 vertex repeats the ID"),
+        (format!("{users} {products} --overwrite"), ":ID(space)"),
+        (format!("{users} {}", file(c, "payments", payments)), "--parallel"),
+        (format!("{users} --map nmae=title"), "--map has no effect on `nmae`"),
     ] {
-        assert!(imported.err.contains(part), "{part}: {}", imported.err);
+        let refused = fails(c, &format!("graph import -g /g/ {arguments}"), 2);
+        assert!(refused.err.contains(cause), "{refused:?}");
     }
-    assert_eq!(imported.json()["replaced"], 2);
-    assert_eq!(counts(), [2, 1]);
+    assert_eq!(counts(), [0, 0]);
+    let imported = succeeds(c, &format!("graph import -g /g/ {users} --label thing"));
+    assert!(imported.err.contains("--label has no effect"), "{imported:?}");
 
     // These edges end at vertices that only the graph has.
     let parallel = accepted(c, "graph import -g /g/ --parallel -", payments);
     assert!(!parallel.err.contains("warning"), "{}", parallel.err);
-    assert_eq!(counts(), [2, 3]);
+    assert_eq!(counts(), [2, 2]);
 
     // A named ID becomes a property only where the schema allows it.
     let schema = br#"{"title": "films", "x-prefix": "/f/", "x-graph": {"vertices": {
@@ -196,6 +196,32 @@ fn a_graph_import_reports_replaced_records_missing_vertices_and_unused_options()
     assert!(named.err.contains("not copied to the property `filmId`"), "{}", named.err);
     let exported = succeeds(c, "graph export -g /f/").text().to_owned();
     assert!(exported.contains(r#""filmId":"f2""#) && !exported.contains(r#""filmId":"f1""#), "{exported}");
+}
+
+#[test]
+fn a_graph_import_changes_existing_records_only_on_request() {
+    let c = &Cluster::single();
+    succeeds(c, "graph create -g /g/");
+    let export = || succeeds(c, "graph export -g /g/").out;
+    // More records than one lookup has.
+    let vertices = String::from_iter((0..1100).map(|n| format!("{{\"id\":\"{n}\",\"x\":{n}.1}}\n")));
+    let records = vertices + r#"{"from":"1","type":"t","to":"2","w":1}"#;
+    for _ in 0..2 {
+        assert_eq!(accepted(c, "graph import -g /g/ - -o json", records.as_bytes()).json()["replaced"], 0);
+    }
+    let before = export();
+    let changed = [records.replace("1099.1", "0"), records.replace("\"w\":1", "\"w\":2")];
+    for (input, flags, cause) in [
+        (&changed[0], "", "line 1100: the vertex `1099` exists"),
+        (&changed[1], "", "line 1101: the edge `1 t 2` exists"),
+        (&records, " --ttl 1h", "--overwrite"),
+    ] {
+        let refused = run_with_input(c, &format!("graph import -g /g/ -{flags}"), input.as_bytes());
+        assert!(refused.code == 2 && refused.err.contains(cause), "{refused:?}");
+    }
+    assert!(export() == before);
+    let replaced = accepted(c, "graph import -g /g/ - --overwrite -o json", changed[0].as_bytes());
+    assert!(replaced.json()["replaced"] == 1 && export() != before);
 }
 
 #[test]

@@ -21,7 +21,6 @@ ACCEPTED: dict[str, Save] = {
     "cr": lambda text: text.replace("\n", "\r").encode(),
     "utf-16-le": lambda text: (BOM + text.replace("\n", "\r\n")).encode("utf-16-le"),
     "utf-16-be": lambda text: (BOM + text).encode("utf-16-be"),
-    "utf-16-without-bom": lambda text: text.encode("utf-16-le"),
     "mixed-line-ends": lambda text: text.replace("\n", "\r\n", 2).encode(),
     "empty-lines": lambda text: ("\n" + text.replace("\n", "\n\n \t\n")).encode(),
     "indented": lambda text: text.replace("\n", " \n\t").encode(),
@@ -31,6 +30,7 @@ ACCEPTED: dict[str, Save] = {
 # How the file is saved, the line that the error must name, and a part of the cause.
 REFUSED: dict[str, tuple[Save, int, str]] = {
     "windows-1252": (lambda text: text.encode("cp1252", "replace"), 2, "UTF-8"),
+    "utf-16-without-bom": (lambda text: text.encode("utf-16-le"), 1, "NUL"),
     "concatenated-with-bom": (lambda text: (2 * (BOM + text)).encode(), 7, "byte order mark"),
     "truncated-after-empty-lines": (lambda text: text.replace("\n", "\r\n\r\n")[:-6].encode(), 11, "EOF"),
 }

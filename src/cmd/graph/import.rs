@@ -1,13 +1,15 @@
 //! `nomad graph import`: writes the vertices and edges of files.
 //!
-//! The first pass over the files validates every record and finds those that replace each other. The second checks that
-//! the ends of every edge exist. Only then does the third pass write the vertices, and the fourth the edges. The order of
-//! records and files therefore does not matter. One batch is written while the next one is parsed.
+//! The first pass over the files validates every record and finds repeated IDs. The second checks that the ends of
+//! every edge exist, and the third compares the records with the stored ones. Only then does one pass write the
+//! vertices, and another the edges. The order of records and files therefore does not matter. One batch is written while
+//! the next one is parsed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use futures_util::TryStreamExt;
 use futures_util::future::join;
 use serde::Serialize;
 use tokio::io::AsyncBufRead;
@@ -20,6 +22,7 @@ use super::files::record::ReadOptions;
 use super::files::references::{Location, References};
 use crate::cluster::global::Global;
 use crate::input::duplicates::MEMORY_BYTES;
+use crate::input::lines::EncodingArg;
 use crate::input::path_arg::path_parser;
 use crate::input::source::{file_size, is_stdin, open};
 use crate::input::spool::Spool;
@@ -28,9 +31,11 @@ use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
 use crate::output::progress::{Progress, Unit};
 use crate::output::ui::Ui;
+use nodenomad_client::RangeQuery;
 use nodenomad_graph::{
     CHUNK_ELEMENTS, CHUNKS_IN_FLIGHT, Edge, Element, Filter, Graph, GraphError, RecordDefaults, Vertex,
 };
+use nodenomad_model::key::KeyRange;
 use nodenomad_model::wording::counted;
 use nodenomad_net::rng::Rng;
 use nodenomad_query::{BinaryOp, Expr, Value};
@@ -43,10 +48,12 @@ pub const BATCH_MAX_BYTES: usize = 32 << 20;
 const RECORDS_PER_TURN: u64 = 256;
 /// How many vertices are looked up in one snapshot.
 const LOOKUP_IDS: usize = 4096;
+/// How many records are compared with the stored ones at a time.
+const COMPARED_RECORDS: usize = 1024;
 
 /// Import vertices and edges from CSV, JSON lines, GraphML or an edge list
 ///
-/// The format, delimiter and encoding are detected, as are the conventions of
+/// The format and the delimiter are detected, as are the conventions of
 /// Neo4j, Gremlin, Gephi, NetworkX and igraph. A table has a header, and its
 /// other columns are properties:
 ///
@@ -54,9 +61,9 @@ const LOOKUP_IDS: usize = 4096;
 ///   alice,person,Alice,01234        alice,knows,bob,2020
 ///
 /// JSON lines have the same names as members. All input is checked before the
-/// first write. An existing vertex or edge is replaced, so an import that has
-/// failed can be repeated. It is not a transaction: if anything was written
-/// before a failure, the exit code is 6.
+/// first write. A vertex or edge that exists with other content needs
+/// --overwrite. The import is not a transaction: if anything was written before
+/// a failure, the exit code is 6, and you can repeat it.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Import {
@@ -75,12 +82,17 @@ pub struct Import {
     /// Create the vertices that edges name but that do not exist
     #[arg(long)]
     create_vertices: bool,
-    /// Keep all edges with the same ends and type, instead of only the last; repeating the import adds them again
+    /// Keep all edges with the same ends and type, instead of refusing them; repeating the import adds them again
     #[arg(long)]
     parallel: bool,
     /// Time to live for the edges that have no expiry time, such as 2h
     #[arg(long, value_name = "DURATION", value_parser = format::parse_duration)]
     ttl: Option<Duration>,
+    /// Replace existing vertices and edges that have another label or other properties
+    #[arg(long)]
+    overwrite: bool,
+    #[command(flatten)]
+    encoding: EncodingArg,
     #[command(flatten)]
     graph: GraphArg,
 }
@@ -91,7 +103,7 @@ struct Summary {
     edges: u64,
     /// The edges that were skipped because they had already expired.
     expired: u64,
-    /// The records that replaced an earlier record of this import. `vertices` and `edges` include them.
+    /// The records that replaced a stored one with other content. `vertices` and `edges` include them.
     replaced: u64,
     duration_ms: u64,
 }
@@ -107,6 +119,7 @@ struct Batch {
 enum Pass {
     Check,
     Ends,
+    Compare,
     Vertices,
     Edges,
 }
@@ -154,6 +167,7 @@ impl Import {
         let read_options = ReadOptions {
             defaults: RecordDefaults { label: self.label.clone(), edge_type: self.edge_type.clone() },
             mapping: Mapping::new(self.map.clone()),
+            encoding: self.encoding,
             ..ReadOptions::default()
         };
         let importer =
@@ -224,9 +238,9 @@ impl Importer<'_> {
             summary.expired += content.expired;
             inputs.push(Input { content, ..input });
         }
-        self.warn_of_unused_options(&inputs);
+        self.check_options(&inputs)?;
         self.check_references(&inputs, &mut references).await?;
-        summary.replaced = references.replaced_vertices.count + references.replaced_edges.count;
+        summary.replaced = self.compare(&inputs).await?;
         for input in inputs.iter().filter(|input| input.content.has_vertices) {
             self.import(input, Pass::Vertices, summary).await?;
         }
@@ -248,6 +262,7 @@ impl Importer<'_> {
         let label = match pass {
             Pass::Check => "checking",
             Pass::Ends => "checking edges",
+            Pass::Compare => "comparing",
             Pass::Vertices => "importing",
             Pass::Edges => "writing edges",
         };
@@ -320,7 +335,8 @@ impl Importer<'_> {
         false
     }
 
-    fn warn_of_unused_options(&self, inputs: &[Input<'_>]) {
+    /// Warns of defaults that no record needs. An unused `--map` is refused, because its column may be misspelled.
+    fn check_options(&self, inputs: &[Input<'_>]) -> Result<(), Failure> {
         let any = |has: fn(&Content) -> bool| inputs.iter().any(|input| has(&input.content));
         let has_edges = any(|content| content.has_edges);
         let options = self.options;
@@ -339,13 +355,13 @@ impl Importer<'_> {
                 self.ui.warn(&format!("{option} has no effect: {cause}"));
             }
         }
-        for name in self.read_options.mapping.unused() {
-            let name = escape::short(name.as_bytes(), 40);
-            self.ui.warn(&format!("--map has no effect on `{name}`: no suitable record has that name"));
-        }
+        let Some(name) = self.read_options.mapping.unused().into_iter().next() else { return Ok(()) };
+        Err(Failure::usage(format!("--map has no effect on `{}`", escape::short(name.as_bytes(), 40)))
+            .because("no suitable record has that name")
+            .hint("correct the name, or remove that --map"))
     }
 
-    /// Warns about records that replace each other, and fails if an edge names a vertex that will not exist.
+    /// Fails if records repeat each other, or if an edge names a vertex that will not exist.
     async fn check_references(
         &self,
         inputs: &[Input<'_>],
@@ -374,9 +390,7 @@ impl Importer<'_> {
             }
         }
         let names: Vec<&str> = inputs.iter().map(|input| input.name.as_str()).collect();
-        for warning in references.warnings(&names) {
-            self.ui.warn(&warning);
-        }
+        references.require_distinct(&names)?;
         let Some((location, id)) = earliest else { return Ok(()) };
         Err(Failure::new(Exit::No, format!("there is no vertex `{}`", escape::short(id.as_bytes(), 40)))
             .at(location.describe(&names))
@@ -401,6 +415,47 @@ impl Importer<'_> {
         Ok(absent)
     }
 
+    /// Counts the records that differ from the stored ones, and refuses the first without `--overwrite`.
+    async fn compare(&self, inputs: &[Input<'_>]) -> Result<u64, Failure> {
+        const WHAT: &str = "cannot compare the input with the graph";
+        let rows =
+            KeyRange::with_prefix(self.graph.prefix().as_bytes()).expect("the prefix of a graph is valid");
+        let mut keys = self.graph.client().keys(RangeQuery { limit: Some(1), ..RangeQuery::new(rows) });
+        if keys.try_next().await.or_fail(|| WHAT.to_owned())?.is_none() {
+            return Ok(0);
+        }
+        let mut different = 0;
+        for input in inputs {
+            let mut source = self.start(input, Pass::Compare, &ignore).await?;
+            loop {
+                let (mut elements, mut lines, mut bytes) = (Vec::new(), Vec::new(), 0);
+                while elements.len() < COMPARED_RECORDS
+                    && bytes < BATCH_MAX_BYTES
+                    && let Some(element) = self.next_to_write(&mut source).await?
+                {
+                    bytes += if let Element::Vertex(vertex) = &element { vertex.bytes() } else { 0 };
+                    elements.push(element);
+                    lines.push(source.reader.line());
+                }
+                if elements.is_empty() {
+                    break;
+                }
+                let snapshot = self.graph.snapshot().await.or_graph_fail(WHAT)?;
+                let stored = snapshot.counterparts(&elements).await.or_graph_fail(WHAT)?;
+                for ((element, stored), line) in elements.iter().zip(stored).zip(lines) {
+                    if stored.is_some_and(|stored| differs(element, &stored)) {
+                        different += 1;
+                        if !self.options.overwrite {
+                            return Err(would_replace(element).at(format!("{}, line {line}", input.name)));
+                        }
+                    }
+                }
+            }
+            source.progress.finish();
+        }
+        Ok(different)
+    }
+
     /// Writes the vertices or the edges of a file.
     async fn import(&self, input: &Input<'_>, pass: Pass, summary: &mut Summary) -> Result<(), Failure> {
         let mut source = self.start(input, pass, &ignore).await?;
@@ -418,23 +473,37 @@ impl Importer<'_> {
         let mut batch = Batch::default();
         let mut bytes = 0;
         while batch.vertices.len() + batch.edges.len() < BATCH_RECORDS && bytes < BATCH_MAX_BYTES {
-            match source.next().await? {
+            match self.next_to_write(source).await? {
                 None => break,
-                Some(Element::Vertex(mut vertex)) if pass == Pass::Vertices => {
-                    if let Some(name) = source.reader.id_property() {
-                        self.remove_if_refused(&mut vertex, name);
-                    }
+                Some(Element::Vertex(vertex)) if pass == Pass::Vertices => {
                     bytes += vertex.bytes();
                     batch.vertices.push(vertex);
                 }
-                Some(Element::Edge(edge)) if pass == Pass::Edges && !self.has_expired(&edge) => {
+                Some(Element::Edge(edge)) if pass == Pass::Edges => {
                     bytes += edge.bytes();
-                    batch.edges.push(self.with_options(edge));
+                    batch.edges.push(edge);
                 }
                 Some(_) => {}
             }
         }
         Ok(batch)
+    }
+
+    /// Returns the next record that has not expired, as it will be stored.
+    async fn next_to_write(&self, source: &mut Source<'_>) -> Result<Option<Element>, Failure> {
+        loop {
+            match source.next().await? {
+                None => return Ok(None),
+                Some(Element::Vertex(mut vertex)) => {
+                    if let Some(name) = source.reader.id_property() {
+                        self.remove_if_refused(&mut vertex, name);
+                    }
+                    return Ok(Some(Element::Vertex(vertex)));
+                }
+                Some(Element::Edge(edge)) if self.has_expired(&edge) => {}
+                Some(Element::Edge(edge)) => return Ok(Some(Element::Edge(self.with_options(edge)))),
+            }
+        }
     }
 
     fn has_expired(&self, edge: &Edge) -> bool {
@@ -471,6 +540,31 @@ impl Importer<'_> {
         summary.edges += batch.edges.len() as u64;
         Ok(())
     }
+}
+
+/// Two expiry times count as equal, because each repetition of an import with `--ttl` has a later one.
+fn differs(new: &Element, stored: &Element) -> bool {
+    match (new, stored) {
+        (Element::Edge(new), Element::Edge(stored)) => {
+            new.properties != stored.properties
+                || new.expires_at_ms.is_some() != stored.expires_at_ms.is_some()
+        }
+        _ => new != stored,
+    }
+}
+
+fn would_replace(element: &Element) -> Failure {
+    let shown = |id: &str| escape::short(id.as_bytes(), 40);
+    let (name, alternative) = match element {
+        Element::Vertex(vertex) => {
+            (format!("vertex `{}`", shown(&vertex.id)), "an ID space, with the header :ID(space)")
+        }
+        Element::Edge(Edge { id, .. }) => {
+            (format!("edge `{} {} {}`", shown(&id.from), shown(&id.edge_type), shown(&id.to)), "--parallel")
+        }
+    };
+    Failure::usage(format!("the {name} exists with other content; nothing was imported"))
+        .hint(format!("--overwrite to replace it; to keep both, use {alternative}"))
 }
 
 /// Only the first pass over a file prints its warnings.

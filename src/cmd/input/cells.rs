@@ -31,6 +31,10 @@ pub struct Cell {
 }
 
 impl Cell {
+    pub fn as_str(&self) -> &str {
+        str::from_utf8(&self.text).expect("lines are UTF-8, and delimiters are ASCII")
+    }
+
     pub fn is_blank(&self) -> bool {
         self.text.trim_ascii().is_empty()
     }
@@ -46,9 +50,8 @@ pub fn parse_delimiter(text: &str) -> Result<u8, String> {
 }
 
 /// The text of a cell, without the padding of an unquoted cell and the apostrophes that disable formulas.
-pub fn text_of(cell: &Cell) -> Option<Cow<'_, str>> {
-    let text = std::str::from_utf8(&cell.text).ok()?;
-    Some(unguard(if cell.is_quoted { text } else { text.trim_matches(is_padding) }))
+pub fn text_of(cell: &Cell) -> Cow<'_, str> {
+    unguard(if cell.is_quoted { cell.as_str() } else { cell.as_str().trim_matches(is_padding) })
 }
 
 /// Whether a character around an unquoted cell is layout.
@@ -59,10 +62,10 @@ pub fn is_padding(c: char) -> bool {
 /// Returns the caption of a row that has only a word such as `Total`, which is not in quotes, and numbers.
 pub fn totals_caption(cells: &[Cell]) -> Option<String> {
     let mut filled = cells.iter().filter(|cell| !cell.is_blank());
-    let caption =
-        text_of(filled.next().filter(|cell| !cell.is_quoted)?).filter(|text| is_total_caption(text))?;
-    let is_number = |cell: &Cell| text_of(cell).is_some_and(|text| resembles_number(&text));
-    (filled.clone().next().is_some() && filled.all(is_number)).then(|| caption.into_owned())
+    let caption = text_of(filled.next().filter(|cell| !cell.is_quoted)?);
+    let is_number = |cell: &Cell| resembles_number(&text_of(cell));
+    (is_total_caption(&caption) && filled.clone().next().is_some() && filled.all(is_number))
+        .then(|| caption.into_owned())
 }
 
 /// Assembles rows from lines.

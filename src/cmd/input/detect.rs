@@ -25,8 +25,6 @@ pub trait Formats {
     type Document: Default;
     /// The columns of a table and how its cells are written.
     type Layout;
-    /// The command that imports its standard input.
-    const COMMAND: &'static str;
     /// The columns that a header must name.
     const COLUMNS: &'static str;
 
@@ -38,6 +36,11 @@ pub trait Formats {
     /// The layout of a table whose first row is this line, if the line is known to be data.
     fn first_row(&self, _line: &[u8], _delimiters: &[u8]) -> Result<Option<Self::Layout>, Failure> {
         Ok(None)
+    }
+
+    /// Refuses the last line of the title if it is more likely a row of the table, as in a sorted file.
+    fn check_title(&self, _line: &[u8], _layout: &Self::Layout) -> Result<(), Failure> {
+        Ok(())
     }
 
     fn is_comment(&self, line: &[u8]) -> bool {
@@ -57,6 +60,7 @@ pub async fn detect<F: Formats>(
 ) -> Result<Format<F::Document, F::Layout>, Failure> {
     let mut unknown = None;
     let mut title_lines = 0;
+    let mut last_title = Vec::new();
     let mut has_comments = false;
     while title_lines <= TITLE_LINES_MAX
         && let Some(line) = lines.next().await?
@@ -80,6 +84,7 @@ pub async fn detect<F: Formats>(
         let delimiters = delimiter.as_ref().map_or(DELIMITERS, std::slice::from_ref);
         if let Some(layout) = formats.header(&line, delimiters) {
             if title_lines > 0 {
+                formats.check_title(&last_title, &layout).map_err(at_line)?;
                 warn(&format!("the header is in line {number}; the text above it is skipped"));
             }
             return Ok(Format::Table(layout));
@@ -99,6 +104,7 @@ pub async fn detect<F: Formats>(
         }
         unknown.get_or_insert_with(|| at_line(explain_unknown(formats, &line)));
         title_lines += 1;
+        last_title = line;
     }
     unknown.map_or_else(|| Ok(Format::Document(F::Document::default())), Err)
 }
@@ -125,20 +131,6 @@ pub fn splits(
 }
 
 fn explain_unknown<F: Formats>(formats: &F, line: &[u8]) -> Failure {
-    explain_binary(formats, line).unwrap_or_else(|| {
-        let start = escape::short(line, 60);
-        formats.unknown().because(format!("it begins with `{start}`, and no line names {}", F::COLUMNS))
-    })
-}
-
-/// Returns the error for a file that begins with this line, if it is a workbook or an archive.
-pub fn explain_binary<F: Formats>(formats: &F, line: &[u8]) -> Option<Failure> {
-    let (cause, hint) = match line {
-        [b'P', b'K', 3, 4, ..] | [0xd0, 0xcf, 0x11, 0xe0, ..] => {
-            ("it is a spreadsheet or a ZIP archive", "save the sheet as CSV UTF-8".to_owned())
-        }
-        [0x1f, 0x8b, ..] => ("it is compressed with gzip", format!("gzip -dc FILE | {}", F::COMMAND)),
-        _ => return None,
-    };
-    Some(formats.unknown().because(cause).hint(hint))
+    let start = escape::short(line, 60);
+    formats.unknown().because(format!("it begins with `{start}`, and no line names {}", F::COLUMNS))
 }

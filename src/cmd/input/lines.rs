@@ -1,29 +1,51 @@
-//! A streaming reader of numbered lines, in any encoding that [`text`](nodenomad_model::text) detects.
+//! A streaming reader of numbered lines of text.
 //!
-//! Lines end with LF, CRLF or CR, and are returned as UTF-8 unless the input is in a legacy encoding. The reader never
-//! holds more than [`LINE_MAX_BYTES`] of one line.
+//! Lines end with LF, CRLF or CR, and are returned as valid UTF-8 without NUL. A byte order mark selects the encoding,
+//! or else `--encoding`, or else UTF-8. The reader never holds more than [`LINE_MAX_BYTES`] of one line.
 
+use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt};
 
-use super::windows_1252;
 use crate::output::failure::{Failure, OrFail};
-use nodenomad_model::text::{Decoder, TextError};
+use nodenomad_model::text::TextFault;
 
 /// The maximum line length in bytes. It fits the largest value in base64 plus its key, with a margin.
 pub const LINE_MAX_BYTES: usize = 32 << 20;
-/// The hint for input that is not UTF-8.
-pub const SAVE_AS_UTF8: &str = "save the file as UTF-8, or convert it: iconv -f WINDOWS-1252 -t UTF-8 FILE";
+/// The most bytes that are decoded at once.
+const DECODED_MAX_BYTES: usize = 64 << 10;
+const ENCODING_HINT: &str =
+    "name the encoding, such as --encoding windows-1252 or --encoding utf-16le, or save the file as UTF-8";
+
+/// The option of the imports that names the encoding of their input.
+#[derive(Clone, Copy, Debug, Default, clap::Args)]
+pub struct EncodingArg {
+    /// Encoding of text without a byte order mark, such as windows-1252, shift_jis or utf-16le [default: utf-8]
+    #[arg(long, value_name = "NAME", value_parser = parse_encoding)]
+    encoding: Option<&'static Encoding>,
+}
+
+impl EncodingArg {
+    pub fn get(self) -> &'static Encoding {
+        self.encoding.unwrap_or(UTF_8)
+    }
+}
+
+fn parse_encoding(name: &str) -> Result<&'static Encoding, &'static str> {
+    Encoding::for_label_no_replacement(name.as_bytes())
+        .ok_or("expected a name from the WHATWG Encoding Standard, such as windows-1250, macintosh or gbk")
+}
 
 /// A reader of lines.
 pub struct Lines<R> {
     source: R,
     decoder: Decoder,
-    is_windows_1252: bool,
+    /// The hint for input that is not text.
+    hint: &'static str,
     /// Decoded input, of which `used` bytes have been returned.
-    buffer: Vec<u8>,
+    buffer: String,
     used: usize,
     /// Set when no more input follows `buffer`. An error is reported after the lines that precede it.
-    outcome: Option<Result<(), TextError>>,
+    outcome: Option<Result<(), TextFault>>,
     put_back: Option<Vec<u8>>,
     ending: &'static [u8],
     max_bytes: usize,
@@ -32,21 +54,22 @@ pub struct Lines<R> {
 }
 
 impl<R: AsyncBufRead + Unpin> Lines<R> {
+    /// Creates a reader for a command without `--encoding`.
     pub fn new(source: R) -> Lines<R> {
-        Lines::bounded(source, LINE_MAX_BYTES)
+        Lines { hint: "save the file as UTF-8", ..Lines::with_encoding(source, EncodingArg::default()) }
     }
 
-    fn bounded(source: R, max_bytes: usize) -> Lines<R> {
+    pub fn with_encoding(source: R, encoding: EncodingArg) -> Lines<R> {
         Lines {
             source,
-            decoder: Decoder::default(),
-            is_windows_1252: false,
-            buffer: Vec::new(),
+            decoder: encoding.get().new_decoder(),
+            hint: ENCODING_HINT,
+            buffer: String::with_capacity(DECODED_MAX_BYTES),
             used: 0,
             outcome: None,
             put_back: None,
             ending: b"",
-            max_bytes,
+            max_bytes: LINE_MAX_BYTES,
             number: 0,
             bytes: 0,
         }
@@ -55,11 +78,6 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
     /// Replaces [`LINE_MAX_BYTES`] for the further lines.
     pub fn set_max_bytes(&mut self, max_bytes: usize) {
         self.max_bytes = max_bytes;
-    }
-
-    /// Converts the further lines from Windows-1252.
-    pub fn assume_windows_1252(&mut self) {
-        self.is_windows_1252 = true;
     }
 
     /// The number of the last line read, starting at 1.
@@ -89,18 +107,9 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
         if let Some(line) = self.put_back.take() {
             return Ok(Some(line));
         }
-        let line = self.read_line().await?;
-        Ok(if self.is_windows_1252 {
-            line.map(|line| windows_1252::decode(&line).into_bytes())
-        } else {
-            line
-        })
-    }
-
-    async fn read_line(&mut self) -> Result<Option<Vec<u8>>, Failure> {
         let mut line = Vec::new();
         while self.fill().await? {
-            let chunk = &self.buffer[self.used..];
+            let chunk = &self.buffer.as_bytes()[self.used..];
             let end = chunk.iter().position(|byte| matches!(byte, b'\n' | b'\r'));
             let taken = end.unwrap_or(chunk.len());
             if line.len() + taken > self.max_bytes {
@@ -120,10 +129,10 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
 
     async fn take_ending(&mut self) -> Result<&'static [u8], Failure> {
         self.used += 1;
-        if self.buffer[self.used - 1] == b'\n' {
+        if self.buffer.as_bytes()[self.used - 1] == b'\n' {
             return Ok(b"\n");
         }
-        if self.fill().await? && self.buffer[self.used] == b'\n' {
+        if self.fill().await? && self.buffer.as_bytes()[self.used] == b'\n' {
             self.used += 1;
             return Ok(b"\r\n");
         }
@@ -136,21 +145,48 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
         while self.used == self.buffer.len() {
             match self.outcome {
                 Some(Ok(())) => return Ok(false),
-                Some(Err(error)) => {
-                    return Err(Failure::usage(what()).caused_by(&error).hint("save the file as UTF-8"));
+                Some(Err(fault)) => {
+                    let failure = Failure::usage(fault.to_string()).hint(self.hint);
+                    return Err(failure.at(format!("line {}", self.number)));
                 }
                 None => {}
             }
             let chunk = self.source.fill_buf().await.or_fail(what)?;
+            if self.bytes == 0 {
+                refuse_archive(chunk)?;
+            }
             self.buffer.clear();
             self.used = 0;
-            let (decoded, length) = (self.decoder.push(chunk, &mut self.buffer), chunk.len());
-            self.outcome = (length == 0 || decoded.is_err()).then_some(decoded);
+            let is_last = chunk.is_empty();
+            let (result, length) =
+                self.decoder.decode_to_string_without_replacement(chunk, &mut self.buffer, is_last);
+            self.outcome = match (self.buffer.find('\0'), result) {
+                (Some(at), _) => {
+                    self.buffer.truncate(at);
+                    Some(Err(TextFault::Nul))
+                }
+                (None, DecoderResult::Malformed(..)) => {
+                    Some(Err(TextFault::Malformed(self.decoder.encoding().name())))
+                }
+                (None, _) => is_last.then_some(Ok(())),
+            };
             self.source.consume(length);
             self.bytes += length as u64;
         }
         Ok(true)
     }
+}
+
+/// Refuses input that begins like a workbook or an archive, for which no encoding would help.
+fn refuse_archive(start: &[u8]) -> Result<(), Failure> {
+    let (cause, hint) = match start {
+        [b'P', b'K', 3, 4, ..] | [0xd0, 0xcf, 0x11, 0xe0, ..] => {
+            ("it is a spreadsheet or a ZIP archive", "save the sheet as CSV UTF-8")
+        }
+        [0x1f, 0x8b, ..] => ("it is compressed with gzip", "pipe it through gzip -dc"),
+        _ => return Ok(()),
+    };
+    Err(Failure::usage("line 1: the input is not text").because(cause).hint(hint))
 }
 
 /// Whether a line is a comment or a Markdown code fence, which data copied from a document may include.
@@ -179,9 +215,34 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn text_needs_its_encoding_and_has_no_nul() {
+        for (bytes, name, expected) in [
+            (&b"\xa3\xf3d\x9f"[..], "windows-1250", "Łódź"),
+            (b"\x95\x5c", "shift_jis", "表"),
+            (b"a\0b\0", "utf-16le", "ab"),
+        ] {
+            // The text is longer than the buffer of the decoder.
+            let bytes = bytes.repeat(DECODED_MAX_BYTES);
+            let failure = Lines::with_encoding(&bytes[..], EncodingArg::default()).next().await.unwrap_err();
+            assert!(failure.hint.contains("--encoding"), "{failure:?}");
+            let named = EncodingArg { encoding: parse_encoding(name).ok() };
+            let line = Lines::with_encoding(&bytes[..], named).next().await.unwrap().unwrap();
+            assert!(line == expected.repeat(DECODED_MAX_BYTES).as_bytes(), "{name}");
+        }
+        for (bytes, cause) in
+            [(&b"a\nb\0"[..], "line 2: the text contains NUL"), (b"a\n\xc3", "not valid UTF-8")]
+        {
+            let mut lines = Lines::new(bytes);
+            assert_eq!(lines.next().await.unwrap().unwrap(), b"a");
+            assert!(lines.next().await.unwrap_err().error.contains(cause), "{cause}");
+        }
+    }
+
+    #[tokio::test]
     async fn overlong_line_is_rejected_with_its_number() {
         let source = tokio::io::BufReader::with_capacity(3, &b"ok\n123456789"[..]);
-        let mut lines = Lines::bounded(source, 8);
+        let mut lines = Lines::new(source);
+        lines.set_max_bytes(8);
         assert!(lines.next().await.is_ok());
         let failure = lines.next().await.unwrap_err();
         assert!(failure.error.contains("line 2"), "{}", failure.error);

@@ -7,7 +7,6 @@ pub mod restore_args;
 pub mod read_args;
 pub mod watch_args;
 pub mod source;
-pub mod windows_1252;
 pub mod lines;
 pub mod json_values;
 pub mod numbers;

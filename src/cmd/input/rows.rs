@@ -15,6 +15,8 @@ pub struct Rows<R> {
     lines: Lines<R>,
     splitter: Splitter,
     line: u64,
+    /// The number of rows with data since the last header.
+    count: u64,
     /// A rule of a Markdown table can follow.
     expects_rule: bool,
 }
@@ -23,6 +25,7 @@ impl<R: AsyncBufRead + Unpin> Rows<R> {
     pub fn new(lines: Lines<R>, dialect: Dialect) -> Rows<R> {
         Rows {
             line: lines.number(),
+            count: 0,
             lines,
             splitter: Splitter::new(dialect),
             expects_rule: dialect.delimiter == b'|',
@@ -58,17 +61,29 @@ impl<R: AsyncBufRead + Unpin> Rows<R> {
             }
             if cells == header {
                 warn(&format!("line {} repeats the header and is skipped", self.line));
+                self.count = 0;
                 continue;
             }
             self.expects_rule = false;
+            self.count += 1;
             return Ok(Some(cells));
         }
         Ok(None)
     }
 
+    /// Checks that a cell of the latest row can be dropped, although its column has no name. That holds for an empty
+    /// cell, and for the row number that pandas and R write first.
+    pub fn check_unnamed(&self, column: usize, cell: &Cell) -> Result<(), String> {
+        let is_row_number = |number: u64| number == self.count || number == self.count - 1;
+        if cell.is_blank() || (column == 0 && cell.as_str().trim().parse().is_ok_and(is_row_number)) {
+            return Ok(());
+        }
+        Err(format!("column {} has data but no name; name it in the header", column + 1))
+    }
+
     async fn next(&mut self, invalid: fn(u64, &str) -> Failure) -> Result<Option<Vec<Cell>>, Failure> {
+        self.line = self.lines.number() + 1;
         let Some(mut line) = self.lines.next().await? else { return Ok(None) };
-        self.line = self.lines.number();
         // Concatenated files have a byte order mark before each header.
         if line.starts_with(b"\xef\xbb\xbf") {
             line.drain(..text::BOM.len_utf8());

@@ -6,14 +6,14 @@
 
 use std::io::IsTerminal;
 
+use encoding_rs::{Encoding, UTF_8};
 use rustix::termios::{LocalModes, Termios};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, Stdin};
 
-use crate::input::lines::SAVE_AS_UTF8;
 use crate::input::terminal_mode;
 use crate::output::embedded;
 use crate::output::failure::{Failure, OrFail};
-use nodenomad_model::text::{self, Encoding};
+use nodenomad_model::text::{self, BOM};
 use nodenomad_net::identity::password;
 
 /// The maximum length of a line that holds a secret, in bytes.
@@ -55,17 +55,15 @@ impl SecretReader {
         if bytes.len() as u64 >= LINE_MAX_BYTES {
             return Err(Failure::usage(format!("the line is too long: at most {LINE_MAX_BYTES} bytes")));
         }
-        let decoded = match Encoding::detect(&bytes).0 {
-            Encoding::Utf8 => String::from_utf8(bytes).ok(),
-            _ => text::to_string(&bytes).ok(),
-        };
-        let decoded = decoded.ok_or_else(|| {
+        let mut decoded = text::to_string(&bytes).map_err(|error| {
             Failure::usage(format!("cannot read the {prompt}"))
-                .because("the input is not UTF-8 or UTF-16")
-                .hint(SAVE_AS_UTF8)
+                .caused_by(&error.fault)
+                .hint("save it as UTF-8")
         })?;
-        let line = decoded.split('\n').next().unwrap_or_default();
-        match line.strip_suffix('\r').unwrap_or(line) {
+        if Encoding::for_bom(&bytes).is_some_and(|(encoding, _)| encoding == UTF_8) {
+            decoded.insert(0, BOM);
+        }
+        match decoded.split('\n').next().unwrap_or_default() {
             "" => Err(Failure::usage(format!("cannot read the {prompt}"))
                 .because("the first line of the input is empty")
                 .hint("provide it as one line on standard input, or run the command on a terminal")),
@@ -77,7 +75,7 @@ impl SecretReader {
         let (mut input, mut bytes) = ((&mut self.input).take(LINE_MAX_BYTES), Vec::new());
         input.read_until(b'\n', &mut bytes).await?;
         // In UTF-16, that byte is only half of a character.
-        if Encoding::detect(&bytes).0 != Encoding::Utf8 {
+        if Encoding::for_bom(&bytes).is_some_and(|(encoding, _)| encoding != UTF_8) {
             input.read_to_end(&mut bytes).await?;
         }
         Ok(bytes)

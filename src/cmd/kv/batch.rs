@@ -25,7 +25,7 @@ use tokio::time::Instant;
 
 use crate::cluster::global::Global;
 use crate::cluster::session;
-use crate::input::lines::Lines;
+use crate::input::lines::{EncodingArg, Lines};
 use crate::input::path_arg::path_parser;
 use crate::input::source::{file_size, is_stdin, open};
 use crate::output::exit::Exit;
@@ -60,7 +60,7 @@ const LINGER: Duration = Duration::from_secs(1);
 ///
 /// The output of `nomad range` and `nomad kv watch` is accepted too. Its rows keep
 /// their expiry time, and expired rows are skipped. `key_b64` and `value_b64` hold
-/// bytes that are not text. The format, delimiter and encoding are detected. To
+/// bytes that are not text. The format and delimiter are detected. To
 /// store whole records as JSON values, use `nomad kv import`.
 ///
 /// An export from `nomad range --complete` is imported with its databases,
@@ -79,6 +79,9 @@ pub struct Batch {
 
     #[command(flatten)]
     table: TableOptions,
+
+    #[command(flatten)]
+    encoding: EncodingArg,
 }
 
 #[derive(Serialize)]
@@ -94,7 +97,7 @@ impl Batch {
         let ui = global.ui();
         let client = session::connect(global).await?;
         let total = file_size(if is_stdin(&self.file) { "/dev/stdin".as_ref() } else { &self.file });
-        let mut lines = Lines::new(open(&self.file)?);
+        let mut lines = Lines::with_encoding(open(&self.file)?, self.encoding);
         if export::is_export(&mut lines).await? {
             return Box::pin(export::import(&ui, &client, lines, &self.file, total)).await?.show(&ui);
         }
@@ -109,7 +112,7 @@ impl Batch {
                 consume_budget().await;
             }
             progress.finish();
-            lines = Lines::new(open(&self.file)?);
+            lines = Lines::with_encoding(open(&self.file)?, self.encoding);
         }
         let warn = |text: &str| {
             if !is_checked {

@@ -1,7 +1,7 @@
 //! `nomad kv import`: stores each record of a table or of JSON as a JSON value.
 //!
-//! The input is read up to five times: for its encoding, for the types of its columns (`inference`), to check every row
-//! (`check`), to compare the rows with those of the prefix (`existing`), and to write them with the writer of `kv batch`.
+//! The input is read up to four times: for the types of its columns (`inference`), to check every row (`check`), to
+//! compare the rows with the stored ones (`existing`), and to write them with the writer of `kv batch`.
 //! Memory use does not depend on the number of rows.
 //!
 //! ## Invariants and what guards each
@@ -55,7 +55,7 @@ use table::shown;
 ///   nomad kv import orders.csv --prefix /order/ --key id
 ///   nomad query "SELECT city, sum(total) FROM '/order/' GROUP BY city"
 ///
-/// The format, delimiter, encoding and header are detected. The type of a column
+/// The format, delimiter and header are detected. The type of a column
 /// comes from --type, from the schema of the prefix, or else from all its cells;
 /// 007 and long IDs stay text. An empty cell is a missing field.
 ///
@@ -63,8 +63,9 @@ use table::shown;
 /// --start must give the first number.
 ///
 /// Duplicate keys, schema violations and ambiguous cells are reported with their
-/// lines before the first write, also for stdin. Existing keys are overwritten. The
-/// import is not a transaction: if it fails after a write, the exit code is 6.
+/// lines before the first write, also for stdin. An existing key with another value
+/// needs --overwrite. The import is not a transaction: if it fails after a write,
+/// the exit code is 6, and you can repeat it.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Import {
@@ -75,7 +76,11 @@ pub struct Import {
     #[command(flatten)]
     options: ImportOptions,
 
-    /// Check the input and print the types of its columns, but write nothing
+    /// Replace existing keys that have other values
+    #[arg(long)]
+    overwrite: bool,
+
+    /// Make all checks and print the types of the columns, but write nothing
     #[arg(long)]
     dry_run: bool,
 }
@@ -113,9 +118,13 @@ impl Import {
         if rows == 0 {
             ui.warn("the input has no records");
         }
-        // An import does not need the permission to read.
-        let compared = existing::compare(&ui, &client, &input, prefix).await;
-        let replaced = compared.inspect_err(|failure| ui.warn(&failure.one_line())).ok();
+        let replaced = match existing::compare(&ui, &client, &input, prefix, &schemas).await {
+            Ok(existing) if self.overwrite => Some(existing.keys),
+            Ok(existing) => existing.require_equal().map(|()| Some(existing.keys))?,
+            Err(failure) if failure.exit != Exit::Forbidden => return Err(failure),
+            Err(_) if self.overwrite => None,
+            Err(failure) => return Err(failure.hint("--overwrite imports without the permission to read")),
+        };
         if !self.dry_run {
             let mut notice =
                 InterruptionNotice::new(&ui, "the import may be partial; run it again to complete it");

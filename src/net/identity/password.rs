@@ -83,7 +83,9 @@ impl PasswordHash {
 ///
 /// Stored hashes depend on this function, so its results must never change.
 pub fn normalize(secret: &[u8]) -> Option<String> {
-    let decoded = text::to_string(secret).ok()?;
+    // Unlike other text, a secret can contain NUL.
+    let (decoded, _, false) = encoding_rs::UTF_8.decode(secret) else { return None };
+    let decoded = text::with_line_feeds(&decoded);
     let trimmed = decoded.trim_matches(|c: char| c.is_whitespace() || matches!(c, text::BOM | '\u{200b}'));
     let spaced = trimmed.replace(|c: char| c.is_whitespace() && !c.is_ascii(), " ");
     Some(ComposingNormalizerBorrowed::new_nfc().normalize(&spaced).into_owned())
@@ -126,6 +128,7 @@ mod tests {
         let saved = "\u{feff}cafe\u{301}\u{a0}noir \u{a0}".as_bytes();
         assert_eq!(normalize(saved).unwrap(), "caf\u{e9} noir");
         assert_eq!((normalize(b" a\r\nb\r\n").unwrap().as_str(), normalize(b"caf\xe9")), ("a\nb", None));
+        assert_eq!([normalize(b"a\0b \n").unwrap(), normalize(b"\xff\xfea\0 \0").unwrap()], ["a\0b", "a"]);
         let new = PasswordHash::new("caf\u{e9} noir".as_bytes(), &Secrets::System);
         assert!(
             new.accepts(saved) && !new.accepts(b"cafe noir") && !new.accepts("Caf\u{e9} noir".as_bytes())

@@ -7,15 +7,17 @@
 //! Gephi uses the plain names otherwise: `Label` is the caption of a vertex, and `Type` the direction of an edge.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::{Discriminant, discriminant};
 
+use serde_json::Value as Json;
 use tokio::io::AsyncBufRead;
 
 use super::column::{Column, Mapping, Role, Structure, ValueType};
 use super::property::{PropertyType, infer};
-use super::record::{Context, Record, UNDIRECTED};
+use super::record::{Context, Record, UNDIRECTED, ambiguous};
 use crate::input::cells::{Cell, Dialect, is_padding, text_of, totals_caption};
 use crate::input::detect::splits;
-use crate::input::lines::{Lines, SAVE_AS_UTF8};
+use crate::input::lines::Lines;
 use crate::input::numbers::resembles_number;
 use crate::input::rows::{ROW_HINT, Rows};
 use crate::output::failure::Failure;
@@ -24,11 +26,9 @@ use nodenomad_model::wording::counted;
 use nodenomad_view::escape;
 
 const MAYBE_CAPTION: &str =
-    "`Label` becomes the label of each vertex\n  if it holds Gephi's captions, pass --map Label=name";
+    "--map Label=name if the column holds Gephi's captions, or --map Label=:LABEL if it holds labels";
 const MAYBE_DIRECTION: &str =
-    "`Type` becomes the edge's type\n  if it holds Gephi's directions, pass --type NAME";
-const DIRECTION: &str =
-    "`Type` is read as Gephi's direction\n  if it holds edge types, pass --map Type=:TYPE";
+    "--type NAME if the column holds Gephi's directions, or --map COLUMN=:TYPE if it holds edge types";
 
 /// The columns of Neo4j's `apoc.export.csv`, and their meanings.
 const APOC_COLUMNS: [(&str, &str); 5] =
@@ -41,6 +41,8 @@ pub struct Header {
     columns: Vec<Column>,
     /// The columns `Id` and `Label` have the same letter case as in Gephi's files.
     may_have_captions: bool,
+    /// The table has Gephi's column `timeset`.
+    is_gephi: bool,
     /// APOC writes a colon before each label.
     is_apoc: bool,
     /// The values of the column `type` that Gephi could have meant as a direction.
@@ -52,16 +54,15 @@ pub struct CsvReader<R> {
     header: Header,
     /// The columns that have had a warning.
     warned: BTreeSet<usize>,
-    /// For each column without a type, whether its first value was a number.
-    is_numeric: BTreeMap<usize, bool>,
+    /// The type of the first value in each column without a declared type.
+    first_types: BTreeMap<usize, Discriminant<Json>>,
 }
 
 impl Header {
     /// Returns the header if the line names the columns of vertices or edges.
     pub fn parse(line: &[u8], delimiters: &[u8], mapping: &Mapping) -> Option<Header> {
         let headers = splits(line, delimiters, true).filter_map(|(dialect, cells)| {
-            let texts: Vec<String> =
-                cells.iter().map(|cell| text_of(cell).map(String::from)).collect::<Option<_>>()?;
+            let texts: Vec<String> = cells.iter().map(|cell| text_of(cell).into_owned()).collect();
             Header::new(dialect, cells, &texts, mapping)
         });
         headers.max_by_key(|header| (header.cells.len(), header.dialect.delimiter == b','))
@@ -87,7 +88,8 @@ impl Header {
             if has_edges { &[Role::From, Role::Type, Role::To] } else { &[Role::Id, Role::Label] };
         let is_plain = |role: Role| roles.contains(&role) && !declares(&declared, role);
         let is_like_gephi = is_plain(Role::Label) && names.contains(&"Id") && names.contains(&"Label");
-        let has_captions = is_like_gephi && names.contains(&"timeset");
+        let is_gephi = names.contains(&"timeset");
+        let has_captions = is_like_gephi && is_gephi;
         let columns =
             names.iter().zip(&declared).map(|(name, declared)| match (declared, Role::named(name)) {
                 (Some(column), _) => column.clone(),
@@ -110,6 +112,7 @@ impl Header {
             cells,
             columns,
             may_have_captions,
+            is_gephi,
             is_apoc: is_apoc(texts, mapping),
             directions,
         })
@@ -192,7 +195,7 @@ impl<R: AsyncBufRead + Unpin> CsvReader<R> {
     pub fn new(lines: Lines<R>, header: Header) -> Result<CsvReader<R>, Failure> {
         header.check_unique()?;
         let rows = Rows::new(lines, header.dialect);
-        Ok(CsvReader { rows, header, warned: BTreeSet::new(), is_numeric: BTreeMap::new() })
+        Ok(CsvReader { rows, header, warned: BTreeSet::new(), first_types: BTreeMap::new() })
     }
 
     /// The property that gets a copy of the ID, as `filmId` does in a table with the column `filmId:ID`.
@@ -212,23 +215,23 @@ impl<R: AsyncBufRead + Unpin> CsvReader<R> {
         let Some(cells) = cells else { return Ok(None) };
         let mut record = self.record(&cells, warn)?;
         if self.header.may_have_captions && !record.labels.is_empty() {
-            context.warn_once(MAYBE_CAPTION);
+            return Err(ambiguous("Label", MAYBE_CAPTION));
         }
-        self.remove_direction(&mut record, context);
+        self.remove_direction(&mut record, context)?;
         record.finish(context).map(Some).map_err(invalid)
     }
 
-    /// Removes an edge type that is Gephi's direction, if the edge can get another type.
-    fn remove_direction(&self, record: &mut Record, context: &mut Context<'_>) {
-        let Some(text) = record.field(Role::Type).as_deref() else { return };
-        let Some(direction) = self.header.directions.iter().find(|it| **it == text) else {
-            return;
-        };
-        if !context.has_fallback_type(&record.properties) {
-            return context.warn_once(MAYBE_DIRECTION);
+    /// Removes an edge type that is Gephi's direction, if `--type` or the header confirms that reading.
+    fn remove_direction(&self, record: &mut Record, context: &mut Context<'_>) -> Result<(), Failure> {
+        let is_direction = |text: &mut String| self.header.directions.contains(&text.as_str());
+        let Some(direction) = record.field(Role::Type).take_if(is_direction) else { return Ok(()) };
+        if context.options.defaults.edge_type.is_none() && !self.header.is_gephi {
+            return Err(ambiguous(&direction, MAYBE_DIRECTION));
         }
-        *record.field(Role::Type) = None;
-        context.warn_once(if *direction == "Directed" { DIRECTION } else { UNDIRECTED });
+        if direction != "Directed" {
+            context.warn_once(UNDIRECTED);
+        }
+        Ok(())
     }
 
     fn record(&mut self, cells: &[Cell], warn: &dyn Fn(&str)) -> Result<Record, Failure> {
@@ -249,18 +252,12 @@ impl<R: AsyncBufRead + Unpin> CsvReader<R> {
         }
         let mut record = Record::default();
         for (index, (column, cell)) in columns.iter().zip(cells).enumerate() {
-            let text =
-                text_of(cell).ok_or_else(|| invalid("the text is not valid UTF-8").hint(SAVE_AS_UTF8))?;
+            let text = text_of(cell);
             let text: &str = &text;
-            let mut warn_once = |message: String| {
-                if self.warned.insert(index) {
-                    warn(&format!("line {}: {message}", self.rows.line()));
-                }
-            };
             match column {
                 _ if text.is_empty() => {}
                 Column::Ignored => {}
-                Column::Unnamed => warn_once(format!("column {} has no name and is not imported", index + 1)),
+                Column::Unnamed => self.rows.check_unnamed(index, cell).map_err(invalid)?,
                 Column::Structure(structure) if structure.is_list && self.header.is_apoc => {
                     record.set(structure, &text.replace(':', ";")).map_err(invalid)?
                 }
@@ -273,19 +270,30 @@ impl<R: AsyncBufRead + Unpin> CsvReader<R> {
                 }
                 Column::Property(name, None) => {
                     let value = infer(text);
+                    let shown = |text: &str| escape::short(text.as_bytes(), 40);
+                    let options = || {
+                        format!("--map {0}={0}:string for text, or {0}={0}:double for numbers", shown(name))
+                    };
+                    // A query for the text `50667` would miss the number below `01067`.
+                    if *self.first_types.entry(index).or_insert(discriminant(&value)) != discriminant(&value)
+                    {
+                        return Err(Failure::usage(format!(
+                            "the type of the column `{}` is ambiguous",
+                            shown(name)
+                        ))
+                        .because(format!("`{}` has another type than its first value", shown(text)))
+                        .hint(options()));
+                    }
                     if value.is_string()
                         && (resembles_number(text) || text.parse::<f64>().is_ok_and(f64::is_finite))
+                        && self.warned.insert(index)
                     {
-                        let (name, text) =
-                            (escape::short(name.as_bytes(), 40), escape::short(text.as_bytes(), 40));
-                        warn_once(format!(
-                            "`{text}` is stored as text; name the column `{name}:string` to confirm that, or \
-                             `{name}:double` for numbers"
+                        warn(&format!(
+                            "line {}: `{}` is stored as text\n  {}",
+                            self.rows.line(),
+                            shown(text),
+                            options()
                         ));
-                    } else if *self.is_numeric.entry(index).or_insert(value.is_number()) != value.is_number()
-                    {
-                        let name = escape::short(name.as_bytes(), 40);
-                        warn_once(format!("the column `{name}` has both numbers and other values"));
                     }
                     record.properties.insert(name.clone(), value);
                 }

@@ -12,7 +12,7 @@ use tokio::io::AsyncBufRead;
 use super::column::{Column, Role};
 use super::property::PropertyType;
 use super::record::{Context, Record, insert, plain_text};
-use crate::input::lines::{Lines, SAVE_AS_UTF8, is_annotation};
+use crate::input::lines::{Lines, is_annotation};
 use crate::output::failure::Failure;
 use nodenomad_graph::{Element, Properties, parse_json};
 
@@ -70,8 +70,7 @@ impl<R: AsyncBufRead + Unpin> EdgeListReader<R> {
     async fn line(&mut self) -> Result<Option<String>, Failure> {
         while let Some(line) = self.lines.next().await? {
             if !line.trim_ascii().is_empty() && !is_annotation(&line) {
-                let text = String::from_utf8(line);
-                return text.map(Some).map_err(|error| invalid(error.to_string()).hint(SAVE_AS_UTF8));
+                return Ok(Some(String::from_utf8_lossy(&line).into_owned()));
             }
         }
         Ok(None)

@@ -16,8 +16,8 @@ use tokio::io::AsyncBufRead;
 
 use super::column::{Column, Role, Structure};
 use super::property::{PROPERTY_NAMES_MAX, PropertyType};
-use super::record::{Context, Record, UNDIRECTED, insert};
-use crate::input::lines::{LINE_MAX_BYTES, Lines, SAVE_AS_UTF8};
+use super::record::{Context, Record, UNDIRECTED, ambiguous, insert};
+use crate::input::lines::{LINE_MAX_BYTES, Lines};
 use crate::output::failure::Failure;
 use nodenomad_graph::{Element, Properties, parse_json};
 use nodenomad_model::text::BOM;
@@ -27,8 +27,8 @@ use nodenomad_view::escape;
 const KEYS_MAX: usize = 5 * PROPERTY_NAMES_MAX + 2;
 const NESTED_ELEMENTS_MAX: usize = 256;
 const MAYBE_CAPTION: &str =
-    "the key `label` becomes the label of each vertex\n  if it holds captions, pass --map label=name";
-const TWO_TYPES: &str = "the key `type` becomes the edge's type\n  to use `label`, pass --map label=:TYPE";
+    "--map label=name if the key holds captions, or --map label=:LABEL if it holds labels";
+const TWO_TYPES: &str = "--map type=:TYPE or --map label=:TYPE, to choose the key that holds the edge's type";
 
 type Attributes = BTreeMap<String, String>;
 
@@ -242,7 +242,7 @@ impl<R: AsyncBufRead + Unpin> GraphmlReader<R> {
             let caption = rest.get("label").and_then(Json::as_str).map(String::from);
             let label = take_name(&mut rest, names);
             if label == caption && caption.is_some_and(|text| text == id || text.contains(' ')) {
-                context.warn_once(MAYBE_CAPTION);
+                return Err(ambiguous("label", MAYBE_CAPTION));
             }
             record.labels.extend(label);
         }
@@ -263,9 +263,10 @@ impl<R: AsyncBufRead + Unpin> GraphmlReader<R> {
     ) -> Result<Element, Failure> {
         let (mut record, mut rest) = apply_mapping(data, Role::Type, context)?;
         if record.field(Role::Type).is_none() {
-            let edge_type = take_name(&mut rest, &["labelE"])
-                .or_else(|| self.foreign_type(attributes.remove("label"), &mut rest, context));
-            *record.field(Role::Type) = edge_type;
+            *record.field(Role::Type) = match take_name(&mut rest, &["labelE"]) {
+                None => self.foreign_type(attributes.remove("label"), &mut rest)?,
+                edge_type => edge_type,
+            };
         }
         if attributes.get("directed").map_or(self.is_undirected, |directed| directed == "false") {
             context.warn_once(UNDIRECTED);
@@ -285,21 +286,20 @@ impl<R: AsyncBufRead + Unpin> GraphmlReader<R> {
         &self,
         attribute: Option<String>,
         rest: &mut Properties,
-        context: &mut Context<'_>,
-    ) -> Option<String> {
+    ) -> Result<Option<String>, Failure> {
         if let Some(edge_type) = attribute {
             rest.retain(|name, value| name != "label" || value.as_str() != Some(edge_type.as_str()));
-            return Some(edge_type);
+            return Ok(Some(edge_type));
         }
         if self.producer == Producer::Apoc {
-            return take_name(rest, &["label", "type"]);
+            return Ok(take_name(rest, &["label", "type"]));
         }
         let is_named =
             |name: &str| rest.get(name).and_then(Json::as_str).is_some_and(|text| !text.is_empty());
         if is_named("type") && is_named("label") {
-            context.warn_once(TWO_TYPES);
+            return Err(ambiguous("type", TWO_TYPES));
         }
-        take_name(rest, &["type", "label"])
+        Ok(take_name(rest, &["type", "label"]))
     }
 
     /// Returns the next child of the current element, or `None` at the end of that element.
@@ -389,7 +389,7 @@ impl<R: AsyncBufRead + Unpin> GraphmlReader<R> {
         while self.buffer.len() <= 2 * before
             && let Some(line) = self.lines.next().await?
         {
-            self.buffer += std::str::from_utf8(&line).map_err(|error| invalid(error).hint(SAVE_AS_UTF8))?;
+            self.buffer += &String::from_utf8_lossy(&line);
             self.buffer.push('\n');
         }
         Ok(self.buffer.len() > before)

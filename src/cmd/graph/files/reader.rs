@@ -34,17 +34,18 @@ impl<'r, R: AsyncBufRead + Unpin> Reader<'r, R> {
         options: &'r ReadOptions,
         warn: &'r dyn Fn(&str),
     ) -> Result<Reader<'r, R>, Failure> {
-        let mut lines = Lines::new(open()?);
+        let open = || open().map(|source| Lines::with_encoding(source, options.encoding));
+        let mut lines = open()?;
         let records = match detect(&mut lines, &GraphFormats(&options.mapping), None, warn).await {
             Ok(Format::Document(Document::Json)) => Records::Json(Box::new(JsonReader::new(lines))),
             Ok(Format::Document(Document::Graphml)) => Records::Graphml(Box::new(GraphmlReader::new(lines))),
             Ok(Format::Table(header)) => Records::Csv(Box::new(CsvReader::new(lines, header)?)),
             // A title of two words resembles an edge, so only a file without a header can be an edge list.
             Err(failure) => {
-                if !EdgeListReader::new(Lines::new(open()?)).probe().await {
+                if !EdgeListReader::new(open()?).probe().await {
                     return Err(failure);
                 }
-                Records::EdgeList(Box::new(EdgeListReader::new(Lines::new(open()?))))
+                Records::EdgeList(Box::new(EdgeListReader::new(open()?)))
             }
         };
         Ok(Reader { records, context: Context::new(options), warn })
@@ -108,7 +109,6 @@ enum Document {
 impl Formats for GraphFormats<'_> {
     type Document = Document;
     type Layout = Header;
-    const COMMAND: &'static str = "nomad graph import -";
     const COLUMNS: &'static str = "the columns of vertices or edges";
 
     fn document(&self, line: &[u8]) -> Option<Document> {

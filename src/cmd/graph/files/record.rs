@@ -2,7 +2,7 @@
 //!
 //! Other tools can express things that a graph here cannot: several labels, undirected edges, and properties named `id`
 //! or `label`. An import stores the nearest equivalent, and warns once per file. If a file has two plausible readings,
-//! the import warns and names the `--map` that selects the other one.
+//! the import refuses it, and names the `--map` that selects each.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use serde_json::Value as Json;
 
 use super::column::{Mapping, Role, Structure, list_items};
+use crate::input::lines::EncodingArg;
 use crate::output::failure::Failure;
 use nodenomad_graph::{Edge, EdgeId, Element, Properties, RecordDefaults, Vertex};
 use nodenomad_view::escape;
@@ -34,6 +35,7 @@ const TYPE_PROPERTIES: [&str; 4] = ["label", "Kind", "Label", "Edge Label"];
 pub struct ReadOptions {
     pub defaults: RecordDefaults,
     pub mapping: Mapping,
+    pub encoding: EncodingArg,
     pub is_label_used: Cell<bool>,
     pub is_type_used: Cell<bool>,
 }
@@ -116,6 +118,11 @@ pub fn insert(properties: &mut Properties, name: &str, value: Json) -> Result<()
     }
 }
 
+/// The refusal of a column or key that has two plausible meanings. `hint` names the option for each.
+pub fn ambiguous(name: &str, hint: &str) -> Failure {
+    Failure::usage(format!("the meaning of `{}` is ambiguous", escape::short(name.as_bytes(), 40))).hint(hint)
+}
+
 /// A string without its quotes, or any other value as JSON.
 pub fn plain_text(value: &Json) -> String {
     value.as_str().map_or_else(|| value.to_string(), String::from)
@@ -135,11 +142,6 @@ impl<'c> Context<'c> {
         if self.warned.insert(text) {
             self.warnings.push(text);
         }
-    }
-
-    /// Whether [`Context::complete`] can find a type for an edge with these properties.
-    pub fn has_fallback_type(&self, properties: &Properties) -> bool {
-        self.options.defaults.edge_type.is_some() || type_property(properties).is_some()
     }
 
     /// Returns the first label. If there are others, a property keeps them all.

@@ -1,6 +1,6 @@
 //! Compares the records of an import with each other, in bounded memory.
 //!
-//! It finds the records that replace an earlier one, and the ends of edges that the import does not define. All vertices
+//! It finds the records that repeat an earlier one, and the ends of edges that the import does not define. All vertices
 //! must be added before the first end, so that an ID whose first occurrence is an end has no vertex.
 
 use crate::input::duplicates::Duplicates;
@@ -22,15 +22,15 @@ pub struct References {
     /// The IDs of vertices, followed by the ends of edges.
     ids: Duplicates,
     edges: Duplicates,
-    pub replaced_vertices: Replacements,
-    pub replaced_edges: Replacements,
+    repeated_vertices: Repetitions,
+    repeated_edges: Repetitions,
 }
 
-/// The records of one kind that replace an earlier one.
+/// The records of one kind that repeat an earlier one.
 #[derive(Default)]
-pub struct Replacements {
-    pub count: u64,
-    /// The earliest such record, the record that it replaces, and their identity.
+struct Repetitions {
+    count: u64,
+    /// The earliest such record, the record that it repeats, and their identity.
     example: Option<(Location, Location, Vec<u8>)>,
 }
 
@@ -51,7 +51,7 @@ impl Location {
     }
 }
 
-impl Replacements {
+impl Repetitions {
     fn add(&mut self, identity: &[u8], first: ValuePosition, again: ValuePosition) {
         if again.on_line == END {
             return;
@@ -62,17 +62,15 @@ impl Replacements {
         }
     }
 
-    fn describe(&self, files: &[&str], summary: &str, hint: &str) -> Option<String> {
-        let (again, first, identity) = self.example.as_ref()?;
+    fn require_none(&self, files: &[&str], summary: &str, hint: &str) -> Result<(), Failure> {
+        let Some((again, first, identity)) = &self.example else { return Ok(()) };
         // Only the identity of an edge has NUL characters. Its rank is not shown.
         let parts: Vec<String> =
             identity.split(|byte| *byte == 0).take(3).map(|it| escape::short(it, 20)).collect();
-        Some(format!(
-            "{summary}\n  `{}` is in {}, and in {}\n  {hint}",
-            parts.join(" "),
-            first.describe(files),
-            again.describe(files)
-        ))
+        let (first, again) = (first.describe(files), again.describe(files));
+        Err(Failure::usage(format!("{summary}; nothing was imported"))
+            .because(format!("`{}` is in {first}, and in {again}", parts.join(" ")))
+            .hint(hint))
     }
 }
 
@@ -82,8 +80,8 @@ impl References {
         References {
             ids: Duplicates::new(memory_bytes),
             edges: Duplicates::new(memory_bytes),
-            replaced_vertices: Replacements::default(),
-            replaced_edges: Replacements::default(),
+            repeated_vertices: Repetitions::default(),
+            repeated_edges: Repetitions::default(),
         }
     }
 
@@ -97,53 +95,52 @@ impl References {
     }
 
     fn add_id(&mut self, id: &str, position: ValuePosition) -> Result<(), Failure> {
-        let replaced = &mut self.replaced_vertices;
-        let added = self.ids.add(id.into(), position, &mut |id, first, again| replaced.add(id, first, again));
+        let repeated = &mut self.repeated_vertices;
+        let added = self.ids.add(id.into(), position, &mut |id, first, again| repeated.add(id, first, again));
         added.map_err(temporary_failure)
     }
 
     pub fn add_edge(&mut self, edge: &EdgeId, location: Location) -> Result<(), Failure> {
         let identity = format!("{}\0{}\0{}\0{}", edge.from, edge.edge_type, edge.to, edge.rank).into_bytes();
-        let replaced = &mut self.replaced_edges;
+        let repeated = &mut self.repeated_edges;
         let added = self
             .edges
-            .add(identity, location.position(0), &mut |id, first, again| replaced.add(id, first, again));
+            .add(identity, location.position(0), &mut |id, first, again| repeated.add(id, first, again));
         added.map_err(temporary_failure)
     }
 
     /// Returns further ends that no vertex of the import has, each with its first edge. Returns `None` when all records
     /// have been compared.
     pub async fn next_undefined(&mut self) -> Result<Option<Vec<(String, Location)>>, Failure> {
-        let replaced = &mut self.replaced_vertices;
-        let distinct = self.ids.next_distinct(&mut |id, first, again| replaced.add(id, first, again)).await;
+        let repeated = &mut self.repeated_vertices;
+        let distinct = self.ids.next_distinct(&mut |id, first, again| repeated.add(id, first, again)).await;
         if let Some(distinct) = distinct.map_err(temporary_failure)? {
             let ends = distinct.into_iter().filter(|(_, first)| first.on_line == END);
             let ends =
                 ends.map(|(id, first)| (String::from_utf8_lossy(&id).into_owned(), Location::of(first)));
             return Ok(Some(ends.collect()));
         }
-        let replaced = &mut self.replaced_edges;
+        let repeated = &mut self.repeated_edges;
         let mut report =
-            |id: &[u8], first: ValuePosition, again: ValuePosition| replaced.add(id, first, again);
+            |id: &[u8], first: ValuePosition, again: ValuePosition| repeated.add(id, first, again);
         while self.edges.next_distinct(&mut report).await.map_err(temporary_failure)?.is_some() {}
         Ok(None)
     }
 
-    /// The warnings about replaced records. They are complete once [`References::next_undefined`] has returned `None`.
-    pub fn warnings(&self, files: &[&str]) -> Vec<String> {
-        let vertices = counted(self.replaced_vertices.count, "vertex replaces", "vertices replace");
-        let edges = counted(self.replaced_edges.count, "edge replaces", "edges replace");
-        let of_vertices = self.replaced_vertices.describe(
+    /// Refuses repeated records. All are known once [`References::next_undefined`] has returned `None`.
+    pub fn require_distinct(&self, files: &[&str]) -> Result<(), Failure> {
+        let vertices = counted(self.repeated_vertices.count, "vertex repeats", "vertices repeat");
+        self.repeated_vertices.require_none(
             files,
-            &format!("{vertices} an earlier one with the same ID"),
-            "to keep both, give each file an ID space, with the header :ID(space)",
-        );
-        let of_edges = self.replaced_edges.describe(
+            &format!("{vertices} the ID of an earlier one"),
+            "remove the repetitions, or give each file an ID space, with the header :ID(space)",
+        )?;
+        let edges = counted(self.repeated_edges.count, "edge repeats", "edges repeat");
+        self.repeated_edges.require_none(
             files,
-            &format!("{edges} an earlier one with the same ends and type"),
-            "pass --parallel to keep all edges",
-        );
-        of_vertices.into_iter().chain(of_edges).collect()
+            &format!("{edges} the ends and type of an earlier one"),
+            "remove the repetitions, or pass --parallel to keep all edges",
+        )
     }
 }
 
@@ -152,7 +149,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn replaced_records_and_undefined_ends_are_found_whatever_the_memory() {
+    async fn repeated_records_and_undefined_ends_are_found_whatever_the_memory() {
         for memory_bytes in [2000, 1 << 20] {
             let mut references = References::new(memory_bytes);
             for (file, ids) in [(0, 0..200_u64), (1, 150..300)] {
@@ -174,14 +171,16 @@ mod tests {
             undefined.sort();
             let expected = [300, 301, 302].map(|line: u64| (line.to_string(), Location { file: 2, line }));
             assert_eq!(undefined, expected, "{memory_bytes} bytes");
-            let warnings = references.warnings(&["a", "b", "c"]).join("\n");
+            let mut refusals = references.require_distinct(&["a", "b", "c"]).unwrap_err().one_line();
+            references.repeated_vertices = Repetitions::default();
+            refusals += &references.require_distinct(&["a", "b", "c"]).unwrap_err().one_line();
             for part in [
-                "50 vertices replace",
+                "50 vertices repeat",
                 "`150` is in a, line 150, and in b, line 150",
-                "7 edges replace",
+                "7 edges repeat",
                 "`0 t 0` is in c, line 0, and in c, line 303",
             ] {
-                assert!(warnings.contains(part), "{memory_bytes} bytes: {warnings}");
+                assert!(refusals.contains(part), "{memory_bytes} bytes: {refusals}");
             }
         }
     }

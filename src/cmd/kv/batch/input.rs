@@ -71,7 +71,7 @@ impl<R: AsyncBufRead + Unpin> Input<R> {
             Format::Document(()) => Ok(Input::Json(Box::new(JsonValues::new(lines)))),
             Format::Table(layout) => {
                 if !layout.header.is_empty() {
-                    check_header(&layout, options.columns.is_none(), warn)?;
+                    check_header(&layout)?;
                 }
                 Ok(Input::Table(Box::new(Table::new(lines, layout))))
             }
@@ -106,7 +106,6 @@ impl<R: AsyncBufRead + Unpin> Input<R> {
 impl Formats for TableOptions {
     type Document = ();
     type Layout = Layout;
-    const COMMAND: &'static str = "nomad kv batch";
     const COLUMNS: &'static str = "a `key` and a `value` column";
 
     fn document(&self, line: &[u8]) -> Option<()> {
@@ -125,6 +124,7 @@ impl Formats for TableOptions {
                 dialect,
                 columns: self.columns.clone().map_or(columns, |given| given.0),
                 header,
+                has_given_columns: self.columns.is_some(),
                 has_ambiguous_quotes: false,
             })
         })
@@ -149,7 +149,14 @@ impl Formats for TableOptions {
             [] if self.columns.is_none() => Ok(None),
             [(dialect, _)] => {
                 let dialect = Dialect { is_padded: dialect.is_padded && !has_tabs, ..*dialect };
-                Ok(Some(Layout { dialect, columns, header: Vec::new(), has_ambiguous_quotes }))
+                let has_given_columns = self.columns.is_some();
+                Ok(Some(Layout {
+                    dialect,
+                    columns,
+                    header: Vec::new(),
+                    has_given_columns,
+                    has_ambiguous_quotes,
+                }))
             }
             _ => Err(Failure::usage("cannot detect the cell delimiter")
                 .because("the first row must contain exactly one of tab, comma, semicolon and |")
@@ -175,12 +182,16 @@ fn splits(line: &[u8], delimiters: &[u8], has_quotes: bool) -> Vec<(Dialect, Vec
     splits.filter(|(dialect, cells)| line.contains(&dialect.delimiter) && cells.len() != 1).collect()
 }
 
-fn check_header(layout: &Layout, names_columns: bool, warn: &dyn Fn(&str)) -> Result<(), Failure> {
-    let mut ignored = Vec::new();
+fn check_header(layout: &Layout) -> Result<(), Failure> {
     for (index, field) in layout.columns.iter().enumerate() {
         match field {
-            None if names_columns && !layout.header[index].is_blank() => {
-                ignored.push(format!("`{}`", escape::short(layout.header[index].text.trim_ascii(), 40)));
+            None if !layout.has_given_columns && !layout.header[index].is_blank() => {
+                let name = escape::short(layout.header[index].text.trim_ascii(), 40);
+                let known: Vec<&str> =
+                    layout.columns.iter().map(|field| field.map_or("-", Field::name)).collect();
+                return Err(Failure::usage(format!("the table has the unknown column `{name}`"))
+                    .because(format!("the columns of a batch are {FIELD_LIST}"))
+                    .hint(format!("rename the column, or ignore it with --columns {}", known.join(","))));
             }
             Some(name) if *name != Field::Ignored && layout.columns[..index].contains(field) => {
                 return Err(Failure::usage(format!("the table has two `{}` columns", name.name()))
@@ -188,9 +199,6 @@ fn check_header(layout: &Layout, names_columns: bool, warn: &dyn Fn(&str)) -> Re
             }
             _ => {}
         }
-    }
-    if !ignored.is_empty() {
-        warn(&format!("these columns are not imported: {}", ignored.join(", ")));
     }
     Ok(())
 }

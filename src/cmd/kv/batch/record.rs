@@ -1,6 +1,5 @@
 //! Turns parsed records into changes with valid keys, or into the command's failures.
 
-use crate::input::lines::SAVE_AS_UTF8;
 use crate::output::failure::Failure;
 use crate::output::format;
 use nodenomad_client::BatchOperation;
@@ -9,8 +8,7 @@ use nodenomad_view::batch::json;
 
 /// Parses one JSON record. A progress line of `kv watch` has no change.
 pub(crate) fn parse(text: &[u8]) -> Result<Option<Change>, Failure> {
-    let hint = || if std::str::from_utf8(text).is_ok() { json::HINT } else { SAVE_AS_UTF8 };
-    json::parse(text).map_err(|reason| invalid(reason, hint()))?.map(with_valid_key).transpose()
+    json::parse(text).map_err(|reason| invalid(reason, json::HINT))?.map(with_valid_key).transpose()
 }
 
 pub fn invalid(reason: impl Into<String>, hint: &str) -> Failure {

@@ -8,7 +8,7 @@ use tokio::io::AsyncBufRead;
 use super::record;
 use crate::input::cells::{Cell, Dialect};
 use crate::input::json_values::ValuePosition;
-use crate::input::lines::{Lines, SAVE_AS_UTF8};
+use crate::input::lines::Lines;
 use crate::input::rows::{ROW_HINT, Rows};
 use crate::output::failure::Failure;
 use nodenomad_model::text;
@@ -23,6 +23,8 @@ pub struct Layout {
     pub columns: Vec<Option<Field>>,
     /// The cells of the header, if there is one.
     pub header: Vec<Cell>,
+    /// `--columns` has named the columns, so those that are not imported are meant to be ignored.
+    pub has_given_columns: bool,
     /// The input may be the output of `range -o raw`, where quotes are data, or of a spreadsheet, where they are not.
     pub has_ambiguous_quotes: bool,
 }
@@ -65,6 +67,17 @@ impl<R: AsyncBufRead + Unpin> Table<R> {
         };
         self.position =
             ValuePosition { number: self.position.number + 1, line: self.rows.line(), on_line: 1 };
+        for (column, (field, cell)) in self.layout.columns.iter().zip(&cells).enumerate() {
+            if field.is_none() && !self.layout.has_given_columns {
+                self.rows.check_unnamed(column, cell).map_err(|cause| {
+                    record::invalid(
+                        cause,
+                        "--columns with the names in order, and - for each column to ignore",
+                    )
+                    .at(self.position)
+                })?;
+            }
+        }
         if !self.has_warned_of_cr && cells.iter().any(|cell| cell.text.contains(&b'\r')) {
             self.has_warned_of_cr = true;
             warn(&format!(
@@ -83,10 +96,6 @@ impl Layout {
                 .because("without a header, it is unknown whether quotes enclose cells or are data")
                 .hint("--literal if quotes are data, as in `range -o raw`; otherwise --columns key,value"));
         }
-        let mut imported = self.columns.iter().zip(&cells).filter(|(field, _)| field.is_some());
-        if imported.any(|(_, cell)| std::str::from_utf8(&cell.text).is_err()) {
-            return Err(record::invalid("the text is not valid UTF-8", SAVE_AS_UTF8));
-        }
         let change = self.record(cells).and_then(Record::into_change);
         record::with_valid_key(change.map_err(|reason| record::invalid(reason, ROW_HINT))?)
     }
@@ -99,7 +108,7 @@ impl Layout {
         let (mut record, mut has_empty_value) = (Record::default(), false);
         for (field, cell) in self.columns.iter().zip(cells) {
             let Some(field) = *field else { continue };
-            let text = String::from_utf8_lossy(&cell.text).into_owned();
+            let text = cell.as_str().to_owned();
             let is_space = |c: char| c.is_whitespace() || text::is_invisible(c);
             if field == Field::Key
                 && !cell.is_quoted

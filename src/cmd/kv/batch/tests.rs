@@ -221,16 +221,25 @@ async fn all_input_formats_give_the_same_changes() {
 #[tokio::test]
 async fn skipped_parts_of_a_table_are_reported() {
     assert_eq!(
-        read("[Export]\n/srv/rows.csv,\nBy:,\"Ann\n\nkey,value,tll\n/a,1,1m\n\u{feff}key,value,tll\n/b,\"x\r\n\ny\"").await,
+        read("[Export]\n/srv/rows.csv,\nBy:,\"Ann\n\nkey,value\n/a,1\n\u{feff}key,value\n/b,\"x\r\n\ny\"")
+            .await,
         [
             "/a=1",
             "/b=x\r\n\ny",
             "the header is in line 5; the text above it is skipped",
-            "these columns are not imported: `tll`",
             "line 7 repeats the header and is skipped",
             "line 8: a line break inside quotes is stored with its carriage return",
         ]
     );
+}
+
+#[tokio::test]
+async fn an_unknown_column_is_ignored_only_on_request() {
+    let table = b"key,value,ttl_ms\n/a,1,60000";
+    let error = read_with(table, &TableOptions::default()).await.unwrap_err();
+    assert!(error.contains("unknown column `ttl_ms`") && error.contains("--columns key,value,-"), "{error}");
+    let named = TableOptions { columns: input::columns("key,value,-").ok(), ..TableOptions::default() };
+    assert_eq!(read_with(table, &named).await.unwrap(), ["/a=1"]);
 }
 
 #[tokio::test]
@@ -274,7 +283,7 @@ async fn a_table_may_have_no_header() {
 async fn ambiguous_input_is_refused_with_its_line_and_cause() {
     let (wide, title) = (",".repeat(CELLS_MAX), "title\n".repeat(TITLE_LINES_MAX + 1));
     let (wide, title) = (format!("key,value\n/a{wide}"), format!("{title}key,value"));
-    let cases: [(&[u8], u64, &str); 23] = [
+    let cases: [(&[u8], u64, &str); 25] = [
         (b"key,value\n/a,1,5", 2, "3 cells"),
         (b"key,value,\n/a,1,5", 2, "3 cells"),
         (b"key,value\n/a", 2, "no `value`"),
@@ -283,7 +292,9 @@ async fn ambiguous_input_is_refused_with_its_line_and_cause() {
         (b"key,value\n/a,\"x\n/b,y\n", 2, "is not closed"),
         (b"key,value\n/a,\"x\n/b,\"y\"\n", 2, "after its closing quote"),
         (b"key,value\n/a,\"{\"x\":1}\"", 2, "after its closing quote"),
-        (b"key,value\n/a,Zo\xeb", 2, "iconv"),
+        (b"key,value\n/a,Zo\xeb", 2, "not valid UTF-8"),
+        (b"key,value\n/a,1\0", 2, "contains NUL"),
+        (b"key,,value\n/a,1m,1", 2, "column 2 has data but no name"),
         (b"key,value,ttl\n/a,1,60", 2, "such as 30s"),
         (b"\nid,name\n1,Ann", 2, "--columns"),
         (b"/a;1,5", 1, "--delimiter"),
@@ -291,7 +302,7 @@ async fn ambiguous_input_is_refused_with_its_line_and_cause() {
         (b"PK\x03\x04", 1, "spreadsheet"),
         (wide.as_bytes(), 2, "more than 16384 cells"),
         (title.as_bytes(), 1, "no line names"),
-        (b"\x1f\x8b\x08", 1, "gzip -dc FILE | nomad kv batch"),
+        (b"\x1f\x8b\x08", 1, "gzip -dc"),
         (br#"[["/a","1"]]"#, 1, "invalid operation"),
         (br#"{"key":"/a","value":null}"#, 1, "`value` is null"),
         (br#"{"key":"/a","value":"1","Value":"2"}"#, 1, "twice"),

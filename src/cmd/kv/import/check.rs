@@ -10,6 +10,7 @@ use crate::input::spool::temporary_failure;
 use crate::output::failure::Failure;
 use crate::output::ui::Ui;
 use nodenomad_client::schema::{Schema, StoredSchema, Violation};
+use nodenomad_model::key::Key;
 use nodenomad_model::wording::counted;
 
 /// The most lines that an error lists.
@@ -21,7 +22,7 @@ const INDEX_TAG: u8 = 1;
 
 /// The earliest problems of an input, by the number of their record.
 #[derive(Default)]
-struct Problems {
+pub struct Problems {
     earliest: BTreeMap<u64, String>,
     has_more: bool,
 }
@@ -53,22 +54,28 @@ pub async fn check(ui: &Ui, input: &Input<'_>, schemas: &[StoredSchema]) -> Resu
 /// Validates a row, and returns what no other row may have: its key, and its entries in unique indexes.
 fn unique_items(row: &Row, schemas: &[StoredSchema]) -> Result<Vec<Vec<u8>>, String> {
     let mut items = vec![[&[KEY_TAG][..], &row.key[..]].concat()];
+    for (field, entry) in unique_entries(row, schemas)? {
+        items.push([&[INDEX_TAG][..], field.as_bytes(), &[0][..], entry.as_bytes()].concat());
+    }
+    Ok(items)
+}
+
+/// Validates a row, and returns its entries in unique indexes, each with the field of its index.
+pub fn unique_entries<'s>(row: &Row, schemas: &'s [StoredSchema]) -> Result<Vec<(&'s str, Key)>, String> {
     let Some(stored) = schemas.iter().find(|stored| row.key.starts_with(&stored.record.prefix)) else {
-        return Ok(items);
+        return Ok(Vec::new());
     };
     let describe = |violation: Violation| {
         format!("the row violates the schema {}: {violation}", shown(&stored.record.name))
     };
     let document = Schema::parse_document(&row.value).map_err(describe)?;
     stored.schema.validate(&document).map_err(describe)?;
-    for (index, entry) in stored.entries(&row.key, &document).into_iter().filter(|(index, _)| index.unique) {
-        items.push([&[INDEX_TAG][..], index.field.as_bytes(), &[0][..], entry.as_bytes()].concat());
-    }
-    Ok(items)
+    let unique = stored.entries(&row.key, &document).into_iter().filter(|(index, _)| index.unique);
+    Ok(unique.map(|(index, entry)| (index.field.as_str(), entry)).collect())
 }
 
 impl Problems {
-    fn add(&mut self, position: ValuePosition, problem: String) {
+    pub fn add(&mut self, position: ValuePosition, problem: String) {
         self.earliest.entry(position.number).or_insert_with(|| format!("{position}: {problem}"));
         if self.earliest.len() > PROBLEMS_SHOWN_MAX {
             self.earliest.pop_last();
@@ -87,7 +94,7 @@ impl Problems {
         self.add(again, problem);
     }
 
-    fn into_failure(self) -> Option<Failure> {
+    pub fn into_failure(self) -> Option<Failure> {
         if self.earliest.is_empty() {
             return None;
         }

@@ -16,6 +16,9 @@ pub struct Column {
     pub name: String,
     #[serde(rename = "type")]
     pub column_type: ColumnType,
+    /// Whether the type comes from the cells, and not from `--type` or the schema.
+    #[serde(skip)]
+    pub is_inferred: bool,
     #[serde(skip)]
     pub mark: DecimalMark,
     /// Whether `""` is an empty text instead of an empty cell.

@@ -204,14 +204,9 @@ impl Survey {
             let field = shape.and_then(|shape| shape.properties.get(name));
             let declared = given.get(&index).copied().or(field.and_then(declared_type));
             let column_type = match declared {
-                _ if name.is_empty() => {
-                    if samples.kinds.keys().any(|(kind, _)| *kind != Kind::Blank) {
-                        warn(&format!("column {} has no name and is not imported", index + 1));
-                    }
-                    ColumnType::String
-                }
+                _ if name.is_empty() => ColumnType::String,
                 Some(declared) => declared,
-                None => samples.infer(name, quoting, warn)?,
+                None => samples.infer(name, quoting, self.is_query_result && self.names.len() > 1, warn)?,
             };
             let is_number = |is_quoted: bool| match column_type {
                 ColumnType::Integer | ColumnType::Number => true,
@@ -228,6 +223,7 @@ impl Survey {
             columns.push(Column {
                 name: name.to_owned(),
                 column_type,
+                is_inferred: declared.is_none() && samples.kinds.keys().any(|(kind, _)| *kind != Kind::Blank),
                 mark: options.decimal.unwrap_or(DecimalMark::Point),
                 has_empty_texts: quoting != Quoting::All,
                 has_quoted_texts: quoting == Quoting::Text
@@ -239,14 +235,19 @@ impl Survey {
             let in_file = Vec::from_iter(evidence.iter().flat_map(certain_marks).collect::<BTreeSet<_>>());
             let usual = if self.delimiter == b';' { DecimalMark::Comma } else { DecimalMark::Point };
             for ((column, evidence), marks) in columns.iter_mut().zip(&evidence).zip(&marks) {
-                column.mark = decimal_mark(&column.name, evidence, &in_file, usual, warn)?;
-                // Without a fraction in its column, `80,443` could also be a list or a code.
-                if let Some(sample) = marks.values().next().filter(|_| !marks.contains_key(&column.mark)) {
-                    warn(&format!(
-                        "in the column {}, {sample}, which is stored as one number without its separators; \
-                         --type COLUMN=string keeps the text, and --type COLUMN=number confirms the number",
-                        shown(&column.name)
-                    ));
+                column.mark = decimal_mark(&column.name, evidence, &in_file, usual)?;
+                // Without a fraction in its column, `80,443` could also be a list or a code. So could `1,2` in a file
+                // whose delimiter does not suggest decimal commas.
+                let is_doubtful = !marks.contains_key(&column.mark)
+                    || (column.mark == DecimalMark::Comma && usual != column.mark);
+                if let Some(sample) =
+                    marks.get(&column.mark).or(marks.values().next()).filter(|_| is_doubtful)
+                {
+                    return Err(ambiguous_type(&column.name)
+                        .because(format!("{sample}, which is either one number or a list or code"))
+                        .hint(
+                            "--type COLUMN=string for text; --type COLUMN=number or --decimal for numbers",
+                        ));
                 }
             }
         }
@@ -339,7 +340,15 @@ impl Samples {
         })
     }
 
-    fn infer(&self, name: &str, quoting: Quoting, warn: &dyn Fn(&str)) -> Result<ColumnType, Failure> {
+    /// Only the result of a query can have several types in one column. Elsewhere, quotes around `01067` say nothing
+    /// about `50667`.
+    fn infer(
+        &self,
+        name: &str,
+        quoting: Quoting,
+        can_mix: bool,
+        warn: &dyn Fn(&str),
+    ) -> Result<ColumnType, Failure> {
         let mut kinds: BTreeMap<Kind, &Sample> = BTreeMap::new();
         for (kind, is_quoted, sample) in self.resolved_kinds() {
             let kind = match (kind, quoting) {
@@ -354,8 +363,9 @@ impl Samples {
         let column = shown(name);
         let list: Vec<Kind> = kinds.keys().copied().collect();
         let is_gap = quoting == Quoting::Text || matches!(list[..], [Kind::Number | Kind::Boolean, _]);
-        if let Some(sample) = kinds.get(&Kind::Placeholder).filter(|_| is_gap) {
-            return Err(Failure::usage(format!("the type of the column {column} is ambiguous"))
+        if let Some(sample) = kinds.get(&Kind::Placeholder).copied().filter(|_| is_gap).or(self.null.as_ref())
+        {
+            return Err(ambiguous_type(name)
                 .because(format!("{sample}, which is either text or a missing value"))
                 .hint("--null TEXT to treat such cells as empty, or --type COLUMN=string"));
         }
@@ -363,13 +373,8 @@ impl Samples {
             [Kind::Number] => return Ok(ColumnType::Number),
             [Kind::Boolean] => return Ok(ColumnType::Boolean),
             [Kind::Nested] => return Ok(ColumnType::Json),
-            [first, second, ..] if quoting == Quoting::Text => {
-                warn(&format!(
-                    "the column {column} has several types: {}, and {}",
-                    kinds[&first], kinds[&second]
-                ));
-                return Ok(ColumnType::Mixed);
-            }
+            [_, _, ..] if quoting == Quoting::Text && can_mix => return Ok(ColumnType::Mixed),
+            [_, .., last] if quoting == Quoting::Text => Some(kinds[&last]),
             // Some programs quote every value, but not the header.
             _ if quoting == Quoting::Text => {
                 self.kinds.get(&(Kind::Number, true)).filter(|_| self.kinds.len() == 1)
@@ -383,13 +388,13 @@ impl Samples {
         };
         if let Some(sample) = doubt {
             warn(&format!("the column {column} is stored as text, because {sample}; --type sets its type"));
-        } else if let Some(sample) = &self.null {
-            warn(&format!(
-                "in the column {column}, {sample}, which is stored as text; --null makes it empty"
-            ));
         }
         Ok(ColumnType::String)
     }
+}
+
+fn ambiguous_type(name: &str) -> Failure {
+    Failure::usage(format!("the type of the column {} is ambiguous", shown(name)))
 }
 
 fn certain_marks(evidence: &BTreeMap<Evidence, &Sample>) -> Vec<DecimalMark> {
@@ -404,27 +409,18 @@ fn decimal_mark(
     evidence: &BTreeMap<Evidence, &Sample>,
     in_file: &[DecimalMark],
     usual: DecimalMark,
-    warn: &dyn Fn(&str),
 ) -> Result<DecimalMark, Failure> {
-    let Some(first) = evidence.values().next() else { return Ok(usual) };
     let is_only_mark = |mark: DecimalMark| evidence.keys().all(|it| *it == Evidence::Ambiguous(mark));
-    let mark = match (&certain_marks(evidence)[..], in_file) {
-        (&[mark], _) => mark,
-        ([], []) if is_only_mark(usual) => usual,
-        ([], &[mark]) if mark == usual || is_only_mark(mark) => mark,
+    match (&certain_marks(evidence)[..], in_file) {
+        _ if evidence.is_empty() => Ok(usual),
+        (&[mark], _) => Ok(mark),
+        ([], []) if is_only_mark(usual) => Ok(usual),
+        ([], &[mark]) if mark == usual || is_only_mark(mark) => Ok(mark),
         _ => {
             let samples: Vec<String> = evidence.values().take(2).map(ToString::to_string).collect();
-            return Err(Failure::usage(format!(
-                "the decimal mark of the column {} is ambiguous",
-                shown(name)
-            ))
-            .because(samples.join(", and "))
-            .hint("--decimal point, --decimal comma, or --type COLUMN=string"));
+            Err(Failure::usage(format!("the decimal mark of the column {} is ambiguous", shown(name)))
+                .because(samples.join(", and "))
+                .hint("--decimal point, --decimal comma, or --type COLUMN=string"))
         }
-    };
-    // `1,2` could also be a list.
-    if mark == DecimalMark::Comma && usual != mark {
-        warn(&format!("the column {} is read with a decimal comma, because {first}", shown(name)));
     }
-    Ok(mark)
 }

@@ -4,6 +4,7 @@ use clap::ValueEnum;
 use serde::Serialize;
 
 use crate::input::cells::parse_delimiter;
+use crate::input::lines::EncodingArg;
 use crate::input::numbers::DecimalMark;
 
 #[derive(Debug, clap::Args)]
@@ -17,7 +18,7 @@ pub struct ImportOptions {
     #[arg(long, value_name = "COLUMN", value_delimiter = ',')]
     pub key: Vec<String>,
 
-    /// Number the rows from N instead of 1, and replace existing rows that have these numbers
+    /// Number the rows from N instead of 1, even if the prefix has numbered rows
     #[arg(long, value_name = "N", conflicts_with = "key")]
     pub start: Option<u64>,
 
@@ -45,13 +46,20 @@ pub struct ImportOptions {
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
     pub skip: u64,
 
+    /// Accept a header whose names look like data, such as years
+    #[arg(long)]
+    pub header: bool,
+
+    #[command(flatten)]
+    pub encoding: EncodingArg,
+
     /// Keep spaces around cells, apostrophes before formulas, and rows of totals, as for a database's export
     #[arg(long)]
     pub raw: bool,
 }
 
 /// The JSON type of a column's values.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ColumnType {
     String,

@@ -8,12 +8,11 @@ use super::inference::Survey;
 use super::json_paths;
 use super::options::ImportOptions;
 use super::table::{Stream, Table, TextCell, shown};
-use crate::input::detect::{Format, detect, explain_binary};
+use crate::input::detect::{Format, detect};
 use crate::input::json_values::{JsonValues, ValuePosition};
 use crate::input::lines::Lines;
 use crate::input::numbers::is_digits;
 use crate::input::spool::Spool;
-use crate::input::windows_1252::Detector;
 use crate::output::failure::Failure;
 use crate::output::format::validate_user_key;
 use crate::output::json_text::compact;
@@ -22,11 +21,10 @@ use crate::output::ui::{Ui, json};
 use nodenomad_client::schema::Shape;
 use nodenomad_model::key::VALUE_MAX_BYTES;
 
-/// A file whose encoding and column types are known.
+/// A file whose column types are known.
 pub struct Input<'o> {
     spool: Spool,
     options: &'o ImportOptions,
-    is_windows_1252: bool,
     /// Empty for JSON.
     pub columns: Vec<Column>,
 }
@@ -58,7 +56,7 @@ struct Record {
 }
 
 impl<'o> Input<'o> {
-    /// Reads the input to find its encoding, and a table again to find its types. Reports all warnings.
+    /// Reads a table to find its types. Reports all warnings.
     pub async fn survey(
         ui: &Ui,
         mut spool: Spool,
@@ -66,27 +64,29 @@ impl<'o> Input<'o> {
         shape: Option<&Shape>,
         warn: &dyn Fn(&str),
     ) -> Result<Input<'o>, Failure> {
-        if let Some(divided) = spool.with_array_in_lines().await? {
+        // In other encodings, the second byte of a character can look like a bracket or a backslash.
+        let encoding = options.encoding.get();
+        if (encoding == encoding_rs::UTF_8 || encoding.is_single_byte())
+            && let Some(divided) = spool.with_array_in_lines().await?
+        {
             ui.note("the array is on one line, so messages count each of its items as a line");
             spool = divided;
         }
-        let legacy_line = first_legacy_line(ui, &spool, options).await?;
-        if let Some(line) = legacy_line {
-            warn(&format!("line {line} is not UTF-8, so the file is read as Windows-1252"));
-        }
-        let mut input = Input { spool, options, is_windows_1252: legacy_line.is_some(), columns: Vec::new() };
+        let mut input = Input { spool, options, columns: Vec::new() };
         let mut table = match input.reader(warn).await? {
             Reader::Table(table) => table,
             Reader::Json(mut values) => {
-                if let Some(first) = values.next().await?
-                    && !values.is_array()
+                let Some(first) = values.next().await? else { return Ok(input) };
+                if !values.is_array()
                     && values.next().await?.is_none()
                     && let Some(failure) = json_paths::explain_wrapper(&first, &options.key)
                 {
                     return Err(failure);
                 }
                 if !options.types.is_empty() || !options.nulls.is_empty() || options.decimal.is_some() {
-                    warn("the input is not a table, so --type, --null and --decimal have no effect");
+                    return Err(Failure::usage("--type, --null and --decimal apply only to tables")
+                        .because("the input is JSON, whose values are stored as they are")
+                        .hint("omit these options, and convert the values with jq"));
                 }
                 return Ok(input);
             }
@@ -112,32 +112,13 @@ impl<'o> Input<'o> {
     }
 
     async fn reader(&self, warn: &dyn Fn(&str)) -> Result<Reader, Failure> {
-        let mut lines = Lines::new(self.spool.stream()?);
-        if self.is_windows_1252 {
-            lines.assume_windows_1252();
-        }
+        let mut lines = Lines::with_encoding(self.spool.stream()?, self.options.encoding);
         while lines.number() < self.options.skip && lines.next().await?.is_some() {}
         Ok(match detect(&mut lines, self.options, self.options.delimiter, warn).await? {
             Format::Document(()) => Reader::Json(Box::new(JsonValues::new(lines))),
-            Format::Table(header) => Reader::Table(Box::new(Table::new(lines, header, warn)?)),
+            Format::Table(header) => Reader::Table(Box::new(Table::new(lines, header, self.options)?)),
         })
     }
-}
-
-async fn first_legacy_line(ui: &Ui, spool: &Spool, options: &ImportOptions) -> Result<Option<u64>, Failure> {
-    let mut lines = Lines::new(spool.stream()?);
-    let mut detector = Detector::default();
-    let mut progress = Progress::start(ui, "reading", Unit::Bytes, Some(spool.size()));
-    while let Some(line) = lines.next().await? {
-        if lines.number() == 1
-            && let Some(failure) = explain_binary(options, &line)
-        {
-            return Err(failure);
-        }
-        detector.add(lines.number(), &line);
-        advance(&mut progress, lines.bytes()).await;
-    }
-    detector.finish()
 }
 
 async fn advance(progress: &mut Progress, bytes: u64) {

@@ -54,7 +54,6 @@ pub struct Table {
 impl Formats for ImportOptions {
     type Document = ();
     type Layout = Header;
-    const COMMAND: &'static str = "nomad kv import - ...";
     const COLUMNS: &'static str = "the columns of --key";
 
     fn document(&self, line: &[u8]) -> Option<()> {
@@ -63,8 +62,7 @@ impl Formats for ImportOptions {
 
     fn header(&self, line: &[u8], delimiters: &[u8]) -> Option<Header> {
         let headers = splits(line, delimiters, true).filter_map(|(dialect, cells)| {
-            let name = |cell: &Cell| Some(text_of(cell)?.trim().to_owned());
-            let mut names = cells.iter().map(name).collect::<Option<Vec<String>>>()?;
+            let mut names: Vec<String> = cells.iter().map(|cell| text_of(cell).trim().to_owned()).collect();
             names.truncate(names.iter().rposition(|name| !name.is_empty())? + 1);
             let borrowed: Vec<&str> = names.iter().map(String::as_str).collect();
             let find = |key: &String| find_name(&borrowed, key).filter(|at| !borrowed[*at].is_empty());
@@ -75,6 +73,20 @@ impl Formats for ImportOptions {
         // A spreadsheet pads its title with empty cells.
         let is_title = header.names.len() == 1 && (header.cells.len() > 1 || is_annotation(line));
         (!self.key.is_empty() || !is_title).then_some(header)
+    }
+
+    fn check_title(&self, line: &[u8], header: &Header) -> Result<(), Failure> {
+        let is_row = |(_, cells): (Dialect, Vec<Cell>)| {
+            cells.len() == header.cells.len()
+                && cells.iter().filter(|cell| !cell.is_blank()).count() > 1
+                && resembles_number(&text_of(&cells[0]))
+        };
+        if !splits(line, &[header.dialect.delimiter], true).any(is_row) {
+            return Ok(());
+        }
+        Err(Failure::usage("the header follows a line that looks like a row")
+            .because(format!("that line is {}", shown(&String::from_utf8_lossy(line))))
+            .hint("move the header to the top, or pass --skip N to skip the lines above it"))
     }
 
     fn unknown(&self) -> Failure {
@@ -90,17 +102,15 @@ impl Formats for ImportOptions {
 
 impl Table {
     /// Creates a reader. `lines` must be positioned after the header.
-    pub fn new(lines: Lines<Stream>, header: Header, warn: &dyn Fn(&str)) -> Result<Table, Failure> {
+    pub fn new(lines: Lines<Stream>, header: Header, options: &ImportOptions) -> Result<Table, Failure> {
         // Without --key, nothing confirms the header, and a row that is mistaken for it would be lost.
-        let is_doubtful = |name: &String| resembles_number(name) || is_annotation(name.as_bytes());
-        if let Some(at) = header.names.iter().position(is_doubtful).filter(|_| header.keys.is_empty()) {
-            let line = lines.number();
-            let name = shown(&header.names[at]);
-            if resembles_number(&header.names[0]) {
-                let cause = format!("line {line} begins with the number {name}");
-                return Err(Failure::usage("the table has no header").because(cause).hint(HEADER_HINT));
-            }
-            warn(&format!("line {line} is read as the header, although it names a column {name}"));
+        let is_doubtful = |name: &&String| resembles_number(name) || is_annotation(name.as_bytes());
+        if let Some(name) =
+            header.names.iter().find(is_doubtful).filter(|_| header.keys.is_empty() && !options.header)
+        {
+            return Err(Failure::usage("the table seems to have no header")
+                .because(format!("line {} would name a column {}", lines.number(), shown(name)))
+                .hint(format!("--header if that line is the header; otherwise {HEADER_HINT}")));
         }
         let mut seen = BTreeSet::new();
         if let Some(name) = header.names.iter().find(|name| !name.is_empty() && !seen.insert(*name)) {
@@ -149,21 +159,23 @@ impl Table {
         {
             return Err(format!("the row looks like totals; delete it, or write \"{caption}\" in quotes"));
         }
-        let cells = cells[..width].iter().map(|cell| text_cell(cell, options));
-        cells.collect::<Option<Vec<TextCell>>>().ok_or_else(|| "the text is not valid UTF-8".to_owned())
+        for column in (0..width).filter(|column| self.header.names[*column].is_empty()) {
+            self.rows.check_unnamed(column, &cells[column])?;
+        }
+        Ok(cells[..width].iter().map(|cell| text_cell(cell, options)).collect())
     }
 }
 
-fn text_cell(cell: &Cell, options: &ImportOptions) -> Option<TextCell> {
-    let text = if options.raw { Cow::Borrowed(str::from_utf8(&cell.text).ok()?) } else { text_of(cell)? };
+fn text_cell(cell: &Cell, options: &ImportOptions) -> TextCell {
+    let text = if options.raw { Cow::Borrowed(cell.as_str()) } else { text_of(cell) };
     let text: &str = &text;
     let unmarked = unmark_json_text(text).filter(|_| !options.raw);
-    Some(TextCell {
+    TextCell {
         text: unmarked.unwrap_or(text).to_owned(),
         is_quoted: cell.is_quoted,
         is_marked_as_text: unmarked.is_some(),
         is_null_text: options.nulls.iter().any(|null| null == text),
-    })
+    }
 }
 
 /// Formats a name or a cell for a message.

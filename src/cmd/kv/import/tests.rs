@@ -63,7 +63,6 @@ async fn every_form_of_a_table_gives_the_same_rows() {
         plain.replace(',', ";").replace("1234.5", "1.234,5"),
         plain.replace(',', ";").replace("1234.5", "1\u{a0}234,5"),
         plain.replace("1234.5", "\"1,234.5\""),
-        plain.replace("1234.5", "\"1234,5\""),
         plain.replace('-', "−"),
         plain.replace('\n', ",,\n"),
         plain.replace('\n', "\n\n,,\n  \n"),
@@ -83,7 +82,7 @@ async fn every_form_of_a_table_gives_the_same_rows() {
     ];
     let mut files: Vec<Vec<u8>> = texts.into_iter().map(String::into_bytes).collect();
     files.push(format!("\u{feff}{plain}").encode_utf16().flat_map(u16::to_le_bytes).collect());
-    files.push(b"id;name;price\r\n1;Zo\xeb;1234,5\r\n2;Bo;-2\r\n".to_vec());
+    files.push(b"id;name;price\r\n1;Zo\xc3\xab;1234,5\r\n2;Bo;-2\r\n".to_vec());
     let expected =
         [r#"/p/1 {"id":1,"name":"Zoë","price":1234.5}"#, r#"/p/2 {"id":2,"name":"Bo","price":-2}"#];
     for file in files {
@@ -113,14 +112,14 @@ async fn a_type_fits_the_whole_column() {
         (["12", "12a"], "", [r#""12""#, r#""12a""#], "line 3 has `12a`"),
         (["-3", "+5"], "", [r#""-3""#, r#""+5""#], "line 3 has `+5`"),
         (["1.5", "2e3"], "", [r#""1.5""#, r#""2e3""#], "line 3 has `2e3`"),
-        (["a", "NULL"], "", [r#""a""#, r#""NULL""#], "line 3 has `NULL`"),
+        (["a", "NULL"], "--null NULL", [r#""a""#, ""], ""),
         (["5%", "31/01/2026"], "", [r#""5%""#, r#""31/01/2026""#], "line 2 has `5%`"),
         (["2026-01-31", "'=1"], "", [r#""2026-01-31""#, r#""=1""#], ""),
         (["x ", "'=1"], "--raw", [r#""x ""#, r#""'=1""#], ""),
         (["\"[1, 2]\"", "{}"], "", ["[1,2]", "{}"], ""),
         (["1.234", "5"], "", ["1.234", "5"], ""),
         (["\"1,234\"", "5.5"], "", ["1234", "5.5"], ""),
-        (["\"1,234\"", "\"5,5\""], "", ["1.234", "5.5"], "decimal comma"),
+        (["\"1,234\"", "\"5,5\""], "--type v=number", ["1.234", "5.5"], ""),
         (["\"1,234\"", "5"], "--decimal point", ["1234", "5"], ""),
         (["007", "12.0"], "--type V=integer", ["7", "12"], ""),
         (["t", "No"], "--type v=boolean", ["true", "false"], ""),
@@ -140,6 +139,8 @@ async fn a_type_fits_the_whole_column() {
         );
     }
     assert_eq!(import("id,title\n1,Emma\n2,1984\n3,Dune\n", "--key id").await.unwrap().1, "");
+    let (rows, _) = import("id,zip\n1,\"01067\"\n2,50667\n", "--key id").await.unwrap();
+    assert_eq!(rows[1], r#"/p/2 {"id":2,"zip":"50667"}"#);
 }
 
 #[tokio::test]
@@ -157,8 +158,16 @@ async fn invalid_or_ambiguous_input_is_refused_with_its_line() {
         (b"id,v\n1,\"1,234\"\n", "the decimal mark of the column `v` is ambiguous"),
         (b"id;v\n1;1.234\n", "line 2 has `1.234`"),
         (b"id;v\n1;1.5\n2;2,5\n", "line 2 has `1.5`, and line 3 has `2,5`"),
-        (b"id,v\n1,\xc3\xab\n2,\xeb\n", "line 2 is UTF-8, so the file may mix encodings"),
-        (b"id,v\n1,\xcc\xee\xf1\xea\xe2\xe0\n", "line 2: the text is not valid UTF-8"),
+        (b"id,v\n1,\"1,2\"\n", "line 2 has `1,2` in quotes, which is either one number or a list"),
+        (b"id,load,v\n1,0.5,\"80,443\"\n", "line 2 has `80,443` in quotes, which is either one number"),
+        (b"id,v\n1,\"80,443,808\"\n", "--type COLUMN=number"),
+        (b"id;v\na;1.200.000.000\nb;83.200.000\nc;9.000\n", "--type COLUMN=number"),
+        (b"id,v\n1,a\n2,NULL\n", "line 3 has `NULL`, which is either text or a missing value"),
+        (b"id,v\n1,\xa3\xf3d\x9f\n", "line 2: the text is not valid UTF-8"),
+        (b"id,v\n1,a\0\n", "line 2: the text contains NUL"),
+        (b"i\0d\0\n\0", "--encoding utf-16le"),
+        (b",id,v\nFiat,1,a\n", "line 2: column 1 has data but no name"),
+        (b"1,a\n2,b\nid,v\n", "line 3: the header follows a line that looks like a row"),
         (b"PK\x03\x04\xff\x81", "save the sheet as CSV"),
         (b"{\"id\":1}\n{\"ID \":2}\n", "line 2: the record has no field `id`"),
         (b"{\"id\":null}\n", "line 1: the key field `id` must be text or a number"),
@@ -181,17 +190,15 @@ async fn invalid_or_ambiguous_input_is_refused_with_its_line() {
 }
 
 #[tokio::test]
-async fn addresses_stay_text_and_grouped_digits_give_a_warning() {
-    const DROPPED: &str = "without its separators";
+async fn addresses_stay_text_and_an_option_decides_about_grouped_digits() {
     for (file, flags, value, warning) in [
         ("id;v\na;192.168.178.101\n", "", r#""192.168.178.101""#, "stored as text"),
         ("id,v\na,192.168.001.010\nb,0\n", "", r#""192.168.001.010""#, "stored as text"),
         ("id;p;v\na;1,5;10.100.100.100\n", "--decimal comma", r#""10.100.100.100""#, "stored as text"),
         ("id;v\na;1.200.000.000\n", "--type v=number", "1200000000", ""),
         ("id;v\na;1.200.000.000\nb;0,5\n", "", "1200000000", ""),
-        ("id;v\na;1.200.000.000\nb;83.200.000\nc;9.000\n", "", "1200000000", DROPPED),
-        ("id,load,v\na,0.5,\"80,443\"\n", "", "80443", DROPPED),
-        ("id,v\na,\"80,443,808\"\n", "", "80443808", DROPPED),
+        ("id,load,v\na,0.5,\"80,443\"\n", "--type v=number", "80443", ""),
+        ("id,v\na,\"1,2\"\n", "--decimal comma", "1.2", ""),
         ("id,load,v\na,0.5,\"80,443\"\n", "--type v=string", r#""80,443""#, ""),
     ] {
         let (rows, warnings) = import(file, &format!("--key id {flags}")).await.unwrap();
@@ -201,6 +208,14 @@ async fn addresses_stay_text_and_grouped_digits_give_a_warning() {
             "{file}: {warnings}"
         );
     }
+}
+
+#[tokio::test]
+async fn options_apply_or_are_refused() {
+    let (rows, _) = import_with(b"id\n\xa3\xf3d\x9f\n", "--encoding windows-1250", &[]).await.unwrap();
+    assert_eq!(rows, [r#"/p/1 {"id":"Łódź"}"#]);
+    let refusal = import(r#"{"zip":50667}"#, "--type zip=string").await.unwrap_err();
+    assert!(refusal.contains("apply only to tables"), "{refusal}");
 }
 
 #[tokio::test]
@@ -298,8 +313,13 @@ async fn rows_are_numbered_without_a_key() {
         assert_eq!(rows, keys.map(|key| format!("/p/{key} {value}")), "{file}");
     }
     assert_eq!(import("name\nAnn\n", "").await.unwrap().0, [r#"/p/1 {"name":"Ann"}"#]);
-    assert!(import("Ann,31\nBo,5\n", "").await.unwrap().1.contains("line 1 is read as the header"));
-    assert!(import("5.1,a\n4.9,b\n", "").await.unwrap_err().contains("the table has no header"));
+    for headless in ["Ann,31\nBo,5\n", "5.1,a\n4.9,b\n"] {
+        assert!(import(headless, "").await.unwrap_err().contains("the table seems to have no header"));
+    }
+    assert_eq!(
+        import("name,2026\nAnn,5\n", "--header").await.unwrap().0,
+        [r#"/p/1 {"name":"Ann","2026":5}"#]
+    );
     assert!(import("Iris\nsize;kind\n5;a\n", "").await.unwrap_err().contains("the header has none"));
 }
 

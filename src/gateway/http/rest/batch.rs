@@ -53,12 +53,13 @@ pub async fn batch(
     let (body, began) = (read_body(request, BODY_MAX_BYTES).await?, Instant::now());
     // The text may be decoded, and the requests to the shards are a copy of the operations.
     call.reserve(3 * body.len()).await?;
-    let body =
-        text::decode(&body).map_err(|error| Problem::invalid("the body is not text").because(error))?;
+    let decoded = text::decode(&body)
+        .map_err(|error| Problem::invalid("the body is not text").because(error).with("line", error.line))?;
+    let body = decoded.as_bytes();
     let mut validator = Validator::new(&call, "line");
     let mut total = 0;
     let mut may_be_accepted = false;
-    for (line, number) in text::lines(&body).zip(1..) {
+    for (line, number) in text::lines(body).zip(1..) {
         let Some(operation) = validator.check(number, parse_line(&call, line)).await? else { continue };
         let (BatchOperation::Put { key, .. } | BatchOperation::Delete { key }) = &operation;
         may_be_accepted = may_be_accepted || call.client().has_available_writes(key);
@@ -67,8 +68,8 @@ pub async fn batch(
     validator.finish().await?;
     // The lines are parsed again, because their operations would take far more memory than their text.
     let (operations, accepted) = match may_be_accepted {
-        true => write_in_groups(&call, &body, total).await?,
-        false => (write_pipelined(&call, &body).await?, 0),
+        true => write_in_groups(&call, body, total).await?,
+        false => (write_pipelined(&call, body).await?, 0),
     };
     let result = BatchResult { operations, accepted, duration_ms: began.elapsed().as_millis() as u64 };
     Ok((if accepted == 0 { StatusCode::OK } else { StatusCode::ACCEPTED }, Json(result)))

@@ -33,6 +33,11 @@ async fn check(input: &str, option_text: &str, records: &[Json], warnings: &[&st
     assert!(options.mapping.unused().is_empty(), "{input}: {options:?}");
 }
 
+async fn check_refusal(input: &str, option_text: &str, hint: &str) {
+    let error = read_with(input.as_bytes(), &options(option_text)).await.unwrap_err();
+    assert!(error.contains("is ambiguous") && error.contains(hint), "{input}: {error}");
+}
+
 fn vertex(id: &str, label: &str, properties: Json) -> Json {
     match label {
         "" => json!({"id": id, "properties": properties}),
@@ -96,19 +101,21 @@ async fn gremlin_tables_are_read() {
 }
 
 #[tokio::test]
-async fn gephi_tables_are_recognized_or_cause_a_warning() {
+async fn gephi_tables_are_recognized_or_need_an_option() {
     let nodes = "Id,Label\na,Ann Lee\n";
-    check(nodes, "label:person", &[vertex("a", "Ann Lee", json!({}))], &["--map Label=name"]).await;
+    check_refusal(nodes, "label:person", "--map Label=name").await;
+    check(nodes, "Label=:LABEL", &[vertex("a", "Ann Lee", json!({}))], &[]).await;
     check(nodes, "label:person Label=name", &[vertex("a", "person", json!({"name": "Ann Lee"}))], &[]).await;
     let exported = "Id,Label,timeset\na,Ann Lee,\n";
     check(exported, "label:person", &[vertex("a", "person", json!({"Label": "Ann Lee"}))], &[]).await;
 
     let edges = "Source,Target,Type\na,b,Undirected\n";
     check(edges, "type:knows", &[edge("a", "knows", "b", json!({}))], &["stored once"]).await;
-    check(edges, "", &[edge("a", "Undirected", "b", json!({}))], &["pass --type"]).await;
+    check_refusal(edges, "", "--type NAME").await;
+    check(edges, "Type=:TYPE", &[edge("a", "Undirected", "b", json!({}))], &[]).await;
     let exported = "Source,Target,Type,Id,Label,timeset,Weight\na,b,Directed,0,knows,,1.0\n";
     let expected = [edge("a", "knows", "b", json!({"Id": 0, "Weight": 1.0}))];
-    check(exported, "", &expected, &["Gephi's direction"]).await;
+    check(exported, "", &expected, &[]).await;
 }
 
 #[tokio::test]
@@ -170,19 +177,21 @@ async fn apoc_and_gremlin_graphml_is_read() {
 }
 
 #[tokio::test]
-async fn graphml_keys_with_two_readings_cause_a_warning() {
+async fn graphml_keys_with_two_readings_need_an_option() {
     let call =
         "<edge source='a' target='b'><data key='label'>CALLED</data><data key='type'>mobile</data></edge>";
     let call = graphml(&["edge label string", "edge type string"], call);
-    check(&call, "", &[edge("a", "mobile", "b", json!({"label": "CALLED"}))], &["--map label=:TYPE"]).await;
+    check_refusal(&call, "", "--map label=:TYPE").await;
+    check(&call, "type=:TYPE", &[edge("a", "mobile", "b", json!({"label": "CALLED"}))], &[]).await;
     check(&call, "label=:TYPE", &[edge("a", "CALLED", "b", json!({"type": "mobile"}))], &[]).await;
 
     let ann = "<node id='a'><data key='label'>Ann Lee</data></node>";
     let plain = graphml(&["node label string"], ann);
-    check(&plain, "", &[vertex("a", "Ann Lee", json!({}))], &["--map label=name"]).await;
+    check_refusal(&plain, "", "--map label=name").await;
+    check(&plain, "label=:LABEL", &[vertex("a", "Ann Lee", json!({}))], &[]).await;
     check(&plain, "label=name", &[vertex("a", "", json!({"name": "Ann Lee"}))], &[]).await;
     let with_namespace = plain.replace("<graphml>", "<graphml xmlns:nomad='urn:nodenomad:graph'>");
-    check(&with_namespace, "", &[vertex("a", "Ann Lee", json!({}))], &["--map label=name"]).await;
+    check_refusal(&with_namespace, "", "--map label=name").await;
     let gephi = format!(
         "<key id='edgelabel' for='edge' attr.name='Edge Label' attr.type='string'/>{ann}
          <edge source='a' target='a'><data key='edgelabel'>knows</data></edge>"

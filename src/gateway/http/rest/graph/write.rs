@@ -220,10 +220,11 @@ pub async fn batch(
     let body = read_body(request, BODY_DEFAULT_MAX_BYTES).await?;
     call.reserve(JSON_EXPANSION * body.len()).await?;
     let graph = open(&call, &name.graph).await?;
-    let body =
-        text::decode(&body).map_err(|error| Problem::invalid("the body is not text").because(error))?;
+    let decoded = text::decode(&body)
+        .map_err(|error| Problem::invalid("the body is not text").because(error).with("line", error.line))?;
+    let body = decoded.as_bytes();
     let (mut vertices, mut edges) = (Vec::new(), Vec::new());
-    for (line, number) in text::lines(&body).zip(1_u64..).filter(|(line, _)| !line.trim_ascii().is_empty()) {
+    for (line, number) in text::lines(body).zip(1_u64..).filter(|(line, _)| !line.trim_ascii().is_empty()) {
         let element = Element::from_json(line, &RecordDefaults::default());
         let element = element.and_then(|element| graph.validate(&element).map(|()| element));
         match element

@@ -13,6 +13,7 @@ mod proxy;
 
 pub use proxy::CONNECTIONS_MAX;
 
+use std::io::{self, Write};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -29,9 +30,11 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure};
 use crate::output::log;
 use crate::output::ui::Ui;
+use crate::private_file::PartialFile;
 use admission::Admission;
 use nodenomad_net::identity::Secrets;
 use nodenomad_net::listener::{ConnectionLimits, Listener};
+use nodenomad_net::rng::Rng;
 use upstream::Upstream;
 
 /// Open the web console in a browser
@@ -84,11 +87,8 @@ impl Console {
         ui.show(&view, || view.url.clone(), || view.url.clone())?;
         let user = view.user.map(|user| format!(" as {user}")).unwrap_or_default();
         ui.note(&format!("this link opens the console{user} in one browser; Ctrl-C stops it"));
-        let open = async {
-            if !self.no_open {
-                open_browser(&ui, &view.url).await;
-            }
-        };
+        // The page stays until the command ends, because a launcher can return before the browser has read it.
+        let open = async { if self.no_open { None } else { open_browser(&ui, &view.url).await } };
         let serve = proxy::serve(listener, Arc::new(admission), Arc::clone(&upstream));
         tokio::join!(serve, upstream.follow_cluster(), open);
         Ok(Exit::Done)
@@ -106,7 +106,8 @@ async fn listen(port: u16) -> Result<(Listener, SocketAddr), Failure> {
     })
 }
 
-async fn open_browser(ui: &Ui, url: &str) {
+/// Opens a private page that redirects to `url`, because every user of the machine can read a browser's arguments.
+async fn open_browser(ui: &Ui, url: &str) -> Option<PartialFile> {
     let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
     let program = match variable("BROWSER") {
         Some(program) => program,
@@ -114,13 +115,27 @@ async fn open_browser(ui: &Ui, url: &str) {
         None if variable("DISPLAY").or_else(|| variable("WAYLAND_DISPLAY")).is_some() => "xdg-open".into(),
         // xdg-open would start a text browser, which would use up the link.
         None => {
-            return ui.note("there is no display; open the link yourself, or forward its port with ssh -L");
+            ui.note("there is no display; open the link yourself, or forward its port with ssh -L");
+            return None;
         }
     };
+    let path = std::env::temp_dir().join(format!("nomad-console-{:016x}.html", Rng::system().number()));
+    let page = write_redirect(path.clone(), url)
+        .inspect_err(|error| {
+            ui.warn(&format!("cannot write {}: {error}; open the link yourself", path.display()))
+        })
+        .ok()?;
     let mut command = Command::new(&program);
     // A separate process group keeps Ctrl-C from closing a browser that this command has started.
-    command.arg(url).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
+    command.arg(path).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
     if !command.status().await.is_ok_and(|status| status.success()) {
         ui.warn(&format!("cannot open a browser with {}; open the link yourself", program.display()));
     }
+    Some(page)
+}
+
+fn write_redirect(path: PathBuf, url: &str) -> io::Result<PartialFile> {
+    let mut page = PartialFile::create(path)?;
+    writeln!(page.file, r#"<!doctype html><meta http-equiv="refresh" content="0; url={url}">"#)?;
+    Ok(page)
 }

@@ -147,12 +147,19 @@ fn console_opens_the_browser_for_an_insecure_cluster() {
     std::fs::write(&browser, format!("#!/bin/sh\necho \"$1\" > '{}'\n", opened.display())).unwrap();
     std::fs::set_permissions(&browser, PermissionsExt::from_mode(0o700)).unwrap();
     let mut command = c.command(&["console"]);
-    command.env("BROWSER", &browser);
+    command.env("BROWSER", &browser).env("TMPDIR", c.dir());
     let console = Console::start(command);
-    let url = format!("http://{}{}\n", console.address, console.link);
-    eventually(|| std::fs::read_to_string(&opened).is_ok_and(|text| text == url));
+    eventually(|| std::fs::read_to_string(&opened).is_ok_and(|text| text.ends_with('\n')));
+    let argument = std::fs::read_to_string(&opened).unwrap();
+    assert!(!argument.contains("token"), "{argument}");
+    let page = std::path::Path::new(argument.trim_end());
+    assert_eq!(page.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    let redirect = format!("url=http://{}{}\"", console.address, console.link);
+    assert!(std::fs::read_to_string(page).unwrap().contains(&redirect));
     assert_eq!(http(&console.address, "PUT /v1/kv?key=k", &[&console.sign_in()], "v").0, 200);
     assert_eq!(succeeds(c, "kv get k").text().trim_end(), "v");
+    assert!(Command::new("kill").arg(console.child.id().to_string()).status().unwrap().success());
+    eventually(|| !page.exists());
 
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let line = format!("console --no-open --port {}", taken.local_addr().unwrap().port());

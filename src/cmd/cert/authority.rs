@@ -34,12 +34,8 @@ struct CaView {
     fingerprint: String,
     /// In PEM format.
     certificate: String,
-    /// The fingerprint of the gateway CA. Absent, like the next field, if the cluster did not return a
-    /// gateway CA.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    gateway_fingerprint: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    gateway_certificate: Option<String>,
+    gateway_fingerprint: String,
+    gateway_certificate: String,
 }
 
 /// Prints the cluster CA, which the context names, and then the gateway CA.
@@ -51,20 +47,14 @@ pub async fn print(ui: &Ui, global: &Global) -> CommandResult {
         return Err(Failure::new(Exit::No, "this cluster has no certificates")
             .because("it was started with --insecure, so its nodes do not use TLS"));
     };
-    let gateway = certs::gateway_authority(&client).await.ok();
-    if gateway.is_none() {
-        ui.warn(
-            "cannot get the gateway CA (needed by clients without Ed25519): the meta shard has no leader, \
-             or its leader runs an older release",
-        );
-    }
+    let gateway = certs::gateway_authority(&client).await?;
     let view = CaView {
         fingerprint: fingerprint(&ca_der),
         certificate: pem::encode("CERTIFICATE", &ca_der),
-        gateway_fingerprint: gateway.as_deref().map(fingerprint),
-        gateway_certificate: gateway.map(|der| pem::encode("CERTIFICATE", &der)),
+        gateway_fingerprint: fingerprint(&gateway),
+        gateway_certificate: pem::encode("CERTIFICATE", &gateway),
     };
-    let bundle = || view.certificate.clone() + view.gateway_certificate.as_deref().unwrap_or_default();
+    let bundle = || view.certificate.clone() + &view.gateway_certificate;
     ui.show(&view, bundle, bundle)?;
     Ok(Exit::Done)
 }

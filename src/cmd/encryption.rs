@@ -103,7 +103,7 @@ impl Encryption {
                 let before = status(&data)?;
                 request_rotation(&data, global.timeout.unwrap_or(ROTATION_TIMEOUT)).await?;
                 let after = status(&data).map_err(Failure::after_changes)?;
-                check_switch(&ui, &before, &after, to)?;
+                check_switch(&before, &after, to)?;
                 after
             }
         };
@@ -130,28 +130,25 @@ async fn print_key_ids(ui: &Ui, source: &UnlockKeyArgs) -> CommandResult {
     Ok(Exit::Done)
 }
 
-/// Fails if the unlock key is not the `expected` one. Otherwise an unchanged key gets only a warning, because the caller
-/// may want to replace just the node key.
-fn check_switch(
-    ui: &Ui,
-    before: &StatusView,
-    after: &StatusView,
-    expected: Option<String>,
-) -> Result<(), Failure> {
+/// Fails if the unlock key is not the `expected` one, or without an expectation, if nothing was left to switch to. After
+/// a success, the caller removes the old key.
+fn check_switch(before: &StatusView, after: &StatusView, expected: Option<String>) -> Result<(), Failure> {
     const HINT: &str = "make the new key the first line of the source that the node reads, and rotate again";
     let needed = after.unlock_key.as_deref().unwrap_or_default();
-    match expected {
+    let was_unfinished = before.node_keys.len() > 1;
+    let (error, hint) = match expected {
         Some(expected) if expected != needed => {
-            return Err(Failure::new(Exit::No, format!("the node has not switched to key {expected}"))
-                .because(format!("the first key of its source is {needed}, which the directory needs"))
-                .hint(format!("keep key {needed}; {HINT}")));
+            (format!("the node has not switched to key {expected}"), format!("keep key {needed}; {HINT}"))
         }
-        None if before.unlock_key == after.unlock_key => ui.warn(&format!(
-            "the unlock key is still {needed}, so do not remove it; only the node key was replaced. To switch, {HINT}"
-        )),
-        _ => {}
-    }
-    Ok(())
+        None if before.unlock_key == after.unlock_key && !was_unfinished => (
+            format!("the unlock key is still {needed}"),
+            format!("keep key {needed}; {HINT}; to replace only the node key, pass --to {needed}"),
+        ),
+        _ => return Ok(()),
+    };
+    Err(Failure::new(Exit::No, error)
+        .because(format!("the first key of its source is {needed}, which the directory needs"))
+        .hint(hint))
 }
 
 fn status(data: &Path) -> Result<StatusView, Failure> {

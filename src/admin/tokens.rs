@@ -35,8 +35,14 @@ pub async fn for_nodes(client: &Client, ttl_ms: u64, uses: u32) -> Result<Outcom
     let (reply, outcome) =
         Request::new(Body::TokenNew(TokenNew { ttl_ms, uses }), "cannot create a token").send(client).await?;
     let TokenRecord { id, expires_at_ms, .. } = only(reply.tokens, "token", LIST)?;
-    let command = format!("nomad serve --data DIR --join {} --token {}", addresses(client), reply.token);
+    let command = join_command(&reply.token, &format!("--join {}", addresses(client)));
     Ok(outcome.with(SHOWN_ONCE, Issued { id, token: reply.token, expires_at_ms, command }))
+}
+
+/// The command that joins a node through `members`, an option of `nomad serve`. The token is in the environment,
+/// because every user of a machine can read the arguments of a process.
+pub fn join_command(token: &str, members: &str) -> String {
+    format!("NODENOMAD_TOKEN={token} nomad serve --data DIR {members}")
 }
 
 pub async fn for_user(client: &Client, user: &str, ttl_ms: u64) -> Result<Outcome<Issued>, Error> {

@@ -58,8 +58,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// (or `local-2` and so on if another cluster has that name), or with `-c DIR/admin.toml`. On a terminal,
 /// press + to add a node, - to drain one, or k to kill one, and watch the effect with nomad top.
 ///
-/// REST, gRPC and the web console are at 127.0.0.1:7300 if that port is free. Every program on this machine can
-/// use them as the administrator, without a password.
+/// REST, gRPC and the web console are at 127.0.0.1:7300 if that port is free. On Linux, the programs of your
+/// Unix user act as the administrator there, without a password. Other users must authenticate.
 ///
 /// With --temporary, the cluster is a disposable database for tests. It uses free ports, prints its addresses
 /// as NAME=VALUE lines (or as JSON with -o jsonl), and is deleted when this process or its parent ends. With a
@@ -184,7 +184,7 @@ async fn supervise(ui: &Ui, dir: &Path, nodes: &mut Vec<LocalNode>, options: &Up
     let mut keys = KeypressReader::open();
     print_next_steps(ui, dir, &files, &command_prefix);
     if let Some(port) = redis {
-        ui.note(&format!("Redis clients can connect to 127.0.0.1:{port} without a password."));
+        ui.note(&format!("Your Redis clients can connect to 127.0.0.1:{port} without a password."));
     }
     ui.note("\nCtrl-C stops the nodes; nomad up restarts them with their data.");
     if keys.is_some() {

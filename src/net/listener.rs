@@ -5,6 +5,8 @@
 //! Dropping a [`ConnectionPermit`] releases its capacity. The listener survives accept errors, such as
 //! running out of file descriptors. It does not read or write data, or authenticate clients.
 
+pub mod socket_owner;
+
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};

@@ -41,6 +41,7 @@ use super::heap;
 use super::history::recorder::Recorder;
 use super::http::STARTING;
 use super::incarnation::is_log_outdated;
+use super::meta::controller::admin::AdminError;
 use super::meta::join::{self, JoinError};
 use super::process::{self, memory_bytes};
 use super::readiness::Readiness;
@@ -62,7 +63,7 @@ use previous_address::check_previous_address;
 const READY_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long startup waits for the node to catch up, so that `/readyz` usually succeeds as soon as `node.json` exists.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
-/// The lifetime and number of uses of the join token that a bootstrap prints.
+/// The lifetime and number of uses of the join token that a bootstrap prints on a terminal.
 const FIRST_TOKEN: TokenNew = TokenNew { ttl_ms: 24 * 3600 * 1000, uses: 100 };
 /// Run files can keep the open file limit divided by this number open, up to the maximum. The rest is for the replicas'
 /// manifests, the log and connections.
@@ -126,8 +127,6 @@ pub struct ReadyInfo {
     /// The node's advertised address.
     pub quic: String,
     pub http: String,
-    /// After a bootstrap: a token with which other nodes can join.
-    pub join_token: Option<String>,
     /// After a bootstrap: the administrator's identity. `None` on an insecure cluster.
     pub admin: Option<Identity>,
     pub bootstrapped: bool,
@@ -161,8 +160,6 @@ pub enum StartError {
     Node(#[from] NodeError),
     #[error("cannot create the first user: {0}")]
     FirstUser(String),
-    #[error("cannot create the first join token: {0}")]
-    FirstToken(String),
     #[error("the node stopped before it was ready")]
     Stopped(StopReason),
 }
@@ -310,6 +307,12 @@ impl Server {
         self.encryption.clone()
     }
 
+    /// Creates a join token on the node that has just created the cluster, and so leads the meta shard.
+    pub async fn first_token(&self) -> Result<String, AdminError> {
+        let body = Some(admin_request::Body::TokenNew(FIRST_TOKEN));
+        Ok(self.node.requests.controller.serve(AdminRequest { body, on_behalf_of: None }).await?.token)
+    }
+
     /// The members as this node knows them.
     pub fn members(&self) -> Vec<NodeRecord> {
         join::members(&self.node.view.current().map)
@@ -425,7 +428,7 @@ fn history_recorder(node: &Node) -> Recorder {
 }
 
 /// Advertises the node's HTTP address to the cluster, and collects the information for the operator. After a
-/// bootstrap, this creates the first user and join token.
+/// bootstrap, this creates the first user.
 async fn announce(
     node: &Node,
     ready: &Initialised,
@@ -446,29 +449,15 @@ async fn announce(
         }
         _ => None,
     };
-    let bootstrapped = ready.fresh && ready.member.bootstrap.is_some();
-    // Founders that share a secret need no token, and a token in a log would outlive a rotation of the secret.
-    let has_secret = ready.member.bootstrap.as_ref().is_some_and(|bootstrap| bootstrap.founding.is_some());
-    let join_token = match bootstrapped && !has_secret {
-        true => Some(first_token(node).await?),
-        false => None,
-    };
     Ok(ReadyInfo {
         node: ready.member.node,
         cluster_id: ready.member.cluster_id.clone(),
         quic,
         http,
-        join_token,
         admin,
-        bootstrapped,
+        bootstrapped: ready.fresh && ready.member.bootstrap.is_some(),
         insecure: ready.member.insecure,
     })
-}
-
-async fn first_token(node: &Node) -> Result<String, StartError> {
-    let request = AdminRequest { body: Some(admin_request::Body::TokenNew(FIRST_TOKEN)), on_behalf_of: None };
-    let response = node.requests.controller.serve(request).await;
-    response.map(|response| response.token).map_err(|error| StartError::FirstToken(error.to_string()))
 }
 
 /// Waits until this node appears in the cluster metadata and knows a leader of the meta shard, and then briefly until

@@ -28,8 +28,10 @@ class Application:
     def __init__(self, release: Release) -> None:
         self._release = release
         self._numbers = count()
-        self._token = release.nomad(FOUNDER, "user", "token", "admin", "--output=raw")
-        authority = release.query(FOUNDER, "cert", "ca")
+        # An encrypted directory has no context.
+        context = [] if "encryption" in release.values else [FOUNDER]
+        self._token = release.nomad(*context, "user", "token", "admin", "--output=raw")
+        authority = release.query(*context, "cert", "ca")
         self._fingerprint = authority["fingerprint"]
         self.trust = ssl.create_default_context(cadata=authority["certificate"] + authority["gateway_certificate"])
         self.acknowledged: dict[str, str] = {}

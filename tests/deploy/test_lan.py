@@ -49,7 +49,7 @@ def test_nodes_join_the_cluster_of_their_secret_or_token(nomad: Path, network: N
     first = start("first", "--secret-file", secret, "--bootstrap").ready()
     # A second --bootstrap, as after a lost disk, must not create another cluster.
     repeated = start("repeated", "--secret-file", secret, "--bootstrap")
-    guest = start("guest", *other.process.output().split("--peers lan")[1].split()[:2])
+    guest = start("guest", "--token", other.command(other.data / "admin.toml", "token new -o raw").strip())
     assert early.cluster() == repeated.cluster() == first.cluster() != other.cluster() == guest.cluster()
 
 

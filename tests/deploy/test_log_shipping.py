@@ -71,8 +71,7 @@ def test_lines_from_the_journal_and_from_pods_arrive_after_an_outage(tmp_path: P
         machine, database = network.add_host("machine"), network.add_host("elasticsearch")
         lines = node_output(machine, tmp_path)
         assert {line.startswith("{") for line in lines} == {True, False}
-        shipped = [line for line in lines if "nn1." not in line]
-        assert len(shipped) == len(lines) - 1
+        assert not any("nn1." in line for line in lines)
 
         (tmp_path / "log/containers").mkdir(parents=True)
         machine.mount(tmp_path / "log", "/var/log")
@@ -93,13 +92,13 @@ def test_lines_from_the_journal_and_from_pods_arrive_after_an_outage(tmp_path: P
 
         rsyslog.wait_until(lambda: "suspending" in rsyslog.output(), "rsyslog has noticed that the server is down")
         with bulk_api(database) as documents:
-            rsyslog.wait_until(lambda: len(documents) >= 2 * len(shipped), "all lines have arrived")
+            rsyslog.wait_until(lambda: len(documents) >= 2 * len(lines), "all lines have arrived")
             rsyslog.stop()
 
-    assert len(documents) == 2 * len(shipped)
+    assert len(documents) == 2 * len(lines)
     for host in ("machine", "db-0_shop"):
         received = [document for document in documents if document["host"] == host]
-        for line, document in zip(shipped, received, strict=True):
+        for line, document in zip(lines, received, strict=True):
             assert datetime.fromisoformat(document["timestamp"]).tzinfo
             if line.startswith("{"):
                 assert document == json.loads(line) | {"host": host}

@@ -2,13 +2,14 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
+use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 
 use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::support::commands::eventually;
-use crate::support::program;
+use crate::support::{program, skip};
 
 /// Runs a shell line in which `$0` is the executable. All directories that it could write to are in `home`.
 fn shell(home: &TempDir, line: &str) -> Command {
@@ -73,6 +74,32 @@ fn the_context_serves_the_sdks_even_after_nomad_has_updated_it() {
     child.kill().unwrap();
     child.wait().unwrap();
     assert!(response.contains(r#""admin""#) && response.contains(r#""token""#), "{response}");
+}
+
+#[test]
+fn another_unix_user_needs_a_credential() {
+    const NOBODY: u32 = 65_534;
+    if !rustix::process::geteuid().is_root() {
+        return skip("root", "only root can run a client as another user");
+    }
+    let home = TempDir::new().unwrap();
+    let mut child = shell(&home, r#"exec "$0" up --temporary -o jsonl"#).spawn().unwrap();
+    let mut line = String::new();
+    BufReader::new(child.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
+    let addresses: Value = serde_json::from_str(&line).unwrap();
+    let first_line = |uid: u32, url: &str, request: &str| {
+        let port = addresses[url].as_str().unwrap().rsplit(':').next().unwrap();
+        let script = format!(r"exec 3<>/dev/tcp/127.0.0.1/{port}; printf '{request}\r\n' >&3; head -n 1 <&3");
+        let output = Command::new("bash").args(["-c", &script]).uid(uid).current_dir("/").output().unwrap();
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let whoami = r"GET /v1/whoami HTTP/1.1\r\nhost: localhost\r\n";
+    let [own, other] =
+        [0, NOBODY].map(|uid| first_line(uid, "http_url", whoami) + &first_line(uid, "redis_url", "SET k v"));
+    child.kill().unwrap();
+    child.wait().unwrap();
+    assert_eq!(own, "HTTP/1.1 200 OK\r\n+OK\r\n");
+    assert!(other.starts_with("HTTP/1.1 401 Unauthorized\r\n-NOAUTH"), "{other}");
 }
 
 #[test]

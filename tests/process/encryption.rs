@@ -95,15 +95,30 @@ async fn marker_appears_in_no_file_after_flushes_and_migrations() {
     assert!(!cluster.nodes[1].run_files().is_empty(), "the search must include encrypted runs");
     for dir in cluster.nodes[..3].iter().map(|node| &node.dir).chain([&log]) {
         assert_eq!(files_with(dir, MARKER), "");
-        assert_eq!(
-            files_with(dir, "PRIVATE KEY").replace(cluster.context().to_str().unwrap(), "").trim(),
-            ""
-        );
+        assert_eq!(files_with(dir, "PRIVATE KEY"), "");
         assert_eq!(files_with(dir, &key(1)), "");
     }
     assert!(!cluster.logs().contains(&key(1)) && !cluster.logs().contains(&key(3)));
     cluster.restart_all();
     assert_eq!(succeeds(&cluster, &format!("kv get {MARKER}/2/7")).text(), value);
+}
+
+#[test]
+fn encrypted_directory_keeps_no_context() {
+    let mut cluster = Cluster::new(1);
+    cluster.nodes[0].env = vec![(KEY_FILE, key_file(&cluster, "key", &[1]))];
+    cluster.restart_all_with(&["--bootstrap"]);
+    let dir = cluster.nodes[0].dir.clone();
+    assert_eq!(files_with(&dir, "PRIVATE KEY"), "");
+    succeeds(&cluster, "kv put k v");
+    assert!(cluster.logs().contains("nomad user cert admin"), "{}", cluster.logs());
+
+    // As release 0.5.0 left it.
+    cluster.nodes[0].kill();
+    fs::copy(cluster.context(), dir.join("admin.toml")).unwrap();
+    cluster.nodes[0].restart();
+    assert_eq!(files_with(&dir, "PRIVATE KEY"), "");
+    assert_eq!(succeeds(&cluster, "kv get k").text(), "v");
 }
 
 #[test]
@@ -153,7 +168,7 @@ async fn key_is_rotated_under_load() {
     writers.wait_for(100, LIMIT).await;
     // Only the first key of the source can become the unlock key.
     key_file(&cluster, "key", &[1, 2]);
-    assert!(succeeds(&cluster, &rotate).err.contains(&format!("the unlock key is still {}", key_id(1))));
+    assert!(fails(&cluster, &rotate, 1).err.contains(&format!("the unlock key is still {}", key_id(1))));
     for new in [2, 3] {
         writers.wait_for(100, LIMIT).await;
         let before = succeeds(&cluster, &status).json();
@@ -213,6 +228,7 @@ fn unfinished_rotation_is_a_warning_until_one_succeeds() {
     }
     fs::remove_file(obstacle).unwrap();
     succeeds(&cluster, &rotate);
+    assert!(fails(&cluster, &rotate, 1).err.contains(&format!("the unlock key is still {}", key_id(2))));
     let doctor = run(&cluster, "doctor");
     assert!(!doctor.text().contains(WARNING), "{}", doctor.text());
 }

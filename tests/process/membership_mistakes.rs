@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use crate::support::commands::{CommandOutput, fails, run, run_with_input, succeeds};
 use crate::support::stalls::repeat_if_stalled;
-use crate::support::{Cluster, NOMAD};
+use crate::support::terminal::Terminal;
+use crate::support::{Cluster, NOMAD, program};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -163,14 +164,52 @@ async fn a_split_or_merge_reports_which_node_it_waits_for() {
 }
 
 #[test]
+fn output_that_is_not_a_terminal_gets_no_join_token() {
+    for format in ["human", "json"] {
+        let mut cluster = Cluster::new(1);
+        let mut lines = cluster.nodes[0].spawn(&["--bootstrap", "--log-format", format]);
+        let printed: Vec<String> = lines.by_ref().take(3).map(Result::unwrap).collect();
+        let output = printed.join("\n") + &cluster.logs();
+        assert!(!output.contains("nn1.") && output.contains("nomad token new"), "{output}");
+        assert_eq!(succeeds(&cluster, "token ls -o raw").text(), "");
+        let issued = succeeds(&cluster, "token new -o json").json();
+        let (token, members) = (issued["token"].as_str().unwrap(), cluster.quic(0));
+        assert_eq!(
+            issued["join"],
+            format!("NODENOMAD_TOKEN={token} nomad serve --data DIR --join {members}")
+        );
+    }
+}
+
+#[test]
 fn the_first_join_token_is_as_documented() {
-    let cluster = Cluster::single();
+    let mut cluster = Cluster::new(2);
+    let mut serve = Command::new(program());
+    serve.args([
+        "serve",
+        "--bootstrap",
+        "--listen",
+        "127.0.0.1:0",
+        "--no-context",
+        "--log-level",
+        "error",
+        "--data",
+    ]);
+    serve.arg(&cluster.nodes[0].dir);
+    let terminal = Terminal::start(serve, 300, 30);
+    terminal.wait_for(&["NODENOMAD_TOKEN=nn1.", "only this machine can reach"]);
     let token = &succeeds(&cluster, "token ls -o json").json()[0];
     let number = |field: &str| token[field].as_u64().unwrap();
     let hours = (number("expires_at_ms") - number("created_at_ms")) / 3_600_000;
     let sentence = format!("valid for {hours} hours and {} nodes", number("uses_left"));
     let page = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/running.md"));
     assert!(page.unwrap().contains(&sentence), "docs/running.md does not say: {sentence}");
+
+    let screen = terminal.text();
+    let command = screen.lines().find_map(|line| line.trim().strip_prefix("NODENOMAD_TOKEN=")).unwrap();
+    let (token, options) = command.split_once(" nomad serve --data DIR ").unwrap();
+    cluster.nodes[1].env.push(("NODENOMAD_TOKEN", token.to_owned()));
+    cluster.nodes[1].start(&options.split(' ').collect::<Vec<_>>());
 }
 
 #[test]

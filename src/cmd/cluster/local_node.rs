@@ -59,7 +59,7 @@ impl LocalNode {
         }
     }
 
-    /// Lets HTTP clients act as `user` without a password, from the next start on.
+    /// Lets this Unix user's HTTP clients act as `user` without a password, from the next start on.
     pub fn with_http_user(self, user: &'static str) -> LocalNode {
         LocalNode { http_user: Some(user), ..self }
     }
@@ -105,7 +105,8 @@ impl LocalNode {
         let mut command = Command::new(exe);
         command.arg("serve").arg("--data").arg(&self.data_dir);
         let http = format!("127.0.0.1:{}", self.http_port);
-        command.args(["--listen", "127.0.0.1:0", "--http", &http, "--no-context"]).args(args);
+        command.args(["--listen", "127.0.0.1:0", "--http", &http, "--no-context", "--own-user-only"]);
+        command.args(args);
         command.args(self.http_user.into_iter().flat_map(|user| ["--http-user", user]));
         remove_nomad_env(&mut command);
         if let Some(token) = token {

@@ -15,14 +15,30 @@ use crate::serve::options::{ServeConfig, StartMode};
 use nodenomad_node::member;
 use nodenomad_node::server::ReadyInfo;
 
+pub const HOW_TO_GET_A_CONTEXT: &str = "to get an administrator's context, set NODENOMAD_DATA and the source of \
+     the encryption key, and run nomad user cert admin --file FILE, with a FILE on another disk";
+
 /// Returns the path of the administrator's context in a data directory.
 pub fn admin_file(data: &Path) -> PathBuf {
     data.join("admin.toml")
 }
 
 /// Stores the administrator's context in the data directory, if this node has just created the cluster.
-pub fn store_admin_context(data: &Path, ready: &ReadyInfo) -> io::Result<()> {
-    admin_context(ready).map_or(Ok(()), |admin| admin.store(&admin_file(data)))
+///
+/// In an encrypted directory, that private key would let the thief of the disk read all data from the running
+/// cluster. Such a directory gets no context, and loses one that an earlier release has left. No access is lost,
+/// because the node's key can issue another.
+pub fn store_admin_context(data: &Path, ready: &ReadyInfo, is_encrypted: bool) -> io::Result<()> {
+    let file = admin_file(data);
+    if !is_encrypted || ready.insecure {
+        return admin_context(ready).map_or(Ok(()), |admin| admin.store(&file));
+    }
+    // A symbolic link holds no key.
+    if file.symlink_metadata().is_ok_and(|metadata| metadata.is_file()) {
+        std::fs::remove_file(&file)?;
+        tracing::warn!("removed {}, because it was not encrypted; {HOW_TO_GET_A_CONTEXT}", file.display());
+    }
+    Ok(())
 }
 
 /// Adds the administrator's context to the user's contexts, prints its name, and returns its path.
@@ -188,7 +204,7 @@ mod tests {
             ServerOptions { data_dir: data.to_owned(), ..options },
             Box::new(|ready, _| {
                 assert!(!data.join("node.json").exists());
-                store_admin_context(data, ready)
+                store_admin_context(data, ready, false)
             }),
         );
         let server = server.await.unwrap();

@@ -2,7 +2,7 @@
 //!
 //! Configures a node from flags, the environment and a file, and runs it until it receives a signal. Once
 //! ready, the node writes `DIR/node.json` with its addresses. The node that creates the cluster also writes
-//! `DIR/admin.toml`, the administrator's context, and keeps its endpoints up to date as members change.
+//! `DIR/admin.toml`, the administrator's context, unless DIR is encrypted, and keeps its endpoints up to date.
 //!
 //! After the first SIGTERM or SIGINT, the node fails `/readyz`, serves for `--shutdown-delay` and then for up to
 //! `--shutdown-wait`, transfers leadership, drains requests and exits with 0. A further signal ends the wait, or else

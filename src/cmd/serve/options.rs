@@ -37,10 +37,10 @@ pub const ZONE_MAX_BYTES: usize = locality::NAME_MAX_BYTES;
 /// cluster in any start order, and a node with an empty directory replaces its predecessor.
 ///
 /// Or create the cluster on the first node: `nomad serve --data DIR --bootstrap`. It prints the command to run
-/// on the other nodes: `nomad serve --data DIR --join HOST:PORT --token T`. To restart a node on its existing
-/// directory, neither flag is needed; there, --join without a token only supplies addresses to try if all
-/// other nodes have moved. The new cluster's context is named `default`, or `default-2` and so on if another
-/// cluster has that name.
+/// on the other nodes: `NODENOMAD_TOKEN=T nomad serve --data DIR --join HOST:PORT`. To restart a node on its
+/// existing directory, neither flag is needed; there, --join without a token only supplies addresses to try if
+/// all other nodes have moved. The new cluster's context is named `default`, or `default-2` and so on if
+/// another cluster has that name.
 ///
 /// Flags override environment variables, which override the --config file, which overrides the defaults. The
 /// file is TOML, with the flag names as keys: `listen = "10.0.0.1:7300"`, `split-at = ["g", "t"]`,
@@ -148,6 +148,11 @@ pub struct Serve {
     /// With --redis: default user for unauthenticated Redis connections from localhost
     #[arg(long, value_name = "NAME", env = "NODENOMAD_REDIS_USER", hide_env_values = true)]
     pub redis_user: Option<String>,
+
+    /// Apply --http-user and --redis-user only to the Unix user of this process, as `nomad up` does
+    #[arg(long, hide = true)]
+    #[serde(skip)]
+    pub own_user_only: bool,
 
     /// With --redis: present the gateways that have this option as a Redis Cluster, so that cluster clients
     /// switch to another node when one fails
@@ -440,6 +445,7 @@ impl Serve {
             given_http,
             http_options: HttpOptions {
                 guest: self.http_user.or(file.http_user),
+                guest_uid: self.own_user_only.then(|| rustix::process::geteuid().as_raw()),
                 hosts: if self.http_host.is_empty() { file.http_host } else { self.http_host },
                 proxies: if self.http_proxy.is_empty() { file.http_proxy } else { self.http_proxy },
             },
@@ -587,7 +593,8 @@ fn parse_listen_address(text: &str) -> Result<SocketAddr, String> {
 /// Returns the names of all settings.
 fn setting_names() -> Vec<String> {
     let command = <Serve as clap::Args>::augment_args(clap::Command::new("serve"));
-    command.get_arguments().filter_map(|arg| arg.get_long().map(str::to_owned)).collect()
+    let visible = command.get_arguments().filter(|arg| !arg.is_hide_set());
+    visible.filter_map(|arg| arg.get_long().map(str::to_owned)).collect()
 }
 
 fn resolve_start_mode(
@@ -597,10 +604,10 @@ fn resolve_start_mode(
 ) -> Result<StartMode, Failure> {
     if bootstrap && !join.is_empty() {
         return Err(Failure::usage("--bootstrap and --join cannot be used together")
-            .hint("--bootstrap on the first machine, --join HOST:PORT --token T on the others"));
+            .hint("--bootstrap on the first machine, --join HOST:PORT and NODENOMAD_TOKEN on the others"));
     }
     if let Some(invalid) = join.iter().find(|text| !is_endpoint(text)) {
-        return Err(Failure::usage(invalid_endpoint_message(invalid)).hint("--join HOST:PORT --token T"));
+        return Err(Failure::usage(invalid_endpoint_message(invalid)).hint("--join HOST:PORT"));
     }
     Ok(match (bootstrap, join.is_empty()) {
         (true, _) => StartMode::Bootstrap,

@@ -1,8 +1,8 @@
 //! Starts a node and runs it until it receives a signal.
 //!
 //! Guarantees: `node.json` is written and the ready line is printed only after the node is serving and the
-//! administrator's context is on disk. That context follows membership changes within seconds. The
-//! configuration is resolved by `options`.
+//! administrator's context is on disk, unless the directory is encrypted. That context follows membership changes
+//! within seconds. The configuration is resolved by `options`.
 
 use std::io;
 use std::net::SocketAddr;
@@ -24,6 +24,7 @@ use crate::private_file;
 use crate::serve::options::{Serve, ServeConfig, StartMode};
 use crate::serve::systemd::Notifier;
 use crate::serve::{addresses, backups, contexts};
+use nodenomad_admin::tokens;
 use nodenomad_gateway::Host;
 use nodenomad_gateway::operator_certificate::OperatorCertificate;
 use nodenomad_model::locality::Locality;
@@ -84,8 +85,7 @@ impl Serve {
         let redis = start_redis_gateway(&config, &server, &host).await?;
         super::otlp::start(server.handle());
         drop(starting);
-        let ready = server.ready_info();
-        let contexts = announce(&ui, &config, ready, redis)?;
+        let contexts = announce(&ui, &config, &server, redis).await?;
         serve_until_signal(&server, &contexts, &mut signals).await?;
         let _stopping = readiness.hold("the node is stopping");
         stop(&server, &config, notifier, &mut signals).await
@@ -178,6 +178,7 @@ async fn start_redis_gateway(
     };
     let options = nodenomad_redis::GatewayOptions {
         guest: config.redis_user.clone(),
+        guest_uid: config.http_options.guest_uid,
         cluster_mode: config.redis_cluster,
         sentinel_name: config.redis_sentinel_name.clone(),
     };
@@ -200,7 +201,7 @@ async fn start(
     let keys = unlock_keys(config).await?;
     let mut host = None;
     let before_ready = |ready: &ReadyInfo, node: NodeHandle| {
-        contexts::store_admin_context(&config.data, ready)?;
+        contexts::store_admin_context(&config.data, ready, !keys.is_empty())?;
         nodenomad_services::start(node.clone(), Services::all(backups::opener(node.exec)), Rng::system());
         nodenomad_http::open(
             host.insert(Host::start(node, certificate, Rng::system())),
@@ -292,25 +293,26 @@ fn stop_failure(stopped: &StopReason) -> Failure {
                  to make a separate cluster of copied directories, run nomad recover apply BACKUP --data DIR (one --data \
                  for each), and nomad restore BACKUP in a new cluster; if this node runs nowhere else, keep this \
                  directory, run nomad node remove NODE, and then \
-                 nomad serve --data AN_EMPTY_DIR --join HOST:PORT --token T",
+                 NODENOMAD_TOKEN=T nomad serve --data AN_EMPTY_DIR --join HOST:PORT",
             ),
         StopReason::Revoked => Failure::new(Exit::Forbidden, "this node's certificate was revoked")
             .because("the other members no longer accept its key")
-            .hint("nomad node remove NODE --force, then nomad serve --data AN_EMPTY_DIR --join HOST:PORT --token T"),
+            .hint("nomad node remove NODE --force, then NODENOMAD_TOKEN=T nomad serve --data AN_EMPTY_DIR --join HOST:PORT"),
         StopReason::Removed => Failure::new(Exit::Forbidden, "this node was removed from the cluster")
             .because("its data is on other nodes, and its directory is no longer needed")
-            .hint("to add this machine again: nomad serve --data AN_EMPTY_DIR --join HOST:PORT --token T"),
+            .hint("to add this machine again: NODENOMAD_TOKEN=T nomad serve --data AN_EMPTY_DIR --join HOST:PORT"),
     }
 }
 
 /// Prints the ready line and the join command, and saves the context. Returns the context files to keep up to
 /// date.
-fn announce(
+async fn announce(
     ui: &Ui,
     config: &ServeConfig,
-    ready: &ReadyInfo,
+    server: &Server,
     redis: Option<SocketAddr>,
 ) -> Result<Vec<PathBuf>, Failure> {
+    let ready = server.ready_info();
     let (quic, http) = (ready.quic.to_string(), ready.http.to_string());
     let (node, cluster_id) = (ready.node, ready.cluster_id.clone());
     let mut line = format!("ready: node {node} quic={quic} http={http} cluster={cluster_id}");
@@ -322,23 +324,34 @@ fn announce(
         ui.warn("this cluster is insecure: any client that can connect can read and write all data");
     }
     ui.line(&line)?;
-    match &ready.join_token {
-        Some(token) if !ui.is_quiet() => {
-            ui.line("on the next machine:")?;
-            let members =
-                if config.lan { "--peers lan".to_owned() } else { format!("--join {}", ready.quic) };
-            ui.line(&format!("  nomad serve --data DIR {members} --token {token}"))?;
-            if quic.parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback()) {
-                ui.note(&format!(
-                    "only this machine can reach {quic}; to join a node here, add --listen with a free port"
-                ));
-            }
-        }
-        _ => {}
+    // Founders that share a secret need no token.
+    if ready.bootstrapped && config.start_mode == StartMode::Bootstrap && !ui.is_quiet() {
+        print_join_command(ui, config, server).await?;
     }
     let own = if config.no_context { None } else { contexts::add_to_user_contexts(ui, ready) };
+    if own.is_none() && ready.admin.is_some() && config.key_source.is_some() {
+        ui.note(contexts::HOW_TO_GET_A_CONTEXT);
+    }
     let admin_file = Some(contexts::admin_file(&config.data)).filter(|file| file.exists());
     Ok(own.into_iter().chain(admin_file).collect())
+}
+
+/// A token admits a node that reads all data, so only a terminal gets one. Any other output may be a log.
+async fn print_join_command(ui: &Ui, config: &ServeConfig, server: &Server) -> Result<(), Failure> {
+    let quic = &server.ready_info().quic;
+    let token = if ui.stdout_is_terminal() { server.first_token().await.ok() } else { None };
+    let members = if config.lan { "--peers lan".to_owned() } else { format!("--join {quic}") };
+    ui.line(match token {
+        Some(_) => "on the next machine:",
+        None => "on the next machine, with a token from nomad token new:",
+    })?;
+    ui.line(&format!("  {}", tokens::join_command(token.as_deref().unwrap_or("TOKEN"), &members)))?;
+    if quic.parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback()) {
+        ui.note(&format!(
+            "only this machine can reach {quic}; to join a node here, add --listen with a free port"
+        ));
+    }
+    Ok(())
 }
 
 /// Rejects a new data directory if the options do not say how to create or join a cluster.
@@ -359,12 +372,14 @@ fn check_directory(config: &ServeConfig) -> Result<(), Failure> {
             return Err(Failure::usage("--peers lan needs a token or a secret to join a cluster")
                 .because(format!("{dir} does not belong to a cluster yet"))
                 .hint(
-                    "add --bootstrap on the first machine, and --token T or --secret-file F on the others",
+                    "add --bootstrap on the first machine, and NODENOMAD_TOKEN or --secret-file F on the others",
                 ));
         }
         return Err(Failure::usage(format!("there is no node in {dir}"))
             .because("the directory is empty, and neither --bootstrap nor --join was given")
-            .hint(format!("nomad serve --data {dir} --bootstrap, or with --join HOST:PORT --token T")));
+            .hint(format!(
+                "nomad serve --data {dir} --bootstrap, or with --join HOST:PORT and NODENOMAD_TOKEN"
+            )));
     }
     Ok(())
 }
@@ -442,7 +457,7 @@ fn classify(error: &StartError) -> (Exit, &'static str) {
     }
     match error {
         StartError::NotInitialised { .. } => {
-            (Exit::Usage, "rerun with --bootstrap, or with --join and --token")
+            (Exit::Usage, "rerun with --bootstrap, or with --join and NODENOMAD_TOKEN")
         }
         StartError::Directory { source, .. } => match source.kind() {
             io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof | io::ErrorKind::NotFound => {
@@ -484,9 +499,7 @@ fn classify(error: &StartError) -> (Exit, &'static str) {
         StartError::Node(NodeError::Wal(WalError::Lost(_))) => (Exit::Damaged, LOST),
         StartError::Node(NodeError::Replica(ReplicaError::SoleVoterDamaged { .. })) => (Exit::Damaged, LOST),
         StartError::Node(_) => (Exit::Damaged, DAMAGED),
-        StartError::FirstUser(_) | StartError::FirstToken(_) | StartError::Stopped(_) => {
-            (Exit::Unreachable, RETRY)
-        }
+        StartError::FirstUser(_) | StartError::Stopped(_) => (Exit::Unreachable, RETRY),
     }
 }
 

@@ -15,6 +15,7 @@
 //!   `access::the_requests_of_one_connection_can_have_different_tokens`.
 
 use std::net::SocketAddr;
+use std::sync::OnceLock;
 
 use axum::http::header::AUTHORIZATION;
 use axum::http::{HeaderMap, HeaderValue};
@@ -27,6 +28,7 @@ use nodenomad_api::call::Via;
 use nodenomad_api::{Code, Problem};
 use nodenomad_gateway::{AuthError, Caller, Host};
 use nodenomad_net::identity::UserToken;
+use nodenomad_net::listener::socket_owner;
 
 /// What is known about the client of a connection.
 pub struct Peer {
@@ -36,11 +38,17 @@ pub struct Peer {
     /// The hash of the latest valid `Authorization` header, and its caller. Hashes are compared in constant time, which
     /// matters because the users of a proxy share its connections.
     last_token: Mutex<Option<(blake3::Hash, Caller)>>,
+    /// The Unix user of a local client, once a request has needed it.
+    uid: OnceLock<Option<u32>>,
 }
 
 impl Peer {
     pub fn new(transport: Transport, certificate: Option<Result<Caller, &'static str>>) -> Peer {
-        Peer { transport, certificate, last_token: Mutex::new(None) }
+        Peer { transport, certificate, last_token: Mutex::new(None), uid: OnceLock::new() }
+    }
+
+    fn uid(&self) -> Option<u32> {
+        *self.uid.get_or_init(|| socket_owner::uid(self.transport.remote, self.transport.local))
     }
 
     /// Returns the caller of the latest token, if the same client presents it again and it is still valid.
@@ -87,6 +95,10 @@ pub async fn authenticate(
         return Ok((caller, Via::Cookie));
     }
     match options.guest.as_deref().filter(|_| origin.is_local) {
+        Some(_) if options.guest_uid.is_some_and(|uid| peer.uid() != Some(uid)) => {
+            Err(Problem::new(Code::Unauthenticated, "the request has no credential")
+                .because("only the Unix user who runs this node needs none"))
+        }
         Some(guest) => {
             Ok((host.anonymous(origin.client, peer.transport.local, Some(guest)).await, Via::Guest))
         }

@@ -117,6 +117,8 @@ const DEFAULT_SENTINEL_NAME: &str = "mymaster";
 pub struct GatewayOptions {
     /// The user whose permissions unauthenticated connections from localhost get.
     pub guest: Option<String>,
+    /// If set, only the processes of this Unix user can be the guest.
+    pub guest_uid: Option<u32>,
     /// Whether the gateway reports itself as a node of a Redis Cluster.
     pub cluster_mode: bool,
     /// The master name for Sentinel clients, if it is not the default.
@@ -131,6 +133,7 @@ pub struct RedisGateway {
     interpreters: Arc<ScriptRuntime>,
     /// The default user for unauthenticated connections from localhost, if there is one.
     guest: Option<String>,
+    guest_uid: Option<u32>,
     /// Set in cluster mode.
     discovery: Option<Discovery>,
     sentinels: Discovery,
@@ -216,6 +219,7 @@ impl RedisGateway {
             waiters,
             interpreters: scripts,
             guest: options.guest,
+            guest_uid: options.guest_uid,
             discovery: options.cluster_mode.then(|| {
                 Discovery::new(
                     advertised_address(address, host.address()),

@@ -19,7 +19,7 @@ use super::App;
 
 const READ_ONLY: &str = "This key makes a change. To enable it, run: nomad top --allow-changes";
 const HOW_TO_JOIN: &str = "To add a node, create a token with `nomad token new`. On the new machine, run:\n\
-                           nomad serve --data DIR --listen 0.0.0.0:7300 --join MEMBER:7300 --token TOKEN";
+                           NODENOMAD_TOKEN=TOKEN nomad serve --data DIR --listen 0.0.0.0:7300 --join MEMBER:7300";
 
 impl App {
     /// Explains why a key has no effect.

@@ -448,9 +448,25 @@ impl Cluster {
         }
     }
 
-    /// The administrator's context file.
+    /// The administrator's context file. An encrypted directory has none, so the first call issues one with the key of
+    /// the running node.
     pub fn context(&self) -> PathBuf {
-        self.nodes[0].dir.join("admin.toml")
+        let (founder, issued) = (&self.nodes[0], self.dir().join("issued-admin.toml"));
+        if !founder.dir.join("keys.json").exists() {
+            return founder.dir.join("admin.toml");
+        }
+        if !issued.exists() {
+            let mut command = Command::new(program());
+            command.args(["user", "cert", "admin", "--file"]).arg(&issued).envs(founder.env.clone());
+            command.env("NODENOMAD_DATA", &founder.dir);
+            let output = command
+                .env("XDG_CONFIG_HOME", self.dir())
+                .env("XDG_STATE_HOME", self.dir())
+                .output()
+                .unwrap();
+            assert!(output.status.success(), "{output:?}");
+        }
+        issued
     }
 
     pub fn dir(&self) -> &Path {

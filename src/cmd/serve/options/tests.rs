@@ -190,7 +190,9 @@ fn shutdown_wait_is_a_duration_that_defaults_to_zero() {
 fn every_setting_has_a_variable_named_after_it() {
     let command = <Serve as clap::Args>::augment_args(clap::Command::new("serve"));
     // A variable would make this one-time confirmation permanent.
-    for arg in command.get_arguments().filter(|arg| arg.get_long() != Some("new-cluster")) {
+    for arg in
+        command.get_arguments().filter(|arg| arg.get_long() != Some("new-cluster") && !arg.is_hide_set())
+    {
         let name = format!("NODENOMAD_{}", arg.get_long().unwrap().to_uppercase().replace('-', "_"));
         assert_eq!(arg.get_env(), Some(name.as_ref()));
     }

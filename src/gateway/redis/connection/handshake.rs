@@ -17,6 +17,7 @@ use crate::connection::peer::{Peer, is_local};
 use crate::connection::transport::Transport;
 use nodenomad_gateway::TlsRefusal;
 use nodenomad_gateway::tls::{FIRST_BYTE, HANDSHAKE_TIMEOUT, TlsError};
+use nodenomad_net::listener::socket_owner;
 
 const NEEDS_TLS: &[u8] =
     b"-ERR remote connections require TLS: use redis-cli --tls --cacert FILE; `nomad cert ca` writes \
@@ -66,7 +67,10 @@ pub async fn accept(gateway: &RedisGateway, stream: TcpStream) -> Result<(Transp
     };
     let caller = match certified {
         Some(caller) => caller,
-        None => gateway.host.anonymous(from, to, gateway.guest.as_deref()).await,
+        None => {
+            let is_admitted = gateway.guest_uid.is_none_or(|uid| socket_owner::uid(from, to) == Some(uid));
+            gateway.host.anonymous(from, to, gateway.guest.as_deref().filter(|_| is_admitted)).await
+        }
     };
     Ok((stream, Peer { from, to, caller }))
 }

@@ -31,7 +31,7 @@ struct Url {
     database: Option<u8>,
 }
 
-/// Returns the source, and the database that its URL selects. Prompts for a password if a user has none.
+/// Returns the source, and the database that its URL selects. Prompts for the password of a user.
 pub async fn open(
     args: &[String],
     user: Option<String>,
@@ -54,20 +54,26 @@ pub async fn open(
     }
     let url = Url::parse(&args[0]).filter(|_| args.len() == 1).ok_or_else(|| {
         Failure::usage("the source is neither one server nor a list of files")
-            .hint("use HOST:PORT or redis[s]://[USER:PASSWORD@]HOST[:PORT][/DATABASE]")
+            .hint("use HOST:PORT or redis[s]://[USER@]HOST[:PORT][/DATABASE]")
     })?;
     if ca.is_some() && !url.uses_tls {
         return Err(Failure::usage("--source-ca needs a source with TLS")
             .hint("use a URL that starts with rediss://"));
     }
     let tls = url.uses_tls.then(|| tls_config(ca)).transpose()?;
-    let user = user.or(url.user);
-    let mut password = url.password;
-    if let (Some(user), None) = (&user, &password) {
+    if url.password.is_some() {
+        return Err(Failure::usage("a password cannot be passed as an argument")
+            .because("other users of this machine can read arguments")
+            .hint("--user NAME or --user default, with the password at the prompt or on standard input"));
+    }
+    let (user, mut password) = (user.or(url.user), None);
+    if let Some(user) = &user {
         let line =
             SecretReader::from_stdin().line(&format!("password for {user} at {}", url.address)).await?;
         password = Some(line.trim_start_matches(BOM).to_owned());
     }
+    // Redis before release 6 accepts no user name, and later ones assume this one.
+    let user = user.filter(|user| user != "default");
     Ok((Source::Server(Server { address: url.address, tls, user, password }), url.database))
 }
 

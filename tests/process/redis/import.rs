@@ -362,13 +362,16 @@ fn url_with_tls_and_a_password() {
     std::fs::write(&ca, succeeds(&cluster, "cert ca").out).unwrap();
     let mut gateway = RespConnection::open(port);
     execute(&mut gateway, "SELECT 3, HSET h token 1 name a, HEXPIREAT h 4102444800 FIELDS 1 token");
-    let url =
-        |password: &str| format!("rediss://ann:{password}@localhost:{port}/3 --source-ca {}", ca.display());
-    assert_eq!(import(&cluster, &url("open%40sesame"), 0).0["keys"], 1);
+    let line = |user: &str| {
+        format!("redis import rediss://{user}@localhost:{port}/3 --source-ca {} -o json", ca.display())
+    };
+    assert_eq!(run_with_input(&cluster, &line("ann"), b"open@sesame\n").json()["keys"], 1);
     let reply = gateway.request("HEXPIRETIME h FIELDS 2 token name");
     assert_eq!(reply, r"*2\r\n:4102444800\r\n:-1\r\n");
-    let refused = fails(&cluster, &format!("redis import {}", url("hunter2")), 4);
-    assert!(!refused.err.contains("hunter2"), "{refused:?}");
+    let wrong = run_with_input(&cluster, &line("ann"), b"hunter2\n");
+    assert!(wrong.code == 4 && !format!("{}{}", wrong.text(), wrong.err).contains("hunter2"), "{wrong:?}");
+    let exposed = fails(&cluster, &format!("redis import rediss://ann:open%40sesame@localhost:{port}"), 2);
+    assert!(exposed.err.contains("as an argument") && !exposed.err.contains("sesame"), "{exposed:?}");
 }
 
 #[test]

@@ -149,7 +149,6 @@ impl Backup {
             }
             Backup::Ls { opening } => list(global, &opening).await,
             Backup::Show { opening, which } => {
-                which.at.inspect(|at| _ = at.warn_about_zone(&global.ui()));
                 let (repository, manifest) = which.find(&opening).await?;
                 let logged = RestorePoint::log_end(&repository, &manifest)
                     .await

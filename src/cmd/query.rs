@@ -82,8 +82,7 @@ impl Query {
         let client = session::connect(global).await?;
         let memory_bytes = usize::try_from(self.max_memory).unwrap_or(usize::MAX);
         let budget = Budget { memory_bytes, rows_read: self.max_rows_read, time: self.max_time };
-        let options =
-            QueryOptions { read: self.reading.options(&ui, &client, &KeyRange::user()).await?, budget };
+        let options = QueryOptions { read: self.reading.options(&client, &KeyRange::user()).await?, budget };
         execute(&ui, &client, &query, options, self.strict).await
     }
 }

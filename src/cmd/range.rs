@@ -77,7 +77,7 @@ impl Range {
         let ui = global.ui();
         let range = self.range()?;
         let client = session::connect(global).await?;
-        let options = self.reading.options(&ui, &client, &range).await?;
+        let options = self.reading.options(&client, &range).await?;
         if options.at.is_none() && options.consistency != Consistency::Linearizable {
             return self.print(&ui, &client, range, options).await;
         }
@@ -141,7 +141,7 @@ impl Range {
         };
         let range = self.range()?;
         let client = session::connect(global).await?;
-        let at = self.reading.options(&ui, &client, &range).await?.at;
+        let at = self.reading.options(&client, &range).await?.at;
         let options = ExportOptions { prefix, at, exec: Exec::Threads, rng: Rng::system() };
         let mut export =
             Export::start(&client, options).await.or_fail(|| "cannot start the export".to_owned())?;

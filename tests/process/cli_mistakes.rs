@@ -130,7 +130,7 @@ fn an_output_error_does_not_deny_an_applied_write() {
 }
 
 #[test]
-fn a_time_without_a_zone_gets_a_warning_outside_utc() {
+fn a_time_without_a_zone_is_refused_outside_utc() {
     let c = &Cluster::single();
     let location = c.dir().join("backups").display().to_string();
     succeeds(c, "kv put /a 1");
@@ -140,20 +140,16 @@ fn a_time_without_a_zone_gets_a_warning_outside_utc() {
         command.env("TZ", zone);
         command
     };
-    for (zone, at, warns) in [
+    for (zone, at, is_refused) in [
         ("EST5", "2999-01-01 18:04:39", true),
         ("UTC0", "2999-01-01 18:04:39", false),
         ("EST5", "2999-01-01 18:04Z", false),
     ] {
         let output = restore(zone, at).output().unwrap();
         let err = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{err}");
-        assert_eq!(err.contains("13:04:39 local time") && err.contains("18:04:39-05:00"), warns, "{err}");
+        assert_eq!(output.status.code(), Some(if is_refused { 2 } else { 0 }), "{err}");
+        assert_eq!(err.contains("18:04:39-05:00") && err.contains("18:04:39Z"), is_refused, "{err}");
     }
-    let mut terminal = Terminal::start(restore("EST5", "2999-01-01 18:04:39"), 80, 30);
-    terminal.wait_for(&["[y/N]"]);
-    terminal.press("n\r");
-    assert_eq!(terminal.wait(), Some(1));
 }
 
 #[test]

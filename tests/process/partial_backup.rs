@@ -79,7 +79,8 @@ fn restore_writes_only_the_prefix_and_uses_the_newest_backup_that_has_it() {
     succeeds(c, &format!("restore {location} --backup {id}"));
     assert_eq!(values(c, &all), ["new", "old", "", "old", "new"]);
 
-    let chosen = |args: &str| output(c, &format!("restore {location} --dry-run{args}"))["backup"].clone();
+    let chosen =
+        |args: &str| output(c, &format!("restore {location} --dry-run --overwrite{args}"))["backup"].clone();
     let full = output(c, &format!("backup now {location}"));
     assert_eq!(chosen(" --prefix /shop/"), full["id"]);
     let newer = output(c, &format!("backup now {location} --prefix /shop/"))["id"].clone();
@@ -139,7 +140,7 @@ fn the_log_and_the_schedule_ignore_partial_backups() {
 
     let last_s = c.nodes[0].metric("nodenomad_backup_timestamp_seconds ") as u64;
     assert_eq!(last_s, full["time_ms"].as_u64().unwrap() / 1000, "the cluster's last backup is the full one");
-    let newest = output(c, &format!("restore {location} --prefix /shop/ --dry-run"));
+    let newest = output(c, &format!("restore {location} --prefix /shop/ --dry-run --overwrite"));
     assert_eq!(newest["backup"], full["id"], "the log reaches past the partial backup");
     succeeds(c, &format!("restore {location} --overwrite --at {early}"));
     assert_eq!(values(c, &["/shop0"]), ["early"]);

@@ -90,7 +90,6 @@ struct DamagedFile {
 
 pub async fn run(global: &Global, check: &Check) -> CommandResult {
     let (ui, (opening, percent)) = (global.ui(), check.arguments()?);
-    check.which.at.inspect(|at| _ = at.warn_about_zone(&ui));
     let (repository, manifest) = check.which.find(&opening).await?;
     let context = || format!("cannot check the backup {}", manifest.id);
     let parts = sample(manifest.parts.iter().filter(|part| part.rows > 0).cloned(), percent);

@@ -90,7 +90,7 @@ impl SnapshotArgs {
     pub async fn open(&self, global: &Global) -> Result<GraphSnapshot, Failure> {
         let client = session::connect(global).await?;
         let graph = Graph::open(&client, &self.graph.prefix).await.or_graph_fail("cannot open the graph")?;
-        let snapshot = match TimeArg::resolve(self.at, &global.ui(), &client).await? {
+        let snapshot = match TimeArg::resolve(self.at, &client).await? {
             Some(at) => graph.snapshot_at(at).await,
             None => graph.snapshot().await,
         };

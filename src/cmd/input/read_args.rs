@@ -4,7 +4,6 @@
 
 use crate::input::time_arg::TimeArg;
 use crate::output::failure::Failure;
-use crate::output::ui::Ui;
 use nodenomad_client::{Client, Consistency, ReadOptions};
 use nodenomad_model::key::KeyRange;
 
@@ -34,7 +33,7 @@ pub enum ConsistencyLevel {
 
 impl ReadArgs {
     /// Converts the arguments into the client library's options for a read of `keys`.
-    pub async fn options(&self, ui: &Ui, client: &Client, keys: &KeyRange) -> Result<ReadOptions, Failure> {
+    pub async fn options(&self, client: &Client, keys: &KeyRange) -> Result<ReadOptions, Failure> {
         Ok(ReadOptions {
             consistency: match (self.consistency, self.at) {
                 (Some(level), _) => level.into(),
@@ -45,7 +44,7 @@ impl ReadArgs {
                     level => level,
                 },
             },
-            at: TimeArg::resolve(self.at, ui, client).await?,
+            at: TimeArg::resolve(self.at, client).await?,
         })
     }
 }

@@ -4,16 +4,15 @@
 //! |---|---|
 //! | a cluster timestamp, as in `ts_text` | `116903512768905216` |
 //! | Unix time in seconds or milliseconds | `1798238700` |
-//! | date and time; seconds are optional; UTC unless a zone follows | `2026-12-25T23:51+01:00`, `2026-12-25 22:51:00 UTC` |
+//! | date and time; seconds are optional; so is the zone, if local time is UTC | `2026-12-25T23:51+01:00`, `2026-12-25 22:51:00 UTC` |
 //! | relative to the cluster time | `-3m` |
 
 use std::time::Duration;
 
-use chrono::{DateTime, Local, TimeZone};
+use chrono::{DateTime, Local, Offset, TimeZone};
 
 use crate::output::failure::{Failure, OrFail};
 use crate::output::format;
-use crate::output::ui::Ui;
 use nodenomad_client::Client;
 use nodenomad_model::time::Timestamp;
 use nodenomad_sql::time::{from_number, parse_date};
@@ -22,13 +21,15 @@ use nodenomad_sql::time::{from_number, parse_date};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TimeArg {
     At(Timestamp),
-    /// A date and time without a zone, read as UTC.
-    AssumedUtc(Timestamp),
     Ago(Duration),
 }
 
 impl TimeArg {
     pub fn parse(text: &str) -> Result<TimeArg, String> {
+        TimeArg::parse_in(text, &Local)
+    }
+
+    fn parse_in(text: &str, local: &impl TimeZone) -> Result<TimeArg, String> {
         let text = text.trim();
         if let Some(ago) = text.strip_prefix('-') {
             return format::parse_duration(ago).map(TimeArg::Ago);
@@ -38,7 +39,7 @@ impl TimeArg {
             Ok(number) => Ok(TimeArg::At(from_number(number))),
             Err(_) => match parse_date(text) {
                 Some(date) if date.has_zone => Ok(TimeArg::At(date.at)),
-                Some(date) => Ok(TimeArg::AssumedUtc(date.at)),
+                Some(date) => check_zone(text, date.at, local).map(|()| TimeArg::At(date.at)),
                 None => Err(
                     "expected a time such as -3m, 2026-01-31T12:00:00Z or 2026-01-31T13:00+01:00 (1970 or \
                              later), or a timestamp as shown in `ts_text`"
@@ -51,41 +52,31 @@ impl TimeArg {
     /// The timestamp, given the current time.
     pub fn at(self, now: Timestamp) -> Timestamp {
         match self {
-            TimeArg::At(at) | TimeArg::AssumedUtc(at) => at,
+            TimeArg::At(at) => at,
             TimeArg::Ago(ago) => Timestamp::from_ms(now.ms().saturating_sub(ago.as_millis() as u64)),
         }
     }
 
-    /// The timestamp of an optional argument. Warns about a missing zone, and asks the cluster for the current time
-    /// only if the argument is relative.
-    pub async fn resolve(
-        time: Option<TimeArg>,
-        ui: &Ui,
-        client: &Client,
-    ) -> Result<Option<Timestamp>, Failure> {
+    /// The timestamp of an optional argument. Asks the cluster for the current time only if the argument is relative.
+    pub async fn resolve(time: Option<TimeArg>, client: &Client) -> Result<Option<Timestamp>, Failure> {
         let Some(time) = time else { return Ok(None) };
-        time.warn_about_zone(ui);
         let now = if let TimeArg::Ago(_) = time { cluster_time(client).await? } else { Timestamp::ZERO };
         // Timestamp 0 means "the latest" on the wire.
         Ok(Some(time.at(now).max(Timestamp(1))))
     }
+}
 
-    /// Warns if a time without a zone means different instants in UTC and in local time. Returns whether it
-    /// warned.
-    pub fn warn_about_zone(self, ui: &Ui) -> bool {
-        let TimeArg::AssumedUtc(at) = self else { return false };
-        let Some(utc) = DateTime::from_timestamp_millis(at.ms() as i64) else { return false };
-        // A local time that is skipped by a daylight saving change does not exist, so it is not ambiguous.
-        let local = Local.from_local_datetime(&utc.naive_utc()).earliest();
-        let Some(local) = local.filter(|local| *local != utc) else { return false };
-        ui.warn(&format!(
-            "the time has no zone and is read as UTC: {}, which is {} local time; if you meant local time, \
-             write {}",
-            format::datetime(at.ms()),
-            utc.with_timezone(&Local).format("%Y-%m-%d %H:%M:%S"),
-            local.to_rfc3339(),
-        ));
-        true
+/// Refuses a time without a zone that means different instants in UTC and in local time. `utc` is its reading as UTC.
+fn check_zone(text: &str, utc: Timestamp, local: &impl TimeZone) -> Result<(), String> {
+    let time = DateTime::from_timestamp_millis(utc.ms() as i64).unwrap_or_default().naive_utc();
+    // A change of daylight saving time skips some local times, and repeats others.
+    let offsets = local.offset_from_local_datetime(&time).map(|offset| offset.fix());
+    match [offsets.earliest(), offsets.latest()].into_iter().flatten().find(|it| it.local_minus_utc() != 0) {
+        None if offsets.earliest().is_some() => Ok(()),
+        None => Err(format!("the time has no zone, and does not exist locally; write '{text}Z' for UTC")),
+        Some(offset) => {
+            Err(format!("the time has no zone; write '{text}{offset}' for local time, or '{text}Z' for UTC"))
+        }
     }
 }
 
@@ -114,7 +105,7 @@ mod tests {
         ] {
             assert_eq!(TimeArg::parse(text), Ok(TimeArg::At(expected)), "{text}");
         }
-        assert_eq!(TimeArg::parse("2026-12-25 22:51"), Ok(TimeArg::AssumedUtc(expected)));
+        assert_eq!(TimeArg::parse_in("2026-12-25 22:51", &chrono::Utc), Ok(TimeArg::At(expected)));
         assert_eq!(TimeArg::parse("12345"), Ok(TimeArg::At(Timestamp(12_345))));
     }
 
@@ -136,6 +127,15 @@ mod tests {
         ] {
             assert!(TimeArg::parse(text).is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn a_time_without_a_zone_is_refused_with_both_readings() {
+        let berlin = chrono::FixedOffset::east_opt(3600).unwrap();
+        let refusal = TimeArg::parse_in("2027-01-05 12:29", &berlin).unwrap_err();
+        let readings = refusal.split('\'').skip(1).step_by(2);
+        let ms = |text| TimeArg::parse_in(text, &berlin).unwrap().at(Timestamp::ZERO).ms();
+        assert_eq!(readings.map(ms).collect::<Vec<_>>(), [1_799_148_540_000, 1_799_152_140_000]);
     }
 
     #[test]

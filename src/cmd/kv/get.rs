@@ -67,7 +67,7 @@ impl Get {
             return get_local(&ui, &client, &key).await;
         }
         let stored = Key::from_name(&key).expect("the key has been validated");
-        let options = self.reading.options(&ui, &client, &KeyRange::of(&stored)).await?;
+        let options = self.reading.options(&client, &KeyRange::of(&stored)).await?;
         // Looking at the remaining time must not extend it.
         let read = if self.meta { client.peeking() } else { client.clone() }.get_with(&key, &options).await;
         if let Err(error @ Error::Invalid(_)) = &read {

@@ -69,7 +69,7 @@ impl Watch {
         let range = self.range()?;
         let client = session::connect(global).await?;
         let what = || "cannot watch".to_owned();
-        let from = TimeArg::resolve(self.from, &ui, &client).await?;
+        let from = TimeArg::resolve(self.from, &client).await?;
         // The local clock only avoids the request in the usual case.
         if let Some(from) = from.filter(|from| from.ms() > now_ms())
             && from > cluster_time(&client).await?

@@ -7,7 +7,6 @@ use crate::cluster::session;
 use crate::input::time_arg::TimeArg;
 use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
-use crate::output::ui::Ui;
 use crate::txn::state::{StoredTxn, TxnStore};
 use nodenomad_client::{Client, Draft};
 use nodenomad_model::time::Timestamp;
@@ -45,8 +44,8 @@ impl SnapshotOptions {
     }
 
     /// Resolves `--at` to a timestamp, if it was given.
-    pub async fn at(&self, ui: &Ui, client: &Client) -> Result<Option<Timestamp>, Failure> {
-        TimeArg::resolve(self.at, ui, client).await
+    pub async fn at(&self, client: &Client) -> Result<Option<Timestamp>, Failure> {
+        TimeArg::resolve(self.at, client).await
     }
 }
 
@@ -81,7 +80,7 @@ pub(super) struct TxnOutput {
 impl Begin {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = session::connect(global).await?;
-        let ts = match self.snapshot.at(&global.ui(), &client).await? {
+        let ts = match self.snapshot.at(&client).await? {
             Some(at) => at,
             None => {
                 let fresh = client.fresh_snapshot().await;

@@ -80,7 +80,7 @@ impl Run {
             ui.warn("the script has no commands");
         }
         let client = session::connect(global).await?;
-        let result = match self.snapshot.at(&ui, &client).await? {
+        let result = match self.snapshot.at(&client).await? {
             Some(at) => steps::read_at(&client, &steps, at).await?,
             None => steps::transact(&ui, &client, &steps, self.snapshot.strict).await?,
         };

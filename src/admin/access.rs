@@ -42,7 +42,8 @@ pub async fn preview_enforcement(client: &Client) -> Result<Option<Vec<AffectedU
 pub async fn enforce(client: &Client) -> Result<Outcome, Error> {
     let request =
         Request::access(Body::Enforce(AccessEnforce { off: false }), "cannot turn on permission enforcement");
-    let (_, outcome) = request.hint("nomad user ls; nomad cert ls").send(client).await?;
+    let (_, outcome) =
+        request.hint("nomad user ls; nomad cert ls; nomad user assign --help").send(client).await?;
     Ok(outcome.with("permissions are now enforced", ()))
 }
 

@@ -5,7 +5,7 @@ use nodenomad_model::access::{AccessError, Rule, built_in};
 use nodenomad_model::version::RATE_LIMITS_SINCE;
 use nodenomad_model::wire::RoleRecord;
 use nodenomad_net::wire::access_request::Body;
-use nodenomad_net::wire::{RolePut, RoleRemove};
+use nodenomad_net::wire::{Handover, RolePut, RoleRemove};
 use nodenomad_view::access::{RoleView, ambiguity, roles, unescape_rule};
 use nodenomad_view::escape;
 
@@ -13,9 +13,11 @@ use super::access::is_taken;
 use super::error::{Error, ErrorKind};
 use super::outcome::Outcome;
 use super::request::{Request, only, require_version};
+use super::users::with_handover_hint;
 
 const LIST: &str = "nomad role ls";
 
+#[derive(Clone)]
 pub struct Definition {
     pub rules: Vec<Rule>,
     /// Limits the REST and gRPC requests of each user with this role, at each node.
@@ -46,7 +48,12 @@ pub fn parse_rule(role: &str, text: &[u8]) -> Result<Rule, Error> {
     }
 }
 
-pub async fn put(client: &Client, name: &str, definition: Definition) -> Result<Outcome<RoleView>, Error> {
+pub async fn put(
+    client: &Client,
+    name: &str,
+    definition: Definition,
+    handover: Option<Handover>,
+) -> Result<Outcome<RoleView>, Error> {
     let Definition { rules, requests_per_s, replace } = definition;
     let what = format!("cannot create the role {name}");
     if requests_per_s.is_some() {
@@ -57,8 +64,9 @@ pub async fn put(client: &Client, name: &str, definition: Definition) -> Result<
         rules: rules.iter().map(Rule::to_wire).collect(),
         requests_per_s: requests_per_s.unwrap_or(0),
     };
-    let sent =
-        Request::access(Body::RolePut(RolePut { role: Some(role), replace }), what).send_access(client).await;
+    let sent = Request::access(Body::RolePut(RolePut { role: Some(role), replace, handover }), what)
+        .send_access(client)
+        .await;
     if let Err(error) = &sent
         && !replace
         && is_taken(client, error, |all| all.roles.iter().any(|it| it.name == name)).await
@@ -66,7 +74,7 @@ pub async fn put(client: &Client, name: &str, definition: Definition) -> Result<
         let error = Error::new(ErrorKind::Taken, format!("the role {name} already exists"));
         return Err(error.hint("replace it with --replace or PUT, or choose another name"));
     }
-    let (reply, outcome) = sent?;
+    let (reply, outcome) = sent.map_err(with_handover_hint)?;
     let allowed: Vec<String> = rules.iter().map(describe).collect();
     let allows = (!allowed.is_empty()).then(|| format!("the role {name} allows: {}", allowed.join("; ")));
     let limits = requests_per_s

@@ -1,9 +1,12 @@
-//! Adds and removes users, and changes their roles and passwords.
+//! Adds and removes users, and changes their roles, their passwords and the background work that they own.
 
 use nodenomad_client::Client;
+use nodenomad_model::reason::Reason;
 use nodenomad_model::wire::UserRecord;
 use nodenomad_net::wire::access_request::Body;
-use nodenomad_net::wire::{AccessReply, PasswordSet, Secret, UserAdd, UserGrant, UserRemove};
+use nodenomad_net::wire::{
+    AccessReply, Handover, PasswordSet, Secret, UserAdd, UserGrant, UserRemove, WorkAssign,
+};
 use nodenomad_view::access::login_target;
 
 use super::access::is_taken;
@@ -54,24 +57,60 @@ pub async fn change_roles(
     client: &Client,
     name: &str,
     change: RoleChange,
+    handover: Option<Handover>,
 ) -> Result<Outcome<UserRecord>, Error> {
-    let body = Body::UserGrant(UserGrant { name: name.to_owned(), add: change.grant, take: change.revoke });
+    let body = Body::UserGrant(UserGrant {
+        name: name.to_owned(),
+        add: change.grant,
+        take: change.revoke,
+        handover,
+    });
     let request = Request::access(body, format!("cannot change the roles of {name}"));
-    describe(request.hint(LIST).list("nomad user ls; nomad role ls").send_access(client).await?)
+    describe(
+        request
+            .hint(LIST)
+            .list("nomad user ls; nomad role ls")
+            .send_access(client)
+            .await
+            .map_err(with_handover_hint)?,
+    )
 }
 
 /// Removes a user and all their credentials.
-pub async fn remove(client: &Client, name: &str) -> Result<Outcome, Error> {
+pub async fn remove(client: &Client, name: &str, handover: Option<Handover>) -> Result<Outcome, Error> {
     let request = Request::access(
-        Body::UserRemove(UserRemove { name: name.to_owned() }),
+        Body::UserRemove(UserRemove { name: name.to_owned(), handover }),
         format!("cannot remove {name}"),
     );
     Ok(request
         .hint(LIST)
         .send(client)
-        .await?
+        .await
+        .map_err(with_handover_hint)?
         .1
         .with(format!("removed user {name} and closed their connections"), ()))
+}
+
+/// Makes a user the owner of `view:NAME`, `backup-schedule` or `backup-log`.
+pub async fn assign(client: &Client, name: &str, work: &str) -> Result<Outcome, Error> {
+    let body = Body::WorkAssign(WorkAssign { user: name.to_owned(), work: work.to_owned() });
+    let request = Request::access(body, format!("cannot change the owner to {name}"));
+    let request = request.hint(format!("nomad user grant {name} ROLE")).list("nomad user assign --help");
+    Ok(request.send(client).await?.1.with(format!("{name} now owns {work}"), ()))
+}
+
+/// If a change was refused because it would stop background work, returns the message that lists the work.
+pub fn stopping_work(error: &Error) -> Option<String> {
+    let refusal = error.cluster_error().filter(|error| error.reason() == Some(Reason::StopsWork))?;
+    Some(refusal.cause().to_string())
+}
+
+pub(crate) fn with_handover_hint(error: Error) -> Error {
+    match stopping_work(&error) {
+        Some(_) => error
+            .hint("nomad user assign USER WORK; or send the request with new_owner=USER or stop_work=true"),
+        None => error,
+    }
 }
 
 pub async fn set_password(client: &Client, name: &str, new: NewPassword) -> Result<Outcome<Password>, Error> {

@@ -176,7 +176,7 @@ fn parse_row(key: &Key, value: &Bytes) -> Option<Option<(u64, Definition)>> {
             (!dropped).then_some((0, Definition::Schema { name, prefix, text }))
         }
         Some(SystemKey::View(_)) => {
-            let ViewRecord { name, query, source, target, since, dropping } =
+            let ViewRecord { name, query, source, target, since, dropping, .. } =
                 ViewRecord::decode(value.clone()).ok()?;
             prefix_range(target.as_bytes()).ok()?;
             (!dropping).then_some((since, Definition::View(StoredView { name, query, source, target })))

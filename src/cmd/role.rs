@@ -9,6 +9,7 @@ use crate::cluster::global::Global;
 use crate::cluster::session;
 use crate::output::exit::Exit;
 use crate::output::failure::CommandResult;
+use crate::user::NewOwner;
 use nodenomad_admin::{access, roles};
 use nodenomad_view::access::RoleView;
 
@@ -35,6 +36,8 @@ pub enum Role {
         /// Replace an existing role; this affects all users who have it
         #[arg(long)]
         replace: bool,
+        #[command(flatten)]
+        new_owner: NewOwner,
     },
     /// List roles and their permissions
     Ls,
@@ -49,12 +52,18 @@ impl Role {
     pub async fn run(self, global: &Global) -> CommandResult {
         let ui = global.ui();
         match self {
-            Role::Add { name, rules, rate_limit, replace } => {
+            Role::Add { name, rules, rate_limit, replace, new_owner } => {
                 // Reject invalid rules before connecting.
                 let rules: Result<_, _> =
                     rules.iter().map(|rule| roles::parse_rule(&name, rule.as_bytes())).collect();
                 let definition = roles::Definition { rules: rules?, requests_per_s: rate_limit, replace };
-                ui.report(roles::put(&session::connect(global).await?, &name, definition).await?);
+                let client = session::connect(global).await?;
+                if !new_owner
+                    .apply(&ui, |handover| roles::put(&client, &name, definition.clone(), handover))
+                    .await?
+                {
+                    return Ok(Exit::No);
+                }
                 ui.note(&format!("to assign it to a user: nomad user grant USER {name}"));
             }
             Role::Ls => {

@@ -1,6 +1,9 @@
 //! `nomad user`: manages users, their roles and their credentials.
 
 mod secrets;
+mod new_owner;
+
+pub use new_owner::NewOwner;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -43,6 +46,8 @@ pub enum User {
     Rm {
         /// User name
         name: String,
+        #[command(flatten)]
+        new_owner: NewOwner,
     },
     /// Grant roles to a user
     Grant {
@@ -61,6 +66,18 @@ pub enum User {
         /// Roles to revoke
         #[arg(required = true, value_name = "ROLE")]
         roles: Vec<String>,
+        #[command(flatten)]
+        new_owner: NewOwner,
+    },
+    /// Make a user the owner of a view or a backup
+    ///
+    /// Views, the backup schedule and the backup log run only while their owner has the permissions that they need.
+    /// Work that has stopped resumes, with the same target or location. nomad status lists the work that needs an owner.
+    Assign {
+        /// User name
+        name: String,
+        /// view:NAME, backup-schedule or backup-log
+        work: String,
     },
     /// Issue a certificate for a user, as a context file
     ///
@@ -128,22 +145,27 @@ impl User {
                 ui.note(&format!("to issue a certificate: nomad user cert {name}"));
             }
             User::Ls => list(&ui, &client).await?,
-            User::Rm { name } => {
-                if !ui.confirm(&format!("Remove user {name} and all their credentials?"))? {
+            User::Rm { name, new_owner } => {
+                if !ui.confirm(&format!("Remove user {name} and all their credentials?"))?
+                    || !new_owner.apply(&ui, |handover| users::remove(&client, &name, handover)).await?
+                {
                     return Ok(Exit::No);
                 }
-                ui.report(users::remove(&client, &name).await?);
             }
             User::Grant { name, roles: grant } => {
-                ui.report(
-                    users::change_roles(&client, &name, RoleChange { grant, revoke: Vec::new() }).await?,
-                );
+                let change = RoleChange { grant, revoke: Vec::new() };
+                ui.report(users::change_roles(&client, &name, change, None).await?);
             }
-            User::Revoke { name, roles: revoke } => {
-                ui.report(
-                    users::change_roles(&client, &name, RoleChange { grant: Vec::new(), revoke }).await?,
-                );
+            User::Revoke { name, roles, new_owner } => {
+                let change = || RoleChange { grant: Vec::new(), revoke: roles.clone() };
+                if !new_owner
+                    .apply(&ui, |handover| users::change_roles(&client, &name, change(), handover))
+                    .await?
+                {
+                    return Ok(Exit::No);
+                }
             }
+            User::Assign { name, work } => ui.report(users::assign(&client, &name, &work).await?),
             User::Cert { .. } | User::Token { .. } | User::Password { .. } => {
                 unreachable!("handled above")
             }

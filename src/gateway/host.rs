@@ -8,6 +8,7 @@
 mod other_gateways;
 mod pubsub;
 mod native_pubsub;
+mod logins;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -30,7 +31,6 @@ use super::local_client;
 use super::memory::Budget;
 use super::operator_certificate::OperatorCertificate;
 use super::schema_lookups::SchemaLookups;
-use super::ticket::{TICKET_LIFETIME, Ticket};
 use super::tls::{CertifiedUser, TlsAcceptor, TlsError, UNKNOWN_KEY_WAIT};
 use nodenomad_client::{Client, Consistency, Error, FoundRow, ReadOptions};
 use nodenomad_model::access::directory::key_id;
@@ -52,7 +52,6 @@ use nodenomad_net::wire::{CommitRequest, Failure, request};
 use nodenomad_node::audit::AuditCaller;
 use nodenomad_node::authentication::{AuthError, PresentedSecret};
 use nodenomad_node::http_metrics::HttpMetrics;
-use nodenomad_node::meta::authority;
 use nodenomad_node::meta::view::ClusterMetadata;
 use nodenomad_node::redis_metrics::RedisMetrics;
 use nodenomad_node::serve::{GatewayCaller, GatewayCredential, ReadPurpose};
@@ -75,6 +74,7 @@ struct HostState {
     changes: Arc<ChangeHub>,
     events: Arc<EventSubscribers>,
     schema_lookups: SchemaLookups,
+    started_at_ms: u64,
 }
 
 /// Why a TLS connection was not accepted. The refusal is in the audit log.
@@ -110,6 +110,7 @@ impl Host {
             changes: ChangeHub::new(node.node, node.exec, gateway_execution as usize / 2),
             events: EventSubscribers::new(Arc::clone(&node.requests)),
             schema_lookups: SchemaLookups::default(),
+            started_at_ms: node.clock.wall_ms(),
             node,
         }));
         let service = Arc::downgrade(&host.0);
@@ -388,7 +389,8 @@ impl Host {
             .requests
             .authenticate(&AuditCaller::unauthenticated(&from.to_string()), proof)
             .await?;
-        let credential = GatewayCredential::Secret { id: known.id, created_at_ms: known.created_at_ms };
+        let credential =
+            GatewayCredential::Secret { id: known.id, created_at_ms: known.created_at_ms, login: None };
         Ok(self.caller(Some((known.user, credential)), from).await)
     }
 
@@ -403,7 +405,8 @@ impl Host {
             || PresentedSecret::Token { id: token.id.clone(), secret: token.secret().to_vec().into() };
         let requests = &self.0.node.requests;
         if let Ok(known) = requests.sign_in.authenticate(proof()).await {
-            let credential = GatewayCredential::Secret { id: known.id, created_at_ms: known.created_at_ms };
+            let credential =
+                GatewayCredential::Secret { id: known.id, created_at_ms: known.created_at_ms, login: None };
             return Ok(Some(self.caller(Some((known.user, credential)), from).await));
         }
         let mut views = requests.view.watch();
@@ -428,30 +431,6 @@ impl Host {
     /// Whether the node accepts no credential yet, because it is replaying the cluster metadata.
     pub fn is_replaying(&self) -> bool {
         self.0.node.requests.is_replaying()
-    }
-
-    /// Issues a login ticket ([`super::ticket`]) for a caller that has presented a password or token.
-    pub fn issue_ticket(&self, caller: &Caller) -> Option<String> {
-        let Some((user, GatewayCredential::Secret { id, created_at_ms })) = caller.identity().user.clone()
-        else {
-            return None;
-        };
-        let expires_at_ms = self.now_ms() + TICKET_LIFETIME.as_millis() as u64;
-        Some(Ticket { user, credential: id, created_at_ms, expires_at_ms }.sign(&self.ticket_key()?))
-    }
-
-    /// Returns the caller of a login ticket, if the ticket and its credential are still valid.
-    pub async fn redeem_ticket(&self, from: SocketAddr, text: &str) -> Option<Caller> {
-        let ticket = Ticket::verify(text, &self.ticket_key()?, self.now_ms())?;
-        let credential =
-            GatewayCredential::Secret { id: ticket.credential, created_at_ms: ticket.created_at_ms };
-        Some(self.caller(Some((ticket.user, credential)), from).await).filter(Caller::is_authenticated)
-    }
-
-    /// All nodes derive the same key from the cluster CA, so a ticket is valid at every node until the CA is replaced.
-    fn ticket_key(&self) -> Option<[u8; 32]> {
-        let (record, _) = authority::record(&self.0.node.requests.metadata).ok()??;
-        Some(blake3::derive_key("nodenomad login ticket key", authority::member_ca_parts(&record).1))
     }
 
     /// Signals every change of users, roles or credentials, and every expiry of a credential.

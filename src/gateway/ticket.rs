@@ -1,7 +1,8 @@
 //! Login tickets: signed, stateless proofs that a user has presented a password or token.
 //!
 //! A ticket names the credential and its creation time, and the node looks the credential up for every request. A
-//! revocation or a new password therefore ends the login. Verification needs no quorum.
+//! revocation, a new password or a logout ([`nodenomad_model::access::logout`]) therefore ends the login. Verification
+//! needs no quorum.
 
 use std::time::Duration;
 

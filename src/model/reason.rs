@@ -77,6 +77,8 @@ pub enum Reason {
     NoQuorum,
     /// A read of a plain value has found a collection.
     HoldsCollection,
+    /// A change of users or roles would stop a view, the backup schedule or the backup log.
+    StopsWork,
 }
 
 impl Reason {
@@ -91,6 +93,7 @@ impl Reason {
             Reason::ClassConflict => "class_conflict",
             Reason::MemoryTier => "memory_tier",
             Reason::LabelNeeded => "label_needed",
+            Reason::StopsWork => "stops_work",
             Reason::QueryOverflow => "query_overflow",
             Reason::Accepted { .. } => "accepted",
             Reason::Overloaded => "overloaded",
@@ -156,6 +159,9 @@ pub const MEMORY_TIER_LACKS: [&str; 6] =
     ["collections", "local reads", "queries", "snapshots", "transactions", "watches"];
 /// Takes the placement problem that a change of labels would cause.
 pub const LABEL_NEEDED: &str = "after this change, {}";
+/// Takes the list of the work.
+pub const STOPS_WORK: &str =
+    "the change takes a needed permission from the owner of this work, which would stop: {}";
 /// The messages for a write that one node, and that two nodes, have stored in their outboxes.
 pub const ACCEPTED: [&str; 2] = [
     "the write was accepted (1 copy) but is not committed yet; do not repeat it",
@@ -188,7 +194,7 @@ pub const REMOVED: &str = "{} was removed from the cluster";
 /// Separates the error of an expression from the key of the row on which it occurred.
 const AT_KEY: &str = ", at the key ";
 
-const TEMPLATES: [(&str, Reason); 18] = [
+const TEMPLATES: [(&str, Reason); 19] = [
     (TIME_AHEAD, Reason::TimeAhead),
     (NO_QUORUM, Reason::NoQuorum),
     (STALE_CLAIM, Reason::SchemaChanged),
@@ -198,6 +204,7 @@ const TEMPLATES: [(&str, Reason); 18] = [
     (CLASS_FORBIDS, Reason::ClassConflict),
     (CLASS_TOO_SMALL, Reason::ClassConflict),
     (LABEL_NEEDED, Reason::LabelNeeded),
+    (STOPS_WORK, Reason::StopsWork),
     ("numeric overflow in {}, at the key {}", Reason::QueryOverflow),
     (ACCEPTED[0], Reason::Accepted { copies: 1 }),
     (ACCEPTED[1], Reason::Accepted { copies: 2 }),
@@ -351,6 +358,11 @@ mod tests {
                 "memory_tier",
             ),
             (fill(LABEL_NEEDED, &[&"the class"]), "after this change, the class", "label_needed"),
+            (
+                fill(STOPS_WORK, &[&"backup-log"]),
+                "the change takes a needed permission from the owner of this work, which would stop: backup-log",
+                "stops_work",
+            ),
             (at_key(&"numeric overflow in +", b"k"), "numeric overflow in +, at the key k", "query_overflow"),
             (
                 ACCEPTED[0].into(),

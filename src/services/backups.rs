@@ -35,6 +35,7 @@ use nodenomad_net::backoff::Backoff;
 use nodenomad_net::containment::OnPanic;
 use nodenomad_net::wire::backup_request::Body;
 use nodenomad_node::meta::controller::backups::LocationProbe;
+use nodenomad_node::meta::controller::owners::Work;
 use nodenomad_node::meta::view::ClusterMetadata;
 use nodenomad_node::worker::{Step, Task, Worker, WorkerError};
 
@@ -68,7 +69,9 @@ impl Worker for Schedule {
     type State = Instant;
 
     fn tasks(&self, cluster: &ClusterMetadata) -> Result<Vec<Task<Instant>>, WorkerError> {
-        Ok(cluster.backups.schedule.iter().map(|_| Task::on_meta_leader("", 0, Instant::now())).collect())
+        let schedule = cluster.backups.schedule.clone().map(Work::Schedule);
+        let allowed = schedule.filter(|work| work.may_run(&cluster.access));
+        Ok(allowed.iter().map(|_| Task::on_meta_leader("", 0, Instant::now())).collect())
     }
 
     async fn ready(&self, check_at: &mut Instant) {
@@ -84,7 +87,16 @@ impl Worker for Schedule {
         let backups = self.0.context.node.view.current().backups.clone();
         let Some(schedule) = backups.schedule else { return Ok(Step::pause(SCHEDULE_POLL_INTERVAL)) };
         let has_failed = backups.last.as_ref().is_some_and(|last| !last.failed.is_empty());
-        match self.0.ensure_backup(&schedule, has_failed).await {
+        // The runner lets this step finish, but a backup must not outlast the permissions of its owner.
+        let (work, mut metadata) = (Work::Schedule(schedule.clone()), self.0.context.node.view.watch());
+        let result = tokio::select! {
+            biased;
+            () = metadata.wait_for(|cluster| !work.may_run(&cluster.access)).map(drop) => {
+                return Ok(Step::pause(SCHEDULE_POLL_INTERVAL));
+            }
+            result = self.0.ensure_backup(&schedule, has_failed) => result,
+        };
+        match result {
             Ok(done) if backups.last.as_ref() == Some(&done) => {}
             Ok(done) => self.0.report(Body::Done(done)).await,
             Err(error) => {
@@ -125,6 +137,7 @@ impl Worker for Log {
             .log
             .iter()
             .filter(|_| !self.0.context.has_unrecorded_cut(cluster))
+            .filter(|log| Work::Log((*log).clone()).may_run(&cluster.access))
             .map(task)
             .collect())
     }

@@ -11,6 +11,7 @@
 //! | `data_jobs` | one per unfinished data job; the expiry of ended jobs | the meta leader |
 //! | `history_cuts` | the record of restored disks; one rebuild per cut | the meta leader |
 //! | `backups` | the schedule, the log, and checks of new locations | the meta leader |
+//! | `owners` | one per view or backup that needs an owner, which reports that | the meta leader |
 //! | `health` | the check of health and capacity for the metrics | the meta leader |
 //! | `page_gc` | removal of the pages of deleted collections | every node |
 //! | `field_expiry` | removal of the expired fields of hashes | every node |
@@ -30,6 +31,7 @@ mod vertex_removal;
 mod data_jobs;
 mod history_cuts;
 mod backups;
+mod owners;
 mod health;
 mod page_gc;
 mod field_expiry;
@@ -87,6 +89,9 @@ pub fn start(node: NodeHandle, services: Services, rng: Rng) {
     }
     if services.views {
         worker::start(&node, views::Views(context.clone()), &rng);
+    }
+    if services.views || services.backups.is_some() {
+        worker::start(&node, owners::Owners(context.clone()), &rng);
     }
     if services.schemas {
         worker::start(&node, schemas::SchemaChanges, &rng);

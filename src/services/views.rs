@@ -12,6 +12,7 @@ use nodenomad_backup::history_hold::HistoryHoldGuard;
 use nodenomad_client::{Client, Error};
 use nodenomad_model::wire::Owner;
 use nodenomad_net::wire::ViewRecord;
+use nodenomad_node::meta::controller::owners::Work;
 use nodenomad_node::meta::view::ClusterMetadata;
 use nodenomad_node::worker::{Step, Task, Worker, WorkerError};
 use nodenomad_sql::QueryError;
@@ -48,7 +49,8 @@ impl Worker for Views {
             let state = ViewTask { view: view.clone(), must_build: false, too_old: 0, hold: None };
             Task::on_meta_leader(&view.name, 2 * view.since + u64::from(awaits_reset), state)
         };
-        Ok(views.into_iter().map(task).collect())
+        let may_run = |view: &ViewRecord| view.dropping || Work::View(view.clone()).may_run(&cluster.access);
+        Ok(views.into_iter().filter(may_run).map(task).collect())
     }
 
     async fn ready(&self, task: &mut ViewTask) {

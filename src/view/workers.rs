@@ -83,6 +83,7 @@ impl WorkerView {
         let task = escape::value(format!("{} {}", self.kind, self.subject).trim_end().as_bytes());
         let (node, duration) = (NodeId(self.node), short_duration(self.for_ms));
         let text = match (self.kind.as_str(), self.state) {
+            ("owner", "stopped") => format!("{} needs an owner", escape::value(self.subject.as_bytes())),
             (_, "stopped") => format!("{task} has stopped"),
             // The records of the backups have more detail, and give their own warnings.
             ("backup schedule" | "backup log", _) => return None,
@@ -96,6 +97,7 @@ impl WorkerView {
         let hint = match self.kind.as_str() {
             "view" => "nomad view ls".to_owned(),
             "job" if !self.subject.is_empty() => format!("nomad job show {}", self.subject),
+            "owner" => format!("nomad user assign USER {}", self.subject),
             "outbox lane" => "nomad outbox ls".to_owned(),
             "schema" | "schema migration" => {
                 "nomad schema ls; if the command was interrupted, repeat it".to_owned()

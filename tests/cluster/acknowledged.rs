@@ -108,7 +108,8 @@ fn a_revoked_role_is_refused_by_a_lagging_node() {
         let before = write_through_lagging_node(&ann, &client).await;
         assert!(matches!(&before, reply::Body::Commit(outcome) if is_applied(outcome)), "{before:?}");
 
-        let revoke = UserGrant { name: "ann".to_owned(), add: Vec::new(), take: vec!["writer".to_owned()] };
+        let revoke =
+            UserGrant { name: "ann".to_owned(), take: vec!["writer".to_owned()], ..UserGrant::default() };
         let revoke = access(access_request::Body::UserGrant(revoke));
         let after = probe_after(&world, &client, revoke, write_through_lagging_node(&ann, &client)).await;
         matches!(after, reply::Body::Failure(failure) if failure.code() == FailureCode::FailureForbidden)
@@ -189,7 +190,8 @@ fn only_users_created_since_version_4_have_an_incarnation() {
         async |world, client| {
             let mut incarnations = Vec::new();
             for _ in 0..2 {
-                let remove = access_request::Body::UserRemove(UserRemove { name: "ann".to_owned() });
+                let remove =
+                    access_request::Body::UserRemove(UserRemove { name: "ann".to_owned(), handover: None });
                 for change in [add_user("ann", "reader"), access(remove)] {
                     client.admin(change).await.unwrap();
                     let node = world.machine(META_LEADER).node();

@@ -56,6 +56,7 @@ mod model;
 mod node;
 mod outbox;
 mod overload;
+mod owners;
 mod query;
 mod query_warnings;
 mod placement;

@@ -6,7 +6,7 @@ use std::process::Command;
 use nodenomad_api::proto;
 use serde_json::{Value, json};
 
-use crate::support::process::commands::succeeds;
+use crate::support::process::commands::{run, succeeds};
 use crate::support::{Cluster, Http, eventually, set_password, single_with, token};
 
 async fn who(http: &Http) -> Value {
@@ -140,6 +140,76 @@ async fn a_login_lasts_until_its_credential_changes() {
     by_token.put("/v1/kv?key=a").await.ok();
     succeeds(&cluster, "cert revoke ann --yes");
     wait_until_refused(&by_token).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_logout_ends_one_login_on_all_nodes_and_survives_a_restart() {
+    let (mut cluster, _client) = Cluster::start_replicated(3, "").await;
+    let secret = token(&cluster, "admin");
+    // Behind a load balancer, all nodes have one name.
+    let http = Http::anonymous(&cluster, 0).with_header("host", "localhost:7300");
+    let log_in = async |http: &Http| {
+        let reply = http.post("/v1/session").json(json!({ "token": secret })).await.expect(200);
+        http.with_header("cookie", reply.header("set-cookie").split(';').next().unwrap())
+    };
+    let ended = log_in(&http).await;
+    let mut watch = ended.at(&cluster, 1).accepted().await.get("/v1/changes").stream().await;
+    watch.event().await.unwrap();
+    let other = log_in(&http).await;
+    ended.delete("/v1/session").await.expect(204);
+    ended.delete("/v1/session").await.expect(204);
+    for n in 0..3 {
+        wait_until_refused(&ended.at(&cluster, n)).await;
+    }
+    other.put("/v1/kv?key=a").await.ok();
+    while let Some(event) = watch.event().await {
+        assert_ne!(event.name, "changes");
+    }
+
+    // Without a quorum, the node has only the metadata of its last flush.
+    cluster.nodes.iter_mut().for_each(|node| node.kill());
+    let _output = cluster.nodes[0].spawn(&[]);
+    let is_up = async || http.get("/healthz").try_send().await.is_ok_and(|reply| reply.status == 200);
+    eventually("the node serves HTTP", is_up).await;
+    assert_ne!(ended.get("/v1/whoami").await.status, 200);
+    cluster.restart_all();
+    for n in 1..3 {
+        other.at(&cluster, n).accepted().await;
+        ended.at(&cluster, n).put("/v1/kv?key=a").await.problem(401, "unauthenticated");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_that_would_stop_a_view_lists_it_and_needs_a_decision() {
+    let cluster = Cluster::single();
+    succeeds(&cluster, "role add pay read:pay/ read:v/ write:v/");
+    succeeds(&cluster, "user add ann --role pay");
+    let (admin, ann) = (Http::admin(&cluster, 0).await, Http::user(&cluster, 0, "ann").await);
+    let view = json!({ "query": "SELECT count(*) FROM 'pay/'", "target": "v/" });
+    assert!(ann.put("/v1/views/v").json(view).await.status < 300);
+    for line in ["user revoke ann pay", "role add pay read:v/ --replace"] {
+        let refused = run(&cluster, line);
+        assert!(
+            refused.code == 2 && refused.err.contains("view:v") && refused.err.contains("--new-owner"),
+            "{refused:?}"
+        );
+    }
+    assert_eq!(admin.delete("/v1/users/ann").await.problem(409, "conflict")["reason"], "stops_work");
+    assert_eq!(admin.get("/v1/users/ann").await.ok()["roles"], json!(["pay"]));
+
+    let has_state = async |state: &str| admin.get("/v1/views/v").await.ok()["state"] == state;
+    assert!(succeeds(&cluster, "user rm ann --yes").err.contains("view:v"));
+    eventually("the view has stopped", async || has_state("stopped").await).await;
+    eventually("status asks for an owner", async || {
+        run(&cluster, "status").text().contains("nomad user assign USER view:v")
+    })
+    .await;
+    succeeds(&cluster, "user add bob --role pay");
+    succeeds(&cluster, "user assign bob view:v");
+    eventually("the view has resumed", async || has_state("ready").await).await;
+    admin.delete("/v1/users/bob?new_owner=admin").await.expect(204);
+    let refused = admin.post("/v1/users/bob/work").json(json!({ "work": "view:v" })).await;
+    refused.problem(404, "not_found");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -123,6 +123,10 @@ $ cert revoke ann
 = 0 200
 ? users/ann "credentials":0
 
+$ user assign ann backup-log
+> POST /users/ann/work {"work":"backup-log"}
+= 1 404
+
 $ user rm ann
 > DELETE /users/ann
 = 0 204

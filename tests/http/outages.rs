@@ -53,6 +53,8 @@ async fn a_user_can_log_in_and_see_the_missing_nodes_without_a_quorum() {
     refused.problem(503, "unavailable");
     assert_eq!(refused.header("retry-after"), "1");
     anonymous.get("/healthz").await.expect(200);
+    let logout = browser.delete("/v1/session").await;
+    assert!(logout.status >= 500 && logout.header("set-cookie").contains("Max-Age=0"), "{logout:?}");
 }
 
 #[test]

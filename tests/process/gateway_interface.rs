@@ -55,7 +55,7 @@ async fn a_caller_has_only_the_permissions_of_its_user() {
     changes.wait_for(|known| known.access.user("admin").is_some()).await.unwrap();
     let rules = ["read:r/", "write:w/"].map(|rule| Rule::parse(rule.as_bytes()).unwrap().to_wire()).to_vec();
     let role = Some(RoleRecord { name: "app".to_owned(), rules, requests_per_s: 0 });
-    admin_call(&admin, Body::RolePut(RolePut { role, replace: false })).await.unwrap();
+    admin_call(&admin, Body::RolePut(RolePut { role, replace: false, handover: None })).await.unwrap();
     admin_call(&admin, Body::UserAdd(UserAdd { name: "ann".to_owned(), roles: vec!["app".to_owned()] }))
         .await
         .unwrap();
@@ -79,7 +79,12 @@ async fn a_caller_has_only_the_permissions_of_its_user() {
     );
     let grant = |add: &[&str], take: &[&str]| {
         let names = |roles: &[&str]| roles.iter().map(|role| (*role).to_owned()).collect();
-        Body::UserGrant(UserGrant { name: "ann".to_owned(), add: names(add), take: names(take) })
+        Body::UserGrant(UserGrant {
+            name: "ann".to_owned(),
+            add: names(add),
+            take: names(take),
+            handover: None,
+        })
     };
     assert!(is_forbidden(admin_call(&ann, grant(&["admin"], &[])).await));
     assert!(is_forbidden(admin_call(&admin, Body::Rescue(AccessRescue::default())).await));

@@ -238,7 +238,14 @@ impl LogWriter {
                 let location = self.log.repository.location.name().to_owned();
                 send_backup_request(
                     &self.client,
-                    Body::Logged(BackupLog { place: location, keep_ms: 0, since, upto: upto.0, failed }),
+                    Body::Logged(BackupLog {
+                        place: location,
+                        keep_ms: 0,
+                        since,
+                        upto: upto.0,
+                        failed,
+                        owner: None,
+                    }),
                 )
                 .await?;
             }

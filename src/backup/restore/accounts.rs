@@ -132,7 +132,8 @@ impl AccountChanges {
 
     pub async fn apply_users(&self, client: &Client) -> Result<(), Error> {
         for role in &self.roles {
-            send(client, Body::RolePut(RolePut { role: Some(role.clone()), replace: false })).await?;
+            send(client, Body::RolePut(RolePut { role: Some(role.clone()), replace: false, handover: None }))
+                .await?;
         }
         for (user, credentials) in &self.users {
             let add = UserAdd { name: user.name.clone(), roles: user.roles.clone() };

@@ -93,7 +93,10 @@ async fn enable(client: &Client, location: String, keep: Duration) -> Result<Opt
     let is_unusable =
         |log: &mut BackupLog| log.since == 0 && !log.failed.is_empty() && log.place != before.place;
     let Some(BackupLog { place: location, failed, .. }) = log.take_if(is_unusable) else { return Ok(log) };
-    backups::set_log(client, before).await?;
+    // The caller would become the owner, and so resume a log that has stopped for lack of a permission.
+    if before.failed.is_empty() {
+        backups::set_log(client, before).await?;
+    }
     Err(Failure::new(Exit::No, format!("cannot write the backup log to {location}"))
         .because(escaped(&failed))
         .hint(CHECK_LOCATION))

@@ -78,6 +78,7 @@ impl Schedule {
                 every_ms: every.as_millis() as u64,
                 keep: self.keep.unwrap_or_default(),
                 bytes_per_s: self.limit.unwrap_or(0),
+                owner: None,
             }),
             _ => self.off.then(BackupSchedule::default),
         };

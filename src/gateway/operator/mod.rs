@@ -152,6 +152,7 @@ fn access_routes() -> OpenApiRouter {
         .routes(routes!(users::get_all, users::post))
         .routes(routes!(users::get, users::delete))
         .routes(routes!(users::post_roles))
+        .routes(routes!(users::post_work))
         .routes(routes!(users::put_password))
         .routes(routes!(roles::get_all, roles::post))
         .routes(routes!(roles::get, roles::put, roles::delete))

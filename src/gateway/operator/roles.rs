@@ -10,11 +10,13 @@ use utoipa::openapi::{RefOr, Schema};
 use utoipa::{PartialSchema, ToSchema};
 
 use nodenomad_admin::{ErrorKind, access::directory, roles};
-use nodenomad_api::{Call, Json, Path, Problem};
+use nodenomad_api::{Call, Json, Path, Problem, Query};
 use nodenomad_model::access::{AccessError, RULES_MAX, Rule};
+use nodenomad_net::wire::Handover;
 use nodenomad_view::access::{self, RoleView};
 
 use super::admin::{ForCaller, Warned, missing, no_content};
+use super::users::HandoverQuery;
 use super::values::{Name, NoBody, NoQuery, RequestRate, parsed, text_schema};
 
 /// A named set of permissions.
@@ -118,7 +120,7 @@ pub async fn post(call: Call, _: NoQuery, Json(new): Json<NewRole>) -> Result<im
     Ok((
         StatusCode::CREATED,
         location,
-        store(&call, name, RoleDefinition { rules, requests_per_s }, false).await?,
+        store(&call, name, RoleDefinition { rules, requests_per_s }, false, None).await?,
     ))
 }
 
@@ -138,15 +140,15 @@ pub async fn get(call: Call, _: NoQuery, Path(Name(name)): Path<Name>) -> Result
 /// The change affects all users who have the role. The status is 409 for a built-in role. Needs the `access`
 /// permission.
 #[utoipa::path(put, path = "/v1/roles/{name}", operation_id = "putRole", tag = "Roles",
-    params(("name" = inline(Name), Path, example = "shop")), request_body = RoleDefinition,
+    params(("name" = inline(Name), Path, example = "shop"), HandoverQuery), request_body = RoleDefinition,
     responses((status = 200, description = "The role", body = Role)))]
 pub async fn put(
     call: Call,
-    _: NoQuery,
+    Query(handover): Query<HandoverQuery>,
     Path(name): Path<Name>,
     Json(role): Json<RoleDefinition>,
 ) -> Result<Warned<Json<Role>>, Problem> {
-    store(&call, name, role, true).await
+    store(&call, name, role, true, handover.decision()).await
 }
 
 /// Remove a role
@@ -169,6 +171,7 @@ async fn store(
     Name(name): Name,
     role: RoleDefinition,
     replace: bool,
+    handover: Option<Handover>,
 ) -> Result<Warned<Json<Role>>, Problem> {
     if role.rules.len() > RULES_MAX {
         return Err(Problem::invalid(format!("cannot create the role {name}")).because(AccessError::Rules));
@@ -177,7 +180,7 @@ async fn store(
         role.rules.iter().map(|rule| roles::parse_rule(&name, rule.0.as_bytes())).collect();
     let requests_per_s = role.requests_per_s.map(|rate| rate.0);
     let definition = roles::Definition { rules: rules.for_caller(call)?, requests_per_s, replace };
-    let stored = roles::put(call.client(), &name, definition).await.for_caller(call)?;
+    let stored = roles::put(call.client(), &name, definition, handover).await.for_caller(call)?;
     Ok(Warned(stored.warnings.clone(), Json(Role { warnings: stored.warnings, ..stored.result.into() })))
 }
 

@@ -4,14 +4,15 @@ use axum::http::StatusCode;
 use axum::http::header::LOCATION;
 use axum::response::IntoResponse;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
+use utoipa::{IntoParams, ToSchema};
 
 use nodenomad_admin::{access::directory, users};
-use nodenomad_api::{Call, Json, Path, Problem};
+use nodenomad_api::{Call, Json, Path, Problem, Query};
 use nodenomad_model::access::ROLES_OF_USER_MAX;
 use nodenomad_model::wire::{CredentialRecord, UserRecord};
 use nodenomad_net::identity::Secrets;
 use nodenomad_net::identity::password::{PASSWORD_MAX_BYTES, PasswordHash, normalize};
+use nodenomad_net::wire::Handover;
 use nodenomad_view::access::{self, PASSWORD_MIN_CHARS, UserView};
 
 use super::admin::{ForCaller, Warned, missing, no_content, refused};
@@ -70,6 +71,34 @@ pub struct NewPassword {
     current: Option<String>,
 }
 
+/// What happens to the views and backups that a change would stop. By default, such a change is refused.
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct HandoverQuery {
+    /// The user who takes over the views and backups that the change would stop.
+    #[param(inline, nullable = false)]
+    new_owner: Option<Name>,
+    /// Lets them stop, unless there is a `new_owner`. Without either, the status is 409 if any would stop.
+    #[serde(default)]
+    stop_work: bool,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(examples(json!({"work": "backup-log"})))]
+pub struct Assignment {
+    /// `view:NAME`, `backup-schedule` or `backup-log`.
+    work: String,
+}
+
+impl HandoverQuery {
+    pub fn decision(self) -> Option<Handover> {
+        let new_owner = self.new_owner.map(|name| name.0).or(self.stop_work.then(String::new))?;
+        Some(Handover { new_owner })
+    }
+}
+
 /// List users
 ///
 /// Needs the `access` permission.
@@ -113,14 +142,15 @@ pub async fn get(call: Call, _: NoQuery, Path(Name(name)): Path<Name>) -> Result
 /// Also revokes all the user's credentials and closes their connections. The status is 409 for the last user who can
 /// manage permissions. Needs the `access` permission.
 #[utoipa::path(delete, path = "/v1/users/{name}", operation_id = "removeUser", tag = "Users",
-    params(("name" = inline(Name), Path)), responses((status = 204, description = "The user was removed")))]
+    params(("name" = inline(Name), Path), HandoverQuery),
+    responses((status = 204, description = "The user was removed")))]
 pub async fn delete(
     call: Call,
-    _: NoQuery,
+    Query(handover): Query<HandoverQuery>,
     Path(Name(name)): Path<Name>,
     _: NoBody,
 ) -> Result<Warned<StatusCode>, Problem> {
-    users::remove(call.client(), &name).await.for_caller(&call).map(no_content)
+    users::remove(call.client(), &name, handover.decision()).await.for_caller(&call).map(no_content)
 }
 
 /// Grant and revoke roles
@@ -128,19 +158,36 @@ pub async fn delete(
 /// Both lists take effect together. The status is 409 if no user could manage permissions afterwards. Needs the
 /// `access` permission.
 #[utoipa::path(post, path = "/v1/users/{name}/roles", operation_id = "changeUserRoles", tag = "Users",
-    params(("name" = inline(Name), Path)), request_body = RoleChange,
+    params(("name" = inline(Name), Path), HandoverQuery), request_body = RoleChange,
     responses((status = 200, description = "The user after the change", body = User)))]
 pub async fn post_roles(
     call: Call,
-    _: NoQuery,
+    Query(handover): Query<HandoverQuery>,
     Path(Name(name)): Path<Name>,
     Json(change): Json<RoleChange>,
 ) -> Result<Warned<Json<User>>, Problem> {
     let change = users::RoleChange { grant: role_names(change.grant)?, revoke: role_names(change.revoke)? };
     // Read first, because the change can revoke the caller's own permission.
     let credentials = directory(call.client()).await.for_caller(&call)?.credentials;
-    let changed = users::change_roles(call.client(), &name, change).await.for_caller(&call)?;
+    let changed =
+        users::change_roles(call.client(), &name, change, handover.decision()).await.for_caller(&call)?;
     Ok(Warned(changed.warnings, Json(user(&changed.result, &credentials))))
+}
+
+/// Make a user the owner of a view or a backup
+///
+/// The work runs only while its owner has the permissions that it needs. The status is 409 if this user lacks one. Needs
+/// the `access` permission.
+#[utoipa::path(post, path = "/v1/users/{name}/work", operation_id = "assignWork", tag = "Users",
+    params(("name" = inline(Name), Path)), request_body = Assignment,
+    responses((status = 204, description = "The user owns the work")))]
+pub async fn post_work(
+    call: Call,
+    _: NoQuery,
+    Path(Name(name)): Path<Name>,
+    Json(Assignment { work }): Json<Assignment>,
+) -> Result<Warned<StatusCode>, Problem> {
+    users::assign(call.client(), &name, &work).await.for_caller(&call).map(no_content)
 }
 
 /// Set a user's password

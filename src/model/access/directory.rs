@@ -279,12 +279,18 @@ pub fn key_record(
         created_at_ms,
         expires_at_ms,
         obtained_by: String::new(),
+        ended_logins: Vec::new(),
     }
 }
 
-/// Returns a copy of `credential` that is safe to display: the hashes of its secrets are removed.
+/// Returns a copy of `credential` that is safe to display: the hashes of its secrets and its logins are removed.
 pub fn redact(credential: &CredentialRecord) -> CredentialRecord {
-    CredentialRecord { hash: Bytes::new(), password: String::new(), ..credential.clone() }
+    CredentialRecord {
+        hash: Bytes::new(),
+        password: String::new(),
+        ended_logins: Vec::new(),
+        ..credential.clone()
+    }
 }
 
 /// Returns the initial administrator of a new cluster.

@@ -35,6 +35,7 @@
 
 pub mod permissions;
 pub mod directory;
+pub mod logout;
 
 use std::fmt;
 

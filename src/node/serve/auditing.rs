@@ -17,9 +17,9 @@ use nodenomad_model::wire::CredentialRecord;
 use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::{
     AccessRequest, AdminRequest, AuthorityRequestKind, BackupRequest, ClassChange, ConfigSet, Failure,
-    FailureCode, JoinReply, JoinRequest, MigrationBegin, MigrationRequest, MigrationRequestKind, NodeRequest,
-    NodeRequestKind, SchemaRequest, UpgradeRequestKind, access_request, admin_request, backup_request,
-    credential_revoke::Whose, reply, request, schema_request, view_request,
+    FailureCode, Handover, JoinReply, JoinRequest, MigrationBegin, MigrationRequest, MigrationRequestKind,
+    NodeRequest, NodeRequestKind, SchemaRequest, UpgradeRequestKind, access_request, admin_request,
+    backup_request, credential_revoke::Whose, reply, request, schema_request, view_request,
 };
 use nodenomad_schema::Schema;
 
@@ -337,14 +337,17 @@ fn describe_access(req: &AccessRequest) -> Option<String> {
         Body::Enforce(enforce) if enforce.off => "stop enforcing permissions".to_owned(),
         Body::Enforce(_) => "enforce permissions".to_owned(),
         Body::UserAdd(add) => format!("add the user {}{}", add.name, roles(" with the role", &add.roles)),
-        Body::UserRemove(remove) => format!("remove the user {}", remove.name),
+        Body::UserRemove(remove) => {
+            format!("remove the user {}{}", remove.name, handover(remove.handover.as_ref()))
+        }
         Body::UserGrant(grant) => {
             let (granted, revoked) =
                 (roles(" grant the role", &grant.add), roles(" revoke the role", &grant.take));
-            format!("change the user {}:{granted}{revoked}", grant.name)
+            format!("change the user {}:{granted}{revoked}{}", grant.name, handover(grant.handover.as_ref()))
         }
         Body::RolePut(put) => {
-            format!("set the role {}", put.role.as_ref().map(|role| role.name.as_str()).unwrap_or_default())
+            let name = put.role.as_ref().map(|role| role.name.as_str()).unwrap_or_default();
+            format!("set the role {name}{}", handover(put.handover.as_ref()))
         }
         Body::RoleRemove(remove) => format!("remove the role {}", remove.name),
         Body::CertificateIssue(issue) => format!("issue a certificate for {}", issue.user),
@@ -355,6 +358,8 @@ fn describe_access(req: &AccessRequest) -> Option<String> {
         },
         Body::UserTokenNew(new) => format!("create a token for {}", new.user),
         Body::PasswordSet(set) => format!("set the password of {}", set.user),
+        Body::WorkAssign(assign) => format!("make {:.64} the owner of {:.80}", assign.user, assign.work),
+        Body::LoginEnd(end) => format!("end a login of {:.64}", end.credential),
         Body::Rescue(_) => "obtain an administrator certificate with the key of this node".to_owned(),
         Body::Authority(order) => match order.order() {
             AuthorityRequestKind::AuthorityLook | AuthorityRequestKind::AuthorityGateway => return None,
@@ -363,6 +368,14 @@ fn describe_access(req: &AccessRequest) -> Option<String> {
         },
         Body::List(_) | Body::Why(_) => return None,
     })
+}
+
+fn handover(handover: Option<&Handover>) -> String {
+    match handover.map(|handover| handover.new_owner.as_str()) {
+        None => String::new(),
+        Some("") => ", and let the affected work stop".to_owned(),
+        Some(user) => format!(", and give the affected work to {user:.64}"),
+    }
 }
 
 fn roles(verb: &str, names: &[String]) -> String {

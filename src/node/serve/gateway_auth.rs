@@ -44,7 +44,8 @@ pub enum GatewayCredential {
     /// such clients.
     Guest,
     /// A token or password. A new password keeps the ID of the old one, so only its creation time differs.
-    Secret { id: String, created_at_ms: u64 },
+    /// `login` is the expiry time of the ticket, if a browser presents that in their place.
+    Secret { id: String, created_at_ms: u64, login: Option<u64> },
     /// The ID of a certificate's key.
     Certificate(String),
 }
@@ -98,7 +99,7 @@ impl GatewayCaller {
     pub fn from_call(call: &GatewayCall) -> Option<GatewayCaller> {
         let OnBehalfOf { user, credential: id, address } = call.caller.clone()?;
         let credential = match call.secret_created_at_ms {
-            Some(created_at_ms) => GatewayCredential::Secret { id, created_at_ms },
+            Some(created_at_ms) => GatewayCredential::Secret { id, created_at_ms, login: None },
             None if id.is_empty() => GatewayCredential::Guest,
             None => GatewayCredential::Certificate(id),
         };
@@ -111,15 +112,17 @@ impl GatewayCaller {
 
 impl GatewayCredential {
     fn is_valid(&self, access: &Directory, now_ms: impl FnOnce() -> u64) -> bool {
-        let (id, created_at_ms) = match self {
+        let (id, created_at_ms, login) = match self {
             GatewayCredential::Guest => return true,
             // Keys need not be registered until permissions are enforced.
             GatewayCredential::Certificate(_) if !access.is_enforced() => return true,
-            GatewayCredential::Certificate(id) => (id, None),
-            GatewayCredential::Secret { id, created_at_ms } => (id, Some(*created_at_ms)),
+            GatewayCredential::Certificate(id) => (id, None, None),
+            GatewayCredential::Secret { id, created_at_ms, login } => (id, Some(*created_at_ms), *login),
         };
         access.credential(id).is_some_and(|known| {
-            !known.is_expired(now_ms()) && created_at_ms.is_none_or(|at_ms| at_ms == known.created_at_ms)
+            !known.is_expired(now_ms())
+                && created_at_ms.is_none_or(|at_ms| at_ms == known.created_at_ms)
+                && login.is_none_or(|login| !known.has_login_ended(login))
         })
     }
 }

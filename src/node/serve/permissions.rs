@@ -476,6 +476,8 @@ fn admin_permissions(admin: &AdminRequest, check: &mut PermissionCheck<'_>) -> R
                 | access_request::Body::CredentialRevoke(_)
                 | access_request::Body::UserTokenNew(_)
                 | access_request::Body::PasswordSet(_)
+                | access_request::Body::WorkAssign(_)
+                | access_request::Body::LoginEnd(_)
                 | access_request::Body::Rescue(_)
                 | access_request::Body::Authority(_),
             ) => Verb::Access,

@@ -131,10 +131,10 @@ fn users_and_settings_return_on_request() {
         let rights = view().access.user("ann").unwrap().rights.clone();
 
         world.configure(&root, "slow_ms", "456").await;
-        send(&root, Body::UserRemove(UserRemove { name: "ann".to_owned() })).await;
+        send(&root, Body::UserRemove(UserRemove { name: "ann".to_owned(), handover: None })).await;
         let rules = vec![RuleRecord { verb: "write".to_owned(), prefix: Bytes::new() }];
         let role = Some(RoleRecord { name: "ann".to_owned(), rules, ..RoleRecord::default() });
-        send(&root, Body::RolePut(RolePut { role, replace: true })).await;
+        send(&root, Body::RolePut(RolePut { role, replace: true, handover: None })).await;
         let refused = restore(&saved).await;
         assert!(matches!(refused, Err(BackupError::Cluster(Error::Invalid(_)))), "another role: {refused:?}");
         send(&root, Body::RoleRemove(RoleRemove { name: "ann".to_owned() })).await;

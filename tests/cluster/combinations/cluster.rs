@@ -186,7 +186,11 @@ impl Cluster {
         if !(0..world.count()).all(is_known) {
             let rules = rules.iter().map(Rule::to_wire).collect();
             let role = Some(RoleRecord { name: USER.to_owned(), rules, ..RoleRecord::default() });
-            let body = Some(access_request::Body::RolePut(RolePut { role, replace: true }));
+            let body = Some(access_request::Body::RolePut(RolePut {
+                role,
+                replace: true,
+                handover: Some(Default::default()),
+            }));
             self.admin.admin(admin_request::Body::Access(AccessRequest { body })).await.unwrap();
             world
                 .until("all nodes know the role", 20 * SETTLE_TIME, || async {

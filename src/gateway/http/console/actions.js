@@ -90,7 +90,7 @@ export const select = (label, options, value, set) =>
     ${options.map((one) => html`<option key=${one}>${one}</option>`)}</select></label>`;
 
 /** @param {string} label */
-function useForce(label) {
+export function useForce(label) {
   const [force, setForce] = useState(false);
   const field = html`<label class="inline"><input type="checkbox" checked=${force} onChange=${() => setForce(!force)} />
     ${label}</label>`;

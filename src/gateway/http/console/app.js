@@ -1,6 +1,6 @@
 // The console's entry point: the header, the banners, and the screen that the fragment names.
 import { html, render, useEffect, useErrorBoundary, useRef } from './vendor/preact.js';
-import { call, loginExpired } from './api.js';
+import { ApiError, call, loginExpired } from './api.js';
 import { cluster, pollError, stale, startPolling } from './cluster.js';
 import { closeDialog, dialog, openDialog } from './dialog.js';
 import { moment } from './format.js';
@@ -9,7 +9,7 @@ import { clearNotices, Notices, notify } from './notices.js';
 import { frozen } from './resource.js';
 import { link, route } from './route.js';
 import { imported, importScreen, MORE, SCREENS, TABS } from './screens.js';
-import { Login } from './screens/login.js';
+import { Login, logoutError } from './screens/login.js';
 import { can, firstData, Missing, whoami } from './session.js';
 import { Failure, Heading, loaded, prose, status, symbol } from './widgets.js';
 
@@ -19,7 +19,9 @@ async function logOut() {
     // Reloading discards everything that this user was allowed to see.
     location.reload();
   } catch (error) {
-    notify({ text: '', error: /** @type {Error} */ (error) });
+    // A node that responds deletes the cookie even if it cannot end the login on the other nodes.
+    if (error instanceof ApiError && error.code) [logoutError.value, loginExpired.value] = [error, true];
+    else notify({ text: '', error: /** @type {Error} */ (error) });
   }
 }
 

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use axum::Extension;
-use axum::http::StatusCode;
 use axum::http::header::SET_COOKIE;
-use axum::response::{IntoResponse, Response};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{AppendHeaders, IntoResponse, Response};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -16,8 +16,9 @@ use nodenomad_api::call::Via;
 use nodenomad_api::extract::NoParameters;
 use nodenomad_api::{Call, Code, Json, Problem, Query};
 use nodenomad_gateway::ticket::TICKET_LIFETIME;
-use nodenomad_gateway::{Caller, Host, PresentedSecret, RequiredPermission};
+use nodenomad_gateway::{AuthError, Caller, Host, PresentedSecret, RequiredPermission};
 use nodenomad_model::access::Verb;
+use nodenomad_model::access::logout::LOGOUT_SINCE;
 
 /// Either `user` and `password`, or `token`.
 #[derive(Deserialize, ToSchema)]
@@ -69,8 +70,8 @@ pub async fn whoami(call: Call, _: Query<NoParameters>) -> Json<WhoAmI> {
 
 /// Log in
 ///
-/// Exchanges a password or token for a cookie. The cookie lasts 12 hours, or until the password changes or the token is
-/// revoked. A login needs no quorum.
+/// Exchanges a password or token for a cookie. The cookie lasts 12 hours, or until a logout, a change of the password or
+/// the revocation of the token. A login needs no quorum.
 #[utoipa::path(
     post, path = "/v1/session", tag = "Session", operation_id = "log_in", security(()),
     request_body = Login,
@@ -111,7 +112,8 @@ pub async fn log_in(
 
 /// Log out
 ///
-/// Deletes the cookie from the browser. To end all logins of a user, change the password or revoke the token.
+/// Ends the login on all nodes, which needs a quorum and cluster version 6. The cookie is deleted from the browser even
+/// if that fails. To end all logins of a user, change the password or revoke the token.
 #[utoipa::path(
     delete, path = "/v1/session", tag = "Session", operation_id = "log_out", security(()),
     responses((status = 204, description = "The response deletes the cookie.")),
@@ -120,7 +122,22 @@ pub async fn log_out(
     Extension(host): Extension<Host>,
     Extension(origin): Extension<Origin>,
     _: Query<NoParameters>,
+    headers: HeaderMap,
 ) -> Response {
-    (StatusCode::NO_CONTENT, [(SET_COOKIE, cookie::write(&host, &origin, "", Duration::ZERO))])
-        .into_response()
+    const FAILED: &str = "this browser has logged out, but a copy of its cookie may still be valid";
+    const HINT: &str = "to end all logins, change the password or revoke the token";
+    let ended = match cookie::read(&host, &origin, &headers) {
+        None => Ok(Vec::new()),
+        Some(_) if host.is_replaying() => Err(refusal(AuthError::Replaying)),
+        Some(_) if host.cluster_version() < LOGOUT_SINCE => Err(Problem::new(Code::ClusterVersion, FAILED)
+            .because(format!("a logout on all nodes needs cluster version {LOGOUT_SINCE}"))
+            .hint(HINT)),
+        Some(ticket) => Box::pin(host.end_login(ticket))
+            .await
+            .map_err(|error| Problem::from_error(FAILED, &error).hint(HINT)),
+    };
+    let response = ended.map(|warnings| {
+        (StatusCode::NO_CONTENT, AppendHeaders(warnings.into_iter().map(|text| ("nomad-warning", text))), ())
+    });
+    ([(SET_COOKIE, cookie::write(&host, &origin, "", Duration::ZERO))], response).into_response()
 }

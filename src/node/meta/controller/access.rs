@@ -20,11 +20,12 @@ use nodenomad_model::system::{SystemKey, is_name};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::{ACCESS_SINCE, ClusterVersion, RATE_LIMITS_SINCE, USER_INCARNATIONS_SINCE};
 use nodenomad_model::wire::{AccessRecord, CredentialKind, CredentialRecord, UserRecord};
+use nodenomad_model::work_owner::WORK_OWNERS_SINCE;
 use nodenomad_net::identity::password::PasswordHash;
 use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{
-    AccessEnforce, AccessReply, AccessRequest, AccessWhy, AdminReply, RolePut, UserAdd, UserGrant,
-    access_request::Body,
+    AccessEnforce, AccessReply, AccessRequest, AccessWhy, AdminReply, Handover, RolePut, UserAdd, UserGrant,
+    UserRemove, WorkAssign, access_request::Body,
 };
 
 use super::Controller;
@@ -74,7 +75,12 @@ impl AccessEdit<'_> {
     }
 
     /// Commits a change that may remove permissions. Fails unless a user who can manage permissions remains.
-    pub async fn commit_revocation(mut self) -> Result<(), AdminError> {
+    pub async fn commit_revocation(self) -> Result<(), AdminError> {
+        self.commit_with(None).await
+    }
+
+    /// Like [`AccessEdit::commit_revocation`]. Without a `handover`, it also fails if background work would stop.
+    async fn commit_with(mut self, handover: Option<&Handover>) -> Result<(), AdminError> {
         let valid_until_ms = self.controller.clock.wall_ms() + ADMIN_CREDENTIAL_MIN_MS;
         if self.after.is_enforced() && !self.after.has_access_admin(valid_until_ms) {
             return Err(AdminError::Forbidden(
@@ -83,6 +89,7 @@ impl AccessEdit<'_> {
                     .to_owned(),
             ));
         }
+        self.change = self.controller.hand_over(self.change, (&self.before, &self.after), handover)?;
         let record = AccessRecord { enforced: self.after.is_enforced() };
         self.change = self.change.put(&SystemKey::Access, record.encode_to_vec(), self.read_at);
         self.commit_grant().await
@@ -102,7 +109,7 @@ impl Controller {
             Body::Why(why) => self.access_why(why, caller),
             Body::Enforce(enforce) => self.enforce(*enforce, caller).await,
             Body::UserAdd(add) => self.user_add(add, &caller.restored).await,
-            Body::UserRemove(remove) => self.user_remove(&remove.name).await,
+            Body::UserRemove(remove) => self.user_remove(remove).await,
             Body::UserGrant(grant) => self.user_grant(grant).await,
             Body::RolePut(put) => self.role_put(put).await,
             Body::RoleRemove(remove) => self.role_remove(&remove.name).await,
@@ -110,6 +117,8 @@ impl Controller {
             Body::CredentialRevoke(revoke) => self.credential_revoke(revoke).await,
             Body::UserTokenNew(new) => self.user_token_new(new).await,
             Body::PasswordSet(set) => self.password_set(set).await,
+            Body::WorkAssign(assign) => self.work_assign(assign).await,
+            Body::LoginEnd(end) => self.login_end(end).await,
             Body::Rescue(request) => self.rescue(request, caller).await,
             Body::Authority(action) => self.authority_order(action.order()).await,
         };
@@ -137,7 +146,7 @@ impl Controller {
         })
     }
 
-    fn require_version(&self, features: &str, since: ClusterVersion) -> Result<(), AdminError> {
+    pub(super) fn require_version(&self, features: &str, since: ClusterVersion) -> Result<(), AdminError> {
         let version = self.view.current().map.cluster_version();
         if version >= since {
             return Ok(());
@@ -254,7 +263,8 @@ impl Controller {
         Ok(AccessReply { users: vec![record], ..AccessReply::default() })
     }
 
-    async fn user_remove(&self, name: &str) -> Result<AccessReply, AdminError> {
+    async fn user_remove(&self, remove: &UserRemove) -> Result<AccessReply, AdminError> {
+        let name = remove.name.as_str();
         let edit = self.edit()?;
         existing_user(&edit.before, name)?;
         let credential_ids: Vec<String> = credential_ids_of(&edit.before, CredentialOwner::User(name));
@@ -264,7 +274,7 @@ impl Controller {
         }
         let incarnation = MetaKey::UserIncarnation(name.to_owned());
         edit.change = self.metadata.delete_if_present(edit.change, &incarnation)?;
-        edit.commit_revocation().await?;
+        edit.commit_with(remove.handover.as_ref()).await?;
         Ok(AccessReply::default())
     }
 
@@ -273,8 +283,18 @@ impl Controller {
         let record = existing_user(&edit.before, &grant.name)?;
         let roles = updated_roles(&edit.before, &record.roles, grant.add.iter(), &grant.take)?;
         let record = UserRecord { roles, ..record };
-        edit.put(&SystemKey::User(grant.name.clone()), &record)?.commit_revocation().await?;
+        edit.put(&SystemKey::User(grant.name.clone()), &record)?.commit_with(grant.handover.as_ref()).await?;
         Ok(AccessReply { users: vec![record], ..AccessReply::default() })
+    }
+
+    async fn work_assign(&self, assign: &WorkAssign) -> Result<AccessReply, AdminError> {
+        self.require_version("owners of views and backups", WORK_OWNERS_SINCE)?;
+        let mut edit = self.edit()?;
+        let work = self.work(&self.view.current())?.into_iter().find(|work| work.name() == assign.work);
+        let work = work.ok_or_else(|| AdminError::NotFound("there is no such view or backup".to_owned()))?;
+        edit.change = self.assign(edit.change, &work, &edit.before, &assign.user)?;
+        edit.commit_revocation().await?;
+        Ok(AccessReply::default())
     }
 
     async fn role_put(&self, put: &RolePut) -> Result<AccessReply, AdminError> {
@@ -291,7 +311,7 @@ impl Controller {
         if is_new {
             edit.before.check_role_limit()?;
         }
-        edit.put(&SystemKey::Role(role.name.clone()), &role)?.commit_revocation().await?;
+        edit.put(&SystemKey::Role(role.name.clone()), &role)?.commit_with(put.handover.as_ref()).await?;
         Ok(AccessReply { roles: vec![role], ..AccessReply::default() })
     }
 

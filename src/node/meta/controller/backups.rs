@@ -24,7 +24,7 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::range_of;
 use nodenomad_model::version::{DATA_JOBS_SINCE, RESTORE_RECORD_SINCE};
 use nodenomad_model::wire::{
-    BackupDone, BackupLog, BackupRun, BackupRuns, BackupSchedule, HoldRecord, RestoreRecord, Span,
+    BackupDone, BackupLog, BackupRun, BackupRuns, BackupSchedule, HoldRecord, RestoreRecord, Span, WorkOwner,
 };
 use nodenomad_net::wire::{
     AdminReply, BackupReply, BackupRequest, BackupRunReport, HistoryHold, backup_request::Body,
@@ -217,11 +217,19 @@ impl Controller {
         Ok(self.metadata.write(&key, &record, read_at).await?)
     }
 
-    /// Whether a user with the permission `access` has set the schedule or the log of this location.
+    /// Whether a user with the permission `access` has set the schedule or the log of this location, and its owner still
+    /// has that permission.
     pub fn may_copy_hashes(&self, location: &str) -> bool {
         let cluster = self.view.current();
-        let scheduled = cluster.backups.schedule.as_ref().is_some_and(|it| it.place == location);
-        let logged = cluster.backups.log.as_ref().is_some_and(|it| it.place == location);
+        let (access, backups) = (&cluster.access, &cluster.backups);
+        let has_access = |owner: Option<&WorkOwner>| {
+            let owner = owner.filter(|_| access.is_enforced());
+            owner.is_none_or(|it| it.obstacle(access, &needs(&[Verb::Access], &KeyRange::user())).is_none())
+        };
+        let scheduled =
+            backups.schedule.as_ref().is_some_and(|it| it.place == location && has_access(it.owner.as_ref()));
+        let logged =
+            backups.log.as_ref().is_some_and(|it| it.place == location && has_access(it.owner.as_ref()));
         let is_allowed = |key: &MetaKey| {
             self.metadata
                 .read(key)
@@ -257,6 +265,7 @@ impl Controller {
         }
         let read_at = self.metadata.stamp(&key)?;
         self.state.location_probes.check(&schedule.place).await?;
+        let schedule = BackupSchedule { owner: self.owner_named(user), ..schedule.clone() };
         let batch = self.hash_consent(&MetaKey::ScheduleHashes, &schedule.place, user)?;
         Ok(self.metadata.commit(batch.put(&key, schedule.encode_to_vec(), read_at)).await.map(drop)?)
     }
@@ -278,7 +287,7 @@ impl Controller {
         let new =
             BackupLog { place: request.place.clone(), upto: self.clock.now().0, ..BackupLog::default() };
         let log = before.filter(|before| before.place == request.place).unwrap_or(new);
-        let log = BackupLog { keep_ms: request.keep_ms, ..log };
+        let log = BackupLog { keep_ms: request.keep_ms, owner: self.owner_named(user), ..log };
         let batch = self.hash_consent(&MetaKey::LogHashes, &log.place, user)?;
         Ok(self.metadata.commit(batch.put(&key, log.encode_to_vec(), read_at)).await.map(drop)?)
     }

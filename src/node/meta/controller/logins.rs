@@ -14,13 +14,14 @@ use crate::meta::metadata::MetaError;
 use nodenomad_model::access::directory::{
     CredentialOwner, first_user, key_id, key_record, password_id, redact,
 };
+use nodenomad_model::access::logout::LOGOUT_SINCE;
 use nodenomad_model::access::{ADMIN, Directory};
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::wire::{CredentialKind, CredentialRecord, UserRecord};
 use nodenomad_net::identity::password::PasswordHash;
 use nodenomad_net::identity::{UserToken, request_key_hash};
 use nodenomad_net::transport::Peer;
-use nodenomad_net::wire::{AccessReply, AccessRescue, PasswordSet, Secret, UserTokenNew};
+use nodenomad_net::wire::{AccessReply, AccessRescue, LoginEnd, PasswordSet, Secret, UserTokenNew};
 
 use super::Controller;
 use super::access::{AccessEdit, existing_user};
@@ -182,6 +183,18 @@ impl Controller {
         let authority = self.authority()?.with_lifetime(lifetime);
         let certificate_der = authority.sign_client(csr_der, &credential.user, now_ms)?;
         Ok(LoginCertificates { certificate_der, ca_der: authority.ca_der().to_vec() })
+    }
+
+    /// Records the end of a browser's login. Idempotent.
+    pub(super) async fn login_end(&self, end: &LoginEnd) -> Result<AccessReply, AdminError> {
+        self.require_version("logouts on all nodes", LOGOUT_SINCE)?;
+        let key = SystemKey::Credential(end.credential.clone());
+        let stored = self.metadata.record::<CredentialRecord>(&key, "a credential")?;
+        if let Some((record, stamp)) = stored.filter(|(record, _)| !record.has_login_ended(end.expires_at_ms))
+        {
+            self.metadata.write(&key, &record.with_ended_login(end.expires_at_ms), Some(stamp)).await?;
+        }
+        Ok(AccessReply::default())
     }
 
     /// Issues a certificate with all permissions, valid for one hour, to a caller who has a node's key. That

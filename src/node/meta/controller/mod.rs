@@ -29,6 +29,7 @@
 //! | plan data jobs, and keep their records | [`data_job_plans`], [`data_jobs`] | `bulk`, `data_job` |
 //! | raise the cluster version | [`upgrade`] | `version` |
 //! | manage users and their roles, certificates, tokens and passwords | [`access`], [`credentials`], [`logins`] | `access` |
+//! | change the owners of views and backups | [`owners`] | `work_owner` |
 //! | rotate the certificate authority | [`rotation`] | |
 //! | serve admin requests | [`admin`], which dispatches to [`tokens`], [`settings`], [`scripts`], [`nodes`], [`forecasts`], [`explain`] and the modules above | |
 //!
@@ -83,6 +84,7 @@ pub mod leadership;
 mod balancing;
 pub mod damage;
 pub mod upgrade;
+pub mod owners;
 pub mod access;
 pub mod credentials;
 pub mod logins;

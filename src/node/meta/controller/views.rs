@@ -1,7 +1,7 @@
 //! Stores the definitions of materialized views, and guards their target prefixes ([`nodenomad_model::fence`]).
 //!
 //! The controller does not parse SQL. The maintainer checks that a query reads only the source prefix of its record,
-//! which is the prefix that the creator was authorized to read.
+//! which is the prefix that its owner must be allowed to read ([`super::owners`]).
 
 use prost::Message;
 
@@ -31,7 +31,7 @@ impl Controller {
         job: Option<JobClaim>,
     ) -> Result<AdminReply, AdminError> {
         let views = match &req.body {
-            Some(Body::Create(view)) => vec![self.create_view(view, job).await?],
+            Some(Body::Create(view)) => vec![self.create_view(view, user, job).await?],
             Some(Body::Drop(view)) => vec![self.drop_view(view, job).await?],
             Some(Body::List(_)) => {
                 self.views()?.into_iter().filter(|view| self.is_visible(view, user)).collect()
@@ -73,7 +73,12 @@ impl Controller {
                 .is_some_and(|user| user.rights.allows_key(Verb::Read, target.start.as_bytes()))
     }
 
-    async fn create_view(&self, new: &ViewRecord, job: Option<JobClaim>) -> Result<ViewRecord, AdminError> {
+    async fn create_view(
+        &self,
+        new: &ViewRecord,
+        user: Option<&str>,
+        job: Option<JobClaim>,
+    ) -> Result<ViewRecord, AdminError> {
         // The fence is read first. Every change of a view changes it, so the commit fails if the list is outdated.
         let change = MetadataBatch::default();
         let (change, since) =
@@ -95,7 +100,8 @@ impl Controller {
         let change = change.check_once(&SystemKey::ClassesVersion, classes);
         self.check_new_view(new, &views).map_err(AdminError::Invalid)?;
         let change = self.respect_reservations(change, &target_of(new)?, job)?;
-        let view = ViewRecord { since, dropping: false, ..new.clone() };
+        let owner = self.owner_named(user.unwrap_or_default());
+        let view = ViewRecord { since, dropping: false, owner, ..new.clone() };
         self.metadata
             .commit(change.put(&SystemKey::View(view.name.clone()), view.encode_to_vec(), None))
             .await?;

@@ -187,6 +187,8 @@ fn requests() -> Vec<(&'static str, request::Body)> {
         ("user add", access(Access::UserAdd(Default::default()))),
         ("user remove", access(Access::UserRemove(Default::default()))),
         ("user grant", access(Access::UserGrant(Default::default()))),
+        ("work assign", access(Access::WorkAssign(Default::default()))),
+        ("login end", access(Access::LoginEnd(Default::default()))),
         ("role put", access(Access::RolePut(Default::default()))),
         ("role remove", access(Access::RoleRemove(Default::default()))),
         ("certificate issue", access(Access::CertificateIssue(Default::default()))),
@@ -310,6 +312,8 @@ access enforce: admin
 user add: admin
 user remove: admin
 user grant: admin
+work assign: admin
+login end: admin
 role put: admin
 role remove: admin
 certificate issue: admin

@@ -1,6 +1,6 @@
 // The dialogs that change users, roles and tokens. Each dry run reads the current state and shows the difference.
 import { html, useState } from '../vendor/preact.js';
-import { select } from '../actions.js';
+import { select, useForce } from '../actions.js';
 import { ApiError, call, get, post } from '../api.js';
 import { quote } from '../bytes.js';
 import { actionDialog, closeDialog, Dialog, openDialog } from '../dialog.js';
@@ -19,6 +19,7 @@ import { Command, facts, nameField, prose, time, typed } from '../widgets.js';
  */
 
 const DAY_MS = 86_400_000;
+const STOP_WORK = "Proceed even if this stops the user's views or backups";
 
 /**
  * @param {string} collection
@@ -49,15 +50,17 @@ async function assertUnused(collection, name, signal) {
  * @param {string} name
  * @param {string[]} before
  * @param {string[]} after
+ * @param {boolean} [stop_work]
  * @returns {Promise<import('../notices.js').Outcome>}
  */
-async function changeRoles(name, before, after) {
+async function changeRoles(name, before, after, stop_work) {
   /** @type {User} */
   const { roles } = await get(pathOf('users', name));
   if (without(roles, before).length || without(before, roles).length) {
     throw new ApiError(0, { error: `the roles of ${name} have changed in the meantime; nothing was changed` });
   }
-  await post(`${pathOf('users', name)}/roles`, { grant: without(after, before), revoke: without(before, after) });
+  const json = { grant: without(after, before), revoke: without(before, after) };
+  await call('POST', `${pathOf('users', name)}/roles`, { json, query: { stop_work: stop_work || null } });
   const undo = async () => ({ ...(await changeRoles(name, after, before)), undo: undefined });
   return { text: `Changed the roles of ${name}.`, undo };
 }
@@ -70,6 +73,7 @@ export function UserDialog({ user, roles }) {
   const [name, setName] = useState(user?.name ?? '');
   const before = user?.roles ?? [];
   const [chosen, setChosen] = useState(before);
+  const [stopWork, stopField] = useForce(STOP_WORK);
   const toggle = (/** @type {string} */ role) =>
     setChosen(chosen.includes(role) ? chosen.filter((one) => one !== role) : [...chosen, role]);
   const [grant, revoke] = [without(chosen, before), without(before, chosen)];
@@ -92,7 +96,8 @@ export function UserDialog({ user, roles }) {
             ${prose(role.name)}
         </label>`,
         )}
-      </div>`,
+      </div>
+      ${revoke.length > 0 && stopField}`,
     inputs: [name],
     dryRun: (signal) => (user ? get(pathOf('users', name), {}, signal) : assertUnused('users', name, signal)),
     effects: () =>
@@ -106,7 +111,7 @@ export function UserDialog({ user, roles }) {
     verb: user ? 'Save' : 'Add user',
     incomplete: user ? !grant.length && !revoke.length : !name,
     async run() {
-      if (user) return changeRoles(name, before, chosen);
+      if (user) return changeRoles(name, before, chosen, stopWork);
       await post('users', { name, roles: chosen });
       return { text: `Added user ${name}.` };
     },
@@ -114,17 +119,21 @@ export function UserDialog({ user, roles }) {
 }
 
 /** @param {{ name: string }} props */
-export const RemoveUserDialog = ({ name }) =>
-  actionDialog({
+export function RemoveUserDialog({ name }) {
+  const [stopWork, fields] = useForce(STOP_WORK);
+  const query = { stop_work: stopWork || null };
+  return actionDialog({
     title: html`Remove user ${prose(name)}`,
+    fields,
     dryRun: (signal) => /** @type {Promise<User>} */ (get(pathOf('users', name), {}, signal)),
     effects: ({ credentials }) =>
       html`<p>This removes the user, and revokes ${plural(credentials, 'credential')}. It cannot be undone.</p>`,
     command: `nomad user rm ${quote(name)}`,
     verb: 'Remove',
     danger: true,
-    run: () => call('DELETE', pathOf('users', name)).then(() => ({ text: `Removed user ${name}.` })),
+    run: () => call('DELETE', pathOf('users', name), { query }).then(() => ({ text: `Removed user ${name}.` })),
   });
+}
 
 export function RoleDialog() {
   const [name, setName] = useState('');

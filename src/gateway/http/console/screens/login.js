@@ -1,18 +1,25 @@
 // The login form. The fragment stays as it is, so the user arrives at the requested screen without a redirect.
-import { html, useEffect, useState } from '../vendor/preact.js';
+import { html, signal, useEffect, useState } from '../vendor/preact.js';
 import { get, loginExpired, post } from '../api.js';
 import { firstData, whoami } from '../session.js';
 import { Choice, Command, Failure } from '../widgets.js';
 
+/** Why the last logout has not reached all nodes. */
+export const logoutError = signal(/** @type {Error | undefined} */ (undefined));
+
 /** @param {import('../session.js').Whoami} user */
 function enter(user) {
+  // Reloading discards everything that the previous user was allowed to see.
+  if (logoutError.value) return location.reload();
   whoami.value = user;
   loginExpired.value = false;
 }
 
 export function Login() {
   const [method, setMethod] = useState('Password');
-  const [state, setState] = useState(/** @type {{ running?: boolean, error?: Error }} */ ({}));
+  const [state, setState] = useState(
+    /** @type {{ running?: boolean, error?: Error }} */ ({ error: logoutError.value }),
+  );
 
   // After a link from another site, the browser requests the page without its cookie, although the login is valid.
   useEffect(() => void (whoami.value || get('whoami').then(enter, () => {})), []);

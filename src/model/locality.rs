@@ -18,11 +18,17 @@ pub struct Locality<'a> {
     pub zone: &'a str,
 }
 
-impl Locality<'_> {
+impl<'a> Locality<'a> {
     /// Splits a label. [`fmt::Display`] is the inverse.
     pub fn parse(label: &str) -> Locality<'_> {
         let (region, zone) = label.split_once('/').unwrap_or(("", label));
         Locality { region, zone }
+    }
+
+    /// Takes the names that `given` has, and keeps the others.
+    pub fn updated(self, given: Locality<'a>) -> Locality<'a> {
+        let choose = |old, new: &'a str| if new.is_empty() { old } else { new };
+        Locality { region: choose(self.region, given.region), zone: choose(self.zone, given.zone) }
     }
 }
 

@@ -52,7 +52,8 @@ pub struct NodeDeps {
     pub advertise: String,
     /// The label of a [`nodenomad_model::locality::Locality`].
     pub zone: String,
-    pub weight: u32,
+    /// `None` keeps the recorded weight.
+    pub weight: Option<u32>,
     /// The normalized [`nodenomad_model::label`]s with which the node was started.
     pub labels: Vec<String>,
     /// The fingerprint of the cluster's CA, which join tokens pin. Empty on an insecure cluster.

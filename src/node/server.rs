@@ -105,12 +105,14 @@ pub struct ServerOptions {
     pub advertise: Option<String>,
     /// The label of a [`nodenomad_model::locality::Locality`].
     pub zone: String,
-    /// The node's relative capacity. 100 is an ordinary node.
-    pub weight: u32,
+    /// The node's relative capacity. 100 is an ordinary node. `None` keeps the recorded weight.
+    pub weight: Option<u32>,
     /// The normalized [`nodenomad_model::label`]s with which the node was started.
     pub labels: Vec<String>,
-    /// Disables authentication. Allowed only on a loopback address.
+    /// Disables authentication. Allowed only on a loopback address. A node keeps the mode of its first start.
     pub insecure: bool,
+    /// Whether all listeners, including those of the gateways, have loopback addresses.
+    pub is_loopback_only: bool,
     /// The memory limit of the process. `None` means that of its control group, or the machine's memory.
     pub memory_bytes: Option<u64>,
     /// Keeps replicas in B-tree files, although the cluster version allows sorted runs.
@@ -156,6 +158,8 @@ pub enum StartError {
     Lan(#[from] LanError),
     #[error("an insecure cluster can listen only on a loopback address, not on {address}")]
     InsecureAddress { address: SocketAddr },
+    #[error("--insecure differs from the first start of this node, and a restart cannot change it")]
+    OtherSecurity { is_insecure: bool },
     #[error(transparent)]
     Node(#[from] NodeError),
     #[error("cannot create the first user: {0}")]
@@ -216,6 +220,11 @@ impl Server {
             Some(formation) => peers::initialise(&options, formation, lan.clone(), &disk, listen).await?,
             None => initialise(&options, lan.as_deref(), &disk, listen).await?,
         };
+        // Without the option, nothing has checked the addresses of an insecure node.
+        let stays_local = ready.member.insecure && options.is_loopback_only;
+        if ready.member.insecure != options.insecure && !stays_local {
+            return Err(StartError::OtherSecurity { is_insecure: ready.member.insecure });
+        }
         let (transport, listen) = bind(&ready, listen, options.listen)?;
         let advertise = options.advertised(listen);
 

@@ -25,6 +25,7 @@ use tokio::sync::{Semaphore, watch};
 use nodenomad_model::backup::Holds;
 use nodenomad_model::config::Settings;
 use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::map::WEIGHT_DEFAULT;
 use nodenomad_model::wire::NodeRecord;
 use nodenomad_net::compile_once;
 use nodenomad_net::exec::Exec;
@@ -308,6 +309,7 @@ fn prepare_requests(
         node: deps.member.node,
         quic: deps.advertise.clone(),
         zone: deps.zone.clone(),
+        weight: deps.weight,
         labels: deps.labels.clone(),
         clock: clock.clone(),
         shards: shards.clone(),
@@ -461,7 +463,7 @@ fn own_record(deps: &NodeDeps, now_ms: u64) -> NodeRecord {
         quic: deps.advertise.clone(),
         http: String::new(),
         zone: deps.zone.clone(),
-        weight: deps.weight,
+        weight: deps.weight.unwrap_or(WEIGHT_DEFAULT),
         joined_at_ms: now_ms,
         state: "member".to_owned(),
         meta_replica: deps.member.meta_replica.0,

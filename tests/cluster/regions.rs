@@ -9,6 +9,8 @@ use nodenomad_model::id::ShardId;
 use nodenomad_model::locality::Locality;
 use nodenomad_model::placement::{Liveness, is_uneven};
 use nodenomad_net::transport::{Address, Peer};
+use nodenomad_node::member::Member;
+use nodenomad_node::running::{Node, NodeDeps};
 use tokio::time::{Instant, sleep};
 
 use nodenomad_simulation::machine::EXEC;
@@ -188,18 +190,35 @@ async fn gateway_client(world: &World, n: usize) -> Client {
 }
 
 #[test]
-fn restart_assigns_a_region_and_a_restart_without_one_keeps_it() {
-    for_seeds("restart_assigns_a_region_and_a_restart_without_one_keeps_it", [1], |world| async move {
-        let client = world.start_cluster(3).await;
-        let machine = world.machine(1);
-        for (started_with, recorded) in [("rack", ""), ("eu/a", "eu/a"), ("", "eu/a")] {
-            machine.crash();
-            machine.zone.replace(started_with.to_owned());
-            assert!(machine.start().await);
-            sleep(Duration::from_secs(8)).await;
-            assert_eq!(client.newest_map().await.unwrap().member(machine.id()).unwrap().zone, recorded);
-        }
-    });
+fn restart_applies_a_region_zone_or_weight_and_keeps_the_omitted_ones() {
+    for_seeds(
+        "restart_applies_a_region_zone_or_weight_and_keeps_the_omitted_ones",
+        [1],
+        |world| async move {
+            let client = world.start_cluster(3).await;
+            let machine = world.machine(1);
+            for (label, weight, recorded) in [
+                ("rack", None, ("rack", 100)),
+                ("eu/", Some(300), ("eu/rack", 300)),
+                ("b", None, ("eu/b", 300)),
+                ("", None, ("eu/b", 300)),
+            ] {
+                machine.crash();
+                machine.zone.replace(label.to_owned());
+                let member = Member::load(&machine.disk()).unwrap().unwrap();
+                assert!(
+                    machine
+                        .launch(Node::start(NodeDeps { weight, ..machine.node_deps(member) }))
+                        .await
+                        .unwrap()
+                );
+                sleep(Duration::from_secs(8)).await;
+                let map = client.newest_map().await.unwrap();
+                let member = map.member(machine.id()).unwrap();
+                assert_eq!((member.zone.as_str(), member.weight), recorded);
+            }
+        },
+    );
 }
 
 /// The time of one put of 64 KiB that compress well, while the followers receive 128 KiB per second.

@@ -228,6 +228,21 @@ fn serve_rejects_invalid_options() {
     assert!(insecure.0 == 2 && insecure.2.contains("loopback"), "{}", insecure.2);
 }
 
+#[test]
+fn a_restart_cannot_add_insecure_or_expose_an_insecure_node() {
+    let home = home();
+    for (first, second) in [(&["--insecure"][..], &["--redis", "0.0.0.0:0"][..]), (&[], &["--insecure"])] {
+        let mut cluster = crate::support::Cluster::new(1);
+        let node = &mut cluster.nodes[0];
+        node.start(&[&["--bootstrap"], first].concat());
+        node.kill();
+        let mut restart = nomad(home.path());
+        restart.args(["serve", "--listen", "127.0.0.1:0", "--data"]).arg(&node.dir).args(second);
+        let (code, _, stderr) = execute(restart.timeout(std::time::Duration::from_secs(30)));
+        assert!(code == 2 && stderr.contains("--insecure differs"), "{stderr}");
+    }
+}
+
 /// The most likely cause is an unmounted data disk. A new, empty cluster would then serve at the address
 /// where users expect their existing one.
 #[test]

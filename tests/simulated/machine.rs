@@ -214,7 +214,7 @@ impl Machine {
             member,
             advertise: self.wrong_address.borrow().clone().unwrap_or_else(|| self.address.clone()),
             zone: self.zone.borrow().clone(),
-            weight: 100,
+            weight: None,
             labels: self.labels.borrow().clone(),
             ca_fingerprint: "0".repeat(64),
             secrets: Secrets::Simulated(self.rng.fork()),

@@ -185,9 +185,10 @@ mod tests {
             http_listen: None,
             advertise: None,
             zone: String::new(),
-            weight: 100,
+            weight: None,
             labels: Vec::new(),
             insecure: false,
+            is_loopback_only: true,
             readiness: Default::default(),
         };
         let full = |_: &ReadyInfo, _| Err(io::ErrorKind::StorageFull.into());

@@ -339,7 +339,7 @@ pub struct ServeConfig {
     pub postpone_conversion: bool,
     pub region: String,
     pub zone: String,
-    pub weight: u32,
+    pub weight: Option<u32>,
     pub labels: Vec<String>,
     pub split_at: Vec<Vec<u8>>,
     pub insecure: bool,
@@ -464,7 +464,7 @@ impl Serve {
             postpone_conversion: self.postpone_conversion || file.postpone_conversion,
             region: self.region.or(file.region).unwrap_or_default(),
             zone: self.zone.or(file.zone).unwrap_or_default(),
-            weight: self.weight.or(file.weight).unwrap_or(WEIGHT_DEFAULT),
+            weight: self.weight.or(file.weight),
             labels: label::normalized(if self.label.is_empty() { &file.label } else { &self.label })
                 .map_err(|error| {
                     Failure::usage("invalid --label").caused_by(&error).hint("--label disk=ssd")
@@ -527,8 +527,8 @@ impl ServeConfig {
             return Err(Failure::usage(format!("`{invalid}` is not a host name"))
                 .hint("--http-host db.example.com, without a scheme or port"));
         }
-        if !(1..=WEIGHT_MAX).contains(&self.weight) {
-            return Err(Failure::usage(format!("invalid node weight {}", self.weight)).because(format!(
+        if let Some(weight) = self.weight.filter(|weight| !(1..=WEIGHT_MAX).contains(weight)) {
+            return Err(Failure::usage(format!("invalid node weight {weight}")).because(format!(
                 "the weight must be between 1 and {WEIGHT_MAX}; the default is {WEIGHT_DEFAULT}"
             )));
         }

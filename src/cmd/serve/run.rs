@@ -409,6 +409,10 @@ fn server_options(
         weight: config.weight,
         labels: config.labels.clone(),
         insecure: config.insecure,
+        is_loopback_only: [config.listen, config.http]
+            .iter()
+            .chain(&config.redis)
+            .all(|it| it.ip().is_loopback()),
         postpone_conversion: config.postpone_conversion,
         memory_bytes: config.memory_bytes,
         readiness,
@@ -495,6 +499,11 @@ fn classify(error: &StartError) -> (Exit, &'static str) {
         }
         StartError::Formation(_) => (Exit::Damaged, DAMAGED),
         StartError::InsecureAddress { .. } => (Exit::Usage, "rerun with --listen 127.0.0.1:7300"),
+        StartError::OtherSecurity { is_insecure: true } => (
+            Exit::Usage,
+            "rerun on loopback addresses, or restore a backup into a new cluster without --insecure",
+        ),
+        StartError::OtherSecurity { is_insecure: false } => (Exit::Usage, "rerun without --insecure"),
         StartError::Node(NodeError::Bootstrap(_)) => (Exit::Unreachable, RETRY),
         StartError::Node(NodeError::Wal(WalError::Lost(_))) => (Exit::Damaged, LOST),
         StartError::Node(NodeError::Replica(ReplicaError::SoleVoterDamaged { .. })) => (Exit::Damaged, LOST),

@@ -31,6 +31,7 @@ use crate::enrollment::{self, Initialised};
 use crate::member::{Bootstrap, read_file, write_file};
 use crate::meta::join::{self, JoinError};
 use crate::wall_clock::{SystemWallClock, WallClock};
+use nodenomad_model::map::WEIGHT_DEFAULT;
 use nodenomad_model::version::SUPPORTED;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::{JoinToken, Secrets};
@@ -148,7 +149,7 @@ async fn join_cluster(
         quic: options.advertised(listen),
         http: String::new(),
         zone: options.zone.clone(),
-        weight: options.weight,
+        weight: options.weight.unwrap_or(WEIGHT_DEFAULT),
         labels: options.labels.clone(),
         versions: SUPPORTED.to_wire(),
     };

@@ -12,6 +12,7 @@ use crate::formation::candidate::{self, CandidateDeps, Discovery, FormationError
 use crate::formation::options::FormationDeps;
 use crate::readiness::Readiness;
 use crate::wall_clock::SystemWallClock;
+use nodenomad_model::map::WEIGHT_DEFAULT;
 use nodenomad_model::version::SUPPORTED;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::Secrets;
@@ -63,7 +64,7 @@ pub(super) async fn initialise(
         versions: SUPPORTED,
         advertise: options.advertised(listen),
         zone: options.zone.clone(),
-        weight: options.weight,
+        weight: options.weight.unwrap_or(WEIGHT_DEFAULT),
         labels: options.labels.clone(),
     };
     let ready = candidate::enroll(deps, bind(options, Some(listen))?).await.map_err(failed)?;

@@ -24,7 +24,7 @@ fn defaults() {
     assert_eq!((config.listen, config.http), (LISTEN_DEFAULT, LISTEN_DEFAULT));
     assert_eq!(
         (config.weight, config.log_level.as_str(), config.log_format),
-        (100, "info", LogFormat::Human)
+        (None, "info", LogFormat::Human)
     );
 }
 
@@ -59,7 +59,7 @@ fn flags_override_the_file() {
     "#;
     let config = resolve("--data /flag --zone flag --split-at a,b", file).unwrap();
     assert_eq!((config.data.to_str(), config.zone.as_str()), (Some("/flag"), "flag"));
-    assert_eq!((config.weight, config.log_format), (7, LogFormat::Json));
+    assert_eq!((config.weight, config.log_format), (Some(7), LogFormat::Json));
     assert_eq!((config.listen.port(), config.http.port()), (1, 1), "http follows listen");
     assert_eq!(config.split_at, [b"a".to_vec(), b"b".to_vec()]);
     assert_eq!(config.start_mode, StartMode::Bootstrap);

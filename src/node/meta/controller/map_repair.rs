@@ -9,6 +9,8 @@ use crate::meta::view::ClusterMetadata;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::job::shard_record::map_repair;
 use nodenomad_model::key::KeyRange;
+use nodenomad_model::locality::Locality;
+use nodenomad_model::map::WEIGHT_MAX;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::txn::range_of;
 use nodenomad_model::wire::{Membership, ShardRecord, Span};
@@ -17,7 +19,8 @@ use nodenomad_net::wire::{NodeStatus, ReplicaStatus};
 use super::Controller;
 
 impl Controller {
-    /// Updates the record of every node that reports other addresses, or that was restarted in another region.
+    /// Updates the record of every node that reports other addresses, or that was restarted with another region, zone
+    /// or weight. An option that the restart omits keeps its recorded value.
     pub(super) async fn repair_nodes(
         &self,
         cluster: &ClusterMetadata,
@@ -25,17 +28,22 @@ impl Controller {
     ) -> Result<(), MetaError> {
         for status in statuses.iter().filter(|status| !status.quic.is_empty()) {
             let Some(node) = cluster.map.node(NodeId(status.node)) else { continue };
-            let label = status.region.as_ref().map(|region| &region.label).filter(|label| !label.is_empty());
-            let zone = label.unwrap_or(&node.zone);
+            let label = status.region.as_ref().map_or("", |region| region.label.as_str());
+            let zone = Locality::parse(&node.zone)
+                .updated(Locality::parse(label))
+                .updated(Locality { region: "", zone: &status.zone })
+                .to_string();
+            let weight = if status.weight == 0 { node.weight } else { status.weight.min(WEIGHT_MAX) };
             // The first reports after a restart come before the node has announced its HTTP address.
             let http = if status.http.is_empty() { &node.http } else { &status.http };
-            if node.quic == status.quic && node.http == *http && node.zone == *zone {
+            if node.quic == status.quic && node.http == *http && node.zone == zone && node.weight == weight {
                 continue;
             }
             let Some((mut record, stamp)) = self.metadata.node(node.id)? else { continue };
             record.quic = status.quic.clone();
             record.http = http.clone();
-            record.zone = zone.clone();
+            record.zone = zone;
+            record.weight = weight;
             self.metadata.write(&SystemKey::Node(node.id), &record, Some(stamp)).await?;
         }
         Ok(())

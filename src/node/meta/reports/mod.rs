@@ -86,6 +86,7 @@ pub struct ReportSources {
     pub quic: String,
     /// The label of the region and zone with which the node was started.
     pub zone: String,
+    pub weight: Option<u32>,
     /// The labels with which the node was started.
     pub labels: Vec<String>,
     pub clock: Clock,
@@ -270,6 +271,8 @@ impl NodeReports {
             outbox: sources.requests.outbox.status().map(Box::new),
             redis: sources.requests.redis.status(),
             labels: sources.labels.clone(),
+            zone: Locality::parse(&sources.zone).zone.to_owned(),
+            weight: sources.weight.unwrap_or(0),
             region: self.region_status(),
             classes: sources.requests.classes.counts(),
             measured_shards: sources.requests.classes.measurements(),

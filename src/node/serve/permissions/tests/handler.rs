@@ -55,7 +55,7 @@ async fn with_handler_of(member: Member, test: impl AsyncFnOnce(&NodeRequestHand
         member,
         advertise: address.to_owned(),
         zone: String::new(),
-        weight: 100,
+        weight: None,
         labels: Vec::new(),
         ca_fingerprint: String::new(),
         secrets: Secrets::Simulated(rng.fork()),

@@ -335,6 +335,12 @@ fn directories_and_backups_of_release_4_keep_all_data() {
     assert_directories_and_backups_keep_all_data(4);
 }
 
+#[test]
+#[ignore = "needs NODENOMAD_RELEASES"]
+fn directories_and_backups_of_release_5_keep_all_data() {
+    assert_directories_and_backups_keep_all_data(5);
+}
+
 /// Starts the cluster, and lets the recorded write in its outbox take effect. Once the archive is older than
 /// `offline_max`, that write becomes a dead letter, which an operator must apply.
 fn deliver_outbox(cluster: &mut Cluster) {
@@ -358,9 +364,10 @@ fn assert_directories_and_backups_keep_all_data(release: u32) {
     let expected = redis_contents_in_release(release, &recorded["redis"]);
     let mut cluster = cluster_of_release(release);
     assert!(redis_contents(&mut cluster, &recorded["redis"]) == expected, "the Redis keys differ");
-    // The outbox of n1 holds an increment that the backup lacks.
+    // In releases 3 and 4, the outbox of n1 holds an increment that the backup lacks.
+    let counter = if release <= 4 { "2" } else { "1" };
     deliver_outbox(&mut cluster);
-    assert_recorded_contents(&mut cluster, &recorded, "2");
+    assert_recorded_contents(&mut cluster, &recorded, counter);
     assert_rows_unchanged(
         &succeeds(&cluster, "range --prefix /k/ -o jsonl").lines(),
         recorded["rows"].as_array().unwrap(),
@@ -377,13 +384,13 @@ fn assert_directories_and_backups_keep_all_data(release: u32) {
     }
     let old = released_program(&cluster, release);
     cluster.nodes.iter_mut().for_each(|node| node.program = Some(old.clone()));
-    assert_recorded_contents(&mut cluster, &recorded, "2");
+    assert_recorded_contents(&mut cluster, &recorded, counter);
     cluster.nodes.iter_mut().for_each(Node::kill);
 
     // The node that postpones its conversion is the encrypted one.
     cluster.nodes.iter_mut().for_each(|node| node.program = None);
     assert_data_survives_upgrade(&mut cluster, release, "/k/", recorded["rows"].as_array().unwrap());
-    assert_recorded_contents(&mut cluster, &recorded, "2");
+    assert_recorded_contents(&mut cluster, &recorded, counter);
     cluster.nodes.iter_mut().for_each(Node::kill);
     assert!(
         redis_contents(&mut cluster, &recorded["redis"]) == expected,
@@ -418,6 +425,12 @@ async fn a_rolling_upgrade_from_release_3_loses_and_refuses_no_write() {
 #[ignore = "needs NODENOMAD_RELEASES"]
 async fn a_rolling_upgrade_from_release_4_loses_and_refuses_no_write() {
     rolling_upgrade(4).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs NODENOMAD_RELEASES"]
+async fn a_rolling_upgrade_from_release_5_loses_and_refuses_no_write() {
+    rolling_upgrade(5).await;
 }
 
 /// Upgrades a cluster from the released program to this one, downgrades it, and upgrades it again, one node
@@ -490,6 +503,12 @@ async fn a_cluster_mixed_with_release_3_loses_and_repeats_no_concurrent_write() 
 #[ignore = "needs NODENOMAD_RELEASES"]
 async fn a_cluster_mixed_with_release_4_loses_and_repeats_no_concurrent_write() {
     concurrent_writes_in_a_mixed_cluster(4).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs NODENOMAD_RELEASES"]
+async fn a_cluster_mixed_with_release_5_loses_and_repeats_no_concurrent_write() {
+    concurrent_writes_in_a_mixed_cluster(5).await;
 }
 
 /// Each node leads two shards, so that leaders of both releases replicate to followers of both, and serve clients of both.

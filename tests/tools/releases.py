@@ -271,7 +271,7 @@ def record(release: int, cluster: ReleasedCluster, output: Path) -> None:
     cluster.command("backup", "now", str(cluster.directory / "backup"))
     rows = cluster.command("range", "--prefix", "/k/" if release >= 3 else "/", "-ojson")
     compress(json.dumps(contents | {"rows": json.loads(rows)}).encode(), output / "contents.json.xz")
-    if release >= 3:
+    if release in (3, 4):
         # Without a quorum, the increment stays in the outbox of n1.
         cluster.check_running()
         cluster.kill(["n2", "n3"])

@@ -515,7 +515,9 @@ impl Importer<'_> {
     }
 
     fn with_options(&self, mut edge: Edge) -> Edge {
-        let end_ms = self.options.ttl.map(|ttl| self.now_ms.saturating_add(ttl.as_millis() as u64));
+        let step = self.graph.client().step_after(self.now_ms);
+        let end_ms =
+            self.options.ttl.map(|ttl| self.now_ms.saturating_add(step.extend(ttl.as_millis() as u64)));
         edge.expires_at_ms = edge.expires_at_ms.or(end_ms);
         if self.gets_random_rank(&edge) {
             edge.id = edge.id.parallel(&self.rng);

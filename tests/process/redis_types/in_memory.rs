@@ -44,7 +44,7 @@ impl InMemory {
             return Reply::error(format!("ERR wrong number of arguments for '{}' command", entry.name));
         }
         self.seed += 1;
-        let moment = CommandContext { now_ms: NOW_MS, seed: self.seed };
+        let moment = CommandContext::new(NOW_MS, self.seed);
         self.memory.evict_all();
         loop {
             match collections::run(entry, args, &mut self.memory, moment) {

@@ -10,6 +10,7 @@ use crate::error_replies::wrong_arity;
 use crate::number::parse_integer;
 use crate::reply::Reply;
 use Command::*;
+use nodenomad_model::cluster_time::PendingStep;
 use nodenomad_model::collection::Collection;
 use nodenomad_model::collection::dict::Hash;
 use nodenomad_model::collection::field_expiry::EXPIRY_MAX_MS;
@@ -73,23 +74,24 @@ pub fn run(
     args: &[Bytes],
     keys: &mut WriteBuffer,
     now_ms: u64,
+    step: PendingStep,
 ) -> Result<Reply, CommandError> {
     let key = &args[1];
     // Only `HSETEX` checks its arguments before the type of the key.
     let set_options =
-        (entry.command == Hsetex).then(|| FieldOptions::parse(Hsetex, args, now_ms)).transpose()?;
+        (entry.command == Hsetex).then(|| FieldOptions::parse(Hsetex, args, now_ms, step)).transpose()?;
     let mut hash: Hash = keys.open(key)?;
     let (reply, has_changed) = match (entry.command, set_options) {
         (_, Some(options)) => set(&mut hash, &options)?,
         (Hgetex, _) => {
-            let options = FieldOptions::parse(Hgetex, args, now_ms)?;
+            let options = FieldOptions::parse(Hgetex, args, now_ms, step)?;
             get(&mut hash, options.fields, options.expiry)?
         }
         // The start of the epoch has always passed.
         (Hgetdel, _) => get(&mut hash, only_fields(args)?, ExpiryChange::At(0))?,
         (Hpersist, _) => persist(&mut hash, only_fields(args)?)?,
-        (Hexpire | Hexpireat | Hpexpire | Hpexpireat, _) => expire(&mut hash, entry, args, now_ms)?,
-        (command, _) => return report(&mut hash, command, only_fields(args)?, now_ms),
+        (Hexpire | Hexpireat | Hpexpire | Hpexpireat, _) => expire(&mut hash, entry, args, now_ms, step)?,
+        (command, _) => return report(&mut hash, command, only_fields(args)?, now_ms, step),
     };
     if has_changed {
         keys.update(key, hash.finish()?)?;
@@ -127,16 +129,28 @@ fn only_fields(args: &[Bytes]) -> Result<&[Bytes], CommandError> {
 }
 
 /// Parses a time in units of `unit_ms` after `from_ms`, for the command with this name.
-fn parse_time(arg: &Bytes, unit_ms: u64, from_ms: u64, name: &str) -> Result<u64, CommandError> {
+fn parse_time(
+    arg: &Bytes,
+    unit_ms: u64,
+    from: Option<(u64, PendingStep)>,
+    name: &str,
+) -> Result<u64, CommandError> {
     let time = u64::try_from(integer_arg(arg)?)
         .map_err(|_| CommandError::reject("ERR invalid expire time, must be >= 0"))?;
-    let at_ms = Some(time.saturating_mul(unit_ms).saturating_add(from_ms)).filter(|ms| *ms <= EXPIRY_MAX_MS);
+    let (from_ms, step) = from.unwrap_or_default();
+    let at_ms = Some(step.extend(time.saturating_mul(unit_ms)).saturating_add(from_ms))
+        .filter(|ms| *ms <= EXPIRY_MAX_MS);
     at_ms.ok_or_else(|| CommandError::reject(format!("ERR invalid expire time in '{name}' command")))
 }
 
 impl FieldOptions<'_> {
     /// `command` is `HGETEX` or `HSETEX`.
-    pub fn parse(command: Command, args: &[Bytes], now_ms: u64) -> Result<FieldOptions<'_>, CommandError> {
+    pub fn parse(
+        command: Command,
+        args: &[Bytes],
+        now_ms: u64,
+        step: PendingStep,
+    ) -> Result<FieldOptions<'_>, CommandError> {
         let is_set = command == Hsetex;
         let name = if is_set { "hsetex" } else { "hgetex" };
         let keyword_without_time = if is_set { "KEEPTTL" } else { "PERSIST" };
@@ -173,8 +187,8 @@ impl FieldOptions<'_> {
                         .split_off_first()
                         .ok_or_else(|| CommandError::reject("ERR missing expire time"))?;
                     let unit_ms = if keyword.starts_with(b"E") { 1000 } else { 1 };
-                    let from_ms = if keyword.ends_with(b"AT") { 0 } else { now_ms };
-                    expiry = Some(ExpiryChange::At(parse_time(time, unit_ms, from_ms, name)?));
+                    let from = (!keyword.ends_with(b"AT")).then_some((now_ms, step));
+                    expiry = Some(ExpiryChange::At(parse_time(time, unit_ms, from, name)?));
                 }
                 _ => expiry = Some(if is_set { ExpiryChange::Keep } else { ExpiryChange::Clear }),
             }
@@ -225,10 +239,10 @@ fn expiry_of(hash: &mut Hash, field: &Bytes) -> Result<Option<Option<u64>>, Comm
 }
 
 /// `HEXPIRE key seconds [NX|XX|GT|LT] FIELDS numfields field...` and its relatives.
-fn expire(hash: &mut Hash, entry: &CommandEntry, args: &[Bytes], now_ms: u64) -> Outcome {
+fn expire(hash: &mut Hash, entry: &CommandEntry, args: &[Bytes], now_ms: u64, step: PendingStep) -> Outcome {
     let unit_ms = if matches!(entry.command, Hexpire | Hexpireat) { 1000 } else { 1 };
-    let from_ms = if matches!(entry.command, Hexpire | Hpexpire) { now_ms } else { 0 };
-    let at_ms = parse_time(&args[2], unit_ms, from_ms, entry.name)?;
+    let from = matches!(entry.command, Hexpire | Hpexpire).then_some((now_ms, step));
+    let at_ms = parse_time(&args[2], unit_ms, from, entry.name)?;
     let (condition, fields) = parse_expire_options(&args[3..])?;
     // A field without an expiry time counts as expiring later than any other.
     let is_allowed = |old_ms: Option<u64>| match condition.as_deref() {
@@ -273,16 +287,24 @@ fn persist(hash: &mut Hash, fields: &[Bytes]) -> Outcome {
 }
 
 /// `HTTL key FIELDS numfields field...` and its relatives. Unlike `TTL`, they round seconds up.
-fn report(hash: &mut Hash, command: Command, fields: &[Bytes], now_ms: u64) -> Result<Reply, CommandError> {
+fn report(
+    hash: &mut Hash,
+    command: Command,
+    fields: &[Bytes],
+    now_ms: u64,
+    step: PendingStep,
+) -> Result<Reply, CommandError> {
     let unit_ms = if matches!(command, Hexpiretime | Httl) { 1000 } else { 1 };
-    let from_ms = if matches!(command, Hpttl | Httl) { now_ms } else { 0 };
+    let reported_ms = |at_ms: u64| {
+        if matches!(command, Hpttl | Httl) { step.deduct(at_ms.saturating_sub(now_ms)) } else { at_ms }
+    };
     hash.prefetch(fields)?;
     let mut results = Vec::with_capacity(fields.len());
     for field in fields {
         results.push(match expiry_of(hash, field)? {
             None => NO_FIELD,
             Some(None) => NO_EXPIRY,
-            Some(Some(at_ms)) => at_ms.saturating_sub(from_ms).div_ceil(unit_ms) as i64,
+            Some(Some(at_ms)) => reported_ms(at_ms).div_ceil(unit_ms) as i64,
         });
     }
     Ok(integers(results))

@@ -26,6 +26,7 @@ use crate::collections::view::{AttemptError, KeyView, attempt};
 use crate::command_table::{ALL, Command, CommandEntry, CommandIndex, KeyAccess, NONE, ONE, TWO, entry};
 use crate::reply::Reply;
 use Command::*;
+use nodenomad_model::cluster_time::PendingStep;
 use nodenomad_model::collection::rng::Rng;
 
 /// The collection commands, sorted by name.
@@ -147,8 +148,17 @@ pub const TABLE: &[CommandEntry] = &[
 pub struct CommandContext {
     /// Milliseconds since the Unix epoch.
     pub now_ms: u64,
+    /// The step by which a new TTL is extended.
+    pub step: PendingStep,
     /// The seed for the command's random choices.
     pub seed: u64,
+}
+
+impl CommandContext {
+    /// A context without a pending step.
+    pub const fn new(now_ms: u64, seed: u64) -> CommandContext {
+        CommandContext { now_ms, step: PendingStep { ms: 0 }, seed }
+    }
 }
 
 /// Looks up a collection command by name, ignoring case.
@@ -194,7 +204,7 @@ pub fn run(
         // The first letter of a command's name identifies the collection type.
         match entry.name.as_bytes()[0] {
             b'h' if hash_expiry::has_fields_clause(entry.command) => {
-                hash_expiry::run(entry, args, buffer, context.now_ms)
+                hash_expiry::run(entry, args, buffer, context.now_ms, context.step)
             }
             b'h' => hashes::run(entry.command, args, buffer, &mut rng),
             b'o' => object_encoding::run(args, buffer),
@@ -217,7 +227,7 @@ mod tests {
     use nodenomad_model::collection::stream::{Id, Stream};
     use nodenomad_model::collection::{Changes, Collection, Sizes};
 
-    const CONTEXT: CommandContext = CommandContext { now_ms: 1_700_000_000_000, seed: 1 };
+    const CONTEXT: CommandContext = CommandContext::new(1_700_000_000_000, 1);
 
     fn run_command(memory: &mut MemoryView, args: &[&str]) -> Reply {
         let args: Vec<Bytes> = args.iter().map(|arg| Bytes::from((*arg).to_owned())).collect();
@@ -380,10 +390,7 @@ mod tests {
             [(first, 0, true), (first, 999, false), (retry, 5000, false), (first, 5000, true)]
         {
             let before = memory.row(&args[5]).ok();
-            assert_eq!(
-                run(entry, &args, &mut memory, CommandContext { now_ms, seed: 1 }),
-                Ok(Reply::NilArray)
-            );
+            assert_eq!(run(entry, &args, &mut memory, CommandContext::new(now_ms, 1)), Ok(Reply::NilArray));
             assert_eq!(memory.row(&args[5]).ok() != before, writes, "{} at {now_ms}", entry.name);
         }
     }

@@ -102,7 +102,7 @@ mod tests {
         memory.is_cold = true;
         memory.evict_all();
         loop {
-            match run(find(&args[0]).unwrap(), &args, memory, CommandContext { now_ms: 1000, seed: 1 }) {
+            match run(find(&args[0]).unwrap(), &args, memory, CommandContext::new(1000, 1)) {
                 Ok(reply) => return (reply, values_read),
                 Err(AttemptError::Missing(missing)) => {
                     memory.read(missing.clone());

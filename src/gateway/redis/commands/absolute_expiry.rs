@@ -11,7 +11,7 @@ use crate::commands::keyspace::Keyspace;
 use crate::reply::Reply;
 use crate::values::dump;
 use nodenomad_client::Error;
-use nodenomad_model::cluster_time::check_expiry;
+use nodenomad_model::cluster_time::{PendingStep, check_expiry};
 
 /// Returns the error reply if the command has such a time.
 pub async fn refusal(
@@ -45,10 +45,12 @@ fn time_argument(command: Command, args: &[Bytes]) -> Option<u64> {
         Command::Set => args[3..].windows(2).find_map(option),
         Command::Getex => args[2..].windows(2).find_map(option),
         // A relative time counts from 1970 here, which is before any lead.
-        Command::Hgetex | Command::Hsetex => match FieldOptions::parse(command, args, 0).ok()?.expiry {
-            ExpiryChange::At(at_ms) => Some(at_ms),
-            ExpiryChange::Keep | ExpiryChange::Clear => None,
-        },
+        Command::Hgetex | Command::Hsetex => {
+            match FieldOptions::parse(command, args, 0, PendingStep::default()).ok()?.expiry {
+                ExpiryChange::At(at_ms) => Some(at_ms),
+                ExpiryChange::Keep | ExpiryChange::Clear => None,
+            }
+        }
         _ => None,
     }
 }

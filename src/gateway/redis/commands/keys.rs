@@ -114,7 +114,8 @@ async fn expire(command: Command, keys: &mut Keyspace, key: &Bytes, args: &[Byte
     let Some(time) = parse_integer(&args[0]) else { return Ok(Reply::error(NOT_AN_INTEGER)) };
     let now_ms = keys.now_ms().await?;
     let from_ms = if is_absolute { 0 } else { now_ms as i64 };
-    let at_ms = time.checked_mul(unit_ms).and_then(|ms| ms.checked_add(from_ms));
+    let step_ms = if is_absolute || time <= 0 { 0 } else { keys.step_after(now_ms).ms as i64 };
+    let at_ms = time.checked_mul(unit_ms).and_then(|ms| ms.checked_add(from_ms + step_ms));
     let Some(at_ms) = at_ms else { return Ok(invalid_time(name)) };
     let Some(stored) = keys.get(key).await? else { return Ok(Reply::Integer(0)) };
     let at_ms = at_ms.max(0) as u64;
@@ -131,7 +132,8 @@ async fn expire(command: Command, keys: &mut Keyspace, key: &Bytes, args: &[Byte
 async fn ttl(command: Command, keys: &mut Keyspace, key: &Bytes) -> Result<Reply, Error> {
     let Some(stored) = keys.get(key).await? else { return Ok(Reply::Integer(-2)) };
     let Some(at_ms) = stored.expires_at_ms else { return Ok(Reply::Integer(-1)) };
-    let left_ms = at_ms.saturating_sub(keys.now_ms().await?) as i64;
+    let now_ms = keys.now_ms().await?;
+    let left_ms = keys.step_after(now_ms).deduct(at_ms.saturating_sub(now_ms)) as i64;
     Ok(Reply::Integer(match command {
         // Round to the nearest second.
         Command::Ttl => (left_ms + 500) / 1000,

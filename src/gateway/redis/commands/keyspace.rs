@@ -51,6 +51,7 @@ use nodenomad_client::{
 };
 use nodenomad_gateway::Caller;
 use nodenomad_gateway::page_gc::DeadGeneration;
+use nodenomad_model::cluster_time::PendingStep;
 use nodenomad_model::collection::{Kind, PageNumber, field_expiry, may_have_pages};
 use nodenomad_model::key::{Database, Key, KeyRange};
 use nodenomad_model::row::RowKind;
@@ -303,6 +304,11 @@ impl Keyspace {
         self.txn.client().time_lead_ms()
     }
 
+    /// The step of the wall clocks that would consume a TTL that counts from `now_ms`.
+    pub fn step_after(&self, now_ms: u64) -> PendingStep {
+        self.txn.client().step_after(now_ms)
+    }
+
     /// The current time for all commands of this transaction, in milliseconds since the Unix epoch.
     pub async fn now_ms(&self) -> Result<u64, Error> {
         if let Some(now_ms) = self.now_ms.get() {
@@ -487,7 +493,9 @@ impl Keyspace {
     ) -> Result<Reply, Error> {
         let now_ms =
             if entry.command.uses_current_time() { self.now_ms().await? } else { self.snapshot_ms().await? };
-        let context = CommandContext { now_ms, seed: self.rng.number() };
+        let step =
+            if entry.command.uses_current_time() { self.step_after(now_ms) } else { PendingStep::default() };
+        let context = CommandContext { now_ms, step, seed: self.rng.number() };
         self.is_removing = self.is_removal(entry.command, args);
         loop {
             let result = attempt(entry, args, self, context);
@@ -538,7 +546,7 @@ impl Keyspace {
         let options = ReadOptions { consistency: client.classes().of(&key).reads.into(), at: None };
         self.found = client.get_rows(&[key], &options, &|rows| self.count_read(rows)).await?;
         // No command that runs here uses the time. A hash with expiring fields needs it, and fails to open.
-        let context = CommandContext { now_ms: 0, seed: self.rng.number() };
+        let context = CommandContext::new(0, self.rng.number());
         let Ok(reply) = collections::run(entry, args, self, context) else { return Ok(None) };
         self.check_limits(&reply)?;
         self.usage.retain(reply.memory_bytes())?;

@@ -45,11 +45,11 @@ pub struct SetOptions {
 
 impl Expiry {
     /// The expiry time in milliseconds since the Unix epoch. `stored` is the key's current value.
-    pub fn at_ms(self, now_ms: u64, stored: Option<&StoredValue>) -> Option<u64> {
+    pub fn at_ms(self, keys: &Keyspace, now_ms: u64, stored: Option<&StoredValue>) -> Option<u64> {
         match self {
             Expiry::Never => None,
             Expiry::Keep => stored.and_then(|stored| stored.expires_at_ms),
-            Expiry::After { ms } => Some(now_ms.saturating_add(ms)),
+            Expiry::After { ms } => Some(now_ms.saturating_add(keys.step_after(now_ms).extend(ms))),
             Expiry::At { ms } => Some(ms),
         }
     }
@@ -232,7 +232,7 @@ async fn set(keys: &mut Keyspace, key: &Bytes, value: Bytes, options: SetOptions
     };
     if condition_holds {
         let now_ms = if options.expiry == Expiry::Never { 0 } else { keys.now_ms().await? };
-        match options.expiry.at_ms(now_ms, stored.as_ref()) {
+        match options.expiry.at_ms(keys, now_ms, stored.as_ref()) {
             Some(at_ms) if at_ms <= now_ms => keys.delete(key),
             _ if options.expiry == Expiry::Keep => {
                 keys.put(key, StoredValue::updated(stored.as_ref(), value))
@@ -262,7 +262,7 @@ async fn getex(keys: &mut Keyspace, key: &Bytes, args: &[Bytes]) -> Result<Reply
     };
     let Some(stored) = keys.get(key).await? else { return Ok(Reply::Nil) };
     let now_ms = keys.now_ms().await?;
-    match expiry.at_ms(now_ms, Some(&stored)) {
+    match expiry.at_ms(keys, now_ms, Some(&stored)) {
         expires_at_ms if expires_at_ms == stored.expires_at_ms => {}
         Some(at_ms) if at_ms <= now_ms => keys.delete(key),
         expires_at_ms => keys.put(key, StoredValue { expires_at_ms, ..stored.clone() }),

@@ -73,7 +73,7 @@ impl Import {
             exec,
             rng,
             version,
-            clock: Clock { at, ms: started_at.ms() },
+            clock: Clock { at, ms: started_at.ms() + client.step_after(started_at.ms()).ms },
             started_at,
             effects: Effects::default(),
         })

@@ -223,12 +223,13 @@ impl Emitter<'_> {
     /// The events of `HGETEX` or `HSETEX`.
     fn fields_with_expiry(&mut self, command: Command, args: &[Bytes], write: &RowWrite) {
         let is_set = command == Command::Hsetex;
-        let expiry_event = match FieldOptions::parse(command, args, write.now_ms).map(|it| it.expiry) {
-            Ok(ExpiryChange::At(at_ms)) if at_ms <= write.now_ms => Some((HASH, "hdel")),
-            Ok(ExpiryChange::At(_)) => Some((HASH, "hexpire")),
-            Ok(ExpiryChange::Clear) if !is_set => Some((HASH, "hpersist")),
-            _ => None,
-        };
+        let expiry_event =
+            match FieldOptions::parse(command, args, write.now_ms, Default::default()).map(|it| it.expiry) {
+                Ok(ExpiryChange::At(at_ms)) if at_ms <= write.now_ms => Some((HASH, "hdel")),
+                Ok(ExpiryChange::At(_)) => Some((HASH, "hexpire")),
+                Ok(ExpiryChange::Clear) if !is_set => Some((HASH, "hpersist")),
+                _ => None,
+            };
         let set_event = is_set.then_some((HASH, "hset"));
         let events =
             [write.was_absent.then_some(NEW), set_event, expiry_event, write.is_deletion.then_some(DEL)];

@@ -94,7 +94,7 @@ pub fn run(
             Lcs => lcs::run(args, keys),
             Sort | SortRo => sort::run(entry.command, args, keys),
             Dump => dump::dump(args, keys),
-            Restore => dump::restore(args, keys, context.now_ms),
+            Restore => dump::restore(args, keys, context.now_ms, context.step),
             Memory => stored_size::run(args, keys),
             command => geo::run(command, args, keys),
         }

@@ -70,7 +70,7 @@ impl Controller {
             subject: subject_of(kind),
             started_at,
             history_since: started_at,
-            undo_window_ms: cluster.map.setting(&DATA_UNDO_WINDOW_MS),
+            undo_window_ms: self.clock.pending_step().extend(cluster.map.setting(&DATA_UNDO_WINDOW_MS)),
             ..DataJob::default()
         };
         grants(&cluster.access, user, &job.needs()).map_err(|refusal| refused(user, &refusal))?;

@@ -120,6 +120,10 @@ impl Keyspace {
         }
         let ttl_ms = self.txn.client().classes().of(key).ttl_ms;
         let now_ms = self.now_ms.get().copied().unwrap_or_else(|| self.txn.client().seen().ms());
-        StoredValue { expires_at_ms: ttl_ms.map(|ttl_ms| now_ms + ttl_ms), ..stored.clone() }.to_row()
+        StoredValue {
+            expires_at_ms: ttl_ms.map(|ttl_ms| now_ms + self.step_after(now_ms).extend(ttl_ms)),
+            ..stored.clone()
+        }
+        .to_row()
     }
 }

@@ -48,7 +48,7 @@ impl Keyspace {
             let (mut missing, mut incomplete) = (BTreeSet::new(), Vec::new());
             for (entry, args) in waiting {
                 let savepoint = self.set_nested_savepoint();
-                let result = collections::run(entry, args, self, CommandContext { now_ms: 0, seed: 0 });
+                let result = collections::run(entry, args, self, CommandContext::new(0, 0));
                 self.end_nested_savepoint(savepoint, false);
                 for (key, page) in std::mem::take(self.cache_hits.get_mut()) {
                     self.keep_cached(key, page)?;

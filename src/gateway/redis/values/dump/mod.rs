@@ -22,6 +22,7 @@ use crate::collections::arguments::{integer_arg, syntax_error};
 use crate::collections::view::{CommandError, WriteBuffer};
 use crate::command_table::{Command, CommandEntry};
 use crate::reply::Reply;
+use nodenomad_model::cluster_time::PendingStep;
 
 /// Whether the command is a `RESTORE` of a stream, which may have consumer groups.
 pub fn restores_stream(entry: &CommandEntry, args: &[Bytes]) -> bool {
@@ -40,7 +41,12 @@ pub fn field_expiries(payload: &Bytes) -> Vec<u64> {
 }
 
 /// `RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds|FREQ frequency]`
-pub fn restore(args: &[Bytes], keys: &mut WriteBuffer, now_ms: u64) -> Result<Reply, CommandError> {
+pub fn restore(
+    args: &[Bytes],
+    keys: &mut WriteBuffer,
+    now_ms: u64,
+    step: PendingStep,
+) -> Result<Reply, CommandError> {
     let (mut replaces, mut is_absolute, mut has_idle_time, mut has_frequency) = (false, false, false, false);
     let mut options = args[4..].iter();
     while let Some(option) = options.next() {
@@ -67,7 +73,7 @@ pub fn restore(args: &[Bytes], keys: &mut WriteBuffer, now_ms: u64) -> Result<Re
     let expires_at_ms = match integer_arg(&args[2])? {
         ..0 => return Err(CommandError::reject("ERR Invalid TTL value, must be >= 0")),
         0 => None,
-        ms => Some(ms.saturating_add(if is_absolute { 0 } else { now_ms as i64 }) as u64),
+        ms => Some(ms.saturating_add(if is_absolute { 0 } else { (now_ms + step.ms) as i64 }) as u64),
     };
     let elements = decode::payload(&args[3])?;
     if expires_at_ms.is_none_or(|at_ms| at_ms > now_ms) {
@@ -119,7 +125,7 @@ mod tests {
             ["HSET k a 1 b c", "RPUSH k a 300", "SADD k a 1", "ZADD k 1.5 a 2 b", "XADD k 5-1 a 1 b c"]
         {
             let args: Vec<Bytes> = line.split(' ').map(Bytes::from).collect();
-            let context = CommandContext { now_ms: 0, seed: 0 };
+            let context = CommandContext::new(0, 0);
             view.clear();
             collections::run(collections::find(&args[0]).unwrap(), &args, &mut view, context).unwrap();
             let payload = run_dump(&mut view, "k");

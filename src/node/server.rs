@@ -235,6 +235,9 @@ impl Server {
             check_previous_address(&deps, &last.quic).await.map_err(NodeError::from)?;
         }
         let node = Node::start(deps).await?;
+        if encryption.is_some() {
+            node.reports.set_encrypted();
+        }
         starting.working(STARTING);
         let (http, caught_up) = (probes.address(), node.catch_up(&options.readiness));
         node.serve_http(probes);

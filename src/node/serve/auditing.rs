@@ -297,6 +297,7 @@ fn describe_backup(req: &BackupRequest) -> Option<String> {
         backup_request::Body::Logged(_)
         | backup_request::Body::Run(_)
         | backup_request::Body::Hold(_)
+        | backup_request::Body::EncryptedNodes(_)
         | backup_request::Body::Get(_) => None,
     }
 }

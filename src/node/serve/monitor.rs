@@ -72,6 +72,7 @@ impl NodeRequestHandler {
                 schedule: cluster.backups.schedule.clone(),
                 log: cluster.backups.log.clone(),
                 runs: self.controller.backup_runs().map_err(to_failure)?,
+                ..BackupReply::default()
             }),
         }))
     }

@@ -422,7 +422,8 @@ fn admin_permissions(admin: &AdminRequest, check: &mut PermissionCheck<'_>) -> R
         },
         Body::View(req) => return view_permissions(req, check),
         Body::Backup(req) => match &req.body {
-            None => return Ok(()),
+            // A user who can read any key can back it up, and must learn whether that backup needs a key.
+            None | Some(backup_request::Body::EncryptedNodes(_)) => return Ok(()),
             Some(backup_request::Body::Get(_)) => Verb::Monitor,
             // The cluster writes all keys to the location, where this user may be able to read them.
             Some(

@@ -121,6 +121,7 @@ impl Controller {
             Some(Body::Restoring(keys)) => self.record_restore(keys).await?,
             Some(Body::Run(report)) => self.record_run(report, user).await?,
             Some(Body::Get(_)) => {}
+            Some(Body::EncryptedNodes(_)) => return self.encrypted_nodes().await,
         }
         // Read from the store, because the view may not include the write above yet.
         let backup = Some(BackupReply {
@@ -128,8 +129,20 @@ impl Controller {
             schedule: self.backup_record(&SystemKey::BackupSchedule)?.0,
             log: self.backup_record(&SystemKey::BackupLog)?.0,
             runs: self.backup_runs()?,
+            ..BackupReply::default()
         });
         Ok(AdminReply { backup, ..AdminReply::default() })
+    }
+
+    async fn encrypted_nodes(&self) -> Result<AdminReply, AdminError> {
+        let not_leader = || AdminError::Busy("this node does not lead the meta shard".to_owned());
+        let term = self.metadata.leader_term().ok_or_else(not_leader)?;
+        let members: Vec<_> = self.view.current().map.members().map(|node| node.id).collect();
+        let encrypted_nodes = self.reports.encrypted_nodes(term, &members).await;
+        Ok(AdminReply {
+            backup: Some(BackupReply { encrypted_nodes, ..BackupReply::default() }),
+            ..AdminReply::default()
+        })
     }
 
     /// The backups and restores that are running or have ended recently.

@@ -116,6 +116,7 @@ struct LocalStatus {
     started: Instant,
     leaving: AtomicBool,
     is_stop_blocked: AtomicBool,
+    is_encrypted: AtomicBool,
     /// Notified when a report must be sent immediately instead of at the next interval.
     urgent: Notify,
     /// The replacement replica of the meta shard that the leader has assigned to this node, after the node
@@ -156,6 +157,7 @@ impl NodeReports {
             started: Instant::now(),
             leaving: AtomicBool::new(false),
             is_stop_blocked: AtomicBool::new(false),
+            is_encrypted: AtomicBool::new(false),
             urgent: Notify::new(),
             meta_replacement: watch::channel(None).0,
         };
@@ -191,6 +193,20 @@ impl NodeReports {
     /// Sets this node's HTTP address, once it is known.
     pub fn set_http(&self, address: String) {
         *self.own.http.lock() = address;
+    }
+
+    /// Reports from now on that this node's files are encrypted.
+    pub fn set_encrypted(&self) {
+        self.own.is_encrypted.store(true, Ordering::Relaxed);
+        self.report_now();
+    }
+
+    /// Returns those of `nodes` that have reported encryption in `term`.
+    pub async fn encrypted_nodes(&self, term: u64, nodes: &[NodeId]) -> Vec<u64> {
+        self.wait_for_reports(term, nodes).await;
+        let statuses = self.statuses(term).into_iter();
+        let encrypted = statuses.filter(|status| status.is_encrypted && nodes.contains(&NodeId(status.node)));
+        encrypted.map(|status| status.node).collect()
     }
 
     /// Returns this node's HTTP address, which is empty until it is set.
@@ -276,6 +292,7 @@ impl NodeReports {
             region: self.region_status(),
             classes: sources.requests.classes.counts(),
             measured_shards: sources.requests.classes.measurements(),
+            is_encrypted: self.own.is_encrypted.load(Ordering::Relaxed),
             // These fields are filled in only for status requests sent directly to this node.
             transactions: None,
             clients: Vec::new(),

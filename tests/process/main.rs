@@ -53,6 +53,7 @@ mod redis_types;
 mod revocation;
 mod salvage;
 mod saved_files;
+mod secrecy;
 mod soak;
 #[cfg(target_os = "linux")]
 mod tcp_tunnel;

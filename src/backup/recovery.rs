@@ -290,6 +290,7 @@ impl RecoveryPlan {
     fn read_metadata(&mut self, survivors: &Survivors) -> Result<(), StoreError> {
         let range = KeyRange::system();
         let Some(newest) = survivors.0.iter().find(|survivor| survivor.shard == ShardId::META) else {
+            self.has_catalog_gaps = true;
             return Ok(());
         };
         let mut schemas = Schemas::default();

@@ -51,7 +51,7 @@ pub enum Recover {
         opening: LocationArgs,
         #[command(flatten)]
         remaining: SurvivorDirs,
-        /// Continue although key ranges are damaged, stale or have no surviving replica
+        /// Continue although key ranges or definitions are damaged, stale or have no surviving replica
         #[arg(long)]
         accept_missing: bool,
     },
@@ -248,7 +248,7 @@ fn warn(global: &Global, remains: &RecoveryPlan) {
         ui.warn(&format!("{replica} of {shard} on {node} is read as far as possible: {flaw}"));
     }
     if remains.has_catalog_gaps {
-        ui.warn("definitions, users or functions are damaged; check them after the restore");
+        ui.warn("definitions, users or functions are damaged or missing; check them after the restore");
     }
     for (node, shard, replica, error) in &remains.unusable {
         ui.warn(&format!("{replica} of {shard} on {node} cannot be used: {error}"));
@@ -289,6 +289,23 @@ async fn apply(
             "add --data for another surviving node, or --accept-missing to continue without these keys; nomad \
              recover plan lists all ranges",
         ));
+    }
+    let is_used = |node, shard| {
+        let mut sources = remains.ranges.iter().filter_map(|piece| piece.source.as_ref());
+        sources.any(|source| (source.node, source.shard) == (node, shard))
+    };
+    let doubt = match remains.diverged.iter().find(|(node, shard, ..)| is_used(*node, *shard)) {
+        Some((node, shard, ..)) => {
+            Some(format!("the best replica of {shard}, on {node}, has failed a scrub"))
+        }
+        None => remains
+            .has_catalog_gaps
+            .then(|| "definitions, users or functions are damaged or missing".to_owned()),
+    };
+    if let Some(doubt) = doubt.filter(|_| !accept_missing) {
+        return Err(Failure::new(Exit::No, "some data has no sound surviving replica")
+            .because(doubt)
+            .hint("add --data for another surviving node, or --accept-missing to save the data as it is"));
     }
     warn(global, &remains);
     if !gaps.is_empty() {

@@ -93,6 +93,20 @@ fn log_damage_costs_only_the_writes_that_follow_it_and_are_not_flushed() {
 }
 
 #[test]
+fn a_recovery_without_the_definitions_and_users_needs_consent() {
+    let mut old = Cluster::single();
+    succeeds(&old, "kv put a 1");
+    assert_eq!(old.nodes[0].terminate(), Some(0));
+    let dir = &old.nodes[0].dir;
+    fs::remove_dir_all(dir.join("replicas/s0-r1")).unwrap();
+    let rescue = old.dir().join("rescue");
+    let apply = format!("recover apply {} --data {}", rescue.display(), dir.display());
+    let refused = fails(&old, &apply, 1);
+    assert!(refused.err.contains("definitions, users or functions") && !rescue.exists(), "{refused:?}");
+    assert_eq!(succeeds(&old, &format!("{apply} --accept-missing -o json")).json()["rows"], 1);
+}
+
+#[test]
 fn changed_keys_in_the_manifest_lose_no_run() {
     let old = stopped_node();
     let replicas = old.nodes[0].dir.join("replicas");

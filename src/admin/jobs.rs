@@ -9,6 +9,7 @@ use nodenomad_model::data_job::wire::{Range, Undo};
 use nodenomad_model::data_job::{
     DataJob, JobKind, JobOrder, JobRequest, JobState, JobStatus, OnConflict, RestoreChoice,
 };
+use nodenomad_model::delete_record::DELETE_RECORDS_SINCE;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::reason::Reason;
 use nodenomad_model::version::RESTORE_CHOICE_SINCE;
@@ -21,7 +22,7 @@ use super::outcome::Outcome;
 
 const LIST: &str = "nomad job ls";
 const UNSEEN_DELETES: &str =
-    "a key also returns if a client has deleted it again while it was absent, because that leaves no record";
+    "below cluster version 6, a key also returns if a client has deleted it again while it was absent";
 
 /// How a command runs its job.
 #[derive(Clone, Copy)]
@@ -393,7 +394,8 @@ pub async fn revert(
         renamed => format!("{summary}, plus {renamed} under the prefix restored/"),
     };
     let can_rename = report.kept > 0 && choice.on_conflict() != OnConflict::Rename;
-    let unseen = target.is_deletion().then(|| UNSEEN_DELETES.to_owned());
+    let is_old = matches!(client.has_version(DELETE_RECORDS_SINCE).await, Ok(false));
+    let unseen = (is_old && target.is_deletion()).then(|| UNSEEN_DELETES.to_owned());
     Ok(outcome.warn(can_rename.then_some(repetition)).warn(unseen).finished(summary, job))
 }
 

@@ -9,13 +9,14 @@
 //! can be written independently of the part that contains it. A head that refers to pages is written after
 //! those pages.
 //!
-//! The restore overwrites no key unless `overwrite` is set, and never removes keys. It is not atomic: a
-//! concurrent reader sees only some of the keys, but each with its final value. After an interruption, a
+//! The restore overwrites no key unless `overwrite` is set, and removes keys only to resolve a history cut. It is not
+//! atomic: a concurrent reader sees only some of the keys, but each with its final value. After an interruption, a
 //! second run with `overwrite` writes the missing keys and creates the missing definitions.
 //!
 //! | module | content |
 //! |---|---|
 //! | `span_rows` | reading the backup ahead of the writes or after them, to compare it with the cluster |
+//! | `lost_writes` | which keys clients have written or deleted since a history cut |
 //! | `merge` | the dry run, and the restore with a conflict policy |
 //! | `translation`, `functions`, `definitions` | which definitions return, and under which names |
 //! | `accounts` | users, roles and settings |
@@ -31,6 +32,7 @@
 //!   `cluster::backup::restores::verification_finds_a_dropped_batch`.
 
 mod span_rows;
+mod lost_writes;
 mod merge;
 mod translation;
 mod functions;

@@ -6,6 +6,7 @@ use futures_util::TryStreamExt;
 
 use super::collections::{CollectionCopy, CollectionHead, FinalWrites, pages};
 use nodenomad_client::{Client, Error, Snapshot, StoredRow};
+use nodenomad_model::delete_record::revert_marker;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
@@ -56,6 +57,14 @@ impl RowWrites {
         self.add_operation(&key, operation::Change::Delete(Delete {}));
         self.deleted += 1;
         self.keys.push(key);
+    }
+
+    /// Records that the changed keys which `selects` accepts return to their state before `reverted`.
+    pub fn mark_reverted(&mut self, reverted: Timestamp, selects: impl Fn(&Key) -> bool) {
+        let selected = self.keys.iter().filter(|key| selects(key));
+        for marker in selected.map(|key| revert_marker(key, reverted)).collect::<Vec<_>>() {
+            self.add_operation(&marker, operation::Change::Delete(Delete {}));
+        }
     }
 
     /// Writes rows of the snapshot `then` to their targets. A collection gets a new generation, and `client` writes all

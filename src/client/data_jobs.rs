@@ -14,7 +14,7 @@ use super::retry::RetryKind;
 use super::schema::SchemaError;
 use nodenomad_model::data_job::wire::jobs_request::Body;
 use nodenomad_model::data_job::wire::{
-    GetJob, JobError, JobsReply, JobsRequest, ListJobs, ListKeptKeys, OrderJob, StartJob,
+    CutRange, GetJob, JobError, JobsReply, JobsRequest, ListJobs, ListKeptKeys, OrderJob, StartJob,
 };
 use nodenomad_model::data_job::{
     CALLER_LEASE_MS, DataJob, JobClaim, JobOrder, JobRequest, JobState, JobStatus,
@@ -42,6 +42,8 @@ pub struct StartedJob {
     pub has_attached: bool,
     /// The paused and stopped jobs that reserve the same keys.
     pub superseded: Vec<JobStatus>,
+    /// For the plan of a restore from a backup: the keys in which it resolves history cuts.
+    pub cut_ranges: Vec<CutRange>,
 }
 
 /// Receives the status of a job while a client waits for it.
@@ -87,9 +89,9 @@ impl Client {
     async fn send_start(&self, request: &JobRequest, dry_run: bool) -> Result<StartedJob, Error> {
         let start = StartJob { request: Some(request.clone()), request_id: self.0.rng.number(), dry_run };
         let kind = if dry_run { RetryKind::Read } else { RetryKind::Write };
-        let JobsReply { jobs, has_attached, superseded, .. } =
+        let JobsReply { jobs, has_attached, superseded, cut_ranges, .. } =
             self.jobs_request(kind, Body::Start(start)).await?;
-        Ok(StartedJob { job: only(jobs)?.job.unwrap_or_default(), has_attached, superseded })
+        Ok(StartedJob { job: only(jobs)?.job.unwrap_or_default(), has_attached, superseded, cut_ranges })
     }
 
     /// Returns one job.

@@ -628,6 +628,10 @@ impl RestoreReport {
     fn page(&self) -> String {
         let (keys, size, time) =
             (counted(self.keys, "key", "keys"), format::size(self.bytes), format::datetime(self.time_ms));
+        let deleted = match self.report.removed {
+            0 => String::new(),
+            removed => format!("; lost writes delete {}", counted(removed, "other key", "other keys")),
+        };
         if self.dry_run {
             let existing = match self.existing {
                 Some(_) if self.report.kept > 0 => String::new(),
@@ -635,7 +639,7 @@ impl RestoreReport {
                 Some(0) => "; none of them exists in the cluster".to_owned(),
                 Some(count) => format!("; {} of them exist, and would be replaced", format::count(count)),
             };
-            return format!("would restore {keys}, {size}, as of {time}{existing}");
+            return format!("would restore {keys}, {size}, as of {time}{existing}{deleted}");
         }
         let expired = match self.expired {
             0 => String::new(),
@@ -648,7 +652,7 @@ impl RestoreReport {
             }
         };
         format!(
-            "restored {keys}, {size}, as of {time}, in {}{unchanged}{expired}",
+            "restored {keys}, {size}, as of {time}, in {}{unchanged}{expired}{deleted}",
             format::format_duration(self.duration_ms)
         )
     }

@@ -13,10 +13,11 @@ use nodenomad_client::{Cause, Client, Error};
 use nodenomad_model::access::Verb;
 use nodenomad_model::admission::{CallerId, TrafficClass, address_id, user_id};
 use nodenomad_model::bulk::Catalog;
+use nodenomad_model::delete_record::DELETE_RECORDS_SINCE;
 use nodenomad_model::glob;
 use nodenomad_model::key::{Database, Key, KeyRange};
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::wire::{Operation, Transaction};
+use nodenomad_model::wire::{Operation, Owner, Transaction};
 use nodenomad_net::wire::{
     AcceptRequest, AcceptResult, AvailableWrite, Failure, FailureCode, ListenersReply, OnBehalfOf,
     OutboxRequest, outbox_request, request,
@@ -138,6 +139,16 @@ impl Caller {
     pub fn catalog(&self) -> Catalog {
         let cluster = self.0.requests.view.current();
         Catalog { classes: cluster.map.classes().clone(), guards: cluster.fences.guards().cloned().collect() }
+    }
+
+    /// Whether a removal that has found nothing to remove must still write its key
+    /// ([`nodenomad_model::delete_record`]). A key that `exists` can lack the element only because of a history cut.
+    pub fn records_removal(&self, key: &Key, exists: bool) -> bool {
+        let (cluster, keys) = (self.0.requests.view.current(), KeyRange::of(key));
+        cluster.backups.holds.records_deletes(&keys, self.0.requests.clock.peek().ms())
+            && (!exists || cluster.cuts.holds_key(key))
+            && cluster.map.cluster_version() >= DELETE_RECORDS_SINCE
+            && cluster.fences.guard_of(key.as_bytes()).is_none_or(|guard| guard.owner() == Owner::Indexer)
     }
 
     /// The node's schemas, including those of keys that the caller is not allowed to read.

@@ -13,8 +13,8 @@
 //! **The backup log**, while it is enabled, holds history from its current position in the same way and
 //! within the same bounds.
 //!
-//! **Data jobs** hold the history of their own shards, so that they can be undone. A shard that approaches the bound
-//! drops these holds first, and permanently.
+//! **Data jobs and history cuts** hold the history of their own shards, for an undo or a restore. A shard that
+//! approaches the bound drops these holds first, and permanently.
 //!
 //! This module does not copy any data.
 
@@ -58,10 +58,9 @@ pub struct Holds {
     undo: Arc<Vec<UndoHold>>,
 }
 
-/// The history that a data job needs.
+/// The history that a data job or a history cut needs.
 #[doc(hidden)]
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct UndoHold {
     /// The oldest timestamp that must remain readable.
     pub since: Timestamp,
@@ -131,6 +130,11 @@ impl Holds {
         let overlaps = |range: &KeyRange| range.contains(&shard.start) || shard.contains(&range.start);
         let is_held = move |hold: &&UndoHold| shard.start.is_system() || hold.ranges.iter().any(overlaps);
         self.undo.iter().filter(move |hold| hold.until_ms > now_ms).filter(is_held)
+    }
+
+    /// Whether an undo or a restore may still need a [`crate::delete_record`] of these keys.
+    pub fn records_deletes(&self, keys: &KeyRange, now_ms: u64) -> bool {
+        !keys.start.is_system() && self.undo_holds(keys, now_ms).next().is_some()
     }
 
     /// Returns the highest watermark that the holds of data jobs allow a shard.

@@ -406,12 +406,14 @@ impl ShardState {
     ) -> Result<Vec<Outcome>, ApplyError<R::Error>> {
         let mut outcomes = Vec::with_capacity(batch.writes.len() + batch.steps.len());
         for (n, write) in batch.writes.into_iter().enumerate() {
-            outcomes.push(self.apply_write(write, Timestamp(batch.stamp).plus(n as u64), rows)?);
+            let stamp = Timestamp(batch.stamp).plus(n as u64);
+            outcomes.push(self.apply_write(write, stamp, batch.records_deletes, rows)?);
         }
         let mut stamp = Timestamp(batch.stamp).plus(outcomes.len() as u64);
         for step in batch.steps {
             let next = stamp.plus(timestamps_of(std::slice::from_ref(&step)));
-            outcomes.push(self.apply_step(step, stamp, rows).map_err(ApplyError::Rows)?);
+            outcomes
+                .push(self.apply_step(step, stamp, batch.records_deletes, rows).map_err(ApplyError::Rows)?);
             stamp = next;
         }
         if self.is_frozen() {
@@ -434,6 +436,7 @@ impl ShardState {
         &mut self,
         write: Write,
         stamp: Timestamp,
+        records_deletes: bool,
         rows: &mut R,
     ) -> Result<Outcome, ApplyError<R::Error>> {
         if let Some(identity) = &write.identity {
@@ -448,7 +451,9 @@ impl ShardState {
             None if !self.fence.admit(number_of(&write.fence), stamp) => self.refusal(Refusal::Fenced),
             None => match self.lock_conflict(&write.operations) {
                 Some(locked) => locked,
-                None => self.evaluate(&write.operations, stamp, rows).map_err(ApplyError::Rows)?,
+                None => self
+                    .evaluate(&write.operations, stamp, records_deletes, rows)
+                    .map_err(ApplyError::Rows)?,
             },
         };
         if matches!(outcome.kind, Some(outcome::Kind::Applied(_))) {
@@ -500,9 +505,10 @@ impl ShardState {
         &self,
         operations: &[Operation],
         stamp: Timestamp,
+        records_deletes: bool,
         rows: &mut R,
     ) -> Result<Outcome, R::Error> {
-        let evaluation = match evaluate_operations(operations, stamp, self.version, rows)? {
+        let evaluation = match evaluate_operations(operations, stamp, self.version, records_deletes, rows)? {
             Ok(evaluation) => evaluation,
             Err(failed) => return Ok(failed.outcome(self.epoch)),
         };

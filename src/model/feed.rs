@@ -140,7 +140,7 @@ pub fn changes_of<'a>(
     let mut next = Timestamp::MAX;
     for (version, replaced_at) in versions {
         if version.kind == RowKind::Page {
-            return; // Only the root row of a collection reports changes.
+            continue; // Neither the pages of a collection nor delete records are changes.
         }
         let ended_at = version.expires_at.filter(|end| *end < replaced_at.min(next));
         if let Some(end) = ended_at.filter(|end| is_in_range(*end) && version.value.is_some()) {

@@ -3,6 +3,8 @@
 //! A cut is written in the same batch as its event, and that batch stops the affected jobs. The meta leader then rebuilds
 //! the indexes and views. The cluster is unhealthy until a restore has covered the keys, or an operator accepts the loss.
 //!
+//! A cut holds the history of its keys, so that its restore can keep what clients have written or deleted since.
+//!
 //! ## Invariants and what guards each
 //!
 //! - Only a backup from before the loss resolves a cut: guarded by `tests::only_an_earlier_backup_resolves_a_cut`.
@@ -10,10 +12,10 @@
 
 use prost::Message;
 
-use crate::backup::Backups;
-pub use crate::data_job::wire::{CutCause, HistoryCut, HistoryCuts};
+use crate::backup::{Backups, UndoHold};
+pub use crate::data_job::wire::{CutCause, CutRange, HistoryCut, HistoryCuts};
 use crate::data_job::wire::{JobError, Range};
-use crate::data_job::{DataJob, JobKind, JobState, range_arguments};
+use crate::data_job::{DataJob, DataJobs, JobKind, JobState, OnConflict, range_arguments};
 use crate::key::{Key, KeyRange};
 use crate::time::Timestamp;
 use crate::version::{ClusterVersion, HISTORY_CUTS_SINCE};
@@ -23,9 +25,21 @@ const CUTS_MAX: usize = 16;
 /// A larger cut keeps only the range that encloses its keys.
 const CUT_MAX_BYTES: usize = 32 << 10;
 
-/// What the command of [`HistoryCut::with_restore`] cannot do.
-pub const RESTORE_LIMITS: &str = "does not repeat lost deletes, and also returns keys that were deleted after the \
-    recovery; if nomad backup ls shows that the log before the recovery ends after --at, use that time instead";
+/// What the command of [`HistoryCut::with_restore`] cannot do without [`HistoryCut::history`].
+pub const RESTORE_LIMITS: &str = "ignores all deletes, because the recovery precedes cluster version 6";
+
+/// Why a restore cannot resolve a cut yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "job {job} has changed keys since history cut {cut}, and a later undo would bring back their outdated values; \
+     first run nomad job undo {job}, or keep its changes with nomad job forget {job}"
+)]
+pub struct UndoableJob {
+    /// The job.
+    pub job: u64,
+    /// The cut.
+    pub cut: u64,
+}
 
 /// Quotes an argument for a POSIX shell, if it needs that.
 pub fn quoted(argument: &str) -> String {
@@ -52,6 +66,23 @@ pub fn enclosing(ranges: &[Range]) -> Option<Range> {
     Some(Range { start, end: ranges.iter().map(|range| range.end.clone()).max()? })
 }
 
+/// Returns the newest time that the backups or the log can restore, with its location.
+pub fn newest_source(backups: &Backups) -> Option<(u64, &String)> {
+    let log = backups.log.iter().filter(|log| log.since != 0).map(|log| (log.upto, &log.place));
+    log.chain(backups.last.iter().map(|last| (last.at, &last.place))).max()
+}
+
+impl CutRange {
+    fn new(keys: &KeyRange, since: u64) -> CutRange {
+        CutRange { range: Some(Range::new(keys)), since, ..CutRange::default() }
+    }
+
+    /// The user keys, if there are any.
+    pub fn keys(&self) -> Option<KeyRange> {
+        self.range.as_ref()?.parse().ok()
+    }
+}
+
 impl HistoryCut {
     /// A cut of the user keys in `ranges`.
     pub fn new(cause: CutCause, ranges: &[KeyRange]) -> HistoryCut {
@@ -71,10 +102,8 @@ impl HistoryCut {
 
     /// Adds the command that restores the keys, if a backup or the log may have lost writes.
     pub fn with_restore(mut self, backups: &Backups) -> HistoryCut {
-        let log = backups.log.iter().filter(|log| log.since != 0).map(|log| (log.upto, &log.place));
-        let newest = log.chain(backups.last.iter().map(|last| (last.at, &last.place))).max();
         if let Some((at, location)) =
-            newest.filter(|(at, _)| *at > self.intact_until && !self.ranges.is_empty())
+            newest_source(backups).filter(|(at, _)| *at > self.intact_until && !self.ranges.is_empty())
         {
             let ranges = range_arguments(&self.keys());
             self.source_at = at;
@@ -131,6 +160,14 @@ impl HistoryCut {
         self.cause() != CutCause::UnfinishedRestore && (self.source_at..self.at).contains(&restored_time)
     }
 
+    /// The unresolved keys whose history is held, each with its start.
+    fn held(&self) -> impl Iterator<Item = (KeyRange, u64)> {
+        let held = self.history.iter().filter_map(|it| Some((it.keys()?, it.since)));
+        let parts = held
+            .flat_map(|(all, since)| self.keys().into_iter().map(move |it| (it.intersection(&all), since)));
+        parts.filter(|(keys, _)| !keys.is_empty())
+    }
+
     fn has_loss(&self) -> bool {
         !self.ranges.is_empty() || !self.findings.is_empty()
     }
@@ -143,10 +180,79 @@ impl HistoryCuts {
         self.open.push(HistoryCut { id: self.last_id, at: now.0, ..cut });
     }
 
+    /// Records that a recovered shard serves again, with a history that starts at `since`.
+    pub fn end_recovery(&mut self, shard: &KeyRange, since: Timestamp) {
+        for cut in &mut self.open {
+            // After an earlier recovery of the same keys, the cut must keep the start of the history that is now lost.
+            let is_waiting = matches!(cut.cause(), CutCause::MissingKeys | CutCause::ShardRecovery)
+                && cut.awaits_restore(shard)
+                && cut.held().all(|(keys, _)| keys.intersection(shard).is_empty());
+            cut.history.extend(is_waiting.then(|| CutRange::new(shard, since.0)));
+        }
+    }
+
+    /// Returns the history that the restores of the cuts need.
+    pub fn holds(&self) -> impl Iterator<Item = UndoHold> {
+        let held = self.open.iter().flat_map(HistoryCut::held);
+        held.map(|(keys, since)| UndoHold { since: Timestamp(since), until_ms: u64::MAX, ranges: vec![keys] })
+    }
+
+    /// Whether a cut holds the history of a key.
+    pub fn holds_key(&self, key: &Key) -> bool {
+        let held = |cut: &HistoryCut| {
+            cut.history.iter().flat_map(|it| &it.range).any(|it| it.contains(key.as_bytes()))
+        };
+        self.open.iter().any(|cut| held(cut) && cut.ranges.iter().any(|it| it.contains(key.as_bytes())))
+    }
+
+    /// Returns the keys in which a new job resolves cuts while it keeps later writes, oldest cut first.
+    pub fn plan_restore(
+        &self,
+        job: &DataJob,
+        jobs: &DataJobs,
+        now_ms: u64,
+    ) -> Result<Vec<CutRange>, UndoableJob> {
+        let Some(at) = job.restored_time().filter(|_| job.merges_backup()) else { return Ok(Vec::new()) };
+        let unselected = subtract(vec![KeyRange::user()], &job.restored_ranges());
+        let unwritten = [unselected, subtract(vec![KeyRange::user()], &job.key_spans())].concat();
+        let mut planned = Vec::new();
+        for cut in &self.open {
+            // Without a printed command, a survivor can be newer than every backup.
+            let is_recovered = job.choice().source_at != 0
+                && cut.is_restored_by(at)
+                && (cut.source_at != 0 || cut.cause() == CutCause::MissingKeys);
+            for (keys, since) in cut.held().filter(|_| is_recovered || cut.is_repeated_by(at)) {
+                let part =
+                    |keys: &KeyRange| CutRange { cut: cut.id, is_recovered, ..CutRange::new(keys, since) };
+                let mut left = subtract(vec![keys], &unwritten);
+                for other in jobs.iter().filter(|it| it.started_at > since && it.state() == JobState::Done) {
+                    let is_undoable = other.check_undo(now_ms).is_ok();
+                    if is_undoable && (other.is_deletion() || other.counts().changed > 0) {
+                        if left.iter().any(|keys| other.overlaps(keys)) {
+                            return Err(UndoableJob { job: other.id, cut: cut.id });
+                        }
+                    } else if other.is_deletion() && !jobs.iter().any(|it| it.reverts(other, since)) {
+                        // The job has not seen the keys that the cut has lost, so they have no delete records.
+                        let rest = subtract(left.clone(), &other.key_spans());
+                        let deleted = subtract(std::mem::replace(&mut left, rest), &left);
+                        planned.extend(
+                            deleted.iter().map(|keys| CutRange { deleted_by: other.id, ..part(keys) }),
+                        );
+                    }
+                }
+                planned.extend(left.iter().map(part));
+            }
+        }
+        Ok(planned)
+    }
+
     /// Applies the end of a restore from a backup.
     pub fn end_restore(&mut self, job: &DataJob, now: Timestamp) {
         let Some(JobKind::RestoreBackup(request)) = job.kind() else { return };
         let ranges = job.restored_ranges();
+        let repeated =
+            self.open.iter().filter(|cut| cut.is_repeated_by(request.at)).flat_map(HistoryCut::held);
+        let earlier = repeated.filter(|(keys, _)| job.overlaps(keys)).map(|(_, since)| since).min();
         if job.is_ready || job.state() == JobState::Done {
             // If this attempt is incomplete too, its own cut replaces the earlier one.
             self.resolve(&ranges, |cut| cut.is_repeated_by(request.at));
@@ -160,9 +266,12 @@ impl HistoryCuts {
                 self.add(HistoryCut::new(CutCause::OfflineRecovery, &gaps), now);
             }
         } else if job.is_ready {
+            // Only a merge has held its history so far.
+            let since = if job.merges_backup() { earlier.unwrap_or(job.started_at) } else { now.0 };
             let mut cut = HistoryCut {
                 jobs: vec![job.id],
                 source_at: request.at,
+                history: vec![CutRange::new(&job.keys(), since)],
                 ..HistoryCut::new(CutCause::UnfinishedRestore, &ranges)
             };
             if !request.arguments.is_empty() && !request.arguments.concat().contains(char::is_control) {
@@ -193,6 +302,7 @@ impl HistoryCuts {
             next.intact_until = 0;
             next.source_at = 0;
             next.restore.clear();
+            next.history.clear();
             next.ranges.extend(oldest.ranges);
             next.findings.extend(oldest.findings);
             let rebuilds: Vec<Range> = oldest.rebuild.into_iter().chain(next.rebuild.take()).collect();
@@ -201,12 +311,34 @@ impl HistoryCuts {
         for cut in self.open.iter_mut().filter(|cut| cut.encoded_len() > CUT_MAX_BYTES) {
             cut.ranges = enclosing(&cut.ranges).into_iter().collect();
             cut.restore.clear();
+            cut.history.clear();
             cut.findings.truncate(1);
         }
     }
 }
 
 impl DataJob {
+    /// Whether the job restores a backup, and keeps the keys that have changed.
+    pub fn merges_backup(&self) -> bool {
+        self.is_client_driven()
+            && matches!(self.choice().on_conflict(), OnConflict::Keep | OnConflict::Rename)
+    }
+
+    fn restored_time(&self) -> Option<u64> {
+        match self.kind()? {
+            JobKind::RestoreBackup(request) => Some(request.at),
+            JobKind::RestoreHistory(request) => Some(request.at),
+            _ => None,
+        }
+    }
+
+    /// Whether this job has returned keys of `other` to a time between `since` and the start of `other`.
+    fn reverts(&self, other: &DataJob, since: u64) -> bool {
+        let restores = self.restored_time().is_some_and(|at| (since..other.started_at).contains(&at));
+        self.undoes() == Some(other.id) && self.has_effects()
+            || restores && self.id > other.id && self.overlaps(&other.keys())
+    }
+
     /// Stops the job permanently, because continuing could skip rows or change them twice.
     pub fn cut(&mut self, cuts: &[HistoryCut], version: ClusterVersion, now: Timestamp) {
         // Earlier releases would resume a stopped job.
@@ -277,6 +409,19 @@ mod tests {
             let cut = HistoryCut::of_shards(cause, &keys("a"), intact_until).with_restore(&backups);
             assert_eq!(cut.remedy(|_| false), [command]);
         }
+    }
+
+    #[test]
+    fn a_cut_holds_its_unresolved_keys_from_their_first_recovery() {
+        let mut cuts = HistoryCuts::default();
+        let held = |cuts: &HistoryCuts| cuts.holds().map(|it| (it.since.0, it.ranges)).collect::<Vec<_>>();
+        cuts.add(HistoryCut::new(CutCause::MissingKeys, &[keys("a"), keys("b")].concat()), Timestamp(10));
+        for (prefix, since) in [("a", 11), ("b", 12), ("a", 13), ("c", 14)] {
+            cuts.end_recovery(&keys(prefix)[0], Timestamp(since));
+        }
+        assert_eq!(held(&cuts), [(11, keys("a").to_vec()), (12, keys("b").to_vec())]);
+        cuts.resolve(&keys("a"), |_| true);
+        assert_eq!(held(&cuts), [(12, keys("b").to_vec())]);
     }
 
     #[test]

@@ -18,7 +18,7 @@
 //! | crash-safe execution of those decisions | [`job`], [`copy_pass`] and [`link_merge`]; [`stall`] detects jobs without progress; [`recovery`] rebuilds a shard without a quorum |
 //! | whether a node can commit | [`progress`] |
 //! | finding and replacing damaged replicas | [`scrub`] |
-//! | bulk changes of data | [`bulk`] plans them, and [`data_job`] lets the cluster run and undo them |
+//! | bulk changes of data | [`bulk`] plans them, and [`data_job`] lets the cluster run and undo them; [`delete_record`] protects later deletes |
 //! | rolling restarts | [`can_stop`] |
 //! | memory budgets of a node | [`memory`] |
 //! | limits of large shards | [`shard_size`], [`log_retention`] |
@@ -56,6 +56,7 @@ pub mod checksum;
 pub mod collection;
 pub mod feed;
 pub mod version;
+pub mod delete_record;
 pub mod dedup;
 pub mod txn;
 pub mod layers;

@@ -26,7 +26,8 @@ pub struct Version {
     pub expires_at: Option<Timestamp>,
     /// The value, or `None` for a tombstone.
     pub value: Option<Bytes>,
-    /// The kind of row. For a tombstone, the kind of the row that was deleted.
+    /// The kind of row. For a tombstone, the kind of the row that was deleted, unless it is a
+    /// [`super::delete_record`].
     pub kind: RowKind,
 }
 

@@ -1,5 +1,7 @@
 //! `shard recover` in simulated time: two of five nodes are lost, and with them the quorum of every user shard.
 
+mod lost_writes;
+
 use std::path::Path;
 use std::time::Duration;
 

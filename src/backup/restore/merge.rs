@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures_util::TryStreamExt;
 use tokio::time::sleep;
 
+use super::lost_writes::LostWrites;
 use super::span_rows::SpanRows;
 use super::{BATCH_BYTES, BATCH_ROWS, RestoreJob, RestoreProgress, Source};
 use crate::collections::{CollectionCopy, CollectionHead};
@@ -33,6 +34,7 @@ pub(super) struct Merge<'m> {
     /// The ranges whose rows are neither written nor counted.
     pub skipped: &'m [KeyRange],
     pub changed_after: Timestamp,
+    pub lost: LostWrites,
     pub effects: Option<&'m Effects>,
 }
 
@@ -105,34 +107,83 @@ impl Merge<'_> {
         let mut pages =
             Pages { rows: self.job.span_rows(self.source, span)?, rng: Rng::from_seed(self.job.salt) };
         let mut merged = Merged::default();
-        let mut limit = BATCH_ROWS;
+        // The deletes come first, because they can release unique values.
+        for mut remaining in self.lost.replayed(self.source, span) {
+            let mut saved = self.job.span_rows(self.source, &remaining)?;
+            saved.time_lead_ms = rows.time_lead_ms;
+            while let Some(batch) = Box::pin(self.next_deleted(&mut saved, &mut remaining)).await? {
+                self.restore_batch(&batch, &mut pages, &mut merged, report).await?;
+            }
+        }
         loop {
             let batch = self.next_batch(&mut rows).await?;
             merged.progress.expired = rows.expired;
             if batch.is_empty() {
                 return Ok(merged);
             }
-            let mut rest = &batch[..];
-            let mut tries = 0;
-            let mut backoff = BACKOFF;
-            while !rest.is_empty() {
-                let (keys, later) = rest.split_at(limit.min(rest.len()));
-                match Box::pin(self.restore_keys(keys, &mut pages, &mut merged)).await {
-                    Ok(()) => {
-                        (rest, tries, backoff) = (later, 0, BACKOFF);
-                        limit = (2 * limit).min(BATCH_ROWS);
-                        report(merged.progress);
-                    }
-                    Err(BackupError::Cluster(Error::Conflict(_) | Error::TooOld(_))) if tries < TRIES_MAX => {
-                        tries += 1;
-                        limit = keys.len().div_ceil(2);
-                        self.resolver.retry();
-                        sleep(backoff.half_jitter(&pages.rng)).await;
-                    }
-                    Err(error) => return Err(error),
+            self.restore_batch(&batch, &mut pages, &mut merged, report).await?;
+        }
+    }
+
+    /// Restores a batch, in smaller transactions if other clients keep writing its keys.
+    async fn restore_batch(
+        &mut self,
+        mut rest: &[(Key, WholeKey)],
+        pages: &mut Pages<'_>,
+        merged: &mut Merged,
+        report: &(dyn Fn(RestoreProgress) + Sync),
+    ) -> Result<(), BackupError> {
+        let mut limit = BATCH_ROWS;
+        let mut tries = 0;
+        let mut backoff = BACKOFF;
+        while !rest.is_empty() {
+            let (keys, later) = rest.split_at(limit.min(rest.len()));
+            match Box::pin(self.restore_keys(keys, pages, merged)).await {
+                Ok(()) => {
+                    (rest, tries, backoff) = (later, 0, BACKOFF);
+                    limit = (2 * limit).min(BATCH_ROWS);
+                    report(merged.progress);
                 }
+                Err(BackupError::Cluster(Error::Conflict(_) | Error::TooOld(_))) if tries < TRIES_MAX => {
+                    tries += 1;
+                    limit = keys.len().div_ceil(2);
+                    self.resolver.retry();
+                    sleep(backoff.half_jitter(&pages.rng)).await;
+                }
+                Err(error) => return Err(error),
             }
         }
+        Ok(())
+    }
+
+    /// Reads the next rows of the cluster, and returns a tombstone for each key that the backup lacks.
+    async fn next_deleted(
+        &self,
+        saved: &mut SpanRows<'_>,
+        remaining: &mut KeyRange,
+    ) -> Result<Option<Vec<(Key, WholeKey)>>, BackupError> {
+        if remaining.is_empty() {
+            return Ok(None);
+        }
+        let now = self.job.client.fresh_snapshot_of(std::slice::from_ref(remaining)).await?;
+        let limit = knob(Knob::RestoreRows, BATCH_ROWS);
+        let rows: Vec<StoredRow> =
+            now.first_rows(remaining.clone(), limit, Timestamp::MAX).try_concat().await?;
+        let Some(last) = rows.last() else { return Ok(None) };
+        remaining.start = last.key.successor();
+        let mut keys = Vec::new();
+        for row in rows.into_iter().filter(|row| row.kind != RowKind::Page) {
+            let mut is_saved = false;
+            while let Some(old) = saved.next_before(Some(&row.key.successor())).await? {
+                is_saved = old.key == row.key;
+            }
+            if !is_saved && self.job.mapping.selects(&row) && !self.job.mapping.maps_into(&row, self.skipped)
+            {
+                let row = StoredRow { value: None, ..row };
+                keys.push((row.key.clone(), WholeKey { row, head: None, bytes: 0, digest: [0; 32] }));
+            }
+        }
+        Ok(Some(keys))
     }
 
     /// Reads the next keys, each with its name in the cluster.
@@ -168,7 +219,7 @@ impl Merge<'_> {
     ) -> Result<(), BackupError> {
         let (now, candidates, existing) = self.compare(keys).await?;
         let mut decision = self.resolver.resolve(&now, &candidates).await?;
-        let count = decision.copies.len() as u64;
+        let count = decision.copies.len() as u64 + decision.writes.deleted;
         for (row, target) in decision.copies {
             self.copy((row, target), pages, &mut decision.writes).await?;
         }
@@ -176,10 +227,13 @@ impl Merge<'_> {
             let writer = self.job.client.with_graph_claim();
             effects.record(count, writer.forward_commit(decision.writes.transaction).await)?;
         }
-        merged.existing += existing;
-        merged.progress.rows += keys.len() as u64 - decision.report.kept;
-        merged.progress.unchanged += (keys.len() - candidates.len()) as u64;
-        merged.progress.bytes += keys.iter().map(|(_, old)| old.bytes).sum::<u64>();
+        // The progress counts only the backup's keys, and no batch mixes those with tombstones.
+        if keys[0].1.row.value.is_some() {
+            merged.existing += existing;
+            merged.progress.rows += keys.len() as u64 - decision.report.kept;
+            merged.progress.unchanged += (keys.len() - candidates.len()) as u64;
+            merged.progress.bytes += keys.iter().map(|(_, old)| old.bytes).sum::<u64>();
+        }
         merged.report.include(decision.report);
         Ok(())
     }
@@ -203,19 +257,28 @@ impl Merge<'_> {
                 }
             }
         }
+        let is_wanted = |wanted: &Key| keys.binary_search_by(|(key, _)| key.cmp(wanted)).is_ok();
+        let writes = self.lost.writes_since(&self.job.client, (&range, now.at()), is_wanted).await?;
         let differing = keys.iter().filter_map(|(key, old)| {
             let current: Option<&WholeKey> = existing.get(key);
+            let stamp = current.map(|it| it.row.stamp);
+            let is_changed = self.lost.is_changed((key, stamp), writes.get(key), self.changed_after);
             // Without a policy, the bulk writer copies every collection with pages.
             let is_compared = self.resolver.choice.is_per_key() || !has_pages(&old.row);
             let is_same = current.is_some_and(|it| {
                 it.content() == old.content() && same_expiry(it.row.expires_at_ms, old.row.expires_at_ms)
             });
-            (!(is_compared && is_same)).then(|| Candidate {
+            let differs = match old.row.value {
+                Some(_) => !(is_compared && is_same),
+                // A newer key has no old row to conflict with.
+                None => current.is_some() && !is_changed,
+            };
+            differs.then(|| Candidate {
                 key: key.clone(),
-                old: Some(old.row.clone()),
+                old: old.row.value.is_some().then(|| old.row.clone()),
                 old_bytes: old.bytes,
                 current_bytes: current.map_or(0, |it| it.bytes),
-                is_changed: current.is_some_and(|it| it.row.stamp > self.changed_after),
+                is_changed,
                 is_collection: current.is_some_and(|it| it.head.is_some()),
             })
         });

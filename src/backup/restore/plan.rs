@@ -6,6 +6,7 @@
 
 use super::accounts::AccountChanges;
 use super::definitions::{DefinitionOptions, DefinitionPlan};
+use super::lost_writes::LostWrites;
 use super::merge::{Merge, Merged};
 use super::span_rows::SpanRows;
 use super::{RestoreJob, RestoreProgress, Source, is_hash_with_expiring_fields};
@@ -73,6 +74,7 @@ pub struct RestorePlan {
     /// `None` below cluster version 4.
     pub(super) job: Option<JobRequest>,
     pub(super) options: RestoreOptions,
+    pub(super) lost: LostWrites,
     pub(super) freezes: bool,
     pub(super) may_read: bool,
     pub(super) may_configure: bool,
@@ -131,7 +133,8 @@ impl RestoreJob {
             choice: self.client.has_version(RESTORE_CHOICE_SINCE).await?.then_some(choice),
             ..JobRequest::default()
         };
-        if has_jobs && let Some(other) = self.client.plan_job(&request).await?.superseded.pop() {
+        let mut planned = if has_jobs { Some(self.client.plan_job(&request).await?) } else { None };
+        if let Some(other) = planned.as_mut().and_then(|it| it.superseded.pop()) {
             let id = other.job.unwrap_or_default().id;
             let message =
                 reason::fill(reason::RESERVED, &[&id, &"unfinished", &"resume, cancel or forget it"]);
@@ -139,6 +142,8 @@ impl RestoreJob {
         }
         let replaces = options.replace_definitions;
         let mut warnings = Vec::new();
+        let cut_ranges = planned.map(|it| it.cut_ranges).unwrap_or_default();
+        let lost = Box::pin(self.plan_lost_writes(source, &cut_ranges, &mut warnings)).await?;
         let accounts = self.plan_accounts(source, options, has_jobs, &mut warnings).await?;
         let definition_options = DefinitionOptions { replaces, may_configure, may_read };
         let definitions = self.plan_definitions(source, definition_options, &mut warnings).await?;
@@ -148,7 +153,8 @@ impl RestoreJob {
             warnings,
             displaced: 0,
             has_view: false,
-            skipped: definitions.skipped.clone(),
+            skipped: [&definitions.skipped[..], &lost.deleted].concat(),
+            lost,
             definitions,
             accounts,
             unchanged: Vec::new(),
@@ -199,7 +205,16 @@ impl RestoreJob {
         let changes: DefinitionChanges = plan.map(|it| it.definitions.changes.clone()).unwrap_or_default();
         let resolver = Resolver::open(&self.client, choice, OnConflict::Overwrite, &changes).await?;
         let skipped = plan.map(|it| it.skipped.as_slice()).unwrap_or_default();
-        Ok(Merge { job: self, source, resolver, skipped, changed_after: options.changed_after, effects })
+        let lost = plan.map(|it| it.lost.clone()).unwrap_or_default();
+        Ok(Merge {
+            job: self,
+            source,
+            resolver,
+            skipped,
+            lost,
+            changed_after: options.changed_after,
+            effects,
+        })
     }
 
     /// Refuses the rows whose unique values now belong to other keys.

@@ -8,7 +8,6 @@ use crate::output::ui::Ui;
 use crate::output::{format, table};
 use nodenomad_admin::recovery::{self, Bounds, Plan, ShardPlan};
 use nodenomad_client::Client;
-use nodenomad_model::history_cut::RESTORE_LIMITS;
 use nodenomad_model::id::{NodeId, ShardId, format_nodes};
 use nodenomad_model::wording::counted;
 use nodenomad_view::escape;
@@ -131,9 +130,6 @@ fn remaining_work(plan: &Plan) -> Vec<String> {
     let mut lines = Vec::new();
     for follow_up in &plan.follow_ups {
         lines.push(format!("Afterwards, for {}, run:\n  {}", follow_up.subject, follow_up.command));
-        if follow_up.command.starts_with("nomad restore ") {
-            lines.push(format!("This restore {RESTORE_LIMITS}."));
-        }
     }
     if !plan.other_shards.is_empty() {
         let others = counted(plan.other_shards.len(), "other shard needs", "other shards need");

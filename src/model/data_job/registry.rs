@@ -154,8 +154,11 @@ impl DataJobs {
             let is_undoable = job.undo_obstacle.is_empty();
             let Some(until_ms) = job.undo_until_ms() else {
                 let reads_history = matches!(job.kind(), Some(Kind::RestoreHistory(_) | Kind::Undo(_)));
-                let mut ranges =
-                    if is_undoable || reads_history || job.is_cut { job.key_spans() } else { Vec::new() };
+                let mut ranges = if is_undoable || reads_history || job.is_cut || job.merges_backup() {
+                    job.key_spans()
+                } else {
+                    Vec::new()
+                };
                 // A page of a restore can scan for longer than the retention period.
                 ranges.extend(reads_history.then(|| KeyRange::of(&progress_key(job.id))));
                 return Some(UndoHold { since: Timestamp(job.history_since), until_ms: u64::MAX, ranges });

@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 
+use crate::delete_record::DELETE_RECORDS_SINCE;
 use crate::key::Key;
 use crate::row::{Expiry, PendingVersion, RowKind, Version};
 use crate::time::Timestamp;
@@ -48,11 +49,12 @@ impl EvaluationFailure {
     }
 }
 
-/// Evaluates operations that have passed [`check_operations`].
+/// Evaluates operations that have passed [`check_operations`]. See [`wire::Batch::records_deletes`].
 pub fn evaluate_operations<R: Rows>(
     operations: &[Operation],
     stamp: Timestamp,
     version: ClusterVersion,
+    records_deletes: bool,
     rows: &R,
 ) -> Result<Result<Evaluation, EvaluationFailure>, R::Error> {
     let mut evaluation = Evaluation {
@@ -68,6 +70,11 @@ pub fn evaluate_operations<R: Rows>(
             true => rows.newest_without_value(&key)?,
             false => None,
         };
+        let is_recorded = records_deletes
+            && version >= DELETE_RECORDS_SINCE
+            && matches!(operation.change, Some(operation::Change::Delete(_)))
+            && key.database().is_some();
+        let record = is_recorded.then(|| delete_record(found.as_ref(), stamp));
         let found = found.filter(|version| version.live_at(stamp).is_some());
         if !condition_holds(operation.condition.as_ref(), found.as_ref()) {
             return Ok(Err(EvaluationFailure::Condition(condition_failed(n, found))));
@@ -77,7 +84,7 @@ pub fn evaluate_operations<R: Rows>(
         }
         let mut result = wire::Result { existed: found.is_some(), ..Default::default() };
         match change(operation, found, version, &mut result) {
-            Ok(draft) => evaluation.drafts.extend(draft.map(|draft| (key, draft))),
+            Ok(draft) => evaluation.drafts.extend(draft.or(record).map(|draft| (key, draft))),
             Err(reason) => return Ok(Err(EvaluationFailure::Refused(reason))),
         }
         found_bytes += result.found.as_ref().map_or(0, |found| found.value.len());
@@ -87,6 +94,13 @@ pub fn evaluate_operations<R: Rows>(
         evaluation.results.push(result);
     }
     Ok(Ok(evaluation))
+}
+
+/// Returns the [`crate::delete_record`] for a key that is absent at `stamp`, and has the version `newest`.
+fn delete_record(newest: Option<&Version>, stamp: Timestamp) -> PendingVersion {
+    // A version that is replaced at the instant of its expiry reports no expiry, so watches must see this delete.
+    let expiring = newest.filter(|version| version.expires_at == Some(stamp));
+    PendingVersion { value: None, life: Expiry::Forever, kind: expiring.map_or(RowKind::Page, |it| it.kind) }
 }
 
 /// Validates the structure of operations, without using any state.

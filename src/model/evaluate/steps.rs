@@ -127,6 +127,7 @@ impl ShardState {
         &mut self,
         step: wire::Step,
         stamp: Timestamp,
+        records_deletes: bool,
         rows: &mut R,
     ) -> Result<Outcome, R::Error> {
         let (Some(identity), Some(kind)) = (step.identity, step.kind) else {
@@ -144,8 +145,10 @@ impl ShardState {
         self.txns.prune(stamp);
         let id = TxnId::of(&identity);
         match kind {
-            step::Kind::Prepare(prepare) => self.apply_prepare(&identity, prepare, stamp, rows),
-            step::Kind::Decide(decide) => self.apply_decide(&identity, decide, stamp, rows),
+            step::Kind::Prepare(prepare) => {
+                self.apply_prepare(&identity, prepare, stamp, records_deletes, rows)
+            }
+            step::Kind::Decide(decide) => self.apply_decide(&identity, decide, stamp, records_deletes, rows),
             step::Kind::Abort(abort) => Ok(self.apply_abort(id, &abort.home, rows)),
             step::Kind::Resolve(resolve) => Ok(self.apply_resolve(id, resolve.committed_at, stamp, rows)),
             step::Kind::RaiseFence(raise) => Ok(self.apply_raise_fence(raise, stamp)),
@@ -181,6 +184,7 @@ impl ShardState {
         identity: &Identity,
         prepare: wire::Prepare,
         stamp: Timestamp,
+        records_deletes: bool,
         rows: &mut R,
     ) -> Result<Outcome, R::Error> {
         let id = TxnId::of(identity);
@@ -199,7 +203,7 @@ impl ShardState {
         if !self.fence.admit(part.fence_number, stamp) {
             return Ok(self.refusal(Refusal::Fenced));
         }
-        let evaluated = match self.evaluate_part(&part, id, stamp, rows)? {
+        let evaluated = match self.evaluate_part(&part, id, stamp, records_deletes, rows)? {
             Ok(evaluated) => evaluated,
             Err(outcome) => return Ok(outcome),
         };
@@ -239,6 +243,7 @@ impl ShardState {
         identity: &Identity,
         decide: wire::Decide,
         stamp: Timestamp,
+        records_deletes: bool,
         rows: &mut R,
     ) -> Result<Outcome, R::Error> {
         let id = TxnId::of(identity);
@@ -280,13 +285,13 @@ impl ShardState {
         let is_late = decide.ends_at_ms != 0 && stamp.ms() >= decide.ends_at_ms;
         let evaluation = match is_late {
             true => Err(conflict(&primary, None)),
-            false => self.evaluate_part(&part, id, stamp, rows)?,
+            false => self.evaluate_part(&part, id, stamp, records_deletes, rows)?,
         };
         let outcome = match evaluation {
             Err(outcome) => outcome,
             Ok(evaluated) => {
                 for (n, layer) in layers::split(layered).enumerate() {
-                    self.evaluate(layer, first_stamp.plus(n as u64), rows)?;
+                    self.evaluate(layer, first_stamp.plus(n as u64), records_deletes, rows)?;
                 }
                 self.write_all(id, evaluated.evaluation.drafts, stamp, rows);
                 let mut outcome = applied(stamp, evaluated.evaluation.results);
@@ -404,6 +409,7 @@ impl ShardState {
         part: &ValidatedPart,
         id: TxnId,
         stamp: Timestamp,
+        records_deletes: bool,
         rows: &R,
     ) -> Result<Result<EvaluatedPart, Outcome>, R::Error> {
         let mut ends_at_ms = u64::MAX;
@@ -422,14 +428,14 @@ impl ShardState {
         if let Some(outcome) = self.txn_conflict(&part.conditions, id) {
             return Ok(Err(outcome));
         }
-        let otherwise = evaluate_operations(&part.conditions, stamp, self.version, rows)?.is_err();
+        let otherwise = evaluate_operations(&part.conditions, stamp, self.version, false, rows)?.is_err();
         let operations = if otherwise { &part.otherwise } else { &part.then };
         if let Some(outcome) = self.txn_conflict(operations, id) {
             return Ok(Err(outcome));
         }
         // Each layer is evaluated after the previous one is written, and has no results.
         let operations: &[Operation] = if part.is_layered { &[] } else { operations };
-        let evaluation = match evaluate_operations(operations, stamp, self.version, rows)? {
+        let evaluation = match evaluate_operations(operations, stamp, self.version, records_deletes, rows)? {
             Ok(evaluation) => evaluation,
             Err(failed) => return Ok(Err(failed.outcome(self.epoch))),
         };

@@ -71,7 +71,8 @@ pub fn evaluate_unlogged(
     current: impl Fn() -> Option<Version>,
 ) -> Result<(wire::Result, Option<Version>), EvaluationFailure> {
     let operations = std::slice::from_ref(operation);
-    let Ok(evaluation) = evaluate_operations(operations, stamp, SUPPORTED.highest, &SingleRow(current));
+    let Ok(evaluation) =
+        evaluate_operations(operations, stamp, SUPPORTED.highest, false, &SingleRow(current));
     let mut evaluation = evaluation?;
     let written = evaluation.drafts.pop().map(|(_, draft)| draft.version(stamp));
     Ok((evaluation.results.swap_remove(0), written))

@@ -28,7 +28,7 @@ use crate::replica::Replica;
 use crate::shards::Shards;
 use crate::store::{RecentChanges, ScanOptions, StoreError};
 use nodenomad_model::access::Directory;
-use nodenomad_model::backup::Backups;
+use nodenomad_model::backup::{Backups, UndoHold};
 use nodenomad_model::class::Classes;
 use nodenomad_model::config::Settings;
 use nodenomad_model::data_job::DataJobs;
@@ -42,6 +42,7 @@ use nodenomad_model::meta_key::MetaKey;
 use nodenomad_model::row::Version;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
+use nodenomad_model::txn::range_of;
 use nodenomad_model::wire::FormationRecord;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::{Knob, knob};
@@ -211,13 +212,16 @@ impl ClusterMetadata {
     /// Applies rows to the snapshot. A row that this binary cannot parse is logged and does not affect the
     /// others.
     fn apply_rows(&mut self, rows: &[(Key, Version)]) {
-        let mut has_jobs = false;
+        let mut has_holds = false;
         for (key, version) in rows {
             let value = version.value.as_deref();
             if let Err(error) = self.map.set(key, value, version.stamp) {
                 tracing::error!(%error, "cannot parse a record of the cluster metadata");
             }
-            match MetaKey::parse(key) {
+            let parsed = MetaKey::parse(key);
+            has_holds |=
+                matches!(parsed, Some(MetaKey::DataJob(_) | MetaKey::HistoryCuts | MetaKey::Recovery(_)));
+            match parsed {
                 Some(MetaKey::UserIncarnation(user)) => {
                     let incarnations = Arc::make_mut(&mut self.user_incarnations);
                     match value {
@@ -226,7 +230,6 @@ impl ClusterMetadata {
                     };
                 }
                 Some(MetaKey::DataJob(job)) => {
-                    has_jobs = true;
                     if let Err(error) = self.data_jobs.set(job, value) {
                         tracing::error!(job, %error, "cannot parse the record of a data job");
                     }
@@ -277,8 +280,16 @@ impl ClusterMetadata {
                 }
             }
         }
-        if has_jobs {
-            self.backups.holds.set_undo_holds(self.data_jobs.holds());
+        if has_holds {
+            // A rebuilt shard must hold its history before the end of its recovery tells the cut where that starts.
+            let rebuilt =
+                self.recoveries.values().filter(|record| record.stamp != 0).map(|record| UndoHold {
+                    since: Timestamp(record.stamp),
+                    until_ms: u64::MAX,
+                    ranges: record.range.iter().filter_map(|span| range_of(span.clone()).ok()).collect(),
+                });
+            let holds = self.data_jobs.holds().into_iter().chain(self.cuts.holds()).chain(rebuilt);
+            self.backups.holds.set_undo_holds(holds.collect());
         }
     }
 

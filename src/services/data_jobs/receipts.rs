@@ -2,7 +2,8 @@
 //!
 //! A receipt's timestamp C is the commit timestamp of its page. A key is *unchanged* if no version or tombstone follows
 //! C, apart from the writes of later jobs that were undone, and of their undos. Equal values prove nothing: a session
-//! that was created and ended since must stay ended. The deletion of an absent key leaves no version, and is not seen.
+//! that was created and ended since must stay ended. Deleting a key that the job has deleted also changes it
+//! ([`nodenomad_model::delete_record`]).
 //!
 //! A repeated undo skips the keys that an earlier undo of the same job has reverted.
 
@@ -18,6 +19,7 @@ use nodenomad_backup::row_writes::{all_pages, unless_expired};
 use nodenomad_client::{FoundRow, ReadOptions, Snapshot, StoredRow};
 use nodenomad_model::data_job::wire::Receipt;
 use nodenomad_model::data_job::{DataJob, JobState, OnConflict, receipt_key};
+use nodenomad_model::delete_record::is_delete_record;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::{RowKind, Version};
 use nodenomad_model::time::Timestamp;
@@ -224,15 +226,16 @@ impl<'a> Receipts<'a> {
         let mut versions = self.run.client.versions(range.clone(), page.committed_at.previous(), now);
         while let Some(found) = versions.try_next().await? {
             for (key, version) in found {
-                if version.kind == RowKind::Page {
-                    let Some((owner, generation)) = key.owner_of_page() else { continue };
-                    let Ok(n) = page.keys.binary_search(&owner) else { continue };
-                    histories[n].is_overwritten |= is_write_to_live_page(&histories[n], generation, &version);
-                } else if let Ok(n) = page.keys.binary_search(&key) {
+                if let Ok(n) = page.keys.binary_search(&key) {
                     let is_own = version.stamp == page.committed_at;
                     let writer = self.excused_writer(&key, version.stamp).await?;
                     histories[n].add(&key, &version, is_own, !is_own && writer.is_none());
                     histories[n].is_touched &= !writer.is_some_and(|job| self.earlier_undos.contains(&job));
+                } else if version.kind == RowKind::Page
+                    && let Some((owner, generation)) = key.owner_of_page()
+                    && let Ok(n) = page.keys.binary_search(&owner)
+                {
+                    histories[n].is_overwritten |= is_write_to_live_page(&histories[n], generation, &version);
                 }
             }
         }
@@ -242,7 +245,7 @@ impl<'a> Receipts<'a> {
 
 impl KeyHistory {
     fn add(&mut self, key: &Key, version: &Version, is_own: bool, is_foreign: bool) {
-        self.is_touched |= is_own;
+        self.is_touched |= is_own && !is_delete_record(version);
         self.is_overwritten |= is_foreign;
         self.current_bytes = version.value.as_ref().map(|value| (key.as_bytes().len() + value.len()) as u64);
         // Once the key counts as written, only its newest version matters, however often it was written.

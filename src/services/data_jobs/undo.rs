@@ -155,6 +155,8 @@ impl Sweep for Reversion<'_> {
             progress.reverted_receipts += u64::from(reversal.next.is_none());
             progress.next = reversal.next.map(|key| key.to_bytes()).unwrap_or_default();
             decision = self.resolver.resolve(request.now, &reversal.keys).await?;
+            let cuts = self.run.node.view.current().cuts.clone();
+            decision.writes.mark_reverted(receipt.committed_at, |key| cuts.holds_key(key));
             let then = self.run.client.snapshot(receipt.committed_at.previous());
             let copies = std::mem::take(&mut decision.copies);
             decision.writes.copy(&self.run.client, &then, copies, &self.run.rng).await?;

@@ -164,6 +164,38 @@ fn undo_keeps_later_writes() {
 }
 
 #[test]
+fn undo_keeps_the_deletes_of_absent_keys() {
+    for_seeds("undo_keeps_the_deletes_of_absent_keys", [1], |world| async move {
+        let client = start(&world, 1).await;
+        let gateways = RedisGateways::new(&world);
+        let now = async || client.fresh_snapshot().await.unwrap().at();
+        let begin = now().await;
+        redis(&gateways, &["DEL p00", "SREM p-set ann"]).await;
+        let versions = client.versions(keys("p"), begin, now().await).try_concat().await.unwrap();
+        assert!(versions.is_empty(), "without a job, nothing is written: {versions:?}");
+        fill(&client).await;
+        redis(&gateways, &["SADD p-set ann bob", "HSET p-hash a BIG b BIG", "RPUSH p-queue x"]).await;
+        let flush = run(&client, deletion("p")).await.unwrap().id;
+
+        let flushed = now().await;
+        assert!(!client.delete(b"p00").await.unwrap());
+        let removals = ["DEL p01", "DEL p02 p40", "EXPIRE p03 0", "SREM p-set ann", "HDEL p-hash a"];
+        for command in removals {
+            assert_eq!(redis(&gateways, &[command]).await, [RespReply::Integer(0)], "{command}");
+        }
+        redis(&gateways, &["GETDEL p04", "MULTI", "DEL p05", "EXEC", "LPOP p-queue"]).await;
+        let changes: Vec<_> =
+            client.watch_until(keys("p"), flushed, now().await).try_collect().await.unwrap();
+        assert!(changes.is_empty(), "{changes:?}");
+
+        assert_eq!(run(&client, undo_of(flush)).await.unwrap().counts().kept, 9);
+        let reads = ["EXISTS p00 p01 p02 p03 p04 p05 p40 p-set p-hash", "EXISTS p06 p59 p-queue"];
+        assert_eq!(redis(&gateways, &reads).await, [0, 3].map(RespReply::Integer));
+        assert_eq!(undo_with(&client, flush, &[keys("p-set")], OnConflict::Overwrite).await.restored, 1);
+    });
+}
+
+#[test]
 fn the_undo_of_a_restore_keeps_a_collection_whose_page_was_written() {
     for_seeds("the_undo_of_a_restore_keeps_a_collection_whose_page_was_written", [1], |world| async move {
         let client = start(&world, 1).await;

@@ -31,7 +31,7 @@ pub fn rows() -> Vec<Row> {
                 "{HELD_MAX_TIMES} times the size of the shard's live data, or {} if that is more",
                 bytes(HELD_MAX_BYTES)
             ),
-            "the jobs on that shard can no longer be undone",
+            "the jobs on that shard can no longer be undone, and the restore of its history cut is refused",
             "model::data_job::a_job_holds_only_its_own_shards_and_gives_way_to_backups",
         ),
         (

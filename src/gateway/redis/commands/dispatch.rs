@@ -11,6 +11,7 @@ use crate::commands::blocking::BlockingCommand;
 use crate::commands::catalog::find;
 use crate::commands::command_docs::help;
 use crate::commands::keyspace::Keyspace;
+use crate::commands::keyspace::removals::removed_from;
 use crate::commands::{absolute_expiry, keys, scan_in_transaction, strings};
 use crate::reply::Reply;
 use crate::values;
@@ -28,6 +29,10 @@ pub async fn run(args: &[Bytes], keyspace: &mut Keyspace) -> Result<Option<Reply
         keyspace.prefetch(&collections::keys(entry, args).into_iter().cloned().collect::<Vec<_>>()).await?;
     }
     let reply = execute(entry, args, keyspace).await?;
+    let removed = removed_from(entry.command, args);
+    if !removed.is_empty() && !matches!(reply, Some(Reply::Error(_))) {
+        keyspace.record_removals(removed).await?;
+    }
     if let (Some(journal), Some(reply)) = (&mut keyspace.journal, &reply) {
         journal.end_command(args, reply);
     }

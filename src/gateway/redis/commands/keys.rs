@@ -117,8 +117,14 @@ async fn expire(command: Command, keys: &mut Keyspace, key: &Bytes, args: &[Byte
     let step_ms = if is_absolute || time <= 0 { 0 } else { keys.step_after(now_ms).ms as i64 };
     let at_ms = time.checked_mul(unit_ms).and_then(|ms| ms.checked_add(from_ms + step_ms));
     let Some(at_ms) = at_ms else { return Ok(invalid_time(name)) };
-    let Some(stored) = keys.get(key).await? else { return Ok(Reply::Integer(0)) };
     let at_ms = at_ms.max(0) as u64;
+    let Some(stored) = keys.get(key).await? else {
+        // Without a condition, a time in the past is a delete.
+        if at_ms <= now_ms && args.len() == 1 {
+            keys.record_removals(std::slice::from_ref(key)).await?;
+        }
+        return Ok(Reply::Integer(0));
+    };
     if !condition.allows(stored.expires_at_ms, at_ms) {
         return Ok(Reply::Integer(0));
     }

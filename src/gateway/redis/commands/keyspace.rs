@@ -23,6 +23,7 @@ mod trial;
 mod staging;
 mod large_removal;
 mod versions;
+pub mod removals;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;

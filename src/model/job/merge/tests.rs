@@ -82,7 +82,7 @@ impl TestShard {
             ceiling: self.stamp + 3,
             watermark: self.stamp.saturating_sub(20),
             writes: vec![write],
-            steps: Vec::new(),
+            ..Default::default()
         };
         let outcome = self.apply(entry::Kind::Batch(batch)).remove(0);
         matches!(outcome.kind, Some(outcome::Kind::Applied(_)))

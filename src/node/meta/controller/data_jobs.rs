@@ -120,8 +120,10 @@ impl Controller {
             restore.arguments.clear();
         }
         let superseded = self.jobs_to_supersede(&cluster, &job, user)?;
+        let cut_ranges = self.cut_ranges(&cluster, &job)?;
         if start.dry_run {
             return Ok(JobsReply {
+                cut_ranges,
                 superseded: self.describe(&cluster, superseded, user),
                 ..reply(job, false)
             });

@@ -12,8 +12,9 @@ use crate::meta::view::ClusterMetadata;
 use nodenomad_model::access::Verb;
 use nodenomad_model::bulk::needs;
 use nodenomad_model::data_job::{DataJob, JobState, grants};
+use nodenomad_model::delete_record::DELETE_RECORDS_SINCE;
 use nodenomad_model::fence::prefix_range;
-use nodenomad_model::history_cut::{CutCause, HistoryCut, HistoryCuts};
+use nodenomad_model::history_cut::{CutCause, CutRange, HistoryCut, HistoryCuts};
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::meta_key::MetaKey;
 use nodenomad_model::time::Timestamp;
@@ -59,17 +60,31 @@ impl Controller {
         Ok(prefixes)
     }
 
+    /// Returns the keys in which a new job resolves cuts ([`HistoryCuts::plan_restore`]).
+    pub(super) fn cut_ranges(
+        &self,
+        cluster: &ClusterMetadata,
+        job: &DataJob,
+    ) -> Result<Vec<CutRange>, AdminError> {
+        let planned = self.metadata.cuts()?.0.plan_restore(job, &cluster.data_jobs, self.clock.peek().ms());
+        planned.map_err(|refusal| AdminError::Invalid(refusal.to_string()))
+    }
+
     /// Adds a change of the record to a batch.
     pub(super) fn edit_cuts(
         &self,
         batch: MetadataBatch,
         edit: impl FnOnce(&mut HistoryCuts),
     ) -> Result<MetadataBatch, MetaError> {
-        if self.view.current().map.cluster_version() < HISTORY_CUTS_SINCE {
+        let version = self.view.current().map.cluster_version();
+        if version < HISTORY_CUTS_SINCE {
             return Ok(batch);
         }
         let (mut cuts, stamp) = self.metadata.cuts()?;
         edit(&mut cuts);
+        if version < DELETE_RECORDS_SINCE {
+            cuts.open.iter_mut().for_each(|cut| cut.history.clear());
+        }
         cuts.compact();
         Ok(batch.put(&MetaKey::HistoryCuts, cuts.encode_to_vec(), stamp))
     }

@@ -132,11 +132,11 @@ impl Controller {
         let Some(stamp) = self.metadata.stamp_if_equal(&key, record)? else { return Ok(()) };
         let next = match record.phase() {
             RecoveryPhase::SetAside => self.set_survivors_aside(round, record).await,
-            // Placement would replace a replica that is still reported as set aside, so the reports decide.
-            RecoveryPhase::Rebuild if is_reported_leader(round, record.new_replica) => {
-                return self.publish_recovered(record, stamp).await;
-            }
             RecoveryPhase::Rebuild => {
+                // Placement would replace a replica that is still reported as set aside, so the reports decide.
+                if let Some(watermark) = leader_watermark(round, record.new_replica) {
+                    return self.publish_recovered(record, stamp, watermark).await;
+                }
                 let attempt = record.new_replica;
                 let call = RecoveryCall { shard: record.shard, replica: attempt, attempt };
                 let reply = self.call_recovery_agent(NodeId(record.new_node), call).await;
@@ -190,7 +190,12 @@ impl Controller {
     }
 
     /// Makes the new replica the shard's only one. Also ends the shard's job, which concerns the old replicas.
-    async fn publish_recovered(&self, record: &ShardRecovery, stamp: Timestamp) -> Result<(), MetaError> {
+    async fn publish_recovered(
+        &self,
+        record: &ShardRecovery,
+        stamp: Timestamp,
+        watermark: Timestamp,
+    ) -> Result<(), MetaError> {
         let shard = ShardId(record.shard);
         let Some((before, shard_stamp)) = self.metadata.shard(shard)? else { return Ok(()) };
         let listed = before.replicas.iter().map(|replica| replica.replica);
@@ -206,15 +211,19 @@ impl Controller {
             change = change.delete(&SystemKey::Job(shard), job_stamp);
             change = self.record_migration_end(change, &job, &after.replicas)?;
         }
+        for keys in ranges_of(record.range.as_slice()) {
+            change = self.edit_cuts(change, |cuts| cuts.end_recovery(&keys, watermark))?;
+        }
         self.metadata.commit(change).await?;
         tracing::warn!(%shard, node = %NodeId(record.new_node), "shard recovered");
         Ok(())
     }
 }
 
-fn is_reported_leader(round: &ControllerRound<'_>, replica: u64) -> bool {
+/// Returns the watermark of a replica, once it reports that it leads.
+fn leader_watermark(round: &ControllerRound<'_>, replica: u64) -> Option<Timestamp> {
     let mut reports = round.statuses.iter().flat_map(|status| &status.replicas);
-    reports.any(|report| report.replica == replica && report.is_leader())
+    reports.find(|report| report.replica == replica && report.is_leader()).map(|it| Timestamp(it.watermark))
 }
 
 /// Returns the node for a shard without any data. Placement moves the shard if its class needs another node.

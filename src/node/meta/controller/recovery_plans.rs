@@ -10,8 +10,9 @@ use crate::meta::metadata::{MetaError, MetadataBatch};
 use crate::meta::recovery_agent::ranges_of;
 use crate::meta::reports::SILENT_AFTER;
 use crate::meta::view::ClusterMetadata;
+use nodenomad_model::delete_record::DELETE_RECORDS_SINCE;
 use nodenomad_model::fence::prefix_range;
-use nodenomad_model::history_cut::{CutCause, HistoryCut, quoted, subtract};
+use nodenomad_model::history_cut::{CutCause, HistoryCut, RESTORE_LIMITS, newest_source, quoted, subtract};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::map::{NodeState, Shard};
@@ -280,7 +281,11 @@ impl Controller {
             follow_ups.push(RecoveryFollowUp { subject, command: format!("nomad job forget {}", job.id) });
         }
         for cut in cuts.into_iter().filter(|cut| !cut.restore.is_empty()) {
-            follow_ups.push(RecoveryFollowUp { subject: "the lost writes".to_owned(), command: cut.restore });
+            let subject = match cluster.map.cluster_version() < DELETE_RECORDS_SINCE {
+                true => format!("the lost writes (the restore {RESTORE_LIMITS})"),
+                false => "the lost writes".to_owned(),
+            };
+            follow_ups.push(RecoveryFollowUp { subject, command: cut.restore });
         }
         for schema in cluster.schemas.iter().filter(|it| !it.record.dropped && it.has_indexes()) {
             if has_hidden || overlaps(&schema.range()) {
@@ -375,16 +380,20 @@ fn with_cause(record: &ShardRecovery, liveness: &Liveness) -> ShardRecovery {
     }
 }
 
-/// Returns the cuts of the plans that have not started: one for the missing keys, and one for the others.
+/// Returns the cuts of the plans that have not started: one for the missing keys, one for the survivors that are
+/// older than the backups, and one for the others, whose newer deletes a restore would revert.
 fn planned_cuts(cluster: &ClusterMetadata, plans: &[ShardRecovery]) -> Vec<HistoryCut> {
     let new = || plans.iter().filter(|plan| plan.phase() == RecoveryPhase::Planned);
     let missing: Vec<KeyRange> = new().flat_map(|plan| ranges_of(&plan.missing)).collect();
-    let kept = subtract(new().flat_map(|plan| ranges_of(plan.range.as_slice())).collect(), &missing);
-    let newest = new().filter_map(|plan| Some(plan.source.as_ref()?.newest)).min().unwrap_or(0);
-    let cuts = [
-        HistoryCut::of_shards(CutCause::MissingKeys, &missing, 0),
-        HistoryCut::of_shards(CutCause::ShardRecovery, &kept, newest),
-    ];
+    let saved_at = newest_source(&cluster.backups).map_or(0, |(at, _)| at);
+    let survivors = |are_older: bool| {
+        let all = new().filter_map(|plan| Some((plan, plan.source.as_ref()?.newest)));
+        let plans: Vec<_> = all.filter(|(_, newest)| (*newest < saved_at) == are_older).collect();
+        let keys = plans.iter().flat_map(|(plan, _)| ranges_of(plan.range.as_slice())).collect();
+        let newest = plans.iter().map(|(_, newest)| *newest).min().unwrap_or(0);
+        HistoryCut::of_shards(CutCause::ShardRecovery, &subtract(keys, &missing), newest)
+    };
+    let cuts = [HistoryCut::of_shards(CutCause::MissingKeys, &missing, 0), survivors(true), survivors(false)];
     cuts.into_iter()
         .filter(|cut| cut.rebuild.is_some())
         .map(|cut| cut.with_restore(&cluster.backups))

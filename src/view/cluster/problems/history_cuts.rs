@@ -37,7 +37,9 @@ pub fn describe(cut: &HistoryCut) -> String {
         cut.jobs.iter().map(|job| format!("job {job} is partly applied (read nomad job show {job} first)")),
     );
     let has_restore = cut.source_at > 0 && cut.cause() != CutCause::UnfinishedRestore;
-    parts.extend(has_restore.then(|| format!("the restore {RESTORE_LIMITS}")));
+    // The rebuild follows the recovery, which records the start of the history.
+    let lacks_history = cut.history.is_empty() && cut.rebuild.is_none();
+    parts.extend((has_restore && lacks_history).then(|| format!("the restore {RESTORE_LIMITS}")));
     parts.extend(cut.rebuild.iter().map(|_| "indexes and views are not rebuilt yet".to_owned()));
     parts.extend_from_slice(&cut.findings);
     parts.join("; ")

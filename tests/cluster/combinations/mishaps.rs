@@ -3,10 +3,12 @@
 //! A seed selects the mishaps ([`incident::Mishap`]), and whether the second one happens before the first is repaired. Any
 //! 50 consecutive seeds cover all these choices. The test requires that:
 //!
-//! - each key ends with its last acknowledged write, unless no source can have that write ([`model`]);
+//! - each key ends with its last acknowledged write or delete, unless no source can have it ([`model`]);
 //! - no migration changes a row twice;
 //! - health reports each cut of history with all its keys, and the printed commands make the cluster healthy;
 //! - indexes, views and graphs match the keys, and the backup log restores the final state.
+//!
+//! Clients also delete keys that a mishap has just removed. A flush and its undo precede the restore of each lost shard.
 //!
 //! Each shard has one replica, so a lost shard has no survivor. The fixture's class with available writes is removed,
 //! because it refuses flushes.

@@ -13,7 +13,7 @@ use nodenomad_backup::log::segment::LogStore;
 use nodenomad_client::{Client, RangeQuery};
 use nodenomad_model::backup::LOG_KEEP_MIN_MS;
 use nodenomad_model::data_job::wire::{Migrate, Range};
-use nodenomad_model::data_job::{DataJob, JobKind, JobOrder, JobRequest, range_arguments};
+use nodenomad_model::data_job::{DataJob, JobKind, JobOrder, JobRequest, RESTORE_LEASE_MS, range_arguments};
 use nodenomad_model::history_cut::{quoted, subtract};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
@@ -50,6 +50,11 @@ const FACTORS: [u64; 2] = [101, 103];
 const HASH: &str = "/d/00";
 /// A key of each shard that can be lost. The last shard also has the index entries and the progress of jobs.
 const SHARD_KEYS: [&str; 6] = ["/a/00", "/b/00", "/e/00", "/l/00", "/m/00", "/p/00"];
+/// The cut of a killed restore is recorded at most this long after the restore has started.
+const LEASE_MARGIN_MS: u64 = 2 * RESTORE_LEASE_MS;
+/// How an undo reports that some of its shards have lost their history, and that the others have not.
+const NEEDS_BACKUP: &str = "only a backup has the old keys";
+const INTACT_KEYS_RETURN: &str = "--on-conflict keep reverts the other keys";
 /// Two mishaps need fewer commands than this.
 const COMMANDS_MAX: usize = 8;
 
@@ -80,6 +85,7 @@ impl Mishap {
 pub enum Damage {
     Flush { job: u64 },
     Migration { job: u64, factor: u64 },
+    LostShard,
     Cut,
 }
 
@@ -96,6 +102,10 @@ pub struct Incident {
     checks: Vec<String>,
     /// The newest job whose undo a lost shard or a restored disk may have made impossible.
     last_cut_job: u64,
+    /// When the newest of those mishaps has begun.
+    last_cut_ms: u64,
+    /// The keys of the shards that were lost last.
+    lost: Vec<KeyRange>,
 }
 
 impl Incident {
@@ -132,6 +142,8 @@ impl Incident {
             migrations: 0,
             checks: Vec::new(),
             last_cut_job: 0,
+            last_cut_ms: 0,
+            lost: Vec::new(),
         }
     }
 
@@ -142,23 +154,34 @@ impl Incident {
         self.operator.note(&format!("{mishap:?}"));
         if mishap.hits_disks() {
             self.last_cut_job = self.newest_job().await;
+            self.last_cut_ms = self.cluster.world.now_ms();
         }
-        match mishap {
-            Mishap::Flush => return Box::pin(self.flush()).await,
-            Mishap::WrongMigration => return Box::pin(self.migrate()).await,
-            Mishap::LostShard => Box::pin(self.lose_shards()).await,
-            Mishap::RewoundDisks => Box::pin(self.rewind_disks()).await,
-            Mishap::KilledRestore => Box::pin(self.kill_restore()).await,
-        }
-        Damage::Cut
+        let damage = match mishap {
+            Mishap::Flush => Box::pin(self.flush()).await,
+            Mishap::WrongMigration => Box::pin(self.migrate()).await,
+            Mishap::LostShard => Box::pin(self.lose_shards()).map(|()| Damage::LostShard).await,
+            Mishap::RewoundDisks => Box::pin(self.rewind_disks()).map(|()| Damage::Cut).await,
+            Mishap::KilledRestore => Box::pin(self.kill_restore()).map(|()| Damage::Cut).await,
+        };
+        self.delete_rows().await;
+        damage
+    }
+
+    async fn delete_rows(&self) {
+        self.operator.announce("a client deletes rows");
+        Box::pin(self.operator.model.delete_after_mishap(&self.cluster.admin)).await;
+    }
+
+    /// Gives the surviving rows new timestamps, which the restore must not mistake for the writes of a client.
+    async fn flush_and_undo(&self) {
+        self.forget_halted_jobs().await;
+        self.redis("FLUSHALL").await;
+        let job = settled(&self.cluster.admin, self.newest_job().await).await;
+        self.delete_rows().await;
+        self.undo(&job).await.expect("a flush after the recovery can be undone");
     }
 
     async fn flush(&self) -> Damage {
-        self.operator.model.allow_reverting(
-            &KeyRange::user(),
-            &[Change::Delete],
-            self.cluster.world.now_ms(),
-        );
         self.redis("FLUSHALL").await;
         if !self.overlaps {
             self.redis(&format!("HSET {HASH} late 1")).await;
@@ -204,7 +227,6 @@ impl Incident {
         for keys in &lost {
             model.lose(keys, logged_ms, world.now_ms());
             model.lose_unsaved(keys);
-            model.allow_reverting(keys, &[Change::Delete], logged_ms);
         }
         // Only a running job can start over by itself.
         for job in jobs::list(client).await.unwrap().iter().filter(|job| job.state == "paused") {
@@ -217,6 +239,7 @@ impl Incident {
         // `recover status` repeats the other commands.
         self.checks.extend(follow_ups.into_iter().filter(|command| command.contains(" check ")));
         self.require_cut("missing_keys", &lost, logged_ms).await;
+        self.lost = lost;
     }
 
     /// Restores snapshots of different times, after a flush that only the backup log remembers.
@@ -231,6 +254,7 @@ impl Incident {
             snapshots.push(machine.disk.borrow().deep_copy());
             sleep(world.random_duration_ms(0, 1000)).await;
         }
+        self.forget_halted_jobs().await;
         self.redis("FLUSHALL").await;
         self.wait_for_log().await;
         self.operator.announce("restore the snapshots; nomad recover snapshots");
@@ -261,13 +285,15 @@ impl Incident {
         self.operator.announce(&format!("delete {keys:?} without an undo"));
         let deletion = JobRequest { no_undo: true, ..request(JobKind::Delete(Range::new(&keys))) };
         data_jobs::run(client, deletion).await.unwrap();
-        model.lose(&keys, at.ms(), world.now_ms());
+        model.lose_to_deletion(&keys, at.ms(), world.now_ms());
         model.lose_unsaved(&keys);
         model.allow_reverting(&keys, &[Change::Delete], at.ms());
         self.wait_for_log().await;
         self.operator.kill_after = Some(self.cluster.world.rng.between(1, 4));
         let output = self.operator.run(&self.restore_line(&keys, at.0, "keep")).await;
         self.operator.kill_after = None;
+        // Only this first attempt returns to an earlier time. Its repeat must keep the deletes since.
+        self.operator.model.end_repairs();
         // After an earlier mishap, so few keys can be left that the restore ends first.
         if output == [KILLED] {
             self.require_cut("unfinished_restore", &[keys], at.ms()).await;
@@ -307,6 +333,10 @@ impl Incident {
             match damage {
                 Damage::Flush { job } => Box::pin(self.revert_flush(job)).await,
                 Damage::Migration { job, factor } => Box::pin(self.revert_migration(job, factor)).await,
+                Damage::LostShard => {
+                    Box::pin(self.flush_and_undo()).await;
+                    Box::pin(self.resolve_cuts()).await;
+                }
                 Damage::Cut => Box::pin(self.resolve_cuts()).await,
             }
         }
@@ -320,7 +350,21 @@ impl Incident {
         for _ in 0..COMMANDS_MAX {
             let open = cuts::list(&self.cluster.admin).await.unwrap();
             open.iter().for_each(|cut| self.operator.note(&cut.description));
-            let Some(command) = open.iter().flat_map(|cut| &cut.commands).next() else { return };
+            let Some(cut) = open.iter().find(|cut| !cut.commands.is_empty()) else { return };
+            let command = &cut.commands[0];
+            let Err(error) = self.operator.try_run(command).await else { continue };
+            // Only a second mishap can take the history that shows the deletes since the cut.
+            let accept = format!("nomad recover accept {}", cut.id);
+            let is_cut_again = self.overlaps && cut.at_ms < self.last_cut_ms;
+            assert!(is_cut_again && error.contains(&accept), "`{command}` fails: {error}");
+            for keys in &cut.keys {
+                self.operator.model.allow_reverting(
+                    keys,
+                    &[Change::Delete],
+                    cut.at_ms.saturating_sub(LEASE_MARGIN_MS),
+                );
+            }
+            self.operator.run(&accept).await;
             self.operator.run(command).await;
         }
         panic!("the printed commands do not resolve the cuts");
@@ -332,31 +376,45 @@ impl Incident {
         let line = format!("nomad job {verb} {}", job.id);
         let per_key = format!("{line} --on-conflict keep");
         let output = match self.operator.try_run(&line).await {
-            Err(error) if error.contains(&per_key) => self.operator.try_run(&per_key).await,
+            Err(error) if error.contains(&per_key) || error.contains(INTACT_KEYS_RETURN) => {
+                self.operator.try_run(&per_key).await
+            }
             output => output,
         };
         assert!(output.is_ok() || job.id <= self.last_cut_job, "`{line}` fails: {output:?}");
         if output.is_err() {
             // An undo that has stopped halfway still reserves the keys.
-            for halted in
-                jobs::list(&self.cluster.admin).await.unwrap().iter().rev().filter(|it| it.is_unfinished())
-            {
-                self.operator.run(&format!("nomad job forget {}", halted.id)).await;
-            }
+            self.forget_halted_jobs().await;
         }
         output.ok()
     }
 
+    /// Their reservations would refuse a flush or a restore.
+    async fn forget_halted_jobs(&self) {
+        for halted in
+            jobs::list(&self.cluster.admin).await.unwrap().iter().rev().filter(|it| it.is_unfinished())
+        {
+            self.operator.run(&format!("nomad job forget {}", halted.id)).await;
+            settled(&self.cluster.admin, halted.id).await;
+        }
+    }
+
     async fn revert_flush(&self, id: u64) {
         let job = settled(&self.cluster.admin, id).await;
-        let Some(output) = self.undo(&job).await else {
-            let keys = KeyRange::user();
-            self.operator.model.lose(&keys, Timestamp(job.started_at).ms(), Timestamp(job.ended_at).ms());
-            self.operator.model.lose_unsaved(&keys);
-            self.operator.run(&self.restore_line(&keys, job.started_at, "keep")).await;
-            return;
+        let output = self.undo(&job).await;
+        let unreverted = match &output {
+            None => vec![KeyRange::user()],
+            Some(output) if output.concat().contains(NEEDS_BACKUP) => self.lost.clone(),
+            Some(_) => Vec::new(),
         };
-        if !self.overlaps {
+        for keys in &unreverted {
+            let started_ms = Timestamp(job.started_at).ms();
+            self.operator.model.lose(keys, started_ms, Timestamp(job.ended_at).ms());
+            self.operator.model.lose_unsaved(keys);
+            self.operator.model.allow_reverting(keys, &[Change::Delete], started_ms);
+            self.operator.run(&self.restore_line(keys, job.started_at, "keep")).await;
+        }
+        if let Some(output) = output.filter(|_| !self.overlaps) {
             let rename = format!("nomad job undo {id} --on-conflict rename");
             assert!(output.concat().contains(&rename), "the undo does not say how the old {HASH} returns");
             self.operator.run(&rename).await;
@@ -375,7 +433,7 @@ impl Incident {
         let keys = KeyRange::with_prefix(MIGRATED.as_bytes()).unwrap();
         let output = self.undo(&job).await;
         let wrong = multiples(&self.cluster.admin, factor).await;
-        let line = match output {
+        let line = match output.filter(|output| !output.concat().contains(NEEDS_BACKUP)) {
             None => self.restore_line(&keys, job.started_at, "overwrite"),
             Some(_) if wrong.is_empty() => return,
             // To the undo, the repair of the other mishap can look like a client's write.

@@ -21,6 +21,8 @@ const TARGETS: [(u8, &str); 4] = [(0, "/a/"), (3, "/c/"), (0, "/l/"), (0, "/m/")
 /// The application rewrites and deletes only these rows of the fixture. Each pair spans a shard boundary.
 const REWRITTEN: [&str; 2] = ["03", "07"];
 const DELETED: [&str; 2] = ["04", "09"];
+/// A second client deletes one of these rows under each prefix after each mishap.
+const DELETED_AFTER_MISHAPS: [&str; 4] = ["01", "08", "02", "06"];
 /// Timestamps can differ from true time by this much.
 const CLOCK_ERROR_MS: u64 = 100;
 /// The number of quick writes that accompany a command.
@@ -47,6 +49,8 @@ struct Write {
 struct Loss {
     keys: KeyRange,
     changes: &'static [Change],
+    /// A deletion has caused the loss, so the key can also stay absent.
+    is_deletion: bool,
     since_ms: u64,
     /// `None` until the repairs have ended.
     until_ms: Option<u64>,
@@ -58,8 +62,18 @@ pub struct Model {
     writes: RefCell<BTreeMap<(u8, String), Vec<Write>>>,
     losses: RefCell<Vec<Loss>>,
     burst: Cell<u32>,
+    mishaps: Cell<usize>,
     /// Makes the application end after its next acknowledged write.
     pub is_ending: Cell<bool>,
+}
+
+impl Loss {
+    fn covers(&self, key: &Key, write: &Write) -> bool {
+        self.keys.contains(key)
+            && self.changes.contains(&write.change)
+            && write.acknowledged_ms.is_none_or(|at_ms| at_ms + CLOCK_ERROR_MS >= self.since_ms)
+            && self.until_ms.is_none_or(|until_ms| write.began_ms <= until_ms + CLOCK_ERROR_MS)
+    }
 }
 
 impl Model {
@@ -79,6 +93,7 @@ impl Model {
             writes,
             losses: RefCell::default(),
             burst: Cell::new(0),
+            mishaps: Cell::new(0),
             is_ending: Cell::new(false),
         };
         for (prefix, _) in model.fixture.classes.iter().filter(|(_, class)| class.storage == Storage::Memory)
@@ -105,31 +120,48 @@ impl Model {
             let side = rng.between(0, 2) as usize;
             let (change, key) = match rng.between(0, 10) {
                 0 => (Change::Delete, format!("{prefix}{}", DELETED[side])),
-                1..=3 => (Change::Create, format!("{prefix}{}-{number}", REWRITTEN[side])),
+                1 => (Change::Delete, format!("{prefix}{}", REWRITTEN[side])),
+                2..=4 => (Change::Create, format!("{prefix}{}-{number}", REWRITTEN[side])),
                 _ => (Change::Rewrite, format!("{prefix}{}", REWRITTEN[side])),
             };
-            let row = json!({"email": format!("w{number}"), "city": format!("c{}", number % 5), "n": 0});
-            let target = client.database(Database::new(database).unwrap());
-            let began_ms = self.world.now_ms();
-            let result = match change {
-                Change::Delete => target.delete(key.as_bytes()).await.map(drop),
-                _ => target.put(key.as_bytes(), row.to_string()).await.map(drop),
-            };
-            if result.as_ref().is_err_and(|error| error.outcome() == ErrorOutcome::Failed) {
-                continue;
-            }
-            let value = (change != Change::Delete).then(|| Entry::new(row));
-            let write = Write {
-                change,
-                value,
-                began_ms,
-                acknowledged_ms: result.is_ok().then(|| self.world.now_ms()),
-            };
-            self.writes.borrow_mut().entry((database, key)).or_default().push(write);
-            if result.is_ok() && self.is_ending.get() {
+            if self.write(&client, (database, key), change, number).await && self.is_ending.get() {
                 return;
             }
         }
+    }
+
+    /// Deletes rows that no client has deleted before, although a mishap may have removed them.
+    pub async fn delete_after_mishap(&self, client: &Client) {
+        let row = DELETED_AFTER_MISHAPS[self.mishaps.replace(self.mishaps.get() + 1)];
+        for (database, prefix) in TARGETS {
+            let name = (database, format!("{prefix}{row}"));
+            assert!(self.fixture.keys.contains_key(&name), "the fixture lacks {name:?}");
+            assert!(self.write(client, name, Change::Delete, 0).await, "a delete after the mishap fails");
+        }
+    }
+
+    /// Returns whether the write was acknowledged.
+    async fn write(
+        &self,
+        client: &Client,
+        (database, key): (u8, String),
+        change: Change,
+        number: u64,
+    ) -> bool {
+        let row = json!({"email": format!("w{number}"), "city": format!("c{}", number % 5), "n": 0});
+        let target = client.database(Database::new(database).unwrap());
+        let began_ms = self.world.now_ms();
+        let result = match change {
+            Change::Delete => target.delete(key.as_bytes()).await.map(drop),
+            _ => target.put(key.as_bytes(), row.to_string()).await.map(drop),
+        };
+        if !result.as_ref().is_err_and(|error| error.outcome() == ErrorOutcome::Failed) {
+            let value = (change != Change::Delete).then(|| Entry::new(row));
+            let acknowledged_ms = result.is_ok().then(|| self.world.now_ms());
+            let write = Write { change, value, began_ms, acknowledged_ms };
+            self.writes.borrow_mut().entry((database, key)).or_default().push(write);
+        }
+        result.is_ok()
     }
 
     /// Gives up all writes of an interval.
@@ -138,9 +170,16 @@ impl Model {
         self.losses.borrow_mut().push(Loss {
             keys: keys.clone(),
             changes,
+            is_deletion: false,
             since_ms,
             until_ms: Some(until_ms),
         });
+    }
+
+    /// Gives up the writes that a deletion without an undo may have removed.
+    pub fn lose_to_deletion(&self, keys: &KeyRange, since_ms: u64, until_ms: u64) {
+        self.lose(keys, since_ms, until_ms);
+        self.losses.borrow_mut().last_mut().unwrap().is_deletion = true;
     }
 
     /// Gives up the keys whose class has `backup=no`.
@@ -150,9 +189,15 @@ impl Model {
         }
     }
 
-    /// Allows the repairs to revert these changes. For example, the deletion of an absent key leaves no record.
+    /// Allows the repairs to revert these changes. For example, a restore to an earlier time returns deleted keys.
     pub fn allow_reverting(&self, keys: &KeyRange, changes: &'static [Change], since_ms: u64) {
-        self.losses.borrow_mut().push(Loss { keys: keys.clone(), changes, since_ms, until_ms: None });
+        self.losses.borrow_mut().push(Loss {
+            keys: keys.clone(),
+            changes,
+            is_deletion: false,
+            since_ms,
+            until_ms: None,
+        });
     }
 
     pub fn end_repairs(&self) {
@@ -162,13 +207,17 @@ impl Model {
     }
 
     fn is_certain(&self, key: &Key, write: &Write) -> bool {
-        let Some(acknowledged_ms) = write.acknowledged_ms else { return false };
-        !self.losses.borrow().iter().any(|loss| {
-            loss.keys.contains(key)
-                && loss.changes.contains(&write.change)
-                && acknowledged_ms + CLOCK_ERROR_MS >= loss.since_ms
-                && loss.until_ms.is_none_or(|until_ms| write.began_ms <= until_ms + CLOCK_ERROR_MS)
-        })
+        write.acknowledged_ms.is_some() && !self.losses.borrow().iter().any(|loss| loss.covers(key, write))
+    }
+
+    fn may_revert_delete(&self, key: &Key, write: &Write) -> bool {
+        let is_reversion = |loss: &Loss| !loss.changes.contains(&Change::Create);
+        write.change == Change::Delete
+            && self.losses.borrow().iter().any(|loss| is_reversion(loss) && loss.covers(key, write))
+    }
+
+    fn may_stay_deleted(&self, key: &Key, write: &Write) -> bool {
+        self.losses.borrow().iter().any(|loss| loss.is_deletion && loss.covers(key, write))
     }
 
     /// Describes how `found` differs from the closest state that the model allows.
@@ -180,6 +229,13 @@ impl Model {
             let certain = writes.iter().rposition(|write| self.is_certain(&key, write));
             let value = found.keys.get(name).map(|entry| &entry.value);
             let mut allowed = writes[certain.unwrap_or(0)..].iter();
+            // A restore that may revert a delete returns its own value, which can be older than the deleted one.
+            if allowed.clone().any(|write| self.may_revert_delete(&key, write)) {
+                allowed = writes.iter();
+            }
+            if value.is_none() && allowed.clone().any(|write| self.may_stay_deleted(&key, write)) {
+                continue;
+            }
             let matching = allowed.find(|write| write.value.as_ref().map(|entry| &entry.value) == value);
             let Some(write) = matching.or(certain.map(|position| &writes[position])) else { continue };
             if matching.is_none() && write.began_ms > 0 {

@@ -20,6 +20,7 @@ use crate::output::exit::Exit;
 use crate::output::failure::{CommandResult, Failure, OrFail};
 use crate::output::format;
 use crate::output::progress::{Progress, Unit};
+use nodenomad_admin::backups;
 use nodenomad_backup::create::BackupJob;
 use nodenomad_backup::history_hold::send_backup_request;
 use nodenomad_backup::log::point::RestorePoint;
@@ -28,6 +29,7 @@ use nodenomad_backup::prefix::KeyPrefix;
 use nodenomad_backup::repository::BackupState;
 use nodenomad_backup::retention::{self, Retention, RetentionRule};
 use nodenomad_backup::run_report::{RunKind, RunReporter};
+use nodenomad_client::RangeQuery;
 use nodenomad_model::access::Verb;
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::wording::counted;
@@ -79,9 +81,12 @@ pub enum Backup {
         /// Limit the read rate to this many bytes per second, such as 50MiB
         #[arg(long, value_name = "BYTES", value_parser = format::parse_size)]
         limit: Option<u64>,
-        /// Allow unencrypted backups in a bucket; anyone who can read the bucket can read all data
+        /// Create an unencrypted location, although it is a bucket or a node is encrypted
         #[arg(long, conflicts_with = "key_file")]
         plain: bool,
+        /// With --prefix: create the backup even if no key has the prefix
+        #[arg(long, requires = "prefix")]
+        allow_empty: bool,
     },
     /// List backups, oldest first
     Ls {
@@ -142,10 +147,10 @@ fn parse_prefix(name: &[u8]) -> Result<KeyPrefix, Failure> {
 impl Backup {
     pub async fn run(self, global: &Global) -> CommandResult {
         match self {
-            Backup::Now { opening, prefix, naming, full, limit, plain } => {
+            Backup::Now { opening, prefix, naming, full, limit, plain, allow_empty } => {
                 let prefix = prefix.filter(|prefix| !prefix.is_empty());
                 let prefix = prefix.map(|prefix| parse_prefix(&naming.key(&prefix)?)).transpose()?;
-                create_backup(global, &opening, prefix, full, limit, plain).await
+                create_backup(global, &opening, prefix, full, limit, plain, allow_empty).await
             }
             Backup::Ls { opening } => list(global, &opening).await,
             Backup::Show { opening, which } => {
@@ -174,14 +179,25 @@ async fn create_backup(
     full: bool,
     limit: Option<u64>,
     plain: bool,
+    allow_empty: bool,
 ) -> CommandResult {
     let ui = global.ui();
     let client = session::connect(global).await?;
     // A backup that is denied must not initialize the location.
     let (start, end) = covered_bounds(prefix.as_ref());
-    let allowed = client.require_permissions(&[Verb::Read], &KeyRange::new(start, Some(end))).await;
-    allowed.or_fail(|| "cannot create a backup".to_owned())?;
-    let repository = opening.open_or_create(plain).await?;
+    let (keys, what) = (KeyRange::new(start, Some(end)), || "cannot create a backup".to_owned());
+    client.require_permissions(&[Verb::Read], &keys).await.or_fail(what)?;
+    if let Some(prefix) = prefix.as_ref().filter(|_| !allow_empty) {
+        let first = client.first_stored_keys(RangeQuery { limit: Some(1), ..RangeQuery::new(keys) }).await;
+        if first.or_fail(what)?.is_empty() {
+            return Err(Failure::new(Exit::No, what())
+                .because(format!("no key starts with {}; * is not a wildcard", describe_prefix(prefix)))
+                .hint("--prefix with the literal start of the keys, or --allow-empty"));
+        }
+    }
+    let encrypted_node =
+        async { Ok(backups::encrypted_nodes(&client).await?.first().map(|node| format!("node {node}"))) };
+    let repository = opening.open_or_create(plain, encrypted_node).await?;
     let exec = Exec::Threads;
     let job = BackupJob {
         client: client.in_background(),
@@ -215,14 +231,6 @@ async fn create_backup(
             send_backup_request(&client, Body::Done(job.repository.completion_report(&manifest).await)).await
     {
         tracing::debug!(%error, "cannot record the backup in the cluster metadata");
-    }
-    if let Some(prefix) =
-        manifest.prefix.as_ref().filter(|_| manifest.rows() == 0 && manifest.excluded_prefixes().is_empty())
-    {
-        ui.warn(&format!(
-            "the backup is empty: no key starts with {}; * is not a wildcard",
-            describe_prefix(prefix)
-        ));
     }
     warn_if_unreliable(&ui, &manifest);
     note_excluded(&ui, &manifest);

@@ -26,6 +26,7 @@ use nodenomad_model::wording::counted;
 use nodenomad_net::transport::quic::now_ms;
 use nodenomad_node::incarnation::is_log_outdated;
 use nodenomad_node::salvage::{OfflineNode, SalvageError};
+use nodenomad_node::storage;
 
 /// Salvage the data of a cluster that permanently lost its quorum
 ///
@@ -54,6 +55,9 @@ pub enum Recover {
         /// Continue although key ranges or definitions are damaged, stale or have no surviving replica
         #[arg(long)]
         accept_missing: bool,
+        /// Create an unencrypted location, although it is a bucket or a directory is encrypted
+        #[arg(long, conflicts_with = "key_file")]
+        plain: bool,
     },
     /// Let the nodes start after the disks of all nodes were restored from snapshots
     ///
@@ -136,8 +140,8 @@ impl Recover {
                 show(global, &remains)?;
                 Ok(if remains.ranges.iter().any(RecoveredRange::has_gaps) { Exit::No } else { Exit::Done })
             }
-            Recover::Apply { opening: location_args, remaining: survivors, accept_missing } => {
-                apply(global, &location_args, &survivors, accept_missing).await
+            Recover::Apply { opening: location_args, remaining: survivors, accept_missing, plain } => {
+                apply(global, &location_args, &survivors, accept_missing, plain).await
             }
         }
     }
@@ -267,6 +271,7 @@ async fn apply(
     location_args: &LocationArgs,
     survivors: &SurvivorDirs,
     accept_missing: bool,
+    plain: bool,
 ) -> CommandResult {
     let ui = global.ui();
     let remains = survivors.read(global).await?;
@@ -312,7 +317,9 @@ async fn apply(
         let count = counted(gaps.len(), "key range is", "key ranges are");
         ui.warn(&format!("{count} incomplete or stale; nomad recover plan lists them"));
     }
-    let repository = location_args.open_or_create(true).await?;
+    let encrypted = survivors.dirs.iter().find(|dir| !matches!(storage::read_key_file(dir), Ok(None)));
+    let encrypted = std::future::ready(Ok(encrypted.map(|dir| dir.display().to_string())));
+    let repository = location_args.open_or_create(plain, encrypted).await?;
     let mut progress = Progress::start(&ui, "saving", Unit::Keys, None);
     let written = remains.write(&repository, now_ms(), |rows| progress.set_position(rows)).await;
     progress.finish();

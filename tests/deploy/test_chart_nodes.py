@@ -122,7 +122,7 @@ def test_the_recovery_job_saves_an_encrypted_survivor(encrypted: Release) -> Non
     recovery = {"enabled": True, "survivors": [0]}
     release.apply("--wait", "--wait-for-jobs", merge=merge, recovery=recovery)
     assert "1 of 3" in namespace.kubectl("logs", "--tail=-1", "--selector=app.kubernetes.io/name=nodenomad-recovery")
-    release.apply("--wait", "--wait-for-jobs", recovery=recovery | {"location": "/rescue/db"})
+    release.apply("--wait", "--wait-for-jobs", recovery=recovery | {"location": "/rescue/db", "plain": True})
 
     second = Release(namespace, release.image, "nodenomad2")
     second.deploy(replicas=1, merge=merge, encryption=release.values["encryption"])

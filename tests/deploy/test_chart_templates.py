@@ -109,13 +109,13 @@ def test_a_recovery_stops_the_nodes_and_mounts_the_survivors() -> None:
     assert stopped["StatefulSet/db-nodenomad"]["spec"]["replicas"] == 0
     assert [name for name in stopped | render(recovery={"survivors": [0]}) if name.startswith("Job/")] == []
 
-    recovery = {"enabled": True, "survivors": [2], "location": "s3://rescue/db", "acceptMissing": True}
+    recovery = {"enabled": True, "survivors": [2], "location": "s3://rescue/db", "acceptMissing": True, "plain": True}
     credentials = [{"secretRef": {"name": "s3-credentials"}}]
     objects = render(**ALL_OPTIONS, recovery=recovery, merge={"container": {"envFrom": credentials}})
     pod = objects["Job/db-nodenomad-recover-1"]["spec"]["template"]
     [container], volumes = pod["spec"]["containers"], pod["spec"]["volumes"]
     folders = ["--data=/survivors/data-2", "--wal-dir=/survivors/wal-2"]
-    assert container["args"] == ["recover", "apply", "s3://rescue/db", "--accept-missing", *folders]
+    assert container["args"] == ["recover", "apply", "s3://rescue/db", "--accept-missing", "--plain", *folders]
     assert container["envFrom"] == credentials
     assert {mount["name"] for mount in container["volumeMounts"]} == {volume["name"] for volume in volumes}
     claims = [volume["persistentVolumeClaim"]["claimName"] for volume in volumes if "persistentVolumeClaim" in volume]

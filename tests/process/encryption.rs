@@ -121,6 +121,50 @@ fn encrypted_directory_keeps_no_context() {
     assert_eq!(succeeds(&cluster, "kv get k").text(), "v");
 }
 
+/// The encrypted node is not the meta leader, and the user can read only one prefix.
+#[test]
+fn data_of_an_encrypted_node_needs_a_key_or_plain_at_a_new_location() {
+    let mut cluster = Cluster::new(2);
+    let (unlock, backup_key) = (key_file(&cluster, "key", &[1]), key_file(&cluster, "backup.key", &[2]));
+    cluster.nodes[1].env = vec![(KEY_FILE, unlock.clone())];
+    cluster.start_all("");
+    cluster.wait_until_healthy();
+    let path = |name: &str| cluster.dir().join(name).display().to_string();
+    let [sealed, plain, rescue, ann] = ["sealed", "plain", "rescue", "ann.toml"].map(path);
+    succeeds(&cluster, &format!("kv put /app/k {MARKER}"));
+    for line in ["role add app read:/app/", "user add ann --role app", &format!("user cert ann --file {ann}")]
+    {
+        succeeds(&cluster, line);
+    }
+    let assert_refused = |error: &str, location: &str| {
+        assert!(error.contains("stores the data encrypted") && error.contains("--plain"), "{error}");
+        assert!(!Path::new(location).exists());
+    };
+    assert_refused(&fails(&cluster, &format!("backup now {plain}"), 2).err, &plain);
+    let mut partial = assert_cmd::Command::new(program());
+    partial
+        .args(["-c", &ann, "backup", "now", &plain, "--prefix", "/app/"])
+        .env("XDG_STATE_HOME", cluster.dir());
+    assert_refused(&String::from_utf8_lossy(&partial.assert().code(2).get_output().stderr), &plain);
+    // The cluster never creates a location.
+    for line in [format!("backup log {plain}"), format!("backup schedule {plain} --every 1h")] {
+        fails(&cluster, &line, 1);
+        assert!(!Path::new(&plain).exists());
+    }
+    succeeds(&cluster, &format!("backup now {sealed} --key-file {backup_key}"));
+    succeeds(&cluster, &format!("backup now {plain} --plain"));
+    succeeds(&cluster, &format!("backup now {plain}"));
+    assert_eq!(files_with(Path::new(&sealed), MARKER), "");
+    assert_ne!(files_with(Path::new(&plain), MARKER), "");
+
+    cluster.nodes.iter_mut().for_each(|node| node.kill());
+    let [first, second] = [0, 1].map(|n| cluster.nodes[n].dir.display());
+    let apply =
+        format!("recover apply {rescue} --data {first} --data {second} --encryption-key-file {unlock}");
+    assert_refused(&fails(&cluster, &apply, 2).err, &rescue);
+    succeeds(&cluster, &format!("{apply} --plain"));
+}
+
 #[test]
 fn wrong_key_changes_nothing_and_offline_commands_take_the_key() {
     let mut cluster = Cluster::new(1);

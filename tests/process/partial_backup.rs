@@ -22,6 +22,14 @@ fn put(c: &Cluster, value: &str, keys: &[&str]) {
     }
 }
 
+#[test]
+fn a_prefix_without_keys_needs_allow_empty() {
+    let (c, location) = setup();
+    let line = format!("backup now {location} --prefix /shop/*");
+    assert!(fails(&c, &line, 1).err.contains("--allow-empty") && !Path::new(&location).exists());
+    assert_eq!(succeeds(&c, &format!("{line} --allow-empty -o json")).json()["rows"], 0);
+}
+
 fn values(c: &Cluster, keys: &[&str]) -> Vec<String> {
     keys.iter().map(|key| run(c, &format!("kv get {key}")).text().to_owned()).collect()
 }

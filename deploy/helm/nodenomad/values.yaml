@@ -70,6 +70,8 @@ recovery:
   location: ""
   # Skips the key ranges that have no surviving replica.
   acceptMissing: false
+  # Saves the data unencrypted, although the location is a bucket or the volumes are encrypted.
+  plain: false
   # All volumes were restored from snapshots. The Job prepares them for a start, instead of saving their data.
   snapshots: false
 

@@ -29,6 +29,8 @@ pub const KEY_MAX_BYTES: u64 = 64 << 10;
 /// A shorter key could be guessed.
 const KEY_MIN_BYTES: usize = 12;
 const NEW_KEY_HINT: &str = "create a key file: head -c 32 /dev/urandom | base64 > backup.key";
+const KEY_OR_PLAIN_HINT: &str =
+    "--key-file FILE to encrypt the backups, or --plain to store them unencrypted";
 /// How often a command tries to create a location that another command is creating, and its longest random pause.
 const CREATE_ATTEMPTS: u32 = 10;
 const CREATE_PAUSE_MAX_MS: u64 = 500;
@@ -113,8 +115,13 @@ impl LocationArgs {
             .ok_or_else(|| no_backups(&self.place))
     }
 
-    /// Opens a location for writing, and creates it if necessary. `plain` allows an unencrypted bucket.
-    pub async fn open_or_create(&self, plain: bool) -> Result<Repository, Failure> {
+    /// Opens a location for writing, and creates it if necessary. A new location needs a key or `plain` if it is a
+    /// bucket, or if `encrypted_source` names an encrypted source of the data. That future runs only if it decides.
+    pub async fn open_or_create(
+        &self,
+        plain: bool,
+        encrypted_source: impl Future<Output = Result<Option<String>, Failure>>,
+    ) -> Result<Repository, Failure> {
         let location = open_location(&self.place)?;
         let key = match self.key.read() {
             Err(failure)
@@ -125,16 +132,25 @@ impl LocationArgs {
             key => key?,
         };
         let context = || format!("cannot write backups to {}", self.place);
+        let mut unchecked = (key.is_none() && !plain).then_some(encrypted_source);
         let mut attempts = 1..CREATE_ATTEMPTS;
         loop {
             let found = Repository::open_for_writing(location.clone(), key.as_deref(), Secrets::System).await;
             if let Some(found) = found.or_backup_failure(context)? {
                 return Ok(found);
             }
-            if key.is_none() && !plain && self.place.contains("://") && !self.place.starts_with("file:") {
-                return Err(Failure::usage(format!("{} would not be encrypted", self.place))
-                    .because("a bucket is usually hosted by a third party")
-                    .hint("--key-file FILE to encrypt the backups, or --plain to store them unencrypted"));
+            if let Some(encrypted_source) = unchecked.take() {
+                let reason = match self.place.contains("://") && !self.place.starts_with("file:") {
+                    true => Some("a bucket is usually hosted by a third party".to_owned()),
+                    false => encrypted_source
+                        .await
+                        .map_err(|failure| failure.hint(KEY_OR_PLAIN_HINT))?
+                        .map(|source| format!("{source} stores the data encrypted")),
+                };
+                if let Some(reason) = reason {
+                    let refusal = Failure::usage(format!("{} would not be encrypted", self.place));
+                    return Err(refusal.because(reason).hint(KEY_OR_PLAIN_HINT));
+                }
             }
             // Every form opens the new location, so a BOM or spaces must not count toward the length.
             let shortest = key.as_deref().and_then(|key| secret_forms(key).iter().map(Vec::len).min());

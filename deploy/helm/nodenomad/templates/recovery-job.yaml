@@ -14,6 +14,7 @@ user, keys, credentials and tolerations. Its labels differ, so that no Service s
 {{- else if $recovery.location -}}
   {{- $args = list "recover" "apply" $recovery.location -}}
   {{- if $recovery.acceptMissing -}}{{- $args = append $args "--accept-missing" -}}{{- end -}}
+  {{- if $recovery.plain -}}{{- $args = append $args "--plain" -}}{{- end -}}
 {{- end -}}
 {{- $flags := dict "data" "--data" -}}
 {{- if .Values.walVolume.enabled -}}{{- $_ := set $flags "wal" "--wal-dir" -}}{{- end -}}

@@ -12,6 +12,7 @@ use nodenomad_model::data_job::{
 use nodenomad_model::delete_record::DELETE_RECORDS_SINCE;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::reason::Reason;
+use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::RESTORE_CHOICE_SINCE;
 use nodenomad_net::compile_once;
 use nodenomad_view::humanize::counted;
@@ -32,6 +33,8 @@ pub struct JobOptions<'a> {
     pub no_undo: bool,
     /// The number of keys that the job will pass, if the caller has counted them.
     pub expected_keys: Option<u64>,
+    /// Limits a deletion to the keys that have not been written after this timestamp.
+    pub written_until: Option<Timestamp>,
     /// The key selection and the conflict policy of an undo or a restore.
     pub choice: Option<&'a RestoreChoice>,
     /// Decides whether to give up the paused and stopped jobs that reserve the same keys.
@@ -47,6 +50,7 @@ impl Default for JobOptions<'_> {
             detach: false,
             no_undo: false,
             expected_keys: None,
+            written_until: None,
             choice: None,
             supersedes: &|_| false,
             started: &|_, _| {},
@@ -96,6 +100,7 @@ pub async fn run(
         detach: options.detach,
         supersede: false,
         expected_keys: options.expected_keys.unwrap_or(0),
+        written_until: options.written_until.unwrap_or_default().0,
     };
     let supersedes = |blockers: &[JobStatus]| {
         (options.supersedes)(&blockers.iter().map(JobView::from).collect::<Vec<_>>())

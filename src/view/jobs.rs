@@ -203,7 +203,10 @@ fn describe(job: &DataJob, is_redacted: bool) -> String {
     let short = |text: &str| escape::short(text.as_bytes(), TEXT_COLUMNS);
     let subject = short(&job.subject);
     match job.kind() {
-        Some(JobKind::Delete(_)) => format!("delete {keys}"),
+        Some(JobKind::Delete(_)) => match job.written_until() {
+            Some(until) => format!("delete {keys}, except what was written after {}", datetime(until.ms())),
+            None => format!("delete {keys}"),
+        },
         Some(JobKind::ApplySchema(_)) => format!("apply the schema {subject}"),
         Some(JobKind::Migrate(_)) if is_redacted => format!("migrate the schema {subject}"),
         Some(JobKind::Migrate(migrate)) => {

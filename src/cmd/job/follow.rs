@@ -55,6 +55,7 @@ impl<'a> Follower<'a> {
             detach: self.args.detach,
             no_undo: self.args.no_undo,
             expected_keys: None,
+            written_until: None,
             choice: None,
             supersedes: &|jobs| self.confirm_superseding(jobs),
             started: &|job, has_attached| self.start(job, has_attached),

@@ -120,7 +120,7 @@ impl Redis {
         if args.verify || args.dry_run {
             return args.read_only(&ui, &import, &source).await;
         }
-        let Some(server) = server else { return copy::run(&ui, &import, &source).await };
+        let Some(server) = server else { return copy::run(&ui, &client, &import, &source).await };
         if args.delete_missing && !ui.confirm(FOLLOW_QUESTION)? {
             return Ok(Exit::No);
         }

@@ -9,12 +9,14 @@
 use super::restore::RENAMED_PREFIX;
 use super::wire::job_request::Kind;
 use super::wire::{
-    DataJob, JobClaim, JobError, JobOrder, JobProgress, JobState, OnConflict, Range, RestoreChoice,
+    DataJob, JobClaim, JobError, JobOrder, JobProgress, JobRequest, JobState, OnConflict, Range,
+    RestoreChoice,
 };
 use crate::access::{Directory, Permissions, Rule, Verb};
 use crate::bulk::{self, Refusal};
 use crate::key::{Key, KeyRange};
 use crate::time::Timestamp;
+use crate::version::ClusterVersion;
 
 /// Distinguishes the claim of a job from that of a guard in [`crate::wire::FenceMark::since`].
 const CLAIM_FLAG: u64 = 1 << 63;
@@ -71,6 +73,11 @@ impl JobClaim {
         let generation = (since & !CLAIM_FLAG) >> CLAIM_ID_BITS;
         (since & CLAIM_FLAG != 0).then_some(JobClaim { job: since % (1 << CLAIM_ID_BITS), generation })
     }
+}
+
+impl JobRequest {
+    /// From this version on, a deletion can be limited to older keys with [`JobRequest::written_until`].
+    pub const WRITTEN_UNTIL_SINCE: ClusterVersion = ClusterVersion(6);
 }
 
 impl JobState {
@@ -171,6 +178,14 @@ impl DataJob {
     /// Whether the job deletes a range of keys.
     pub fn is_deletion(&self) -> bool {
         matches!(self.kind(), Some(Kind::Delete(_)))
+    }
+
+    /// The timestamp after which a write takes its key out of this deletion.
+    pub fn written_until(&self) -> Option<Timestamp> {
+        self.request
+            .as_ref()
+            .map(|request| Timestamp(request.written_until))
+            .filter(|at| *at != Timestamp::ZERO)
     }
 
     /// The job that this one reverts.

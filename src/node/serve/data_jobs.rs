@@ -12,7 +12,9 @@ use super::failures::{failure, forbidden, invalid};
 use crate::meta::controller::data_jobs::may_read;
 use nodenomad_model::data_job::wire::jobs_request::Body;
 use nodenomad_model::data_job::wire::{GetJob, JobsReply, JobsRequest, ListKeptKeys, Receipt, StartJob};
-use nodenomad_model::data_job::{CALLER_LEASE_MS, JobClaim, JobKind, JobOrder, grants, receipt_key};
+use nodenomad_model::data_job::{
+    CALLER_LEASE_MS, JobClaim, JobKind, JobOrder, JobRequest, grants, receipt_key,
+};
 use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::transport::Peer;
@@ -61,6 +63,9 @@ impl NodeRequestHandler {
         else {
             return Ok(Timestamp::ZERO);
         };
+        if request.written_until != 0 {
+            self.require_version("deletions of older keys", JobRequest::WRITTEN_UNTIL_SINCE)?;
+        }
         // Only a permitted request may read from the shards. The stored plan must follow the timestamp.
         let planned = self.controller.plan_job(&self.view.current(), request, user);
         let spans = planned.map_err(|error| self.admin_failure(error))?.key_spans();

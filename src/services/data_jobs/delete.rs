@@ -3,7 +3,7 @@
 //! While its caller waits, a deletion also removes the keys that are written ahead of it, so that a counter that is
 //! incremented all the time does not survive a flush. Such a page can commit only within the caller's lease. Any other
 //! page spares the keys that were written after the caller was last seen, because the caller may have written them
-//! after it gave up.
+//! after it gave up. A deletion with `written_until` never removes a key that is newer than that timestamp.
 
 use futures_util::TryStreamExt;
 
@@ -64,7 +64,9 @@ impl Sweep for Deletion<'_> {
         let may_retry = request.failures == 0 || request.failures < TRIES_MAX && now_ms < self.deadline_ms;
         let is_awaited = may_retry && now_ms < lease_ms;
         self.deadline_ms = if is_awaited { lease_ms } else { 0 };
+        let written_until = self.run.job.written_until();
         let spares_after = match self.graph {
+            None if written_until.is_some() => written_until,
             None if is_awaited => {
                 page.deadline_ms = lease_ms;
                 None
@@ -86,6 +88,7 @@ impl Sweep for Deletion<'_> {
             while let Some(row) = rows.next() {
                 let next = row.key.successor();
                 if row.kind != RowKind::Page
+                    && written_until.is_none_or(|until| row.stamp <= until)
                     && self.graph.is_none_or(|prefix| Graph::has_row(prefix, row.key.name()))
                 {
                     progress.read += 1;

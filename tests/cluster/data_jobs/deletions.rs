@@ -54,6 +54,23 @@ fn an_abandoned_deletion_spares_new_data() {
 }
 
 #[test]
+fn a_deletion_of_older_keys_passes_over_newer_ones() {
+    for_seeds("a_deletion_of_older_keys_passes_over_newer_ones", [1], |world| async move {
+        let client = start(&world, 3).await;
+        fill(&client).await;
+        let written_until = client.fresh_snapshot().await.unwrap().at().0;
+        for n in 25..35 {
+            client.put(name(n).as_bytes(), row(n + 1)).await.unwrap();
+        }
+        let job = run(&client, JobRequest { written_until, ..deletion("p") }).await.unwrap();
+        assert_eq!((job.counts().changed, job.counts().kept), (ROWS - 10, 0));
+        assert_eq!(numbers(&client).await, BTreeMap::from_iter((25..35).map(|n| (name(n), n + 1))));
+        run(&client, undo_of(job.id)).await.unwrap();
+        assert_eq!(numbers(&client).await, expected(|n| n));
+    });
+}
+
+#[test]
 fn a_caller_that_gives_up_can_load_its_keys_again() {
     for_seeds("a_caller_that_gives_up_can_load_its_keys_again", [1], |world| async move {
         let client = start(&world, 3).await;

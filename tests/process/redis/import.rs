@@ -187,6 +187,37 @@ fn different_values_need_overwrite() {
 }
 
 #[test]
+fn deleting_missing_keys_asks_and_can_be_undone() {
+    let (cluster, port) = start_gateway("admin");
+    let mut target = RespConnection::open(port);
+    succeeds(&cluster, "class set cache: ephemeral storage=memory max=1MiB -y");
+    // A page of the job has 1,024 keys.
+    let pairs = Vec::from_iter((0..1100).map(|n| format!("k{n} old"))).join(" ");
+    execute(
+        &mut target,
+        &format!("MSET {pairs}, RPUSH list a, SET cache:a 1, SELECT 1, SET other 1, SELECT 0"),
+    );
+    let file = write_strings(&cluster, "a.rdb", [("k7".to_owned(), "old"), ("new".to_owned(), "1")]);
+    let args = format!("{file} --delete-missing");
+    assert_eq!(import(&cluster, &format!("{args} --dry-run"), 0).0["deleted"], 1101);
+    let refused = fails(&cluster, &format!("redis import {args}"), 2);
+    assert!(refused.err.contains("No undo brings back 1 key. Delete 1,101 keys"), "{refused:?}");
+    assert_eq!(integer(&mut target, "EXISTS new k8 cache:a"), 2);
+
+    let (result, _) = import(&cluster, &format!("{args} -y"), 0);
+    assert!(result["deleted"] == 1101 && integer(&mut target, "DBSIZE") == 2, "{result}");
+    succeeds(&cluster, &format!("job undo {} -y", result["job"]));
+    assert_eq!([integer(&mut target, "DBSIZE"), integer(&mut target, "LLEN list")], [1102, 1]);
+
+    succeeds(&cluster, "class set cart/ persistent writes=available -y");
+    let refused = fails(&cluster, &format!("redis import {args} -y"), 2);
+    assert!(refused.err.contains("--no-undo"), "{refused:?}");
+    assert_eq!(import(&cluster, &format!("{args} --no-undo -y"), 0).0["deleted"], 1100);
+    execute(&mut target, "SELECT 1");
+    assert_eq!(integer(&mut target, "EXISTS other"), 1);
+}
+
+#[test]
 fn a_server_is_checked_before_the_first_write() {
     let (cluster, port) = start_gateway("admin");
     let Some((redis, mut source)) = start_source(&cluster, &[]) else { return };

@@ -10,6 +10,10 @@ use super::source::Source;
 use super::target::{Import, ImportOptions};
 use super::verify::{Surplus, Verifier};
 use nodenomad_client::Error;
+use nodenomad_model::data_job::wire::Range;
+use nodenomad_model::data_job::{JobKind, JobRequest};
+use nodenomad_model::key::KeyRange;
+use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::TRANSACTIONS_SINCE;
 
 /// A copy that has passed its checks.
@@ -32,7 +36,7 @@ impl Import {
         reads_all: bool,
         progress: &mut dyn FnMut(u64),
     ) -> Result<Plan, ImportError> {
-        let ImportOptions { overwrites, deletes_missing, .. } = self.options;
+        let ImportOptions { overwrites, deletes_missing, skips_undo, .. } = self.options;
         if self.version >= TRANSACTIONS_SINCE {
             match self.checkpoint().await {
                 Ok(found) if found.exists() => return Err(ImportError::Unfinished(found.source)),
@@ -60,7 +64,32 @@ impl Import {
         }
         plan.missing_libraries = self.check_libraries(&plan.tally.libraries).await?;
         plan.missing_libraries.retain(|_| deletes_missing);
+        plan.needs_job = plan.missing.keys > plan.missing.without_history && !skips_undo;
+        if plan.needs_job {
+            self.check_deletion_job().await?;
+        }
         Ok(plan)
+    }
+
+    /// The job that deletes the keys which this run has not rewritten, and its [`JobRequest::written_until`].
+    pub fn deletion_job(&self) -> (JobKind, Timestamp) {
+        let range = self.scope.database.map_or(KeyRange::user().without_hidden(), |it| it.range());
+        (JobKind::Delete(Range::new(&range)), self.started_at)
+    }
+
+    async fn check_deletion_job(&self) -> Result<(), ImportError> {
+        // An older meta leader would ignore the timestamp, and delete the imported keys too.
+        if self.version < JobRequest::WRITTEN_UNTIL_SINCE {
+            return Err(ImportError::NoUndo("the job needs cluster version 6".to_owned()));
+        }
+        let (kind, until) = self.deletion_job();
+        let request = JobRequest { kind: Some(kind), written_until: until.0, ..JobRequest::default() };
+        match self.client.plan_job(&request).await {
+            Ok(planned) if planned.job.undo_obstacle.is_empty() => Ok(()),
+            Ok(planned) => Err(ImportError::NoUndo(planned.job.undo_obstacle)),
+            Err(Error::Invalid(cause)) => Err(ImportError::NoUndo(cause.to_string())),
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// A user who cannot list the databases may still be allowed to read the keys of the source.

@@ -260,7 +260,7 @@ impl ShardState {
             ceiling: self.ceiling.0,
             watermark: self.watermark.0,
             forgotten: self.repeats.eviction_watermark().0,
-            clients: self.repeats.to_wire(),
+            clients: self.repeats.to_wire(self.version),
             birth: self.birth.as_ref().map(|birth| {
                 let (membership, leader) = (Some(birth.membership.clone()), birth.leader);
                 Box::new(wire::PendingSplit {
@@ -460,7 +460,7 @@ impl ShardState {
             self.highest_stamp = stamp;
         }
         if let Some(identity) = &write.identity {
-            self.repeats.record(identity, stamp, &outcome);
+            self.repeats.record(identity, stamp, &outcome, self.version);
         }
         Ok(outcome)
     }

@@ -115,7 +115,7 @@ pub fn preparation_limit_ms(job: &JobRecord, now_ms: u64) -> u64 {
 
 /// Whether the merged shard would forget a client that can still retry, or would refuse further locks.
 pub fn tables_overflow(mut left: ShardState, right: ShardState, now_ms: u64) -> bool {
-    left.repeats.merge(&right.repeats);
+    left.repeats.merge(&right.repeats, left.version);
     left.txns.absorb(right.txns);
     left.repeats.eviction_watermark().ms() > now_ms.saturating_sub(RETRY_AGE_MAX_MS) || left.txns.is_full()
 }

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use crate::wire::Outcome;
+use super::kept_outcome::KeptOutcome;
 
 /// The buffer shrinks once its capacity exceeds this multiple of its length.
 const SHRINK_FACTOR: usize = 4;
@@ -14,47 +14,60 @@ const KEPT_CAPACITY: usize = 16;
 
 /// Outcomes in the order of their sequence numbers, which are unique.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct OutcomeWindow(VecDeque<(u64, Outcome)>);
+pub(super) struct OutcomeWindow {
+    outcomes: VecDeque<(u64, KeptOutcome)>,
+    bytes: usize,
+}
 
 impl OutcomeWindow {
     pub(super) fn len(&self) -> usize {
-        self.0.len()
+        self.outcomes.len()
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &(u64, Outcome)> {
-        self.0.iter()
+    /// The sum of [`KeptOutcome::bytes`].
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
     }
 
-    pub(super) fn get(&self, sequence: u64) -> Option<&Outcome> {
-        self.position(sequence).ok().map(|position| &self.0[position].1)
+    pub(super) fn iter(&self) -> impl Iterator<Item = &(u64, KeptOutcome)> {
+        self.outcomes.iter()
+    }
+
+    pub(super) fn get(&self, sequence: u64) -> Option<&KeptOutcome> {
+        self.position(sequence).ok().map(|position| &self.outcomes[position].1)
     }
 
     /// Adds an outcome, or replaces the one with the same sequence number.
-    pub(super) fn insert(&mut self, sequence: u64, outcome: Outcome) {
+    pub(super) fn insert(&mut self, sequence: u64, outcome: KeptOutcome) {
+        // Most departed clients have left one outcome, and the buffer would start with space for four.
+        if self.outcomes.capacity() == 0 {
+            self.outcomes.reserve_exact(1);
+        }
+        self.bytes += outcome.bytes();
         match self.position(sequence) {
-            Ok(position) => self.0[position].1 = outcome,
-            Err(position) => self.0.insert(position, (sequence, outcome)),
+            Ok(position) => self.bytes -= std::mem::replace(&mut self.outcomes[position].1, outcome).bytes(),
+            Err(position) => self.outcomes.insert(position, (sequence, outcome)),
         }
     }
 
     /// Drops the outcomes whose sequence number is below `lowest`.
     pub(super) fn drop_below(&mut self, lowest: u64) {
-        while self.0.front().is_some_and(|(oldest, _)| *oldest < lowest) {
-            self.0.pop_front();
+        while let Some((_, dropped)) = self.outcomes.pop_front_if(|(oldest, _)| *oldest < lowest) {
+            self.bytes -= dropped.bytes();
         }
         // The table limits the number of outcomes, which bounds its memory only if a burst leaves no large buffer.
-        if self.0.capacity() > KEPT_CAPACITY.max(SHRINK_FACTOR * self.0.len()) {
-            self.0.shrink_to(2 * self.0.len());
+        if self.outcomes.capacity() > KEPT_CAPACITY.max(SHRINK_FACTOR * self.outcomes.len()) {
+            self.outcomes.shrink_to(2 * self.outcomes.len());
         }
     }
 
     /// Where `sequence` is, or else where it belongs.
     fn position(&self, sequence: u64) -> Result<usize, usize> {
-        match self.0.back() {
+        match self.outcomes.back() {
             Some((newest, _)) if *newest >= sequence => {
-                self.0.binary_search_by_key(&sequence, |(stored, _)| *stored)
+                self.outcomes.binary_search_by_key(&sequence, |(stored, _)| *stored)
             }
-            _ => Err(self.0.len()),
+            _ => Err(self.outcomes.len()),
         }
     }
 }
@@ -64,6 +77,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
+    use crate::wire::Outcome;
 
     #[test]
     fn window_behaves_like_a_sorted_map() {
@@ -72,7 +86,7 @@ mod tests {
         for step in 0..500 {
             // Sequence numbers repeat, leave gaps and arrive out of order.
             let sequence = step + step * step % 13;
-            let outcome = Outcome { stamp: step, kind: None };
+            let outcome = KeptOutcome::new(Outcome { stamp: step, kind: None });
             window.insert(sequence, outcome.clone());
             map.insert(sequence, outcome);
             if step % 40 == 39 {
@@ -90,9 +104,13 @@ mod tests {
     #[test]
     fn burst_leaves_no_large_buffer() {
         let mut window = OutcomeWindow::default();
-        (0..1000).for_each(|sequence| window.insert(sequence, Outcome::default()));
+        (0..1000).for_each(|sequence| window.insert(sequence, KeptOutcome::default()));
         window.drop_below(999);
         assert_eq!(window.len(), 1);
-        assert!(window.0.capacity() <= KEPT_CAPACITY, "the capacity is {}", window.0.capacity());
+        assert!(
+            window.outcomes.capacity() <= KEPT_CAPACITY,
+            "the capacity is {}",
+            window.outcomes.capacity()
+        );
     }
 }

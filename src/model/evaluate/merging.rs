@@ -122,7 +122,7 @@ impl ShardState {
         self.highest_stamp = self.highest_stamp.max(rest.highest_stamp).max(rest.ceiling);
         self.watermark = self.watermark.max(rest.watermark);
         self.fence.absorb(rest.fence, self.highest_stamp);
-        self.repeats.merge(&rest.repeats);
+        self.repeats.merge(&rest.repeats, self.version);
         self.txns.absorb(rest.txns.clone());
     }
 }

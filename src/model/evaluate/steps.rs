@@ -303,7 +303,7 @@ impl ShardState {
             }
         };
         if is_single_shard {
-            self.repeats.record(identity, stamp, &outcome);
+            self.repeats.record(identity, stamp, &outcome, self.version);
             return Ok(outcome);
         }
         self.release(id, rows);
@@ -316,7 +316,7 @@ impl ShardState {
             let otherwise = applied.otherwise;
             let kept = wire::Applied { results: Vec::new(), otherwise, results_left_out: true };
             let kept = Outcome { stamp: stamp.0, kind: Some(outcome::Kind::Applied(kept)) };
-            self.repeats.record(identity, stamp, &kept);
+            self.repeats.record(identity, stamp, &kept, self.version);
         }
         Ok(outcome)
     }
@@ -327,7 +327,7 @@ impl ShardState {
             return self.refusal(Refusal::OutOfBounds);
         }
         if let Some(outcome) = self.repeats.outcome(id.client, id.sequence) {
-            return outcome.clone();
+            return outcome;
         }
         match self.txn_status(id) {
             TxnStatus::Committed(at) => ended(Some(at)),

@@ -137,7 +137,12 @@ fn only_distinct_recent_clients_overflow_the_table() {
         let mut state = ShardState::new(ShardId(1));
         for client in (first..).take(CLIENTS_MAX) {
             let identity = Identity { client, ..Identity::default() };
-            state.repeats.record(&identity, Timestamp::from_ms(now_ms - age_ms), &Outcome::default());
+            state.repeats.record(
+                &identity,
+                Timestamp::from_ms(now_ms - age_ms),
+                &Outcome::default(),
+                state.version,
+            );
         }
         state
     };

@@ -52,8 +52,8 @@ pub fn rows() -> Vec<Row> {
             "model::time::far_future_timestamp_is_rejected",
         ),
         (
-            "clients per shard whose retries are deduplicated",
-            dedup::CLIENTS_MAX.to_string(),
+            "clients per shard whose retries are deduplicated; size of their results",
+            format!("{}; {}", dedup::CLIENTS_MAX, bytes(dedup::OUTCOMES_MAX_BYTES)),
             "the client that was idle longest is evicted; its retry gets an unknown outcome",
             "model::dedup::evicted_client_gets_unknown_and_new_client_does_not",
         ),

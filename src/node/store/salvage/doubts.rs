@@ -144,7 +144,7 @@ impl Doubts {
         if matches!(request.kind, RequestKind::Write | RequestKind::Decide) {
             // This stores no outcome, but the table then refuses the requests that the client has given up.
             let refusal = state.refusal(Refusal::StaleStamp);
-            state.repeats.record(identity, request.stamp, &refusal);
+            state.repeats.record(identity, request.stamp, &refusal, state.version);
         }
         if request.kind == RequestKind::Prepare {
             self.locks.entry(id).or_default().extend(request.accessed);

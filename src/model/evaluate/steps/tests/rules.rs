@@ -106,7 +106,7 @@ fn expired_commit_record_is_not_reported_as_aborted() {
     assert_eq!(shard.state.txn_status(id(1)), TxnStatus::Committed(Timestamp(outcome.stamp)));
     // The client no longer awaits this response, or was evicted as the least recently active client.
     let next = wire::Identity { lowest_awaited: 2, ..id(2).identity() };
-    shard.state.repeats.record(&next, Timestamp(shard.clock), &outcome);
+    shard.state.repeats.record(&next, Timestamp(shard.clock), &outcome, shard.state.version);
     for _ in 0..2 {
         assert_eq!(abort(&mut shard, id(1)), shard.state.refusal(Refusal::Forgotten));
         assert_eq!(shard.state.txn_status(id(1)), TxnStatus::Forgotten);

@@ -66,7 +66,7 @@ impl Client {
     pub async fn incr_for(&self, key: &[u8], by: i64, ttl: Duration) -> Result<i64, Error> {
         let ttl_ms = ttl_to_ms(ttl)?;
         self.require_expiring_counters().await?;
-        self.increment(key, Increment { by, canonical: false, ttl_ms }).await
+        self.increment(key, Increment { by, ttl_ms, ..Default::default() }).await
     }
 
     /// Fails if the shards would ignore the TTL of an increment.
@@ -112,9 +112,17 @@ impl Client {
     }
 
     /// Writes `row` again with a TTL, or with none if `ttl_ms` is 0. Returns `false` if the key has changed since then.
+    /// If the write `renews` the row for its class, it leaves a TTL alone that the writer has chosen.
     #[doc(hidden)]
-    pub async fn rewrite_with_ttl(&self, key: &Key, row: FoundRow, ttl_ms: u64) -> Result<bool, Error> {
-        let mut put = Put { value: row.value.value, ttl_ms, kind: row.kind.number(), ..Put::default() };
+    pub async fn rewrite_with_ttl(
+        &self,
+        key: &Key,
+        row: FoundRow,
+        ttl_ms: u64,
+        renews: bool,
+    ) -> Result<bool, Error> {
+        let mut put =
+            Put { value: row.value.value, ttl_ms, renews, kind: row.kind.number(), ..Put::default() };
         if row.kind == RowKind::Collection && field_expiry::has_expiring_fields(&put.value) {
             let now_ms = Box::pin(self.fresh_snapshot_of(&[KeyRange::of(key)])).await?.at().ms();
             let key_ms = (ttl_ms > 0).then(|| now_ms.saturating_add(self.step_after(now_ms).extend(ttl_ms)));
@@ -190,7 +198,7 @@ impl Client {
             if ttl_ms == 0 && has_default_ttl {
                 self.require_version("removing the TTL of a class from a key", PERMANENT_PUTS_SINCE).await?;
             }
-            match self.rewrite_with_ttl(&key, row, ttl_ms).await {
+            match self.rewrite_with_ttl(&key, row, ttl_ms, false).await {
                 Ok(true) => return Ok(true),
                 Ok(false) | Err(Error::Conflict(Cause::Changed { .. } | Cause::Held { .. })) => {}
                 Err(error) => return Err(error),

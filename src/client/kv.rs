@@ -291,13 +291,13 @@ impl Client {
     /// # Errors
     /// [`Error::Invalid`] if the value is not a number or the sum does not fit in 64 bits.
     pub async fn incr(&self, key: &[u8], by: i64) -> Result<i64, Error> {
-        self.increment(key, wire::Increment { by, canonical: false, ttl_ms: 0 }).await
+        self.increment(key, wire::Increment { by, ..Default::default() }).await
     }
 
     /// Like [`Client::incr`], but a stored number with a plus sign or leading zeros is an error, as in Redis.
     #[doc(hidden)]
     pub async fn incr_canonical(&self, key: &[u8], by: i64) -> Result<i64, Error> {
-        self.increment(key, wire::Increment { by, canonical: true, ttl_ms: 0 }).await
+        self.increment(key, wire::Increment { by, canonical: true, ..Default::default() }).await
     }
 
     pub(super) async fn increment(&self, key: &[u8], increment: wire::Increment) -> Result<i64, Error> {

@@ -252,7 +252,7 @@ impl Txn {
     /// Writes a row of any kind when the transaction commits.
     pub fn write(&self, key: Key, value: Bytes, kind: RowKind, ttl: Option<Duration>) -> Result<(), Error> {
         let ttl_ms = ttl.map_or(0, |ttl| ttl.as_millis() as u64);
-        let put = Put { value, ttl_ms, kind: kind.number(), expires_at_ms: 0 };
+        let put = Put { value, ttl_ms, kind: kind.number(), ..Put::default() };
         self.with_draft(|draft| draft.put(key, Change::Put(put)))
     }
 
@@ -273,7 +273,7 @@ impl Txn {
             None => self.snapshot().await?.at(),
         };
         let ttl_ms = expires_at_ms.saturating_sub(at.ms()).max(1);
-        let put = Put { value, ttl_ms, kind: kind.number(), expires_at_ms };
+        let put = Put { value, ttl_ms, kind: kind.number(), expires_at_ms, ..Put::default() };
         self.with_draft(|draft| draft.put(key, Change::Put(put)))
     }
 

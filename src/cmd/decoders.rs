@@ -102,7 +102,7 @@ fn operation(name: &[u8], change: operation::Change) -> stored::Operation {
 
 fn sample_write() -> stored::Write {
     let put = stored::Put { value: Bytes::from_static(b"12"), ttl_ms: 1000, ..Default::default() };
-    let increment = operation::Change::Increment(stored::Increment { by: -3, canonical: false, ttl_ms: 0 });
+    let increment = operation::Change::Increment(stored::Increment { by: -3, ..Default::default() });
     let identity = stored::Identity { client: 7, sequence: 1, first_seen: 0, lowest_awaited: 1 };
     let operations = vec![operation(b"/a", operation::Change::Put(put)), operation(b"/n", increment)];
     stored::Write { identity: Some(identity), epoch: 0, operations, ..Default::default() }

@@ -53,7 +53,20 @@ pub enum Expiry {
     For {
         /// The TTL, in milliseconds.
         ms: u64,
+        /// Whether the expiry time is [fixed](fix_expiry).
+        is_fixed: bool,
     },
+}
+
+/// Returns the expiry time `at_ms` as a timestamp. A time that the writer has chosen is *fixed*: a class with `renew=yes` must
+/// not extend it. Expiry times have no other use for the logical counter, which therefore holds this flag in every format.
+pub fn fix_expiry(at_ms: u64, is_fixed: bool) -> Timestamp {
+    Timestamp::from_ms(at_ms).plus(is_fixed.into())
+}
+
+/// Whether an expiry time is [fixed](fix_expiry).
+pub fn is_fixed_expiry(at: Timestamp) -> bool {
+    at == fix_expiry(at.ms(), true)
 }
 
 impl RowKind {
@@ -80,7 +93,7 @@ impl PendingVersion {
             // Watches and sweeps rely on a version expiring after it was written.
             Expiry::Until(end) if end <= stamp => Some(Timestamp::from_ms(stamp.ms().saturating_add(1))),
             Expiry::Until(end) => Some(end),
-            Expiry::For { ms } => Some(Timestamp::from_ms(stamp.ms().saturating_add(ms))),
+            Expiry::For { ms, is_fixed } => Some(fix_expiry(stamp.ms().saturating_add(ms), is_fixed)),
         };
         Version { stamp, expires_at, value: self.value, kind: self.kind }
     }

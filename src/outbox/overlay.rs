@@ -117,6 +117,7 @@ impl Overlay {
             stamp: if row.stamp == Timestamp::MAX { 0 } else { row.stamp.0 },
             expires_at_ms: row.expires_at_ms.unwrap_or(0),
             kind: row.kind.number(),
+            fixed_expiry: false,
         });
         Ok(OverlayRows { rows: rows.collect(), seen: self.at.0, pending })
     }

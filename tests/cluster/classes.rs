@@ -286,6 +286,57 @@ fn sessions_live_while_they_are_used() {
 }
 
 #[test]
+fn a_ttl_that_the_writer_chose_is_not_renewed() {
+    for_seeds("a_ttl_that_the_writer_chose_is_not_renewed", [1], |world| async move {
+        let client = cluster_with_upkeep(&world).await;
+        client.set_class(b"s/", "session", &["ttl=20s"]).await.unwrap();
+        client.set_class(b"m/", "ephemeral", &["ttl=20s", "renew=yes"]).await.unwrap();
+        let mut redis = RedisGateways::new(&world).connect(2).await.unwrap();
+        let ttl = 8 * SECOND;
+        for prefix in ["s/", "m/"] {
+            let name = |name: &str| format!("{prefix}{name}").into_bytes();
+            client
+                .put_with(&name("put"), "1", &PutOptions { ttl: Some(ttl), ..PutOptions::default() })
+                .await
+                .unwrap();
+            client.incr_for(&name("counter"), 1, ttl).await.unwrap();
+            for command in [
+                "SET _code 1 EX 8",
+                "SET _expire 1",
+                "EXPIRE _expire 8",
+                "SET _nx 1 NX EX 8",
+                "SET _session 1",
+            ] {
+                execute(&mut redis, &command.replace('_', prefix)).await;
+            }
+        }
+        // This transaction has two shards, so its TTLs wait in locks.
+        let both = async |txn: Txn| {
+            ["a", "s/txn"].into_iter().try_for_each(|name| txn.put_for(name.as_bytes(), "1", ttl))
+        };
+        client.txn(both).await.unwrap();
+        let chosen = ["put", "counter", "code", "expire", "nx", "txn"];
+        for round in 0..10 {
+            sleep(3 * SECOND).await;
+            for (prefix, name) in ["s/", "m/"]
+                .into_iter()
+                .flat_map(|prefix| chosen.into_iter().chain(["session"]).map(move |name| (prefix, name)))
+            {
+                let exists =
+                    execute(&mut redis, &format!("GET {prefix}{name}")).await != RespReply::Bulk(None);
+                let expected = name == "session" || round < 2 && (prefix, name) != ("m/", "txn");
+                assert_eq!(exists, expected, "{prefix}{name} in round {round}");
+                // Updates keep an expiry time as fixed or as renewable as it was.
+                if exists {
+                    execute(&mut redis, &format!("APPEND {prefix}{name} 0")).await;
+                    client.incr(format!("{prefix}{name}").as_bytes(), 1).await.unwrap();
+                }
+            }
+        }
+    });
+}
+
+#[test]
 fn a_login_and_a_logout_are_seen_by_the_next_request() {
     for_seeds("a_login_and_a_logout_are_seen_by_the_next_request", [1], |world| async move {
         let client = world.start_cluster(3).await;

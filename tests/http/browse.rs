@@ -52,7 +52,7 @@ async fn listing(http: &Http, query: &str) -> Vec<String> {
 async fn every_kind_of_key_is_listed_and_paged_without_renewal() {
     let cluster = single_with("--redis 127.0.0.1:0 --redis-user admin");
     succeeds(&cluster, "class set cache/ ephemeral -y");
-    succeeds(&cluster, "class set login/ session -y");
+    succeeds(&cluster, "class set login/ session ttl=10m -y");
     let http = Http::admin(&cluster, 0).await;
     let each = |format: fn(u64) -> String| (0..300).map(format).collect::<Vec<_>>().join(" ");
     let commands = [
@@ -70,8 +70,10 @@ async fn every_kind_of_key_is_listed_and_paged_without_renewal() {
     ];
     redis(&http, &commands).await;
     http.put("/v1/kv?key=cache/1").body("cached").await.ok();
-    http.put("/v1/kv?key=login/a&ttl_ms=600000").body("a").await.ok();
-    http.put("/v1/kv?key=login/b&ttl_ms=600000").body("b").await.ok();
+    http.put("/v1/kv?key=login/a").body("a").await.ok();
+    http.put("/v1/kv?key=login/b").body("b").await.ok();
+    // Both keys are now due for renewal.
+    succeeds(&cluster, "class set login/ session");
     let at = http.put("/v1/kv?key=text").body("€".repeat(30_000)).await.ok()["ts"].clone();
 
     let everything = json!([{ "prefix": "" }]);

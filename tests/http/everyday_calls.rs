@@ -111,13 +111,14 @@ async fn keys_are_read_counted_expired_watched_and_deleted_together() {
 async fn a_read_can_leave_a_session_key_as_it_is() {
     let cluster = Cluster::single();
     let http = Http::admin(&cluster, 0).await;
-    succeeds(&cluster, "class set /disk/ session ttl=10h");
-    succeeds(&cluster, "class set /mem/ ephemeral ttl=10h renew=yes");
-    for prefix in ["/disk/", "/mem/"] {
+    for (prefix, class) in [("/disk/", "session"), ("/mem/", "ephemeral renew=yes")] {
+        succeeds(&cluster, &format!("class set {prefix} {class} ttl=1h"));
         let [peeked, used] = ["peeked", "used"].map(|name| format!("{prefix}{name}"));
         for key in [&peeked, &used] {
-            http.put(&format!("/v1/kv?key={key}&ttl_ms={HOUR_MS}")).body("v").await.ok();
+            http.put(&format!("/v1/kv?key={key}")).body("v").await.ok();
         }
+        // Both keys are now due for renewal.
+        succeeds(&cluster, &format!("class set {prefix} {class} ttl=10h"));
         let get = proto::GetRequest { key: peeked.clone().into(), skip_renewal: true, ..Default::default() };
         http.call::<proto::GetResponse>("Kv/Get", &get).await.unwrap();
         http.post("/v1/kv/get").json(json!({"keys": [peeked], "renew": false})).await.ok();

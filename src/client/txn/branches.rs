@@ -174,7 +174,7 @@ impl BranchOperation {
             BranchOperation::Incr { key, by } => kv::operation(
                 Database::default(),
                 key,
-                Change::Increment(wire::Increment { by: *by, canonical: false, ttl_ms: 0 }),
+                Change::Increment(wire::Increment { by: *by, ..Default::default() }),
             ),
         }
     }

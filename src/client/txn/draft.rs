@@ -335,9 +335,9 @@ pub(super) fn add(key: &Key, before: Option<&Change>, by: i64) -> Result<Change,
         }
         Some(Change::Increment(add)) => {
             let by = add.by.checked_add(by).ok_or_else(|| Cause::SumTooLarge { key: key.to_name() })?;
-            Change::Increment(Increment { by, canonical: false, ttl_ms: 0 })
+            Change::Increment(Increment { by, ..Default::default() })
         }
-        _ => Change::Increment(Increment { by, canonical: false, ttl_ms: 0 }),
+        _ => Change::Increment(Increment { by, ..Default::default() }),
     })
 }
 
@@ -374,7 +374,7 @@ mod tests {
         let mut draft = Draft::at(Timestamp(9));
         put(&mut draft, "b", "own");
         draft.put(key("c"), Change::Delete(wire::Delete {})).unwrap();
-        draft.put(key("d"), Change::Increment(Increment { by: 2, canonical: false, ttl_ms: 0 })).unwrap();
+        draft.put(key("d"), Change::Increment(Increment { by: 2, ..Default::default() })).unwrap();
         let stored = || vec![row("a", "1"), row("c", "3"), row("d", "4")];
         let two = query("a", "z", Some(2));
         assert_eq!(draft.rows_to_fetch(&two), Some(3));
@@ -393,7 +393,7 @@ mod tests {
         let once = add(&name, None, 3).unwrap();
         assert_eq!(
             add(&name, Some(&once), -1).unwrap(),
-            Change::Increment(Increment { by: 2, canonical: false, ttl_ms: 0 })
+            Change::Increment(Increment { by: 2, ..Default::default() })
         );
         let deleted = Change::Delete(wire::Delete {});
         assert_eq!(

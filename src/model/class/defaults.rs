@@ -7,12 +7,15 @@
 
 use super::super::cluster_time::PendingStep;
 use super::super::row::RowKind;
+use super::super::version::ClusterVersion;
 use super::super::wire::{Operation, Put, operation};
 use super::set::Classes;
 
 /// The `expires_at_ms` of a put that declines the default TTL. Without a TTL, every release ignores that field when it
 /// evaluates the put.
 const STAYS_PERMANENT: u64 = 1;
+/// From this version on, a class does not renew a TTL that the writer has chosen.
+const FIXED_EXPIRY_SINCE: ClusterVersion = ClusterVersion(6);
 
 #[doc(hidden)]
 impl Put {
@@ -40,6 +43,20 @@ impl Operation {
 }
 
 impl Classes {
+    /// Protects the TTL of an operation from renewal. Call it before [`Classes::fill_default_ttl`].
+    pub fn fix_own_ttl(&self, operation: &mut Operation, version: ClusterVersion) {
+        let is_renewed = version >= FIXED_EXPIRY_SINCE && self.of_stored(&operation.key).renew;
+        match &mut operation.change {
+            Some(operation::Change::Put(put)) => {
+                put.fixed_expiry = is_renewed && put.ttl_ms > 0 && !put.renews
+            }
+            Some(operation::Change::Increment(increment)) => {
+                increment.fixed_expiry = is_renewed && increment.ttl_ms > 0
+            }
+            _ => {}
+        }
+    }
+
     /// Gives the TTL of its key's class to a put that has none, and to an increment in case it creates its counter.
     /// Collection pages get no TTL, or they would expire under a live head.
     pub fn fill_default_ttl(&self, operation: &mut Operation) {

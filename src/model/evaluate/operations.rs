@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::delete_record::DELETE_RECORDS_SINCE;
 use crate::key::Key;
-use crate::row::{Expiry, PendingVersion, RowKind, Version};
+use crate::row::{Expiry, PendingVersion, RowKind, Version, fix_expiry, is_fixed_expiry};
 use crate::time::Timestamp;
 use crate::version::{ABSOLUTE_EXPIRY_SINCE, CANONICAL_INCREMENT_SINCE, CLASSES_SINCE, ClusterVersion};
 use crate::wire::{self, Operation, Outcome, Refusal, condition, operation, outcome};
@@ -129,7 +129,12 @@ fn needs_old_value(operation: &Operation) -> bool {
 
 /// A blind put must not cost a read.
 fn needs_old_version(operation: &Operation) -> bool {
-    operation.condition.is_some() || !matches!(operation.change, Some(operation::Change::Put(_)))
+    match &operation.change {
+        Some(operation::Change::Put(put)) => {
+            operation.condition.is_some() || put.fixed_expiry && put.expires_at_ms != 0
+        }
+        _ => true,
+    }
 }
 
 /// The keys whose stored versions the evaluation of `batch` may read, with duplicates. Ranges are not included.
@@ -191,12 +196,17 @@ fn change(
             Ok(found.map(|found| PendingVersion { value: None, life: Expiry::Forever, kind: found.kind }))
         }
         operation::Change::Put(put) => {
+            let old_end = found.and_then(|found| found.expires_at);
+            if put.renews && old_end.is_some_and(is_fixed_expiry) {
+                return Ok(None);
+            }
             let expiry = match (put.ttl_ms, put.expires_at_ms) {
                 (0, _) => Expiry::Forever,
                 (_, at_ms @ 1..) if version >= ABSOLUTE_EXPIRY_SINCE => {
-                    Expiry::Until(Timestamp::from_ms(at_ms))
+                    let kept = old_end.filter(|end| put.fixed_expiry && end.ms() == at_ms);
+                    Expiry::Until(kept.unwrap_or(fix_expiry(at_ms, put.fixed_expiry)))
                 }
-                (ms, _) => Expiry::For { ms },
+                (ms, _) => Expiry::For { ms, is_fixed: put.fixed_expiry },
             };
             let kind = RowKind::from_number(put.kind);
             Ok(Some(PendingVersion { value: Some(put.value.clone()), life: expiry, kind }))
@@ -217,7 +227,9 @@ fn change(
             let value = Some(Bytes::from(result.number.to_string()));
             let expiry = match (found, increment.ttl_ms) {
                 (Some(found), _) => found.expires_at.map_or(Expiry::Forever, Expiry::Until),
-                (None, ms @ 1..) if version >= CLASSES_SINCE => Expiry::For { ms },
+                (None, ms @ 1..) if version >= CLASSES_SINCE => {
+                    Expiry::For { ms, is_fixed: increment.fixed_expiry }
+                }
                 (None, _) => Expiry::Forever,
             };
             Ok(Some(PendingVersion { value, life: expiry, kind: RowKind::Value }))

@@ -57,7 +57,7 @@ fn put(name: &str, value: &str) -> Operation {
 }
 
 fn increment(name: &str, by: i64) -> Operation {
-    operation(name, operation::Change::Increment(wire::Increment { by, canonical: false, ttl_ms: 0 }))
+    operation(name, operation::Change::Increment(wire::Increment { by, ..Default::default() }))
 }
 
 fn when(mut operation: Operation, kind: condition::Kind) -> Operation {

@@ -122,7 +122,7 @@ fn held_to_wire(key: &Key, held: &WriteIntent) -> wire::HeldKey {
     let (expires_at, ttl_ms) = match *expiry {
         Expiry::Forever => (0, 0),
         Expiry::Until(end) => (end.0, 0),
-        Expiry::For { ms } => (0, ms),
+        Expiry::For { ms, .. } => (0, ms),
     };
     wire::HeldKey {
         key: key.to_bytes(),
@@ -130,6 +130,7 @@ fn held_to_wire(key: &Key, held: &WriteIntent) -> wire::HeldKey {
         deleted: value.is_none(),
         expires_at,
         ttl_ms,
+        fixed_expiry: matches!(expiry, Expiry::For { is_fixed: true, .. }),
         since: held.since.0,
         kind: kind.number(),
     }
@@ -138,7 +139,7 @@ fn held_to_wire(key: &Key, held: &WriteIntent) -> wire::HeldKey {
 fn held_from_wire(by: TxnId, stored: wire::HeldKey) -> Result<(Key, WriteIntent), KeyError> {
     let expiry = match (stored.expires_at, stored.ttl_ms) {
         (0, 0) => Expiry::Forever,
-        (0, ms) => Expiry::For { ms },
+        (0, ms) => Expiry::For { ms, is_fixed: stored.fixed_expiry },
         (end, _) => Expiry::Until(Timestamp(end)),
     };
     let (value, kind) = ((!stored.deleted).then_some(stored.value), RowKind::from_number(stored.kind));

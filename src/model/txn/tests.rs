@@ -14,7 +14,7 @@ fn id(n: u64) -> TxnId {
 fn draft(value: u64) -> PendingVersion {
     PendingVersion {
         value: Some(value.to_string().into()),
-        life: Expiry::For { ms: value + 1 },
+        life: Expiry::For { ms: value + 1, is_fixed: value.is_multiple_of(2) },
         kind: RowKind::Value,
     }
 }

@@ -14,6 +14,7 @@ use super::rows::{Position, Row, RowSet};
 use super::usage::UsageTime;
 use nodenomad_model::class::{Class, Evict};
 use nodenomad_model::key::Key;
+use nodenomad_model::row::is_fixed_expiry;
 use nodenomad_model::tier::TierState;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::fault::{Bug, planted};
@@ -130,6 +131,7 @@ impl Table {
         let (now, now_ms) = (self.count_access(), self.clock.ms());
         if let Some(ttl_ms) = class.ttl_ms
             && class.is_renewal_due(self.rows.row(position).expires_at_ms(), now_ms)
+            && !is_fixed_expiry(self.rows.row(position).expires_at)
         {
             self.rows.row_mut(position).expires_at = Timestamp::from_ms(now_ms + ttl_ms);
             self.record_change(key);

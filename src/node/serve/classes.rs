@@ -33,6 +33,8 @@ impl NodeRequestHandler {
     /// Fills in the default TTLs of operations that are about to be proposed, and refuses them if they exceed a size limit.
     pub(super) fn apply_classes(&self, operations: &mut [Operation]) -> Result<(), Failure> {
         let (classes, step) = (self.view.classes(), self.clock.pending_step());
+        let version = self.view.current().map.cluster_version();
+        operations.iter_mut().for_each(|operation| classes.fix_own_ttl(operation, version));
         if classes.is_empty() {
             operations.iter_mut().for_each(|operation| operation.extend_ttl(step));
             return Ok(());
@@ -45,7 +47,9 @@ impl NodeRequestHandler {
             let class = classes.of_stored(&operation.key);
             let is_increment = matches!(operation.change, Some(operation::Change::Increment(_)));
             // An increment keeps the expiry time, so it needs a renewal like a read.
-            if is_increment && class.renew && class.storage != Storage::Memory {
+            let is_fixed =
+                matches!(&operation.change, Some(operation::Change::Increment(it)) if it.fixed_expiry);
+            if is_increment && !is_fixed && class.renew && class.storage != Storage::Memory {
                 self.counts.classes.request_renewal(&operation.key);
             }
             if let Some(max_bytes) = class.disk_limit()
@@ -119,8 +123,9 @@ impl NodeRequestHandler {
     /// Queues the keys that a point read has returned for renewal, if they are due.
     pub(super) fn renew_read_keys(&self, reply: &GetReply) {
         let rows = std::iter::once(reply).chain(&reply.more).filter_map(|reply| reply.row.as_ref());
-        let mut expiring =
-            rows.filter(|row| row.expires_at_ms != 0 && row.kind != RowKind::Page.number()).peekable();
+        let mut expiring = rows
+            .filter(|row| row.expires_at_ms != 0 && !row.fixed_expiry && row.kind != RowKind::Page.number())
+            .peekable();
         if expiring.peek().is_none() {
             return;
         }

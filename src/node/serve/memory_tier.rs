@@ -36,9 +36,12 @@ const REQUEST_MAX_BYTES: usize = 17 << 20;
 impl NodeRequestHandler {
     pub(super) async fn memory_request(&self, mut request: MemoryRequest) -> HandlerResult {
         let (begin, writes) = (Instant::now(), self.check_memory_request(&request)?);
-        let step = self.clock.pending_step();
-        request.operations.iter_mut().for_each(|operation| operation.extend_ttl(step));
-        let (replica, cluster) = (self.shard(request.shard)?, self.view.current());
+        let (replica, cluster, step) =
+            (self.shard(request.shard)?, self.view.current(), self.clock.pending_step());
+        for operation in &mut request.operations {
+            cluster.map.classes().fix_own_ttl(operation, cluster.map.cluster_version());
+            operation.extend_ttl(step);
+        }
         if writes && self.delays_writes() {
             return Err(failure(FailureCode::FailureBusy, "the node has just restarted"));
         }

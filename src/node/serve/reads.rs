@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::replica::{PageRequest, ReadError, ReadRequest, Replica};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::reason::HOLDS_COLLECTION;
-use nodenomad_model::row::{RowKind, Version};
+use nodenomad_model::row::{RowKind, Version, is_fixed_expiry};
 use nodenomad_model::system::{SystemKey, is_sealed};
 use nodenomad_model::time::{CLOCK_BOUND_MS, Timestamp};
 use nodenomad_model::txn::range_of;
@@ -321,6 +321,7 @@ pub(super) fn row(key: &Key, version: Version) -> wire::Row {
         value: version.value.unwrap_or_default(),
         stamp: version.stamp.0,
         expires_at_ms: version.expires_at.map_or(0, Timestamp::ms),
+        fixed_expiry: version.expires_at.is_some_and(is_fixed_expiry),
         kind: version.kind.number(),
     }
 }

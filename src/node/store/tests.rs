@@ -267,7 +267,7 @@ fn delete(name: impl AsRef<[u8]>) -> Operation {
 }
 
 fn increment(name: impl AsRef<[u8]>) -> Operation {
-    operation(name, operation::Change::Increment(wire::Increment { by: 1, canonical: false, ttl_ms: 0 }))
+    operation(name, operation::Change::Increment(wire::Increment { by: 1, ..Default::default() }))
 }
 
 /// An operation that fails its write unless the key exists.

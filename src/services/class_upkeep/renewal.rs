@@ -8,6 +8,7 @@
 //!
 //! - A key that is used lives on, and a key that is not used expires: guarded by
 //!   `cluster::classes::sessions_live_while_they_are_used`.
+//! - A TTL that the writer has chosen is not extended: guarded by `cluster::classes::a_ttl_that_the_writer_chose_is_not_renewed`.
 //! - A renewal never restores an overwritten or deleted value: guarded by
 //!   `cluster::classes::a_renewal_never_undoes_a_write`.
 
@@ -63,7 +64,7 @@ impl Renewal {
         let is_due =
             owner.class.is_renewal_due(row.key_expiry_ms().unwrap_or(0), self.0.node.clock.peek().ms());
         let Some(ttl_ms) = owner.class.ttl_ms.filter(|_| is_due) else { return Ok(()) };
-        if client.rewrite_with_ttl(key, row, ttl_ms).await? {
+        if client.rewrite_with_ttl(key, row, ttl_ms, true).await? {
             self.0.activity().count(&owner.prefix, |counts| counts.renewed += 1);
         }
         Ok(())

@@ -1347,7 +1347,7 @@ type isExpireRequest_Change interface {
 
 type ExpireRequest_TtlMs struct {
 	// The key expires this many milliseconds from now. It must not be 0. If the key's class has `renew=yes`, a later
-	// read extends a shorter time to that of the class.
+	// read does not extend this time.
 	TtlMs uint64 `protobuf:"varint,2,opt,name=ttl_ms,json=ttlMs,proto3,oneof"`
 }
 

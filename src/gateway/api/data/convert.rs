@@ -74,7 +74,7 @@ pub fn operation(operation: &proto::Operation) -> Result<wire::Operation, Proble
         }
         Kind::Delete(_) => Change::Delete(wire::Delete {}),
         Kind::Incr(incr) => {
-            Change::Increment(wire::Increment { by: incr.by, canonical: false, ttl_ms: incr.ttl_ms })
+            Change::Increment(wire::Increment { by: incr.by, ttl_ms: incr.ttl_ms, ..Default::default() })
         }
     };
     Ok(wire::Operation { key: key(&operation.key)?.to_bytes(), condition: None, change: Some(change) })

@@ -86,8 +86,10 @@ fn canonical_increment_rejects_other_forms_of_a_number_from_version_3() {
     ] {
         let (mut state, mut rows) = (shard(), Table::default());
         state.version = ClusterVersion::FIRST;
-        let add_one =
-            operation("n", operation::Change::Increment(wire::Increment { by: 1, canonical, ttl_ms: 0 }));
+        let add_one = operation(
+            "n",
+            operation::Change::Increment(wire::Increment { by: 1, canonical, ..Default::default() }),
+        );
         let outcomes = state.apply(entry_of(rules, vec![put("n", stored), add_one]), &mut rows).unwrap();
         let case = format!("{stored} at version {rules}, canonical: {canonical}");
         assert_eq!(refusal(&outcomes[1]), (stored == expected).then_some(Refusal::NotANumber), "{case}");

@@ -207,8 +207,7 @@ impl Controller {
                 key: Key::to_bytes(&key),
                 value: version.value.unwrap_or_default(),
                 stamp: version.stamp.0,
-                expires_at_ms: 0,
-                kind: 0,
+                ..Default::default()
             })
             .collect())
     }

@@ -110,7 +110,7 @@ fn requests() -> Vec<(&'static str, request::Body)> {
         ("put if", write(Operation { condition: absent, ..put() })),
         (
             "increment",
-            write(operation(operation::Change::Increment(Increment { by: 1, canonical: false, ttl_ms: 0 }))),
+            write(operation(operation::Change::Increment(Increment { by: 1, ..Default::default() }))),
         ),
         ("commit of a put", commit(Transaction { then: vec![put()], ..Default::default() })),
         (

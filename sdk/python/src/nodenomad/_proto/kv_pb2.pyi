@@ -580,7 +580,7 @@ class ExpireRequest(google.protobuf.message.Message):
     key: builtins.bytes
     ttl_ms: builtins.int
     """The key expires this many milliseconds from now. It must not be 0. If the key's class has `renew=yes`, a later
-    read extends a shorter time to that of the class.
+    read does not extend this time.
     """
     persist: builtins.bool
     """The key no longer expires, even if its class has a TTL. It must be true. If the class has both a TTL and

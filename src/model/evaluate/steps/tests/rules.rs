@@ -22,7 +22,7 @@ fn operation(n: u64, change: operation::Change) -> Operation {
 }
 
 fn increment(n: u64) -> Operation {
-    operation(n, operation::Change::Increment(wire::Increment { by: 1, canonical: false, ttl_ms: 0 }))
+    operation(n, operation::Change::Increment(wire::Increment { by: 1, ..Default::default() }))
 }
 
 /// Writes a number with a short TTL.

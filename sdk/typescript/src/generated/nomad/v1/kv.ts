@@ -288,7 +288,7 @@ export interface ExpireRequest {
   key: Buffer;
   /**
    * The key expires this many milliseconds from now. It must not be 0. If the key's class has `renew=yes`, a later
-   * read extends a shorter time to that of the class.
+   * read does not extend this time.
    */
   ttlMs?:
     | bigint

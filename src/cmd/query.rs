@@ -18,6 +18,7 @@ use crate::output::ui::Ui;
 use nodenomad_client::Client;
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::reason::Reason;
+use nodenomad_model::text;
 use nodenomad_query::TEXT_MAX_BYTES;
 use nodenomad_query::json::parse_text;
 use nodenomad_sql::{self as sql, Budget, Parameters, QueryError, QueryOptions, QueryStats, Rows, Value};
@@ -102,10 +103,10 @@ pub(crate) fn parse_parameter(argument: &str) -> Result<(String, Value), String>
 }
 
 fn read_stdin() -> Result<String, Failure> {
-    // One more byte than the limit makes the parser report the limit.
-    let read = source::read("-".as_ref(), TEXT_MAX_BYTES as u64 + 1);
-    read.and_then(|bytes| std::io::read_to_string(&bytes[..]))
-        .or_fail(|| "cannot read the query from stdin".to_owned())
+    let what = || "cannot read the query from stdin".to_owned();
+    // This is more than the parser accepts in any encoding, so the parser reports the limit.
+    let bytes = source::read("-".as_ref(), 4 * TEXT_MAX_BYTES as u64).or_fail(what)?;
+    text::decode(&bytes).map(String::from).map_err(|error| Failure::usage(what()).caused_by(&error))
 }
 
 pub(crate) fn parse(text: &str, parameters: &Parameters) -> Result<sql::Query, Failure> {

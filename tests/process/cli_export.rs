@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 
 use crate::support::Cluster;
-use crate::support::commands::{fails, run_with_input, succeeds};
+use crate::support::commands::{fails, run, run_with_input, succeeds};
 
 #[test]
 fn a_complete_export_is_imported_and_a_truncated_one_is_recognized() {
@@ -42,5 +42,13 @@ fn a_complete_export_is_imported_and_a_truncated_one_is_recognized() {
     assert_eq!(succeeds(target, &format!("{import} -o json")).json()["operations"], 3);
     let redirected = target.command(&["kv", "batch"]).stdin(File::open(&path).unwrap()).output().unwrap();
     assert!(redirected.status.success(), "{redirected:?}");
+    assert_eq!(succeeds(target, "range --complete").lines()[1..5], export.lines()[1..5]);
+
+    succeeds(target, "set add /s b");
+    succeeds(target, "kv del /a");
+    let refused = fails(target, &import, 2);
+    assert!(refused.err.contains("/s exists") && refused.err.contains("--overwrite"), "{refused:?}");
+    assert_eq!(run(target, "kv get /a").code, 1);
+    succeeds(target, &format!("{import} --overwrite"));
     assert_eq!(succeeds(target, "range --complete").lines()[1..5], export.lines()[1..5]);
 }

@@ -6,8 +6,8 @@
 //!
 //! | the cluster's span | a key of the export |
 //! |---|---|
-//! | plain or indexed | is written |
-//! | graph | is written if the export has the same graph, and refused otherwise |
+//! | plain or indexed | is written; if it exists with other content, only with `overwrite` |
+//! | graph | is treated like a plain key if the export has the same graph, and refused otherwise |
 //! | available writes | is skipped if the cluster holds it unchanged, and refused otherwise |
 //! | view target, memory | is refused |
 
@@ -26,6 +26,8 @@ use nodenomad_net::rng::Rng;
 pub struct ImportOptions {
     /// Only check the lines and the plan.
     pub dry_run: bool,
+    /// Replace the keys that exist with other content, instead of refusing them.
+    pub overwrite: bool,
     pub rng: Rng,
 }
 
@@ -59,8 +61,8 @@ pub struct Import {
     plan: Option<ImportPlan>,
     rows: RowBuffer,
     collection: Option<CollectionWriter>,
-    /// The cluster's own keys in the latest span with available writes.
-    stored: Option<(KeyRange, KeyReader)>,
+    /// The cluster's own keys in the latest span that was compared, and the next of them.
+    stored: Option<(KeyRange, KeyReader, Option<KeyRecord>)>,
     expired: u64,
     warnings: Vec<String>,
 }
@@ -171,31 +173,47 @@ impl Import {
         let span =
             plan.spans.span_of(&record.key).expect("the decoder accepts only keys in the planned range");
         let is_shared = || plan.shared_schemas.iter().any(|range| range.contains(&record.key));
-        if span.kind == Kind::Plain || span.kind == Kind::Graph && is_shared() {
+        let is_writable = span.kind == Kind::Plain || span.kind == Kind::Graph && is_shared();
+        if is_writable && self.options.overwrite {
             return Ok(true);
         }
         let span = span.clone();
-        if span.kind == Kind::Available && self.is_stored(&span, record).await? {
+        if is_writable {
+            if self.stored(&span, record).await?.is_none_or(|stored| stored == *record) {
+                return Ok(true);
+            }
+            let key = record.key.name().escape_ascii();
+            return Err(self
+                .client
+                .refusal(format!("{key} exists with other content; --overwrite replaces such keys")));
+        }
+        // An earlier import can have written the record, and then set its class.
+        if span.kind == Kind::Available && self.stored(&span, record).await?.as_ref() == Some(record) {
             return Ok(false);
         }
         Err(self.client.bulk_refusal(&span.refusal()))
     }
 
-    /// Whether the cluster holds this record, as it does if an earlier import has written it and then set its class.
-    async fn is_stored(&mut self, span: &Span, record: &KeyRecord) -> Result<bool, Error> {
-        let mut reader = match self.stored.take() {
-            Some((range, reader)) if range == span.range => reader,
+    /// Returns the cluster's counterpart of a record, by a merge join with a snapshot of its span.
+    async fn stored(&mut self, span: &Span, record: &KeyRecord) -> Result<Option<KeyRecord>, Error> {
+        let (mut reader, mut next) = match self.stored.take() {
+            Some((range, reader, next)) if range == span.range => (reader, next),
             _ => {
                 let now = self.client.fresh_snapshot_of(std::slice::from_ref(&span.range)).await?;
-                KeyReader::new(&self.client, now.at(), span.range.clone())
+                let mut reader = KeyReader::new(&self.client, now.at(), span.range.clone());
+                let first = reader.next_record().await?;
+                (reader, first)
             }
         };
-        let mut found = reader.next_record().await?;
-        while found.as_ref().is_some_and(|found| found.key < record.key) {
-            found = reader.next_record().await?;
+        while next.as_ref().is_some_and(|next| next.key < record.key) {
+            next = reader.next_record().await?;
         }
-        self.stored = Some((span.range.clone(), reader));
-        Ok(found.as_ref() == Some(record))
+        let found = next.take_if(|next| next.key == record.key);
+        if found.is_some() {
+            next = reader.next_record().await?;
+        }
+        self.stored = Some((span.range.clone(), reader, next));
+        Ok(found)
     }
 
     async fn write(&mut self, record: KeyRecord) -> Result<(), Error> {

@@ -64,7 +64,8 @@ const LINGER: Duration = Duration::from_secs(1);
 /// store whole records as JSON values, use `nomad kv import`.
 ///
 /// An export from `nomad range --complete` is imported with its databases,
-/// collections and definitions. A truncated or edited export is an error.
+/// collections and definitions. A truncated or edited export is an error, and so is
+/// a key that exists with other content, unless you pass --overwrite.
 ///
 /// Changes to the same key are applied in input order. The batch is not a
 /// transaction. A file is parsed completely before the first write; stdin is not.
@@ -76,6 +77,10 @@ pub struct Batch {
     /// Input file; `-` reads from stdin
     #[arg(default_value = "-", value_parser = path_parser())]
     file: PathBuf,
+
+    /// Let a complete export replace existing keys that have other content; the puts of a batch always do
+    #[arg(long)]
+    overwrite: bool,
 
     #[command(flatten)]
     table: TableOptions,
@@ -99,7 +104,9 @@ impl Batch {
         let total = file_size(if is_stdin(&self.file) { "/dev/stdin".as_ref() } else { &self.file });
         let mut lines = Lines::with_encoding(open(&self.file)?, self.encoding);
         if export::is_export(&mut lines).await? {
-            return Box::pin(export::import(&ui, &client, lines, &self.file, total)).await?.show(&ui);
+            return Box::pin(export::import(&ui, &client, lines, &self.file, total, self.overwrite))
+                .await?
+                .show(&ui);
         }
         let is_checked = total.is_some() && !is_stdin(&self.file);
         if is_checked {

@@ -43,7 +43,8 @@ async fn export(cluster: &Cluster, prefix: &'static str) -> Vec<String> {
 }
 
 async fn import(cluster: &Cluster, client: &Client, lines: &[String]) -> Result<ImportReport, ImportError> {
-    let mut import = Import::new(client, ImportOptions { dry_run: false, rng: cluster.world.rng.fork() });
+    let mut import =
+        Import::new(client, ImportOptions { dry_run: false, overwrite: true, rng: cluster.world.rng.fork() });
     for line in lines {
         import.push(line.as_bytes()).await?;
     }

@@ -35,10 +35,11 @@ pub(super) async fn import(
     mut lines: InputLines,
     file: &Path,
     size: Option<u64>,
+    overwrite: bool,
 ) -> Result<Summary, Failure> {
     let mut seen = Vec::new();
     if size.is_some() {
-        let mut check = Import::new(client, ImportOptions { dry_run: true, rng: Rng::system() });
+        let mut check = Import::new(client, ImportOptions { dry_run: true, overwrite, rng: Rng::system() });
         let mut progress = Progress::start(ui, "checking", Unit::Bytes, size);
         feed(&mut check, lines, &mut progress).await?;
         progress.finish();
@@ -46,7 +47,9 @@ pub(super) async fn import(
         seen.iter().for_each(|warning| ui.warn(warning));
         lines = Lines::new(reopen(file)?);
     }
-    let mut import = Import::new(client, ImportOptions { dry_run: false, rng: Rng::system() });
+    // The check has compared the keys of a file already.
+    let overwrite = overwrite || size.is_some();
+    let mut import = Import::new(client, ImportOptions { dry_run: false, overwrite, rng: Rng::system() });
     let mut progress = Progress::start(ui, "writing", Unit::Bytes, size);
     let fed = feed(&mut import, lines, &mut progress).await;
     let duration_ms = progress.finish().as_millis() as u64;

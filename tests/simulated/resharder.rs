@@ -130,7 +130,7 @@ impl Resharder {
                 match self.client.admin(Body::ShardMerge(ShardMerge { shard: left.0 })).await {
                     Ok(response) => return Some((left, ShardId(response.gone))),
                     // This refusal lasts as long as an undo window.
-                    Err(error) if error.cause().to_string().contains("a job needs history") => return None,
+                    Err(error) if error.cause().to_string().contains("needs history of") => return None,
                     Err(error) => last = format!("{error}: {}", error.cause()),
                 }
             }

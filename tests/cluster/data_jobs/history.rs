@@ -110,7 +110,7 @@ fn a_merge_never_ends_an_undo() {
         }
         sleep(REPORTED).await;
         let refusal = merge().await.unwrap_err().cause().to_string();
-        assert!(refusal.contains("a job needs history of s2"), "{refusal}");
+        assert!(refusal.contains("needs history of s2"), "{refusal}");
 
         run(&client, undo_of(job.id)).await.unwrap();
         assert_eq!(numbers(&client).await, expected(|n| n));

@@ -122,7 +122,7 @@ impl Controller {
         self.record_merge(&cluster.map, (left, right), left_side.applied_index, user).await
     }
 
-    /// Fails if a data job holds history that a merge would discard, because the merged shard gets the higher watermark.
+    /// Fails if a job or a cut holds history that a merge would discard, because the merged shard gets the higher watermark.
     /// The reports of the nodes can lag, so `confirmed` is that watermark, if the leaders have just stated it.
     fn check_holds(
         &self,
@@ -138,8 +138,8 @@ impl Controller {
             let history = ShardHistory { range: &shard.range, watermark, live_bytes: 0, history_bytes: 0 };
             if cluster.backups.holds.undo_limit(history, self.clock.peek().ms()).max(watermark) < merged {
                 return Err(format!(
-                    "a job needs history of {} that the merge would discard; wait for the end of its undo window, or \
-                     give the undo up with nomad job forget",
+                    "an undo or a restore needs history of {} that the merge would discard; first end the undo window \
+                     with nomad job forget, or resolve the cut in nomad recover status",
                     shard.id
                 ));
             }

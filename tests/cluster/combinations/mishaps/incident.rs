@@ -31,7 +31,7 @@ use tokio::time::{Instant, sleep};
 
 use super::model::{Change, Model};
 use super::operator::{KILLED, Operator, command_in};
-use crate::combinations::backups::{new_repository, replace};
+use crate::combinations::backups::{is_spared_lock, new_repository, replace};
 use crate::combinations::cluster::{Cluster, maintain_views};
 use crate::combinations::keys::end_available_writes;
 use crate::combinations::kinds::name_of;
@@ -484,7 +484,9 @@ impl Incident {
             .run(&format!("nomad restore {}", quoted(self.operator.repository.location.name())))
             .await;
         let mut saved = found.clone();
-        saved.keys.retain(|(database, key), _| found.class_of(*database, key).backup);
+        saved
+            .keys
+            .retain(|(database, key), _| found.class_of(*database, key).backup && !is_spared_lock(key, ""));
         let differences = self.cluster.settled_state().await.differences(&saved);
         assert!(differences.is_empty(), "the log differs from its cluster:\n{}", differences.join("\n"));
         self.cluster.world.end();

@@ -100,6 +100,8 @@ impl Model {
         {
             model.lose(&KeyRange::with_prefix(prefix.as_bytes()).unwrap(), 0, 0);
         }
+        // No repair names the locks, so none brings them back.
+        model.lose(&KeyRange::with_prefix(b"/locks/").unwrap(), 0, 0);
         model
     }
 

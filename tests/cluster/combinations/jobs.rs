@@ -55,9 +55,28 @@ macro_rules! with_reversals {
 }
 
 const DELETE: Operation = Operation { targets: Kind::has_keys, needs: &[Write], model: delete, ..USUAL };
+const REVERTED_DELETE: Operation =
+    Operation { writes: Writes::Once, model: |state, call| delete(&mut state.clone(), call), ..DELETE };
 
 pub const OPERATIONS: &[Operation] = [
     with_reversals!("kv del --prefix", DELETE, deletion),
+    [
+        Operation {
+            name: "deletion of older keys",
+            run: |call| Box::pin(delete_older(call, Ending::Complete)),
+            ..DELETE
+        },
+        Operation {
+            name: "deletion of older keys and undo",
+            run: |call| Box::pin(delete_older(call, Ending::Undo)),
+            ..REVERTED_DELETE
+        },
+        Operation {
+            name: "deletion of older keys and cancel",
+            run: |call| Box::pin(delete_older(call, Ending::Cancel)),
+            ..REVERTED_DELETE
+        },
+    ],
     with_reversals!(
         "kv del --all",
         Operation {
@@ -79,8 +98,18 @@ pub const OPERATIONS: &[Operation] = [
 .as_flattened();
 
 pub async fn run_job(call: &Call<'_>, kind: JobKind, ending: Ending) -> Reply {
+    run_request(call, request(kind), ending).await
+}
+
+/// The job of `redis import --delete-missing`, with a source that has none of the keys.
+async fn delete_older(call: &Call<'_>, ending: Ending) -> Reply {
+    let written_until = call.cluster.admin.fresh_snapshot().await?.at().0;
+    run_request(call, JobRequest { written_until, ..request(deletion(call)) }, ending).await
+}
+
+async fn run_request(call: &Call<'_>, request: JobRequest, ending: Ending) -> Reply {
     let client = &call.cluster.user;
-    let started = client.start_job(&JobRequest { supersede: true, ..request(kind) }).await?;
+    let started = client.start_job(&JobRequest { supersede: true, ..request }).await?;
     let id = started.job.id;
     if call.is_interrupted || ending == Ending::Cancel {
         pause_after_first_change(&call.cluster.world, id).await;

@@ -16,7 +16,7 @@ use super::schema::SchemaError;
 use nodenomad_model::access::Verb;
 use nodenomad_model::bulk::{Action, Kind, Operation, Plan, Request};
 use nodenomad_model::data_job::wire::Range;
-use nodenomad_model::data_job::{JobKind, JobRequest};
+use nodenomad_model::data_job::{DataJob, JobKind, JobRequest, JobState, JobStatus};
 use nodenomad_model::key::{Database, KeyRange};
 
 /// Decides whether a deletion may go on without waiting for its pending deletes, whose keys have this number and size.
@@ -62,7 +62,8 @@ impl Client {
 
 #[doc(hidden)]
 impl Client {
-    /// Executes the plan of a deletion. With `supersede`, it gives up the halted jobs that reserve the keys.
+    /// Executes the plan of a deletion. With `supersede`, it replaces a deletion of the same keys that an error has
+    /// stopped. Any other halted job refuses it, because nobody has agreed to give up that job's undo.
     pub async fn delete_planned(
         &self,
         range: &KeyRange,
@@ -78,7 +79,11 @@ impl Client {
             own.extend(on_disk);
         } else if self.may_have_keys(&on_disk).await? {
             let kind = Some(JobKind::Delete(Range::new(range)));
-            let id = self.start_job(&JobRequest { kind, supersede, ..JobRequest::default() }).await?.job.id;
+            let is_repeated = |job: &DataJob| job.state() == JobState::Stopped && job.kind() == kind.as_ref();
+            let supersedes =
+                |halted: &[JobStatus]| supersede && halted.iter().flat_map(|it| &it.job).all(is_repeated);
+            let request = JobRequest { kind: kind.clone(), ..JobRequest::default() };
+            let id = self.start_or_supersede(request, &supersedes).await?.job.id;
             let ended = self.wait_for_job(id, true, &|_| {}).await?.job.unwrap_or_default();
             self.job_result(&ended).map_err(|error| match error {
                 SchemaError::Request(error) => error,

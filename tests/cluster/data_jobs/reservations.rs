@@ -41,6 +41,8 @@ fn an_unfinished_job_reserves_its_keys() {
                 "{refusal}"
             );
         }
+        let flush = format!("{:?}", redis(&RedisGateways::new(&world), &["FLUSHDB"]).await);
+        assert!(flush.contains(&format!("nomad job forget {id}")), "{flush}");
         client.set_class(b"a", "persistent", &["ttl=1h"]).await.unwrap();
 
         let apply = request(JobKind::ApplySchema(ApplySchema { text: PERSON.into(), expected_version: 0 }));

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -145,7 +146,8 @@ impl Caller {
     /// ([`nodenomad_model::delete_record`]). A key that `exists` can lack the element only because of a history cut.
     pub fn records_removal(&self, key: &Key, exists: bool) -> bool {
         let (cluster, keys) = (self.0.requests.view.current(), KeyRange::of(key));
-        cluster.backups.holds.records_deletes(&keys, self.0.requests.clock.peek().ms())
+        let may_lack_holds = self.0.requests.shards.parts().may_lack_holds.load(Ordering::Relaxed);
+        (may_lack_holds || cluster.backups.holds.records_deletes(&keys, self.0.requests.clock.peek().ms()))
             && (!exists || cluster.cuts.holds_key(key))
             && cluster.map.cluster_version() >= DELETE_RECORDS_SINCE
             && cluster.fences.guard_of(key.as_bytes()).is_none_or(|guard| guard.owner() == Owner::Indexer)

@@ -3,6 +3,7 @@
 //! Shutdown transfers leadership first, and then stops the components in reverse order.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -187,7 +188,12 @@ impl Node {
         self.until_stopped(self.requests.heartbeats.own_address().gate(readiness.clone()));
         let (own, hold) = (self.member.node, readiness.hold("catching up"));
         let requests = self.requests.clone();
-        let on_metadata = move || _ = requests.metadata_caught_up.set(());
+        let may_lack_holds = self.shards.parts().may_lack_holds.clone();
+        may_lack_holds.store(true, Ordering::Relaxed);
+        let on_metadata = move || {
+            _ = requests.metadata_caught_up.set(());
+            may_lack_holds.store(false, Ordering::Relaxed);
+        };
         let caught_up = catch_up::run(own, self.shards.clone(), self.view.clone(), hold, on_metadata);
         let (sender, receiver) = oneshot::channel();
         let view = self.view.clone();

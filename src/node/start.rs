@@ -228,6 +228,7 @@ async fn open_replicas(
         store: deps.store.clone(),
         settings: settings.clone(),
         holds,
+        may_lack_holds: Arc::default(),
         rate_limiter: RateLimiter::new(settings.clone()),
         heartbeat: HeartbeatInterval::new(settings.clone()),
         wake_signal: Arc::default(),

@@ -1,6 +1,9 @@
 //! Computes the garbage collection watermark that a leader puts into its entries, from the retention rules
 //! ([`nodenomad_model::retention`]), the holds of backups and jobs, and the change feed requests in progress.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use tokio::sync::watch;
 
 use nodenomad_model::backup::{Holds, ShardHistory};
@@ -19,9 +22,17 @@ const FEED_POSITION_AGE_MAX_MS: u64 = 60_000;
 pub struct HistoryRetention {
     pub settings: watch::Receiver<Settings>,
     pub holds: watch::Receiver<Holds>,
+    pub may_lack_holds: Arc<AtomicBool>,
 }
 
 impl HistoryRetention {
+    /// Whether deleting an absent key of `store` must write a [`nodenomad_model::delete_record`].
+    pub fn records_deletes(&self, store: &Store, now_ms: u64) -> bool {
+        let holds = self.holds.borrow();
+        self.may_lack_holds.load(Ordering::Relaxed)
+            || store.state(|state| state.range.as_ref().is_some_and(|it| holds.records_deletes(it, now_ms)))
+    }
+
     /// The timestamp up to which the history of `store` may be garbage-collected.
     pub fn watermark(&self, store: &Store, now_ms: u64) -> Timestamp {
         let stats = store.stats();

@@ -125,6 +125,8 @@ pub struct ReplicaParts {
     pub store: StoreOptions,
     pub settings: watch::Receiver<Settings>,
     pub holds: watch::Receiver<Holds>,
+    /// Set while a node that has started catches up with the metadata, so that `holds` can be outdated.
+    pub may_lack_holds: Arc<AtomicBool>,
     pub rate_limiter: RateLimiter,
     pub heartbeat: HeartbeatInterval,
     pub wake_signal: Arc<WakeSignal>,
@@ -293,7 +295,11 @@ impl Replica {
             true => WalError::Damaged { group: GroupId(id.0) }.into(),
             false => ReplicaError::from(error),
         })?;
-        let retention = HistoryRetention { settings: parts.settings.clone(), holds: parts.holds.clone() };
+        let retention = HistoryRetention {
+            settings: parts.settings.clone(),
+            holds: parts.holds.clone(),
+            may_lack_holds: parts.may_lack_holds.clone(),
+        };
         let proposer = Proposer::start(
             group.clone(),
             store.clone(),

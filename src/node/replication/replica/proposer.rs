@@ -394,18 +394,13 @@ impl Worker {
         let ahead = Timestamp::from_ms(stamp.ms() + CEILING_AHEAD_MS);
         let limit = self.retention.watermark(&self.store, stamp.ms());
         let watermark = if pending.len() == 0 { self.store.idle_watermark(limit) } else { limit };
-        let holds = self.retention.holds.borrow();
-        let records_deletes = self
-            .store
-            .state(|state| state.range.as_ref().is_some_and(|it| holds.records_deletes(it, stamp.ms())));
-        drop(holds);
         let batch = wire::Batch {
             stamp: stamp.0,
             ceiling: ahead.max(pending.ceiling).0,
             watermark: watermark.0,
             writes: std::mem::take(&mut pending.writes),
             steps: std::mem::take(&mut pending.steps),
-            records_deletes,
+            records_deletes: self.retention.records_deletes(&self.store, stamp.ms()),
         };
         let kind = wire::entry::Kind::Batch(batch);
         let version = self.version(&kind);

@@ -67,6 +67,7 @@ pub(crate) async fn single_replica() -> Arc<Replica> {
         clock: Clock::new(Arc::new(SimWallClock::new(1_000_000))),
         exec: EXEC,
         store: StoreOptions::new(MemoryBudget::new(MEMORY_BYTES)),
+        may_lack_holds: Default::default(),
         rate_limiter: RateLimiter::new(settings.clone()),
         heartbeat: HeartbeatInterval::new(settings.clone()),
         settings,

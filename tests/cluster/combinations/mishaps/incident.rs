@@ -20,6 +20,7 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::BackupLog;
 use nodenomad_net::wire::{MigrationBegin, admin_request, backup_request};
 use nodenomad_node::incarnation::accept_rollback;
+use nodenomad_node::readiness::Readiness;
 use nodenomad_services::OpenRepository;
 use nodenomad_simulation::World;
 use nodenomad_simulation::resp::{RespReply, split_args};
@@ -265,7 +266,12 @@ impl Incident {
             machine.disk.replace(snapshot);
             accept_rollback(&*machine.disk(), world.now_ms()).unwrap();
         }
-        assert!(!join_all(machines.iter().map(|machine| machine.start())).await.contains(&false));
+        let starts = machines.iter().map(|machine| async move {
+            assert!(machine.start().await);
+            // A server does this too, because the node's holds are outdated until then.
+            machine.spawn(|node| async move { drop(node.catch_up(&Readiness::default())) }).await.unwrap();
+        });
+        join_all(starts).await;
         maintain_views(&world, 0);
         // The application keeps its client, but each command of an operator has a new one.
         self.operator.client = world.client_of("root", &[0]).await.1;

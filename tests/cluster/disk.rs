@@ -398,42 +398,6 @@ fn deletes_on_a_full_disk_free_space() {
     });
 }
 
-/// A B-tree file does not shrink on a full disk, but the space that the deletes free inside it is enough.
-#[test]
-#[ignore = "slow"]
-fn deletes_on_a_full_disk_free_space_inside_a_tree_file() {
-    for_seeds("deletes_on_a_full_disk_free_space_inside_a_tree_file", [1], |world| async move {
-        world.on_new_machine(|machine| machine.set_converts(false));
-        const VALUES: usize = 160;
-        let (client, key) = (world.start_single_node().await, |n: usize| format!("a{n}").into_bytes());
-        world.configure(&client, "split_bytes", "0").await;
-        world.configure(&client, "log_keep_bytes", "1MiB").await;
-        for n in 0..VALUES {
-            client.put(&key(n), vec![b'v'; 100_000]).await.unwrap();
-        }
-        let disk = world.machine(0).disk.borrow().clone();
-        disk.set_capacity(1 << 50);
-        let used_bytes = (1 << 50) - disk.free_bytes().unwrap();
-        disk.set_capacity(used_bytes + (200 << 20));
-        let is_full = || async { matches!(client.put(b"a", "1").await, Err(Error::Full(_))) };
-        world.until("writes that add data are refused", Duration::from_secs(10), is_full).await;
-        sleep(Duration::from_secs(30)).await;
-        assert!(is_full().await, "nothing was deleted");
-        for n in 0..VALUES {
-            client.delete(&key(n)).await.unwrap();
-        }
-        let accepts_writes = || async { client.put(b"a", "1").await.is_ok() };
-        world.until("writes are accepted again", Duration::from_secs(600), accepts_writes).await;
-        assert!(
-            world.machine(0).node().requests.disk_space.check().is_err(),
-            "the disk is as full as before"
-        );
-        for n in 0..VALUES / 4 {
-            client.put(&key(n), vec![b'w'; 100_000]).await.unwrap();
-        }
-    });
-}
-
 async fn delete_nearly_all_data(world: Rc<World>) {
     const VALUES: usize = 240;
     const VALUE_BYTES: usize = 100_000;
@@ -462,12 +426,4 @@ async fn delete_nearly_all_data(world: Rc<World>) {
 #[test]
 fn deleted_data_is_returned_to_the_file_system() {
     for_seeds("deleted_data_is_returned_to_the_file_system", [1], delete_nearly_all_data);
-}
-
-#[test]
-fn deleted_data_is_returned_from_a_tree_file() {
-    for_seeds("deleted_data_is_returned_from_a_tree_file", [1], |world| async move {
-        world.on_new_machine(|machine| machine.set_converts(false));
-        delete_nearly_all_data(world).await;
-    });
 }

@@ -315,8 +315,7 @@ fn damaged_node_is_repaired_from_the_others() {
 
 /// Bits flip in the files that hold a follower's rows while the node runs. The corruption is detected when it is read,
 /// and no client receives wrong data.
-async fn corrupt_while_serving(world: Rc<World>, converts: bool) {
-    world.on_new_machine(move |machine| machine.set_converts(converts));
+async fn corrupt_while_serving(world: Rc<World>) {
     let client = world.start_cluster(3).await;
     let ledger = Ledger::new(world.now_ms());
     let workers = ledger.start(&client, &world.rng, 3, 40);
@@ -326,8 +325,7 @@ async fn corrupt_while_serving(world: Rc<World>, converts: bool) {
     let machine = world.machine(damaged_node);
     let replica = machine.node().shards.get(shard).expect("every node has every shard");
     replica.flush().await.unwrap();
-    let dir = replica.store.dir();
-    let files = if converts { machine.run_files(dir) } else { vec![dir.join(FILE_NAME)] };
+    let files = machine.run_files(replica.store.dir());
     assert!(!files.is_empty(), "the rows are in run files");
     let had = replica.id;
     drop(replica);
@@ -345,10 +343,7 @@ async fn corrupt_while_serving(world: Rc<World>, converts: bool) {
 
 #[test]
 fn replica_corrupted_while_serving_is_rebuilt() {
-    for converts in [true, false] {
-        let test = "replica_corrupted_while_serving_is_rebuilt";
-        for_seeds(test, 1..=1, |world| corrupt_while_serving(world, converts));
-    }
+    for_seeds("replica_corrupted_while_serving_is_rebuilt", 1..=1, corrupt_while_serving);
 }
 
 /// A start verifies only the footers of runs, so a node with a corrupt block starts and can even lead. The read that

@@ -26,8 +26,7 @@ async fn converges(world: &World, client: &Client, expected: u64) {
     world.until(&format!("{expected} keys are reported"), Duration::from_secs(60), is_reported).await;
 }
 
-async fn delete_and_split(world: Rc<World>, converts: bool) {
-    world.on_new_machine(move |machine| machine.set_converts(converts));
+async fn delete_and_split(world: Rc<World>) {
     let client = world.start_single_node().await;
     for n in 0..100 {
         client.put(&key(n), "1").await.unwrap();
@@ -56,9 +55,5 @@ async fn delete_and_split(world: Rc<World>, converts: bool) {
 
 #[test]
 fn key_counts_converge_after_deletes_and_splits() {
-    for converts in [true, false] {
-        for_seeds("key_counts_converge_after_deletes_and_splits", [1], |world| {
-            delete_and_split(world, converts)
-        });
-    }
+    for_seeds("key_counts_converge_after_deletes_and_splits", [1], delete_and_split);
 }

@@ -379,14 +379,6 @@ fn the_cluster_matches_the_model() {
 }
 
 #[test]
-fn a_cluster_that_postpones_conversion_matches_the_model() {
-    for_seeds("a_cluster_that_postpones_conversion_matches_the_model", seeds(1..2), |world| {
-        world.on_new_machine(|machine| machine.set_converts(false));
-        compare(world, None, &[])
-    });
-}
-
-#[test]
 fn a_cluster_with_available_writes_matches_the_model() {
     for_seeds("a_cluster_with_available_writes_matches_the_model", seeds(1..3), |world| {
         world.services.borrow_mut().outbox = true;

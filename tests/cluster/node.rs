@@ -150,8 +150,6 @@ fn cluster_becomes_fully_replicated_despite_power_cuts() {
 #[test]
 fn a_disk_that_fails_stops_its_node_and_loses_nothing() {
     for_first("a_disk_that_fails_stops_its_node_and_loses_nothing", 1..=2, |world| async move {
-        // A conversion could take the one failure. It discards its new file and starts again, so the node keeps running.
-        world.on_new_machine(|machine| machine.set_converts(false));
         let client = world.start_cluster(3).await;
         let ledger = Ledger::new(world.now_ms());
         let workers = ledger.start(&client, &world.rng, 3, 40);
@@ -248,29 +246,21 @@ fn full_disk_allows_deletes_and_restarts() {
 /// The log still works, but the contents of the shard's files are unknown.
 #[test]
 fn a_flush_that_fails_stops_its_node() {
-    for converts in [true, false] {
-        for_seeds("a_flush_that_fails_stops_its_node", [1], |world| async move {
-            world.on_new_machine(move |machine| machine.set_converts(converts));
-            world.bootstrap().await;
-            let (machine, replica) = (world.machine(0), world.replica(0, SHARD).unwrap());
-            // The first flush can be a conversion, whose failure leaves the old file intact.
-            let has_engine = || async {
-                replica.write(write_of("first", 0, None)).await.unwrap();
-                replica.flush().await.unwrap();
-                replica.store.stats().runs.is_some() == converts
-            };
-            world.until("the replica has its engine", Duration::from_secs(30), has_engine).await;
-            world
-                .until("the ballast is complete", Duration::from_secs(30), || async { machine.has_ballast() })
-                .await;
-            // The write exceeds the memtable limit, so a flush is due. No other sync is needed for serving.
-            replica.write(write_of(&"v".repeat(120_000), 0, None)).await.unwrap();
-            // One of the two syncs may belong to a preallocated segment.
-            machine.disk.borrow().fail(DiskOp::Sync, 2);
-            let stopped = timeout(Duration::from_secs(5), machine.node().stopped()).await;
-            assert!(matches!(&stopped, Ok(StopReason::Disk(why)) if why.contains("storage")), "{stopped:?}");
-        });
-    }
+    for_seeds("a_flush_that_fails_stops_its_node", [1], |world| async move {
+        world.bootstrap().await;
+        let (machine, replica) = (world.machine(0), world.replica(0, SHARD).unwrap());
+        replica.write(write_of("first", 0, None)).await.unwrap();
+        replica.flush().await.unwrap();
+        world
+            .until("the ballast is complete", Duration::from_secs(30), || async { machine.has_ballast() })
+            .await;
+        // The write exceeds the memtable limit, so a flush is due. No other sync is needed for serving.
+        replica.write(write_of(&"v".repeat(120_000), 0, None)).await.unwrap();
+        // One of the two syncs may belong to a preallocated segment.
+        machine.disk.borrow().fail(DiskOp::Sync, 2);
+        let stopped = timeout(Duration::from_secs(5), machine.node().stopped()).await;
+        assert!(matches!(&stopped, Ok(StopReason::Disk(why)) if why.contains("storage")), "{stopped:?}");
+    });
 }
 
 #[test]

@@ -293,25 +293,21 @@ fn a_scrub_ends_although_a_node_or_the_meta_leader_dies() {
 
 #[test]
 fn corruption_of_the_only_copy_is_only_reported() {
-    for has_runs in [true, false] {
-        for_seeds("corruption_of_the_only_copy_is_only_reported", [1], |world| async move {
-            world.on_new_machine(move |machine| machine.set_converts(has_runs));
-            let client = world.start_single_node().await;
-            let rows = write_and_flush(&world, &client, &["a"]).await;
-            assert_eq!(world.replica(0, SHARD).unwrap().store.stats().runs.is_some(), has_runs);
-            assert_rows(&world, &client, &rows).await; // fills the caches
-            flip_bit(&world, 0, &rows);
-            assert_scrub(&world, &client, &[Corrupt]).await;
-            sleep(Duration::from_secs(5)).await;
-            assert_eq!(damage_problems(&client).await, ["n1: damage in s1; no replica is sound"]);
-            assert!(!world.replica(0, SHARD).unwrap().is_damaged(), "a scrub only marks the replica");
-            assert!(client.get(b"b").await.unwrap().is_none());
+    for_seeds("corruption_of_the_only_copy_is_only_reported", [1], |world| async move {
+        let client = world.start_single_node().await;
+        let rows = write_and_flush(&world, &client, &["a"]).await;
+        assert_rows(&world, &client, &rows).await; // fills the caches
+        flip_bit(&world, 0, &rows);
+        assert_scrub(&world, &client, &[Corrupt]).await;
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!(damage_problems(&client).await, ["n1: damage in s1; no replica is sound"]);
+        assert!(!world.replica(0, SHARD).unwrap().is_damaged(), "a scrub only marks the replica");
+        assert!(client.get(b"b").await.unwrap().is_none());
 
-            flip_bit(&world, 0, &rows);
-            assert_scrub(&world, &client, &[Sound]).await;
-            assert!(damage_problems(&client).await.is_empty(), "a scrub that passes removes the mark");
-        });
-    }
+        flip_bit(&world, 0, &rows);
+        assert_scrub(&world, &client, &[Sound]).await;
+        assert!(damage_problems(&client).await.is_empty(), "a scrub that passes removes the mark");
+    });
 }
 
 /// Checks that a read fails permanently, and that its error names the recovery. Returns the cause.

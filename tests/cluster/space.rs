@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use nodenomad_client::{Client, Error, PutOptions};
 use nodenomad_model::id::ShardId;
-use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
 use nodenomad_node::disk::Disk;
 use tokio::time::sleep;
 
@@ -148,35 +147,21 @@ fn expired_time_series_is_freed_and_its_shards_merge() {
 
 #[test]
 fn idle_shard_commits_only_entries_that_free_space() {
-    for version in [4, 5] {
-        for_seeds("idle_shard_commits_only_entries_that_free_space", [1], |world| async move {
-            world.supports.set(VersionRange { highest: ClusterVersion(version), ..SUPPORTED });
-            let client = start(&world, 1).await;
-            for n in 0..100 {
-                put(&world, &client, &format!("a/{n}"), Some(TTL)).await.unwrap();
-            }
-            let replica = world.replica(0, SHARD).unwrap();
-            replica.flush().await.unwrap();
-            sleep(3 * TTL).await;
-            assert_eq!(stored_bytes(&world, 0) == 0, version == 5);
-            let index = replica.applied().borrow().index;
-            let last_change = replica.store.state(|state| state.highest_stamp);
-            sleep(2 * TTL).await;
-            assert_eq!(replica.applied().borrow().index, index, "version {version}");
-            // Reads commit such entries. An old snapshot of the unchanged shard must stay readable.
-            replica.proposer.reserve(last_change).await.unwrap();
-            assert_eq!(replica.store.state(|state| state.watermark), last_change);
-        });
-    }
-}
-
-#[test]
-fn new_replicas_start_with_runs() {
-    for_seeds("new_replicas_start_with_runs", [1], |world| async move {
-        start(&world, 3).await;
-        for n in 0..3 {
-            let store = &world.replica(n, SHARD).unwrap().store;
-            assert!(store.flushed().is_none() && store.stats().runs.is_some(), "machine {n}");
+    for_seeds("idle_shard_commits_only_entries_that_free_space", [1], |world| async move {
+        let client = start(&world, 1).await;
+        for n in 0..100 {
+            put(&world, &client, &format!("a/{n}"), Some(TTL)).await.unwrap();
         }
+        let replica = world.replica(0, SHARD).unwrap();
+        replica.flush().await.unwrap();
+        sleep(3 * TTL).await;
+        assert_eq!(stored_bytes(&world, 0), 0);
+        let index = replica.applied().borrow().index;
+        let last_change = replica.store.state(|state| state.highest_stamp);
+        sleep(2 * TTL).await;
+        assert_eq!(replica.applied().borrow().index, index);
+        // Reads commit such entries. An old snapshot of the unchanged shard must stay readable.
+        replica.proposer.reserve(last_change).await.unwrap();
+        assert_eq!(replica.store.state(|state| state.watermark), last_change);
     });
 }

@@ -54,7 +54,6 @@ async fn split_stored_rows(world: &World, client: &Client) -> (Arc<Replica>, Arc
     };
     let parent = shards.all().iter().find(owns_key).cloned().expect("a shard owns the key");
     parent.flush().await.unwrap();
-    world.until("the shard has sorted runs", LIMIT, || async { parent.store.stats().runs.is_some() }).await;
     let request = ShardSplit { shard: parent.shard.0, at: at.to_bytes() };
     let reply = client.admin(Body::ShardSplit(request)).await.expect("no other job is running");
     let child = ShardId(reply.split.expect("the split has started").child);
@@ -539,7 +538,7 @@ fn halves_migrate_and_are_trimmed() {
             .until("no rows outside a shard's range are left", LIMIT, || async {
                 let all = (0..4).flat_map(|n| world.machine(n).node().shards.all().to_vec());
                 let mut halves = all.filter(|replica| [shard, child].contains(&replica.shard));
-                halves.all(|replica| !replica.store.can_trim())
+                halves.all(|replica| !replica.store.has_foreign_rows())
             })
             .await;
         world.assert_equal_digests(&client).await;

@@ -1,13 +1,10 @@
-//! The background work on sorted runs: compaction, and the conversion of B-tree files.
+//! The compaction of sorted runs in the background.
 
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use nodenomad_client::Client;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::version::{ClusterVersion, SORTED_RUNS_SINCE, SUPPORTED, VersionRange};
-use nodenomad_net::wire::admin_request::Body;
-use nodenomad_net::wire::{UpgradeRequest, UpgradeRequestKind};
 use tokio::time::sleep;
 
 use nodenomad_simulation::{World, for_seeds};
@@ -117,48 +114,5 @@ fn a_stack_without_disk_space_blocks_no_write() {
         assert!(metric(&world, 0, "nodenomad_compaction_backlog_bytes") > 0);
         disk.set_capacity(u64::MAX);
         world.until("the stack is compacted", Duration::from_secs(20), || async { depth(&world) <= 6 }).await;
-    });
-}
-
-/// No shard is written after the upgrade, and the groups hibernate.
-#[test]
-fn replicas_are_converted_after_an_upgrade_unless_postponed() {
-    for_seeds("replicas_are_converted_after_an_upgrade_unless_postponed", [1], |world| async move {
-        world.supports.set(VersionRange { highest: ClusterVersion(3), ..SUPPORTED });
-        let client = world.start_cluster(3).await;
-        world.configure(&client, "hibernate_after_ms", "1000").await;
-        let rows = write_and_flush(&world, &client, &["a", "k", "z"]).await;
-        let restart = async |n: usize, converts: bool| {
-            let machine = world.machine(n);
-            machine.crash();
-            machine.supports.set(SUPPORTED);
-            machine.set_converts(converts);
-            assert!(machine.start().await);
-        };
-        for n in 0..3 {
-            restart(n, n < 2).await;
-        }
-        let unconverted = |n| metric(&world, n, "nodenomad_unconverted_replicas");
-        sleep(Duration::from_secs(10)).await;
-        assert_eq!([0, 1, 2].map(unconverted), [4, 4, 4], "the nodes can still be rolled back");
-        let finish = || async {
-            let finish = UpgradeRequest { order: UpgradeRequestKind::UpgradeFinish.into() };
-            client.admin(Body::UpgradeOrder(finish)).await.is_ok()
-                && client.cluster_version().await.is_ok_and(|version| version >= Some(SORTED_RUNS_SINCE))
-        };
-        world.until("the cluster version rises", LIMIT, finish).await;
-        let with_runs = |n: usize| {
-            let replicas = world.machine(n).node().shards.all();
-            replicas.iter().filter(|replica| replica.store.stats().runs.is_some()).count()
-        };
-        world.until("two nodes are converted", LIMIT, || async { with_runs(0) + with_runs(1) == 8 }).await;
-        sleep(Duration::from_secs(10)).await;
-        assert_eq!([0, 1, 2].map(unconverted), [0, 0, 4]);
-        assert_rows(&world, &client, &rows).await;
-        restart(2, true).await;
-        world.until("the third node is converted", LIMIT, || async { with_runs(2) == 4 }).await;
-        world.cut_all_power();
-        world.start_all().await;
-        assert_rows(&world, &client, &rows).await;
     });
 }

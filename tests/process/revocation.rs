@@ -141,8 +141,7 @@ async fn a_killed_node_accepts_members_that_joined_after_its_last_flush() {
     cluster.nodes[0].start(&["--bootstrap"]);
     // A clean stop flushes the metadata, which has only the first node's key.
     cluster.nodes[0].terminate();
-    // The conversion to sorted runs would flush it again.
-    cluster.nodes[0].start(&["--postpone-conversion"]);
+    cluster.nodes[0].start(&[]);
     let token = cluster.nomad(&["token", "new", "--uses", "2", "-o", "raw"]);
     cluster.restart_all_with(&["--join", &cluster.quic(0), "--token", token.trim()]);
     cluster.wait_until_replicated(&cluster.client().await, 3).await;

@@ -17,7 +17,6 @@ use parking_lot::Mutex;
 use crate::faults::FaultKind;
 use crate::handover_scenarios;
 use crate::redis;
-use crate::storage::Engines;
 use crate::timestamp_scenarios;
 use crate::txn_scenarios;
 use crate::vote_check_scenarios::{self, Scenario};
@@ -77,8 +76,6 @@ pub struct BugPlan {
     points: &'static [(Point, u64)],
     /// The period in which faults start, and the maximum duration of each fault.
     pub bounds_ms: (u64, u64),
-    /// The engines that have the bug. A scripted scenario ignores this.
-    pub engines: Engines,
     /// A seed that exposes the bug within seconds.
     quick_seed: u64,
     /// The exact sequence of events that exposes the bug, run instead of a random workload. The seed
@@ -137,7 +134,6 @@ pub static PLANS: [BugPlan;
         kinds: &[FaultKind::Crash],
         points: &[(Point::EarlyFlush, 500)],
         bounds_ms: (6_000, 2_000),
-        engines: Engines::BTrees,
         quick_seed: 2,
         ..BugPlan::BASE
     },
@@ -251,7 +247,6 @@ pub static PLANS: [BugPlan;
         bug: Some(Bug::OwnGarbage),
         name: "own-garbage",
         checks: &["history"],
-        engines: Engines::BTrees,
         kinds: &[FaultKind::Kill],
         points: &[(Point::EarlyFlush, 500)],
         bounds_ms: (10_000, 2_000),
@@ -436,16 +431,7 @@ static LINK_PLANS: [BugPlan; 2] = [
 ];
 
 /// Plans that `--plant` runs and `--planted` omits to save time.
-static SEARCH_PLANS: [BugPlan; 3] = [
-    BugPlan {
-        bug: Some(Bug::AppliedApart),
-        name: "applied-apart-from-runs",
-        checks: &["equal replicas", "set", "linearizability", "lists"],
-        kinds: &[FaultKind::Crash],
-        points: &[(Point::EarlyFlush, 500)],
-        bounds_ms: (6_000, 2_000),
-        ..BugPlan::BASE
-    },
+static SEARCH_PLANS: [BugPlan; 2] = [
     BugPlan {
         extra_bug: Some(ExtraBug::RunNamesNotSynced),
         name: "run-names-not-synced",
@@ -488,7 +474,6 @@ impl BugPlan {
         kinds: &[],
         points: &[],
         bounds_ms: (0, 0),
-        engines: Engines::SortedRuns,
         quick_seed: 1,
         scenario: None,
     };

@@ -13,7 +13,7 @@ use nodenomad_net::rng::Rng;
 use crate::fault_run::execute_run;
 use crate::faults::{self, Fault, FaultKind, Schedule};
 use crate::planted::BugPlan;
-use crate::storage::{self, Engines};
+use crate::storage;
 use crate::totals::RunStats;
 use crate::{Options, brief, services};
 use nodenomad_simulation::World;
@@ -154,7 +154,7 @@ impl RunSpec {
 
     /// Configures the storage of the machines that `world` gets.
     fn with_storage(&self, world: Rc<World>) -> Rc<World> {
-        storage::configure(&world, self.plan.map_or(Engines::Mixed, |plan| plan.engines));
+        storage::configure(&world);
         if self.has_knobs {
             world.shrink_run_layouts();
         }

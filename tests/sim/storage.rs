@@ -1,4 +1,4 @@
-//! Chooses the storage engines of a run's machines, and checks their run files.
+//! Configures the storage of a run's machines, and checks their run files.
 //!
 //! *unused runs*: after the faults, a replica's directory has no run files but those that its manifest lists.
 //!
@@ -18,10 +18,8 @@ use nodenomad_simulation::machine::Machine;
 use nodenomad_simulation::{World, run_layout};
 use tokio::time::{Instant, sleep, timeout};
 
-/// Separates the random numbers of engines and cache misses from all others.
-const ENGINES_SALT: u64 = 0x454E_4749_4E45;
-/// In a mixed cluster, each machine postpones conversion for one of these numbers of starts.
-const POSTPONING_STARTS: [u64; 8] = [0, 0, 0, 0, 1, 1, 2, u64::MAX];
+/// Separates the random numbers of cache misses from all others.
+const MISSES_SALT: u64 = 0x454E_4749_4E45;
 /// The files of an interrupted snapshot transfer are kept for ten minutes, in case it is repeated.
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(700);
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
@@ -29,28 +27,12 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// How long the operator waits for a scrub, which continues without its client.
 const SCRUB_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The storage engines with which the machines of a run start.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Engines {
-    /// Some machines postpone conversion, and most of those start to convert after a restart.
-    Mixed,
-    SortedRuns,
-    BTrees,
-}
-
-/// Gives the machines that are added from now on their engines, small partitions, and disks that miss their cache.
-pub fn configure(world: &World, engines: Engines) {
-    let rng = Rng::from_seed(world.seed ^ ENGINES_SALT);
+/// Gives the machines that are added from now on small partitions, and disks that miss their cache.
+pub fn configure(world: &World) {
+    let rng = Rng::from_seed(world.seed ^ MISSES_SALT);
     world.on_new_machine(move |machine| {
         machine.run_layout.set(run_layout::FEW_KEYS);
         machine.disk.borrow().report_misses(rng.fork());
-        match engines {
-            Engines::Mixed => {
-                let choice = rng.between(0, POSTPONING_STARTS.len() as u64);
-                machine.postponing_starts.set(POSTPONING_STARTS[choice as usize]);
-            }
-            Engines::SortedRuns | Engines::BTrees => machine.set_converts(engines == Engines::SortedRuns),
-        }
     });
 }
 

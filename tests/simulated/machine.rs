@@ -23,7 +23,7 @@ use nodenomad_node::disk::sim::{PowerLoss, SimDisk};
 use nodenomad_node::member::{self, Member};
 use nodenomad_node::process::{ProcessorSupply, UsageSample};
 use nodenomad_node::running::{Node, NodeDeps, NodeError};
-use nodenomad_node::store::{CacheBudget, MemoryBudget, RUN_SUFFIX, RunLayout, RunOptions, StoreOptions};
+use nodenomad_node::store::{MemoryBudget, RUN_SUFFIX, RunLayout, RunOptions, StoreOptions};
 use nodenomad_node::versions::VersionTracker;
 use nodenomad_node::wal::{BALLAST_PIECES, WalError, WalOptions};
 use nodenomad_node::wall_clock::SimWallClock;
@@ -82,8 +82,6 @@ pub struct Machine {
     pub labels: RefCell<Vec<String>>,
     /// The sizes of sorted runs. A change takes effect at the next start.
     pub run_layout: Cell<RunLayout>,
-    /// The number of further starts that postpone the conversion of B-trees to sorted runs.
-    pub postponing_starts: Cell<u64>,
     /// The run files that a fault has corrupted, each with the hash of its corrupt contents.
     pub corrupted_runs: RefCell<Vec<(PathBuf, blake3::Hash)>>,
 }
@@ -142,7 +140,6 @@ impl Machine {
             zone: RefCell::default(),
             labels: RefCell::default(),
             run_layout: Cell::new(run_layout::SMALL),
-            postponing_starts: Cell::new(0),
             corrupted_runs: RefCell::default(),
         }
     }
@@ -171,15 +168,8 @@ impl Machine {
             zone: self.zone.clone(),
             labels: self.labels.clone(),
             run_layout: self.run_layout.clone(),
-            postponing_starts: self.postponing_starts.clone(),
             corrupted_runs: self.corrupted_runs.clone(),
         }
-    }
-
-    /// Sets whether the node converts its replicas from B-trees to sorted runs, which it does by default. A change
-    /// takes effect at the next start.
-    pub fn set_converts(&self, converts: bool) {
-        self.postponing_starts.set(if converts { 0 } else { u64::MAX });
     }
 
     pub fn disk(&self) -> Arc<dyn Disk> {
@@ -238,10 +228,8 @@ impl Machine {
     fn store_options(&self) -> StoreOptions {
         StoreOptions {
             versions: VersionTracker::new(self.supports.get()),
-            cache: CacheBudget::with_file_max(0, 256 << 10),
             runs: RunOptions {
                 layout: self.run_layout.get(),
-                converts: self.postponing_starts.get() == 0,
                 ..RunOptions::new(RUN_CACHE_BYTES, RUN_DESCRIPTORS)
             },
             ..StoreOptions::new(MemoryBudget::new(self.memtable_bytes.get()))
@@ -263,7 +251,6 @@ impl Machine {
         let old = self.process.replace(Some(Process { tasks, node: None }));
         assert!(old.is_none(), "a machine runs one process at a time");
         let Ok(started) = starting.await else { return Ok(false) };
-        self.postponing_starts.set(self.postponing_starts.get().saturating_sub(1));
         let node = match started {
             Ok(node) => Rc::new(node),
             Err(error) => {

@@ -16,7 +16,6 @@ use nodenomad_model::access::Verb;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::HIDDEN_KEYSPACE_SINCE;
 use nodenomad_net::wire::{Failure, request};
 use nodenomad_node::audit::AuditOutcome;
 use nodenomad_node::serve::function_rows::{self, catalog_key, digest, digest_key};
@@ -31,8 +30,6 @@ pub struct FunctionStore {
 /// Why the catalog was not read or changed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum FunctionStoreError {
-    #[error("functions require cluster version {HIDDEN_KEYSPACE_SINCE}")]
-    NotYet,
     /// The refusal is in the audit log.
     #[error("changing functions requires the permissions `config`, and `read` and `write` on all keys")]
     Denied,
@@ -62,7 +59,6 @@ impl FunctionStore {
     /// Returns the current catalog and its digest, or `None` if the digest is still `cached`. Both are empty if
     /// there are no libraries.
     pub async fn read_if_changed(&self, cached: &[u8]) -> Result<Option<(Bytes, Bytes)>, FunctionStoreError> {
-        self.check_version()?;
         if read(&self.client, digest_key(), None).await? == cached {
             return Ok(None);
         }
@@ -81,7 +77,7 @@ impl FunctionStore {
             caller.deny(action);
             return Err(FunctionStoreError::Denied);
         }
-        self.check_version()
+        Ok(())
     }
 
     /// Atomically replaces the catalog with what `edit` makes of it, unless `edit` refuses. `edit` is called again
@@ -102,11 +98,6 @@ impl FunctionStore {
         };
         self.requests.audit.record_limited(&caller.identity().audit_actor(), action, &outcome, None);
         Ok(result?)
-    }
-
-    fn check_version(&self) -> Result<(), FunctionStoreError> {
-        let version = self.requests.view.current().map.cluster_version();
-        if version >= HIDDEN_KEYSPACE_SINCE { Ok(()) } else { Err(FunctionStoreError::NotYet) }
     }
 }
 

@@ -9,7 +9,6 @@ use futures_util::TryStreamExt;
 use nodenomad_client::{Client, RangeQuery, ReadOptions};
 use nodenomad_model::collection::field_expiry::EXPIRY_MAX_MS;
 use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
 use nodenomad_simulation::for_seeds;
 use nodenomad_simulation::resp::{RedisGateways, RespConnection, RespReply, split_args};
 use tokio::time::{sleep, timeout};
@@ -188,17 +187,12 @@ fn a_late_renewal_does_not_revive_a_field() {
 }
 
 #[test]
-fn only_expiry_times_need_cluster_version_4() {
-    for_seeds("only_expiry_times_need_cluster_version_4", [1], |world| async move {
-        world.supports.set(VersionRange { highest: ClusterVersion(3), ..SUPPORTED });
+fn client_kill_selects_connections_by_age() {
+    for_seeds("client_kill_selects_connections_by_age", [1], |world| async move {
         world.start_single_node().await;
         let gateways = RedisGateways::new(&world);
         let old = &mut gateways.connect(0).await.unwrap();
         check(old, "HSET h a 1 b 2 => 2; HTTL h FIELDS 1 a => [-1]; HGETDEL h FIELDS 1 b => [2]").await;
-        for command in ["HEXPIRE h 1 FIELDS 1 a", "HSETEX h EX 1 FIELDS 1 a 1", "RESTORE k 0 \x18"] {
-            let reply = execute(old, command).await;
-            assert!(reply.starts_with("ERR field expiry needs cluster version 4"), "{command}: {reply}");
-        }
         sleep(Duration::from_secs(3)).await;
         let new = &mut gateways.connect(0).await.unwrap();
         check(new, "CLIENT KILL MAXAGE 100 => 0; CLIENT KILL MAXAGE 2 => 1; HGET h a => 1").await;

@@ -57,7 +57,6 @@ export class Cluster {
     const data = join(this.directory, name);
     const fixed = ['--data', data, '--listen', '127.0.0.1:0', '--no-context'];
     const child = spawn(this.executable, ['serve', ...fixed, ...options], {
-      // An earlier release ignores the variable, but would refuse the option.
       env: { ...process.env, NODENOMAD_MEMORY: '1GiB' },
       stdio: ['ignore', 'pipe', 'pipe'],
     });

@@ -97,8 +97,7 @@ test('an empty cluster shows the first commands', async (t) => {
 test('a drained node shows no replicas, although it keeps a learner of the meta shard', async (t) => {
   const { page } = await start(t, 'healthy', '', ({ scenario }) => {
     const { nodes } = scenario.replies['v1/monitor'].body;
-    // A node of an earlier release omits the field.
-    Object.assign(nodes[2], { replicas: 7, replicas_to_drain: undefined });
+    Object.assign(nodes[2], { replicas: 8, replicas_to_drain: 7 });
     Object.assign(nodes[3], { replicas: 5, replicas_to_drain: null });
     Object.assign(nodes[4], { state: 'draining', replicas: 1, replicas_to_drain: 0 });
   });

@@ -175,8 +175,8 @@ async fn a_batch_writes_every_kind_of_key_and_an_accepted_write_is_definite() {
         http.call::<proto::IncrResponse>("Kv/Incr", &request).await
     };
     assert_eq!(incr(1, true, false).await.unwrap().accepted_copies, 1);
-    let as_released = incr(2, false, false).await.unwrap_err().expect(2, "unknown_outcome");
-    assert!(as_released.reason == "accepted" && !as_released.retryable, "{as_released:?}");
+    let without_opt_in = incr(2, false, false).await.unwrap_err().expect(2, "unknown_outcome");
+    assert!(without_opt_in.reason == "accepted" && !without_opt_in.retryable, "{without_opt_in:?}");
     assert!(!incr(1, true, true).await.unwrap_err().expect(2, "unknown_outcome").retryable);
     http.post("/v1/kv/expire").json(json!({"key": "/likes/n", "ttl_ms": HOUR_MS})).await.expect(202);
 

@@ -96,14 +96,6 @@ async fn a_value_has_validators_ranges_and_conditions() {
         write.await.problem(412, "condition_failed");
     }
 
-    // Release 0.4.0 gives this tag to a compressed raw value.
-    let released = format!("\"{}-gzip\"", http.get(path).await.header("nomad-ts"));
-    http.get(path).header("accept-encoding", "gzip").header("if-none-match", &released).await.expect(304);
-    http.get(path).header("range", "bytes=1-").header("if-range", &released).await.expect(200);
-    let write = http.put(path).header("if-match", &released).body(text.clone());
-    write.clone().await.ok();
-    write.await.problem(412, "condition_failed");
-
     // The matching tag of a list is neither its first nor its newest.
     let list =
         async || format!(r#""1", "other", {}, "9999999999999999999""#, http.get(path).await.header("etag"));

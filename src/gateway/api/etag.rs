@@ -2,7 +2,6 @@
 //!
 //! For example, `"7"` is the raw value that was written at timestamp 7, and `"7-json-gzip"` is its row as compressed
 //! JSON. A cache or a resumed download can thus distinguish the representations. `If-Match` compares only versions.
-//! Only release 0.4.0 sends `"7-gzip"`, for a compressed raw value. Conditions still accept that tag.
 
 use std::fmt;
 
@@ -23,11 +22,12 @@ pub struct EntityTag {
     pub version: u64,
     /// The response is a key's row instead of its raw value.
     pub is_json: bool,
+    /// Only a row is compressed.
     pub is_gzip: bool,
 }
 
 impl EntityTag {
-    /// The tag of the plain representation. Release 0.3.0 gives it to all representations.
+    /// The tag of the plain representation.
     pub fn plain(version: u64) -> EntityTag {
         EntityTag { version, is_json: false, is_gzip: false }
     }
@@ -37,8 +37,12 @@ impl EntityTag {
     pub fn parse(text: &str) -> Option<EntityTag> {
         let text = text.strip_prefix("W/").unwrap_or(text);
         let Some(tag) = unquote(text) else { return Ts::parse(text).map(|ts| EntityTag::plain(ts.0)) };
-        let (tag, is_gzip) = tag.strip_suffix("-gzip").map_or((tag, false), |rest| (rest, true));
-        let (digits, is_json) = tag.strip_suffix("-json").map_or((tag, false), |rest| (rest, true));
+        let (digits, is_json, is_gzip) = match tag.split_once('-') {
+            None => (tag, false, false),
+            Some((digits, "json")) => (digits, true, false),
+            Some((digits, "json-gzip")) => (digits, true, true),
+            Some(_) => return None,
+        };
         let is_number = digits.len() <= 19 && digits.bytes().all(|byte| byte.is_ascii_digit());
         Some(EntityTag { version: digits.parse().ok().filter(|_| is_number)?, is_json, is_gzip })
     }
@@ -107,11 +111,11 @@ mod tests {
                 lines.iter().map(|line| (IF_MATCH, HeaderValue::from_str(line).unwrap())).collect();
             expected_versions(&headers)
         };
-        for tag in [r#""7""#, r#"W/"7""#, "7", r#""7-json""#, r#"W/"7-gzip""#, r#""7-json-gzip", "other","#] {
+        for tag in [r#""7""#, r#"W/"7""#, "7", r#""7-json""#, r#"W/"7-json""#, r#""7-json-gzip", "other","#] {
             assert_eq!(versions(&[tag]).unwrap(), Some(vec![7]), "{tag}");
         }
         assert_eq!(versions(&[r#""7", "9""#, r#""0","7-json""#]).unwrap(), Some(vec![9, 7, 0]));
-        assert_eq!(versions(&[r#""other", "7-br", "+7""#]).unwrap(), Some(vec![NO_VERSION]));
+        assert_eq!(versions(&[r#""other", "7-br", "7-gzip", "+7""#]).unwrap(), Some(vec![NO_VERSION]));
         assert_eq!((versions(&[]).unwrap(), versions(&["*"]).unwrap()), (None, None));
         let too_many = "7,".repeat(TAGS_MAX + 1);
         for wrong in ["", "yesterday", r#"*, "7""#, r#""7" "8""#, r#""7"#, too_many.as_str()] {

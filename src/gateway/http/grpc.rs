@@ -133,7 +133,7 @@ async fn get_many(call: Call, request: proto::GetManyRequest) -> Result<proto::G
     read::get_many(&call, request, |value| 2 * value.len()).await
 }
 
-/// The SDKs of release 0.3.0 send an ID, and would read the response to an accepted write as that to a committed one.
+/// A client that retries with an ID must opt in to accepted writes, or it could mistake one for a committed write.
 fn for_client(
     written: Written,
     id: Option<proto::WriteId>,

@@ -79,7 +79,7 @@ impl Gateway {
         if PROBES.contains(&request.uri().path()) {
             let is_http1 = request.version() < Version::HTTP_2;
             let mut response = call(&self.probes, request).await;
-            // Scripts that were written for earlier releases read until the connection ends.
+            // A probe can be a shell script that reads until the connection ends.
             if is_http1 {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }

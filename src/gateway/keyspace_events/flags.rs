@@ -2,10 +2,6 @@
 
 use std::fmt;
 
-use nodenomad_model::version::ClusterVersion;
-
-/// The nodes of earlier releases would pass the relayed events to pattern subscribers, whatever keys these may read.
-pub const EVENTS_SINCE: ClusterVersion = ClusterVersion(3);
 /// A letter's position is its bit in the cluster setting, so the order must not change.
 const LETTERS: &[u8] = b"g$lshzxetdnKE";
 

@@ -18,7 +18,7 @@ use tokio::sync::{Notify, watch};
 use tokio::task::yield_now;
 
 use super::encoding::{Event, decode};
-use super::flags::{EVENTS_SINCE, EventFlags};
+use super::flags::EventFlags;
 use super::publisher::EventPublisher;
 use crate::channels::RelayReceiver;
 use crate::key_watch::KeyWatch;
@@ -117,10 +117,7 @@ impl EventSubscribers {
     pub fn load_flags(&self) -> EventFlags {
         let registry = self.registry.lock();
         let cluster = self.requests.view.current();
-        let flags = match cluster.map.cluster_version() >= EVENTS_SINCE {
-            true => EventFlags::from_bits(cluster.settings.redis_keyspace_events as u16),
-            false => EventFlags::default(),
-        };
+        let flags = EventFlags::from_bits(cluster.settings.redis_keyspace_events as u16);
         self.publisher.set_flags(flags);
         self.update_demand(&registry);
         flags

@@ -10,7 +10,7 @@ use nodenomad_admin::config::Change;
 use nodenomad_api::etag::{self, EntityTag};
 use nodenomad_api::{Call, Code, Json, OrProblem, Path, Problem};
 use nodenomad_model::config::{self, added};
-use nodenomad_view::settings::{self, SettingView};
+use nodenomad_view::settings::SettingView;
 
 use super::admin::{ForCaller, Warned};
 use super::values::{Name, NoBody, NoQuery, Quantity};
@@ -146,22 +146,11 @@ pub async fn delete(
 }
 
 pub async fn list(call: &Call) -> Result<Vec<Setting>, Problem> {
-    const FAILED: &str = "cannot read the settings";
-    let (values, versions) = match call.client().config().await {
-        Ok(reply) => {
-            let stored = reply.settings.iter().filter_map(|it| Some((it.name.clone(), it.value.clone()?)));
-            (stored.collect(), reply.settings)
-        }
-        // During an upgrade, the meta leader may not report versions yet.
-        Err(error) if error.cause().is_older_release() => {
-            (settings::fetch_stored(call.client()).await.or_problem(FAILED)?, Vec::new())
-        }
-        Err(error) => return Err(Problem::from_error(FAILED, &error)),
-    };
-    let version = |name: &str| versions.iter().find(|it| it.name == name).map_or(0, |it| it.stamp);
+    let reply = call.client().config().await.or_problem("cannot read the settings")?;
     let current = |setting: &config::Setting| {
-        let stored = values.get(setting.name).map(String::as_str);
-        Setting::new(setting, setting.value_of(stored), stored.is_some(), version(setting.name))
+        let record = reply.settings.iter().find(|it| it.name == setting.name);
+        let stored = record.and_then(|it| it.value.as_deref());
+        Setting::new(setting, setting.value_of(stored), stored.is_some(), record.map_or(0, |it| it.stamp))
     };
     Ok(added::all().into_iter().map(current).collect())
 }

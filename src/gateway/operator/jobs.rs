@@ -98,7 +98,7 @@ struct UndoOptions {
     /// Also revert the keys that other clients have written since.
     #[serde(default)]
     overwrite: bool,
-    /// Resolve each conflict for its own key, and revert all other keys. Needs cluster version 5.
+    /// Resolve each conflict for its own key, and revert all other keys.
     #[schema(inline, nullable = false)]
     on_conflict: Option<ConflictPolicy>,
 }

@@ -64,7 +64,7 @@ pub async fn get_all(call: Call, _: NoQuery) -> Result<Json<Scrubs>, Problem> {
 /// Scrub shards
 ///
 /// Each replica rereads its files, and the replicas are compared. The cluster replaces damaged replicas where that is
-/// safe. Needs the `operate` permission and cluster version 4.
+/// safe. Needs the `operate` permission.
 #[utoipa::path(post, path = "/v1/scrubs", operation_id = "startScrubs", tag = "Shards",
     request_body = ScrubOptions,
     responses((status = 202, description = "The scrubs have started", body = Scrubs,

@@ -219,19 +219,6 @@ fn delivering_and_claiming_need_both_permissions() {
 }
 
 #[test]
-fn groups_need_cluster_version_3() {
-    let mut cluster = Cluster::from_version_1("one", 1);
-    let mut line = RespServer::connect(restart_with_gateway(&mut cluster, &[]));
-    let address = cluster.quic(0);
-    cluster.nomad(&["upgrade", "hold", "-e", &address]);
-    // Version 1 has no transactions. A script that declares no keys reaches the check before it needs one.
-    let reply = line.request("EVAL return(redis.call('XGROUP','CREATE','s','g','$','MKSTREAM')) 0");
-    assert!(reply.to_string().starts_with("-ERR consumer groups need cluster version 3"), "{reply}");
-    eventually(|| cluster.nomad_with(&["upgrade", "finish", "-e", &address], b"").0 == Some(0));
-    eventually(|| line.request("XGROUP CREATE s g $ MKSTREAM").to_string() == "+OK");
-}
-
-#[test]
 fn import_copies_groups_and_pending_entries() {
     let Some(mut source) = RespServer::start() else { return };
     add_entries(&mut source, "s", 1200);

@@ -34,7 +34,6 @@ use nodenomad_model::id::NodeId;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::{CLOCK_BOUND_MS, Timestamp};
-use nodenomad_model::version::RECORDED_REFUSALS_SINCE;
 use nodenomad_model::wire::{self, operation::Change};
 use nodenomad_net::wire::FailureCode;
 
@@ -59,10 +58,10 @@ struct Record {
     /// The increment failed because of an overflow, and not because the value is not a number.
     #[prost(bool, tag = "4")]
     overflow: bool,
-    /// When the user was created. Absent in the records of release 0.3.0.
+    /// When the user was created. A stored record can lack it.
     #[prost(uint64, optional, tag = "5")]
     user_created_at_ms: Option<u64>,
-    /// The message with which a schema refused the request. It carries the reason. Since cluster version 4.
+    /// The message with which a schema refused the request. It carries the reason.
     #[prost(string, tag = "6")]
     refusal: String,
     /// The node that sent that message.
@@ -179,10 +178,6 @@ async fn record_refusal(
         }
         _ => return Err(error),
     };
-    // A node of release 0.3.0 would take this record for a failed increment.
-    if !client.has_version(RECORDED_REFUSALS_SINCE).await? {
-        return Err(error);
-    }
     let transaction = wire::Transaction {
         snapshot: absent_at.0,
         relies_on: vec![key_dependency(key, None)],

@@ -375,8 +375,7 @@ fn client_for(call: &Call, id: Option<proto::WriteId>) -> Result<Client, Problem
     let user = call.caller().name().unwrap_or_default();
     let mut hasher = blake3::Hasher::new();
     hasher.update(&client.to_be_bytes()).update(user.as_bytes());
-    // A new user must not get the outcomes of an earlier user of that name. Without an incarnation, the hash is that of
-    // earlier releases, so that a retry is recognized across an upgrade.
+    // A new user must not get the outcomes of an earlier user of that name. A stored user can lack an incarnation.
     if let Some(incarnation) = call.host().user_incarnation(call.caller()) {
         hasher.update(b"\0").update(&incarnation.to_be_bytes());
     }

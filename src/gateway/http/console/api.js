@@ -107,10 +107,10 @@ export const post = (path, json = {}) => call('POST', path, { json });
 export const warningsOf = (response) => response.headers.get('Nomad-Warning') ?? undefined;
 
 /**
- * Turns a 404 into null, unless it comes from an earlier release that lacks the route. Pass it to `catch`.
+ * Turns a 404 into null. Pass it to `catch`.
  * @param {unknown} error
  */
 export function absent(error) {
-  if (error instanceof ApiError && error.status === 404 && error.code !== 'no_endpoint') return null;
+  if (error instanceof ApiError && error.status === 404) return null;
   throw error;
 }

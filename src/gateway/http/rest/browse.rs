@@ -21,7 +21,7 @@ use nodenomad_api::data::read::{Folders, Page, Scan};
 use nodenomad_api::extract::NoParameters;
 use nodenomad_api::json::{Base64, Text, either, memory_for, required};
 use nodenomad_api::{Call, Code, Json, OrProblem, Problem, Query, Ts};
-use nodenomad_client::{Error, FoundRow, Value};
+use nodenomad_client::{FoundRow, Value};
 use nodenomad_model::access::Verb;
 use nodenomad_model::class::Class;
 use nodenomad_model::collection::Kind;
@@ -183,8 +183,6 @@ async fn listed_database(call: &Call, number: u8) -> Option<u8> {
     let client = call.client().with_timeout(call.timeout().min(PROBE_TIMEOUT));
     match client.first_key(range).await {
         Ok(first) => first.map(|_| number),
-        // The cluster version has only database 0.
-        Err(Error::Invalid(_)) => None,
         Err(_) => Some(number),
     }
 }

@@ -90,7 +90,7 @@ pub struct LockState {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     holder: Option<String>,
-    /// The fencing token, which increases with every acquisition. `nomad lock` of release 0.3.0 publishes none.
+    /// The fencing token, which increases with every acquisition. A holder that does not use the queue has none.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     token: Option<Ts>,

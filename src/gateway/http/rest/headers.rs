@@ -9,7 +9,6 @@ use crate::respond::accepts_gzip;
 use nodenomad_api::Call;
 use nodenomad_api::etag::{EntityTag, elements};
 use nodenomad_model::key::KeyRange;
-use nodenomad_model::version::REPRESENTATION_TAGS_SINCE;
 
 pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// Maximum number of prefixes in `Nomad-Skipped`. Proxies limit the size of headers.
@@ -60,12 +59,6 @@ pub fn accepts(headers: &HeaderMap, media_type: &str) -> bool {
 /// The tag of a raw value.
 pub fn entity_tag(ts: u64) -> HeaderValue {
     EntityTag::plain(ts).to_header()
-}
-
-/// The tag of the representation that a read returns, before it is compressed.
-pub fn selected_tag(call: &Call, ts: u64, as_json: bool) -> EntityTag {
-    let is_json = as_json && call.host().cluster_version() >= REPRESENTATION_TAGS_SINCE;
-    EntityTag { is_json, ..EntityTag::plain(ts) }
 }
 
 /// The tag for status 304, if `If-None-Match` names a representation that can stand for the selected one.
@@ -153,7 +146,7 @@ mod tests {
             (r#""7""#, browser, false, Some(r#""7""#)),
             ("*", curl, true, Some(r#""7-json""#)),
             (r#""7-json""#, curl, false, None),
-            (r#""7-gzip""#, curl, false, None),
+            (r#""7-json-gzip""#, curl, true, None),
             (r#""6-json", "7-gzip", W/"7-json-gzip""#, gzip, true, Some(r#""7-json-gzip""#)),
         ] {
             let selected = EntityTag { is_json, ..EntityTag::plain(7) };

@@ -14,6 +14,7 @@ use super::headers::{self, ByteRange, IDEMPOTENCY_KEY, entity_tag};
 use super::row::Row;
 use nodenomad_api::data::read;
 use nodenomad_api::data::write::Written;
+use nodenomad_api::etag::EntityTag;
 use nodenomad_api::extract::{NoParameters, take_body};
 use nodenomad_api::json::{Base64, Text, integer, memory_for, required};
 use nodenomad_api::proto::{self, operation::Kind};
@@ -182,7 +183,7 @@ pub async fn get(
         return Err(Problem::new(Code::ConditionFailed, "the value is not the version that If-Match names")
             .hint("read the whole value again, without If-Match"));
     }
-    let tag = headers::selected_tag(&call, ts, as_json);
+    let tag = EntityTag { is_json: as_json, ..EntityTag::plain(ts) };
     let unmodified = version.and_then(|_| headers::unmodified_tag(&headers, tag));
     let mut response = match (unmodified.is_some(), as_json) {
         (true, _) => StatusCode::NOT_MODIFIED.into_response(),

@@ -88,9 +88,6 @@ pub(super) async fn gather(
             Err(error @ Error::Forbidden(_)) => {
                 return Err(Problem::from_error("cannot read the history", &error));
             }
-            Err(error) if error.cause().is_older_release() => {
-                "the node's release keeps no history".to_owned()
-            }
             Err(Error::Unreachable(_) | Error::TimedOut(_)) => "the node is not responding".to_owned(),
             Err(error) => error.cause().to_string(),
         };

@@ -46,7 +46,7 @@ struct ConfigChange {
 
 /// List changes of settings
 ///
-/// The cluster keeps 256 changes, from cluster version 3 on. Needs the `monitor` permission.
+/// The cluster keeps 256 changes. Needs the `monitor` permission.
 #[utoipa::path(get, path = "/v1/config/history", operation_id = "listSettingChanges", tag = "History", params(ChangeParameters),
     responses((status = 200, description = "The most recent changes", body = ConfigHistory)))]
 pub(super) async fn config_history(

@@ -43,13 +43,8 @@ pub struct FieldOptions<'a> {
     must_exist: Option<bool>,
 }
 
-/// Whether the command can give a field an expiry time.
-pub fn may_set_expiry(command: Command) -> bool {
-    matches!(command, Hexpire | Hexpireat | Hgetex | Hpexpire | Hpexpireat | Hsetex)
-}
-
 pub fn has_fields_clause(command: Command) -> bool {
-    may_set_expiry(command)
+    matches!(command, Hexpire | Hexpireat | Hgetex | Hpexpire | Hpexpireat | Hsetex)
         || matches!(command, Hexpiretime | Hgetdel | Hpersist | Hpexpiretime | Hpttl | Httl)
 }
 

@@ -4,8 +4,6 @@ use bytes::Bytes;
 
 use crate::collections;
 use crate::collections::arguments::is_keyword;
-use crate::collections::hash_expiry::may_set_expiry;
-use crate::collections::streams::groups::creates_group;
 use crate::command_table::{Command, CommandEntry};
 use crate::commands::blocking::BlockingCommand;
 use crate::commands::catalog::find;
@@ -16,7 +14,6 @@ use crate::commands::{absolute_expiry, keys, scan_in_transaction, strings};
 use crate::reply::Reply;
 use crate::values;
 use nodenomad_client::Error;
-use nodenomad_model::version::{CONSUMER_GROUPS_SINCE, FIELD_EXPIRY_SINCE};
 
 /// Executes a command. Returns `None` if it does not access keys.
 ///
@@ -56,21 +53,6 @@ async fn execute(
     if matches!((entry.command, args), (Command::Memory | Command::Object | Command::Xgroup | Command::Xinfo, [_, arg]) if is_keyword(arg, "HELP"))
     {
         return Ok(Some(help(entry.name)));
-    }
-    let may_create_group = creates_group(entry, args) || values::dump::restores_stream(entry, args);
-    if may_create_group && !keyspace.has_cluster_version(CONSUMER_GROUPS_SINCE).await? {
-        let message =
-            "ERR consumer groups need cluster version 3; upgrade all nodes and run `nomad upgrade finish`";
-        return Ok(Some(Reply::error(message)));
-    }
-    // These are the RDB types of hashes with expiring fields.
-    let restores_expiry = entry.command == Command::Restore && matches!(args[3].first(), Some(22..=25));
-    if (may_set_expiry(entry.command) || restores_expiry)
-        && !keyspace.has_cluster_version(FIELD_EXPIRY_SINCE).await?
-    {
-        let message =
-            "ERR field expiry needs cluster version 4; upgrade all nodes and run `nomad upgrade finish`";
-        return Ok(Some(Reply::error(message)));
     }
     if keyspace.time_lead_ms() > 0
         && let Some(refusal) = Box::pin(absolute_expiry::refusal(entry.command, args, keyspace)).await?

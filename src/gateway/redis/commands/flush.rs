@@ -1,7 +1,7 @@
 //! `FLUSHDB` and `FLUSHALL`: a data job that `nomad job undo` can revert ([`nodenomad_model::data_job`]).
 //!
 //! A flush is not atomic: other clients see the keys disappear gradually, and their concurrent writes may survive. It
-//! skips the rows of graphs and views. Below cluster version 4, the gateway deletes the keys itself.
+//! skips the rows of graphs and views.
 
 use crate::memory_usage::{KEY_OVERHEAD_BYTES, WRITE_COPIES};
 use crate::reply::Reply;

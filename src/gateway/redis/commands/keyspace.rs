@@ -57,7 +57,6 @@ use nodenomad_model::collection::{Kind, PageNumber, field_expiry, may_have_pages
 use nodenomad_model::key::{Database, Key, KeyRange};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::ClusterVersion;
 use nodenomad_net::rng::Rng;
 
 use expiring_fields::NamedFields;
@@ -293,11 +292,6 @@ impl Keyspace {
     pub(crate) fn client_gateway(&self) -> Result<Arc<RedisGateway>, Error> {
         let gateway = self.job.as_ref().and_then(|job| job.gateway.as_ref()?.upgrade());
         gateway.ok_or(Error::Invalid(Cause::Aborted))
-    }
-
-    /// Whether the cluster has at least this version, which must be 3 or higher. Only a lower one costs a request.
-    pub async fn has_cluster_version(&self, version: ClusterVersion) -> Result<bool, Error> {
-        self.txn.client().has_version(version).await
     }
 
     /// How far the cluster time is ahead of the wall clocks, in milliseconds.

@@ -17,7 +17,7 @@ use crate::connection::slow_log::ENTRIES_MAX;
 use crate::connection::subcommands::wrong_subcommand;
 use crate::number::parse_integer;
 use crate::reply::Reply;
-use nodenomad_gateway::keyspace_events::flags::{EVENTS_SINCE, EventFlags};
+use nodenomad_gateway::keyspace_events::flags::EventFlags;
 use nodenomad_gateway::{OPERATION_TIMEOUT, ReadPurpose, RequiredPermission};
 use nodenomad_model::access::Verb;
 use nodenomad_model::glob;
@@ -131,10 +131,6 @@ impl Session {
 
     async fn set_event_flags(&self, flags: EventFlags) -> Result<(), Reply> {
         let (host, is_empty) = (&self.gateway.host, flags == EventFlags::default());
-        if host.cluster_version() < EVENTS_SINCE {
-            let refusal = "ERR keyspace notifications need cluster version 3; finish the upgrade first";
-            return if is_empty { Ok(()) } else { Err(Reply::error(refusal)) };
-        }
         let (name, value) = (EVENTS_SETTING.to_owned(), flags.bits().to_string());
         let set =
             admin_request::Body::ConfigSet(ConfigSet { name, value, reset: is_empty, expected_stamp: None });

@@ -28,7 +28,6 @@ use crate::txn::strict_reads;
 use nodenomad_client::{ClusterMap, Error};
 use nodenomad_gateway::{CommandKind, ReadPurpose, SharedWrites};
 use nodenomad_model::key::Database;
-use nodenomad_model::version::{LAYERS_SINCE, SCRIPT_BATCHES_SINCE};
 
 /// The maximum number of commands in one batch, and (below) the maximum size of their arguments.
 pub const BATCH_MAX: usize = 256;
@@ -74,9 +73,7 @@ impl Session {
             && entry.command != Command::Watch
             && BlockingCommand::parse(entry, args).is_none();
         // Client-side caching must invalidate the writes of one script before it tracks the keys of the next.
-        let is_script = entry.kind() == CommandKind::Script
-            && self.tracking.is_none()
-            && self.gateway.host.cluster_version() >= SCRIPT_BATCHES_SINCE;
+        let is_script = entry.kind() == CommandKind::Script && self.tracking.is_none();
         if !(is_key_command || is_script) || !self.is_allowed(entry, args) {
             return None;
         }
@@ -92,7 +89,7 @@ impl Session {
         let after_push = self.first_after_push(&batch.commands);
         let candidates = &batch.commands[..after_push.unwrap_or(batch.commands.len())];
         let mut end = self.first_unshared_write(candidates);
-        if batch.route == Route::Ordinary && self.gateway.host.cluster_version() >= LAYERS_SINCE {
+        if batch.route == Route::Ordinary {
             let map = self.cluster(ReadPurpose::ForCaller).map();
             let shared = &candidates[..end.unwrap_or(candidates.len())];
             end = first_unfit_command(shared, self.database, &map).or(end);

@@ -18,7 +18,6 @@ use super::writer::{Block, Change, Writer};
 use crate::commands::catalog::find;
 use crate::commands::command_docs::full_name;
 use nodenomad_client::Error;
-use nodenomad_model::version::TRANSACTIONS_SINCE;
 
 /// The commands with which replicas, and imports, talk to a server. Applications do not need them.
 const REPLICATION_COMMANDS: [&str; 4] = ["cluster", "psync", "replconf", "sync"];
@@ -27,8 +26,7 @@ pub struct Copied {
     pub tally: Tally,
     /// The number of function libraries that were copied.
     pub libraries: usize,
-    /// The number of keys of the cluster that the source does not have. `None` if they cannot be listed: without the
-    /// permission, or at cluster version 1.
+    /// The number of keys of the cluster that the source does not have. `None` without the permission to list them.
     pub missing: Option<u64>,
     /// How many of them were deleted.
     pub deleted: u64,
@@ -72,7 +70,6 @@ impl Import {
             return Ok(Copied { missing: Some(copied.deleted), ..copied });
         }
         match self.count_older_keys(&writer).await {
-            Err(_) if self.version < TRANSACTIONS_SINCE => Ok(copied),
             Err(Error::Forbidden(_)) => Ok(copied),
             count => Ok(Copied { missing: Some(count?), ..copied }),
         }

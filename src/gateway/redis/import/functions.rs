@@ -10,16 +10,12 @@ use super::target::Import;
 use crate::script::engine::ScriptEngine;
 use crate::script::functions::Library;
 use crate::script::libraries::{Libraries, LoadedLibrary};
-use nodenomad_gateway::function_store::{FunctionStoreError, edit_catalog, read_catalog};
+use nodenomad_gateway::function_store::{edit_catalog, read_catalog};
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::HIDDEN_KEYSPACE_SINCE;
 
 impl Import {
     /// Runs the top level of each library, which declares its functions. Writes nothing.
     async fn load_libraries(&self, codes: &BTreeSet<Bytes>) -> Result<Libraries, ImportError> {
-        if !codes.is_empty() && self.version < HIDDEN_KEYSPACE_SINCE {
-            return Err(ImportError::Functions(FunctionStoreError::NotYet.to_string()));
-        }
         let engine = ScriptEngine::new(self.exec, self.rng.fork(), 0);
         let mut libraries = Libraries::default();
         for code in codes {
@@ -76,9 +72,6 @@ impl Import {
         &self,
         at: Option<Timestamp>,
     ) -> Result<BTreeSet<Bytes>, ImportError> {
-        if self.version < HIDDEN_KEYSPACE_SINCE {
-            return Ok(BTreeSet::new());
-        }
         let libraries =
             Libraries::decode(&read_catalog(&self.client, at).await?).map_err(ImportError::Functions)?;
         Ok(libraries.all().map(|loaded| loaded.library.code.text().clone()).collect())

@@ -14,7 +14,6 @@ use nodenomad_model::data_job::wire::Range;
 use nodenomad_model::data_job::{JobKind, JobRequest};
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::TRANSACTIONS_SINCE;
 
 /// A copy that has passed its checks.
 #[derive(Default)]
@@ -37,12 +36,10 @@ impl Import {
         progress: &mut dyn FnMut(u64),
     ) -> Result<Plan, ImportError> {
         let ImportOptions { overwrites, deletes_missing, skips_undo, .. } = self.options;
-        if self.version >= TRANSACTIONS_SINCE {
-            match self.checkpoint().await {
-                Ok(found) if found.exists() => return Err(ImportError::Unfinished(found.source)),
-                Ok(_) | Err(Error::Forbidden(_)) => {}
-                Err(error) => return Err(error.into()),
-            }
+        match self.checkpoint().await {
+            Ok(found) if found.exists() => return Err(ImportError::Unfinished(found.source)),
+            Ok(_) | Err(Error::Forbidden(_)) => {}
+            Err(error) => return Err(error.into()),
         }
         let mut plan = Plan::default();
         if (deletes_missing || !overwrites) && self.may_have_keys().await? {
@@ -79,7 +76,7 @@ impl Import {
 
     async fn check_deletion_job(&self) -> Result<(), ImportError> {
         // An older meta leader would ignore the timestamp, and delete the imported keys too.
-        if self.version < JobRequest::WRITTEN_UNTIL_SINCE {
+        if !self.client.has_version(JobRequest::WRITTEN_UNTIL_SINCE).await? {
             return Err(ImportError::NoUndo("the job needs cluster version 6".to_owned()));
         }
         let (kind, until) = self.deletion_job();

@@ -15,7 +15,6 @@ use nodenomad_model::bulk::{Kind, Operation, Request, Span};
 use nodenomad_model::class::{Storage, Writes};
 use nodenomad_model::key::{Database, KeyRange, VALUE_MAX_BYTES};
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::{ClusterVersion, TRANSACTIONS_SINCE};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::rng::Rng;
 
@@ -40,7 +39,6 @@ pub struct Import {
     pub(super) options: ImportOptions,
     pub(super) exec: Exec,
     pub(super) rng: Rng,
-    pub(super) version: ClusterVersion,
     pub(super) clock: Clock,
     /// Every transaction of this run has a later timestamp.
     pub(super) started_at: Timestamp,
@@ -56,23 +54,18 @@ impl Import {
         exec: Exec,
         rng: Rng,
     ) -> Result<Import, Error> {
-        let version = client.cluster_version().await?.unwrap_or(ClusterVersion::FIRST);
         // Without the permission to read the settings, a lower limit shows when a write is refused.
         let settings = client.config().await.map(|config| config.settings).unwrap_or_default();
         let limit = settings.into_iter().find(|it| it.name == "value_max_bytes").and_then(|it| it.value);
         let value_max_bytes = limit.and_then(|limit| limit.parse().ok()).unwrap_or(VALUE_MAX_BYTES);
         let at = Instant::now();
-        let started_at = match version >= TRANSACTIONS_SINCE {
-            true => client.fresh_snapshot().await?.at(),
-            false => Timestamp(client.status().await?.now),
-        };
+        let started_at = client.fresh_snapshot().await?.at();
         Ok(Import {
             client: client.database(Database::default()),
             scope: Scope { database, value_max_bytes },
             options: ImportOptions::default(),
             exec,
             rng,
-            version,
             clock: Clock { at, ms: started_at.ms() + client.step_after(started_at.ms()).ms },
             started_at,
             effects: Effects::default(),
@@ -91,11 +84,8 @@ impl Import {
         Checkpoint::read(&self.client.begin()).await
     }
 
-    /// Whether the key is written in a transaction. Its class or the cluster version can rule that out in database 0.
+    /// Whether the key is written in a transaction. Its class can rule that out in database 0.
     pub(super) fn is_transactional(&self, database: Database, name: &[u8]) -> bool {
-        if self.version < TRANSACTIONS_SINCE {
-            return database != Database::default();
-        }
         let classes = self.client.classes();
         let class = database.key(name).ok().map(|key| classes.of(&key));
         class.is_none_or(|class| class.storage != Storage::Memory && class.writes != Writes::Available)

@@ -39,7 +39,6 @@ use crate::values::dump::element::{self, Element};
 use nodenomad_client::{BatchOperation, Error, Row, Txn};
 use nodenomad_model::key::Database;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::{CONSUMER_GROUPS_SINCE, ClusterVersion, FIELD_EXPIRY_SINCE};
 use nodenomad_net::compile_once;
 
 /// A fenced writer waits this long for a cluster that does not respond, and (below) this long between its attempts.
@@ -302,7 +301,7 @@ impl<'a> Writer<'a> {
                         if keeps_values && piece.is_first {
                             self.import.check_late_write(piece, &mut keyspace).await?;
                         }
-                        write_piece(piece, self.import.version, &mut keyspace).await?;
+                        write_piece(piece, &mut keyspace).await?;
                     }
                     Change::Delete(_, key) => keyspace.delete(key),
                     Change::Command(_, args) => run_command(args, &mut keyspace).await?,
@@ -346,21 +345,9 @@ async fn read_ahead(changes: &[&Change], keeps_values: bool, keyspace: &mut Keys
     keyspace.read_ahead(&lookups).await
 }
 
-async fn write_piece(
-    piece: &Piece,
-    version: ClusterVersion,
-    keyspace: &mut Keyspace,
-) -> Result<(), ImportError> {
+async fn write_piece(piece: &Piece, keyspace: &mut Keyspace) -> Result<(), ImportError> {
     let Piece { key, elements, is_first, expires_at_ms, .. } = piece;
     let refused = |why: String| ImportError::Key { key: key.clone(), why };
-    let needed = |element: &Element| match element {
-        Element::Group { .. } => Some(("consumer groups", CONSUMER_GROUPS_SINCE)),
-        Element::Field(_, _, Some(_)) => Some(("expiring fields", FIELD_EXPIRY_SINCE)),
-        _ => None,
-    };
-    if let Some((feature, since)) = elements.iter().filter_map(needed).find(|(_, since)| version < *since) {
-        return Err(refused(format!("{feature} need cluster version {since}")));
-    }
     let written = keyspace.run_direct(|keys| match *is_first {
         true => element::replace(keys, key, elements, *expires_at_ms),
         false => element::append(keys, key, elements),

@@ -93,7 +93,6 @@ impl From<FunctionStoreError> for FunctionError {
         match error {
             FunctionStoreError::Cluster(error) => FunctionError::Cluster(error),
             FunctionStoreError::Denied => format!("NOPERM {error}").into(),
-            FunctionStoreError::NotYet => format!("ERR {error}").into(),
         }
     }
 }

@@ -9,7 +9,6 @@ use prost::{Message, Oneof};
 
 use nodenomad_gateway::{Caller, Host};
 use nodenomad_model::id::NodeId;
-use nodenomad_model::version::BARRIERS_SINCE;
 
 #[derive(Message)]
 pub struct Barrier {
@@ -65,7 +64,7 @@ pub async fn wait(
     nodes: Vec<NodeId>,
     condition: Condition,
 ) -> Vec<BarrierReply> {
-    if nodes.is_empty() || host.cluster_version() < BARRIERS_SINCE {
+    if nodes.is_empty() {
         return Vec::new();
     }
     let request = Bytes::from(Barrier { condition: Some(condition) }.encode_to_vec());

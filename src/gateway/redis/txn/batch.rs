@@ -23,7 +23,6 @@ use nodenomad_client::{Client, Draft, Error, Txn};
 use nodenomad_gateway::memory::Exhausted;
 use nodenomad_gateway::{Host, ReadPurpose, SharedWrites, page_gc};
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::{ABSOLUTE_EXPIRY_SINCE, LAYERS_SINCE};
 use nodenomad_model::wire::Owner;
 use nodenomad_net::rng::Rng;
 
@@ -193,8 +192,6 @@ impl BatchRunner {
     /// Executes the next batch of a queue, without committing it.
     pub(super) async fn prepare(&self, jobs: &[Job], history: &QueueHistory) -> Result<Executed, Error> {
         let (client, mut plan) = (client_for(jobs), history.plan());
-        // In an older cluster, an old snapshot would lengthen the TTL of every row that is written.
-        plan.speculates &= self.host.cluster_version() >= ABSOLUTE_EXPIRY_SINCE;
         if plan.speculates {
             match self.execute(jobs, client.resume(Draft::at(plan.base.at)), Some(&plan)).await {
                 Ok(executed) if executed.report.rows.is_some() => return Ok(executed),
@@ -217,9 +214,7 @@ impl BatchRunner {
         if jobs.len() > 1 || plan.is_some_and(|plan| plan.speculates || plan.reads_ahead) {
             prefetch(jobs, &mut keyspace, plan).await?;
         }
-        if self.host.cluster_version() >= LAYERS_SINCE {
-            keyspace.keep_versions();
-        }
+        keyspace.keep_versions();
         keyspace.script_time_slice = (jobs.len() > 1).then_some(2 * LONG_SCRIPT);
         let mut outcomes = Vec::with_capacity(jobs.len());
         let mut shared = if jobs.len() > 1 { SharedWrites::new(&jobs[0].caller) } else { None };

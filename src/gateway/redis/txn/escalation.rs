@@ -182,11 +182,7 @@ impl Redirects {
     fn follow(&self, notice: &KeyNotice) -> Option<bool> {
         let database = Database::new(u8::try_from(notice.database).ok()?)?;
         let key = database.key(&notice.key).ok()?;
-        let target = match notice.more.first() {
-            Some(name) => Target { node: NodeId(notice.node), key: database.key(name).ok()? },
-            // Release 0.4.0 names no queue.
-            None => Target { node: self.host.leader_of(&key)?, key: key.clone() },
-        };
+        let target = Target { node: NodeId(notice.node), key: database.key(notice.more.first()?).ok()? };
         let took = Duration::from_micros(notice.waited_us.first().copied().unwrap_or(0));
         let until = Instant::now() + REDIRECT_FOR + (3 * took).min(RETRY_TIME_MAX);
         let scope = if notice.came { self.shard_scope(&key)? } else { Scope::Key(key) };

@@ -45,7 +45,7 @@ use crate::txn::batch::{BatchRunner, LONG_SCRIPT, may_be_job_specific};
 use crate::txn::commit_order::CommitOrder;
 use crate::txn::escalation::{Escalation, Isolation, Redirects, Target, contended_name};
 use crate::txn::forwarding::executor::{Executor, ForwardedJobs};
-use crate::txn::forwarding::origin::{Origin, is_selective_read};
+use crate::txn::forwarding::origin::{Origin, is_portable, is_selective_read};
 use crate::txn::job::{Job, JobOutcome};
 use crate::txn::speculation::{QueueHistory, RowBudget};
 use crate::txn::strict_reads;
@@ -54,7 +54,6 @@ use nodenomad_client::{Cause, Error};
 use nodenomad_gateway::{Caller, Host};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::{Database, Key};
-use nodenomad_model::version::JOBS_AT_LEADER_SINCE;
 use nodenomad_net::rng::Rng;
 
 /// A queue is removed after it has been idle for this long.
@@ -154,9 +153,9 @@ impl Scheduler {
         if let Some(outcome) = self.runner.try_small_read(job).await? {
             return Ok(outcome);
         }
-        let key = key.filter(|_| is_selective_read(job) && self.always_forwards());
+        let key = key.filter(|_| is_selective_read(job));
         let target = key.map(|key| self.leader_for(key)).filter(|target| target.node != self.host.node());
-        if let Some(target) = target.filter(|_| self.origin.is_portable(job) && !spans_shards(job)) {
+        if let Some(target) = target.filter(|_| is_portable(job) && !spans_shards(job)) {
             match self.submit(target, job, Isolation::default()).await {
                 None | Some(Err(Error::Conflict(_))) => {}
                 Some(result) => return result,
@@ -171,11 +170,11 @@ impl Scheduler {
         let mut is_pinned = !job.may_write();
         let local = Target { node: self.host.node(), key };
         loop {
-            is_pinned |= !self.origin.is_portable(job);
+            is_pinned |= !is_portable(job);
             let target = match self.redirects.find_for(job) {
                 Some(target) if is_pinned => Target { node: local.node, ..target },
                 Some(target) if !self.origin.avoids(target.node) => target,
-                _ if is_pinned || escalation.conflicts == 0 && !self.always_forwards() => local.clone(),
+                _ if is_pinned => local.clone(),
                 _ => self.leader_for(&local.key),
             };
             let began = Instant::now();
@@ -204,11 +203,6 @@ impl Scheduler {
         }
     }
 
-    /// A leader of an earlier release orders only the jobs on one key, so it gets only jobs that have conflicted.
-    fn always_forwards(&self) -> bool {
-        self.host.cluster_version() >= JOBS_AT_LEADER_SINCE
-    }
-
     /// Without a leader that responds, this node runs the job, whose requests then trigger the failover.
     fn leader_for(&self, key: &Key) -> Target {
         let leader = self.host.leader_of(key).filter(|leader| !self.origin.avoids(*leader));
@@ -227,7 +221,7 @@ impl Scheduler {
         job: Job,
     ) -> BoxFuture<'_, JobResult> {
         Box::pin(async move {
-            if target.node != self.host.node() && !self.origin.is_portable(&job) {
+            if target.node != self.host.node() && !is_portable(&job) {
                 return None;
             }
             for _ in 0..PLAIN_WRITE_ATTEMPTS {

@@ -12,14 +12,11 @@ use nodenomad_client::ClusterMap;
 use nodenomad_gateway::Host;
 use nodenomad_model::config::added::STRICT_READS;
 use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::version::STRICT_READS_SINCE;
 
 /// Whether the job needs validation if it spans shards and writes nothing.
 pub fn applies_to(job: &Job, host: &Host) -> bool {
     match &job.commands[..] {
-        [(Command::Mget | Command::Exists, args)] => {
-            args.len() > 2 && host.cluster_version() >= STRICT_READS_SINCE
-        }
+        [(Command::Mget | Command::Exists, args)] => args.len() > 2,
         // A round that writes nothing has no replies.
         _ => job.round.is_none() && is_enabled_for_all(host),
     }

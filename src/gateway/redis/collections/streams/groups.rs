@@ -5,7 +5,6 @@ use bytes::Bytes;
 use super::{parse_id, subcommand_syntax_error};
 use crate::collections::arguments::{integer_arg, is_keyword, unknown_subcommand};
 use crate::collections::view::{CommandError, WriteBuffer};
-use crate::command_table::{Command, CommandEntry};
 use crate::error_replies::wrong_arity;
 use crate::reply::Reply;
 use nodenomad_model::collection::Collection;
@@ -20,11 +19,6 @@ pub const DELIVERED_MAX: u64 = 20_000;
 const SEEN_RESOLUTION_MS: u64 = 1000;
 const NO_STREAM: &str = "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to \
                          use the MKSTREAM option to create an empty stream automatically.";
-
-/// Whether the command creates a group, which needs a cluster version that can store groups.
-pub fn creates_group(entry: &CommandEntry, args: &[Bytes]) -> bool {
-    entry.command == Command::Xgroup && is_keyword(&args[1], "CREATE")
-}
 
 /// Opens a stream and one of its groups. `context` ends the error text if either is missing.
 pub(super) fn open_group<'k>(

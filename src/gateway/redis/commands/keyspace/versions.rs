@@ -45,7 +45,7 @@ impl VersionLog {
 }
 
 impl Keyspace {
-    /// Makes the transaction keep the writes of each unit. The cluster must support layers.
+    /// Makes the transaction keep the writes of each unit.
     pub fn keep_versions(&mut self) {
         self.versions.is_enabled = true;
     }

@@ -28,7 +28,6 @@ use nodenomad_gateway::{Caller, Host};
 use nodenomad_model::id::NodeId;
 use nodenomad_model::key::Key;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::{FORWARDED_EVENTS_SINCE, JOBS_AT_LEADER_SINCE};
 use nodenomad_net::fault::{Point, fault};
 use nodenomad_net::wire::FailureCode;
 
@@ -40,6 +39,11 @@ const AVOID_IF_LATE_FOR: Duration = Duration::from_secs(10);
 const PERMIT_TIMEOUT: Duration = Duration::from_millis(250);
 /// A finished batch is reported with the next request, or after this long.
 const REPORT_AFTER: Duration = Duration::from_millis(20);
+
+/// Whether another node can execute a job.
+pub fn is_portable(job: &Job) -> bool {
+    job.scripts.as_ref().is_none_or(ScriptPlan::is_portable) && job.bytes() <= ARGUMENTS_MAX_BYTES
+}
 
 /// Forwards batches of jobs to other nodes.
 pub struct Origin {
@@ -63,15 +67,6 @@ impl Origin {
             avoided_until: Mutex::default(),
             unreported: Mutex::default(),
         })
-    }
-
-    /// Whether another node can execute a job.
-    pub fn is_portable(&self, job: &Job) -> bool {
-        (job.journal.is_none() || self.host.cluster_version() >= FORWARDED_EVENTS_SINCE)
-            && job.scripts.as_ref().is_none_or(ScriptPlan::is_portable)
-            && (!job.scripts.as_ref().is_some_and(ScriptPlan::uses_undeclared_keys)
-                || self.host.cluster_version() >= JOBS_AT_LEADER_SINCE)
-            && job.bytes() <= ARGUMENTS_MAX_BYTES
     }
 
     /// Whether this node currently forwards no jobs to `node`.

@@ -33,7 +33,7 @@ pub fn payload(payload: &Bytes) -> Result<Vec<Element>, CommandError> {
     Ok(elements)
 }
 
-pub fn is_stream(encoding: u8) -> bool {
+fn is_stream(encoding: u8) -> bool {
     matches!(
         encoding,
         rdb::STREAM_5_0 | rdb::STREAM_7_0 | rdb::STREAM_7_2 | rdb::STREAM_8_6 | rdb::STREAM_8_8

@@ -20,14 +20,8 @@ use bytes::Bytes;
 
 use crate::collections::arguments::{integer_arg, syntax_error};
 use crate::collections::view::{CommandError, WriteBuffer};
-use crate::command_table::{Command, CommandEntry};
 use crate::reply::Reply;
 use nodenomad_model::cluster_time::PendingStep;
-
-/// Whether the command is a `RESTORE` of a stream, which may have consumer groups.
-pub fn restores_stream(entry: &CommandEntry, args: &[Bytes]) -> bool {
-    entry.command == Command::Restore && args[3].first().copied().is_some_and(decode::is_stream)
-}
 
 /// `DUMP key`
 pub fn dump(args: &[Bytes], keys: &WriteBuffer) -> Result<Reply, CommandError> {

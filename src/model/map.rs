@@ -319,7 +319,7 @@ impl ShardMap {
 
     /// Returns the cluster version, which determines the behavior and the formats that all members use.
     pub fn cluster_version(&self) -> ClusterVersion {
-        ClusterVersion::from_wire(self.cluster_version.version)
+        ClusterVersion::of_cluster(&self.cluster_version)
     }
 
     /// Returns true if the cluster version is pinned until an administrator releases it.

@@ -52,8 +52,9 @@ use super::wire;
 /// The cluster versions that this release supports. A change that older releases would evaluate or read
 /// differently starts here, by raising `highest`. The new behavior is then enabled only by the shard's
 /// version (for log entries) or the cluster's version (for everything else).
-pub const SUPPORTED: VersionRange =
-    VersionRange { lowest: ClusterVersion::FIRST, highest: ClusterVersion(6) };
+///
+/// A running cluster has at least the version `lowest`. Stored log entries, shard states and files can have any lower one.
+pub const SUPPORTED: VersionRange = VersionRange { lowest: ClusterVersion(5), highest: ClusterVersion(6) };
 
 /// From this version on, transactions are supported ([`super::txn`]): their steps in log entries, and their
 /// state on shards.
@@ -304,6 +305,12 @@ impl ClusterVersion {
         ClusterVersion(stored.max(1))
     }
 
+    /// Returns the version of a running cluster that has stored `record`. A cluster that was stopped at a version below the
+    /// supported ones resumes at the lowest of them. Log entries and shard states keep their own version instead.
+    pub fn of_cluster(record: &wire::VersionRecord) -> ClusterVersion {
+        ClusterVersion(record.version).max(SUPPORTED.lowest)
+    }
+
     /// Returns the stored form. The first version is encoded as 0, which protobuf omits, so the bytes are
     /// identical to those that version 1 programs write.
     pub fn to_wire(self) -> u32 {
@@ -412,6 +419,13 @@ mod tests {
             upgrade_stage(ClusterVersion::FIRST, false, [(NodeId(1), no_longer_1)]),
             UpgradeStage::Newest
         );
+    }
+
+    #[test]
+    fn only_the_version_of_a_cluster_has_a_floor() {
+        let of_cluster = |version| ClusterVersion::of_cluster(&wire::VersionRecord { version, held: true }).0;
+        assert_eq!([0, 1, 4, 5, 6, 7].map(of_cluster), [5, 5, 5, 5, 6, 7]);
+        assert_eq!(ClusterVersion::from_wire(4), ClusterVersion(4));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! program supports.
 //!
 //! The node learns the version from the cluster metadata, from log entries or from files, whichever it sees
-//! first. The version never decreases. An unsupported version stops the node
+//! first. The version starts at the lowest supported one, and never decreases. An unsupported version stops the node
 //! ([`VersionTracker::wait_until_unsupported`]), because the node could misinterpret data that other nodes
 //! have written.
 
@@ -37,7 +37,7 @@ pub struct UnsupportedVersion {
 impl VersionTracker {
     /// Creates a tracker for a program that supports the given versions.
     pub fn new(supported: VersionRange) -> VersionTracker {
-        let known = SharedVersion { cluster: AtomicU32::new(ClusterVersion::FIRST.0), raised: Notify::new() };
+        let known = SharedVersion { cluster: AtomicU32::new(supported.lowest.0), raised: Notify::new() };
         VersionTracker { supported, known: Arc::new(known) }
     }
 

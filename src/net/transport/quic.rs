@@ -50,7 +50,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 
 pub use endpoint::{UNKNOWN, Windows, windows};
-pub use tls::now_ms;
+pub use tls::{PeerProtocols, now_ms};
 
 use super::{
     Address, CONNECT_TIMEOUT_MS, Class, ConnectError, Connection, IDLE_TIMEOUT_MS, MemberLocator, Peer, Pipe,
@@ -157,6 +157,7 @@ pub struct QuicTransport {
     /// The task that reports closed ports. It holds the socket, so it must end with the transport.
     error_reader: OnceLock<JoinHandle<()>>,
     dialer: ArcSwap<tls::Dialer>,
+    protocols: PeerProtocols,
     /// Set if the transport listens.
     server: Option<TunnelServer>,
     fallback: Option<Arc<Fallback>>,
@@ -176,21 +177,36 @@ impl QuicTransport {
         security: Security,
         exec: Exec,
     ) -> Result<QuicTransport, BindError> {
-        if let (Some(address), Security::Insecure { .. }) = (listen, &security)
+        QuicTransport::bind_member(listen, &security, PeerProtocols::All, exec)
+    }
+
+    /// Like [`QuicTransport::bind`], for a member that may have to exclude the members of earlier releases.
+    pub fn bind_member(
+        listen: Option<SocketAddr>,
+        security: &Security,
+        protocols: PeerProtocols,
+        exec: Exec,
+    ) -> Result<QuicTransport, BindError> {
+        if let (Some(address), Security::Insecure { .. }) = (listen, security)
             && !address.ip().is_loopback()
         {
             return Err(BindError::NotLoopback(address));
         }
-        QuicTransport::bind_with(listen, tls::Tls::new(&security)?, exec)
+        QuicTransport::bind_with(listen, tls::Tls::new(security, protocols)?, protocols, exec)
     }
 
     /// Binds a socket for [`Class::Join`] connections between nodes that have no CA in common. Unlike all other
     /// transports, this one authenticates no peer: the caller must do so with [`Connection::channel_binding`].
     pub fn bind_anonymous(listen: Option<SocketAddr>, exec: Exec) -> Result<QuicTransport, BindError> {
-        QuicTransport::bind_with(listen, tls::Tls::anonymous()?, exec)
+        QuicTransport::bind_with(listen, tls::Tls::anonymous()?, PeerProtocols::All, exec)
     }
 
-    fn bind_with(listen: Option<SocketAddr>, tls: tls::Tls, exec: Exec) -> Result<QuicTransport, BindError> {
+    fn bind_with(
+        listen: Option<SocketAddr>,
+        tls: tls::Tls,
+        protocols: PeerProtocols,
+        exec: Exec,
+    ) -> Result<QuicTransport, BindError> {
         let server = match (listen, tls.server) {
             (None, _) => None,
             (Some(_), None) => return Err(BindError::CannotListen),
@@ -219,6 +235,7 @@ impl QuicTransport {
             socket,
             error_reader: OnceLock::new(),
             dialer,
+            protocols,
             server,
             fallback: None,
             key_checker,
@@ -244,7 +261,7 @@ impl QuicTransport {
     pub fn set_identity(&self, identity: &Identity, trust: &Trust) -> Result<(), BindError> {
         let known = self.dialer.load().cluster_id.clone();
         let cluster_id = known.map_or_else(|| identity.peer().map(|(cluster_id, _)| cluster_id), Ok)?;
-        let tls = tls::Tls::mutual(identity, &cluster_id, trust)?;
+        let tls = tls::Tls::mutual(identity, &cluster_id, trust, self.protocols)?;
         if let (Some(server), Some(crypto)) = (&self.server, tls.server) {
             // Keep the rest of the configuration, especially the key for retry tokens, because some tokens
             // may be in flight.
@@ -256,6 +273,24 @@ impl QuicTransport {
         self.dialer.store(tls.dialer);
         Ok(())
     }
+
+    /// Returns true if `node` authenticates itself at `address`, and [`PeerProtocols::Current`] would exclude it.
+    pub async fn finds_earlier_release(&self, node: NodeId, address: &Address) -> bool {
+        let dialed = self.attempt(address, Class::Control, Some(node)).over_udp().await;
+        dialed.is_ok_and(|dialed| tls::has_previous_protocol(&dialed.connection))
+    }
+
+    fn attempt(&self, to: &Address, class: Class, expect: Option<NodeId>) -> Attempt {
+        Attempt {
+            endpoint: self.endpoint.clone(),
+            v6: self.local_addr.is_ipv6(),
+            dialer: self.dialer.load_full(),
+            key_checker: Arc::clone(&self.key_checker),
+            to: to.clone(),
+            class,
+            expect,
+        }
+    }
 }
 
 impl Transport for QuicTransport {
@@ -265,15 +300,7 @@ impl Transport for QuicTransport {
         class: Class,
         expect: Option<NodeId>,
     ) -> BoxFuture<'static, Result<Arc<dyn Connection>, ConnectError>> {
-        let attempt = Attempt {
-            endpoint: self.endpoint.clone(),
-            v6: self.local_addr.is_ipv6(),
-            dialer: self.dialer.load_full(),
-            key_checker: Arc::clone(&self.key_checker),
-            to: to.clone(),
-            class,
-            expect,
-        };
+        let attempt = self.attempt(to, class, expect);
         let fallback = self.fallback.clone();
         Box::pin(async move {
             let dialed = match fallback {

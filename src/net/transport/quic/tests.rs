@@ -226,6 +226,55 @@ async fn bytes_are_counted_both_ways() {
     assert!((1..BYTES as u64 / 4).contains(&node.counts().received_bytes.get()), "acknowledgements");
 }
 
+/// Creates a member that has only the protocol of release 0.5.0 for control connections.
+fn previous_release(identity: &Identity) -> QuicTransport {
+    let (provider, trust) = (crate::tls::provider(), Trust::default());
+    let (roots, chain) = (crate::tls::roots(identity, &trust).unwrap(), crate::tls::chain(identity, &trust));
+    let mut server = crate::tls::server(&provider, Arc::clone(&roots), &chain, identity).unwrap();
+    let client = rustls::ClientConfig::builder_with_provider(provider)
+        .with_protocol_versions(&[&rustls::version::TLS13]);
+    let client = client.unwrap().with_root_certificates(roots);
+    let mut client = client.with_client_auth_cert(chain, crate::tls::key(identity)).unwrap();
+    server.alpn_protocols = vec![b"nn-peer-control/1".to_vec()];
+    client.alpn_protocols.clone_from(&server.alpn_protocols);
+    let configs =
+        [(Class::Control, endpoint::client_config(client.try_into().unwrap(), Class::Control))].into();
+    let dialer = Arc::new(tls::Dialer { configs, loopback_only: false, cluster_id: Some("blue".to_owned()) });
+    let tls = tls::Tls { server: Some(server.try_into().unwrap()), dialer, reset_seed: None };
+    QuicTransport::bind_with(Some(loopback()), tls, PeerProtocols::All, Exec::Threads).unwrap()
+}
+
+#[tokio::test]
+async fn current_protocols_exclude_only_members_of_earlier_releases() {
+    let Server { authority, transport: ordinary } = Server::new();
+    let node = |id| authority.issue_node(NodeId(id), now_ms()).unwrap();
+    let (previous, identity) = (previous_release(&node(2)), node(3));
+    let security = mutual(identity.clone());
+    let fenced =
+        QuicTransport::bind_member(Some(loopback()), &security, PeerProtocols::Current, Exec::Threads)
+            .unwrap();
+    // The second round follows a renewal of the certificate.
+    for _ in 0..2 {
+        for (from, to) in [(&fenced, &previous), (&previous, &fenced)] {
+            assert!(refused(dial(from, to, Class::Control).await).contains("different protocol version"));
+        }
+        fenced.set_identity(&identity, &Trust::default()).unwrap();
+    }
+    for other in [&fenced, &previous] {
+        dial(&ordinary, other, Class::Control).await.unwrap();
+        dial(other, &ordinary, Class::Control).await.unwrap();
+    }
+    let client = dialer(mutual(authority.issue_client("ann", now_ms()).unwrap()));
+    dial(&client, &fenced, Class::Client).await.unwrap();
+
+    assert!(ordinary.finds_earlier_release(NodeId(2), &address(&previous)).await);
+    assert!(!ordinary.finds_earlier_release(NodeId(3), &address(&fenced)).await);
+    assert!(
+        !ordinary.finds_earlier_release(NodeId(3), &address(&previous)).await,
+        "another node has the address"
+    );
+}
+
 #[tokio::test]
 async fn peer_without_a_certificate_can_only_join() {
     let server = Server::new();

@@ -25,12 +25,36 @@ use nodenomad_model::id::NodeId;
 
 /// The ALPN protocol of each class. Its version number is increased for incompatible protocol changes.
 const PROTOCOLS: [(Class, &[u8]); 5] = [
-    (Class::Control, b"nn-peer-control/1"),
-    (Class::Append, b"nn-peer-append/1"),
-    (Class::Bulk, b"nn-peer-bulk/1"),
+    (Class::Control, b"nn-peer-control/2"),
+    (Class::Append, b"nn-peer-append/2"),
+    (Class::Bulk, b"nn-peer-bulk/2"),
     (Class::Client, b"nn-client/1"),
     (Class::Join, b"nn-join/1"),
 ];
+/// The protocols between members of releases up to 0.5.0. They carry the same messages as their successors.
+const PREVIOUS_PROTOCOLS: [(Class, &[u8]); 3] = [
+    (Class::Control, b"nn-peer-control/1"),
+    (Class::Append, b"nn-peer-append/1"),
+    (Class::Bulk, b"nn-peer-bulk/1"),
+];
+
+/// The members with which a transport connects. It does not restrict clients or joining nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PeerProtocols {
+    /// Also members that run release 0.5.0 or an earlier one.
+    All,
+    /// Only members that run a later release.
+    Current,
+}
+
+impl PeerProtocols {
+    /// Returns the ALPN protocols of the selected classes, in order of preference.
+    fn names(self, classes: impl Fn(Class) -> bool) -> Vec<Vec<u8>> {
+        let previous = PREVIOUS_PROTOCOLS.iter().filter(|_| self == PeerProtocols::All);
+        let selected = PROTOCOLS.iter().chain(previous).filter(|(class, _)| classes(*class));
+        selected.map(|(_, alpn)| alpn.to_vec()).collect()
+    }
+}
 
 /// The cluster ID in the certificates of insecure mode.
 const INSECURE_CLUSTER: &str = "insecure";
@@ -53,29 +77,41 @@ pub(super) struct Dialer {
 }
 
 impl Tls {
-    pub(super) fn new(security: &Security) -> Result<Tls, BindError> {
+    pub(super) fn new(security: &Security, protocols: PeerProtocols) -> Result<Tls, BindError> {
         match security {
-            Security::Mutual { identity, cluster_id } => Tls::mutual(identity, cluster_id, &Trust::default()),
+            Security::Mutual { identity, cluster_id } => {
+                Tls::mutual(identity, cluster_id, &Trust::default(), protocols)
+            }
             Security::JoinOnly { expect_ca_fingerprint } => {
                 Tls::pinned(expect_ca_fingerprint, |class| class == Class::Join)
             }
-            Security::Insecure { claim } => Tls::insecure(claim),
+            Security::Insecure { claim } => Tls::insecure(claim, protocols),
         }
     }
 
-    pub(super) fn mutual(identity: &Identity, cluster_id: &str, trust: &Trust) -> Result<Tls, BindError> {
+    pub(super) fn mutual(
+        identity: &Identity,
+        cluster_id: &str,
+        trust: &Trust,
+        protocols: PeerProtocols,
+    ) -> Result<Tls, BindError> {
         identity::peer_from_certificate(&identity.cert_der, cluster_id)?;
         let (provider, roots, chain) = (provider(), tls::roots(identity, trust)?, chain(identity, trust));
-        let server = quic_server_config(tls::server(&provider, Arc::clone(&roots), &chain, identity)?)?;
-        let configs = clients_for(&PROTOCOLS, |class| {
-            let client = client_builder(&provider)?.with_root_certificates(Arc::clone(&roots));
-            match class {
-                // Connect without a certificate, because this class is used to renew a certificate that may
-                // have expired.
-                Class::Join => Ok(client.with_no_client_auth()),
-                _ => client.with_client_auth_cert(chain.clone(), key(identity)),
-            }
-        })?;
+        let server =
+            quic_server_config(tls::server(&provider, Arc::clone(&roots), &chain, identity)?, protocols)?;
+        let configs = clients_for(
+            protocols,
+            |_| true,
+            |class| {
+                let client = client_builder(&provider)?.with_root_certificates(Arc::clone(&roots));
+                match class {
+                    // Connect without a certificate, because this class is used to renew a certificate that may
+                    // have expired.
+                    Class::Join => Ok(client.with_no_client_auth()),
+                    _ => client.with_client_auth_cert(chain.clone(), key(identity)),
+                }
+            },
+        )?;
         let cluster_id = Some(cluster_id.to_owned());
         let dialer = Arc::new(Dialer { configs, loopback_only: false, cluster_id });
         let reset_seed = blake3::derive_key("nodenomad quic stateless reset", &identity.key_der);
@@ -88,7 +124,7 @@ impl Tls {
         let policy = ServerPolicy::PinnedCa { fingerprint: fingerprint.to_owned() };
         let verifier: Arc<dyn ServerCertVerifier> =
             Arc::new(ServerVerifier { policy, provider: Arc::clone(&provider) });
-        let configs = clients_for(PROTOCOLS.iter().filter(|(class, _)| classes(*class)), |_| {
+        let configs = clients_for(PeerProtocols::All, classes, |_| {
             let client = client_builder(&provider)?.dangerous();
             Ok(client.with_custom_certificate_verifier(Arc::clone(&verifier)).with_no_client_auth())
         })?;
@@ -105,15 +141,19 @@ impl Tls {
         let server = tls::server_for(&provider, Arc::new(NoClientAuth), &chain, &identity)?;
         let any_server: Arc<dyn ServerCertVerifier> =
             Arc::new(ServerVerifier { policy: ServerPolicy::AcceptAny, provider: Arc::clone(&provider) });
-        let configs = clients_for(PROTOCOLS.iter().filter(|(class, _)| *class == Class::Join), |_| {
-            let client = client_builder(&provider)?.dangerous();
-            Ok(client.with_custom_certificate_verifier(Arc::clone(&any_server)).with_no_client_auth())
-        })?;
+        let configs = clients_for(
+            PeerProtocols::All,
+            |class| class == Class::Join,
+            |_| {
+                let client = client_builder(&provider)?.dangerous();
+                Ok(client.with_custom_certificate_verifier(Arc::clone(&any_server)).with_no_client_auth())
+            },
+        )?;
         let dialer = Arc::new(Dialer { configs, loopback_only: false, cluster_id: None });
-        Ok(Tls { server: Some(quic_server_config(server)?), dialer, reset_seed: None })
+        Ok(Tls { server: Some(quic_server_config(server, PeerProtocols::All)?), dialer, reset_seed: None })
     }
 
-    fn insecure(claim: &Peer) -> Result<Tls, BindError> {
+    fn insecure(claim: &Peer, protocols: PeerProtocols) -> Result<Tls, BindError> {
         let provider = provider();
         // The validity dates are never checked in insecure mode.
         let throwaway = Authority::create(INSECURE_CLUSTER, 0)?;
@@ -129,15 +169,19 @@ impl Tls {
             Peer::Node(_) => {
                 let any_client = Arc::new(AcceptAnyClient { provider: Arc::clone(&provider) });
                 let config = tls::server_for(&provider, any_client, &chain, &identity)?;
-                Some(quic_server_config(config)?)
+                Some(quic_server_config(config, protocols)?)
             }
             Peer::Client(_) | Peer::Stranger => None,
         };
-        let configs = clients_for(&PROTOCOLS, |_| {
-            let client = client_builder(&provider)?.dangerous();
-            let client = client.with_custom_certificate_verifier(Arc::clone(&any_server));
-            client.with_client_auth_cert(chain.clone(), key(&identity))
-        })?;
+        let configs = clients_for(
+            protocols,
+            |_| true,
+            |_| {
+                let client = client_builder(&provider)?.dangerous();
+                let client = client.with_custom_certificate_verifier(Arc::clone(&any_server));
+                client.with_client_auth_cert(chain.clone(), key(&identity))
+            },
+        )?;
         let cluster_id = Some(INSECURE_CLUSTER.to_owned());
         Ok(Tls {
             server,
@@ -170,9 +214,17 @@ impl Dialer {
 
 /// Returns the class that the connection's ALPN protocol selects.
 pub(super) fn class(connection: &quinn::Connection) -> Option<Class> {
-    let data = connection.handshake_data()?.downcast::<quinn::crypto::rustls::HandshakeData>().ok()?;
-    let protocol = data.protocol?;
-    PROTOCOLS.iter().find(|(_, alpn)| *alpn == protocol).map(|(class, _)| *class)
+    let protocol = protocol(connection)?;
+    PROTOCOLS.iter().chain(&PREVIOUS_PROTOCOLS).find(|(_, alpn)| *alpn == protocol).map(|(class, _)| *class)
+}
+
+/// Returns true if the connection has one of the [`PREVIOUS_PROTOCOLS`].
+pub(super) fn has_previous_protocol(connection: &quinn::Connection) -> bool {
+    protocol(connection).is_some_and(|protocol| PREVIOUS_PROTOCOLS.iter().any(|(_, alpn)| *alpn == protocol))
+}
+
+fn protocol(connection: &quinn::Connection) -> Option<Vec<u8>> {
+    connection.handshake_data()?.downcast::<quinn::crypto::rustls::HandshakeData>().ok()?.protocol
 }
 
 /// Returns the time against which TLS validates certificates, in milliseconds since 1970.
@@ -181,8 +233,11 @@ pub fn now_ms() -> u64 {
 }
 
 /// Creates a server configuration that accepts connections of all classes.
-fn quic_server_config(mut config: rustls::ServerConfig) -> Result<QuicServerConfig, Error> {
-    config.alpn_protocols = PROTOCOLS.iter().map(|(_, alpn)| alpn.to_vec()).collect();
+fn quic_server_config(
+    mut config: rustls::ServerConfig,
+    protocols: PeerProtocols,
+) -> Result<QuicServerConfig, Error> {
+    config.alpn_protocols = protocols.names(|_| true);
     QuicServerConfig::try_from(config).map_err(|error| Error::General(error.to_string()))
 }
 
@@ -193,20 +248,21 @@ fn client_builder(
         .with_protocol_versions(&[&rustls::version::TLS13])
 }
 
-/// Creates one client configuration per class, each of which offers the ALPN protocol of its class.
-fn clients_for<'a>(
-    protocols: impl IntoIterator<Item = &'a (Class, &'static [u8])>,
+/// Creates one client configuration per selected class, each of which offers the ALPN protocols of its class.
+fn clients_for(
+    protocols: PeerProtocols,
+    classes: impl Fn(Class) -> bool,
     make: impl Fn(Class) -> Result<rustls::ClientConfig, Error>,
 ) -> Result<BTreeMap<Class, quinn::ClientConfig>, Error> {
-    let one = |(class, alpn): &(Class, &[u8])| {
-        let mut config = make(*class)?;
-        config.alpn_protocols = vec![alpn.to_vec()];
+    let one = |class: Class| {
+        let mut config = make(class)?;
+        config.alpn_protocols = protocols.names(|other| other == class);
         config.resumption = Resumption::disabled();
         config.enable_early_data = false;
         let quic = QuicClientConfig::try_from(config).map_err(|error| Error::General(error.to_string()))?;
-        Ok((*class, endpoint::client_config(quic, *class)))
+        Ok((class, endpoint::client_config(quic, class)))
     };
-    protocols.into_iter().map(one).collect()
+    PROTOCOLS.iter().map(|(class, _)| *class).filter(|class| classes(*class)).map(one).collect()
 }
 
 /// The server certificates that a [`ServerVerifier`] accepts.

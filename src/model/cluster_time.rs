@@ -165,7 +165,7 @@ impl ClusterTime {
         if self.difference.lead_ms > TOLERANCE_MS { self.difference.lead_ms } else { 0 }
     }
 
-    /// The step that lies ahead of the cluster time `from_ms`. A time from before the jump, such as that of a snapshot,
+    /// The step that follows the cluster time `from_ms`. A time from before the jump, such as that of a snapshot,
     /// has the step ahead of it even after this member has jumped.
     pub fn step_after(&self, from_ms: u64) -> PendingStep {
         let (step, end_ms) = self.step;

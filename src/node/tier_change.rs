@@ -19,6 +19,7 @@ use super::shards::Shards;
 use super::store::Projection;
 use nodenomad_memory_table::Policy;
 use nodenomad_model::class::{Classes, Storage};
+use nodenomad_model::cluster_time::PendingStep;
 use nodenomad_model::evaluate::OPERATIONS_MAX;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
@@ -113,7 +114,11 @@ pub fn policy<'a>(map: &'a ShardMap, range: &KeyRange, key: &[u8]) -> Policy<'a>
             map.shards_in(&owner.range).filter(|shard| classes.covering(&shard.range) == Some(owner));
         Some(max_bytes / shards.count().max(1) as u64)
     });
-    Policy { class: classes.of_stored(key), max_bytes: share.unwrap_or(u64::MAX) }
+    Policy {
+        class: classes.of_stored(key),
+        max_bytes: share.unwrap_or(u64::MAX),
+        step: PendingStep::default(),
+    }
 }
 
 /// Sweeps this node's tables, and completes or cancels the tier changes of the shards that it leads. Runs until the

@@ -90,7 +90,7 @@ impl Table {
     }
 
     fn read(&mut self, key: &Bytes, policy: Policy<'_>) -> MemoryResult {
-        self.get(key, policy.class).map_or_else(MemoryResult::default, |row| MemoryResult {
+        self.get(key, policy.class, policy.step).map_or_else(MemoryResult::default, |row| MemoryResult {
             existed: true,
             stamp: row.stamp,
             value: row.value,
@@ -118,7 +118,7 @@ impl Table {
                     Some(Change::Put(put)) => put.stays_permanent(),
                     _ => result.existed,
                 };
-                let ttl_ms = policy.class.ttl_ms.filter(|_| !is_update);
+                let ttl_ms = policy.class.ttl_ms.filter(|_| !is_update).map(|ms| policy.step.extend(ms));
                 let by_class = || ttl_ms.map(|ttl_ms| Timestamp::from_ms(stamp.ms() + ttl_ms));
                 let expires_at = expires_at.or_else(by_class).unwrap_or(Timestamp::MAX);
                 let row = Row::new(&operation.key, &value, stamp, expires_at, Usage::default());

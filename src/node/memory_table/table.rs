@@ -13,6 +13,7 @@ use super::retries::Retries;
 use super::rows::{Position, Row, RowSet};
 use super::usage::UsageTime;
 use nodenomad_model::class::{Class, Evict};
+use nodenomad_model::cluster_time::PendingStep;
 use nodenomad_model::key::Key;
 use nodenomad_model::row::is_fixed_expiry;
 use nodenomad_model::tier::TierState;
@@ -35,6 +36,8 @@ pub struct Policy<'a> {
     pub class: &'a Class,
     /// This shard's part of the class's `max`.
     pub max_bytes: u64,
+    /// The step of the clock by which the class's TTL is extended.
+    pub step: PendingStep,
 }
 
 /// The rows of one shard.
@@ -120,7 +123,7 @@ impl Table {
     }
 
     /// Reads a key, and renews it if the class asks for that.
-    pub fn get(&mut self, key: &Bytes, class: &Class) -> Option<wire::Row> {
+    pub fn get(&mut self, key: &Bytes, class: &Class, step: PendingStep) -> Option<wire::Row> {
         let Some(position) = self.find_live(key) else {
             self.status.misses += 1;
             self.share.counts().misses.inc();
@@ -133,7 +136,7 @@ impl Table {
             && class.is_renewal_due(self.rows.row(position).expires_at_ms(), now_ms)
             && !is_fixed_expiry(self.rows.row(position).expires_at)
         {
-            self.rows.row_mut(position).expires_at = Timestamp::from_ms(now_ms + ttl_ms);
+            self.rows.row_mut(position).expires_at = Timestamp::from_ms(now_ms + step.extend(ttl_ms));
             self.record_change(key);
         }
         let row = self.rows.row_mut(position);

@@ -5,6 +5,7 @@ use bytes::Bytes;
 
 use super::*;
 use nodenomad_model::class::Class;
+use nodenomad_model::cluster_time::PendingStep;
 use nodenomad_model::dedup::CLIENTS_MAX;
 use nodenomad_model::evaluate::ShardState;
 use nodenomad_model::id::ShardId;
@@ -26,6 +27,7 @@ struct Leader {
     max_bytes: u64,
     term: u64,
     now_ms: u64,
+    step: PendingStep,
     sequence: u64,
 }
 
@@ -67,12 +69,21 @@ impl Leader {
         let mut shard = ShardState::new(ShardId(1));
         shard.tier = TierState { tier: ShardTier::Memory, since_epoch: 3, ..TierState::default() };
         let (slot, class) = (Slot::new(budget.clone()), Class::parse("ephemeral", options).unwrap());
-        Leader { slot, shard, class, max_bytes, term: 1, now_ms: 1_000, sequence: 0 }
+        Leader {
+            slot,
+            shard,
+            class,
+            max_bytes,
+            term: 1,
+            now_ms: 1_000,
+            step: PendingStep::default(),
+            sequence: 0,
+        }
     }
 
     fn with_table<T>(&mut self, action: impl FnOnce(&mut Table, Policy<'_>) -> T) -> T {
         let table = self.slot.open(self.term, &self.shard, Timestamp::from_ms(self.now_ms)).unwrap();
-        action(table, Policy { class: &self.class, max_bytes: self.max_bytes })
+        action(table, Policy { class: &self.class, max_bytes: self.max_bytes, step: self.step })
     }
 
     fn send(&mut self, request: &MemoryRequest) -> MemoryReply {
@@ -249,6 +260,17 @@ fn reads_renew_keys_if_the_class_says_so() {
         leader.now_ms += 10_000;
         assert!(!leader.run(get(0)).existed);
     }
+}
+
+#[test]
+fn a_pending_step_does_not_consume_the_ttl_of_the_class() {
+    let mut leader = Leader::new(&["ttl=10s", "renew=yes"], u64::MAX);
+    leader.run(increment(0));
+    leader.now_ms += 6_000;
+    leader.step = PendingStep { ms: 60_000 };
+    leader.run(increment(1));
+    let expiries = [0, 1].map(|n| leader.run(get(n)).expires_at_ms);
+    assert_eq!(expiries, [leader.now_ms + 70_000; 2], "a renewed key and a new key");
 }
 
 #[test]

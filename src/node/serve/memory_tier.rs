@@ -55,7 +55,8 @@ impl NodeRequestHandler {
         }
         let executed = replica.memory.with_table(|table, range| {
             first.is_none_or(|key| range.contains_stored(key)).then(|| {
-                let policy = tier_change::policy(&cluster.map, range, first.unwrap_or_default());
+                let mut policy = tier_change::policy(&cluster.map, range, first.unwrap_or_default());
+                policy.step = step;
                 table.execute(&request, range, policy)
             })
         });
@@ -120,13 +121,16 @@ impl NodeRequestHandler {
         if get.options.is_some_and(|options| options.at != 0) {
             return self.check_not_in_memory("transactions and snapshot reads", &get.key).map(|()| None);
         }
-        let (begin, classes) = (Instant::now(), self.view.classes());
+        let (begin, classes, step) = (Instant::now(), self.view.classes(), self.clock.pending_step());
         let found = replica.memory.with_table(|table, range| {
             let (mut rows, mut bytes) = (Vec::new(), 0);
             let keys = std::iter::once(&get.key).chain(&get.more).take(OPERATIONS_MAX);
             for key in keys.take_while(|key| range.contains_stored(key)) {
-                let row =
-                    if peek { table.get_without_use(key) } else { table.get(key, classes.of_stored(key)) };
+                let row = if peek {
+                    table.get_without_use(key)
+                } else {
+                    table.get(key, classes.of_stored(key), step)
+                };
                 bytes += row.as_ref().map_or(0, |row| row.value.len());
                 rows.push(wire::GetReply { row, more: Vec::new() });
                 if bytes >= knob(Knob::ReplyBytes, REPLY_MAX_BYTES) {

@@ -52,12 +52,14 @@ mod selection;
 mod groups;
 mod conform;
 mod problems;
+mod confinement;
 mod meta;
 mod rebalance;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+pub use confinement::{Derived, leaks};
 pub use conform::{check_policy, delayed_by_undo_window, is_conforming};
 pub(crate) use groups::{Groups, nodes_after};
 pub use meta::is_stable_meta_voter_set;

@@ -242,6 +242,12 @@ impl Class {
         self.label.as_deref().unwrap_or("disk=ssd")
     }
 
+    /// Returns the label that a node needs to store the rows or any copy of their values. A `disk` label only selects
+    /// hardware, and `spill` allows other nodes.
+    pub fn confining_label(&self) -> Option<&str> {
+        self.label.as_deref().filter(|label| !self.spill && !label.starts_with("disk="))
+    }
+
     /// Returns true if a read at `now_ms` should renew a key that expires at `expires_at_ms` (0 for never). Renewal
     /// resets the remaining time to the class's TTL, so it never shortens a key's life.
     pub fn is_renewal_due(&self, expires_at_ms: u64, now_ms: u64) -> bool {

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::super::key::{Database, Key, KeyRange, SYSTEM_PREFIX};
 use super::super::time::Timestamp;
 use super::super::wire::{ClassList, ClassRecord};
-use super::options::Class;
+use super::options::{Class, Storage};
 use super::parse::ClassError;
 
 /// Maximum length of a prefix that has a class, in bytes.
@@ -19,6 +19,9 @@ pub const PREFIX_MAX_BYTES: usize = 256;
 pub const CLASSES_MAX: usize = 1024;
 /// Maximum number of prefixes whose ends are shard boundaries.
 pub const OWN_SHARDS_MAX: usize = 256;
+
+/// The hidden table of index entries.
+const INDEX_TABLE: u8 = 0x10;
 
 static DEFAULT: Class = Class::PERSISTENT;
 
@@ -90,6 +93,16 @@ impl PrefixClass {
             return invalid("it contains a zero byte");
         }
         Database::default().with_prefix(prefix).or_else(|error| invalid(&error.to_string()))
+    }
+
+    /// Returns the hidden keys of the index entries of a schema with exactly this prefix, if the class confines them.
+    /// They have their own shards even without such a schema, so that its first entry is already stored there.
+    pub fn confined_entries(&self) -> Option<KeyRange> {
+        self.class.confining_label().filter(|_| self.class.storage != Storage::Memory)?;
+        let start = [&[INDEX_TABLE][..], &(self.prefix.len() as u16).to_be_bytes(), &self.prefix].concat();
+        // The ID of an index follows, whose first byte is lower.
+        let end = [&start[..], &[u8::MAX]].concat();
+        Some(KeyRange::new(Key::FIRST_HIDDEN.sibling(&start), Some(Key::FIRST_HIDDEN.sibling(&end))))
     }
 
     /// Parses a stored record.
@@ -176,18 +189,30 @@ impl Classes {
         self.covering(range).or_else(|| self.iter().filter(encloses).last())
     }
 
+    /// Returns the prefix whose [confined index entries](PrefixClass::confined_entries) include all of `range`.
+    pub fn index_owner(&self, range: &KeyRange) -> Option<&Arc<PrefixClass>> {
+        let encloses = |entries: KeyRange| entries.intersection(range) == *range;
+        range.start.is_hidden().then(|| self.iter().find(|it| it.confined_entries().is_some_and(encloses)))?
+    }
+
     /// Returns the keys at which shards must start, in order: the ends of each span whose class
-    /// [needs its own shards](Class::needs_own_shards).
+    /// [needs its own shards](Class::needs_own_shards), and those of the confined index entries.
     pub fn boundaries(&self) -> Vec<Key> {
         let separate = self.spans().iter().filter(|span| span.owner.class.needs_own_shards());
-        let mut keys: Vec<Key> =
-            separate.flat_map(|span| [span.range.start.clone(), end_of(&span.range).clone()]).collect();
+        let entries = self.iter().filter_map(|owner| owner.confined_entries());
+        let ranges = separate.map(|span| span.range.clone()).chain(entries);
+        let mut keys: Vec<Key> = ranges.flat_map(|range| [Some(range.start), range.end]).flatten().collect();
+        keys.sort();
         keys.dedup();
         keys
     }
 
     /// Returns a prefix that requires a shard boundary at `key`.
     pub fn boundary_owner(&self, key: &Key) -> Option<&Arc<PrefixClass>> {
+        if key.is_hidden() {
+            let is_bounded = |entries: KeyRange| entries.start == *key || end_of(&entries) == key;
+            return self.iter().find(|owner| owner.confined_entries().is_some_and(is_bounded));
+        }
         let spans = self.spans();
         let adjacent = spans[spans.partition_point(|span| end_of(&span.range) < key)..].iter().take(2);
         let mut adjacent = adjacent.filter(|span| span.range.start == *key || end_of(&span.range) == key);

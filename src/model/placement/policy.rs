@@ -43,20 +43,24 @@ impl Policy {
         }
     }
 
-    /// Returns the policy of the idle shards of a class with `tier=auto`. They do not need fast nodes.
+    /// Returns the policy of the idle shards of a class with `tier=auto`. They do not need fast nodes, but stay confined.
     pub fn when_idle(class: &Class) -> Policy {
         let strategy = match class.placement {
             Placement::Performance => Placement::Balanced,
             other => other,
         };
-        Policy { copies: class.copies, strategy, label: None, cold: true, spill: class.spill }
+        let label = class.confining_label().map(str::to_owned);
+        Policy { copies: class.copies, strategy, label, cold: true, spill: class.spill }
     }
 
     /// Returns the policy that applies to a shard now.
     pub fn of_shard(map: &ShardMap, shard: &Shard) -> Policy {
         let is_idle = || map.tiers().get(&shard.id).is_some_and(|tier| tier.cold);
         match map.classes().enclosing(&shard.range).map(|owner| &owner.class) {
-            None => Policy::DEFAULT,
+            None => {
+                let owner = map.classes().index_owner(&shard.range);
+                owner.map_or(Policy::DEFAULT, |owner| Policy::of_class(&owner.class))
+            }
             Some(class) if class.tier == Tier::Auto && is_idle() => Policy::when_idle(class),
             Some(class) => Policy::of_class(class),
         }

@@ -20,6 +20,7 @@ impl ClusterFacts<'_> {
     /// Explains the policy of a shard that is restricted to the `eligible` nodes.
     pub(super) fn describe_policy(&self, shard: &Shard, eligible: &[NodeId]) -> Vec<String> {
         let (policy, owner) = (Policy::of_shard(self.map, shard), self.map.classes().enclosing(&shard.range));
+        let owner = owner.or_else(|| self.map.classes().index_owner(&shard.range));
         let source = match owner {
             Some(owner) => {
                 format!("{} (placement={})", describe_prefix(&owner.prefix), owner.class.placement)

@@ -11,6 +11,7 @@ use tokio::time::{sleep, timeout};
 use nodenomad_client::{Client, Error, ReadOptions, Scan, ScanRange, Txn};
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::materialized::{VIEW_ROWS_MAX, progress_key};
+use nodenomad_model::placement::Derived;
 use nodenomad_model::reason;
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
@@ -95,6 +96,11 @@ impl Maintainer {
         // The feed skips the memory tier, so the view would not notice that its source has moved there.
         if let Some(prefix) = self.client.memory_prefixes(&self.source()).first() {
             return Err(QueryError::Refused(format!("{} is in the memory tier", prefix.escape_ascii())));
+        }
+        // A cluster of 0.5.0 has accepted such views.
+        let derived = Derived::View { name: &self.view.name, source: self.view.source.as_bytes() };
+        if let Some(leak) = derived.leaks(&self.client.classes()).first() {
+            return Err(QueryError::Refused(format!("{}; {}", leak.text, leak.hint)));
         }
         let (_, before) = self.begin().await?;
         let is_exact = self.client.map().cluster_version >= EXACT_INTEGERS_SINCE.0;

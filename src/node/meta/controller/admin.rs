@@ -9,6 +9,7 @@ use crate::meta::metadata::MetaError;
 use nodenomad_model::data_job::JobClaim;
 use nodenomad_model::id::{PlanId, ShardId};
 use nodenomad_model::key::{Key, KeyRange, SYSTEM_PREFIX};
+use nodenomad_model::placement::Problem;
 use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::system::{SystemKey, is_sealed};
 use nodenomad_model::token::redact;
@@ -49,6 +50,12 @@ pub enum AdminError {
     SplitPointPending(ShardId),
     #[error(transparent)]
     Meta(#[from] MetaError),
+}
+
+impl From<&Problem> for AdminError {
+    fn from(problem: &Problem) -> AdminError {
+        AdminError::Invalid(format!("{}; {}", problem.text, problem.hint))
+    }
 }
 
 /// The authenticated identity of the peer that sent an admin request.

@@ -27,7 +27,7 @@ use nodenomad_model::data_job::JobClaim;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::map::{Shard, ShardMap};
-use nodenomad_model::placement::Liveness;
+use nodenomad_model::placement::{Derived, Liveness, Problem, leaks};
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::version::CLASSES_SINCE;
 use nodenomad_net::wire::{AdminReply, ClassChange, ClassReply, ViewRecord};
@@ -65,7 +65,7 @@ impl Controller {
             .new_problems()
             .find(|it| it.missing_nodes > 0 && it.prefix.as_ref() == Some(change.prefix));
         if let Some(problem) = own {
-            return Err(AdminError::Invalid(format!("{}; {}", problem.text, problem.hint)));
+            return Err(problem.into());
         }
         let mut reply = change.describe();
         reply.warnings.extend(outlook.new_problems().map(|problem| problem.text.clone()));
@@ -91,6 +91,12 @@ impl Controller {
         for view in self.views()?.iter().filter(|view| !view.dropping) {
             change.check_view(view)?;
         }
+        let known = self.leaks_under(change.cluster, map.classes())?;
+        if let Some(leak) =
+            self.leaks_under(change.cluster, &change.after)?.iter().find(|it| !known.contains(it))
+        {
+            return Err(leak.into());
+        }
         for (_, shard) in missing_boundaries(map, &change.after, &change.range) {
             check_replicas(shard, liveness, self.links_files(map, shard)).map_err(|reason| {
                 AdminError::Invalid(format!("the class needs its own shards, but {reason}"))
@@ -104,6 +110,20 @@ impl Controller {
             Some(right) => Err(AdminError::Busy(format!("shard {} is being merged", right.id))),
             None => Ok(()),
         }
+    }
+
+    /// Returns the copies of rows that `classes` would confine, but cannot place.
+    pub(super) fn leaks_under(
+        &self,
+        cluster: &ClusterMetadata,
+        classes: &Classes,
+    ) -> Result<Vec<Problem>, AdminError> {
+        let indexed = cluster.schemas.iter().filter(|stored| stored.has_indexes());
+        let indexes = indexed.map(|it| Derived::Indexes { name: &it.record.name, prefix: &it.record.prefix });
+        let views = self.views()?;
+        let views = views.iter().filter(|view| !view.dropping);
+        let views = views.map(|view| Derived::View { name: &view.name, source: view.source.as_bytes() });
+        Ok(leaks(classes, indexes.chain(views)))
     }
 
     /// Extends `batch` so that it commits a change, on the condition that no class has changed since it was validated.
@@ -135,7 +155,7 @@ impl Controller {
         let (cluster, range) = (self.view.current(), PrefixClass::range_of(prefix).map_err(invalid)?);
         let splits = missing_boundaries(&cluster.map, cluster.map.classes(), &range);
         let splits = splits.map(|(key, shard)| {
-            format!("shard {} must be split at `{}`", shard.id, key.name().escape_ascii())
+            format!("shard {} must be split at `{}`", shard.id, key.display_name().escape_ascii())
         });
         let unfenced = (!cluster.fences.is_in_force(prefix))
             .then(|| "not every shard of the prefix has confirmed who may write it".to_owned());
@@ -235,15 +255,19 @@ impl<'a> ProposedChange<'a> {
     }
 }
 
-/// Returns the boundaries in `range` or at its end at which no shard starts yet, each with the shard that contains it.
+/// Returns the boundaries of the keys in `range` and of their index entries at which no shard starts yet, each with the
+/// shard that contains it.
 fn missing_boundaries<'a>(
     map: &'a ShardMap,
     classes: &Classes,
     range: &'a KeyRange,
 ) -> impl Iterator<Item = (Key, &'a Shard)> + use<'a> {
-    let wanted = classes.boundaries().into_iter();
-    let wanted = wanted.filter(|key| range.contains(key) || range.end.as_ref() == Some(key));
-    wanted.filter_map(|key| {
+    let mut wanted = classes.boundaries();
+    wanted.retain(|key| match key.is_hidden() {
+        true => classes.boundary_owner(key).is_some_and(|owner| range.contains(&owner.range.start)),
+        false => range.contains(key) || range.end.as_ref() == Some(key),
+    });
+    wanted.into_iter().filter_map(|key| {
         map.shard_of(&key).filter(|shard| shard.range.start != key).map(|shard| (key, shard))
     })
 }

@@ -11,6 +11,7 @@ use nodenomad_model::access::Verb;
 use nodenomad_model::class::{Evict, Storage};
 use nodenomad_model::data_job::{JobClaim, JobKind};
 use nodenomad_model::fence::{FenceError, Fences, prefix_range};
+use nodenomad_model::placement::Derived;
 use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::system::{SystemKey, is_name};
 use nodenomad_model::time::Timestamp;
@@ -130,6 +131,13 @@ impl Controller {
             check_read_permission(&cluster, user, &next)?;
         }
         check_prefix(&cluster, &next)?;
+        if next.record.indexes.iter().any(|index| index.ready_at == 0) {
+            let indexes = Derived::Indexes { name: &next.record.name, prefix: &next.record.prefix };
+            indexes
+                .leaks(cluster.map.classes())
+                .first()
+                .map_or(Ok(()), |leak| Err(AdminError::from(leak)))?;
+        }
         let key = SystemKey::Schema(next.record.name.clone());
         let mut batch = MetadataBatch::default().put(&key, next.record.encode_to_vec(), stamp);
         let classes = Some(cluster.map.classes().version()).filter(|version| *version != Timestamp::ZERO);

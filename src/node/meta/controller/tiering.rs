@@ -157,8 +157,9 @@ impl Controller {
             idle_ms,
             automatic: tiering::is_automatic(map, shard),
         });
+        let leaks = self.leaks_under(&cluster, map.classes())?;
         let report = PlacementReport {
-            warnings: problems(map, settings, &liveness).iter().map(to_warning).collect(),
+            warnings: problems(map, settings, &liveness).iter().chain(&leaks).map(to_warning).collect(),
             idle: idle.collect(),
             idle_ms,
             observed_ms: (!tiering::is_recorded(map)).then_some(observed_ms),

@@ -12,6 +12,7 @@ use nodenomad_model::data_job::JobClaim;
 use nodenomad_model::fence::{prefix_range, prefixes_overlap};
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::materialized::VIEWS_MAX;
+use nodenomad_model::placement::Derived;
 use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::system::{Listing, NAME_MAX_BYTES, SystemKey, is_name};
 use nodenomad_model::time::Timestamp;
@@ -99,6 +100,8 @@ impl Controller {
         let classes = Some(self.view.classes().version()).filter(|version| *version != Timestamp::ZERO);
         let change = change.check_once(&SystemKey::ClassesVersion, classes);
         self.check_new_view(new, &views).map_err(AdminError::Invalid)?;
+        let derived = Derived::View { name: &new.name, source: new.source.as_bytes() };
+        derived.leaks(&self.view.classes()).first().map_or(Ok(()), |leak| Err(AdminError::from(leak)))?;
         let change = self.respect_reservations(change, &target_of(new)?, job)?;
         let owner = self.owner_named(user.unwrap_or_default());
         let view = ViewRecord { since, dropping: false, owner, ..new.clone() };

@@ -11,23 +11,24 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use super::cluster::Cluster;
+use super::cluster::{Cluster, body_of};
 use super::error::{Cause, Error};
 use super::kv::{self, Client};
 use super::map::ClusterMap;
 use super::retry::{AttemptError, Retry, RetryKind};
-use super::routing::{ReplicaChoice, ShardResponse};
+use super::routing::ReplicaChoice;
 use super::warnings::Warnings;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::version::{ClusterVersion, OPERATION_HISTORY_SINCE};
 use nodenomad_net::compile_once;
-use nodenomad_net::trailer::{ReplyTrailer, RequestTrailer, WorkersRequest, request_trailer};
+use nodenomad_net::trailer::{KeySpace, NodeEvidence, StopEvidence, WorkerStatus, WorkersRequest};
 use nodenomad_net::transport::Address;
 use nodenomad_net::wire::{
     AccessRequest, AdminReply, AdminRequest, AuditRequest, AuthorityRequestKind, ConfigGet, ConfigReply,
     ConfigSet, DigestReply, DigestRequest, FailureCode, HistoryReply, HistoryRequest, MapReply, MapRequest,
-    MonitorReply, MonitorRequest, RequestOrigin, SchemaRequest, StatusReply, StatusRequest, ViewRequest,
-    access_request, admin_request, history_request, reply, request, schema_request, view_request,
+    MonitorReply, MonitorRequest, Reply, RequestOrigin, SchemaRequest, StatusReply, StatusRequest,
+    ViewRequest, access_request, admin_request, history_request, reply, request, schema_request,
+    view_request,
 };
 
 /// How long a status request waits for a leader with a quorum before it looks for one without.
@@ -35,8 +36,25 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(400);
 /// How long each voter of the meta shard then has to respond.
 const VOTER_TIMEOUT: Duration = Duration::from_millis(700);
 
-fn workers_request() -> RequestTrailer {
-    RequestTrailer { body: Some(request_trailer::Body::Workers(WorkersRequest {})) }
+const WORKERS: request::Extension = request::Extension::Workers(WorkersRequest {});
+
+/// What a status or monitor reply carries for the extension of its request.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct StatusDetails {
+    /// The background workers of the nodes in the reply.
+    pub workers: Vec<WorkerStatus>,
+    /// The observations of the nodes in the reply.
+    pub evidence: Vec<NodeEvidence>,
+    /// Only in a monitor reply.
+    pub key_space: Option<Box<KeySpace>>,
+    /// Only if the request has asked for it.
+    pub stop_evidence: Option<Box<StopEvidence>>,
+}
+
+fn split_details(reply: Reply) -> (Option<reply::Body>, StatusDetails) {
+    let Reply { body, workers, evidence, key_space, stop_evidence, .. } = reply;
+    (body, StatusDetails { workers, evidence, key_space, stop_evidence })
 }
 
 impl Client {
@@ -115,7 +133,7 @@ impl Client {
         let unconfirmed = request::Body::Status(StatusRequest { cluster: true });
         tokio::select! {
             biased;
-            confirmed = Box::pin(self.status_with_trailer()) => confirmed.map(|(status, _)| status),
+            confirmed = Box::pin(self.status_with_details()) => confirmed.map(|(status, _)| status),
             Some(reply::Body::Status(status)) = Box::pin(self.ask_minority(unconfirmed)) => Ok(status),
         }
     }
@@ -125,7 +143,7 @@ impl Client {
         let unconfirmed = request::Body::Monitor(MonitorRequest { databases: true, ..request });
         tokio::select! {
             biased;
-            confirmed = Box::pin(self.monitor_with_trailer(request)) => confirmed.map(|(monitor, _)| monitor),
+            confirmed = Box::pin(self.monitor_with_details(request)) => confirmed.map(|(monitor, _)| monitor),
             Some(reply::Body::Monitor(monitor)) = Box::pin(self.ask_minority(unconfirmed)) => Ok(monitor),
         }
     }
@@ -154,33 +172,33 @@ impl Client {
         }
     }
 
-    /// Like [`Client::status`], with the background workers and the observations of all members. It needs a quorum. An earlier release
-    /// reports no workers, and responds without a quorum.
+    /// Like [`Client::status`], with the background workers and the observations of all members. It needs a quorum.
     #[doc(hidden)]
-    pub async fn status_with_trailer(&self) -> Result<(StatusReply, ReplyTrailer), Error> {
-        let response = self.call_with_trailer(request::Body::Status(StatusRequest { cluster: true })).await?;
-        match response.body {
-            reply::Body::Status(status) => Ok((status, response.trailer)),
-            _ => Err(kv::unexpected_response(response.node)),
+    pub async fn status_with_details(&self) -> Result<(StatusReply, StatusDetails), Error> {
+        let (node, reply) =
+            self.call_with_workers(request::Body::Status(StatusRequest { cluster: true })).await?;
+        match split_details(reply) {
+            (Some(reply::Body::Status(status)), details) => Ok((status, details)),
+            _ => Err(kv::unexpected_response(node)),
         }
     }
 
-    /// Like [`Client::status_with_trailer`], for [`Client::monitor`].
+    /// Like [`Client::status_with_details`], for [`Client::monitor`].
     #[doc(hidden)]
-    pub async fn monitor_with_trailer(
+    pub async fn monitor_with_details(
         &self,
         request: MonitorRequest,
-    ) -> Result<(MonitorReply, ReplyTrailer), Error> {
+    ) -> Result<(MonitorReply, StatusDetails), Error> {
         let request = request::Body::Monitor(MonitorRequest { databases: true, ..request });
-        let response = self.call_with_trailer(request).await?;
-        match response.body {
-            reply::Body::Monitor(monitor) => Ok((monitor, response.trailer)),
-            _ => Err(kv::unexpected_response(response.node)),
+        let (node, reply) = self.call_with_workers(request).await?;
+        match split_details(reply) {
+            (Some(reply::Body::Monitor(monitor)), details) => Ok((monitor, details)),
+            _ => Err(kv::unexpected_response(node)),
         }
     }
 
-    async fn call_with_trailer(&self, request: request::Body) -> Result<ShardResponse, Error> {
-        self.0.with_trailer(workers_request()).call_meta_leader(RetryKind::Read, request).await
+    async fn call_with_workers(&self, request: request::Body) -> Result<(NodeId, Reply), Error> {
+        self.0.with_extension(Some(WORKERS)).exchange_with_meta_leader(RetryKind::Read, request).await
     }
 
     /// Returns the status that one member reports for itself.
@@ -195,21 +213,26 @@ impl Client {
 
     /// Like [`Client::node_status`], with the member's background workers and observations.
     #[doc(hidden)]
-    pub async fn node_status_with_trailer(&self, node: NodeId) -> Result<(StatusReply, ReplyTrailer), Error> {
-        self.node_status_with(node, workers_request()).await
+    pub async fn node_status_with_details(
+        &self,
+        node: NodeId,
+    ) -> Result<(StatusReply, StatusDetails), Error> {
+        self.node_status_with(node, WORKERS).await
     }
 
-    /// Like [`Client::node_status`], with the member's response to `trailer`.
+    /// Like [`Client::node_status`], with the member's response to `extension`.
     #[doc(hidden)]
     pub async fn node_status_with(
         &self,
         node: NodeId,
-        trailer: RequestTrailer,
-    ) -> Result<(StatusReply, ReplyTrailer), Error> {
+        extension: request::Extension,
+    ) -> Result<(StatusReply, StatusDetails), Error> {
         let mut retry = Retry::new(RetryKind::Read, self.0.timeout);
         let request = request::Body::Status(StatusRequest { cluster: false });
-        match self.0.with_trailer(trailer).exchange_with_member(&mut retry, node, request).await? {
-            (reply::Body::Status(status), trailer) => Ok((status, trailer)),
+        let reply =
+            self.0.with_extension(Some(extension)).exchange_with_member(&mut retry, node, request).await?;
+        match split_details(reply) {
+            (Some(reply::Body::Status(status)), details) => Ok((status, details)),
             _ => Err(kv::unexpected_response(node)),
         }
     }
@@ -335,7 +358,7 @@ impl Client {
         }
         let on_behalf_of = self.0.on_behalf_of().map(Box::new);
         let request = request::Body::Admin(AdminRequest { body: Some(body), on_behalf_of });
-        let ShardResponse { node, body, .. } = self.0.call_meta_leader(nature, request).await?;
+        let (node, body) = self.0.call_meta_leader(nature, request).await?;
         match body {
             reply::Body::Admin(response) => {
                 if let Some(warnings) = self.0.warnings.as_ref().filter(|_| nature != RetryKind::Read) {
@@ -361,10 +384,10 @@ impl Client {
     #[compile_once]
     pub(super) async fn map_of_meta_leader(&self) -> Result<(NodeId, MapReply), Error> {
         let request = request::Body::Map(MapRequest { newest: true, databases: true, hidden_keys: true });
-        let response = self.0.call_meta_leader(RetryKind::Read, request).await?;
-        match response.body {
-            reply::Body::Map(map) => Ok((response.node, map)),
-            _ => Err(kv::unexpected_response(response.node)),
+        let (node, body) = self.0.call_meta_leader(RetryKind::Read, request).await?;
+        match body {
+            reply::Body::Map(map) => Ok((node, map)),
+            _ => Err(kv::unexpected_response(node)),
         }
     }
 }
@@ -375,9 +398,21 @@ impl Cluster {
         &self,
         nature: RetryKind,
         request: request::Body,
-    ) -> Result<ShardResponse, Error> {
+    ) -> Result<(NodeId, reply::Body), Error> {
+        let (node, reply) = self.exchange_with_meta_leader(nature, request).await?;
+        Ok((node, body_of(reply)))
+    }
+
+    /// Like [`Cluster::call_meta_leader`], but returns the whole reply.
+    pub(super) async fn exchange_with_meta_leader(
+        &self,
+        nature: RetryKind,
+        request: request::Body,
+    ) -> Result<(NodeId, Reply), Error> {
         let mut retry = Retry::new(nature, self.timeout);
         let find = |map: &ClusterMap| map.shard(ShardId::META).cloned();
-        self.call_shard(&mut retry, ReplicaChoice::Leader, find, |_| request.clone()).await
+        let (node, _, reply) =
+            self.exchange_with_shard(&mut retry, ReplicaChoice::Leader, find, |_| request.clone()).await?;
+        Ok((node, reply))
     }
 }

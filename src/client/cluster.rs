@@ -42,7 +42,6 @@ use nodenomad_net::kind;
 use nodenomad_net::relay::CallPath;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::rpc::{CallError, Caller};
-use nodenomad_net::trailer::{ReplyTrailer, RequestTrailer};
 use nodenomad_net::transport::{Address, Transport};
 use nodenomad_net::wire::{
     MapReply, MapRequest, Reply, Request, RequestContext, RequestOrigin, reply, request,
@@ -105,6 +104,11 @@ fn no_response(node: NodeId, waited: Duration) -> Cause {
     Cause::NoAnswer { who: node.to_string(), waited_ms: waited.as_millis() as u64 }
 }
 
+/// Returns the result in a reply from [`Cluster::exchange`].
+pub(super) fn body_of(reply: Reply) -> reply::Body {
+    reply.body.expect("an exchange fails if the reply has no body")
+}
+
 /// State that the clones of a client share.
 pub(super) struct Cluster {
     shared: Arc<SharedState>,
@@ -115,7 +119,7 @@ pub(super) struct Cluster {
     /// Sent with every request.
     pub(super) context: RequestContext,
     /// Sent with every request. Members ignore it unless it may accompany the request.
-    trailer: RequestTrailer,
+    extension: Option<request::Extension>,
     /// Receives the warnings of admin changes.
     pub(super) warnings: Option<Warnings>,
     /// The component whose guarded keys this client writes.
@@ -212,7 +216,7 @@ impl Cluster {
             delegation: None,
             write_id: None,
             context,
-            trailer: RequestTrailer::default(),
+            extension: None,
             warnings: None,
             claim: None,
             queues: ClientQueues::default(),
@@ -228,7 +232,7 @@ impl Cluster {
             timeout: delegation.timeout,
             delegation: Some(Arc::new(delegation)),
             write_id: None,
-            trailer: RequestTrailer::default(),
+            extension: None,
             warnings: None,
             claim: None,
             queues: ClientQueues::default(),
@@ -247,15 +251,15 @@ impl Cluster {
             delegation,
             write_id: self.write_id,
             context,
-            trailer: self.trailer.clone(),
+            extension: self.extension.clone(),
             warnings: self.warnings.clone(),
             claim: self.claim.clone(),
             queues: ClientQueues::default(),
         }
     }
 
-    pub(super) fn with_trailer(&self, trailer: RequestTrailer) -> Cluster {
-        Cluster { trailer, ..self.with_context(self.context) }
+    pub(super) fn with_extension(&self, extension: Option<request::Extension>) -> Cluster {
+        Cluster { extension, ..self.with_context(self.context) }
     }
 
     pub(super) fn with_warnings(&self, warnings: Warnings) -> Cluster {
@@ -365,16 +369,16 @@ impl Cluster {
         body: request::Body,
         within: Duration,
     ) -> impl Future<Output = Result<reply::Body, AttemptError>> {
-        self.exchange(node, body, within).map_ok(|(body, _)| body)
+        self.exchange(node, body, within).map_ok(body_of)
     }
 
-    /// Like [`Cluster::call`], and also returns the trailer of the response.
+    /// Like [`Cluster::call`], but returns the whole reply.
     pub(super) fn exchange(
         &self,
         node: NodeId,
         body: request::Body,
         within: Duration,
-    ) -> impl Future<Output = Result<(reply::Body, ReplyTrailer), AttemptError>> {
+    ) -> impl Future<Output = Result<Reply, AttemptError>> {
         self.exchange_tracked(node, body, within, None)
     }
 
@@ -386,7 +390,7 @@ impl Cluster {
         body: request::Body,
         within: Duration,
         progress: Option<&Progress>,
-    ) -> Result<(reply::Body, ReplyTrailer), AttemptError> {
+    ) -> Result<Reply, AttemptError> {
         if let Some(Delegation { authorizer, .. }) = self.delegation.as_deref() {
             authorizer.authorize(&body).map_err(|refusal| AttemptError::Failure(node, refusal))?;
             self.check_progress(&body)?;
@@ -435,7 +439,7 @@ impl Cluster {
         within: Duration,
         end: Instant,
         progress: Option<&Progress>,
-    ) -> Result<(reply::Body, ReplyTrailer), AttemptError> {
+    ) -> Result<Reply, AttemptError> {
         let relay = self.local_node.as_ref().and_then(|local_node| local_node.member.relay_to(node));
         let path = CallPath { target: node, relay };
         let hop = path.first_hop();
@@ -443,25 +447,8 @@ impl Cluster {
             return Err(AttemptError::Unsent(Cause::NoMember { node: hop }));
         }
         if let Some(local_node) = self.local_node.as_ref().filter(|local_node| local_node.node == node) {
-            let request = self.build_request(body, within);
-            let member = &local_node.member;
-            // Most requests have no trailer, and avoid the second allocation that answering one can take.
-            let reply = match self.trailer.body {
-                Some(_) => {
-                    timeout_at(end, member.answer_with_trailer(request, self.context, self.trailer.clone()))
-                        .await
-                }
-                None if member.enforces_timeouts() => {
-                    Ok((member.answer_in_context(request, self.context).await, ReplyTrailer::default()))
-                }
-                None => timeout_at(end, member.answer_in_context(request, self.context))
-                    .await
-                    .map(|reply| (reply, ReplyTrailer::default())),
-            };
-            return match reply {
-                Ok((reply, trailer)) => Ok((self.handle_reply(node, reply)?, trailer)),
-                Err(_) => Err(self.mark_suspect(node, AttemptError::Lost(no_response(node, within)))),
-            };
+            let request = Request { extension: self.extension.clone(), ..self.build_request(body, within) };
+            return self.handle_reply(node, local_node.member.answer(request, self.context).await);
         }
         let caller = match self.pool.open_caller(hop) {
             Some(caller) => caller,
@@ -516,43 +503,44 @@ impl Cluster {
         let timeout_ms = (left - margin).as_millis().clamp(1, u128::from(u32::MAX)) as u32;
         let (id, map_version) = (self.rng.number(), self.map.load().version);
         tracing::trace!(client = %self.name, request = id, timeout_ms = timeout_ms, "sending request");
-        Request { id, timeout_ms, map_version, body: Some(body) }
+        Request { id, timeout_ms, map_version, body: Some(body), extension: None }
     }
 
-    /// The context, the trailer and the origin are extensions of the request, and are therefore appended to its encoding.
+    /// Encodes a request with this client's context, extension and origin. The extension is appended too, because it can
+    /// hold many writes, which would otherwise be cloned.
     fn encode(&self, request: Request) -> bytes::Bytes {
         let origin = self.origin.load();
         let origin_bytes = origin.as_ref().map_or(0, |origin| origin.encoded_len());
-        let extension_bytes = self.context.encoded_len() + self.trailer.encoded_len() + origin_bytes;
-        let mut encoded = Vec::with_capacity(request.encoded_len() + extension_bytes);
+        let extension_bytes = self.extension.as_ref().map_or(0, request::Extension::encoded_len);
+        let appended_bytes = self.context.encoded_len() + extension_bytes + origin_bytes;
+        let mut encoded = Vec::with_capacity(request.encoded_len() + appended_bytes);
         let written = request.encode(&mut encoded).and_then(|()| self.context.encode(&mut encoded));
-        let written = written.and_then(|()| self.trailer.encode(&mut encoded));
+        if let Some(extension) = &self.extension {
+            extension.encode(&mut encoded);
+        }
         let written =
             written.and_then(|()| origin.as_ref().map_or(Ok(()), |origin| origin.encode(&mut encoded)));
         written.expect("a vector grows as needed");
         encoded.into()
     }
 
-    fn decode_reply(
-        &self,
-        node: NodeId,
-        response: bytes::Bytes,
-    ) -> Result<(reply::Body, ReplyTrailer), AttemptError> {
+    fn decode_reply(&self, node: NodeId, response: bytes::Bytes) -> Result<Reply, AttemptError> {
         let garbled = |_| AttemptError::Lost(Cause::Garbled { node, what: "it cannot be decoded" });
-        let trailer = ReplyTrailer::decode(&response[..]).map_err(garbled)?;
-        self.session.time_lead_ms.store(trailer.time_lead_ms, Ordering::Relaxed);
-        self.session.time_step_ms.store(trailer.time_step_ms, Ordering::Relaxed);
-        Ok((self.handle_reply(node, Reply::decode(response).map_err(garbled)?)?, trailer))
+        let reply = Reply::decode(response).map_err(garbled)?;
+        self.session.time_lead_ms.store(reply.time_lead_ms, Ordering::Relaxed);
+        self.session.time_step_ms.store(reply.time_step_ms, Ordering::Relaxed);
+        self.handle_reply(node, reply)
     }
 
-    fn handle_reply(&self, node: NodeId, reply: Reply) -> Result<reply::Body, AttemptError> {
+    /// Returns only a reply whose body is a result.
+    fn handle_reply(&self, node: NodeId, reply: Reply) -> Result<Reply, AttemptError> {
         self.pool.record_response(node, true);
         *self.last_response_at.lock() = Instant::now();
         self.session.observe(Timestamp(reply.stamp));
-        let empty = || AttemptError::Lost(Cause::Garbled { node, what: "it is empty" });
-        match reply.body.ok_or_else(empty)? {
-            reply::Body::Failure(failure) => Err(self.on_member_failure(node, failure)),
-            body => Ok(body),
+        match reply.body {
+            None => Err(AttemptError::Lost(Cause::Garbled { node, what: "it is empty" })),
+            Some(reply::Body::Failure(failure)) => Err(self.on_member_failure(node, failure)),
+            Some(_) => Ok(reply),
         }
     }
 

@@ -26,10 +26,8 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::DATA_JOBS_SINCE;
 use nodenomad_model::wire::{CredentialRecord, Owner};
 use nodenomad_net::compile_once;
-use nodenomad_net::trailer::{
-    CatalogReply, CatalogRequest, ReplyTrailer, RequestTrailer, RestoredCredentials, request_trailer,
-};
-use nodenomad_net::wire::{AdminRequest, FailureCode, request};
+use nodenomad_net::trailer::{CatalogReply, CatalogRequest, RestoredCredentials};
+use nodenomad_net::wire::{AdminRequest, FailureCode, Reply, request};
 
 /// A job that a request has created, found or planned.
 #[doc(hidden)]
@@ -194,14 +192,14 @@ impl Client {
     /// Returns a clone of this client that acts for a job. It can change the definitions that the job reserves, and
     /// write the keys that the job has frozen, including those of graphs.
     pub fn for_job(&self, claim: JobClaim) -> Client {
-        let trailer = RequestTrailer { body: Some(request_trailer::Body::Claim(Box::new(claim))) };
-        Client(Arc::new(self.0.with_trailer(trailer)), self.1).with_claim(Owner::Graph, claim.mark())
+        let extension = Some(request::Extension::Claim(Box::new(claim)));
+        Client(Arc::new(self.0.with_extension(extension)), self.1).with_claim(Owner::Graph, claim.mark())
     }
 
     /// Returns a clone of this client that adds a user together with these credentials. Needs cluster version 4.
     pub fn with_restored_credentials(&self, credentials: Vec<CredentialRecord>) -> Client {
-        let body = request_trailer::Body::Credentials(Box::new(RestoredCredentials { credentials }));
-        Client(Arc::new(self.0.with_trailer(RequestTrailer { body: Some(body) })), self.1)
+        let extension = request::Extension::Credentials(Box::new(RestoredCredentials { credentials }));
+        Client(Arc::new(self.0.with_extension(Some(extension))), self.1)
     }
 
     /// Returns a clone of this client that can write the rows of graphs, and keeps the claim of its job.
@@ -221,8 +219,8 @@ impl Client {
         request.from_context = self.0.renewing_transport.get().is_some();
         let mut rows = Vec::new();
         loop {
-            let body = request_trailer::Body::Catalog(Box::new(request.clone()));
-            let page = match self.trailer_request(RetryKind::Read, body).await {
+            let extension = request::Extension::Catalog(Box::new(request.clone()));
+            let page = match self.admin_extension(RetryKind::Read, extension).await {
                 Err(error) if error.cause().is_older_release() => None,
                 reply => reply?.1.catalog,
             };
@@ -238,23 +236,22 @@ impl Client {
 
     #[compile_once]
     async fn jobs_request(&self, kind: RetryKind, body: Body) -> Result<JobsReply, Error> {
-        let request = request_trailer::Body::Jobs(Box::new(JobsRequest { body: Some(body) }));
-        let (node, trailer) = self.trailer_request(kind, request).await?;
-        trailer.jobs.map(|reply| *reply).ok_or_else(|| unexpected_response(node))
+        let extension = request::Extension::Jobs(Box::new(JobsRequest { body: Some(body) }));
+        let (node, reply) = self.admin_extension(kind, extension).await?;
+        reply.jobs.map(|jobs| *jobs).ok_or_else(|| unexpected_response(node))
     }
 
-    pub(super) async fn trailer_request(
+    /// Sends an admin request that has an extension in place of its body.
+    pub(super) async fn admin_extension(
         &self,
         kind: RetryKind,
-        body: request_trailer::Body,
-    ) -> Result<(NodeId, ReplyTrailer), Error> {
+        extension: request::Extension,
+    ) -> Result<(NodeId, Reply), Error> {
         let request = request::Body::Admin(AdminRequest {
             body: None,
             on_behalf_of: self.0.on_behalf_of().map(Box::new),
         });
-        let response =
-            self.0.with_trailer(RequestTrailer { body: Some(body) }).call_meta_leader(kind, request).await?;
-        Ok((response.node, response.trailer))
+        self.0.with_extension(Some(extension)).exchange_with_meta_leader(kind, request).await
     }
 
     fn job_cause(&self, code: FailureCode, message: String) -> Cause {

@@ -8,7 +8,6 @@ use super::kv::{self, Client};
 use super::retry::{Retry, RetryKind};
 use nodenomad_model::id::NodeId;
 use nodenomad_model::trace_parent::TraceParent;
-use nodenomad_net::trailer::{RequestTrailer, request_trailer};
 use nodenomad_net::wire::{
     DebugReply, DebugRequest, Profile, ProfileQuery, RequestContext, SlowQuery, SlowRequest, debug_request,
     reply, request,
@@ -30,8 +29,8 @@ impl Client {
     /// Returns the newest records of one member's slow-request log, oldest first.
     pub async fn slow_requests(&self, node: NodeId, query: SlowQuery) -> Result<Vec<SlowRequest>, Error> {
         let retry = Retry::new(RetryKind::Read, self.0.timeout);
-        let body = self.0.on_behalf_of().map(|caller| request_trailer::Body::SlowLogReader(caller.user));
-        let client = Client(Arc::new(self.0.with_trailer(RequestTrailer { body })), self.1);
+        let reader = self.0.on_behalf_of().map(|caller| request::Extension::SlowLogReader(caller.user));
+        let client = Client(Arc::new(self.0.with_extension(reader)), self.1);
         Ok(client.debug(retry, node, debug_request::Query::Slow(query)).await?.slow)
     }
 

@@ -39,8 +39,8 @@ use nodenomad_model::version::FAILOVER_SINCE;
 use nodenomad_net::compile_once;
 use nodenomad_net::happy_eyeballs::first_of;
 use nodenomad_net::kind;
-use nodenomad_net::trailer::{AwaitLeader, AwaitLeaderReply, ReplyTrailer, RequestTrailer};
-use nodenomad_net::wire::{MapRequest, reply, request};
+use nodenomad_net::trailer::{AwaitLeader, AwaitLeaderReply};
+use nodenomad_net::wire::{MapRequest, Reply, reply, request};
 
 /// How long a member can leave all requests unanswered before the client asks a voter about it.
 const SILENCE: Duration = Duration::from_millis(100);
@@ -80,7 +80,7 @@ impl Cluster {
         attempt: Attempt,
         body: request::Body,
         retry: &Retry,
-    ) -> Result<(reply::Body, ReplyTrailer), AttemptError> {
+    ) -> Result<Reply, AttemptError> {
         let Attempt { node, shard, within } = attempt;
         // A commit keeps its timeout, which leaves time to query the outcome. Its coordinator need not lead.
         let is_commit = matches!(body, request::Body::Commit(_));
@@ -159,8 +159,8 @@ impl Cluster {
         sleep_until(since + limit / 2).await;
         loop {
             if self.pool.begin_probe(node, limit / 4) {
-                // The attempt's trailer can hold writes.
-                self.exec.spawn(self.with_trailer(RequestTrailer::default()).probe_member(node, limit));
+                // The attempt's extension can hold writes.
+                self.exec.spawn(self.with_extension(None).probe_member(node, limit));
             }
             sleep(limit / 2).await;
             if !self.has_responded(node, limit * 3 / 4) {

@@ -13,38 +13,13 @@ use nodenomad_model::class::Classes;
 use nodenomad_model::cluster_time::PendingStep;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::wire::Identity;
-use nodenomad_net::trailer::{ReplyTrailer, RequestTrailer};
 use nodenomad_net::wire::{Failure, OnBehalfOf, Reply, Request, RequestContext, request};
 
 /// Serves requests with the same semantics as over the network: a write that was already proposed continues
 /// even if the caller stops waiting.
 pub trait RequestHandler: Send + Sync + 'static {
-    /// Executes a request and returns the response.
-    fn answer(&self, request: Request) -> BoxFuture<'static, Reply>;
-
-    /// Like [`RequestHandler::answer`], with the request's caller, priority and trace.
-    fn answer_in_context(&self, request: Request, _context: RequestContext) -> BoxFuture<'static, Reply> {
-        self.answer(request)
-    }
-
-    /// Like [`RequestHandler::answer_in_context`], for a request with a trailer. By default, the trailer is ignored, as
-    /// it is by a node of an earlier release.
-    #[doc(hidden)]
-    fn answer_with_trailer(
-        &self,
-        request: Request,
-        context: RequestContext,
-        _trailer: RequestTrailer,
-    ) -> BoxFuture<'static, (Reply, ReplyTrailer)> {
-        let reply = self.answer_in_context(request, context);
-        Box::pin(async move { (reply.await, ReplyTrailer::default()) })
-    }
-
-    /// Whether every response arrives within the request's `timeout_ms`, so that the client needs no timer of its own.
-    #[doc(hidden)]
-    fn enforces_timeouts(&self) -> bool {
-        false
-    }
+    /// Executes a request. The response arrives within the request's `timeout_ms`, so the client needs no timer.
+    fn answer(&self, request: Request, context: RequestContext) -> BoxFuture<'static, Reply>;
 
     /// How far the cluster time is ahead of the wall clocks, in milliseconds.
     #[doc(hidden)]

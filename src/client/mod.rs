@@ -207,6 +207,8 @@ pub mod context;
 mod context_file;
 pub mod login;
 
+#[doc(hidden)]
+pub use admin::StatusDetails;
 pub use available::WriteState;
 pub use batch::{BatchOperation, BatchSummary, Batcher};
 pub use batch_report::{BatchReport, BatchState};

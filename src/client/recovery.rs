@@ -3,7 +3,8 @@
 use super::error::Error;
 use super::kv::{Client, unexpected_response};
 use super::retry::RetryKind;
-use nodenomad_net::trailer::{RecoverAction, RecoverReply, RecoverRequest, request_trailer};
+use nodenomad_net::trailer::{RecoverAction, RecoverReply, RecoverRequest};
+use nodenomad_net::wire::request::Extension;
 
 #[doc(hidden)]
 impl Client {
@@ -11,8 +12,7 @@ impl Client {
     pub async fn recover_shards(&self, request: RecoverRequest) -> Result<RecoverReply, Error> {
         let is_change = matches!(request.action(), RecoverAction::Start | RecoverAction::AcceptCut);
         let kind = if is_change { RetryKind::Write } else { RetryKind::Read };
-        let (node, trailer) =
-            self.trailer_request(kind, request_trailer::Body::Recover(Box::new(request))).await?;
-        trailer.recover.map(|reply| *reply).ok_or_else(|| unexpected_response(node))
+        let (node, reply) = self.admin_extension(kind, Extension::Recover(Box::new(request))).await?;
+        reply.recover.map(|recover| *recover).ok_or_else(|| unexpected_response(node))
     }
 }

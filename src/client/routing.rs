@@ -6,9 +6,10 @@
 
 use std::sync::Arc;
 
+use futures_util::TryFutureExt;
 use tokio::time::Instant;
 
-use super::cluster::Cluster;
+use super::cluster::{Cluster, body_of};
 use super::error::{Cause, Error};
 use super::failover::Attempt;
 use super::map::{ClusterMap, Route};
@@ -16,8 +17,7 @@ use super::retry::{AttemptError, Retry, RetryAction};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::Key;
 use nodenomad_net::compile_once;
-use nodenomad_net::trailer::ReplyTrailer;
-use nodenomad_net::wire::{FailureCode, reply, request};
+use nodenomad_net::wire::{FailureCode, Reply, reply, request};
 
 /// The shard map is refreshed after this many failed attempts of one operation, whatever their cause.
 const MAP_REFRESH_ATTEMPTS: usize = 3;
@@ -36,19 +36,33 @@ pub(super) struct ShardResponse {
     pub(super) node: NodeId,
     pub(super) route: Arc<Route>,
     pub(super) body: reply::Body,
-    pub(super) trailer: ReplyTrailer,
 }
 
 impl Cluster {
     /// Sends a request to the shard that `find` selects, and retries until a replica responds. `make` builds
     /// the request for that shard.
-    pub(super) async fn call_shard(
+    pub(super) fn call_shard(
         &self,
         retry: &mut Retry,
         choice: ReplicaChoice,
         find: impl Fn(&ClusterMap) -> Option<Arc<Route>>,
         make: impl Fn(&Route) -> request::Body,
-    ) -> Result<ShardResponse, Error> {
+    ) -> impl Future<Output = Result<ShardResponse, Error>> {
+        self.exchange_with_shard(retry, choice, find, make).map_ok(|(node, route, reply)| ShardResponse {
+            node,
+            route,
+            body: body_of(reply),
+        })
+    }
+
+    /// Like [`Cluster::call_shard`], but returns the whole reply.
+    pub(super) async fn exchange_with_shard(
+        &self,
+        retry: &mut Retry,
+        choice: ReplicaChoice,
+        find: impl Fn(&ClusterMap) -> Option<Arc<Route>>,
+        make: impl Fn(&Route) -> request::Body,
+    ) -> Result<(NodeId, Arc<Route>, Reply), Error> {
         loop {
             let within = retry.attempt()?;
             let map = self.map();
@@ -65,11 +79,11 @@ impl Cluster {
             let attempt = Attempt { node, shard: route.shard, within };
             let response = self.exchange_or_fail_over(attempt, make(&route), retry).await;
             match response {
-                Ok((body, trailer)) => {
+                Ok(reply) => {
                     if choice == ReplicaChoice::Leader {
                         self.set_leader(route.shard, node);
                     }
-                    return Ok(ShardResponse { node, route, body, trailer });
+                    return Ok((node, route, reply));
                 }
                 Err(error) => self.handle_shard_error(retry, route.shard, node, error).await?,
             }
@@ -83,17 +97,17 @@ impl Cluster {
         node: NodeId,
         body: request::Body,
     ) -> Result<reply::Body, Error> {
-        Ok(self.exchange_with_member(retry, node, body).await?.0)
+        self.exchange_with_member(retry, node, body).await.map(body_of)
     }
 
-    /// Like [`Cluster::call_member`], and also returns the trailer of the response.
+    /// Like [`Cluster::call_member`], but returns the whole reply.
     #[compile_once]
     pub(super) async fn exchange_with_member(
         &self,
         retry: &mut Retry,
         node: NodeId,
         body: request::Body,
-    ) -> Result<(reply::Body, ReplyTrailer), Error> {
+    ) -> Result<Reply, Error> {
         let mut silent_since = Instant::now();
         loop {
             match &mut retry.last_cause {
@@ -146,7 +160,7 @@ impl Cluster {
             let attempt = Attempt { node, shard: self.shard_near(near), within };
             let response = self.exchange_or_fail_over(attempt, body.clone(), retry).await;
             match response {
-                Ok((body, _)) => return Ok((node, body)),
+                Ok(reply) => return Ok((node, body_of(reply))),
                 Err(error) => {
                     let next = retry.on_error(error)?;
                     tracing::debug!(%node, why = %retry.last_cause, misses = retry.failed_attempts, "request attempt failed");

@@ -9,7 +9,8 @@ use super::error::Error;
 use super::kv::{Client, unexpected_response};
 use super::retry::RetryKind;
 use nodenomad_model::id::ShardId;
-use nodenomad_net::trailer::{ScrubRequest, ShardScrub, request_trailer};
+use nodenomad_net::trailer::{ScrubRequest, ShardScrub};
+use nodenomad_net::wire::request::Extension;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -54,8 +55,8 @@ impl Client {
 
     async fn scrub_request(&self, request: ScrubRequest) -> Result<Vec<ShardScrub>, Error> {
         // A scrub can be repeated at any time, so a lost response leaves nothing in doubt.
-        let body = request_trailer::Body::Scrub(Box::new(request));
-        let (node, trailer) = self.trailer_request(RetryKind::Read, body).await?;
-        trailer.scrub.map(|reply| reply.shards).ok_or_else(|| unexpected_response(node))
+        let extension = Extension::Scrub(Box::new(request));
+        let (node, reply) = self.admin_extension(RetryKind::Read, extension).await?;
+        reply.scrub.map(|scrub| scrub.shards).ok_or_else(|| unexpected_response(node))
     }
 }

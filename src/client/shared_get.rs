@@ -49,8 +49,8 @@ use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::Key;
 use nodenomad_model::version::{GETS_ACROSS_SHARDS_SINCE, SHARED_GETS_SINCE};
 use nodenomad_net::compile_once;
-use nodenomad_net::trailer::{KeyShards, ReplyTrailer, RequestTrailer, request_trailer};
-use nodenomad_net::wire::{Get, GetReply, Row, reply, request};
+use nodenomad_net::trailer::KeyShards;
+use nodenomad_net::wire::{Get, GetReply, Reply, Row, reply, request};
 
 /// After a shared request has timed out, a get with less time left gets that error instead of sending its own request.
 const OWN_REQUEST_MIN: Duration = Duration::from_millis(10);
@@ -76,8 +76,8 @@ impl Cluster {
             Entry::Direct(guard) => return Sharing::Alone(guard),
         };
         if let Some(sender) = sender {
-            let trailer = RequestTrailer { body: Some(request_trailer::Body::SharedGet(true)) };
-            self.exec.spawn(Arc::new(self.with_trailer(trailer)).collect_gets(target, sender));
+            let extension = Some(request::Extension::SharedGet(true));
+            self.exec.spawn(Arc::new(self.with_extension(extension)).collect_gets(target, sender));
         }
         // This needs no timer, because a request ends at the deadline of its oldest get.
         get.result.await.map_or(Sharing::Alone(None), Sharing::Done)
@@ -134,10 +134,10 @@ impl Cluster {
             () = permit.hold() => return,
         };
         match response {
-            Ok((reply::Body::Get(GetReply { row, more }), trailer)) => {
+            Ok(Reply { body: Some(reply::Body::Get(GetReply { row, more })), skipped_keys, .. }) => {
                 let rows = std::iter::once(row).chain(more.into_iter().map(|found| found.row));
                 for (index, (caller, row)) in (0_u32..).zip(callers.into_iter().zip(rows)) {
-                    if !trailer.skipped_keys.contains(&index) {
+                    if !skipped_keys.contains(&index) {
                         // The caller may have stopped waiting.
                         let _ = caller.send(Ok(row));
                     }
@@ -156,11 +156,7 @@ impl Cluster {
         }
     }
 
-    async fn request_gets(
-        &self,
-        target: GetTarget,
-        gets: &[QueuedGet],
-    ) -> Result<(reply::Body, ReplyTrailer), Error> {
+    async fn request_gets(&self, target: GetTarget, gets: &[QueuedGet]) -> Result<Reply, Error> {
         let oldest = gets.first().expect("a batch is not empty");
         let mut retry =
             Retry::new(RetryKind::Read, oldest.deadline.saturating_duration_since(Instant::now()));
@@ -170,15 +166,15 @@ impl Cluster {
             return self.request_across_shards(node, gets, &mut retry).await;
         }
         let make_request = |route: &Route| get_request(route.shard, gets);
-        let response = self
-            .call_shard(
+        let (_, _, reply) = self
+            .exchange_with_shard(
                 &mut retry,
                 ReplicaChoice::Leader,
                 |map| map.route(&oldest.key).cloned(),
                 make_request,
             )
             .await?;
-        Ok((response.body, response.trailer))
+        Ok(reply)
     }
 
     /// Makes only one attempt, because the shards may have different leaders afterwards.
@@ -187,17 +183,16 @@ impl Cluster {
         node: NodeId,
         gets: &[QueuedGet],
         retry: &mut Retry,
-    ) -> Result<(reply::Body, ReplyTrailer), Error> {
+    ) -> Result<Reply, Error> {
         let shards = gets.iter().map(|get| get.shard.0).collect();
-        let body = Some(request_trailer::Body::KeyShards(KeyShards { shards }));
-        let client = self.with_trailer(RequestTrailer { body });
+        let client = self.with_extension(Some(request::Extension::KeyShards(KeyShards { shards })));
         let attempt = Attempt { node, shard: gets[0].shard, within: retry.attempt()? };
         let response = client.exchange_or_fail_over(attempt, get_request(attempt.shard, gets), retry).await;
         match response {
-            Ok((body, trailer)) => {
-                let skipped = trailer.skipped_keys.iter().filter_map(|index| gets.get(*index as usize));
+            Ok(reply) => {
+                let skipped = reply.skipped_keys.iter().filter_map(|index| gets.get(*index as usize));
                 self.congestion.separate_gets(skipped.map(|get| get.shard));
-                Ok((body, trailer))
+                Ok(reply)
             }
             Err(error) => {
                 self.congestion.separate_gets(gets.iter().map(|get| get.shard));

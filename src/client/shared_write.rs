@@ -1,7 +1,7 @@
 //! Request sharing for the concurrent writes of a client and its clones to the disk tier.
 //!
 //! Once a client has several writes in progress, further ones join their shard's queue ([`super::request_queue`]) if they are
-//! [`is_shareable`]. A background task lets the other ready tasks run, and then sends the queued writes in the trailer
+//! [`is_shareable`]. A background task lets the other ready tasks run, and then sends the queued writes in the extension
 //! of an empty write request.
 //!
 //! Unlike gets, the writes of different shards share no request. A node cannot skip a write that it has proposed, so the
@@ -62,8 +62,8 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::SHARED_WRITES_SINCE;
 use nodenomad_model::wire::{self, Identity, Operation, Outcome, Refusal, Write, outcome};
 use nodenomad_net::compile_once;
-use nodenomad_net::trailer::{ReplyTrailer, RequestTrailer, SharedWrites, request_trailer};
-use nodenomad_net::wire::{FailureCode, WriteRequest, reply, request};
+use nodenomad_net::trailer::SharedWrites;
+use nodenomad_net::wire::{FailureCode, Reply, WriteRequest, reply, request};
 
 /// How long after its deadline a caller still waits for the result of its attempt, which ends by that deadline. Without
 /// the result, it could not tell that the request was never sent.
@@ -208,12 +208,11 @@ impl Cluster {
         if writes.len() == 1 && !self.congestion.has_windows() {
             return skip(callers);
         }
-        let body = Some(request_trailer::Body::SharedWrites(SharedWrites { writes }));
-        let client = self.with_trailer(RequestTrailer { body });
+        let client = self.with_extension(Some(request::Extension::SharedWrites(SharedWrites { writes })));
         self.exec.spawn(client.send_writes(node, shard, deadline, callers, permit));
     }
 
-    /// Makes one attempt to send the writes in this client's trailer.
+    /// Makes one attempt to send the writes in this client's extension.
     async fn send_writes(
         self,
         node: NodeId,
@@ -237,7 +236,7 @@ impl Cluster {
             response = self.exchange_or_fail_over(Attempt { node, shard, within }, body, &retry) => response,
             () = permit.hold() => return,
         };
-        if let Ok((reply::Body::Write(Outcome { kind, .. }), _)) = &response {
+        if let Ok(Reply { body: Some(reply::Body::Write(Outcome { kind, .. })), .. }) = &response {
             self.set_leader(shard, node);
             if let Some(outcome::Kind::Refused(refused)) = kind
                 && refused.reason() == Refusal::WrongEpoch
@@ -268,11 +267,7 @@ fn skip(callers: impl IntoIterator<Item = Responder<QueuedWrite>>) {
 }
 
 /// Returns the result for each of the `count` writes of a request.
-fn split_response(
-    node: NodeId,
-    response: Result<(reply::Body, ReplyTrailer), AttemptError>,
-    count: usize,
-) -> Vec<SharedAttempt> {
+fn split_response(node: NodeId, response: Result<Reply, AttemptError>, count: usize) -> Vec<SharedAttempt> {
     let garbled = || AttemptError::Lost(Cause::Garbled { node, what: "it does not match the request" });
     let of_write = |outcome: Outcome, of_request: &Outcome| match outcome.kind {
         None => match &of_request.kind {
@@ -287,8 +282,10 @@ fn split_response(
         Some(_) => SharedAttempt::Failed(node, garbled()),
     };
     let error = match response {
-        Ok((reply::Body::Write(of_request), trailer)) if trailer.write_outcomes.len() == count => {
-            return trailer.write_outcomes.into_iter().map(|it| of_write(it, &of_request)).collect();
+        Ok(Reply { body: Some(reply::Body::Write(of_request)), write_outcomes, .. })
+            if write_outcomes.len() == count =>
+        {
+            return write_outcomes.into_iter().map(|it| of_write(it, &of_request)).collect();
         }
         Ok(_) => garbled(),
         // Such an error is final, so each write must get it for its own request.

@@ -18,7 +18,7 @@ use futures_util::stream::{self, BoxStream, FuturesUnordered, Stream, StreamExt}
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::cluster::Cluster;
+use super::cluster::{Cluster, body_of};
 use super::error::{Cause, Error};
 use super::failover::Attempt;
 use super::kv::{Client, unexpected_response};
@@ -394,7 +394,7 @@ impl Cluster {
             self.clear_leader(shard, leader);
         }
         if self.leader(shard).is_none() && self.pool.begin_probe(node, LEADER_LOOKUP_INTERVAL) {
-            let cluster = self.with_trailer(Default::default());
+            let cluster = self.with_extension(None);
             let deadline = Instant::now() + LEADER_LOOKUP_INTERVAL;
             self.exec.spawn(async move { drop(cluster.fetch_map(0, Some(node), deadline).await) });
         }
@@ -411,9 +411,9 @@ impl Cluster {
     ) -> Result<reply::Body, AttemptError> {
         let Attempt { node, shard, within } = attempt;
         if wait.is_zero() {
-            return Ok(Box::pin(self.exchange_or_fail_over(attempt, query.to_wire(shard, wait), retry))
-                .await?
-                .0);
+            return Box::pin(self.exchange_or_fail_over(attempt, query.to_wire(shard, wait), retry))
+                .await
+                .map(body_of);
         }
         let begin = Instant::now();
         let checks = async {

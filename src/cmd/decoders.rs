@@ -116,8 +116,9 @@ fn request_samples() -> Vec<Vec<u8>> {
         wire::request::Body::Write(wire::WriteRequest { shard: 1, write: Some(sample_write()) }),
         wire::request::Body::Status(wire::StatusRequest { cluster: true }),
     ];
-    let request =
-        |body| Request { id: 1, timeout_ms: 1000, map_version: 2, body: Some(body) }.encode_to_vec();
+    let request = |body| {
+        Request { id: 1, timeout_ms: 1000, map_version: 2, body: Some(body), extension: None }.encode_to_vec()
+    };
     bodies.map(request).to_vec()
 }
 
@@ -144,7 +145,7 @@ fn reply_samples() -> Vec<Vec<u8>> {
     let map = wire::MapReply { version: 1, nodes: vec![node], shards: vec![shard], ..Default::default() };
     let failure = wire::Failure { code: 3, message: "busy".to_owned(), ..Default::default() };
     let bodies = [wire::reply::Body::Map(map), wire::reply::Body::Failure(failure)];
-    bodies.map(|body| Reply { stamp: 1, body: Some(body) }.encode_to_vec()).to_vec()
+    bodies.map(|body| Reply { stamp: 1, body: Some(body), ..Reply::default() }.encode_to_vec()).to_vec()
 }
 
 /// Messages from members and joining nodes. The first byte selects the message type.

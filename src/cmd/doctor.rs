@@ -115,7 +115,7 @@ async fn cluster(client: &Client, member_timeout: Duration) -> Vec<Finding> {
     let prober = &client.with_timeout(member_timeout);
     let requests = members.iter().map(|(node, address)| async move {
         let begin = Instant::now();
-        (*node, address, prober.node_status_with_trailer(*node).await, begin.elapsed())
+        (*node, address, prober.node_status_with_details(*node).await, begin.elapsed())
     });
     for (node, address, answer, took) in futures_util::future::join_all(requests).await {
         let ms = humanize::short_ms(took.as_micros() as u64);
@@ -126,10 +126,10 @@ async fn cluster(client: &Client, member_timeout: Duration) -> Vec<Finding> {
                 let cause = error.cause();
                 Finding::new(Severity::Bad, format!("{node} cannot be reached at {address}: {cause}"), hint)
             }
-            Ok((status, trailer)) => {
+            Ok((status, details)) => {
                 // A node of release 0.3.0 has no evidence, and reports only these texts.
                 let texts = status.nodes.iter().flat_map(|own| &own.peer_problems);
-                findings.extend(texts.filter(|_| trailer.evidence.is_empty()).map(|problem| {
+                findings.extend(texts.filter(|_| details.evidence.is_empty()).map(|problem| {
                     Finding::new(Severity::Warning, format!("{node} reports: {problem}"), PEER_HINT)
                 }));
                 findings.extend(

@@ -12,7 +12,6 @@ use nodenomad_model::cluster_time::PendingStep;
 use nodenomad_model::id::NodeId;
 use nodenomad_net::compile_once;
 use nodenomad_net::rng::Rng;
-use nodenomad_net::trailer::{ReplyTrailer, RequestTrailer};
 use nodenomad_net::transport::Address;
 use nodenomad_net::wire::{Failure, Reply, Request, RequestContext, request};
 use nodenomad_node::serve::NodeRequestHandler;
@@ -24,25 +23,8 @@ const CONNECT_RETRY_DELAY: Duration = Duration::from_secs(1);
 struct LocalMember(NodeId, Arc<NodeRequestHandler>);
 
 impl RequestHandler for LocalMember {
-    fn answer(&self, request: Request) -> BoxFuture<'static, Reply> {
-        self.answer_in_context(request, RequestContext::default())
-    }
-
-    fn answer_in_context(&self, request: Request, context: RequestContext) -> BoxFuture<'static, Reply> {
+    fn answer(&self, request: Request, context: RequestContext) -> BoxFuture<'static, Reply> {
         Arc::clone(&self.1).serve_in_process(self.0, request, context)
-    }
-
-    fn answer_with_trailer(
-        &self,
-        request: Request,
-        context: RequestContext,
-        trailer: RequestTrailer,
-    ) -> BoxFuture<'static, (Reply, ReplyTrailer)> {
-        Arc::clone(&self.1).serve_in_process_with_trailer(self.0, request, context, trailer)
-    }
-
-    fn enforces_timeouts(&self) -> bool {
-        true
     }
 
     fn time_lead_ms(&self) -> u64 {

@@ -1,4 +1,4 @@
-//! Conversions of [`RequestContext`], the optional trailer of a client request.
+//! Conversions of [`RequestContext`], which accompanies a client request.
 
 use crate::wire::RequestContext;
 use nodenomad_model::admission::{CallerId, TrafficClass};
@@ -44,7 +44,7 @@ mod tests {
     #[test]
     fn a_request_and_its_context_are_decoded_from_the_same_bytes() {
         let body = Some(request::Body::Debug(DebugRequest::default()));
-        let request = Request { id: 1, timeout_ms: 2, map_version: 3, body };
+        let request = Request { id: 1, timeout_ms: 2, map_version: 3, body, extension: None };
         let trace = TraceParent { trace_id: (4 << 64) | 5, span_id: 6, sampled: true };
         let context = RequestContext { user: 7, connection: 8, background: true, ..Default::default() };
         let bytes = [request.encode_to_vec(), context.with_trace(trace).encode_to_vec()].concat();

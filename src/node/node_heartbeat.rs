@@ -101,7 +101,6 @@ use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::{Point, fault};
 use nodenomad_net::kind;
 use nodenomad_net::peers::Peers;
-use nodenomad_net::trailer::{self, HeartbeatReplyTrailer, HeartbeatTrailer};
 use nodenomad_net::transport::Class;
 use nodenomad_net::wire::{NodeHeartbeat, NodeHeartbeatReply, QuiesceRequest, WakeRequest};
 
@@ -366,7 +365,7 @@ impl NodeHeartbeats {
             has_room: has_spare_space,
             time_ms,
             wall_ms,
-            ..NodeHeartbeatReply::default()
+            ..self.link_report(from, heartbeat.address, heartbeat.padding)
         }
     }
 
@@ -608,8 +607,8 @@ impl NodeHeartbeats {
             self.0.links.lock().record_packets(node, sent, lost);
         }
         match self.send(peers, node, heartbeat).await {
-            Ok((reply, trailer)) => {
-                self.0.links.lock().record_response(node, trailer);
+            Ok(reply) => {
+                self.0.links.lock().record_response(node, reply.clone());
                 Some(reply)
             }
             Err(loss) => {
@@ -624,7 +623,7 @@ impl NodeHeartbeats {
         peers: &Peers,
         node: NodeId,
         heartbeat: NodeHeartbeat,
-    ) -> Result<(NodeHeartbeatReply, HeartbeatReplyTrailer), Loss> {
+    ) -> Result<NodeHeartbeatReply, Loss> {
         let is_partner = self.0.peer_states.lock().get(&node).is_some_and(|peer| peer.is_partner);
         let mut call = None::<BoxFuture<'static, Option<Bytes>>>;
         let response = tokio::time::timeout(RESPONSE_TIMEOUT, async {
@@ -633,7 +632,7 @@ impl NodeHeartbeats {
             let is_padded = is_partner && caller.connection().packet_counts().is_some();
             let padding = if is_padded { Bytes::from_static(PADDING) } else { Bytes::new() };
             let address = self.0.own_address.address.clone();
-            let request = trailer::encode(&heartbeat, &HeartbeatTrailer { address, padding });
+            let request = NodeHeartbeat { address, padding, ..heartbeat }.encode_to_vec();
             let (begin, sent_ms) = (Instant::now(), self.0.clock.counter_ms());
             let pending = Box::pin(async move { caller.call(kind::PULSE, request.into()).await.ok() });
             let response = call.insert(pending).await.ok_or(Loss::Disconnected)?;
@@ -650,7 +649,6 @@ impl NodeHeartbeats {
             return Err(if is_connected { Loss::Timeout } else { Loss::Connecting });
         };
         let (response, sent_ms, took) = response?;
-        let trailer = HeartbeatReplyTrailer::decode(&response[..]).unwrap_or_default();
         let reply = NodeHeartbeatReply::decode(response).map_err(|_| Loss::Rejected)?;
         if !self.0.handshake.handle_reply(node, &reply) || reply.incarnation == 0 {
             // The peer's disk is stalled, or one of the two nodes is excluded from the cluster.
@@ -663,7 +661,7 @@ impl NodeHeartbeats {
         );
         self.on_response(node, reply.incarnation, reply.has_room, took).await;
         self.record_contact(node, Some(took));
-        Ok((reply, trailer))
+        Ok(reply)
     }
 }
 

@@ -63,7 +63,7 @@ use nodenomad_net::wire::{
 
 use dedup::{SeenMessages, SequenceAllocator};
 use outgoing::{BATCH_MAX, OutgoingQueues};
-use peers::{NoResponse, PubSubPeers, PublishTrailer};
+use peers::{NoResponse, PubSubPeers};
 
 pub use peers::{CONTROL_MAX_BYTES, PubSubDeps};
 pub use subscribers::{
@@ -123,7 +123,7 @@ impl PubSub {
     /// The message can overtake those that [`PubSub::enqueue`] has queued, so a channel must use only one of the two. The
     /// channels of clients use the queue.
     pub async fn publish(&self, channel: Bytes, message: Bytes) -> u64 {
-        self.publish_batch(channel, message, &PublishTrailer::default()).await
+        self.publish_batch(channel, message, &[]).await
     }
 
     /// Like [`PubSub::publish`], but concurrent messages share a request. The message has its place among the queued
@@ -148,7 +148,7 @@ impl PubSub {
                 return;
             }
             let first = further.remove(0);
-            let receivers = self.publish_batch(channel.clone(), first, &PublishTrailer { further }).await;
+            let receivers = self.publish_batch(channel.clone(), first, &further).await;
             for responder in responders {
                 let _ = responder.send(receivers); // the publisher may have disconnected
             }
@@ -156,16 +156,16 @@ impl PubSub {
     }
 
     /// A batch has one sequence number, and is delivered and resent as a whole.
-    async fn publish_batch(&self, channel: Bytes, message: Bytes, trailer: &PublishTrailer) -> u64 {
+    async fn publish_batch(&self, channel: Bytes, message: Bytes, further: &[Bytes]) -> u64 {
         let number = self.sequence.next().await;
         let (incarnation, number) = (self.sequence.incarnation, number.value);
         let members = self.members().into_iter().collect();
         let publish = Publish { channel, message, passed_on: false, life: incarnation, number, members };
         let MessageReply { mut receivers, missed, .. } =
-            self.send_to_sequencer(publish.clone(), trailer).await;
+            self.send_to_sequencer(publish.clone(), further).await;
         for node in missed.into_iter().map(NodeId) {
             match node == self.node {
-                true => receivers += self.deliver(&publish, trailer),
+                true => receivers += self.deliver(&publish, further),
                 false => self.remote.record_missed(node),
             }
         }
@@ -181,18 +181,18 @@ impl PubSub {
         members.iter().all(|node| known.contains(node))
     }
 
-    async fn send_to_sequencer(&self, publish: Publish, trailer: &PublishTrailer) -> MessageReply {
+    async fn send_to_sequencer(&self, publish: Publish, further: &[Bytes]) -> MessageReply {
         for sequencer in self.sequencers(&publish.channel) {
             // A sequencer that did not respond may have reached some members. The next candidate reaches the
             // rest.
             if let Ok(reply) =
-                self.remote.request_with(sequencer, Body::Publish(publish.clone()), trailer).await
+                self.remote.request_with(sequencer, Body::Publish(publish.clone()), further).await
                 && !reply.declined
             {
                 return reply;
             }
         }
-        self.broadcast_message(publish, trailer).await
+        self.broadcast_message(publish, further).await
     }
 
     /// Sends a notice to the gateways of all other members. Delivery is best-effort, and does not wait for
@@ -238,15 +238,15 @@ impl PubSub {
     /// Handles a request from another member.
     pub async fn handle_request(&self, body: Bytes) -> MessageReply {
         let empty = MessageReply::default();
-        let trailer = || PublishTrailer::decode(body.clone()).unwrap_or_default();
-        match MessageRequest::decode(body.clone()).unwrap_or_default().body {
+        let MessageRequest { body, further } = MessageRequest::decode(body).unwrap_or_default();
+        match body {
             Some(Body::Publish(publish)) if publish.passed_on => {
-                MessageReply { receivers: self.deliver(&publish, &trailer()), ..empty }
+                MessageReply { receivers: self.deliver(&publish, &further), ..empty }
             }
             Some(Body::Publish(publish)) if !self.knows_all_members(&publish.members) => {
                 MessageReply { declined: true, ..empty }
             }
-            Some(Body::Publish(publish)) => self.broadcast_message(publish, &trailer()).await,
+            Some(Body::Publish(publish)) => self.broadcast_message(publish, &further).await,
             Some(Body::Listeners(query)) => {
                 MessageReply { listeners: Some(self.local_subscriptions(&query)), ..empty }
             }
@@ -277,7 +277,7 @@ impl PubSub {
     }
 
     /// Broadcasts a message to all members, acting as the channel's sequencer.
-    async fn broadcast_message(&self, publish: Publish, trailer: &PublishTrailer) -> MessageReply {
+    async fn broadcast_message(&self, publish: Publish, further: &[Bytes]) -> MessageReply {
         let _guard = self.broadcast_locks
             [rendezvous_hash(&publish.channel, NodeId(0)) as usize % LOCK_STRIPES]
             .lock()
@@ -286,7 +286,7 @@ impl PubSub {
         let remote = self.remote.all();
         let requests = remote
             .iter()
-            .map(|node| self.remote.request_with(*node, Body::Publish(publish.clone()), trailer));
+            .map(|node| self.remote.request_with(*node, Body::Publish(publish.clone()), further));
         let mut sum = MessageReply::default();
         for (node, requests) in remote.iter().zip(join_all(requests).await) {
             match requests {
@@ -295,18 +295,18 @@ impl PubSub {
                 Err(NoResponse::Silent) => sum.missed.push(node.0),
             }
         }
-        sum.receivers += self.deliver(&publish, trailer);
+        sum.receivers += self.deliver(&publish, further);
         sum
     }
 
     /// Delivers a batch to this node's subscribers, unless it is a duplicate. Returns the receivers of its first message.
-    fn deliver(&self, publish: &Publish, trailer: &PublishTrailer) -> u64 {
+    fn deliver(&self, publish: &Publish, further: &[Bytes]) -> u64 {
         let is_new = publish.number == 0 || self.seen.lock().insert(publish.life, publish.number);
         if !is_new {
             return self.subscribers.count(&publish.channel);
         }
         let receivers = self.subscribers.deliver(&publish.channel, &publish.message);
-        for message in &trailer.further {
+        for message in further {
             self.subscribers.deliver(&publish.channel, message);
         }
         receivers

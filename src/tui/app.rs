@@ -260,9 +260,9 @@ impl App {
         self.map = sample.map;
         self.history.record(&sample.response);
         if self.frozen.is_none() {
-            self.heat_map.record(&self.map, &sample.model, &sample.trailer);
+            self.heat_map.record(&self.map, &sample.model, &sample.details);
         }
-        self.readable = sample.trailer.key_space.map(|key_space| key_space.readable);
+        self.readable = sample.details.key_space.map(|key_space| key_space.readable);
         self.show_model(sample.model);
         self.select_awaited_migration();
     }

@@ -11,8 +11,9 @@ mod render;
 
 use std::cmp::Reverse;
 
+use nodenomad_client::StatusDetails;
 use nodenomad_model::wire::Span;
-use nodenomad_net::trailer::{KeySpace, ReplyTrailer};
+use nodenomad_net::trailer::KeySpace;
 use nodenomad_net::wire::MapReply;
 use nodenomad_view::view_model::ViewModel;
 
@@ -42,9 +43,9 @@ pub struct HeatMap {
 
 impl HeatMap {
     /// Adds the response to one poll.
-    pub fn record(&mut self, map: &MapReply, model: &ViewModel, trailer: &ReplyTrailer) {
+    pub fn record(&mut self, map: &MapReply, model: &ViewModel, details: &StatusDetails) {
         // Release 0.4.0 does not say what the user can read, so all keys are then hidden.
-        let KeySpace { readable, busiest } = trailer.key_space.as_deref().cloned().unwrap_or_default();
+        let KeySpace { readable, busiest } = details.key_space.as_deref().cloned().unwrap_or_default();
         self.readable = readable;
         self.shards = samples::measure(map, model, &busiest, &self.shards);
         self.history.record(model.now_ms, &self.shards);

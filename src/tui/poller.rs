@@ -76,8 +76,8 @@ pub async fn poll_once(client: Client, request: MonitorRequest) -> Event {
 }
 
 async fn poll(client: Client, request: MonitorRequest, wait: LeaderWait, known: Known) -> Event {
-    let leader = Box::pin(client.monitor_with_trailer(request));
-    let (mut response, trailer) = match observation::observe(&client, wait, leader).await {
+    let leader = Box::pin(client.monitor_with_details(request));
+    let (mut response, details) = match observation::observe(&client, wait, leader).await {
         Ok(Observed::Leader(polled)) => polled,
         Ok(Observed::Members(probe)) => {
             let client = client.clone();
@@ -94,7 +94,7 @@ async fn poll(client: Client, request: MonitorRequest, wait: LeaderWait, known: 
     let map = response.map.take().map_or_else(|| known.map.clone(), Arc::new);
     let events = events.map_or(known.events, Arc::new);
     let build = move || {
-        let sample = Sample::new(map, response, trailer);
+        let sample = Sample::new(map, response, details);
         let model = sample.model.with_jobs(jobs).with_events(&events);
         Event::Response(Box::new(Sample { model, events, ..sample }))
     };

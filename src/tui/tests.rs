@@ -23,7 +23,7 @@ use super::draw::{clickable_areas, draw, lines};
 use super::keys::{self, KeyAction};
 use super::tabs::Screen;
 use super::theme::TerminalCapabilities;
-use nodenomad_net::trailer::ReplyTrailer;
+use nodenomad_client::StatusDetails;
 use nodenomad_net::wire::{MapReply, MonitorReply, ReplicaStatus};
 use nodenomad_view::jobs::JobView;
 
@@ -38,7 +38,7 @@ fn app(allows_changes: bool) -> App {
 }
 
 fn sample((map, response): (MapReply, MonitorReply)) -> Box<Sample> {
-    let sample = Sample::new(Arc::new(map), response, ReplyTrailer::default());
+    let sample = Sample::new(Arc::new(map), response, StatusDetails::default());
     Box::new(Sample { model: sample.model.with_events(&[]), ..sample })
 }
 

@@ -14,7 +14,8 @@ use nodenomad_model::can_stop::{
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::state::{NodeCondition, ReplicaState};
 use nodenomad_model::wire::{Member, Membership, VoterSet};
-use nodenomad_net::trailer::{StopEvidence, StopEvidenceRequest, request_trailer};
+use nodenomad_net::trailer::{StopEvidence, StopEvidenceRequest};
+use nodenomad_net::wire::request::Extension;
 use nodenomad_net::wire::{NodeStatus, ReplicaStatus};
 
 use super::links::{NO_RESPONSE_US, REFRESH_TIMEOUT};
@@ -41,8 +42,8 @@ pub struct Reports {
 pub async fn fetch(client: &Client) -> Result<Reports, Error> {
     // The cached map is good enough if no newer one arrives in time, because the leaders report their voters.
     let _ = tokio::time::timeout(REFRESH_TIMEOUT, client.refresh()).await;
-    let request = request_trailer::Body::StopEvidence(StopEvidenceRequest {});
-    let probe = probe::ask_members(client, TIMEOUT, &request).await;
+    let extension = Extension::StopEvidence(StopEvidenceRequest {});
+    let probe = probe::ask_members(client, TIMEOUT, &extension).await;
     if probe.statuses.is_empty() {
         return Err(probe.refusal.or(probe.silence).unwrap_or(Error::Unreachable(Cause::NoRoute)));
     }

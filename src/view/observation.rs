@@ -104,12 +104,12 @@ async fn health_from_leader(client: &Client) -> Result<Health, Error> {
     // In parallel, so that a cluster without a leader costs one timeout.
     let reports = async {
         let map = client.newest_map().await?;
-        Ok::<_, Error>((map, client.status_with_trailer().await?))
+        Ok::<_, Error>((map, client.status_with_details().await?))
     };
-    let (replicas, (map, (status, trailer))) = tokio::try_join!(replicas, reports)?;
+    let (replicas, (map, (status, details))) = tokio::try_join!(replicas, reports)?;
     let map = to_wire(client, &map);
-    let cluster = Cluster::new(&map, &status).with_evidence(&trailer.evidence);
-    let workers = workers::views(&trailer.workers, |node| cluster.is_up(node));
+    let cluster = Cluster::new(&map, &status).with_evidence(&details.evidence);
+    let workers = workers::views(&details.workers, |node| cluster.is_up(node));
     Ok(Health { workers, ..cluster.health(replicas) })
 }
 
@@ -130,9 +130,9 @@ pub async fn after_probe(client: &Client, probe: Probe) -> Result<ViewModel, Err
 
 /// The view model of the meta leader.
 pub async fn from_leader(client: &Client) -> Result<ViewModel, Error> {
-    let (mut response, trailer) = client.monitor_with_trailer(MonitorRequest::default()).await?;
+    let (mut response, details) = client.monitor_with_details(MonitorRequest::default()).await?;
     let map = response.map.take().unwrap_or_default();
-    Ok(ViewModel::with_trailer(&map, &response, &trailer))
+    Ok(ViewModel::with_details(&map, &response, &details))
 }
 
 /// Combines the members' own reports. `replicas` is the replication factor, if the caller knows it.

@@ -5,13 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use nodenomad_client::{Cause, Client, Error};
+use nodenomad_client::{Cause, Client, Error, StatusDetails};
 use nodenomad_model::id::{NodeId, ShardId, format_nodes};
 use nodenomad_net::compile_once;
-use nodenomad_net::trailer::{
-    NodeEvidence, ReplyTrailer, RequestTrailer, StopEvidence, StopEvidenceRequest, WorkersRequest,
-    request_trailer,
-};
+use nodenomad_net::trailer::{NodeEvidence, StopEvidence, StopEvidenceRequest, WorkersRequest};
+use nodenomad_net::wire::request::Extension;
 use nodenomad_net::wire::{NodeStatus, StatusReply};
 
 use super::message::{HealthMessage, Topic};
@@ -44,12 +42,12 @@ pub struct Probe {
 
 impl Probe {
     /// Records a member's response to a request for its own status.
-    pub fn record(&mut self, node: NodeId, response: Result<(StatusReply, ReplyTrailer), Error>) {
+    pub fn record(&mut self, node: NodeId, response: Result<(StatusReply, StatusDetails), Error>) {
         match response {
-            Ok((reply, trailer)) => {
+            Ok((reply, details)) => {
                 self.statuses.extend(reply.nodes.into_iter().map(|status| (node, status)));
-                self.evidence.extend(trailer.evidence);
-                self.stop_evidence.extend(trailer.stop_evidence.map(|evidence| (node, *evidence)));
+                self.evidence.extend(details.evidence);
+                self.stop_evidence.extend(details.stop_evidence.map(|evidence| (node, *evidence)));
             }
             Err(error @ (Error::Unreachable(_) | Error::TimedOut(_))) => {
                 self.missing.insert(node);
@@ -66,8 +64,8 @@ impl Probe {
         for peer in &self.evidence {
             let is_down = |node: &NodeId| peer.links.iter().any(|link| link.node == node.0 && link.is_down);
             if !self.missing.iter().all(is_down) {
-                let body = Some(request_trailer::Body::StopEvidence(StopEvidenceRequest {}));
-                let request = client.node_status_with(NodeId(peer.node), RequestTrailer { body });
+                let extension = Extension::StopEvidence(StopEvidenceRequest {});
+                let request = client.node_status_with(NodeId(peer.node), extension);
                 requests.push(tokio::time::timeout(TIMEOUT, request));
             }
         }
@@ -134,20 +132,15 @@ pub async fn members(client: &Client) -> Probe {
 
 /// Like [`members`], but gives each member only `timeout` to respond.
 pub async fn members_within(client: &Client, timeout: Duration) -> Probe {
-    ask_members(client, timeout, &request_trailer::Body::Workers(WorkersRequest {})).await
+    ask_members(client, timeout, &Extension::Workers(WorkersRequest {})).await
 }
 
-/// Sends each member a status request that `request` accompanies.
+/// Sends each member a status request with `extension`.
 #[compile_once]
-pub(crate) async fn ask_members(
-    client: &Client,
-    timeout: Duration,
-    request: &request_trailer::Body,
-) -> Probe {
+pub(crate) async fn ask_members(client: &Client, timeout: Duration, extension: &Extension) -> Probe {
     let nodes = client.members().into_iter().map(|(node, _)| node);
     let requests = nodes.map(|node| async move {
-        let trailer = RequestTrailer { body: Some(request.clone()) };
-        (node, tokio::time::timeout(timeout, client.node_status_with(node, trailer)).await)
+        (node, tokio::time::timeout(timeout, client.node_status_with(node, extension.clone())).await)
     });
     let mut probe = Probe::default();
     for (node, response) in futures_util::future::join_all(requests).await {

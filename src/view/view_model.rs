@@ -7,12 +7,13 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use bytes::Bytes;
 
+use nodenomad_client::StatusDetails;
 use nodenomad_model::config::HEARTBEAT_MAX_MS;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::state::{NodeCondition, ReplicaState};
 use nodenomad_model::wire::{PlanRecord, ShardRecord, Span, TimelineEvent};
 use nodenomad_model::wording::counted;
-use nodenomad_net::trailer::{BalanceNote, NodeEvidence, ReplyTrailer, ShardJob, WorkerStatus};
+use nodenomad_net::trailer::{BalanceNote, NodeEvidence, ShardJob, WorkerStatus};
 use nodenomad_net::wire::{MapReply, MonitorReply, NodeLoad, NodeStatus, OutboxStatus, ShardLoad};
 
 use super::activity::{self, Activity, Sources};
@@ -132,8 +133,8 @@ impl ViewModel {
     }
 
     /// Like [`ViewModel::new`], with the workers and observations that came with the response.
-    pub fn with_trailer(map: &MapReply, response: &MonitorReply, trailer: &ReplyTrailer) -> ViewModel {
-        ViewModel::with_outage(map, response, &trailer.evidence, None).with_workers(&trailer.workers)
+    pub fn with_details(map: &MapReply, response: &MonitorReply, details: &StatusDetails) -> ViewModel {
+        ViewModel::with_outage(map, response, &details.evidence, None).with_workers(&details.workers)
     }
 
     /// Removes the keys outside `readable` from the displayed ranges.

@@ -178,7 +178,7 @@ fn internal_key(name: &[u8]) -> Bytes {
 }
 
 async fn send_request(connection: &PeerConnection, body: Option<request::Body>) -> Reply {
-    let request = Request { id: 1, timeout_ms: 2_000, map_version: 0, body };
+    let request = Request { id: 1, timeout_ms: 2_000, map_version: 0, body, extension: None };
     let response = timeout(
         RESPONSE_TIMEOUT,
         connection.caller.call(kind::CLIENT_REQUEST, request.encode_to_vec().into()),

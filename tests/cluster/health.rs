@@ -170,22 +170,18 @@ fn leader_without_a_quorum_still_reports_to_programs_and_to_older_clients() {
                 assert_eq!(client.status().await.unwrap().nodes.len(), 3);
             }
             client.monitor(MonitorRequest::default()).await.unwrap();
-            assert!(client.status_with_trailer().await.is_err(), "this request needs a quorum");
+            assert!(client.status_with_details().await.is_err(), "this request needs a quorum");
 
-            // Release 0.3.0 sends no trailer.
+            // A request that does not ask for the workers needs no quorum.
             let is_served = || async {
                 let body = Some(request::Body::Status(StatusRequest { cluster: true }));
-                let released = Request { timeout_ms: 100, body, ..Request::default() };
+                let plain = Request { timeout_ms: 100, body, ..Request::default() };
                 let served = world.machine(0).spawn(|node| {
-                    node.requests.clone().serve_in_process(
-                        node.member.node,
-                        released,
-                        RequestContext::default(),
-                    )
+                    node.requests.clone().serve_in_process(node.member.node, plain, RequestContext::default())
                 });
                 matches!(served.await.unwrap().body, Some(reply::Body::Status(_)))
             };
-            world.until("the leader serves a request without a trailer", LIMIT, is_served).await;
+            world.until("the leader serves a request without an extension", LIMIT, is_served).await;
         },
     );
 }

@@ -237,8 +237,10 @@ fn sequencer_that_does_not_know_all_members_declines() {
         world.start_single_node().await;
         let messages = world.machine(0).node().requests.messages.clone();
         for (members, declined) in [(vec![1], false), (vec![1, 2], true)] {
-            let request =
-                MessageRequest { body: Some(Body::Publish(Publish { members, ..Publish::default() })) };
+            let request = MessageRequest {
+                body: Some(Body::Publish(Publish { members, ..Publish::default() })),
+                further: Vec::new(),
+            };
             assert_eq!(
                 messages.handle_request(prost::Message::encode_to_vec(&request).into()).await.declined,
                 declined

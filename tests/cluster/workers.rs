@@ -76,7 +76,7 @@ fn start_recorder(world: &World, n: usize, scope: Scope) -> Arc<Mutex<Record>> {
 
 /// The tasks of one kind that the cluster's status lists.
 async fn tasks(client: &Client, kind: &str) -> Vec<WorkerStatus> {
-    let workers = client.status_with_trailer().await.unwrap().1.workers;
+    let workers = client.status_with_details().await.unwrap().1.workers;
     workers.into_iter().filter(|worker| worker.kind == kind).collect()
 }
 
@@ -363,7 +363,7 @@ fn a_report_is_bounded_and_keeps_the_failing_tasks() {
         let failing = wait_for_state(&world, &client, "crowd", WorkerRetrying).await;
         let node = world.machine(follower).id().0;
         assert_eq!((failing.node, failing.subject), (node, CROWD.to_string()));
-        let all = client.status_with_trailer().await.unwrap().1.workers;
+        let all = client.status_with_details().await.unwrap().1.workers;
         assert_eq!(all.iter().filter(|task| task.node == node).count(), 1024);
     });
 }

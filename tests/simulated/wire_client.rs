@@ -51,7 +51,7 @@ impl WireClient {
             let connection = self.transport.connect(&to, Class::Client, None).await.ok()?;
             let caller = Caller::open(connection, EXEC).await.ok()?;
             let timeout_ms = LIMIT.as_millis() as u32;
-            let request = Request { id: 1, timeout_ms, map_version: 0, body: Some(body) };
+            let request = Request { id: 1, timeout_ms, map_version: 0, body: Some(body), extension: None };
             let response = caller.call(kind::CLIENT_REQUEST, request.encode_to_vec().into()).await.ok()?;
             Reply::decode(response).ok()?.body
         };

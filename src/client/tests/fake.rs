@@ -26,7 +26,6 @@ use nodenomad_model::wire::{self, Outcome, outcome};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::rpc::{FrameStream, Service};
-use nodenomad_net::trailer::{ReplyTrailer, encode};
 use nodenomad_net::transport::Connection;
 use nodenomad_net::wire::{self as net, FailureCode, Reply, Request, reply, request};
 
@@ -489,13 +488,13 @@ impl Service for Member {
                 reply::Body::Failure(failure(FailureCode::FailureInternal))
             }
         };
-        let reply = Reply { stamp: state.stamp, body: Some(body) };
+        let reply = Reply { stamp: state.stamp, body: Some(body), write_outcomes, ..Reply::default() };
         async move {
             if never {
                 std::future::pending::<()>().await;
             }
             tokio::time::sleep(std::time::Duration::from_millis(slow_ms)).await;
-            encode(&reply, &ReplyTrailer { write_outcomes, ..ReplyTrailer::default() }).into()
+            reply.encode_to_vec().into()
         }
         .boxed()
     }

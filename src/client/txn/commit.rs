@@ -24,7 +24,7 @@ use tokio::time::sleep;
 
 use super::Txn;
 use super::draft::Draft;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, body_of};
 use crate::error::{Cause, Error};
 use crate::failover::Attempt;
 use crate::kv::{Client, unexpected_response};
@@ -372,7 +372,7 @@ impl Cluster {
                     let within = if again { within } else { retry.long_attempt()? };
                     let attempt = Attempt { node, shard: self.shard_near(Some(&finalized.primary)), within };
                     let response = self.exchange_or_fail_over(attempt, body, retry).await;
-                    match response.map(|(body, _)| body) {
+                    match response.map(body_of) {
                         Ok(reply::Body::Commit(outcome)) => {
                             match self.interpret_commit_outcome(node, outcome) {
                                 Ok(Ok(CommitResult::Aborted)) => {

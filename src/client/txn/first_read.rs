@@ -88,7 +88,7 @@ impl Client {
         let attempt = Attempt { node: self.0.nearest(near, 0)?, shard: self.0.shard_near(near), within };
         let body = request::Body::Fresh(ReadTimestampRequest::default());
         let response = self.0.exchange_or_fail_over(attempt, body, &retry).await;
-        let Ok((reply::Body::Fresh(fresh), _)) = response else { return None };
+        let Some(reply::Body::Fresh(fresh)) = response.ok()?.body else { return None };
         self.0.session.observe(Timestamp(fresh.at));
         Some(Timestamp(fresh.at))
     }

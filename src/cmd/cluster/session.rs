@@ -138,10 +138,10 @@ pub async fn nodes(client: &Client) -> Result<Vec<NodeView>, Failure> {
 
 /// Builds a view from the same reports and observations as `status`.
 async fn view<T>(client: &Client, build: fn(&Cluster<'_>) -> T) -> Result<T, Failure> {
-    let (status, trailer) =
-        client.status_with_trailer().await.or_fail(|| "cannot get the status of the nodes".to_owned())?;
+    let (status, details) =
+        client.status_with_details().await.or_fail(|| "cannot get the status of the nodes".to_owned())?;
     let map = map(client).await?;
-    let cluster = Cluster::new(&map, &status).with_evidence(&trailer.evidence);
+    let cluster = Cluster::new(&map, &status).with_evidence(&details.evidence);
     Ok(build(&cluster))
 }
 

@@ -73,7 +73,7 @@ impl Observer {
         let (term, moment, event) = self.history.lock().position();
         let map_version = known.as_ref().map_or(0, |map| map.version);
         let request = MonitorRequest { map_version, term, moment, event, ..MonitorRequest::default() };
-        let (mut response, trailer) = client.monitor_with_trailer(request).await?;
+        let (mut response, details) = client.monitor_with_details(request).await?;
         let map = response.map.take().map(Arc::new).or(known).unwrap_or_default();
         *self.map.lock() = Some(map.clone());
         *self.replicas.lock() = Some(response.replicas);
@@ -84,6 +84,6 @@ impl Observer {
                 history.record(&response);
             }
         }
-        Ok(ViewModel::with_trailer(&map, &response, &trailer))
+        Ok(ViewModel::with_details(&map, &response, &details))
     }
 }

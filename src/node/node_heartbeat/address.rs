@@ -28,8 +28,9 @@ use crate::readiness::{Hold, Readiness};
 use nodenomad_model::id::NodeId;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::peers::Peers;
-use nodenomad_net::trailer::{AddressEvidence, AddressTest, HeartbeatReplyTrailer};
+use nodenomad_net::trailer::{AddressEvidence, AddressTest};
 use nodenomad_net::transport::{Address, ConnectError};
+use nodenomad_net::wire::NodeHeartbeatReply;
 
 use super::NODES_MAX;
 use super::links::describe;
@@ -52,7 +53,7 @@ pub enum AddressState {
 
 impl AddressState {
     /// The state after a round of heartbeats. `responses` has an item for each link that is not down.
-    fn next(&self, responses: &[Option<&HeartbeatReplyTrailer>]) -> AddressState {
+    fn next(&self, responses: &[Option<&NodeHeartbeatReply>]) -> AddressState {
         let mut failures = Vec::new();
         for response in responses.iter().flatten() {
             match &response.address {
@@ -87,7 +88,7 @@ impl OwnAddress {
         self.state.borrow().clone()
     }
 
-    pub(super) fn update(&self, responses: &[Option<&HeartbeatReplyTrailer>]) {
+    pub(super) fn update(&self, responses: &[Option<&NodeHeartbeatReply>]) {
         let before = self.state();
         let after = before.next(responses);
         if after == before {
@@ -209,9 +210,9 @@ async fn test(peers: Peers, node: NodeId, address: Address, result: Arc<Mutex<Ad
 mod tests {
     use super::*;
 
-    fn response(is_complete: bool, failure: &str) -> HeartbeatReplyTrailer {
+    fn response(is_complete: bool, failure: &str) -> NodeHeartbeatReply {
         let address = Some(AddressTest { is_complete, failure: failure.to_owned() });
-        HeartbeatReplyTrailer { address, ..HeartbeatReplyTrailer::default() }
+        NodeHeartbeatReply { address, ..NodeHeartbeatReply::default() }
     }
 
     #[tokio::test(start_paused = true)]
@@ -220,12 +221,12 @@ mod tests {
         let failed = response(true, "no route");
         let reached = response(true, "");
         let pending = response(false, "");
-        let released = HeartbeatReplyTrailer::default();
+        let untested = NodeHeartbeatReply::default();
         let unreachable = Unreachable { since: Instant::now(), cause: "no route".to_owned() };
         for state in [Untested, Reachable, unreachable.clone()] {
             assert_eq!(state.next(&[Some(&failed), Some(&failed)]), unreachable);
             assert_eq!(state.next(&[Some(&failed), Some(&reached)]), Reachable);
-            assert_eq!(state.next(&[Some(&failed), Some(&released)]), Reachable);
+            assert_eq!(state.next(&[Some(&failed), Some(&untested)]), Reachable);
             assert_eq!(state.next(&[Some(&failed), Some(&pending)]), state);
             assert_eq!(state.next(&[Some(&failed), None]), state);
         }

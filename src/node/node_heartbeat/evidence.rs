@@ -11,8 +11,8 @@ use tokio::time::{Instant, timeout};
 use crate::isolation::Isolation;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::progress::Verdict;
-use nodenomad_net::trailer::{self, HeartbeatReplyTrailer, HeartbeatTrailer, LinkEvidence};
-use nodenomad_net::transport::{Address, IDLE_TIMEOUT_MS, Peer};
+use nodenomad_net::trailer::LinkEvidence;
+use nodenomad_net::transport::{Address, IDLE_TIMEOUT_MS};
 use nodenomad_net::wire::NodeHeartbeatReply;
 
 use super::address::OwnAddress;
@@ -97,32 +97,30 @@ impl NodeHeartbeats {
         self.0.lag.lock().lagging.clone()
     }
 
-    /// Encodes the response to the heartbeat in `request`, with a trailer if the heartbeat has one and was accepted.
-    pub fn encode_reply(&self, caller: &Peer, request: &[u8], reply: &NodeHeartbeatReply) -> Vec<u8> {
-        let HeartbeatTrailer { address, padding } = HeartbeatTrailer::decode(request).unwrap_or_default();
-        let wants_trailer = reply.incarnation != 0 && (1..=ADDRESS_MAX_BYTES).contains(&address.len());
-        let (Peer::Node(node), true) = (caller, wants_trailer) else { return reply.encode_to_vec() };
-        let incarnation = self.0.peer_states.lock().get(node).map_or(0, |peer| peer.incarnation);
-        let address = Some(self.0.address_tester.request(*node, incarnation, Address(address)));
+    /// Returns the part of a reply that describes this node's links and fitness. A probe has no `address`, and gets none.
+    pub(super) fn link_report(&self, node: NodeId, address: String, padding: Bytes) -> NodeHeartbeatReply {
+        if !(1..=ADDRESS_MAX_BYTES).contains(&address.len()) {
+            return NodeHeartbeatReply::default();
+        }
+        let incarnation = self.0.peer_states.lock().get(&node).map_or(0, |peer| peer.incarnation);
+        let address = Some(self.0.address_tester.request(node, incarnation, Address(address)));
         let down_links = self.0.links.lock().down().to_vec();
         let fitness = Some(self.own_fitness());
         let recent_moves = self.own_moves();
         let marked_replicas = self.0.shards.damage().marked_replicas();
-        let packet_loss = self.0.links.lock().packet_loss_to(*node);
+        let packet_loss = self.0.links.lock().packet_loss_to(node);
         let majority_loss = Some(self.0.links.lock().majority_loss);
-        trailer::encode(
-            reply,
-            &HeartbeatReplyTrailer {
-                down_links,
-                address,
-                fitness,
-                recent_moves,
-                marked_replicas,
-                padding,
-                packet_loss,
-                majority_loss,
-            },
-        )
+        NodeHeartbeatReply {
+            down_links,
+            address,
+            fitness,
+            recent_moves,
+            marked_replicas,
+            padding,
+            packet_loss,
+            majority_loss,
+            ..NodeHeartbeatReply::default()
+        }
     }
 
     /// Draws the conclusions from a round of heartbeats.
@@ -132,7 +130,7 @@ impl NodeHeartbeats {
         let nodes = links.down().iter().copied().map(NodeId);
         let down: BTreeMap<NodeId, Duration> =
             nodes.filter_map(|node| Some((node, links.down_for(node)?))).collect();
-        let responses: Vec<Option<&HeartbeatReplyTrailer>> = links.current_responses().collect();
+        let responses: Vec<Option<&NodeHeartbeatReply>> = links.current_responses().collect();
         self.0.own_address.update(&responses);
         drop(links);
         let found = obstacles(&self.0.shards.all(), &down);

@@ -21,8 +21,9 @@ use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::progress::{self, PacketLoss, Verdict};
 use nodenomad_net::error_chain::one_line;
 use nodenomad_net::peers::LastFailure;
-use nodenomad_net::trailer::{Fitness, HeartbeatReplyTrailer, LinkEvidence};
+use nodenomad_net::trailer::{Fitness, LinkEvidence};
 use nodenomad_net::transport::ConnectError;
+use nodenomad_net::wire::NodeHeartbeatReply;
 
 use super::{HEARTBEAT_INTERVAL, RESPONSE_TIMEOUT, SILENT_AFTER};
 
@@ -80,7 +81,7 @@ struct Link {
     /// One bit per heartbeat, set for a loss. The lowest bit is the newest.
     losses: u128,
     last_loss: Option<Loss>,
-    last_response: Option<(Instant, HeartbeatReplyTrailer)>,
+    last_response: Option<(Instant, NodeHeartbeatReply)>,
 }
 
 impl Loss {
@@ -157,15 +158,15 @@ impl Links {
         self.down = down.take(DOWN_LINKS_MAX).map(|node| node.0).collect();
     }
 
-    pub fn record_response(&mut self, node: NodeId, mut trailer: HeartbeatReplyTrailer) {
+    pub fn record_response(&mut self, node: NodeId, mut reply: NodeHeartbeatReply) {
         let now = self.now();
         let Some(link) = self.links.get_mut(&node) else { return };
-        trailer.down_links.truncate(DOWN_LINKS_MAX);
-        trailer.recent_moves.truncate(RECENT_MOVES_MAX);
-        trailer.marked_replicas.truncate(REPLICAS_MAX);
+        reply.down_links.truncate(DOWN_LINKS_MAX);
+        reply.recent_moves.truncate(RECENT_MOVES_MAX);
+        reply.marked_replicas.truncate(REPLICAS_MAX);
         link.record(false);
         link.responded_at = now;
-        link.last_response = Some((Instant::now(), trailer));
+        link.last_response = Some((Instant::now(), reply));
     }
 
     pub fn record_loss(&mut self, node: NodeId, loss: Loss) {
@@ -233,9 +234,9 @@ impl Links {
     }
 
     pub fn reported_by(&self, node: NodeId) -> Option<PeerLinks> {
-        let (received_at, trailer) = self.links.get(&node)?.last_response.as_ref()?;
-        let down = trailer.down_links.iter().copied().map(NodeId).collect();
-        trailer.address.is_some().then_some(PeerLinks { down, age: received_at.elapsed() })
+        let (received_at, reply) = self.links.get(&node)?.last_response.as_ref()?;
+        let down = reply.down_links.iter().copied().map(NodeId).collect();
+        reply.address.is_some().then_some(PeerLinks { down, age: received_at.elapsed() })
     }
 
     pub fn fitness_of(&self, node: NodeId) -> Option<Fitness> {
@@ -245,9 +246,9 @@ impl Links {
     /// The shards that must still stay with their leaders, according to the last response of each peer.
     pub fn moved_by_peers(&self) -> BTreeSet<ShardId> {
         let mut shards = BTreeSet::new();
-        for (received_at, trailer) in self.links.values().filter_map(|link| link.last_response.as_ref()) {
+        for (received_at, reply) in self.links.values().filter_map(|link| link.last_response.as_ref()) {
             let age_ms = received_at.elapsed().as_millis();
-            let recent = trailer.recent_moves.iter().filter(|moved| u128::from(moved.remaining_ms) > age_ms);
+            let recent = reply.recent_moves.iter().filter(|moved| u128::from(moved.remaining_ms) > age_ms);
             shards.extend(recent.map(|moved| ShardId(moved.shard)));
         }
         shards
@@ -256,13 +257,13 @@ impl Links {
     /// The IDs of the corrupt and diverged replicas, according to the last response of each peer.
     pub fn marked_by_peers(&self) -> BTreeSet<u64> {
         let responses = self.links.values().filter_map(|link| link.last_response.as_ref());
-        responses.flat_map(|(_, trailer)| trailer.marked_replicas.iter().copied()).collect()
+        responses.flat_map(|(_, reply)| reply.marked_replicas.iter().copied()).collect()
     }
 
     /// The last response on each link that is not down. It is `None` for a new link.
-    pub fn current_responses(&self) -> impl Iterator<Item = Option<&HeartbeatReplyTrailer>> {
+    pub fn current_responses(&self) -> impl Iterator<Item = Option<&NodeHeartbeatReply>> {
         let current = self.links.iter().filter(|(node, _)| self.down_for(**node).is_none());
-        current.map(|(_, link)| link.last_response.as_ref().map(|(_, trailer)| trailer))
+        current.map(|(_, link)| link.last_response.as_ref().map(|(_, reply)| reply))
     }
 
     /// The links that are down or have lost heartbeats.
@@ -296,7 +297,7 @@ mod tests {
         links.start_round([PEER].into_iter());
         match loss {
             Some(loss) => links.record_loss(PEER, loss),
-            None => links.record_response(PEER, HeartbeatReplyTrailer::default()),
+            None => links.record_response(PEER, NodeHeartbeatReply::default()),
         }
         advance(HEARTBEAT_INTERVAL).await;
     }
@@ -334,11 +335,10 @@ mod tests {
     async fn report_of_a_peer_has_an_age() {
         let mut links = Links::new();
         round(&mut links, None).await;
-        assert_eq!(links.reported_by(PEER), None, "release 0.3.0 sends no trailer");
+        assert_eq!(links.reported_by(PEER), None, "the reply has no report of links");
         let address = Some(AddressTest::default());
-        let trailer =
-            HeartbeatReplyTrailer { down_links: vec![3], address, ..HeartbeatReplyTrailer::default() };
-        links.record_response(PEER, trailer);
+        let reply = NodeHeartbeatReply { down_links: vec![3], address, ..NodeHeartbeatReply::default() };
+        links.record_response(PEER, reply);
         advance(SILENT_AFTER).await;
         assert_eq!(links.reported_by(PEER), Some(PeerLinks { down: vec![NodeId(3)], age: SILENT_AFTER }));
     }

@@ -29,7 +29,6 @@ use nodenomad_net::exec::Exec;
 use nodenomad_net::kind;
 use nodenomad_net::peers::Peers;
 use nodenomad_net::rpc::CallError;
-use nodenomad_net::trailer;
 use nodenomad_net::transport::Class;
 use nodenomad_net::wire::{MessageReply, MessageRequest, MissedMessage, message_request::Body};
 
@@ -53,14 +52,6 @@ pub enum NoResponse {
     Unsupported,
     /// The member may or may not have received the request.
     Silent,
-}
-
-/// The [trailer] of a request that publishes.
-#[derive(prost::Message)]
-pub struct PublishTrailer {
-    /// The messages that follow the request's own on its channel.
-    #[prost(bytes = "bytes", repeated, tag = "1000")]
-    pub further: Vec<Bytes>,
 }
 
 /// What publish/subscribe needs to reach the other members.
@@ -113,15 +104,16 @@ impl PubSubPeers {
         node: NodeId,
         body: Body,
     ) -> Result<MessageReply, NoResponse> {
-        self.request_with(node, body, &PublishTrailer::default()).await
+        self.request_with(node, body, &[]).await
     }
 
+    /// Like [`PubSubPeers::request`], with the `further` messages of a published batch.
     #[compile_once]
     pub async fn request_with(
         self: &Arc<PubSubPeers>,
         node: NodeId,
         body: Body,
-        trailer: &PublishTrailer,
+        further: &[Bytes],
     ) -> Result<MessageReply, NoResponse> {
         if self.is_silent(node) {
             return Err(NoResponse::Silent);
@@ -134,7 +126,7 @@ impl PubSubPeers {
         };
         tokio::select! {
             biased;
-            response = self.call_with(node, Some(body), trailer) => return response,
+            response = self.call_with(node, Some(body), further) => return response,
             () = give_up => {}
         }
         self.start_retrying(node, |retrying| retrying.is_silent = true);
@@ -205,17 +197,17 @@ impl PubSubPeers {
     }
 
     async fn call(&self, node: NodeId, body: Option<Body>) -> Result<MessageReply, NoResponse> {
-        self.call_with(node, body, &PublishTrailer::default()).await
+        self.call_with(node, body, &[]).await
     }
 
     async fn call_with(
         &self,
         node: NodeId,
         body: Option<Body>,
-        trailer: &PublishTrailer,
+        further: &[Bytes],
     ) -> Result<MessageReply, NoResponse> {
         let has_large_response = matches!(body, Some(Body::Gateway(_)));
-        let body: Bytes = trailer::encode(&MessageRequest { body }, trailer).into();
+        let body: Bytes = MessageRequest { body, further: further.to_vec() }.encode_to_vec().into();
         let is_large = has_large_response || body.len() > CONTROL_MAX_BYTES;
         let class = if is_large { Class::Append } else { Class::Control };
         for _ in 0..ATTEMPTS {

@@ -27,9 +27,9 @@ use super::NodeRequestHandler;
 use super::acknowledgment::concerns_all_members;
 use super::client_request::{ClientCall, ClientRequest};
 use super::failures::{HandlerResult, invalid};
+use super::pending_reply::PendingReply;
 use super::permissions::password_change;
 use super::request_rules::AuditRule;
-use super::trailer::PendingTrailer;
 
 /// An [`AuditRule`] that waits for the result of its request.
 enum PendingAudit {
@@ -44,7 +44,7 @@ impl NodeRequestHandler {
         &self,
         call: ClientCall<'_>,
         request: ClientRequest,
-        pending: &mut PendingTrailer,
+        pending: &mut PendingReply,
     ) -> HandlerResult {
         let caller = || match &request.body {
             request::Body::Admin(AdminRequest { on_behalf_of: Some(user), .. }) => AuditCaller::from(&**user),

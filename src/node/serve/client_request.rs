@@ -1,21 +1,21 @@
-//! The node's request type, which decides once what an envelope and its trailer ([`nodenomad_net::trailer`]) mean.
+//! The node's request type, which decides once what the body of a request and its extension mean.
 //!
-//! A new trailer or [`RequestKind`] does not compile until each of these exhaustive matches has an arm for it:
+//! A new extension or [`RequestKind`] does not compile until each of these exhaustive matches has an arm for it:
 //!
 //! | property | match |
 //! |---|---|
-//! | the envelopes that it can accompany | [`RequestKind::decode`] |
+//! | the bodies that it can accompany | [`RequestKind::decode`] |
 //! | permission, lowest cluster version, audit entry | [`super::request_rules`] |
 //! | admission gate | [`super::admission`] |
 //! | handler | [`super::clients`] |
 //!
-//! The envelopes are frozen, and a gateway authorizes them before they are sent. They therefore keep their exported
-//! type, and share the variant [`RequestKind::Plain`].
+//! A gateway authorizes a body before it is sent. All bodies therefore keep their wire type, and those without an
+//! extension share the variant [`RequestKind::Plain`].
 //!
 //! ## Invariants and what guards each
 //!
-//! - A trailer has no effect on an envelope that it cannot accompany: guarded by
-//!   `node::serve::client_request::tests::a_trailer_counts_only_with_its_own_envelopes`.
+//! - An extension has no effect on a body that it cannot accompany: guarded by
+//!   `node::serve::client_request::tests::an_extension_counts_only_with_its_own_bodies`.
 
 #![deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 
@@ -25,9 +25,10 @@ use nodenomad_model::data_job::JobClaim;
 use nodenomad_model::data_job::wire::JobsRequest;
 use nodenomad_model::shared_write::SHARED_WRITES_MAX;
 use nodenomad_model::wire::{CredentialRecord, Write};
-use nodenomad_net::trailer::{CatalogRequest, RecoverRequest, RequestTrailer, ScrubRequest, request_trailer};
+use nodenomad_net::trailer::{CatalogRequest, RecoverRequest, ScrubRequest};
 use nodenomad_net::transport::{Connection, Peer};
-use nodenomad_net::wire::{AdminRequest, RequestContext, StatusRequest, WriteRequest, request::Body};
+use nodenomad_net::wire::request::{Body, Extension};
+use nodenomad_net::wire::{AdminRequest, RequestContext, StatusRequest, WriteRequest};
 
 use super::reads::PARALLEL_READS_MAX;
 
@@ -78,10 +79,9 @@ pub(super) struct ClientCall<'a> {
 }
 
 impl ClientRequest {
-    /// Ignores a trailer that cannot accompany `body`, as does a release that does not know the trailer.
-    pub fn new(body: Body, trailer: RequestTrailer) -> ClientRequest {
-        let RequestTrailer { body: added } = trailer;
-        let kind = added.and_then(|trailer| RequestKind::decode(&body, trailer));
+    /// Ignores an extension that cannot accompany `body`.
+    pub fn new(body: Body, extension: Option<Extension>) -> ClientRequest {
+        let kind = extension.and_then(|extension| RequestKind::decode(&body, extension));
         ClientRequest { body, kind: kind.unwrap_or(RequestKind::Plain) }
     }
 
@@ -102,39 +102,38 @@ impl ClientRequest {
 }
 
 impl RequestKind {
-    /// Returns `None` if `trailer` cannot accompany `body`.
-    fn decode(body: &Body, trailer: request_trailer::Body) -> Option<RequestKind> {
-        use request_trailer::Body as Trailer;
+    /// Returns `None` if `extension` cannot accompany `body`.
+    fn decode(body: &Body, extension: Extension) -> Option<RequestKind> {
         let is_admin = matches!(body, Body::Admin(_));
         let is_empty_admin = matches!(body, Body::Admin(AdminRequest { body: None, .. }));
-        match trailer {
-            Trailer::SharedGet(is_shared) => {
+        match extension {
+            Extension::SharedGet(is_shared) => {
                 (is_shared && matches!(body, Body::Get(_))).then_some(Self::SharedGet)
             }
-            Trailer::KeyShards(keys) => {
+            Extension::KeyShards(keys) => {
                 matches!(body, Body::Get(_)).then_some(Self::GetAcrossShards(keys.shards))
             }
-            Trailer::SharedWrites(shared) => {
+            Extension::SharedWrites(shared) => {
                 let Body::Write(WriteRequest { shard, write: None }) = *body else { return None };
                 (!shared.writes.is_empty()).then_some(Self::SharedWrites { shard, writes: shared.writes })
             }
-            Trailer::Workers(_) => {
+            Extension::Workers(_) => {
                 matches!(body, Body::Status(_) | Body::Monitor(_)).then_some(Self::WithWorkers)
             }
-            Trailer::StopEvidence(_) => {
+            Extension::StopEvidence(_) => {
                 matches!(body, Body::Status(StatusRequest { cluster: false })).then_some(Self::StopEvidence)
             }
-            Trailer::SlowLogReader(user) => {
+            Extension::SlowLogReader(user) => {
                 matches!(body, Body::Debug(_)).then_some(Self::DebugForUser(user))
             }
-            Trailer::Claim(claim) => is_admin.then_some(Self::AdminForJob(*claim)),
-            Trailer::Credentials(restored) => {
+            Extension::Claim(claim) => is_admin.then_some(Self::AdminForJob(*claim)),
+            Extension::Credentials(restored) => {
                 is_admin.then_some(Self::AdminWithCredentials(restored.credentials))
             }
-            Trailer::Jobs(request) => is_empty_admin.then_some(Self::Jobs(request)),
-            Trailer::Catalog(request) => is_empty_admin.then_some(Self::Catalog(request)),
-            Trailer::Scrub(request) => is_empty_admin.then_some(Self::Scrub(request)),
-            Trailer::Recover(request) => is_empty_admin.then_some(Self::Recover(request)),
+            Extension::Jobs(request) => is_empty_admin.then_some(Self::Jobs(request)),
+            Extension::Catalog(request) => is_empty_admin.then_some(Self::Catalog(request)),
+            Extension::Scrub(request) => is_empty_admin.then_some(Self::Scrub(request)),
+            Extension::Recover(request) => is_empty_admin.then_some(Self::Recover(request)),
         }
     }
 }
@@ -157,10 +156,9 @@ mod tests {
     use nodenomad_net::wire::admin_request;
 
     #[test]
-    fn a_trailer_counts_only_with_its_own_envelopes() {
-        use request_trailer::Body as Trailer;
+    fn an_extension_counts_only_with_its_own_bodies() {
         let list = Some(admin_request::Body::TokenList(Default::default()));
-        let envelopes = [
+        let bodies = [
             ("get", Body::Get(Default::default())),
             ("write", Body::Write(WriteRequest { shard: 1, write: Some(Write::default()) })),
             ("empty write", Body::Write(Default::default())),
@@ -172,27 +170,27 @@ mod tests {
             ("admin", Body::Admin(AdminRequest { body: list, on_behalf_of: None })),
             ("empty admin", Body::Admin(Default::default())),
         ];
-        for (trailer, expected) in [
-            (Trailer::SharedGet(true), "get"),
-            (Trailer::SharedGet(false), ""),
-            (Trailer::KeyShards(Default::default()), "get"),
-            (Trailer::SharedWrites(SharedWrites { writes: vec![Write::default()] }), "empty write"),
-            (Trailer::SharedWrites(Default::default()), ""),
-            (Trailer::Workers(Default::default()), "node status, cluster status, monitor"),
-            (Trailer::StopEvidence(Default::default()), "node status"),
-            (Trailer::SlowLogReader("ann".to_owned()), "debug"),
-            (Trailer::Claim(Default::default()), "admin, empty admin"),
-            (Trailer::Credentials(Default::default()), "admin, empty admin"),
-            (Trailer::Jobs(Default::default()), "empty admin"),
-            (Trailer::Catalog(Default::default()), "empty admin"),
-            (Trailer::Scrub(Default::default()), "empty admin"),
-            (Trailer::Recover(Default::default()), "empty admin"),
+        for (extension, expected) in [
+            (Extension::SharedGet(true), "get"),
+            (Extension::SharedGet(false), ""),
+            (Extension::KeyShards(Default::default()), "get"),
+            (Extension::SharedWrites(SharedWrites { writes: vec![Write::default()] }), "empty write"),
+            (Extension::SharedWrites(Default::default()), ""),
+            (Extension::Workers(Default::default()), "node status, cluster status, monitor"),
+            (Extension::StopEvidence(Default::default()), "node status"),
+            (Extension::SlowLogReader("ann".to_owned()), "debug"),
+            (Extension::Claim(Default::default()), "admin, empty admin"),
+            (Extension::Credentials(Default::default()), "admin, empty admin"),
+            (Extension::Jobs(Default::default()), "empty admin"),
+            (Extension::Catalog(Default::default()), "empty admin"),
+            (Extension::Scrub(Default::default()), "empty admin"),
+            (Extension::Recover(Default::default()), "empty admin"),
         ] {
-            let accompanied: Vec<&str> = envelopes
+            let accompanied: Vec<&str> = bodies
                 .iter()
-                .filter_map(|(name, body)| RequestKind::decode(body, trailer.clone()).map(|_| *name))
+                .filter_map(|(name, body)| RequestKind::decode(body, extension.clone()).map(|_| *name))
                 .collect();
-            assert_eq!(accompanied.join(", "), expected, "{trailer:?}");
+            assert_eq!(accompanied.join(", "), expected, "{extension:?}");
         }
     }
 }

@@ -22,7 +22,6 @@ use nodenomad_model::placement::Policy;
 use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::wire::{NodeRecord, ShardRecord, outcome};
 use nodenomad_net::future::boxed;
-use nodenomad_net::trailer::{self, ReplyTrailer, RequestTrailer};
 use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::{self, Failure, FailureCode, Reply, Request, RequestContext, reply, request};
 use nodenomad_replication::stages::{self, Timeline};
@@ -32,9 +31,9 @@ use super::admission::caller_of;
 use super::client_request::{ClientCall, ClientRequest, RequestKind, acting_user};
 use super::diagnostics::Summary;
 use super::failures::{HandlerResult, failure, invalid, not_leader};
+use super::pending_reply::PendingReply;
 use super::range_move_wait::is_redirect;
 use super::request_limiter::SMALL_RESPONSE_BYTES;
-use super::trailer::PendingTrailer;
 
 /// Upper bound on a request's timeout, whatever the client specifies.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(60);
@@ -45,15 +44,13 @@ const LEADER_WAIT_TIMEOUT: Duration = Duration::from_millis(500);
 impl NodeRequestHandler {
     /// Serves one encoded client request, and returns the encoded reply.
     pub(super) async fn serve_client(&self, from: &dyn Connection, body: Bytes) -> Bytes {
-        let trailer = RequestTrailer::decode(body.clone()).unwrap_or_default();
-        self.sample_encoded_origin(from.peer(), &body, &trailer);
-        let mut pending = PendingTrailer::default();
+        self.sample_encoded_origin(from.peer(), &body);
         let bytes = body.len();
         let decode = move || {
             let context = RequestContext::decode(&body[..])?;
-            Ok((Request::decode(body)?, context, trailer))
+            Ok((Request::decode(body)?, context))
         };
-        let mut reply = self.admit_and_serve(from, bytes, decode, &mut pending).await;
+        let mut reply = self.admit_and_serve(from, bytes, decode).await;
         // Encoding copies the value, which many small writes can have found at once.
         if let Some(reply::Body::Write(written)) = &mut reply.body
             && let Some(outcome::Kind::ConditionFailed(failed)) = &mut written.kind
@@ -61,7 +58,7 @@ impl NodeRequestHandler {
         {
             Box::pin(self.limiter.wait_or_omit_value(failed)).await;
         }
-        self.encode_reply(reply, pending)
+        self.encode_reply(reply)
     }
 
     /// Serves a client request if the node has capacity for it. `decode` is called only after the request was
@@ -70,8 +67,7 @@ impl NodeRequestHandler {
         &self,
         from: &dyn Connection,
         bytes: usize,
-        decode: impl FnOnce() -> Result<(Request, RequestContext, RequestTrailer), prost::DecodeError>,
-        pending: &mut PendingTrailer,
+        decode: impl FnOnce() -> Result<(Request, RequestContext), prost::DecodeError>,
     ) -> Reply {
         let _permit = match self.limiter.try_acquire(bytes) {
             Ok(permit) => permit,
@@ -80,7 +76,7 @@ impl NodeRequestHandler {
                 return self.reply(Err(failure(FailureCode::FailureBusy, full)));
             }
         };
-        let Ok((envelope, context, trailer)) = decode() else {
+        let Ok((envelope, context)) = decode() else {
             self.counts.undecodable.inc();
             return self.reply(Err(invalid("the request cannot be decoded")));
         };
@@ -95,7 +91,7 @@ impl NodeRequestHandler {
         if envelope.map_version == 0 && matches!(body, request::Body::Map(_)) {
             self.audit_own_key(from);
         }
-        let request = ClientRequest::new(body, trailer);
+        let request = ClientRequest::new(body, envelope.extension);
         if let Err(refusal) = self.authorize_client(from, id, &request.body) {
             return self.reply(Err(refusal));
         }
@@ -123,8 +119,9 @@ impl NodeRequestHandler {
         let summary = Summary::of(id, shard, bytes, &request.body, request.shared_writes());
         let gate = self.gate(&request);
         let callers = request.callers();
+        let mut pending = PendingReply::default();
         let (result, timeline) = {
-            let pending = &mut *pending;
+            let pending = &mut pending;
             let call = ClientCall { from, id, deadline, context: &context };
             let caller = || caller_of(from, &context);
             let serve = move || self.serve(call, request, pending);
@@ -170,7 +167,7 @@ impl NodeRequestHandler {
         if let Some(summary) = summary {
             self.record_if_slow((from, &context), summary, (timeline, end), &result);
         }
-        self.reply(result)
+        self.complete_reply(result, pending)
     }
 
     /// Authorizes a request, and audits a refusal.
@@ -197,10 +194,12 @@ impl NodeRequestHandler {
         }
     }
 
-    /// Encodes a reply, with the answer to its request's trailer. If too many large responses are already buffered, the reply to a read is replaced
-    /// with a refusal.
-    fn encode_reply(&self, reply: Reply, pending: PendingTrailer) -> Bytes {
-        let encoded = trailer::encode(&reply, &self.reply_trailer(pending, &reply));
+    /// Encodes a reply, with the offset of the cluster time. If too many large responses are already buffered, the reply
+    /// to a read is replaced with a refusal.
+    fn encode_reply(&self, mut reply: Reply) -> Bytes {
+        reply.time_lead_ms = self.clock.lead_ms();
+        reply.time_step_ms = self.clock.pending_step().ms;
+        let encoded = reply.encode_to_vec();
         // The result of a change must always be delivered.
         if matches!(&reply.body, Some(reply::Body::Outbox(it)) if it.overlay.is_none() && it.dead_letters.is_empty())
         {
@@ -220,9 +219,9 @@ impl NodeRequestHandler {
         })
     }
 
-    fn reply(&self, result: HandlerResult) -> Reply {
+    pub(super) fn reply(&self, result: HandlerResult) -> Reply {
         let body = result.unwrap_or_else(reply::Body::Failure);
-        Reply { stamp: self.clock.highest_applied().0, body: Some(body) }
+        Reply { stamp: self.clock.highest_applied().0, body: Some(body), ..Reply::default() }
     }
 
     /// Adds the leader to a "not leader" failure, waiting up to `limit` for an election, so that the client
@@ -240,7 +239,7 @@ impl NodeRequestHandler {
         &self,
         call: ClientCall<'_>,
         request: ClientRequest,
-        pending: &mut PendingTrailer,
+        pending: &mut PendingReply,
     ) -> HandlerResult {
         match request {
             ClientRequest { kind: RequestKind::Plain, body: request::Body::Get(get) } => {
@@ -266,7 +265,7 @@ impl NodeRequestHandler {
         &'a self,
         call: ClientCall<'a>,
         request: ClientRequest,
-        pending: &'a mut PendingTrailer,
+        pending: &'a mut PendingReply,
     ) -> BoxFuture<'a, HandlerResult> {
         let ClientCall { from, id, deadline, context } = call;
         let ClientRequest { body, kind } = request;
@@ -292,30 +291,30 @@ impl NodeRequestHandler {
                 return boxed(move || async move {
                     let jobs =
                         Some(Box::new(self.serve_jobs(&req, acting_user(from, &body), deadline).await?));
-                    Ok(pending.admin_reply(ReplyTrailer { jobs, ..ReplyTrailer::default() }))
+                    Ok(pending.admin_reply(Reply { jobs, ..Reply::default() }))
                 });
             }
             RequestKind::Catalog(req) => {
                 return boxed(move || async move {
                     let catalog = Some(Box::new(self.serve_catalog(&req, acting_user(from, &body)).await?));
-                    Ok(pending.admin_reply(ReplyTrailer { catalog, ..ReplyTrailer::default() }))
+                    Ok(pending.admin_reply(Reply { catalog, ..Reply::default() }))
                 });
             }
             RequestKind::Scrub(req) => {
                 return boxed(move || async move {
                     let scrub = Some(Box::new(self.serve_scrub(&req)?));
-                    Ok(pending.admin_reply(ReplyTrailer { scrub, ..ReplyTrailer::default() }))
+                    Ok(pending.admin_reply(Reply { scrub, ..Reply::default() }))
                 });
             }
             RequestKind::Recover(req) => {
                 return boxed(move || async move {
                     let recover = Some(Box::new(self.serve_recover(&req, acting_user(from, &body)).await?));
-                    Ok(pending.admin_reply(ReplyTrailer { recover, ..ReplyTrailer::default() }))
+                    Ok(pending.admin_reply(Reply { recover, ..Reply::default() }))
                 });
             }
         }
-        // A client that asks for the workers can manage without the response. A client of release 0.3.0 sends no
-        // trailer, and has no other source while there is no quorum.
+        // A client that asks for the workers can manage without the response. Any other client has no other source
+        // while there is no quorum.
         let needs_quorum = pending.with_workers;
         match body {
             request::Body::Get(get) if is_shared || shards.is_some() => {

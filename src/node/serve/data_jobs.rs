@@ -1,4 +1,4 @@
-//! Serves the requests about data jobs and the catalog, which travel in the trailer of an empty admin request.
+//! Serves the requests about data jobs and the catalog, which travel in the extension of an empty admin request.
 //!
 //! The meta leader checks their permissions, because only the cluster metadata shows which keys a request concerns.
 

@@ -12,12 +12,10 @@ use prost::Message;
 use nodenomad_model::id::NodeId;
 use nodenomad_net::compile_once;
 use nodenomad_net::containment::OnPanic;
-use nodenomad_net::trailer::{ReplyTrailer, RequestTrailer};
 use nodenomad_net::transport::{Class, Connection, Peer, Pipe};
 use nodenomad_net::wire::{Reply, Request, RequestContext};
 
 use super::NodeRequestHandler;
-use super::trailer::PendingTrailer;
 
 /// Identifies the caller of a request that has no connection of its own: this node, or the origin of a relayed call.
 pub(super) struct StandInConnection {
@@ -36,33 +34,6 @@ impl NodeRequestHandler {
         request: Request,
         context: RequestContext,
     ) -> Reply {
-        self.serve_own(node, request, context, RequestTrailer::default(), &mut PendingTrailer::default())
-            .await
-    }
-
-    /// Like [`NodeRequestHandler::serve_in_process`], for a request with a trailer.
-    #[compile_once]
-    pub async fn serve_in_process_with_trailer(
-        self: Arc<NodeRequestHandler>,
-        node: NodeId,
-        request: Request,
-        context: RequestContext,
-        trailer: RequestTrailer,
-    ) -> (Reply, ReplyTrailer) {
-        let mut pending = PendingTrailer::default();
-        let reply = self.serve_own(node, request, context, trailer, &mut pending).await;
-        let trailer = self.reply_trailer(pending, &reply);
-        (reply, trailer)
-    }
-
-    async fn serve_own(
-        &self,
-        node: NodeId,
-        request: Request,
-        context: RequestContext,
-        trailer: RequestTrailer,
-        pending: &mut PendingTrailer,
-    ) -> Reply {
         self.sample_own_origin(&request);
         let bytes = request.encoded_len();
         let own = StandInConnection {
@@ -71,7 +42,7 @@ impl NodeRequestHandler {
             address: SocketAddr::from(([127, 0, 0, 1], 0)),
             key_hash: None,
         };
-        let served = pin!(self.admit_and_serve(&own, bytes, || Ok((request, context, trailer)), pending));
+        let served = pin!(self.admit_and_serve(&own, bytes, || Ok((request, context))));
         // The request runs on its caller's task, but modifies the node's state.
         OnPanic::Exit.apply_async(served).await
     }

@@ -42,7 +42,7 @@ pub mod catalog;
 mod recovery;
 mod stop_evidence;
 mod request_rules;
-mod trailer;
+mod pending_reply;
 mod permissions;
 mod scrub;
 mod outbox;
@@ -88,7 +88,6 @@ use nodenomad_net::exec::Exec;
 use nodenomad_net::future::boxed;
 use nodenomad_net::kind::{self, RpcShape};
 use nodenomad_net::rpc::{FrameStream, Service};
-use nodenomad_net::trailer::ReportTrailer;
 use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::{
     FailureCode, JoinReply, NodeHeartbeat, NodeHeartbeatReply, NodeStatus, Report, ReportReply,
@@ -264,10 +263,7 @@ impl NodeRequestHandler {
             kind::REPORT => encode(&self.report(caller, body)),
             kind::TRANSACTION => encode(&boxed(|| self.transactions.handle_request(body)).await),
             kind::MESSAGE => encode(&boxed(|| self.messages.handle_request(body)).await),
-            kind::PULSE => {
-                let reply = boxed(|| self.heartbeat(from, body.clone())).await;
-                self.heartbeats.encode_reply(caller, &body, &reply).into()
-            }
+            kind::PULSE => encode(&boxed(|| self.heartbeat(from, body)).await),
             kind::AWAIT_METADATA => encode(&boxed(|| self.serve_await_metadata(body)).await),
             kind::RELAY => boxed(|| self.serve_relay(from, body)).await,
             kind::RELAYED => self.serve_relayed(from, body).await,
@@ -293,9 +289,8 @@ impl NodeRequestHandler {
     fn report(&self, caller: &Peer, body: Bytes) -> ReportReply {
         let TimeReport { time_ms, wall_ms } = self.clock.report_time();
         let reply = ReportReply { clock: self.clock.latest().0, time_ms, wall_ms, ..ReportReply::default() };
-        let trailer = ReportTrailer::decode(&body[..]).unwrap_or_default();
-        let report = Report::decode(body).unwrap_or_default();
-        let (status, incarnation) = (report.status, report.own);
+        let Report { status, own: incarnation, workers, evidence, load } =
+            Report::decode(body).unwrap_or_default();
         if status.is_none() {
             self.counts.undecodable.inc();
         }
@@ -313,9 +308,9 @@ impl NodeRequestHandler {
             Some(term) => {
                 let meta_replica = self.meta_replacement(&status).map_or(0, |replica| replica.0);
                 self.reports.record(term, status);
-                self.reports.record_load(node, trailer.load);
-                self.reports.record_workers(node, trailer.workers);
-                self.reports.record_evidence(node, trailer.evidence);
+                self.reports.record_load(node, load);
+                self.reports.record_workers(node, workers);
+                self.reports.record_evidence(node, evidence);
                 let measured_shards = self.reports.measured_shards();
                 ReportReply { accepted: true, meta_replica, measured_shards, ..reply }
             }

@@ -12,9 +12,9 @@ use nodenomad_model::id::ShardId;
 use nodenomad_model::key::Key;
 use nodenomad_model::map::ShardMap;
 use nodenomad_model::shared_write::SHARED_WRITES_MAX;
-use nodenomad_net::trailer::{RequestTrailer, request_trailer};
 use nodenomad_net::transport::Peer;
-use nodenomad_net::wire::{Request, RequestOrigin, request::Body};
+use nodenomad_net::wire::request::{Body, Extension};
+use nodenomad_net::wire::{Request, RequestOrigin};
 
 use super::NodeRequestHandler;
 use super::reads::PARALLEL_READS_MAX;
@@ -26,7 +26,7 @@ const COMMIT_KEYS_MAX: usize = 16;
 
 impl NodeRequestHandler {
     /// Counts a request that arrived over the network.
-    pub(super) fn sample_encoded_origin(&self, from: &Peer, encoded: &Bytes, trailer: &RequestTrailer) {
+    pub(super) fn sample_encoded_origin(&self, from: &Peer, encoded: &Bytes) {
         if encoded.len() <= SAMPLED_MAX_BYTES
             && self.samples_origin()
             && let Ok(request) = Request::decode(encoded.clone())
@@ -35,7 +35,6 @@ impl NodeRequestHandler {
                 from,
                 &RequestOrigin::decode(encoded.clone()).unwrap_or_default().region,
                 &request,
-                trailer,
             );
         }
     }
@@ -43,7 +42,7 @@ impl NodeRequestHandler {
     /// Counts a request of one of this node's own gateways.
     pub(super) fn sample_own_origin(&self, request: &Request) {
         if self.samples_origin() && request.encoded_len() <= SAMPLED_MAX_BYTES {
-            self.record_origin(&Peer::Node(self.reports.node()), "", request, &RequestTrailer::default());
+            self.record_origin(&Peer::Node(self.reports.node()), "", request);
         }
     }
 
@@ -51,7 +50,7 @@ impl NodeRequestHandler {
         self.counts.origins.is_sampled() && !self.view.current().map.region(self.reports.node()).is_empty()
     }
 
-    fn record_origin(&self, from: &Peer, named: &str, request: &Request, trailer: &RequestTrailer) {
+    fn record_origin(&self, from: &Peer, named: &str, request: &Request) {
         let Some(body) = request.body.as_ref().filter(|body| self.check_request(from, body).is_ok()) else {
             return;
         };
@@ -61,7 +60,7 @@ impl NodeRequestHandler {
             _ if map.members().any(|node| map.region(node.id) == named) => named,
             _ => "",
         };
-        if let (Body::Get(get), Some(request_trailer::Body::KeyShards(keys))) = (body, &trailer.body) {
+        if let (Body::Get(get), Some(Extension::KeyShards(keys))) = (body, &request.extension) {
             let shards =
                 keys.shards.iter().copied().map(ShardId).take(PARALLEL_READS_MAX.min(1 + get.more.len()));
             for shard in shards.filter(|shard| self.is_led_here(*shard)) {
@@ -69,8 +68,8 @@ impl NodeRequestHandler {
             }
             return;
         }
-        let shared_writes = match &trailer.body {
-            Some(request_trailer::Body::SharedWrites(shared)) => shared.writes.len(),
+        let shared_writes = match &request.extension {
+            Some(Extension::SharedWrites(shared)) => shared.writes.len(),
             _ => 0,
         };
         // A get of several plain values stands for the gets that share it.

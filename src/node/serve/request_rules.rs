@@ -17,7 +17,7 @@ use super::recovery::describe_recover_request;
 
 /// What the audit log records of a request.
 pub(super) enum AuditRule {
-    /// The same as for the envelope without a trailer.
+    /// The same as for the envelope without an extension.
     Envelope,
     /// This description, with any outcome.
     Always(String),

@@ -12,9 +12,10 @@ use crate::app::{Event, Sample};
 use crate::draw::lines;
 use crate::heat_map::HeatMap;
 use crate::theme::TerminalCapabilities;
+use nodenomad_client::StatusDetails;
 use nodenomad_model::key::Key;
 use nodenomad_model::wire::Span;
-use nodenomad_net::trailer::{KeySpace, LoadSplitPoint, ReplyTrailer, ShardWork};
+use nodenomad_net::trailer::{KeySpace, LoadSplitPoint, ShardWork};
 use nodenomad_view::view_model::ViewModel;
 
 fn key(name: &str) -> Bytes {
@@ -26,15 +27,15 @@ fn everything() -> Span {
 }
 
 /// `points` are the quantiles of s1.
-fn trailer(readable: Span, points: &[(&str, f32)]) -> ReplyTrailer {
+fn details(readable: Span, points: &[(&str, f32)]) -> StatusDetails {
     let split_points = points
         .iter()
         .map(|(name, below)| LoadSplitPoint { key: key(name), below: *below, ..Default::default() })
         .collect();
     let busiest = vec![ShardWork { shard: 1, split_points, ..ShardWork::default() }];
-    ReplyTrailer {
+    StatusDetails {
         key_space: Some(Box::new(KeySpace { readable: vec![readable], busiest })),
-        ..ReplyTrailer::default()
+        ..StatusDetails::default()
     }
 }
 
@@ -43,14 +44,14 @@ fn record(
     heat: &mut HeatMap,
     polls: std::ops::Range<u64>,
     rates: &[u64],
-    trailer: &ReplyTrailer,
+    details: &StatusDetails,
 ) -> ViewModel {
     let (map, mut response) = fixtures::healthy(3, rates.len() as u64);
     response.shard_loads.iter_mut().zip(rates).for_each(|(load, rate)| load.operations_per_s = *rate);
-    let mut model = ViewModel::with_trailer(&map, &response, trailer);
+    let mut model = ViewModel::with_details(&map, &response, details);
     for poll in polls {
         model.now_ms = fixtures::NOW_MS + poll * 3000;
-        heat.record(&map, &model, trailer);
+        heat.record(&map, &model, details);
     }
     model
 }
@@ -72,7 +73,7 @@ fn assert_shows(frame: &str, parts: &[&str]) {
 #[test]
 fn hot_range_its_split_and_the_new_leader_are_visible_in_ascii() {
     let mut heat = HeatMap::default();
-    let sampled = trailer(everything(), &[("cart/7", 0.05), ("user/005", 0.2), ("user/017", 0.4)]);
+    let sampled = details(everything(), &[("cart/7", 0.05), ("user/005", 0.2), ("user/017", 0.4)]);
     record(&mut heat, 0..10, &[1000], &sampled);
     let before = ["cart/ ", ">user/01 ", "user/01 - (last key): 600 ops/s", "about 60%", "100% of all n2"];
     assert_shows(&ascii(&heat), &before);
@@ -89,14 +90,14 @@ fn hot_range_its_split_and_the_new_leader_are_visible_in_ascii() {
 #[test]
 fn only_readable_bounds_are_displayed() {
     let mut heat = HeatMap::default();
-    let restricted = trailer(Span { start: key("user/02"), end: key("user/03") }, &[]);
+    let restricted = details(Span { start: key("user/02"), end: key("user/03") }, &[]);
     let model = record(&mut heat, 0..1, &[1, 9, 1, 1], &restricted);
     assert_eq!(model.shard(1).unwrap().range, "up to user/01", "REST returns this label");
     let frame = ascii(&heat);
     assert_shows(&frame, &["(hidden) - user/02"]);
     assert!(!frame.contains("user/01") && !frame.contains("user/03"), "{frame}");
     let outage = || Event::Outage(Box::new(model.clone()));
-    let response = Sample { trailer: restricted, ..*sample(fixtures::healthy(3, 4)) };
+    let response = Sample { details: restricted, ..*sample(fixtures::healthy(3, 4)) };
     let mut app = app(false);
     for (event, third) in [
         (outage(), "(hidden)"),
@@ -108,14 +109,14 @@ fn only_readable_bounds_are_displayed() {
         assert_eq!(shown.shard(1).unwrap().range, "up to (hidden)");
         assert_eq!(shown.shard(3).unwrap().range, third);
     }
-    record(&mut heat, 1..2, &[1, 9, 1, 1], &ReplyTrailer::default());
+    record(&mut heat, 1..2, &[1, 9, 1, 1], &StatusDetails::default());
     assert!(!ascii(&heat).contains("user/"));
 }
 
 #[test]
 fn control_characters_stay_text() {
     let mut heat = HeatMap::default();
-    record(&mut heat, 0..1, &[100], &trailer(everything(), &[("\x1bc/1", 0.1)]));
+    record(&mut heat, 0..1, &[100], &details(everything(), &[("\x1bc/1", 0.1)]));
     assert_shows(&ascii(&heat), &["\\x1bc/"]);
 }
 
@@ -124,7 +125,7 @@ fn hot_shard_among_ten_thousand_has_its_own_row() {
     let mut rates = vec![50; 10_000];
     rates[7776] = 900;
     let mut heat = HeatMap::default();
-    record(&mut heat, 0..10, &rates, &trailer(everything(), &[]));
+    record(&mut heat, 0..10, &rates, &details(everything(), &[]));
     let begin = cpu_time::now();
     let frame = ascii(&heat);
     let took = cpu_time::now() - begin;

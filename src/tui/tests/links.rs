@@ -11,7 +11,8 @@ use super::{app, press};
 use crate::app::{Event, Sample};
 use crate::draw::{draw, lines};
 use crate::theme::TerminalCapabilities;
-use nodenomad_net::trailer::{LinkEvidence, NodeEvidence, ReplyTrailer};
+use nodenomad_client::StatusDetails;
+use nodenomad_net::trailer::{LinkEvidence, NodeEvidence};
 use nodenomad_net::wire::{MapReply, MonitorReply};
 
 fn down(node: u64) -> LinkEvidence {
@@ -25,8 +26,8 @@ fn observed(node: u64, links: Vec<LinkEvidence>) -> NodeEvidence {
 /// Returns the screen that `keys` lead to, without the side borders and with single spaces.
 fn screen((map, response): (MapReply, MonitorReply), evidence: Vec<NodeEvidence>, keys: &str) -> String {
     let mut app = app(false);
-    let trailer = ReplyTrailer { evidence, ..ReplyTrailer::default() };
-    app.update(Event::Response(Box::new(Sample::new(Arc::new(map), response, trailer))), Instant::now());
+    let details = StatusDetails { evidence, ..StatusDetails::default() };
+    app.update(Event::Response(Box::new(Sample::new(Arc::new(map), response, details))), Instant::now());
     press(&mut app, keys);
     let mut buffer = Buffer::empty(Rect::new(0, 0, 80, 24));
     draw(&app, &mut buffer);

@@ -29,7 +29,7 @@ async fn commit_throttled(world: &World, commit: CommitRequest) -> reply::Body {
     let machine = world.machine(LAGGING);
     let member = machine.id();
     let body = Some(client_request::Body::Commit(commit));
-    let request = Request { id: 1, timeout_ms: 10_000, map_version: 0, body };
+    let request = Request { id: 1, timeout_ms: 10_000, map_version: 0, body, extension: None };
     let served = machine.spawn(move |node| async move {
         // The request reaches the throttle without yielding, so the compactor cannot correct this depth before.
         let memory = &node.requests.memory;

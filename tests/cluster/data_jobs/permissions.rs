@@ -73,7 +73,7 @@ fn a_job_stops_when_its_user_loses_a_permission() {
         assert!(error.contains("app no longer has") && !error.contains("nothing was changed"), "{error}");
         let is_reported = || async {
             admin
-                .status_with_trailer()
+                .status_with_details()
                 .await
                 .unwrap()
                 .1

@@ -1,4 +1,4 @@
-//! The observations of each node, which travel in the trailer of its status report.
+//! The observations of each node, which travel in its status report.
 
 use std::sync::atomic::Ordering;
 

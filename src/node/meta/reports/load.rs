@@ -1,4 +1,4 @@
-//! The load reports, which travel in the trailer of each status report and become the facts of
+//! The load reports, which travel in each status report and become the facts of
 //! [`nodenomad_model::balance`], and the planner's notes, which are among the observations of the meta leader.
 
 use std::collections::BTreeMap;

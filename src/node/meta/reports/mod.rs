@@ -50,7 +50,7 @@ use nodenomad_model::placement::Liveness;
 use nodenomad_model::state::{NodeCondition, ReplicaState};
 use nodenomad_net::identity::Validity;
 use nodenomad_net::kind;
-use nodenomad_net::trailer::{self, LoadReport, NodeEvidence, ReportTrailer, WorkerStatus};
+use nodenomad_net::trailer::{self, LoadReport, NodeEvidence, WorkerStatus};
 use nodenomad_net::transport::Class;
 use nodenomad_net::wire::{self, Link, NodeStatus};
 
@@ -503,11 +503,15 @@ impl NodeReports {
     /// Sends a report to one node. Returns true if that node is the leader and accepted the report.
     async fn send_report(&self, addresses: &AddressBook, leader: NodeId) -> bool {
         let (handshake, clock) = (self.own.sources.heartbeats.handshake(), &self.own.sources.clock);
-        let report = wire::Report { status: Some(self.own_status()), own: handshake.own() };
         let load = Some(self.own.load.lock().clone());
-        let trailer =
-            ReportTrailer { workers: self.own_workers(), evidence: Some(self.own_evidence()), load };
-        let report = trailer::encode(&report, &trailer);
+        let report = wire::Report {
+            status: Some(self.own_status()),
+            own: handshake.own(),
+            workers: self.own_workers(),
+            evidence: Some(self.own_evidence()),
+            load,
+        };
+        let report = report.encode_to_vec();
         let sent_at_ms = clock.counter_ms();
         let response = tokio::time::timeout(REPORT_INTERVAL, async {
             let caller = addresses.peers().caller(leader, Class::Control).await.ok()?;

@@ -1,4 +1,4 @@
-//! The states of background workers, which travel in the trailer of each status report.
+//! The states of background workers, which travel in each status report.
 //!
 //! The states of kind `storage` belong to no task. They report throttled writes, the compaction backlog and unconverted
 //! replicas, and are listed only while there are any.

@@ -24,7 +24,7 @@ use nodenomad_model::wire::{NodeRecord, ReplicaRecord, ReplicaRole, RoleRecord, 
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::Secrets;
 use nodenomad_net::rng::Rng;
-use nodenomad_net::trailer::{self, CatalogRequest, RequestTrailer, ScrubRequest, request_trailer};
+use nodenomad_net::trailer::{self, CatalogRequest, ScrubRequest};
 use nodenomad_net::transport::{self, sim::SimNet};
 
 fn founder() -> Member {
@@ -265,7 +265,7 @@ async fn removed_node_is_not_released_while_a_shard_has_a_replica_on_it() {
 async fn refusal_of(
     handler: &NodeRequestHandler,
     body: request::Body,
-    added: Option<request_trailer::Body>,
+    extension: Option<request::Extension>,
 ) -> Failure {
     let from = StandInConnection {
         peer: ann(),
@@ -273,8 +273,8 @@ async fn refusal_of(
         address: ([127, 0, 0, 1], 1).into(),
         key_hash: None,
     };
-    let envelope = wire::Request { timeout_ms: 10_000, body: Some(body), ..Default::default() };
-    let encoded = trailer::encode(&envelope, &RequestTrailer { body: added });
+    let envelope = wire::Request { timeout_ms: 10_000, body: Some(body), extension, ..Default::default() };
+    let encoded = envelope.encode_to_vec();
     match wire::Reply::decode(handler.serve_client(&from, encoded.into()).await).unwrap().body {
         Some(wire::reply::Body::Failure(refusal)) => refusal,
         other => panic!("{other:?}"),
@@ -283,20 +283,20 @@ async fn refusal_of(
 
 #[tokio::test(start_paused = true)]
 async fn denial_after_the_check_of_the_envelope_is_audited_once() {
-    use request_trailer::Body as Trailer;
+    use request::Extension;
     with_handler(async |handler| {
         set_record(handler, enforcement_record()).await;
         let empty = || request::Body::Admin(AdminRequest::default());
-        let scrub = |start| Some(Trailer::Scrub(Box::new(ScrubRequest { start, shards: Vec::new() })));
+        let scrub = |start| Some(Extension::Scrub(Box::new(ScrubRequest { start, shards: Vec::new() })));
         let versions = CatalogRequest { after: 1, ..Default::default() };
         let accept = wire::outbox_request::Body::Accept(Default::default());
         let delegated = OutboxRequest { on_behalf_of: Some(Default::default()), body: Some(accept) };
         for (body, added, what) in [
             (empty(), scrub(true), "scrub shards"),
             (empty(), scrub(false), "follow a scrub"),
-            (empty(), Some(Trailer::Recover(Default::default())), "plan or follow a recovery"),
-            (empty(), Some(Trailer::Catalog(Box::new(versions))), "read the catalog"),
-            (empty(), Some(Trailer::Claim(Default::default())), "read the cluster metadata"),
+            (empty(), Some(Extension::Recover(Default::default())), "plan or follow a recovery"),
+            (empty(), Some(Extension::Catalog(Box::new(versions))), "read the catalog"),
+            (empty(), Some(Extension::Claim(Default::default())), "read the cluster metadata"),
             (request::Body::Outbox(Box::new(delegated)), None, "use the outbox"),
         ] {
             let before = handler.audit.last(100).await.len();
@@ -311,9 +311,9 @@ async fn denial_after_the_check_of_the_envelope_is_audited_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn empty_admin_request_without_a_matching_trailer_is_unknown() {
+async fn empty_admin_request_without_a_matching_extension_is_unknown() {
     with_handler(async |handler| {
-        for added in [None, Some(request_trailer::Body::SharedGet(true))] {
+        for added in [None, Some(request::Extension::SharedGet(true))] {
             let refusal = refusal_of(handler, request::Body::Admin(AdminRequest::default()), added).await;
             assert_eq!(refusal, invalid(nodenomad_model::reason::UNKNOWN_REQUEST));
         }

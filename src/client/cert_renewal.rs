@@ -172,9 +172,6 @@ fn expired_certificate_error(at: &Address, error: RenewalError) -> ConnectError 
             address,
             reason: format!("the client certificate has expired, and {reason}"),
         },
-        RenewalError::Unknown => {
-            ConnectError::Refused { address, reason: "the client certificate has expired".to_owned() }
-        }
         error => ConnectError::Unreachable { address, source: error.into() },
     }
 }

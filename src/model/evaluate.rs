@@ -5,6 +5,9 @@
 //! result. Everything here is therefore a deterministic function of the state, the rows and the entry. The
 //! current time is the entry's own timestamp.
 //!
+//! A log can hold entries of any cluster version, and one replica may replay an entry that another has flushed. The
+//! rules of every version therefore stay, each behind a private `_SINCE` constant.
+//!
 //! ## Invariants and what guards each
 //!
 //! - Timestamps increase strictly in log order. Bounds and epoch are checked here, not on the node that
@@ -51,10 +54,9 @@ use super::row::Version;
 use super::tier::TierState;
 use super::time::Timestamp;
 use super::txn::{TxnId, TxnTable};
-use super::version::{ClusterVersion, IDLE_WATERMARK_SINCE, SUPPORTED, VersionRange};
+use super::version::{ClusterVersion, SUPPORTED, VersionRange};
 use super::wire::{self, Operation, Outcome, Refusal, Write, outcome};
 
-pub use fencing::uses_fence;
 pub use merging::{MergeIngest, from_row, to_row};
 use operations::evaluate_operations;
 pub use operations::{check_operations, condition_holds, keys_read_by, reads_of};
@@ -67,6 +69,8 @@ pub use {operations::EvaluationFailure, tiers::evaluate_unlogged};
 pub const RULES: u32 = SUPPORTED.highest.0;
 /// The maximum number of operations in one write.
 pub const OPERATIONS_MAX: usize = 1024;
+/// From this version on, an entry without writes can advance the watermark beyond the shard's last write.
+const IDLE_WATERMARK_SINCE: ClusterVersion = ClusterVersion(5);
 
 /// The replicated state of a shard, excluding its rows.
 #[derive(Clone, Debug, PartialEq)]

@@ -147,7 +147,7 @@ impl ShardFence {
         ShardFence { number: stored.number, raised_at: Timestamp(stored.raised_at) }
     }
 
-    /// Returns the stored form. Number 0 is omitted, so that the state is identical to that of earlier releases.
+    /// Returns the stored form. Number 0 is omitted, because the digest of a shard covers these bytes.
     pub fn to_wire(self) -> Option<wire::ShardFence> {
         (self.number != 0).then_some(wire::ShardFence { number: self.number, raised_at: self.raised_at.0 })
     }

@@ -113,7 +113,7 @@ pub struct NodeHealth {
     pub lacks_spare_space: bool,
     /// The node has or recently had an intermittent defect, or its address is still being tested.
     pub is_on_probation: bool,
-    /// The members that the node does not reach. A node of release 0.3.0 does not report them.
+    /// The members that the node does not reach. `None` until it has reported them.
     pub down_links: Option<Vec<NodeId>>,
     /// The median duration of the recent log syncs. An idle node has none.
     pub sync_time: Option<Duration>,

@@ -18,7 +18,6 @@ use crate::data_job::wire::{JobError, Range};
 use crate::data_job::{DataJob, DataJobs, JobKind, JobState, OnConflict, range_arguments};
 use crate::key::{Key, KeyRange};
 use crate::time::Timestamp;
-use crate::version::{ClusterVersion, HISTORY_CUTS_SINCE};
 
 /// Beyond this number, the oldest cuts are merged.
 const CUTS_MAX: usize = 16;
@@ -340,9 +339,8 @@ impl DataJob {
     }
 
     /// Stops the job permanently, because continuing could skip rows or change them twice.
-    pub fn cut(&mut self, cuts: &[HistoryCut], version: ClusterVersion, now: Timestamp) {
-        // Earlier releases would resume a stopped job.
-        self.is_cut = version >= HISTORY_CUTS_SINCE && !self.is_client_driven();
+    pub fn cut(&mut self, cuts: &[HistoryCut], now: Timestamp) {
+        self.is_cut = !self.is_client_driven();
         self.is_halting = true;
         self.enter(if self.is_cut { JobState::Stopped } else { JobState::Forgotten }, now);
         self.give_up_undo("its rows or its progress may have been lost in a recovery");

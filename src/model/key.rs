@@ -8,10 +8,10 @@
 //! |---|---|
 //! | `00` | cluster metadata |
 //! | `10` | user keys: database 0 |
-//! | `11` to `1f` | databases 1 to 15, since cluster version 2 |
-//! | `20` | the hidden keyspace, since cluster version 3 |
+//! | `11` to `1f` | databases 1 to 15 |
+//! | `20` | the hidden keyspace |
 //!
-//! Version 1 programs know only database 0. An unbounded range that they send ends at the end of database 0.
+//! In a request, a range without an end reaches only to the end of database 0.
 //!
 //! ## The hidden keyspace
 //!
@@ -27,8 +27,6 @@
 //! | `48`: Redis functions | see the module `function_store` of the crate `nodenomad-gateway` |
 //! | `60`: materialized views | see [`super::materialized`] |
 //! | `70`, `71`: data jobs | see [`super::data_job`] |
-//!
-//! Older programs cannot parse hidden keys, so nodes remove them from the shard maps that those programs request.
 
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
@@ -185,7 +183,7 @@ impl Key {
     /// Returns the key for `name` in the same keyspace as this key.
     pub fn in_same_keyspace(&self, name: &[u8]) -> Result<Key, KeyError> {
         let key = Key::from_name(name)?;
-        Ok(if self.is_known_to_version_1() { key } else { Key::prefixed(self.0[0], name) })
+        Ok(if self.is_before_database_1() { key } else { Key::prefixed(self.0[0], name) })
     }
 
     /// Like [`Key::in_same_keyspace`], but without validation, for a name that was read from that keyspace.
@@ -199,8 +197,8 @@ impl Key {
         self.0[0].checked_sub(USER).and_then(Database::new)
     }
 
-    /// Returns true if programs of cluster version 1 know this key's keyspace: system keys and database 0.
-    pub fn is_known_to_version_1(&self) -> bool {
+    /// Returns true for a system key or a key of database 0.
+    pub fn is_before_database_1(&self) -> bool {
         self.0[0] <= USER
     }
 
@@ -416,7 +414,7 @@ mod tests {
         assert_eq!(
             Database::default().range().end_to_wire(),
             Bytes::new(),
-            "the encoding is unchanged since version 1"
+            "the end of database 0 is implicit"
         );
         assert_eq!(KeyRange::user().within_keyspace(), Database::default().range());
         assert_eq!(KeyRange::new(Key::FIRST, None).within_keyspace(), KeyRange::system());
@@ -425,7 +423,7 @@ mod tests {
     #[test]
     fn hidden_keys_are_outside_every_database() {
         let key = Key::idempotency("alice", &[0xff; 32]);
-        assert!(key.is_hidden() && !key.is_system() && !key.is_known_to_version_1());
+        assert!(key.is_hidden() && !key.is_system() && !key.is_before_database_1());
         assert_eq!(key.database(), None);
         assert_eq!(Key::from_internal(key.successor().to_bytes()), Ok(key.successor()));
         for database in (0..Database::COUNT).filter_map(Database::new) {

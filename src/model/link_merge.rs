@@ -33,15 +33,12 @@
 
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
-
 use crate::evaluate::ShardState;
 use crate::id::{NodeId, ReplicaId, ShardId};
 use crate::job::JobReason;
 use crate::job::merge::{self, MergeStatus, Step, WAIT_MAX_MS};
 use crate::key::Key;
 use crate::map::{Shard, ShardMap};
-use crate::version::LINKED_MERGES_SINCE;
 use crate::wire::{Ingest, JobRecord, MergeJob, Row};
 
 /// How long a node may take for one [`ReplicaStep`], in milliseconds.
@@ -99,8 +96,7 @@ impl ReplicaStep {
 pub fn can_link(map: &ShardMap, left: &Shard, right: &Shard) -> bool {
     let voters = |shard: &Shard| BTreeSet::from_iter(shard.voters().map(|voter| voter.node));
     let has_other_job = |shard: &Shard| map.job(shard.id).is_some_and(|job| job.merge.is_none());
-    map.cluster_version() >= LINKED_MERGES_SINCE
-        && voters(left) == voters(right)
+    voters(left) == voters(right)
         && left.replicas.iter().all(|replica| right.replica_on(replica.node).is_some())
         && !has_other_job(left)
         && !has_other_job(right)
@@ -132,7 +128,7 @@ pub fn migrate_commands(shard: ShardId, from: &BTreeSet<NodeId>, to: &BTreeSet<N
 /// nothing, and leaves a position that no copy can reach.
 pub fn begin_entry(attempt: u64, left_start: &Key) -> Ingest {
     let rows = vec![Row { key: left_start.to_bytes(), versions: Vec::new() }];
-    Ingest { attempt, after: Bytes::new(), rows, rest: None, version: LINKED_MERGES_SINCE.to_wire() }
+    Ingest { attempt, rows, ..Ingest::default() }
 }
 
 /// Returns the next step of a merge. `job` is the left shard's job.

@@ -1,8 +1,7 @@
 //! Two-level failure domains: a node is in a zone, and the zone is in a region.
 //!
 //! The `zone` field of a node's record holds both as one *label*, `REGION/ZONE`. Zone names have never been allowed to
-//! contain `/`, so a label without it is a zone in the unnamed region. A release that predates regions reads the
-//! label as a zone name, and still spreads replicas across zones.
+//! contain `/`, so a label without it is a zone in the unnamed region.
 
 use std::fmt;
 

@@ -2,7 +2,7 @@
 //!
 //! | key | value | expires |
 //! |---|---|---|
-//! | `/locks/NAME` | the holder's [`Ticket`]; any other value is a holder that does not queue, as in release 0.3.0 | with the holder's entry |
+//! | `/locks/NAME` | the holder's [`Ticket`]; any other value is a holder that does not queue | with the holder's entry |
 //! | `/locks/NAME` `\0` ticket number, holder | one [`Entry`] for each contender, including the holder | after the contender's TTL |
 //! | `/locks/NAME` `\0` | the *floor*: a ticket number below which the queue is not read | after [`FLOOR_TTL`] |
 //!
@@ -191,8 +191,8 @@ impl LockKeys {
 }
 
 impl Ticket {
-    /// Returns the value of the lock's key while this contender holds it. The holder comes first, because release
-    /// 0.3.0 shows the start of the value.
+    /// Returns the value of the lock's key while this contender holds it. The holder comes first, for people who
+    /// read the key.
     pub fn to_value(&self) -> Bytes {
         format!("{}{NUMBER_MARK}{}", self.holder, format_number(self.number)).into()
     }
@@ -327,7 +327,11 @@ mod tests {
         assert_eq!(keys.ticket_of(key.name()).as_ref(), Some(&ticket));
         assert!(keys.queue(Timestamp(7)).contains(&key) && !keys.queue(Timestamp(8)).contains(&key));
         assert_eq!(holder_of(&ticket.to_value()), ticket.holder);
-        assert_eq!(Ticket::from_value(b"host, process 7, 00000000000000ab"), None, "the form of 0.3.0");
+        assert_eq!(
+            Ticket::from_value(b"host, process 7, 00000000000000ab"),
+            None,
+            "a holder that does not queue"
+        );
         for (is_granted, token) in [(false, None), (true, None), (true, Some(Timestamp(9)))] {
             let entry = Entry { is_granted, token, value: vec![0xff; PROCLAIMED_MAX_BYTES].into() };
             assert_eq!(check_proclaimed(&entry.value), Ok(()));

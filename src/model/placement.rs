@@ -74,7 +74,6 @@ use super::id::{NodeId, ReplicaId, ShardId};
 use super::locality::Locality;
 use super::map::{NodeState, Replica, Role, Shard, ShardMap};
 use super::time::Timestamp;
-use super::version::TWO_VOTERS_SINCE;
 use super::wire::{Direction, JobPhase, JobRecord, ReplicaRecord, ReplicaRole};
 
 /// Maximum number of concurrent jobs on user shards.
@@ -647,10 +646,7 @@ impl<'a> Planner<'a> {
     /// How many of `available` replicas should vote: the largest odd number, except that a shard with several
     /// voters does not drop to one while two replicas remain.
     fn voter_count(&self, shard: &Shard, available: usize) -> usize {
-        let keeps_two = available == 2
-            && self.groups.of(shard.id).copies > 1
-            && shard.voters().count() > 1
-            && self.map.cluster_version() >= TWO_VOTERS_SINCE;
+        let keeps_two = available == 2 && self.groups.of(shard.id).copies > 1 && shard.voters().count() > 1;
         if keeps_two { 2 } else { largest_odd(available) }
     }
 

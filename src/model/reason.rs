@@ -9,7 +9,7 @@
 //!
 //! ## Invariants and what guards each
 //!
-//! - The messages are those of release 0.3.0: guarded by `tests::messages_and_names_never_change`.
+//! - The messages are those that release 0.5.0 reads: guarded by `tests::messages_and_names_never_change`.
 //! - Text from users does not change a reason: guarded by `tests::quoted_messages_do_not_change_the_reason`.
 
 use std::fmt::Display;
@@ -277,7 +277,7 @@ fn parse_violation(rule: &str) -> Option<Reason> {
         return Some(Reason::SchemaViolation { schema, field: None });
     };
     let field = field.to_owned();
-    // Release 0.3.0 does not escape backticks, so with another one, `problem` could be a part of the field's name.
+    // With another backtick, `problem` could be a part of the field's name.
     Some(match problem.starts_with(NOT_UNIQUE) && !problem.contains('`') {
         true => Reason::DuplicateValue { schema, field },
         false => Reason::SchemaViolation { schema, field: Some(field) },
@@ -298,7 +298,7 @@ pub fn without_key(text: &str) -> Option<&str> {
 mod tests {
     use super::*;
 
-    /// Messages as built here, each with the text of release 0.3.0 and the name of its reason.
+    /// Messages as built here, each with the released text and the name of its reason.
     fn snapshot() -> Vec<(String, &'static str, &'static str)> {
         vec![
             (

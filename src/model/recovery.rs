@@ -51,7 +51,7 @@ use super::id::{NodeId, ReplicaId, ShardId};
 use super::key::KeyRange;
 use super::map::{Replica, Shard, ShardMap};
 use super::time::Timestamp;
-use super::version::SHARD_RECOVERY_SINCE;
+use super::version::ClusterVersion;
 use super::wire::{LogId, Member, VoterSet};
 
 /// Maximum number of shards in one request. They start in one write to the cluster metadata.
@@ -62,6 +62,8 @@ pub const LOST_MAX: usize = 128;
 pub const MISSING_MAX: usize = 64;
 /// How far the new term and epoch are above the known ones. The lost replicas may have advanced both unobserved.
 pub const UNOBSERVED_CHANGES_MAX: u64 = 1000;
+/// The lowest version of a recovered shard. Every release must derive the same state from the same source.
+const SHARD_RECOVERY_SINCE: ClusterVersion = ClusterVersion(4);
 
 /// Why shards are not recovered. Nothing has changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use super::class::Storage;
 use super::map::{Shard, ShardMap};
-use super::version::LARGE_SHARDS_SINCE;
 
 /// The limit while the cluster needs more shards. It is the default of `split_bytes`.
 pub const SMALL_SPLIT_BYTES: u64 = 768 << 20;
@@ -67,11 +66,10 @@ pub fn presplit_bytes(total_bytes: u64, facts: &SizeFacts) -> u64 {
     limit_bytes.clamp(SMALL_SPLIT_BYTES, facts.large_split_bytes())
 }
 
-/// Whether the cluster version and the shard's class allow a large shard. Its replicas must also have sorted runs.
+/// Whether the shard's class allows a large shard.
 pub fn can_be_large(map: &ShardMap, shard: &Shard) -> bool {
     let owner = map.classes().enclosing(&shard.range);
-    map.cluster_version() >= LARGE_SHARDS_SINCE
-        && owner.is_none_or(|owner| owner.class.storage != Storage::Memory)
+    owner.is_none_or(|owner| owner.class.storage != Storage::Memory)
 }
 
 /// Extends the timeout of work that reads a whole small shard to a shard of `shard_bytes`.

@@ -2,8 +2,7 @@
 //!
 //! Every node derives events from its own copy of the metadata. An event takes its time from the records, not from the
 //! node's clock, so all nodes derive the same event, and [`NewestEvents`] merges their timelines without duplicates.
-//! A node that was down misses events, which the other nodes then supply. Below cluster version 3 the records name no
-//! users, and lack the time of pauses, undos and node states; nodes can then disagree about the time of those events.
+//! A node that was down misses events, which the other nodes then supply.
 
 use std::collections::BTreeMap;
 

@@ -67,8 +67,6 @@ listed! {
         LateFile,
         /// A quiescent replica is parked immediately.
         EarlyPark,
-        /// A peer does not advertise optional call kinds, like a node of the first release.
-        FirstRelease,
     }
 }
 

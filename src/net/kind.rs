@@ -73,9 +73,8 @@ pub const SUBSCRIBE: u16 = 61;
 #[doc(hidden)]
 pub const ENDORSE: u16 = 73;
 
-/// The kinds that the first release does not support. A node sends them only to peers that have advertised
-/// them.
-pub const ADDED: &[u16] = &[CERTIFICATE, LOGIN, VOTE_CHECK, MESSAGE, COMPRESSED_APPEND];
+/// The kinds that a node of release 0.5.0 sends only to a peer whose heartbeat response lists them.
+pub const ADVERTISED: &[u16] = &[CERTIFICATE, LOGIN, VOTE_CHECK, MESSAGE, COMPRESSED_APPEND];
 
 /// Whether an RPC is a single call or a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -39,9 +39,9 @@ pub enum RenewalError {
     /// The member did not respond in time.
     #[error("timed out waiting for a response")]
     Late,
-    /// The member runs the first release, which does not renew certificates.
-    #[error("the node does not support certificate renewal")]
-    Unknown,
+    /// The response contains neither a certificate nor a refusal.
+    #[error("the node sent an invalid response")]
+    InvalidResponse,
     /// The key was revoked or never registered, or the credential had a fixed expiry date that has passed.
     #[error("{0}")]
     Refused(String),
@@ -66,9 +66,9 @@ pub async fn renew(
     let response = timeout(RESPONSE_TIMEOUT, caller.call(kind::CERTIFICATE, request.encode_to_vec().into()));
     let response = response.await.map_err(|_| RenewalError::Late)??;
     connection.close("done");
-    let reply = CertificateReply::decode(response).map_err(|_| RenewalError::Unknown)?;
+    let reply = CertificateReply::decode(response).map_err(|_| RenewalError::InvalidResponse)?;
     match (reply.refused.is_empty(), reply.retry) {
-        (true, _) if reply.certificate_der.is_empty() => Err(RenewalError::Unknown),
+        (true, _) if reply.certificate_der.is_empty() => Err(RenewalError::InvalidResponse),
         (true, _) => validate_reply(current, &reply),
         (false, true) => Err(RenewalError::NotNow(reply.refused)),
         (false, false) => Err(RenewalError::Refused(reply.refused)),

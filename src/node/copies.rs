@@ -1,8 +1,7 @@
 //! # Liveness probes that keep a copied disk from replacing a running member
 //!
 //! By its [incarnation](crate::incarnation), a node on a current copy of a disk looks like a node that has restarted at a
-//! new address. The difference is that the original still responds. Both sides test that, because either may run a
-//! release that does not:
+//! new address. The difference is that the original still responds. Both sides test that:
 //!
 //! - A node whose advertised address has changed calls its previous address before it contacts any member
 //!   (`server::previous_address`).

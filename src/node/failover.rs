@@ -11,7 +11,7 @@
 //!
 //! A voter responds to `AwaitLeader` as soon as the node responds to a probe, or has failed and another node leads. Only
 //! the second response makes the caller abandon its request, so a slow node gets no additional requests. Nothing is
-//! probed while all responses arrive in time. Below cluster version 4, only Raft's timeouts apply.
+//! probed while all responses arrive in time.
 //!
 //! ## Invariants and what guards each
 //!
@@ -22,8 +22,6 @@
 //! - A slow leader stays: guarded by `cluster::failover::packet_loss_and_short_pauses_cause_no_election`.
 //! - False evidence changes no result: guarded by
 //!   `cluster::failover::false_evidence_at_all_voters_keeps_histories_linearizable`.
-//! - Nodes of an earlier release get no new requests: guarded by
-//!   `cluster::failover::earlier_cluster_version_uses_only_timeouts`.
 
 use std::future::pending;
 use std::net::SocketAddr;
@@ -37,7 +35,6 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::version::FAILOVER_SINCE;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::happy_eyeballs::first_of;
 use nodenomad_net::kind;
@@ -156,9 +153,6 @@ impl Failover {
 
     /// Probes `node` until it is down. A node that has restarted and responds is not down.
     pub async fn wait_until_down(&self, node: NodeId) {
-        if !self.is_enabled() {
-            return pending().await;
-        }
         while !self.suspicions().is_down(node) {
             self.probe(node);
             sleep(PROBE_INTERVAL).await;
@@ -166,9 +160,6 @@ impl Failover {
     }
 
     async fn find_successor(&self, shard: ShardId, node: NodeId) -> NodeId {
-        if !self.is_enabled() {
-            return pending().await;
-        }
         loop {
             self.wait_until_failed(node, WAIT_MAX).await;
             let leader =
@@ -279,8 +270,7 @@ impl Failover {
 
     fn suspects_leader(&self, group: &Group) -> bool {
         let leader = group.leadership().node.filter(|leader| *leader != self.deps.node);
-        self.is_enabled()
-            && leader.is_some_and(|leader| self.suspicions().has_failed(leader, group.leader_silence()))
+        leader.is_some_and(|leader| self.suspicions().has_failed(leader, group.leader_silence()))
     }
 
     /// Sends a heartbeat to `node`, unless it was just probed. Its response, or its host's, becomes evidence.
@@ -296,10 +286,6 @@ impl Failover {
                 deps.handshake.suspicions().record_message(node, incarnation);
             }
         });
-    }
-
-    fn is_enabled(&self) -> bool {
-        self.deps.shards.versions().cluster() >= FAILOVER_SINCE
     }
 
     /// A marked replica would serve reads from its damaged data. If only it can win, an ordinary election follows.

@@ -42,7 +42,6 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
 use nodenomad_model::config::added::MOVE_DEGRADED_LEADERS;
 use nodenomad_model::fitness::{Defect, FitnessTracker, LedShard, Observation, Transfer, Voter};
 use nodenomad_model::id::{NodeId, ReplicaId};
-use nodenomad_model::version::DEGRADED_LEADERS_SINCE;
 use nodenomad_model::wire::Member;
 use nodenomad_net::trailer::SlowDisk;
 use nodenomad_net::transport::IDLE_TIMEOUT_MS;
@@ -144,8 +143,7 @@ fn check(
         peers: heartbeats.peer_health(members.iter().copied()),
         members,
         recently_moved: heartbeats.recently_moved(),
-        moves_degraded: cluster.map.cluster_version() >= DEGRADED_LEADERS_SINCE
-            && cluster.map.setting(&MOVE_DEGRADED_LEADERS) == 1,
+        moves_degraded: cluster.map.setting(&MOVE_DEGRADED_LEADERS) == 1,
     };
     let mut led: Vec<LedShard> = Vec::new();
     if !observation.defects().is_empty() {

@@ -1,8 +1,6 @@
 //! The handshake that members perform on every new connection, before any vote or log entry is sent over it.
 //!
-//! The handshake is a node heartbeat (see [`crate::node_heartbeat`] for its other uses), so older releases
-//! that know no handshake answer it like any other heartbeat. The response also lists the supported calls
-//! that were added in later releases, so that no node receives a call that it does not know.
+//! The handshake is a node heartbeat (see [`crate::node_heartbeat`] for its other uses).
 //!
 //! The response tells a node whether it may still participate. If not, the node stops and reports the reason
 //! and the remedy. A node cannot reliably detect either case by itself:
@@ -27,7 +25,6 @@ use tokio::sync::watch;
 
 use nodenomad_model::id::NodeId;
 use nodenomad_model::incarnation::Incarnation;
-use nodenomad_net::fault::{Point, fault};
 use nodenomad_net::kind;
 use nodenomad_net::peers::PeerHandshake;
 use nodenomad_net::rpc::Caller;
@@ -161,10 +158,6 @@ impl PeerHandshake for NodeHandshake {
             let response = caller.call(kind::PULSE, self.heartbeat_for(node).encode_to_vec().into()).await;
             let reply = NodeHeartbeatReply::decode(response.map_err(|error| error.to_string())?);
             let reply = reply.map_err(|error| error.to_string())?;
-            if !fault(Point::FirstRelease) {
-                let is_supported = |kind: &u16| reply.answers.contains(&(*kind).into());
-                caller.set_supported_kinds(kind::ADDED.iter().copied().filter(is_supported).collect());
-            }
             match self.handle_reply(node, &reply) {
                 true => Ok(()),
                 false => {

@@ -33,7 +33,7 @@
 //! If only the log is rolled back, the node detects that by itself ([`is_log_outdated`]). Every start begins a segment,
 //! which `life` records before the node serves, so a copy of a stopped node's log is outdated by the next start. For a
 //! log on a separate disk, `life` also follows the durable position in the background, which covers snapshots of a
-//! running node. Releases up to 0.3.0 ignore the position, and drop it when they start.
+//! running node.
 //!
 //! ## Crash safety
 //!
@@ -57,8 +57,7 @@
 //!   `cluster::expelled::one_of_two_clones_of_a_node_stops`.
 //!
 //! Detecting the rollback of a whole disk requires at least one contacted peer that remembers the node. It does not work
-//! for a single node, or if too many disks were rolled back together. Releases of cluster version 1 neither report nor
-//! remember incarnations.
+//! for a single node, or if too many disks were rolled back together.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -254,7 +253,6 @@ impl IncarnationTracker {
     /// Records the incarnation that another node reports. Returns false if it is behind what was seen
     /// earlier.
     pub fn observe_peer(&self, node: NodeId, incarnation: Option<Incarnation>) -> bool {
-        // Releases of cluster version 1 report no incarnation.
         let Some(incarnation) = incarnation else { return true };
         let mut peers = self.peers.lock();
         let seen = peers.seen.get(&node).copied();

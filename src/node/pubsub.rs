@@ -32,10 +32,8 @@
 //!   `cluster::messages::all_subscribers_see_the_same_order`.
 //! - A resent message is not delivered twice: guarded by `dedup::tests::each_number_is_accepted_once`.
 //!
-//! Older releases without sequence numbers treat a resent message as new. While such nodes are in the
-//! cluster, a message may be delivered twice if its sequencer fails. A node does not know the subscribers of
-//! other nodes: every message goes to all members and is matched against all their patterns, whose number is
-//! bounded.
+//! A node does not know the subscribers of other nodes: every message goes to all members and is matched against all
+//! their patterns, whose number is bounded.
 
 mod dedup;
 mod outgoing;
@@ -55,7 +53,6 @@ use tokio::time::Instant;
 
 use nodenomad_model::id::NodeId;
 use nodenomad_model::key::VALUE_MAX_BYTES;
-use nodenomad_model::version::MESSAGE_BATCHES_SINCE;
 use nodenomad_net::wire::{
     GatewayCall, KeyNotice, ListenersReply, MessageReply, MessageRequest, MissedMessage, Publish,
     message_request::Body,
@@ -140,10 +137,8 @@ impl PubSub {
 
     async fn send_queued(self: Arc<PubSub>, channel: Bytes) {
         loop {
-            let max_messages =
-                if self.remote.cluster_version() >= MESSAGE_BATCHES_SINCE { BATCH_MAX } else { 1 };
             let (mut further, responders): (Vec<Bytes>, Vec<oneshot::Sender<u64>>) =
-                self.outgoing.next_batch(&channel, max_messages).into_iter().unzip();
+                self.outgoing.next_batch(&channel, BATCH_MAX).into_iter().unzip();
             if further.is_empty() {
                 return;
             }
@@ -254,8 +249,6 @@ impl PubSub {
                 let _ = self.notices.send(notice); // this node may have no gateway
                 empty
             }
-            // The turns of earlier releases are advisory, so they can be granted at once.
-            Some(Body::Turn(turn)) => MessageReply { committed_at: turn.committed_at, ..empty },
             Some(Body::Gateway(call)) => {
                 let handler = self.gateway.lock().clone();
                 match handler {
@@ -291,8 +284,7 @@ impl PubSub {
         for (node, requests) in remote.iter().zip(join_all(requests).await) {
             match requests {
                 Ok(requests) => sum.receivers += requests.receivers,
-                Err(NoResponse::Unsupported) => {}
-                Err(NoResponse::Silent) => sum.missed.push(node.0),
+                Err(NoResponse) => sum.missed.push(node.0),
             }
         }
         sum.receivers += self.deliver(&publish, further);

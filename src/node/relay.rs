@@ -39,7 +39,6 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use nodenomad_model::id::NodeId;
-use nodenomad_model::version::RELAY_SINCE;
 use nodenomad_net::kind;
 use nodenomad_net::peers::Peers;
 use nodenomad_net::relay::CallPath;
@@ -87,9 +86,6 @@ impl Relays {
                 sleep(SEARCH_INTERVAL).await;
             }
             let cluster = view.current();
-            if cluster.map.cluster_version() < RELAY_SINCE {
-                continue;
-            }
             let (alive, silent): (Vec<NodeId>, Vec<NodeId>) = cluster
                 .map
                 .members()

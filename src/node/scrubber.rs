@@ -12,7 +12,7 @@
 //!
 //! The records are the only progress that is stored, so a restart or a new meta leader repeats at most the shards in
 //! progress. A shard without a record counts from the creation of the cluster, so the child of a split is scrubbed
-//! soon. Scrubs need cluster version 4; below it, each start verifies the B-tree files completely.
+//! soon.
 //!
 //! ## Invariants and what guards each
 //!
@@ -37,7 +37,6 @@ use nodenomad_model::id::ShardId;
 use nodenomad_model::map::Shard;
 use nodenomad_model::meta_key::MetaKey;
 use nodenomad_model::scrub::disjoint;
-use nodenomad_model::version::SCRUB_SINCE;
 use nodenomad_net::trailer::{Integrity, ScrubAge};
 
 use super::meta::metadata::{MetaError, MetadataBatch};
@@ -72,10 +71,7 @@ impl Worker for Scrubber {
     const NAME: &'static str = "scrub";
     type State = Schedule;
 
-    fn tasks(&self, cluster: &ClusterMetadata) -> Result<Vec<Task<Schedule>>, WorkerError> {
-        if cluster.map.cluster_version() < SCRUB_SINCE {
-            return Ok(Vec::new());
-        }
+    fn tasks(&self, _: &ClusterMetadata) -> Result<Vec<Task<Schedule>>, WorkerError> {
         let now = Instant::now();
         let schedule = Schedule {
             started_at: now,

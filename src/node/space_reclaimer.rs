@@ -4,15 +4,12 @@
 //! After the writes have stopped, periodic rounds take the remaining steps:
 //!
 //! 1. The leader commits an empty entry when that makes much of the data garbage, because only entries advance the
-//!    watermark. From cluster version 5 on, that includes the keys that expired after the last write.
+//!    watermark. That includes the keys that expired after the last write.
 //! 2. Each replica is flushed. For sorted runs, that makes the watermark durable, and [`super::compactor`] does the
 //!    rest. A B-tree file is compacted by the flush itself.
 //! 3. The node trims its write-ahead log.
 //!
 //! The flusher ([`super::flusher`]) performs the flushes, so that it writes one file at a time.
-//!
-//! Only entries raise a shard's cluster version, too. After an upgrade, the leader of an idle shard therefore also
-//! commits an empty entry, which allows the replicas to convert their B-tree files.
 //!
 //! ## Invariants and what guards each
 //!
@@ -22,8 +19,6 @@
 //! - The same holds for expired keys, and the entries end once they would free nothing: guarded by
 //!   `cluster::space::expired_time_series_is_freed_and_its_shards_merge`,
 //!   `cluster::space::idle_shard_commits_only_entries_that_free_space`.
-//! - An idle shard with rows reaches the version of sorted runs: guarded by
-//!   `cluster::storage::replicas_are_converted_after_an_upgrade_unless_postponed`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +27,6 @@ use tokio::time::Instant;
 
 use nodenomad_model::id::ShardId;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::SORTED_RUNS_SINCE;
 use nodenomad_net::exec::Exec;
 
 use super::disk_space::DiskSpace;
@@ -92,10 +86,7 @@ impl SpaceReclaimer {
             let replica =
                 self.shards.get(shard).filter(|replica| !replica.is_damaged() && !is_being_written(shard));
             let Some(replica) = replica else { continue };
-            if replica.group.leadership().here
-                && self.wakes < WAKES_MAX
-                && (has_expired_history(&replica) || self.needs_upgrade(&replica))
-            {
+            if replica.group.leadership().here && self.wakes < WAKES_MAX && has_expired_history(&replica) {
                 self.wakes += 1;
                 let proposer = replica.proposer.clone();
                 // If the proposal fails, the next round repeats it.
@@ -113,14 +104,6 @@ impl SpaceReclaimer {
         (self.unchecked, self.ended_at, self.log_position) =
             (None, Instant::now(), self.wal.durable_position());
         None
-    }
-
-    /// Whether the shard's version prevents a conversion. A shard without rows gets the version with its first write.
-    fn needs_upgrade(&self, replica: &Replica) -> bool {
-        let stats = replica.store.stats();
-        stats.file_rows + stats.memtable_rows > 0
-            && self.shards.versions().cluster() >= SORTED_RUNS_SINCE
-            && replica.store.state(|state| state.version) < SORTED_RUNS_SINCE
     }
 }
 

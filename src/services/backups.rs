@@ -29,7 +29,6 @@ use nodenomad_backup::retention::{Retention, RetentionRule, prune};
 use nodenomad_backup::run_report::{RunKind, RunReporter};
 use nodenomad_client::Client;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::SHARD_RECOVERY_SINCE;
 use nodenomad_model::wire::{BackupDone, BackupLog, BackupSchedule};
 use nodenomad_net::backoff::Backoff;
 use nodenomad_net::containment::OnPanic;
@@ -229,12 +228,6 @@ impl Backups {
             written = manifest.written_bytes,
             "backup created"
         );
-        if !manifest.reliable_scan {
-            tracing::warn!(
-                id = manifest.id,
-                "the backup may lack keys, because the cluster version is below 3; see nomad upgrade"
-            );
-        }
         Ok(manifest)
     }
 
@@ -274,7 +267,7 @@ impl Backups {
         let cluster = self.context.node.view.current();
         let Some(log) = &cluster.backups.log else { return Ok(()) };
         let recorded = Timestamp(log.upto).max(cluster.recovered_at);
-        if cluster.map.cluster_version() >= SHARD_RECOVERY_SINCE && writer.is_ahead(recorded).await? {
+        if writer.is_ahead(recorded).await? {
             let cut = self.context.node.requests.controller.record_restored_disks(recorded.plus(1)).await;
             cut.map_err(|error| writer.client.refusal(format!("cannot record a history cut: {error}")))?;
         }

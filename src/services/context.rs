@@ -8,7 +8,6 @@ use nodenomad_client::Client;
 use nodenomad_client::error::{describe_step, without_outcome};
 use nodenomad_gateway::local_client;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::SHARD_RECOVERY_SINCE;
 use nodenomad_net::rng::Rng;
 use nodenomad_node::class_activity::ClassActivity;
 use nodenomad_node::meta::view::ClusterMetadata;
@@ -35,7 +34,7 @@ impl Context {
 
     /// Whether the disks were restored and the cluster has not recorded that yet. Jobs and the backup log then wait.
     pub fn has_unrecorded_cut(&self, cluster: &ClusterMetadata) -> bool {
-        cluster.recovered_at < self.restored_at && cluster.map.cluster_version() >= SHARD_RECOVERY_SINCE
+        cluster.recovered_at < self.restored_at
     }
 
     pub fn rng(&self) -> &Rng {

@@ -10,11 +10,10 @@
 //! Each of two nodes sets its flag before its second check, so at least one of them sees the other's flag. If both do,
 //! the first step lets the lower ID go ahead.
 //!
-//! The check uses only client requests and heartbeats, so it works at every cluster version. The wait has a limit, and
-//! therefore delays an unsafe stop without preventing it.
+//! The wait has a limit, and therefore delays an unsafe stop without preventing it.
 //!
 //! A node whose check fails reports that to the meta leader. The leader then rebuilds the replicas of unresponsive nodes
-//! at once, preferably on nodes that are not waiting. A leader of release 0.4.0 ignores the report.
+//! at once, preferably on nodes that are not waiting.
 //!
 //! ## Invariants and what guards each
 //!

@@ -13,7 +13,6 @@ use futures_util::future::join_all;
 use nodenomad_client::{Client, ErrorOutcome};
 use nodenomad_model::history::{Action, Operation, Verdict, check_linearizability};
 use nodenomad_model::id::ShardId;
-use nodenomad_net::fault::{Armed, Point, arm, disarm};
 use nodenomad_net::rng::Rng;
 use tokio::time::{Instant, sleep};
 
@@ -235,23 +234,5 @@ fn vote_check_asks_a_quorum_and_waits_once_for_a_lost_peer() {
         world.partition(leader, first, false);
         world.partition(leader, (leader + 2) % 3, true);
         assert_eq!(count_delayed_rounds(&world, leader, ROUNDS).await, 1);
-    });
-}
-
-/// A peer that does not advertise batched leadership checks receives none, and reads still work.
-#[test]
-fn first_release_peers_receive_no_batched_leader_checks() {
-    for_seeds("first_release_peers_receive_no_batched_leader_checks", [1], |world| async move {
-        let none: Vec<_> = Point::ALL.iter().map(|point| (*point, 0)).collect();
-        let armed = Armed::generate(world.rng.fork()).with_points(&none);
-        arm(armed.with_points(&[(Point::FirstRelease, 1000)]));
-        let client = world.start_cluster(3).await;
-        for value in 0..20 {
-            client.put(b"a", value.to_string()).await.unwrap();
-            let found = client.get(b"a").await.unwrap().unwrap();
-            assert_eq!(found.value, value.to_string());
-        }
-        assert_eq!(leader_check_counts(&world), (0, 0));
-        disarm();
     });
 }

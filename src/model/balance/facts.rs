@@ -45,7 +45,7 @@ pub struct ShardFacts {
 /// The state of the cluster that is not in its metadata.
 #[derive(Clone, Debug, Default)]
 pub struct Facts {
-    /// The nodes that report their load. Nodes of release 0.4.0 and earlier do not.
+    /// The nodes that report their load.
     pub nodes: BTreeMap<NodeId, NodeFacts>,
     /// The user shards.
     pub shards: BTreeMap<ShardId, ShardFacts>,

@@ -197,8 +197,7 @@ impl Stream<'_> {
         self.record(joined(&[GROUPS], name))?.map(|value| Group::read(name.clone(), &value)).transpose()
     }
 
-    /// Creates a group, and returns `None` if one with this name exists. Releases before 0.3.0 cannot read a
-    /// stream that has groups.
+    /// Creates a group, and returns `None` if one with this name exists.
     pub fn create_group(
         &mut self,
         name: &Bytes,

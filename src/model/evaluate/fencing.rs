@@ -6,13 +6,6 @@ use crate::time::Timestamp;
 use crate::wire::{self, Outcome, Refusal, outcome};
 
 use super::ShardState;
-use super::steps::part_of;
-
-/// Returns true if a release without the fence would apply this step differently.
-pub fn uses_fence(step: &wire::Step) -> bool {
-    matches!(step.kind, Some(wire::step::Kind::RaiseFence(_)))
-        || part_of(step).is_some_and(|part| part.fence.is_some())
-}
 
 impl ShardState {
     /// Raises the shard's number. The outcome is `Locked` while an older lock remains, and then `Resolved`.

@@ -9,7 +9,7 @@ use crate::delete_record::DELETE_RECORDS_SINCE;
 use crate::key::Key;
 use crate::row::{Expiry, PendingVersion, RowKind, Version, fix_expiry, is_fixed_expiry};
 use crate::time::Timestamp;
-use crate::version::{ABSOLUTE_EXPIRY_SINCE, CANONICAL_INCREMENT_SINCE, CLASSES_SINCE, ClusterVersion};
+use crate::version::ClusterVersion;
 use crate::wire::{self, Operation, Outcome, Refusal, condition, operation, outcome};
 
 use super::{Rows, WriteError, part_of, to_row};
@@ -17,6 +17,13 @@ use super::{Rows, WriteError, part_of, to_row};
 /// The maximum total bytes of values returned in the results of one list. Further results report only that
 /// the key exists; a caller that needs the value reads it at the timestamp of the response.
 pub const FOUND_MAX_BYTES: usize = 1 << 20;
+
+/// An entry of a lower version ignores [`wire::Put::expires_at_ms`].
+const ABSOLUTE_EXPIRY_SINCE: ClusterVersion = ClusterVersion(3);
+/// An entry of a lower version ignores [`wire::Increment::canonical`].
+const CANONICAL_INCREMENT_SINCE: ClusterVersion = ClusterVersion(3);
+/// An entry of a lower version ignores [`wire::Increment::ttl_ms`].
+const INCREMENT_TTL_SINCE: ClusterVersion = ClusterVersion(3);
 
 /// The result of successfully evaluating a list of operations.
 #[derive(Default)]
@@ -227,7 +234,7 @@ fn change(
             let value = Some(Bytes::from(result.number.to_string()));
             let expiry = match (found, increment.ttl_ms) {
                 (Some(found), _) => found.expires_at.map_or(Expiry::Forever, Expiry::Until),
-                (None, ms @ 1..) if version >= CLASSES_SINCE => {
+                (None, ms @ 1..) if version >= INCREMENT_TTL_SINCE => {
                     Expiry::For { ms, is_fixed: increment.fixed_expiry }
                 }
                 (None, _) => Expiry::Forever,

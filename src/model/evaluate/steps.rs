@@ -20,11 +20,16 @@ use crate::txn::{
     KeyAccess, KeyRequirement, LockConflict, PART_OPERATIONS_MAX, ReadDependency, TxnId, TxnOutcome,
     UnresolvedParts,
 };
-use crate::version::{LAYERS_SINCE, TRANSACTIONS_SINCE};
+use crate::version::ClusterVersion;
 use crate::wire::{self, Identity, Operation, Outcome, Refusal, condition, operation, outcome, step};
 
 use super::operations::{Evaluation, evaluate_operations};
 use super::{LockHolder, Rows, ShardState, applied, check_operations};
+
+/// The steps in an entry of a lower version are refused.
+const TRANSACTIONS_SINCE: ClusterVersion = ClusterVersion(2);
+/// From this version on, a transaction in one shard can write several versions of a key.
+const LAYERS_SINCE: ClusterVersion = ClusterVersion(5);
 
 /// The part of a transaction that belongs to one shard, after validation.
 struct ValidatedPart {

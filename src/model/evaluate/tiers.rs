@@ -7,11 +7,14 @@ use crate::key::{Key, KeyRange};
 use crate::row::Version;
 use crate::tier::{ShardTier, TierState};
 use crate::time::Timestamp;
-use crate::version::{CLASSES_SINCE, SUPPORTED};
+use crate::version::{ClusterVersion, SUPPORTED};
 use crate::wire::{self, Operation, operation};
 
 use super::operations::{EvaluationFailure, evaluate_operations};
 use super::{Rows, ShardState};
+
+/// An entry of a lower version changes no tier.
+const TIERS_SINCE: ClusterVersion = ClusterVersion(3);
 
 impl ShardState {
     pub(super) fn apply_set_tier(&mut self, change: wire::SetTier) {
@@ -22,7 +25,7 @@ impl ShardState {
             _ => false,
         };
         let is_free = self.range.is_some() && self.is_settled() && !self.is_frozen();
-        if is_allowed && is_free && change.epoch == self.epoch && self.version >= CLASSES_SINCE {
+        if is_allowed && is_free && change.epoch == self.epoch && self.version >= TIERS_SINCE {
             self.epoch += 1;
             self.tier = match change.tier() {
                 ShardTier::Disk => TierState::default(),

@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::super::version::{ClusterVersion, FORMATION_SINCE, VersionRange};
+use super::super::version::{ClusterVersion, VersionRange};
 use super::super::wire::{CandidateState, MemberState, peer_state::Stage};
 use super::reason::{Silence, WaitReason};
 
@@ -190,9 +190,7 @@ fn founding(own: &CandidateState, listened_ms: u64, probes: &[Probe]) -> Result<
         return Err(WaitReason::Unauthorized(name.to_string()));
     }
     let ranges = || founders.iter().map(|(_, peer)| VersionRange::from_wire(peer.versions));
-    let is_common = |version: &ClusterVersion| {
-        *version >= FORMATION_SINCE && ranges().all(|range| range.contains(*version))
-    };
+    let is_common = |version: &ClusterVersion| ranges().all(|range| range.contains(*version));
     let version = ranges().map(|range| range.highest).min().filter(is_common);
     let version = version.ok_or(WaitReason::NoCommonVersion)?;
     if listened_ms < LISTEN_MS {

@@ -9,8 +9,6 @@ pub enum Silence {
     NoAnswer,
     /// The peer did not prove that it has this node's secret.
     OtherSecret,
-    /// The peer's release does not have the formation protocol.
-    Unsupported,
 }
 
 impl Silence {
@@ -20,7 +18,6 @@ impl Silence {
             Silence::Unresolved => format!("{name} does not resolve"),
             Silence::NoAnswer => format!("no answer from {name}"),
             Silence::OtherSecret => format!("{name} has a different secret, or none"),
-            Silence::Unsupported => format!("{name} runs a release that does not support --peers"),
         }
     }
 }

@@ -72,7 +72,6 @@ fn only_empty_founders_found() {
         (Err(Silence::NoAnswer), "2 of 3 founders are present; no answer from c:1"),
         (Err(Silence::Unresolved), "does not resolve"),
         (Err(Silence::OtherSecret), "different secret"),
-        (Err(Silence::Unsupported), "does not support"),
         (candidate(CandidateState { joining: true, ..empty(2) }), "has begun to join"),
         (candidate(CandidateState { expected_cluster: "x".into(), ..empty(2) }), "expects cluster x"),
         (candidate(CandidateState { founders: vec!["c:1".into()], ..empty(2) }), "different list"),

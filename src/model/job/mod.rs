@@ -33,12 +33,6 @@ pub mod merge;
 use super::id::{NodeId, ReplicaId};
 use crate::wording::counted;
 
-// Re-exported at the paths that programs written for version 1 use.
-#[doc(hidden)]
-pub use membership_change::{CAUGHT_UP_ENTRIES, Observation, Step, is_swap, next};
-#[doc(hidden)]
-pub use shard_record::{dropped, finished, joint, map_repair, replicas};
-
 /// Why a job is waiting or ended early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JobReason {
@@ -87,8 +81,8 @@ pub enum JobReason {
     /// The replicas are computing digests for verification.
     #[error("the replicas are computing digests of their data")]
     Verifying,
-    /// The replicas are preparing the copies from which the child of a split is created.
-    #[error("the replicas are copying their data for the split")]
+    /// A replica has not confirmed that it can create the child of a split.
+    #[error("the replicas are preparing for the split")]
     Preparing,
     /// The child replica of a split is being created on this node.
     #[error("the new shard's replica is being created on {0}")]

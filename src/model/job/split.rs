@@ -6,8 +6,7 @@
 //!
 //! A single entry in the parent's log performs the split. From that entry on, the parent's range ends before
 //! the split key, and the parent stores the child's initial state. Each parent replica creates the child
-//! replica on its node from its own data (`node::store::split_child`). Nodes of release 0.3.0 and earlier
-//! prepare a copy before the entry, and the others report at once that they are prepared. The entry also names
+//! replica on its node from its own data (`node::store::split_child`). The entry also names
 //! the leader of the child's first term, which avoids an election: all child replicas are created as having
 //! voted for that leader (`node::replica::split_child`).
 //!
@@ -28,7 +27,7 @@
 //! | crash point | state that the new coordinator observes | next step |
 //! |---|---|---|
 //! | before the record is written | no job; the reserved ids are skipped | nothing |
-//! | LEARN: while copies are prepared | which copies are ready | waits, and requests the others |
+//! | LEARN: while the split is announced | which replicas are prepared | waits, and requests the others |
 //! | LEARN: before or after the entry is proposed | no child; the epoch matches the record | `Split` again, which is idempotent |
 //! | LEARN: the entry is applied | the parent has the child | `Record` |
 //! | LEARN: the epoch differs and there is no child | a split that can no longer happen | `Abandon` |
@@ -67,7 +66,7 @@ pub struct SplitStatus {
     pub damaged: BTreeSet<ReplicaId>,
     /// The child replicas that have been created.
     pub made: BTreeSet<ReplicaId>,
-    /// Whether all parent replicas are prepared for the split entry. Only nodes of earlier releases need time for it.
+    /// Whether all parent replicas know of the split, and can create their child.
     pub prepared: bool,
     /// The current Unix time in milliseconds.
     pub now_ms: u64,
@@ -98,8 +97,7 @@ pub enum Step {
 /// How long a split waits for nodes and replicas, in milliseconds. Other jobs of the shard wait meanwhile.
 pub const WAIT_MAX_MS: u64 = 60_000;
 
-/// How long a split waits for nodes of earlier releases to prepare their copies, in milliseconds. Without them, the
-/// child's keys would be unavailable for as long as the copying takes.
+/// How long a split waits until all replicas are [prepared](SplitStatus::prepared), in milliseconds.
 pub const PREPARE_MAX_MS: u64 = 300_000;
 
 /// Returns the next step of a split job. `child` is the child's entry in the shard map, if it has one.

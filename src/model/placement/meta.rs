@@ -6,7 +6,6 @@ use super::super::config::Settings;
 use super::super::id::{NodeId, ReplicaId, ShardId};
 use super::super::locality::Locality;
 use super::super::map::{Node, Replica, Role, Shard, ShardMap};
-use super::super::version::META_DEMOTION_SINCE;
 use super::{
     Limits, Liveness, META_VOTERS_MAX, Planner, Proposal, Reason, TARGET_SILENT_MAX_MS, is_voter_count,
 };
@@ -102,8 +101,7 @@ impl Planner<'_> {
         let is_lost = |replica: &Replica| self.fault(replica) == Some(Reason::Repair);
         let survivors: Vec<&Replica> = voting.iter().copied().filter(|replica| !is_lost(replica)).collect();
         let user_shards = self.map.shards().filter(|shard| shard.id != ShardId::META);
-        let is_safer = self.map.cluster_version() >= META_DEMOTION_SINCE
-            && (voting.len(), survivors.len()) == (META_VOTERS_MAX, 3)
+        let is_safer = (voting.len(), survivors.len()) == (META_VOTERS_MAX, 3)
             && !user_shards.flat_map(|shard| shard.voters()).any(is_lost)
             && self.majority_domains(&survivors).is_subset(&self.majority_domains(voting));
         is_safer.then_some(survivors)

@@ -6,7 +6,6 @@ mod regions;
 use proptest::prelude::*;
 
 use super::super::system::SystemKey;
-use super::super::version::ClusterVersion;
 use super::*;
 use cluster::Cluster;
 use prost::Message;
@@ -72,10 +71,9 @@ fn replicas_are_kept_if_there_is_no_spare_node() {
     assert_eq!(cluster.plan(), vec![]);
 }
 
-fn without_two_of_five(zones: [&str; 5], replicas: u64, version: ClusterVersion) -> Cluster {
+fn without_two_of_five(zones: [&str; 5], replicas: u64) -> Cluster {
     let mut cluster = Cluster::single_node(2);
     cluster.settings.replicas = replicas;
-    cluster.version = version;
     (1..).zip(zones).for_each(|(id, zone)| cluster.join(id, zone));
     cluster.converge();
     (4..=5).for_each(|id| cluster.silence(id));
@@ -85,22 +83,20 @@ fn without_two_of_five(zones: [&str; 5], replicas: u64, version: ClusterVersion)
 
 #[test]
 fn lost_meta_voters_are_demoted_only_if_that_is_safer() {
-    for (zones, replicas, version, roles) in [
-        ([""; 5], 3, 5, (3, 2)),
-        (["a", "b", "c", "a", "b"], 3, 5, (3, 2)),
-        (["a", "a", "b", "c", "c"], 3, 5, (5, 0)),
-        (["us/a", "us/b", "eu/a", "ap/a", "ap/b"], 3, 5, (5, 0)),
-        ([""; 5], 5, 5, (5, 0)),
-        ([""; 5], 3, 4, (5, 0)),
+    for (zones, replicas, roles) in [
+        ([""; 5], 3, (3, 2)),
+        (["a", "b", "c", "a", "b"], 3, (3, 2)),
+        (["a", "a", "b", "c", "c"], 3, (5, 0)),
+        (["us/a", "us/b", "eu/a", "ap/a", "ap/b"], 3, (5, 0)),
+        ([""; 5], 5, (5, 0)),
     ] {
-        let cluster = without_two_of_five(zones, replicas, ClusterVersion(version));
-        assert_eq!(cluster.roles(0), roles, "{zones:?}, {replicas} replicas, version {version}");
+        assert_eq!(without_two_of_five(zones, replicas).roles(0), roles, "{zones:?}, {replicas} replicas");
     }
 }
 
 #[test]
 fn demoted_meta_voters_are_promoted_only_after_they_report() {
-    let mut cluster = without_two_of_five([""; 5], 3, ClusterVersion(5));
+    let mut cluster = without_two_of_five([""; 5], 3);
     // An election resets the silence of all nodes.
     cluster.liveness = Liveness::default();
     for id in 1..=5 {
@@ -158,9 +154,8 @@ fn replicas_of_a_removed_node_are_dropped_immediately() {
 }
 
 /// Returns a three-node cluster whose third node has died and was removed.
-fn shrunk_to_two(version: ClusterVersion) -> Cluster {
+fn shrunk_to_two() -> Cluster {
     let mut cluster = Cluster::single_node(2);
-    cluster.version = version;
     (2..=3).for_each(|id| cluster.join(id, ""));
     cluster.converge();
     cluster.silence(3);
@@ -171,7 +166,7 @@ fn shrunk_to_two(version: ClusterVersion) -> Cluster {
 
 #[test]
 fn two_remaining_nodes_both_vote() {
-    let mut cluster = shrunk_to_two(TWO_VOTERS_SINCE);
+    let mut cluster = shrunk_to_two();
     let all_have = |cluster: &Cluster, voters: &[u64]| (0..=2).all(|shard| cluster.voters(shard) == voters);
     assert!(all_have(&cluster, &[1, 2]));
     cluster.silence(2);
@@ -191,12 +186,6 @@ fn two_remaining_nodes_both_vote() {
     cluster.settings.replicas = 1;
     cluster.converge();
     assert!((0..=2).all(|shard| cluster.roles(shard).0 == 1));
-}
-
-#[test]
-fn older_cluster_versions_never_get_two_voters() {
-    let cluster = shrunk_to_two(ClusterVersion(2));
-    assert!((0..=2).all(|shard| cluster.roles(shard) == (1, 1)));
 }
 
 #[test]

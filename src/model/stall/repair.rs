@@ -14,8 +14,7 @@
 //!   `model::stall::tests::job_ends_only_for_a_repair_that_does_not_need_its_target`.
 //! - The limit on concurrent jobs ends one job for each blocked repair: guarded by
 //!   `model::stall::tests::one_job_ends_for_each_repair_that_the_limit_blocks`.
-//! - An ended job of the meta shard keeps its learner, because a node of release 0.3.0 cannot replace an intact meta
-//!   replica whose ID is retired: guarded by
+//! - An ended job of the meta shard keeps its learner, because every member needs a meta replica: guarded by
 //!   `cluster::stalled_jobs::stalled_join_yields_to_the_removal_of_a_lost_node`.
 //! - A repair that has no other node still uses an avoided node: guarded by
 //!   `model::stall::tests::avoided_node_is_the_last_resort_of_a_repair`.

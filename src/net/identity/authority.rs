@@ -20,13 +20,14 @@ use nodenomad_model::id::NodeId;
 
 /// The lifetime of the CA certificate, in days.
 pub const AUTHORITY_DAYS: u64 = 3652;
-/// The lifetime of member and client certificates in a cluster that does not renew them, in days.
-pub const LEAF_DAYS: u64 = 1826;
 /// The maximum size of a signing request, in bytes. Larger requests are rejected without being parsed.
 pub const REQUEST_MAX_BYTES: usize = 4 * 1024;
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 const SERIAL_BYTES: usize = 16;
+/// The lifetimes until [`Authority::with_lifetimes`] sets others, as a cluster's CA does from the settings.
+const DEFAULT_LIFETIMES: CertificateLifetimes =
+    CertificateLifetimes::all(Duration::from_millis(1826 * DAY_MS));
 
 /// The lifetimes of newly issued certificates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,10 +39,6 @@ pub struct CertificateLifetimes {
 }
 
 impl CertificateLifetimes {
-    /// The lifetimes for a cluster that may run releases without certificate renewal.
-    pub const UNRENEWED: CertificateLifetimes =
-        CertificateLifetimes::all(Duration::from_millis(LEAF_DAYS * DAY_MS));
-
     const fn all(lifetime: Duration) -> CertificateLifetimes {
         CertificateLifetimes { member: lifetime, client: lifetime }
     }
@@ -72,12 +69,7 @@ impl Authority {
         let params = authority_params(cluster_id, now_ms, BasicConstraints::Constrained(0))?;
         let ca_der = params.self_signed(&key)?.der().to_vec();
         let issuer = Issuer::new(params, key);
-        Ok(Authority {
-            cluster_id: cluster_id.to_owned(),
-            ca_der,
-            issuer,
-            lifetimes: CertificateLifetimes::UNRENEWED,
-        })
+        Ok(Authority { cluster_id: cluster_id.to_owned(), ca_der, issuer, lifetimes: DEFAULT_LIFETIMES })
     }
 
     /// Restores a CA from the certificate and private key that [`Authority::to_parts`] returned.
@@ -90,7 +82,7 @@ impl Authority {
         }
         let ca_der = ca_cert_der.to_vec();
         let issuer = Issuer::from_ca_cert_der(&CertificateDer::from(ca_cert_der), key)?;
-        Ok(Authority { cluster_id, ca_der, issuer, lifetimes: CertificateLifetimes::UNRENEWED })
+        Ok(Authority { cluster_id, ca_der, issuer, lifetimes: DEFAULT_LIFETIMES })
     }
 
     /// Returns the CA certificate and its private key. Together they can issue any certificate of the

@@ -16,8 +16,7 @@
 //! All member certificates also carry the same DNS name, [`SERVER_NAME`]. So a TLS library has a name to
 //! verify, while the identity stays in the URI and addresses can change. A client certificate cannot be used
 //! by a server, because of its key usage, or by a member, because of its URI. Member and client keys are
-//! Ed25519. Certificates are backdated by one day to tolerate clock skew. At cluster version 1, member and
-//! client certificates last 5 years, because releases of that version do not renew them.
+//! Ed25519. Certificates are backdated by one day to tolerate clock skew.
 //!
 //! A certificate is renewed after two thirds of its lifetime. It keeps its key, because the cluster
 //! identifies the owner by that key. Members sign their own renewals. Clients request theirs from any member

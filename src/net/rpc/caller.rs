@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -37,8 +37,6 @@ struct Shared {
     queue: mpsc::Sender<QueuedCall>,
     calls: Arc<Mutex<CallTable>>,
     large: Semaphore,
-    /// See [`Caller::supports`].
-    supported_kinds: OnceLock<Vec<u16>>,
 }
 
 struct QueuedCall {
@@ -83,8 +81,7 @@ impl Caller {
         // Send no more large calls than the server reads concurrently. Unread calls would use up the
         // connection's flow control window and deadlock the calls that the server is reading.
         let large = ServeLimits::for_class(connection.class()).large_calls.min(LARGE_CALLS_MAX);
-        let (large, supported_kinds) = (Semaphore::new(large), OnceLock::new());
-        Ok(Caller(Arc::new(Shared { connection, queue, calls, large, supported_kinds })))
+        Ok(Caller(Arc::new(Shared { connection, queue, calls, large: Semaphore::new(large) })))
     }
 
     /// Makes a call and returns the response body. Dropping the future discards the response, but does not
@@ -110,16 +107,6 @@ impl Caller {
         }
         // The task exits without responding only when the runtime shuts down.
         response.await.unwrap_or_else(|_| Err(CallError::Lost(Arc::new(io::ErrorKind::NotConnected.into()))))
-    }
-
-    /// Records the optional call kinds that the peer has advertised. Only the first invocation has an effect.
-    pub fn set_supported_kinds(&self, supported_kinds: Vec<u16>) {
-        let _ = self.0.supported_kinds.set(supported_kinds);
-    }
-
-    /// Returns `true` if the peer has advertised support for this optional call kind.
-    pub fn supports(&self, kind: u16) -> bool {
-        self.0.supported_kinds.get().is_some_and(|supported_kinds| supported_kinds.contains(&kind))
     }
 
     /// Returns the underlying connection.

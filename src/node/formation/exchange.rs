@@ -60,7 +60,7 @@ impl PeerClient {
         let reply = timeout(POLL_TIMEOUT, self.call(&address, request.clone(), &[])).await;
         let reply = reply.unwrap_or(Err(Silence::NoAnswer));
         let answer =
-            reply.and_then(|reply| reply.state.and_then(|state| state.stage).ok_or(Silence::Unsupported));
+            reply.and_then(|reply| reply.state.and_then(|state| state.stage).ok_or(Silence::NoAnswer));
         Probe { name: name.to_owned(), address, origin, answer }
     }
 
@@ -84,17 +84,15 @@ impl PeerClient {
             ConnectError::Resolve { .. } => Silence::Unresolved,
             _ => Silence::NoAnswer,
         })?;
-        let binding = connection.channel_binding().ok_or(Silence::Unsupported)?;
+        let binding = connection.channel_binding().ok_or(Silence::NoAnswer)?;
         let is_vouched = connection.key_hash().is_some_and(|hash| hash[..] == *vouched_key);
         request.proof = self.secret.prove(Side::Caller, &binding).into();
         let caller = Caller::open(connection.clone(), self.exec).await.map_err(|_| Silence::NoAnswer)?;
         let response = caller.call(kind::FORMATION, request.encode_to_vec().into()).await;
         // A node admits only a few unauthenticated connections at a time.
         connection.close("done");
-        // Earlier releases answer an unknown call with an empty body.
-        let response = Some(response.map_err(|_| Silence::NoAnswer)?).filter(|body| !body.is_empty());
         let reply =
-            response.and_then(|body| FormationReply::decode(body).ok()).ok_or(Silence::Unsupported)?;
+            response.ok().and_then(|body| FormationReply::decode(body).ok()).ok_or(Silence::NoAnswer)?;
         let is_proved =
             cluster_secret::verify(self.secret.public_key(), Side::Responder, &binding, &reply.proof);
         match !reply.other_secret && (is_proved || is_vouched) {

@@ -10,7 +10,6 @@ use bytes::Bytes;
 
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::ACCESS_SINCE;
 use nodenomad_model::wire::AuthorityRecord;
 use nodenomad_net::identity::gateway_ca::is_gateway_link;
 use nodenomad_net::identity::{Authority, CertificateLifetimes, Trust};
@@ -70,22 +69,17 @@ pub fn trust(record: &AuthorityRecord) -> Trust {
 
 /// Returns the certificate in which the previous gateway CA signs the current one, until the previous CA is retired.
 ///
-/// It is stored among the links of the cluster CA. Release 0.3.0 presents it as an intermediate that no path uses, and
-/// keeps it when it rewrites the record.
+/// It is stored among the links of the cluster CA.
 pub fn gateway_link(record: &AuthorityRecord) -> Option<Vec<u8>> {
     let has_previous = record.next_signs || !record.past_certificate_der.is_empty();
     record.links_der.iter().find(|link| has_previous && is_gateway_link(link)).map(|link| link.to_vec())
 }
 
-/// Returns the cluster's certificate lifetimes. Binaries of the first cluster version do not renew
-/// certificates.
+/// Returns the cluster's certificate lifetimes.
 pub fn lifetimes(cluster: &ClusterMetadata) -> CertificateLifetimes {
     let (settings, ms) = (&cluster.settings, Duration::from_millis);
-    match cluster.map.cluster_version() < ACCESS_SINCE {
-        true => CertificateLifetimes::UNRENEWED,
-        false => CertificateLifetimes {
-            member: ms(settings.member_certificate_ms),
-            client: ms(settings.client_certificate_ms),
-        },
+    CertificateLifetimes {
+        member: ms(settings.member_certificate_ms),
+        client: ms(settings.client_certificate_ms),
     }
 }

@@ -28,7 +28,6 @@ use crate::disk::Disk;
 use crate::member::{read_file, write_file};
 use crate::member_call::call_member;
 use nodenomad_model::id::NodeId;
-use nodenomad_model::version::ENDORSEMENTS_SINCE;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::Identity;
 use nodenomad_net::kind;
@@ -145,11 +144,8 @@ impl Collector {
     /// The older members that have not endorsed this node.
     fn members_to_ask(&self, held: &Endorsements) -> Vec<(NodeId, Address)> {
         let cluster = self.addresses.keys().view.current();
-        let is_enabled = cluster.map.cluster_version() >= ENDORSEMENTS_SINCE || !held.signed.is_empty();
         let mut members = self.addresses.known_addresses(&cluster);
-        members.retain(|it| {
-            is_enabled && it.node < self.own.0 && held.signed.iter().all(|one| one.signer != it.node)
-        });
+        members.retain(|it| it.node < self.own.0 && held.signed.iter().all(|one| one.signer != it.node));
         members.into_iter().map(|member| (NodeId(member.node), Address(member.quic))).collect()
     }
 

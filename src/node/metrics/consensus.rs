@@ -179,7 +179,7 @@ pub(super) const METRICS: &[Metric] = &[
         Counter,
         "nodenomad_vote_check_fallbacks_total",
         "Read rounds that fell back from a vote check to a per-shard ReadIndex round",
-        "more than a few per second: elections, unresponsive nodes, or nodes that run an older release",
+        "more than a few per second: elections or unresponsive nodes",
         |scrape, out| out.value(scrape.shards.metrics().check_fallbacks.get()),
     ),
     labeled(

@@ -10,8 +10,8 @@
 //!
 //! ## Invariants and what guards each
 //!
-//! - An address is unreachable only if every responding peer has failed to connect. A peer of release 0.3.0 tests
-//!   nothing, and counts as a success: guarded by `tests::address_is_unreachable_only_if_every_peer_says_so`.
+//! - An address is unreachable only if every responding peer has failed to connect: guarded by
+//!   `tests::address_is_unreachable_only_if_every_peer_says_so`.
 //! - A node with a wrong address is not ready, and gets no replica or leadership: guarded by
 //!   `cluster::links::member_restarted_with_a_wrong_address_is_not_ready_and_leads_nothing`,
 //!   `cluster::links::joiner_with_a_wrong_address_does_not_block_a_repair`.

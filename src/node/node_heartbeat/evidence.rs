@@ -30,7 +30,7 @@ impl NodeHeartbeats {
         self.0.links.lock().down_for(node)
     }
 
-    /// The links that `node` last reported as down. `None` if it has never responded, or runs release 0.3.0.
+    /// The links that `node` last reported as down. `None` if it has never responded.
     pub fn links_reported_by(&self, node: NodeId) -> Option<PeerLinks> {
         self.0.links.lock().reported_by(node)
     }

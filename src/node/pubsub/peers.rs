@@ -23,7 +23,6 @@ use crate::failover::{Failover, PROBE_DELAY};
 use crate::meta::view::ClusterView;
 use crate::relay::Relays;
 use nodenomad_model::id::NodeId;
-use nodenomad_model::version::ClusterVersion;
 use nodenomad_net::compile_once;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::kind;
@@ -45,14 +44,9 @@ const ATTEMPTS: usize = 3;
 /// Larger requests use the connection for log entries, so that they do not delay votes and heartbeats.
 pub const CONTROL_MAX_BYTES: usize = 128 << 10;
 
-/// Why a member did not respond.
+/// A member did not respond. It may or may not have received the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NoResponse {
-    /// The member runs a release without publish/subscribe, so it has no subscribers.
-    Unsupported,
-    /// The member may or may not have received the request.
-    Silent,
-}
+pub struct NoResponse;
 
 /// What publish/subscribe needs to reach the other members.
 pub struct PubSubDeps {
@@ -94,10 +88,6 @@ impl PubSubPeers {
         members.into_iter().filter(|node| *node != self.node).collect()
     }
 
-    pub fn cluster_version(&self) -> ClusterVersion {
-        self.view.current().map.cluster_version()
-    }
-
     /// Sends a request to a member. The member may receive it more than once.
     pub async fn request(
         self: &Arc<PubSubPeers>,
@@ -116,7 +106,7 @@ impl PubSubPeers {
         further: &[Bytes],
     ) -> Result<MessageReply, NoResponse> {
         if self.is_silent(node) {
-            return Err(NoResponse::Silent);
+            return Err(NoResponse);
         }
         let is_urgent = matches!(body, Body::Gateway(_));
         let give_up = async {
@@ -130,7 +120,7 @@ impl PubSubPeers {
             () = give_up => {}
         }
         self.start_retrying(node, |retrying| retrying.is_silent = true);
-        Err(NoResponse::Silent)
+        Err(NoResponse)
     }
 
     /// Checks a member that has not responded for [`PROBE_DELAY`]. It may be busy, or waiting for other members itself.
@@ -179,7 +169,7 @@ impl PubSubPeers {
         let missed =
             missed_at.map(|at| Body::Missed(MissedMessage { ago_ms: at.elapsed().as_millis() as u64 }));
         let response = timeout(PROBE_TIMEOUT, self.call(node, missed)).await;
-        if self.all().contains(&node) && !matches!(response, Ok(Ok(_) | Err(NoResponse::Unsupported))) {
+        if self.all().contains(&node) && !matches!(response, Ok(Ok(_))) {
             return false;
         }
         let mut all = self.retrying.lock();
@@ -213,16 +203,13 @@ impl PubSubPeers {
         for _ in 0..ATTEMPTS {
             let path = self.relays.path(node);
             let Ok(caller) = self.peers.caller(path.first_hop(), class).await else { break };
-            if !caller.supports(kind::MESSAGE) {
-                return Err(NoResponse::Unsupported);
-            }
             match path.call(&caller, kind::MESSAGE, body.clone(), RELAY_TIMEOUT).await {
-                Ok(response) => return MessageReply::decode(response).map_err(|_| NoResponse::Silent),
+                Ok(response) => return MessageReply::decode(response).map_err(|_| NoResponse),
                 Err(CallError::Lost(_) | CallError::NotSent(_)) => {}
                 Err(CallError::TooLarge { .. } | CallError::Busy) => break,
             }
         }
-        Err(NoResponse::Silent)
+        Err(NoResponse)
     }
 }
 

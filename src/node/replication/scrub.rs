@@ -10,7 +10,6 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use nodenomad_model::id::{ReplicaId, ShardId};
-use nodenomad_model::version::SCRUB_SINCE;
 use nodenomad_model::wire::Verify;
 use nodenomad_model::wire::entry::Kind;
 use nodenomad_net::error_chain::one_line;
@@ -118,7 +117,6 @@ impl Shards {
         // A node cannot follow the cluster metadata in a replica that it cannot read, and no quorum needs a learner.
         let can_wait = replica.can_apply()
             && replica.shard != ShardId::META
-            && self.versions().cluster() >= SCRUB_SINCE
             && replica.group.status().membership.votes(replica.id.0);
         (is_ordered && !replica.is_alone() || !can_wait).then_some(CORRUPT)
     }

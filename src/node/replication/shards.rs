@@ -37,7 +37,6 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use nodenomad_model::id::{ReplicaId, ShardId};
-use nodenomad_model::version::SHARD_RECOVERY_SINCE;
 use nodenomad_net::compile_once;
 use nodenomad_net::error_chain;
 use nodenomad_net::trailer::Integrity;
@@ -303,8 +302,7 @@ impl Shards {
         let Some(replica) = self.get_exact(replica.shard, replica.id) else { return Ok(true) };
         let Replica { shard, id, .. } = *replica;
         // A log that stays open would recycle the intact entries of a damaged group.
-        let is_recoverable =
-            self.recovers_in_place(shard) && !self.parts.wal.group(GroupId(id.0)).is_damaged();
+        let is_recoverable = shard != ShardId::META && !self.parts.wal.group(GroupId(id.0)).is_damaged();
         match is_sole_voter(&*self.parts.disk, shard, id)? {
             false => self.record_damage(shard, id, why)?,
             true if is_recoverable => {
@@ -317,11 +315,6 @@ impl Shards {
         }
         self.close_locked(&replica).await;
         Ok(true)
-    }
-
-    /// Whether `nomad shard recover` can rebuild the shard.
-    pub fn recovers_in_place(&self, shard: ShardId) -> bool {
-        shard != ShardId::META && self.versions().cluster() >= SHARD_RECOVERY_SINCE
     }
 
     /// Why the shard's only voter is suspended on this node, if it is.

@@ -24,7 +24,6 @@ use crate::member_call::call_member;
 use crate::meta::reports::SILENT_AFTER;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::ACKNOWLEDGED_CHANGES_SINCE;
 use nodenomad_net::kind;
 use nodenomad_net::trailer::{AwaitMetadata, AwaitMetadataReply};
 use nodenomad_net::wire::admin_request::Body;
@@ -57,12 +56,9 @@ impl NodeRequestHandler {
         // The last quarter of the time is for the response. If it came late, the outcome would be unknown to the client.
         let now = Instant::now();
         let until = now + CONFIRMATION_TIMEOUT.min(deadline.saturating_duration_since(now) * 3 / 4);
-        // The change itself may have raised the cluster version.
+        // The change itself may have added or removed a member.
         let _ = timeout_at(until, self.controller.sync_view()).await;
         let cluster = self.view.current();
-        if cluster.map.cluster_version() < ACKNOWLEDGED_CHANGES_SINCE {
-            return None;
-        }
         // Without its replica, this node cannot tell which timestamp the change has, so no member can confirm it.
         let stamp = self.metadata.replica().ok().map(|meta| meta.store.state(|state| state.highest_stamp));
         let members = || cluster.map.members().map(|node| node.id);

@@ -5,7 +5,7 @@
 //! | property | match |
 //! |---|---|
 //! | the bodies that it can accompany | [`RequestKind::decode`] |
-//! | permission, lowest cluster version, audit entry | [`super::request_rules`] |
+//! | permission, audit entry | [`super::request_rules`] |
 //! | admission gate | [`super::admission`] |
 //! | handler | [`super::clients`] |
 //!

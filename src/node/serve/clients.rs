@@ -16,8 +16,7 @@ use crate::meta::controller::admin::AdminCaller;
 use crate::replica::Replica;
 use crate::request_metrics::operation;
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::key::Key;
-use nodenomad_model::map::{Shard, ShardMap};
+use nodenomad_model::map::ShardMap;
 use nodenomad_model::placement::Policy;
 use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::wire::{NodeRecord, ShardRecord, outcome};
@@ -30,7 +29,7 @@ use super::NodeRequestHandler;
 use super::admission::caller_of;
 use super::client_request::{ClientCall, ClientRequest, RequestKind, acting_user};
 use super::diagnostics::Summary;
-use super::failures::{HandlerResult, failure, invalid, not_leader};
+use super::failures::{HandlerResult, damage_failure, failure, invalid, not_leader};
 use super::pending_reply::PendingReply;
 use super::range_move_wait::is_redirect;
 use super::request_limiter::SMALL_RESPONSE_BYTES;
@@ -359,7 +358,7 @@ impl NodeRequestHandler {
 
     pub(super) fn shard(&self, shard: u64) -> Result<Arc<Replica>, Failure> {
         self.shards.get(ShardId(shard)).ok_or_else(|| match self.shards.suspension(ShardId(shard)) {
-            Some(cause) => self.damage_failure(ShardId(shard), cause),
+            Some(cause) => damage_failure(ShardId(shard), cause),
             None => self.wrong_shard(format!("shard s{shard} has no replica on this node")),
         })
     }
@@ -368,20 +367,15 @@ impl NodeRequestHandler {
         if req.newest {
             self.sync_meta_leader().await?;
         }
-        Ok(reply::Body::Map(self.known_map(req.databases, req.hidden_keys)))
+        Ok(reply::Body::Map(self.known_map()))
     }
 
     pub(super) fn map_version(&self) -> u64 {
         self.view.current().map.version().0
     }
 
-    /// Returns this node's copy of the shard map. `databases` is true if the client supports databases other
-    /// than the first, and `hidden_keys` if it can parse hidden keys.
-    pub(super) fn known_map(&self, databases: bool, hidden_keys: bool) -> wire::MapReply {
-        let is_supported = |key: &Key| match key.is_hidden() {
-            true => databases && hidden_keys,
-            false => databases || key.is_known_to_version_1(),
-        };
+    /// Returns this node's copy of the shard map.
+    pub(super) fn known_map(&self) -> wire::MapReply {
         let cluster = self.view.current();
         let replicas = self.shards.all();
         let leaders = replicas.iter().filter_map(|replica| {
@@ -392,7 +386,7 @@ impl NodeRequestHandler {
             version: cluster.map.version().0,
             cluster_id: self.join_handler.cluster_id.clone(),
             nodes: cluster.map.nodes().map(NodeRecord::from).collect(),
-            shards: cluster.map.shards().filter_map(|shard| record_for_client(shard, is_supported)).collect(),
+            shards: cluster.map.shards().map(ShardRecord::from).collect(),
             leaders: leaders.collect(),
             cluster_version: cluster.map.cluster_version().0,
             placement: map_placement(&cluster.map),
@@ -538,17 +532,4 @@ fn map_placement(map: &ShardMap) -> Option<Box<wire::MapPlacement>> {
     });
     let placement = wire::MapPlacement { nodes: nodes.collect(), shards: shards.collect() };
     (placement != wire::MapPlacement::default()).then(|| Box::new(placement))
-}
-
-/// Returns a shard's record in a form that the client understands. Returns `None` if the client supports none
-/// of the shard's keys.
-fn record_for_client(shard: &Shard, is_supported: impl Fn(&Key) -> bool) -> Option<ShardRecord> {
-    if !is_supported(&shard.range.start) {
-        return None;
-    }
-    let mut record = ShardRecord::from(shard);
-    if shard.range.end.as_ref().is_some_and(|end| !is_supported(end)) {
-        record.end = Bytes::new();
-    }
-    Some(record)
 }

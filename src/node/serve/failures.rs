@@ -92,7 +92,6 @@ impl NodeRequestHandler {
             AdminError::NotFound(message) => failure(FailureCode::FailureNotFound, message),
             AdminError::Forbidden(message) => forbidden(message),
             AdminError::Conflict(message) => failure(FailureCode::FailureConflict, message),
-            AdminError::NotYet(_) => failure(FailureCode::FailureNotYet, error),
             AdminError::Busy(_) | AdminError::SplitPointPending(_) => {
                 failure(FailureCode::FailureBusy, error)
             }
@@ -119,24 +118,13 @@ impl NodeRequestHandler {
             ReadError::Store(StoreError::Damaged { ref path, .. }) => {
                 let cause = one_line(&error);
                 match self.shards.all().iter().find(|replica| path.starts_with(replica.store.dir())) {
-                    Some(replica) if !replica.expects_successor() => {
-                        self.damage_failure(replica.shard, &cause)
-                    }
+                    Some(replica) if !replica.expects_successor() => damage_failure(replica.shard, &cause),
                     // Clients of every release retry after this code, on another member.
                     _ => failure(FailureCode::FailureTimeout, cause),
                 }
             }
             ReadError::Store(_) => failure(FailureCode::FailureInternal, error),
         }
-    }
-
-    /// The final failure of a request that no sound replica can serve.
-    pub(super) fn damage_failure(&self, shard: ShardId, cause: &str) -> Failure {
-        let command = match self.shards.recovers_in_place(shard) {
-            true => format!("nomad shard recover {shard}"),
-            false => "nomad recover --help".to_owned(),
-        };
-        failure(FailureCode::FailureInternal, format!("{cause}; if no replica is sound, run {command}"))
     }
 
     pub(super) fn write_failure(&self, error: WriteError) -> Failure {
@@ -160,6 +148,15 @@ impl NodeRequestHandler {
             ConfirmError::Stopped(_) => not_leader(None),
         }
     }
+}
+
+/// The final failure of a request that no sound replica can serve.
+pub(super) fn damage_failure(shard: ShardId, cause: &str) -> Failure {
+    let command = match shard {
+        ShardId::META => "nomad recover --help".to_owned(),
+        _ => format!("nomad shard recover {shard}"),
+    };
+    failure(FailureCode::FailureInternal, format!("{cause}; if no replica is sound, run {command}"))
 }
 
 #[cfg(test)]

@@ -31,7 +31,6 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 
 impl NodeRequestHandler {
     pub(super) async fn changes(&self, request: ChangesRequest) -> HandlerResult {
-        self.check_version()?;
         let range = user_range(request.start, request.end)?;
         let replica = self.shard(request.shard)?;
         let permit = self.watch_permits.try_acquire().ok();
@@ -48,7 +47,6 @@ impl NodeRequestHandler {
     }
 
     pub(super) async fn versions(&self, request: VersionsRequest) -> HandlerResult {
-        self.check_version()?;
         let is_logged =
             is_source_range(&request.start, &request.end) || is_progress_range(&request.start, &request.end);
         let range = match is_logged {

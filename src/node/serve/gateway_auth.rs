@@ -17,7 +17,6 @@ use crate::meta::view::ClusterMetadata;
 use nodenomad_model::access::{Directory, Verb};
 use nodenomad_model::key::Key;
 use nodenomad_model::system::SystemKey;
-use nodenomad_model::version::OPERATION_HISTORY_SINCE;
 use nodenomad_net::wire::{
     AdminRequest, Failure, GatewayCall, OnBehalfOf, access_request, admin_request, request,
 };
@@ -182,7 +181,7 @@ impl NodeRequestHandler {
             }
         };
         let checked = match self.has_valid_credential(caller, &cluster) {
-            true if self.is_own_password_change(name, body) => Ok(()),
+            true if is_own_password_change(name, body) => Ok(()),
             true => gateway_permissions(body, &mut check),
             false => Err(forbidden("the connection has no valid credential")),
         };
@@ -202,14 +201,6 @@ impl NodeRequestHandler {
             (Ok(()), _) => {}
         }
         checked
-    }
-
-    /// The current password takes the place of the permission, and the meta leader verifies it. A leader of an
-    /// earlier release might ignore it and trust this node.
-    fn is_own_password_change(&self, user: Option<&str>, body: &request::Body) -> bool {
-        let request::Body::Admin(admin) = body else { return false };
-        password_change(admin).is_some_and(|(set, _)| Some(set.user.as_str()) == user)
-            && self.view.current().map.cluster_version() >= OPERATION_HISTORY_SINCE
     }
 
     fn has_valid_credential(&self, caller: &GatewayCaller, cluster: &ClusterMetadata) -> bool {
@@ -248,6 +239,12 @@ pub(super) fn gateway_permissions(
         }
         _ => required_permissions(body, check),
     }
+}
+
+/// The current password takes the place of the permission, and the meta leader verifies it.
+fn is_own_password_change(user: Option<&str>, body: &request::Body) -> bool {
+    let request::Body::Admin(admin) = body else { return false };
+    password_change(admin).is_some_and(|(set, _)| Some(set.user.as_str()) == user)
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Serves the keys of the memory tier, refuses what that tier does not support, and serves tier changes.
 //! [`nodenomad_memory_table`] describes the protocol.
 //!
-//! Reads arrive as ordinary requests, so older clients can make them. Writes need a `MemoryRequest`.
+//! Reads arrive as ordinary requests. Writes need a `MemoryRequest`.
 
 use std::sync::Arc;
 

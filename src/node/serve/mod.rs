@@ -362,7 +362,7 @@ impl NodeRequestHandler {
                 } else {
                     NodeHeartbeatReply::default()
                 };
-                let supported_kinds = kind::ADDED.iter().map(|kind| u32::from(*kind)).collect();
+                let supported_kinds = kind::ADVERTISED.iter().map(|kind| u32::from(*kind)).collect();
                 NodeHeartbeatReply {
                     own: self.handshake.own(),
                     seen: self.handshake.seen(*node),

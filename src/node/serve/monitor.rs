@@ -57,8 +57,7 @@ impl NodeRequestHandler {
             node: self.reports.node().0,
             term,
             now_ms: self.clock.peek().ms(),
-            // Monitors only display the bounds of shards, so all that support databases accept hidden keys.
-            map: (!is_known).then(|| self.known_map(request.databases, true)),
+            map: (!is_known).then(|| self.known_map()),
             nodes,
             node_loads: self.reports.history(term, |history| history.node_loads()),
             shard_loads: loads,

@@ -8,7 +8,6 @@ use nodenomad_model::access::Verb;
 use nodenomad_model::class::{Class, Conflict};
 use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::HIDDEN_KEYSPACE_SINCE;
 use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::outbox_request::Body;
 use nodenomad_net::wire::{ClassChange, Failure, FailureCode, OutboxRequest, reply};
@@ -25,10 +24,6 @@ impl NodeRequestHandler {
         id: u64,
         request: OutboxRequest,
     ) -> HandlerResult {
-        if self.shards.versions().cluster() < HIDDEN_KEYSPACE_SINCE {
-            let message = format!("available writes require cluster version {HIDDEN_KEYSPACE_SINCE}");
-            return Err(failure(FailureCode::FailureNotYet, message));
-        }
         let body = request.body.ok_or_else(|| invalid(UNKNOWN_REQUEST))?;
         let (user, caller) = match (from.peer(), request.on_behalf_of) {
             // The outbox checks the user's permission for the key of each dead letter.

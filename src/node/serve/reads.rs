@@ -137,7 +137,7 @@ impl NodeRequestHandler {
     ) -> Result<Option<Vec<Option<wire::Row>>>, Failure> {
         // Without `collections`, pages are dropped from the result, and their size must not end it early.
         let Some(at) = read_request(get.options).at.filter(|_| get.collections) else { return Ok(None) };
-        let keys = keys.iter().map(|key| self.readable_key(key.clone())).collect::<Result<Vec<Key>, _>>()?;
+        let keys = keys.iter().map(|key| readable_key(key.clone())).collect::<Result<Vec<Key>, _>>()?;
         let replica = self.shard(get.shard)?;
         let found = match replica.get_many_at(&keys, at, max_bytes).await {
             Err(ReadError::Locked(_)) => return Ok(None),
@@ -147,15 +147,6 @@ impl NodeRequestHandler {
         Ok(Some(rows.collect()))
     }
 
-    pub(super) fn readable_key(&self, key: Bytes) -> Result<Key, Failure> {
-        self.check_hidden_keyspace_exists(&key)?;
-        let key = Key::from_internal(key).map_err(invalid)?;
-        match is_secret(&key) {
-            true => Err(forbidden("this system key is secret and cannot be read")),
-            false => Ok(key),
-        }
-    }
-
     async fn get_one(
         &self,
         shard: u64,
@@ -163,7 +154,7 @@ impl NodeRequestHandler {
         options: Option<wire::ReadOptions>,
         collections: bool,
     ) -> Result<Option<wire::Row>, Failure> {
-        let key = self.readable_key(key)?;
+        let key = readable_key(key)?;
         let replica = self.shard(shard)?;
         let request = read_request(options);
         let found = match replica.get(&key, request).await {
@@ -196,8 +187,8 @@ impl NodeRequestHandler {
         if range.start.is_hidden() && !is_exposed {
             return Ok(reply::Body::Range(wire::RangeReply::default()));
         }
-        if range.end.is_none() && !range.start.is_known_to_version_1() {
-            // A client that supports the additional databases always specifies the end of the range.
+        if range.end.is_none() && !range.start.is_before_database_1() {
+            // A range without an end reaches only to the end of database 0.
             return Ok(reply::Body::Range(wire::RangeReply::default()));
         }
         let max_rows =
@@ -323,5 +314,13 @@ pub(super) fn row(key: &Key, version: Version) -> wire::Row {
         expires_at_ms: version.expires_at.map_or(0, Timestamp::ms),
         fixed_expiry: version.expires_at.is_some_and(is_fixed_expiry),
         kind: version.kind.number(),
+    }
+}
+
+pub(super) fn readable_key(key: Bytes) -> Result<Key, Failure> {
+    let key = Key::from_internal(key).map_err(invalid)?;
+    match is_secret(&key) {
+        true => Err(forbidden("this system key is secret and cannot be read")),
+        false => Ok(key),
     }
 }

@@ -1,4 +1,4 @@
-//! The permission, the lowest cluster version and the audit entry of each [`RequestKind`].
+//! The permission and the audit entry of each [`RequestKind`].
 //!
 //! The node applies these rules before it calls the handler, and after it has authorized the envelope
 //! ([`super::permissions`]). An admin request without a body needs no permission there, and neither does a write request
@@ -6,7 +6,6 @@
 
 #![deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 
-use nodenomad_model::version::{ClusterVersion, DATA_JOBS_SINCE, SCRUB_SINCE, SHARD_RECOVERY_SINCE};
 use nodenomad_net::transport::Connection;
 use nodenomad_net::wire::Failure;
 
@@ -26,7 +25,7 @@ pub(super) enum AuditRule {
 }
 
 impl NodeRequestHandler {
-    /// Checks the permission, and then the cluster version.
+    /// Checks the permission.
     pub(super) async fn check_rules(
         &self,
         from: &dyn Connection,
@@ -51,29 +50,11 @@ impl NodeRequestHandler {
             RequestKind::Scrub(scrub) => self.authorize_scrub(scrub, user).await?,
             RequestKind::Recover(recover) => self.authorize_recover(recover, user).await?,
         }
-        request
-            .kind
-            .lowest_version()
-            .map_or(Ok(()), |(features, since)| self.require_version(features, since))
+        Ok(())
     }
 }
 
 impl RequestKind {
-    /// The plural noun for a refusal, and the cluster version below which the node refuses the request.
-    fn lowest_version(&self) -> Option<(&'static str, ClusterVersion)> {
-        match self {
-            // The version depends on the contents of the envelope, so its handler checks it.
-            Self::Plain | Self::AdminForJob(_) | Self::AdminWithCredentials(_) => None,
-            // The other members see only ordinary reads and writes.
-            Self::SharedGet | Self::GetAcrossShards(_) | Self::SharedWrites { .. } => None,
-            // These store nothing.
-            Self::WithWorkers | Self::StopEvidence | Self::DebugForUser(_) | Self::Catalog(_) => None,
-            Self::Jobs(_) => Some(("data jobs", DATA_JOBS_SINCE)),
-            Self::Scrub(_) => Some(("scrubs", SCRUB_SINCE)),
-            Self::Recover(_) => Some(("shard recoveries", SHARD_RECOVERY_SINCE)),
-        }
-    }
-
     pub(super) fn audit_rule(&self) -> AuditRule {
         use AuditRule::{Always, Envelope, IfDenied};
         match self {

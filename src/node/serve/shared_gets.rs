@@ -31,7 +31,7 @@ use nodenomad_net::wire::{Failure, Get, GetReply};
 
 use super::NodeRequestHandler;
 use super::failures::invalid;
-use super::reads::{PAGE_MAX_BYTES, PARALLEL_READS_MAX, row, value_bytes};
+use super::reads::{PAGE_MAX_BYTES, PARALLEL_READS_MAX, readable_key, row, value_bytes};
 
 /// How long confirmed shards wait for the others. Shards can depend on different peers, and a peer with a CPU quota
 /// pauses for tens of milliseconds.
@@ -43,7 +43,7 @@ type SharedRows = (GetReply, Vec<u32>);
 impl NodeRequestHandler {
     /// Reads keys of one shard.
     pub(super) async fn get_each(&self, get: &Get) -> Result<SharedRows, Failure> {
-        let keys = self.shared_keys(get)?;
+        let keys = shared_keys(get)?;
         let replica = self.shard(get.shard)?;
         let confirmed =
             replica.confirm_reads(Wake::Always).await.map_err(|error| self.read_failure(error))?;
@@ -58,7 +58,7 @@ impl NodeRequestHandler {
         shards: &[u64],
         deadline: Instant,
     ) -> Result<SharedRows, Failure> {
-        let keys = self.shared_keys(get)?;
+        let keys = shared_keys(get)?;
         if shards.len() != keys.len() || get.options.is_some() {
             return Err(invalid("a shared get needs one shard for each key, and cannot have options"));
         }
@@ -89,11 +89,6 @@ impl NodeRequestHandler {
             }
         }
         Ok(rows)
-    }
-
-    fn shared_keys(&self, get: &Get) -> Result<Vec<Key>, Failure> {
-        let keys = std::iter::once(&get.key).chain(&get.more).take(PARALLEL_READS_MAX);
-        keys.map(|key| self.readable_key(key.clone())).collect()
     }
 }
 
@@ -155,6 +150,11 @@ async fn fill_page(reads: Vec<impl Future<Output = Option<GetReply>>>) -> Shared
     }
     let first = rows.remove(0);
     (GetReply { row: first.row, more: rows }, skipped)
+}
+
+fn shared_keys(get: &Get) -> Result<Vec<Key>, Failure> {
+    let keys = std::iter::once(&get.key).chain(&get.more).take(PARALLEL_READS_MAX);
+    keys.map(|key| readable_key(key.clone())).collect()
 }
 
 #[cfg(test)]

@@ -1,8 +1,7 @@
 //! Serves clients' transaction requests (`proto/transaction.proto`), and resolves conflicts between
 //! transaction locks and plain reads and writes.
 //!
-//! No transaction starts before the cluster version allows it, because members that still run an older binary
-//! could not evaluate it. Each request is validated here before any shard receives it.
+//! Each request is validated here before any shard receives it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +16,6 @@ use nodenomad_model::key::Key;
 use nodenomad_model::layers;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::{ABSENT_KEYS_MAX, BYTES_MAX, KEYS_MAX, TxnId, range_of};
-use nodenomad_model::version::{LAYERS_SINCE, STRICT_READS_SINCE, TRANSACTIONS_SINCE};
 use nodenomad_model::wire::{
     Locked, Operation, Outcome, Transaction, Write, operation, outcome, read_set_entry,
 };
@@ -55,8 +53,6 @@ pub(super) fn check_key_count(txn: &Transaction, exempt_reads: usize) -> Result<
 
 impl NodeRequestHandler {
     pub(super) async fn snapshot_time(&self, request: ReadTimestampRequest) -> HandlerResult {
-        self.check_version()?;
-        request.over.iter().try_for_each(|span| self.check_hidden_keyspace_exists(&span.start))?;
         let over = request.over.into_iter().map(range_of).collect::<Result<Vec<_>, _>>().map_err(invalid)?;
         let at = self.transactions.fresh_timestamp(&over).await;
         let at = at.ok_or_else(|| {
@@ -69,7 +65,6 @@ impl NodeRequestHandler {
     }
 
     pub(super) async fn commit(&self, mut request: CommitRequest, deadline: Instant) -> HandlerResult {
-        self.check_version()?;
         let txn = request.transaction.as_mut();
         let txn = txn.ok_or_else(|| invalid("the commit request has no transaction"))?;
         let has_operations = !(txn.conditions.is_empty() && txn.then.is_empty() && txn.otherwise.is_empty());
@@ -103,7 +98,6 @@ impl NodeRequestHandler {
 
     /// Serves the commit of a strict read-only transaction.
     async fn validate_reads(&self, txn: &mut Transaction, deadline: Instant) -> HandlerResult {
-        self.require_version("strict reads", STRICT_READS_SINCE)?;
         self.check_transaction(txn)?;
         exclude_hidden_keys_from_ranges(txn);
         let outcome = self.transactions.validate(txn, deadline).await;
@@ -111,7 +105,6 @@ impl NodeRequestHandler {
     }
 
     pub(super) async fn outcome(&self, request: OutcomeRequest) -> HandlerResult {
-        self.check_version()?;
         let query = TxnStatusRequest {
             transaction: request.transaction,
             home: request.home,
@@ -125,11 +118,6 @@ impl NodeRequestHandler {
         Ok(reply::Body::Outcome(status.map_err(|error| failure(FailureCode::FailureBusy, error))?))
     }
 
-    /// Checks that the cluster version supports transactions and the features that were introduced with them.
-    pub(super) fn check_version(&self) -> Result<(), Failure> {
-        self.require_version("transactions", TRANSACTIONS_SINCE)
-    }
-
     fn check_transaction(&self, txn: &Transaction) -> Result<(), Failure> {
         let too_large = |message: String| failure(FailureCode::FailureTooLarge, message);
         let lists = [&txn.conditions, &txn.then, &txn.otherwise];
@@ -141,7 +129,6 @@ impl NodeRequestHandler {
         }
         let is_layered = layers::is_layered(txn);
         if is_layered {
-            self.require_version("separate versions", LAYERS_SINCE)?;
             layers::split(&txn.then).try_for_each(check_operations).map_err(invalid)?;
         } else {
             lists.into_iter().try_for_each(|list| check_operations(list)).map_err(invalid)?;
@@ -152,7 +139,7 @@ impl NodeRequestHandler {
         }
         let limit = self.view.current().settings.value_max_bytes;
         for operation in lists.into_iter().flatten() {
-            self.check_writable_key(&operation.key)?;
+            check_writable_key(&operation.key)?;
             let Some(operation::Change::Put(put)) = &operation.change else { continue };
             // A dead letter of the outbox holds a whole value and its description.
             if put.value.len() as u64 > limit && !Key::is_hidden_bytes(&operation.key) {
@@ -169,7 +156,6 @@ impl NodeRequestHandler {
         for dependency in &txn.relies_on[..txn.relies_on.len() - usize::from(is_layered)] {
             match &dependency.what {
                 Some(read_set_entry::What::Key(key)) => {
-                    self.check_hidden_keyspace_exists(key)?;
                     check_user_key(key)?;
                 }
                 Some(read_set_entry::What::Span(span)) => {
@@ -240,6 +226,15 @@ fn exclude_hidden_keys_from_ranges(txn: &mut Transaction) {
             span.end = Key::FIRST_HIDDEN.to_bytes();
         }
     }
+}
+
+/// Checks that users are allowed to write this key. The key is in its stored form and has already been
+/// validated.
+pub(super) fn check_writable_key(key: &[u8]) -> Result<(), Failure> {
+    if key.first() < Key::FIRST_USER.as_bytes().first() {
+        return Err(forbidden("keys that start with `_/` are reserved for the cluster"));
+    }
+    Ok(())
 }
 
 fn check_user_key(key: &bytes::Bytes) -> Result<(), Failure> {

@@ -18,14 +18,14 @@ use nodenomad_model::key::{Key, VALUE_MAX_BYTES};
 use nodenomad_model::reason::{NEEDS_TRANSACTION, OVERLOADED, fill};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::{DATABASES_SINCE, HIDDEN_KEYSPACE_SINCE};
 use nodenomad_model::wire::{Operation, Outcome, Owner, Refusal, Write, operation, outcome};
 use nodenomad_net::compile_once;
 use nodenomad_net::fault::{Bug, Point, fault, planted};
 use nodenomad_net::wire::{self, Failure, FailureCode, reply};
 
 use super::NodeRequestHandler;
-use super::failures::{HandlerResult, commit_failure, failure, forbidden, invalid, value_too_large};
+use super::failures::{HandlerResult, commit_failure, failure, invalid, value_too_large};
+use super::transactions::check_writable_key;
 
 /// Maximum encoded size of one write, including its keys, in bytes. A write must fit in a log record and in
 /// the frames that carry it to the other replicas.
@@ -100,7 +100,7 @@ impl NodeRequestHandler {
         }
         let limit = self.value_limit(write).await;
         for operation in &write.operations {
-            self.check_writable_key(&operation.key)?;
+            check_writable_key(&operation.key)?;
             let Some(operation::Change::Put(put)) = &operation.change else { continue };
             if put.kind != RowKind::Value.number() {
                 let message = "a collection can only be written in a transaction";
@@ -189,30 +189,6 @@ impl NodeRequestHandler {
         }
         let key = Key::from_internal(indexed.key.clone()).map_err(invalid)?;
         Err(commit_failure(self.transactions.reject(&key, &rules, NEEDS_TRANSACTION.to_owned()).await))
-    }
-
-    /// Checks that users are allowed to write this key. The key is in its stored form and has already been
-    /// validated.
-    pub(super) fn check_writable_key(&self, key: &[u8]) -> Result<(), Failure> {
-        self.check_hidden_keyspace_exists(key)?;
-        let default_keyspace = Key::FIRST_USER;
-        let (first, default_keyspace) = (key.first(), default_keyspace.as_bytes().first());
-        if first < default_keyspace {
-            let message = "keys that start with `_/` are reserved for the cluster";
-            return Err(forbidden(message));
-        }
-        if first > default_keyspace {
-            self.require_version("additional databases", DATABASES_SINCE)?;
-        }
-        Ok(())
-    }
-
-    /// Refuses a hidden key, given in its stored form, while some member may be unable to parse it.
-    pub(super) fn check_hidden_keyspace_exists(&self, key: &[u8]) -> Result<(), Failure> {
-        if !Key::is_hidden_bytes(key) {
-            return Ok(());
-        }
-        self.require_version("idempotency keys", HIDDEN_KEYSPACE_SINCE)
     }
 
     /// Returns the maximum value size. If the write exceeds it, waits briefly, because the client may have

@@ -206,7 +206,7 @@ fn check_jobs(
     }
     for operation in operations.into_iter().flatten().filter(|operation| is_write(operation)) {
         jobs.check_frozen(&operation.key, claim).map_err(refused)?;
-        // A job has taken over the progress rows that the migrations of released clients use.
+        // A job has taken over the progress rows that a client's own migration uses.
         if let (None, Some((prefix, PROGRESS_ID))) = (claim, index::parse_key(&operation.key)) {
             let rows = Key::FIRST_USER.sibling(prefix);
             let mut migrations =

@@ -18,7 +18,6 @@ use nodenomad_model::bulk::needs;
 use nodenomad_model::data_job::wire::{JobError, RestoreHistory};
 use nodenomad_model::data_job::{JobPhase, JobProgress, JobState, RESTORE_LEASE_MS, grants};
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::RESTORE_CHOICE_SINCE;
 
 /// How often the lease of a restore's client is checked.
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -26,7 +25,6 @@ const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 struct Comparison<'a> {
     restore: &'a HistoryRestore,
     plan: &'a HistoryPlan,
-    run: &'a Run,
     resolver: Resolver,
 }
 
@@ -54,7 +52,7 @@ pub(super) async fn from_history(run: &Run, request: &RestoreHistory) -> JobResu
         plan.definitions.apply_before_rows(&run.client, &report).await?;
     }
     let resolver = restore.resolver(&plan).await?;
-    let progress = sweep(run, &mut Comparison { restore: &restore, plan: &plan, run, resolver }).await?;
+    let progress = sweep(run, &mut Comparison { restore: &restore, plan: &plan, resolver }).await?;
     run.warn(restore.finish_definitions(&plan, &report).await?);
     run.unfreeze().await?;
     if progress.changed > 0 {
@@ -104,15 +102,13 @@ impl Sweep for Comparison<'_> {
             Some(next) => progress.next = next.to_bytes(),
             None => progress.is_swept = true,
         }
-        Ok(page_of(self.run, page.decision, progress))
+        Ok(page_of(page.decision, progress))
     }
 }
 
 /// Turns a decision into a page, and adds its report to the progress row.
-pub(super) fn page_of(run: &Run, decision: Decision, progress: &mut JobProgress) -> Page {
-    if run.node.view.current().map.cluster_version() >= RESTORE_CHOICE_SINCE {
-        progress.report.get_or_insert_default().include(decision.report);
-    }
+pub(super) fn page_of(decision: Decision, progress: &mut JobProgress) -> Page {
+    progress.report.get_or_insert_default().include(decision.report);
     Page { kept: decision.kept, ..Page::new(decision.writes) }
 }
 

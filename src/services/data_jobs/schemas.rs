@@ -1,7 +1,7 @@
 //! Jobs that apply, migrate or remove a schema. The client library has the steps.
 //!
-//! A migration keeps its position in the progress row that released clients use. It therefore continues where one of
-//! them has stopped, and one of them can continue after the job was given up.
+//! A migration keeps its position in the schema's progress row, as `Client::migrate` does. It therefore continues where
+//! a client has stopped, and a client can continue after the job was given up.
 
 use super::run::{Interruption, JobResult, Run};
 use super::sweep::{Page, PageRequest, Sweep, sweep};
@@ -68,7 +68,7 @@ pub(super) async fn migrate(run: &Run, request: &Migrate) -> JobResult<()> {
         client.define_migration(&mut migration, &report, &Effects::default()).await?;
         sweep(run, &mut Rewrite { run, migration }).await?;
     }
-    // The released progress row outlives the verification. If the job is given up before, a new one rewrites no row again.
+    // The schema's progress row outlives the verification. If the job is given up before, a new one rewrites no row again.
     let finished = client.finish_schema(&request.name, &report).await;
     if matches!(finished, Ok(_) | Err(SchemaError::Rows { .. }))
         && let Some(stored) = client.schema(&request.name).await?
@@ -79,7 +79,7 @@ pub(super) async fn migrate(run: &Run, request: &Migrate) -> JobResult<()> {
 }
 
 /// Makes the next run of a migration start at the first row.
-pub(super) async fn reset_released_progress(run: &Run, request: &Migrate) -> JobResult<()> {
+pub(super) async fn rewind_migration(run: &Run, request: &Migrate) -> JobResult<()> {
     let Some(stored) = run.client.schema(&request.name).await? else { return Ok(()) };
     Ok(run.client.rewind_migration(&stored, &parse(request)?).await?)
 }

@@ -99,12 +99,12 @@ pub(super) async fn revert(run: &Run, request: Undo) -> JobResult<()> {
         }
         _ => {}
     }
-    // Without a page of this job, the released progress row can only be that of an earlier run.
+    // Without a page of this job, the schema's progress row can only be that of an earlier run.
     if let Some(JobKind::Migrate(migrate)) = target.kind().filter(|_| target.is_unfinished())
         && target.counts().pages > 0
         && target.counts().adopted == 0
     {
-        schemas::reset_released_progress(run, migrate).await?;
+        schemas::rewind_migration(run, migrate).await?;
     }
     Ok(())
 }
@@ -162,6 +162,6 @@ impl Sweep for Reversion<'_> {
             decision.writes.copy(&self.run.client, &then, copies, &self.run.rng).await?;
         }
         progress.is_swept = progress.reverted_receipts >= count;
-        Ok(page_of(self.run, decision, progress))
+        Ok(page_of(decision, progress))
     }
 }

@@ -70,7 +70,7 @@ fn split_runs_through_its_steps() {
     assert_eq!(
         next(&learn, &split, Some(&now), None),
         Step::Fence,
-        "do not split without copies: the keys would be unavailable while they are made"
+        "a replica that is not prepared could not serve the child"
     );
     (now.now_ms, now.prepared) = (0, true);
     assert_eq!(next(&learn, &split, Some(&now), None), Step::Split);

@@ -12,8 +12,8 @@ use crate::map::{Node, NodeState, Replica, Role, Shard, ShardMap};
 use crate::placement::{JOBS_MAX, Liveness, Proposal, Reason, is_voter_count, plan};
 use crate::system::SystemKey;
 use crate::time::Timestamp;
-use crate::version::{ClusterVersion, SUPPORTED, VersionRange};
-use crate::wire::{LabelsRecord, NodeRecord, ShardRecord, TierRecord, VersionRecord};
+use crate::version::SUPPORTED;
+use crate::wire::{LabelsRecord, NodeRecord, ShardRecord, TierRecord};
 
 /// The metadata of a cluster whose jobs complete instantly.
 #[derive(Clone)]
@@ -22,7 +22,6 @@ pub struct Cluster {
     pub shards: BTreeMap<ShardId, Shard>,
     pub liveness: Liveness,
     pub settings: Settings,
-    pub version: ClusterVersion,
     pub classes: Classes,
     pub labels: BTreeMap<NodeId, Vec<String>>,
     pub tiers: BTreeMap<ShardId, TierRecord>,
@@ -33,10 +32,10 @@ impl Cluster {
     /// Creates a single node that holds the meta shard and `users` user shards.
     pub fn single_node(users: u64) -> Cluster {
         let (nodes, shards, settings) = (BTreeMap::new(), BTreeMap::new(), Settings::default());
-        let (liveness, version) = (Liveness::default(), SUPPORTED.highest);
+        let liveness = Liveness::default();
         let (classes, labels, tiers) = Default::default();
         let mut cluster =
-            Cluster { nodes, shards, liveness, settings, version, classes, labels, tiers, next_replica: 1 };
+            Cluster { nodes, shards, liveness, settings, classes, labels, tiers, next_replica: 1 };
         cluster.join(1, "");
         for id in 0..=users {
             let range = match id {
@@ -75,7 +74,7 @@ impl Cluster {
             joined_at_ms: 0,
             state,
             meta_replica: ReplicaId(0),
-            versions: VersionRange::FIRST,
+            versions: SUPPORTED,
         };
         self.nodes.insert(NodeId(id), node);
     }
@@ -117,8 +116,6 @@ impl Cluster {
         let shards = self.shards.values().map(|shard| {
             (SystemKey::Shard(shard.id).key(), ShardRecord::from(shard).encode_to_vec(), Timestamp(1))
         });
-        let version = VersionRecord { version: self.version.0, held: false };
-        let version = (SystemKey::ClusterVersion.key(), version.encode_to_vec(), Timestamp(1));
         let labels = self.labels.iter().map(|(node, labels)| {
             let record = LabelsRecord { labels: labels.clone(), started_with: Vec::new() };
             (SystemKey::Labels(*node).key(), record.encode_to_vec(), Timestamp(1))
@@ -127,7 +124,7 @@ impl Cluster {
             .tiers
             .iter()
             .map(|(shard, tier)| (SystemKey::Tier(*shard).key(), tier.encode_to_vec(), Timestamp(1)));
-        let rows = nodes.chain(shards).chain(labels).chain(tiers).chain([version]);
+        let rows = nodes.chain(shards).chain(labels).chain(tiers);
         ShardMap::from_rows(rows).unwrap().with_classes(self.classes.clone())
     }
 

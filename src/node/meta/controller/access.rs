@@ -18,7 +18,7 @@ use nodenomad_model::meta_key::MetaKey;
 use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::system::{SystemKey, is_name};
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::{ACCESS_SINCE, ClusterVersion, RATE_LIMITS_SINCE, USER_INCARNATIONS_SINCE};
+use nodenomad_model::version::ClusterVersion;
 use nodenomad_model::wire::{AccessRecord, CredentialKind, CredentialRecord, UserRecord};
 use nodenomad_model::work_owner::WORK_OWNERS_SINCE;
 use nodenomad_net::identity::password::PasswordHash;
@@ -127,7 +127,6 @@ impl Controller {
 
     /// Starts an edit based on the current metadata.
     pub(super) fn edit(&self) -> Result<AccessEdit<'_>, AdminError> {
-        self.require_version("users", ACCESS_SINCE)?;
         // Read the record before the view, so that the directory is at least as new as the timestamp that the
         // change is conditional on.
         let read_at = self.metadata.stamp(&SystemKey::Access)?;
@@ -252,9 +251,7 @@ impl Controller {
             created_at_ms,
         };
         let mut edit = edit.put(&SystemKey::User(add.name.clone()), &record)?;
-        if edit.map.cluster_version() >= USER_INCARNATIONS_SINCE {
-            edit.change = edit.change.put(&MetaKey::UserIncarnation(add.name.clone()), "", None);
-        }
+        edit.change = edit.change.put(&MetaKey::UserIncarnation(add.name.clone()), "", None);
         for credential in restored {
             check_restored_credential(&edit.after, &add.name, credential)?;
             edit = edit.put(&SystemKey::Credential(credential.id.clone()), credential)?;
@@ -301,9 +298,6 @@ impl Controller {
         let role = put.role.clone().unwrap_or_default();
         check_role(&role)?;
         let edit = self.edit()?;
-        if role.requests_per_s > 0 {
-            self.require_version("rate limits", RATE_LIMITS_SINCE)?;
-        }
         let is_new = edit.before.roles().all(|known| known.name != role.name);
         if !is_new && !put.replace {
             return Err(AdminError::Conflict(format!("role {} already exists", role.name)));

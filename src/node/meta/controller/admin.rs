@@ -13,7 +13,6 @@ use nodenomad_model::placement::Problem;
 use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::system::{SystemKey, is_sealed};
 use nodenomad_model::token::redact;
-use nodenomad_model::version::OPERATION_HISTORY_SINCE;
 use nodenomad_model::wire::{Attribution, CredentialRecord, TokenRecord};
 use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::{self, AdminReply, AdminRequest, admin_request::Body};
@@ -44,8 +43,6 @@ pub enum AdminError {
     /// A temporary failure. The same request can be retried shortly.
     #[error("{0}")]
     Busy(String),
-    #[error("{0} needs cluster version 3; see nomad upgrade")]
-    NotYet(&'static str),
     #[error("the split point of shard {0} is still being computed")]
     SplitPointPending(ShardId),
     #[error(transparent)]
@@ -108,8 +105,6 @@ impl Controller {
         let is_member = request.on_behalf_of.is_none() && matches!(caller.peer, Peer::Node(_));
         let body = &body;
         self.retry_conflicts(|| async move {
-            // Earlier releases drop unknown fields, and would then find a job's record changed forever.
-            let user = if self.keeps_history() { user } else { "" };
             match body {
                 Body::TokenNew(new) => self.token_new(new).await,
                 Body::TokenRevoke(revoke) => self.token_revoke(&revoke.id).await,
@@ -177,15 +172,9 @@ impl Controller {
         }
     }
 
-    /// Whether the cluster version allows records of who did what.
-    pub(super) fn keeps_history(&self) -> bool {
-        self.view.current().map.cluster_version() >= OPERATION_HISTORY_SINCE
-    }
-
-    /// Records that `user` acts now, if the cluster version allows it.
-    pub(super) fn attribution(&self, user: &str) -> Option<Box<Attribution>> {
-        self.keeps_history()
-            .then(|| Box::new(Attribution { user: user.to_owned(), at_ms: self.clock.wall_ms() }))
+    /// Records that `user` acts now.
+    pub(super) fn attribution(&self, user: &str) -> Box<Attribution> {
+        Box::new(Attribution { user: user.to_owned(), at_ms: self.clock.wall_ms() })
     }
 
     fn meta_get(&self, get: &wire::MetaGet) -> Result<AdminReply, AdminError> {

@@ -22,7 +22,6 @@ use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::system::{Listing, SystemKey, is_name};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::range_of;
-use nodenomad_model::version::{DATA_JOBS_SINCE, RESTORE_RECORD_SINCE};
 use nodenomad_model::wire::{
     BackupDone, BackupLog, BackupRun, BackupRuns, BackupSchedule, HoldRecord, RestoreRecord, Span, WorkOwner,
 };
@@ -152,9 +151,6 @@ impl Controller {
     }
 
     async fn record_run(&self, report: &BackupRunReport, user: &str) -> Result<(), AdminError> {
-        if !self.keeps_history() {
-            return Err(AdminError::NotYet("reporting the progress of a backup"));
-        }
         let run = report.run.clone().ok_or_else(|| AdminError::Invalid("an empty report".to_owned()))?;
         check_text_lengths([&run.place, &run.failed])?;
         let key = SystemKey::BackupRuns;
@@ -220,9 +216,6 @@ impl Controller {
     }
 
     async fn record_restore(&self, keys: &Span) -> Result<(), AdminError> {
-        if self.view.current().map.cluster_version() < RESTORE_RECORD_SINCE {
-            return Err(AdminError::Invalid("restores are recorded from cluster version 3 on".to_owned()));
-        }
         let keys = range_of(keys.clone()).map_err(|error| AdminError::Invalid(error.to_string()))?;
         let key = SystemKey::LastRestore;
         let (earlier, read_at) = self.backup_record::<RestoreRecord>(&key)?;
@@ -259,7 +252,7 @@ impl Controller {
         let user = Some(user).filter(|name| !name.is_empty());
         let has_access = grants(&cluster.access, user, &needs(&[Verb::Access], &KeyRange::user())).is_ok();
         let batch = MetadataBatch::default();
-        Ok(match has_access && cluster.map.cluster_version() >= DATA_JOBS_SINCE {
+        Ok(match has_access {
             true => batch.put(key, location.to_owned(), self.metadata.stamp(key)?),
             false => self.metadata.delete_if_present(batch, key)?,
         })

@@ -29,7 +29,6 @@ use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::map::{Shard, ShardMap};
 use nodenomad_model::placement::{Derived, Liveness, Problem, leaks};
 use nodenomad_model::system::SystemKey;
-use nodenomad_model::version::CLASSES_SINCE;
 use nodenomad_net::wire::{AdminReply, ClassChange, ClassReply, ViewRecord};
 
 use super::admin::AdminError;
@@ -186,9 +185,6 @@ impl Controller {
 
 impl<'a> ProposedChange<'a> {
     fn new(cluster: &'a ClusterMetadata, request: &'a ClassChange) -> Result<ProposedChange<'a>, AdminError> {
-        if cluster.map.cluster_version() < CLASSES_SINCE {
-            return Err(AdminError::NotYet("a data class"));
-        }
         let prefix = &request.prefix;
         let (range, mut after) =
             (PrefixClass::range_of(prefix).map_err(invalid)?, cluster.map.classes().clone());

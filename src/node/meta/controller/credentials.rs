@@ -25,7 +25,6 @@ use nodenomad_model::formation::secret;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::membership::{self, MembershipAction};
 use nodenomad_model::system::SystemKey;
-use nodenomad_model::version::ACCESS_SINCE;
 use nodenomad_model::wire::{AccessRecord, CredentialKind, CredentialRecord};
 use nodenomad_net::identity::{Authority, Identity, IdentityError, NodeKey, request_key_hash};
 use nodenomad_net::wire::{AccessReply, CertificateIssue, CredentialRevoke, credential_revoke::Whose};
@@ -201,11 +200,6 @@ impl Controller {
             cert_der: authority.sign_client(&key.csr_der, ADMIN, now_ms)?,
             key_der: key.key_der,
         };
-        // An older binary started this bootstrap and did not finish it, so the cluster continues at that
-        // older version, without users.
-        if self.view.current().map.cluster_version() < ACCESS_SINCE {
-            return Ok(identity);
-        }
         self.sync_view().await?;
         let mut edit = self.edit()?;
         for id in credential_ids_of(&edit.before, CredentialOwner::User(ADMIN)) {
@@ -227,7 +221,7 @@ impl Controller {
     /// when every certificate is accepted anyway.
     pub(super) async fn register_nodes(&self, round: &ControllerRound<'_>) -> Result<(), MetaError> {
         let access = &round.cluster.access;
-        if access.is_enforced() || round.cluster.map.cluster_version() < ACCESS_SINCE {
+        if access.is_enforced() {
             return Ok(());
         }
         for status in round.statuses {

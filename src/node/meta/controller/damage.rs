@@ -22,7 +22,6 @@ use crate::meta::reports::{REPORT_INTERVAL, SILENT_AFTER};
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::map::{Replica, Shard};
 use nodenomad_model::scrub::{self, Condition, ObservedReplica, Remedy};
-use nodenomad_model::version::SCRUB_SINCE;
 use nodenomad_net::kind;
 use nodenomad_net::trailer::scrub_step::Action;
 use nodenomad_net::trailer::{Integrity, ScrubStep, ScrubStepReply};
@@ -44,9 +43,6 @@ impl Controller {
     /// Takes the next step for each shard that has a marked replica.
     pub(super) async fn set_aside_marked(&self, round: &ControllerRound<'_>) {
         let map = &round.cluster.map;
-        if map.cluster_version() < SCRUB_SINCE {
-            return;
-        }
         let marked: Vec<&Shard> =
             self.reports.marked_shards(map).into_iter().filter_map(|shard| map.shard(shard)).collect();
         for shards in marked.chunks(PARALLEL_SHARDS) {

@@ -17,7 +17,6 @@ use nodenomad_model::key::KeyRange;
 use nodenomad_model::lock;
 use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::RESTORE_CHOICE_SINCE;
 use nodenomad_schema::{Schema, StoredSchema, TEXT_MAX_BYTES};
 use prost::Message;
 
@@ -58,7 +57,7 @@ impl Controller {
                 "the request of a job has at most {JOB_REQUEST_MAX_BYTES} bytes"
             )));
         }
-        check_choice(cluster, request)?;
+        check_choice(request)?;
         let Scope { range, verbs, operation } = self.scope_of(cluster, kind)?;
         let started_at = self.clock.now().max(cluster.map.version()).0;
         let mut job = DataJob {
@@ -295,14 +294,14 @@ pub(super) fn refused(user: Option<&str>, refusal: &Refusal) -> AdminError {
 }
 
 /// Refuses a choice that a worker would ignore.
-fn check_choice(cluster: &ClusterMetadata, request: &JobRequest) -> Result<(), AdminError> {
+fn check_choice(request: &JobRequest) -> Result<(), AdminError> {
     let Some(choice) = &request.choice else { return Ok(()) };
     let is_known = match request.kind {
         Some(JobKind::Undo(_)) => true,
         Some(JobKind::RestoreHistory(_) | JobKind::RestoreBackup(_)) => !choice.dry_run,
         _ => false,
     };
-    if !is_known || cluster.map.cluster_version() < RESTORE_CHOICE_SINCE {
+    if !is_known {
         return Err(AdminError::Invalid(UNKNOWN_REQUEST.to_owned()));
     }
     choice.ranges.iter().try_for_each(|range| parse(Some(range)).map(drop))

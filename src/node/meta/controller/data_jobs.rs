@@ -25,7 +25,6 @@ use nodenomad_model::meta_key::MetaKey;
 use nodenomad_model::reason;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::DATA_JOBS_SINCE;
 
 /// A job that is younger than this may be about to end, so an overlapping request is told to retry.
 const BRIEF_JOB_MS: u64 = 2_000;
@@ -360,9 +359,6 @@ impl Controller {
         claim: Option<JobClaim>,
     ) -> Result<MetadataBatch, AdminError> {
         let cluster = self.view.current();
-        if cluster.map.cluster_version() < DATA_JOBS_SINCE {
-            return Ok(batch);
-        }
         let mut batch = batch.check(&MetaKey::DataJobCounter, self.job_counter(&cluster)?);
         let own = claim.map(|claim| cluster.data_jobs.claimed(claim)).transpose();
         let own = own.map_err(|refusal| AdminError::Conflict(refusal.to_string()))?;

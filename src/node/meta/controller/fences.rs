@@ -4,7 +4,6 @@
 use crate::meta::metadata::MetadataBatch;
 use nodenomad_model::fence::{FenceError, Fences};
 use nodenomad_model::system::SystemKey;
-use nodenomad_model::version::FENCE_SINCE;
 use nodenomad_model::wire::Owner;
 
 use super::Controller;
@@ -28,9 +27,6 @@ impl Controller {
         change: MetadataBatch,
         edit: impl FnOnce(&Fences) -> Result<Fences, FenceError>,
     ) -> Result<(MetadataBatch, u64), AdminError> {
-        if self.view.current().map.cluster_version() < FENCE_SINCE {
-            return Err(AdminError::NotYet("this change"));
-        }
         let (fences, stamp) = self.metadata.fences()?;
         let next = edit(&fences).map_err(|error| match error {
             FenceError::TooManyPending => AdminError::Busy(error.to_string()),

@@ -6,7 +6,6 @@ use nodenomad_model::formation::lifecycle::{self, Step};
 use nodenomad_model::formation::secret;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::system::SystemKey;
-use nodenomad_model::version::FORMATION_SINCE;
 use nodenomad_model::wire::FormationRecord;
 use nodenomad_net::wire::{AdminReply, NodeRequest, NodeRequestKind};
 
@@ -72,9 +71,6 @@ impl Controller {
 
     /// Registers a new secret. This also gives a first secret to a cluster that was created without one.
     pub(super) async fn secret_rotate(&self, public_key: &[u8]) -> Result<AdminReply, AdminError> {
-        if self.view.current().map.cluster_version() < FORMATION_SINCE {
-            return Err(AdminError::NotYet("a shared secret"));
-        }
         // Repeated joins are recognized by registered keys, which an insecure cluster does not have.
         self.authority()?;
         let (record, read_at) = self.metadata.formation()?.unzip();

@@ -18,7 +18,6 @@ use nodenomad_model::history_cut::{CutCause, CutRange, HistoryCut, HistoryCuts};
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::meta_key::MetaKey;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::HISTORY_CUTS_SINCE;
 use nodenomad_model::wire::Owner;
 
 impl MetadataStore {
@@ -76,13 +75,9 @@ impl Controller {
         batch: MetadataBatch,
         edit: impl FnOnce(&mut HistoryCuts),
     ) -> Result<MetadataBatch, MetaError> {
-        let version = self.view.current().map.cluster_version();
-        if version < HISTORY_CUTS_SINCE {
-            return Ok(batch);
-        }
         let (mut cuts, stamp) = self.metadata.cuts()?;
         edit(&mut cuts);
-        if version < DELETE_RECORDS_SINCE {
+        if self.view.current().map.cluster_version() < DELETE_RECORDS_SINCE {
             cuts.open.iter_mut().for_each(|cut| cut.history.clear());
         }
         cuts.compact();
@@ -102,7 +97,7 @@ impl Controller {
             let Some(cut) = new.iter_mut().find(|cut| cut.stops(before)) else { continue };
             cut.jobs.push(before.id);
             let mut after = DataJob::clone(before);
-            after.cut(&new, cluster.map.cluster_version(), now);
+            after.cut(&new, now);
             batch = self.replace_job(batch, before, &after)?;
             stopped.push(after);
         }

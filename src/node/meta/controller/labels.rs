@@ -13,7 +13,6 @@ use nodenomad_model::membership::MembershipRefusal;
 use nodenomad_model::placement::{Problem, first_worsened};
 use nodenomad_model::reason;
 use nodenomad_model::system::SystemKey;
-use nodenomad_model::version::LABELS_SINCE;
 use nodenomad_model::wire::LabelsRecord;
 use nodenomad_net::wire::{AdminReply, NodeLabel, PlacementReport, PlacementWarning};
 
@@ -25,9 +24,6 @@ impl Controller {
     pub(super) async fn node_label(&self, request: &NodeLabel) -> Result<AdminReply, AdminError> {
         let (cluster, liveness) = self.cluster_and_liveness()?;
         let (map, node) = (&cluster.map, NodeId(request.node));
-        if map.cluster_version() < LABELS_SINCE {
-            return Err(AdminError::NotYet("a node label"));
-        }
         if map.node(node).ok_or(MembershipRefusal::NoNode(node))?.state == NodeState::Left {
             return Err(MembershipRefusal::Left(node).into());
         }
@@ -55,7 +51,7 @@ impl Controller {
         let map = &round.cluster.map;
         for status in round.statuses.iter().filter(|status| !status.labels.is_empty()) {
             let node = NodeId(status.node);
-            if map.cluster_version() < LABELS_SINCE || map.node(node).is_none() {
+            if map.node(node).is_none() {
                 continue;
             }
             let known = map.labels_record(node).cloned().unwrap_or_default();

@@ -20,7 +20,6 @@ use nodenomad_model::placement::Policy;
 use nodenomad_model::sizing::MERGED_MAX_BYTES;
 use nodenomad_model::system::{Counter, SystemKey};
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::LINKED_MERGES_SINCE;
 use nodenomad_model::wire::{Ingest, JobPhase, JobRecord, MergeJob, ShardRecord};
 use nodenomad_net::wire::{
     self, AdminReply, Compare, MergeRowsRequest, PlacementReply, PlacementStep,
@@ -103,13 +102,9 @@ impl Controller {
         };
         let (left_side, right_side) = (status_of(left).await?, status_of(right).await?);
         if right_side.stored_bytes > MERGED_MAX_BYTES && !can_link(&cluster.map, left_shard, right_shard) {
-            let condition = match cluster.map.cluster_version() < LINKED_MERGES_SINCE {
-                true => format!("below cluster version {LINKED_MERGES_SINCE}; see nomad upgrade"),
-                false => format!("unless its replicas are on the same nodes as those of {left}"),
-            };
             return Err(AdminError::Invalid(format!(
                 "shard {right} holds {} bytes including history, but at most {MERGED_MAX_BYTES} can be \
-                 merged {condition}",
+                 merged unless its replicas are on the same nodes as those of {left}",
                 right_side.stored_bytes
             )));
         }

@@ -124,7 +124,7 @@ impl Controller {
             migration::check_undo(&cluster.map, &cluster.settings, &liveness, &job)?;
         }
         if changed != job {
-            changed.last_action = self.attribution(user);
+            changed.last_action = Some(self.attribution(user));
             self.metadata.rewrite_job(&changed, stamp).await?;
             tracing::info!(migration = %id, ?order, "applied an admin action to a migration");
         }

@@ -38,7 +38,7 @@ impl Controller {
         }
         if record.state != state.name() && !request.dry_run {
             record.state = state.name().to_owned();
-            record.last_action = self.attribution(user);
+            record.last_action = Some(self.attribution(user));
             self.metadata.write(&SystemKey::Node(node), &record, Some(read_at)).await?;
             tracing::info!(%node, ?order, "changed the state of a node");
         }

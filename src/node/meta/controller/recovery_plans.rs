@@ -21,7 +21,6 @@ use nodenomad_model::placement::Liveness;
 use nodenomad_model::recovery::{self, LOST_MAX, RecoveryRefusal, SHARDS_MAX, log_position};
 use nodenomad_model::system::{Counter, SystemKey};
 use nodenomad_model::txn::span_of;
-use nodenomad_model::version::HISTORY_CUTS_SINCE;
 use nodenomad_model::wire::{Member, Owner, ShardRecord, VoterSet};
 use nodenomad_net::trailer::{
     RecoverAction, RecoverReply, RecoverRequest, RecoveryCall, RecoveryFollowUp, RecoveryPhase,
@@ -99,7 +98,7 @@ impl Controller {
                 });
             }
         };
-        reply.follow_ups = self.recovery_follow_ups(&cluster, &reply.shards, user)?;
+        reply.follow_ups = recovery_follow_ups(&cluster, &reply.shards);
         if starts {
             let change = self.recovery_start(&cluster, request, &reply.shards, user.unwrap_or_default())?;
             self.metadata.commit(change).await?;
@@ -253,68 +252,49 @@ impl Controller {
         for node in named.difference(&cluster.lost_nodes) {
             let (mut record, stamp) = self.metadata.node(*node)?.ok_or(MetaError::Conflict)?;
             record.state = NodeState::Left.name().to_owned();
-            record.last_action = self.attribution(user);
+            record.last_action = Some(self.attribution(user));
             change = change.put(&SystemKey::Node(*node), record.encode_to_vec(), Some(stamp));
             change = change.put(&MetaKey::LostNode(*node), "", None);
         }
         self.cut_history(change, cluster, planned_cuts(cluster, plans))
     }
+}
 
-    /// Lists the jobs, keys, indexes, graphs and views that need attention after the recovery.
-    fn recovery_follow_ups(
-        &self,
-        cluster: &ClusterMetadata,
-        plans: &[ShardRecovery],
-        user: Option<&str>,
-    ) -> Result<Vec<RecoveryFollowUp>, AdminError> {
-        let shards: Vec<&Shard> =
-            plans.iter().filter_map(|plan| cluster.map.shard(ShardId(plan.shard))).collect();
-        let overlaps =
-            |range: &KeyRange| shards.iter().any(|shard| !shard.range.intersection(range).is_empty());
-        let has_prefix = |prefix: &[u8]| prefix_range(prefix).is_ok_and(|range| overlaps(&range));
-        // Index entries and the exact sums of views are hidden rows.
-        let has_hidden = overlaps(&KeyRange::new(Key::FIRST_HIDDEN, None));
-        let mut follow_ups = Vec::new();
-        let cuts = planned_cuts(cluster, plans);
-        for job in cluster.data_jobs.iter().rev().filter(|job| cuts.iter().any(|cut| cut.stops(job))) {
-            let subject = format!("job {0}, which stops permanently (read nomad job show {0} first)", job.id);
-            follow_ups.push(RecoveryFollowUp { subject, command: format!("nomad job forget {}", job.id) });
-        }
-        for cut in cuts.into_iter().filter(|cut| !cut.restore.is_empty()) {
-            let subject = match cluster.map.cluster_version() < DELETE_RECORDS_SINCE {
-                true => format!("the lost writes (the restore {RESTORE_LIMITS})"),
-                false => "the lost writes".to_owned(),
-            };
-            follow_ups.push(RecoveryFollowUp { subject, command: cut.restore });
-        }
-        for schema in cluster.schemas.iter().filter(|it| !it.record.dropped && it.has_indexes()) {
-            if has_hidden || overlaps(&schema.range()) {
-                let name = &schema.record.name;
-                let subject = format!("the indexes of {name}");
-                follow_ups.push(RecoveryFollowUp { subject, command: format!("nomad schema check {name}") });
-            }
-        }
-        for guard in
-            cluster.fences.guards().filter(|it| it.owner() == Owner::Graph && has_prefix(&it.prefix[..]))
-        {
-            let prefix = String::from_utf8_lossy(&guard.prefix);
-            let command = format!("nomad graph check --repair --graph {}", quoted(&prefix));
-            follow_ups.push(RecoveryFollowUp { subject: format!("the graph {prefix}"), command });
-        }
-        // The cluster then rebuilds the views itself.
-        if cluster.map.cluster_version() >= HISTORY_CUTS_SINCE {
-            return Ok(follow_ups);
-        }
-        for view in self.views()?.into_iter().filter(|view| !view.dropping && self.is_visible(view, user)) {
-            if has_hidden || has_prefix(view.target.as_bytes()) {
-                let name = &view.name;
-                let definition = format!("--into {} {}", quoted(&view.target), quoted(&view.query));
-                let command = format!("nomad view drop {name} && nomad view create {name} {definition}");
-                follow_ups.push(RecoveryFollowUp { subject: format!("the view {name}"), command });
-            }
-        }
-        Ok(follow_ups)
+/// Lists the jobs, keys, indexes and graphs that need attention after the recovery. The cluster rebuilds the views itself.
+fn recovery_follow_ups(cluster: &ClusterMetadata, plans: &[ShardRecovery]) -> Vec<RecoveryFollowUp> {
+    let shards: Vec<&Shard> =
+        plans.iter().filter_map(|plan| cluster.map.shard(ShardId(plan.shard))).collect();
+    let overlaps = |range: &KeyRange| shards.iter().any(|shard| !shard.range.intersection(range).is_empty());
+    let has_prefix = |prefix: &[u8]| prefix_range(prefix).is_ok_and(|range| overlaps(&range));
+    // Index entries are hidden rows.
+    let has_hidden = overlaps(&KeyRange::new(Key::FIRST_HIDDEN, None));
+    let mut follow_ups = Vec::new();
+    let cuts = planned_cuts(cluster, plans);
+    for job in cluster.data_jobs.iter().rev().filter(|job| cuts.iter().any(|cut| cut.stops(job))) {
+        let subject = format!("job {0}, which stops permanently (read nomad job show {0} first)", job.id);
+        follow_ups.push(RecoveryFollowUp { subject, command: format!("nomad job forget {}", job.id) });
     }
+    for cut in cuts.into_iter().filter(|cut| !cut.restore.is_empty()) {
+        let subject = match cluster.map.cluster_version() < DELETE_RECORDS_SINCE {
+            true => format!("the lost writes (the restore {RESTORE_LIMITS})"),
+            false => "the lost writes".to_owned(),
+        };
+        follow_ups.push(RecoveryFollowUp { subject, command: cut.restore });
+    }
+    for schema in cluster.schemas.iter().filter(|it| !it.record.dropped && it.has_indexes()) {
+        if has_hidden || overlaps(&schema.range()) {
+            let name = &schema.record.name;
+            let subject = format!("the indexes of {name}");
+            follow_ups.push(RecoveryFollowUp { subject, command: format!("nomad schema check {name}") });
+        }
+    }
+    for guard in cluster.fences.guards().filter(|it| it.owner() == Owner::Graph && has_prefix(&it.prefix[..]))
+    {
+        let prefix = String::from_utf8_lossy(&guard.prefix);
+        let command = format!("nomad graph check --repair --graph {}", quoted(&prefix));
+        follow_ups.push(RecoveryFollowUp { subject: format!("the graph {prefix}"), command });
+    }
+    follow_ups
 }
 
 /// Returns the part of a plan that follows from the cluster metadata.

@@ -26,7 +26,6 @@ use crate::meta::view::ClusterMetadata;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::ACCESS_SINCE;
 use nodenomad_model::wire::AuthorityRecord;
 use nodenomad_net::identity::gateway_ca::GatewayCa;
 use nodenomad_net::identity::{Authority, IdentityError, Validity, fingerprint};
@@ -84,13 +83,6 @@ impl Controller {
             }
             (AuthorityRequestKind::AuthorityLook, _) => record,
             (AuthorityRequestKind::AuthorityReplace, RotationStage::Settled) => {
-                if cluster.map.cluster_version() < ACCESS_SINCE {
-                    let message = format!(
-                        "replacing the certificate authority requires cluster version {ACCESS_SINCE}; see \
-                         nomad upgrade"
-                    );
-                    return Err(AdminError::Invalid(message));
-                }
                 // Members compare creation times to tell which CA is newer.
                 let before_ms = Validity::of(&record.certificate_der)?.made_ms;
                 let made_ms = self.clock.wall_ms().max(before_ms + 1_000);

@@ -15,11 +15,10 @@ use nodenomad_model::placement::Derived;
 use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::system::{SystemKey, is_name};
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::{FENCE_SINCE, SCHEMA_KEYWORDS_SINCE};
 use nodenomad_model::wire::{Owner, SchemaProgress, SchemaRecord};
 use nodenomad_net::wire::{AdminReply, SchemaApply, SchemaGet, SchemaReply, SchemaRequest, schema_request};
 use nodenomad_schema::{
-    Impact, REPLACED_INDEXES_SINCE, SCHEMAS_MAX, Schema, StoredSchema, VERSIONS_KEPT, compare, newer_keyword,
+    Impact, REPLACED_INDEXES_SINCE, SCHEMAS_MAX, Schema, StoredSchema, VERSIONS_KEPT, compare,
 };
 
 use super::Controller;
@@ -57,12 +56,8 @@ impl Controller {
                 && (get.key.is_empty() || get.key.starts_with(&stored.record.prefix))
                 && is_visible(&cluster, user, &stored.record)
         };
-        let is_list = get.name.is_empty() && get.key.is_empty();
-        let record = |stored: &StoredSchema| match is_list {
-            true => SchemaRecord { text: stored.listed_text(), ..stored.record.clone() },
-            false => stored.record.clone(),
-        };
-        let selected: Vec<_> = cluster.schemas.iter().filter(is_selected).map(record).collect();
+        let selected: Vec<_> =
+            cluster.schemas.iter().filter(is_selected).map(|stored| stored.record.clone()).collect();
         let ([current], true) = (&selected[..], get.history) else { return Ok(selected) };
         let mut versions = Vec::new();
         for key in earlier_versions(current) {
@@ -78,23 +73,7 @@ impl Controller {
         job: Option<JobClaim>,
     ) -> Result<SchemaRecord, AdminError> {
         let cluster = self.view.current();
-        if cluster.map.cluster_version() < FENCE_SINCE {
-            return Err(AdminError::NotYet("a schema"));
-        }
         let schema = Schema::parse(&apply.text).map_err(|error| AdminError::Invalid(error.to_string()))?;
-        if cluster.map.cluster_version() < SCHEMA_KEYWORDS_SINCE
-            && let Some(keyword) = newer_keyword(&apply.text)
-        {
-            return Err(AdminError::Invalid(format!(
-                "this use of `{keyword}` needs cluster version {SCHEMA_KEYWORDS_SINCE}; see nomad upgrade"
-            )));
-        }
-        if Schema::is_placeholder(&apply.text) {
-            return Err(AdminError::Invalid(format!(
-                "the schema {} needs a client newer than release 0.3.0; this text is only its placeholder",
-                schema.name
-            )));
-        }
         let (previous, stamp) = self.stored_schema(&schema.name)?.unzip();
         let (name, version) = (&schema.name, previous.as_ref().map_or(0, |previous| previous.record.version));
         match &previous {

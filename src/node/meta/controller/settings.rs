@@ -9,7 +9,6 @@ use crate::meta::metadata::MetadataBatch;
 use nodenomad_model::config::{self, ConfigError, added};
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::DATA_JOBS_SINCE;
 use nodenomad_model::wire::{SettingChange, SettingHistory};
 use nodenomad_net::wire::{AdminReply, ConfigReply, ConfigSet, SettingState};
 
@@ -26,18 +25,8 @@ impl Controller {
     pub(super) async fn config_set(&self, set: &ConfigSet, user: &str) -> Result<AdminReply, AdminError> {
         let invalid = |error: ConfigError| AdminError::Invalid(error.to_string());
         let setting = config::setting(&set.name).map_err(invalid)?;
-        if setting.is_added() && self.view.current().map.cluster_version() < DATA_JOBS_SINCE {
-            let name = setting.name;
-            return Err(AdminError::Invalid(format!(
-                "{name} needs cluster version {DATA_JOBS_SINCE}; see nomad upgrade"
-            )));
-        }
         let value = (!set.reset).then(|| setting.parse(&set.value)).transpose().map_err(invalid)?;
         let value = value.map(|number| number.to_string());
-        let keeps_history = self.keeps_history();
-        if set.expected_stamp.is_some() && !keeps_history {
-            return Err(AdminError::NotYet("a conditional change of a setting"));
-        }
         let (mut history, history_read_at) = self.setting_history()?;
         let before = self.setting_state(setting.name, &history)?;
         if let Some(expected) = set.expected_stamp.filter(|expected| *expected != before.stamp) {
@@ -48,22 +37,20 @@ impl Controller {
         }
         let key = SystemKey::Config(setting.name.to_owned());
         let read_at = before.value.is_some().then_some(Timestamp(before.stamp));
-        let mut change = match (&value, read_at) {
+        let change = match (&value, read_at) {
             (None, None) => return Ok(config_reply(vec![before], Vec::new())),
             (None, Some(read_at)) => MetadataBatch::default().delete(&key, read_at),
             (Some(value), read_at) => MetadataBatch::default().put(&key, value.clone(), read_at),
         };
         let SettingState { name, value: old, .. } = before;
-        if keeps_history {
-            history.push(SettingChange {
-                stamp: 0,
-                name: name.clone(),
-                old,
-                new: value.clone(),
-                user: user.to_owned(),
-            });
-            change = change.put(&SystemKey::ConfigHistory, history.encode_to_vec(), history_read_at);
-        }
+        history.push(SettingChange {
+            stamp: 0,
+            name: name.clone(),
+            old,
+            new: value.clone(),
+            user: user.to_owned(),
+        });
+        let change = change.put(&SystemKey::ConfigHistory, history.encode_to_vec(), history_read_at);
         let stamp = self.metadata.commit(change).await?.0;
         tracing::info!(setting = set.name, value = set.value, reset = set.reset, "setting changed");
         Ok(config_reply(vec![SettingState { name, value, stamp }], Vec::new()))

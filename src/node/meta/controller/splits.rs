@@ -17,7 +17,6 @@ use nodenomad_model::map::{Shard, ShardMap};
 use nodenomad_model::placement::{Liveness, TARGET_SILENT_MAX_MS};
 use nodenomad_model::system::{Counter, SystemKey};
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::HIDDEN_KEYSPACE_SINCE;
 use nodenomad_model::wire::{JobPhase, JobRecord, LogId, Membership, Split, SplitJob};
 use nodenomad_net::wire::{
     self, AdminReply, NodeStatus, PlacementReply, PlacementStep, ReplicaStatus, SplitReply,
@@ -115,11 +114,6 @@ impl Controller {
         if key <= known.range.start || !known.range.contains(&key) {
             return Err(AdminError::Invalid(format!(
                 "the split key must be inside the range of shard {shard} and must not be its first key"
-            )));
-        }
-        if key.is_hidden() && cluster.map.cluster_version() < HIDDEN_KEYSPACE_SINCE {
-            return Err(AdminError::Invalid(format!(
-                "a hidden split key requires cluster version {HIDDEN_KEYSPACE_SINCE}"
             )));
         }
         self.ensure_no_job(shard).await?;
@@ -279,8 +273,7 @@ impl Controller {
         Ok(())
     }
 
-    /// Announces the split to every replica of the parent. Returns true once all of them can create their child. Only
-    /// nodes of release 0.3 and earlier need time for that, because they copy the child's rows in advance.
+    /// Announces the split to every replica of the parent. Returns true once all of them can create their child.
     async fn announce_split(&self, job: &JobRecord, split: &SplitJob) -> bool {
         if job.phase() != JobPhase::JobLearn {
             return true;

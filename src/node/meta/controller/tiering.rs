@@ -12,7 +12,6 @@ use nodenomad_model::map::ShardMap;
 use nodenomad_model::placement::{is_conforming, problems};
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::tiering::{self, RequestCount, Usage};
-use nodenomad_model::version::CLASSES_SINCE;
 use nodenomad_model::wire::TierRecord;
 use nodenomad_net::wire::{AdminReply, IdleShard, PlacementGet, PlacementReport};
 
@@ -143,10 +142,6 @@ impl Controller {
         let (cluster, liveness) = self.cluster_and_liveness()?;
         let term = self.metadata.leader_term().ok_or(MetaError::NoLocalReplica)?;
         let (map, settings, now_ms) = (&cluster.map, &cluster.settings, self.clock.peek().ms());
-        // Earlier releases do not report requests, so their shards would seem idle.
-        if map.cluster_version() < CLASSES_SINCE {
-            return Err(AdminError::NotYet("tracking the use of shards"));
-        }
         let idle_ms = if request.idle_ms == 0 { settings.cold_after_ms } else { request.idle_ms };
         let (idle, observed_ms) = self
             .state

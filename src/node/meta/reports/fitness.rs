@@ -31,7 +31,6 @@ impl NodeReports {
     }
 }
 
-/// A node of release 0.3.0 sends no evidence.
 fn health(status: &NodeStatus, evidence: Option<&NodeEvidence>) -> NodeHealth {
     NodeHealth {
         is_stopping: status.condition() == NodeCondition::Leaving,

@@ -159,10 +159,7 @@ async fn call(
     }
     let answer = tokio::time::timeout(timeout, async {
         let rpc_client = peers.caller(node, class).await.map_err(unreachable)?;
-        let can_compress = kind == kind::APPEND
-            && class != Class::Control
-            && peers.is_remote(node)
-            && rpc_client.supports(kind::COMPRESSED_APPEND);
+        let can_compress = kind == kind::APPEND && class != Class::Control && peers.is_remote(node);
         let (kind, body) = match can_compress.then(|| compression::compress(&body)).flatten() {
             Some(compressed) => (kind::COMPRESSED_APPEND, compressed),
             None => (kind, body),

@@ -43,13 +43,10 @@ use crate::raft::group::{ConfirmError, Group, ProposeError};
 use crate::raft::types::decode_entry;
 use crate::stages::{self, EntryTimes};
 use nodenomad_machine::clock::Clock;
-use nodenomad_model::evaluate::uses_fence;
 use nodenomad_model::layers::timestamps_of;
 use nodenomad_model::stages::Milestone;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::{
-    CLASSES_SINCE, ClusterVersion, FENCE_SINCE, LAYERS_SINCE, TRANSACTIONS_SINCE,
-};
+use nodenomad_model::version::ClusterVersion;
 use nodenomad_model::wire::{self, Outcome, Step, Write, step};
 use nodenomad_net::commit_delay::CommitDelay;
 use nodenomad_net::exec::Exec;
@@ -409,24 +406,17 @@ impl Worker {
         (entry.into(), flight)
     }
 
-    /// The cluster version whose rules apply to an entry. It is the highest of the shard's version, the
-    /// version known to this node, and the version that the entry's contents require.
+    /// The cluster version whose rules apply to an entry. It is the highest of the shard's version, the version known
+    /// to this node, and the version of the shard whose rows the entry ingests.
     fn version(&self, kind: &wire::entry::Kind) -> ClusterVersion {
-        let required = match kind {
-            wire::entry::Kind::Ingest(ingest) => ClusterVersion::from_wire(ingest.version),
-            // The coordinator of a step may know of an upgrade that has not reached this node yet.
-            wire::entry::Kind::Batch(batch) if timestamps_of(&batch.steps) > batch.steps.len() as u64 => {
-                LAYERS_SINCE
-            }
-            wire::entry::Kind::Batch(batch) if batch.steps.iter().any(uses_fence) => FENCE_SINCE,
-            wire::entry::Kind::Batch(batch) if !batch.steps.is_empty() => TRANSACTIONS_SINCE,
-            wire::entry::Kind::SetTier(_) => CLASSES_SINCE,
-            _ => ClusterVersion::FIRST,
-        };
         // An entry in flight may raise the shard's version, so it is read before the shard's state.
-        let required =
-            self.in_flight.borrow().entries.last().map_or(required, |last| last.version.max(required));
-        self.store.state(|state| state.version).max(self.store.versions().cluster()).max(required)
+        let in_flight = self.in_flight.borrow().entries.last().map(|last| last.version);
+        let known = self.store.state(|state| state.version).max(self.store.versions().cluster());
+        let own = in_flight.map_or(known, |version| version.max(known));
+        match kind {
+            wire::entry::Kind::Ingest(ingest) => own.max(ClusterVersion::from_wire(ingest.version)),
+            _ => own,
+        }
     }
 }
 

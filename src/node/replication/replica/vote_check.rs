@@ -61,8 +61,7 @@
 //! ## When ReadIndex is still used
 //!
 //! ReadIndex is used to wake the followers, at the start of a term, to renew the lease for
-//! writes, for membership changes, with peers whose version does not support vote checks, and whenever a
-//! check finds no majority.
+//! writes, for membership changes, and whenever a check finds no majority.
 //!
 //! ## Invariants and what guards each
 //!
@@ -456,9 +455,6 @@ impl VoteChecks {
     async fn request_held_votes(&self, node: NodeId, request: &PeerRequest) -> Option<Vec<u32>> {
         let _permit = self.try_acquire(node)?;
         let caller = self.0.peers.caller(node, Class::Control).await.ok()?;
-        if !caller.supports(kind::VOTE_CHECK) {
-            return None;
-        }
         self.0.metrics.check_shards.observe(request.votes.len() as u64);
         self.0.metrics.check_reads.observe(request.reads as u64);
         let body = VoteCheck { votes: request.votes.clone() }.encode_to_vec();

@@ -25,28 +25,21 @@ pub async fn check(client: &Client, nodes: &[NodeId]) -> Result<Outcome<Verdict>
     nodes.sort_unstable();
     nodes.dedup();
     let named = names(&nodes);
-    let reports = fetch(client).await;
-    let reports =
-        reports.map_err(|error| Error::cluster(format!("cannot check whether {named} can stop"), error))?;
+    let snapshot = fetch(client).await;
+    let snapshot =
+        snapshot.map_err(|error| Error::cluster(format!("cannot check whether {named} can stop"), error))?;
     let map = client.map();
     if let Some(unknown) = nodes.iter().find(|node| map.member(**node).is_none()) {
         return Err(Error::missing(format!("node {unknown}"), "nomad node ls"));
     }
-    let shards = rule::check(&reports.snapshot, &nodes);
+    let shards = rule::check(&snapshot, &nodes);
     let summary = match shards.len() {
         0 => format!("{named} can stop"),
         count => {
             format!("{named} cannot stop: {} could become unavailable", counted(count, "shard", "shards"))
         }
     };
-    let warning = (!reports.released.is_empty()).then(|| {
-        format!(
-            "the check uses the ordinary reports of {} (release 0.3.0 or earlier), which can miss a hung disk, a \
-             migration, or a link that has just failed",
-            names(&reports.released)
-        )
-    });
-    Ok(Outcome::new(summary, Verdict { nodes, can_stop: shards.is_empty(), shards }).warn(warning))
+    Ok(Outcome::new(summary, Verdict { nodes, can_stop: shards.is_empty(), shards }))
 }
 
 fn names(nodes: &[NodeId]) -> String {

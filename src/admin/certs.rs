@@ -93,7 +93,7 @@ pub async fn gateway_authority(client: &Client) -> Result<Bytes, Error> {
     const WHAT: &str = "cannot get the gateway CA";
     let (reply, _) =
         authority_request(AuthorityRequestKind::AuthorityGateway, WHAT).send_access(client).await?;
-    Some(reply.ca_der).filter(|der| !der.is_empty()).ok_or_else(|| older_release(WHAT))
+    Some(reply.ca_der).filter(|der| !der.is_empty()).ok_or_else(|| missing_authority(WHAT))
 }
 
 /// Returns the stage of the CA's rotation.
@@ -119,7 +119,7 @@ async fn rotation(
 ) -> Result<Outcome<AuthorityState>, Error> {
     let (reply, outcome) =
         authority_request(kind, what).hint("nomad cert rotate-ca").send_access(client).await?;
-    let state = *reply.authority.ok_or_else(|| older_release(what))?;
+    let state = *reply.authority.ok_or_else(|| missing_authority(what))?;
     let waiting: Vec<NodeId> = state.waiting_for.iter().copied().map(NodeId).collect();
     let waiting =
         if waiting.is_empty() { String::new() } else { format!(": waiting for {}", format_nodes(&waiting)) };
@@ -142,10 +142,8 @@ fn authority_request(kind: AuthorityRequestKind, what: &str) -> Request {
     Request::access(Body::Authority(AuthorityRequest { order: kind.into() }), what)
 }
 
-fn older_release(what: &str) -> Error {
-    Error::new(ErrorKind::ClusterVersion, what)
-        .because("the cluster runs an older release")
-        .hint("nomad upgrade")
+fn missing_authority(what: &str) -> Error {
+    Error::new(ErrorKind::Internal, what).because("the response contains no certificate authority")
 }
 
 fn generate_key(what: &str) -> Result<NodeKey, Error> {

@@ -8,7 +8,6 @@ use serde::Serialize;
 use nodenomad_client::{self as client, Client};
 use nodenomad_model::class::{Class, ClassError, Evict, PrefixClass, Storage};
 use nodenomad_model::key::KeyRange;
-use nodenomad_model::version::CLASSES_SINCE;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{ClassChange, IdleShard, PlacementGet, PlacementReport};
 use nodenomad_view::classes::{ClassView, display_prefix};
@@ -19,7 +18,7 @@ use nodenomad_view::plan::PlanView;
 
 use super::error::{Error, ErrorKind};
 use super::outcome::Outcome;
-use super::request::{Request, require_version};
+use super::request::Request;
 
 /// How long a change waits to learn whether its range has keys. After that, it assumes that there are some.
 const KEY_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -86,7 +85,6 @@ impl Change {
                 .because("the classes session and ephemeral cannot have reads=session")
                 .hint("start from the class persistent, as in: persistent ttl=30m renew=yes backup=no reads=session"));
         }
-        // A node of an earlier release parses only the stored spelling, and not `on` or `1GB`.
         let record = parsed.as_ref().map(PrefixClass::to_record).unwrap_or_default();
         Ok(Change {
             request: ClassChange {
@@ -109,7 +107,6 @@ pub async fn change(
     Options { discard, force, dry_run }: Options,
 ) -> Result<Outcome<Changed>, Error> {
     let Change { request, what, range, parsed } = change;
-    require_version(client, CLASSES_SINCE, what, "data classes").await?;
     let mut classes =
         client.newest_map().await.map_err(|error| Error::cluster(what, error))?.classes().clone();
     let old = classes.of(&range.start).clone();

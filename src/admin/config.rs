@@ -48,7 +48,6 @@ pub async fn change(client: &Client, change: Change) -> Result<Outcome<u64>, Err
     let body = Body::ConfigSet(ConfigSet {
         name: name.to_owned(),
         reset: change.text.is_none(),
-        // A node of an earlier release does not parse `on` or `1GB`.
         value: change.text.map(|_| change.value.to_string()).unwrap_or_default(),
         expected_stamp: change.if_version,
     });

@@ -7,7 +7,6 @@ use nodenomad_model::history_cut::HistoryCut;
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::span_of;
-use nodenomad_model::version::HISTORY_CUTS_SINCE;
 use nodenomad_net::trailer::{RecoverAction, RecoverRequest};
 use nodenomad_view::cluster::problems::history_cuts::describe;
 
@@ -57,7 +56,6 @@ async fn send(
     action: RecoverAction,
     cut: u64,
 ) -> Result<Vec<HistoryCut>, nodenomad_client::Error> {
-    client.require_version("the record of history cuts", HISTORY_CUTS_SINCE).await?;
     let request = RecoverRequest { action: action.into(), cut, ..RecoverRequest::default() };
     Ok(client.recover_shards(request).await?.cuts)
 }

@@ -29,8 +29,6 @@ pub enum ErrorKind {
     NotReady,
     /// The name is in use.
     Taken,
-    /// The operation needs a higher cluster version.
-    ClusterVersion,
     /// The change may or may not have been made.
     Unknown,
     /// This process has failed.

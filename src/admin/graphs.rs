@@ -9,7 +9,8 @@ use nodenomad_view::escape;
 use super::jobs::{self, JobOptions};
 use super::outcome::Outcome;
 
-/// Removes a graph with all its rows. Without a job, `progress` receives the number of deleted rows.
+/// Removes a graph with all its rows. This process finishes a drop that was interrupted outside a job, and `progress`
+/// then receives the number of deleted rows.
 pub async fn remove(
     client: &Client,
     prefix: &str,
@@ -17,7 +18,7 @@ pub async fn remove(
     progress: impl FnMut(u64),
 ) -> Result<Outcome, GraphError> {
     let summary = format!("dropped the graph {}", escape::cell(prefix.as_bytes()));
-    if !jobs::is_available(client, options).await? || Graph::is_half_dropped(client, prefix).await? {
+    if Graph::is_half_dropped(client, prefix).await? {
         let (client, warnings) = client.collecting_warnings();
         Graph::drop_all(&client, prefix, progress).await?;
         return Ok(Outcome::new(summary, ()).warn(warnings.take()));

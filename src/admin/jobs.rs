@@ -13,7 +13,6 @@ use nodenomad_model::delete_record::DELETE_RECORDS_SINCE;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::reason::Reason;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::RESTORE_CHOICE_SINCE;
 use nodenomad_net::compile_once;
 use nodenomad_view::humanize::counted;
 use nodenomad_view::jobs::JobView;
@@ -59,22 +58,9 @@ impl Default for JobOptions<'_> {
     }
 }
 
-/// Whether all jobs change schemas. Before there were jobs, an unfinished change of a schema blocked no other one.
+/// Whether all jobs change schemas. A new change of a schema replaces such jobs without a question.
 pub fn are_schema_jobs(jobs: &[JobView]) -> bool {
     jobs.iter().all(|job| job.kind.starts_with("schema_"))
-}
-
-/// Whether an operation runs as a job. Fails if the options need one, but the cluster has none.
-pub async fn is_available(
-    client: &Client,
-    options: &JobOptions<'_>,
-) -> Result<bool, nodenomad_client::Error> {
-    match client.has_jobs().await? {
-        false if options.detach => {
-            Err(client.refusal("--detach needs cluster version 4; see nomad upgrade".to_owned()))
-        }
-        has_jobs => Ok(has_jobs),
-    }
 }
 
 /// Starts a job, or attaches to an identical one, and waits for it unless it is detached. The outcome has the job's
@@ -87,12 +73,6 @@ pub async fn run(
     effects: &Effects,
 ) -> Result<Outcome<DataJob>, SchemaError> {
     let choice = options.choice.filter(|it| **it != RestoreChoice::default()).cloned();
-    // An older meta leader would ignore the choice, even that of a dry run.
-    if choice.is_some() && !client.has_version(RESTORE_CHOICE_SINCE).await? {
-        let message =
-            "a key selection, a conflict policy or a dry run needs cluster version 5; see nomad upgrade";
-        return Err(client.refusal(message.to_owned()).into());
-    }
     let request = JobRequest {
         kind: Some(kind),
         choice,
@@ -141,9 +121,6 @@ pub async fn check(
     kind: JobKind,
     choice: Option<&RestoreChoice>,
 ) -> Result<Vec<String>, nodenomad_client::Error> {
-    if !client.has_jobs().await? {
-        return Ok(Vec::new());
-    }
     let choice = choice.filter(|it| **it != RestoreChoice::default()).cloned();
     let planned = client.plan_job(&JobRequest { kind: Some(kind), choice, ..JobRequest::default() }).await?;
     let blockers = planned.superseded.iter().map(JobView::from);
@@ -216,9 +193,8 @@ impl Deletion {
     pub async fn run(&self, client: &Client, options: &JobOptions<'_>) -> Result<Outcome<u64>, Error> {
         const FAILED: &str = "cannot delete the keys";
         let failed = |error| Error::cluster(FAILED, error);
-        let has_jobs = is_available(client, options).await.map_err(failed)?;
         let spans = self.plan.with_action(Action::Write);
-        let (own, of_job): (Vec<_>, Vec<_>) = spans.partition(|span| !has_jobs || span.kind == Kind::Memory);
+        let (own, of_job): (Vec<_>, Vec<_>) = spans.partition(|span| span.kind == Kind::Memory);
         let effects = Effects::default();
         let mut outcome = Outcome::default();
         if !of_job.is_empty() {
@@ -240,9 +216,6 @@ impl Deletion {
 /// Returns the jobs that the user may see, oldest first.
 pub async fn list(client: &Client) -> Result<Vec<JobView>, Error> {
     let failed = |error| Error::cluster("cannot list the jobs", error);
-    if !client.has_jobs().await.map_err(failed)? {
-        return Ok(Vec::new());
-    }
     Ok(client.jobs().await.map_err(failed)?.iter().map(JobView::from).collect())
 }
 
@@ -357,16 +330,9 @@ pub async fn revert(
         false => "the same command with".to_owned(),
     };
     let option = if overwrite { "overwrite" } else { "keep" };
-    let has_policies =
-        client.has_version(RESTORE_CHOICE_SINCE).await.map_err(|error| Error::cluster(&what, error))?;
-    let per_key = match has_policies {
-        true => format!("{command} --on-conflict {option}, which reverts all other keys"),
-        false => {
-            "correct or delete these rows; --overwrite reverts those that the job has changed".to_owned()
-        }
-    };
+    let per_key = format!("{command} --on-conflict {option}, which reverts all other keys");
     let is_resolvable = |error: &nodenomad_client::Error| match error.cause().reason() {
-        _ if !has_policies || choice.is_per_key() || error.partial().is_some() => false,
+        _ if choice.is_per_key() || error.partial().is_some() => false,
         // A definition has changed since the job.
         None => matches!(error, nodenomad_client::Error::Conflict(_)) && !target.has_defined,
         Some(reason) => matches!(reason, Reason::ClassConflict | Reason::DuplicateValue { .. }),

@@ -3,7 +3,6 @@
 use nodenomad_client::{self as client, Client};
 use nodenomad_model::id::{MigrationId, NodeId, ShardId};
 use nodenomad_model::state::MigrationState;
-use nodenomad_model::version::PROPOSED_TARGETS_SINCE;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::plan_get::What;
 use nodenomad_net::wire::{MigrationBegin, MigrationList, MigrationRequest, MigrationRequestKind, PlanGet};
@@ -12,7 +11,7 @@ use nodenomad_view::migration::MigrationView;
 
 use super::error::{Error, ErrorKind};
 use super::outcome::Outcome;
-use super::request::{Request, only, require_version};
+use super::request::{Request, only};
 
 pub use nodenomad_view::migration::Control;
 
@@ -80,8 +79,6 @@ pub async fn propose_target(
 ) -> Result<Outcome<NodeId>, Error> {
     let what = format!("cannot find a node to move {shard} to");
     let hint = format!("nomad shard show {shard}; nomad node ls; or name a node with --to");
-    let supported = require_version(client, PROPOSED_TARGETS_SINCE, &what, "proposed targets").await;
-    supported.map_err(|error| error.hint(hint.clone()))?;
     let begin =
         MigrationBegin { shard: shard.0, from_node: node_to_wire(from)?, ..MigrationBegin::default() };
     let request = Request::new(Body::PlanGet(PlanGet { what: Some(What::Move(begin)) }), what);

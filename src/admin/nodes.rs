@@ -6,7 +6,6 @@ use nodenomad_client::{self as client, Client};
 use nodenomad_model::class::Writes;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::reason::Reason;
-use nodenomad_model::version::TWO_VOTERS_SINCE;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{NodeLabel, NodeRequest, NodeRequestKind};
 use nodenomad_view::plan::PlanView;
@@ -148,12 +147,9 @@ async fn lost_redundancy(client: &Client, node: NodeId) -> Option<String> {
     if remaining >= replicas {
         return None;
     }
-    let version = client.cluster_version().await.ok().flatten();
     let consequence = match remaining {
-        2 if version.is_some_and(|version| version >= TWO_VOTERS_SINCE) => {
-            "the cluster stops if one more node fails"
-        }
-        ..=2 => "each shard has a single voter, and losing that disk loses acknowledged writes",
+        2 => "the cluster stops if one more node fails",
+        ..2 => "each shard has a single voter, and losing that disk loses acknowledged writes",
         _ => "each shard tolerates only one failure",
     };
     Some(format!(

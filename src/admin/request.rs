@@ -2,7 +2,6 @@
 //! the client library whose warnings it collects.
 
 use nodenomad_client::Client;
-use nodenomad_model::version::ClusterVersion;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{AccessReply, AccessRequest, AdminReply, access_request};
 
@@ -57,21 +56,6 @@ impl Request {
     pub async fn send_access(self, client: &Client) -> Result<(AccessReply, Outcome), Error> {
         let (reply, outcome) = self.send(client).await?;
         Ok((reply.access.unwrap_or_default(), outcome))
-    }
-}
-
-/// Fails below cluster version `since`, where the meta leader may run a release that would ignore part of a request.
-pub async fn require_version(
-    client: &Client,
-    since: ClusterVersion,
-    what: &str,
-    feature: &str,
-) -> Result<(), Error> {
-    match client.cluster_version().await.map_err(|error| Error::cluster(what, error))? {
-        Some(version) if version >= since => Ok(()),
-        _ => Err(Error::new(ErrorKind::ClusterVersion, what)
-            .because(format!("{feature} require cluster version {since}"))
-            .hint("nomad upgrade")),
     }
 }
 

@@ -2,7 +2,6 @@
 
 use nodenomad_client::Client;
 use nodenomad_model::access::{AccessError, Rule, built_in};
-use nodenomad_model::version::RATE_LIMITS_SINCE;
 use nodenomad_model::wire::RoleRecord;
 use nodenomad_net::wire::access_request::Body;
 use nodenomad_net::wire::{Handover, RolePut, RoleRemove};
@@ -12,7 +11,7 @@ use nodenomad_view::escape;
 use super::access::is_taken;
 use super::error::{Error, ErrorKind};
 use super::outcome::Outcome;
-use super::request::{Request, only, require_version};
+use super::request::{Request, only};
 use super::users::with_handover_hint;
 
 const LIST: &str = "nomad role ls";
@@ -56,9 +55,6 @@ pub async fn put(
 ) -> Result<Outcome<RoleView>, Error> {
     let Definition { rules, requests_per_s, replace } = definition;
     let what = format!("cannot create the role {name}");
-    if requests_per_s.is_some() {
-        require_version(client, RATE_LIMITS_SINCE, &what, "rate limits").await?;
-    }
     let role = RoleRecord {
         name: name.to_owned(),
         rules: rules.iter().map(Rule::to_wire).collect(),

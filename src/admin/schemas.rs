@@ -1,11 +1,7 @@
-//! Applies, migrates and removes schemas. A data job does the work, or below cluster version 4 the client library.
-//! Their errors name rows and conflicting
-//! changes, which each caller presents in its own way, so they are returned unchanged.
+//! Applies, migrates and removes schemas. A data job does the work. The errors name rows and conflicting changes,
+//! which each caller presents in its own way, so they are returned unchanged.
 
-use nodenomad_client::schema::{
-    AppliedSchema, ApplyOptions, Impact, MigrateOptions, Migration, OnProgress, SchemaError, SchemaPlan,
-    StoredSchema,
-};
+use nodenomad_client::schema::{AppliedSchema, ApplyOptions, Impact, SchemaError, SchemaPlan, StoredSchema};
 use nodenomad_client::{Client, Effects, Error};
 use nodenomad_model::data_job::wire::{ApplySchema, Migrate};
 use nodenomad_model::data_job::{JobKind, JobStatus};
@@ -34,7 +30,7 @@ pub async fn apply(
     effects: &Effects,
 ) -> Result<Outcome<AppliedSchema>, SchemaError> {
     let plan = client.plan_schema(text).await?;
-    if (plan.is_new_version() || plan.next.has_work_left()) && jobs::is_available(client, job).await? {
+    if plan.is_new_version() || plan.next.has_work_left() {
         plan.require_version(options.expected_version)?;
         require_possible(&plan)?;
         let request =
@@ -74,36 +70,23 @@ pub async fn preview(
 /// Removes a schema with its indexes and versions.
 pub async fn remove(client: &Client, name: &str, job: &JobOptions<'_>) -> Result<Outcome, SchemaError> {
     let summary = format!("removed the schema {name}; its rows are unchanged");
-    if jobs::is_available(client, job).await? {
-        return match jobs::run(
-            client,
-            JobKind::DropSchema(name.to_ascii_lowercase()),
-            job,
-            &Effects::default(),
-        )
-        .await
-        {
-            Err(SchemaError::Request(Error::NotFound(_))) => Err(SchemaError::NotFound(name.to_owned())),
-            outcome => Ok(outcome?.finished(summary, ())),
-        };
+    let kind = JobKind::DropSchema(name.to_ascii_lowercase());
+    match jobs::run(client, kind, job, &Effects::default()).await {
+        Err(SchemaError::Request(Error::NotFound(_))) => Err(SchemaError::NotFound(name.to_owned())),
+        outcome => Ok(outcome?.finished(summary, ())),
     }
-    let (client, warnings) = client.collecting_warnings();
-    client.drop_schema(name).await?;
-    Ok(Outcome::new(summary, ()).warn(warnings.take()))
 }
 
 /// Gives up the unfinished migrations of a schema, and their jobs. The rows stay as they are.
 pub async fn abandon(client: &Client, stored: &StoredSchema) -> Result<(), super::Error> {
     let failed =
         |error| super::Error::cluster(format!("cannot migrate the schema {}", stored.record.name), error);
-    if client.has_jobs().await.map_err(failed)? {
-        for job in client.jobs().await.map_err(failed)?.into_iter().filter_map(|status| status.job) {
-            if job.is_unfinished()
-                && job.subject == stored.record.name
-                && matches!(job.kind(), Some(JobKind::Migrate(_)))
-            {
-                jobs::forget(client, job.id).await?;
-            }
+    for job in client.jobs().await.map_err(failed)?.into_iter().filter_map(|status| status.job) {
+        if job.is_unfinished()
+            && job.subject == stored.record.name
+            && matches!(job.kind(), Some(JobKind::Migrate(_)))
+        {
+            jobs::forget(client, job.id).await?;
         }
     }
     client.abandon_migrations(stored).await.map_err(failed)
@@ -118,38 +101,22 @@ pub async fn unfinished(client: &Client, plan: &SchemaPlan) -> Result<Option<Str
 
 /// Lists the jobs for notes about schemas. A command works without its notes, so an error gives an empty list.
 pub async fn visible_jobs(client: &Client) -> Vec<JobStatus> {
-    match client.has_jobs().await {
-        Ok(true) => client.jobs().await.unwrap_or_default(),
-        _ => Vec::new(),
-    }
+    client.jobs().await.unwrap_or_default()
 }
 
 /// Rewrites the rows of a schema, and returns the number of changed rows. `effects` counts them meanwhile. `plan` belongs
-/// to `request.to`, or else to the current version. Without a job, `progress` receives the steps.
+/// to `request.to`, or else to the current version.
 ///
-/// Call [`jobs::acknowledge`] once the user has the result of a job.
+/// Call [`jobs::acknowledge`] once the user has the result.
 pub async fn migrate(
     client: &Client,
     plan: &SchemaPlan,
     request: Migrate,
-    (job, progress): (&JobOptions<'_>, OnProgress<'_>),
+    job: &JobOptions<'_>,
     effects: &Effects,
 ) -> Result<Outcome<u64>, SchemaError> {
-    let outcome = if jobs::is_available(client, job).await? {
-        require_possible(plan)?;
-        jobs::run(client, JobKind::Migrate(request), job, effects).await?
-    } else {
-        let migration = Migration::from_parts(&request.set, &request.unset, request.filter.as_deref());
-        let migration = migration.map_err(|error| client.refusal(error.to_string()))?;
-        let options = MigrateOptions {
-            restart: request.restart,
-            ignore_unfinished: request.ignore_unfinished,
-            ..MigrateOptions::new(progress)
-        };
-        let (client, warnings) = client.collecting_warnings();
-        client.migrate_with(plan, &migration, &options, effects).await?;
-        Outcome::default().warn(warnings.take())
-    };
+    require_possible(plan)?;
+    let outcome = jobs::run(client, JobKind::Migrate(request), job, effects).await?;
     let (changed, record) = (effects.committed(), &plan.next.record);
     let rows = counted(changed, "row", "rows");
     Ok(outcome.finished(

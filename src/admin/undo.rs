@@ -6,7 +6,6 @@ use nodenomad_client::{self as client, Client};
 use nodenomad_model::id::{MigrationId, NodeId, PlanId, ShardId};
 use nodenomad_model::setting_undo;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::OPERATION_HISTORY_SINCE;
 use nodenomad_model::wire::{Direction, PlanRecord, SettingChange};
 use nodenomad_view::humanize::counted;
 use nodenomad_view::jobs::JobView;
@@ -16,7 +15,6 @@ use nodenomad_view::migration::{Control, MigrationView};
 use super::error::{Error, ErrorKind};
 use super::jobs::{self, Reversal};
 use super::plans;
-use super::request::require_version;
 
 const FAILED: &str = "cannot find the last change";
 /// A setting is offered for this many milliseconds. After that, the user is unlikely to mean it.
@@ -60,7 +58,6 @@ impl Step {
 
 /// Returns the newest change of `user` that can be undone. Changes nothing.
 pub async fn last_change(client: &Client, user: &str, now_ms: u64) -> Result<Offer, Error> {
-    require_version(client, OPERATION_HISTORY_SINCE, FAILED, "records of users' changes").await?;
     let (mut offers, because) = match cluster_changes(client, user, now_ms).await {
         Err(error) if matches!(error.cluster_error(), Some(client::Error::Forbidden(_))) => {
             (Vec::new(), "no job that can still be undone, and needs `monitor` to find other changes")

@@ -57,13 +57,8 @@ pub async fn remove(client: &Client, view: &View, job: &JobOptions<'_>) -> Resul
     let what = format!("cannot drop the view {name}");
     let summary =
         format!("dropped the view {name}, and deleted its rows under {}", escape::cell(target.as_bytes()));
-    if jobs::is_available(client, job).await.map_err(|error| Error::cluster(&what, error))? {
-        let outcome = jobs::run(client, JobKind::DropView(name.clone()), job, &Effects::default()).await;
-        return Ok(outcome.map_err(|error| jobs::failure(&what, error))?.finished(summary, ()));
-    }
-    let (client, warnings) = client.collecting_warnings();
-    view.delete(&client).await.map_err(|error| Error::cluster(what, error))?;
-    Ok(Outcome::new(summary, ()).warn(warnings.take()))
+    let outcome = jobs::run(client, JobKind::DropView(name.clone()), job, &Effects::default()).await;
+    Ok(outcome.map_err(|error| jobs::failure(&what, error))?.finished(summary, ()))
 }
 
 /// Converts the error of an operation on a view.

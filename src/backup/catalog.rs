@@ -10,7 +10,6 @@
 //!
 //! Both steps can be repeated after an interruption.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::slice::from_ref;
 
@@ -65,31 +64,17 @@ pub struct DefinitionChanges {
 }
 
 impl Catalog {
-    /// Reads the definitions that the user may see, as of `at` or now. Returns `None` if the meta leader's release
-    /// cannot tell.
-    pub async fn read(client: &Client, at: Option<Timestamp>) -> Result<Option<Catalog>, Error> {
-        let Some(reply) = client.catalog_rows(at).await? else { return Ok(None) };
+    /// Reads the definitions that the user may see, as of `at` or now.
+    pub async fn read(client: &Client, at: Option<Timestamp>) -> Result<Catalog, Error> {
+        let reply = client.catalog_rows(at).await?;
         let mut rows = CatalogRows::default();
         for row in reply.rows {
             rows.rows.insert(Key::from_internal(row.key)?, row.value);
         }
         match Catalog::from_rows(&rows) {
-            (catalog, 0) => Ok(Some(catalog)),
+            (catalog, 0) => Ok(catalog),
             _ => Err(Error::Internal(Cause::Senseless { what: "a definition cannot be decoded" })),
         }
-    }
-
-    /// Like [`Catalog::read`] for the present, with a meta leader of any release.
-    pub async fn current(client: &Client) -> Result<Catalog, Error> {
-        if let Some(catalog) = Catalog::read(client, None).await? {
-            return Ok(catalog);
-        }
-        let mut texts = Vec::new();
-        for stored in client.schemas().await? {
-            texts.extend((!stored.record.dropped).then_some(stored.record.text));
-        }
-        let views = StoredView::list(client, false).await?;
-        Ok(Catalog::from_lists(client.newest_map().await?.classes(), &texts, &views).0)
     }
 
     /// Like [`Catalog::from_rows`], for the fields of a manifest without a catalog.
@@ -308,8 +293,7 @@ impl DefinitionChanges {
         }
         if self.classes().next().is_some() {
             let current = client.newest_map().await?.classes().clone();
-            let has_jobs = client.has_jobs().await?;
-            for class in self.early_classes(client, current, has_jobs).await? {
+            for class in self.early_classes(client, current).await? {
                 set_class(client, &class).await?;
             }
         }
@@ -372,69 +356,18 @@ impl DefinitionChanges {
         Ok(warnings)
     }
 
-    /// Fails if the cluster version is too old for a schema. Schemas follow the rows, so the cluster would refuse it too late.
-    pub async fn require_version(&self, client: &Client) -> Result<(), Error> {
-        for definition in &self.create {
-            if let Definition::Schema { name, text, .. } = definition {
-                client.require_schema_keywords(name, text).await?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Names the classes in `range` that have a default TTL while the rows are written, unless all nodes are known to keep
-    /// a permanent row permanent. A node of release 0.3.0 gives that TTL to every put without one.
-    pub async fn default_ttl_warning(
-        &self,
-        client: &Client,
-        range: &KeyRange,
-    ) -> Result<Option<String>, Error> {
-        let has_jobs = client.has_jobs().await?;
-        if has_jobs {
-            return Ok(None);
-        }
-        let mut classes = client.newest_map().await?.classes().clone();
-        let early = self.early_classes(client, classes.clone(), has_jobs).await?;
-        for removed in self.remove.iter().filter_map(Definition::as_class) {
-            classes.remove(&removed.prefix);
-        }
-        for class in early {
-            classes.insert(class);
-        }
-        let mut prefixes = BTreeSet::new();
-        for span in classes.spans_in(range) {
-            let class = &span.owner.class;
-            // No restore writes to the memory tier, or to keys with available writes.
-            if class.ttl_ms.is_some() && class.storage != Storage::Memory && class.writes != Writes::Available
-            {
-                prefixes.insert(format!("`{}`", span.owner.prefix.escape_ascii()));
-            }
-        }
-        let list = Vec::from_iter(prefixes).join(", ");
-        Ok((!list.is_empty()).then(|| {
-            format!(
-                "permanent keys under {list} get the TTL of their class if a node still runs release 0.3.0"
-            )
-        }))
-    }
-
     /// Returns the classes that can precede the rows. The inner ones come first, because an enclosing class could evict or
     /// expire their keys meanwhile.
     ///
     /// A plan does not keep the result, because it depends on which prefixes have keys when the classes are set.
-    async fn early_classes(
-        &self,
-        client: &Client,
-        mut current: Classes,
-        has_jobs: bool,
-    ) -> Result<Vec<PrefixClass>, Error> {
+    async fn early_classes(&self, client: &Client, mut current: Classes) -> Result<Vec<PrefixClass>, Error> {
         // Once the prefix has keys, a repeated run would not create a class that evicts, so that class cannot wait.
-        for class in self.late_classes(&current, &[], has_jobs) {
+        for class in self.late_classes(&current, &[]) {
             if class.class.evicts_from_disk() && !client.has_any_key(from_ref(&class.range)).await? {
                 current.insert(class);
             }
         }
-        let late = self.late_classes(&current, &[], has_jobs);
+        let late = self.late_classes(&current, &[]);
         let is_early = |it: &&PrefixClass| it.class.writes != Writes::Available && !late.contains(*it);
         Ok(self.classes().rev().filter(is_early).cloned().collect())
     }
@@ -443,12 +376,7 @@ impl DefinitionChanges {
     /// those that are `refused`. A class that encloses one of them waits too, because it would apply to that one's keys.
     ///
     /// A class that protects its keys from an enclosing one precedes the rows even if it hinders them.
-    pub fn late_classes(
-        &self,
-        current: &Classes,
-        refused: &[PrefixClass],
-        has_jobs: bool,
-    ) -> Vec<PrefixClass> {
+    pub fn late_classes(&self, current: &Classes, refused: &[PrefixClass]) -> Vec<PrefixClass> {
         let mut staying = current.clone();
         for removed in self.remove.iter().filter_map(Definition::as_class) {
             staying.remove(&removed.prefix);
@@ -459,7 +387,7 @@ impl DefinitionChanges {
             let protects = staying.enclosing(&owner.range).is_some_and(|it| can_remove_keys(it));
             owner.class.writes == Writes::Available
                 || refused.iter().any(is_inside)
-                || !protects && missing.iter().any(|it| is_inside(it) && hinders_rows(it, has_jobs))
+                || !protects && missing.iter().any(|it| is_inside(it) && hinders_rows(it))
         };
         missing.iter().filter(is_late).cloned().collect()
     }
@@ -504,11 +432,9 @@ fn can_remove_keys(owner: &PrefixClass) -> bool {
     owner.class.evicts_from_disk() || owner.class.storage == Storage::Memory
 }
 
-/// Whether a class could refuse, evict or change restored rows. A node of a cluster without jobs may give a permanent key
-/// the default TTL.
-fn hinders_rows(owner: &PrefixClass, has_jobs: bool) -> bool {
-    let class = &owner.class;
-    class.writes == Writes::Available || class.disk_limit().is_some() || !has_jobs && class.ttl_ms.is_some()
+/// Whether a class could refuse, evict or change restored rows.
+fn hinders_rows(owner: &PrefixClass) -> bool {
+    owner.class.writes == Writes::Available || owner.class.disk_limit().is_some()
 }
 
 /// Gives a prefix its class, and waits until that is in force.
@@ -608,7 +534,7 @@ mod tests {
             let found = changes(&[&outer, &limited, &available, &other], current, replaces);
             let [current, refused]: [Vec<PrefixClass>; 2] =
                 [current, refused].map(|all| all.iter().filter_map(|it| it.as_class()).cloned().collect());
-            let late = found.late_classes(&Classes::from_iter(current), &refused, true);
+            let late = found.late_classes(&Classes::from_iter(current), &refused);
             late.into_iter().map(|it| it.prefix).collect()
         };
         let all_but_other = ["/a/b/d/", "/a/b/c/", "/a/b/"];

@@ -1,9 +1,9 @@
 //! The catalog in a backup: the rows of the cluster metadata that hold definitions, users, roles and settings, and the
 //! hidden rows of functions.
 //!
-//! A manifest has these rows as of its timestamp, from cluster version 4 on. The log has their later versions beside
-//! those of the user keys, and earlier releases skip them there. The rows stay encoded, so a record keeps the fields
-//! that this release does not know. [`super::catalog`] interprets them.
+//! A manifest has these rows as of its timestamp, and the log has their later versions beside those of the user keys.
+//! The rows stay encoded, so a record keeps the fields that this release does not know. [`super::catalog`] interprets
+//! them.
 //!
 //! ## Invariants and what guards each
 //!
@@ -20,7 +20,7 @@ use bytes::Bytes;
 use futures_util::TryStreamExt;
 use serde::{Deserialize, Serialize};
 
-use nodenomad_client::{Cause, Client, Error, StoredRow};
+use nodenomad_client::{Client, Error, StoredRow};
 use nodenomad_model::key::Key;
 use nodenomad_model::row::RowKind;
 use nodenomad_model::system::SystemKey;
@@ -123,8 +123,7 @@ async fn read_metadata(
         encrypted_location: encrypted_location.unwrap_or_default().to_owned(),
         ..CatalogRequest::default()
     };
-    let what = "a meta leader at cluster version 4 has no catalog";
-    client.read_catalog(request).await?.ok_or(Error::Internal(Cause::Senseless { what }))
+    client.read_catalog(request).await
 }
 
 fn to_stored_row(row: CatalogRow) -> Result<StoredRow, Error> {

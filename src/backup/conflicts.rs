@@ -18,7 +18,6 @@ use nodenomad_model::data_job::{
 };
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::FENCE_SINCE;
 
 /// A dry run remembers this many bytes of keys that have given up their unique values. Beyond that, it assumes that
 /// every earlier key has done so, because a false conflict would refuse a restore that can complete.
@@ -92,7 +91,7 @@ impl Resolver {
             released_bytes: 0,
         };
         let is_per_key = resolver.choice.is_per_key();
-        if !(is_per_key || resolver.choice.dry_run) || !client.has_version(FENCE_SINCE).await? {
+        if !(is_per_key || resolver.choice.dry_run) {
             return Ok(resolver);
         }
         if is_per_key {

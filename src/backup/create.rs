@@ -54,7 +54,7 @@ use super::classes::{StoredClasses, divide};
 use super::error::{BackupError, Damage};
 use super::functions::StoredFunctions;
 use super::history_hold::HistoryHoldGuard;
-use super::manifest::{BackupPart, FORMAT_VERSION, Manifest, PART_CHUNKS_MAX, StoredView, covered_bounds};
+use super::manifest::{BackupPart, FORMAT_VERSION, Manifest, PART_CHUNKS_MAX, covered_bounds};
 use super::plan::{PlannedRange, plan_ranges};
 use super::prefix::KeyPrefix;
 use super::repository::{BackupState, Repository};
@@ -62,9 +62,6 @@ use nodenomad_client::{Client, Error, Snapshot, StoredRow};
 use nodenomad_model::checksum::Checksum;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::{
-    CHECKSUMS_SINCE, DATA_JOBS_SINCE, FENCE_SINCE, HIDDEN_KEYSPACE_SINCE, RELIABLE_SCANS_SINCE,
-};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::{Knob, knob};
 use nodenomad_node::serve::function_rows::merge_function_key;
@@ -113,16 +110,7 @@ struct RunningBackup {
     job: BackupJob,
     cluster: String,
     prefix: Option<KeyPrefix>,
-    /// The cluster version guaranteed complete scans before the first scan began.
-    reliable_scan: bool,
     classes: StoredClasses,
-    /// The cluster version guarantees that every node computes checksums.
-    verifies: bool,
-    /// The cluster version guarantees that every node serves the catalog.
-    has_catalog: bool,
-    schemas: Vec<String>,
-    views: Vec<StoredView>,
-    functions: StoredFunctions,
     started: Instant,
     progress: Mutex<BackupProgress>,
     /// The stored parts of ranges that may still be in progress, by start key.
@@ -162,27 +150,6 @@ impl BackupJob {
     ) -> Result<Manifest, BackupError> {
         let bounds = covered_bounds(prefix.as_ref());
         let map = self.client.newest_map().await?;
-        // The nodes run the scans. The cluster version never falls, so one check covers the whole backup.
-        let version = self.client.cluster_version().await?;
-        let reliable_scan = version.is_some_and(|version| version >= RELIABLE_SCANS_SINCE);
-        let schemas = match version.is_some_and(|version| version >= FENCE_SINCE) {
-            true => self.client.schemas().await?,
-            false => Vec::new(),
-        };
-        let covered = KeyRange::new(bounds.0.clone(), Some(bounds.1.clone()));
-        let schemas = schemas
-            .into_iter()
-            .filter(|it| !it.record.dropped && it.range().intersection(&covered) == it.range());
-        let schemas = schemas.map(|stored| stored.record.text).collect();
-        let mut views = match version.is_some_and(|version| version >= FENCE_SINCE) {
-            true => StoredView::list(&self.client, false).await?,
-            false => Vec::new(),
-        };
-        views.retain(|view| view.is_within(&covered));
-        let functions = match prefix.is_none() && version >= Some(HIDDEN_KEYSPACE_SINCE) {
-            true => StoredFunctions::read(&self.client).await?,
-            false => StoredFunctions::default(),
-        };
         let last = if self.full { None } else { self.find_base(&map.cluster_id).await? };
         let boundaries: Vec<Key> = map.shards().map(|route| route.range.start.clone()).collect();
         let total_bytes = last.as_ref().map(Manifest::bytes);
@@ -190,19 +157,12 @@ impl BackupJob {
             job: self.clone(),
             cluster: map.cluster_id.clone(),
             prefix,
-            reliable_scan,
             classes: StoredClasses(map.classes().clone()),
-            verifies: version.is_some_and(|version| version >= CHECKSUMS_SINCE),
-            has_catalog: version >= Some(DATA_JOBS_SINCE),
-            schemas,
-            views,
-            functions,
             started: Instant::now(),
             progress: Mutex::new(BackupProgress { total_bytes, ..BackupProgress::default() }),
             written: Mutex::default(),
         });
-        // The hold fails without the necessary permission, or on an older cluster. The backup may still
-        // finish in time.
+        // The hold fails without the necessary permission. The backup may still finish in time.
         let _hold = HistoryHoldGuard::acquire(&self.client, self.exec, self.repository.new_id(0)).await;
         // Do not merge the parts of an interrupted backup, because merging would copy them again.
         let mut merge_small = last.as_ref().is_some_and(|last| last.complete);
@@ -210,12 +170,9 @@ impl BackupJob {
         let mut restarts = 0;
         loop {
             let at = self.client.fresh_snapshot().await?.at();
-            if running.has_catalog {
-                // A recovered shard can have rows that are older than the last backup, but are not in it.
-                let recovered_at =
-                    self.client.catalog_rows(None).await?.map_or(0, |reply| reply.recovered_at);
-                known.retain(|part| part.at.0 > recovered_at);
-            }
+            // A recovered shard can have rows that are older than the last backup, but are not in it.
+            let recovered_at = self.client.catalog_rows(None).await?.recovered_at;
+            known.retain(|part| part.at.0 > recovered_at);
             let work = running.plan(bounds.clone(), &known, &boundaries, std::mem::take(&mut merge_small));
             running.written.lock().clear();
             let mut done = Vec::new();
@@ -228,9 +185,8 @@ impl BackupJob {
             };
             match copied {
                 Ok(catalog) => {
-                    return self
-                        .complete(Manifest { catalog, ..running.build_manifest(at, done, true) })
-                        .await;
+                    let manifest = running.build_manifest(at, done, true);
+                    return self.complete(Manifest { catalog: Some(catalog), ..manifest }).await;
                 }
                 Err(BackupError::Cluster(error @ Error::TooOld(_))) => {
                     let done = running.with_written(&done);
@@ -324,10 +280,7 @@ async fn copy_range(
 
 impl RunningBackup {
     /// A partial backup gets only the definitions of its keys, and the merge functions of its classes.
-    async fn read_catalog(&self, at: Timestamp) -> Result<Option<CatalogRows>, Error> {
-        if !self.has_catalog {
-            return Ok(None);
-        }
+    async fn read_catalog(&self, at: Timestamp) -> Result<CatalogRows, Error> {
         let client = &self.job.client;
         let encrypted_location = self.job.repository.encrypted_location().filter(|_| self.prefix.is_none());
         let mut catalog = CatalogRows::read(client, at, encrypted_location).await?;
@@ -335,7 +288,7 @@ impl RunningBackup {
             let mut functions = read_functions(client, at).await?;
             catalog.rows.append(&mut functions);
             catalog.read_migrations(client, at).await?;
-            return Ok(Some(catalog));
+            return Ok(catalog);
         };
         catalog.limit_to(&KeyRange::new(start, Some(end)));
         catalog.read_migrations(client, at).await?;
@@ -350,7 +303,7 @@ impl RunningBackup {
                 .rows
                 .extend(names.iter().filter_map(|name| functions.remove_entry(&merge_function_key(name))));
         }
-        Ok(Some(catalog))
+        Ok(catalog)
     }
 
     /// Plans the ranges so that none of them has both included and excluded keys.
@@ -418,15 +371,15 @@ impl RunningBackup {
             complete,
             recovered: false,
             gaps: Vec::new(),
-            reliable_scan: self.reliable_scan,
+            reliable_scan: true,
             manual: self.job.manual,
             prefix: self.prefix.clone(),
             classes: self.classes.clone(),
             began_at_ms: ended_at_ms.saturating_sub(self.started.elapsed().as_millis() as u64),
             ended_at_ms,
-            schemas: self.schemas.clone(),
-            views: self.views.clone(),
-            functions: self.functions.clone(),
+            schemas: Vec::new(),
+            views: Vec::new(),
+            functions: StoredFunctions::default(),
             catalog: None,
             program: env!("CARGO_PKG_VERSION").to_owned(),
             written_bytes: self.progress.lock().written_bytes,
@@ -540,9 +493,6 @@ impl RunningBackup {
         range: &KeyRange,
         at: Timestamp,
     ) -> Result<(), BackupError> {
-        if !self.verifies {
-            return Ok(());
-        }
         let expected = self.job.client.checksum(range.clone(), at, builder.known).await?;
         if expected == builder.checksum {
             return Ok(());

@@ -67,6 +67,6 @@ pub async fn repair_graphs(client: &Client, range: &KeyRange) -> Result<Vec<Stri
 
 async fn is_incomplete(client: &Client, prefix: &[u8]) -> Result<bool, Error> {
     let request = CatalogRequest { guards_only: true, ..CatalogRequest::default() };
-    let reply = client.read_catalog(request).await?.unwrap_or_default();
+    let reply = client.read_catalog(request).await?;
     Ok(reply.incomplete_graphs.iter().any(|graph| graph[..] == *prefix))
 }

@@ -9,8 +9,8 @@
 //! Afterwards each key has its old value and expiry time, unless another client has written it since, and a second run
 //! changes nothing. Keys outside the range are not touched, and locks only if the range names them.
 //!
-//! From cluster version 4 on, a data job performs the steps, and holds the history. [`HistoryRestore::run`] performs
-//! them in the caller's process, and fails if the old snapshot expires before it finishes.
+//! A data job performs the steps, and holds the history. [`HistoryRestore::run`] performs them in the caller's process,
+//! as a dry run does, and fails if the old snapshot expires before it finishes.
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
@@ -268,9 +268,10 @@ impl HistoryRestore {
                     .push("the definitions of that time have expired, and are not restored".to_owned());
                 None
             }
-            then => then?,
+            then => Some(then?),
         };
-        if let Some((then, now)) = then.zip(Catalog::read(&self.client, started_at).await?) {
+        let now = Catalog::read(&self.client, started_at).await?;
+        if let Some(then) = then {
             self.plan_definitions(&mut plan, (&then, &now), policy).await?;
         } else {
             plan.view_rows = spans.with_action(Action::Skip).map(|span| span.range.clone()).collect();
@@ -303,7 +304,6 @@ impl HistoryRestore {
         if policy != DefinitionPolicy::Replace && !plan.choice.is_per_key() {
             self.check_sizes(&plan.choice).await?;
         }
-        plan.warnings.extend(plan.definitions.default_ttl_warning(&self.client, &range).await?);
         Ok(plan)
     }
 

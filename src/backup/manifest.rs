@@ -56,9 +56,8 @@ pub struct Manifest {
     /// The ranges in which a recovered backup may lack acknowledged writes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gaps: Vec<Gap>,
-    /// Every row was read by a program whose range scans skip no keys
-    /// ([`nodenomad_model::version::RELIABLE_SCANS_SINCE`]). Without this mark the backup may lack keys, and no other
-    /// backup builds on it. Releases before 0.3.0 ignore the field and never write it.
+    /// Every row was read by a program whose range scans skip no keys. Without this mark the backup may lack keys, and
+    /// no other backup builds on it. Backups that were made below cluster version 3 lack it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reliable_scan: bool,
     /// A user requested this backup, so the retention of a schedule never removes it.
@@ -85,7 +84,8 @@ pub struct Manifest {
     /// The Redis function libraries when the backup began. A partial backup has none.
     #[serde(default, skip_serializing_if = "StoredFunctions::is_empty")]
     pub functions: StoredFunctions,
-    /// The catalog as of `at`, from cluster version 4 on. Earlier releases read the three fields above, and `classes`.
+    /// The catalog as of `at`. A backup that was made below cluster version 4 has only `classes` and the three fields
+    /// above.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub catalog: Option<CatalogRows>,
     pub parts: Vec<BackupPart>,

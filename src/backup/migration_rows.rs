@@ -1,4 +1,4 @@
-//! The progress rows of schema migrations, which are part of a backup's catalog from cluster version 5 on.
+//! The progress rows of schema migrations, which are part of a backup's catalog.
 //!
 //! Each page of a migration commits together with these rows, so they match the data at every timestamp.
 
@@ -15,7 +15,6 @@ use nodenomad_client::{Client, Error, StoredRow};
 use nodenomad_model::key::Key;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::MIGRATIONS_IN_BACKUPS_SINCE;
 use nodenomad_model::wire::SchemaRecord;
 
 /// The number of schemas whose progress the log reads concurrently.
@@ -24,9 +23,6 @@ const CONCURRENT_SCHEMAS: usize = 16;
 impl CatalogRows {
     /// Adds the progress rows of this catalog's schemas.
     pub(crate) async fn read_migrations(&mut self, client: &Client, at: Timestamp) -> Result<(), Error> {
-        if !client.has_version(MIGRATIONS_IN_BACKUPS_SINCE).await? {
-            return Ok(());
-        }
         for prefix in self.schema_prefixes() {
             let pages = client.snapshot(at).stored(UnfinishedMigration::range(&prefix), Timestamp::ZERO);
             match pages.try_concat().await {
@@ -65,9 +61,6 @@ impl MigrationLog {
         (after, upto): (Timestamp, Timestamp),
         versions: &mut Vec<StoredRow>,
     ) -> Result<(), Error> {
-        if !client.has_version(MIGRATIONS_IN_BACKUPS_SINCE).await? {
-            return Ok(());
-        }
         let mut prefixes: BTreeSet<Bytes> =
             versions.iter().filter_map(|row| schema_prefix(&row.key, row.value.as_ref()?)).collect();
         if self.prefixes.is_none() || !prefixes.is_empty() {

@@ -1,7 +1,7 @@
 //! Pre-splitting: splits the target range of a restore into shards while it is still empty.
 //!
-//! The shards then share the writes from the start, and none splits during the restore, which below cluster version 4
-//! would copy half of its data. The manifest records the size of each key range, so the split keys are known in advance.
+//! The shards then share the writes from the start, and none splits during the restore. The manifest records the size
+//! of each key range, so the split keys are known in advance.
 //!
 //! Pre-splitting affects only speed. It ignores the data that the log adds; the cluster splits those shards
 //! automatically.
@@ -18,7 +18,6 @@ use nodenomad_model::balance::boundary::shorten;
 use nodenomad_model::key::Key;
 use nodenomad_model::shard_size::{self, SMALL_SPLIT_BYTES, SizeFacts};
 use nodenomad_model::sizing::SHARDS_MAX;
-use nodenomad_model::version::LARGE_SHARDS_SINCE;
 use nodenomad_net::wire::{ShardSplit, admin_request};
 
 /// The number of splits that run concurrently.
@@ -39,7 +38,7 @@ pub enum PresplitError {
 /// Returns the size limit for a restore of `total_bytes` into a cluster in which `split_bytes` is not set. If the status
 /// of the nodes is unavailable, the shards stay small.
 pub async fn default_split_bytes(client: &Client, total_bytes: u64) -> u64 {
-    if total_bytes < SMALL_SPLIT_BYTES || !client.has_version(LARGE_SHARDS_SINCE).await.unwrap_or(false) {
+    if total_bytes < SMALL_SPLIT_BYTES {
         return SMALL_SPLIT_BYTES;
     }
     let Ok(status) = client.status().await else { return SMALL_SPLIT_BYTES };

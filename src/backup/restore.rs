@@ -73,7 +73,6 @@ use nodenomad_model::key::{Database, Key, KeyError, KeyRange};
 use nodenomad_model::lock;
 use nodenomad_model::row::RowKind;
 use nodenomad_model::txn::span_of;
-use nodenomad_model::version::RESTORE_RECORD_SINCE;
 use nodenomad_net::fault::{Knob, knob};
 use nodenomad_net::planted_bug::{Bug, take_planted};
 use nodenomad_net::wire::backup_request;
@@ -267,15 +266,12 @@ impl KeyMapping {
 
 impl RestoreJob {
     /// Records in the cluster that the target keys come from another cluster, if they do, so that watchers learn that
-    /// the earlier history is missing. Returns false if the cluster version or the user's permissions do not allow it.
+    /// the earlier history is missing. Returns false if the user's permissions do not allow it.
     pub async fn record_origin(&self, manifest: &Manifest) -> Result<bool, BackupError> {
         let keys = self.mapping.target()?;
         // Under new names, the keys have no earlier history in any cluster.
         if manifest.cluster == self.client.map().cluster_id || keys != self.mapping.range()? {
             return Ok(true);
-        }
-        if self.client.cluster_version().await?.is_none_or(|version| version < RESTORE_RECORD_SINCE) {
-            return Ok(false);
         }
         match send_backup_request(&self.client, backup_request::Body::Restoring(span_of(&keys))).await {
             Ok(()) => Ok(true),
@@ -411,10 +407,6 @@ impl RestoreJob {
 
     /// Writes heads and pages with their new generations.
     async fn write_collections(&self, rows: Vec<StoredRow>, effects: &Effects) -> Result<(), Error> {
-        // The plan trusts the cluster's own backups, but its disks can have been reset to a time before an upgrade.
-        if rows.iter().any(is_hash_with_expiring_fields) {
-            Box::pin(self.client.require_field_expiry()).await?;
-        }
         let mut remaining = rows
             .into_iter()
             .map(|row| self.mapping.map_row(row, self.salt))

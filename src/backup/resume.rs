@@ -15,7 +15,7 @@ use nodenomad_model::collection::may_have_pages;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
 
-/// Below cluster version 3, a restore moves the expiry time by the latency of its write.
+/// While the cluster time is ahead, a restore writes a near expiry time as a TTL, which moves it by the write's latency.
 pub(super) const EXPIRY_TOLERANCE_MS: u64 = 2_000;
 
 /// Whether two expiry times are the same, apart from the shift that a restore causes.

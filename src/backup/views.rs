@@ -19,30 +19,9 @@ use nodenomad_sql::QueryError;
 use nodenomad_sql::views::{View, ViewQuery};
 
 impl StoredView {
-    /// Returns the cluster's views, including those that are being dropped if `with_dropping` is set.
-    pub async fn list(client: &Client, with_dropping: bool) -> Result<Vec<StoredView>, Error> {
-        let views = match View::list(client).await {
-            // While a member runs a release without views, the cluster cannot have any.
-            Err(error) if error.cause().is_older_release() => Vec::new(),
-            views => views?,
-        };
-        let views = views.into_iter().filter(|view| with_dropping || !view.dropping);
-        Ok(views
-            .map(|View { name, query, source, target, .. }| StoredView { name, query, source, target })
-            .collect())
-    }
-
     /// The range of the view's rows.
     pub fn rows(&self) -> Option<KeyRange> {
         Database::default().with_prefix(self.target.as_bytes()).ok()
-    }
-
-    /// Whether the view's source and target both lie in `keys`.
-    pub fn is_within(&self, keys: &KeyRange) -> bool {
-        let range = |prefix: &String| Database::default().with_prefix(prefix.as_bytes());
-        [&self.source, &self.target]
-            .into_iter()
-            .all(|it| range(it).is_ok_and(|own| own.intersection(keys) == own))
     }
 
     /// Fails with [`Error::Forbidden`] unless the user may read the view's source. A job must check this before its first

@@ -12,23 +12,22 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::cluster::{Cluster, body_of};
-use super::error::{Cause, Error};
+use super::error::Error;
 use super::kv::{self, Client};
 use super::map::ClusterMap;
 use super::retry::{AttemptError, Retry, RetryKind};
 use super::routing::ReplicaChoice;
 use super::warnings::Warnings;
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::version::{ClusterVersion, OPERATION_HISTORY_SINCE};
+use nodenomad_model::version::ClusterVersion;
 use nodenomad_net::compile_once;
 use nodenomad_net::trailer::{KeySpace, NodeEvidence, StopEvidence, WorkerStatus, WorkersRequest};
 use nodenomad_net::transport::Address;
 use nodenomad_net::wire::{
     AccessRequest, AdminReply, AdminRequest, AuditRequest, AuthorityRequestKind, ConfigGet, ConfigReply,
-    ConfigSet, DigestReply, DigestRequest, FailureCode, HistoryReply, HistoryRequest, MapReply, MapRequest,
-    MonitorReply, MonitorRequest, Reply, RequestOrigin, SchemaRequest, StatusReply, StatusRequest,
-    ViewRequest, access_request, admin_request, history_request, reply, request, schema_request,
-    view_request,
+    DigestReply, DigestRequest, HistoryReply, HistoryRequest, MapReply, MapRequest, MonitorReply,
+    MonitorRequest, Reply, RequestOrigin, SchemaRequest, StatusReply, StatusRequest, ViewRequest,
+    access_request, admin_request, history_request, reply, request, schema_request, view_request,
 };
 
 /// How long a status request waits for a leader with a quorum before it looks for one without.
@@ -83,32 +82,17 @@ impl Client {
         Ok(self.map())
     }
 
-    /// The current cluster version. Needs no permission. Returns `None` if the leader of the meta shard runs a
-    /// release before 0.3.0, which does not report it; the version is then 1 or 2.
-    pub async fn cluster_version(&self) -> Result<Option<ClusterVersion>, Error> {
+    /// The current cluster version. Needs no permission.
+    pub async fn cluster_version(&self) -> Result<ClusterVersion, Error> {
         let (_, map) = self.map_of_meta_leader().await?;
-        Ok((map.cluster_version > 0).then_some(ClusterVersion(map.cluster_version)))
+        Ok(ClusterVersion(map.cluster_version))
     }
 
     /// Whether the cluster has reached a version.
     #[doc(hidden)]
     pub async fn has_version(&self, since: ClusterVersion) -> Result<bool, Error> {
         // The cluster version never decreases, so only an older one needs a request.
-        Ok(self.map().cluster_version >= since.0
-            || self.cluster_version().await?.is_some_and(|version| version >= since))
-    }
-
-    /// Refuses a feature that the nodes would ignore below a cluster version.
-    #[doc(hidden)]
-    pub async fn require_version(&self, feature: &str, since: ClusterVersion) -> Result<(), Error> {
-        if self.has_version(since).await? {
-            return Ok(());
-        }
-        Err(Error::Invalid(Cause::Failure {
-            node: self.0.nearest_member().unwrap_or_default(),
-            code: FailureCode::FailureNotYet,
-            message: format!("{feature} needs cluster version {}; see nomad upgrade", since.0),
-        }))
+        Ok(self.map().cluster_version >= since.0 || self.cluster_version().await? >= since)
     }
 
     /// Returns all members and their addresses, ordered by node ID.
@@ -151,8 +135,8 @@ impl Client {
     /// Waits for [`CONFIRMATION_TIMEOUT`], and sends `request` to each voter of the meta shard. Returns the response of
     /// a leader only if no majority has responded, because a majority has or elects a leader with newer reports.
     ///
-    /// Only [`Client::status`] and [`Client::monitor`] need this: since release 0.3.0, they return a leader's reports
-    /// even without a quorum. The product's own interfaces show the members' reports instead.
+    /// Only [`Client::status`] and [`Client::monitor`] need this, because they return a leader's reports even
+    /// without a quorum. The product's own interfaces show the members' reports instead.
     async fn ask_minority(&self, request: request::Body) -> Option<reply::Body> {
         // A leader without a quorum denies its leadership half of the time, so that another node can be elected.
         loop {
@@ -293,9 +277,9 @@ impl Client {
 
     /// Sends an admin request to the meta leader, to change or read cluster metadata.
     ///
-    /// From cluster version 4 on, a change of users, roles, credentials, settings, classes, schemas or views returns
-    /// once all members obey it. If a member does not confirm that within two seconds, the change succeeds with a
-    /// warning in [`AdminReply::sentences`].
+    /// A change of users, roles, credentials, settings, classes, schemas or views returns once all members obey it. If
+    /// a member does not confirm that within two seconds, the change succeeds with a warning in
+    /// [`AdminReply::sentences`].
     pub async fn admin(&self, body: admin_request::Body) -> Result<AdminReply, Error> {
         let is_read_only = |access: &AccessRequest| match &access.body {
             Some(access_request::Body::Authority(access)) => {
@@ -348,9 +332,6 @@ impl Client {
             | admin_request::Body::UpgradeOrder(_)
             | admin_request::Body::Access(_) => RetryKind::Once,
         };
-        if let admin_request::Body::ConfigSet(ConfigSet { expected_stamp: Some(_), .. }) = &body {
-            self.check_conditional_settings().await?;
-        }
         if nature == RetryKind::Once {
             // A request that was sent to a paused former leader cannot be retried. A read can be, so read
             // first to find the leader.
@@ -369,16 +350,6 @@ impl Client {
             _ if nature == RetryKind::Read => Err(kv::unexpected_response(node)),
             _ => Err(Error::Unknown(kv::unexpected_response(node).cause().clone())),
         }
-    }
-
-    /// A leader of an earlier release would ignore the condition and change the setting.
-    async fn check_conditional_settings(&self) -> Result<(), Error> {
-        let (node, map) = self.map_of_meta_leader().await?;
-        if map.cluster_version >= OPERATION_HISTORY_SINCE.0 {
-            return Ok(());
-        }
-        let message = "a conditional change of a setting needs cluster version 3".to_owned();
-        Err(Error::Invalid(Cause::Failure { node, code: FailureCode::FailureNotYet, message }))
     }
 
     #[compile_once]

@@ -153,8 +153,6 @@ impl Batcher {
     }
 
     /// Like [`Batcher::push`], for a value that expires at an absolute time, in milliseconds since 1970.
-    ///
-    /// Below cluster version 3 the value expires later by the latency of the write.
     pub async fn put_until(&mut self, key: &[u8], value: Bytes, expires_at_ms: u64) -> Result<(), Error> {
         let ttl = Duration::from_millis(expires_at_ms.saturating_sub(self.client.seen().ms()).max(1));
         let mut operation = kv::put(self.client.1, key, value, Some(ttl))?;

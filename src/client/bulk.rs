@@ -13,12 +13,10 @@ use nodenomad_model::fence::Fences;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::system::SystemKey;
-use nodenomad_model::wire::{Guard, Owner};
+use nodenomad_model::wire::Guard;
 use nodenomad_net::planted_bug::{Bug, planted};
 use nodenomad_net::trailer::CatalogRequest;
-use nodenomad_net::wire::{
-    AccessRequest, AccessWhy, FailureCode, ViewList, ViewRequest, access_request, admin_request, view_request,
-};
+use nodenomad_net::wire::{AccessRequest, AccessWhy, FailureCode, access_request, admin_request};
 
 impl Client {
     /// Plans an operation of several writes. Changes nothing.
@@ -67,34 +65,12 @@ impl Client {
 
     async fn guards(&self) -> Result<Vec<Guard>, Error> {
         let request = CatalogRequest { guards_only: true, ..CatalogRequest::default() };
-        let Some(catalog) = self.read_catalog(request).await? else {
-            return self.guards_of_definitions().await;
-        };
+        let catalog = self.read_catalog(request).await?;
         let key = SystemKey::Fence.key();
         let record = catalog.rows.iter().find(|row| row.key == key.as_bytes());
         let fences = Fences::decode(record.map(|row| &row.value[..]))
             .map_err(|_| Error::Internal(Cause::Senseless { what: "the guards cannot be decoded" }))?;
         Ok(fences.guards().cloned().collect())
-    }
-
-    /// A meta leader of release 0.3.0 reports no guards, only the definitions that the caller is allowed to see.
-    async fn guards_of_definitions(&self) -> Result<Vec<Guard>, Error> {
-        let (schemas, mut guards) = try_join(self.schemas(), self.view_guards()).await?;
-        let graphs = schemas.into_iter().filter(|it| it.schema.graph().is_some() && !it.record.dropped);
-        let owner = Owner::Graph.into();
-        guards.extend(graphs.map(|it| Guard { prefix: it.record.prefix, owner, since: it.record.since }));
-        Ok(guards)
-    }
-
-    async fn view_guards(&self) -> Result<Vec<Guard>, Error> {
-        let list = ViewRequest { body: Some(view_request::Body::List(ViewList {})) };
-        let views = match self.admin(admin_request::Body::View(list)).await {
-            // While a member runs a release without views, the cluster cannot have any.
-            Err(error) if error.cause().is_older_release() => Vec::new(),
-            reply => reply?.views,
-        };
-        let owner = Owner::View.into();
-        Ok(views.into_iter().map(|it| Guard { prefix: it.target.into(), owner, since: it.since }).collect())
     }
 
     /// Returns the permissions that `needs` describe, if the meta leader confirms that the caller has all of them.

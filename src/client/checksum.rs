@@ -12,8 +12,7 @@ use nodenomad_net::wire::{ChecksumRequest, reply, request};
 
 impl Client {
     /// Returns the checksum of the rows that [`Snapshot::stored`](crate::Snapshot::stored) returns for the
-    /// same arguments. The shards compute it without using their range scan code. Requires
-    /// [`CHECKSUMS_SINCE`](nodenomad_model::version::CHECKSUMS_SINCE).
+    /// same arguments. The shards compute it without using their range scan code.
     pub async fn checksum(
         &self,
         range: KeyRange,

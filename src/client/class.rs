@@ -17,7 +17,6 @@ use nodenomad_model::collection::stream::Stream;
 use nodenomad_model::collection::{Collection, Kind, PageNumber, Pages};
 use nodenomad_model::id::NodeId;
 use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::version::ACKNOWLEDGED_CHANGES_SINCE;
 use nodenomad_net::compile_once;
 use nodenomad_net::wire::{
     AdminReply, ClassChange, ClassProgress, MapRequest, RequestContext, admin_request, reply, request,
@@ -181,10 +180,9 @@ impl Client {
             sleep(POLL_INTERVAL).await;
         }
         let map = self.newest_map().await.map_err(unknown)?;
-        // From that version on, the meta leader has waited until the members have the class, but not its new shards.
-        if map.cluster_version < ACKNOWLEDGED_CHANGES_SINCE.0 || map.version > version {
-            let version = version.max(map.version);
-            join_all(map.members().map(|(node, _)| self.wait_for_node(node, version))).await;
+        // The meta leader has waited until the members have the class, but not its new shards.
+        if map.version > version {
+            join_all(map.members().map(|(node, _)| self.wait_for_node(node, map.version))).await;
         }
         Ok(())
     }

@@ -23,7 +23,6 @@ use nodenomad_model::id::NodeId;
 use nodenomad_model::key::Key;
 use nodenomad_model::reason::Reason;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::DATA_JOBS_SINCE;
 use nodenomad_model::wire::{CredentialRecord, Owner};
 use nodenomad_net::compile_once;
 use nodenomad_net::trailer::{CatalogReply, CatalogRequest, RestoredCredentials};
@@ -50,11 +49,6 @@ pub type OnJobStatus<'a> = &'a (dyn Fn(&JobStatus) + Send + Sync);
 
 #[doc(hidden)]
 impl Client {
-    /// Whether the cluster runs data jobs. Otherwise, a bulk operation runs in its own process.
-    pub async fn has_jobs(&self) -> Result<bool, Error> {
-        self.has_version(DATA_JOBS_SINCE).await
-    }
-
     /// Checks the permissions and spans of a job. Changes nothing.
     pub async fn plan_job(&self, request: &JobRequest) -> Result<StartedJob, Error> {
         self.send_start(request, true).await
@@ -196,7 +190,7 @@ impl Client {
         Client(Arc::new(self.0.with_extension(extension)), self.1).with_claim(Owner::Graph, claim.mark())
     }
 
-    /// Returns a clone of this client that adds a user together with these credentials. Needs cluster version 4.
+    /// Returns a clone of this client that adds a user together with these credentials.
     pub fn with_restored_credentials(&self, credentials: Vec<CredentialRecord>) -> Client {
         let extension = request::Extension::Credentials(Box::new(RestoredCredentials { credentials }));
         Client(Arc::new(self.0.with_extension(Some(extension))), self.1)
@@ -208,26 +202,22 @@ impl Client {
         self.with_claim(Owner::Graph, JobClaim::from_mark(since).map_or(0, JobClaim::mark))
     }
 
-    /// Returns the definitions that the user may see, as of `at` or now. Returns `None` if the release of the meta leader
-    /// has no catalog.
-    pub async fn catalog_rows(&self, at: Option<Timestamp>) -> Result<Option<CatalogReply>, Error> {
+    /// Returns the definitions that the user may see, as of `at` or now.
+    pub async fn catalog_rows(&self, at: Option<Timestamp>) -> Result<CatalogReply, Error> {
         self.read_catalog(CatalogRequest { at: at.unwrap_or_default().0, ..CatalogRequest::default() }).await
     }
 
     /// Like [`Client::catalog_rows`], with all fields of the request. The result has the rows of all pages.
-    pub async fn read_catalog(&self, mut request: CatalogRequest) -> Result<Option<CatalogReply>, Error> {
+    pub async fn read_catalog(&self, mut request: CatalogRequest) -> Result<CatalogReply, Error> {
         request.from_context = self.0.renewing_transport.get().is_some();
         let mut rows = Vec::new();
         loop {
             let extension = request::Extension::Catalog(Box::new(request.clone()));
-            let page = match self.admin_extension(RetryKind::Read, extension).await {
-                Err(error) if error.cause().is_older_release() => None,
-                reply => reply?.1.catalog,
-            };
-            let Some(mut page) = page.map(|page| *page) else { return Ok(None) };
+            let (node, reply) = self.admin_extension(RetryKind::Read, extension).await?;
+            let mut page = *reply.catalog.ok_or_else(|| unexpected_response(node))?;
             rows.append(&mut page.rows);
             if page.next.is_empty() {
-                return Ok(Some(CatalogReply { rows, ..page }));
+                return Ok(CatalogReply { rows, ..page });
             }
             request =
                 CatalogRequest { at: page.at, start: page.next, start_stamp: page.next_stamp, ..request };

@@ -1,8 +1,8 @@
 //! Deletes all keys of a range, for [`Client::delete_prefix`], `FLUSHDB`, `FLUSHALL` and `nomad kv del --prefix`.
 //!
-//! From cluster version 4 on, a data job deletes the keys on disk. The client deletes the keys of the memory tier,
-//! which has no transactions, and below that version all keys. A deletion is not atomic, and skips the rows of graphs
-//! and views. The pages of collections are left to the garbage collector, as after the deletion of one key.
+//! A data job deletes the keys on disk. The client deletes the keys of the memory tier, which has no transactions. A
+//! deletion is not atomic, and skips the rows of graphs and views. The pages of collections are left to the garbage
+//! collector, as after the deletion of one key.
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
@@ -71,13 +71,11 @@ impl Client {
         supersede: bool,
         may_buffer: MayBuffer<'_>,
     ) -> Result<PrefixDeletion, Error> {
-        let mut own = ranges_in_tier(plan, true);
+        let own = ranges_in_tier(plan, true);
         let on_disk = ranges_in_tier(plan, false);
         let effects = Effects::default();
         let mut job = None;
-        if !self.has_jobs().await? {
-            own.extend(on_disk);
-        } else if self.may_have_keys(&on_disk).await? {
+        if self.may_have_keys(&on_disk).await? {
             let kind = Some(JobKind::Delete(Range::new(range)));
             let is_repeated = |job: &DataJob| job.state() == JobState::Stopped && job.kind() == kind.as_ref();
             let supersedes =

@@ -418,12 +418,6 @@ impl Error {
         let Error::Unknown(Cause::Partial { applied, source, .. }) = self else { return None };
         Some((*applied, &**source))
     }
-
-    /// The name of [`Error::cause`] in version 0.1.0.
-    #[doc(hidden)]
-    pub fn trouble(&self) -> &Cause {
-        self.cause()
-    }
 }
 
 impl Cause {

@@ -24,7 +24,6 @@ use nodenomad_model::collection::field_expiry;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::reason;
 use nodenomad_model::row::RowKind;
-use nodenomad_model::version::{CLASSES_SINCE, FIELD_EXPIRY_SINCE, PERMANENT_PUTS_SINCE};
 use nodenomad_model::wire::{Check, Increment, Operation, Put, Transaction, operation};
 use nodenomad_net::wire::{AvailableWrite, FailureCode, available_write};
 
@@ -65,14 +64,7 @@ impl Client {
     /// expiry time, as a rate limiter with a fixed window requires.
     pub async fn incr_for(&self, key: &[u8], by: i64, ttl: Duration) -> Result<i64, Error> {
         let ttl_ms = ttl_to_ms(ttl)?;
-        self.require_expiring_counters().await?;
         self.increment(key, Increment { by, ttl_ms, ..Default::default() }).await
-    }
-
-    /// Fails if the shards would ignore the TTL of an increment.
-    #[doc(hidden)]
-    pub async fn require_expiring_counters(&self) -> Result<(), Error> {
-        self.require_version("an increment with a TTL", CLASSES_SINCE).await
     }
 
     /// How far the cluster time is ahead of the nodes' wall clocks, in milliseconds. Normally 0.
@@ -103,12 +95,6 @@ impl Client {
             let node = self.0.nearest_member().unwrap_or_default();
             Error::Invalid(Cause::Failure { node, code: FailureCode::FailureInvalid, message })
         })
-    }
-
-    /// Fails if some nodes may be unable to read a hash with expiring fields.
-    #[doc(hidden)]
-    pub async fn require_field_expiry(&self) -> Result<(), Error> {
-        self.require_version("a hash with expiring fields", FIELD_EXPIRY_SINCE).await
     }
 
     /// Writes `row` again with a TTL, or with none if `ttl_ms` is 0. Returns `false` if the key has changed since then.
@@ -193,10 +179,6 @@ impl Client {
             let Some(row) = found else { return Ok(false) };
             if ttl_ms == 0 && row.key_expiry_ms().is_none() {
                 return Ok(true);
-            }
-            let has_default_ttl = self.classes().of(&key).ttl_ms.is_some();
-            if ttl_ms == 0 && has_default_ttl {
-                self.require_version("removing the TTL of a class from a key", PERMANENT_PUTS_SINCE).await?;
             }
             match self.rewrite_with_ttl(&key, row, ttl_ms, false).await {
                 Ok(true) => return Ok(true),

@@ -19,7 +19,7 @@
 //! - A watch resumes when writes do: guarded by `cluster::failover::watch_resumes_soon_after_its_leader_fails`.
 //! - A request that a window holds back starts no timer: guarded by `tests::wait_for_a_successor_starts_after_the_window`.
 
-use std::future::{pending, poll_fn};
+use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering;
 use std::task::Poll;
@@ -35,7 +35,6 @@ use super::error::Cause;
 use super::retry::{ATTEMPT_MS, AttemptError, Progress, Retry};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::Key;
-use nodenomad_model::version::FAILOVER_SINCE;
 use nodenomad_net::compile_once;
 use nodenomad_net::happy_eyeballs::first_of;
 use nodenomad_net::kind;
@@ -186,9 +185,6 @@ impl Cluster {
     /// Waits until `node` has failed and another node leads `shard`, and returns that leader.
     #[compile_once]
     async fn successor(&self, node: NodeId, shard: ShardId) -> NodeId {
-        if self.map().cluster_version < FAILOVER_SINCE.0 {
-            return pending().await;
-        }
         while self.has_responded(node, SILENCE) {
             sleep(SILENCE).await;
         }

@@ -91,10 +91,5 @@ async fn request_login(
     let reply =
         LoginReply::decode(response.map_err(|error| failed(&error))?).map_err(|error| failed(&error))?;
     connection.close("answered");
-    match reply.refused.is_empty() && reply.certificate_der.is_empty() {
-        true => {
-            Err(LoginError::Refused(format!("{address} runs an older release, which does not support login")))
-        }
-        false => Ok(reply),
-    }
+    Ok(reply)
 }

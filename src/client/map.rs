@@ -22,7 +22,7 @@ pub struct ClusterMap {
     pub version: u64,
     /// The ID of the cluster that the map describes.
     pub cluster_id: String,
-    /// 0 if the member that sent the map is too old to report it.
+    /// The cluster version that the member which sent the map knew.
     #[doc(hidden)]
     pub cluster_version: u32,
     created_at_ms: Option<u64>,

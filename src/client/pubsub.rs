@@ -18,7 +18,7 @@
 //! # }
 //! ```
 //!
-//! Messages are not stored. Any member serves both operations, which need cluster version 4.
+//! Messages are not stored. Any member serves both operations.
 //!
 //! ## Invariants and what guards each
 //!
@@ -42,7 +42,6 @@ use super::error::{Cause, Error};
 use super::kv::Client;
 use super::retry::{AttemptError, Retry, RetryAction, RetryKind};
 use nodenomad_model::id::NodeId;
-use nodenomad_model::version::NATIVE_PUBSUB_SINCE;
 use nodenomad_net::kind;
 use nodenomad_net::rpc::{CallError, FrameStream, INLINE_MAX_BYTES, open_stream};
 use nodenomad_net::trailer::channel_frame::Body;
@@ -151,7 +150,6 @@ impl Client {
     pub async fn publish(&self, channel: &[u8], message: impl Into<Bytes>) -> Result<u64, Error> {
         let request = ChannelPublish { channel: Bytes::copy_from_slice(channel), message: message.into() };
         let request = Bytes::from(request.encode_to_vec());
-        self.require_version("publishing", NATIVE_PUBSUB_SINCE).await?;
         self.0.on_any_member(RetryKind::Once, |target| self.0.publish_at(target, request.clone())).await
     }
 
@@ -161,7 +159,6 @@ impl Client {
     ///
     /// Fails without subscribing to any name if one of them is empty or forbidden.
     pub async fn subscribe(&self, channels: Channels) -> Result<Subscription, Error> {
-        self.require_version("subscribing", NATIVE_PUBSUB_SINCE).await?;
         let request = Bytes::from(channels.0.encode_to_vec());
         let link = Ok(self.0.subscribe(&request).await?);
         let subscriber =

@@ -32,7 +32,6 @@ use nodenomad_model::id::NodeId;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::TRANSACTIONS_SINCE;
 use nodenomad_net::wire::{self as net, reply, request};
 
 /// Maximum number of rows in one page. A page has fewer rows if they fill a frame.
@@ -301,7 +300,7 @@ impl RangeCursor {
     /// Returns `false` if the range has no snapshots, and the scan continues as a cursor.
     async fn restart_in_snapshot(&mut self) -> Result<bool, Error> {
         let (client, range) = (self.client.clone(), self.query.range.clone().within_keyspace());
-        if client.is_only_memory(&range) || !client.has_version(TRANSACTIONS_SINCE).await? {
+        if client.is_only_memory(&range) {
             self.projection.is_snapshot = false;
             return Ok(false);
         }

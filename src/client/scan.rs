@@ -16,7 +16,6 @@ use super::map::{ClusterMap, Route};
 use super::retry::{Retry, RetryKind};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::version::QUERY_BUILTINS_SINCE;
 use nodenomad_net::wire::{self as net, reply, request};
 use nodenomad_query::{Groups, OBSERVE, Observations, Program, ScannedRow};
 
@@ -73,7 +72,6 @@ struct ScanSettings {
     client: Client,
     program: Program,
     encoded: Bytes,
-    has_builtins: bool,
     /// Receives the observations of each page, if the scan requests them from the shards.
     observed: Option<Arc<Mutex<Observations>>>,
     reverse: bool,
@@ -103,18 +101,14 @@ impl Client {
         self.start_scan(scan, None)
     }
 
-    /// Like [`Client::scan_pages`], and adds what the shards notice about the rows to `observed`. Below cluster version
-    /// 4, they notice nothing.
+    /// Like [`Client::scan_pages`], and adds what the shards notice about the rows to `observed`.
     #[doc(hidden)]
     pub fn observed_scan_pages(
         &self,
         scan: Scan,
         observed: &Arc<Mutex<Observations>>,
     ) -> BoxStream<'static, Result<ScanPage, Error>> {
-        self.start_scan(
-            scan,
-            (self.map().cluster_version >= QUERY_BUILTINS_SINCE.0).then(|| observed.clone()),
-        )
+        self.start_scan(scan, Some(observed.clone()))
     }
 
     /// Returns the rows of the first page of a scan, and what remains of its ranges. `parallel` is ignored.
@@ -132,17 +126,9 @@ impl Client {
         if observed.is_some() {
             encoded.insert(0, OBSERVE);
         }
-        let has_builtins = program.has_builtins();
         let encoded = encoded.into();
-        let settings = Arc::new(ScanSettings {
-            client: self.clone(),
-            program,
-            encoded,
-            has_builtins,
-            observed,
-            reverse,
-            options,
-        });
+        let settings =
+            Arc::new(ScanSettings { client: self.clone(), program, encoded, observed, reverse, options });
         let ranges = ranges.into_iter().map(|it| ScanRange { range: it.range.within_keyspace(), ..it });
         ScanCursor { settings, remaining: ranges.filter(|range| !range.is_finished()).collect() }
     }
@@ -195,12 +181,7 @@ fn group_by_shard(map: &ClusterMap, ranges: impl Iterator<Item = ScanRange>) -> 
 impl ScanCursor {
     async fn next_page(&mut self) -> Result<Option<ScanPage>, Error> {
         let Some(first) = self.remaining.front() else { return Ok(None) };
-        let ScanSettings { client, program, encoded, has_builtins, observed, reverse, options } =
-            &*self.settings;
-        if *has_builtins {
-            Box::pin(client.require_version("a function for times, or concat,", QUERY_BUILTINS_SINCE))
-                .await?;
-        }
+        let ScanSettings { client, program, encoded, observed, reverse, options } = &*self.settings;
         let options = Some(client.read_options(options));
         let find = |map: &ClusterMap| match reverse {
             false => map.route(&first.range.start).cloned(),

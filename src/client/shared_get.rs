@@ -26,10 +26,8 @@
 //! - A node that does not respond delays no other: guarded by `cluster::shared_gets::a_stalled_shard_delays_no_other`.
 //! - A key that its caller may not read fails only its own get: guarded by
 //!   `cluster::shared_gets::each_key_is_authorized_and_a_gateways_callers_share_nothing`.
-//! - A node that would wait for a locked key gets no shared request: guarded by
-//!   `client::tests::reads::gets_share_no_request_before_cluster_version_4`.
-//! - A node of an earlier release gets no keys of several shards: guarded by
-//!   `client::tests::reads::gets_cross_shards_from_cluster_version_5_but_not_after_a_failure`.
+//! - The failure of a request across shards fails none of its gets: guarded by
+//!   `client::tests::reads::gets_cross_shards_but_not_after_a_failure`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,7 +45,6 @@ use super::retry::{Retry, RetryKind};
 use super::routing::ReplicaChoice;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::Key;
-use nodenomad_model::version::{GETS_ACROSS_SHARDS_SINCE, SHARED_GETS_SINCE};
 use nodenomad_net::compile_once;
 use nodenomad_net::trailer::KeyShards;
 use nodenomad_net::wire::{Get, GetReply, Reply, Row, reply, request};
@@ -88,12 +85,9 @@ impl Cluster {
         if self.is_delegated() || self.context.sampled {
             return None;
         }
-        let map = self.map();
-        let shard = map.route(key).filter(|_| map.cluster_version >= SHARED_GETS_SINCE.0)?.shard;
+        let shard = self.map().route(key)?.shard;
         let is_ordinary = !key.is_system() && !key.is_hidden() && !self.is_in_memory(key);
-        let crosses_shards = is_ordinary
-            && map.cluster_version >= GETS_ACROSS_SHARDS_SINCE.0
-            && self.congestion.allows_gets_across(shard);
+        let crosses_shards = is_ordinary && self.congestion.allows_gets_across(shard);
         let leader = self.leader(shard).filter(|leader| crosses_shards && !self.is_suspect(*leader));
         Some((shard, leader.map_or(GetTarget::Shard(shard), GetTarget::Node)))
     }

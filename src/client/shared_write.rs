@@ -37,8 +37,6 @@
 //! - A cancelled caller affects no other: guarded by `cluster::shared_writes::a_cancelled_write_affects_no_other`.
 //! - A write does not inherit the deadline of a much older one: guarded by
 //!   `client::tests::shared_writes::a_write_that_is_short_of_time_shares_no_request`.
-//! - A node of an earlier release gets no shared request: guarded by
-//!   `client::tests::shared_writes::writes_share_no_request_before_cluster_version_4`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,7 +57,6 @@ use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::Key;
 use nodenomad_model::shared_write::is_shareable;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::SHARED_WRITES_SINCE;
 use nodenomad_model::wire::{self, Identity, Operation, Outcome, Refusal, Write, outcome};
 use nodenomad_net::compile_once;
 use nodenomad_net::trailer::SharedWrites;
@@ -173,8 +170,7 @@ impl Cluster {
         if needs_own_request || !is_shareable(operations) || !self.congestion.allows_shared_writes() {
             return None;
         }
-        let map = self.map();
-        map.route(key).filter(|_| map.cluster_version >= SHARED_WRITES_SINCE.0).cloned()
+        self.map().route(key).cloned()
     }
 
     #[compile_once]

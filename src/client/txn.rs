@@ -257,8 +257,6 @@ impl Txn {
     }
 
     /// Like [`Txn::write`], for a row that expires at an absolute time, in milliseconds since 1970.
-    ///
-    /// Below cluster version 3 the row expires later by the time between the snapshot and the commit.
     pub async fn write_until(
         &self,
         key: Key,
@@ -381,7 +379,7 @@ impl Txn {
     ///
     /// The commit then validates the read set, in one round of requests and without locks. It fails with
     /// [`Error::Conflict`] if a key has been written or has expired since the snapshot, even one that only
-    /// [`Txn::exists`] has read. Below cluster version 4 it fails with [`Error::Invalid`].
+    /// [`Txn::exists`] has read.
     ///
     /// Reads through [`Txn::snapshot`] are not validated. A [`Draft`] does not record this call, so repeat it after
     /// [`Client::resume`].

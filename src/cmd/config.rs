@@ -11,7 +11,6 @@ use crate::output::format;
 use nodenomad_admin::config::Change;
 use nodenomad_model::config;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::OPERATION_HISTORY_SINCE;
 use nodenomad_model::wire::SettingChange;
 use nodenomad_view::escape;
 use nodenomad_view::settings::{self, SettingView, views};
@@ -97,12 +96,6 @@ async fn list_history(global: &Global, name: Option<&str>) -> Result<(), Failure
     name.map(find_setting).transpose()?;
     let client = session::connect(global).await?;
     let context = || "cannot read the history of settings".to_owned();
-    let version = client.cluster_version().await.or_fail(context)?;
-    if version.is_none_or(|version| version < OPERATION_HISTORY_SINCE) {
-        return Err(Failure::new(Exit::No, context())
-            .because("changes are recorded from cluster version 3 on")
-            .hint("nomad upgrade"));
-    }
     let changes = client.config().await.or_fail(context)?.changes.into_iter().rev();
     let view = |change: SettingChange| {
         let (stamp, (old, new)) = (Timestamp(change.stamp), change.shown_values());

@@ -40,7 +40,6 @@ const SLOW_RESPONSE: Duration = Duration::from_millis(200);
 const CLOCK_OFFSET_MAX_MS: u64 = 2000;
 /// A key is reported as contended if it caused this many transaction aborts in one minute.
 const CONTENDED_ABORTS_MIN: u64 = 100;
-const PEER_HINT: &str = "correct --peers or the secret file, or wipe the nodes of the unwanted cluster";
 
 /// Diagnose problems on this machine and in the cluster
 ///
@@ -126,12 +125,7 @@ async fn cluster(client: &Client, member_timeout: Duration) -> Vec<Finding> {
                 let cause = error.cause();
                 Finding::new(Severity::Bad, format!("{node} cannot be reached at {address}: {cause}"), hint)
             }
-            Ok((status, details)) => {
-                // A node of release 0.3.0 has no evidence, and reports only these texts.
-                let texts = status.nodes.iter().flat_map(|own| &own.peer_problems);
-                findings.extend(texts.filter(|_| details.evidence.is_empty()).map(|problem| {
-                    Finding::new(Severity::Warning, format!("{node} reports: {problem}"), PEER_HINT)
-                }));
+            Ok((status, _)) => {
                 findings.extend(
                     status
                         .nodes
@@ -166,7 +160,7 @@ async fn cluster(client: &Client, member_timeout: Duration) -> Vec<Finding> {
     if let Some(cause) = &lost_quorum {
         findings.insert(0, Finding::new(Severity::Bad, cause, hint.unwrap_or_default()));
     }
-    // A meta leader of release 0.3.0 does not relay these.
+    // These are newer than the findings that the meta leader relays.
     let checked = checks::messages(responses.evidence.iter());
     findings.extend(checked.iter().map(|it| Finding::new(it.state, &it.text, &it.hint)));
     // Without a quorum, no leader can be elected, so these checks do not wait for one.

@@ -102,9 +102,7 @@ pub fn try_complete(args: &[OsString], tree: fn() -> clap::Command) -> clap::err
 fn complete_for_bash(tree: &clap::Command, parts: &[OsString]) -> Option<String> {
     let index: usize = std::env::var("_CLAP_COMPLETE_INDEX").ok()?.parse().ok()?;
     let replaced = parts.get(index)?.to_str()?;
-    // The scripts of earlier releases do not pass the line.
-    let line = std::env::var(LINE_VARIABLE).ok().filter(|line| !line.is_empty());
-    let line = line.or_else(|| parts[..=index].join(OsStr::new(" ")).into_string().ok())?;
+    let line = std::env::var(LINE_VARIABLE).ok()?;
     let kept = PartialLine::new(line.strip_suffix(replaced)?);
     let partial = PartialLine::new(&line);
     let global = parse_global(tree.clone(), &partial.words);

@@ -81,8 +81,8 @@ async fn try_claim(node: &NodeHandle, client: &Client) -> Result<(), String> {
 
 /// Fails with the reason to wait.
 async fn check(node: &NodeHandle, client: &Client) -> Result<(), String> {
-    let reports = fetch(client).await.map_err(|error| error.to_string())?;
-    let mut causes = causes(&check_signaled(reports.snapshot, node.node));
+    let snapshot = fetch(client).await.map_err(|error| error.to_string())?;
+    let mut causes = causes(&check_signaled(snapshot, node.node));
     causes.truncate(LOGGED_CAUSES_MAX);
     if causes.is_empty() { Ok(()) } else { Err(causes.join(". ")) }
 }

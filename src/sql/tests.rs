@@ -118,7 +118,7 @@ fn as_of_applies_the_offset_of_a_time() {
 }
 
 #[test]
-fn a_view_refuses_what_it_cannot_maintain_and_knows_its_newer_syntax() {
+fn a_view_refuses_what_it_cannot_maintain() {
     let view = |text: &str| super::views::ViewQuery::parse(text).map_err(|error| error.message);
     for (text, message) in [
         ("SELECT count(*) FROM '/u/' WHERE at > now()", "the current time is not available here"),
@@ -126,15 +126,5 @@ fn a_view_refuses_what_it_cannot_maintain_and_knows_its_newer_syntax() {
         ("SELECT group_concat(a) FROM '/u/'", "a view cannot maintain group_concat"),
     ] {
         assert_eq!(view(text).err().as_deref(), Some(message), "{text}");
-    }
-    for (text, is_newer) in [
-        ("SELECT CAST(a AS INT) AS a, count(*) AS n FROM '/u/' WHERE a > 1 GROUP BY 1", false),
-        ("SELECT count(*) n FROM '/u/'", true),
-        ("SELECT count(*) FROM '/u/' u", true),
-        ("SELECT count(*) AS n FROM '/u/' WHERE n > 1", true),
-        ("SELECT sum(a::int) FROM '/u/'", true),
-        ("SELECT year(at), count(*) FROM '/u/' GROUP BY 1", true),
-    ] {
-        assert_eq!(view(text).unwrap().has_newer_syntax, is_newer, "{text}");
     }
 }

@@ -131,7 +131,7 @@ pub struct App {
     /// The lowest possible ID of a migration that the user has started, and that no poll has shown yet.
     awaited_migration: Option<u64>,
     is_forbidden: bool,
-    /// The keys that the user can read, as last reported. `None` if the meta leader runs release 0.4.0.
+    /// The keys that the user can read, as last reported. `None` until the meta leader has responded.
     readable: Option<Vec<Span>>,
     filter: String,
     is_editing_filter: bool,

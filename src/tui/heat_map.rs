@@ -44,7 +44,6 @@ pub struct HeatMap {
 impl HeatMap {
     /// Adds the response to one poll.
     pub fn record(&mut self, map: &MapReply, model: &ViewModel, details: &StatusDetails) {
-        // Release 0.4.0 does not say what the user can read, so all keys are then hidden.
         let KeySpace { readable, busiest } = details.key_space.as_deref().cloned().unwrap_or_default();
         self.readable = readable;
         self.shards = samples::measure(map, model, &busiest, &self.shards);

@@ -11,7 +11,6 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
 use nodenomad_client::{Client, Error};
-use nodenomad_model::version::DATA_JOBS_SINCE;
 use nodenomad_model::wire::TimelineEvent;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::wire::{MapReply, MonitorRequest};
@@ -89,8 +88,7 @@ async fn poll(client: Client, request: MonitorRequest, wait: LeaderWait, known: 
         }
         Err(error) => return failure(&error),
     };
-    let jobs = list_jobs(&client, response.map.as_ref().unwrap_or(&*known.map));
-    let (jobs, events) = tokio::join!(jobs, activity::recent_events(&client, &response));
+    let (jobs, events) = tokio::join!(list_jobs(&client), activity::recent_events(&client, &response));
     let map = response.map.take().map_or_else(|| known.map.clone(), Arc::new);
     let events = events.map_or(known.events, Arc::new);
     let build = move || {
@@ -102,13 +100,9 @@ async fn poll(client: Client, request: MonitorRequest, wait: LeaderWait, known: 
 }
 
 /// The monitor is useful without the jobs, so an error only hides them.
-async fn list_jobs(client: &Client, map: &MapReply) -> Vec<JobView> {
-    if map.cluster_version >= DATA_JOBS_SINCE.0
-        && let Ok(Ok(statuses)) = timeout(JOBS_TIMEOUT, client.jobs()).await
-    {
-        return statuses.iter().map(JobView::from).collect();
-    }
-    Vec::new()
+async fn list_jobs(client: &Client) -> Vec<JobView> {
+    let Ok(Ok(statuses)) = timeout(JOBS_TIMEOUT, client.jobs()).await else { return Vec::new() };
+    statuses.iter().map(JobView::from).collect()
 }
 
 fn failure(error: &Error) -> Event {

@@ -8,7 +8,7 @@ pub enum Screen {
     Overview,
     Ring,
     Shards,
-    #[value(name = "activity", alias = "migrations")]
+    #[value(name = "activity")]
     Migrations,
     Nodes,
     Charts,

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use nodenomad_client::Client;
 use nodenomad_model::id::{NodeId, ShardId, format_nodes};
-use nodenomad_model::version::SHARD_RECOVERY_SINCE;
 use nodenomad_model::wording::counted;
 
 use super::cluster::Health;
@@ -43,9 +42,6 @@ pub async fn quorum_loss(client: &Client, probe: &Probe) -> Option<(String, Stri
         let subject = counted(shards.len(), "shard has", "shards have");
         format!("{subject} no quorum: too many replicas are set aside or on removed nodes")
     });
-    if client.cluster_version().await.is_ok_and(|version| version < Some(SHARD_RECOVERY_SINCE)) {
-        return Some((cause, probe::RECOVER_HINT.to_owned()));
-    }
     let mut command = "nomad shard recover".to_owned();
     if shards.len() <= HINTED_SHARDS_MAX {
         command.extend(shards.iter().map(|shard| format!(" {shard}")));

@@ -1,8 +1,7 @@
 //! Collects the members' reports for the rule of [`nodenomad_model::can_stop`], and formats its result.
 //!
 //! Every member is queried directly, and sends new heartbeats before it responds. The reports therefore show a failure
-//! that is too recent for `status`, and need no quorum. A node of release 0.3.0 returns only its status, whose round
-//! trips stand in for the heartbeats.
+//! that is too recent for `status`, and need no quorum.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +17,7 @@ use nodenomad_net::trailer::{StopEvidence, StopEvidenceRequest};
 use nodenomad_net::wire::request::Extension;
 use nodenomad_net::wire::{NodeStatus, ReplicaStatus};
 
-use super::links::{NO_RESPONSE_US, REFRESH_TIMEOUT};
+use super::links::REFRESH_TIMEOUT;
 use super::probe::{self, Probe};
 
 /// How long a member has to respond.
@@ -28,18 +27,11 @@ pub const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// At most this many shards are named for one cause.
 const NAMED_MAX: usize = 6;
 
-/// The input of the rule, and its limits.
-pub struct Reports {
-    pub snapshot: Snapshot,
-    /// The members whose release sends no heartbeats on demand.
-    pub released: Vec<NodeId>,
-}
-
 /// Requests a report from every member.
 ///
 /// # Errors
 /// Fails if no member returns its status.
-pub async fn fetch(client: &Client) -> Result<Reports, Error> {
+pub async fn fetch(client: &Client) -> Result<Snapshot, Error> {
     // The cached map is good enough if no newer one arrives in time, because the leaders report their voters.
     let _ = tokio::time::timeout(REFRESH_TIMEOUT, client.refresh()).await;
     let extension = Extension::StopEvidence(StopEvidenceRequest {});
@@ -53,11 +45,11 @@ pub async fn fetch(client: &Client) -> Result<Reports, Error> {
         let voters = voters.map(|voter| Voter { replica: voter.replica, node: voter.node }).collect();
         mapped.insert(route.shard, ShardReport { leader_index: None, voter_sets: vec![voters] });
     }
-    Ok(reports(&probe, mapped))
+    Ok(snapshot(&probe, mapped))
 }
 
 /// `shards` has the voters according to the shard map. The membership of a shard's leader replaces them.
-fn reports(probe: &Probe, mut shards: BTreeMap<ShardId, ShardReport>) -> Reports {
+fn snapshot(probe: &Probe, mut shards: BTreeMap<ShardId, ShardReport>) -> Snapshot {
     let replicas = probe.statuses.values().flat_map(|status| &status.replicas);
     // A leader that has noticed the loss of its quorum keeps its state, but names no leader.
     let mut leaders: Vec<&ReplicaStatus> =
@@ -75,10 +67,11 @@ fn reports(probe: &Probe, mut shards: BTreeMap<ShardId, ShardReport>) -> Reports
             shard.voter_sets.push(target.voters.iter().map(voter).collect());
         }
     }
-    let nodes =
-        probe.statuses.iter().map(|(id, status)| (*id, node_report(status, probe.stop_evidence.get(id))));
-    let released = probe.statuses.keys().copied().filter(|node| !probe.stop_evidence.contains_key(node));
-    Reports { snapshot: Snapshot { nodes: nodes.collect(), shards }, released: released.collect() }
+    let nodes = probe
+        .statuses
+        .iter()
+        .filter_map(|(id, status)| Some((*id, node_report(status, probe.stop_evidence.get(id)?))));
+    Snapshot { nodes: nodes.collect(), shards }
 }
 
 fn voter(member: &Member) -> Voter {
@@ -92,11 +85,7 @@ fn voter_sets(membership: &Membership) -> Vec<Vec<Voter>> {
     membership.configs.iter().map(voters).collect()
 }
 
-fn node_report(status: &NodeStatus, evidence: Option<&StopEvidence>) -> NodeReport {
-    let responsive = status.links.iter().filter(|link| link.round_trip_us < NO_RESPONSE_US);
-    let released =
-        StopEvidence { reached: responsive.map(|link| link.node).collect(), ..StopEvidence::default() };
-    let evidence = evidence.unwrap_or(&released);
+fn node_report(status: &NodeStatus, evidence: &StopEvidence) -> NodeReport {
     let intent = if evidence.is_stopping || status.condition() == NodeCondition::Leaving {
         Intent::Stopping
     } else if evidence.is_waiting {
@@ -137,9 +126,8 @@ pub fn causes(blocking: &[BlockingShard]) -> Vec<String> {
 mod tests {
     use super::*;
     use nodenomad_model::can_stop::check;
-    use nodenomad_net::wire::Link;
 
-    /// The status of a voter of s1, which n1 leads. Only the link between n1 and n3 is down.
+    /// The status of a voter of s1, which n1 leads.
     fn status(node: u64) -> NodeStatus {
         let membership = Membership {
             log_id: None,
@@ -154,35 +142,26 @@ mod tests {
             membership: Some(membership),
             ..ReplicaStatus::default()
         };
-        let link =
-            |to: u64| Link { node: to, round_trip_us: if node * to == 3 { NO_RESPONSE_US } else { 300 } };
-        NodeStatus {
-            node,
-            replicas: vec![replica],
-            links: (1..=3).map(link).collect(),
-            ..NodeStatus::default()
-        }
+        NodeStatus { node, replicas: vec![replica], ..NodeStatus::default() }
     }
 
     #[test]
-    fn round_trips_stand_in_for_the_heartbeats_of_a_released_node() {
+    fn heartbeats_and_marked_replicas_decide() {
         let statuses = (1..=3).map(|node| (NodeId(node), status(node))).collect();
         let mut probe = Probe { statuses, ..Probe::default() };
-        let old = reports(&probe, BTreeMap::new());
-        assert_eq!(old.released, [1, 2, 3].map(NodeId));
-        assert!(check(&old.snapshot, &[NodeId(1)]).is_empty());
-        assert_eq!(causes(&check(&old.snapshot, &[NodeId(2)])), ["s1: the link between n1 and n3 is down"]);
+        for (node, reached) in [(1, vec![2]), (2, vec![1, 3]), (3, vec![2])] {
+            probe.stop_evidence.insert(NodeId(node), StopEvidence { reached, ..StopEvidence::default() });
+        }
+        let blocked =
+            |probe: &Probe, node: u64| causes(&check(&snapshot(probe, BTreeMap::new()), &[NodeId(node)]));
+        assert!(blocked(&probe, 1).is_empty());
+        assert_eq!(blocked(&probe, 2), ["s1: the link between n1 and n3 is down"]);
 
-        probe
-            .stop_evidence
-            .insert(NodeId(3), StopEvidence { reached: vec![1, 2], ..StopEvidence::default() });
-        let mixed = reports(&probe, BTreeMap::new());
-        assert_eq!(mixed.released, [1, 2].map(NodeId));
-        assert!(check(&mixed.snapshot, &[NodeId(2)]).is_empty(), "new heartbeats outweigh round trips");
+        probe.stop_evidence.get_mut(&NodeId(3)).unwrap().reached.push(1);
+        assert!(blocked(&probe, 2).is_empty());
 
         probe.stop_evidence.get_mut(&NodeId(3)).unwrap().marked_replicas.push(3);
-        let marked = reports(&probe, BTreeMap::new());
-        assert_eq!(causes(&check(&marked.snapshot, &[NodeId(2)])), ["s1: n3 has no working replica"]);
+        assert_eq!(blocked(&probe, 2), ["s1: n3 has no working replica"]);
     }
 
     #[test]

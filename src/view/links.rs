@@ -17,8 +17,6 @@ use super::probe;
 
 /// How long [`fetch`] waits for a newer list of members.
 pub(crate) const REFRESH_TIMEOUT: Duration = Duration::from_millis(700);
-/// The round trip that a node of release 0.3.0 reports for a peer that does not respond, in microseconds.
-pub(crate) const NO_RESPONSE_US: u64 = 400_000;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct LinkMatrix {
@@ -47,7 +45,7 @@ pub struct LinkView {
 pub enum LinkState {
     Up,
     Down,
-    /// The node has not reported, or it runs release 0.3.0 and has not measured this link.
+    /// The node has not reported.
     Unknown,
 }
 
@@ -92,11 +90,10 @@ impl LinkMatrix {
                 let losses = lossy.get(&to).copied();
                 let down_ms = losses.filter(|link| link.is_down).map(|link| link.for_ms);
                 let round_trip_us = round_trips.get(&to).copied();
-                let state = match (observed, round_trip_us) {
-                    _ if down_ms.is_some() => LinkState::Down,
-                    (None, None) => LinkState::Unknown,
-                    (None, Some(NO_RESPONSE_US..)) => LinkState::Down,
-                    _ => LinkState::Up,
+                let state = match (status, down_ms) {
+                    (None, _) => LinkState::Unknown,
+                    (_, Some(_)) => LinkState::Down,
+                    (_, None) => LinkState::Up,
                 };
                 links.push(LinkView {
                     from,
@@ -146,22 +143,22 @@ mod tests {
     use nodenomad_net::wire::Link;
 
     #[test]
-    fn rows_of_current_released_and_silent_nodes() {
+    fn rows_of_reporting_and_silent_nodes() {
         let status = |node: u64, links: [(u64, u64); 2]| NodeStatus {
             node,
             links: links.map(|(node, round_trip_us)| Link { node, round_trip_us }).into(),
             ..NodeStatus::default()
         };
-        let current = status(1, [(2, 300), (3, NO_RESPONSE_US)]);
-        let released = status(2, [(1, 200), (3, NO_RESPONSE_US)]);
+        let first = status(1, [(2, 300), (3, 400_000)]);
+        let second = status(2, [(1, 200), (3, 500)]);
         let down = LinkEvidence { node: 3, is_down: true, for_ms: 2000, lost: 4, cause: "why".to_owned() };
         let evidence = [
             NodeEvidence { node: 1, links: vec![down], ..NodeEvidence::default() },
             NodeEvidence { node: 3, ..NodeEvidence::default() },
         ];
-        let matrix = LinkMatrix::new(vec![3, 1, 2], &[&current, &released], &evidence);
+        let matrix = LinkMatrix::new(vec![3, 1, 2], &[&first, &second], &evidence);
         let states: Vec<&str> = matrix.links.iter().map(|link| link.state.word()).collect();
-        assert_eq!(states, ["up", "down", "up", "down", "unknown", "unknown"]);
+        assert_eq!(states, ["up", "down", "up", "up", "unknown", "unknown"]);
         let expected = serde_json::json!({
             "from": 1, "to": 3, "state": "down", "round_trip_us": null, "lost": 4, "down_ms": 2000, "cause": "why"
         });

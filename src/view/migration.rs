@@ -95,9 +95,8 @@ impl MigrationView {
             target: status.target_node,
             stage,
             state,
-            // A meta leader of release 0.4.0 can start the verify stage long before the copy is complete.
             bytes_done: match stage {
-                Stage::Prepare | Stage::Transfer | Stage::Verify => status.bytes_done.min(status.bytes_total),
+                Stage::Prepare | Stage::Transfer => status.bytes_done.min(status.bytes_total),
                 _ => status.bytes_total,
             },
             bytes_total: status.bytes_total,
@@ -288,10 +287,9 @@ mod tests {
     }
 
     #[test]
-    fn the_copy_is_complete_after_the_verification() {
+    fn the_copy_is_complete_after_the_transfer() {
         assert_eq!(view("transfer", "running").progress_text(), "30.0 MiB of 120.0 MiB");
-        assert_eq!(view("verify", "paused").progress_text(), "30.0 MiB of 120.0 MiB");
-        assert_eq!(view("update", "running").progress_text(), "120.0 MiB of 120.0 MiB");
+        assert_eq!(view("verify", "paused").progress_text(), "120.0 MiB of 120.0 MiB");
     }
 
     #[test]

@@ -3,9 +3,6 @@
 //! The meta leader normally supplies everything, after a quorum has confirmed its leadership. Otherwise the members' own
 //! reports are the result, together with the client's shard map. [`observe`] makes that choice for every interface,
 //! and [`LeaderWait`] says how long it waits for the leader.
-//!
-//! A node of release 0.3.0 reports without a confirmation, but confirms its leadership before it returns the newest map.
-//! Fetching that map first therefore directs the client to the leader of the majority.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -118,11 +115,7 @@ pub async fn after_probe(client: &Client, probe: Probe) -> Result<ViewModel, Err
     if !probe.has_meta_majority(client) || probe.is_leader_out_of_reach(client) {
         return from_members(client, probe, None);
     }
-    let confirmed = async {
-        client.newest_map().await?;
-        from_leader(client).await
-    };
-    match observe(client, LeaderWait::UntilTimeout, Box::pin(confirmed)).await? {
+    match observe(client, LeaderWait::UntilTimeout, Box::pin(from_leader(client))).await? {
         Observed::Leader(model) => Ok(model),
         Observed::Members(probe) => from_members(client, probe, None),
     }

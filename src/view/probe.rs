@@ -1,5 +1,5 @@
 //! Queries each member directly, for what the leader of the meta shard cannot report: that there is no such leader,
-//! or status fields that its release does not know.
+//! or what has happened since the member's last report.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

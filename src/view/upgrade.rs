@@ -53,7 +53,7 @@ async fn fetch_metadata(client: &Client) -> Result<ShardMap, Error> {
 
 /// Returns the versions that each member supports, and the stage of the upgrade.
 ///
-/// The members are asked directly, because a meta leader of release 0.1.0 does not record their versions. The
+/// The members are asked directly, because the metadata lags behind a node that has just been rolled back. The
 /// metadata stands in for a member that does not respond.
 async fn supported(client: &Client, map: &ShardMap) -> (BTreeMap<NodeId, VersionRange>, UpgradeStage) {
     let statuses = probe::members(client).await.statuses;
@@ -68,8 +68,8 @@ async fn supported(client: &Client, map: &ShardMap) -> (BTreeMap<NodeId, Version
     (ranges, stage)
 }
 
-/// Why the upgrade cannot be finished, if some member does not support the next version. The client checks this
-/// too, because the meta leader may run a release that predates upgrades.
+/// Why the upgrade cannot be finished, if some member does not support the next version. The meta leader checks
+/// only the metadata.
 pub async fn obstacle(client: &Client) -> Result<Option<String>, Error> {
     Ok(match supported(client, &fetch_metadata(client).await?).await {
         (_, UpgradeStage::Lacking { next, members }) => {

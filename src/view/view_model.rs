@@ -469,17 +469,9 @@ impl NodeRow {
             && let state = certificate_severity(ms, self.certificate_life_ms)
             && state > Severity::Good
         {
-            let ends = format!("{id}: certificate expires in {}", humanize::short_duration(ms));
-            match self.certificate_life_ms {
-                // The node runs the first release, which does not renew certificates.
-                0 => add_message(Topic::Certificate(id), state, ends, "nomad upgrade".to_owned()),
-                _ => add_message(
-                    Topic::Certificate(id),
-                    state,
-                    format!("{ends} and was not renewed; see the node's log"),
-                    why.clone(),
-                ),
-            }
+            let left = humanize::short_duration(ms);
+            let text = format!("{id}: certificate expires in {left} and was not renewed; see the node's log");
+            add_message(Topic::Certificate(id), state, text, why.clone());
         }
         let OutboxStatus { pending, copies, oldest_ms, lost, .. } = self.outbox;
         if lost > 0 {

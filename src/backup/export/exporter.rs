@@ -6,7 +6,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-use super::definitions::{current_catalog, merge_function, require_version};
+use super::definitions::merge_function;
 use super::framing::{LINE_MAX_BYTES, Totals};
 use super::key_reader::KeyReader;
 use super::record::{Record, exported_range};
@@ -33,7 +33,7 @@ pub struct ExportOptions {
 
 /// An export in progress.
 pub struct Export {
-    /// The definitions that the export omits, or takes from another time.
+    /// The definitions that the export omits.
     pub warnings: Vec<String>,
     client: Client,
     /// The header and the definitions that have not been returned yet.
@@ -50,12 +50,10 @@ impl Export {
     pub async fn start(client: &Client, options: ExportOptions) -> Result<Export, Error> {
         let ExportOptions { prefix, at, exec, rng } = options;
         let range = exported_range(&prefix)?;
-        require_version(client).await?;
         client.require_permissions(&[Verb::Read], &range).await?;
         // A hold needs the permission to read all keys. Without one, the export may still finish in time.
         let name = format!("export-{:016x}", rng.number());
         let guard = HistoryHoldGuard::acquire(client, exec, name.clone()).await.ok();
-        let is_past = at.is_some();
         let at = match at {
             Some(at) => at,
             // Of all shards even with a prefix, because the definitions are in the meta shard.
@@ -70,14 +68,7 @@ impl Export {
             totals: Some(Totals::default()),
             hold: guard.map(|guard| (name, guard)),
         };
-        let catalog = match Catalog::read(client, Some(at)).await? {
-            Some(catalog) => catalog,
-            None => {
-                let warning = "the export has the current definitions, because a node runs an older release";
-                export.warnings.extend(is_past.then(|| warning.to_owned()));
-                current_catalog(client).await?
-            }
-        };
+        let catalog = Catalog::read(client, Some(at)).await?;
         export.add_definitions(&catalog, &range).await?;
         if prefix.is_empty() {
             let found = client.snapshot(at).get_many(&[catalog_key()]).await?;

@@ -2,7 +2,7 @@
 //!
 //! An import only adds definitions. Those that the cluster already has stay, so a repeated import plans the rest.
 
-use super::definitions::{current_catalog, merge_function, require_version};
+use super::definitions::merge_function;
 use super::record::Record;
 use crate::catalog::{Catalog, Definition, DefinitionChanges, compare};
 use crate::functions::StoredFunctions;
@@ -18,7 +18,7 @@ pub struct ImportPlan {
     pub spans: Plan,
     /// The keys of the schemas and graphs that both the export and the cluster have.
     pub shared_schemas: Vec<KeyRange>,
-    /// Describes the definitions that are not imported, and the default TTLs that could apply.
+    /// Describes the definitions that are not imported.
     pub warnings: Vec<String>,
     range: KeyRange,
     has_definitions: bool,
@@ -34,7 +34,6 @@ impl ImportPlan {
         range: KeyRange,
         definitions: Vec<Record>,
     ) -> Result<ImportPlan, Error> {
-        require_version(client).await?;
         let has_definitions = !definitions.is_empty();
         let mut verbs = vec![Verb::Read, Verb::Write];
         verbs.extend(has_definitions.then_some(Verb::Config));
@@ -68,13 +67,11 @@ impl ImportPlan {
             }
         }
         plan.add_catalog(client, &wanted).await?;
-        plan.changes.require_version(client).await?;
-        plan.warnings.extend(plan.changes.default_ttl_warning(client, &plan.range).await?);
         Ok(plan)
     }
 
     async fn add_catalog(&mut self, client: &Client, wanted: &Catalog) -> Result<(), Error> {
-        let current = current_catalog(client).await?;
+        let current = Catalog::read(client, None).await?;
         let missing = compare(wanted, &current, &self.range, false);
         for definition in &wanted.0 {
             if current.0.contains(definition) {

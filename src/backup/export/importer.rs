@@ -166,9 +166,6 @@ impl Import {
             self.expired += u64::from(!record.has_more());
             return Ok(false);
         }
-        if record.has_expiring_fields() {
-            Box::pin(self.client.require_field_expiry()).await?;
-        }
         let plan = self.plan.as_ref().expect("keys are imported after planning");
         let span =
             plan.spans.span_of(&record.key).expect("the decoder accepts only keys in the planned range");

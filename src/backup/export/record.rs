@@ -206,10 +206,6 @@ impl KeyRecord {
         matches!(self.content, Content::Elements { more: true, .. })
     }
 
-    pub fn has_expiring_fields(&self) -> bool {
-        self.field_expiries().next().is_some()
-    }
-
     pub(super) fn field_expiries(&self) -> impl Iterator<Item = u64> {
         let elements =
             if let Content::Elements { elements, .. } = &self.content { &elements[..] } else { &[] };

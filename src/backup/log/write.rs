@@ -10,8 +10,8 @@
 //! those of that backup. After a change, the writer logs all keys on disk and creates a new backup. Otherwise a backup
 //! that has a key could be followed by a log that lacks its changes.
 //!
-//! From cluster version 4 on, each segment also has the changes of the catalog ([`crate::catalog_rows`]). They apply only
-//! to a backup that has a catalog, so the writer creates a backup if the newest one has less of it than the log.
+//! Each segment also has the changes of the catalog ([`crate::catalog_rows`]). They apply only to a backup that has a
+//! catalog, so the writer creates a backup if the newest one has less of it than the log.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -167,10 +167,7 @@ impl LogWriter {
     async fn resume_points(&self) -> Result<Vec<Timestamp>, BackupError> {
         let Some(newest) = self.backups().await?.pop() else { return Ok(Vec::new()) };
         let Some(at) = self.base_timestamp(&newest).await? else { return Ok(Vec::new()) };
-        let recovered_at = match self.client.has_jobs().await? {
-            true => Timestamp(self.client.catalog_rows(None).await?.map_or(0, |reply| reply.recovered_at)),
-            false => Timestamp::ZERO,
-        };
+        let recovered_at = Timestamp(self.client.catalog_rows(None).await?.recovered_at);
         if at <= recovered_at {
             // Until the new backup exists, the end of the abandoned history must not pass for the cluster's state.
             self.log.set_last_change(recovered_at).await?;
@@ -204,7 +201,7 @@ impl LogWriter {
             Err(BackupError::Damaged { .. }) => return Ok(false),
             manifest => manifest?.catalog,
         };
-        let Some(saved) = saved else { return Ok(self.client.has_jobs().await?) };
+        let Some(saved) = saved else { return Ok(true) };
         // The timestamp zero selects the present.
         let current =
             CatalogRows::read(&self.client, Timestamp::ZERO, self.log.repository.encrypted_location())
@@ -276,7 +273,6 @@ impl LogWriter {
     ) -> Result<Infallible, BackupError> {
         let (mut ends_at, mut read_at) = (Instant::now(), Instant::now());
         let mut migrations = MigrationLog::default();
-        let mut has_catalog = self.client.has_jobs().await?;
         loop {
             let file = LogFile {
                 after: upto,
@@ -302,18 +298,10 @@ impl LogWriter {
                     break;
                 }
             }
-            // Checked after `upto` was chosen, so that no segment that follows a backup with a catalog lacks its changes.
-            if !has_catalog && self.client.has_jobs().await? {
-                has_catalog = true;
-                classes.changed.notify_one();
-            }
-            if has_catalog {
-                let encrypted_location = self.log.repository.encrypted_location();
-                let mut versions =
-                    read_versions(&self.client, (file.after, upto), encrypted_location).await?;
-                migrations.append(&self.client, (file.after, upto), &mut versions).await?;
-                open.rows.append(&mut versions);
-            }
+            let encrypted_location = self.log.repository.encrypted_location();
+            let mut versions = read_versions(&self.client, (file.after, upto), encrypted_location).await?;
+            migrations.append(&self.client, (file.after, upto), &mut versions).await?;
+            open.rows.append(&mut versions);
             open.flush(Some(upto)).await;
         }
     }

@@ -26,17 +26,12 @@ pub(super) struct AccountChanges {
 
 impl AccountChanges {
     /// Selects the settings that the backup's cluster had changed, as far as this cluster accepts them.
-    pub fn plan_settings(&mut self, saved: &CatalogRows, has_jobs: bool, warnings: &mut Vec<String>) {
+    pub fn plan_settings(&mut self, saved: &CatalogRows, warnings: &mut Vec<String>) {
         for (key, value) in &saved.rows {
             let Some(SystemKey::Config(name)) = SystemKey::parse(key) else { continue };
             let value = String::from_utf8_lossy(value).into_owned();
-            let checked = config::setting(&name).and_then(|it| it.parse(&value).map(|_| it.is_added()));
+            let checked = config::setting(&name).and_then(|it| it.parse(&value));
             match checked {
-                Ok(true) if !has_jobs => {
-                    warnings.push(format!(
-                        "the setting {name} is not restored, because it needs cluster version 4"
-                    ));
-                }
                 Ok(_) => self.settings.push(ConfigSet { name, value, ..ConfigSet::default() }),
                 Err(error) => warnings.push(format!("the setting {name} is not restored: {error}")),
             }
@@ -48,7 +43,6 @@ impl AccountChanges {
         &mut self,
         client: &Client,
         saved: &CatalogRows,
-        has_jobs: bool,
         warnings: &mut Vec<String>,
     ) -> Result<(), Error> {
         let current = send(client, Body::List(AccessList {})).await?;
@@ -63,8 +57,7 @@ impl AccountChanges {
                     self.plan_role(client, RoleRecord::decode(value.clone()).map_err(damaged)?, &current)?;
                 }
                 Some(SystemKey::User(_)) => users.push(UserRecord::decode(value.clone()).map_err(damaged)?),
-                // An earlier cluster version would add the user without them.
-                Some(SystemKey::Credential(_)) if has_jobs => {
+                Some(SystemKey::Credential(_)) => {
                     let credential = CredentialRecord::decode(value.clone()).map_err(damaged)?;
                     if !credential.is_expired(now_ms) {
                         credentials.entry(credential.user.clone()).or_default().push(credential);

@@ -96,7 +96,7 @@ impl RestoreJob {
             }
         }
 
-        let current = Catalog::current(&self.client).await?;
+        let current = Catalog::read(&self.client, None).await?;
         let staying =
             Catalog(current.0.iter().filter(|it| !(replaces && it.is_inside(&target))).cloned().collect());
         let is_kept = |it: &Definition| selected == target && current.0.contains(it);
@@ -114,7 +114,6 @@ impl RestoreJob {
         let translation = Translation { from, to, current: &current, staying: &staying, narrows, is_current };
         let wanted = translation.apply(&saved, warnings);
         let mut changes = compare(&wanted, &current, &target, replaces);
-        changes.require_version(&self.client).await?;
         if self.overwrite && may_read {
             self.omit_occupied_views(&mut changes, warnings).await?;
         }
@@ -236,16 +235,15 @@ impl RestoreJob {
         current: &Classes,
         may_configure: bool,
     ) -> Result<Vec<PrefixClass>, Error> {
-        let has_jobs = self.client.has_jobs().await?;
         // The dry run of a class that is late in any case could warn of a merge function that is not restored yet.
-        let hindering = changes.late_classes(current, &[], has_jobs);
+        let hindering = changes.late_classes(current, &[]);
         let mut refused = Vec::new();
         for owner in changes.missing_classes(current) {
             if !(hindering.contains(&owner) || may_configure && accepts(&self.client, &owner).await?) {
                 refused.push(owner);
             }
         }
-        let late = changes.late_classes(current, &refused, has_jobs);
+        let late = changes.late_classes(current, &refused);
         changes.create.retain(|it| it.as_class().is_none_or(|class| !late.contains(class)));
         Ok(late)
     }

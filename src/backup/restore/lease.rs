@@ -30,9 +30,6 @@ impl RestoreJob {
     /// Waits until the lease of each interrupted restore of these keys has ended, and calls `on_wait` with its job. A
     /// restore that is still running afterwards makes [`RestoreJob::plan`] fail.
     pub async fn wait_for_earlier_restores(&self, mut on_wait: impl FnMut(u64)) -> Result<(), Error> {
-        if !self.client.has_jobs().await? {
-            return Ok(());
-        }
         let target = self.mapping.target()?;
         let deadline = Instant::now() + WAIT_TIMEOUT;
         for status in self.client.jobs().await? {

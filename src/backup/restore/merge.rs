@@ -297,9 +297,6 @@ impl Merge<'_> {
             writes.put(&target, value, row.kind, row.expires_at_ms);
             return Ok(());
         };
-        if super::is_hash_with_expiring_fields(&row) {
-            Box::pin(self.job.client.require_field_expiry()).await?;
-        }
         let mut copy = CollectionCopy::new(&self.job.client, target.clone(), &pages.rng);
         if has_pages(&row) {
             let own = row.key.pages(head.generation);

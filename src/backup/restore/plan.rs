@@ -1,15 +1,14 @@
 //! The checks before the first write of a restore: permissions, and whether the target's definitions accept the keys.
 //!
 //! The backup is read in advance only for the key ranges that have a unique field, a size limit, the memory tier,
-//! available writes, or a schema or view that the backup does not have there. A cluster below version 4 reads all
-//! selected keys of another cluster's backup, because they can include hashes with expiring fields.
+//! available writes, or a schema or view that the backup does not have there.
 
 use super::accounts::AccountChanges;
 use super::definitions::{DefinitionOptions, DefinitionPlan};
 use super::lost_writes::LostWrites;
 use super::merge::{Merge, Merged};
 use super::span_rows::SpanRows;
-use super::{RestoreJob, RestoreProgress, Source, is_hash_with_expiring_fields};
+use super::{RestoreJob, RestoreProgress, Source};
 use crate::catalog::{Definition, DefinitionChanges};
 use crate::conflicts::{Resolver, after_early_changes};
 use crate::cursor::RowCursor;
@@ -29,7 +28,6 @@ use nodenomad_model::lock;
 use nodenomad_model::reason;
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::{FIELD_EXPIRY_SINCE, HISTORY_CUTS_SINCE, RESTORE_CHOICE_SINCE};
 use nodenomad_model::wording::counted;
 
 /// What a restore does beyond writing the keys and creating the missing definitions.
@@ -50,7 +48,7 @@ pub struct RestoreOptions {
 /// Whether other writers of the target are refused during the restore.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Freeze {
-    /// If the target must be empty, and the cluster version and the user's permissions allow it.
+    /// If the target must be empty, and the user's permissions allow it.
     #[default]
     IfEmpty,
     Always,
@@ -71,8 +69,7 @@ pub struct RestorePlan {
     pub(super) skipped: Vec<KeyRange>,
     /// The ranges with available writes. They already have the backup's rows.
     pub(super) unchanged: Vec<KeyRange>,
-    /// `None` below cluster version 4.
-    pub(super) job: Option<JobRequest>,
+    pub(super) job: JobRequest,
     pub(super) options: RestoreOptions,
     pub(super) lost: LostWrites,
     pub(super) freezes: bool,
@@ -111,30 +108,21 @@ impl RestoreJob {
         self.client.require_permissions(verbs, &target).await?;
         let may_read = self.is_allowed(Verb::Read, &target).await?;
         let may_configure = self.is_allowed(Verb::Config, &target).await?;
-        let has_jobs = self.client.has_jobs().await?;
         let freezes = match options.freeze {
             // A freeze would include the keys between the selected ranges.
-            Freeze::IfEmpty => {
-                has_jobs && may_read && may_configure && !self.overwrite && choice.covers(&target)
-            }
-            Freeze::Always if !has_jobs => {
-                return Err(self.client.refusal("a freeze needs cluster version 4".to_owned()).into());
-            }
+            Freeze::IfEmpty => may_read && may_configure && !self.overwrite && choice.covers(&target),
             Freeze::Always => true,
             Freeze::Never => false,
         };
-        let details = match self.client.has_version(HISTORY_CUTS_SINCE).await? {
-            true => self.cut_details(source, options),
-            false => RestoreBackup::default(),
-        };
+        let details = self.cut_details(source, options);
         let restore = RestoreBackup { range: Some(Range::new(&target)), freeze: freezes, ..details };
         let request = JobRequest {
             kind: Some(JobKind::RestoreBackup(restore)),
-            choice: self.client.has_version(RESTORE_CHOICE_SINCE).await?.then_some(choice),
+            choice: Some(choice),
             ..JobRequest::default()
         };
-        let mut planned = if has_jobs { Some(self.client.plan_job(&request).await?) } else { None };
-        if let Some(other) = planned.as_mut().and_then(|it| it.superseded.pop()) {
+        let mut planned = self.client.plan_job(&request).await?;
+        if let Some(other) = planned.superseded.pop() {
             let id = other.job.unwrap_or_default().id;
             let message =
                 reason::fill(reason::RESERVED, &[&id, &"unfinished", &"resume, cancel or forget it"]);
@@ -142,13 +130,11 @@ impl RestoreJob {
         }
         let replaces = options.replace_definitions;
         let mut warnings = Vec::new();
-        let cut_ranges = planned.map(|it| it.cut_ranges).unwrap_or_default();
-        let lost = Box::pin(self.plan_lost_writes(source, &cut_ranges, &mut warnings)).await?;
-        let accounts = self.plan_accounts(source, options, has_jobs, &mut warnings).await?;
+        let lost = Box::pin(self.plan_lost_writes(source, &planned.cut_ranges, &mut warnings)).await?;
+        let accounts = self.plan_accounts(source, options, &mut warnings).await?;
         let definition_options = DefinitionOptions { replaces, may_configure, may_read };
         let definitions = self.plan_definitions(source, definition_options, &mut warnings).await?;
         self.client.require_permissions(needed_verbs(&definitions, replaces), &target).await?;
-        warnings.extend(definitions.changes.default_ttl_warning(&self.client, &target).await?);
         let mut plan = RestorePlan {
             warnings,
             displaced: 0,
@@ -158,7 +144,7 @@ impl RestoreJob {
             definitions,
             accounts,
             unchanged: Vec::new(),
-            job: has_jobs.then_some(request),
+            job: request,
             options,
             freezes,
             may_read,
@@ -177,7 +163,6 @@ impl RestoreJob {
             Box::pin(self.check_unique(source, &plan)).await?;
         }
         self.count_displaced(source, &mut plan).await?;
-        self.check_field_expiry(source).await?;
         Ok(plan)
     }
 
@@ -236,32 +221,10 @@ impl RestoreJob {
         Ok(())
     }
 
-    /// Refuses the first hash with expiring fields, if some nodes may be unable to read it.
-    async fn check_field_expiry(&self, source: Source<'_>) -> Result<(), BackupError> {
-        // A cluster's version never falls, and only the backups of version 4 have a catalog.
-        let is_own =
-            source.manifest.cluster == self.client.map().cluster_id && source.manifest.catalog.is_none();
-        if is_own || self.client.has_version(FIELD_EXPIRY_SINCE).await? {
-            return Ok(());
-        }
-        let mut rows = self.span_rows(source, &self.mapping.target()?)?;
-        while let Some(found) = rows.next().await? {
-            if let Some(row) = found.into_iter().find(is_hash_with_expiring_fields) {
-                let name = row.key.name().escape_ascii();
-                let message = format!(
-                    "the hash {name} has expiring fields, which need cluster version 4; see nomad upgrade"
-                );
-                return Err(self.client.refusal(message).into());
-            }
-        }
-        Ok(())
-    }
-
     async fn plan_accounts(
         &self,
         source: Source<'_>,
         options: RestoreOptions,
-        has_jobs: bool,
         warnings: &mut Vec<String>,
     ) -> Result<AccountChanges, BackupError> {
         let mut accounts = AccountChanges::default();
@@ -276,10 +239,10 @@ impl RestoreJob {
         };
         if options.settings {
             self.client.require_permissions(&[Verb::Config], &KeyRange::user()).await?;
-            accounts.plan_settings(&saved, has_jobs, warnings);
+            accounts.plan_settings(&saved, warnings);
         }
         if options.users {
-            accounts.plan_users(&self.client, &saved, has_jobs, warnings).await?;
+            accounts.plan_users(&self.client, &saved, warnings).await?;
         }
         Ok(accounts)
     }

@@ -28,7 +28,7 @@ use nodenomad_client::schema::Phase;
 use nodenomad_client::{Effects, Error, StoredRow};
 use nodenomad_model::access::Verb;
 use nodenomad_model::collection::field_expiry::first_expiry_ms;
-use nodenomad_model::data_job::{JobRequest, OnConflict, RestoreReport};
+use nodenomad_model::data_job::{OnConflict, RestoreReport};
 use nodenomad_model::key::Key;
 use nodenomad_model::row::RowKind;
 use nodenomad_model::wording::counted;
@@ -41,7 +41,7 @@ pub struct RestoreOutcome {
     pub warnings: Vec<String>,
     /// Whether a second pass has found every row in the cluster.
     pub is_verified: bool,
-    /// `None` below cluster version 4.
+    /// `None` for a dry run.
     pub job: Option<u64>,
 }
 
@@ -114,10 +114,7 @@ impl RestoreJob {
     }
 
     async fn all_steps(&self, run: &RestoreRun<'_>) -> Result<RestoreOutcome, BackupError> {
-        let mut outcome = match &run.plan.job {
-            Some(request) => Box::pin(self.restore_as_job(run, request)).await?,
-            None => Box::pin(self.restore_target(run, None)).await?,
-        };
+        let mut outcome = Box::pin(self.restore_as_job(run)).await?;
         // The graph library cannot write for a job.
         let target = self.mapping.target()?;
         let unrepaired = match repair_graphs(&self.client, &target).await {
@@ -137,11 +134,7 @@ impl RestoreJob {
         Ok(outcome)
     }
 
-    async fn restore_as_job(
-        &self,
-        run: &RestoreRun<'_>,
-        request: &JobRequest,
-    ) -> Result<RestoreOutcome, BackupError> {
+    async fn restore_as_job(&self, run: &RestoreRun<'_>) -> Result<RestoreOutcome, BackupError> {
         // The worker of a view deletes its rows, which a freeze would refuse. The newest view can read the older ones.
         for definition in run.plan.definitions.changes.remove.iter().rev() {
             if let Definition::View(view) = definition {
@@ -149,7 +142,7 @@ impl RestoreJob {
                 drop_view(&self.client, &view.name).await?;
             }
         }
-        let lease = Lease::acquire(&self.client, request).await?;
+        let lease = Lease::acquire(&self.client, &run.plan.job).await?;
         (run.on_lease)(&lease);
         let claimed = RestoreJob { client: self.client.for_job(lease.claim), ..self.clone() };
         let work = async {
@@ -157,7 +150,7 @@ impl RestoreJob {
             if run.plan.freezes {
                 self.check_target_empty().await?;
             }
-            claimed.restore_target(run, Some(&lease)).await
+            claimed.restore_target(run, &lease).await
         };
         let result: Result<RestoreOutcome, BackupError> = tokio::select! {
             biased;
@@ -175,7 +168,7 @@ impl RestoreJob {
     async fn restore_target(
         &self,
         run: &RestoreRun<'_>,
-        lease: Option<&Lease>,
+        lease: &Lease,
     ) -> Result<RestoreOutcome, BackupError> {
         let client = &self.client;
         let plan = run.plan;
@@ -240,11 +233,7 @@ impl RestoreJob {
     }
 
     /// Returns a warning unless the cluster has every row.
-    async fn verify(
-        &self,
-        run: &RestoreRun<'_>,
-        lease: Option<&Lease>,
-    ) -> Result<Option<String>, BackupError> {
+    async fn verify(&self, run: &RestoreRun<'_>, lease: &Lease) -> Result<Option<String>, BackupError> {
         if !run.plan.may_read {
             return Ok(Some(
                 "the restore is unverified, because that needs the permission `read`".to_owned(),
@@ -253,7 +242,7 @@ impl RestoreJob {
         let Differences { rows, example: Some(example) } = self.differences(run).await? else {
             return Ok(None);
         };
-        if let Some(lease) = lease.filter(|_| run.plan.freezes) {
+        if run.plan.freezes {
             // Other clients can write once the lease is lost.
             lease.confirm().await?;
             return Err(BackupError::Unverified { rows, example });

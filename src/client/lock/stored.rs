@@ -23,7 +23,7 @@ pub struct LockGrant {
     /// The holder's ID.
     pub holder: String,
     /// The fencing token, which is higher than that of every earlier acquisition, and stays the same across renewals. It
-    /// is zero for a holder that does not use the queue, such as `nomad lock` of release 0.3.0.
+    /// is zero for a holder that does not use the queue, such as a client that writes the lock's key itself.
     pub token: Timestamp,
     /// The value that the holder has published.
     pub value: Bytes,

@@ -13,13 +13,11 @@ use crate::error::Error;
 use crate::kv::Client;
 use crate::range::StoredRow;
 use nodenomad_model::access::Verb;
-use nodenomad_model::version::SCHEMA_KEYWORDS_SINCE;
 use nodenomad_model::wire::{FieldName, SchemaProgress};
 use nodenomad_net::compile_once;
 use nodenomad_net::wire::{SchemaApply, schema_request};
 use nodenomad_schema::{
     Change, Impact, Index, REPLACED_INDEXES_SINCE, RowRole, Schema, StoredSchema, Violation, compare,
-    newer_keyword,
 };
 
 /// Minimum time to wait for a change to come into force.
@@ -171,7 +169,6 @@ impl Client {
     pub async fn plan_schema(&self, text: &str) -> Result<SchemaPlan, SchemaError> {
         let text = Schema::decode_file(text.as_bytes())?;
         let schema = Schema::parse(&text)?;
-        self.require_schema_keywords(&schema.name, &text).await?;
         let current = self.schema(&schema.name).await?;
         let changes = current.as_ref().map(|current| compare(&current.schema, &schema)).unwrap_or_default();
         let mut next = match &current {
@@ -186,14 +183,6 @@ impl Client {
             next.keep_unique_indexes(current, false);
         }
         Ok(SchemaPlan { current, next, changes })
-    }
-
-    /// Fails if some nodes may be unable to parse the text of a schema.
-    #[doc(hidden)]
-    pub async fn require_schema_keywords(&self, name: &str, text: &str) -> Result<(), Error> {
-        let Some(keyword) = newer_keyword(text) else { return Ok(()) };
-        let feature = format!("in the schema {name}, this use of `{keyword}`");
-        self.require_version(&feature, SCHEMA_KEYWORDS_SINCE).await
     }
 
     /// Fails if the change is impossible, or if the existing rows prevent it. Changes nothing.

@@ -3,7 +3,7 @@
 //! | key | value |
 //! |---|---|
 //! | [`Migration::progress_key`] | the number of changed rows in 8 bytes, and the name of the next key |
-//! | its successor | [`Details`]; clients up to release 0.3.0 neither read nor write this row |
+//! | its successor | [`Details`]; missing if a client up to release 0.3.0 has stored the progress |
 //!
 //! After a recovery, a position may be outdated. Such a migration has rows without a position, under another key
 //! ([`cut_key`]), so it counts as unfinished but cannot be continued.
@@ -73,7 +73,7 @@ pub(super) struct Witness {
 #[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnfinishedMigration {
-    /// The assignments and the condition. Empty if a client of release 0.3.0 started the migration.
+    /// The assignments and the condition. Empty if the progress was stored without [`Details`].
     pub description: String,
     /// The number of rows that were changed.
     pub changed: u64,

@@ -60,15 +60,8 @@ impl Client {
         self.get_schemas(SchemaGet { name: name.to_ascii_lowercase(), history, ..SchemaGet::default() }).await
     }
 
-    #[compile_once]
     async fn get_schemas(&self, get: SchemaGet) -> Result<Records, Error> {
-        match self.schema_request(schema_request::Body::Get(get)).await {
-            // While a member runs a release without schemas, the cluster cannot have any.
-            Err(error) if error.cause().is_older_release() => {
-                Ok(Records { schemas: Vec::new(), is_pending: false })
-            }
-            records => records,
-        }
+        self.schema_request(schema_request::Body::Get(get)).await
     }
 
     #[compile_once]
@@ -78,6 +71,7 @@ impl Client {
         let reply = self.admin(admin_request::Body::Schema(SchemaRequest { body: Some(body) })).await?;
         let reply = *reply.schema.unwrap_or_default();
         let parse = |record: SchemaRecord| {
+            // A meta leader of release 0.5.0 puts placeholders into a list.
             let text = if is_list { Schema::real_text(&record.text) } else { record.text.clone() };
             StoredSchema::from_record(SchemaRecord { text, ..record })
         };

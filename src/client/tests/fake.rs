@@ -22,8 +22,10 @@ use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::Version;
 use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::SUPPORTED;
 use nodenomad_model::wire::{self, Outcome, outcome};
 use nodenomad_net::exec::Exec;
+use nodenomad_net::kind;
 use nodenomad_net::rng::Rng;
 use nodenomad_net::rpc::{FrameStream, Service};
 use nodenomad_net::transport::Connection;
@@ -75,7 +77,6 @@ struct ClusterState {
     rng: Rng,
     stamp: u64,
     version: u64,
-    cluster_version: u32,
     shards: BTreeMap<ShardId, Shard>,
     rule: Rule,
     requests: Vec<(u64, Request)>,
@@ -127,7 +128,6 @@ impl FakeCluster {
             rng: Rng::from_seed(1),
             stamp: 1_000,
             version: 1,
-            cluster_version: 0,
             shards: BTreeMap::new(),
             rule: Box::new(|_, _| None),
             requests: Vec::new(),
@@ -172,10 +172,6 @@ impl FakeCluster {
             request::Body::Map(_) => None,
             _ => faults.next(),
         });
-    }
-
-    pub fn set_cluster_version(&self, version: u32) {
-        self.state.lock().cluster_version = version;
     }
 
     pub fn no_hints(&self) {
@@ -305,11 +301,32 @@ impl ClusterState {
         net::MapReply {
             version: self.version,
             cluster_id: "c".to_owned(),
-            cluster_version: self.cluster_version,
+            cluster_version: SUPPORTED.highest.0,
             nodes: (1..=NODES).map(node).collect(),
             shards: self.shards.iter().map(record).collect(),
             ..net::MapReply::default()
         }
+    }
+
+    /// Like [`ClusterState::execute`], but also for shared writes, whose results go to `outcomes`.
+    fn serve(&mut self, node: u64, request: Request, outcomes: &mut Vec<Outcome>) -> reply::Body {
+        let (shard, writes) = match (request.body.unwrap(), request.extension) {
+            (request::Body::Write(own), Some(request::Extension::SharedWrites(shared))) => {
+                (own.shard, shared.writes)
+            }
+            (body, _) => return self.execute(node, body),
+        };
+        for write in writes {
+            match self.execute(node, request::Body::Write(net::WriteRequest { shard, write: Some(write) })) {
+                reply::Body::Write(applied @ Outcome { kind: Some(outcome::Kind::Applied(_)), .. }) => {
+                    outcomes.push(applied);
+                }
+                // The client sends this write again, alone.
+                reply::Body::Write(_) => outcomes.push(Outcome::default()),
+                failure => return failure,
+            }
+        }
+        reply::Body::Write(Outcome::default())
     }
 
     /// Executes a request. Member 0 counts as the leader of every shard.
@@ -449,18 +466,21 @@ impl Shard {
 }
 
 impl Service for Member {
-    fn call(&self, from: &Arc<dyn Connection>, _: u16, body: Bytes) -> BoxFuture<'static, Bytes> {
+    fn call(&self, from: &Arc<dyn Connection>, called: u16, body: Bytes) -> BoxFuture<'static, Bytes> {
+        // This cluster holds no elections, so a client that waits for the successor of a leader times out.
+        if called == kind::AWAIT_LEADER {
+            return std::future::pending().boxed();
+        }
         let request = Request::decode(body).unwrap();
         assert!(request.timeout_ms > 0, "every request has a timeout");
         let mut state = self.fake.state.lock();
         state.requests.push((self.node, request.clone()));
-        let request_body = request.body.clone().unwrap();
-        let fault = (state.rule)(self.node, &request_body);
+        let fault = (state.rule)(self.node, request.body.as_ref().unwrap());
         let mut never = false;
         let mut slow_ms = 0;
         let mut write_outcomes = Vec::new();
         let body = match fault {
-            None => state.execute(self.node, request_body),
+            None => state.serve(self.node, request, &mut write_outcomes),
             Some(Fault::Fail(failure)) => reply::Body::Failure(failure),
             Some(Fault::Respond(body)) => *body,
             Some(Fault::RefuseShared(count, refusal)) => {
@@ -468,17 +488,17 @@ impl Service for Member {
                 reply::Body::Write(Outcome { stamp: 0, kind: Some(outcome::Kind::Refused(refusal)) })
             }
             Some(Fault::ExecuteAndFail(failure)) => {
-                state.execute(self.node, request_body);
+                state.serve(self.node, request, &mut Vec::new());
                 reply::Body::Failure(failure)
             }
             Some(Fault::Slow(ms)) => {
                 slow_ms = ms;
-                state.execute(self.node, request_body)
+                state.serve(self.node, request, &mut write_outcomes)
             }
             Some(fault) => {
                 never = true;
                 match fault {
-                    Fault::LoseResponse => drop(state.execute(self.node, request_body)),
+                    Fault::LoseResponse => drop(state.serve(self.node, request, &mut Vec::new())),
                     Fault::Late => state.late.push(request),
                     _ => {}
                 }

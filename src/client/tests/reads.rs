@@ -12,7 +12,6 @@ use crate::{Cause, Client, Consistency, Error, Options, RangeQuery, ReadOptions}
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::{GETS_ACROSS_SHARDS_SINCE, SHARED_GETS_SINCE};
 use nodenomad_net::transport::Address;
 use nodenomad_net::wire::{self as net, FailureCode, reply, request};
 
@@ -267,18 +266,8 @@ async fn calls_to_a_member_share_a_connection() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn gets_share_no_request_before_cluster_version_4() {
-    let fake = FakeCluster::new(&[]);
-    let client = populated_client(&fake).await;
-    let gets = futures_util::future::join_all((0..50).map(|_| client.get(b"a"))).await;
-    assert!(gets.iter().all(Result::is_ok));
-    assert_eq!(fake.take_requests().len(), 50);
-}
-
-#[tokio::test(start_paused = true)]
 async fn shared_gets_wait_for_no_timer_and_no_response() {
     let fake = FakeCluster::new(&[]);
-    fake.set_cluster_version(SHARED_GETS_SINCE.0);
     let client = populated_client(&fake).await;
     fake.rule(|_, _| Some(Fault::Slow(10)));
     let mut durations = Vec::new();
@@ -294,33 +283,29 @@ async fn shared_gets_wait_for_no_timer_and_no_response() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn gets_cross_shards_from_cluster_version_5_but_not_after_a_failure() {
-    // Besides eight direct gets, there is one request per shard, or one that fails and four single gets.
-    for (version, counts) in [(SHARED_GETS_SINCE, [10, 10, 10]), (GETS_ACROSS_SHARDS_SINCE, [13, 10, 13])] {
-        let fake = FakeCluster::new(&["d", "g", "j"]);
-        fake.set_cluster_version(version.0);
-        let client = populated_client(&fake).await;
-        fake.rule(|_, body| {
-            let crosses = matches!(body, request::Body::Get(get) if get.more.iter().any(|it| *it != get.key));
-            crosses.then(|| Fault::Fail(failure(FailureCode::FailureBusy)))
-        });
-        // One member leads the shards of both keys.
-        let keys = ["a", "j"].repeat(6);
-        for requests in counts {
-            let gets = futures_util::future::join_all(keys.iter().map(|it| client.get(it.as_bytes()))).await;
-            for (name, found) in keys.iter().zip(gets) {
-                assert_eq!(found.unwrap().unwrap().value, name.to_uppercase());
-            }
-            assert_eq!(fake.take_requests().len(), requests, "{version:?}");
-            tokio::time::sleep(Duration::from_millis(600)).await;
+async fn gets_cross_shards_but_not_after_a_failure() {
+    let fake = FakeCluster::new(&["d", "g", "j"]);
+    let client = populated_client(&fake).await;
+    fake.rule(|_, body| {
+        let crosses = matches!(body, request::Body::Get(get) if get.more.iter().any(|it| *it != get.key));
+        crosses.then(|| Fault::Fail(failure(FailureCode::FailureBusy)))
+    });
+    // One member leads the shards of both keys.
+    let keys = ["a", "j"].repeat(6);
+    // Besides eight direct gets, there is one request that fails and four single gets, or one request per shard.
+    for requests in [13, 10, 13] {
+        let gets = futures_util::future::join_all(keys.iter().map(|it| client.get(it.as_bytes()))).await;
+        for (name, found) in keys.iter().zip(gets) {
+            assert_eq!(found.unwrap().unwrap().value, name.to_uppercase());
         }
+        assert_eq!(fake.take_requests().len(), requests);
+        tokio::time::sleep(Duration::from_millis(600)).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn gets_gather_briefly_behind_two_unanswered_requests() {
     let fake = FakeCluster::new(&[]);
-    fake.set_cluster_version(GETS_ACROSS_SHARDS_SINCE.0);
     let client = populated_client(&fake).await;
     fake.rule(|_, _| Some(Fault::Hang));
     let mut in_progress = Vec::new();
@@ -336,7 +321,6 @@ async fn gets_gather_briefly_behind_two_unanswered_requests() {
 #[tokio::test(start_paused = true)]
 async fn a_shared_get_outlives_the_deadline_of_an_older_get() {
     let fake = FakeCluster::new(&[]);
-    fake.set_cluster_version(SHARED_GETS_SINCE.0);
     let client = populated_client(&fake).await;
     let mut older = Box::pin(futures_util::future::join_all((0..10).map(|_| client.get(b"a"))));
     assert!(older.as_mut().now_or_never().is_none());

@@ -1,4 +1,4 @@
-//! Tests of how writes continue after a shared attempt. The fake cluster executes no shared request.
+//! Tests of how writes continue after a shared attempt.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,16 +12,14 @@ use crate::{Client, Error};
 use nodenomad_model::admission::{Overload, SendWindow};
 use nodenomad_model::id::NodeId;
 use nodenomad_model::shared_write::SHARED_WRITES_MAX;
-use nodenomad_model::version::SHARED_WRITES_SINCE;
 use nodenomad_model::wire::{Outcome, Refusal, Refused};
 use nodenomad_net::wire::{Failure, FailureCode, WriteRequest, reply, request};
 
 const DIRECT: usize = 8;
 
 /// Returns a client that knows the leader.
-async fn start(cluster_version: u32) -> (Arc<FakeCluster>, Client) {
+async fn start() -> (Arc<FakeCluster>, Client) {
     let fake = FakeCluster::new(&[]);
-    fake.set_cluster_version(cluster_version);
     let client = fake.client().await;
     client.put(b"a", "0").await.unwrap();
     fake.take_requests();
@@ -30,15 +28,6 @@ async fn start(cluster_version: u32) -> (Arc<FakeCluster>, Client) {
 
 fn is_shared(body: &request::Body) -> bool {
     matches!(body, request::Body::Write(WriteRequest { write: None, .. }))
-}
-
-#[tokio::test(start_paused = true)]
-async fn writes_share_no_request_before_cluster_version_4() {
-    let (fake, client) = start(SHARED_WRITES_SINCE.0 - 1).await;
-    let written = join_all((0..50).map(|_| client.incr(b"a", 1))).await;
-    assert!(written.iter().all(Result::is_ok), "{written:?}");
-    let requests = fake.take_requests();
-    assert_eq!([requests.len(), identities(&requests).len()], [50, 50]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -54,7 +43,7 @@ async fn only_an_attempt_that_may_be_applied_puts_its_writes_in_doubt() {
         (None, true),
     ];
     for (code, is_in_doubt) in cases {
-        let (fake, client) = start(SHARED_WRITES_SINCE.0).await;
+        let (fake, client) = start().await;
         fake.rule(move |_, body| match (body, code) {
             (request::Body::Map(_), _) => None,
             _ if !is_shared(body) => Some(Fault::Fail(failure(FailureCode::FailureFull))),
@@ -74,7 +63,7 @@ async fn only_an_attempt_that_may_be_applied_puts_its_writes_in_doubt() {
 
 #[tokio::test(start_paused = true)]
 async fn sharing_pauses_after_skipped_writes_and_then_resumes() {
-    let (fake, client) = start(SHARED_WRITES_SINCE.0).await;
+    let (fake, client) = start().await;
     fake.rule(|_, body| is_shared(body).then(|| Fault::Fail(failure(FailureCode::FailureInvalid))));
     for expected in [21, 20, 21] {
         let written = join_all((0..20).map(|_| client.incr(b"a", 1))).await;
@@ -87,7 +76,7 @@ async fn sharing_pauses_after_skipped_writes_and_then_resumes() {
 
 #[tokio::test(start_paused = true)]
 async fn a_write_that_is_short_of_time_shares_no_request() {
-    let (fake, client) = start(SHARED_WRITES_SINCE.0).await;
+    let (fake, client) = start().await;
     fake.rule(|_, body| is_shared(body).then_some(Fault::Hang));
     let mut older = Box::pin(join_all((0..DIRECT + 2).map(|_| client.put(b"a", "1"))));
     assert!(older.as_mut().now_or_never().is_none());
@@ -100,7 +89,7 @@ async fn a_write_that_is_short_of_time_shares_no_request() {
 
 #[tokio::test(start_paused = true)]
 async fn shared_writes_stay_within_a_congestion_window() {
-    let (fake, client) = start(SHARED_WRITES_SINCE.0).await;
+    let (fake, client) = start().await;
     let overloaded = Failure { message: Overload::Share.to_string(), ..failure(FailureCode::FailureBusy) };
     fake.faults(vec![Fault::Fail(overloaded)]);
     client.put(b"a", "1").await.unwrap();
@@ -116,7 +105,7 @@ async fn shared_writes_stay_within_a_congestion_window() {
 
 #[tokio::test(start_paused = true)]
 async fn retries_to_a_suspect_leader_stay_shared() {
-    let (fake, client) = start(SHARED_WRITES_SINCE.0).await;
+    let (fake, client) = start().await;
     client.0.pool.record_response(NodeId(2), false);
     fake.rule(|node, body| match node != 2 && is_shared(body) {
         true => Some(Fault::Fail(Failure { leader_node: 2, ..failure(FailureCode::FailureNotLeader) })),
@@ -132,7 +121,7 @@ async fn retries_to_a_suspect_leader_stay_shared() {
 
 #[tokio::test(start_paused = true)]
 async fn old_and_new_writes_get_separate_requests() {
-    let (fake, client) = start(SHARED_WRITES_SINCE.0).await;
+    let (fake, client) = start().await;
     fake.rule(|_, _| Some(Fault::Hang));
     let mut older = Box::pin(join_all((0..DIRECT + 2).map(|_| client.put(b"a", "1"))));
     assert!(older.as_mut().now_or_never().is_none());
@@ -148,7 +137,7 @@ async fn old_and_new_writes_get_separate_requests() {
 
 #[tokio::test(start_paused = true)]
 async fn writes_of_a_refused_request_stay_shared_and_are_not_in_doubt() {
-    let (fake, client) = start(SHARED_WRITES_SINCE.0).await;
+    let (fake, client) = start().await;
     let mut refusal = Some(Fault::RefuseShared(4, Refused { reason: Refusal::WrongEpoch.into(), epoch: 0 }));
     fake.rule(move |_, body| match body {
         request::Body::Map(_) => None,

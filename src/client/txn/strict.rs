@@ -12,10 +12,9 @@ use crate::kv::{Client, unexpected_response};
 use crate::retry::{Retry, RetryKind};
 use nodenomad_model::key::Key;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::STRICT_READS_SINCE;
 use nodenomad_model::wire::operation::Change;
 use nodenomad_model::wire::{Check, Operation, Transaction, outcome};
-use nodenomad_net::wire::{CommitRequest, FailureCode, reply, request};
+use nodenomad_net::wire::{CommitRequest, reply, request};
 
 impl Client {
     /// Commits a transaction that only locks `keys` for reading, and returns its timestamp. The snapshot at that
@@ -41,7 +40,6 @@ impl Client {
     /// Returns a conflict unless everything that a read-only transaction has read is still current.
     pub(super) async fn validate_reads(&self, draft: &Draft) -> Result<(), Error> {
         let (Some(_), Some(near)) = (draft.snapshot(), draft.first_read()) else { return Ok(()) };
-        self.check_strict_reads_supported().await?;
         let commit = CommitRequest { identity: None, transaction: Some(draft.to_wire()), again: false };
         let mut retry = Retry::new(RetryKind::Read, self.0.timeout);
         let (node, response) = self.0.call_any(&mut retry, Some(near), request::Body::Commit(commit)).await?;
@@ -53,18 +51,5 @@ impl Client {
             }
             _ => Err(unexpected_response(node)),
         }
-    }
-
-    /// A node of an earlier release would refuse the request with a misleading message.
-    async fn check_strict_reads_supported(&self) -> Result<(), Error> {
-        if self.map().cluster_version >= STRICT_READS_SINCE.0 {
-            return Ok(());
-        }
-        let (node, map) = self.map_of_meta_leader().await?;
-        if map.cluster_version < STRICT_READS_SINCE.0 {
-            let message = format!("strict reads need cluster version {STRICT_READS_SINCE}");
-            return Err(Error::Invalid(Cause::Failure { node, code: FailureCode::FailureNotYet, message }));
-        }
-        self.0.install_map(node, map).map(drop).map_err(Error::Unreachable)
     }
 }

@@ -168,8 +168,7 @@ pub fn warn_may_lack_keys(ui: &Ui, ids: &[&str]) {
     };
     ui.warn(&format!(
         "{subject} may lack keys: range scans could skip keys before release 0.3.0, and only a backup made by \
-         0.3.0 or later at cluster version 3 or higher is known to be complete. Upgrade every node, run \
-         `nomad upgrade finish`, then make a new backup."
+         0.3.0 or later at cluster version 3 or higher is known to be complete. Make a new backup."
     ));
 }
 

@@ -12,9 +12,8 @@ use crate::cluster::session;
 use crate::input::key_args::KeyArgs;
 use crate::migrate::plan;
 use crate::output::exit::Exit;
-use crate::output::failure::{CommandResult, Failure};
+use crate::output::failure::CommandResult;
 use crate::output::ui::Ui;
-use nodenomad_admin::ErrorKind;
 use nodenomad_admin::classes::{self, Change, Options};
 use nodenomad_client::Client;
 use nodenomad_view::classes::ClassView;
@@ -65,10 +64,7 @@ impl ChangeArgs {
         let send = |dry_run| {
             classes::change(&client, &change, Options { discard: self.discard, force: true, dry_run })
         };
-        let mut preview = send(true).await.map_err(|error| match error.kind {
-            ErrorKind::ClusterVersion => Failure { exit: Exit::No, ..Failure::from(error) },
-            _ => Failure::from(error),
-        })?;
+        let mut preview = send(true).await?;
         let expected = &preview.result;
         let mut view = ChangeView {
             class: &expected.effective,

@@ -76,9 +76,6 @@ impl Upstream {
         let (head, ()) = Request::get("/v1/whoami").body(()).expect("the request is valid").into_parts();
         let response = self.send(head, None).await?;
         match response.status() {
-            StatusCode::NOT_FOUND => Err(Failure::usage("the cluster has no console")
-                .because("the node runs an older release")
-                .hint("nomad upgrade")),
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
                 let mut failure = Failure::new(Exit::Forbidden, "the node refused the connection");
                 failure.because.extend(error_message(response).await);
@@ -196,7 +193,6 @@ fn tls_hint(error: &io::Error) -> Option<&'static str> {
         rustls::Error::InvalidCertificate(_) => {
             Some("if the nodes use --tls-cert, pass its CA: nomad console --gateway-ca FILE")
         }
-        rustls::Error::InvalidMessage(_) => Some("nomad upgrade; older releases have no console"),
         _ => None,
     }
 }

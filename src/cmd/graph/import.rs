@@ -320,8 +320,8 @@ impl Importer<'_> {
         Ok(content)
     }
 
-    /// Removes a property if the vertex is only valid without it. Release 0.3.0 did not copy a named ID to a property,
-    /// so a schema for such files may not allow the copy.
+    /// Removes a property if the vertex is only valid without it. A named ID is copied to a property, which the
+    /// graph's schema may not allow.
     fn remove_if_refused(&self, vertex: &mut Vertex, name: &str) -> bool {
         let is_valid = |vertex: &Vertex| self.graph.validate(&Element::Vertex(vertex.clone())).is_ok();
         if is_valid(vertex) {

@@ -42,7 +42,7 @@ impl From<Error> for Failure {
         let failure = match kind {
             ErrorKind::Cluster { error, .. } => Failure::from_client(what, &error),
             ErrorKind::Missing | ErrorKind::Refused => Failure::new(Exit::No, what),
-            ErrorKind::Invalid | ErrorKind::ClusterVersion => Failure::usage(what),
+            ErrorKind::Invalid => Failure::usage(what),
             ErrorKind::NotReady | ErrorKind::Taken => Failure::new(Exit::Conflict, what),
             ErrorKind::Unknown => Failure::new(Exit::Unknown, what),
             ErrorKind::Internal => Failure::new(Exit::Bug, what),

@@ -279,7 +279,7 @@ impl Ui {
         Ok(read.is_ok() && matches!(reply.trim(), "y" | "Y" | "yes"))
     }
 
-    /// Like [`Ui::confirm`], but scripts proceed without `--yes`: for commands that did not ask in earlier releases.
+    /// Like [`Ui::confirm`], but scripts proceed without `--yes`.
     pub fn confirm_on_terminal(&self, question: &str) -> Result<bool, Failure> {
         if self.is_interactive() { self.confirm(question) } else { Ok(true) }
     }

@@ -64,10 +64,6 @@ pub async fn run(global: &Global, range: KeyRange, when: TimeArg, options: Optio
             .because(format!("the cluster's time is {}", format::datetime(now.ms())))
             .hint("the same command with --at -3m for three minutes ago"));
     }
-    let has_jobs = client.has_jobs().await.or_fail(|| failed(at))?;
-    if !has_jobs && (options.freeze || options.job.detach) {
-        return Err(Failure::usage("--freeze and --detach need cluster version 4").hint("nomad upgrade"));
-    }
     let restore = |dry_run| HistoryRestore {
         client: client.clone(),
         range: range.clone(),
@@ -81,7 +77,7 @@ pub async fn run(global: &Global, range: KeyRange, when: TimeArg, options: Optio
     }
     let mut seen = Vec::new();
     if options.dry_run || !global.yes {
-        let (report, outcome) = run_here(&ui, &restore(true), options).await?;
+        let (report, outcome) = preview(&ui, &restore(true), options).await?;
         if outcome.report.blocked > 0 && !options.choice.is_per_key() {
             return Err(refusal(at, &outcome.report.conflicts));
         }
@@ -100,40 +96,24 @@ pub async fn run(global: &Global, range: KeyRange, when: TimeArg, options: Optio
         }
         seen = outcome.warnings;
     }
-    if has_jobs {
-        return run_as_job(&ui, &restore(false), options, &seen).await;
-    }
-    let (report, mut outcome) = run_here(&ui, &restore(false), options).await?;
-    outcome.warnings.retain(|warning| !seen.contains(warning));
-    ui.warn_all(&outcome.warnings);
-    ui.after_write().show(&report, || summary(&report, &outcome), || report.put_back.to_string())?;
-    Ok(Exit::Done)
+    run_as_job(&ui, &restore(false), options, &seen).await
 }
 
-/// Previews the restore, or runs it in this process.
-async fn run_here(
+/// Makes the dry run, in this process.
+async fn preview(
     ui: &Ui,
     restore: &HistoryRestore,
     options: Options<'_>,
 ) -> Result<(HistoryRestoreReport, HistoryRestoreProgress), Failure> {
-    let label = if restore.dry_run { "comparing" } else { "restoring" };
-    let mut progress = Progress::start(ui, label, Unit::Keys, None);
-    let reporter = (!restore.dry_run).then(|| start_reporter(restore));
+    let mut progress = Progress::start(ui, "comparing", Unit::Keys, None);
     let policy =
         if options.replace_definitions { DefinitionPolicy::Replace } else { DefinitionPolicy::Create };
     let mut outcome = HistoryRestoreProgress::default();
-    let report = |done: &HistoryRestoreProgress| {
-        progress.set_position(done.keys);
-        reporter.iter().for_each(|reporter| reporter.set_progress(0, None, done.keys));
-    };
+    let report = |done: &HistoryRestoreProgress| progress.set_position(done.keys);
     let result = restore.run_with(policy, options.choice.clone(), &mut outcome, report).await;
     outcome.warnings.extend(outcome.report.warning());
     let duration = progress.finish();
-    if let Some(reporter) = reporter {
-        reporter.finish(result.as_ref().err().map(ToString::to_string)).await;
-    }
-    let is_partial = result.as_ref().is_err_and(|error| error.partial().is_some());
-    result.or_fail(|| failed(restore.at)).map_err(|failure| with_hint(failure, restore.at, is_partial))?;
+    result.or_fail(|| failed(restore.at)).map_err(super::with_conflict_hint)?;
     Ok((HistoryRestoreReport::new(restore, &outcome, duration), outcome))
 }
 

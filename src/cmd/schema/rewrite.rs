@@ -87,14 +87,14 @@ impl Rewrite {
         }
         let failed = |error| migration_failure(&what, error);
         let others = self.other_migrations(&ui, &client, &plan, &migration).await.map_err(failed)?;
-        let steps = if self.dry_run { Steps::new(&ui) } else { Steps::resumable(&ui) };
-        let options = MigrateOptions {
-            restart: self.restart,
-            ignore_unfinished: others.is_some(),
-            has_defined: false,
-            progress: &|phase, rows| steps.report(phase, rows),
-        };
         if self.dry_run {
+            let steps = Steps::new(&ui);
+            let options = MigrateOptions {
+                restart: self.restart,
+                ignore_unfinished: others.is_some(),
+                has_defined: false,
+                progress: &|phase, rows| steps.report(phase, rows),
+            };
             others.iter().for_each(|others| ui.warn(others));
             let preview = client.preview_migration_with(&plan, &migration, &options).await;
             steps.finish();
@@ -117,12 +117,9 @@ impl Rewrite {
         let mut follower = Follower::new(&ui, &client, self.job);
         follower.has_confirmed = self.restart || others.is_some();
         let effects = Effects::default();
-        let migrate = async |job: &JobOptions<'_>| {
-            schemas::migrate(&client, &plan, request, (job, options.progress), &effects).await
-        };
-        let changed = follower.run(migrate).await;
-        steps.finish();
-        let changed = changed.map_err(failed)?;
+        let migrate =
+            async |job: &JobOptions<'_>| schemas::migrate(&client, &plan, request, job, &effects).await;
+        let changed = follower.run(migrate).await.map_err(failed)?;
         let shown = show_detached(&ui, &changed).unwrap_or_else(|| {
             let job = changed.job.as_ref().map(|job| job.id);
             let result = json!({"changed": changed.result, "version": plan.next.record.version, "job": job});

@@ -56,7 +56,6 @@ fn problem_for(call: &Call, error: nodenomad_admin::Error) -> Problem {
         ErrorKind::Missing => Code::NotFound,
         ErrorKind::Invalid | ErrorKind::Refused | ErrorKind::NotReady => Code::Refused,
         ErrorKind::Taken => Code::Conflict,
-        ErrorKind::ClusterVersion => Code::ClusterVersion,
         ErrorKind::Unknown => Code::UnknownOutcome,
         ErrorKind::Internal => Code::Internal,
     };

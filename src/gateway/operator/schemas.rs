@@ -349,7 +349,7 @@ async fn post_migrate(
             },
             ..JobOptions::default()
         };
-        let mut outcome = schemas::migrate(client, &plan, request, (&job, &progress), &effects).await?;
+        let mut outcome = schemas::migrate(client, &plan, request, &job, &effects).await?;
         if let Some(job) = &outcome.job {
             outcome.warnings.extend(acknowledge(client, job).await);
         }

@@ -263,6 +263,6 @@ impl Run {
 
     /// Reads all definitions, as of `at` or now.
     pub async fn catalog(&self, at: Option<Timestamp>) -> JobResult<Catalog> {
-        Ok(Catalog::read(&self.member, at).await?.unwrap_or_default())
+        Ok(Catalog::read(&self.member, at).await?)
     }
 }

@@ -10,7 +10,6 @@ use nodenomad_client::{Cause, Client, Effects, Error, FoundRow, RangeQuery, Snap
 use nodenomad_model::fence::prefix_range;
 use nodenomad_model::materialized::progress_key;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::QUERY_BUILTINS_SINCE;
 use nodenomad_net::compile_once;
 use nodenomad_net::wire::{
     FailureCode, ViewList, ViewProgress, ViewRecord, ViewRequest, admin_request, view_request,
@@ -132,11 +131,6 @@ impl View {
                 .map_err(|error| QueryError::Refused(error.to_string()))?,
             None => query.clone(),
         };
-        if query.has_newer_syntax && !client.has_version(QUERY_BUILTINS_SINCE).await? {
-            let since = QUERY_BUILTINS_SINCE.0;
-            let problem = format!("the syntax of this view needs cluster version {since}; see nomad upgrade");
-            return Err(QueryError::Refused(problem));
-        }
         if !View::list(client).await?.iter().any(|view| view.target == target) {
             check_empty(client, target).await?;
             query.query.check_first_row(client).await?;

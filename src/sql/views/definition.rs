@@ -6,8 +6,8 @@ use nodenomad_query::{
     Parser, Program, SyntaxError, Value, WorkBudget, json,
 };
 
-use crate::compile::{Query, uses_field};
-use crate::select::{self, Naming, Source};
+use crate::compile::Query;
+use crate::select::{self, Source};
 
 /// A longer name of a row is cut, and gets a hash of the whole name.
 const ROW_NAME_MAX_BYTES: usize = 1024;
@@ -20,8 +20,6 @@ pub struct ViewQuery {
     /// The query's grouping, with a final `count(*)` that shows when a group has become empty.
     pub(super) grouping: Grouping,
     source: Source,
-    /// Whether a maintainer of release 0.3.0 would refuse the text.
-    pub(crate) has_newer_syntax: bool,
 }
 
 impl ViewQuery {
@@ -73,14 +71,7 @@ impl ViewQuery {
             return Err(error.with_hint("SELECT city, count(*) AS users FROM '/user/' GROUP BY city"));
         };
         grouping.aggregates.push(Aggregate::COUNT_ROWS);
-        let is_in_where = |name: &str| select.filter.iter().any(|filter| uses_field(&filter.expr, name));
-        let has_newer_syntax = parser.has_newer_syntax()
-            || select.source.alias.is_some()
-            || select.columns.iter().any(|it| {
-                it.naming == Naming::BareAlias
-                    || it.has_alias() && is_in_where(&it.name) && !uses_field(&it.term.expr, &it.name)
-            });
-        Ok(ViewQuery { text: text.to_owned(), query, grouping, source: select.source, has_newer_syntax })
+        Ok(ViewQuery { text: text.to_owned(), query, grouping, source: select.source })
     }
 
     /// Replaces the schema's name after `FROM` by its prefix, so that the view does not depend on the schema.

@@ -43,10 +43,13 @@ async fn every_state_of_a_link_has_its_own_text() {
     response.nodes[0].links.remove(0);
     response.nodes[1].links[0].round_trip_us = 120_000;
     let lossy = LinkEvidence { is_down: false, lost: 3, ..down(3) };
-    // n3 runs release 0.3.0, and the last report of n4 is out of date.
-    response.nodes[2].links[2].round_trip_us = 400_000;
-    let evidence =
-        vec![observed(1, vec![lossy, down(4)]), observed(2, vec![down(4)]), observed(4, vec![down(1)])];
+    // The last report of n4 is out of date.
+    let evidence = vec![
+        observed(1, vec![lossy, down(4)]),
+        observed(2, vec![down(4)]),
+        observed(3, vec![down(4)]),
+        observed(4, vec![down(1)]),
+    ];
     let text = screen((map, response), evidence, "5");
     let expected = [
         "n1 n2 n3 n4",

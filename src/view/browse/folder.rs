@@ -139,8 +139,8 @@ impl Entry {
 /// Reads one page.
 ///
 /// # Errors
-/// [`Error::Forbidden`] if the user cannot read any key with the prefix. A meta leader of release 0.4.0 does not report
-/// the readable prefixes, so the user must then be allowed to read all keys with the prefix.
+/// [`Error::Forbidden`] if the user cannot read any key with the prefix. If the meta leader does not report the
+/// readable prefixes in time, the user must be allowed to read all keys with the prefix.
 pub async fn list(client: &Client, query: &FolderQuery) -> Result<Listing, Error> {
     let deadline = Some(Instant::now() + PAGE_TIME);
     let CatalogReply { at, readable_prefixes, .. } = match &query.catalog {
@@ -199,5 +199,5 @@ pub async fn list(client: &Client, query: &FolderQuery) -> Result<Listing, Error
 /// Reads the permissions in advance, because the audit log would record each refused scan.
 pub async fn catalog(client: &Client, wait: Duration) -> CatalogReply {
     let request = CatalogRequest { guards_only: true, ..CatalogRequest::default() };
-    timeout(wait, client.read_catalog(request)).await.ok().and_then(Result::ok).flatten().unwrap_or_default()
+    timeout(wait, client.read_catalog(request)).await.ok().and_then(Result::ok).unwrap_or_default()
 }

@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use prost::Message;
 
-use super::write::{CANNOT_COMMIT, ConflictRetry, Written, check_increments, key_dependency, read_set};
+use super::write::{CANNOT_COMMIT, ConflictRetry, Written, key_dependency, read_set};
 use super::{convert, read};
 use crate::call::Call;
 use crate::json::memory_for;
@@ -105,8 +105,6 @@ pub async fn txn(call: &Call, key: &[u8], request: proto::TxnRequest) -> Result<
     call.host()
         .authorize_commit(call.caller(), wire::Transaction { relies_on, ..transaction.clone() })
         .map_err(|refusal| Problem::new(Code::Forbidden, CANNOT_COMMIT).because(refusal.message))?;
-    check_increments(call, &request.then).await?;
-    check_increments(call, &request.otherwise).await?;
     let user_created_at_ms = call.host().user_created_at_ms(call.caller());
     let record_key = Key::idempotency(call.caller().name().unwrap_or_default(), blake3::hash(key).as_bytes());
     let request_hash = blake3::hash(&request.encode_to_vec()).as_bytes().to_vec();

@@ -104,7 +104,6 @@ pub async fn write_expiring(
     if let (Some(at_ms), Some(wire::operation::Change::Put(put))) = (expires_at_ms, &mut forwarded.change) {
         *put = with_expiry(call, &operation.key, std::mem::take(put), at_ms)?;
     }
-    check_increments(call, std::slice::from_ref(&operation)).await?;
     let outcome = client_for(call, id)?.forward_write(forwarded).await;
     if let Some(copies) = outcome.as_ref().err().and_then(Error::accepted_copies) {
         return Ok(Written::Accepted { copies });
@@ -172,17 +171,6 @@ async fn kind_of(call: &Call, key: &Key, found: &Value) -> Result<RowKind, Error
     Err(Error::Conflict(Cause::Changed { key: key.to_name() }))
 }
 
-/// Refuses an increment with a TTL while the cluster would ignore the TTL.
-pub(super) async fn check_increments(call: &Call, operations: &[proto::Operation]) -> Result<(), Problem> {
-    if !operations
-        .iter()
-        .any(|it| matches!(it.kind, Some(Kind::Incr(proto::IncrOperation { ttl_ms: 1.., .. }))))
-    {
-        return Ok(());
-    }
-    Box::pin(call.client().require_expiring_counters()).await.or_problem("cannot increment the key")
-}
-
 /// Checks the permission for a write that has several steps.
 pub(super) fn authorize(call: &Call, key: &Key) -> Result<(), Problem> {
     if call.caller().is_allowed(RequiredPermission::Key(Verb::Write, key.as_bytes())) {
@@ -235,8 +223,6 @@ pub async fn txn(call: &Call, request: proto::TxnRequest) -> Result<proto::TxnRe
         let ts = if request.at == 0 { read::snapshot(call, &[]).await?.0 } else { request.at };
         return Ok(proto::TxnResponse { done: true, ts, ..Default::default() });
     }
-    check_increments(call, &request.then).await?;
-    check_increments(call, &request.otherwise).await?;
     let client = client_for(call, request.id)?;
     // A retry only looks the outcome up, which must work after the snapshot has expired.
     transaction.relies_on = read_set(call, &request, !request.id.is_some_and(|id| id.retry)).await?;

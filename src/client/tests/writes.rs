@@ -355,7 +355,8 @@ async fn writes_in_progress_are_bounded() {
     fake.rule(|_, _| Some(Fault::Slow(1_000)));
     let writes = join_all((0..IN_FLIGHT_MAX + 500).map(|n| {
         let client = client.clone();
-        async move { client.put(format!("k0/{n}").as_bytes(), "v").await }
+        // A conditional write shares no request.
+        async move { client.cas(format!("k0/{n}").as_bytes(), Expected::Absent, "v").await }
     }));
     let observe = async {
         tokio::time::sleep(Duration::from_millis(500)).await;

@@ -163,7 +163,7 @@ impl Client {
             let found = self.get_leading(std::slice::from_ref(&key), &options, false).await?;
             // During the read, the client may have learned that the class no longer allows this level.
             if options.consistency == Consistency::Linearizable || options.consistency == level() {
-                return Ok(found.into_iter().next().flatten().map(|found| found.value));
+                return Ok(found.into_iter().next().flatten().map(value_of));
             }
         }
     }
@@ -172,7 +172,7 @@ impl Client {
     pub async fn get_with(&self, key: &[u8], options: &ReadOptions) -> Result<Option<Value>, Error> {
         let key = self.1.key(key)?;
         let found = self.get_leading(std::slice::from_ref(&key), options, false).await?;
-        Ok(found.into_iter().next().flatten().map(|found| found.value))
+        Ok(found.into_iter().next().flatten().map(value_of))
     }
 
     /// Reads several keys, including collections and their pages. The keys of one shard are read in one
@@ -205,12 +205,20 @@ impl Client {
             let mut found = Vec::with_capacity(part.len());
             while !part.is_empty() {
                 let some = self.get_leading(&part, options, true).await?;
+                let some: Vec<_> = some.into_iter().map(|row| row.map(FoundRow::from_wire)).collect();
                 meter(&some)?;
                 found.extend(part.drain(..some.len()).zip(some));
             }
             Ok::<_, Error>(found)
         });
         Ok(try_join_all(parts).await?.into_iter().flatten().collect())
+    }
+
+    /// Reads the row of a key, unless its writer has chosen its TTL, which a class does not renew.
+    #[doc(hidden)]
+    pub async fn get_renewable(&self, key: &Key) -> Result<Option<FoundRow>, Error> {
+        let found = self.get_leading(std::slice::from_ref(key), &ReadOptions::default(), true).await?;
+        Ok(found.into_iter().flatten().find(|row| !row.fixed_expiry).map(FoundRow::from_wire))
     }
 
     /// Reads the values of the first few `keys`, which must be sorted. Returns at least one result.
@@ -220,14 +228,14 @@ impl Client {
         keys: &[Key],
         options: &ReadOptions,
         collections: bool,
-    ) -> Result<Vec<Option<FoundRow>>, Error> {
+    ) -> Result<Vec<Option<net::Row>>, Error> {
         let (first, others) = keys.split_first().expect("`keys` is not empty");
         let mut retry = Retry::new(RetryKind::Read, self.0.timeout);
         let can_share = others.is_empty() && !collections && *options == ReadOptions::default();
         let sharing =
             if can_share { self.0.share_get(first, retry.deadline()).await } else { Sharing::Alone(None) };
         let _guard = match sharing {
-            Sharing::Done(row) => return Ok(vec![row?.map(FoundRow::from_wire)]),
+            Sharing::Done(row) => return Ok(vec![row?]),
             Sharing::Alone(guard) => guard,
         };
         let options = Some(self.read_options(options));
@@ -246,8 +254,7 @@ impl Client {
             .await?;
         match response.body {
             reply::Body::Get(net::GetReply { row, more }) if more.len() <= others.len() => {
-                let rows = std::iter::once(row).chain(more.into_iter().map(|found| found.row));
-                Ok(rows.map(|row| row.map(FoundRow::from_wire)).collect())
+                Ok(std::iter::once(row).chain(more.into_iter().map(|found| found.row)).collect())
             }
             _ => Err(unexpected_response(response.node)),
         }

@@ -337,6 +337,24 @@ fn a_ttl_that_the_writer_chose_is_not_renewed() {
 }
 
 #[test]
+fn an_increment_does_not_start_the_renewal_of_a_fixed_ttl() {
+    for_seeds("an_increment_does_not_start_the_renewal_of_a_fixed_ttl", [1], |world| async move {
+        let client = world.start_single_node().await;
+        start_upkeep(&world, 0);
+        client.set_class(b"s/", "session", &["ttl=20s"]).await.unwrap();
+        client.incr_for(b"s/fixed", 1, 10 * SECOND).await.unwrap();
+        client.incr(b"s/sliding", 1).await.unwrap();
+        sleep(3 * SECOND).await;
+        for name in ["s/fixed", "s/sliding"] {
+            client.incr(name.as_bytes(), 1).await.unwrap();
+        }
+        sleep(3 * SECOND).await;
+        let status = client.status().await.unwrap();
+        assert_eq!(status.nodes[0].classes.iter().map(|counts| counts.renewed).sum::<u64>(), 1);
+    });
+}
+
+#[test]
 fn a_login_and_a_logout_are_seen_by_the_next_request() {
     for_seeds("a_login_and_a_logout_are_seen_by_the_next_request", [1], |world| async move {
         let client = world.start_cluster(3).await;

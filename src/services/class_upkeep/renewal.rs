@@ -19,7 +19,7 @@ use tokio::time::sleep;
 
 use super::{CONCURRENT_WRITES, RETRY};
 use crate::context::{Context, request_failed};
-use nodenomad_client::{Client, Error, ReadOptions};
+use nodenomad_client::{Client, Error};
 use nodenomad_model::key::Key;
 use nodenomad_net::backoff::Backoff;
 use nodenomad_node::meta::view::ClusterMetadata;
@@ -59,8 +59,7 @@ impl Renewal {
         let classes = client.classes();
         let Some(owner) = classes.find(key) else { return Ok(()) };
         // The read that queued the key may have been stale, and the key may have been written since.
-        let found = client.get_many(std::slice::from_ref(key), &ReadOptions::default()).await?;
-        let Some(row) = found.into_values().flatten().next() else { return Ok(()) };
+        let Some(row) = client.get_renewable(key).await? else { return Ok(()) };
         let is_due =
             owner.class.is_renewal_due(row.key_expiry_ms().unwrap_or(0), self.0.node.clock.peek().ms());
         let Some(ttl_ms) = owner.class.ttl_ms.filter(|_| is_due) else { return Ok(()) };

@@ -82,6 +82,9 @@ pub struct Import {
     /// Create the vertices that edges name but that do not exist
     #[arg(long)]
     create_vertices: bool,
+    /// Read the first line of an edge list as an edge, although it could be a header
+    #[arg(long, requires = "create_vertices")]
+    no_header: bool,
     /// Keep all edges with the same ends and type, instead of refusing them; repeating the import adds them again
     #[arg(long)]
     parallel: bool,
@@ -168,6 +171,7 @@ impl Import {
             defaults: RecordDefaults { label: self.label.clone(), edge_type: self.edge_type.clone() },
             mapping: Mapping::new(self.map.clone()),
             encoding: self.encoding,
+            refuses_unknown_header: self.create_vertices && !self.no_header,
             ..ReadOptions::default()
         };
         let importer =

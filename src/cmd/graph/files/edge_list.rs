@@ -11,12 +11,12 @@ use tokio::io::AsyncBufRead;
 
 use super::column::{Column, Role};
 use super::property::PropertyType;
-use super::record::{Context, Record, insert, plain_text};
+use super::record::{Context, Record, ambiguous, insert, plain_text};
 use crate::input::lines::{Lines, is_annotation};
 use crate::output::failure::Failure;
 use nodenomad_graph::{Element, Properties, parse_json};
 
-const NO_HEADER: &str = "the file has no known header\n  its first line is read as an edge";
+const HEADER_HINT: &str = "--no-header if the line is an edge; if it is a header, start it with #";
 
 pub struct EdgeListReader<R> {
     pub lines: Lines<R>,
@@ -61,8 +61,9 @@ impl<R: AsyncBufRead + Unpin> EdgeListReader<R> {
             line = second;
         }
         let fields = split(&line).map_err(invalid)?;
-        if is_first && !has_header && !fields.is_data {
-            context.warn_once(NO_HEADER);
+        let could_be_header = is_first && !has_header && !fields.is_data && fields.properties.is_empty();
+        if could_be_header && context.options.refuses_unknown_header {
+            return Err(ambiguous(line.trim(), HEADER_HINT));
         }
         edge(fields, context).map(Some).map_err(invalid)
     }

@@ -36,6 +36,8 @@ pub struct ReadOptions {
     pub defaults: RecordDefaults,
     pub mapping: Mapping,
     pub encoding: EncodingArg,
+    /// Refuse an edge list whose first line could be a header, because no missing vertex would reveal that.
+    pub refuses_unknown_header: bool,
     pub is_label_used: Cell<bool>,
     pub is_type_used: Cell<bool>,
 }

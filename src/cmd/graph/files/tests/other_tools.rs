@@ -218,8 +218,13 @@ async fn networkx_and_igraph_files_are_read() {
     let expected = [edge("0", "t", "1", json!({})), edge("1", "t", "2", json!({"weight": 0.5}))];
     check("# FromNodeId\tToNodeId\n0\t1\n\n1 2 0.5\n", "type:t", &expected, &[]).await;
     check("source target weight\n0 1\n1 2 0.5\n", "type:t", &expected, &[]).await;
-    check("ann bob\n", "type:t", &[edge("ann", "t", "bob", json!({}))], &["first line is read as an edge"])
-        .await;
+    check("ann bob\n", "type:t", &[edge("ann", "t", "bob", json!({}))], &[]).await;
+    let creating = ReadOptions { refuses_unknown_header: true, ..options("type:t") };
+    let refusal = read_with(b"user friend\nann bob\n", &creating).await.unwrap_err();
+    assert!(refusal.contains("`user friend` is ambiguous") && refusal.contains("--no-header"), "{refusal}");
+    for text in ["# user friend\n0 1\n", "source target\nann bob\n", "ann bob 0.5\n"] {
+        assert_eq!(read_with(text.as_bytes(), &creating).await.unwrap().0.len(), 1, "{text}");
+    }
     let dictionary =
         r#"a b {'type': 'knows', 'note': "it's {\x41}", 'ok': True, 'at': (1,), 'w': 1e-05, 'x': nan}"#;
     let properties = json!({"note": "it's {A}", "ok": true, "at": [1], "w": 0.00001});

@@ -8,6 +8,8 @@ use nodenomad_model::key::KeyRange;
 use nodenomad_simulation::for_seeds;
 use nodenomad_simulation::resp::{RedisGateways, RespReply, split_args};
 
+use crate::query::load;
+
 /// One account in each user shard.
 const ACCOUNTS: [&[u8]; 3] = [b"a", b"k", b"z"];
 
@@ -43,6 +45,29 @@ fn a_range_is_one_snapshot_beside_transfers() {
                     transfer(&client, b"a", b"z").await;
                 }
                 assert_eq!((rows.len(), sum(&rows) == 300), (4, is_snapshot), "{rows:?}");
+            }
+        }
+    });
+}
+
+#[test]
+fn a_range_is_one_snapshot_across_the_pages_of_a_shard() {
+    for_seeds("a_range_is_one_snapshot_across_the_pages_of_a_shard", [1], |world| async move {
+        let client = world.start_single_node().await;
+        let range = KeyRange::with_prefix(b"a/").unwrap();
+        assert!(client.map().route(&range.start).unwrap().range.contains(range.end.as_ref().unwrap()));
+        // A page has at most 4,096 rows.
+        load(&client, (0..4200).map(|n| (format!("a/{n:04}"), "1".to_owned()))).await;
+        for reverse in [false, true] {
+            let query = RangeQuery { reverse, ..RangeQuery::new(range.clone()) };
+            for (mut stream, is_snapshot) in
+                [(client.range(query.clone()), true), (client.range_cursor(query), false)]
+            {
+                let mut rows = vec![stream.try_next().await.unwrap().unwrap()];
+                transfer(&client, b"a/0000", b"a/4199").await;
+                rows.extend(stream.try_collect::<Vec<_>>().await.unwrap());
+                assert!(rows.is_sorted_by(|a, b| a.key != b.key && (a.key < b.key) != reverse));
+                assert_eq!((rows.len(), sum(&rows) == 4200), (4200, is_snapshot));
             }
         }
     });

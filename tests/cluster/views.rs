@@ -17,6 +17,7 @@ use nodenomad_graph::{Graph, GraphOptions, Vertex};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::materialized::VIEW_ROWS_MAX;
+use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
 use nodenomad_net::fault::{Armed, Knob, arm, disarm};
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::{MigrationBegin, admin_request};
@@ -251,6 +252,32 @@ fn a_view_is_rebuilt_only_if_its_history_is_gone() {
         serve(&world, 0);
         assert_eq!(assert_catches_up(&client, &view).await.builds, 2);
         assert_eq!(query(&client, "SELECT key FROM 'v/'").await, json!([["v/Lima"], ["v/Rome"]]));
+    });
+}
+
+#[test]
+fn a_view_is_rebuilt_once_at_version_6() {
+    for_seeds("a_view_is_rebuilt_once_at_version_6", [1], |world| async move {
+        world.supports.set(VersionRange { highest: ClusterVersion(5), ..SUPPORTED });
+        let client = start_cluster(&world, 1).await;
+        world.configure(&client, "upgrade_settle_ms", "0").await;
+        serve(&world, 0);
+        // The two integers have the same nearest float.
+        client.put(b"h/1", r#"{"id": 18446744073709551614}"#).await.unwrap();
+        let view = create(&client, "SELECT id, count(*) AS n FROM 'h/' GROUP BY id").await;
+        client.put(b"h/2", r#"{"id": 18446744073709551615}"#).await.unwrap();
+        assert_eq!(assert_catches_up(&client, &view).await.builds, 1);
+
+        let machine = world.machine(0);
+        for _ in 0..2 {
+            machine.crash();
+            machine.supports.set(SUPPORTED);
+            assert!(machine.start().await);
+            serve(&world, 0);
+            sleep(Duration::from_secs(30)).await;
+            let status = assert_catches_up(&client, &view).await;
+            assert_eq!((status.builds, status.rows), (2, 2));
+        }
     });
 }
 

@@ -8,14 +8,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use nodenomad_client::{Client, Error, RangeQuery};
+use nodenomad_model::class::{Class, Classes, PrefixClass};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::map::ShardMap;
+use nodenomad_model::time::Timestamp;
 use nodenomad_net::wire::admin_request::Body;
 use nodenomad_net::wire::{
     AdminReply, ClassChange, MigrationBegin, NodeLabel, NodeRequest, NodeRequestKind, PlacementGet,
-    PlacementReport, ShardMerge,
+    PlacementReport, ShardMerge, ShardSplit,
 };
+use nodenomad_sql::views::{View, ViewQuery};
 use tokio::time::{Instant, sleep};
 
 use nodenomad_simulation::machine::Machine;
@@ -25,6 +28,7 @@ const LIMIT: Duration = Duration::from_secs(180);
 /// Longer than the controller needs to start its next job.
 const QUIET_TIME: Duration = Duration::from_secs(4);
 const KEYS: [&str; 4] = ["a", "d/1", "d/5", "z"];
+const CONFINED: [&str; 2] = ["placement=performance", "label=country=de"];
 const TIERS: [&str; 6] = ["a", "b", "c", "a storage=cold", "b storage=cold", "c storage=cold"];
 
 /// Starts a node for each `ZONE LABEL...`, with a shard boundary inside the prefix `d/`, and writes [`KEYS`].
@@ -163,6 +167,14 @@ fn a_node_that_a_class_excludes_receives_no_rows_from_before_the_split() {
             world.configure(&client, "undo_window_ms", "0").await;
             world.labels.replace(Vec::new());
             world.join(&world.token().await).await;
+            // The class would make these splits later, while the disks are full.
+            let class = PrefixClass::new(b"d/", Class::parse("persistent", &CONFINED).unwrap()).unwrap();
+            for at in Classes::from_iter([class]).boundaries().into_iter().filter(Key::is_hidden) {
+                settle(&world).await;
+                let split = ShardSplit { shard: map(&world).shard_of(&at).unwrap().id.0, at: at.to_bytes() };
+                client.admin(Body::ShardSplit(split)).await.unwrap();
+            }
+            settle(&world).await;
             let (shard, outsider) = (shard_of(&world, "a"), world.machine(3));
             let outdated = world.client("outdated").await;
             for n in 0..100 {
@@ -175,7 +187,7 @@ fn a_node_that_a_class_excludes_receives_no_rows_from_before_the_split() {
                 replica.flush().await.unwrap();
                 replica.purge_log().await;
             }
-            set_class(&client, "placement=performance label=country=de", false).await.unwrap();
+            set_class(&client, &CONFINED.join(" "), false).await.unwrap();
             // A full disk refuses the split, and one with space soon compacts the files.
             let start = Instant::now();
             while shard_of(&world, "d/1") == shard {
@@ -202,6 +214,55 @@ fn a_node_that_a_class_excludes_receives_no_rows_from_before_the_split() {
             assert!(!stores(&outsider, Path::new(""), MARK), "is_full: {is_full}");
         });
     }
+}
+
+#[test]
+fn copies_of_confined_rows_stay_on_their_nodes() {
+    const MARK: &str = "stays in Germany";
+    for_seeds("copies_of_confined_rows_stay_on_their_nodes", [1], |world| async move {
+        let client = world.start_single_node().await;
+        world.configure(&client, "replicas", "1").await;
+        world.configure(&client, "undo_window_ms", "0").await;
+        world.labels.replace(vec!["country=de".to_owned()]);
+        world.join(&world.token().await).await;
+        settle(&world).await;
+        let schema = r#"{"title": "user", "x-prefix": "d/u/", "properties": {"name": {"type": "string", "x-index": true}}}"#;
+        let query = ViewQuery::parse("SELECT name, count(*) FROM 'd/v/' GROUP BY name").unwrap();
+        let assert_names = |error: String, remedy: &str| {
+            assert!(error.contains("can copy them to any node") && error.contains(remedy), "{error}");
+        };
+
+        client.set_class(b"d/", "persistent", &CONFINED).await.unwrap();
+        assert_names(
+            format!("{:?}", client.apply_schema(schema).await.unwrap_err()),
+            "give `d/u/` its own class",
+        );
+        assert_names(
+            format!("{:?}", View::create(&client, "v", &query, "v/").await.unwrap_err()),
+            "spill=yes",
+        );
+        let available =
+            client.set_class(b"e/", "persistent", &[CONFINED[0], CONFINED[1], "writes=available"]).await;
+        assert_names(format!("{available:?}"), "writes=ordered");
+
+        client.set_class(b"d/u/", "persistent", &CONFINED).await.unwrap();
+        settle(&world).await;
+        client.apply_schema(schema).await.unwrap();
+        client.put(b"d/u/1", format!(r#"{{"name": "{MARK}"}}"#)).await.unwrap();
+        settle(&world).await;
+        let entries =
+            client.schema("user").await.unwrap().unwrap().index("", "name", Timestamp::MAX).unwrap().all();
+        let map = map(&world);
+        let holders = map.shards_in(&entries).flat_map(|shard| &shard.replicas).map(|replica| replica.node);
+        assert_eq!(Vec::from_iter(holders), [NodeId(2)]);
+        assert_eq!([0, 1].map(|n| stores(&world.machine(n), Path::new(""), MARK)), [false, true]);
+        assert_names(format!("{:?}", client.unset_class(b"d/u/").await), "the schema user");
+
+        client.set_class(b"d/v/", "persistent", &[]).await.unwrap();
+        View::create(&client, "v", &query, "v/").await.unwrap();
+        assert_names(format!("{:?}", client.set_class(b"d/v/", "persistent", &CONFINED).await), "the view v");
+        assert!(report(&client).await.warnings.is_empty());
+    });
 }
 
 #[test]

@@ -118,7 +118,7 @@ fn http_get(dir: &Path, path: &str, token: &str) -> String {
     response
 }
 
-/// The path and the contents of every file at or below `path`. A running node may remove some meanwhile.
+/// The path and the contents of every file at or below `path`. A running node can remove some during the search.
 fn files(path: &Path) -> Vec<(String, String)> {
     if let Ok(entries) = fs::read_dir(path) {
         return entries.flatten().flat_map(|entry| files(&entry.path())).collect();
@@ -173,6 +173,7 @@ fn a_marked_secret_reaches_no_outsider() {
     succeeds(c, &format!("restore {backups} --key-file {key_file} --prefix vault/0 --yes"));
     scene.assert_secret_after("a backup and a restore");
 
+    succeeds(c, "class set vault/new/ persistent placement=performance label=country=de spill=yes --yes");
     let query = "SELECT value, count(*) FROM 'vault/new/' GROUP BY value";
     let created = scene.run_as("ann", ["view", "create", "new", query, "--into", "shop/new/"]);
     assert_eq!(created.0, 0, "{}", created.1);

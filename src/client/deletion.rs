@@ -63,7 +63,7 @@ impl Client {
 #[doc(hidden)]
 impl Client {
     /// Executes the plan of a deletion. With `supersede`, it replaces a deletion of the same keys that an error has
-    /// stopped. Any other halted job refuses it, because nobody has agreed to give up that job's undo.
+    /// stopped. Any other halted job refuses it, because no user has agreed to give up that job's undo.
     pub async fn delete_planned(
         &self,
         range: &KeyRange,

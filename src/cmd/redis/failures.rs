@@ -58,7 +58,7 @@ pub fn describe(error: &ImportError, address: &str) -> Failure {
                 .hint("add --overwrite to replace them, or --verify to list the differences")
         }
         ImportError::LibraryDiffers(_) => failure(Exit::Usage).hint("add --overwrite to replace it"),
-        ImportError::WrittenMeanwhile(_) => failure(Exit::Conflict)
+        ImportError::ConcurrentWrite(_) => failure(Exit::Conflict)
             .because("another client has written it, or the source has it twice")
             .hint("add --overwrite to replace it"),
         ImportError::Unselected { keys, libraries } => {

@@ -34,7 +34,7 @@ const VALUE_COLUMNS: usize = 400;
 /// All results are validated first, and each row is then changed once.
 /// Ctrl-C pauses the migration, and the same command continues it.
 /// nomad job undo reverts it, except in rows that clients have written since.
-/// With --to, rows that clients write in the new form meanwhile stay as they are.
+/// With --to, the migration skips the rows that clients write in the new form.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Rewrite {

@@ -6,7 +6,7 @@
 use std::net::SocketAddr;
 
 /// Returns the user ID of the process that has connected from `client` to `server`. Returns `None` if no process of
-/// this machine has that socket open, or if the system cannot tell.
+/// this machine has that socket open, or if the system does not report that.
 #[cfg(target_os = "linux")]
 pub fn uid(client: SocketAddr, server: SocketAddr) -> Option<u32> {
     use socket2::{Socket, Type};
@@ -49,7 +49,7 @@ pub fn uid(client: SocketAddr, server: SocketAddr) -> Option<u32> {
     (is_found && reply[20..24] == ports[..] && inode != 0).then_some(uid)
 }
 
-/// Other systems cannot tell.
+/// Other systems do not report the owner of a socket.
 #[cfg(not(target_os = "linux"))]
 pub fn uid(_client: SocketAddr, _server: SocketAddr) -> Option<u32> {
     None

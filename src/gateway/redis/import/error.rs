@@ -26,8 +26,8 @@ pub enum ImportError {
     KeysDiffer { count: u64, keys: Vec<NamedKey> },
     #[error("the import would replace the function library {0}, whose code differs")]
     LibraryDiffers(String),
-    #[error("key {} has got a different value since the import began", .0.escape_ascii())]
-    WrittenMeanwhile(Bytes),
+    #[error("key {} has received a different value since the import began", .0.escape_ascii())]
+    ConcurrentWrite(Bytes),
     /// `keys` has the number of keys in each other database.
     #[error("the source has more than database 0")]
     Unselected { keys: BTreeMap<u64, u64>, libraries: usize },

@@ -123,7 +123,7 @@ impl Import {
         let now = Now { ms: self.clock.now_ms(), is_deferred: false };
         match keyspace.run_direct(|keys| Comparison::default().continued(piece, keys, now)).await? {
             Ok(found) if !found.exists || piece.is_last && found.difference.is_none() => Ok(()),
-            _ => Err(ImportError::WrittenMeanwhile(piece.key.clone())),
+            _ => Err(ImportError::ConcurrentWrite(piece.key.clone())),
         }
     }
 }

@@ -99,6 +99,7 @@ pub fn found(
         insecure,
         seeds: Vec::new(),
         opened: false,
+        fenced: false,
         bootstrap: Some(bootstrap),
     };
     let (identity, authority) = match insecure {
@@ -173,6 +174,7 @@ pub fn finish_join(
         insecure,
         seeds: seeds.collect(),
         opened: false,
+        fenced: false,
         bootstrap: None,
     };
     member.save(disk)?;

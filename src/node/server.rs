@@ -3,7 +3,7 @@
 //! [`data_dir`] manages the state that persists across restarts, including bootstrapping and joining.
 //! `addresses` chooses the listen and advertised addresses, `certificate` renews the node's certificate, and
 //! `revocation` detects when that certificate is revoked. `peers` forms a cluster from a list of founders,
-//! and [`lan`] finds members without one.
+//! and [`lan`] finds members without one. `old_directory` starts a cluster that skips cluster versions.
 
 pub mod lan;
 pub mod data_dir;
@@ -12,6 +12,7 @@ mod addresses;
 mod revocation;
 mod peers;
 mod previous_address;
+mod old_directory;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -20,8 +21,9 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::id::{NodeId, ShardId, format_nodes};
 use nodenomad_model::memory::Budgets;
+use nodenomad_model::version::SUPPORTED;
 use nodenomad_model::wire::NodeRecord;
 use nodenomad_net::compile_once;
 use nodenomad_net::exec::Exec;
@@ -160,6 +162,12 @@ pub enum StartError {
     InsecureAddress { address: SocketAddr },
     #[error("--insecure differs from the first start of this node, and a restart cannot change it")]
     OtherSecurity { is_insecure: bool },
+    #[error(
+        "its data is below cluster version {}, and an earlier release still runs on {}; nothing was changed",
+        SUPPORTED.lowest,
+        format_nodes(members)
+    )]
+    EarlierRelease { members: Vec<NodeId> },
     #[error(transparent)]
     Node(#[from] NodeError),
     #[error("cannot create the first user: {0}")]
@@ -206,7 +214,7 @@ impl Server {
             return Err(StartError::InsecureAddress { address: options.listen });
         }
         let directory = |source| StartError::Directory { dir: options.data_dir.clone(), source };
-        let Storage { disk, encryption } = open_storage(&options)?;
+        let Storage { disk, encryption } = open_storage(&options).await?;
         let last = NodeFile::read(&disk);
         let listen = choose_listen_address(options.listen, last.as_ref().map(|last| last.quic.as_str()))?;
         let starting = options.readiness.hold(match options.start {
@@ -216,7 +224,7 @@ impl Server {
         let probes = bind_http(&options, &*disk, last.as_ref()).await?;
         let formation = peers::formation_deps(&options, &options.readiness)?;
         let lan = options.lan.then(|| Lan::open(listen.ip())).transpose()?.map(Arc::new);
-        let ready = match formation.clone() {
+        let mut ready = match formation.clone() {
             Some(formation) => peers::initialise(&options, formation, lan.clone(), &disk, listen).await?,
             None => initialise(&options, lan.as_deref(), &disk, listen).await?,
         };
@@ -225,7 +233,12 @@ impl Server {
         if ready.member.insecure != options.insecure && !stays_local {
             return Err(StartError::OtherSecurity { is_insecure: ready.member.insecure });
         }
-        let (transport, listen) = bind(&ready, listen, options.listen)?;
+        let is_old = old_directory::is_old(&*disk);
+        let (transport, listen) = bind(&ready, is_old || ready.member.fenced, listen, options.listen)?;
+        // This follows the checks of the options, so that a mistake in them leaves an old directory to its release.
+        if is_old {
+            old_directory::fence(&disk, &mut ready).map_err(directory)?;
+        }
         let advertise = options.advertised(listen);
 
         starting.working("replaying the write-ahead log");
@@ -358,16 +371,19 @@ impl Server {
     }
 }
 
-fn open_storage(options: &ServerOptions) -> Result<Storage, StartError> {
-    // This comes first, because opening records the log's path. Opening also reports the errors that are ignored here.
+async fn open_storage(options: &ServerOptions) -> Result<Storage, StartError> {
+    // The checks come first, because opening records the log's path. Opening also reports the errors that are ignored here.
     let StorageOptions { wal_dir, keys } = &options.storage;
     let stored = storage::open_read_only(&options.data_dir, keys, Some(wal_dir.as_slice()));
     if let Ok(disk) = stored
         && (wal_dir.is_some() || disk.log_disk().is_none())
-        && is_log_outdated(&*disk)
     {
-        let dir = wal_dir.clone().filter(|_| disk.log_disk().is_some()).unwrap_or(options.data_dir.clone());
-        return Err(StartError::Storage(StorageError::LogOutdated { dir }));
+        if is_log_outdated(&*disk) {
+            let dir =
+                wal_dir.clone().filter(|_| disk.log_disk().is_some()).unwrap_or(options.data_dir.clone());
+            return Err(StartError::Storage(StorageError::LogOutdated { dir }));
+        }
+        old_directory::check(&disk).await?;
     }
     Storage::open(&options.data_dir, &options.storage).map_err(|error| match error {
         StorageError::Io(source) => StartError::Directory { dir: options.data_dir.clone(), source },

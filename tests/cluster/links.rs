@@ -255,6 +255,7 @@ fn joiner_with_a_wrong_address_does_not_block_a_repair() {
             insecure: true,
             seeds: seeds.collect(),
             opened: false,
+            fenced: false,
             bootstrap: None,
         };
         member.save(&machine.disk()).unwrap();

@@ -183,6 +183,7 @@ impl World {
             insecure: true,
             seeds: Vec::new(),
             opened: false,
+            fenced: false,
             bootstrap: Some(Bootstrap { split_at, founding: None }),
         };
         member.save(&machine.disk()).unwrap();
@@ -218,6 +219,7 @@ impl World {
             insecure: true,
             seeds: seeds.collect(),
             opened: false,
+            fenced: false,
             bootstrap: None,
         };
         member.save(&machine.disk()).unwrap();

@@ -486,6 +486,9 @@ fn classify(error: &StartError) -> (Exit, &'static str) {
         StartError::Join(JoinError::Refused(_)) => {
             (Exit::Forbidden, "retry with a new token (nomad token new)")
         }
+        StartError::Join(JoinError::OldCluster { .. }) => {
+            (Exit::Usage, "upgrade the cluster to this release, and retry with the same directory and token")
+        }
         StartError::Join(JoinError::WrongCluster { .. }) => (
             Exit::Forbidden,
             "use a token from that cluster (nomad token new), or --join the cluster that issued this token",
@@ -504,6 +507,11 @@ fn classify(error: &StartError) -> (Exit, &'static str) {
             "rerun on loopback addresses, or restore a backup into a new cluster without --insecure",
         ),
         StartError::OtherSecurity { is_insecure: false } => (Exit::Usage, "rerun without --insecure"),
+        StartError::EarlierRelease { .. } => (
+            Exit::Usage,
+            "stop all nodes, then start all with this release; or first upgrade node by node to 0.5.0, and run its nomad \
+             upgrade finish",
+        ),
         StartError::Node(NodeError::Bootstrap(_)) => (Exit::Unreachable, RETRY),
         StartError::Node(NodeError::Wal(WalError::Lost(_))) => (Exit::Damaged, LOST),
         StartError::Node(NodeError::Replica(ReplicaError::SoleVoterDamaged { .. })) => (Exit::Damaged, LOST),

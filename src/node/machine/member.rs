@@ -59,6 +59,9 @@ pub struct Member {
     /// `node::running`.
     #[serde(default)]
     pub opened: bool,
+    /// True if the directory skipped cluster versions. The node then excludes members that run an earlier release.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fenced: bool,
     /// The initial shard boundaries. Set only on the first node, while the cluster is being bootstrapped.
     pub bootstrap: Option<Bootstrap>,
 }
@@ -247,6 +250,7 @@ mod tests {
                 insecure: true,
                 seeds: vec![Seed { node: NodeId(2), quic: "there:1".to_owned() }],
                 opened: false,
+                fenced: false,
                 bootstrap: Some(Bootstrap::default()),
             };
             member.save(&disk).unwrap();

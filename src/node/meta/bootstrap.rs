@@ -80,8 +80,8 @@ pub async fn create_cluster(
     authority: Option<AuthorityRecord>,
 ) -> Result<(), BootstrapError> {
     let ranges = initial_ranges(bootstrap)?;
-    // The version selects the replicas' storage engine. Another release may have begun an interrupted bootstrap, so only
-    // the metadata has the version in that case.
+    // The first entries need the version too. Another release may have begun an interrupted bootstrap, so only the
+    // metadata has the version in that case.
     if shards.get(ShardId::META).is_none() {
         let _ = shards.versions().observe(initial_version(member, &own));
     }
@@ -139,12 +139,8 @@ fn initial_metadata(
         };
         change = change.put(&SystemKey::Formation, record.encode_to_vec(), None);
     }
-    let version = initial_version(member, &own);
-    // A missing record means the first version.
-    if version > ClusterVersion::FIRST {
-        let record = VersionRecord { version: version.0, held: false };
-        change = change.put(&SystemKey::ClusterVersion, record.encode_to_vec(), None);
-    }
+    let record = VersionRecord { version: initial_version(member, &own).0, held: false };
+    change = change.put(&SystemKey::ClusterVersion, record.encode_to_vec(), None);
     if let Some(authority) = authority {
         change = change.put(&SystemKey::SealedCa, authority.encode_to_vec(), None);
     }
@@ -193,6 +189,7 @@ mod tests {
             insecure: true,
             seeds: Vec::new(),
             opened: false,
+            fenced: false,
             bootstrap: None,
         };
         for shards in [1, SHARDS_PER_BATCH - 1, SHARDS_PER_BATCH, 3000] {

@@ -46,7 +46,7 @@ use nodenomad_model::label;
 use nodenomad_model::map::ShardMap;
 use nodenomad_model::system::{Counter, SystemKey, is_name};
 use nodenomad_model::token::{self, Accepted};
-use nodenomad_model::version::{ACCESS_SINCE, ClusterVersion, LABELS_SINCE, VersionRange};
+use nodenomad_model::version::{ACCESS_SINCE, ClusterVersion, LABELS_SINCE, SUPPORTED, VersionRange};
 use nodenomad_model::wire::{LabelsRecord, NodeRecord, TokenRecord};
 use nodenomad_net::backoff::Backoff;
 use nodenomad_net::error_chain;
@@ -339,6 +339,9 @@ pub fn members(map: &ShardMap) -> Vec<NodeRecord> {
 pub enum JoinError {
     #[error("the cluster refused the join request: {0}")]
     Refused(String),
+    /// A cluster that predates cluster versions admits any node. All later ones check the node's supported versions.
+    #[error("the cluster is below version {}, and has recorded this node as {node}", SUPPORTED.lowest)]
+    OldCluster { node: NodeId },
     /// The peer at this address does not belong to the cluster that the token identifies. Nothing was sent to
     /// it.
     #[error("{address} does not belong to the cluster that issued the token: {reason}")]
@@ -368,6 +371,9 @@ pub async fn join_cluster(
         for _ in 0..address_count + 4 {
             let Some(address) = next.pop() else { break };
             match send_join_request(dialer, exec, &address, request).await {
+                Ok(reply) if reply.refused.is_empty() && predates_versions(&reply) => {
+                    return Err(JoinError::OldCluster { node: NodeId(reply.node) });
+                }
                 Ok(reply) if reply.refused.is_empty() => return Ok(reply),
                 Ok(reply) if !reply.retry => return Err(JoinError::Refused(reply.refused)),
                 Ok(reply) if !reply.redirect.is_empty() => next.push(Address(reply.redirect)),
@@ -387,6 +393,10 @@ pub async fn join_cluster(
         return Err(error);
     }
     Err(JoinError::Unreachable { addresses: addresses.iter().map(ToString::to_string).collect(), last })
+}
+
+fn predates_versions(admission: &JoinReply) -> bool {
+    !admission.nodes.is_empty() && admission.nodes.iter().all(|node| node.versions.is_none())
 }
 
 /// Why the join request to one address got no reply.

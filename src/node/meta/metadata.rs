@@ -359,10 +359,12 @@ impl MetadataStore {
 
 /// The cluster version. [`nodenomad_model::version`] describes the protocol.
 impl MetadataStore {
-    /// Returns the cluster version, and its timestamp for a compare-and-set.
+    /// Returns the cluster version, and its timestamp for a compare-and-set. If the stored version is below the supported
+    /// ones, the first [`MetadataStore::with_supported`] stores the lowest of them, despite a hold or absent members.
     pub fn version(&self) -> Result<(VersionRecord, Option<Timestamp>), MetaError> {
         let (record, stamp) = self.record(&SystemKey::ClusterVersion, "the cluster's version")?.unzip();
-        Ok((record.unwrap_or_default(), stamp))
+        let record: VersionRecord = record.unwrap_or_default();
+        Ok((VersionRecord { version: ClusterVersion::of_cluster(&record).0, ..record }, stamp))
     }
 
     pub(super) async fn set_version(
@@ -382,11 +384,10 @@ impl MetadataStore {
         supported: VersionRange,
     ) -> Result<Result<MetadataBatch, ClusterVersion>, MetaError> {
         let (record, expected) = self.version()?;
-        let version = ClusterVersion::from_wire(record.version);
+        let version = ClusterVersion(record.version);
         if !supported.contains(version) {
             return Ok(Err(version));
         }
-        let record = VersionRecord { version: version.0, ..record };
         Ok(Ok(change.put(&SystemKey::ClusterVersion, record.encode_to_vec(), expected)))
     }
 
@@ -401,6 +402,6 @@ impl MetadataStore {
         let supported =
             members.map(|node| node.map(|of| (NodeId(of.node), VersionRange::from_wire(of.versions))));
         let supported = supported.collect::<Result<Vec<_>, _>>()?;
-        Ok(upgrade_stage(ClusterVersion::from_wire(record.version), record.held, supported))
+        Ok(upgrade_stage(ClusterVersion(record.version), record.held, supported))
     }
 }

@@ -9,7 +9,7 @@ use crate::enrollment::Initialised;
 use crate::http::ProbeServer;
 use crate::member::{read_file, write_file};
 use nodenomad_net::exec::Exec;
-use nodenomad_net::transport::quic::{QuicTransport, Security};
+use nodenomad_net::transport::quic::{PeerProtocols, QuicTransport, Security};
 use nodenomad_net::transport::{Peer, Transport};
 
 use super::data_dir::NodeFile;
@@ -66,24 +66,28 @@ pub(super) fn choose_listen_address(
 
 pub(super) fn bind(
     ready: &Initialised,
+    is_fenced: bool,
     listen: SocketAddr,
     requested: SocketAddr,
 ) -> Result<(Arc<QuicTransport>, SocketAddr), StartError> {
-    let security = || match &ready.identity {
+    let protocols = if is_fenced { PeerProtocols::Current } else { PeerProtocols::All };
+    let bind_to =
+        |address| QuicTransport::bind_member(Some(address), &security(ready), protocols, Exec::Threads);
+    let bound =
+        bind_to(listen).or_else(|error| if requested.port() == 0 { bind_to(requested) } else { Err(error) });
+    let transport = bound.map_err(|error| StartError::Listen { address: listen, source: error.into() })?;
+    let address = transport.local_addr();
+    Ok((Arc::new(transport), address))
+}
+
+/// Returns how the node authenticates itself to other members.
+pub(super) fn security(ready: &Initialised) -> Security {
+    match &ready.identity {
         Some(identity) => {
             Security::Mutual { identity: identity.clone(), cluster_id: ready.member.cluster_id.clone() }
         }
         None => Security::Insecure { claim: Peer::Node(ready.member.node) },
-    };
-    let bound = QuicTransport::bind(Some(listen), security(), Exec::Threads).or_else(|error| match requested
-        .port()
-    {
-        0 => QuicTransport::bind(Some(requested), security(), Exec::Threads),
-        _ => Err(error),
-    });
-    let transport = bound.map_err(|error| StartError::Listen { address: listen, source: error.into() })?;
-    let address = transport.local_addr();
-    Ok((Arc::new(transport), address))
+    }
 }
 
 /// The local address of this machine's default route, or loopback if there is none.

@@ -158,7 +158,7 @@ pub use headroom::{AppendPermit, NoHeadroom};
 pub use metrics::WalMetrics;
 pub use options::{FailureHook, FlushedLookup, SEGMENT_BYTES, WalOptions};
 pub use reader::WalReader;
-pub use recover::ends_before;
+pub use recover::{ends_before, newest_version};
 use spares::SparePool;
 
 /// Maximum number of operations queued for the committer.

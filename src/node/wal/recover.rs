@@ -161,6 +161,18 @@ pub fn ends_before(disk: &dyn Disk, dir: &Path, position: u64) -> io::Result<boo
     Ok(segment_start(position) + end < position)
 }
 
+/// Returns the cluster version of the newest segment that has a valid header. Writes nothing.
+pub fn newest_version(disk: &dyn Disk, dir: &Path) -> io::Result<Option<ClusterVersion>> {
+    let mut numbers: Vec<u64> = disk.list(dir)?.iter().filter_map(|name| segment::parse(name)).collect();
+    numbers.sort_unstable();
+    for number in numbers.into_iter().rev() {
+        if let OpenedSegment::Segment(segment) = segment::open(disk, dir, number, SUPPORTED.highest)? {
+            return Ok(Some(segment.header.version));
+        }
+    }
+    Ok(None)
+}
+
 fn list_files(disk: &dyn Disk, dir: &Path, highest: ClusterVersion) -> Result<LogFiles, WalError> {
     let mut files = LogFiles { segments: Vec::new(), spares: VecDeque::new(), highest: 0 };
     for name in disk.list(dir)? {

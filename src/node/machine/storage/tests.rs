@@ -29,6 +29,7 @@ fn member() -> Member {
         insecure: false,
         seeds: Vec::new(),
         opened: true,
+        fenced: false,
         bootstrap: Some(Bootstrap { split_at: vec![b"secret".to_vec()], founding: None }),
     }
 }

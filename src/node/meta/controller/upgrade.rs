@@ -135,7 +135,7 @@ impl Controller {
         };
         if next != record {
             self.metadata.set_version(&next, read_at).await?;
-            tracing::info!(version = next.version.max(1), held = next.held, "the cluster's version was set");
+            tracing::info!(version = next.version, held = next.held, "the cluster's version was set");
         }
         Ok(AdminReply::default())
     }

@@ -35,6 +35,7 @@ fn founder() -> Member {
         insecure: true,
         seeds: Vec::new(),
         opened: false,
+        fenced: false,
         bootstrap: Some(Bootstrap::default()),
     }
 }

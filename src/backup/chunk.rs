@@ -22,6 +22,7 @@
 //! should have; see [`super::manifest`].
 
 use bytes::{Buf, BufMut, Bytes};
+use prost::encoding::{decode_varint, encode_varint};
 
 use super::encryption::FileKey;
 use nodenomad_client::StoredRow;
@@ -89,15 +90,15 @@ impl ChunkWriter {
         let expiry = if row.expires_at_ms.is_some() { HAS_EXPIRY } else { 0 };
         let value = if row.value.is_some() { HAS_VALUE } else { 0 };
         self.block.put_u8(row.kind.number() as u8 | expiry | value);
-        put_varint(&mut self.block, shared as u64);
-        put_varint(&mut self.block, (key.len() - shared) as u64);
+        encode_varint(shared as u64, &mut self.block);
+        encode_varint((key.len() - shared) as u64, &mut self.block);
         self.block.put_slice(&key[shared..]);
         self.block.put_u64_le(row.stamp.0);
         if let Some(expiry_ms) = row.expires_at_ms {
-            put_varint(&mut self.block, expiry_ms);
+            encode_varint(expiry_ms, &mut self.block);
         }
         if let Some(value) = &row.value {
-            put_varint(&mut self.block, value.len() as u64);
+            encode_varint(value.len() as u64, &mut self.block);
             self.block.put_slice(value);
         }
         self.last_key.clear();
@@ -155,7 +156,7 @@ impl ChunkReader {
         }
         let damaged = ChunkError::Damaged;
         let flags = self.block.try_get_u8().map_err(|_| damaged)?;
-        let shared = get_varint(&mut self.block).ok_or(damaged)? as usize;
+        let shared = decode_varint(&mut self.block).map_err(|_| damaged)? as usize;
         let rest = self.read_bytes()?;
         if shared > self.last_key.len() || flags & !(3 | HAS_EXPIRY | HAS_VALUE) != 0 {
             return Err(damaged);
@@ -164,7 +165,8 @@ impl ChunkReader {
         self.last_key.extend_from_slice(&rest);
         let key = Key::from_internal(Bytes::copy_from_slice(&self.last_key)).map_err(|_| damaged)?;
         let timestamp = Timestamp(self.block.try_get_u64_le().map_err(|_| damaged)?);
-        let expiry_ms = (flags & HAS_EXPIRY != 0).then(|| get_varint(&mut self.block).ok_or(damaged));
+        let expiry_ms =
+            (flags & HAS_EXPIRY != 0).then(|| decode_varint(&mut self.block).map_err(|_| damaged));
         let value = (flags & HAS_VALUE != 0).then(|| self.read_bytes()).transpose()?;
         let kind = RowKind::from_number(u32::from(flags & 3));
         Ok(Some(StoredRow { key, value, stamp: timestamp, expires_at_ms: expiry_ms.transpose()?, kind }))
@@ -172,7 +174,7 @@ impl ChunkReader {
 
     /// Reads a length-prefixed byte string.
     fn read_bytes(&mut self) -> Result<Bytes, ChunkError> {
-        let length = get_varint(&mut self.block).ok_or(ChunkError::Damaged)?;
+        let length = decode_varint(&mut self.block).map_err(|_| ChunkError::Damaged)?;
         match usize::try_from(length) {
             Ok(length) if length <= self.block.len() => Ok(self.block.split_to(length)),
             _ => Err(ChunkError::Damaged),
@@ -217,26 +219,6 @@ impl Iterator for ChunkReader {
         self.ended = !matches!(row, Some(Ok(_)));
         row
     }
-}
-
-fn put_varint(out: &mut Vec<u8>, mut number: u64) {
-    while number >= 0x80 {
-        out.push(number as u8 | 0x80);
-        number >>= 7;
-    }
-    out.push(number as u8);
-}
-
-fn get_varint(from: &mut Bytes) -> Option<u64> {
-    let mut number = 0_u64;
-    for shift in (0..64).step_by(7) {
-        let byte = from.try_get_u8().ok()?;
-        number |= u64::from(byte & 0x7f).checked_shl(shift)?;
-        if byte < 0x80 {
-            return Some(number);
-        }
-    }
-    None
 }
 
 #[cfg(test)]

@@ -422,7 +422,7 @@ pub fn setting(name: &str) -> Result<&'static Setting, ConfigError> {
         return Ok(found);
     }
     let name: String = name.chars().take(TEXT_MAX_BYTES).collect();
-    let near = added::unordered().map(|setting| (edit_distance(setting.name, &name), setting.name));
+    let near = added::unordered().map(|setting| (strsim::levenshtein(setting.name, &name), setting.name));
     let start = added::unordered().find(|setting| !name.is_empty() && setting.name.starts_with(&name));
     let nearest = near.min().filter(|(edits, _)| *edits <= SUGGEST_EDITS_MAX).map(|(_, name)| name);
     Err(ConfigError::Unknown { suggestion: start.map(|setting| setting.name).or(nearest), name })
@@ -618,22 +618,6 @@ impl fmt::Display for Unit {
 fn did_you_mean(suggestion: Option<&str>) -> String {
     let all = "; `nomad config ls` lists them".to_owned();
     suggestion.map_or(all, |name| format!("; did you mean `{name}`?"))
-}
-
-/// Returns the Levenshtein distance: the number of characters to insert, delete or replace to turn `from`
-/// into `to`.
-fn edit_distance(from: &str, to: &str) -> usize {
-    let to: Vec<char> = to.chars().collect();
-    let mut row: Vec<usize> = (0..=to.len()).collect();
-    for (i, a) in from.chars().enumerate() {
-        let mut diagonal = std::mem::replace(&mut row[0], i + 1);
-        for (j, b) in to.iter().enumerate() {
-            let changed = diagonal + usize::from(a != *b);
-            diagonal = row[j + 1];
-            row[j + 1] = changed.min(row[j] + 1).min(diagonal + 1);
-        }
-    }
-    row[to.len()]
 }
 
 #[cfg(test)]

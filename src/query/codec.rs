@@ -8,6 +8,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use prost::encoding::{decode_varint, encode_varint};
+
 use super::aggregate::{Accumulator, State};
 use super::error::DecodeError;
 use super::expr::{Aggregate, AggregateKind, BinaryOp, Builtin, Case, Expr, Function, NESTING_MAX, UnaryOp};
@@ -36,12 +38,9 @@ pub struct Decoder<'a> {
 
 impl Encoder {
     /// Appends an unsigned integer.
-    pub fn number(&mut self, mut number: u64) -> &mut Encoder {
-        while number >= 0x80 {
-            self.0.push(number as u8 | 0x80);
-            number >>= 7;
-        }
-        self.tag(number as u8)
+    pub fn number(&mut self, number: u64) -> &mut Encoder {
+        encode_varint(number, &mut self.0);
+        self
     }
 
     pub(super) fn tag(&mut self, tag: u8) -> &mut Encoder {
@@ -192,15 +191,7 @@ impl<'a> Decoder<'a> {
 
     /// Reads an unsigned integer.
     pub fn number(&mut self) -> Result<u64, DecodeError> {
-        let mut number = 0;
-        for shift in (0..u64::BITS).step_by(7) {
-            let byte = self.tag()?;
-            number |= u64::from(byte & 0x7f) << shift;
-            if byte < 0x80 {
-                return Ok(number);
-            }
-        }
-        Err(DecodeError("a number is too long"))
+        decode_varint(&mut self.rest).map_err(|_| DecodeError("a number is truncated or too long"))
     }
 
     fn signed(&mut self) -> Result<i64, DecodeError> {

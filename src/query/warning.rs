@@ -82,7 +82,7 @@ pub fn nearest_within<'a>(
     errors_max: usize,
 ) -> Option<&'a str> {
     let letters =
-        |name: &str| name.to_lowercase().chars().filter(|c| c.is_alphanumeric()).collect::<Vec<_>>();
+        |name: &str| name.to_lowercase().chars().filter(|c| c.is_alphanumeric()).collect::<String>();
     let digits = |name: &str| name.chars().filter(char::is_ascii_digit).collect::<String>();
     let written = letters(name);
     let known = known.into_iter().filter(|other| {
@@ -90,25 +90,9 @@ pub fn nearest_within<'a>(
     });
     let near = known.filter_map(|other| {
         let meant = letters(other);
-        let errors = edit_distance(&written, &meant);
-        (errors <= (written.len().max(meant.len()) / 4).min(errors_max)).then_some((errors, other))
+        let errors = strsim::osa_distance(&written, &meant);
+        let length = written.chars().count().max(meant.chars().count());
+        (errors <= (length / 4).min(errors_max)).then_some((errors, other))
     });
     near.min_by_key(|(errors, _)| *errors).map(|(_, other)| other)
-}
-
-/// The number of insertions, deletions, substitutions and swaps of neighbors that turn `a` into `b`.
-fn edit_distance(a: &[char], b: &[char]) -> usize {
-    let mut rows = vec![(0..=b.len()).collect::<Vec<usize>>()];
-    for (i, x) in a.iter().enumerate() {
-        let mut row = vec![i + 1];
-        for (j, y) in b.iter().enumerate() {
-            let mut best = (rows[i][j] + usize::from(x != y)).min(rows[i][j + 1] + 1).min(row[j] + 1);
-            if i > 0 && j > 0 && *x == b[j - 1] && a[i - 1] == *y {
-                best = best.min(rows[i - 1][j - 1] + 1);
-            }
-            row.push(best);
-        }
-        rows.push(row);
-    }
-    rows[a.len()][b.len()]
 }

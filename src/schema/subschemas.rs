@@ -240,6 +240,7 @@ fn height(rules: &Rules, id: RuleId, limit: usize, known: &mut BTreeMap<RuleId, 
     Some(highest)
 }
 
+/// Refuses a malformed escape, which `percent_encoding` would keep. All nodes must accept the same schemas.
 fn percent_decode(text: &str) -> Option<String> {
     let mut parts = text.split('%');
     let mut bytes = parts.next()?.as_bytes().to_vec();

@@ -13,7 +13,6 @@ use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, Write};
 use tokio::task::coop::consume_budget;
 
 use crate::input::json_values::ValuePosition;
-use crate::input::spool::temporary_file;
 
 /// The memory for items, in bytes.
 pub const MEMORY_BYTES: usize = 8 << 20;
@@ -58,7 +57,7 @@ impl Duplicates {
         } else {
             let file = match self.partitions.entry(self.hasher.hash_one(&item) % PARTITIONS) {
                 Entry::Occupied(entry) => entry.into_mut(),
-                Entry::Vacant(entry) => entry.insert(BufWriter::new(temporary_file()?)),
+                Entry::Vacant(entry) => entry.insert(BufWriter::new(tempfile::tempfile()?)),
             };
             for number in [position.number, position.line, position.on_line, item.len() as u64] {
                 file.write_all(&number.to_le_bytes())?;

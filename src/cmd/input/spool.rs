@@ -1,8 +1,7 @@
 //! Input that is read several times. Standard input and pipes are first copied to a temporary file.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{self, BufRead, BufWriter, Read, Seek, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use tokio::io::{AsyncBufRead, AsyncBufReadExt};
@@ -11,7 +10,6 @@ use tokio::task::coop::consume_budget;
 use super::detect::begins_json;
 use super::source::{self, file_size, is_stdin};
 use crate::output::failure::{Failure, OrFail};
-use nodenomad_net::rng::Rng;
 
 /// A JSON array whose first line is at least this long is divided into lines.
 const LONG_LINE_BYTES: usize = 1 << 20;
@@ -78,7 +76,7 @@ impl Spool {
         what: impl Fn() -> String,
         mut write: impl FnMut(&[u8], &mut BufWriter<File>) -> io::Result<()>,
     ) -> Result<Spool, Failure> {
-        let mut to = BufWriter::new(temporary_file().map_err(temporary_failure)?);
+        let mut to = BufWriter::new(tempfile::tempfile().map_err(temporary_failure)?);
         loop {
             let chunk = from.fill_buf().await.or_fail(&what)?;
             let length = chunk.len();
@@ -102,14 +100,6 @@ impl Spool {
 
 fn cannot_read() -> String {
     "cannot read the input".to_owned()
-}
-
-/// Creates a private file without a name, which disappears however the process ends.
-pub fn temporary_file() -> io::Result<File> {
-    let path = std::env::temp_dir().join(format!("nomad-import-{:016x}", Rng::system().number()));
-    let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
-    std::fs::remove_file(&path)?;
-    Ok(file)
 }
 
 pub fn temporary_failure(error: io::Error) -> Failure {

@@ -2,23 +2,13 @@
 //!
 //! The file is in a new private folder, which is removed afterwards with any swap and backup files of the editor.
 
-use std::fs::DirBuilder;
+use std::fs::Permissions;
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
-use std::path::PathBuf;
+use std::os::unix::fs::PermissionsExt;
 
 use crate::input::source;
 use crate::private_file;
 use nodenomad_model::key::VALUE_MAX_BYTES;
-use nodenomad_net::rng::Rng;
-
-struct TemporaryFolder(PathBuf);
-
-impl Drop for TemporaryFolder {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
-}
 
 /// Ignores SIGINT while it exists, because the terminal sends the editor's Ctrl-C to this process too.
 struct IgnoredInterrupt(libc::sigaction);
@@ -51,11 +41,15 @@ pub fn configured() -> String {
 
 /// Returns the content that the user saved.
 pub async fn edit(editor: &str, content: &[u8]) -> io::Result<Vec<u8>> {
-    let path = std::env::temp_dir().join(format!("nomad-edit-{:016x}", Rng::system().number()));
-    DirBuilder::new().mode(0o700).create(&path)?;
-    let folder = TemporaryFolder(path);
-    let file =
-        folder.0.join(if matches!(content.first(), Some(b'{' | b'[')) { "value.json" } else { "value.txt" });
+    let folder = tempfile::Builder::new()
+        .prefix("nomad-edit-")
+        .permissions(Permissions::from_mode(0o700))
+        .tempdir()?;
+    let file = folder.path().join(if matches!(content.first(), Some(b'{' | b'[')) {
+        "value.json"
+    } else {
+        "value.txt"
+    });
     private_file::write(&file, content)?;
     let mut shell = tokio::process::Command::new("/bin/sh");
     // The trap makes the shell wait for an editor that survives Ctrl-C.

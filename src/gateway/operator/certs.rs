@@ -2,8 +2,6 @@
 //! authority (CA).
 
 use axum::http::StatusCode;
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -104,7 +102,7 @@ pub async fn post(
     let hint = "openssl req -new -newkey ed25519 -nodes -subj /CN=client";
     let not_pem =
         || refused(&format!("cannot issue a certificate for {user}"), "`csr` is not in PEM format", hint);
-    let csr_der = new.csr.as_deref().map(|text| pem_body(text).ok_or_else(not_pem)).transpose()?;
+    let csr_der = new.csr.as_deref().map(|text| pem::first_block(text).ok_or_else(not_pem)).transpose()?;
     let request = certs::NewCertificate { ttl_ms: new.ttl_ms.map_or(0, |ttl| ttl.0), csr_der };
     let outcome = certs::issue(call.client(), &user, request).await.for_caller(&call)?;
     let (id, identity) = outcome.result;
@@ -198,11 +196,4 @@ fn credentials(records: &[CredentialRecord]) -> Json<Credentials> {
         expires_at_ms: non_zero(expires_at_ms),
     };
     Json(Credentials { credentials: records.iter().map(access::credential).map(credential).collect() })
-}
-
-/// Decodes the first block of a PEM text.
-fn pem_body(text: &str) -> Option<Vec<u8>> {
-    let lines = text.lines().map(str::trim).skip_while(|line| !line.starts_with("-----BEGIN ")).skip(1);
-    let encoded: String = lines.take_while(|line| !line.starts_with("-----END ")).collect();
-    BASE64_STANDARD.decode(encoded).ok().filter(|der| !der.is_empty())
 }

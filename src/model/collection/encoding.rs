@@ -9,6 +9,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 
 use super::CollectionError;
 
@@ -45,23 +46,15 @@ impl Reader {
 
     #[inline]
     pub fn number(&mut self) -> Result<u64, CollectionError> {
-        let mut number = 0;
-        for shift in (0..u64::BITS).step_by(7) {
-            let byte = self.byte()?;
-            let part = u64::from(byte & 0x7f);
-            if part << shift >> shift != part {
-                break;
-            }
-            number |= part << shift;
-            match byte {
-                0 if shift > 0 => {
-                    return Err(CollectionError::Damaged("a number has a non-minimal encoding"));
-                }
-                0..0x80 => return Ok(number),
-                _ => {}
-            }
+        let mut rest = &self.bytes[self.position..];
+        let number = decode_varint(&mut rest)
+            .map_err(|_| CollectionError::Damaged("a number is truncated or too large"))?;
+        let end = self.bytes.len() - rest.len();
+        if end - self.position != number_bytes(number) {
+            return Err(CollectionError::Damaged("a number has a non-minimal encoding"));
         }
-        Err(CollectionError::Damaged("a number is too large"))
+        self.position = end;
+        Ok(number)
     }
 
     pub fn string(&mut self) -> Result<Bytes, CollectionError> {
@@ -88,12 +81,8 @@ impl Reader {
     }
 }
 
-pub(super) fn put_number(out: &mut Vec<u8>, mut number: u64) {
-    while number >= 0x80 {
-        out.push(number as u8 | 0x80);
-        number >>= 7;
-    }
-    out.push(number as u8);
+pub(super) fn put_number(out: &mut Vec<u8>, number: u64) {
+    encode_varint(number, out);
 }
 
 pub(super) fn put_string(out: &mut Vec<u8>, bytes: &[u8]) {
@@ -117,7 +106,7 @@ pub(super) fn number_bytes(number: u64) -> usize {
     if number < 0x80 {
         return 1;
     }
-    (u64::BITS - number.leading_zeros()).max(1).div_ceil(7) as usize
+    encoded_len_varint(number)
 }
 
 #[cfg(test)]

@@ -2,8 +2,7 @@
 //!
 //! This module does not interpret their contents, and its errors never contain a key.
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+use pem::{EncodeConfig, LineEnding, Pem};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 
@@ -11,18 +10,15 @@ use super::IdentityError;
 
 /// The maximum number of certificates that are read from one text.
 const CERTIFICATES_MAX: usize = 16;
-const LINE_CHARS: usize = 64;
 
 /// Encodes `der` as one PEM block with this label.
 pub fn encode(label: &str, der: &[u8]) -> String {
-    let text = STANDARD.encode(der);
-    let mut block = format!("-----BEGIN {label}-----\n");
-    for start in (0..text.len()).step_by(LINE_CHARS) {
-        block.push_str(&text[start..text.len().min(start + LINE_CHARS)]);
-        block.push('\n');
-    }
-    block.push_str(&format!("-----END {label}-----\n"));
-    block
+    pem::encode_config(&Pem::new(label, der), EncodeConfig::new().set_line_ending(LineEnding::LF))
+}
+
+/// Returns the first block of a PEM text as DER, whatever its label.
+pub fn first_block(text: &str) -> Option<Vec<u8>> {
+    pem::parse(text).ok().map(Pem::into_contents).filter(|der| !der.is_empty())
 }
 
 /// Returns the certificates in a PEM text, in order, as DER.

@@ -41,7 +41,7 @@ impl Grammar<'_, '_> {
     /// Turns the result of building a call that starts at `mark` into a result of the parser.
     fn built(&mut self, mark: usize, call: Result<Expr, String>) -> Parsed {
         self.parser.has_newer_syntax |=
-            call.as_ref().is_ok_and(|call| call.find(&|it| Builtin::of(it).is_some()).is_some());
+            call.as_ref().is_ok_and(|call| call.find(&|it| matches!(it, Expr::Builtin(..))).is_some());
         let error = |message| self.parser.error_at(self.parser.span_since(mark), message);
         let call = call.map_err(error)?;
         if !self.parser.has_clock && Builtin::Now.is_in(&call) {

@@ -1,7 +1,7 @@
 //! Builds calls from the names of functions, and gives operators their meaning for times.
 //!
 //! Values have no type for times, so the syntax decides: an operator with an operand such as `DATE '2026-01-31'` or
-//! `now()` reads its other operand as a time too. Release 0.3.0 had no such operands, so no older query changes.
+//! `now()` reads its other operand as a time too.
 
 use super::calendar::{DAY_MS, Moment};
 use super::date_format::{date_format, strftime, to_char};
@@ -191,12 +191,12 @@ fn abbreviation(name: &'static str, mut arguments: Vec<Expr>) -> Expr {
 /// Whether the syntax shows that the expression is a time.
 fn is_time(expr: &Expr) -> bool {
     use Builtin::{Date, DateTime, DateTrunc, Now, Timestamp, TimestampAdd};
-    match (Builtin::of(expr), expr) {
-        (Some((builtin, _)), _) => {
+    match expr {
+        Expr::Builtin(builtin, _) => {
             matches!(builtin, Now | Date | DateTime | Timestamp | DateTrunc | TimestampAdd)
         }
-        (None, Expr::Call(Function::Coalesce, arguments)) => arguments.iter().any(is_time),
-        (None, Expr::Aggregate(it)) => {
+        Expr::Call(Function::Coalesce, arguments) => arguments.iter().any(is_time),
+        Expr::Aggregate(it) => {
             matches!(it.kind, AggregateKind::Min | AggregateKind::Max) && it.argument.iter().any(is_time)
         }
         _ => false,
@@ -207,13 +207,15 @@ fn is_time(expr: &Expr) -> bool {
 fn is_interval(expr: &Expr) -> bool {
     match expr {
         Expr::Binary(BinaryOp::Multiply, left, right) => is_interval(left) || is_interval(right),
-        _ => matches!(Builtin::of(expr), Some((Builtin::Interval, _))),
+        _ => Builtin::Interval.is(expr),
     }
 }
 
 /// Splits an interval into its unit and its amount. Any other expression is a number of days.
 fn unit_and_amount(interval: Expr) -> (Expr, Expr) {
-    if let Some((Builtin::Interval, [unit, amount])) = Builtin::of(&interval) {
+    if let Expr::Builtin(Builtin::Interval, arguments) = &interval
+        && let [unit, amount] = &arguments[..]
+    {
         return (unit.clone(), amount.clone());
     }
     match interval {
@@ -275,7 +277,7 @@ pub fn bind_now(expr: &mut Expr, now_ms: u64) {
     let now = i64::try_from(now_ms).ok().and_then(Moment::from_ms).map(|now| now.to_string());
     expr.rewrite(&mut |part| Builtin::Now.is(part).then(|| Expr::literal(now.clone())));
     expr.rewrite(&mut |part| {
-        Builtin::of(part)?;
+        let Expr::Builtin(..) = part else { return None };
         part.constant().filter(|value| !value.is_null()).map(Expr::Literal)
     });
 }

@@ -114,9 +114,6 @@ impl Encoder {
     }
 
     pub(super) fn expr(&mut self, expr: &Expr) -> &mut Encoder {
-        if let Some((builtin, arguments)) = Builtin::of(expr) {
-            return self.tag(14).tag(builtin as u8).list(arguments, Encoder::expr);
-        }
         match expr {
             Expr::Literal(value) => self.tag(0).value(value),
             Expr::Field(name) => self.tag(1).bytes(name.as_bytes()),
@@ -138,6 +135,9 @@ impl Encoder {
             Expr::Case(case) => {
                 self.tag(13).optional(case.operand.as_ref());
                 self.list(&case.branches, |out, (when, then)| out.expr(when).expr(then)).expr(&case.otherwise)
+            }
+            Expr::Builtin(builtin, arguments) => {
+                self.tag(14).tag(*builtin as u8).list(arguments, Encoder::expr)
             }
             // A shard cannot evaluate these on a stored row, and the decoder refuses the tag.
             Expr::Slot(_) | Expr::Aggregate(_) => self.tag(u8::MAX),
@@ -310,7 +310,7 @@ impl<'a> Decoder<'a> {
                 branches: self.list(|input| Ok((operand(input)?, operand(input)?)))?,
                 otherwise: operand(self)?,
             })),
-            14 => self.choice(Builtin::ALL)?.call(self.list(operand)?),
+            14 => Expr::Builtin(self.choice(Builtin::ALL)?, self.list(operand)?),
             _ => return Err(UNKNOWN_TAG),
         })
     }

@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Display, Formatter};
 
-use super::expr::{Aggregate, BinaryOp, Builtin, Expr, Function, UnaryOp};
+use super::expr::{Aggregate, BinaryOp, Expr, Function, UnaryOp};
 use super::value::Value;
 
 /// An operand, in parentheses if it has operators of its own.
@@ -18,6 +18,12 @@ fn join<T: Display>(
 ) -> fmt::Result {
     let mut items = items.into_iter().enumerate();
     items.try_for_each(|(n, item)| write!(f, "{}{item}", if n == 0 { "" } else { separator }))
+}
+
+fn write_call(f: &mut Formatter<'_>, name: &str, arguments: &[Expr]) -> fmt::Result {
+    write!(f, "{name}(")?;
+    join(f, arguments, ", ")?;
+    f.write_str(")")
 }
 
 impl Display for Operand<'_> {
@@ -94,15 +100,8 @@ impl Display for Expr {
                 };
                 words.iter().zip(arguments).try_for_each(|(word, e)| write!(f, "{word}{}", Operand(e)))
             }
-            Expr::Call(function, arguments) => {
-                let (name, arguments) = match Builtin::of(self) {
-                    Some((builtin, arguments)) => (builtin.name(), arguments),
-                    None => (function.name(), arguments.as_slice()),
-                };
-                write!(f, "{name}(")?;
-                join(f, arguments, ", ")?;
-                f.write_str(")")
-            }
+            Expr::Call(function, arguments) => write_call(f, function.name(), arguments),
+            Expr::Builtin(builtin, arguments) => write_call(f, builtin.name(), arguments),
             Expr::Case(case) => {
                 f.write_str("CASE")?;
                 case.operand.iter().try_for_each(|operand| write!(f, " {operand}"))?;

@@ -159,7 +159,12 @@ impl<'a> Evaluator<'a, '_> {
             Expr::Or(terms) => self.connective(terms, true)?,
             Expr::Unary(op, operand) => self.unary(expr, *op, operand)?,
             Expr::Binary(op, left, right) => self.binary(expr, *op, left, right)?,
-            Expr::Call(function, arguments) => self.call(expr, *function, arguments)?,
+            Expr::Call(function, arguments) => {
+                self.call(expr, arguments, |values, budget| functions::call(*function, values, budget))?
+            }
+            Expr::Builtin(builtin, arguments) => {
+                self.call(expr, arguments, |values, budget| builtin.apply(values, budget))?
+            }
         };
         self.budget.build(computed.size())?;
         Ok(Cow::Owned(computed))
@@ -237,17 +242,12 @@ impl<'a> Evaluator<'a, '_> {
     fn call(
         &mut self,
         expr: &'a Expr,
-        function: Function,
         arguments: &'a [Expr],
+        function: impl FnOnce(&[&Value], &mut WorkBudget) -> Result<Value, EvalError>,
     ) -> Result<Value, EvalError> {
-        let builtin = Builtin::of(expr);
-        let arguments = builtin.map_or(arguments, |(_, arguments)| arguments);
         let values = arguments.iter().map(|e| self.operand(e)).collect::<Result<Vec<_>, _>>()?;
         let values: Vec<&Value> = values.iter().map(|value| &**value).collect();
-        let result = match builtin {
-            Some((builtin, _)) => builtin.apply(&values, self.budget)?,
-            None => functions::call(function, &values, self.budget)?,
-        };
+        let result = function(&values, self.budget)?;
         Ok(self.checked(expr, &values, result))
     }
 

@@ -2,9 +2,6 @@
 //!
 //! The position of an operator or function in its `ALL` list is its number in encoded programs, so the lists only
 //! grow at the end.
-//!
-//! The types of release 0.3.0 are exported, so they cannot gain variants. Newer functions are a [`Builtin`], whose
-//! calls have a shape that no text of that release produces.
 
 use super::value::Value;
 
@@ -42,6 +39,8 @@ pub enum Expr {
     Binary(BinaryOp, Box<Expr>, Box<Expr>),
     /// A scalar function.
     Call(Function, Vec<Expr>),
+    /// A function on times, or one that joins texts.
+    Builtin(Builtin, Vec<Expr>),
     /// `CASE`.
     Case(Box<Case>),
     /// An aggregate, which [`Grouping::lift`](crate::Grouping::lift) must replace before evaluation.
@@ -180,11 +179,7 @@ named! {
 }
 
 named! {
-    /// A scalar function since cluster version 4.
-    ///
-    /// A call is stored as `Expr::Call(Function::TypeOf, [number, [arguments]])`. Only [`Builtin::call`],
-    /// [`Builtin::of`] and [`Expr::children_mut`] know this shape: the children of a call are its arguments, and its
-    /// encoding has a tag of its own, which release 0.3.0 refuses.
+    /// A function on times, or one that joins texts. Encoded programs number these apart from each [`Function`].
     Builtin {
         /// Null until [`bind_now`](crate::bind_now) replaces it.
         Now = "now",
@@ -216,21 +211,12 @@ named! {
 impl Builtin {
     /// Returns a call of this function.
     pub fn call(self, arguments: Vec<Expr>) -> Expr {
-        Expr::Call(Function::TypeOf, vec![Expr::literal(self as i64), Expr::List(arguments)])
-    }
-
-    /// Returns the function and the arguments, if the expression is a call of a builtin.
-    pub fn of(expr: &Expr) -> Option<(Builtin, &[Expr])> {
-        let Expr::Call(Function::TypeOf, parts) = expr else { return None };
-        let [Expr::Literal(Value::Int(number)), Expr::List(arguments)] = parts.as_slice() else {
-            return None;
-        };
-        Some((*Builtin::ALL.get(usize::try_from(*number).ok()?)?, arguments.as_slice()))
+        Expr::Builtin(self, arguments)
     }
 
     /// Whether the expression is a call of this function.
     pub fn is(self, expr: &Expr) -> bool {
-        Builtin::of(expr).is_some_and(|(builtin, _)| builtin == self)
+        matches!(expr, Expr::Builtin(builtin, _) if *builtin == self)
     }
 
     /// Whether the tree contains a call of this function.
@@ -303,16 +289,15 @@ impl Expr {
 
     /// Returns the direct operands.
     pub fn children(&self) -> Vec<&Expr> {
-        if let Some((_, arguments)) = Builtin::of(self) {
-            return arguments.iter().collect();
-        }
         match self {
             Expr::Literal(_) | Expr::Field(_) | Expr::Key | Expr::Document | Expr::Tag | Expr::Slot(_) => {
                 vec![]
             }
             Expr::Member(operand, _) | Expr::Unary(_, operand) => vec![&**operand],
             Expr::Binary(_, left, right) => vec![&**left, &**right],
-            Expr::List(all) | Expr::And(all) | Expr::Or(all) | Expr::Call(_, all) => all.iter().collect(),
+            Expr::List(all) | Expr::And(all) | Expr::Or(all) | Expr::Call(_, all) | Expr::Builtin(_, all) => {
+                all.iter().collect()
+            }
             Expr::Object(fields) => fields.iter().map(|(_, value)| value).collect(),
             Expr::Case(case) => {
                 let branches = case.branches.iter().flat_map(|(when, then)| [when, then]);
@@ -324,19 +309,14 @@ impl Expr {
 
     /// Returns the direct operands, for modification.
     pub fn children_mut(&mut self) -> Vec<&mut Expr> {
-        let is_builtin = Builtin::of(self).is_some();
         match self {
             Expr::Literal(_) | Expr::Field(_) | Expr::Key | Expr::Document | Expr::Tag | Expr::Slot(_) => {
                 vec![]
             }
             Expr::Member(operand, _) | Expr::Unary(_, operand) => vec![&mut **operand],
             Expr::Binary(_, left, right) => vec![&mut **left, &mut **right],
-            Expr::List(all) | Expr::And(all) | Expr::Or(all) | Expr::Call(_, all) => {
-                if is_builtin {
-                    all[1].children_mut()
-                } else {
-                    all.iter_mut().collect()
-                }
+            Expr::List(all) | Expr::And(all) | Expr::Or(all) | Expr::Call(_, all) | Expr::Builtin(_, all) => {
+                all.iter_mut().collect()
             }
             Expr::Object(fields) => fields.iter_mut().map(|(_, value)| value).collect(),
             Expr::Case(case) => {

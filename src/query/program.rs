@@ -149,19 +149,18 @@ impl Program {
     /// Returns false if even a short form of this program can take long on a small row.
     pub fn has_linear_cost(&self) -> bool {
         let multiplies = |expr: &Expr| {
-            matches!(expr, Expr::Call(Function::Like | Function::Replace | Function::ToString, _))
-                || matches!(
-                    Builtin::of(expr),
-                    Some((Builtin::ConcatWs | Builtin::GroupConcat | Builtin::ToChar, _))
-                )
+            matches!(
+                expr,
+                Expr::Call(Function::Like | Function::Replace | Function::ToString, _)
+                    | Expr::Builtin(Builtin::ConcatWs | Builtin::GroupConcat | Builtin::ToChar, _)
+            )
         };
         self.exprs().into_iter().all(|expr| expr.find(&multiplies).is_none())
     }
 
-    /// Whether the program calls a function that needs cluster version 4.
-    #[doc(hidden)]
+    /// Whether the program calls a [`Builtin`].
     pub fn has_builtins(&self) -> bool {
-        self.exprs().into_iter().any(|expr| expr.find(&|part| Builtin::of(part).is_some()).is_some())
+        self.exprs().into_iter().any(|expr| expr.find(&|part| matches!(part, Expr::Builtin(..))).is_some())
     }
 
     /// Returns all expressions.

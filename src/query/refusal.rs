@@ -100,31 +100,30 @@ impl Fault {
             }
             Fault::Operands(first, second) => (first, second),
         };
-        match (Builtin::of(expr), expr, second) {
-            (Some((Builtin::DaysBetween, _)), ..) => {
+        match (expr, second) {
+            (Expr::Builtin(Builtin::DaysBetween, _), _) => {
                 (format!("{text} needs two times as ISO 8601 text"), "convert a Unix time with timestamp(x)")
             }
-            (Some((builtin, _)), ..) if builtin != Builtin::ConcatWs => (
+            (Expr::Builtin(builtin, _), _) if *builtin != Builtin::ConcatWs => (
                 format!("{text} has an argument that it cannot read"),
                 "a time is text such as '2026-01-31T12:00:00Z', or a Unix time",
             ),
-            (_, Expr::Binary(In, ..), Some(ARRAY)) => (
+            (Expr::Binary(In, ..), Some(ARRAY)) => (
                 format!("{text} compares {first} with an array"),
                 "write IN without parentheses before an array, as in city IN $cities",
             ),
-            (_, Expr::Binary(Contains, ..), _) if first == ARRAY => {
+            (Expr::Binary(Contains, ..), _) if first == ARRAY => {
                 (format!("{text} searches an array, not text"), "test for an element as in 'a' IN tags")
             }
             (
-                _,
                 Expr::Binary(Equal | NotEqual | Less | LessOrEqual | Greater | GreaterOrEqual | In, ..)
                 | Expr::Call(Function::Between, _),
                 Some(second),
             ) => (format!("{text} compares {first} with {second}"), CONVERT),
-            (_, Expr::Binary(BinaryOp::Add, ..), Some(TEXT)) if first == TEXT => {
+            (Expr::Binary(BinaryOp::Add, ..), Some(TEXT)) if first == TEXT => {
                 (format!("{text} adds texts"), "join texts with || or concat")
             }
-            (_, _, second) => {
+            (_, second) => {
                 let second = second.map(|second| format!(" and {second}")).unwrap_or_default();
                 (format!("{text} does not apply to {first}{second}"), "convert the value with CAST")
             }

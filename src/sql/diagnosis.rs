@@ -12,8 +12,8 @@ use nodenomad_client::schema::{JsonType, Shape};
 use nodenomad_model::wording::counted;
 use nodenomad_net::wire::{ViewList, ViewRequest, admin_request, view_request};
 use nodenomad_query::{
-    BinaryOp, Builtin, Expr, Function, Observations, Path, UnaryOp, Value, WARNINGS_MAX, Warning,
-    WarningKind, nearest, nearest_within, path_of, paths_in, quoted, type_in_words,
+    BinaryOp, Expr, Function, Observations, Path, UnaryOp, Value, WARNINGS_MAX, Warning, WarningKind,
+    nearest, nearest_within, path_of, paths_in, quoted, type_in_words,
 };
 
 use super::compile::Query;
@@ -97,11 +97,7 @@ fn relies_on(expr: &Expr, path: &[String]) -> bool {
     match expr {
         Expr::Unary(UnaryOp::IsNull | UnaryOp::IsNotNull, _)
         | Expr::Binary(BinaryOp::Same, ..)
-        | Expr::Call(Function::Coalesce | Function::TypeOf, _)
-            if Builtin::of(expr).is_none() =>
-        {
-            false
-        }
+        | Expr::Call(Function::Coalesce | Function::TypeOf, _) => false,
         _ => {
             path_of(expr).is_some_and(|own| own == path)
                 || expr.children().into_iter().any(|child| relies_on(child, path))

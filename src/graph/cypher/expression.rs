@@ -68,6 +68,7 @@ impl Resolver {
             }
             shared::Expr::Aggregate(aggregate) => self.aggregate(*aggregate)?,
             shared::Expr::Call(function, _) => return Err(format!("{} is not supported", function.name())),
+            shared::Expr::Builtin(builtin, _) => return Err(format!("{} is not supported", builtin.name())),
             other => return Err(format!("{other} is not supported")),
         })
     }

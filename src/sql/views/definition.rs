@@ -38,8 +38,10 @@ impl ViewQuery {
         };
         for term in select.columns.iter().map(|column| &column.term) {
             if let Some(aggregate) = term.expr.find(&cannot_subtract) {
-                let name =
-                    Builtin::of(aggregate).map_or(aggregate.to_string(), |(it, _)| it.name().to_owned());
+                let name = match aggregate {
+                    Expr::Builtin(builtin, _) => builtin.name().to_owned(),
+                    other => other.to_string(),
+                };
                 let error =
                     SyntaxError::new(text, term.span.clone(), format!("a view cannot maintain {name}"));
                 return Err(error.with_hint("a view supports count, sum and avg, without DISTINCT"));

@@ -1,16 +1,11 @@
 //! Acknowledged admin changes: when a change returns, every member that its reply does not name obeys it.
-//!
-//! The tests with a lagging node also run at cluster version 3, where that node must still follow the old rules. That
-//! shows that they observe the node before it would have caught up anyway.
 
-use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join;
 use nodenomad_client::Client;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::system::SystemKey;
-use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
 use nodenomad_model::wire::{AccessRecord, CredentialRecord, Transaction};
 use nodenomad_net::fault::{Armed, arm};
 use nodenomad_net::wire::admin_request::Body;
@@ -22,7 +17,7 @@ use nodenomad_node::meta::metadata::MetadataBatch;
 use nodenomad_simulation::log_capture::LogCapture;
 use nodenomad_simulation::resp::{RedisGateways, RespReply, split_args};
 use nodenomad_simulation::wire_client::{WireClient, is_applied, put};
-use nodenomad_simulation::{World, for_seeds, run};
+use nodenomad_simulation::{World, for_seeds};
 use prost::Message;
 use tokio::time::{Instant, sleep};
 
@@ -31,7 +26,6 @@ const DATA_LEADER: usize = 1;
 const LAGGING: usize = 2;
 /// How long the lagging node receives no metadata.
 const LAG: Duration = Duration::from_millis(800);
-const RELEASE_3: VersionRange = VersionRange { highest: ClusterVersion(3), ..SUPPORTED };
 
 async fn start(world: &World) -> Client {
     arm(Armed::generate(world.rng.fork()).without_points());
@@ -42,24 +36,13 @@ async fn start(world: &World) -> Client {
     client
 }
 
-/// Asserts that `obeys` holds from cluster version 4 on, and not before.
-fn assert_obeyed_since_version_4(test: &'static str, obeys: impl AsyncFn(Rc<World>, Client) -> bool) {
-    for (supports, expected) in [(SUPPORTED, true), (RELEASE_3, false)] {
-        let obeys = &obeys;
-        let found = run(test, 1, |world| async move {
-            world.supports.set(supports);
-            let client = start(&world).await;
-            obeys(world, client).await
-        });
-        assert_eq!(found, expected, "with the versions {supports}");
-    }
-}
-
 /// Makes a change while the metadata of one node is delayed, and runs `probe` as soon as the change has returned.
 async fn probe_after<T>(world: &World, client: &Client, change: Body, probe: impl Future<Output = T>) -> T {
     world.partition(LAGGING, META_LEADER, true);
     let heal = async {
         sleep(LAG).await;
+        let applied = |n| world.replica(n, ShardId::META).unwrap().store.state(|state| state.highest_stamp);
+        assert!(applied(LAGGING) < applied(META_LEADER), "the lagging node does not have the change yet");
         world.partition(LAGGING, META_LEADER, false);
     };
     let change_and_probe = async {
@@ -101,7 +84,8 @@ pub(crate) async fn enforce_permissions(world: &World, client: &Client) {
 
 #[test]
 fn a_revoked_role_is_refused_by_a_lagging_node() {
-    assert_obeyed_since_version_4("a_revoked_role_is_refused_by_a_lagging_node", async |world, client| {
+    for_seeds("a_revoked_role_is_refused_by_a_lagging_node", [1], |world| async move {
+        let client = start(&world).await;
         client.admin(add_user("ann", "writer")).await.unwrap();
         enforce_permissions(&world, &client).await;
         let ann = WireClient::new(&world, "ann");
@@ -112,38 +96,38 @@ fn a_revoked_role_is_refused_by_a_lagging_node() {
             UserGrant { name: "ann".to_owned(), take: vec!["writer".to_owned()], ..UserGrant::default() };
         let revoke = access(access_request::Body::UserGrant(revoke));
         let after = probe_after(&world, &client, revoke, write_through_lagging_node(&ann, &client)).await;
-        matches!(after, reply::Body::Failure(failure) if failure.code() == FailureCode::FailureForbidden)
+        let reply::Body::Failure(failure) = after else { panic!("{after:?}") };
+        assert_eq!(failure.code(), FailureCode::FailureForbidden);
     });
 }
 
 #[test]
 fn a_new_class_is_applied_by_a_lagging_node() {
-    assert_obeyed_since_version_4("a_new_class_is_applied_by_a_lagging_node", async |world, client| {
+    for_seeds("a_new_class_is_applied_by_a_lagging_node", [1], |world| async move {
+        let client = start(&world).await;
         let (class, options) = ("persistent".to_owned(), vec!["ttl=1h".to_owned()]);
         let change =
             Body::ClassChange(ClassChange { prefix: "k".into(), class, options, ..Default::default() });
         let wire = WireClient::new(&world, "ann");
         probe_after(&world, &client, change, write_through_lagging_node(&wire, &client)).await;
-        client.get(b"k").await.unwrap().unwrap().expires_at_ms.is_some()
+        assert!(client.get(b"k").await.unwrap().unwrap().expires_at_ms.is_some());
     });
 }
 
 /// A gateway that does not know a schema lets a pipeline share one commit, which validates only the last value.
 #[test]
 fn a_pipeline_at_a_lagging_node_obeys_a_new_schema() {
-    assert_obeyed_since_version_4(
-        "a_pipeline_at_a_lagging_node_obeys_a_new_schema",
-        async |world, client| {
-            let mut connection = RedisGateways::new(&world).connect(LAGGING).await.unwrap();
-            let text = r#"{"title": "person", "x-prefix": "p", "properties": {}}"#.to_owned();
-            let apply = schema_request::Body::Apply(SchemaApply { text, expected_version: 0 });
-            let commands = ["SET p5 bad", "SET p5 {}"].map(split_args);
-            let apply = Body::Schema(SchemaRequest { body: Some(apply) });
-            let replies = probe_after(&world, &client, apply, connection.pipeline(&commands)).await.unwrap();
-            assert_eq!(replies[1], RespReply::Status("OK".to_owned()));
-            matches!(replies[0], RespReply::Error(_))
-        },
-    );
+    for_seeds("a_pipeline_at_a_lagging_node_obeys_a_new_schema", [1], |world| async move {
+        let client = start(&world).await;
+        let mut connection = RedisGateways::new(&world).connect(LAGGING).await.unwrap();
+        let text = r#"{"title": "person", "x-prefix": "p", "properties": {}}"#.to_owned();
+        let apply = schema_request::Body::Apply(SchemaApply { text, expected_version: 0 });
+        let commands = ["SET p5 bad", "SET p5 {}"].map(split_args);
+        let apply = Body::Schema(SchemaRequest { body: Some(apply) });
+        let replies = probe_after(&world, &client, apply, connection.pipeline(&commands)).await.unwrap();
+        assert_eq!(replies[1], RespReply::Status("OK".to_owned()));
+        assert!(matches!(replies[0], RespReply::Error(_)), "{replies:?}");
+    });
 }
 
 #[test]
@@ -182,28 +166,22 @@ fn an_unreachable_member_is_named_and_then_not_waited_for() {
     });
 }
 
-/// Earlier releases derive the identity of a gRPC write from the user's name alone, and a retry must match it.
 #[test]
-fn only_users_created_since_version_4_have_an_incarnation() {
-    assert_obeyed_since_version_4(
-        "only_users_created_since_version_4_have_an_incarnation",
-        async |world, client| {
-            let mut incarnations = Vec::new();
-            for _ in 0..2 {
-                let remove =
-                    access_request::Body::UserRemove(UserRemove { name: "ann".to_owned(), handover: None });
-                for change in [add_user("ann", "reader"), access(remove)] {
-                    client.admin(change).await.unwrap();
-                    let node = world.machine(META_LEADER).node();
-                    node.requests.controller.sync_view().await.unwrap();
-                    incarnations.push(node.view.current().user_incarnations.get("ann").copied());
-                }
+fn each_user_of_the_same_name_has_another_incarnation() {
+    for_seeds("each_user_of_the_same_name_has_another_incarnation", [1], |world| async move {
+        let client = start(&world).await;
+        let mut incarnations = Vec::new();
+        for _ in 0..2 {
+            let remove =
+                access_request::Body::UserRemove(UserRemove { name: "ann".to_owned(), handover: None });
+            for change in [add_user("ann", "reader"), access(remove)] {
+                client.admin(change).await.unwrap();
+                let node = world.machine(META_LEADER).node();
+                node.requests.controller.sync_view().await.unwrap();
+                incarnations.push(node.view.current().user_incarnations.get("ann").copied());
             }
-            match incarnations[..] {
-                [Some(first), None, Some(second), None] if first != second => true,
-                [None, None, None, None] => false,
-                _ => panic!("{incarnations:?}"),
-            }
-        },
-    );
+        }
+        let differ = matches!(incarnations[..], [Some(first), None, Some(second), None] if first != second);
+        assert!(differ, "{incarnations:?}");
+    });
 }

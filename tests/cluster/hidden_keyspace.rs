@@ -15,14 +15,13 @@ use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::{ClusterVersion, VersionRange};
 use nodenomad_model::wire::{
     Operation, Put, ReadSetEntry, Span, Transaction, operation, outcome, read_set_entry,
 };
 use nodenomad_net::identity::Secrets;
 use nodenomad_net::transport::{Address, Peer};
 use nodenomad_net::wire::admin_request::Body;
-use nodenomad_net::wire::{self, Failure, MapRequest, ShardMerge, ShardSplit, reply, request};
+use nodenomad_net::wire::{self, Failure, ShardMerge, ShardSplit, reply, request};
 use nodenomad_node::disk::sim::SimDisk;
 use nodenomad_node::serve::{GatewayCaller, GatewayCredential, NodeRequestHandler, ReadPurpose};
 use tokio::time::sleep;
@@ -211,46 +210,5 @@ fn hidden_rows_are_invisible_to_users() {
         let outcome = raw.commit(snapshot, transaction).await;
         assert!(!matches!(outcome.kind, Some(outcome::Kind::Conflict(_))), "{outcome:?}");
         assert!(client.get(b"a").await.unwrap().is_some());
-    });
-}
-
-#[test]
-fn released_clients_get_maps_without_hidden_bounds() {
-    for_seeds("released_clients_get_maps_without_hidden_bounds", [1], |world| async move {
-        world.start_cluster(3).await;
-        let resharder = Resharder::new(&world).await;
-        split_at(&world, &resharder, hidden(3)).await;
-        split_at(&world, &resharder, hidden(6)).await;
-        let (raw, leader) = (WireClient::new(&world, "old"), world.wait_for_leader(ShardId::META).await);
-        for (databases, hidden_keys, shards) in [(false, false, 4), (true, false, 4), (true, true, 6)] {
-            let reply = raw
-                .send(leader, request::Body::Map(MapRequest { newest: true, databases, hidden_keys }))
-                .await;
-            let Some(reply::Body::Map(map)) = reply else { panic!("{reply:?}") };
-            assert_eq!(map.shards.len(), shards);
-            assert_eq!(map.shards.iter().filter(|shard| shard.end.is_empty()).count(), 1);
-            let mut bounds = map.shards.iter().flat_map(|shard| [&shard.start, &shard.end]);
-            assert_eq!(bounds.any(|bound| Key::is_hidden_bytes(bound)), hidden_keys);
-        }
-    });
-}
-
-#[test]
-fn hidden_keys_are_refused_below_version_3() {
-    for_seeds("hidden_keys_are_refused_below_version_3", [1], |world| async move {
-        world.supports.set(VersionRange { lowest: ClusterVersion::FIRST, highest: ClusterVersion(2) });
-        let client = world.start_cluster(3).await;
-        let ann = gateway_client(&world, "ann", 9000).await;
-        let txn = ann.begin();
-        txn.remove(hidden(0)).unwrap();
-        let split = ShardSplit { shard: shard_of(&client, &hidden(0)).await.0, at: hidden(0).to_bytes() };
-        for error in [
-            txn.commit().await.unwrap_err(),
-            write_once(&ann, 0).await.unwrap_err(),
-            hidden_values(&ann).await.unwrap_err(),
-            client.admin(Body::ShardSplit(split)).await.unwrap_err(),
-        ] {
-            assert!(error.cause().to_string().contains("cluster version 3"), "{error:?}");
-        }
     });
 }

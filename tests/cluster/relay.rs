@@ -9,7 +9,6 @@ use nodenomad_client::{Client, Error};
 use nodenomad_gateway::{Host, ReadPurpose, local_client};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::KeyRange;
-use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
 use nodenomad_model::wire::Transaction;
 use nodenomad_net::kind;
 use nodenomad_net::relay::CallPath;
@@ -315,17 +314,6 @@ fn a_dead_relay_is_replaced_and_a_dead_target_has_none() {
         assert!(relay_between(&world, GATEWAY, LEADER).is_some_and(|other| other != relay));
 
         world.machine(LEADER).cut_power();
-        sleep(LIMIT).await;
-        assert_eq!(relay_between(&world, GATEWAY, LEADER), None);
-    });
-}
-
-#[test]
-fn nothing_is_relayed_below_version_4() {
-    for_seeds("nothing_is_relayed_below_version_4", [1], |world| async move {
-        world.supports.set(VersionRange { highest: ClusterVersion(3), ..SUPPORTED });
-        world.start_cluster(3).await;
-        world.partition(GATEWAY, LEADER, true);
         sleep(LIMIT).await;
         assert_eq!(relay_between(&world, GATEWAY, LEADER), None);
     });

@@ -4,7 +4,6 @@ mod changes;
 mod faults;
 mod fence;
 mod migrations;
-mod upgrade;
 mod writes;
 
 use nodenomad_client::schema::CheckReport;

@@ -9,7 +9,6 @@ use nodenomad_client::{Client, Error};
 use nodenomad_model::id::{ReplicaId, ShardId};
 use nodenomad_model::key::Key;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
 use nodenomad_net::planted_bug::{Bug, plant};
 use nodenomad_net::trailer::Integrity::{self, Corrupt, Disputed, Diverged, Sound, Unchecked};
 use nodenomad_net::trailer::ShardScrub;
@@ -443,14 +442,5 @@ fn a_scrub_needs_the_permission_to_operate() {
         assert!(monitor.scrubs().await.unwrap().is_empty(), "a refused request starts nothing");
         assert_scrub(&world, &operator, &[Sound]).await;
         assert_eq!(monitor.scrubs().await.unwrap().len(), 1);
-    });
-}
-
-#[test]
-fn a_scrub_needs_cluster_version_4() {
-    for_seeds("a_scrub_needs_cluster_version_4", [1], |world| async move {
-        world.supports.set(VersionRange { highest: ClusterVersion(3), ..SUPPORTED });
-        let refusal = world.start_single_node().await.start_scrubs(&[]).await.unwrap_err();
-        assert!(refusal.cause().to_string().contains("require cluster version 4"), "{refusal:?}");
     });
 }

@@ -213,7 +213,7 @@ fn requests_wait_for_a_split_that_is_not_yet_applied() {
     });
 }
 
-/// A meta leader of release 0.3.0 postpones a split until every replica reports that it has copied the child's rows.
+/// The meta leader postpones a split until every replica reports that it is prepared.
 #[test]
 fn every_replica_is_prepared_at_the_first_announcement_of_a_split() {
     for_seeds("every_replica_is_prepared_at_the_first_announcement_of_a_split", [1], |world| async move {

@@ -8,7 +8,6 @@ use nodenomad_model::id::ShardId;
 use nodenomad_model::key::VALUE_MAX_BYTES;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::{BYTES_MAX, KEYS_MAX, LOCK_LIMIT_MS, TxnId};
-use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
 use nodenomad_model::wire::{Identity, Operation, Resolve, Transaction, condition, outcome, step};
 use nodenomad_net::wire::{
     CommitRequest, FailureCode, OutcomeRequest, OutcomeState, Range, ReadTimestampRequest, ShardSplit,
@@ -392,27 +391,37 @@ fn locks_are_left_alone_as_long_as_heartbeats_come() {
 #[test]
 fn a_large_commit_may_take_longer_than_a_small_one() {
     for_seeds("a_large_commit_may_take_longer_than_a_small_one", [1], |world| async move {
-        // From version 4 on, the coordinator would relay its steps around the broken link.
-        world.supports.set(VersionRange { highest: ClusterVersion(3), ..SUPPORTED });
         let names = ["a", "b", "c", "d", "e", "f", "g"];
         let client =
             world.start_cluster_split_at(3, names[1..].iter().map(|name| (*name).into()).collect()).await;
         world.configure(&client, "balance_leaders", "0").await;
-        let (wire_client, far, near, coordinator) = (WireClient::new(&world, "desk"), 0, 1, 2);
+        // With a single replica, a shard that is cut off gets neither a new leader nor relayed steps.
+        world.configure(&client, "replicas", "1").await;
+        let sole_holder = |shard| {
+            let holders = Vec::from_iter((0..3).filter(|n| world.replica(*n, ShardId(shard)).is_some()));
+            (holders.len() == 1).then(|| holders[0])
+        };
+        let holders = || (1..=names.len() as u64).map(sole_holder).collect::<Option<Vec<usize>>>();
+        // The machine of the primary shard, and that of a participant.
+        let roles = || holders().and_then(|all| Some((all[0], *all.iter().find(|n| **n != all[0])?)));
+        let is_spread = || async { roles().is_some() && world.is_settled() };
+        world.until("every shard has one replica", Duration::from_secs(120), is_spread).await;
+        world.configure(&client, "rebalance", "0").await;
+        let (wire_client, (near, far)) = (WireClient::new(&world, "desk"), roles().unwrap());
+        let coordinator = 3 - near - far;
+        let cut_off = |is_cut| [near, coordinator].into_iter().for_each(|n| world.partition(n, far, is_cut));
         for (value_bytes, is_large) in [(1, false), (90_000, true)] {
-            for shard in (0..=names.len() as u64).map(ShardId) {
-                world.transfer_leader(shard, if shard == ShardId(2) { far } else { near }).await;
-            }
+            world.transfer_leader(ShardId::META, near).await;
             let identity = Some(wire_client.identity(wire_client.snapshot().await));
             let then = names.map(|name| put(name, &"x".repeat(value_bytes))).to_vec();
             let transaction = Some(Transaction { then, ..Transaction::default() });
             let commit = request::Body::Commit(CommitRequest { identity, transaction, again: false });
             // One participant is unreachable, so the others hold their locks for longer than the lock
             // timeout.
-            world.partition(coordinator, far, true);
+            cut_off(true);
             let heal = async {
                 sleep(Duration::from_millis(LOCK_LIMIT_MS + 2_000)).await;
-                world.partition(coordinator, far, false);
+                cut_off(false);
             };
             let (response, ()) = tokio::join!(wire_client.send(coordinator, commit), heal);
             let Some(reply::Body::Commit(outcome)) = response else { panic!("{response:?}") };
@@ -541,22 +550,6 @@ fn outcome_request_explains_why_a_transaction_is_not_committed() {
         let request = CommitRequest { identity: Some(late), transaction, again: false };
         wire_client.send(2, request::Body::Commit(request)).await;
         assert_mentions(&explain(late, "z").await, &["was aborted", "a had changed since it was read"]);
-    });
-}
-
-#[test]
-fn transactions_are_refused_below_the_required_cluster_version() {
-    for_seeds("transactions_are_refused_below_the_required_cluster_version", [1], |world| async move {
-        world.supports.set(VersionRange::FIRST);
-        world.start_cluster(3).await;
-        let wire_client = WireClient::new(&world, "desk");
-        let commit = CommitRequest { identity: Some(wire_client.identity(1)), ..CommitRequest::default() };
-        for body in [request::Body::Fresh(ReadTimestampRequest::default()), request::Body::Commit(commit)] {
-            let Some(reply::Body::Failure(why)) = wire_client.send(0, body).await else {
-                panic!("the request must be refused")
-            };
-            assert_eq!(why.code(), FailureCode::FailureNotYet, "{}", why.message);
-        }
     });
 }
 

@@ -12,7 +12,7 @@ use nodenomad::model::map::{Node, NodeState, Replica, Role, Shard, ShardMap};
 use nodenomad::model::placement::{Liveness, plan};
 use nodenomad::model::system::SystemKey;
 use nodenomad::model::time::Timestamp;
-use nodenomad::model::version::VersionRange;
+use nodenomad::model::version::SUPPORTED;
 use nodenomad::model::wire::{NodeRecord, ShardRecord};
 use prost::Message;
 
@@ -69,7 +69,7 @@ fn large_cluster_is_planned_within_a_second() {
             joined_at_ms: 0,
             state,
             meta_replica: ReplicaId(0),
-            versions: VersionRange::FIRST,
+            versions: SUPPORTED,
         };
         rows.push((SystemKey::Node(node.id).key(), NodeRecord::from(&node).encode_to_vec(), Timestamp(1)));
     }

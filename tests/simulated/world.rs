@@ -492,7 +492,7 @@ impl World {
         }
     }
 
-    /// Disables leader balancing, and keeps leaders behind broken links and on slow disks. Needs cluster version 4.
+    /// Disables leader balancing, and keeps leaders behind broken links and on slow disks.
     pub async fn pin_leaders(&self, client: &Client) {
         self.configure(client, "balance_leaders", "0").await;
         self.configure(client, "move_degraded_leaders", "0").await;

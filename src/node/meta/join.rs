@@ -46,7 +46,7 @@ use nodenomad_model::label;
 use nodenomad_model::map::ShardMap;
 use nodenomad_model::system::{Counter, SystemKey, is_name};
 use nodenomad_model::token::{self, Accepted};
-use nodenomad_model::version::{ACCESS_SINCE, ClusterVersion, LABELS_SINCE, SUPPORTED, VersionRange};
+use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
 use nodenomad_model::wire::{LabelsRecord, NodeRecord, TokenRecord};
 use nodenomad_net::backoff::Backoff;
 use nodenomad_net::error_chain;
@@ -192,7 +192,7 @@ impl JoinHandler {
         let own = self.node_record(request, node, meta_replica.0);
         let change =
             self.with_key(request, node, change.put(&SystemKey::Node(node), own.encode_to_vec(), None))?;
-        let change = self.with_labels(request, node, change);
+        let change = Self::with_labels(request, node, change);
         let supported = VersionRange::from_wire(request.versions);
         let change = self.metadata.with_supported(change, supported)?;
         let change = change.map_err(|version| JoinRefusal::Version { version, supported })?;
@@ -237,9 +237,8 @@ impl JoinHandler {
     }
 
     /// Adds the node's labels to `change`. Its first report would be too late to keep the wrong shards off the node.
-    fn with_labels(&self, request: &JoinRequest, node: NodeId, change: MetadataBatch) -> MetadataBatch {
-        let has_labels = self.view.current().map.cluster_version() >= LABELS_SINCE;
-        match label::after_start(&LabelsRecord::default(), &request.labels).filter(|_| has_labels) {
+    fn with_labels(request: &JoinRequest, node: NodeId, change: MetadataBatch) -> MetadataBatch {
+        match label::after_start(&LabelsRecord::default(), &request.labels) {
             Some(record) => change.put(&SystemKey::Labels(node), record.encode_to_vec(), None),
             None => change,
         }
@@ -252,7 +251,7 @@ impl JoinHandler {
         node: NodeId,
         change: MetadataBatch,
     ) -> Result<MetadataBatch, JoinRefusal> {
-        if self.insecure || self.view.current().map.cluster_version() < ACCESS_SINCE {
+        if self.insecure {
             return Ok(change);
         }
         let record =

@@ -33,6 +33,7 @@ use nodenomad_model::class::Classes;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::reason::{Reason, recognize};
 use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::SUPPORTED;
 use nodenomad_model::wire::FenceMark;
 use nodenomad_net::compile_once;
 use nodenomad_net::exec::Exec;
@@ -642,6 +643,10 @@ impl Cluster {
         let known = self.map.load();
         if !known.cluster_id.is_empty() && known.cluster_id != reply.cluster_id {
             return Err(Cause::OtherCluster { node, found: reply.cluster_id });
+        }
+        // A node that has just joined knows neither the cluster's ID nor its version.
+        if !reply.cluster_id.is_empty() && reply.cluster_version < SUPPORTED.lowest.0 {
+            return Err(Cause::OldCluster { node });
         }
         let leaders: BTreeMap<_, _> =
             reply.leaders.iter().map(|leader| (ShardId(leader.shard), NodeId(leader.node))).collect();

@@ -14,6 +14,7 @@ use nodenomad_model::id::NodeId;
 use nodenomad_model::key::KeyError;
 use nodenomad_model::reason::recognize;
 use nodenomad_model::txn::TransactionName;
+use nodenomad_model::version::SUPPORTED;
 use nodenomad_model::wire::Refusal;
 use nodenomad_net::error_chain;
 use nodenomad_net::rpc::CallError;
@@ -159,6 +160,12 @@ pub enum Cause {
         node: NodeId,
         /// The cluster ID that the node reported.
         found: String,
+    },
+    /// The cluster version is below the lowest that this client supports. Upgrade the cluster first.
+    #[error("the cluster of {node} is below version {}, which this client requires", SUPPORTED.lowest)]
+    OldCluster {
+        /// The node that responded.
+        node: NodeId,
     },
     /// The shard map lists no node that can serve the request.
     #[error("the shard map lists no node that can serve the request")]
@@ -443,6 +450,7 @@ impl Cause {
     pub(super) fn into_unreachable_error(self) -> Error {
         match self {
             _ if self.is_refused_identity() => Error::Forbidden(self),
+            Cause::OldCluster { .. } => Error::Invalid(self),
             // The member is serving this client's other requests.
             Cause::Call { source: CallError::Busy, .. } => Error::TimedOut(self),
             _ => Error::Unreachable(self),
@@ -484,7 +492,7 @@ impl Cause {
                         | ConnectError::Closed
                 )
             }
-            _ => matches!(self, Cause::Nameless { .. } | Cause::NoEndpoint),
+            _ => matches!(self, Cause::Nameless { .. } | Cause::NoEndpoint | Cause::OldCluster { .. }),
         }
     }
 }

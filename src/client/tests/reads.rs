@@ -227,6 +227,22 @@ async fn one_reachable_endpoint_suffices_and_none_is_an_error() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn cluster_below_the_supported_versions_is_refused_without_retries() {
+    for cluster_version in [0, 4] {
+        let fake = FakeCluster::new(&[]);
+        fake.rule(move |_, _| {
+            let map =
+                net::MapReply { cluster_id: "old".to_owned(), cluster_version, ..net::MapReply::default() };
+            Some(Fault::Respond(Box::new(reply::Body::Map(map))))
+        });
+        let begin = Instant::now();
+        let error = Client::connect(fake.options(&[1, 2])).await.err().unwrap();
+        assert!(matches!(error, Error::Invalid(Cause::OldCluster { .. })), "{error:?}");
+        assert!(begin.elapsed() < Duration::from_millis(MAP_ATTEMPT_MS), "{:?}", begin.elapsed());
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn moved_shard_is_found_with_a_shared_map_fetch() {
     let fake = FakeCluster::new(&[]);
     let client = populated_client(&fake).await;

@@ -17,6 +17,8 @@ const CAUSES_MAX: usize = 8;
 const LOGIN_HINT: &str =
     "nomad login, if your certificate has expired or was revoked; or ask an administrator for a new one";
 const UPGRADE_HINT: &str = "nomad upgrade shows what each node supports; install this release on all of them";
+const OLD_CLUSTER_HINT: &str =
+    "use the nomad of the cluster's release; or stop all nodes, then start all with this release";
 
 /// The hint for a write to a read-only file system. The systemd unit makes all other paths read-only for a node.
 pub const READ_ONLY_HINT: &str = "use a writable file system; under systemd, add the directory to ReadWritePaths= (systemctl edit nodenomad)";
@@ -70,6 +72,7 @@ impl Failure {
         let failure = match error {
             // Skip the outer error, which would wrongly call the request invalid.
             client::Error::Invalid(cause) if cause.is_older_release() => failure.caused_by(cause),
+            client::Error::Invalid(cause @ client::Cause::OldCluster { .. }) => failure.caused_by(cause),
             _ => failure.caused_by(error),
         };
         match error.reason() {
@@ -123,7 +126,7 @@ impl Failure {
     /// Sets the hint. The hints for a rejected certificate and for an older release are kept, because a
     /// command's own hint cannot help with either.
     pub fn hint(mut self, hint: impl Into<String>) -> Failure {
-        if ![LOGIN_HINT, UPGRADE_HINT].contains(&self.hint.as_str()) {
+        if ![LOGIN_HINT, UPGRADE_HINT, OLD_CLUSTER_HINT].contains(&self.hint.as_str()) {
             self.hint = hint.into();
         }
         self
@@ -186,6 +189,7 @@ fn hint_for(error: &client::Error) -> Option<&'static str> {
         // After a write with an unknown outcome, checking that write comes first.
         (client::Error::Forbidden(cause), _) if cause.is_refused_identity() => Some(LOGIN_HINT),
         (client::Error::Invalid(_), Some(Reason::OlderRelease)) => Some(UPGRADE_HINT),
+        (client::Error::Invalid(client::Cause::OldCluster { .. }), _) => Some(OLD_CLUSTER_HINT),
         (client::Error::Invalid(_), Some(Reason::MemoryTier)) => {
             Some("use a key outside the prefix, or nomad class set PREFIX ephemeral storage=disk")
         }

@@ -18,10 +18,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use nodenomad_simulation::{Ledger, World, for_first, for_seeds};
 
-const FIRST: ClusterVersion = ClusterVersion::FIRST;
-const SECOND: ClusterVersion = ClusterVersion(2);
-/// The versions that release 0.2.0 supports.
-const NEXT: VersionRange = VersionRange { lowest: FIRST, highest: SECOND };
+const OLD: ClusterVersion = SUPPORTED.lowest;
+const NEW: ClusterVersion = SUPPORTED.highest;
+/// The versions that the previous release supports, among those at which a cluster can run.
+const PREVIOUS: VersionRange = VersionRange { highest: OLD, ..SUPPORTED };
 const SETTLE: Duration = Duration::from_secs(10);
 const LIMIT: Duration = Duration::from_secs(120);
 
@@ -57,22 +57,22 @@ async fn wait_for_version(world: &Rc<World>, client: &Client, version: ClusterVe
 #[test]
 fn the_version_rises_once_all_support_it() {
     for_seeds("the_version_rises_once_all_support_it", [1], |world| async move {
-        world.supports.set(VersionRange::FIRST);
+        world.supports.set(PREVIOUS);
         let client = world.start_cluster(3).await;
         world.configure(&client, "upgrade_settle_ms", &SETTLE.as_millis().to_string()).await;
         let ledger = Ledger::new(world.now_ms());
         let workers = ledger.start(&client, &world.rng, 2, 200);
         // Upgrade all nodes but one. Then upgrade the last, and downgrade one before the version rises.
-        for (n, supports) in [(0, NEXT), (1, NEXT), (2, NEXT), (0, VersionRange::FIRST)] {
+        for (n, supports) in [(0, SUPPORTED), (1, SUPPORTED), (2, SUPPORTED), (0, PREVIOUS)] {
             replace_binary(&world, n, supports).await;
             if n != 2 {
                 sleep(SETTLE * 3 / 2).await;
             }
-            assert_eq!(versions(&world), (FIRST, FIRST), "not all nodes support a newer version");
+            assert_eq!(versions(&world), (OLD, OLD), "not all nodes support a newer version");
         }
-        replace_binary(&world, 0, NEXT).await;
+        replace_binary(&world, 0, SUPPORTED).await;
         let begin = Instant::now();
-        wait_for_version(&world, &client, SECOND).await;
+        wait_for_version(&world, &client, NEW).await;
         assert!(begin.elapsed() >= SETTLE, "a downgrade was possible for only {:?}", begin.elapsed());
         ledger.stop(workers).await;
         ledger.verify(&client).await;
@@ -80,45 +80,12 @@ fn the_version_rises_once_all_support_it() {
         world.cut_all_power();
         world.start_all().await;
         ledger.verify(&client).await;
-        assert_eq!(versions(&world).1, SECOND);
+        assert_eq!(versions(&world).1, NEW);
     });
 }
 
 async fn send_upgrade_request(client: &Client, kind: UpgradeRequestKind) {
     client.admin(Body::UpgradeOrder(UpgradeRequest { order: kind.into() })).await.unwrap();
-}
-
-#[test]
-#[ignore = "slow"]
-fn an_old_cluster_rises_to_the_highest_version() {
-    for (old, by_timer) in
-        [(VersionRange::FIRST, false), (VersionRange::FIRST, true), (NEXT, false), (NEXT, true)]
-    {
-        for_seeds("an_old_cluster_rises_to_the_highest_version", [1], |world| async move {
-            world.supports.set(old);
-            let client = world.start_cluster(3).await;
-            let version = async || client.cluster_version().await.ok().flatten();
-            assert_eq!(version().await, Some(old.highest));
-            for n in 0..3 {
-                replace_binary(&world, n, SUPPORTED).await;
-            }
-            if by_timer {
-                world.configure(&client, "upgrade_settle_ms", &SETTLE.as_millis().to_string()).await;
-                let has_risen = || async { version().await == Some(SUPPORTED.highest) };
-                world.until("the cluster version rises", LIMIT, has_risen).await;
-            } else {
-                // The nodes need a moment to report which versions they support.
-                sleep(SETTLE).await;
-                assert_eq!(version().await, Some(old.highest));
-                send_upgrade_request(&client, UpgradeRequestKind::UpgradeFinish).await;
-                assert_eq!(version().await, Some(SUPPORTED.highest), "one command is enough");
-            }
-            wait_for_version(&world, &client, SUPPORTED.highest).await;
-            world.cut_all_power();
-            world.start_all().await;
-            world.assert_equal_digests(&client).await;
-        });
-    }
 }
 
 async fn request_join(world: &World, client: &Client, supports: VersionRange) -> JoinReply {
@@ -141,43 +108,43 @@ async fn request_join(world: &World, client: &Client, supports: VersionRange) ->
 #[test]
 fn node_without_support_for_the_version_is_rejected() {
     for_first("node_without_support_for_the_version_is_rejected", 1..=2, |world| async move {
-        world.supports.set(VersionRange::FIRST);
+        world.supports.set(PREVIOUS);
         let client = world.start_cluster(3).await;
         world.configure(&client, "upgrade_settle_ms", "0").await;
         send_upgrade_request(&client, UpgradeRequestKind::UpgradeHold).await;
         for n in 0..3 {
-            replace_binary(&world, n, NEXT).await;
+            replace_binary(&world, n, SUPPORTED).await;
         }
         sleep(Duration::from_secs(10)).await;
         world.machine(2).crash();
-        assert_eq!(versions(&world), (FIRST, FIRST), "the upgrade is on hold");
+        assert_eq!(versions(&world), (OLD, OLD), "the upgrade is on hold");
         // A silent node counts with the versions that it last reported.
         send_upgrade_request(&client, UpgradeRequestKind::UpgradeFinish).await;
-        wait_for_version(&world, &client, SECOND).await;
+        wait_for_version(&world, &client, NEW).await;
 
-        let refused = request_join(&world, &client, VersionRange::FIRST).await;
-        assert!(refused.refused.contains("version 2") && !refused.retry, "{refused:?}");
+        let refused = request_join(&world, &client, PREVIOUS).await;
+        assert!(refused.refused.contains(&format!("version {NEW}")) && !refused.retry, "{refused:?}");
         // This node missed the upgrade, and learns the new version from its peers.
-        world.machine(2).supports.set(VersionRange::FIRST);
+        world.machine(2).supports.set(PREVIOUS);
         assert!(world.machine(2).start().await);
         let stopped = timeout(LIMIT, world.machine(2).node().stopped()).await;
         assert!(
-            matches!(stopped, Ok(StopReason::UnsupportedVersion(why)) if why.version == SECOND),
+            matches!(stopped, Ok(StopReason::UnsupportedVersion(why)) if why.version == NEW),
             "{stopped:?}"
         );
         world.machine(2).crash();
         // This node has the new version on its disk.
         world.machine(1).crash();
-        world.machine(1).supports.set(VersionRange::FIRST);
+        world.machine(1).supports.set(PREVIOUS);
         let refused = world.machine(1).try_start().await;
         let is_left_alone =
             matches!(&refused, Err(NodeError::Wal(WalError::Disk(why))) if is_newer_format(why));
         assert!(is_left_alone, "{refused:?}");
         for n in [1, 2] {
-            world.machine(n).supports.set(NEXT);
+            world.machine(n).supports.set(SUPPORTED);
             assert!(world.machine(n).start().await);
         }
-        wait_for_version(&world, &client, SECOND).await;
+        wait_for_version(&world, &client, NEW).await;
         world.assert_equal_digests(&client).await;
     });
 }

@@ -1,5 +1,4 @@
-//! Backward compatibility: data stored by earlier releases stays readable, and nodes of two releases work in
-//! one cluster.
+//! Upgrades: the data of every earlier release opens whole, and release 0.5.0 upgrades and rolls back node by node.
 //!
 //! `tests/version-1/` has small data directories that the release with cluster version 1 left when it was
 //! killed. Each comes with the output of `nomad range --prefix / -o jsonl` from just before. The ignored
@@ -7,19 +6,22 @@
 //! them, with one subfolder for each cluster version. `tests/tools/releases.py DIR` fills such a folder: it builds
 //! each release from its commit, and records the data that these tests expect.
 
+mod full_stop;
+
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::sync::mpsc::{self, TryRecvError};
+use std::time::{Duration, UNIX_EPOCH};
 
 use crate::redis::RespConnection;
-use crate::support::commands::{eventually, fails, run, succeeds};
+use crate::support::commands::{eventually, run, succeeds};
 use crate::support::writers::{Writers, verify};
 use crate::support::{Cluster, LOAD_LOCK, NOMAD, Node, free_port};
 use futures_util::future::join_all;
 use nodenomad::client::Client;
 use nodenomad::cmd::cluster::context_file::Context;
 use nodenomad::cmd::cluster::session;
-use nodenomad::model::version::{SORTED_RUNS_SINCE, SUPPORTED};
+use nodenomad::model::version::SUPPORTED;
 use serde_json::{Value, json};
 
 /// The number of writes that must succeed between two steps.
@@ -27,8 +29,8 @@ const WRITES: u64 = 100;
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The default of the class option `offline_max` in the releases.
 const OFFLINE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
-const UNCONVERTED: &str = "nodenomad_unconverted_replicas ";
-const RUNS: &str = "nodenomad_runs ";
+/// The release that upgrades node by node, numbered by its highest cluster version.
+const PREVIOUS: u32 = SUPPORTED.lowest.0;
 
 /// The path of a file of the released executables and data.
 pub fn released(name: &str) -> PathBuf {
@@ -59,21 +61,6 @@ fn assert_rows_unchanged(now: &[Value], before: &[Value]) {
     }
 }
 
-/// Whether the replicas of a cluster at this version have yet to be converted.
-fn has_b_trees(version: u32) -> bool {
-    version < SORTED_RUNS_SINCE.0
-}
-
-/// Asserts that all rows of a running node are in B-trees, which earlier releases can read.
-fn assert_unconverted(node: &Node) {
-    assert_eq!((node.current_metric(RUNS), node.run_files()), (0.0, Vec::new()), "{}", node.dir.display());
-}
-
-/// Waits until the nodes have converted all their replicas to sorted runs. Each node must have flushed some rows.
-fn wait_until_converted(nodes: &[Node]) {
-    eventually(|| nodes.iter().all(|node| node.metric(RUNS) > 0.0 && node.metric(UNCONVERTED) == 0.0));
-}
-
 /// Asserts that the followers have the same contents as the leaders, which serve the reads.
 fn assert_equal_digests(cluster: &Cluster) {
     let mut context = Context::read(&cluster.context()).unwrap();
@@ -85,83 +72,89 @@ fn assert_equal_digests(cluster: &Cluster) {
     });
 }
 
-/// Starts the nodes of an unpacked cluster, and raises it to this program's version. Checks the rows under `prefix`
-/// before that, after the conversion to sorted runs, and after all nodes were killed. In a cluster of several nodes, the
-/// last one postpones its conversion until the others have finished.
-fn assert_data_survives_upgrade(cluster: &mut Cluster, version: u32, prefix: &str, before: &[Value]) {
-    let last = cluster.nodes.len() - 1;
-    let postpones = last > 0 && has_b_trees(version);
-    if postpones {
-        cluster.nodes[last].env.push(("NODENOMAD_POSTPONE_CONVERSION", "true".to_owned()));
-    }
-    cluster.restart_all();
-    let address = cluster.quic(0);
+/// Waits until `nomad upgrade` reports this state, and returns the cluster version.
+fn version_in_state(cluster: &Cluster, state: &str) -> Value {
+    let mut report = Value::Null;
+    eventually(|| {
+        report = succeeds(cluster, "upgrade -o json").json();
+        report["state"] == state
+    });
+    report["version"].take()
+}
+
+/// Asserts that node `n` serves the rows under `prefix`.
+fn assert_serves(cluster: &Cluster, n: usize, prefix: &str, before: &[Value]) {
+    let all = succeeds(cluster, &format!("range --prefix {prefix} -o jsonl -e {}", cluster.quic(n)));
+    assert_rows_unchanged(&all.lines(), before);
+}
+
+/// Starts all nodes of an unpacked cluster, and raises it to this program's version. Checks the rows under `prefix` and the
+/// digests before that, afterwards, and after all nodes were killed.
+fn assert_data_survives_upgrade(cluster: &mut Cluster, prefix: &str, before: &[Value]) {
     let assert_all_rows = |cluster: &Cluster| {
-        let all = cluster.nomad(&["range", "--prefix", prefix, "-o", "jsonl", "-e", &address]);
-        assert_rows_unchanged(&rows(all.as_bytes()), before);
+        assert_serves(cluster, 0, prefix, before);
         assert_equal_digests(cluster);
     };
+    cluster.restart_all();
     assert_all_rows(cluster);
-    if has_b_trees(version) {
-        assert_unconverted(&cluster.nodes[0]);
-    }
-    let upgrade = |subcommand: &[&str]| -> Value {
-        let output = cluster.nomad(&[&["upgrade"], subcommand, &["-o", "json", "-e", &address]].concat());
-        serde_json::from_str(&output).unwrap()
-    };
-    let begin = Instant::now();
-    while upgrade(&[])["state"] != "ready" {
-        assert!(
-            begin.elapsed() < TIMEOUT,
-            "not all nodes have reported their supported versions: {}",
-            upgrade(&[])
-        );
-    }
-    for (subcommand, version, state) in [("hold", version, "held"), ("finish", SUPPORTED.highest.0, "newest")]
+    assert_eq!(version_in_state(cluster, "ready"), PREVIOUS);
+    for (subcommand, version, state) in
+        [("hold", PREVIOUS, "held"), ("finish", SUPPORTED.highest.0, "newest")]
     {
-        let output = upgrade(&[subcommand]);
+        let output = succeeds(cluster, &format!("upgrade {subcommand} -o json")).json();
         assert_eq!((&output["version"], &output["state"]), (&json!(version), &json!(state)), "{output}");
         assert_eq!(output["nodes"].as_array().unwrap().len(), cluster.nodes.len());
     }
     // A shutdown flushes the rows that were only in the log.
-    for node in &mut cluster.nodes {
-        assert_eq!(node.terminate(), Some(0));
-    }
+    stop_all(cluster);
     cluster.restart_all();
-    if postpones {
-        wait_until_converted(&cluster.nodes[..last]);
-        assert_all_rows(cluster);
-        let node = &mut cluster.nodes[last];
-        assert_unconverted(node);
-        assert!(node.metric(UNCONVERTED) > 0.0);
-        assert_eq!(node.terminate(), Some(0));
-        node.env.pop();
-        node.restart();
-    }
-    wait_until_converted(&cluster.nodes);
     assert_all_rows(cluster);
     cluster.nodes.iter_mut().for_each(Node::kill);
     cluster.restart_all();
     assert_all_rows(cluster);
-    cluster.nomad(&["kv", "put", "/after", "the upgrade", "-e", &address]);
-    assert_eq!(cluster.nomad(&["kv", "get", "/after", "-e", &address]), "the upgrade");
+    succeeds(cluster, "kv put after upgrade");
+    assert_eq!(succeeds(cluster, "kv get after").text(), "upgrade");
 }
 
-/// Runs `test` for both archives of a release at the same time, because it mostly waits for idle shards to be converted.
-fn with_one_and_three_nodes(test: impl Fn(&str, usize) + Sync) {
-    std::thread::scope(|scope| {
-        scope.spawn(|| test("one", 1));
-        test("three", 3);
-    });
+/// Starts two nodes of an unpacked cluster, which must serve all rows and accept writes, and then the third.
+fn assert_a_majority_suffices(mut cluster: Cluster, prefix: &str, before: &[Value]) {
+    let third = cluster.nodes.pop().unwrap();
+    cluster.restart_all();
+    assert_serves(&cluster, 0, prefix, before);
+    succeeds(&cluster, "kv put two of-three");
+    assert_eq!(version_in_state(&cluster, "lacking"), PREVIOUS);
+    cluster.nodes.push(third);
+    cluster.restart_all();
+    assert_serves(&cluster, 2, prefix, before);
+    assert_equal_digests(&cluster);
+    assert_eq!(version_in_state(&cluster, "ready"), PREVIOUS);
+}
+
+fn stop_all(cluster: &mut Cluster) {
+    cluster.nodes.iter().filter(|node| node.is_running()).for_each(Node::request_stop);
+    for node in cluster.nodes.iter_mut().filter(|node| node.is_running()) {
+        assert_eq!(node.wait_for_exit(), Some(0));
+    }
+}
+
+/// Checks both archives of release 1. `unpack` takes an archive's name and its number of nodes, and returns the stopped
+/// cluster with its rows.
+fn assert_one_and_three_nodes_keep_all_data(unpack: impl Fn(&str, usize) -> (Cluster, Vec<Value>)) {
+    for (name, count) in [("one", 1), ("three", 3)] {
+        let (mut cluster, before) = unpack(name, count);
+        assert_data_survives_upgrade(&mut cluster, "/", &before);
+    }
+    let (cluster, before) = unpack("three", 3);
+    assert_a_majority_suffices(cluster, "/", &before);
 }
 
 #[test]
 fn directories_of_version_1_keep_all_data() {
-    with_one_and_three_nodes(|name, count| {
-        let mut cluster = Cluster::from_version_1(name, count);
+    assert_one_and_three_nodes_keep_all_data(|name, count| {
+        let cluster = Cluster::from_version_1(name, count);
         let before = rows(&std::fs::read(cluster.dir().join("range.jsonl")).unwrap());
         assert_eq!(before.len(), 7);
-        assert_data_survives_upgrade(&mut cluster, 1, "/", &before);
+        (cluster, before)
     });
 }
 
@@ -169,8 +162,8 @@ fn directories_of_version_1_keep_all_data() {
 #[ignore = "needs NODENOMAD_RELEASES"]
 fn directories_of_release_1_keep_all_data() {
     let released = released("1");
-    with_one_and_three_nodes(|name, count| {
-        let mut cluster = Cluster::new(count);
+    assert_one_and_three_nodes_keep_all_data(|name, count| {
+        let cluster = Cluster::new(count);
         shell("tar -xJf $1 -C $2", &[&released.join(format!("{name}.tar.xz")), cluster.dir()]);
         let unpacked = cluster.dir().join(name);
         match count {
@@ -181,7 +174,7 @@ fn directories_of_release_1_keep_all_data() {
         }
         let before = rows(&shell("xz -dc $1", &[&released.join(format!("{name}.jsonl.xz"))]));
         assert!(before.len() > 5000);
-        assert_data_survives_upgrade(&mut cluster, 1, "/", &before);
+        (cluster, before)
     });
 }
 
@@ -249,17 +242,13 @@ fn redis_contents(cluster: &mut Cluster, recorded: &Value) -> Vec<String> {
 fn directories_and_backups_of_release_2_keep_all_data() {
     let recorded = recorded_contents(2);
     let expected = redis_contents_in_release(2, &recorded["redis"]);
+    let before = recorded["rows"].as_array().unwrap();
+    assert_a_majority_suffices(cluster_of_release(2), "/", before);
 
     let mut cluster = cluster_of_release(2);
-    assert!(redis_contents(&mut cluster, &recorded["redis"]) == expected, "Redis keys differ at version 2");
-    cluster.restart_all();
+    assert!(redis_contents(&mut cluster, &recorded["redis"]) == expected, "the Redis keys differ");
+    assert_data_survives_upgrade(&mut cluster, "/", before);
     let backups = cluster.dir().join("backup").display().to_string();
-    let early = succeeds(&cluster, &format!("backup now {backups}-early"));
-    assert!(early.err.contains("may lack keys"), "a backup at version 2 is not marked: {early:?}");
-    cluster.nodes.iter_mut().for_each(Node::kill);
-
-    let before = recorded["rows"].as_array().unwrap();
-    assert_data_survives_upgrade(&mut cluster, 2, "/", before);
     let ann = cluster.dir().join("ann.toml");
     let as_ann = |args: &[&str]| Command::new(NOMAD).args(args).arg("-c").arg(&ann).output().unwrap();
     assert_eq!(as_ann(&["kv", "get", "/k/0"]).stdout, b"-5");
@@ -362,34 +351,29 @@ fn deliver_outbox(cluster: &mut Cluster) {
 fn assert_directories_and_backups_keep_all_data(release: u32) {
     let recorded = recorded_contents(release);
     let expected = redis_contents_in_release(release, &recorded["redis"]);
+    let before = recorded["rows"].as_array().unwrap();
+    assert_a_majority_suffices(cluster_of_release(release), "/k/", before);
+
     let mut cluster = cluster_of_release(release);
     assert!(redis_contents(&mut cluster, &recorded["redis"]) == expected, "the Redis keys differ");
     // In releases 3 and 4, the outbox of n1 holds an increment that the backup lacks.
     let counter = if release <= 4 { "2" } else { "1" };
     deliver_outbox(&mut cluster);
     assert_recorded_contents(&mut cluster, &recorded, counter);
-    assert_rows_unchanged(
-        &succeeds(&cluster, "range --prefix /k/ -o jsonl").lines(),
-        recorded["rows"].as_array().unwrap(),
-    );
     let ann = cluster.dir().join("ann.toml");
     let as_ann = |args: &[&str]| Command::new(NOMAD).args(args).arg("-c").arg(&ann).output().unwrap();
     assert_eq!(as_ann(&["kv", "get", "/k/0"]).stdout, b"-5");
     assert_eq!(as_ann(&["kv", "put", "/k/0", "1"]).status.code(), Some(4));
 
-    // A rollback: the release opens the directories that this program has used.
-    assert_eq!(succeeds(&cluster, "upgrade -o json").json()["version"], release);
-    if has_b_trees(release) {
-        cluster.nodes.iter().for_each(assert_unconverted);
-    }
-    let old = released_program(&cluster, release);
-    cluster.nodes.iter_mut().for_each(|node| node.program = Some(old.clone()));
+    // Release 0.5.0 opens the directories that this program has used, and finds its version in the metadata.
+    let previous = released_program(&cluster, PREVIOUS);
+    run_everywhere(&mut cluster, Some(&previous));
     assert_recorded_contents(&mut cluster, &recorded, counter);
+    assert_eq!(succeeds(&cluster, "upgrade -o json").json()["version"], PREVIOUS);
     cluster.nodes.iter_mut().for_each(Node::kill);
 
-    // The node that postpones its conversion is the encrypted one.
-    cluster.nodes.iter_mut().for_each(|node| node.program = None);
-    assert_data_survives_upgrade(&mut cluster, release, "/k/", recorded["rows"].as_array().unwrap());
+    run_everywhere(&mut cluster, None);
+    assert_data_survives_upgrade(&mut cluster, "/k/", before);
     assert_recorded_contents(&mut cluster, &recorded, counter);
     cluster.nodes.iter_mut().for_each(Node::kill);
     assert!(
@@ -403,47 +387,35 @@ fn assert_directories_and_backups_keep_all_data(release: u32) {
     assert_recorded_contents(&mut restored, &recorded, "1");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs NODENOMAD_RELEASES"]
-async fn a_rolling_upgrade_from_release_1_loses_and_refuses_no_write() {
-    rolling_upgrade(1).await;
+/// Increments a counter with the cluster's command line until `stop` is closed. No increment may fail, be lost or be
+/// repeated. Returns their number.
+fn increment_until(cluster: &Cluster, stop: mpsc::Receiver<()>) -> std::thread::JoinHandle<u64> {
+    let mut increment = cluster.command(&["kv", "incr", "counter", "-o", "raw", "--timeout", "30s"]);
+    std::thread::spawn(move || {
+        let mut count = 0;
+        while stop.try_recv() == Err(TryRecvError::Empty) {
+            count += 1;
+            let output = increment.output().unwrap();
+            assert_eq!(String::from_utf8_lossy(&output.stdout).trim(), count.to_string(), "{output:?}");
+        }
+        count
+    })
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs NODENOMAD_RELEASES"]
-async fn a_rolling_upgrade_from_release_2_loses_and_refuses_no_write() {
-    rolling_upgrade(2).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs NODENOMAD_RELEASES"]
-async fn a_rolling_upgrade_from_release_3_loses_and_refuses_no_write() {
-    rolling_upgrade(3).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs NODENOMAD_RELEASES"]
-async fn a_rolling_upgrade_from_release_4_loses_and_refuses_no_write() {
-    rolling_upgrade(4).await;
-}
-
+/// Upgrades a cluster from the released program to this one, downgrades it, and upgrades it again, one node at a time,
+/// while clients of both releases write. Then finishes the upgrade, after which the released program refuses to start.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs NODENOMAD_RELEASES"]
 async fn a_rolling_upgrade_from_release_5_loses_and_refuses_no_write() {
-    rolling_upgrade(5).await;
-}
-
-/// Upgrades a cluster from the released program to this one, downgrades it, and upgrades it again, one node
-/// at a time, while clients write. Then finishes the upgrade, after which the replicas are converted, and the released
-/// program refuses to start. No write may be lost or refused.
-async fn rolling_upgrade(release: u32) {
     let mut cluster = Cluster::new(3);
-    let old = released_program(&cluster, release);
-    cluster.nodes.iter_mut().for_each(|node| node.program = Some(old.clone()));
+    let old = released_program(&cluster, PREVIOUS);
+    run_everywhere(&mut cluster, Some(&old));
     cluster.start_all("m");
     let client = cluster.client().await;
     cluster.wait_until_replicated(&client, 3).await;
     let writers = Writers::start(&client, 4);
+    let (running, stop) = mpsc::channel();
+    let increments = increment_until(&cluster, stop);
     for (pass, program) in [None, Some(old.clone()), None].into_iter().enumerate() {
         for n in 0..3 {
             writers.wait_for(WRITES, TIMEOUT).await;
@@ -454,8 +426,8 @@ async fn rolling_upgrade(release: u32) {
             // Status reports and admin changes work in each mix of releases, and leave nothing that prevents a rollback.
             eventually(|| run(&cluster, "status").code == 0);
             succeeds(&cluster, &format!("config set retention_ms {}m", 6 + n));
-            if release >= 3 && (pass, n) == (0, 1) {
-                // Only the last node still runs the release. Leaders of release 3 copy the new shard before a split.
+            if (pass, n) == (0, 1) {
+                // Only the last node still runs the release.
                 succeeds(&cluster, "config set balance_leaders 0");
                 split_with_leader(&cluster, &cluster.nodes[2], 1, "g");
                 split_with_leader(&cluster, &cluster.nodes[0], 2, "t");
@@ -463,20 +435,18 @@ async fn rolling_upgrade(release: u32) {
             }
         }
         cluster.wait_until_replicated(&client, 3).await;
-        let upgrade: Value = serde_json::from_str(&cluster.nomad(&["upgrade", "-o", "json"])).unwrap();
-        assert_eq!(upgrade["version"], release);
+        assert_eq!(succeeds(&cluster, "upgrade -o json").json()["version"], PREVIOUS);
     }
-    eventually(|| succeeds(&cluster, "upgrade -o json").json()["state"] == "ready");
-    if has_b_trees(release) {
-        cluster.nodes.iter().for_each(assert_unconverted);
-    }
+    cluster.client_program = None;
+    assert_eq!(version_in_state(&cluster, "ready"), PREVIOUS);
     assert_eq!(succeeds(&cluster, "upgrade finish -o json").json()["version"], SUPPORTED.highest.0);
-    wait_until_converted(&cluster.nodes);
     writers.wait_for(WRITES, TIMEOUT).await;
     assert_rollback_is_refused(&mut cluster.nodes[0], &old);
     cluster.wait_until_replicated(&client, 3).await;
     writers.wait_for(WRITES, TIMEOUT).await;
     let records = writers.stop().await;
+    drop(running);
+    assert!(increments.join().unwrap() > 0);
     verify(&client, &records).await;
     cluster.wait_for_equal_digests(&client, TIMEOUT).await;
     let (failed, unknown) = records
@@ -493,32 +463,16 @@ async fn rolling_upgrade(release: u32) {
     assert!(output.status.success() && !output.stdout.is_empty());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs NODENOMAD_RELEASES"]
-async fn a_cluster_mixed_with_release_3_loses_and_repeats_no_concurrent_write() {
-    concurrent_writes_in_a_mixed_cluster(3).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs NODENOMAD_RELEASES"]
-async fn a_cluster_mixed_with_release_4_loses_and_repeats_no_concurrent_write() {
-    concurrent_writes_in_a_mixed_cluster(4).await;
-}
-
+/// Each node leads two shards, so that leaders of both releases replicate to followers of both, and serve clients of both.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs NODENOMAD_RELEASES"]
 async fn a_cluster_mixed_with_release_5_loses_and_repeats_no_concurrent_write() {
-    concurrent_writes_in_a_mixed_cluster(5).await;
-}
-
-/// Each node leads two shards, so that leaders of both releases replicate to followers of both, and serve clients of both.
-async fn concurrent_writes_in_a_mixed_cluster(release: u32) {
     const PREFIXES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
     const CLIENTS_PER_SHARD: usize = 24;
     const ROUNDS: usize = 10;
     let _load_guard = LOAD_LOCK.lock().await;
     let mut cluster = Cluster::new(3);
-    let old = released_program(&cluster, release);
+    let old = released_program(&cluster, PREVIOUS);
     cluster.nodes.iter_mut().for_each(|node| node.program = Some(old.clone()));
     cluster.start_all_with_settings(&PREFIXES[1..].join(","), &[("balance_leaders", "0")]);
     let client = cluster.client().await;
@@ -587,94 +541,25 @@ fn split_with_leader(cluster: &Cluster, leader: &Node, shard: u64, key: &str) {
 fn assert_rollback_is_refused(node: &mut Node, old: &Path) {
     assert_eq!(node.terminate(), Some(0));
     node.program = Some(old.to_owned());
-    let (log_bytes, output) = (node.log().len(), node.spawn(&[]));
-    assert!(node.wait_for_exit().is_some_and(|code| code != 0), "{}", node.log());
-    drop(output);
-    let log = node.log().split_off(log_bytes);
+    let (code, log) = failed_start(node, &[]);
+    assert_ne!(code, 0, "{log}");
     assert!(log.contains("cannot start the node") && log.contains("a newer"), "{log}");
     node.program = None;
     node.restart();
 }
 
-/// A cluster created before users existed stays open until an operator enforces permissions. The old
-/// administrator certificate then keeps its administrator role.
-#[test]
-#[ignore = "needs NODENOMAD_RELEASES"]
-fn an_old_cluster_is_open_until_permissions_are_enforced() {
-    let mut cluster = Cluster::new(3);
-    let old = released_program(&cluster, 1);
-    cluster.nodes.iter_mut().for_each(|node| node.program = Some(old.clone()));
-    cluster.start_all("");
-    for node in &mut cluster.nodes {
-        assert_eq!(node.terminate(), Some(0));
-        node.program = None;
-    }
-    cluster.restart_all();
-    let c = &cluster;
-    assert!(fails(c, "user add ann", 2).err.contains("users require cluster version 2"));
-    succeeds(c, "kv put a 1");
-    let begin = Instant::now();
-    while succeeds(c, "upgrade -o json").json()["state"] != "ready" {
-        assert!(begin.elapsed() < TIMEOUT);
-    }
-    succeeds(c, "upgrade finish");
-    succeeds(c, "kv put a 2");
-    let begin = Instant::now();
-    // Retry until every node has registered its key.
-    while run(c, "access enforce -y").code != 0 {
-        assert!(begin.elapsed() < TIMEOUT, "{:?}", run(c, "access enforce -y"));
-    }
-    succeeds(c, "kv put a 3");
-    let credentials = succeeds(c, "cert ls -o json").json();
-    let mut owners: Vec<_> =
-        credentials.as_array().unwrap().iter().map(|credential| credential["whose"].clone()).collect();
-    owners.sort_by_key(Value::to_string);
-    assert_eq!(owners, ["admin", "n1", "n2", "n3"]);
-    // The released program can still connect.
-    let output = Command::new(&old).args(["kv", "get", "a", "-c"]).arg(c.context()).output().unwrap();
-    assert_eq!(output.stdout, b"3");
+/// Starts a node that must exit by itself. Returns its exit code, and what it has logged.
+fn failed_start(node: &mut Node, args: &[&str]) -> (i32, String) {
+    let (log_bytes, _output) = (node.log().len(), node.spawn(args));
+    let code = node.wait_for_exit();
+    let log = node.log().split_off(log_bytes);
+    (code.unwrap_or_else(|| panic!("the node keeps running:\n{log}")), log)
 }
 
-#[test]
-#[ignore = "needs NODENOMAD_RELEASES"]
-fn a_node_of_release_1_is_named_and_hides_no_upgraded_node() {
-    // With two nodes, the first one is the only voter and leads every shard.
-    let mut cluster = Cluster::new(2);
-    let old = released_program(&cluster, 1);
-    cluster.nodes.iter_mut().for_each(|node| node.program = Some(old.clone()));
-    cluster.start_all("");
-    assert_eq!(cluster.nodes[1].terminate(), Some(0));
-    cluster.nodes[1].program = None;
-    cluster.nodes[1].restart();
-    let c = &cluster;
-    let upgrade = succeeds(c, "upgrade -o json").json();
-    let highest = [0, 1].map(|n| upgrade["nodes"][n]["highest"].clone());
-    assert_eq!(highest, [1, SUPPORTED.highest.0], "{upgrade}");
-    assert_eq!((&upgrade["state"], &upgrade["lacking"]), (&json!("lacking"), &json!([1])), "{upgrade}");
-    assert!(fails(c, "upgrade finish", 5).err.contains("on n1 does not support"));
-
-    // Importing strings needs no transactions.
-    let dump = c.dir().join("dump.rdb");
-    std::fs::write(&dump, b"REDIS0011\x00\x01k\x01v\xff\0\0\0\0\0\0\0\0").unwrap();
-    succeeds(c, &format!("redis import {} --overwrite", dump.display()));
-    assert_eq!(succeeds(c, "kv get k").out, b"v");
-
-    let backup = format!("backup now {}", c.dir().join("backup").display());
-    let lines =
-        ["upgrade hold", "txn begin", "kv watch /a", "lock job -- true", &backup, "user ls", "user add ann"];
-    for line in lines {
-        // The context's option must precede the locked command.
-        let mut command = Command::new(NOMAD);
-        command.arg("-c").arg(c.context()).args(line.split(' '));
-        let output = command.env("XDG_CONFIG_HOME", c.dir()).env("XDG_STATE_HOME", c.dir()).output().unwrap();
-        let err = String::from_utf8(output.stderr).unwrap();
-        assert_eq!(output.status.code(), Some(2), "{line}: {err}");
-        assert!(
-            err.contains("n1 runs an older release") && !err.contains("invalid request"),
-            "{line}: {err}"
-        );
-        assert!(err.contains("try: nomad upgrade"), "{line}: {err}");
-    }
+/// Selects the program of the commands, and of all nodes from their next start on. `None` is this program.
+fn run_everywhere(cluster: &mut Cluster, program: Option<&Path>) {
+    cluster.nodes.iter_mut().for_each(|node| node.program = program.map(Path::to_owned));
+    cluster.client_program = program.map(Path::to_owned);
 }
 
 /// Unpacks the released program whose highest cluster version is `release`.

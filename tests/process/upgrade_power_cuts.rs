@@ -1,15 +1,14 @@
 //! Converts the replicas that earlier releases left to sorted runs, with a power cut at each write and sync.
 //!
-//! Each shard file is copied to a simulated disk, and the entries of the release's log are applied to it. The first node
-//! of an archive gets a plain disk, and the last one an encrypted disk. The digest after each cut must equal that of the
-//! unconverted replica. [`crate::upgrade`] compares the contents with what the release itself returned.
+//! Each shard file is copied to a simulated disk, where opening its store converts it. The entries of the release's log are
+//! applied afterwards. The first node of an archive gets a plain disk, and the last one an encrypted disk. The digest after
+//! each cut must equal that of an uninterrupted conversion. [`crate::upgrade`] compares the contents with what the release
+//! itself returned.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use nodenomad::model::id::{ReplicaId, ShardId};
-use nodenomad::model::version::SORTED_RUNS_SINCE;
-use nodenomad::model::wire;
 use nodenomad::net::exec::Exec;
 use nodenomad::net::identity::Secrets;
 use nodenomad::net::rng::Rng;
@@ -22,11 +21,9 @@ use nodenomad::node::replica::directory;
 use nodenomad::node::shards::list_replicas;
 use nodenomad::node::storage::open_read_only;
 use nodenomad::node::store::{
-    CommittedEntry, CommittedPayload, Digest, FILE_NAME, FlushKind, MemoryBudget, Store, StoreError,
-    StoreOptions,
+    CommittedEntry, Digest, FILE_NAME, MemoryBudget, Store, StoreError, StoreOptions, is_tree_file,
 };
 use nodenomad::node::wal::{GroupId, WalOptions, WalReader};
-use prost::Message;
 use tempfile::TempDir;
 
 use crate::upgrade::{released, shell};
@@ -38,22 +35,18 @@ const MEMORY_BYTES: u64 = 256 << 20;
 const PARTITION_BYTES: u64 = 512 << 10;
 const LOG_READ_BYTES: usize = 4 << 20;
 
-/// A replica whose conversion is due once it has applied its log.
+/// A replica as its release left it.
 struct ReleasedReplica {
     shard: ShardId,
     is_encrypted: bool,
     disk: SimDisk,
-    /// The entries that the archived file lacks, and then one that raises the shard's version.
+    /// The entries that the archived file lacks.
     log: Vec<CommittedEntry>,
 }
 
 /// The unlock key of the encrypted node in the archives. It also encrypts the simulated disks.
 fn key() -> WrappingKey {
     WrappingKey::parse(&format!("{:064}", 3)).unwrap()
-}
-
-async fn flush(store: &Store, kind: FlushKind) -> Result<(), StoreError> {
-    store.flush_as(kind, || async { Ok::<(), std::io::Error>(()) }).await.map(drop)
 }
 
 fn next_index(store: &Store) -> u64 {
@@ -71,15 +64,6 @@ fn read_log(wal: &WalReader, group: GroupId, mut next: u64) -> Vec<CommittedEntr
     entries
 }
 
-fn upgrade_entry(previous: wire::LogId) -> CommittedEntry {
-    let kind = Some(wire::entry::Kind::Batch(wire::Batch::default()));
-    let entry = wire::Entry { rules: SORTED_RUNS_SINCE.0, kind };
-    CommittedEntry {
-        log_id: wire::LogId { index: previous.index + 1, ..previous },
-        payload: CommittedPayload::Normal(entry.encode_to_vec().into()),
-    }
-}
-
 impl ReleasedReplica {
     async fn load(
         node: &dyn Disk,
@@ -95,16 +79,9 @@ impl ReleasedReplica {
         disk.create_dir(Path::new(DIR)).unwrap();
         disk.create_new(&Path::new(DIR).join(FILE_NAME)).unwrap().write_at(0, &bytes).unwrap();
 
-        let copy = replica.disk.deep_copy();
-        let store = replica.start(&copy);
+        assert!(is_tree_file(&*disk, Path::new(DIR)));
+        let store = replica.open(&replica.disk.deep_copy()).unwrap();
         replica.log = read_log(wal, GroupId(id.0), next_index(&store));
-        store.apply(replica.log.clone()).unwrap();
-        replica.log.push(upgrade_entry(store.applied().0.expect("the shard was initialized")));
-        // The release was killed before its first flush. Without this one, there would be no B-tree to convert.
-        if store.flushed_rows() == 0 {
-            flush(&store, FlushKind::InPlace).await.unwrap();
-            replica.disk = copy.deep_copy();
-        }
         store.close().await;
         replica
     }
@@ -117,52 +94,40 @@ impl ReleasedReplica {
         Arc::new(EncryptedDisk::new(stored, Arc::new(Keyring::new(vec![key()])), Secrets::System))
     }
 
-    /// Opens the store on `disk`, and applies the entries that its file lacks.
-    fn start(&self, disk: &SimDisk) -> Store {
+    fn open(&self, disk: &SimDisk) -> Result<Store, StoreError> {
         let mut options = StoreOptions::new(MemoryBudget::new(MEMORY_BYTES));
         options.runs.layout.policy.partition_bytes = PARTITION_BYTES;
-        let store =
-            Store::create_or_open(self.mount(disk), Path::new(DIR), self.shard, Exec::Threads, options)
-                .unwrap();
-        let next = next_index(&store);
-        store.apply(self.log.iter().filter(|entry| entry.log_id.index >= next).cloned().collect()).unwrap();
-        store
+        Store::create_or_open(self.mount(disk), Path::new(DIR), self.shard, Exec::Threads, options)
     }
 
-    /// Restarts on `disk`, and checks the contents. A conversion that was reported as complete must be durable.
-    async fn recover(&self, disk: &SimDisk, expected: Digest, is_converted: bool) -> Store {
-        let store = self.start(disk);
-        assert_eq!(store.digest().await.unwrap(), expected);
-        assert!(store.stats().runs.is_some() || !is_converted, "a complete conversion was undone");
-        store
+    /// Restarts on `disk`, applies the log, and returns the digest.
+    async fn recover(&self, disk: &SimDisk) -> Digest {
+        let store = self.open(disk).unwrap();
+        store.sweep().await.unwrap();
+        assert_only_listed_runs(&store);
+        store.apply(self.log.clone()).unwrap();
+        let digest = store.digest().await.unwrap();
+        store.close().await;
+        digest
     }
 
     /// Returns the number of keys that the replica has.
     async fn cut_power_at_each_step(&self) -> u64 {
-        let original = self.start(&self.disk.deep_copy());
-        assert!(original.stats().runs.is_none());
-        let expected = original.digest().await.unwrap();
-        original.close().await;
+        let expected = self.recover(&self.disk.deep_copy()).await;
         let mut steps = 0;
         loop {
             println!("the power is cut after {steps} writes and syncs");
             let disk = self.disk.deep_copy();
-            let interrupted = self.start(&disk);
             disk.stop_after(steps);
-            let is_converted = flush(&interrupted, FlushKind::Conversion).await.is_ok();
+            let interrupted = self.open(&disk);
             // Of the unsynced changes, none survive, all survive, or a random part survives.
-            for extreme in [disk.durable_copy(Path::new("")), disk.deep_copy()] {
-                self.recover(&extreme, expected, is_converted).await.close().await;
+            let rng = Rng::from_seed(u64::from(steps));
+            for after in [disk.durable_copy(Path::new("")), disk.deep_copy(), disk.power_cut(&rng)] {
+                let is_tree = is_tree_file(&*self.mount(&after), Path::new(DIR));
+                assert!(interrupted.is_err() || !is_tree, "a complete conversion was undone");
+                assert_eq!(self.recover(&after).await, expected);
             }
-            let disk = disk.power_cut(&Rng::from_seed(u64::from(steps)));
-            drop(interrupted);
-            let store = self.recover(&disk, expected, is_converted).await;
-            flush(&store, FlushKind::Conversion).await.unwrap();
-            store.sweep().await.unwrap();
-            assert_only_listed_runs(&store);
-            assert_eq!(store.digest().await.unwrap(), expected);
-            store.close().await;
-            if is_converted {
+            if interrupted.is_ok() {
                 assert!(steps > 2, "a conversion writes and syncs a file, and syncs its directory");
                 return expected.keys;
             }
@@ -171,12 +136,12 @@ impl ReleasedReplica {
     }
 }
 
-/// Asserts that the store is converted, and that the interrupted attempt has left no file.
+/// Asserts that the interrupted attempt has left no file.
 fn assert_only_listed_runs(store: &Store) {
     let names = store.disk().list(store.dir()).unwrap();
     let size = |name: &String| store.disk().open(&store.dir().join(name), false).unwrap().len().unwrap();
     let bytes: u64 = names.iter().filter(|name| *name != FILE_NAME).map(size).sum();
-    assert_eq!(store.stats().runs.map(|runs| runs.file_bytes), Some(bytes), "{names:?}");
+    assert_eq!(store.stats().runs.file_bytes, bytes, "{names:?}");
 }
 
 /// Converts all replicas of two data directories in an archive.

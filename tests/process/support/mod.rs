@@ -66,6 +66,8 @@ pub struct Node {
 /// The nodes of one test cluster.
 pub struct Cluster {
     pub nodes: Vec<Node>,
+    /// The executable that runs commands, instead of the one under test.
+    pub client_program: Option<PathBuf>,
     home: TempDir,
     /// The nodes' network namespaces. Commands run in an additional one, after the nodes'.
     namespaces: Option<Arc<Namespaces>>,
@@ -333,7 +335,7 @@ impl Cluster {
             let dir = home.path().join(format!("n{n}"));
             Node { dir, child: None, namespace: None, program: None, env: Vec::new() }
         };
-        Cluster { nodes: (1..=count).map(node).collect(), home, namespaces: None }
+        Cluster { nodes: (1..=count).map(node).collect(), client_program: None, home, namespaces: None }
     }
 
     /// Unpacks the named cluster from `tests/version-1`, as its release left it, without starting the nodes.
@@ -372,7 +374,7 @@ impl Cluster {
     /// Returns a `nomad` command with the administrator's context, in a namespace that can reach the nodes.
     pub fn command(&self, args: &[&str]) -> Command {
         let mut command = match &self.namespaces {
-            None => Command::new(program()),
+            None => Command::new(self.client_program.as_deref().unwrap_or(Path::new(program()))),
             Some(namespaces) => namespaces.command(self.nodes.len(), program()),
         };
         command.args(args).arg("-c").arg(self.context()).env("XDG_CONFIG_HOME", self.home.path());

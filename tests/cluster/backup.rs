@@ -27,7 +27,6 @@ use nodenomad_client::{BatchOperation, Client, RangeQuery};
 use nodenomad_model::backup::{HOLD_MAX_MS, HOLDS_MAX};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::{ClusterVersion, RELIABLE_SCANS_SINCE, SUPPORTED, VersionRange};
 use nodenomad_net::fault::{Armed, Bug, Knob, arm, disarm};
 use nodenomad_net::identity::Secrets;
 use nodenomad_net::rng::Rng;
@@ -261,7 +260,6 @@ async fn put_all(client: &Client, keys: impl Iterator<Item = String>) {
 #[test]
 fn a_backup_builds_only_on_a_reliable_scan() {
     for_seeds("a_backup_builds_only_on_a_reliable_scan", [1], |world| async move {
-        world.supports.set(VersionRange { highest: ClusterVersion(2), ..SUPPORTED });
         let client = world.start_cluster_split_at(3, Vec::new()).await;
         put_all(&client, (0..100).map(|n| format!("k{n}"))).await;
         let (repository, _disk) = repository().await;
@@ -280,29 +278,18 @@ fn a_backup_builds_only_on_a_reliable_scan() {
         };
         let marked_and_full =
             |record: &Manifest| (record.reliable_scan, record.written_bytes == record.stored_bytes());
-        for _ in 0..2 {
-            assert_eq!(marked_and_full(&backup().await), (false, true), "at cluster version 2");
-        }
-
-        world.configure(&client, "upgrade_settle_ms", "0").await;
-        for machine in (0..world.count()).map(|n| world.machine(n)) {
-            machine.crash();
-            machine.supports.set(SUPPORTED);
-            assert!(machine.start().await);
-        }
-        let has_risen =
-            || async { client.cluster_version().await.ok().flatten() >= Some(RELIABLE_SCANS_SINCE) };
-        world.until("the cluster version rises", Duration::from_secs(120), has_risen).await;
-        assert_eq!(marked_and_full(&backup().await), (true, true), "the first backup after the upgrade");
+        assert_eq!(marked_and_full(&backup().await), (true, true), "the first backup is full");
         assert_eq!(marked_and_full(&backup().await), (true, false), "the second one is incremental");
 
-        // An interrupted backup is resumed only if it is marked `reliable_scan`.
-        for reliable_scan in [true, false] {
-            let last = backup().await;
-            let id = take.repository.new_id(last.at.ms() + 1);
-            let unfinished = Manifest { id, complete: false, reliable_scan, ..last };
-            take.repository.put_manifest(&unfinished, BackupState::Unfinished).await.unwrap();
-            assert_eq!(marked_and_full(&backup().await), (true, !reliable_scan));
+        // A backup is continued only if it is marked `reliable_scan`, whether it is complete or was interrupted.
+        for state in [BackupState::Complete, BackupState::Unfinished] {
+            for reliable_scan in [true, false] {
+                let last = backup().await;
+                let id = take.repository.new_id(last.at.ms() + 1);
+                let base = Manifest { id, complete: state == BackupState::Complete, reliable_scan, ..last };
+                take.repository.put_manifest(&base, state).await.unwrap();
+                assert_eq!(marked_and_full(&backup().await), (true, !reliable_scan));
+            }
         }
     });
 }

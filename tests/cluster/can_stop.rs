@@ -8,7 +8,6 @@ use nodenomad_client::{Client, Error};
 use nodenomad_model::can_stop::Intent;
 use nodenomad_model::fitness::LAG_MAX;
 use nodenomad_model::id::NodeId;
-use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
 use nodenomad_services::shutdown_wait;
 use nodenomad_view::can_stop::causes;
 use tokio::task::JoinHandle;
@@ -72,31 +71,19 @@ async fn passes_soon(wait: JoinHandle<bool>) -> bool {
     matches!(timeout(SHORT, wait).await, Ok(Ok(true)))
 }
 
-async fn kill_the_third_node(world: &World) {
-    let client = start(world).await;
-    world.machine(2).crash();
-    assert_eq!(why_not(&client, &[2]).await, ["s0, s1, s2, s3: n3 does not respond"]);
-    wait_for_causes(&client, &[3], &[]).await;
-    assert!(!signal(world, 1, 2 * SHORT).await.unwrap(), "the wait ends at its limit");
-
-    let wait = signal(world, 1, LIMIT);
-    client.put(b"a", "1").await.unwrap();
-    assert!(world.machine(2).start().await);
-    assert!(wait.await.unwrap(), "{}", world.describe());
-}
-
 #[test]
 fn node_that_has_just_died_blocks_the_others() {
     for_seeds("node_that_has_just_died_blocks_the_others", [1], |world| async move {
-        kill_the_third_node(&world).await;
-    });
-}
+        let client = start(&world).await;
+        world.machine(2).crash();
+        assert_eq!(why_not(&client, &[2]).await, ["s0, s1, s2, s3: n3 does not respond"]);
+        wait_for_causes(&client, &[3], &[]).await;
+        assert!(!signal(&world, 1, 2 * SHORT).await.unwrap(), "the wait ends at its limit");
 
-#[test]
-fn check_and_wait_work_at_cluster_version_3() {
-    for_seeds("check_and_wait_work_at_cluster_version_3", [1], |world| async move {
-        world.supports.set(VersionRange { highest: ClusterVersion(3), ..SUPPORTED });
-        kill_the_third_node(&world).await;
+        let wait = signal(&world, 1, LIMIT);
+        client.put(b"a", "1").await.unwrap();
+        assert!(world.machine(2).start().await);
+        assert!(wait.await.unwrap(), "{}", world.describe());
     });
 }
 

@@ -8,7 +8,6 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use nodenomad_client::Client;
 use nodenomad_model::id::ShardId;
-use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
 use nodenomad_net::trailer::AwaitLeader;
 use nodenomad_net::wire::GatewayCall;
 use nodenomad_node::failover::WAITERS_MAX;
@@ -168,29 +167,21 @@ fn transactions_resume_soon_after_their_coordinator_fails() {
 /// A transaction without reads gets no redirect, so its client still takes the stopped node for the leader.
 #[test]
 fn commits_avoid_a_stopped_coordinator() {
-    for highest in [ClusterVersion(3), SUPPORTED.highest] {
-        for_seeds("commits_avoid_a_stopped_coordinator", [1], |world| async move {
-            world.supports.set(VersionRange { highest, ..SUPPORTED });
-            let client = start(&world, "0").await;
-            Fault::Stop.inject(&world, 0).await;
-            for number in 0..3 {
-                let begin = Instant::now();
-                let txn = client.begin();
-                for key in ["a", "z"] {
-                    txn.put(key.as_bytes(), "new").unwrap();
-                }
-                txn.commit().await.unwrap();
-                // Below version 4, the first commit waits for its connection attempt.
-                let may_wait = number == 0 && highest == ClusterVersion(3);
-                let waited = begin.elapsed();
-                assert!(
-                    may_wait || waited <= Fault::Stop.limit() + TRANSACTION_ALLOWANCE,
-                    "commit {number} at {highest:?}: {waited:?}\n{}",
-                    world.describe()
-                );
+    for_seeds("commits_avoid_a_stopped_coordinator", [1], |world| async move {
+        let client = start(&world, "0").await;
+        Fault::Stop.inject(&world, 0).await;
+        for number in 0..3 {
+            let begin = Instant::now();
+            let txn = client.begin();
+            for key in ["a", "z"] {
+                txn.put(key.as_bytes(), "new").unwrap();
             }
-        });
-    }
+            txn.commit().await.unwrap();
+            let waited = begin.elapsed();
+            let limit = Fault::Stop.limit() + TRANSACTION_ALLOWANCE;
+            assert!(waited <= limit, "commit {number}: {waited:?}\n{}", world.describe());
+        }
+    });
 }
 
 /// The client has failed with the coordinator, as that of a gateway does, so it does not abort the transaction.
@@ -384,23 +375,6 @@ fn false_evidence_at_all_voters_keeps_histories_linearizable() {
         ledger.stop(workers).await;
         ledger.verify(&client).await;
         world.assert_equal_digests(&client).await;
-    });
-}
-
-#[test]
-fn earlier_cluster_version_uses_only_timeouts() {
-    for_seeds("earlier_cluster_version_uses_only_timeouts", [1], |world| async move {
-        world.supports.set(VersionRange { highest: ClusterVersion(3), ..SUPPORTED });
-        let client = start(&world, "0").await;
-        let ballots = || calls(&world, 1, "ballot") + calls(&world, 2, "ballot");
-        let before = ballots();
-        world.machine(0).crash();
-        let check = async {
-            sleep(Duration::from_secs(1)).await;
-            assert_eq!(ballots(), before, "no ballot is sent during the lease");
-        };
-        tokio::join!(biased; timed_put(&client, "a"), check);
-        assert_eq!(calls(&world, 1, "await_leader") + calls(&world, 2, "await_leader"), 0);
     });
 }
 

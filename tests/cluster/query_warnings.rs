@@ -5,7 +5,6 @@ use serde_json::json;
 use crate::query::{load, query, restricted_client, try_query};
 use crate::views::serve;
 use nodenomad_client::Client;
-use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
 use nodenomad_simulation::for_seeds;
 use nodenomad_sql::views::{View, ViewQuery};
 use nodenomad_sql::{Parameters, Query, QueryOptions};
@@ -229,26 +228,5 @@ fn a_query_can_name_a_schema_and_use_aliases_and_times() {
         let bob = restricted_client(&world, "bob", &[("read", "plain/")]).await;
         let hidden = try_query(&bob, "SELECT n FROM person", QueryOptions::default()).await.unwrap_err();
         assert!(hidden.to_string().starts_with("there is no schema named person; write a key"), "{hidden}");
-    });
-}
-
-#[test]
-fn functions_for_times_need_cluster_version_4() {
-    for_seeds("functions_for_times_need_cluster_version_4", [1], |world| async move {
-        world.supports.set(VersionRange { highest: ClusterVersion(3), ..SUPPORTED });
-        let client = world.start_single_node().await;
-        load(&client, [("u/1".to_owned(), r#"{"at": "2026-01-31"}"#.to_owned())].into_iter()).await;
-        assert_eq!(
-            query(&client, "SELECT group_concat(u.at) days FROM 'u/' u").await,
-            json!([["2026-01-31"]])
-        );
-        // The query requests no observations from the shards.
-        assert_eq!(warnings(&client, "SELECT At FROM 'u/'").await, "");
-        let text = "SELECT year(at), count(*) FROM 'u/' GROUP BY 1";
-        let in_query = try_query(&client, text, QueryOptions::default()).await.unwrap_err();
-        let in_view = View::create(&client, "v", &ViewQuery::parse(text).unwrap(), "v/").await.unwrap_err();
-        for error in [in_query, in_view] {
-            assert!(format!("{error:?}").contains("needs cluster version 4"), "{error:?}");
-        }
     });
 }

@@ -6,11 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
-use nodenomad_client::{Cause, Client, Error, PutOptions, RangeQuery, Txn};
+use nodenomad_client::{Client, Error, PutOptions, RangeQuery, Txn};
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
 use nodenomad_net::wire::{self, FailureCode, Request, RequestContext, reply, request};
 use nodenomad_query::{Output, Program};
 use nodenomad_simulation::resp::{RedisGateways, RespConnection, RespReply, split_args};
@@ -375,19 +374,5 @@ fn validation_notices_exactly_the_changes_of_the_read_set() {
             decide(&world, identity, "x", &[name], locked_at).await;
             assert!(conflicts(txn).await, "{name} has the lock of a committed transaction");
         }
-    });
-}
-
-#[test]
-fn strict_reads_need_cluster_version_4() {
-    for_seeds("strict_reads_need_cluster_version_4", [1], |world| async move {
-        world.supports.set(VersionRange { highest: ClusterVersion(3), ..SUPPORTED });
-        let client = world.start_cluster(3).await;
-        let error = begin_strict(&client).await.commit().await.unwrap_err();
-        let is_refused =
-            matches!(error, Error::Invalid(Cause::Failure { code: FailureCode::FailureNotYet, .. }));
-        assert!(is_refused, "{error:?}");
-        let mut connection = RedisGateways::new(&world).connect(0).await.unwrap();
-        assert_eq!(execute(&mut connection, "EXISTS a z").await, [RespReply::Integer(0)]);
     });
 }

@@ -52,7 +52,7 @@ async fn undo_reverts_a_plan_and_then_a_migration() {
     let plan = succeeds(c, &format!("migrate plan --shard {} -o json", shards[1]));
     let applied = run_with_input(c, "migrate apply -", &plan.out);
     assert_eq!(applied.code, 0, "{applied:?}");
-    let activity = succeeds(c, "top --once --screen migrations");
+    let activity = succeeds(c, "top --once --screen activity");
     assert!(activity.text().contains("requested by "), "{}", activity.text());
 
     let moves = succeeds(c, "migrate ls -o json").json();

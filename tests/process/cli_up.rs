@@ -33,7 +33,7 @@ fn check_removal(name: &str) {
     up.wait_for(&[&has_left]);
     stop(up);
 
-    // Release 0.4.0 did not record a removal.
+    // The removal is also found if `up` has stopped before it could record it.
     std::fs::remove_file(dir.join(format!("{name}.removed"))).unwrap();
     let mut up = start(dir, &[]);
     up.wait_for(&[&has_left]);

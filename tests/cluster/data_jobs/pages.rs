@@ -3,8 +3,7 @@
 use futures_util::future::join;
 use nodenomad_client::schema::{Migration, Phase};
 use nodenomad_model::data_job::JobState;
-use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
-use nodenomad_net::wire::{ShardSplit, UpgradeRequest, UpgradeRequestKind, admin_request};
+use nodenomad_net::wire::{ShardSplit, admin_request};
 use nodenomad_simulation::indexes::{Comparison, compare_indexes};
 use nodenomad_simulation::{for_first, for_seeds};
 use tokio::sync::Notify;
@@ -184,9 +183,8 @@ fn a_migration_runs_again_after_a_detach_an_order_or_a_restart() {
 }
 
 #[test]
-fn a_job_and_a_released_client_continue_each_others_migration() {
-    for_seeds("a_job_and_a_released_client_continue_each_others_migration", [1], |world| async move {
-        world.supports.set(VersionRange { highest: ClusterVersion(3), ..SUPPORTED });
+fn a_job_and_a_client_continue_each_others_migration() {
+    for_seeds("a_job_and_a_client_continue_each_others_migration", [1], |world| async move {
         let client = start(&world, 1).await;
         fill_with_schema(&client).await;
         let plan = client.plan_schema(PERSON).await.unwrap();
@@ -198,16 +196,6 @@ fn a_job_and_a_released_client_continue_each_others_migration() {
             () = has_written.notified() => {}
             _ = client.migrate(&plan, &rewrite, &progress) => panic!("the migration has several pages"),
         }
-        let machine = world.machine(0);
-        machine.crash();
-        machine.supports.set(SUPPORTED);
-        assert!(machine.start().await);
-        let finish = || async {
-            let finish = UpgradeRequest { order: UpgradeRequestKind::UpgradeFinish.into() };
-            client.admin(admin_request::Body::UpgradeOrder(finish)).await.is_ok()
-                && client.has_jobs().await.unwrap()
-        };
-        world.until("the upgrade is finished", LIMIT, finish).await;
 
         let job = paused(&world, &client, migration("n = n * 100")).await;
         assert_eq!(job.counts().adopted, PAGE_ROWS as u64);

@@ -11,7 +11,6 @@ use nodenomad_client::schema::{Migration, Schema, SchemaError};
 use nodenomad_client::{Client, PutOptions, Reason};
 use nodenomad_graph::{Filter, Graph, GraphOptions, Vertex};
 use nodenomad_model::id::ShardId;
-use nodenomad_model::version::{ClusterVersion, VersionRange};
 use nodenomad_net::fault::{Armed, Knob, arm, disarm};
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::ShardSplit;
@@ -292,23 +291,6 @@ fn several_fields_are_unique_together() {
         let rivals = join_all(keys.map(|key| refusal(key, json!({ "tenant": 4, "email": "a" })))).await;
         let refusals = Vec::from_iter(rivals.into_iter().filter(Option::is_some));
         assert_eq!(refusals, vec![duplicate("tenant, email"); 3]);
-    });
-}
-
-#[test]
-fn cluster_version_3_has_only_indexes_on_one_field() {
-    for_seeds("cluster_version_3_has_only_indexes_on_one_field", [1], |world| async move {
-        world.supports.set(VersionRange { lowest: ClusterVersion::FIRST, highest: ClusterVersion(3) });
-        let client = world.start_single_node().await;
-        let text = r#"{"title": "i", "x-prefix": "i/", "x-indexes": [{"fields": ["n"]}]}"#;
-        let refused = format!("{:?}", client.apply_schema(text).await);
-        assert!(refused.contains("`x-indexes` needs cluster version 4"), "{refused}");
-
-        apply(&client, "i/", json!({ "properties": { "n": { "type": "integer", "x-index": true } } })).await;
-        load(&client, (0..9).map(|n| (format!("i/{n}"), json!({ "n": n }).to_string()))).await;
-        let top = "SELECT n FROM 'i/' ORDER BY n DESC LIMIT 2";
-        let (rows, stats) = try_query(&client, top, QueryOptions::default()).await.unwrap();
-        assert_eq!((rows, stats.read_rows), (json!([[8], [7]]), 2));
     });
 }
 

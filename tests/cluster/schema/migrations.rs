@@ -208,7 +208,7 @@ fn a_change_that_cannot_be_finished_does_not_start() {
         let operator = restricted_client(&world, "ops", &[("config", ""), ("write", "p")]).await;
         let refused = operator.drop_schema("person").await;
         assert!(matches!(refused, Err(SchemaError::Request(Error::Forbidden(_)))), "{refused:?}");
-        // A client of release 0.3.0 sends the first step without any check.
+        // The meta leader also refuses a client that sends the first step without any check.
         let without_index = SchemaApply { text: person(&[]), expected_version: 2 };
         for body in
             [schema_request::Body::Drop("person".to_owned()), schema_request::Body::Apply(without_index)]

@@ -93,7 +93,7 @@ pub(crate) async fn unwrap_key(
 }
 
 /// The secrets that a key file stands for: its normalized text, and its exact bytes without trailing line ends.
-/// Releases before 0.3.0 know only the second form. The forms are equal for a clean file.
+/// A location that was created before release 0.3.0 has only the second form. The forms are equal for a clean file.
 pub fn secret_forms(file: &[u8]) -> Vec<Vec<u8>> {
     let length = file.iter().rposition(|byte| !matches!(byte, b'\n' | b'\r')).map_or(0, |last| last + 1);
     let normalized = password::normalize(file).map(String::into_bytes);
@@ -207,8 +207,9 @@ mod tests {
         let key = create(&new, Some(file.as_bytes()), &Secrets::System).await.unwrap().unwrap();
         assert_eq!(unwrap_key(&new, SECRET).await.unwrap(), key);
         let wrapped = wrapped_keys(&new).await.unwrap();
-        let for_old = wrapped.iter().find(|wrapped| RepositoryKey::unwrap(wrapped, exact.as_bytes()).is_ok());
-        let WrappedKey { salt, ciphertext: sealed } = for_old.expect("an earlier release opens the location");
+        let for_bytes =
+            wrapped.iter().find(|wrapped| RepositoryKey::unwrap(wrapped, exact.as_bytes()).is_ok());
+        let WrappedKey { salt, ciphertext: sealed } = for_bytes.expect("the exact bytes open the location");
 
         // An earlier release wrote only this form.
         let (_folder, old) = temp_location();

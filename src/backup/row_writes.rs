@@ -104,7 +104,7 @@ impl RowWrites {
         self.bytes += value.len();
         let put = Put { value, kind: kind.number(), ..Put::default() };
         let put = match expires_at_ms {
-            // Below cluster version 3, a shard reads only the TTL.
+            // A shard ignores the expiry time of a put without a TTL.
             Some(expires_at_ms) => {
                 let ttl_ms = expires_at_ms.saturating_sub(Timestamp(self.transaction.snapshot).ms()).max(1);
                 Put { ttl_ms, expires_at_ms, ..put }

@@ -65,10 +65,9 @@ pub enum Shard {
     /// Split a shard in two
     ///
     /// The upper part of the key range becomes a new shard on the same nodes. No data is sent over the
-    /// network: each node links the shard's files. Without hard links, or with a B-tree from an older release,
-    /// it copies them locally, which takes seconds or longer. Requests for the upper part then wait for the
-    /// new shard to start, which is brief if all nodes are up. Clients notice nothing else. Ctrl-C stops
-    /// waiting, but the split continues.
+    /// network: each node links the shard's files. Without hard links, it copies them locally, which takes
+    /// seconds or longer. Requests for the upper part then wait for the new shard to start, which is brief if
+    /// all nodes are up. Clients notice nothing else. Ctrl-C stops waiting, but the split continues.
     Split {
         /// Shard ID, as shown by `shard ls`
         id: ShardId,

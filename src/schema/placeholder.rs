@@ -2,7 +2,7 @@
 //!
 //! A meta leader of release 0.4.0 or 0.5.0 lists a placeholder for each schema with keywords that such a client could not
 //! parse. It is a schema with the same name and prefix, which holds the real text in `$comment` and accepts no row.
-//! Clients take out the real text, and the meta leader refuses to store a placeholder.
+//! Clients take out the real text.
 
 use nodenomad_query::Value;
 use nodenomad_query::json::parse_text;
@@ -13,12 +13,6 @@ use super::definition::Schema;
 const MARK: &str = "this schema needs a release after 0.3.0";
 
 impl Schema {
-    /// Whether a text stands for another schema.
-    #[doc(hidden)]
-    pub fn is_placeholder(text: &str) -> bool {
-        parse_placeholder(text).is_some()
-    }
-
     /// Returns the text for which a placeholder stands. Any other text stays as it is.
     #[doc(hidden)]
     pub fn real_text(listed: &str) -> String {
@@ -57,7 +51,6 @@ mod tests {
 
     #[test]
     fn a_placeholder_yields_the_real_text() {
-        assert!(Schema::is_placeholder(&placeholder()) && !Schema::is_placeholder(ROWS));
         assert_eq!(Schema::real_text(&placeholder()), ROWS);
     }
 

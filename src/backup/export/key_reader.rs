@@ -75,7 +75,7 @@ impl KeyReader {
                 if !record.has_more() {
                     self.collection = None;
                 }
-                // A client of an older release can give a hash a TTL that outlasts all its fields.
+                // A hash can have a TTL that outlasts all its fields, if a client of an older release has stored it.
                 if matches!(&record.content, Content::Elements { elements, .. } if elements.is_empty()) {
                     continue;
                 }

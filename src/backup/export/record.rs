@@ -16,7 +16,7 @@ use nodenomad_model::wire::ClassRecord;
 use nodenomad_sql::views::ViewQuery;
 
 pub const FORMAT_VERSION: u64 = 1;
-/// The first member of the header. Releases without exports refuse it as an unknown field.
+/// The first member of the header.
 pub const VERSION_FIELD: &str = "nomad_export";
 const KINDS: [Kind; 5] = [Kind::Hash, Kind::Set, Kind::List, Kind::SortedSet, Kind::Stream];
 

@@ -2,8 +2,7 @@
 //!
 //! A [`Repository`] shows one series. Each has its own folder, with its own manifests and chunks, so code that works on
 //! a repository cannot confuse them: an incremental backup builds only on its own series, a retention rule counts and
-//! removes only within a series, and only the full backups have a log. Earlier releases do not look into `partial/`,
-//! so they neither restore a partial backup as a full one, nor remove its chunks.
+//! removes only within a series, and only the full backups have a log.
 //!
 //! ## Invariants and what guards each
 //!

@@ -101,10 +101,6 @@ def require(is_true: bool, failure: str) -> None:
         sys.exit(failure)
 
 
-def has_jobs(nomad: str) -> bool:
-    return subprocess.run([nomad, "job", "--help"], capture_output=True).returncode == 0
-
-
 def undo_last(cluster: Cluster) -> Any:
     return cluster.run("job", "undo", cluster.run("job", "ls")[-1]["id"])
 
@@ -129,9 +125,8 @@ def flush(load: Load, nomad: str, stack: contextlib.ExitStack) -> Figures:
     measure("idle", lambda: time.sleep(10))
     measure("FLUSHDB", lambda: redis.call("FLUSHDB"))
     require(redis.call("DBSIZE") == 0, "FLUSHDB has left keys")
-    if has_jobs(nomad):
-        measure("undo", lambda: undo_last(cluster))
-        require(redis.call("DBSIZE") == keys, "the undo has not restored all keys")
+    measure("undo", lambda: undo_last(cluster))
+    require(redis.call("DBSIZE") == keys, "the undo has not restored all keys")
     del figures["idle, seconds"]
     return figures
 

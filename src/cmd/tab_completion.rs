@@ -185,7 +185,7 @@ fn contexts_and_files(typed: &OsStr) -> Vec<CompletionCandidate> {
 }
 
 fn settings() -> Vec<CompletionCandidate> {
-    config::added::all().into_iter().map(|setting| names::candidate(setting.name, setting.doc)).collect()
+    config::TABLE.iter().map(|setting| names::candidate(setting.name, setting.doc)).collect()
 }
 
 #[cfg(test)]

@@ -35,7 +35,7 @@ use super::tls::{CertifiedUser, TlsAcceptor, TlsError, UNKNOWN_KEY_WAIT};
 use nodenomad_client::{Client, Consistency, Error, FoundRow, ReadOptions};
 use nodenomad_model::access::directory::key_id;
 use nodenomad_model::class::Classes;
-use nodenomad_model::config::{Setting, Settings};
+use nodenomad_model::config::Settings;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::memory::Budgets;
@@ -278,9 +278,9 @@ impl Host {
         self.0.node.requests.view.current().settings.clone()
     }
 
-    /// The value of any setting, also of one that [`Settings`] lacks.
-    pub fn setting(&self, setting: &Setting) -> u64 {
-        self.0.node.requests.view.current().map.setting(setting)
+    /// Returns one of [`Host::settings`], without copying the others.
+    pub fn setting(&self, select: impl FnOnce(&Settings) -> u64) -> u64 {
+        select(&self.0.node.requests.view.current().settings)
     }
 
     pub fn cluster_version(&self) -> ClusterVersion {

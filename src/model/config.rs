@@ -4,12 +4,11 @@
 //! reported and leaves the setting at its default, because another release may have written the row. This
 //! module does not store or watch settings.
 
-#[doc(hidden)]
-pub mod added;
+mod table;
 
 use std::fmt;
 
-use super::key::{VALUE_DEFAULT_MAX_BYTES, VALUE_MAX_BYTES};
+pub use table::TABLE;
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
@@ -21,12 +20,11 @@ pub const HEARTBEAT_MIN_MS: u64 = 200;
 pub const HEARTBEAT_MAX_MS: u64 = 400;
 /// Maximum edit distance at which a setting name is suggested.
 const SUGGEST_EDITS_MAX: usize = 4;
-/// Minimum and maximum lifetime of a certificate. The maximum is the lifetime of the certificate authority.
-const CERTIFICATE_MIN_MS: u64 = 5_000;
-const CERTIFICATE_MAX_MS: u64 = 3652 * DAY_MS;
 /// Maximum length of a setting's name or value that is considered for suggestions and error messages, in
 /// bytes.
 const TEXT_MAX_BYTES: usize = 64;
+/// The settings that no longer exist. A cluster can still have their rows, which are ignored.
+const REMOVED: [&str; 1] = ["redis_separate_versions"];
 
 /// The values of all settings. Each field has the name of its setting.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -89,6 +87,14 @@ pub struct Settings {
     pub client_certificate_ms: u64,
     /// The flags of the Redis parameter `notify-keyspace-events`, one bit for each letter.
     pub redis_keyspace_events: u64,
+    /// How long a data job can be undone after its end.
+    pub data_undo_window_ms: u64,
+    /// 1 if the Redis gateway validates every transaction that spans shards and writes nothing, otherwise 0.
+    pub strict_reads: u64,
+    /// How often each shard is scrubbed; 0 means only on request.
+    pub scrub_interval_ms: u64,
+    /// 1 if leadership leaves a node that has worse links or a much slower disk than another voter, otherwise 0.
+    pub move_degraded_leaders: u64,
 }
 
 /// The unit of a setting, which determines the suffixes that its value accepts.
@@ -127,8 +133,7 @@ pub struct Setting {
     pub allowed: Allowed,
     /// A one-line description for users.
     pub doc: &'static str,
-    /// `None` for the settings of [`added`].
-    field: Option<fn(&mut Settings) -> &mut u64>,
+    field: fn(&mut Settings) -> &mut u64,
 }
 
 /// The reason why a setting cannot be changed as requested. The message says what is accepted.
@@ -164,266 +169,18 @@ pub enum ConfigError {
     },
 }
 
-/// All settings, sorted by name.
-pub const TABLE: &[Setting] = &[
-    Setting {
-        name: "balance_leaders",
-        default: 1,
-        unit: Unit::Count,
-        allowed: Allowed::OneOf(&[0, 1]),
-        doc: "1: balance leaders across nodes automatically, by CPU load, or by count for idle shards; 0: \
-             disabled",
-        field: Some(|all| &mut all.balance_leaders),
-    },
-    Setting {
-        name: "client_certificate_ms",
-        default: 365 * DAY_MS,
-        unit: Unit::Milliseconds,
-        allowed: Allowed::Between(CERTIFICATE_MIN_MS, CERTIFICATE_MAX_MS),
-        doc: "lifetime of a client certificate; clients renew theirs after two thirds of it",
-        field: Some(|all| &mut all.client_certificate_ms),
-    },
-    Setting {
-        name: "cold_after_ms",
-        default: 30 * DAY_MS,
-        unit: Unit::Milliseconds,
-        allowed: Allowed::Between(10_000, 3650 * DAY_MS),
-        doc: "how long a shard with tier=auto must receive no request before it moves to the cold nodes",
-        field: Some(|all| &mut all.cold_after_ms),
-    },
-    Setting {
-        name: "cold_move_interval_ms",
-        default: 7 * DAY_MS,
-        unit: Unit::Milliseconds,
-        allowed: Allowed::Between(0, 365 * DAY_MS),
-        doc: "minimum time between two moves of a shard with tier=auto to or from the cold nodes",
-        field: Some(|all| &mut all.cold_move_interval_ms),
-    },
-    Setting {
-        name: "cold_return_after_ms",
-        default: 60 * MINUTE_MS,
-        unit: Unit::Milliseconds,
-        allowed: Allowed::Between(5_000, 30 * DAY_MS),
-        doc: "how long a cold shard with tier=auto must receive over one request per second before it moves back",
-        field: Some(|all| &mut all.cold_return_after_ms),
-    },
-    Setting {
-        name: "disk_reserve_bytes",
-        default: 256 * MIB,
-        unit: Unit::Bytes,
-        allowed: Allowed::Between(MIB, 1024 * GIB),
-        doc: "disk space each node keeps free; below it only reads and deletes are accepted, and restarts \
-             still work",
-        field: Some(|all| &mut all.disk_reserve_bytes),
-    },
-    Setting {
-        name: "follow_workload_after_ms",
-        default: 10 * MINUTE_MS,
-        unit: Unit::Milliseconds,
-        allowed: Allowed::ZeroOrBetween(10_000, DAY_MS),
-        doc: "how long a region must send most of a shard's requests before the leader moves there; 0: never",
-        field: Some(|all| &mut all.follow_workload_after_ms),
-    },
-    Setting {
-        name: "follow_workload_percent",
-        default: 67,
-        unit: Unit::Count,
-        allowed: Allowed::Between(55, 99),
-        doc: "percentage of a shard's requests that a region must send for the leader to move there",
-        field: Some(|all| &mut all.follow_workload_percent),
-    },
-    Setting {
-        name: "follow_workload_round_trip_ms",
-        default: 10,
-        unit: Unit::Milliseconds,
-        allowed: Allowed::Between(0, 1_000),
-        doc: "a leader follows the requests only to a region whose round-trip time is longer than this",
-        field: Some(|all| &mut all.follow_workload_round_trip_ms),
-    },
-    Setting {
-        name: "heartbeat_ms",
-        default: 0,
-        unit: Unit::Milliseconds,
-        allowed: Allowed::ZeroOrBetween(HEARTBEAT_MIN_MS, HEARTBEAT_MAX_MS),
-        doc: "interval of leader heartbeats, and the time allowed for a response; 0: derived from round-trip \
-             times",
-        field: Some(|all| &mut all.heartbeat_ms),
-    },
-    Setting {
-        name: "hibernate_after_ms",
-        default: 10_000,
-        unit: Unit::Milliseconds,
-        allowed: Allowed::Between(0, DAY_MS),
-        doc: "how long a shard is idle before its replicas stop exchanging heartbeats; 0: never",
-        field: Some(|all| &mut all.hibernate_after_ms),
-    },
-    Setting {
-        name: "log_keep_bytes",
-        default: 256 * MIB,
-        unit: Unit::Bytes,
-        allowed: Allowed::Between(MIB, 64 * GIB),
-        doc: "total Raft log that a node retains for lagging replicas; replicas further behind receive \
-             snapshots; unless set, a node retains more for large shards",
-        field: Some(|all| &mut all.log_keep_bytes),
-    },
-    Setting {
-        name: "max_concurrent_migrations",
-        default: 8,
-        unit: Unit::Count,
-        allowed: Allowed::Between(1, 64),
-        doc: "maximum concurrent migrations for draining and rebalancing; at most four per node",
-        field: Some(|all| &mut all.max_concurrent_migrations),
-    },
-    Setting {
-        name: "member_certificate_ms",
-        default: 90 * DAY_MS,
-        unit: Unit::Milliseconds,
-        allowed: Allowed::Between(CERTIFICATE_MIN_MS, CERTIFICATE_MAX_MS),
-        doc: "lifetime of a node certificate; nodes renew theirs after two thirds of it",
-        field: Some(|all| &mut all.member_certificate_ms),
-    },
-    Setting {
-        name: "memtable_bytes",
-        default: 1024 * MIB,
-        unit: Unit::Bytes,
-        allowed: Allowed::Between(MIB / 16, 64 * GIB),
-        doc: "memory that a node uses for unflushed writes, capped at an eighth of the machine's memory",
-        field: Some(|all| &mut all.memtable_bytes),
-    },
-    Setting {
-        name: "merge_after_ms",
-        default: 10 * MINUTE_MS,
-        unit: Unit::Milliseconds,
-        allowed: Allowed::ZeroOrBetween(1_000, 30 * DAY_MS),
-        doc: "how long automatically split shards must be small and idle before they are merged; 0: never; \
-             unless set, surplus shards also merge if they are large or busy",
-        field: Some(|all| &mut all.merge_after_ms),
-    },
-    Setting {
-        name: "migration_bytes_per_s",
-        default: 0,
-        unit: Unit::Bytes,
-        // At a lower rate the receiver would time out waiting for the sender.
-        allowed: Allowed::ZeroOrBetween(MIB, 64 * GIB),
-        doc: "maximum bytes per second that each node sends when copying shards; 0: unlimited",
-        field: Some(|all| &mut all.migration_bytes_per_s),
-    },
-    Setting {
-        name: "migration_keep_p99_ms",
-        default: 0,
-        unit: Unit::Milliseconds,
-        allowed: Allowed::ZeroOrBetween(1, MINUTE_MS),
-        doc: "throttle migrations while p99 request latency exceeds this; 0: disabled",
-        field: Some(|all| &mut all.migration_keep_p99_ms),
-    },
-    Setting {
-        name: "rebalance",
-        default: 1,
-        unit: Unit::Count,
-        allowed: Allowed::OneOf(&[0, 1]),
-        doc: "1: move replicas automatically to balance load and size, or the count of small, idle shards; \
-             0: disabled",
-        field: Some(|all| &mut all.rebalance),
-    },
-    Setting {
-        name: "redis_keyspace_events",
-        default: 0,
-        unit: Unit::Count,
-        allowed: Allowed::Between(0, 8191),
-        doc: "keyspace notifications of the Redis gateway, as bits; change it with CONFIG SET notify-keyspace-events",
-        field: Some(|all| &mut all.redis_keyspace_events),
-    },
-    Setting {
-        name: "replicas",
-        default: 3,
-        unit: Unit::Count,
-        allowed: Allowed::OneOf(&[1, 3, 5]),
-        doc: "replicas of each user shard, if there are enough nodes; 3 tolerates one node failure, 5 \
-             tolerates two",
-        field: Some(|all| &mut all.replicas),
-    },
-    Setting {
-        name: "retention_ms",
-        default: 5 * MINUTE_MS,
-        unit: Unit::Milliseconds,
-        allowed: Allowed::Between(1_000, 365 * DAY_MS),
-        doc: "how long old versions of keys remain readable (MVCC history)",
-        field: Some(|all| &mut all.retention_ms),
-    },
-    Setting {
-        name: "silent_after_ms",
-        default: 5 * MINUTE_MS,
-        unit: Unit::Milliseconds,
-        allowed: Allowed::Between(5_000, 365 * DAY_MS),
-        doc: "how long a node can be unresponsive before its replicas are rebuilt on other nodes",
-        field: Some(|all| &mut all.silent_after_ms),
-    },
-    Setting {
-        name: "slow_ms",
-        default: 100,
-        unit: Unit::Milliseconds,
-        allowed: Allowed::Between(0, MINUTE_MS),
-        doc: "requests that take longer are recorded in the slow-request log; 0: only traced requests are",
-        field: Some(|all| &mut all.slow_ms),
-    },
-    Setting {
-        name: "split_bytes",
-        default: 768 * MIB,
-        unit: Unit::Bytes,
-        allowed: Allowed::ZeroOrBetween(64 << 10, 1024 * GIB),
-        doc: "size of a shard's keys and newest values at which the shard is split in two; 0: disabled; \
-             unless set, it rises up to 8GiB once the cluster has enough shards",
-        field: Some(|all| &mut all.split_bytes),
-    },
-    Setting {
-        name: "split_per_s",
-        default: 25_000,
-        unit: Unit::Count,
-        allowed: Allowed::ZeroOrBetween(10, 1_000_000_000),
-        doc: "requests per second at which a shard is split if that spreads its load; unless it is \
-             set, a saturated node also causes splits; 0: no splits for load",
-        field: Some(|all| &mut all.split_per_s),
-    },
-    Setting {
-        name: "undo_window_ms",
-        default: MINUTE_MS,
-        unit: Unit::Milliseconds,
-        allowed: Allowed::Between(0, DAY_MS),
-        doc: "how long the source replica is kept after a migration, so that the migration can be undone \
-             quickly; unless it is set, moves that relieve a busy node or prepare a merge keep none",
-        field: Some(|all| &mut all.undo_window_ms),
-    },
-    Setting {
-        name: "upgrade_settle_ms",
-        default: 10 * MINUTE_MS,
-        unit: Unit::Milliseconds,
-        allowed: Allowed::Between(0, 365 * DAY_MS),
-        doc: "how long all nodes must run a newer release before the upgrade is finalized; until then, \
-             rollback is possible",
-        field: Some(|all| &mut all.upgrade_settle_ms),
-    },
-    Setting {
-        name: "value_max_bytes",
-        default: VALUE_DEFAULT_MAX_BYTES as u64,
-        unit: Unit::Bytes,
-        allowed: Allowed::Between(1, VALUE_MAX_BYTES as u64),
-        doc: "maximum size of a value",
-        field: Some(|all| &mut all.value_max_bytes),
-    },
-];
-
 /// Returns the setting with this name.
 ///
 /// # Errors
 ///
 /// Fails if there is no such setting. The error suggests the closest name.
 pub fn setting(name: &str) -> Result<&'static Setting, ConfigError> {
-    if let Some(found) = added::unordered().find(|setting| setting.name == name) {
+    if let Some(found) = TABLE.iter().find(|setting| setting.name == name) {
         return Ok(found);
     }
     let name: String = name.chars().take(TEXT_MAX_BYTES).collect();
-    let near = added::unordered().map(|setting| (strsim::levenshtein(setting.name, &name), setting.name));
-    let start = added::unordered().find(|setting| !name.is_empty() && setting.name.starts_with(&name));
+    let near = TABLE.iter().map(|setting| (strsim::levenshtein(setting.name, &name), setting.name));
+    let start = TABLE.iter().find(|setting| !name.is_empty() && setting.name.starts_with(&name));
     let nearest = near.min().filter(|(edits, _)| *edits <= SUGGEST_EDITS_MAX).map(|(_, name)| name);
     Err(ConfigError::Unknown { suggestion: start.map(|setting| setting.name).or(nearest), name })
 }
@@ -468,15 +225,18 @@ impl Setting {
         }
     }
 
-    /// Returns the value of this setting in `settings`, or its default if it is not in [`TABLE`].
+    /// Returns the value of a setting whose row has this text. A missing or invalid row means the default.
+    pub fn value_of(&self, stored: Option<&str>) -> u64 {
+        stored.and_then(|text| self.parse(text).ok()).unwrap_or(self.default)
+    }
+
+    /// Returns the value of this setting in `settings`.
     pub fn get(&self, settings: &Settings) -> u64 {
-        self.field.map_or(self.default, |field| *field(&mut settings.clone()))
+        *(self.field)(&mut settings.clone())
     }
 
     fn store(&self, settings: &mut Settings, number: u64) {
-        if let Some(field) = self.field {
-            *field(settings) = number;
-        }
+        *(self.field)(settings) = number;
     }
 
     /// Formats a value of this setting for users, such as `5m`. [`parse`](Setting::parse) accepts the result.
@@ -582,6 +342,10 @@ impl Default for Settings {
             member_certificate_ms: 0,
             client_certificate_ms: 0,
             redis_keyspace_events: 0,
+            data_undo_window_ms: 0,
+            strict_reads: 0,
+            scrub_interval_ms: 0,
+            move_degraded_leaders: 0,
         };
         for setting in TABLE {
             setting.store(&mut all, setting.default);
@@ -595,7 +359,7 @@ impl Settings {
     /// understood.
     pub fn from_rows<'a>(rows: impl IntoIterator<Item = (&'a str, &'a str)>) -> (Settings, Vec<ConfigError>) {
         let (mut all, mut errors) = (Settings::default(), Vec::new());
-        for (name, value) in rows.into_iter().filter(|(name, _)| !added::REMOVED.contains(name)) {
+        for (name, value) in rows.into_iter().filter(|(name, _)| !REMOVED.contains(name)) {
             match setting(name).and_then(|setting| Ok((setting, setting.parse(value)?))) {
                 Ok((setting, number)) => setting.store(&mut all, number),
                 Err(error) => errors.push(error),
@@ -623,6 +387,7 @@ fn did_you_mean(suggestion: Option<&str>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::key::VALUE_MAX_BYTES;
     use proptest::prelude::*;
 
     #[test]

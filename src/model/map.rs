@@ -21,7 +21,7 @@ use std::sync::Arc;
 use prost::Message;
 
 use super::class::{ClassError, Classes, PrefixClass};
-use super::config::{ConfigError, Setting, Settings};
+use super::config::{ConfigError, Settings};
 use super::id::{NodeId, PlanId, ReplicaId, ShardId};
 use super::key::{Key, KeyError, KeyRange};
 use super::locality::Locality;
@@ -449,12 +449,6 @@ impl ShardMap {
     /// Returns the settings, and an error for each stored setting that is not understood.
     pub fn settings(&self) -> (Settings, Vec<ConfigError>) {
         Settings::from_rows(self.config.iter().map(|(name, value)| (name.as_str(), value.as_str())))
-    }
-
-    /// Returns the value of any setting, also of one that [`Settings`] lacks.
-    #[doc(hidden)]
-    pub fn setting(&self, setting: &Setting) -> u64 {
-        setting.value_of(self.config.get(setting.name).map(String::as_str))
     }
 
     /// Returns the value of a setting if a user has set it, even to its default. An invalid row counts as missing.

@@ -39,7 +39,6 @@ use futures_util::StreamExt;
 use futures_util::stream::iter;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
 
-use nodenomad_model::config::added::MOVE_DEGRADED_LEADERS;
 use nodenomad_model::fitness::{Defect, FitnessTracker, LedShard, Observation, Transfer, Voter};
 use nodenomad_model::id::{NodeId, ReplicaId};
 use nodenomad_model::wire::Member;
@@ -143,7 +142,7 @@ fn check(
         peers: heartbeats.peer_health(members.iter().copied()),
         members,
         recently_moved: heartbeats.recently_moved(),
-        moves_degraded: cluster.map.setting(&MOVE_DEGRADED_LEADERS) == 1,
+        moves_degraded: cluster.settings.move_degraded_leaders == 1,
     };
     let mut led: Vec<LedShard> = Vec::new();
     if !observation.defects().is_empty() {

@@ -32,7 +32,6 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{Instant, timeout_at};
 
-use nodenomad_model::config::added::SCRUB_INTERVAL_MS;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::map::Shard;
 use nodenomad_model::meta_key::MetaKey;
@@ -144,7 +143,7 @@ impl Scrubber {
     /// The shards that need a scrub, the least recently scrubbed first. A marked shard needs one, because its other
     /// replicas are in doubt too, and because only a scrub removes a mark that no repair removes.
     fn due<'a>(&self, cluster: &'a ClusterMetadata, schedule: &mut Schedule) -> Vec<&'a Shard> {
-        let interval_ms = cluster.map.setting(&SCRUB_INTERVAL_MS);
+        let interval_ms = cluster.settings.scrub_interval_ms;
         let interval = Duration::from_millis(interval_ms);
         schedule.failed_at.retain(|_, at| at.elapsed() < RETRY_AFTER.min(interval));
         if interval.is_zero() {
@@ -205,7 +204,7 @@ impl Scrubber {
             oldest_shard: oldest_shard.0,
             oldest_at_ms,
             unscrubbed: unscrubbed.count() as u64,
-            interval_ms: cluster.map.setting(&SCRUB_INTERVAL_MS),
+            interval_ms: cluster.settings.scrub_interval_ms,
         });
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use nodenomad_client::{Client, Error};
-use nodenomad_model::config::{self, Settings, added};
+use nodenomad_model::config::{self, Settings};
 
 use super::metadata;
 
@@ -53,7 +53,7 @@ pub async fn fetch_explicit(client: &Client, name: &str) -> Result<Option<u64>, 
 /// All settings, ordered by name.
 pub fn views(stored: &BTreeMap<String, String>) -> Vec<SettingView> {
     let value = |setting: &config::Setting| setting.value_of(stored.get(setting.name).map(String::as_str));
-    added::all().into_iter().map(|setting| SettingView::new(setting, value(setting))).collect()
+    config::TABLE.iter().map(|setting| SettingView::new(setting, value(setting))).collect()
 }
 
 impl SettingView {

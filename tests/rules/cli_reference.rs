@@ -208,7 +208,7 @@ fn settings_page() -> String {
         page += &format!("| `--{name}` | `{variable}` | {help} |\n");
     }
     page += CLUSTER_SETTINGS_HEADER;
-    for setting in config::added::all() {
+    for setting in config::TABLE {
         let default = setting.show(setting.default);
         page += &format!("| `{}` | {default} | {} | {} |\n", setting.name, allowed(setting), setting.doc);
     }

@@ -9,7 +9,7 @@ use utoipa::{IntoResponses, ToSchema};
 use nodenomad_admin::config::Change;
 use nodenomad_api::etag::{self, EntityTag};
 use nodenomad_api::{Call, Code, Json, OrProblem, Path, Problem};
-use nodenomad_model::config::{self, added};
+use nodenomad_model::config;
 use nodenomad_view::settings::SettingView;
 
 use super::admin::{ForCaller, Warned};
@@ -152,7 +152,7 @@ pub async fn list(call: &Call) -> Result<Vec<Setting>, Problem> {
         let stored = record.and_then(|it| it.value.as_deref());
         Setting::new(setting, setting.value_of(stored), stored.is_some(), record.map_or(0, |it| it.stamp))
     };
-    Ok(added::all().into_iter().map(current).collect())
+    Ok(config::TABLE.iter().map(current).collect())
 }
 
 pub async fn read(call: &Call, name: &str) -> Result<Setting, Problem> {

@@ -7,7 +7,6 @@ use tokio::time::timeout;
 
 use crate::context::{Context, request_failed};
 use nodenomad_client::{Client, Error};
-use nodenomad_model::config::added::DATA_UNDO_WINDOW_MS;
 use nodenomad_model::data_job::{Cleanup, DataJob, progress_key, receipt_key};
 use nodenomad_model::key::Key;
 use nodenomad_node::meta::view::ClusterMetadata;
@@ -89,7 +88,7 @@ impl Worker for JobCleanup {
 
 /// Returns the next step of each ended job, and when it is due. A raised setting first extends the open windows.
 fn next_steps(cluster: &ClusterMetadata, now_ms: u64) -> Vec<(u64, &Arc<DataJob>, Cleanup)> {
-    let window_ms = cluster.map.setting(&DATA_UNDO_WINDOW_MS);
+    let window_ms = cluster.settings.data_undo_window_ms;
     let mut steps = cluster.data_jobs.cleanups();
     for (due_ms, job, step) in &mut steps {
         if *step == Cleanup::DeleteRows && job.can_extend_window(window_ms, now_ms) {

@@ -10,7 +10,6 @@ use crate::command_table::Command;
 use crate::txn::job::Job;
 use nodenomad_client::ClusterMap;
 use nodenomad_gateway::Host;
-use nodenomad_model::config::added::STRICT_READS;
 use nodenomad_model::key::{Key, KeyRange};
 
 /// Whether the job needs validation if it spans shards and writes nothing.
@@ -23,7 +22,7 @@ pub fn applies_to(job: &Job, host: &Host) -> bool {
 }
 
 pub fn is_enabled_for_all(host: &Host) -> bool {
-    host.setting(&STRICT_READS) != 0
+    host.setting(|all| all.strict_reads) != 0
 }
 
 pub fn spans_shards(map: &ClusterMap, ranges: &[KeyRange]) -> bool {

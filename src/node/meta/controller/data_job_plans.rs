@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use nodenomad_model::access::Verb;
 use nodenomad_model::bulk::{self, Action, Catalog, Kind, Operation, Refusal};
-use nodenomad_model::config::added::DATA_UNDO_WINDOW_MS;
 use nodenomad_model::data_job::wire::{ApplySchema, Range};
 use nodenomad_model::data_job::{DataJob, JobKind, JobRequest, grants, range_arguments};
 use nodenomad_model::fence::prefix_range;
@@ -69,7 +68,7 @@ impl Controller {
             subject: subject_of(kind),
             started_at,
             history_since: started_at,
-            undo_window_ms: self.clock.pending_step().extend(cluster.map.setting(&DATA_UNDO_WINDOW_MS)),
+            undo_window_ms: self.clock.pending_step().extend(cluster.settings.data_undo_window_ms),
             ..DataJob::default()
         };
         grants(&cluster.access, user, &job.needs()).map_err(|refusal| refused(user, &refusal))?;

@@ -6,7 +6,7 @@
 use prost::Message;
 
 use crate::meta::metadata::MetadataBatch;
-use nodenomad_model::config::{self, ConfigError, added};
+use nodenomad_model::config::{self, ConfigError};
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{SettingChange, SettingHistory};
@@ -18,7 +18,7 @@ use super::admin::AdminError;
 impl Controller {
     pub(super) fn config_get(&self) -> Result<AdminReply, AdminError> {
         let (history, _) = self.setting_history()?;
-        let settings = added::all().into_iter().map(|setting| self.setting_state(setting.name, &history));
+        let settings = config::TABLE.iter().map(|setting| self.setting_state(setting.name, &history));
         Ok(config_reply(settings.collect::<Result<_, _>>()?, history.changes))
     }
 

@@ -40,8 +40,6 @@ fn is_one_of(word: &str, known: &[&str]) -> bool {
 impl Grammar<'_, '_> {
     /// Turns the result of building a call that starts at `mark` into a result of the parser.
     fn built(&mut self, mark: usize, call: Result<Expr, String>) -> Parsed {
-        self.parser.has_newer_syntax |=
-            call.as_ref().is_ok_and(|call| call.find(&|it| matches!(it, Expr::Builtin(..))).is_some());
         let error = |message| self.parser.error_at(self.parser.span_since(mark), message);
         let call = call.map_err(error)?;
         if !self.parser.has_clock && Builtin::Now.is_in(&call) {
@@ -52,7 +50,6 @@ impl Grammar<'_, '_> {
     }
 
     fn call_named(&mut self, mark: usize, name: &str, arguments: Vec<Expr>) -> Parsed {
-        self.parser.has_newer_syntax |= is_one_of(name, &["substring", "starts_with"]);
         let callable = Callable::named(name).ok_or_else(|| format!("the function {name} is not supported"));
         self.built(mark, callable.and_then(|callable| callable.call(arguments)))
     }
@@ -105,7 +102,6 @@ impl Grammar<'_, '_> {
     /// Parses the type after `AS` or `::`.
     pub(super) fn cast_to_type(&mut self, operand: Expr) -> Parsed {
         let mark = self.parser.mark();
-        self.parser.has_newer_syntax |= self.parser.is_at("NUMERIC");
         let cast = CASTS.iter().find(|(name, _)| self.parser.accept(name));
         let (_, function) =
             cast.ok_or_else(|| self.parser.expected("INTEGER, REAL, TEXT, BOOLEAN, DATE or TIMESTAMP"))?;

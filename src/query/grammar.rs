@@ -354,7 +354,6 @@ impl Grammar<'_, '_> {
                 self.parser.expect("]")?;
                 Expr::binary(BinaryOp::Index, expr, index)
             } else if self.is_sql() && self.parser.accept("::") {
-                self.parser.has_newer_syntax = true;
                 self.cast_to_type(expr)?
             } else {
                 return Ok(expr);

@@ -1,7 +1,7 @@
 //! What the shards notice about the rows of a query, from which the client derives warnings.
 //!
-//! If a client sends [`OBSERVE`] before its program, each page starts with its [`Observations`]. Release
-//! 0.3.0 refuses that byte. Once every field has occurred, a row is checked only for type mismatches and hidden fields.
+//! If a client sends [`OBSERVE`] before its program, each page starts with its [`Observations`]. Once
+//! every field has occurred, a row is checked only for type mismatches and hidden fields.
 
 use std::collections::{BTreeMap, BTreeSet};
 

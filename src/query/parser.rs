@@ -29,8 +29,6 @@ pub struct Parser<'a> {
     pub(super) scalar_clause: Option<&'static str>,
     /// Whether `now()` is allowed.
     pub(super) has_clock: bool,
-    /// Whether the expressions so far have syntax that release 0.3.0 refuses.
-    pub(super) has_newer_syntax: bool,
     /// Whether the words `key` and `value` mean the row's key and its whole value.
     pub(super) has_columns: bool,
     pub(super) column_words: BTreeSet<String>,
@@ -49,7 +47,6 @@ impl<'a> Parser<'a> {
             depth: 0,
             scalar_clause: None,
             has_clock: false,
-            has_newer_syntax: false,
             has_columns: true,
             column_words: BTreeSet::new(),
         })
@@ -74,12 +71,6 @@ impl<'a> Parser<'a> {
     #[doc(hidden)]
     pub fn with_clock(self) -> Parser<'a> {
         Parser { has_clock: true, ..self }
-    }
-
-    /// Whether the expressions so far have syntax that release 0.3.0 refuses.
-    #[doc(hidden)]
-    pub fn has_newer_syntax(&self) -> bool {
-        self.has_newer_syntax
     }
 
     /// Returns the next token.

@@ -1,8 +1,7 @@
 //! Result columns that carry their stored JSON text, because a [`Value`] rounds long fractions.
 //!
 //! A client wraps a column with [`request`]. The shard then returns a fraction, a long integer, an array or an object
-//! as [`Value::Bytes`] with its stored text; no other such value is valid UTF-8. Evaluating the wrapper changes nothing,
-//! so release 0.4.0 returns the parsed value.
+//! as [`Value::Bytes`] with its stored text; no other such value is valid UTF-8. Evaluating the wrapper changes nothing.
 
 use std::collections::BTreeMap;
 

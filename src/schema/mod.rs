@@ -43,7 +43,6 @@ mod shape;
 mod rules;
 mod validate;
 mod outline;
-mod released;
 mod column;
 mod conditions;
 mod definition;
@@ -73,8 +72,6 @@ pub use parse::INDEXES_MAX;
 #[doc(hidden)]
 pub use placement::Placement;
 pub use registry::{SCHEMAS_MAX, Schemas};
-#[doc(hidden)]
-pub use released::newer_keyword;
 pub use shape::{JsonType, Shape, Violation};
 pub use stored::{REPLACED_INDEXES_SINCE, StoredSchema, VERSIONS_KEPT};
 #[doc(hidden)]

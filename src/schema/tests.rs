@@ -13,6 +13,7 @@ use proptest::prelude::*;
 use proptest::sample::select;
 
 use super::*;
+use crate::rules::{ANY, Rule, RuleId, Rules};
 use nodenomad_model::key::Key;
 use nodenomad_model::row::{RowKind, Version};
 use nodenomad_model::time::Timestamp;
@@ -29,6 +30,20 @@ const PERSON: &str = r#"{
   }
 }
 "#;
+
+/// Returns the first constraint of a shape that `value` violates.
+fn validate_shape(shape: &Shape, value: &Value) -> Result<(), Violation> {
+    let mut rules = Rules::default();
+    let id = add_shape(&mut rules, shape.clone());
+    rules.validate(id, value)
+}
+
+fn add_shape(rules: &mut Rules, mut shape: Shape) -> RuleId {
+    let items = shape.items.take().map_or(ANY, |items| add_shape(rules, *items));
+    let fields = std::mem::take(&mut shape.properties).into_iter();
+    let properties: BTreeMap<_, _> = fields.map(|(name, field)| (name, add_shape(rules, field))).collect();
+    rules.add(Rule { shape, items, properties, ..Rule::default() })
+}
 
 fn text_with(keywords: &str) -> String {
     format!(r#"{{"title": "t", "x-prefix": "/p/", {keywords}}}"#)

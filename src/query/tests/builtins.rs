@@ -83,11 +83,10 @@ fn times_have_the_values_of_the_dialect_that_names_them() {
 }
 
 #[test]
-fn a_builtin_is_encoded_with_a_tag_that_release_0_3_0_refuses() {
+fn a_builtin_is_encoded_with_its_own_tag() {
     let filter = Some(Parser::parse_scalar("date(at)", Dialect::Sql).unwrap());
     let program = Program { filter, output: Output::Rows(Vec::new()) };
     assert!(program.has_builtins());
-    // The last tag of that release is 13.
     assert_eq!(program.encode()[..2], [1, 14]);
 }
 

@@ -1,9 +1,9 @@
-//! Tests of the keywords that need cluster version 4: references, alternatives and the further constraints.
+//! Tests of references, alternatives and the further constraints.
 
 use proptest::prelude::*;
 
-use super::{PERSON, schema_with, text_with};
-use crate::{Impact, Schema, compare, newer_keyword};
+use super::{schema_with, text_with, validate_shape};
+use crate::{Impact, Schema, compare};
 
 const DEFINITIONS: &str = r##""$defs": {
   "cat": {"type": "object", "properties": {"kind": {"const": "cat"}, "lives": {"maximum": 9}}},
@@ -120,26 +120,6 @@ fn unsafe_or_unsupported_subschemas_are_refused() {
         let text = text_with(&format!(r#""properties": {{"v": {subschema}}}"#));
         let error = Schema::parse(&text).unwrap_err().to_string();
         assert!(error.contains(message), "{subschema}: {error}");
-    }
-}
-
-#[test]
-fn only_the_forms_of_the_released_version_pass_the_gate() {
-    assert_eq!(newer_keyword(PERSON), None);
-    for (keywords, newer) in [
-        (r#""properties": {"pattern": {"examples": [{"const": 1}], "x-index": false}}"#, None),
-        (r#""x-graph": {"open": true, "edges": {"e": {"x-to": "v", "additionalProperties": true}}}"#, None),
-        (r#""x-graph": {"vertices": {"v": {"properties": {"a": {"format": "date"}}}}}"#, Some("format")),
-        (r#""properties": {"a": true}"#, Some("properties")),
-        (r#""properties": {"a": {"items": [{}]}}"#, Some("items")),
-        (r#""properties": {"a": {"items": {"x-index": false}}}"#, Some("x-index")),
-        (r#""properties": {"a": {"enum": []}}"#, Some("enum")),
-        (r#""additionalProperties": {}"#, Some("additionalProperties")),
-        (r#""x-indexes": [{"fields": ["a"]}]"#, Some("x-indexes")),
-    ] {
-        let text = text_with(keywords);
-        assert_eq!(Schema::parse(&text).err(), None);
-        assert_eq!(newer_keyword(&text).as_deref(), newer, "{keywords}");
     }
 }
 
@@ -269,7 +249,7 @@ proptest! {
         let valid: Vec<_> = VALUES.split_whitespace().filter(|value| check(&old, value).is_ok()).collect();
         for value in &valid {
             let row = Schema::parse_document(format!(r#"{{"v": {value}}}"#).as_bytes()).unwrap();
-            prop_assert_eq!(old.shapes()[0].1.validate(&row), Ok(()), "{} in {}", value, subschema(&choices[..7], 0));
+            prop_assert_eq!(validate_shape(old.shapes()[0].1, &row), Ok(()), "{} in {}", value, subschema(&choices[..7], 0));
         }
         for position in 0..choices.len() {
             let mut changed = choices.clone();

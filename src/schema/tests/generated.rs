@@ -2,7 +2,8 @@
 
 use nodenomad_query::{Value, json};
 
-use crate::{JsonType, Placement, Schema, compare, newer_keyword};
+use super::validate_shape;
+use crate::{JsonType, Placement, Schema, compare};
 
 const PYDANTIC: &str = include_str!("pydantic.json");
 const ZOD: &str = include_str!("zod.json");
@@ -15,7 +16,6 @@ fn members(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
 
 fn parse(model: &Value) -> Schema {
     let text = Schema::place(&model.get("schema").unwrap().to_string(), PREFIX).unwrap();
-    assert!(newer_keyword(&text).is_some(), "{text}");
     Schema::parse(&text).unwrap_or_else(|error| panic!("{error}: {text}"))
 }
 
@@ -32,7 +32,7 @@ fn generated_schemas_agree_with_their_models() {
             let schema = parse(model);
             let valid = model.get("valid").unwrap();
             assert_eq!(schema.validate(valid), Ok(()), "{name}");
-            assert_eq!(schema.shapes()[0].1.validate(valid), Ok(()), "{name}");
+            assert_eq!(validate_shape(schema.shapes()[0].1, valid), Ok(()), "{name}");
             assert!(compare(&schema, &schema).is_empty(), "{name}");
             // Each entry has the path of a violation, and the fields of the valid value that are replaced to cause it.
             for (path, replaced) in members(model.get("invalid").unwrap()) {

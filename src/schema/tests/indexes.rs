@@ -71,7 +71,7 @@ fn an_index_is_rebuilt_only_if_its_entries_change() {
     assert_eq!([ids(&first), ids(&second), ids(&third)], [[32, 33], [33, 65], [33, 97]]);
     assert_eq!(third.record.garbage, [32, 65]);
     assert!(compare(&first.schema, &second.schema).iter().any(|change| change.impact == Impact::Build));
-    assert_eq!(second.index("", "a", Timestamp(9)), None, "the released lookup does not know null entries");
+    assert_eq!(second.index("", "a", Timestamp(9)), None, "this lookup skips an index with null entries");
 }
 
 #[test]

@@ -58,8 +58,8 @@ fn node_without_its_files_is_reported_and_stops_leading() {
         assert!(leads_nothing(), "{}", world.describe());
         let node = machine.node().member.node;
         assert_eq!(problems(&client).await, [(ProblemKind::FilesMissing, Some(node))]);
-        let status = client.node_status(node).await.unwrap();
-        let texts = &status.nodes[0].peer_problems;
+        let (_, details) = client.node_status_with_details(node).await.unwrap();
+        let texts = Vec::from_iter(details.evidence[0].findings.iter().map(|finding| &finding.text));
         assert!(texts.len() == 1 && texts[0].ends_with("shard.redb is gone"), "{texts:?}");
         assert_eq!(client.get(b"kept").await.unwrap().unwrap().value, "1");
     });

@@ -401,8 +401,6 @@ impl NodeRequestHandler {
             let own = wire::NodeStatus {
                 transactions: self.transactions.problems(),
                 clients: self.recent_clients.unknown(&self.view.current().access),
-                // The `doctor` of release 0.3.0 cannot read the evidence, but shows each of these as a warning.
-                peer_problems: self.reports.findings().into_iter().map(|finding| finding.text).collect(),
                 links: self.reports.all_links(),
                 ..self.reports.own_status()
             };

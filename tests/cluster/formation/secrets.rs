@@ -55,8 +55,9 @@ fn two_clusters_report_each_other_until_one_is_wiped() {
         fleet.assert_waiting(&[C], "different clusters").await;
         let problem =
             format!("b:7300 belongs to cluster {}, but this node belongs to cluster {}", ids[1], ids[0]);
-        let status = fleet.client(&[A]).await.node_status(world.machine(A).id()).await.unwrap();
-        assert_eq!(status.nodes[0].peer_problems, std::slice::from_ref(&problem));
+        let client = fleet.client(&[A]).await;
+        let (_, details) = client.node_status_with_details(world.machine(A).id()).await.unwrap();
+        assert_eq!(Vec::from_iter(details.evidence[0].findings.iter().map(|it| &it.text)), [&problem]);
         assert_eq!((log.count(&problem), log.count("a:7300 belongs to cluster")), (1, 1));
         fleet.wipe(&[B]);
         fleet.start(&[B]).await;

@@ -296,7 +296,6 @@ impl NodeReports {
             // These fields are filled in only for status requests sent directly to this node.
             transactions: None,
             clients: Vec::new(),
-            peer_problems: Vec::new(),
         }
     }
 

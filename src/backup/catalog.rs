@@ -25,6 +25,7 @@ use nodenomad_model::data_job::DataJob;
 use nodenomad_model::fence::prefix_range;
 use nodenomad_model::key::{Database, Key, KeyRange};
 use nodenomad_model::meta_key::MetaKey;
+use nodenomad_model::placement::{Derived, Problem, leaks};
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{ClassRecord, SchemaRecord};
@@ -114,6 +115,20 @@ impl Catalog {
             _ => None,
         });
         names.collect()
+    }
+
+    /// Returns the copies of rows that the classes confine, but cannot place.
+    fn leaks(&self) -> Vec<Problem> {
+        let derived = self.0.iter().filter_map(|definition| match definition {
+            Definition::Schema { name, prefix, text } => Schema::parse(text)
+                .is_ok_and(|schema| !schema.indexes.is_empty())
+                .then_some(Derived::Indexes { name, prefix: prefix.as_bytes() }),
+            Definition::View(view) => {
+                Some(Derived::View { name: &view.name, source: view.source.as_bytes() })
+            }
+            Definition::Class(_) => None,
+        });
+        leaks(&self.classes().cloned().collect(), derived)
     }
 
     /// Returns the definitions that cover a key of `range`.
@@ -274,6 +289,21 @@ impl DefinitionChanges {
             .iter()
             .map(|it| format!("{it} has changed, and is not restored, because it also covers other keys"));
         kept.chain(outside).collect()
+    }
+
+    /// Fails if the changes would let confined rows reach other nodes. The cluster would refuse that only after the rows.
+    pub fn require_confinement(&self, client: &Client, current: &Catalog) -> Result<(), Error> {
+        let stays = |old: &&Definition| {
+            !self.remove.contains(old) && !self.create.iter().any(|new| new.is_version_of(old))
+        };
+        let after = Catalog(current.0.iter().filter(stays).chain(&self.create).cloned().collect());
+        let known = current.leaks();
+        match after.leaks().into_iter().find(|leak| !known.contains(leak)) {
+            Some(leak) => {
+                Err(client.refusal(format!("{}; {}, and repeat the command", leak.text, leak.hint)))
+            }
+            None => Ok(()),
+        }
     }
 
     /// Makes the changes that must precede the rows.

@@ -340,6 +340,7 @@ impl HistoryRestore {
                 allowed => allowed?,
             }
         }
+        plan.definitions.require_confinement(&self.client, now)?;
         let is_view = |it: &&Definition| matches!(it, Definition::View(_));
         plan.cleared = plan.definitions.create.iter().filter(is_view).map(Definition::range).collect();
         let views: Vec<&Definition> = now.overlapping(&range).filter(is_view).collect();

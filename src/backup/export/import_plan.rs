@@ -91,7 +91,7 @@ impl ImportPlan {
                 self.changes.create.push(definition.clone());
             }
         }
-        Ok(())
+        self.changes.require_confinement(client, &current)
     }
 
     fn skip(&mut self, definition: &str, cause: &str) {

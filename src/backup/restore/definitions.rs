@@ -125,6 +125,7 @@ impl RestoreJob {
             changes.create.retain(|it| choice.covers(&it.range()));
             changes.remove.retain(|it| choice.covers(&it.range()));
         }
+        changes.require_confinement(&self.client, &current)?;
         warnings.extend(changes.warnings());
         let late_classes = self.take_late_classes(&mut changes, &classes, may_configure).await?;
 

@@ -397,6 +397,28 @@ fn changed_definitions_return_only_on_request() {
 }
 
 #[test]
+fn an_index_over_confined_rows_is_refused_before_the_first_write() {
+    for_seeds("an_index_over_confined_rows_is_refused_before_the_first_write", [1], |world| async move {
+        world.labels.replace(vec!["country=de".to_owned()]);
+        let client = world.start_single_node().await;
+        client.apply_schema(CART).await.unwrap();
+        client.put(b"/cart/1", r#"{"n": 1}"#).await.unwrap();
+        let saved = save(&client).await;
+        client.drop_schema("cart").await.unwrap();
+        client.delete(b"/cart/1").await.unwrap();
+        let confined = ["placement=performance", "label=country=de"];
+        client.set_class(b"/", "persistent", &confined).await.unwrap();
+
+        let refused = format!("{:?}", saved.restore("/cart/", "/cart/").await);
+        assert!(refused.contains("give `/cart/` its own class"), "{refused}");
+        assert_eq!(client.get(b"/cart/1").await.unwrap(), None);
+        client.set_class(b"/cart/", "persistent", &confined).await.unwrap();
+        saved.restore("/cart/", "/cart/").await.unwrap();
+        assert!(client.schema("cart").await.unwrap().is_some());
+    });
+}
+
+#[test]
 fn an_evicting_class_does_not_return_over_other_keys() {
     for_seeds("an_evicting_class_does_not_return_over_other_keys", [1], |world| async move {
         let client = world.start_single_node().await;

@@ -18,8 +18,8 @@ pub struct ImportPlan {
     pub spans: Plan,
     /// The keys of the schemas and graphs that both the export and the cluster have.
     pub shared_schemas: Vec<KeyRange>,
-    /// Describes the definitions that are not imported.
-    pub warnings: Vec<String>,
+    /// Describes the definitions that cannot be imported.
+    pub skipped: Vec<String>,
     range: KeyRange,
     has_definitions: bool,
     changes: DefinitionChanges,
@@ -40,7 +40,7 @@ impl ImportPlan {
         let mut plan = ImportPlan {
             spans: client.plan_bulk(&Request::new(Operation::Restore, range.clone(), &verbs)).await?,
             shared_schemas: Vec::new(),
-            warnings: Vec::new(),
+            skipped: Vec::new(),
             range,
             has_definitions,
             changes: DefinitionChanges::default(),
@@ -95,7 +95,7 @@ impl ImportPlan {
     }
 
     fn skip(&mut self, definition: &str, cause: &str) {
-        self.warnings.push(format!("{definition} is not imported, because {cause}"));
+        self.skipped.push(format!("{definition} cannot be imported, because {cause}"));
     }
 
     /// Creates the functions and the classes.

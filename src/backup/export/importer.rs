@@ -28,6 +28,8 @@ pub struct ImportOptions {
     pub dry_run: bool,
     /// Replace the keys that exist with other content, instead of refusing them.
     pub overwrite: bool,
+    /// Leave out the definitions that conflict with those of the cluster or with its keys, instead of refusing them.
+    pub skips_definitions: bool,
     pub rng: Rng,
 }
 
@@ -147,7 +149,13 @@ impl Import {
         let definitions = std::mem::take(&mut self.definitions);
         // Boxed, so that the future of every line does not carry these steps.
         let plan = Box::pin(ImportPlan::new(&self.client, self.range.clone(), definitions)).await?;
-        self.warnings.clone_from(&plan.warnings);
+        if !plan.skipped.is_empty() && !self.options.skips_definitions {
+            let skipped = plan.skipped.join("; ");
+            return Err(self
+                .client
+                .refusal(format!("{skipped}; --skip-definitions imports everything else")));
+        }
+        self.warnings.clone_from(&plan.skipped);
         // The client learns the cluster's time, by which keys expire.
         self.client.fresh_snapshot_of(std::slice::from_ref(&self.range)).await?;
         if !self.options.dry_run {

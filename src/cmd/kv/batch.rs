@@ -82,6 +82,10 @@ pub struct Batch {
     #[arg(long)]
     overwrite: bool,
 
+    /// Import a complete export without the definitions that conflict with those of the cluster or with its keys
+    #[arg(long)]
+    skip_definitions: bool,
+
     #[command(flatten)]
     table: TableOptions,
 
@@ -104,9 +108,7 @@ impl Batch {
         let total = file_size(if is_stdin(&self.file) { "/dev/stdin".as_ref() } else { &self.file });
         let mut lines = Lines::with_encoding(open(&self.file)?, self.encoding);
         if export::is_export(&mut lines).await? {
-            return Box::pin(export::import(&ui, &client, lines, &self.file, total, self.overwrite))
-                .await?
-                .show(&ui);
+            return Box::pin(export::import(&ui, &client, lines, &self, total)).await?.show(&ui);
         }
         let is_checked = total.is_some() && !is_stdin(&self.file);
         if is_checked {

@@ -94,8 +94,10 @@ async fn reimport(world: &World, client: &Client, prefix: &'static str) -> Resul
         lines.push(line);
     }
     export.close().await;
-    let mut import =
-        Import::new(client, ImportOptions { dry_run: false, overwrite: true, rng: world.rng.fork() });
+    let mut import = Import::new(
+        client,
+        ImportOptions { dry_run: false, overwrite: true, skips_definitions: false, rng: world.rng.fork() },
+    );
     for line in lines {
         import.push(line.as_bytes()).await?;
     }

@@ -43,8 +43,18 @@ async fn export(cluster: &Cluster, prefix: &'static str) -> Vec<String> {
 }
 
 async fn import(cluster: &Cluster, client: &Client, lines: &[String]) -> Result<ImportReport, ImportError> {
+    import_with(cluster, client, lines, false).await
+}
+
+async fn import_with(
+    cluster: &Cluster,
+    client: &Client,
+    lines: &[String],
+    skips_definitions: bool,
+) -> Result<ImportReport, ImportError> {
+    let rng = cluster.world.rng.fork();
     let mut import =
-        Import::new(client, ImportOptions { dry_run: false, overwrite: true, rng: cluster.world.rng.fork() });
+        Import::new(client, ImportOptions { dry_run: false, overwrite: true, skips_definitions, rng });
     for line in lines {
         import.push(line.as_bytes()).await?;
     }
@@ -237,11 +247,14 @@ fn a_prefix_returns_with_its_merge_function_and_spares_existing_keys() {
 
         let cluster = replace(source, SUPPORTED.highest).await;
         cluster.admin.put(b"/a/cache/own", "1").await.unwrap();
-        let report = import(&cluster, &cluster.admin, &lines).await.unwrap();
+        let refused = format!("{:?}", import(&cluster, &cluster.admin, &lines).await);
+        assert!(refused.contains("`/a/cache/`") && refused.contains("--skip-definitions"), "{refused}");
+        assert!(contents(&export(&cluster, "/a/sums/").await).is_empty());
+        let report = import_with(&cluster, &cluster.admin, &lines, true).await.unwrap();
         assert_eq!(report.keys, 2);
         assert_eq!(
             report.warnings,
-            ["the class of `/a/cache/` is not imported, because its prefix already has keys"]
+            ["the class of `/a/cache/` cannot be imported, because its prefix already has keys"]
         );
         let imported = export(&cluster, "/a/sums/").await;
         assert!(

@@ -1,11 +1,9 @@
 //! Imports the output of `nomad range --complete` with [`nodenomad_backup::export`].
 
-use std::path::Path;
-
 use tokio::io::AsyncBufRead;
 use tokio::task::coop::consume_budget;
 
-use super::Summary;
+use super::{Batch, Summary};
 use crate::input::lines::Lines;
 use crate::input::source::reopen;
 use crate::output::failure::Failure;
@@ -28,28 +26,30 @@ pub async fn is_export(lines: &mut InputLines) -> Result<bool, Failure> {
     Ok(is_export)
 }
 
-/// Imports `lines`, which come from `file`. A regular file has a `size`, and is checked completely first.
+/// Imports `lines`, which come from the file of `batch`. A regular file has a `size`, and is checked completely first.
 pub(super) async fn import(
     ui: &Ui,
     client: &Client,
     mut lines: InputLines,
-    file: &Path,
+    batch: &Batch,
     size: Option<u64>,
-    overwrite: bool,
 ) -> Result<Summary, Failure> {
+    let start = |dry_run, overwrite| {
+        let skips_definitions = batch.skip_definitions;
+        Import::new(client, ImportOptions { dry_run, overwrite, skips_definitions, rng: Rng::system() })
+    };
     let mut seen = Vec::new();
     if size.is_some() {
-        let mut check = Import::new(client, ImportOptions { dry_run: true, overwrite, rng: Rng::system() });
+        let mut check = start(true, batch.overwrite);
         let mut progress = Progress::start(ui, "checking", Unit::Bytes, size);
         feed(&mut check, lines, &mut progress).await?;
         progress.finish();
         seen = check.report().warnings;
         seen.iter().for_each(|warning| ui.warn(warning));
-        lines = Lines::new(reopen(file)?);
+        lines = Lines::new(reopen(&batch.file)?);
     }
     // The check has compared the keys of a file already.
-    let overwrite = overwrite || size.is_some();
-    let mut import = Import::new(client, ImportOptions { dry_run: false, overwrite, rng: Rng::system() });
+    let mut import = start(false, batch.overwrite || size.is_some());
     let mut progress = Progress::start(ui, "writing", Unit::Bytes, size);
     let fed = feed(&mut import, lines, &mut progress).await;
     let duration_ms = progress.finish().as_millis() as u64;

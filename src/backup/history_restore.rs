@@ -250,6 +250,19 @@ impl HistoryRestore {
         self.range.clone().without_hidden()
     }
 
+    /// Whether the cluster still has the history of the keys, but no longer that of the definitions. A restore then
+    /// cannot bring back those that were deleted since.
+    pub async fn lacks_definitions(&self, choice: &RestoreChoice) -> Result<bool, Error> {
+        match Catalog::read(&self.client, Some(self.at)).await {
+            Err(Error::TooOld(_)) => match self.differs(choice, &self.keys()).await {
+                // The restore reports this itself.
+                Err(Error::TooOld(_)) => Ok(false),
+                compared => compared.map(|_| true),
+            },
+            read => read.map(|_| false),
+        }
+    }
+
     /// Checks permissions and classes, and compares the definitions. Changes nothing. A restore that continues passes the
     /// time of its start, so that it gets the same plan again.
     pub async fn plan(

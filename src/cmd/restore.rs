@@ -120,6 +120,10 @@ pub struct Restore {
     #[arg(long)]
     replace_definitions: bool,
 
+    /// With --from history: restore the keys even if the definitions of that time have expired
+    #[arg(long, requires = "from", conflicts_with = "replace_definitions")]
+    accept_missing: bool,
+
     /// Refuse other writers of the restored keys until the restore ends
     #[arg(long)]
     freeze: bool,
@@ -207,6 +211,7 @@ impl Restore {
                     choice: &choice,
                     dry_run: self.dry_run,
                     replace_definitions: self.replace_definitions,
+                    accept_missing: self.accept_missing,
                     freeze: self.freeze,
                     job: JobArgs { detach: self.detach, no_undo: self.no_undo },
                 };

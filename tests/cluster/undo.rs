@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures_util::TryStreamExt;
 use nodenomad_backup::history_restore::{HistoryRestore, HistoryRestoreProgress};
 use nodenomad_client::{Client, Error, PutOptions, RangeQuery, Txn};
+use nodenomad_model::data_job::RestoreChoice;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::RowKind;
 use nodenomad_model::time::Timestamp;
@@ -47,6 +48,31 @@ async fn write_some(client: &Client, rng: &Rng, writes: usize) {
             _ => _ = client.put(key.as_bytes(), format!("{}", rng.number())).await.unwrap(),
         }
     }
+}
+
+#[test]
+fn definitions_can_expire_before_the_history_of_idle_keys() {
+    for_seeds("definitions_can_expire_before_the_history_of_idle_keys", [1], |world| async move {
+        let client = world.start_single_node().await;
+        world.configure(&client, "retention_ms", "30s").await;
+        client.set_class(b"p/", "persistent", &["ttl=1d"]).await.unwrap();
+        client.put(b"p/1", "old").await.unwrap();
+        let at = client.fresh_snapshot().await.unwrap().at();
+        let restore = HistoryRestore {
+            client: client.clone(),
+            range: prefix(),
+            at,
+            dry_run: true,
+            rng: world.rng.fork(),
+        };
+        let all = RestoreChoice::default();
+        assert!(!restore.lacks_definitions(&all).await.unwrap());
+        sleep(Duration::from_secs(120)).await;
+        client.unset_class(b"p/").await.unwrap();
+        assert!(restore.lacks_definitions(&all).await.unwrap());
+        client.put(b"p/1", "new").await.unwrap();
+        assert!(!restore.lacks_definitions(&all).await.unwrap(), "the keys' own history is gone too");
+    });
 }
 
 #[test]

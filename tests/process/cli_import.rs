@@ -111,6 +111,12 @@ fn an_import_changes_existing_keys_and_types_only_on_request() {
 
     cluster.nomad(&["kv", "put", "/z/4", r#"{"id":4}"#, "--ttl", "1h"]);
     assert_refused(cluster, IMPORT, "id\n4\n", "--overwrite");
+    succeeds(cluster, "class set /z/t session");
+    assert_eq!(
+        [0, 1].map(|_| import("id\nt1\n", " --type id=string")),
+        [0, 1],
+        "the class gives both their TTL"
+    );
 }
 
 #[test]

@@ -32,7 +32,7 @@ const BATCH_BYTES: usize = 16 << 20;
 #[derive(Default)]
 pub struct Existing {
     pub keys: u64,
-    /// The number of those keys that have another value or a TTL.
+    /// The number of those keys that have another value, or whose TTL the import would add or remove.
     different: u64,
     first_different: Option<(ValuePosition, Bytes)>,
 }
@@ -88,7 +88,7 @@ impl Existing {
         let keys = counted(self.different, "existing key", "existing keys");
         let key = shown(&String::from_utf8_lossy(key));
         Err(Failure::usage(format!("the import would change {keys}; nothing was imported"))
-            .because(format!("{position}: {key} exists with another value or with a TTL"))
+            .because(format!("{position}: {key} exists with another value or lifetime"))
             .hint("--overwrite to replace such keys, or another --prefix, --key or --start"))
     }
 
@@ -103,13 +103,15 @@ impl Existing {
         let keys: Vec<Key> = rows.iter().map(|(key, ..)| key.clone()).collect();
         let read = client.get_rows(&keys, &ReadOptions::default(), &meter).await;
         let mut found = if is_too_large() { BTreeMap::new() } else { read? };
+        let classes = client.classes();
         for (key, position, row) in rows {
             if is_too_large() {
                 found = client.get_many(std::slice::from_ref(key), &ReadOptions::default()).await?;
             }
             let Some(Some(FoundRow { value: stored, .. })) = found.get(key) else { continue };
             self.keys += 1;
-            if stored.value != row.value || stored.expires_at_ms.is_some() {
+            let gets_ttl = classes.of(key).ttl_ms.is_some();
+            if stored.value != row.value || stored.expires_at_ms.is_some() != gets_ttl {
                 self.different += 1;
                 self.first_different.get_or_insert_with(|| (*position, row.key.clone()));
             }

@@ -51,7 +51,7 @@ impl RunReporter {
                 let is_last = has_ended(&run);
                 let report = BackupRunReport { run: Some(run), restored: restored.clone() };
                 let sent = send_backup_request(&client, backup_request::Body::Run(report)).await;
-                // The cluster version is too low, or the user lacks the permission.
+                // A later report would be refused too.
                 if is_last || matches!(sent, Err(Error::Invalid(_) | Error::Forbidden(_))) {
                     return;
                 }

@@ -95,7 +95,7 @@ pub struct NodeRow {
     /// The node's undelivered writes. All figures are 0 if there are none.
     pub outbox: OutboxStatus,
     pub certificate_left_ms: Option<u64>,
-    /// The certificate's total lifetime, or 0 if unknown.
+    /// The certificate's total lifetime.
     pub certificate_life_ms: u64,
     /// The most distant node and its round-trip time. A node that is down, or behind a down link, only seems distant.
     farthest: Option<(u64, u64)>,
@@ -514,10 +514,10 @@ impl NodeRow {
 }
 
 /// The severity of a certificate that expires in `left_ms`. A certificate is renewed when a third of its
-/// lifetime remains. `life_ms` is the lifetime, or 0 if unknown.
+/// lifetime remains. `life_ms` is the lifetime.
 pub fn certificate_severity(left_ms: u64, life_ms: u64) -> Severity {
     match left_ms {
-        _ if life_ms > 0 && left_ms >= life_ms / 4 => Severity::Good,
+        _ if left_ms >= life_ms / 4 => Severity::Good,
         0..CERTIFICATE_CRITICAL_MS => Severity::Bad,
         CERTIFICATE_CRITICAL_MS..CERTIFICATE_WARNING_MS => Severity::Warning,
         _ => Severity::Good,

@@ -45,15 +45,10 @@ impl FunctionChanges {
         let mut changes = FunctionChanges { replaces, ..FunctionChanges::default() };
         let libraries = StoredFunctions(saved.get(&catalog_key()).cloned().unwrap_or_default());
         if scope.only.is_none() && (replaces || !libraries.is_empty()) {
-            match StoredFunctions::read(client).await {
-                Ok(current) if current == libraries => {}
-                Ok(current) if replaces || current.is_empty() => changes.libraries = Some(libraries),
-                Ok(_) => warnings.push(LIBRARIES_STAY.to_owned()),
-                // A cluster version without functions refuses the read. The keys can be restored nevertheless.
-                Err(Error::Invalid(cause)) => {
-                    warnings.push(format!("cannot restore Redis functions: {cause}"))
-                }
-                Err(error) => return Err(error),
+            match StoredFunctions::read(client).await? {
+                current if current == libraries => {}
+                current if replaces || current.is_empty() => changes.libraries = Some(libraries),
+                _ => warnings.push(LIBRARIES_STAY.to_owned()),
             }
         }
         let is_wanted = |name: &&str| scope.only.as_ref().is_none_or(|only| only.iter().any(|it| it == name));

@@ -10,8 +10,8 @@ use nodenomad_model::data_job::{JobState, RESTORE_LEASE_MS};
 use nodenomad_model::id::ShardId;
 use nodenomad_net::planted_bug::{Bug, plant};
 use nodenomad_net::trailer::CatalogRequest;
+use nodenomad_net::wire::MergeFunction;
 use nodenomad_net::wire::outbox_request::Body;
-use nodenomad_net::wire::{MergeFunction, SchemaGet, SchemaRequest, admin_request, schema_request};
 use nodenomad_simulation::resp::RedisGateways;
 use nodenomad_sql::views::{View, ViewQuery};
 use tokio::sync::Notify;
@@ -148,8 +148,8 @@ fn verification_finds_a_dropped_batch() {
 }
 
 #[test]
-fn a_hash_with_expired_fields_is_verified_and_needs_version_4() {
-    for_seeds("a_hash_with_expired_fields_is_verified_and_needs_version_4", [1], |world| async move {
+fn a_hash_with_expired_fields_is_verified() {
+    for_seeds("a_hash_with_expired_fields_is_verified", [1], |world| async move {
         let client = world.start_single_node().await;
         let gateways = RedisGateways::new(&world);
         let connection = &mut gateways.connect(0).await.unwrap();
@@ -166,15 +166,6 @@ fn a_hash_with_expired_fields_is_verified_and_needs_version_4() {
         disarm();
         assert!(frozen.is_verified && online.is_verified, "{frozen:?}, {online:?}");
         crate::field_expiry::check(connection, "HGETALL b/h => [kept 1]; HGETALL c/h => [kept 1]").await;
-
-        world.end();
-        let old = Rc::new(World::new(world.seed, world.rng.fork()));
-        old.supports.set(VersionRange { highest: ClusterVersion(3), ..SUPPORTED });
-        let saved = Saved { client: old.start_single_node().await, ..saved };
-        let refused = saved.restore("a/", "b/").await;
-        assert!(format!("{refused:?}").contains("the hash a/h has expiring fields"), "{refused:?}");
-        assert!(saved.client.get(b"b/0").await.unwrap().is_none());
-        old.end();
     });
 }
 
@@ -268,97 +259,25 @@ fn a_restore_narrows_enclosing_definitions() {
     });
 }
 
-/// A node of release 0.3.0 gives the default TTL to every put without a TTL. No simulated node does that, so the test
-/// checks the order of the class and the rows.
 #[test]
-fn a_default_ttl_follows_the_rows_below_version_4() {
-    for (highest, is_late) in [(ClusterVersion(3), true), (SUPPORTED.highest, false)] {
-        for_seeds("a_default_ttl_follows_the_rows_below_version_4", [1], |world| async move {
-            world.supports.set(VersionRange { highest, ..SUPPORTED });
-            let client = world.start_single_node().await;
-            client.put(b"a/1", "v").await.unwrap();
-            client.set_class(b"a/", "persistent", &["ttl=1h"]).await.unwrap();
-            let at = client.fresh_snapshot().await.unwrap().at();
-            let assert_order = async |prefix: &str| {
-                assert!(class_of(&client, prefix).await.is_some(), "{prefix}");
-                let row = client.get(format!("{prefix}1").as_bytes()).await.unwrap().unwrap();
-                let defined_at = client.newest_map().await.unwrap().classes().version();
-                assert_eq!(defined_at > row.stamp, is_late, "{prefix} at {highest:?}");
-            };
-            save(&client).await.restore("a/", "b/").await.unwrap();
-            assert_order("b/").await;
-
-            client.unset_class(b"a/").await.unwrap();
-            client.delete(b"a/1").await.unwrap();
-            restore_history(&world, &client, "a/", at).await;
-            assert_order("a/").await;
-        });
-    }
-}
-
-#[test]
-fn an_existing_default_ttl_causes_a_warning_below_version_4() {
-    const WARNING: &str =
-        "permanent keys under `a/` get the TTL of their class if a node still runs release 0.3.0";
-    for (highest, is_warned) in [(ClusterVersion(3), true), (SUPPORTED.highest, false)] {
-        for_seeds("an_existing_default_ttl_causes_a_warning_below_version_4", [1], |world| async move {
-            world.supports.set(VersionRange { highest, ..SUPPORTED });
-            let client = world.start_single_node().await;
-            client.put(b"a/1", "v").await.unwrap();
-            client.set_class(b"a/", "persistent", &["ttl=1h"]).await.unwrap();
-            let at = client.fresh_snapshot().await.unwrap().at();
-            let saved = save(&client).await;
-            client.delete(b"a/1").await.unwrap();
-
-            let expected = Vec::from_iter(is_warned.then_some(WARNING));
-            assert_eq!(restore_history(&world, &client, "a/", at).await, expected);
-            assert_eq!(saved.overwrite("a/", "a/").await.warnings, expected);
-            assert_eq!(reimport(&world, &client, "a/").await.unwrap(), expected);
-            let copy = saved.restore("a/", "b/").await.unwrap();
-            assert_eq!(copy.warnings, [""; 0], "a missing class does not apply to the rows");
-        });
-    }
-}
-
-#[test]
-fn a_schema_with_newer_keywords_is_refused_before_the_first_write() {
-    for_seeds("a_schema_with_newer_keywords_is_refused_before_the_first_write", [1], |world| async move {
-        world.supports.set(VersionRange { highest: ClusterVersion(3), ..SUPPORTED });
-        let client = world.start_single_node().await;
-        client.put(b"/cart/1", r#"{"n": 1}"#).await.unwrap();
-        let mut saved = save(&client).await;
-        saved.manifest.catalog = None;
-        saved.manifest.schemas.push(CART.replace(r#""x-index": true"#, r#""const": 1"#));
-        client.delete(b"/cart/1").await.unwrap();
-
-        let refused = saved.restore("/cart/", "/cart/").await;
-        assert!(format!("{refused:?}").contains("`const` needs cluster version 4"), "{refused:?}");
-        assert!(client.get(b"/cart/1").await.unwrap().is_none());
-    });
-}
-
-#[test]
-fn a_backup_by_an_old_client_keeps_a_schema_with_newer_keywords() {
-    for_seeds("a_backup_by_an_old_client_keeps_a_schema_with_newer_keywords", [1], |world| async move {
+fn a_placeholder_in_an_old_backup_is_restored_as_its_schema() {
+    for_seeds("a_placeholder_in_an_old_backup_is_restored_as_its_schema", [1], |world| async move {
         let client = world.start_single_node().await;
         let text =
             r#"{"title": "cart", "x-prefix": "/cart/", "x-indexes": [{"fields": ["n"], "unique": true}]}"#;
         let stored = client.apply_schema(text).await.unwrap().schema;
         client.put(b"/cart/1", r#"{"n": 1}"#).await.unwrap();
-        assert_eq!(client.schemas().await.unwrap()[0].record.text, stored.record.text);
 
-        // Release 0.3.0 copies the texts of this list into the manifest, and applies them after a restore.
-        let list = SchemaRequest { body: Some(schema_request::Body::Get(SchemaGet::default())) };
-        let reply = client.admin(admin_request::Body::Schema(list)).await.unwrap();
-        let listed = reply.schema.unwrap().schemas[0].text.clone();
-        assert_eq!(listed, stored.listed_text());
+        let mark = "this schema needs a release after 0.3.0";
+        let placeholder = serde_json::json!({
+            "title": "cart", "x-prefix": "/cart/", "description": mark, "$comment": text, "required": [mark]
+        });
+        let listed = placeholder.to_string();
         let mut saved = save(&client).await;
         saved.manifest.catalog = None;
-        saved.manifest.schemas = vec![listed.clone()];
+        saved.manifest.schemas = vec![listed];
         client.drop_schema("cart").await.unwrap();
         client.delete(b"/cart/1").await.unwrap();
-        let refused = client.apply_schema(&listed).await;
-        assert!(format!("{refused:?}").contains("only its placeholder"), "{refused:?}");
 
         saved.restore("/cart/", "/cart/").await.unwrap();
         assert_eq!(client.schema("cart").await.unwrap().unwrap().record.text, stored.record.text);

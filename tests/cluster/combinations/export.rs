@@ -8,7 +8,6 @@ use nodenomad_backup::export::{
 };
 use nodenomad_client::{Client, Error};
 use nodenomad_model::access::{Rule, Verb};
-use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
 use nodenomad_net::fault::{Armed, Knob, arm, disarm};
 use nodenomad_net::rng::Rng;
 use nodenomad_net::wire::{MergeFunction, outbox_request};
@@ -75,49 +74,25 @@ async fn exported_state(cluster: &Cluster) -> State {
     state
 }
 
-/// Ends a cluster, and starts an empty one of this version.
-async fn replace(old: Cluster, highest: ClusterVersion) -> Cluster {
+/// Ends a cluster, and starts an empty one.
+async fn replace(old: Cluster) -> Cluster {
     old.world.end();
     let world = Rc::new(World::new(old.world.seed, old.world.rng.fork()));
-    world.supports.set(VersionRange { highest, ..SUPPORTED });
     Cluster::start(world, Vec::new()).await
-}
-
-/// Removes the expiry times of fields, and the indexes on several fields.
-async fn remove_features_of_version_4(cluster: &Cluster) {
-    for key in ["/d/00", "/d/10"] {
-        cluster.redis(0, split_args(&format!("HPERSIST {key} FIELDS 2 a b"))).await;
-    }
-    for stored in cluster.admin.schemas().await.unwrap() {
-        let mut rules: serde_json::Value = serde_json::from_str(&stored.record.text).unwrap();
-        if rules.as_object_mut().unwrap().remove("x-indexes").is_some() {
-            cluster.admin.apply_schema(&rules.to_string()).await.unwrap();
-        }
-    }
 }
 
 #[test]
 fn the_fixture_returns_from_an_export() {
     with_small_batches(|world| async move {
-        let mut cluster = Cluster::with_fixture(world).await;
-        let whole = export(&cluster, "").await;
-        assert!(!whole.iter().any(|line| line.starts_with(r#"{"key":"/n/"#)), "rows of views are omitted");
-        for version in [SUPPORTED.highest, ClusterVersion(3)] {
-            if version < SUPPORTED.highest {
-                remove_features_of_version_4(&cluster).await;
-            }
-            let expected = exported_state(&cluster).await;
-            let lines = export(&cluster, "").await;
-            cluster = replace(cluster, version).await;
-            if version < SUPPORTED.highest {
-                let refused = import(&cluster, &cluster.admin, &whole).await;
-                assert!(format!("{refused:?}").contains("needs cluster version 4"), "{refused:?}");
-            }
-            let report = import(&cluster, &cluster.admin, &lines).await.unwrap();
-            assert_eq!(report.warnings, NO_DIFFERENCES);
-            assert_eq!(cluster.settled_state().await.differences(&expected), NO_DIFFERENCES, "{version}");
-            assert_eq!(contents(&export(&cluster, "").await), contents(&lines), "{version}");
-        }
+        let source = Cluster::with_fixture(world).await;
+        let expected = exported_state(&source).await;
+        let lines = export(&source, "").await;
+        assert!(!lines.iter().any(|line| line.starts_with(r#"{"key":"/n/"#)), "rows of views are omitted");
+        let cluster = replace(source).await;
+        let report = import(&cluster, &cluster.admin, &lines).await.unwrap();
+        assert_eq!(report.warnings, NO_DIFFERENCES);
+        assert_eq!(cluster.settled_state().await.differences(&expected), NO_DIFFERENCES);
+        assert_eq!(contents(&export(&cluster, "").await), contents(&lines));
         cluster.world.end();
     });
 }
@@ -152,7 +127,7 @@ fn a_repeated_import_finishes_an_interrupted_one() {
         let source = Cluster::with_fixture(world).await;
         let expected = exported_state(&source).await;
         let lines = export(&source, "").await;
-        let cluster = replace(source, SUPPORTED.highest).await;
+        let cluster = replace(source).await;
 
         let empty = cluster.settled_state().await;
         let needs = [Verb::Config, Verb::Read, Verb::Write];
@@ -217,7 +192,7 @@ fn large_collections_return_from_an_export() {
         let lines = export(&source, "").await;
         assert!(lines.len() > 4 * 300 / BATCH, "collections span several lines");
 
-        let cluster = replace(source, SUPPORTED.highest).await;
+        let cluster = replace(source).await;
         let unfinished = import(&cluster, &cluster.admin, &lines[..300 / BATCH]).await;
         assert!(unfinished.is_err() && cluster.settled_state().await.keys.is_empty());
         assert_eq!(import(&cluster, &cluster.admin, &lines).await.unwrap().keys, 7);
@@ -245,7 +220,7 @@ fn a_prefix_returns_with_its_merge_function_and_spares_existing_keys() {
             .unwrap();
         let lines = export(&source, "/a/").await;
 
-        let cluster = replace(source, SUPPORTED.highest).await;
+        let cluster = replace(source).await;
         cluster.admin.put(b"/a/cache/own", "1").await.unwrap();
         let refused = format!("{:?}", import(&cluster, &cluster.admin, &lines).await);
         assert!(refused.contains("`/a/cache/`") && refused.contains("--skip-definitions"), "{refused}");

@@ -1,6 +1,6 @@
 """A rolling upgrade under load, from the executable that PREVIOUS_NOMAD names. The nightly workflow runs this file.
 
-`tests/process/upgrade.rs` covers the releases whose data is kept. This test takes any release, such as the latest one.
+`tests/process/upgrade.rs` covers the releases whose data is kept. This test takes the latest release, whichever it is.
 """
 
 import itertools

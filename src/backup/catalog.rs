@@ -24,7 +24,6 @@ use nodenomad_model::class::{Classes, Conflict, PrefixClass, Storage, Writes};
 use nodenomad_model::data_job::DataJob;
 use nodenomad_model::fence::prefix_range;
 use nodenomad_model::key::{Database, Key, KeyRange};
-use nodenomad_model::meta_key::MetaKey;
 use nodenomad_model::placement::{Derived, Problem, leaks};
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
@@ -157,7 +156,7 @@ impl CatalogRows {
 }
 
 fn parse_job(key: &Key, value: &Bytes) -> Option<DataJob> {
-    let MetaKey::DataJob(_) = MetaKey::parse(key)? else { return None };
+    let SystemKey::DataJob(_) = SystemKey::parse(key)? else { return None };
     DataJob::decode(value.clone()).ok()
 }
 

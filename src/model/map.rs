@@ -293,7 +293,17 @@ impl ShardMap {
                 | SystemKey::ConfigHistory
                 | SystemKey::LastBackup
                 | SystemKey::LastRestore
-                | SystemKey::Credential(_),
+                | SystemKey::Credential(_)
+                | SystemKey::UserIncarnation(_)
+                | SystemKey::DataJob(_)
+                | SystemKey::DataJobCounter
+                | SystemKey::ScheduleHashes
+                | SystemKey::LogHashes
+                | SystemKey::Scrub(_)
+                | SystemKey::Recovery(_)
+                | SystemKey::LostNode(_)
+                | SystemKey::LastRecovery
+                | SystemKey::HistoryCuts,
             )
             | None => {}
         }

@@ -10,7 +10,7 @@
 //! | structured values | [`collection`]: hashes, lists, sets, sorted sets, streams |
 //! | the replicated state machine of a shard | [`evaluate`]; [`dedup`] for idempotent retries, [`txn`] for transactions, [`fence`] for changes of the write rules, [`retention`] for MVCC garbage collection |
 //! | time and node identity despite faulty machines | [`cluster_time`], [`incarnation`] |
-//! | cluster metadata | [`system`] and [`meta_key`] define its keys, [`map`] is its in-memory form; [`config`] has settings, [`version`] the cluster version, [`token`] join tokens, [`access`] permissions, [`work_owner`] the owners of views and backups |
+//! | cluster metadata | [`system`] defines its keys, [`map`] is its in-memory form; [`config`] has settings, [`version`] the cluster version, [`token`] join tokens, [`access`] permissions, [`work_owner`] the owners of views and backups |
 //! | options of key prefixes | [`class`]; [`tier`] is a shard's storage tier |
 //! | target placement of replicas | [`ring`] and [`assign`]; [`voters`] is their number; [`locality`] names regions and zones, and [`label`] the kinds of nodes |
 //! | scheduling decisions | [`balance`] for load and size, [`placement`] for replicas, [`leadership`], [`fitness`] and [`workload`] for leaders, [`sizing`] for splits and merges, [`tiering`] for idle shards; [`membership`] decides which nodes can be removed, [`forecast`] predicts the effects, [`migration_target`] proposes where to move a replica |
@@ -66,7 +66,6 @@ pub mod memory;
 pub mod tier;
 pub mod evaluate;
 pub mod system;
-pub mod meta_key;
 pub mod config;
 pub mod class;
 pub mod locality;

@@ -1,41 +1,53 @@
 //! The key schema of the cluster metadata, which the meta shard stores.
 //!
-//! Guarantees: every key parses back to the value that produced it. IDs are zero-padded, so that listings
-//! sort numerically. For the format of the values, see `map`, `token` and `proto/model.proto`.
+//! Guarantees: every key parses back to the value that produced it. The IDs of records that are listed are
+//! zero-padded, so that they sort numerically. For the format of the values, see `map`, `token` and `proto/model.proto`.
+//!
+//! The previous release skips a key that it does not know, but may delete or rewrite the record that the key belongs to.
+//! A new key is therefore written only from the cluster version that introduces it.
 //!
 //! | key | value |
 //! |---|---|
-//! | `_/cluster/id` | the cluster ID, as text |
 //! | `_/cluster/access` | `AccessRecord`: whether permissions are enforced |
 //! | `_/cluster/classes` | empty: its timestamp is that of the last change of a class |
 //! | `_/cluster/config/<name>` | a setting, as text |
 //! | `_/cluster/config_history` | `SettingHistory`: the most recent changes of settings |
-//! | `_/cluster/version` | `VersionRecord`: the cluster version |
+//! | `_/cluster/id` | the cluster ID, as text |
+//! | `_/cluster/last_data_job` | the ID of the newest data job, in 8 bytes |
+//! | `_/cluster/last_recovery` | empty: its timestamp is the start of the newest recovery |
 //! | `_/cluster/next/<counter>` | the next ID to allocate, in decimal |
+//! | `_/cluster/version` | `VersionRecord`: the cluster version |
 //! | `_/backups/last` | `BackupDone` |
 //! | `_/backups/log` | `BackupLog` |
 //! | `_/backups/restored` | `RestoreRecord` |
 //! | `_/backups/runs` | `BackupRuns` |
+//! | `_/backups/schedule_hashes`, `_/backups/log_hashes` | the location of the schedule or log, if its user had the permission `access` |
 //! | `_/backups/schedule` | `BackupSchedule` |
 //! | `_/classes/<prefix>` | `ClassRecord`: the data class of a key prefix |
 //! | `_/fence` | `FenceRecord`: the number of the latest change of the write rules, and the guarded prefixes |
 //! | `_/holds/<name>` | `HoldRecord`: protects history from garbage collection during a backup |
 //! | `_/jobs/<shard>` | `JobRecord`: the shard's placement change in progress (at most one) |
 //! | `_/labels/<node>` | `LabelsRecord` |
+//! | `_/lost_nodes/<node>` | empty: a recovery has declared the node destroyed |
 //! | `_/migrations/<job>` | `MigrationRecord`: a finished migration |
 //! | `_/nodes/<node>` | `NodeRecord` |
 //! | `_/plans/<plan>` | `PlanRecord`: a set of migrations that run together |
+//! | `_/recoveries/<shard>` | `ShardRecovery`: the unfinished recovery of a shard |
 //! | `_/retired/<replica>` | empty: marks the replica ID as permanently removed |
 //! | `_/roles/<name>` | `RoleRecord` |
 //! | `_/schema/<name>` | `SchemaRecord`: the current version of a schema |
 //! | `_/schema_versions/<name>/<version>` | `SchemaRecord`: an earlier version |
 //! | `_/scripts/<digest>` | a Lua script that was loaded through the Redis gateway, as text |
+//! | `_/scrubs/<shard>` | empty: its timestamp is the time at which the shard last passed a scrub |
 //! | `_/sealed/ca` | the CA's private key; reads never return it |
 //! | `_/sealed/credentials/<id>` | `CredentialRecord`: a credential of a user or node; reads never return it |
+//! | `_/sealed/data_jobs/<id>` | `DataJob`, which can quote keys and values; reads never return it |
 //! | `_/sealed/formation` | `FormationRecord`: the shared secret's public key and the members' names; reads never return it |
+//! | `_/sealed/history_cuts` | `HistoryCuts`: the unresolved cuts of history; reads never return it |
 //! | `_/shards/<shard>` | `ShardRecord` |
 //! | `_/tiers/<shard>` | `TierRecord`: when the shard was last used, and whether it has moved to the cold tier |
 //! | `_/tokens/<id>` | `TokenRecord`: a join token |
+//! | `_/user_incarnations/<name>` | empty: its timestamp distinguishes the user from earlier users of that name |
 //! | `_/users/<name>` | `UserRecord` |
 //! | `_/views/<name>` | `ViewRecord`: the definition of a materialized view |
 //!
@@ -90,6 +102,16 @@ const TIERS: &str = "_/tiers/";
 const TOKENS: &str = "_/tokens/";
 const USERS: &str = "_/users/";
 const VIEWS: &str = "_/views/";
+const USER_INCARNATIONS: &str = "_/user_incarnations/";
+const DATA_JOBS: &str = "_/sealed/data_jobs/";
+const DATA_JOB_COUNTER: &str = "_/cluster/last_data_job";
+const SCHEDULE_HASHES: &str = "_/backups/schedule_hashes";
+const LOG_HASHES: &str = "_/backups/log_hashes";
+const SCRUBS: &str = "_/scrubs/";
+const RECOVERIES: &str = "_/recoveries/";
+const LOST_NODES: &str = "_/lost_nodes/";
+const HISTORY_CUTS: &str = "_/sealed/history_cuts";
+const LAST_RECOVERY: &str = "_/cluster/last_recovery";
 /// The number of digits of an ID in a key, enough for the largest `u64`.
 const DIGITS: usize = 20;
 
@@ -162,6 +184,26 @@ pub enum SystemKey {
     User(String),
     /// The materialized view with this name.
     View(String),
+    /// Created and deleted together with the user of this name.
+    UserIncarnation(String),
+    /// The data job with this ID.
+    DataJob(u64),
+    /// Changes with the creation of each data job.
+    DataJobCounter,
+    /// Allows scheduled backups to have the hashes of passwords and tokens.
+    ScheduleHashes,
+    /// Allows the same for the backup log.
+    LogHashes,
+    /// Written whenever this shard passes a scrub.
+    Scrub(ShardId),
+    /// The unfinished recovery of this shard.
+    Recovery(ShardId),
+    /// Members refuse this node, even while the map lists its replicas.
+    LostNode(NodeId),
+    /// Changes with the start of each recovery, and after all disks were restored.
+    LastRecovery,
+    /// See [`crate::history_cut`].
+    HistoryCuts,
 }
 
 /// A sequence of IDs that the meta shard allocates. No ID is allocated twice.
@@ -254,6 +296,16 @@ impl SystemKey {
             SystemKey::Token(id) => format!("{TOKENS}{id}"),
             SystemKey::View(name) => format!("{VIEWS}{name}"),
             SystemKey::User(name) => format!("{USERS}{name}"),
+            SystemKey::UserIncarnation(name) => format!("{USER_INCARNATIONS}{name}"),
+            SystemKey::DataJob(id) => numbered(DATA_JOBS, *id),
+            SystemKey::DataJobCounter => DATA_JOB_COUNTER.to_owned(),
+            SystemKey::ScheduleHashes => SCHEDULE_HASHES.to_owned(),
+            SystemKey::LogHashes => LOG_HASHES.to_owned(),
+            SystemKey::Scrub(shard) => format!("{SCRUBS}{}", shard.0),
+            SystemKey::Recovery(shard) => format!("{RECOVERIES}{}", shard.0),
+            SystemKey::LostNode(node) => format!("{LOST_NODES}{}", node.0),
+            SystemKey::LastRecovery => LAST_RECOVERY.to_owned(),
+            SystemKey::HistoryCuts => HISTORY_CUTS.to_owned(),
         };
         Key::from_name(name.as_bytes()).expect("a system key has a valid length")
     }
@@ -266,6 +318,7 @@ impl SystemKey {
         }
         let name = std::str::from_utf8(key.name()).ok().filter(|_| key.is_system())?;
         let number = |prefix: &str| name.strip_prefix(prefix).and_then(parse_number);
+        let unpadded = |prefix: &str| name.strip_prefix(prefix).and_then(parse_unpadded);
         let text = |prefix: &str| name.strip_prefix(prefix).filter(|rest| is_name(rest)).map(str::to_owned);
         match name {
             ACCESS => Some(SystemKey::Access),
@@ -281,6 +334,11 @@ impl SystemKey {
             FENCE => Some(SystemKey::Fence),
             FORMATION => Some(SystemKey::Formation),
             SEALED_CA => Some(SystemKey::SealedCa),
+            DATA_JOB_COUNTER => Some(SystemKey::DataJobCounter),
+            SCHEDULE_HASHES => Some(SystemKey::ScheduleHashes),
+            LOG_HASHES => Some(SystemKey::LogHashes),
+            LAST_RECOVERY => Some(SystemKey::LastRecovery),
+            HISTORY_CUTS => Some(SystemKey::HistoryCuts),
             _ if name.starts_with(CONFIG) => text(CONFIG).map(SystemKey::Config),
             _ if name.starts_with(NEXT) => Counter::from_name(&name[NEXT.len()..]).map(SystemKey::Next),
             _ if name.starts_with(HOLDS) => text(HOLDS).map(SystemKey::Hold),
@@ -305,6 +363,17 @@ impl SystemKey {
             _ if name.starts_with(PLANS) => number(PLANS).map(|id| SystemKey::Plan(PlanId(id))),
             _ if name.starts_with(RETIRED) => number(RETIRED).map(|id| SystemKey::Retired(ReplicaId(id))),
             _ if name.starts_with(SHARDS) => number(SHARDS).map(|id| SystemKey::Shard(ShardId(id))),
+            _ if name.starts_with(USER_INCARNATIONS) => {
+                text(USER_INCARNATIONS).map(SystemKey::UserIncarnation)
+            }
+            _ if name.starts_with(DATA_JOBS) => number(DATA_JOBS).map(SystemKey::DataJob),
+            _ if name.starts_with(SCRUBS) => unpadded(SCRUBS).map(|id| SystemKey::Scrub(ShardId(id))),
+            _ if name.starts_with(RECOVERIES) => {
+                unpadded(RECOVERIES).map(|id| SystemKey::Recovery(ShardId(id)))
+            }
+            _ if name.starts_with(LOST_NODES) => {
+                unpadded(LOST_NODES).map(|id| SystemKey::LostNode(NodeId(id)))
+            }
             _ => None,
         }
     }
@@ -384,6 +453,11 @@ fn parse_number(digits: &str) -> Option<u64> {
     digits.parse().ok().filter(|_| exact)
 }
 
+/// Like [`parse_number`], for the keys that are stored without padding.
+fn parse_unpadded(digits: &str) -> Option<u64> {
+    digits.parse().ok().filter(|number: &u64| number.to_string() == digits)
+}
+
 /// The name of a Lua script in [`SystemKey::Script`]: the SHA-1 of its text in lowercase hexadecimal, as Redis
 /// clients compute it.
 pub fn script_digest(text: &[u8]) -> String {
@@ -430,6 +504,16 @@ mod tests {
             SystemKey::Role(name.to_owned()),
             SystemKey::Script(name.to_owned()),
             SystemKey::Credential(name.to_owned()),
+            SystemKey::UserIncarnation(name.to_owned()),
+            SystemKey::DataJob(id),
+            SystemKey::DataJobCounter,
+            SystemKey::ScheduleHashes,
+            SystemKey::LogHashes,
+            SystemKey::Scrub(ShardId(id)),
+            SystemKey::Recovery(ShardId(id)),
+            SystemKey::LostNode(NodeId(id)),
+            SystemKey::LastRecovery,
+            SystemKey::HistoryCuts,
         ]
     }
 
@@ -462,9 +546,28 @@ mod tests {
 
     #[test]
     fn non_canonical_numbers_are_rejected() {
-        for name in ["_/nodes/7", "_/nodes/+0000000000000000007", "_/nodes/99999999999999999999", "_/nodes/"]
-        {
+        for name in [
+            "_/nodes/7",
+            "_/nodes/+0000000000000000007",
+            "_/nodes/99999999999999999999",
+            "_/nodes/",
+            "_/scrubs/07",
+            "_/lost_nodes/+7",
+        ] {
             assert_eq!(SystemKey::parse(&Key::from_name(name.as_bytes()).unwrap()), None, "{name}");
+        }
+    }
+
+    #[test]
+    fn numbers_are_padded_as_in_stored_data() {
+        for (system, stored) in [
+            (SystemKey::Shard(ShardId(7)), "_/shards/00000000000000000007"),
+            (SystemKey::DataJob(7), "_/sealed/data_jobs/00000000000000000007"),
+            (SystemKey::Scrub(ShardId(7)), "_/scrubs/7"),
+            (SystemKey::Recovery(ShardId(7)), "_/recoveries/7"),
+            (SystemKey::LostNode(NodeId(7)), "_/lost_nodes/7"),
+        ] {
+            assert_eq!(system.key().name(), stored.as_bytes());
         }
     }
 

@@ -7,7 +7,7 @@
 //! |---|---|---|
 //! | choose shards that were requested, are marked, or are due | this worker | Each node scrubs one replica at a time. |
 //! | verify the files, and compare the digests | `shard`, through `ScrubStep` calls | Damaged replicas are *marked*. |
-//! | record the time | `MetaKey::Scrub` | Only a shard whose replicas are all sound gets a record. |
+//! | record the time | `SystemKey::Scrub` | Only a shard whose replicas are all sound gets a record. |
 //! | transfer leadership, and set marked replicas aside | [`super::meta::controller::damage`] | Placement replaces them. |
 //!
 //! The records are the only progress that is stored, so a restart or a new meta leader repeats at most the shards in
@@ -34,8 +34,8 @@ use tokio::time::{Instant, timeout_at};
 
 use nodenomad_model::id::ShardId;
 use nodenomad_model::map::Shard;
-use nodenomad_model::meta_key::MetaKey;
 use nodenomad_model::scrub::disjoint;
+use nodenomad_model::system::SystemKey;
 use nodenomad_net::trailer::{Integrity, ScrubAge};
 
 use super::meta::metadata::{MetaError, MetadataBatch};
@@ -177,7 +177,7 @@ impl Scrubber {
     }
 
     async fn record(&self, shard: ShardId) -> Result<(), MetaError> {
-        let key = MetaKey::Scrub(shard);
+        let key = SystemKey::Scrub(shard);
         let batch = MetadataBatch::default().put(&key, "", self.0.metadata.stamp(&key)?);
         self.0.metadata.commit(batch).await?;
         // The next step reads the view. If it is still behind, the shard is merely scrubbed again.
@@ -191,7 +191,7 @@ impl Scrubber {
         let cluster = self.0.view.current();
         let obsolete = cluster.scrubbed.iter().find(|(shard, _)| cluster.map.shard(**shard).is_none());
         let Some((shard, stamp)) = obsolete else { return Ok(()) };
-        let batch = MetadataBatch::default().delete(&MetaKey::Scrub(*shard), *stamp);
+        let batch = MetadataBatch::default().delete(&SystemKey::Scrub(*shard), *stamp);
         self.0.metadata.commit(batch).await.map(drop)
     }
 

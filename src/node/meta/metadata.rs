@@ -16,7 +16,6 @@ use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::job::shard_record;
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::map::{NodeState, ShardMap};
-use nodenomad_model::meta_key::{MetaKey, MetadataKey};
 use nodenomad_model::system::{Counter, Listing, SystemKey, take_ids};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::{ClusterVersion, UpgradeStage, VersionRange, upgrade_stage};
@@ -77,7 +76,7 @@ impl MetadataBatch {
     /// not exist.
     pub fn put(
         mut self,
-        key: &impl MetadataKey,
+        key: &SystemKey,
         value: impl Into<Bytes>,
         expected: Option<Timestamp>,
     ) -> MetadataBatch {
@@ -96,7 +95,7 @@ impl MetadataBatch {
     }
 
     /// Adds the condition that a record's timestamp is still `expected`.
-    pub fn check(mut self, key: &impl MetadataKey, expected: Option<Timestamp>) -> MetadataBatch {
+    pub fn check(mut self, key: &SystemKey, expected: Option<Timestamp>) -> MetadataBatch {
         let check = operation::Change::Check(Check {});
         let condition = Some(unchanged(expected));
         self.0.push(Operation { key: key.key().to_bytes(), condition, change: Some(check) });
@@ -110,7 +109,7 @@ impl MetadataBatch {
     }
 
     /// Deletes a record, on the condition that its timestamp is still `expected`.
-    pub fn delete(mut self, key: &impl MetadataKey, expected: Timestamp) -> MetadataBatch {
+    pub fn delete(mut self, key: &SystemKey, expected: Timestamp) -> MetadataBatch {
         let delete = operation::Change::Delete(Delete {});
         let condition = Some(unchanged(Some(expected)));
         self.0.push(Operation { key: key.key().to_bytes(), condition, change: Some(delete) });
@@ -143,20 +142,20 @@ impl MetadataStore {
     }
 
     /// Reads a record from the local replica, with its timestamp for a compare-and-set.
-    pub fn read(&self, key: &impl MetadataKey) -> Result<Option<(Bytes, Timestamp)>, MetaError> {
+    pub fn read(&self, key: &SystemKey) -> Result<Option<(Bytes, Timestamp)>, MetaError> {
         let version = self.replica()?.store.get(&key.key(), None)?;
         Ok(version.and_then(|version| Some((version.value?, version.stamp))))
     }
 
     /// Reads only the timestamp of a record.
-    pub fn stamp(&self, key: &impl MetadataKey) -> Result<Option<Timestamp>, MetaError> {
+    pub fn stamp(&self, key: &SystemKey) -> Result<Option<Timestamp>, MetaError> {
         Ok(self.read(key)?.map(|(_, stamp)| stamp))
     }
 
     /// Returns the timestamp of a record if it still equals `known`, which was taken from a view that may be stale.
     pub fn stamp_if_equal(
         &self,
-        key: &impl MetadataKey,
+        key: &SystemKey,
         known: &impl Message,
     ) -> Result<Option<Timestamp>, MetaError> {
         Ok(self.read(key)?.filter(|(stored, _)| *stored == known.encode_to_vec()).map(|(_, stamp)| stamp))
@@ -220,7 +219,7 @@ impl MetadataStore {
 
     /// The start of a recovery rewrites the shard's record, so a false result holds while that record is unchanged.
     fn is_recovering(&self, shard: ShardId) -> Result<bool, MetaError> {
-        Ok(self.read(&MetaKey::Recovery(shard))?.is_some())
+        Ok(self.read(&SystemKey::Recovery(shard))?.is_some())
     }
 
     /// Allocates `count` new IDs as part of `change`, and returns the first.
@@ -334,7 +333,7 @@ impl MetadataStore {
     pub fn delete_if_present(
         &self,
         change: MetadataBatch,
-        key: &impl MetadataKey,
+        key: &SystemKey,
     ) -> Result<MetadataBatch, MetaError> {
         Ok(match self.stamp(key)? {
             Some(stamp) => change.delete(key, stamp),

@@ -38,7 +38,6 @@ use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::map::{NodeState, ShardMap};
 use nodenomad_model::membership;
-use nodenomad_model::meta_key::MetaKey;
 use nodenomad_model::row::Version;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
@@ -218,43 +217,6 @@ impl ClusterMetadata {
             if let Err(error) = self.map.set(key, value, version.stamp) {
                 tracing::error!(%error, "cannot parse a record of the cluster metadata");
             }
-            let parsed = MetaKey::parse(key);
-            has_holds |=
-                matches!(parsed, Some(MetaKey::DataJob(_) | MetaKey::HistoryCuts | MetaKey::Recovery(_)));
-            match parsed {
-                Some(MetaKey::UserIncarnation(user)) => {
-                    let incarnations = Arc::make_mut(&mut self.user_incarnations);
-                    match value {
-                        Some(_) => incarnations.insert(user, version.stamp),
-                        None => incarnations.remove(&user),
-                    };
-                }
-                Some(MetaKey::DataJob(job)) => {
-                    if let Err(error) = self.data_jobs.set(job, value) {
-                        tracing::error!(job, %error, "cannot parse the record of a data job");
-                    }
-                }
-                Some(MetaKey::Scrub(shard)) => {
-                    let scrubbed = Arc::make_mut(&mut self.scrubbed);
-                    match value {
-                        Some(_) => scrubbed.insert(shard, version.stamp),
-                        None => scrubbed.remove(&shard),
-                    };
-                }
-                Some(MetaKey::DataJobCounter) => self.data_jobs.set_last_id(value),
-                Some(MetaKey::Recovery(shard)) => match value.map(ShardRecovery::decode).transpose() {
-                    Ok(Some(record)) => _ = Arc::make_mut(&mut self.recoveries).insert(shard, record),
-                    Ok(None) => _ = Arc::make_mut(&mut self.recoveries).remove(&shard),
-                    Err(error) => tracing::error!(%shard, %error, "cannot parse the record of a recovery"),
-                },
-                Some(MetaKey::LastRecovery) => self.recovered_at = version.stamp,
-                Some(MetaKey::HistoryCuts) => match HistoryCuts::decode(value.unwrap_or_default()) {
-                    Ok(cuts) => self.cuts = Arc::new(cuts),
-                    Err(error) => tracing::error!(%error, "cannot parse the record of history cuts"),
-                },
-                Some(MetaKey::LostNode(node)) => _ = Arc::make_mut(&mut self.lost_nodes).insert(node),
-                Some(MetaKey::ScheduleHashes | MetaKey::LogHashes) | None => {}
-            }
             let Some(system) = SystemKey::parse(key) else { continue };
             if let Err(error) = self.access.set(&system, value) {
                 tracing::error!(?key, %error, "cannot parse an access control record");
@@ -262,22 +224,54 @@ impl ClusterMetadata {
             if let Err(error) = self.backups.set(&system, value) {
                 tracing::error!(?key, %error, "cannot parse a backup record");
             }
-            if let SystemKey::Schema(name) = &system
-                && let Err(error) = self.schemas.set(name, value)
-            {
-                tracing::error!(schema = name, %error, "cannot parse a schema");
-            }
-            if system == SystemKey::Fence {
-                match Fences::decode(value) {
+            has_holds |=
+                matches!(system, SystemKey::DataJob(_) | SystemKey::HistoryCuts | SystemKey::Recovery(_));
+            match system {
+                SystemKey::UserIncarnation(user) => {
+                    let incarnations = Arc::make_mut(&mut self.user_incarnations);
+                    match value {
+                        Some(_) => incarnations.insert(user, version.stamp),
+                        None => incarnations.remove(&user),
+                    };
+                }
+                SystemKey::DataJob(job) => {
+                    if let Err(error) = self.data_jobs.set(job, value) {
+                        tracing::error!(job, %error, "cannot parse the record of a data job");
+                    }
+                }
+                SystemKey::Scrub(shard) => {
+                    let scrubbed = Arc::make_mut(&mut self.scrubbed);
+                    match value {
+                        Some(_) => scrubbed.insert(shard, version.stamp),
+                        None => scrubbed.remove(&shard),
+                    };
+                }
+                SystemKey::DataJobCounter => self.data_jobs.set_last_id(value),
+                SystemKey::Recovery(shard) => match value.map(ShardRecovery::decode).transpose() {
+                    Ok(Some(record)) => _ = Arc::make_mut(&mut self.recoveries).insert(shard, record),
+                    Ok(None) => _ = Arc::make_mut(&mut self.recoveries).remove(&shard),
+                    Err(error) => tracing::error!(%shard, %error, "cannot parse the record of a recovery"),
+                },
+                SystemKey::LastRecovery => self.recovered_at = version.stamp,
+                SystemKey::HistoryCuts => match HistoryCuts::decode(value.unwrap_or_default()) {
+                    Ok(cuts) => self.cuts = Arc::new(cuts),
+                    Err(error) => tracing::error!(%error, "cannot parse the record of history cuts"),
+                },
+                SystemKey::LostNode(node) => _ = Arc::make_mut(&mut self.lost_nodes).insert(node),
+                SystemKey::Schema(name) => {
+                    if let Err(error) = self.schemas.set(&name, value) {
+                        tracing::error!(schema = name, %error, "cannot parse a schema");
+                    }
+                }
+                SystemKey::Fence => match Fences::decode(value) {
                     Ok(fences) => self.fences = fences,
                     Err(error) => tracing::error!(%error, "cannot parse the state of the write fence"),
-                }
-            }
-            if system == SystemKey::Formation {
-                match value.map(FormationRecord::decode).transpose() {
+                },
+                SystemKey::Formation => match value.map(FormationRecord::decode).transpose() {
                     Ok(record) => self.formation = record.map(Arc::new),
                     Err(error) => tracing::error!(%error, "cannot parse the state of cluster formation"),
-                }
+                },
+                _ => {}
             }
         }
         if has_holds {

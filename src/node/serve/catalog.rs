@@ -35,7 +35,6 @@ use nodenomad_model::feed::{VersionPage, VersionQuery};
 use nodenomad_model::fence::prefixes_overlap;
 use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::meta_key::MetaKey;
 use nodenomad_model::row::Version;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
@@ -124,7 +123,7 @@ impl NodeRequestHandler {
             _ => DEFINITIONS,
         };
         let mut reply = CatalogReply { at: upto.0, has_users: reader.sees_users, ..CatalogReply::default() };
-        let recovered_at = self.metadata.stamp(&MetaKey::LastRecovery);
+        let recovered_at = self.metadata.stamp(&SystemKey::LastRecovery);
         reply.recovered_at =
             recovered_at.map_err(|error| self.admin_failure(error.into()))?.unwrap_or_default().0;
         if let Some(user) = user.filter(|_| request.guards_only && !reader.has(Verb::Read)) {
@@ -200,7 +199,7 @@ impl NodeRequestHandler {
             {
                 value.filter(|_| sees_hashes)
             }
-            (None, value) if is_job(key) => value
+            (Some(SystemKey::DataJob(_)), value) => value
                 .and_then(unfinished_job)
                 .filter(|job| may_read(cluster, job, user))
                 .map(|job| Bytes::from(job.encode_to_vec())),
@@ -221,7 +220,7 @@ pub fn recovered_value(key: &Key, value: Bytes) -> Option<Bytes> {
     match SystemKey::parse(key) {
         Some(SystemKey::Class(_) | SystemKey::Schema(_) | SystemKey::View(_)) => Some(value),
         Some(SystemKey::Config(_) | SystemKey::Role(_) | SystemKey::User(_)) => Some(value),
-        None if is_job(key) => unfinished_job(value).map(|job| Bytes::from(job.encode_to_vec())),
+        Some(SystemKey::DataJob(_)) => unfinished_job(value).map(|job| Bytes::from(job.encode_to_vec())),
         _ => None,
     }
 }
@@ -244,10 +243,6 @@ fn is_password_or_token(record: &Bytes) -> bool {
     CredentialRecord::decode(record.clone()).is_ok_and(|it| {
         matches!(it.kind(), CredentialKind::CredentialPassword | CredentialKind::CredentialToken)
     })
-}
-
-fn is_job(key: &Key) -> bool {
-    matches!(MetaKey::parse(key), Some(MetaKey::DataJob(_)))
 }
 
 /// Omits the request and the errors, which can quote values.

@@ -14,7 +14,6 @@ use nodenomad_model::access::{
 };
 use nodenomad_model::id::{NodeId, format_nodes};
 use nodenomad_model::map::ShardMap;
-use nodenomad_model::meta_key::MetaKey;
 use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::system::{SystemKey, is_name};
 use nodenomad_model::time::Timestamp;
@@ -251,7 +250,7 @@ impl Controller {
             created_at_ms,
         };
         let mut edit = edit.put(&SystemKey::User(add.name.clone()), &record)?;
-        edit.change = edit.change.put(&MetaKey::UserIncarnation(add.name.clone()), "", None);
+        edit.change = edit.change.put(&SystemKey::UserIncarnation(add.name.clone()), "", None);
         for credential in restored {
             check_restored_credential(&edit.after, &add.name, credential)?;
             edit = edit.put(&SystemKey::Credential(credential.id.clone()), credential)?;
@@ -269,7 +268,7 @@ impl Controller {
         for id in credential_ids {
             edit = edit.delete(&SystemKey::Credential(id))?;
         }
-        let incarnation = MetaKey::UserIncarnation(name.to_owned());
+        let incarnation = SystemKey::UserIncarnation(name.to_owned());
         edit.change = self.metadata.delete_if_present(edit.change, &incarnation)?;
         edit.commit_with(remove.handover.as_ref()).await?;
         Ok(AccessReply::default())

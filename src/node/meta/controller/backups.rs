@@ -17,7 +17,6 @@ use nodenomad_model::backup::{
 use nodenomad_model::bulk::needs;
 use nodenomad_model::data_job::grants;
 use nodenomad_model::key::KeyRange;
-use nodenomad_model::meta_key::MetaKey;
 use nodenomad_model::reason::UNKNOWN_REQUEST;
 use nodenomad_model::system::{Listing, SystemKey, is_name};
 use nodenomad_model::time::Timestamp;
@@ -236,18 +235,18 @@ impl Controller {
             backups.schedule.as_ref().is_some_and(|it| it.place == location && has_access(it.owner.as_ref()));
         let logged =
             backups.log.as_ref().is_some_and(|it| it.place == location && has_access(it.owner.as_ref()));
-        let is_allowed = |key: &MetaKey| {
+        let is_allowed = |key: &SystemKey| {
             self.metadata
                 .read(key)
                 .ok()
                 .flatten()
                 .is_some_and(|(allowed, _)| allowed[..] == *location.as_bytes())
         };
-        scheduled && is_allowed(&MetaKey::ScheduleHashes) || logged && is_allowed(&MetaKey::LogHashes)
+        scheduled && is_allowed(&SystemKey::ScheduleHashes) || logged && is_allowed(&SystemKey::LogHashes)
     }
 
     /// Starts the batch that sets a schedule or a log, with the record that [`Controller::may_copy_hashes`] reads.
-    fn hash_consent(&self, key: &MetaKey, location: &str, user: &str) -> Result<MetadataBatch, AdminError> {
+    fn hash_consent(&self, key: &SystemKey, location: &str, user: &str) -> Result<MetadataBatch, AdminError> {
         let cluster = self.view.current();
         let user = Some(user).filter(|name| !name.is_empty());
         let has_access = grants(&cluster.access, user, &needs(&[Verb::Access], &KeyRange::user())).is_ok();
@@ -272,7 +271,7 @@ impl Controller {
         let read_at = self.metadata.stamp(&key)?;
         self.state.location_probes.check(&schedule.place).await?;
         let schedule = BackupSchedule { owner: self.owner_named(user), ..schedule.clone() };
-        let batch = self.hash_consent(&MetaKey::ScheduleHashes, &schedule.place, user)?;
+        let batch = self.hash_consent(&SystemKey::ScheduleHashes, &schedule.place, user)?;
         Ok(self.metadata.commit(batch.put(&key, schedule.encode_to_vec(), read_at)).await.map(drop)?)
     }
 
@@ -294,7 +293,7 @@ impl Controller {
             BackupLog { place: request.place.clone(), upto: self.clock.now().0, ..BackupLog::default() };
         let log = before.filter(|before| before.place == request.place).unwrap_or(new);
         let log = BackupLog { keep_ms: request.keep_ms, owner: self.owner_named(user), ..log };
-        let batch = self.hash_consent(&MetaKey::LogHashes, &log.place, user)?;
+        let batch = self.hash_consent(&SystemKey::LogHashes, &log.place, user)?;
         Ok(self.metadata.commit(batch.put(&key, log.encode_to_vec(), read_at)).await.map(drop)?)
     }
 

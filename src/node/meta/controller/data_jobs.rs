@@ -21,7 +21,6 @@ use nodenomad_model::data_job::{
     UNFINISHED_MAX, grants,
 };
 use nodenomad_model::key::KeyRange;
-use nodenomad_model::meta_key::MetaKey;
 use nodenomad_model::reason;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
@@ -183,8 +182,8 @@ impl Controller {
     ) -> Result<MetadataBatch, AdminError> {
         let counter = self.job_counter(cluster)?;
         let mut batch =
-            MetadataBatch::default().put(&MetaKey::DataJobCounter, job.id.to_be_bytes().to_vec(), counter);
-        batch = batch.put(&MetaKey::DataJob(job.id), job.encode_to_vec(), None);
+            MetadataBatch::default().put(&SystemKey::DataJobCounter, job.id.to_be_bytes().to_vec(), counter);
+        batch = batch.put(&SystemKey::DataJob(job.id), job.encode_to_vec(), None);
         let (fences, fence_stamp) = self.metadata.fences()?;
         if fences.number() != cluster.fences.number() {
             return Err(MetaError::Conflict.into());
@@ -309,7 +308,7 @@ impl Controller {
         for (before, after) in changes {
             batch = match after {
                 Some(after) => self.replace_job(batch, before, after)?,
-                None => batch.delete(&MetaKey::DataJob(before.id), self.job_stamp(before)?),
+                None => batch.delete(&SystemKey::DataJob(before.id), self.job_stamp(before)?),
             };
         }
         Ok(self.metadata.commit(batch).await.map(drop)?)
@@ -359,7 +358,7 @@ impl Controller {
         claim: Option<JobClaim>,
     ) -> Result<MetadataBatch, AdminError> {
         let cluster = self.view.current();
-        let mut batch = batch.check(&MetaKey::DataJobCounter, self.job_counter(&cluster)?);
+        let mut batch = batch.check(&SystemKey::DataJobCounter, self.job_counter(&cluster)?);
         let own = claim.map(|claim| cluster.data_jobs.claimed(claim)).transpose();
         let own = own.map_err(|refusal| AdminError::Conflict(refusal.to_string()))?;
         let is_own =
@@ -390,14 +389,14 @@ impl Controller {
 
     /// Returns the timestamp of the counter of jobs, if `cluster` has its current value.
     pub(super) fn job_counter(&self, cluster: &ClusterMetadata) -> Result<Option<Timestamp>, MetaError> {
-        let (value, stamp) = self.metadata.read(&MetaKey::DataJobCounter)?.unzip();
+        let (value, stamp) = self.metadata.read(&SystemKey::DataJobCounter)?.unzip();
         let last_id = cluster.data_jobs.last_id();
         let is_current = value.map_or(last_id == 0, |value| value[..] == last_id.to_be_bytes());
         if is_current { Ok(stamp) } else { Err(MetaError::Conflict) }
     }
 
     fn job_stamp(&self, known: &DataJob) -> Result<Timestamp, MetaError> {
-        self.metadata.stamp_if_equal(&MetaKey::DataJob(known.id), known)?.ok_or(MetaError::Conflict)
+        self.metadata.stamp_if_equal(&SystemKey::DataJob(known.id), known)?.ok_or(MetaError::Conflict)
     }
 
     pub(super) fn replace_job(
@@ -406,7 +405,7 @@ impl Controller {
         before: &DataJob,
         after: &DataJob,
     ) -> Result<MetadataBatch, MetaError> {
-        Ok(batch.put(&MetaKey::DataJob(before.id), after.encode_to_vec(), Some(self.job_stamp(before)?)))
+        Ok(batch.put(&SystemKey::DataJob(before.id), after.encode_to_vec(), Some(self.job_stamp(before)?)))
     }
 
     /// Returns one job, or all jobs, as far as the user may see them.

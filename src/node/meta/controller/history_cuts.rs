@@ -16,13 +16,13 @@ use nodenomad_model::delete_record::DELETE_RECORDS_SINCE;
 use nodenomad_model::fence::prefix_range;
 use nodenomad_model::history_cut::{CutCause, CutRange, HistoryCut, HistoryCuts};
 use nodenomad_model::key::KeyRange;
-use nodenomad_model::meta_key::MetaKey;
+use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::Owner;
 
 impl MetadataStore {
     fn cuts(&self) -> Result<(HistoryCuts, Option<Timestamp>), MetaError> {
-        let (stored, stamp) = self.read(&MetaKey::HistoryCuts)?.unzip();
+        let (stored, stamp) = self.read(&SystemKey::HistoryCuts)?.unzip();
         let cuts = HistoryCuts::decode(stored.unwrap_or_default());
         Ok((cuts.map_err(|error| MetaError::Damaged(format!("the history cuts: {error}")))?, stamp))
     }
@@ -30,7 +30,7 @@ impl MetadataStore {
     /// Returns the unresolved cuts with their commands. A restore keeps existing keys, so the newest source comes first.
     pub fn open_cuts(&self) -> Result<Vec<HistoryCut>, MetaError> {
         let is_stopped = |id| {
-            let stored = self.read(&MetaKey::DataJob(id)).ok().flatten();
+            let stored = self.read(&SystemKey::DataJob(id)).ok().flatten();
             stored.is_some_and(|(job, _)| {
                 DataJob::decode(job).is_ok_and(|job| job.state() == JobState::Stopped)
             })
@@ -81,7 +81,7 @@ impl Controller {
             cuts.open.iter_mut().for_each(|cut| cut.history.clear());
         }
         cuts.compact();
-        Ok(batch.put(&MetaKey::HistoryCuts, cuts.encode_to_vec(), stamp))
+        Ok(batch.put(&SystemKey::HistoryCuts, cuts.encode_to_vec(), stamp))
     }
 
     /// Extends a batch, so that it records new cuts, stops their jobs, and makes the next backup a full one.
@@ -104,8 +104,8 @@ impl Controller {
         if stopped.iter().any(|job| job.freezes || job.is_client_driven()) {
             batch = self.edit_fences(batch, |fences| Ok(fences.advanced()))?.0;
         }
-        batch = batch.check(&MetaKey::DataJobCounter, self.job_counter(cluster)?);
-        batch = batch.put(&MetaKey::LastRecovery, "", self.metadata.stamp(&MetaKey::LastRecovery)?);
+        batch = batch.check(&SystemKey::DataJobCounter, self.job_counter(cluster)?);
+        batch = batch.put(&SystemKey::LastRecovery, "", self.metadata.stamp(&SystemKey::LastRecovery)?);
         Ok(self.edit_cuts(batch, |cuts| {
             new.into_iter().for_each(|cut| cuts.add(cut, now));
             stopped.iter().for_each(|job| cuts.end_restore(job, now));

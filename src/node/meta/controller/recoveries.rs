@@ -14,7 +14,6 @@ use crate::meta::recovery_agent::ranges_of;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::map::NodeState;
-use nodenomad_model::meta_key::MetaKey;
 use nodenomad_model::recovery::{self, RecoveryRefusal, UNOBSERVED_CHANGES_MAX, log_position};
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
@@ -80,7 +79,7 @@ pub(super) fn put_record(
     if let Some(source) = &mut record.source {
         source.transaction_names.clear();
     }
-    change.put(&MetaKey::Recovery(ShardId(record.shard)), record.encode_to_vec(), expected)
+    change.put(&SystemKey::Recovery(ShardId(record.shard)), record.encode_to_vec(), expected)
 }
 
 impl Controller {
@@ -128,7 +127,7 @@ impl Controller {
         round: &ControllerRound<'_>,
         record: &ShardRecovery,
     ) -> Result<(), MetaError> {
-        let key = MetaKey::Recovery(ShardId(record.shard));
+        let key = SystemKey::Recovery(ShardId(record.shard));
         let Some(stamp) = self.metadata.stamp_if_equal(&key, record)? else { return Ok(()) };
         let next = match record.phase() {
             RecoveryPhase::SetAside => self.set_survivors_aside(round, record).await,
@@ -204,7 +203,7 @@ impl Controller {
         let role = ReplicaRole::RoleVoter.into();
         let replicas = vec![ReplicaRecord { replica: record.new_replica, node: record.new_node, role }];
         let after = ShardRecord { epoch: record.epoch, replicas, ..before };
-        let change = MetadataBatch::default().delete(&MetaKey::Recovery(shard), stamp);
+        let change = MetadataBatch::default().delete(&SystemKey::Recovery(shard), stamp);
         let change = change.put(&SystemKey::Shard(shard), after.encode_to_vec(), Some(shard_stamp));
         let mut change = self.metadata.retire(change, shard, &old)?;
         if let Some((job, job_stamp)) = self.metadata.job(shard)? {

@@ -16,7 +16,6 @@ use nodenomad_model::history_cut::{CutCause, HistoryCut, RESTORE_LIMITS, newest_
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::map::{NodeState, Shard};
-use nodenomad_model::meta_key::MetaKey;
 use nodenomad_model::placement::Liveness;
 use nodenomad_model::recovery::{self, LOST_MAX, RecoveryRefusal, SHARDS_MAX, log_position};
 use nodenomad_model::system::{Counter, SystemKey};
@@ -242,7 +241,7 @@ impl Controller {
             };
             change = change.check(&SystemKey::Job(shard), job_stamp);
             let stored_stamp = match cluster.recoveries.get(&shard) {
-                Some(stored) => self.metadata.stamp_if_equal(&MetaKey::Recovery(shard), stored)?,
+                Some(stored) => self.metadata.stamp_if_equal(&SystemKey::Recovery(shard), stored)?,
                 None => None,
             };
             let record = ShardRecovery { phase: RecoveryPhase::SetAside.into(), new_replica, ..plan.clone() };
@@ -254,7 +253,7 @@ impl Controller {
             record.state = NodeState::Left.name().to_owned();
             record.last_action = Some(self.attribution(user));
             change = change.put(&SystemKey::Node(*node), record.encode_to_vec(), Some(stamp));
-            change = change.put(&MetaKey::LostNode(*node), "", None);
+            change = change.put(&SystemKey::LostNode(*node), "", None);
         }
         self.cut_history(change, cluster, planned_cuts(cluster, plans))
     }

@@ -162,18 +162,15 @@ func (b *batch) send(ctx context.Context) {
 func (b *batch) write(ctx context.Context, g *group) error {
 	ctx, cancel := b.client.withDeadline(ctx)
 	defer cancel()
-	var refusal *Error
 	if !b.needsBatchRPC.Load() {
 		_, err := b.client.commit(ctx, &pb.TxnRequest{Then: g.operations})
 		// Not every refusal of a class has a reason. If the operations themselves are invalid, Batch refuses them too.
-		if refusal, _ = err.(*Error); !errors.Is(err, ErrInvalid) || refusal.Code != "invalid" || refusal.Schema != "" {
+		if refusal, _ := err.(*Error); !errors.Is(err, ErrInvalid) || refusal.Code != "invalid" || refusal.Schema != "" {
 			return err
 		}
 	}
 	for operations := range slices.Chunk(g.operations, batchRequestMax) {
-		if err := g.writeEach(ctx, b.client, operations); refusal != nil && errors.Is(err, ErrUnsupported) {
-			return refusal
-		} else if err != nil {
+		if err := g.writeEach(ctx, b.client, operations); err != nil {
 			return err
 		}
 	}

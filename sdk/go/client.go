@@ -83,7 +83,7 @@ func WithoutDiscovery() Option {
 }
 
 // WithoutCompression never compresses requests, which saves CPU time on a fast network. By default, the client uses gzip
-// for requests of at least 64 KiB, if the node supports it.
+// for requests of at least 64 KiB.
 func WithoutCompression() Option {
 	return func(s *settings) { s.compression = false }
 }

@@ -6,13 +6,9 @@ import (
 	"context"
 	"net"
 
-	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
-	"google.golang.org/grpc/status"
 )
-
-var errReconnected = status.Error(codes.Unavailable, "the connection has changed since the node listed its features")
 
 func transportFor(config *Config) credentials.TransportCredentials {
 	if config.TLS == nil {
@@ -21,29 +17,24 @@ func transportFor(config *Config) credentials.TransportCredentials {
 	return credentials.NewTLS(config.TLS)
 }
 
-// handshaker secures the connections to one gateway, and counts them.
+// handshaker secures the connections with the current CA.
 type handshaker struct {
 	credentials.TransportCredentials
-	pool    *pool
-	gateway *gateway
+	pool *pool
 }
 
 func (h handshaker) ClientHandshake(
 	ctx context.Context, authority string, conn net.Conn,
 ) (net.Conn, credentials.AuthInfo, error) {
-	h.gateway.connections.Add(1)
 	return transportFor(h.pool.config.Load()).ClientHandshake(ctx, authority, conn)
 }
 
 func (h handshaker) Clone() credentials.TransportCredentials { return h }
 
-// binding ties the RPCs of one attempt to a token, and optionally to a connection.
+// binding ties the RPCs of one attempt to a token.
 type binding struct {
 	token      string
 	wantsHints bool
-	// pinned makes an RPC fail, without being sent, unless it uses the connection with this number.
-	pinned     bool
-	connection uint64
 }
 
 type bindingKey struct{}
@@ -52,21 +43,16 @@ func withBinding(ctx context.Context, b *binding) context.Context {
 	return context.WithValue(ctx, bindingKey{}, b)
 }
 
-// bearer adds the token to each RPC. gRPC calls it after it has chosen the connection, and before it sends anything.
+// bearer adds the token to each RPC.
 type bearer struct {
-	pool    *pool
-	gateway *gateway
+	pool *pool
 }
 
 func (b bearer) GetRequestMetadata(ctx context.Context, _ ...string) (map[string]string, error) {
 	token := b.pool.config.Load().Token
 	headers := map[string]string{}
 	if bound, ok := ctx.Value(bindingKey{}).(*binding); ok {
-		connection := b.gateway.connections.Load()
-		if bound.pinned && bound.connection != connection {
-			return nil, errReconnected
-		}
-		token, bound.connection = bound.token, connection
+		token = bound.token
 		if bound.wantsHints {
 			headers["nomad-leader-hints"] = "1"
 		}

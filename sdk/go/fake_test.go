@@ -44,11 +44,10 @@ type fakeCluster struct {
 	// ping can delay the response to a liveness probe.
 	ping func(ctx context.Context, address string)
 
-	mu       sync.Mutex
-	servers  map[string]fakeServer
-	members  []string
-	hanging  string
-	features map[string][]string
+	mu      sync.Mutex
+	servers map[string]fakeServer
+	members []string
+	hanging string
 	// token, if not empty, is the only token that Gateways and Get accept.
 	token     string
 	snapshots uint64
@@ -229,7 +228,6 @@ func (n fakeNode) Gateways(ctx context.Context, _ *pb.GatewaysRequest) (*pb.Gate
 	}
 	response := &pb.GatewaysResponse{ClusterId: "fake", Seen: uint64(time.Now().UnixMilli()) << 16}
 	n.cluster.locked(func() {
-		response.Features = n.cluster.features[n.address]
 		for _, address := range n.cluster.members {
 			response.Gateways = append(response.Gateways, &pb.Gateway{Node: "n" + address, Address: address})
 		}
@@ -314,7 +312,6 @@ var (
 	errExpired   = nodeError(codes.OutOfRange, &pb.Error{Code: "too_old", Outcome: unchanged})
 	errContended = nodeError(codes.Aborted, &pb.Error{Code: "conflict", Outcome: unchanged})
 	errRevoked   = nodeError(codes.Unauthenticated, &pb.Error{Code: "unauthenticated", Outcome: unchanged})
-	errNoMethod  = nodeError(codes.Unimplemented, &pb.Error{Code: "no_endpoint", Outcome: unchanged})
 	errUndecided = nodeError(codes.Unknown, &pb.Error{Outcome: pb.Outcome_OUTCOME_UNKNOWN, Transaction: "t1"})
 )
 

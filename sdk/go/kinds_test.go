@@ -128,7 +128,6 @@ func TestBatchWritesKeysThatTransactionsCannot(t *testing.T) {
 		"stopped":       {[]any{respond(full, committed, notWritten)}, ErrIncompleteBatch, nil},
 		"in doubt":      {[]any{respond(busy, unknown, notWritten)}, ErrIncompleteBatch, nil},
 		"lost response": {[]any{errProxy}, ErrIncompleteBatch, nil},
-		"release 0.3.0": {[]any{errNoMethod, errNoMethod}, ErrInvalid, nil},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withCluster(t, func(t *testing.T, f *fakeCluster) {

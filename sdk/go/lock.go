@@ -226,7 +226,7 @@ func (tx *Tx) Require(ctx context.Context, lock *Lock) error {
 // Holder is the holder of a lock, or the leader of an election.
 type Holder struct {
 	ID string
-	// Token is the fencing token. It is 0 for `nomad lock` of release 0.3.0.
+	// Token is the fencing token.
 	Token uint64
 	// Value is what the holder has published.
 	Value []byte

@@ -33,8 +33,8 @@ const (
 	// Together, these keep a request below the node's limit of 1 MiB.
 	groupMaxCalls      = 128
 	sharedCallMaxBytes = 7 << 10
-
-	multiplexFeature = "multiplex"
+	// refusalPause is how long calls go alone after a proxy has refused the method.
+	refusalPause = time.Minute
 )
 
 var errNoResult = status.Error(codes.Unavailable, "the response has no result for this call")
@@ -45,6 +45,8 @@ type multiplexer struct {
 	// inFlight counts the calls that hold back others. Each group replaces the counter when it leaves.
 	inFlight *int
 	filling  *callGroup
+	// pausedUntil is the end of a refusalPause.
+	pausedUntil time.Time
 }
 
 type callGroup struct {
@@ -79,10 +81,6 @@ func (a *attempts) canShare(ctx context.Context, request proto.Message) bool {
 	if a.count > 1 || !a.client.settings.multiplexes() || proto.Size(request) > sharedCallMaxBytes {
 		return false
 	}
-	known := a.gateway.features.Load()
-	if known != nil && known.connection == a.gateway.connections.Load() && !slices.Contains(known.names, multiplexFeature) {
-		return false
-	}
 	_, hasMetadata := metadata.FromOutgoingContext(ctx)
 	return !hasMetadata
 }
@@ -94,6 +92,8 @@ func (a *attempts) join(ctx context.Context, request proto.Message) (_ *sharedCa
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	switch {
+	case !m.pausedUntil.IsZero() && time.Now().Before(m.pausedUntil):
+		return nil, nil
 	case m.filling == nil && *m.inFlight < aloneMax:
 		*m.inFlight++
 		return nil, m.inFlight
@@ -119,6 +119,12 @@ func (m *multiplexer) release(counter *int, calls int) {
 	if counter == m.inFlight && m.filling != nil {
 		signal(m.filling.leave, struct{}{})
 	}
+}
+
+func (m *multiplexer) pause() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.pausedUntil = time.Now().Add(refusalPause)
 }
 
 // seal closes a group to further calls, and returns the counter that it holds.
@@ -165,10 +171,6 @@ func (c *Client) sendGroup(g *gateway, group *callGroup, onResponse func()) outc
 	bound := &binding{token: group.token, wantsHints: c.settings.discovery}
 	ctx, cancel := context.WithDeadline(withBinding(context.Background(), bound), latest.deadline)
 	defer cancel()
-	known, err := g.currentFeatures(ctx, bound)
-	if err != nil || !slices.Contains(known.names, multiplexFeature) {
-		return outcome{}
-	}
 	// Unlike the generated method, this opens the stream without sending, so a failure proves that nothing was sent.
 	stream, err := g.conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, pb.Kv_Multiplex_FullMethodName)
 	if err != nil {
@@ -203,12 +205,7 @@ func (c *Client) sendGroup(g *gateway, group *callGroup, onResponse func()) outc
 		err = errNoResult
 	}
 	if status.Code(err) == codes.Unimplemented {
-		// A load balancer can send the requests of one connection to different releases.
-		names := slices.DeleteFunc(slices.Clone(known.names), func(name string) bool { return name == multiplexFeature })
-		g.features.CompareAndSwap(known, &features{known.connection, names})
-		if attemptError(err, g.address, true).fromNode {
-			return outcome{}
-		}
+		g.multiplexer.pause()
 	}
 	return outcome{err: err, sent: true}
 }

@@ -36,10 +36,9 @@ type receivedGroup struct {
 	end chan error
 }
 
-func withSharing(t *testing.T, features []string, test func(*testing.T, *sharing)) {
+func withSharing(t *testing.T, test func(*testing.T, *sharing)) {
 	withCluster(t, func(t *testing.T, f *fakeCluster) {
 		s := &sharing{fakeCluster: f, groups: make(chan receivedGroup, 8), unstall: make(chan struct{})}
-		f.features = map[string][]string{nodeA: features}
 		f.put = func(ctx context.Context, request *pb.PutRequest) (*pb.PutResponse, error) {
 			if string(request.Key) != "stalled" {
 				f.locked(func() { s.alone = append(s.alone, request) })
@@ -100,10 +99,8 @@ func failed(index uint32, code codes.Code, report *pb.Error) *pb.SingleResult {
 	return &pb.SingleResult{Index: index, Status: int32(code), Result: &pb.SingleResult_Error{Error: report}}
 }
 
-var canMultiplex = []string{multiplexFeature}
-
 func TestGroupLeavesAtTheNextResponseAndEachCallHasItsOwnResult(t *testing.T) {
-	withSharing(t, canMultiplex, func(t *testing.T, s *sharing) {
+	withSharing(t, func(t *testing.T, s *sharing) {
 		began := time.Now()
 		puts := s.startPuts(4)
 		s.unstall <- struct{}{}
@@ -127,7 +124,7 @@ func TestGroupLeavesAtTheNextResponseAndEachCallHasItsOwnResult(t *testing.T) {
 }
 
 func TestStalledCallsDelayOthersOnceAndBriefly(t *testing.T) {
-	withSharing(t, canMultiplex, func(t *testing.T, s *sharing) {
+	withSharing(t, func(t *testing.T, s *sharing) {
 		began := time.Now()
 		for range 3 {
 			succeeds(t, <-s.startPut(t.Context(), "other", nil))
@@ -139,7 +136,7 @@ func TestStalledCallsDelayOthersOnceAndBriefly(t *testing.T) {
 
 func TestBrokenGroupRetriesUnansweredWritesWithTheirIDs(t *testing.T) {
 	for _, end := range []error{errProxy, nil, status.Error(codes.Unimplemented, "from a proxy")} {
-		withSharing(t, canMultiplex, func(t *testing.T, s *sharing) {
+		withSharing(t, func(t *testing.T, s *sharing) {
 			puts := s.startPuts(2)
 			group := <-s.groups
 			group.answer(written(0), written(7))
@@ -155,7 +152,7 @@ func TestBrokenGroupRetriesUnansweredWritesWithTheirIDs(t *testing.T) {
 }
 
 func TestSharedCallsKeepTheirDeadlinesAndCancellation(t *testing.T) {
-	withSharing(t, canMultiplex, func(t *testing.T, s *sharing) {
+	withSharing(t, func(t *testing.T, s *sharing) {
 		early, cancelEarly := context.WithCancel(t.Context())
 		late, cancelLate := context.WithCancel(t.Context())
 		short, cancelShort := context.WithTimeout(t.Context(), 102*time.Millisecond)
@@ -181,7 +178,7 @@ func TestSharedCallsKeepTheirDeadlinesAndCancellation(t *testing.T) {
 }
 
 func TestReadNeverJoinsAGroupThatWasSentBeforeIt(t *testing.T) {
-	withSharing(t, canMultiplex, func(t *testing.T, s *sharing) {
+	withSharing(t, func(t *testing.T, s *sharing) {
 		rows := make(chan Row, 4)
 		readTwice := func() receivedGroup {
 			for _, option := range []GetOption{Stale(), At(9)} {
@@ -205,7 +202,7 @@ func TestReadNeverJoinsAGroupThatWasSentBeforeIt(t *testing.T) {
 }
 
 func TestCallsThatCannotShareGoAlone(t *testing.T) {
-	withSharing(t, canMultiplex, func(t *testing.T, s *sharing) {
+	withSharing(t, func(t *testing.T, s *sharing) {
 		s.startPuts(2)
 		s.startPut(t.Context(), "large", make([]byte, sharedCallMaxBytes))
 		s.startPut(metadata.AppendToOutgoingContext(t.Context(), "traceparent", "x"), "traced", nil)
@@ -220,7 +217,7 @@ func TestCallsThatCannotShareGoAlone(t *testing.T) {
 }
 
 func TestGroupsAreBounded(t *testing.T) {
-	withSharing(t, canMultiplex, func(t *testing.T, s *sharing) {
+	withSharing(t, func(t *testing.T, s *sharing) {
 		for range groupMaxCalls + 2 {
 			s.startPut(t.Context(), "k", make([]byte, sharedCallMaxBytes-64))
 		}
@@ -231,27 +228,28 @@ func TestGroupsAreBounded(t *testing.T) {
 	})
 }
 
-func TestNodeWithoutMultiplexGetsUnaryCalls(t *testing.T) {
-	for _, features := range [][]string{nil, canMultiplex} {
-		withSharing(t, features, func(t *testing.T, s *sharing) {
-			puts := s.startPuts(2)
-			if features != nil {
-				(<-s.groups).end <- errNoMethod
-			}
-			succeeds(t, errors.Join(<-puts[0], <-puts[1]))
-			equal(t, s.count("Put", ""), 2)
-			equal(t, s.alone[0].Id.Retry || s.alone[1].Id.Retry, false)
+func TestCallsGoAloneForAWhileAfterAProxyRefusesMultiplex(t *testing.T) {
+	withSharing(t, func(t *testing.T, s *sharing) {
+		puts := s.startPuts(2)
+		(<-s.groups).end <- status.Error(codes.Unimplemented, "unknown method")
+		succeeds(t, errors.Join(<-puts[0], <-puts[1]))
+		equal(t, s.alone[0].Id.Retry && s.alone[1].Id.Retry, true)
+		formsGroup := func() bool {
 			for range aloneMax {
 				s.startPut(t.Context(), "stalled", nil)
 			}
 			s.startPuts(2)
-			equal(t, []int{len(s.alone), len(s.groups)}, []int{4, 0})
-		})
-	}
+			time.Sleep(2 * holdLimit)
+			return len(s.groups) > 0
+		}
+		equal(t, formsGroup(), false)
+		time.Sleep(refusalPause)
+		equal(t, formsGroup(), true)
+	})
 }
 
 func TestCloseEndsSharedCalls(t *testing.T) {
-	withSharing(t, canMultiplex, func(t *testing.T, s *sharing) {
+	withSharing(t, func(t *testing.T, s *sharing) {
 		sent := s.startPuts(2)
 		<-s.groups
 		queued := s.startPuts(2)
@@ -266,7 +264,7 @@ func hint(start, end, address string) *pb.LeaderHint {
 }
 
 func TestGroupDeliversHints(t *testing.T) {
-	withSharing(t, canMultiplex, func(t *testing.T, s *sharing) {
+	withSharing(t, func(t *testing.T, s *sharing) {
 		s.leaders.setNodes([]*pb.Gateway{{Node: "n" + nodeB, Address: nodeB}})
 		s.startPuts(2)
 		group := <-s.groups

@@ -49,9 +49,6 @@ type gateway struct {
 	kv      services
 	breaker *breaker
 	liveness
-	// connections counts the handshakes, and so identifies the latest connection.
-	connections atomic.Uint64
-	features    atomic.Pointer[features]
 	multiplexer multiplexer
 	// avoidedUntil is guarded by the lock of the pool.
 	avoidedUntil time.Time
@@ -120,8 +117,8 @@ func (p *pool) add(address string) error {
 
 func (p *pool) dialOptions(g *gateway) []grpc.DialOption {
 	options := []grpc.DialOption{
-		grpc.WithTransportCredentials(handshaker{transportFor(p.config.Load()), p, g}),
-		grpc.WithPerRPCCredentials(bearer{p, g}),
+		grpc.WithTransportCredentials(handshaker{transportFor(p.config.Load()), p}),
+		grpc.WithPerRPCCredentials(bearer{p}),
 		grpc.WithUserAgent("nodenomad-go"),
 		grpc.WithDisableRetry(),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(messageMaxBytes), grpc.MaxCallSendMsgSize(messageMaxBytes)),
@@ -178,12 +175,12 @@ func (p *pool) retire(g *gateway) {
 
 // pick returns a random one of the best gateways, or nil if the pool is closed. It also starts the probes that are
 // due. A gateway whose breaker is open is chosen only if all breakers are open.
-func (p *pool) pick(previous *gateway, outdated ...*gateway) *gateway {
-	return p.pickPreferring("", previous, outdated)
+func (p *pool) pick(previous *gateway) *gateway {
+	return p.pickPreferring("", previous)
 }
 
 // pickPreferring is like pick, but returns the gateway at an address if that gateway has no defect.
-func (p *pool) pickPreferring(address string, previous *gateway, outdated []*gateway) *gateway {
+func (p *pool) pickPreferring(address string, previous *gateway) *gateway {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	var best *gateway
@@ -197,7 +194,7 @@ func (p *pool) pickPreferring(address string, previous *gateway, outdated []*gat
 			g.conn.Connect()
 		}
 		avoided := !g.avoidedUntil.IsZero() && time.Now().Before(g.avoidedUntil)
-		penalty := penalty(g.breaker.health(), slices.Contains(outdated, g), g == previous, state == connectivity.Ready, avoided)
+		penalty := penalty(g.breaker.health(), g == previous, state == connectivity.Ready, avoided)
 		if penalty == 0 && g.address == address {
 			penalty = -1
 		}
@@ -214,9 +211,9 @@ func (p *pool) pickPreferring(address string, previous *gateway, outdated []*gat
 }
 
 // penalty ranks a gateway. Each defect outweighs all later ones together.
-func penalty(h health, outdated, justFailed, connected, avoided bool) int {
+func penalty(h health, justFailed, connected, avoided bool) int {
 	sum := 0
-	for _, defect := range [...]bool{h == broken, outdated, justFailed, !connected, avoided, h == suspect} {
+	for _, defect := range [...]bool{h == broken, justFailed, !connected, avoided, h == suspect} {
 		sum *= 2
 		if defect {
 			sum++

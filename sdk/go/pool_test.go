@@ -58,12 +58,12 @@ func TestGatewayWithoutQuorumIsAvoidedForAWhile(t *testing.T) {
 	withCluster(t, func(t *testing.T, f *fakeCluster) {
 		p := f.connect([]string{nodeA, nodeB}).pool
 		synctest.Wait()
-		isolated := p.pickPreferring(nodeA, nil, nil)
+		isolated := p.pickPreferring(nodeA, nil)
 		p.record(isolated, &Error{Reason: "no_quorum", fromNode: true}, false)
-		other := p.pickPreferring(nodeA, nil, nil)
+		other := p.pickPreferring(nodeA, nil)
 		equal(t, other.address, nodeB)
 		equal(t, p.pick(other).address, nodeA)
 		time.Sleep(noQuorumPause)
-		equal(t, p.pickPreferring(nodeA, nil, nil).address, nodeA)
+		equal(t, p.pickPreferring(nodeA, nil).address, nodeA)
 	})
 }

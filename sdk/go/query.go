@@ -36,7 +36,7 @@ func OnWarning(report func(QueryWarning)) QueryOption {
 	return queryOption(func(q *query) { q.onWarning = report })
 }
 
-// Strict makes a query that has a warning fail with [ErrInvalid] after its rows. Release 0.3.0 ignores it.
+// Strict makes a query that has a warning fail with [ErrInvalid] after its rows.
 func Strict() QueryOption {
 	return queryOption(func(q *query) { q.strict = true })
 }

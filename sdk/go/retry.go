@@ -6,12 +6,12 @@ import (
 	"cmp"
 	"context"
 	"math/rand/v2"
-	"slices"
 	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/encoding/gzip"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
@@ -23,6 +23,8 @@ import (
 const (
 	backoffMin = 10 * time.Millisecond
 	backoffMax = time.Second
+
+	compressedMinBytes = 64 << 10
 )
 
 // backoffDelay returns the wait after a number of consecutive failures: between half and all of a doubling limit.
@@ -48,9 +50,7 @@ type attempts struct {
 	// key is not nil if the request goes to the leader of that key.
 	key []byte
 
-	token string
-	// outdated lists the gateways that do not support the request.
-	outdated []*gateway
+	token    string
 	gateway  *gateway
 	began    time.Time
 	count    int
@@ -62,15 +62,11 @@ type attempts struct {
 // begin waits for the backoff and picks a gateway. It returns an error if the call must end instead.
 func (a *attempts) begin(ctx context.Context) *Error {
 	c := a.client
-	waits := a.last != nil && a.last.kind != ErrUnsupported
-	if ctx.Err() != nil || waits && !c.sleep(ctx, max(backoffDelay(a.failures), a.last.retryAfter)) {
+	if ctx.Err() != nil || a.last != nil && !c.sleep(ctx, max(backoffDelay(a.failures), a.last.retryAfter)) {
 		return c.interrupted(ctx, a.last)
 	}
-	if a.gateway = c.pool.pickPreferring(cmp.Or(a.sticky(ctx), a.leader()), a.gateway, a.outdated); a.gateway == nil {
+	if a.gateway = c.pool.pickPreferring(cmp.Or(a.sticky(ctx), a.leader()), a.gateway); a.gateway == nil {
 		return c.interrupted(ctx, a.last)
-	}
-	if slices.Contains(a.outdated, a.gateway) {
-		return unsupported(a.method, a.gateway)
 	}
 	if !a.keepToken {
 		a.token = c.pool.config.Load().Token
@@ -141,13 +137,10 @@ func (a *attempts) end(ctx context.Context, err error, sent bool) *Error {
 	return failure
 }
 
-// reconsider makes a failure retryable if another gateway or a new context file can cure it.
+// reconsider makes a failure retryable if a new context file can cure it.
 func (a *attempts) reconsider(failure *Error) {
 	pool := a.client.pool
 	switch {
-	case failure.kind == ErrUnsupported:
-		a.outdated = append(a.outdated, a.gateway)
-		failure.retryable = true
 	case failure.kind == ErrUnauthenticated || failure.kind == ErrForbidden:
 		// A node reports a token that is revoked during a call or a stream as a missing permission.
 		pool.reload()
@@ -211,9 +204,10 @@ func transmit[Request proto.Message, Response any](
 			}
 		}
 	}
-	ctx, options, err := a.negotiate(ctx, request)
-	if err != nil {
-		return response, false, err
+	ctx = withBinding(ctx, &binding{token: a.token, wantsHints: a.key != nil})
+	var options []grpc.CallOption
+	if a.client.settings.compression && proto.Size(request) >= compressedMinBytes {
+		options = append(options, grpc.UseCompressor(gzip.Name))
 	}
 	var trailer metadata.MD
 	if a.key != nil {
@@ -221,7 +215,7 @@ func transmit[Request proto.Message, Response any](
 	}
 	// gRPC sets the peer if and only if it has opened a stream. Without one, the request never left this process.
 	var to peer.Peer
-	response, err = call(a.gateway.kv, ctx, request, append(options, grpc.Peer(&to))...)
+	response, err := call(a.gateway.kv, ctx, request, append(options, grpc.Peer(&to))...)
 	a.client.leaders.learnFrom(trailer)
 	return response, to.Addr != nil, err
 }

@@ -65,9 +65,6 @@ class Node:
     def will(self, *script: Any) -> None:
         self.script = deque(script)
 
-    def announce(self, *features: str) -> None:
-        self.listing = kv_pb2.GatewaysResponse(cluster_id="c", seen=100, features=features)
-
     def received(self, kind: type) -> list[Any]:
         return [request for request in self.requests if isinstance(request, kind)]
 

@@ -52,7 +52,6 @@ def test_the_ticket_service(node: Node, tmp_path: Path, monkeypatch: pytest.Monk
         return coordination_pb2.DeregisterResponse()
 
     node.respond = respond
-    node.announce("incr_ttl")
     context = tmp_path / "app.toml"
     context.write_text(f'gateways = ["{node.address}"]\ntoken = "t"\ninsecure = true\n')
     monkeypatch.setenv("NODENOMAD_CONTEXT", str(context))

@@ -10,7 +10,7 @@ from typing import Any
 
 import grpc
 import pytest
-from conftest import BROKEN, Failure, Node, hang, reported
+from conftest import BROKEN, Failure, Node, hang
 
 import nodenomad as nn
 from nodenomad import _multiplex, aio
@@ -29,7 +29,6 @@ class Sharing:
         self.start = threads.submit
         self.stalled = threading.Semaphore(0)
         self.groups: queue.SimpleQueue[Any] = queue.SimpleQueue()
-        node.announce("multiplex")
         node.respond = self._respond
 
     def _respond(self, request: Any) -> Any:
@@ -161,15 +160,14 @@ def test_stalled_calls_hold_back_others_only_once(sharing: Sharing, monkeypatch:
 
 
 @both
-@pytest.mark.parametrize("reason", ["not announced", "refused", "turned off"])
-def test_calls_go_alone_without_multiplex(sharing: Sharing, reason: str) -> None:
-    sharing.on_group = lambda _: [reported(grpc.StatusCode.UNIMPLEMENTED, "no_endpoint")]
-    if reason == "not announced":
-        sharing.node.announce()
-    with sharing.connect(multiplexing=reason != "turned off") as client:
+@pytest.mark.parametrize("multiplexing", [True, False])
+def test_calls_go_alone_if_a_proxy_or_an_option_rules_out_multiplex(sharing: Sharing, multiplexing: bool) -> None:
+    sharing.on_group = lambda _: [Failure(grpc.StatusCode.UNIMPLEMENTED)]
+    with sharing.connect(multiplexing=multiplexing) as client:
         assert [put.result().ts for put in sharing.put(client, "ab")] == [1, 1]
-    assert [put.id.retry for put in sharing.alone] == [False, False]
-    assert sharing.groups.qsize() == (reason == "refused")
+        assert [put.result().ts for put in sharing.put(client, "cd")] == [1, 1]
+    assert [put.id.retry for put in sharing.alone] == [multiplexing, multiplexing, False, False]
+    assert sharing.groups.qsize() == multiplexing
 
 
 def test_a_cancelled_call_is_not_sent_and_spares_its_group(sharing: Sharing, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,7 +9,7 @@
 import { status as Status } from "@grpc/grpc-js";
 
 import { type Expiry, toOperation } from "./data.js";
-import { IncompleteBatchError, NomadError, UnknownOutcomeError, UnsupportedError } from "./errors.js";
+import { IncompleteBatchError, NomadError, UnknownOutcomeError } from "./errors.js";
 import { NodeFailure, publicError, unknownOutcome } from "./failure.js";
 import * as wire from "./generated/nomad/v1/kv.js";
 import { type Bytes, mapKey } from "./keys.js";
@@ -150,7 +150,6 @@ export function groupSender(retrier: Retrier, options: CallOptions): Send {
   let usesTransactions = true;
   return async (then, onWritten) => {
     const deadline = retrier.deadline(options);
-    let refusal: NomadError | undefined;
     if (usesTransactions) {
       try {
         await retrier.write("txn", { conditions: [], then, otherwise: [], at: 0n, reads: [] }, deadline);
@@ -160,14 +159,11 @@ export function groupSender(retrier: Retrier, options: CallOptions): Send {
         // A node has no common reason for the classes that transactions cannot write.
         if (!(error instanceof NomadError) || error.code !== "invalid" || error.schema !== undefined) throw error;
         if (error.outcome === "unknown") throw error;
-        refusal = error;
       }
     }
     for (let pending = then; pending.length > 0;) {
       const operations = pending.slice(0, OPERATIONS_MAX);
-      const { results, error } = await retrier.writeOnce("batch", { operations }, deadline).catch((failed: unknown) => {
-        throw failed instanceof UnsupportedError ? (refusal ?? failed) : failed;
-      });
+      const { results, error } = await retrier.writeOnce("batch", { operations }, deadline);
       usesTransactions = false;
       const inState = (state: wire.BatchState) => operations.filter((_, index) => results[index]?.state === state);
       const committed = inState(wire.BatchState.BATCH_STATE_COMMITTED).length;

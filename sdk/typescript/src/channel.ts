@@ -1,4 +1,4 @@
-// One gRPC channel to a gateway: its options, and the features of the node at its other end.
+// One gRPC channel to a gateway, and its options.
 
 import { isIP } from "node:net";
 import { checkServerIdentity } from "node:tls";
@@ -18,7 +18,6 @@ const SAMPLE_BYTES = 4096;
 export class Channel {
   readonly client: grpc.Client;
   readonly createdAt = performance.now();
-  #features: readonly string[] | undefined;
 
   constructor(address: string, context: Context, encoding: Encoding) {
     this.client = open(address, context, encoding);
@@ -26,24 +25,6 @@ export class Channel {
 
   get ready(): boolean {
     return this.client.getChannel().getConnectivityState(false) === grpc.connectivityState.READY;
-  }
-
-  /** What the node has announced on the current TCP connection. The next connection can reach another release. */
-  get features(): readonly string[] | undefined {
-    return this.#features;
-  }
-
-  learn(features: readonly string[]): void {
-    if (this.#features !== undefined || !this.ready) return;
-    this.#features = features;
-    this.client.getChannel().watchConnectivityState(grpc.connectivityState.READY, Infinity, () => {
-      this.#features = undefined;
-    });
-  }
-
-  /** For a feature that the node has refused. A load balancer can send one connection's requests to several releases. */
-  unlearn(feature: string): void {
-    this.#features = this.#features?.filter((name) => name !== feature);
   }
 }
 

@@ -1,21 +1,20 @@
 // The connection to one gateway. It makes single attempts, and reports whether a failed request was sent.
 //
 // gRPC reports UNAVAILABLE both for a refused connection and for one that broke after the request. To tell them apart,
-// a request is handed only to a connected channel. Any other channel is first connected with a call of `Gateways`, whose
-// response also lists the node's features.
+// a request is handed only to a connected channel. Any other channel is first connected with a call of `Gateways`.
 
 import * as grpc from "@grpc/grpc-js";
 
 import { Channel, type Encoding, isWorthCompressing, MESSAGE_MAX_BYTES } from "./channel.js";
 import { type Context, usesTls } from "./context.js";
 import { ClosedError, NomadError } from "./errors.js";
-import { type Failure, Interruption, missingFeature, NodeFailure, TransportFailure } from "./failure.js";
+import { type Failure, Interruption, NodeFailure, TransportFailure } from "./failure.js";
 import { Error as ErrorReport } from "./generated/nomad/v1/error.js";
 import { LeaderHint, type MultiplexRequest, type MultiplexResponse } from "./generated/nomad/v1/kv.js";
 import type { Liveness, Ping } from "./liveness.js";
 import { Multiplexer, SHARED_CALL_MAX_BYTES } from "./multiplex.js";
 import type { ClientOptions } from "./options.js";
-import { isSingleKey, type Method, type Request, requiredFeature, type Response, RPCS } from "./rpc.js";
+import { isSingleKey, type Method, type Request, type Response, RPCS } from "./rpc.js";
 
 export type { Request, Response };
 
@@ -56,6 +55,8 @@ export interface Connection {
 const HEALTH_CHECK = "/grpc.health.v1.Health/Check";
 /** A younger channel is not replaced, so that a slow handshake can finish. */
 const CHANNEL_MIN_AGE_MS = 5000;
+/** How long calls go alone after a proxy has refused `Multiplex`. */
+const REFUSAL_PAUSE_MS = 60_000;
 
 export class GrpcConnection implements Connection {
   readonly #address: string;
@@ -65,6 +66,7 @@ export class GrpcConnection implements Connection {
   readonly #calls = new Map<grpc.Call, boolean>();
   readonly #channels = new Map<Encoding, Channel>();
   #context: Context;
+  #sharesFrom = 0;
   #closed: { reason: ClosedError | undefined } | undefined;
 
   constructor(address: string, context: Context, { gzip = true, multiplexing = true }: ClientOptions = {}) {
@@ -76,19 +78,19 @@ export class GrpcConnection implements Connection {
 
   async unary<M extends Method>(method: M, request: Request<M>, limits: Limits): Promise<Response<M>> {
     const attempt = { ...limits, deadline: Date.now() + limits.timeoutMs };
-    if (method === "gateways") return (await this.#gateways(this.#channel("identity", limits), attempt)) as Response<M>;
     const encoded = encode(method, request);
-    const alone = (): Promise<Response<M>> => this.#sendAlone(encoded, requiredFeature(method, request), attempt);
+    if (method === "gateways") return this.#call(this.#channel("identity", limits), encoded, attempt);
+    const alone = (): Promise<Response<M>> => this.#sendAlone(encoded, attempt);
     const canShare = limits.isFirst && encoded.bytes.length <= SHARED_CALL_MAX_BYTES && this.#sharedChannel;
     return canShare && this.#multiplexer && isSingleKey(method)
       ? this.#multiplexer.call(method, request, attempt, alone)
       : alone();
   }
 
-  /** The connected channel whose node has `Multiplex`. Such a node obeys all fields of a single-key call. */
+  /** The connected channel that can carry `Multiplex`. */
   get #sharedChannel(): Channel | undefined {
     const channel = this.#channels.get("identity");
-    return channel?.features?.includes("multiplex") && channel.ready ? channel : undefined;
+    return channel?.ready && performance.now() >= this.#sharesFrom ? channel : undefined;
   }
 
   async #sendGroup(
@@ -115,25 +117,13 @@ export class GrpcConnection implements Connection {
     await new Promise((resolve) => call.on("end", resolve));
     untrack();
     if (!error) return true;
-    const failure = this.#classify(error, undefined);
-    if (error.code !== grpc.status.UNIMPLEMENTED) throw failure;
-    channel.unlearn("multiplex");
-    if (failure instanceof NodeFailure) return false;
-    throw failure;
+    if (error.code === grpc.status.UNIMPLEMENTED) this.#sharesFrom = performance.now() + REFUSAL_PAUSE_MS;
+    throw this.#classify(error, undefined);
   }
 
-  async #sendAlone<M extends Method>(
-    encoded: Encoded<M>,
-    feature: string | undefined,
-    attempt: Attempt,
-  ): Promise<Response<M>> {
-    const compress = this.#gzip && isWorthCompressing(encoded.bytes);
-    const plain = await this.#connect("identity", attempt, compress || feature !== undefined);
-    const compressing = compress && plain.features?.includes("gzip") && (await this.#connect("gzip", attempt, true));
-    // Behind a load balancer, the two channels can reach different releases.
-    const channel = compressing && compressing.features?.includes("gzip") ? compressing : plain;
-    if (feature !== undefined) await this.#require(channel, feature, attempt);
-    return this.#call(channel, encoded, attempt);
+  async #sendAlone<M extends Method>(encoded: Encoded<M>, attempt: Attempt): Promise<Response<M>> {
+    const encoding = this.#gzip && isWorthCompressing(encoded.bytes) ? "gzip" : "identity";
+    return this.#call(await this.#connect(encoding, attempt), encoded, attempt);
   }
 
   async *stream<M extends Method>(
@@ -144,7 +134,7 @@ export class GrpcConnection implements Connection {
   ): AsyncGenerator<Response<M>> {
     const { path, bytes, decode } = encode(method, request);
     const deadline = Date.now() + limits.timeoutMs;
-    const client = this.#client(await this.#connect("identity", { ...limits, deadline }, false), limits);
+    const client = this.#client(await this.#connect("identity", { ...limits, deadline }), limits);
     // A gRPC deadline would limit the whole stream, so a timer limits each wait instead.
     const call = client.makeServerStreamRequest(path, identity, decode, bytes, this.#metadata(limits));
     const untrack = this.#track(call, limits.signal, true);
@@ -208,34 +198,17 @@ export class GrpcConnection implements Connection {
     }
   }
 
-  /** Returns a connected channel. Its features can be unknown, because the node is allowed to refuse `Gateways`. */
-  async #connect(encoding: Encoding, attempt: Attempt, wantsFeatures: boolean): Promise<Channel> {
+  /** Returns a connected channel. The node is allowed to refuse `Gateways`. */
+  async #connect(encoding: Encoding, attempt: Attempt): Promise<Channel> {
     for (;;) {
       const channel = this.#channel(encoding, attempt);
-      if (channel.ready && (channel.features || !wantsFeatures)) return channel;
-      await this.#gateways(channel, attempt).catch((error: unknown) => {
+      if (channel.ready) return channel;
+      await this.#call<"gateways">(channel, encode("gateways", {}), attempt).catch((error: unknown) => {
         if (!(error instanceof NodeFailure)) throw notSent(error);
       });
       // A new context may have closed the channel meanwhile.
       if (this.#channels.get(encoding) === channel) return channel;
     }
-  }
-
-  /** Throws unless the channel's node has the feature. If the node refuses to list its features, that is the error. */
-  async #require(channel: Channel, feature: string, attempt: Attempt): Promise<void> {
-    try {
-      const features = channel.features ?? (await this.#gateways(channel, attempt)).features;
-      if (!features.includes(feature)) throw missingFeature(this.#address, feature);
-      if (!channel.features) throw new TransportFailure(`${this.#address} has closed the connection`, false);
-    } catch (error) {
-      throw notSent(error);
-    }
-  }
-
-  async #gateways(channel: Channel, attempt: Attempt): Promise<Response<"gateways">> {
-    const response = await this.#call<"gateways">(channel, encode("gateways", {}), attempt);
-    channel.learn(response.features);
-    return response;
   }
 
   async #call<M extends Method>(channel: Channel, encoded: Encoded<M>, attempt: Attempt): Promise<Response<M>> {

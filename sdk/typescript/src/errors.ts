@@ -95,7 +95,7 @@ export class AlreadyRegisteredError extends NomadError {
   override readonly name = "AlreadyRegisteredError";
 }
 
-/** The cluster's release lacks the call, or one of its options. */
+/** The node's release or the cluster version lacks the call. */
 export class UnsupportedError extends NomadError {
   override readonly name = "UnsupportedError";
 }

@@ -14,7 +14,7 @@ import {
   UnknownOutcomeError,
   UnsupportedError,
 } from "./errors.js";
-import { Error as ErrorReport, Outcome } from "./generated/nomad/v1/error.js";
+import { type Error as ErrorReport, Outcome } from "./generated/nomad/v1/error.js";
 
 /** A node answered with its error object. */
 export class NodeFailure extends Error {
@@ -35,7 +35,7 @@ export class NodeFailure extends Error {
     return this.status === Status.UNAUTHENTICATED || this.status === Status.PERMISSION_DENIED;
   }
 
-  /** Whether the node's release lacks the method or a feature. During an upgrade, another node can have it. */
+  /** Whether the node's release lacks the method. */
   get isUnsupported(): boolean {
     return this.report.code === "no_endpoint";
   }
@@ -44,13 +44,6 @@ export class NodeFailure extends Error {
   get isFinallyUnknown(): boolean {
     return this.report.outcome === Outcome.OUTCOME_UNKNOWN && !this.report.retryable;
   }
-}
-
-/** The failure of a request that was not sent, because the node would ignore one of its fields. */
-export function missingFeature(address: string, feature: string): NodeFailure {
-  const error = `${address} does not have the feature ${feature}`;
-  const report = { code: "no_endpoint", error, outcome: Outcome.OUTCOME_NOTHING_CHANGED };
-  return new NodeFailure(Status.UNIMPLEMENTED, ErrorReport.create(report));
 }
 
 /** No node answered. If the request was `sent`, a node may have executed it. */

@@ -29,7 +29,7 @@ export interface QueryOptions extends CallOptions {
   maxRowsRead?: number | undefined;
   /** Receives each warning after the last row. A query that fails, or whose loop ends early, reports none. */
   onWarning?: ((warning: QueryWarning) => void) | undefined;
-  /** A query that has a warning fails with the code `invalid` after its rows. Release 0.3.0 ignores this. */
+  /** A query that has a warning fails with the code `invalid` after its rows. */
   strict?: boolean | undefined;
 }
 

@@ -36,8 +36,6 @@ interface Call<M extends Method> {
   readonly method: M;
   readonly startedAt: number;
   readonly tried: Set<Gateway>;
-  /** The gateways whose release lacks what the call needs. */
-  readonly outdated: Set<Gateway>;
   attempts: number;
   /** The gateway and the context of the latest attempt. */
   last?: { gateway: Gateway; context: Context };
@@ -168,10 +166,7 @@ export class Retrier {
         } finally {
           this.pool.record(gateway, method, startedAt, failed);
         }
-        if (progressed) {
-          deadline = this.deadline(options);
-          call.outdated.clear();
-        }
+        if (progressed) deadline = this.deadline(options);
         if (!(await this.#recover(call, failed.error, deadline))) throw failed.error;
       }
     } catch (error) {
@@ -216,12 +211,6 @@ export class Retrier {
       await this.#env.context.reload();
       return this.#env.context.current.token !== call.last.context.token;
     }
-    if (error.isUnsupported) {
-      // The pool returns to a gateway only when the call has tried all that are healthy.
-      if (call.outdated.has(call.last.gateway)) return false;
-      call.outdated.add(call.last.gateway);
-      return true;
-    }
     return error.report.retryable && deadline.backOff(advisedMs(error));
   }
 
@@ -264,7 +253,7 @@ export class Retrier {
   }
 
   #begin<M extends Method>(method: M, patient = false): Call<M> {
-    return { method, startedAt: this.#env.clock.now(), tried: new Set(), outdated: new Set(), attempts: 0, patient };
+    return { method, startedAt: this.#env.clock.now(), tried: new Set(), attempts: 0, patient };
   }
 
   #end({ method, startedAt, attempts, failed }: Call<Method>): void {

@@ -9,7 +9,7 @@ import { status as Status } from "@grpc/grpc-js";
 import { Batch, type BatchOptions } from "../src/batch.js";
 import { BatchResponse, BatchState } from "../src/generated/nomad/v1/kv.js";
 import { NomadError, SchemaViolationError, UnknownOutcomeError } from "../src/index.js";
-import { lost, nodeError, noEndpoint, ScriptedCluster } from "./scripted-cluster.js";
+import { lost, nodeError, ScriptedCluster } from "./scripted-cluster.js";
 
 /** A batch whose groups stay in flight until the test ends them. */
 function heldBatch(options: BatchOptions) {
@@ -114,5 +114,4 @@ test("a batch without an ID reports what its response proves, and is not repeate
     await assert.rejects(write(cluster, "ab"), expected);
     assert.deepEqual(cluster.methods, ["txn", "batch"]);
   }
-  await assert.rejects(write(new ScriptedCluster([notTransactional, noEndpoint]), "ab"), { code: "invalid" });
 });

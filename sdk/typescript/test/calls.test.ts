@@ -91,10 +91,7 @@ test("a schema violation and a duplicate have their own types", async () => {
   }
 });
 
-test("a call that a node's release lacks goes to the other nodes, and fails at once if all lack it", async () => {
-  const mixed = new ScriptedCluster([noEndpoint, { receivers: 1n }]);
-  assert.equal(await mixed.client.publish("c", "m"), 1);
-  assert.notEqual(mixed.sent[0]?.gateway, mixed.sent[1]?.gateway);
+test("a call that the node lacks fails at once", async () => {
   const old = new ScriptedCluster([noEndpoint]);
   await assert.rejects(old.client.set("s").add("a"), nomad.UnsupportedError);
   await assert.rejects(old.client.subscribe({ channels: "c" }), nomad.UnsupportedError);

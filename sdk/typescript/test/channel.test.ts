@@ -1,4 +1,4 @@
-// Features, compression, name resolution and proxies, against servers in this process.
+// Compression, name resolution and proxies, against servers in this process.
 
 import assert from "node:assert/strict";
 import { randomBytes } from "node:crypto";
@@ -8,7 +8,7 @@ import { type AddressInfo, connect as connectTcp, createServer } from "node:net"
 import { test, type TestContext } from "node:test";
 
 import * as wire from "../src/generated/nomad/v1/kv.js";
-import { Client, type ClientOptions, UnsupportedError } from "../src/index.js";
+import { Client, type ClientOptions } from "../src/index.js";
 import { type Handlers, mockNode, setEnv } from "./mock-node.js";
 
 const get: Handlers["get"] = (_call, respond) => respond(null, wire.GetResponse.create());
@@ -32,35 +32,18 @@ async function countingRelay(t: TestContext, port: number) {
   return { sent, address: `127.0.0.1:${(relay.address() as AddressInfo).port}` };
 }
 
-test("a field is sent only to a node that has announced its feature on the current connection", async (t) => {
-  let received = 0;
-  const incr: Handlers["incr"] = (_call, respond) => respond(null, wire.IncrResponse.create({ value: ++received }));
-  const node = await mockNode(t, { get, incr }, { features: ["incr_ttl", "skip_renewal"] });
-  const client = await connect(t, node.address);
-  await client.incr("n", 1, { ttlMs: 60 });
-  await client.get("k", { skipRenewal: true });
-  node.server.forceShutdown();
-  await mockNode(t, { get, incr }, { address: node.address });
-  await client.get("k");
-  await assert.rejects(client.incr("n", 1, { ttlMs: 60 }), UnsupportedError);
-  await assert.rejects(client.txn({ else: [{ op: "incr", key: "n", by: 1, ttlMs: 60 }] }), UnsupportedError);
-  await assert.rejects(client.get("k", { skipRenewal: true }), UnsupportedError);
-  assert.equal((await client.incr("n")).value, 2n);
-});
-
-test("only a large, compressible request to a node with gzip is compressed", async (t) => {
+test("only a large, compressible request is compressed", async (t) => {
   const large = Buffer.alloc(200_000, "text");
   const cases = [
-    { value: large, features: ["gzip"], compressed: true },
-    { value: large, features: [], compressed: false },
-    { value: large, features: ["gzip"], gzip: false, compressed: false },
-    { value: large.subarray(0, 20_000), features: ["gzip"], compressed: false },
-    { value: randomBytes(200_000), features: ["gzip"], compressed: false },
+    { value: large, compressed: true },
+    { value: large, gzip: false, compressed: false },
+    { value: large.subarray(0, 20_000), compressed: false },
+    { value: randomBytes(200_000), compressed: false },
   ];
-  for (const [index, { value, features, gzip, compressed }] of cases.entries()) {
+  for (const [index, { value, gzip, compressed }] of cases.entries()) {
     const put: Handlers["put"] = ({ request }, respond) =>
       respond(null, wire.PutResponse.create({ done: request.value.equals(value) }));
-    const { sent, address } = await countingRelay(t, (await mockNode(t, { put }, { features })).port);
+    const { sent, address } = await countingRelay(t, (await mockNode(t, { put })).port);
     const client = await connect(t, address, { gzip });
     assert.equal((await client.put("k", value)).done, true);
     assert.equal(sent.bytes < value.length, compressed, `case ${index} has sent ${sent.bytes} bytes`);

@@ -72,7 +72,7 @@ function handlers(increment: bigint): Handlers {
 
 test("the example exits with 0 only if its result is right", async (t) => {
   const run = async (increment: bigint) => {
-    const { address } = await mockNode(t, handlers(increment), { features: ["incr_ttl"] });
+    const { address } = await mockNode(t, handlers(increment));
     const path = await contextPath(t);
     await writeFile(path, `gateways = ["${address}"]\ntoken = "secret"`);
     const program = fileURLToPath(new URL("../examples/job-queue.js", import.meta.url));

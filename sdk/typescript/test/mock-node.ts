@@ -18,16 +18,15 @@ import { type Method, RPCS } from "../src/rpc.js";
 export type Handlers = Partial<Pick<KvServer & CollectionsServer & CoordinationServer & PubSubServer, Method>>;
 
 export interface NodeOptions {
-  features?: string[];
   address?: string;
   credentials?: grpc.ServerCredentials;
 }
 
 export async function mockNode(t: TestContext, handlers: Handlers, options: NodeOptions = {}) {
-  const { features = [], address = "127.0.0.1:0", credentials = grpc.ServerCredentials.createInsecure() } = options;
+  const { address = "127.0.0.1:0", credentials = grpc.ServerCredentials.createInsecure() } = options;
   const server = new grpc.Server();
   const gateways: KvServer["gateways"] = (_call, respond) =>
-    respond(null, GatewaysResponse.create({ seen: 1n, features }));
+    respond(null, GatewaysResponse.create({ seen: 1n }));
   server.addService(RPCS, { gateways, ...handlers });
   const port = await promisify(server.bindAsync.bind(server))(address, credentials);
   t.after(() => server.forceShutdown());

@@ -12,12 +12,12 @@ import * as wire from "../src/generated/nomad/v1/kv.js";
 import * as nomad from "../src/index.js";
 import { HINTS_MAX, Leaders } from "../src/leaders.js";
 import { ALONE_MAX, GROUP_MAX_CALLS, SHARED_CALL_MAX_BYTES } from "../src/multiplex.js";
-import { type Handlers, mockNode, refusal } from "./mock-node.js";
+import { type Handlers, mockNode } from "./mock-node.js";
 
 type Group = grpc.ServerWritableStream<wire.MultiplexRequest, wire.MultiplexResponse>;
 
 /** A node that never answers the key `stalled`, and whose groups the test answers. */
-async function sharing(t: TestContext, features = ["multiplex"], options: nomad.ClientOptions = {}) {
+async function sharing(t: TestContext, options: nomad.ClientOptions = {}) {
   const alone: wire.PutRequest[] = [];
   const groups: Group[] = [];
   const events = new EventEmitter();
@@ -29,7 +29,7 @@ async function sharing(t: TestContext, features = ["multiplex"], options: nomad.
     },
     multiplex: (group) => events.emit("group", groups.push(group)),
   };
-  const { address } = await mockNode(t, handlers, { features });
+  const { address } = await mockNode(t, handlers);
   const client = await nomad.Client.connect({ gateways: [address], token: "secret" }, options);
   t.after(() => client.close());
   /** Makes the next calls form a group. */
@@ -57,7 +57,7 @@ function answer(group: Group, ...results: wire.DeepPartial<wire.SingleResult>[])
 test("each shared call has its own result and hooks, and a stalled one holds back no other", async (t) => {
   const attempts: string[] = [];
   const hooks: nomad.Hooks = { onAttempt: ({ method, code }) => attempts.push(`${method} ${code ?? "ok"}`) };
-  const { client, alone, nextGroup } = await sharing(t, ["multiplex"], { hooks });
+  const { client, alone, nextGroup } = await sharing(t, { hooks });
   client.put("slow", "").catch(() => undefined);
   const calls = Promise.all([
     client.incr("n", 1),
@@ -186,22 +186,16 @@ test("a group has one token, and delivers hints", async (t) => {
   assert.equal(hints[0]?.node, "n2");
 });
 
-test("a node without Multiplex, and a client without multiplexing, use unary calls", async (t) => {
-  for (const [features, multiplexing] of [
-    [[], true],
-    [["multiplex"], false],
-    [["multiplex"], true],
-  ] as const) {
-    const { client, alone, groups, stall, nextGroup } = await sharing(t, [...features], { multiplexing });
+test("calls go alone if a proxy or an option rules out Multiplex", async (t) => {
+  for (const multiplexing of [true, false]) {
+    const { client, alone, groups, stall, nextGroup } = await sharing(t, { multiplexing });
     const putTwice = () => Promise.all([client.put("a", ""), client.put("b", "")]);
     const puts = putTwice();
-    if (features.length > 0 && multiplexing) {
-      (await nextGroup()).emit("error", refusal(grpc.status.UNIMPLEMENTED, "no_endpoint"));
-    }
+    if (multiplexing) (await nextGroup()).emit("error", { code: grpc.status.UNIMPLEMENTED });
     await puts;
     stall();
     await putTwice();
-    assert.deepEqual([alone.map(({ id }) => id?.retry), groups], [[false, false, false, false], []]);
+    assert.deepEqual([alone.map(({ id }) => id?.retry), groups], [[multiplexing, multiplexing, false, false], []]);
   }
 });
 

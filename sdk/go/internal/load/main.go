@@ -1,7 +1,7 @@
 // Command load sends requests from many concurrent clients to the HTTP ports of a cluster, and prints the number of
 // requests and their latency as JSON. benches/request_path.py runs it. It stops at the first request that fails.
 //
-// The benchmark also builds this file with the SDKs of earlier releases, so it must use only the API of release 0.3.0.
+// The benchmark also builds this file with the SDK of the last release, so it must use only the released API.
 package main
 
 import (

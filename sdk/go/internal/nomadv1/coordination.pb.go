@@ -344,7 +344,7 @@ type LockResponse struct {
 	// The holder's ID. Without `held`, it names the other holder that the call has last seen, or is empty.
 	Holder string `protobuf:"bytes,2,opt,name=holder,proto3" json:"holder,omitempty"`
 	// The fencing token, a timestamp. It is higher than the token of every earlier acquisition, and stays the same across
-	// renewals. It is 0 for a holder that does not use the queue, such as `nomad lock` of release 0.3.0.
+	// renewals. It is 0 for a holder that does not use the queue.
 	Token uint64 `protobuf:"varint,3,opt,name=token,proto3" json:"token,omitempty"`
 	// The value that the holder has published.
 	Value []byte `protobuf:"bytes,4,opt,name=value,proto3" json:"value,omitempty"`

@@ -17,11 +17,9 @@ from ._errors import (
     Error,
     InvalidRequestError,
     UnknownOutcomeError,
-    UnsupportedError,
     incomplete_batch,
 )
-from ._kv import send_incr, send_txn
-from ._methods import BATCH
+from ._methods import BATCH, INCR, TXN
 from ._operations import Data, Ttl, encode_delete, encode_incr, encode_put
 from ._proto import kv_pb2
 from ._retry import Deadline, Retrier
@@ -100,26 +98,21 @@ class BatchWriter:
 
     async def _send(self, group: list[kv_pb2.Operation], deadline: Deadline) -> None:
         increments = [operation for operation in group if operation.HasField("incr")]
-        refusal = None
         if self._prefers_transactions or increments:
             try:
-                await send_txn(self._retrier, kv_pb2.TxnRequest(then=group), deadline)
+                await self._retrier.write(TXN, kv_pb2.TxnRequest(then=group), deadline)
             except InvalidRequestError as error:
                 # The classes that a transaction cannot write have no common reason.
                 if error.code != "invalid" or error.schema:
                     raise
-                refusal = error
             else:
                 self._has_written = True
                 return
-        try:
-            await self._send_unordered([operation for operation in group if not operation.HasField("incr")], deadline)
-        except UnsupportedError as error:
-            raise refusal or error from None
+        await self._send_unordered([operation for operation in group if not operation.HasField("incr")], deadline)
         self._prefers_transactions = False
         for each in increments:
             request = kv_pb2.IncrRequest(key=each.key, by=each.incr.by, ttl_ms=each.incr.ttl_ms, allow_accepted=True)
-            response = await send_incr(self._retrier, request, self._retrier.deadline(self._timeout))
+            response = await self._retrier.write(INCR, request, self._retrier.deadline(self._timeout))
             self.accepted += bool(response.accepted_copies)
             self._has_written = True
 

@@ -42,7 +42,7 @@ class Client(Session[ThreadRuntime]):
         discovery: Whether to use all of the cluster's nodes, and not only the context's gateways.
         breaker_threshold: The number of consecutive transport failures that opens a gateway's circuit breaker.
         breaker_cooldown: The time between probes of a gateway whose breaker is open, while another gateway works.
-        gzip: Whether to compress writes of 64 KiB or more for the nodes that support it.
+        gzip: Whether to compress writes of 64 KiB or more.
         multiplexing: Whether concurrent single-key calls can share an RPC.
         hooks: Callbacks for metrics and tracing.
     """
@@ -211,7 +211,7 @@ class Client(Session[ThreadRuntime]):
         the first row, the iterator raises `UnavailableError`.
 
         After the last row, `on_warning` receives each `QueryWarning`. With `strict`, the iterator raises
-        `InvalidRequestError` instead. Release 0.3.0 has no warnings.
+        `InvalidRequestError` instead.
         """
         cursor = QueryCursor(
             self._retrier,

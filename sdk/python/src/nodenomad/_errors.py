@@ -97,7 +97,7 @@ class DuplicateValueError(InvalidRequestError):
 
 
 class UnsupportedError(Error):
-    """No reachable node has a release with this call, or with one of its options."""
+    """The node, or a proxy before it, does not know this call."""
 
     code = "no_endpoint"
 

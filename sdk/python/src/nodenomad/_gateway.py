@@ -62,8 +62,6 @@ class Gateway:
         self.breaker = breaker
         self.liveness = Liveness(runtime, self, lambda: other_than(self), lambda: withdraw(self))
         self.multiplexer = Multiplexer(runtime, self, leaders)
-        # What the node has announced in its last response to a probe.
-        self.features: frozenset[str] = frozenset()
         self.ready = False
         # Until when other gateways are preferred, because this one has reported that it reaches no quorum.
         self.avoided_until = float("-inf")

@@ -29,7 +29,7 @@ from ._results import (
     current_row,
     optional_row,
 )
-from ._retry import Deadline, Retrier
+from ._retry import Retrier
 
 Conditions = Mapping[str, Condition] | Mapping[bytes, Condition] | Mapping[Data, Condition]
 
@@ -40,8 +40,7 @@ async def get(
     request = kv_pb2.GetRequest(key=to_bytes(key), at=at or 0, skip_renewal=skip_renewal)
     if stale is not None:
         request.consistency = kv_pb2.CONSISTENCY_STALE if stale else kv_pb2.CONSISTENCY_LINEARIZABLE
-    feature = "skip_renewal" if skip_renewal else ""
-    return optional_row(await retrier.read(GET, request, retrier.deadline(timeout), feature=feature))
+    return optional_row(await retrier.read(GET, request, retrier.deadline(timeout)))
 
 
 async def get_many(
@@ -89,12 +88,8 @@ async def incr(
     retrier: Retrier, key: Data, by: int, ttl: Ttl | None, allow_accepted: bool, timeout: float | None
 ) -> IncrResult:
     request = kv_pb2.IncrRequest(key=to_bytes(key), by=by, ttl_ms=ttl_ms(ttl), allow_accepted=allow_accepted)
-    response = await send_incr(retrier, request, retrier.deadline(timeout))
+    response = await retrier.write(INCR, request, retrier.deadline(timeout))
     return IncrResult(response.value, response.ts, response.accepted_copies)
-
-
-async def send_incr(retrier: Retrier, request: kv_pb2.IncrRequest, deadline: Deadline) -> kv_pb2.IncrResponse:
-    return await retrier.write(INCR, request, deadline, feature="incr_ttl" if request.ttl_ms else "")
 
 
 async def expire(retrier: Retrier, key: Data, ttl: Ttl, timeout: float | None) -> ExpireResult:
@@ -131,11 +126,6 @@ async def txn(
         then=map(encode_operation, then),
         otherwise=map(encode_operation, otherwise),
     )
-    response = await send_txn(retrier, request, retrier.deadline(timeout))
+    response = await retrier.write(TXN, request, retrier.deadline(timeout))
     results = tuple(OperationResult(optional_row(r), r.existed, r.value) for r in response.results)
     return TxnResult(response.done, response.ts, None if response.results_missing else results)
-
-
-async def send_txn(retrier: Retrier, request: kv_pb2.TxnRequest, deadline: Deadline) -> kv_pb2.TxnResponse:
-    has_ttl = any(operation.incr.ttl_ms for operation in (*request.then, *request.otherwise))
-    return await retrier.write(TXN, request, deadline, feature="incr_ttl" if has_ttl else "")

@@ -30,8 +30,9 @@ HOLD_LIMIT = 0.002
 # Together, these keep a request below the node's limit of 1 MiB.
 GROUP_MAX_CALLS = 128
 SHARED_CALL_MAX_BYTES = 7 << 10
+# How long calls go alone after a proxy has refused the method.
+REFUSAL_PAUSE = 60.0
 
-_FEATURE = "multiplex"
 # The fields of `SingleCall` and `SingleResult`.
 _FIELDS: dict[object, str] = {GET: "get", PUT: "put", DELETE: "delete", INCR: "incr"}
 _STATUSES = {status.value[0]: status for status in grpc.StatusCode}
@@ -41,7 +42,6 @@ class _Gateway(Protocol):
     address: str
     channel: Channel
     metadata: Metadata
-    features: frozenset[str]
 
 
 @dataclass
@@ -76,6 +76,7 @@ class Multiplexer:
         # Counts the calls that hold back others. Each group replaces the counter when it leaves.
         self._in_flight = _Counter()
         self._filling: _Group | None = None
+        self._paused_until = float("-inf")
         # The calls that have no outcome, and whose callers have not given up.
         self._waiting: set[_Call] = set()
 
@@ -88,7 +89,7 @@ class Multiplexer:
     ) -> Response:
         """Makes a first attempt. A call that gives up never cancels its group, because other calls depend on it."""
         name = _FIELDS.get(method)
-        if not name or _FEATURE not in self._gateway.features or len(method.serialize(request)) > SHARED_CALL_MAX_BYTES:
+        if not name or time.monotonic() < self._paused_until or len(method.serialize(request)) > SHARED_CALL_MAX_BYTES:
             return await alone(timeout)
         with self._lock:
             counter = self._in_flight
@@ -167,9 +168,7 @@ class Multiplexer:
         except AttemptError as cause:
             error = cause
             if cause.status == grpc.StatusCode.UNIMPLEMENTED:
-                # The node was rolled back after its last probe, or a proxy does not know the method.
-                self._gateway.features -= {_FEATURE}
-                error = None if cause.report else cause
+                self._paused_until = time.monotonic() + REFUSAL_PAUSE
         finally:
             release()
         for call in calls:

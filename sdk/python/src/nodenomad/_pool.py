@@ -4,9 +4,6 @@ A gateway receives calls only while it is *ready*: it has answered a `Gateways` 
 timeout has occurred since. Probes run in the background, so a broken gateway delays no call while another is ready.
 Because a write is never used to test a connection, a write that finds no ready gateway has certainly changed nothing.
 
-A node ignores a request field that it does not know, so a call with a newer field needs a gateway that announces the
-field's *feature*. gRPC reconnects unnoticed, possibly to another release, so an announcement counts only briefly.
-
 Calls check the context file at most once per `RELOAD_INTERVAL`, and whenever a node refuses a request. A new context
 gets its own connections, the *candidates*. They replace the gateways in use once one of them has answered a probe, so a
 wrong token, CA or cluster cannot break a working client. The old gateways are then *retired*: they finish their calls,
@@ -19,13 +16,13 @@ import os
 import random
 import threading
 import time
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import grpc
 
 from ._breaker import Breaker
 from ._context import Context, ContextFile
-from ._errors import AttemptError, ClosedError, Error, UnavailableError, UnsupportedError
+from ._errors import AttemptError, ClosedError, Error, UnavailableError
 from ._gateway import Gateway
 from ._hooks import Attempt, Hooks, notify
 from ._leaders import Leaders
@@ -35,7 +32,6 @@ from ._runtime import Runtime, log
 
 RELOAD_INTERVAL = 1.0
 DRAIN_INTERVAL = 1.0
-FEATURES_MAX_AGE = 1.0
 _NO_QUORUM_PAUSE = 5.0
 _REFRESH_INTERVAL = 15.0
 _REJECTED_PROBE_INTERVAL = 0.5
@@ -82,16 +78,8 @@ class Pool:
         self._turn = random.randrange(1 << 16)
         self._cluster_id: str | None = None
 
-    async def acquire(
-        self,
-        deadline: float,
-        avoid: Gateway | None,
-        *,
-        prefer: Gateway | None = None,
-        feature: str = "",
-        outdated: Container[Gateway] = (),
-    ) -> Gateway:
-        """Waits for a ready gateway that has `feature` and is not `outdated`. `avoid` is the last choice."""
+    async def acquire(self, deadline: float, avoid: Gateway | None, *, prefer: Gateway | None = None) -> Gateway:
+        """Waits for a ready gateway. `avoid` is the last choice."""
         if os.getpid() != self._process:
             # Both processes would allocate the same write IDs, and the cluster would drop writes as duplicates.
             raise ClosedError("the client was created before a fork", hint="create a client in each process")
@@ -109,8 +97,6 @@ class Pool:
                 if not ready and (rejection := self._final_rejection(began)):
                     raise rejection
                 wake = self._start_probes(now, urgent=not ready)
-                if ready and (feature or outdated):
-                    ready = self._capable([g for g in ready if g not in outdated], feature, began)
                 if ready and self._candidates and (switch_by := self._expected_switch(began, deadline)) > now:
                     wake = min(wake, switch_by)
                 elif prefer is not None and prefer in ready and prefer.avoided_until <= now:
@@ -249,23 +235,6 @@ class Pool:
         causes = (str(g.probe_error or f"{g.address}: no response") for g in self._probed())
         return UnavailableError("no gateway is reachable", because=["; ".join(causes)], hint="nomad status")
 
-    def _capable(self, ready: list[Gateway], feature: str, began: float) -> list[Gateway]:
-        """Returns the gateways with the feature, or none if the caller must wait for a probe."""
-        unknown = [g for g in ready if feature and g.probed_at < began - FEATURES_MAX_AGE]
-        if capable := [g for g in ready if not feature or (feature in g.features and g not in unknown)]:
-            return capable
-        for gateway in unknown:
-            if not gateway.probing:
-                self._start_probe(gateway)
-        if any(gateway.probing and not gateway.probe_error for gateway in self._probed()):
-            return []
-        missing = f"the feature {feature}" if feature else "this call"
-        raise UnsupportedError(f"no reachable node supports {missing}", hint="upgrade the cluster")
-
-    def _start_probe(self, gateway: Gateway) -> None:
-        self._runtime.spawn("probe", functools.partial(self._probe, gateway))
-        gateway.probing = True
-
     def _start_probes(self, now: float, *, urgent: bool) -> float:
         """Starts the probes that are due, and returns when the next one is due."""
         wake = math.inf
@@ -279,7 +248,8 @@ class Pool:
             else:
                 due = gateway.breaker.next_probe(urgent=urgent)
             if due <= now:
-                self._start_probe(gateway)
+                self._runtime.spawn("probe", functools.partial(self._probe, gateway))
+                gateway.probing = True
             elif due < wake:
                 wake = due
         return wake
@@ -312,7 +282,6 @@ class Pool:
             if response.cluster_id != self._cluster_id:
                 raise AttemptError(source.address, grpc.StatusCode.UNAVAILABLE, "the node belongs to another cluster")
             self._observe(response.seen)
-            source.features = frozenset(response.features)
             if source.retired:
                 return
             if source.context is not self._context:

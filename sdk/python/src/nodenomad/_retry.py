@@ -71,20 +71,16 @@ class _Attempts:
         method: str,
         deadline: Deadline,
         *,
-        feature: str = "",
         prefer: Gateway | None = None,
         request: object = None,
     ) -> None:
         # Whether each attempt waits for its timeout, even at a silent gateway.
         self.patient = False
-        # Whether to compress the request for a gateway that accepts that.
+        # Whether to compress the request.
         self.gzip = False
-        self._feature = feature
         self._prefer = prefer or deadline.gateway
         self._key = routing_key(request)
         self._leaders = None if self._key is None else retrier.pool.leaders
-        # The gateways whose release lacks the method.
-        self._outdated: list[Gateway] = []
         self._count = 0
         self._began = time.monotonic()
         self._retrier = retrier
@@ -108,20 +104,17 @@ class _Attempts:
             elif self._count == 1:
                 # The hint may have caused the failure.
                 self._leaders.forget(self._key)
-        return self._retrier.pool.acquire(
-            self._deadline.at, self._gateway, prefer=prefer, feature=self._feature, outdated=self._outdated
-        )
+        return self._retrier.pool.acquire(self._deadline.at, self._gateway, prefer=prefer)
 
     def send(
         self, gateway: Gateway, method: Method[Request, Response], request: Request, metadata: Metadata
     ) -> Awaitable[Response]:
-        gzip = self.gzip and "gzip" in gateway.features
         on_trailers = self._leaders.learn_from if self._leaders else None
         if on_trailers:
             metadata += WANTS_HINTS
 
         def alone(limit: float) -> Awaitable[Response]:
-            return gateway.channel.call(method, request, limit, metadata, gzip, on_trailers)
+            return gateway.channel.call(method, request, limit, metadata, self.gzip, on_trailers)
 
         if self._count or not self._retrier.multiplexing:
             return self.make(gateway, lambda _, limit: alone(limit))
@@ -161,13 +154,6 @@ class _Attempts:
             self.patient = True
             error = AttemptError(gateway.address, grpc.StatusCode.DEADLINE_EXCEEDED, "no response to a liveness probe")
         self._retrier.pool.record(gateway, self._method, began, error)
-        if error.report and error.report.code == "no_endpoint":
-            self._outdated.append(gateway)
-            error.retryable = True
-        elif error.report and error.report.code == "unsupported_media_type" and self.gzip:
-            # The node was rolled back after its last probe.
-            self.gzip = False
-            error.retryable = True
         raise error
 
     async def back_off(self, error: AttemptError) -> bool:
@@ -211,17 +197,13 @@ class Retrier:
         await self.runtime.closed.wait(delay)
         return True
 
-    def read(
-        self, method: Method[Request, Response], request: Request, deadline: Deadline, *, feature: str = ""
-    ) -> Awaitable[Response]:
+    def read(self, method: Method[Request, Response], request: Request, deadline: Deadline) -> Awaitable[Response]:
         """Sends a request that is always safe to repeat."""
-        attempts = _Attempts(self, method.name, deadline, feature=feature, request=request)
+        attempts = _Attempts(self, method.name, deadline, request=request)
         return attempts.repeat(lambda gateway: attempts.send(gateway, method, request, gateway.metadata))
 
-    async def repeat(
-        self, method: str, send: Send[T], deadline: Deadline, *, feature: str = "", prefer: Gateway | None = None
-    ) -> T:
-        attempts = _Attempts(self, method, deadline, feature=feature, prefer=prefer)
+    async def repeat(self, method: str, send: Send[T], deadline: Deadline, *, prefer: Gateway | None = None) -> T:
+        attempts = _Attempts(self, method, deadline, prefer=prefer)
         return await attempts.repeat(lambda gateway: attempts.make(gateway, send))
 
     async def snapshot(self, deadline: Deadline) -> int:
@@ -240,14 +222,13 @@ class Retrier:
         deadline: Deadline,
         *,
         retry_conflicts: bool = True,
-        feature: str = "",
     ) -> Response:
         """Sends `request`, whose ID this method sets, until its outcome is known or the deadline has passed.
 
         If the response has a field `ts`, it must be 0 or the timestamp of the write.
         """
         gzip = self._check_size(request)
-        with _Attempts(self, method.name, deadline, feature=feature, request=request) as attempts:
+        with _Attempts(self, method.name, deadline, request=request) as attempts:
             attempts.gzip = gzip
             while True:
                 gateway = await attempts.select_gateway()

@@ -166,7 +166,7 @@ class LockResponse(google.protobuf.message.Message):
     """The holder's ID. Without `held`, it names the other holder that the call has last seen, or is empty."""
     token: builtins.int
     """The fencing token, a timestamp. It is higher than the token of every earlier acquisition, and stays the same across
-    renewals. It is 0 for a holder that does not use the queue, such as `nomad lock` of release 0.3.0.
+    renewals. It is 0 for a holder that does not use the queue.
     """
     value: builtins.bytes
     """The value that the holder has published."""

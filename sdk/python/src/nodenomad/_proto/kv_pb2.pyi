@@ -25,9 +25,9 @@ Every call takes every kind of key, and either works or fails with an error that
 
 A memory key can vanish at any time. Its timestamps can be compared only for equality.
 
-A node ignores a request field that it does not know. A field whose comment names a *feature* must therefore be sent
-only to a node that lists that feature in `GatewaysResponse.features`. An unknown method is harmless: it fails with
-the code `no_endpoint`, and changes nothing.
+A node ignores a request field that it does not know. A field that a later release adds must therefore be sent only to
+a node that lists its *feature* in `GatewaysResponse.features`. An unknown method is harmless: it fails with the code
+`no_endpoint`, and changes nothing.
 """
 
 import builtins
@@ -275,7 +275,7 @@ class GetRequest(google.protobuf.message.Message):
     """Reads the state at this timestamp. 0 means the latest state."""
     consistency: global___Consistency.ValueType
     skip_renewal: builtins.bool
-    """The read does not extend the life of a key whose class has `renew=yes`, such as a session. Feature `skip_renewal`."""
+    """The read does not extend the life of a key whose class has `renew=yes`, such as a session."""
     def __init__(
         self,
         *,
@@ -380,8 +380,7 @@ class PutRequest(google.protobuf.message.Message):
     """The time to live, in milliseconds. With 0, the key has the TTL of its class, or does not expire."""
     allow_accepted: builtins.bool
     """The client understands `accepted_copies`. Without this flag, an accepted write that has an `id` gets the error
-    `unknown_outcome` with the reason `accepted`. A node without the feature `allow_accepted` does the same, so the
-    flag is safe to send to every node.
+    `unknown_outcome` with the reason `accepted`.
     """
     @property
     def condition(self) -> global___Condition:
@@ -521,7 +520,7 @@ class IncrRequest(google.protobuf.message.Message):
     """As in `PutRequest`."""
     ttl_ms: builtins.int
     """The time to live of a counter that this call creates, in milliseconds. An existing counter keeps its expiry time.
-    With 0, a new counter has the TTL of its class, or does not expire. Feature `incr_ttl`.
+    With 0, a new counter has the TTL of its class, or does not expire.
     """
     @property
     def id(self) -> global___WriteId: ...
@@ -701,9 +700,9 @@ class MultiplexRequest(google.protobuf.message.Message):
     order, each exactly as if it had arrived alone: with its own `WriteId`, permission check, rate limit, result and
     error. A write can therefore be retried alone or in any other `Multiplex` call, at any node.
 
-    If the stream ends with a node's error, such as `no_endpoint` from a node without the feature, the node has executed
-    none of the calls. That error is then the error of this attempt of each call, and is never `conclusive`. If the
-    stream breaks or is cancelled, the results that have arrived are valid, and each other write is in doubt.
+    If the stream ends with a node's error, the node has executed none of the calls. That error is then the error of this
+    attempt of each call, and is never `conclusive`. If the stream breaks or is cancelled, the results that have arrived
+    are valid, and each other write is in doubt.
     """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
@@ -1130,7 +1129,7 @@ class IncrOperation(google.protobuf.message.Message):
     TTL_MS_FIELD_NUMBER: builtins.int
     by: builtins.int
     ttl_ms: builtins.int
-    """As in `IncrRequest`. Feature `incr_ttl`."""
+    """As in `IncrRequest`."""
     def __init__(
         self,
         *,
@@ -1343,7 +1342,7 @@ class QueryRequest(google.protobuf.message.Message):
     by default, the result can take at most 16 MiB of memory, and the responses have no counters.
     """
     strict: builtins.bool
-    """If the query has a warning, the stream ends with the error `invalid` after its rows. Release 0.3.0 ignores this."""
+    """If the query has a warning, the stream ends with the error `invalid` after its rows."""
     def __init__(
         self,
         *,
@@ -1675,13 +1674,14 @@ class GatewaysResponse(google.protobuf.message.Message):
     def gateways(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Gateway]: ...
     @property
     def features(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
-        """What the responding node supports. Nodes differ during an upgrade, so ask each node, and ask again after its
-        connection was lost. Release 0.3.0 lists nothing. Ignore names that you do not know.
+        """What the responding node supports. Every node of release 0.5.0 or later has all features in the table, so a client
+        need not check them. Ignore names that you do not know.
 
         | feature | meaning |
         |---|---|
         | `gzip` | requests and responses can have `grpc-encoding: gzip` |
-        | `allow_accepted`, `incr_ttl`, `skip_renewal` | the node obeys the fields whose comments name the feature |
+        | `allow_accepted`, `skip_renewal` | the node obeys the fields of that name |
+        | `incr_ttl` | the node obeys the `ttl_ms` of an increment |
         | `batch`, `count`, `delete_prefix`, `expire`, `get_many`, `multiplex` | the node has that method |
         """
 

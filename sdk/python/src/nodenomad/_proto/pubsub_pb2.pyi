@@ -8,9 +8,6 @@ and protocol reaches the current subscribers on all nodes. Messages are not stor
 
 A channel needs the permission for the key of the same name: `write` to publish, and `read` to subscribe. A pattern
 needs `read` for all keys that start with its literal prefix, which is the part before its first wildcard.
-
-A node of release 0.3.0 fails both calls with UNIMPLEMENTED and the code `no_endpoint`. Nothing was published then,
-and a node that is already upgraded serves the call.
 """
 
 import builtins

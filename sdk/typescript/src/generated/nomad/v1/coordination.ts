@@ -93,7 +93,7 @@ export interface LockResponse {
   holder: string;
   /**
    * The fencing token, a timestamp. It is higher than the token of every earlier acquisition, and stays the same across
-   * renewals. It is 0 for a holder that does not use the queue, such as `nomad lock` of release 0.3.0.
+   * renewals. It is 0 for a holder that does not use the queue.
    */
   token: bigint;
   /** The value that the holder has published. */

@@ -35,9 +35,9 @@ export const protobufFileName = "nomad/v1/kv.proto";
  *
  * A memory key can vanish at any time. Its timestamps can be compared only for equality.
  *
- * A node ignores a request field that it does not know. A field whose comment names a *feature* must therefore be sent
- * only to a node that lists that feature in `GatewaysResponse.features`. An unknown method is harmless: it fails with
- * the code `no_endpoint`, and changes nothing.
+ * A node ignores a request field that it does not know. A field that a later release adds must therefore be sent only to
+ * a node that lists its *feature* in `GatewaysResponse.features`. An unknown method is harmless: it fails with the code
+ * `no_endpoint`, and changes nothing.
  */
 
 /** How recent the data of a read must be. */
@@ -154,7 +154,7 @@ export interface GetRequest {
   /** Reads the state at this timestamp. 0 means the latest state. */
   at: bigint;
   consistency: Consistency;
-  /** The read does not extend the life of a key whose class has `renew=yes`, such as a session. Feature `skip_renewal`. */
+  /** The read does not extend the life of a key whose class has `renew=yes`, such as a session. */
   skipRenewal: boolean;
 }
 
@@ -203,8 +203,7 @@ export interface PutRequest {
     | undefined;
   /**
    * The client understands `accepted_copies`. Without this flag, an accepted write that has an `id` gets the error
-   * `unknown_outcome` with the reason `accepted`. A node without the feature `allow_accepted` does the same, so the
-   * flag is safe to send to every node.
+   * `unknown_outcome` with the reason `accepted`.
    */
   allowAccepted: boolean;
 }
@@ -263,7 +262,7 @@ export interface IncrRequest {
   allowAccepted: boolean;
   /**
    * The time to live of a counter that this call creates, in milliseconds. An existing counter keeps its expiry time.
-   * With 0, a new counter has the TTL of its class, or does not expire. Feature `incr_ttl`.
+   * With 0, a new counter has the TTL of its class, or does not expire.
    */
   ttlMs: bigint;
 }
@@ -346,9 +345,9 @@ export interface BatchResult {
  * order, each exactly as if it had arrived alone: with its own `WriteId`, permission check, rate limit, result and
  * error. A write can therefore be retried alone or in any other `Multiplex` call, at any node.
  *
- * If the stream ends with a node's error, such as `no_endpoint` from a node without the feature, the node has executed
- * none of the calls. That error is then the error of this attempt of each call, and is never `conclusive`. If the
- * stream breaks or is cancelled, the results that have arrived are valid, and each other write is in doubt.
+ * If the stream ends with a node's error, the node has executed none of the calls. That error is then the error of this
+ * attempt of each call, and is never `conclusive`. If the stream breaks or is cancelled, the results that have arrived
+ * are valid, and each other write is in doubt.
  */
 export interface MultiplexRequest {
   /** 1 to 256 calls, in a request of at most 1 MiB. */
@@ -511,7 +510,7 @@ export interface DeleteOperation {
 
 export interface IncrOperation {
   by: bigint;
-  /** As in `IncrRequest`. Feature `incr_ttl`. */
+  /** As in `IncrRequest`. */
   ttlMs: bigint;
 }
 
@@ -603,7 +602,7 @@ export interface QueryRequest {
    * by default, the result can take at most 16 MiB of memory, and the responses have no counters.
    */
   graph: string;
-  /** If the query has a warning, the stream ends with the error `invalid` after its rows. Release 0.3.0 ignores this. */
+  /** If the query has a warning, the stream ends with the error `invalid` after its rows. */
   strict: boolean;
 }
 
@@ -733,13 +732,14 @@ export interface GatewaysResponse {
   /** The highest timestamp that the node has seen. See `WriteId.first_seen`. */
   seen: bigint;
   /**
-   * What the responding node supports. Nodes differ during an upgrade, so ask each node, and ask again after its
-   * connection was lost. Release 0.3.0 lists nothing. Ignore names that you do not know.
+   * What the responding node supports. Every node of release 0.5.0 or later has all features in the table, so a client
+   * need not check them. Ignore names that you do not know.
    *
    * | feature | meaning |
    * |---|---|
    * | `gzip` | requests and responses can have `grpc-encoding: gzip` |
-   * | `allow_accepted`, `incr_ttl`, `skip_renewal` | the node obeys the fields whose comments name the feature |
+   * | `allow_accepted`, `skip_renewal` | the node obeys the fields of that name |
+   * | `incr_ttl` | the node obeys the `ttl_ms` of an increment |
    * | `batch`, `count`, `delete_prefix`, `expire`, `get_many`, `multiplex` | the node has that method |
    */
   features: string[];
@@ -5486,7 +5486,7 @@ export const KvService = {
     responseSerialize: (value: GetResponse): Buffer => Buffer.from(GetResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): GetResponse => GetResponse.decode(value),
   },
-  /** Reads several keys. Feature `get_many`. */
+  /** Reads several keys. */
   getMany: {
     path: "/nomad.v1.Kv/GetMany" as const,
     requestStream: false as const,
@@ -5526,7 +5526,7 @@ export const KvService = {
     responseSerialize: (value: IncrResponse): Buffer => Buffer.from(IncrResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): IncrResponse => IncrResponse.decode(value),
   },
-  /** Changes or removes the time to live of one key, and keeps its value. Feature `expire`. */
+  /** Changes or removes the time to live of one key, and keeps its value. */
   expire: {
     path: "/nomad.v1.Kv/Expire" as const,
     requestStream: false as const,
@@ -5536,7 +5536,7 @@ export const KvService = {
     responseSerialize: (value: ExpireResponse): Buffer => Buffer.from(ExpireResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): ExpireResponse => ExpireResponse.decode(value),
   },
-  /** Writes and deletes many keys of any kind, not atomically. Feature `batch`. */
+  /** Writes and deletes many keys of any kind, not atomically. */
   batch: {
     path: "/nomad.v1.Kv/Batch" as const,
     requestStream: false as const,
@@ -5546,7 +5546,7 @@ export const KvService = {
     responseSerialize: (value: BatchResponse): Buffer => Buffer.from(BatchResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): BatchResponse => BatchResponse.decode(value),
   },
-  /** Carries many independent single-key calls, and streams their results as they end. Feature `multiplex`. */
+  /** Carries many independent single-key calls, and streams their results as they end. */
   multiplex: {
     path: "/nomad.v1.Kv/Multiplex" as const,
     requestStream: false as const,
@@ -5556,7 +5556,7 @@ export const KvService = {
     responseSerialize: (value: MultiplexResponse): Buffer => Buffer.from(MultiplexResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): MultiplexResponse => MultiplexResponse.decode(value),
   },
-  /** Counts the keys of a range. Feature `count`. */
+  /** Counts the keys of a range. */
   count: {
     path: "/nomad.v1.Kv/Count" as const,
     requestStream: false as const,
@@ -5566,7 +5566,7 @@ export const KvService = {
     responseSerialize: (value: CountResponse): Buffer => Buffer.from(CountResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): CountResponse => CountResponse.decode(value),
   },
-  /** Deletes all keys with a prefix, not atomically. Feature `delete_prefix`. */
+  /** Deletes all keys with a prefix, not atomically. */
   deletePrefix: {
     path: "/nomad.v1.Kv/DeletePrefix" as const,
     requestStream: false as const,
@@ -5652,7 +5652,7 @@ export const KvService = {
 export interface KvServer extends UntypedServiceImplementation {
   /** Reads one key. */
   get: handleUnaryCall<GetRequest, GetResponse>;
-  /** Reads several keys. Feature `get_many`. */
+  /** Reads several keys. */
   getMany: handleUnaryCall<GetManyRequest, GetManyResponse>;
   /** Writes one key. */
   put: handleUnaryCall<PutRequest, PutResponse>;
@@ -5660,15 +5660,15 @@ export interface KvServer extends UntypedServiceImplementation {
   delete: handleUnaryCall<DeleteRequest, DeleteResponse>;
   /** Adds to the decimal integer that a key holds. A missing key counts as 0. */
   incr: handleUnaryCall<IncrRequest, IncrResponse>;
-  /** Changes or removes the time to live of one key, and keeps its value. Feature `expire`. */
+  /** Changes or removes the time to live of one key, and keeps its value. */
   expire: handleUnaryCall<ExpireRequest, ExpireResponse>;
-  /** Writes and deletes many keys of any kind, not atomically. Feature `batch`. */
+  /** Writes and deletes many keys of any kind, not atomically. */
   batch: handleUnaryCall<BatchRequest, BatchResponse>;
-  /** Carries many independent single-key calls, and streams their results as they end. Feature `multiplex`. */
+  /** Carries many independent single-key calls, and streams their results as they end. */
   multiplex: handleServerStreamingCall<MultiplexRequest, MultiplexResponse>;
-  /** Counts the keys of a range. Feature `count`. */
+  /** Counts the keys of a range. */
   count: handleUnaryCall<CountRequest, CountResponse>;
-  /** Deletes all keys with a prefix, not atomically. Feature `delete_prefix`. */
+  /** Deletes all keys with a prefix, not atomically. */
   deletePrefix: handleUnaryCall<DeletePrefixRequest, DeletePrefixResponse>;
   /** Commits a transaction over any keys. */
   txn: handleUnaryCall<TxnRequest, TxnResponse>;

@@ -17,9 +17,6 @@ export const protobufFileName = "nomad/v1/pubsub.proto";
  *
  * A channel needs the permission for the key of the same name: `write` to publish, and `read` to subscribe. A pattern
  * needs `read` for all keys that start with its literal prefix, which is the part before its first wildcard.
- *
- * A node of release 0.3.0 fails both calls with UNIMPLEMENTED and the code `no_endpoint`. Nothing was published then,
- * and a node that is already upgraded serves the call.
  */
 
 /** The request of `PubSub.Publish`. */

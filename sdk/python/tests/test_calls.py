@@ -1,8 +1,7 @@
-"""The calls and kinds of key that release 0.3.0 lacks, and what happens at a node of that release."""
+"""Everyday calls, compression, batches on every kind of key, collections and subscriptions."""
 
 import pickle
 import random
-from collections.abc import Callable
 from typing import Any
 
 import grpc
@@ -10,12 +9,11 @@ import pytest
 from conftest import BROKEN, Node, hang, reported
 
 import nodenomad as nn
-from nodenomad import _pool, _threads
+from nodenomad import _threads
 from nodenomad._proto import collections_pb2, error_pb2, kv_pb2, pubsub_pb2
 from nodenomad.aio import _runtime
 
 pytestmark = pytest.mark.usefixtures("both_clients")
-NO_ENDPOINT = reported(grpc.StatusCode.UNIMPLEMENTED, "no_endpoint")
 MEMORY_TIER = reported(grpc.StatusCode.INVALID_ARGUMENT, "invalid", reason="memory_tier")
 COMMITTED = kv_pb2.BatchResult(state=kv_pb2.BATCH_STATE_COMMITTED)
 ACCEPTED = kv_pb2.BatchResult(state=kv_pb2.BATCH_STATE_ACCEPTED)
@@ -68,41 +66,14 @@ def test_an_accepted_write_returns_at_once(node: Node, client: nn.Client) -> Non
     assert [request.allow_accepted for request in node.requests] == [True, False]
 
 
-def test_a_field_is_not_sent_to_a_node_that_was_rolled_back(
-    node: Node, client: nn.Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(_pool, "FEATURES_MAX_AGE", 0)
-    node.will(kv_pb2.IncrResponse(value=1))
-    node.announce("incr_ttl", "skip_renewal")
-    client.incr("k", ttl=1)
-    node.announce()
-    with pytest.raises(nn.UnsupportedError, match="incr_ttl"):
-        client.incr("k", ttl=1)
-    with pytest.raises(nn.UnsupportedError, match="incr_ttl"):
-        client.txn(otherwise=[nn.Incr("k", ttl=1)])
-    with pytest.raises(nn.UnsupportedError, match="skip_renewal"):
-        client.get("k", skip_renewal=True)
-    assert [request.ttl_ms for request in node.requests] == [1000]
+def test_an_unknown_method_fails_at_once(node: Node, client: nn.Client) -> None:
+    node.will(reported(grpc.StatusCode.UNIMPLEMENTED, "no_endpoint"))
+    with pytest.raises(nn.UnsupportedError):
+        client.count()
+    assert len(node.requests) == 1
 
 
-def test_a_mixed_cluster_serves_new_calls_at_its_upgraded_node(new_node: Callable[[], Node]) -> None:
-    old = new_node()
-    old.will(NO_ENDPOINT)
-    new = new_node()
-    new.announce("incr_ttl")
-    new.will(kv_pb2.IncrResponse(value=1))
-    with nn.Client(nn.Context([old.address, new.address]), timeout=30) as client:
-        for _ in range(4):
-            client.incr("k", ttl=1)
-        assert not old.requests
-        new.will(pubsub_pb2.PublishResponse(receivers=1))
-        assert [client.publish("a", "m") for _ in range(4)] == 4 * [1]
-        new.will(NO_ENDPOINT)
-        with pytest.raises(nn.UnsupportedError):
-            client.count()
-
-
-def test_gzip_needs_a_large_compressible_write_and_the_feature(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gzip_needs_a_large_compressible_write(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     compressed = []
 
     def spy(call: Any) -> Any:
@@ -117,16 +88,14 @@ def test_gzip_needs_a_large_compressible_write_and_the_feature(node: Node, monke
     monkeypatch.setattr(_runtime._Channel, "call", spy(_runtime._Channel.call))
     large = bytes(100_000)
     node.will(kv_pb2.PutResponse(done=True))
-    with nn.Client(nn.Context([node.address]), timeout=30) as client:
+    with nn.Client(nn.Context([node.address]), timeout=30, gzip=False) as client:
         client.put("k", large)
-    node.announce("gzip")
     with nn.Client(nn.Context([node.address]), timeout=30) as client:
         client.put("k", "small")
         client.put("k", random.Random(1).randbytes(100_000))
-        node.will(reported(grpc.StatusCode.UNIMPLEMENTED, "unsupported_media_type"), kv_pb2.PutResponse(done=True))
         client.put("k", large)
-    assert compressed == [False, False, False, True, False]
-    assert node.requests[-2].value == large
+    assert compressed == [False, False, False, True]
+    assert node.requests[-1].value == large
 
 
 @pytest.mark.parametrize(
@@ -170,14 +139,13 @@ def test_a_batch_writes_what_a_transaction_cannot(node: Node, client: nn.Client)
         ([NOT_WRITTEN, NOT_WRITTEN], nn.PermissionDeniedError, "nothing_changed"),
         ([COMMITTED, NOT_WRITTEN], nn.IncompleteBatchError, "unknown"),
         ([kv_pb2.BatchResult(), NOT_WRITTEN], nn.UnknownOutcomeError, "unknown"),
-        (None, nn.InvalidRequestError, "nothing_changed"),
     ],
 )
 def test_the_outcome_of_a_stopped_batch(
     node: Node, client: nn.Client, results: Any, kind: type[nn.Error], outcome: str
 ) -> None:
     stopped = kv_pb2.BatchResponse(results=results, error=error_pb2.Error(code="forbidden"))
-    node.will(MEMORY_TIER, stopped if results else NO_ENDPOINT)
+    node.will(MEMORY_TIER, stopped)
     batch = client.batch()
     batch.put("a", "v")
     batch.put("b", "v")

@@ -72,7 +72,6 @@ pub mod demo;
 pub mod console;
 pub mod bench;
 pub mod cli;
-#[doc(hidden)]
 pub mod decoders;
 pub mod entry;
 

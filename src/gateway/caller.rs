@@ -226,7 +226,6 @@ impl Caller {
     }
 
     /// Like [`Caller::publish`], but the message has its place in the channel's order as soon as this returns.
-    #[doc(hidden)]
     pub fn enqueue_message(
         &self,
         channel: Bytes,

@@ -11,7 +11,6 @@ use nodenomad_node::pubsub::{PubSub, Subscriber};
 const RESERVED_PREFIX: &[u8] = b"_/\0";
 const SHARD_PREFIX: &[u8] = b"_/\0shard/";
 /// No caller is allowed to use this channel.
-#[doc(hidden)]
 pub const RELAY_CHANNEL: Bytes = Bytes::from_static(b"_/\0relay");
 
 /// The channel that carries the shard channel `name`. It needs the same permissions as the channel `name`.

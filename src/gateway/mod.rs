@@ -66,7 +66,6 @@ mod host;
 pub use caller::{Caller, Denied, OPERATION_TIMEOUT};
 pub use host::{FRAME_TIMEOUT, Host, MetadataChanges, TlsRefusal};
 pub use message_stream::{ChannelNames, MessageStream, PubSubError};
-#[doc(hidden)]
 pub use shared_writes::SharedWrites;
 pub use subscription::{SubscribeError, Subscription};
 

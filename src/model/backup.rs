@@ -59,7 +59,6 @@ pub struct Holds {
 }
 
 /// The history that a data job or a history cut needs.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq)]
 pub struct UndoHold {
     /// The oldest timestamp that must remain readable.
@@ -71,13 +70,15 @@ pub struct UndoHold {
 }
 
 /// What a shard's leader knows about its history.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub struct ShardHistory<'a> {
+    /// The shard's keys.
     pub range: &'a KeyRange,
     /// The shard's current watermark.
     pub watermark: Timestamp,
+    /// The size of the current versions.
     pub live_bytes: u64,
+    /// The size of the earlier versions.
     pub history_bytes: u64,
 }
 
@@ -119,13 +120,11 @@ impl Holds {
     }
 
     /// Replaces the holds of data jobs.
-    #[doc(hidden)]
     pub fn set_undo_holds(&mut self, holds: Vec<UndoHold>) {
         self.undo = Arc::new(holds);
     }
 
     /// Returns the holds of data jobs that cover a shard with this range.
-    #[doc(hidden)]
     pub fn undo_holds<'a>(&'a self, shard: &'a KeyRange, now_ms: u64) -> impl Iterator<Item = &'a UndoHold> {
         let overlaps = |range: &KeyRange| range.contains(&shard.start) || shard.contains(&range.start);
         let is_held = move |hold: &&UndoHold| shard.start.is_system() || hold.ranges.iter().any(overlaps);
@@ -138,7 +137,6 @@ impl Holds {
     }
 
     /// Returns the highest watermark that the holds of data jobs allow a shard.
-    #[doc(hidden)]
     pub fn undo_limit(&self, shard: ShardHistory<'_>, now_ms: u64) -> Timestamp {
         // Discarded history is counted until it is compacted, so these holds must end well before those of backups.
         let limit = held_limit(shard.live_bytes);

@@ -61,7 +61,6 @@ pub use merging::{MergeIngest, from_row, to_row};
 use operations::evaluate_operations;
 pub use operations::{check_operations, condition_holds, keys_read_by, reads_of};
 pub use steps::{TxnStatus, access_kind, committed_at, part_of};
-#[doc(hidden)]
 pub use {operations::EvaluationFailure, tiers::evaluate_unlogged};
 
 /// The newest evaluation rules that this program implements, identified by the highest cluster version that
@@ -138,14 +137,12 @@ pub trait Rows {
     fn newest(&self, key: &Key) -> Result<Option<Version>, Self::Error>;
 
     /// Like [`Rows::newest`], for a caller that ignores the bytes of the value. A store may leave them out.
-    #[doc(hidden)]
     fn newest_without_value(&self, key: &Key) -> Result<Option<Version>, Self::Error> {
         self.newest(key)
     }
 
     /// A shortcut for existence checks, which a store can serve from a cache. It may return true only if the newest
     /// version of `key` has a value and does not expire. False is always correct.
-    #[doc(hidden)]
     fn exists_permanently(&self, key: &Key) -> Result<bool, Self::Error> {
         let _ = key;
         Ok(false)

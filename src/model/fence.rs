@@ -265,7 +265,6 @@ impl Fences {
     }
 
     /// Returns the state after a change that is stored in another record, and whose author raises the shards' numbers.
-    #[doc(hidden)]
     pub fn advanced(&self) -> Fences {
         Fences { number: self.number + 1, ..self.clone() }
     }

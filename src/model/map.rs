@@ -462,7 +462,6 @@ impl ShardMap {
     }
 
     /// Returns the value of a setting if a user has set it, even to its default. An invalid row counts as missing.
-    #[doc(hidden)]
     pub fn explicit_setting(&self, name: &str) -> Option<u64> {
         super::config::setting(name).ok()?.parse(self.config.get(name)?).ok()
     }

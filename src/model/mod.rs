@@ -73,11 +73,9 @@ pub mod label;
 pub mod map;
 pub mod token;
 pub mod access;
-#[doc(hidden)]
 pub mod bulk;
 pub mod work_owner;
 pub mod backup;
-#[doc(hidden)]
 pub mod data_job;
 pub mod backup_runs;
 pub mod setting_history;

@@ -208,7 +208,6 @@ pub fn read(text: &[u8], environment: &Environment) -> Result<Vec<Step>, ScriptE
 }
 
 /// A word of a command that is not part of the script language.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Argument {
@@ -221,7 +220,6 @@ pub struct Argument {
 }
 
 /// Splits text into commands and words as [`read`] does, without parsing them. No command is empty.
-#[doc(hidden)]
 pub fn split(text: &[u8], environment: &Environment) -> Result<Vec<Vec<Argument>>, ScriptError> {
     let tokens = tokenize(text, Some(environment))?.tokens;
     let argument = |token: &Token| match token {

@@ -114,28 +114,22 @@ pub const OPERATION_HISTORY_SINCE: ClusterVersion = ClusterVersion(3);
 pub const CONSUMER_GROUPS_SINCE: ClusterVersion = ClusterVersion(3);
 
 /// From this version on, the meta leader responds to an admin change only once the members obey it.
-#[doc(hidden)]
 pub const ACKNOWLEDGED_CHANGES_SINCE: ClusterVersion = ClusterVersion(4);
 
 /// From this version on, each representation of a value in REST has its own ETag. A node of an older release would refuse
 /// such a tag in a condition.
-#[doc(hidden)]
 pub const REPRESENTATION_TAGS_SINCE: ClusterVersion = ClusterVersion(4);
 
 /// From this version on, a new user gets a record that distinguishes it from earlier users of the same name.
-#[doc(hidden)]
 pub const USER_INCARNATIONS_SINCE: ClusterVersion = ClusterVersion(4);
 
 /// From this version on, all nodes let a put decline the default TTL of its class.
-#[doc(hidden)]
 pub const PERMANENT_PUTS_SINCE: ClusterVersion = ClusterVersion(4);
 
 /// From this version on, the record of an `Idempotency-Key` can hold the refusal of a schema.
-#[doc(hidden)]
 pub const RECORDED_REFUSALS_SINCE: ClusterVersion = ClusterVersion(4);
 
 /// From this version on, the meta leader proposes the target of a migration.
-#[doc(hidden)]
 pub const PROPOSED_TARGETS_SINCE: ClusterVersion = ClusterVersion(4);
 
 /// From this version on, replicas store their rows in sorted runs, and snapshots can consist of several files.
@@ -144,76 +138,58 @@ pub const SORTED_RUNS_SINCE: ClusterVersion = ClusterVersion(4);
 
 /// From this version on, the cluster runs bulk changes as jobs ([`super::data_job`]), and has the settings of
 /// [`super::config::added`].
-#[doc(hidden)]
 pub const DATA_JOBS_SINCE: ClusterVersion = ClusterVersion(4);
 
 /// From this version on, the commit of a read set without operations validates it.
-#[doc(hidden)]
 pub const STRICT_READS_SINCE: ClusterVersion = ClusterVersion(4);
 
 /// From this version on, members relay calls around a broken link.
-#[doc(hidden)]
 pub const RELAY_SINCE: ClusterVersion = ClusterVersion(4);
 
 /// From this version on, voters hold early elections, and clients can wait for the successor of a failed leader.
-#[doc(hidden)]
 pub const FAILOVER_SINCE: ClusterVersion = ClusterVersion(4);
 
 /// From this version on, the meta leader scrubs shards, and decides when a damaged voter is set aside.
-#[doc(hidden)]
 pub const SCRUB_SINCE: ClusterVersion = ClusterVersion(4);
 
 /// From this version on, a user shard without a quorum can be recovered in place.
-#[doc(hidden)]
 pub const SHARD_RECOVERY_SINCE: ClusterVersion = ClusterVersion(4);
 
 /// From this version on, leadership leaves a node with worse links or a slow disk ([`super::fitness`]). The balancer of an
 /// older release would move it back.
-#[doc(hidden)]
 pub const DEGRADED_LEADERS_SINCE: ClusterVersion = ClusterVersion(4);
 
 /// From this version on, native clients can publish and subscribe.
-#[doc(hidden)]
 pub const NATIVE_PUBSUB_SINCE: ClusterVersion = ClusterVersion(4);
 
 /// From this version on, published messages can share a broadcast. An older member would deliver only the first.
-#[doc(hidden)]
 pub const MESSAGE_BATCHES_SINCE: ClusterVersion = ClusterVersion(4);
 
 /// From this version on, a Redis gateway can wait for the side effects of the other gateways.
-#[doc(hidden)]
 pub const BARRIERS_SINCE: ClusterVersion = ClusterVersion(4);
 
 /// From this version on, the results of a forwarded Redis transaction include its keyspace events.
-#[doc(hidden)]
 pub const FORWARDED_EVENTS_SINCE: ClusterVersion = ClusterVersion(4);
 
 /// From this version on, the fields of a hash can have expiry times.
-#[doc(hidden)]
 pub const FIELD_EXPIRY_SINCE: ClusterVersion = ClusterVersion(4);
 
 /// From this version on, the shards evaluate the functions for times, and report what queries need for their warnings.
-#[doc(hidden)]
 pub const QUERY_BUILTINS_SINCE: ClusterVersion = ClusterVersion(4);
 
 /// From this version on, a schema can use the keywords that release 0.3.0 refuses, such as `anyOf` and `$ref`.
-#[doc(hidden)]
 pub const SCHEMA_KEYWORDS_SINCE: ClusterVersion = ClusterVersion(4);
 
 /// From this version on, the concurrent gets of a client can share a request, in which the leader skips locked keys.
-#[doc(hidden)]
 pub const SHARED_GETS_SINCE: ClusterVersion = ClusterVersion(4);
 
 /// From this version on, the gets of all shards that a node leads can share a request.
-#[doc(hidden)]
 pub const GETS_ACROSS_SHARDS_SINCE: ClusterVersion = ClusterVersion(5);
 
 /// From this version on, members endorse the keys of newer members.
-#[doc(hidden)]
 pub const ENDORSEMENTS_SINCE: ClusterVersion = ClusterVersion(5);
 
 /// From this version on, a client's concurrent writes to the disk tier can share a request.
-#[doc(hidden)]
 pub const SHARED_WRITES_SINCE: ClusterVersion = ClusterVersion(4);
 
 /// From this version on, the indexes of new runs outline large rows, so that work on keys reads no large values.
@@ -221,39 +197,30 @@ pub const SHARED_WRITES_SINCE: ClusterVersion = ClusterVersion(4);
 pub const ROW_OUTLINES_SINCE: ClusterVersion = ClusterVersion(5);
 
 /// From this version on, an entry without writes can advance the watermark beyond the shard's last write.
-#[doc(hidden)]
 pub const IDLE_WATERMARK_SINCE: ClusterVersion = ClusterVersion(5);
 
 /// From this version on, shards can outgrow the default of `split_bytes`.
-#[doc(hidden)]
 pub const LARGE_SHARDS_SINCE: ClusterVersion = ClusterVersion(5);
 
 /// From this version on, shards on the same nodes merge by linking their files.
-#[doc(hidden)]
 pub const LINKED_MERGES_SINCE: ClusterVersion = ClusterVersion(5);
 
 /// From this version on, the job of an undo or a restore accepts a key selection and a conflict policy.
-#[doc(hidden)]
 pub const RESTORE_CHOICE_SINCE: ClusterVersion = ClusterVersion(5);
 
 /// From this version on, a transaction in one shard can write several versions of a key.
-#[doc(hidden)]
 pub const LAYERS_SINCE: ClusterVersion = ClusterVersion(5);
 
 /// The cluster metadata records where history was cut.
-#[doc(hidden)]
 pub const HISTORY_CUTS_SINCE: ClusterVersion = ClusterVersion(5);
 
 /// From this version on, backups and their log have the progress of schema migrations.
-#[doc(hidden)]
 pub const MIGRATIONS_IN_BACKUPS_SINCE: ClusterVersion = ClusterVersion(5);
 
 /// From this version on, pipelined scripts share commits. An older leader would run them as one `MULTI` block.
-#[doc(hidden)]
 pub const SCRIPT_BATCHES_SINCE: ClusterVersion = ClusterVersion(5);
 
 /// From this version on, every node executes the Redis jobs of other nodes, in one queue for each shard.
-#[doc(hidden)]
 pub const JOBS_AT_LEADER_SINCE: ClusterVersion = ClusterVersion(5);
 
 /// From this version on, two lost voters of the meta shard can become learners. An older leader would promote them again.

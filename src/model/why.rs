@@ -72,7 +72,6 @@ impl ClusterFacts<'_> {
     }
 
     /// Like [`ClusterFacts::shard`], with the planner's notes. Internal to the server.
-    #[doc(hidden)]
     pub fn shard_with_notes(&self, id: ShardId, notes: &[Note]) -> Option<Vec<String>> {
         let shard = self.map.shard(id)?;
         let (all, voters) = (counted(shard.replicas.len(), "replica", "replicas"), shard.voters().count());
@@ -325,7 +324,6 @@ impl ClusterFacts<'_> {
     }
 
     /// Like [`ClusterFacts::node`], with the measured load and the planner's notes. Internal to the server.
-    #[doc(hidden)]
     pub fn node_with_load(&self, id: NodeId, load: &balance::Facts, notes: &[Note]) -> Option<Vec<String>> {
         let node = self.map.node(id)?;
         let silent_ms = self.liveness.silent_ms(id);

@@ -27,7 +27,6 @@ const SLOW_CONSUMER_DELAY: Duration = Duration::from_millis(60);
 
 /// Runs on a thread of the blocking pool after each job, because the runtime has no such hook. The executable sets it,
 /// so that the allocator can take back the memory that the thread no longer uses.
-#[doc(hidden)]
 pub static AFTER_BLOCKING_JOB: OnceLock<fn()> = OnceLock::new();
 
 /// The nice value of low-priority threads. When they compete for a processor, they get a ninth of the time of

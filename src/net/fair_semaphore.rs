@@ -20,9 +20,10 @@ use tokio::time::Instant;
 
 use nodenomad_model::admission::{CallerId, FairQueue, Load, is_light};
 
+/// A semaphore whose waiters take turns by caller.
 pub struct FairSemaphore(Mutex<State>);
 
-/// Requests wait only while [`State::is_full`].
+/// Requests wait only while `State::is_full`.
 struct State {
     limit: usize,
     /// The number of further permits for light callers.
@@ -50,6 +51,7 @@ pub struct Permit {
 }
 
 impl FairSemaphore {
+    /// Creates a semaphore with `limit` permits and no reserve.
     pub fn new(limit: usize) -> Arc<FairSemaphore> {
         FairSemaphore::with_reserve(limit, 0)
     }
@@ -180,6 +182,7 @@ impl Permit {
         self.others_running
     }
 
+    /// The semaphore that granted this permit.
     pub fn semaphore(&self) -> &FairSemaphore {
         &self.semaphore
     }

@@ -349,7 +349,6 @@ impl Knob {
 /// Whether this build contains fault points and planted bugs.
 pub const ENABLED: bool = cfg!(debug_assertions);
 
-#[doc(hidden)]
 pub use armed::{Armed, arm, disarm};
 
 /// Returns `true` if the fault point fires on this call.

@@ -41,7 +41,6 @@ pub async fn serve(listener: Listener, router: Router, exec: Exec, limits: HttpL
 }
 
 /// Like [`serve`], but first offers each connection to `divert`, which returns the connections that it does not take.
-#[doc(hidden)]
 pub async fn serve_remaining(
     listener: Listener,
     router: Router,

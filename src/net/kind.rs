@@ -43,34 +43,24 @@ pub const FORMATION: u16 = 40;
 /// [`APPEND`] between regions: an `Append` as an LZ4 block, after its length in four little-endian bytes.
 pub const COMPRESSED_APPEND: u16 = 41;
 /// Waits for a change of the cluster metadata: `AwaitMetadata`, answered with `AwaitMetadataReply`.
-#[doc(hidden)]
 pub const AWAIT_METADATA: u16 = 42;
 /// Asks a member to forward a call: `RelayRequest`, answered with `RelayReply`.
-#[doc(hidden)]
 pub const RELAY: u16 = 54;
 /// A call that a member forwards: `RelayedCall`, answered with `RelayReply`.
-#[doc(hidden)]
 pub const RELAYED: u16 = 55;
 /// Waits for the successor of a failed leader: `AwaitLeader`, answered with `AwaitLeaderReply`.
-#[doc(hidden)]
 pub const AWAIT_LEADER: u16 = 45;
 /// One step of a scrub: `ScrubStep`, answered with `ScrubStepReply`.
-#[doc(hidden)]
 pub const SCRUB: u16 = 48;
 /// A step of a shard's recovery: `RecoveryCall`, answered with `RecoveryCallReply`.
-#[doc(hidden)]
 pub const RECOVERY: u16 = 51;
 /// A step of a merge that links files: `LinkRequest`, answered with `LinkReply`.
-#[doc(hidden)]
 pub const LINK: u16 = 57;
 /// Publishes a client's message: `ChannelPublish`, whose response is `ChannelPublishReply`.
-#[doc(hidden)]
 pub const PUBLISH: u16 = 60;
 /// A client's subscription: a stream with the header `ChannelSubscribe`, which returns `ChannelFrame`s.
-#[doc(hidden)]
 pub const SUBSCRIBE: u16 = 61;
 /// Presents or requests endorsements of a member's key: `Endorsements` in both directions.
-#[doc(hidden)]
 pub const ENDORSE: u16 = 73;
 
 /// The kinds that a node of release 0.5.0 sends only to a peer whose heartbeat response lists them.

@@ -104,18 +104,12 @@ mod request_context;
 pub mod kind;
 pub mod trailer;
 pub mod relay;
-#[doc(hidden)]
 pub mod fair_semaphore;
-#[doc(hidden)]
 pub mod commit_delay;
-#[doc(hidden)]
 pub mod rounds;
 pub mod renewal;
-#[doc(hidden)]
 pub mod listener;
-#[doc(hidden)]
 pub mod http;
 pub mod event_stream;
 
-#[doc(hidden)]
 pub use nodenomad_macros::compile_once;

@@ -98,7 +98,6 @@ struct SlotState {
 }
 
 /// The source of the error that the pool returns during its backoff. It describes the last attempt completely.
-#[doc(hidden)]
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct LastFailure(String);
@@ -219,7 +218,6 @@ impl Peers {
     }
 
     /// Returns true if an open control connection reaches `node` at exactly this address.
-    #[doc(hidden)]
     pub fn is_connected_at(&self, node: NodeId, address: &Address) -> bool {
         let Some(slot) = self.0.state.lock().slots.get(&(node, Class::Control)).cloned() else {
             return false;
@@ -232,21 +230,18 @@ impl Peers {
     }
 
     /// Returns the control connection to `node` if it is open.
-    #[doc(hidden)]
     pub fn open_control(&self, node: NodeId) -> Option<Caller> {
         let slot = self.0.state.lock().slots.get(&(node, Class::Control)).cloned()?;
         slot.latest.lock().clone().filter(|caller| !caller.is_closed())
     }
 
     /// Opens a join connection that the pool does not keep.
-    #[doc(hidden)]
     pub async fn open_join(&self, node: NodeId, address: &Address) -> Option<Caller> {
         let connection = self.0.transport.connect(address, Class::Join, Some(node)).await.ok()?;
         Caller::open(connection, self.0.exec).await.ok()
     }
 
     /// Returns the sums of [`Connection::packet_counts`] over the connections to `node`.
-    #[doc(hidden)]
     pub fn packet_counts(&self, node: NodeId) -> Option<(u64, u64)> {
         let counts = Class::ALL.into_iter().filter_map(|class| {
             let slot = self.0.state.lock().slots.get(&(node, class)).cloned()?;
@@ -257,7 +252,6 @@ impl Peers {
     }
 
     /// Checks that `node` authenticates at `address`, with a new connection and without a fallback.
-    #[doc(hidden)]
     pub async fn test_address(&self, node: NodeId, address: &Address) -> Result<(), ConnectError> {
         let connect = self.0.transport.connect(address, Class::Control, Some(node));
         // The transport's own timeout does not cover name resolution.

@@ -32,7 +32,6 @@
 #![forbid(unsafe_code)]
 
 mod error;
-#[doc(hidden)]
 pub mod pattern;
 mod value;
 pub mod json;
@@ -58,7 +57,6 @@ mod calls;
 mod grammar;
 mod call_grammar;
 mod observations;
-#[doc(hidden)]
 pub mod verbatim;
 mod program;
 

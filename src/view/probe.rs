@@ -105,7 +105,6 @@ impl Probe {
     }
 
     /// Whether a majority of the meta shard's voters has responded.
-    #[doc(hidden)]
     pub fn has_meta_majority(&self, client: &Client) -> bool {
         client.map().shard(ShardId::META).is_some_and(|meta| {
             let voters = || meta.replicas.iter().filter(|replica| replica.voter);

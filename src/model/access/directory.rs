@@ -148,7 +148,6 @@ impl Directory {
     }
 
     /// Returns the prefixes on which the roles of `user` allow `verb`, in order, without those inside another.
-    #[doc(hidden)]
     pub fn prefixes(&self, user: &str, verb: Verb) -> Vec<Bytes> {
         let roles = self.user(user).into_iter().flat_map(|user| &user.record.roles);
         let rules = roles.filter_map(|role| self.rules(role)).flatten();

@@ -54,7 +54,6 @@ impl Permissions {
     }
 
     /// Returns the ranges of the keys that can be read, ascending.
-    #[doc(hidden)]
     pub fn readable(&self) -> &[KeyRange] {
         &self.read.0
     }

@@ -17,7 +17,6 @@ const STAYS_PERMANENT: u64 = 1;
 /// From this version on, a class does not renew a TTL that the writer has chosen.
 const FIXED_EXPIRY_SINCE: ClusterVersion = ClusterVersion(6);
 
-#[doc(hidden)]
 impl Put {
     /// Turns this put into the update of a key that does not expire. It gets no default TTL.
     pub fn stay_permanent(self) -> Put {
@@ -30,7 +29,6 @@ impl Put {
     }
 }
 
-#[doc(hidden)]
 impl Operation {
     /// Extends a TTL that will count from the timestamp of the write.
     pub fn extend_ttl(&mut self, step: PendingStep) {

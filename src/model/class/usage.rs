@@ -56,7 +56,6 @@ impl Class {
     }
 }
 
-#[doc(hidden)]
 impl Operation {
     /// Declares that an unconditional put only removes part of a collection, or changes an expiry time. A full prefix
     /// accepts it. The mark is an empty condition, which every release evaluates as true.

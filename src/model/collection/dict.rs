@@ -224,7 +224,6 @@ impl<const HAS_VALUES: bool> Dict<'_, HAS_VALUES> {
     }
 
     /// Like [`Dict::scan`], but ends once the entries reach `max_bytes`, unless they all fit in the head.
-    #[doc(hidden)]
     pub fn scan_within(
         &mut self,
         from: u64,

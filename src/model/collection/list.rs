@@ -103,7 +103,6 @@ impl List<'_> {
     }
 
     /// Returns the sizes of the items that [`Self::pop`] would return, without reading overflow pages.
-    #[doc(hidden)]
     pub fn outermost_sizes(&mut self, end: End, count: u64) -> Result<Vec<u64>, CollectionError> {
         let count = count.min(self.len());
         let start = if end == End::First { 0 } else { self.len() - count };

@@ -72,14 +72,12 @@ pub mod rng;
 mod name_index;
 mod sequence;
 mod record_map;
-#[doc(hidden)]
 pub mod field_expiry;
 pub mod dict;
 pub mod list;
 pub mod sorted_set;
 pub mod stream;
 pub mod consumer_groups;
-#[doc(hidden)]
 pub mod elements;
 
 #[cfg(test)]

@@ -189,13 +189,11 @@ impl Stream<'_> {
     }
 
     /// Returns the stored size of each entry at these positions, without reading overflow pages.
-    #[doc(hidden)]
     pub fn sizes(&mut self, range: Range<u64>) -> Result<Vec<u64>, CollectionError> {
         Ok(self.entries.range(range, &mut self.pager)?.iter().map(|entry| entry.value.len()).collect())
     }
 
     /// Like [`Self::sizes`], for each of these entries, if it exists.
-    #[doc(hidden)]
     pub fn sizes_of(&mut self, ids: &[Id]) -> Result<Vec<Option<u64>>, CollectionError> {
         let keys: Vec<Bytes> = ids.iter().map(|id| id.key()).collect();
         let entries = self.entries.get_each(&keys, &mut self.pager)?;

@@ -47,7 +47,6 @@ impl ShardState {
     }
 
     /// The merge attempt in progress, if its rows arrive as linked files instead of log entries.
-    #[doc(hidden)]
     pub fn linking_attempt(&self) -> Option<u64> {
         let taking = self.taking.as_ref().filter(|taking| !taking.after.is_empty())?;
         (taking.after == self.range.as_ref()?.start.as_bytes()).then_some(taking.attempt)

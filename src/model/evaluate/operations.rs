@@ -150,7 +150,6 @@ pub fn keys_read_by(batch: &wire::Batch) -> impl Iterator<Item = Key> {
 }
 
 /// Like [`keys_read_by`], but each key comes with whether its value is needed too.
-#[doc(hidden)]
 pub fn reads_of(batch: &wire::Batch) -> impl Iterator<Item = (Key, bool)> {
     let parts = || batch.steps.iter().filter_map(part_of);
     let of_writes = batch.writes.iter().flat_map(|write| &write.operations);

@@ -67,7 +67,6 @@ impl<F: Fn() -> Option<Version>> Rows for SingleRow<F> {
 
 /// Evaluates one valid operation outside the log. `current` returns the key's version, and is called only if the
 /// operation depends on it. Returns the result, and the new version if the operation writes one.
-#[doc(hidden)]
 pub fn evaluate_unlogged(
     operation: &Operation,
     stamp: Timestamp,

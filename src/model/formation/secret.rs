@@ -36,7 +36,6 @@ pub fn accepted_keys(record: &FormationRecord, now_ms: u64) -> impl Iterator<Ite
 
 /// Returns why a member's secret file would not let a replacement join, now or soon. `file_key` is the public key of the
 /// file's secret, or `None` if the file is unusable.
-#[doc(hidden)]
 pub fn file_problem(
     record: Option<&FormationRecord>,
     file_key: Option<&[u8]>,

@@ -114,7 +114,6 @@ pub use name::{ParseTransactionNameError, TransactionName};
 /// The maximum number of keys that a transaction reads and writes.
 pub const KEYS_MAX: usize = 100_000;
 /// The number of absent keys that a transaction of the Redis gateway can read in addition to [`KEYS_MAX`].
-#[doc(hidden)]
 pub const ABSENT_KEYS_MAX: usize = 300_000;
 /// The maximum bytes of keys and values that a transaction writes.
 pub const WRITTEN_MAX_BYTES: usize = 64 << 20;

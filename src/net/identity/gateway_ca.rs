@@ -63,7 +63,6 @@ impl<'a> GatewayCa<'a> {
     }
 
     /// Like [`Authority::link`]: with the returned certificate, a client that trusts this CA also trusts `next`.
-    #[doc(hidden)]
     pub fn link(&self, next: &GatewayCa<'_>, now_ms: u64) -> Result<Vec<u8>, IdentityError> {
         let mut params = gateway_ca_params(self.cluster_ca.cluster_id(), now_ms)?;
         params.use_authority_key_identifier_extension = true;
@@ -72,7 +71,6 @@ impl<'a> GatewayCa<'a> {
 }
 
 /// Whether a link certificate connects two gateway CAs, and not two cluster CAs.
-#[doc(hidden)]
 pub fn is_gateway_link(link_der: &[u8]) -> bool {
     certificate::authority(link_der).is_err()
 }

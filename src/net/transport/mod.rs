@@ -119,11 +119,9 @@ pub struct Refusal {
 pub const UNKNOWN_KEY: &str = nodenomad_model::reason::UNKNOWN_KEY;
 
 /// The first bytes of a TCP tunnel. An HTTP server rejects them at once.
-#[doc(hidden)]
 pub const TUNNEL_PREFACE: &[u8] = b"NNT/1\r\n";
 
 /// Returns the UDP address of a node, or `None` if the node is not a reachable member.
-#[doc(hidden)]
 pub type MemberLocator = Arc<dyn Fn(NodeId) -> BoxFuture<'static, Option<SocketAddr>> + Send + Sync>;
 
 /// Makes and accepts connections.
@@ -156,17 +154,14 @@ pub trait Transport: Send + Sync + 'static {
     /// From now on, reports each address whose host rejects a packet because no process listens there (ICMP "port
     /// unreachable"). The reports are unauthenticated hints, and hosts limit their rate. They are dropped while the
     /// channel is full.
-    #[doc(hidden)]
     fn report_closed_ports(&self, _: mpsc::Sender<SocketAddr>) {}
 
     /// Serves a TCP connection that starts with [`TUNNEL_PREFACE`], until the connection ends.
-    #[doc(hidden)]
     fn serve_tunnel(&self, _: TcpStream, _: MemberLocator) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }
 
     /// Returns the TCP address of the tunnel, if the last outgoing connection needed one.
-    #[doc(hidden)]
     fn tunnel_entry(&self) -> Option<SocketAddr> {
         None
     }
@@ -205,19 +200,16 @@ pub trait Connection: Send + Sync + 'static {
     }
 
     /// Returns whether this incoming connection arrived over TCP, so that its peer cannot follow a redirect.
-    #[doc(hidden)]
     fn is_tunneled(&self) -> bool {
         false
     }
 
     /// Returns whether a new connection would take a better path. This connection keeps working.
-    #[doc(hidden)]
     fn is_superseded(&self) -> bool {
         false
     }
 
     /// Returns how many packets this side has sent, and how many of them were lost, if the transport has packets.
-    #[doc(hidden)]
     fn packet_counts(&self) -> Option<(u64, u64)> {
         None
     }

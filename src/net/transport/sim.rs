@@ -145,19 +145,16 @@ impl SimNet {
     }
 
     /// Makes the host of `address` report a closed port, until a process listens there or the next `cut`.
-    #[doc(hidden)]
     pub fn close_port(&self, address: &str) {
         self.0.lock().closed_ports.insert(address.to_owned());
     }
 
     /// Reports to the process at `to` that the port of `address` is closed, whether or not it is.
-    #[doc(hidden)]
     pub fn forge_closed_port(&self, to: &str, address: &str) {
         self.0.lock().report_closed_port(to, address);
     }
 
     /// Loses this many of a thousand packets.
-    #[doc(hidden)]
     pub fn set_loss(&self, permille: u64) {
         assert!(permille <= 500, "a partition simulates a link that loses most packets");
         self.0.lock().loss_permille = permille;
@@ -201,7 +198,6 @@ impl SimNet {
     }
 
     /// Returns the number of bytes that have been written to the network.
-    #[doc(hidden)]
     pub fn written_bytes(&self) -> u64 {
         self.0.lock().written_bytes
     }

@@ -14,7 +14,6 @@ const RECLAIMED_PER_WRITE: u64 = 4;
 /// The extra samples that make up for those that have expired.
 const SPARE_SAMPLES: u64 = 16;
 
-#[doc(hidden)]
 impl Hash<'_> {
     /// Whether a stored field has an expiry time.
     pub fn has_expiry_times(&self) -> bool {
@@ -54,13 +53,11 @@ impl Hash<'_> {
 
 impl<const HAS_VALUES: bool> Dict<'_, HAS_VALUES> {
     /// Returns the number of fields that have expired, and are still stored.
-    #[doc(hidden)]
     pub fn expired_count(&self) -> u64 {
         self.expiries.as_ref().map_or(0, |expiries| expiries.expired_count())
     }
 
     /// Removes up to `count` expired fields from storage.
-    #[doc(hidden)]
     pub fn reclaim(&mut self, count: u64) -> Result<(), CollectionError> {
         let Some(expiries) = &mut self.expiries else { return Ok(()) };
         let names = expiries.expired_names(count, &mut self.pager)?;

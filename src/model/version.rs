@@ -79,9 +79,6 @@ pub const CANONICAL_INCREMENT_SINCE: ClusterVersion = ClusterVersion(3);
 /// From this version on, a shard that shrinks to two replicas keeps both as voters ([`super::placement`]).
 pub const TWO_VOTERS_SINCE: ClusterVersion = ClusterVersion(3);
 
-/// From this version on, nodes answer a query for the disk space that a snapshot needs.
-pub const SNAPSHOT_SPACE_QUERY_SINCE: ClusterVersion = ClusterVersion(3);
-
 /// From this version on, shards compute checksums of key ranges ([`super::checksum`]), and backups are verified.
 pub const CHECKSUMS_SINCE: ClusterVersion = ClusterVersion(3);
 
@@ -131,10 +128,6 @@ pub const RECORDED_REFUSALS_SINCE: ClusterVersion = ClusterVersion(4);
 
 /// From this version on, the meta leader proposes the target of a migration.
 pub const PROPOSED_TARGETS_SINCE: ClusterVersion = ClusterVersion(4);
-
-/// From this version on, replicas store their rows in sorted runs, and snapshots can consist of several files.
-#[doc(hidden)]
-pub const SORTED_RUNS_SINCE: ClusterVersion = ClusterVersion(4);
 
 /// From this version on, the cluster runs bulk changes as jobs ([`super::data_job`]), and has the settings of
 /// [`super::config::added`].
@@ -191,10 +184,6 @@ pub const ENDORSEMENTS_SINCE: ClusterVersion = ClusterVersion(5);
 
 /// From this version on, a client's concurrent writes to the disk tier can share a request.
 pub const SHARED_WRITES_SINCE: ClusterVersion = ClusterVersion(4);
-
-/// From this version on, the indexes of new runs outline large rows, so that work on keys reads no large values.
-#[doc(hidden)]
-pub const ROW_OUTLINES_SINCE: ClusterVersion = ClusterVersion(5);
 
 /// From this version on, an entry without writes can advance the watermark beyond the shard's last write.
 pub const IDLE_WATERMARK_SINCE: ClusterVersion = ClusterVersion(5);

@@ -47,7 +47,7 @@ listed! {
         EarlyFlush,
         /// Log entries that have been flushed are purged early, so that a lagging follower needs a snapshot.
         EarlyForget,
-        /// Old row versions are garbage-collected early.
+        /// Unused run files are removed early.
         EarlySweep,
         /// A leader becomes quiescent although it was used recently.
         EarlySleep,
@@ -221,6 +221,10 @@ listed! {
         DamagedRunIsEmpty,
         /// A flush that runs out of disk space before its commit stops the store.
         FullDiskStopsStore,
+        /// The conversion of a B-tree omits the rows of a pending split or merge.
+        PendingRowsNotConverted,
+        /// The conversion of a B-tree keeps the history of keys that the shard has given away.
+        OrphanedHistoryConverted,
     }
 }
 
@@ -252,16 +256,8 @@ listed! {
         ExpiryCacheKeys,
         /// Store: bytes of expiry times that one scan collects.
         ExpiryPageBytes,
-        /// Store: rows that one sweep visits.
-        SweepRows,
-        /// Store: rows that one sweep removes after a split.
-        TrimRows,
         /// Store: frozen memtables.
         FrozenMemtables,
-        /// Has no effect.
-        CopyRows,
-        /// Has no effect.
-        InheritedBytes,
         /// Store: keys that one checksum request visits.
         ChecksumKeys,
         /// Replication: entries in one append.
@@ -310,8 +306,6 @@ listed! {
         RestoreRows,
         /// Backup: keys that a history restore changes in one transaction.
         HistoryRestoreKeys,
-        /// Store: wasted bytes in a file that never cause a compaction.
-        WastedBytes,
         /// Node: the default of `log_keep_bytes`.
         LogKeepBytes,
         /// Node: the delay of an automatic merge.
@@ -327,13 +321,10 @@ impl Knob {
         match self {
             // Even an empty shard's file has many kilobytes.
             Knob::SnapshotChunkBytes => (12, 16),
-            // Both ordinary flushes and compactions must occur.
-            Knob::WastedBytes => (10, 22),
             Knob::ScanBytes
             | Knob::ChangePageBytes
             | Knob::ChangeCacheBytes
             | Knob::ExpiryPageBytes
-            | Knob::InheritedBytes
             | Knob::LogReadBytes
             | Knob::ApplyBytes
             | Knob::ReplyBytes

@@ -34,7 +34,7 @@ pub const TRANSACTION: u16 = 23;
 pub const VOTE_CHECK: u16 = 24;
 /// Publish/subscribe traffic: `MessageRequest`, answered with `MessageReply`.
 pub const MESSAGE: u16 = 25;
-/// A snapshot transfer: a stream of `SnapshotOffer` and then `SnapshotChunk`s, answered with `SnapshotReply`.
+/// A snapshot transfer: a stream of `SnapshotOffer` and then the snapshot's bytes, answered with `SnapshotReply`.
 pub const SNAPSHOT: u16 = 32;
 /// The handover of a memory table: a stream of `TableOffer` and then `TableChunk`s, answered with empty frames.
 pub const MEMORY_TABLE: u16 = 120;

@@ -1,4 +1,4 @@
-//! Schedules the compactions of sorted runs, and the conversion of B-tree replicas, for all replicas of a node.
+//! Schedules the compactions of sorted runs for all replicas of a node.
 //!
 //! The store decides which compaction is due. This module orders the stores: urgent compactions first, and among
 //! those the deepest stack. Compactions run at low priority, so that they do not delay requests. They get normal priority
@@ -8,15 +8,11 @@
 //! A compaction reserves disk space for its output ([`super::disk_space`]). On a full disk, each partition with any
 //! garbage is compacted.
 //!
-//! Replicas are converted one at a time, beside the compactions, so a conversion delays none of them.
-//!
 //! ## Invariants and what guards each
 //!
 //! - Stacks stay shallow under sustained writes: guarded by `cluster::storage::stacks_stay_shallow_under_writes`.
 //! - A stack that cannot be compacted for lack of disk space holds up no write, and is compacted once there is space:
 //!   guarded by `cluster::storage::a_stack_without_disk_space_blocks_no_write`.
-//! - After an upgrade, every replica with rows is converted, unless its node postpones that: guarded by
-//!   `cluster::storage::replicas_are_converted_after_an_upgrade_unless_postponed`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,9 +20,9 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
-use nodenomad_model::id::{ReplicaId, ShardId};
+use nodenomad_model::id::ShardId;
 use nodenomad_net::error_chain;
 use nodenomad_net::exec::Exec;
 
@@ -35,7 +31,7 @@ use super::flusher::{FlushMetrics, is_fatal};
 use super::process::ProcessorSupply;
 use super::replica::Replica;
 use super::shards::Shards;
-use super::store::{DueCompaction, FlushKind, MemoryBudget, RunOptions, Store, StoreError};
+use super::store::{DueCompaction, MemoryBudget, RunOptions, Store, StoreError};
 
 /// One compaction runs at a time for this many processors.
 const PROCESSORS_PER_WORKER: usize = 4;
@@ -47,12 +43,8 @@ const PAUSE_PER_REPLICA: Duration = Duration::from_micros(25);
 const IDLE_AFTER: Duration = Duration::from_secs(30);
 /// How long a replica is skipped after a compaction that made no progress.
 const COMPACTION_BACKOFF: Duration = Duration::from_secs(10);
-/// The same after a conversion that failed, which may have read and written the whole replica.
-const CONVERSION_BACKOFF: Duration = Duration::from_secs(3600);
-/// Multiplying IDs by this number, 2^64 divided by the golden ratio, shuffles their order.
-const SHUFFLE_FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// The background task that compacts and converts replicas.
+/// The background task that compacts replicas.
 pub struct Compactor {
     pub shards: Shards,
     pub disk_space: Arc<DiskSpace>,
@@ -63,7 +55,7 @@ pub struct Compactor {
     pub exec: Exec,
 }
 
-/// What the compactor knows about the replicas that have runs.
+/// What the compactor knows about the replicas.
 #[derive(Default)]
 struct Schedule {
     shards: BTreeMap<ShardId, ShardActivity>,
@@ -93,14 +85,6 @@ struct Priority {
 impl Compactor {
     /// Runs until a write fails, and returns the error. The node must then stop.
     pub async fn run(self) -> StoreError {
-        tokio::select! {
-            biased;
-            error = self.run_compactions() => error,
-            error = self.run_conversions() => error,
-        }
-    }
-
-    async fn run_compactions(&self) -> StoreError {
         let workers = (self.exec.processors() / PROCESSORS_PER_WORKER).max(1);
         let mut schedule = Schedule::default();
         let mut jobs = FuturesUnordered::new();
@@ -140,7 +124,7 @@ impl Compactor {
         let now = Instant::now();
         let mut depth = 0;
         for replica in self.shards.all().iter() {
-            let Some(runs) = replica.store.stats().runs else { continue };
+            let runs = replica.store.stats().runs;
             let written_bytes = replica.store.written_bytes();
             let new =
                 ShardActivity { written_bytes, written_at: now, is_compacting: false, backoff_until: now };
@@ -250,57 +234,6 @@ impl Compactor {
         self.metrics.compaction_written_bytes.inc_by(bytes);
         // Compactions are chosen by estimates, and a wrong estimate must not cause a busy loop.
         Ok(store.stats().runs != before)
-    }
-
-    async fn run_conversions(&self) -> StoreError {
-        let mut failed_at: BTreeMap<ReplicaId, Instant> = BTreeMap::new();
-        loop {
-            sleep(POLL_INTERVAL).await;
-            failed_at.retain(|_, at| at.elapsed() < CONVERSION_BACKOFF);
-            for shard in self.conversion_order() {
-                let replica = self.shards.get(shard).filter(|replica| !failed_at.contains_key(&replica.id));
-                let Some(replica) = replica else { continue };
-                match self.convert(&replica).await {
-                    Ok(true) => {}
-                    Err(error) if is_fatal(&error) => return error,
-                    Ok(false) | Err(_) => _ = failed_at.insert(replica.id, Instant::now()),
-                }
-            }
-        }
-    }
-
-    /// The shards whose replica can be converted. The order differs between nodes, so that the replicas of a shard
-    /// are seldom converted at the same time.
-    fn conversion_order(&self) -> Vec<ShardId> {
-        let all = self.shards.all();
-        let mut due =
-            Vec::from_iter(all.iter().filter(|replica| replica.store.due_conversion_bytes().is_some()));
-        due.sort_by_key(|replica| replica.id.0.wrapping_mul(SHUFFLE_FACTOR));
-        due.into_iter().map(|replica| replica.shard).collect()
-    }
-
-    /// Converts a replica, if that is still due and there is disk space. Returns false if the conversion failed.
-    async fn convert(&self, replica: &Replica) -> Result<bool, StoreError> {
-        let due = replica.store.due_conversion_bytes();
-        let Some(bytes) = due.filter(|bytes| *bytes < self.disk_space.free_bytes() && !replica.is_damaged())
-        else {
-            return Ok(true);
-        };
-        // A conversion that fails is completed as an ordinary flush, which must fit as well.
-        let flush_bytes = 2 * replica.store.memtable_bytes() as u64;
-        let space = self.disk_space.allocate(bytes.max(flush_bytes), ReserveAccess::Denied).await;
-        let Some(_space) = space else { return Ok(true) };
-        let start = Instant::now();
-        tracing::info!(shard = %replica.shard, bytes, "converting the replica to sorted runs");
-        replica.flush_as(FlushKind::Conversion).await?;
-        if replica.store.stats().runs.is_some() {
-            let ms = start.elapsed().as_millis() as u64;
-            tracing::info!(shard = %replica.shard, ms, "converted the replica to sorted runs");
-            return Ok(true);
-        }
-        tracing::warn!(shard = %replica.shard, "the replica was not converted; the node will try again later");
-        // If a split or merge has begun, the conversion did not start, and can follow when that has ended.
-        Ok(replica.store.due_conversion_bytes().is_none())
     }
 }
 

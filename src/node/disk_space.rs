@@ -51,17 +51,15 @@
 //!   `cluster::disk::a_full_follower_that_was_left_behind_gets_a_snapshot`.
 //! - When all disks are full, acknowledged data is still readable: guarded by
 //!   `cluster::disk::reads_and_some_deletes_succeed_when_all_disks_are_full`.
-//! - A flush that would not fit is not started, because it would take the log's headroom, and a failed flush of a
-//!   B-tree file stops the node: guarded by `tests::flush_needs_space_for_the_memtable_and_copied_pages`.
+//! - A flush that would not fit is not started, because it would take the log's headroom: guarded by
+//!   `tests::flush_needs_space_for_the_memtable_and_the_margin`.
 //! - Admitted writes leave space for their flush, if the reserve exceeds the flush margin: guarded by
 //!   `tests::unflushed_rows_count_as_used_space`, `cluster::space::idle_nodes_free_the_space_of_any_workload`.
 //! - Compactions in progress never count on the same space, or on the log's headroom: guarded by
 //!   `tests::allocations_leave_the_margin_and_add_up`.
 //!
 //! A compaction of sorted runs allocates the size of its output first. It may use the reserve if it frees space or
-//! shortens a deep stack, so deletes return space to the file system even on a full disk. A B-tree file shrinks only by
-//! being rewritten, which never uses the reserve. Until then, space freed by deletes is reused within the file, so its
-//! shard accepts growing writes although the disk is still full ([`super::file_space`]).
+//! shortens a deep stack, so deletes return space to the file system even on a full disk. See [`super::file_space`].
 //!
 //! If the log has its own disk, the reserve applies to both disks, the log's headroom to the log's disk, and the
 //! space for flushes and compactions to the data disk.
@@ -71,17 +69,14 @@
 //! ballast when restarted. The node does not know how full other nodes' disks are, only which nodes have
 //! spare space ([`super::handover`]).
 
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::RwLock;
 use tokio::sync::watch;
 
 use nodenomad_model::config::Settings;
-use nodenomad_model::id::ShardId;
 use nodenomad_model::wire::{Write, operation};
 use nodenomad_net::exec::Exec;
 
@@ -91,8 +86,8 @@ use super::wal::{SEGMENT_BYTES, Wal};
 
 /// How often free space is polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Bytes that must be free in addition to the rows of a flush or a compaction: indexes or the upper pages of a tree,
-/// and one log segment for the next start.
+/// Bytes that must be free in addition to the rows of a flush or a compaction: indexes, and one log segment for
+/// the next start.
 const FLUSH_MARGIN_BYTES: u64 = MARGIN_MIN_BYTES + SEGMENT_BYTES;
 const MARGIN_MIN_BYTES: u64 = 16 << 20;
 /// A flush is due once the memtables need the free space beyond the reserve divided by this number. The rest is for the
@@ -127,8 +122,6 @@ pub struct DiskSpace {
     disk_bytes: AtomicU64,
     /// The sum of all [`SpaceAllocation`]s.
     allocated_bytes: AtomicU64,
-    /// Reusable bytes inside each B-tree file. Tracked only while the disk is full.
-    reusable_bytes: RwLock<BTreeMap<ShardId, u64>>,
     has_lost_files: AtomicBool,
 }
 
@@ -141,8 +134,8 @@ pub enum ReserveAccess {
     Denied,
 }
 
-/// Disk space that is set aside for a compaction or a conversion until this value is dropped. The part that has been
-/// written already is missing from the free space as well, which errs on the safe side.
+/// Disk space that is set aside for a compaction until this value is dropped. The part that has been written already is
+/// missing from the free space as well, which errs on the safe side.
 pub struct SpaceAllocation<'a> {
     total_bytes: &'a AtomicU64,
     bytes: u64,
@@ -179,7 +172,6 @@ impl DiskSpace {
         let free_bytes = AtomicU64::new(disk.free_bytes()?);
         let disk_bytes = AtomicU64::new(disk.size_bytes()?);
         let log_free_bytes = AtomicU64::new(disk.log_disk().as_ref().unwrap_or(&disk).free_bytes()?);
-        let reusable_bytes = RwLock::default();
         Ok(Arc::new(DiskSpace {
             disk,
             wal,
@@ -191,7 +183,6 @@ impl DiskSpace {
             log_free_bytes,
             disk_bytes,
             allocated_bytes: AtomicU64::new(0),
-            reusable_bytes,
             has_lost_files: AtomicBool::new(false),
         }))
     }
@@ -270,8 +261,7 @@ impl DiskSpace {
         let polled_bytes = self.memtable_bytes.load(Ordering::Relaxed);
         // Rows that were flushed since the poll still count, and newer rows have also extended the log.
         let new_bytes = self.stores.memory.used_bytes().saturating_sub(polled_bytes);
-        let copies = if self.stores.creates_runs() { 1 } else { 2 };
-        copies * (polled_bytes + new_bytes) + new_bytes
+        polled_bytes + 2 * new_bytes
     }
 
     /// Whether the memtables should be flushed now, because they and their log entries would soon fill a disk.
@@ -299,20 +289,6 @@ impl DiskSpace {
         }
     }
 
-    /// Like `check`, but admits a write to a shard that has reusable space in its own file. The disk must
-    /// still have enough space for the flush.
-    pub fn check_growing(&self, shard: ShardId) -> Result<(), DiskFull> {
-        self.check().or_else(|full| {
-            let has_space = self.reusable_bytes.read().get(&shard).is_some_and(|bytes| *bytes > 0);
-            if has_space && full.free_bytes >= FLUSH_MARGIN_BYTES { Ok(()) } else { Err(full) }
-        })
-    }
-
-    /// Records the reusable bytes inside each shard's file.
-    pub fn set_reusable_bytes(&self, bytes: BTreeMap<ShardId, u64>) {
-        *self.reusable_bytes.write() = bytes;
-    }
-
     /// Records that files of the running node have been deleted, so that a restart would lose what it stores.
     pub fn mark_files_lost(&self) {
         self.has_lost_files.store(true, Ordering::Relaxed);
@@ -327,26 +303,15 @@ impl DiskSpace {
         has_spare_space(self.usable_bytes(), self.reserve_bytes())
     }
 
-    /// Whether a memtable of this size can be flushed to either kind of store. Queries the disk now, and returns true
-    /// if the query fails.
+    /// Whether a memtable of this size can be flushed. Queries the disk now, and returns true if the query fails.
     pub async fn fits_flush(&self, memtable_bytes: u64) -> bool {
-        self.unallocated_bytes().await.unwrap_or(u64::MAX) >= flush_bytes(memtable_bytes)
+        self.unallocated_bytes().await.unwrap_or(u64::MAX) >= memtable_bytes + FLUSH_MARGIN_BYTES
     }
 
-    /// Like [`DiskSpace::fits_flush`], for the memtable of this store. Runs need no more space than their rows.
+    /// Like [`DiskSpace::fits_flush`], for the memtable of this store. A small flush may use part of the margin.
     pub async fn fits_flush_of(&self, store: &Store) -> bool {
         let bytes = store.flush_bytes();
-        let needed_bytes = match store.stats().runs {
-            Some(_) => bytes + reclaiming_margin_bytes(bytes),
-            None => flush_bytes(bytes),
-        };
-        self.unallocated_bytes().await.unwrap_or(u64::MAX) >= needed_bytes
-    }
-
-    /// Whether a compacted B-tree file of about this size fits next to the old one, without using the reserve. On a
-    /// full disk, writes can use free space inside the file, but not the reserve to which it would go.
-    pub async fn fits_compaction(&self, file_bytes: u64) -> bool {
-        self.unallocated_bytes().await.unwrap_or(0) >= flush_bytes(file_bytes) + self.reserve_bytes()
+        self.unallocated_bytes().await.unwrap_or(u64::MAX) >= bytes + reclaiming_margin_bytes(bytes)
     }
 
     /// Sets aside space for new runs of this size, if they fit.
@@ -380,11 +345,6 @@ fn reclaiming_margin_bytes(run_bytes: u64) -> u64 {
     FLUSH_MARGIN_BYTES.min(MARGIN_MIN_BYTES + 2 * run_bytes)
 }
 
-/// The space that a flush to a B-tree file may need. Changed pages are written alongside the old ones (copy-on-write).
-fn flush_bytes(memtable_bytes: u64) -> u64 {
-    2 * memtable_bytes + FLUSH_MARGIN_BYTES
-}
-
 /// Whether this write may enlarge the stored data.
 pub fn may_grow(write: &Write) -> bool {
     let deletes = |change: &Option<operation::Change>| matches!(change, Some(operation::Change::Delete(_)));
@@ -399,7 +359,6 @@ mod tests {
     use crate::disk::sim::SimDisk;
     use crate::store::MemoryBudget;
     use crate::wal::WalOptions;
-    use nodenomad_model::version::SORTED_RUNS_SINCE;
     use nodenomad_model::wire::{Delete, Operation, Put};
 
     const EXEC: Exec = Exec::Inline { delay: Duration::ZERO, gate: None };
@@ -426,8 +385,6 @@ mod tests {
             disk_space.memtable_bytes.store(mib << 20, Ordering::Relaxed);
             (disk_space.check().is_ok(), disk_space.usable_bytes() >> 20)
         };
-        assert_eq!([200, 201].map(with_memtables), [(true, 100), (false, 98)], "B-trees copy their pages");
-        disk_space.stores.versions.observe(SORTED_RUNS_SINCE).unwrap();
         assert_eq!([300, 400, 401].map(with_memtables), [(true, 500), (true, 100), (false, 99)]);
     }
 
@@ -458,16 +415,6 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn shard_with_reusable_space_accepts_growing_writes() {
-        let disk_space = disk_space((100 << 20) - 1);
-        disk_space.set_reusable_bytes([(ShardId(1), 1), (ShardId(2), 0)].into());
-        let admits = |shard| disk_space.check_growing(ShardId(shard)).is_ok();
-        assert!(admits(1) && !admits(2) && !admits(3));
-        disk_space.free_bytes.store(FLUSH_MARGIN_BYTES - 1, Ordering::Relaxed);
-        assert!(!admits(1), "there is no space for the flush");
-    }
-
-    #[tokio::test]
     async fn reserve_also_applies_to_the_disk_of_the_log() {
         let disk_space = disk_space(1 << 30);
         disk_space.log_free_bytes.store(125 << 20, Ordering::Relaxed);
@@ -485,15 +432,15 @@ mod tests {
         assert!(fits(30, ReserveAccess::Allowed).await && !fits(31, ReserveAccess::Allowed).await);
         let held = disk_space.allocate(20 << 20, ReserveAccess::Allowed).await;
         assert!(fits(10, ReserveAccess::Allowed).await && !fits(11, ReserveAccess::Allowed).await);
-        assert!(!disk_space.fits_flush(6 << 20).await);
+        assert!(!disk_space.fits_flush(11 << 20).await);
         drop(held);
-        assert!(disk_space.fits_flush(6 << 20).await);
+        assert!(disk_space.fits_flush(11 << 20).await);
     }
 
     #[tokio::test]
-    async fn flush_needs_space_for_the_memtable_and_copied_pages() {
+    async fn flush_needs_space_for_the_memtable_and_the_margin() {
         let disk_space = disk_space(100 << 20);
-        assert!(disk_space.fits_flush(10 << 20).await);
-        assert!(!disk_space.fits_flush(11 << 20).await);
+        assert!(disk_space.fits_flush(20 << 20).await);
+        assert!(!disk_space.fits_flush(21 << 20).await);
     }
 }

@@ -1,21 +1,18 @@
-//! Schedules memtable flushes and the removal (sweeping) of unused run files and of old versions in B-tree files.
+//! Schedules memtable flushes and the removal (sweeping) of unused run files.
 //!
 //! Memtables are flushed one at a time, largest first, because a few full memtables are cheaper than many small
 //! ones. A flush starts when up to half of the node's memory budget is used, when a memtable is very large, when a
 //! shard's unflushed log grows long, or when data has been in memory for a long time (to keep replay after a restart
 //! short). The triggers are staggered across nodes, because clients wait for a quorum of a shard's replicas, which
-//! should not all flush at once. A B-tree file waits for more of the budget, because the cost of its flush depends on
-//! the fraction of the file's rows that it touches.
+//! should not all flush at once.
 //!
 //! On a disk that is filling up, the largest memtable is flushed earlier ([`super::disk_space`]).
 //!
-//! A flush never waits for a compaction of runs ([`super::compactor`]). A store that is being converted, or whose file
-//! is incomplete after a split, is skipped.
+//! A flush never waits for a compaction of runs ([`super::compactor`]). A store whose file is incomplete after a split
+//! is skipped.
 //!
 //! A shard is also flushed soon after a burst of writes has ended. Only a flush finds out which keys in
 //! memory replace or delete keys in the file, so until then the shard's reported size is an estimate.
-//!
-//! A flush becomes a compaction when a B-tree file would otherwise waste much space ([`super::space_reclaimer`]).
 //!
 //! ## Invariants and what guards each
 //!
@@ -52,7 +49,7 @@ use super::process::UsageSample;
 use super::replica::Replica;
 use super::shards::Shards;
 use super::space_reclaimer::SpaceReclaimer;
-use super::store::{FlushKind, MemoryBudget, Store, StoreError};
+use super::store::{MemoryBudget, Store, StoreError};
 
 /// How often memory use is checked while writes arrive, and while the node is idle.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -81,12 +78,8 @@ const WRITES_STAGGER_MAX: u64 = 400_000;
 const MIN_ENTRIES_DIVISOR: u64 = 4;
 /// The pause after a flush ran out of disk space or file descriptors.
 const POSTPONED_BACKOFF: Duration = Duration::from_secs(1);
-/// How often old versions and unused run files are swept.
+/// How often unused run files are swept.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
-/// How often shards are swept while they hold rows outside their key range.
-const TRIM_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum duration of such a sweep per shard, because other work waits for the same disk.
-const TRIM_TIME_MAX: Duration = Duration::from_millis(50);
 /// How often sleeping replicas are parked, and the time limit of one pass. A due flush takes priority.
 const PARK_INTERVAL: Duration = Duration::from_secs(30);
 const PARK_TIME_MAX: Duration = Duration::from_millis(50);
@@ -103,10 +96,10 @@ const LOW_RATE_BYTES_PER_S: u64 = (1 << 30) / 3600;
 const RESIDENT_MAX_PERCENT: u64 = 75;
 const RESIDENT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A memtable on top of runs is flushed at this size, or as the largest one once the budget divided by
-/// `RUNS_FLUSH_DIVISOR` is used.
+/// A memtable is flushed at this size, or as the largest one once the budget divided by
+/// `FLUSH_DIVISOR` is used.
 const MEMTABLE_MAX_BYTES: u64 = 256 << 20;
-const RUNS_FLUSH_DIVISOR: u64 = 2;
+const FLUSH_DIVISOR: u64 = 2;
 /// Staggering lowers the part of both sizes above `UNSTAGGERED_BYTES` by up to this share. Small flushes are too short
 /// to delay requests, and making them smaller would only cause more compactions.
 const MEMORY_STAGGER_MAX: f64 = 0.5;
@@ -120,7 +113,6 @@ const MIN_FLUSHABLE_DIVISOR: u64 = 4;
 #[derive(Debug)]
 pub struct FlushMetrics {
     pub flush_seconds: Histogram,
-    /// The duration of the compactions of runs, and of the flushes that compacted a B-tree file.
     pub compaction_seconds: Histogram,
     /// The size of the runs that compactions wrote.
     pub compaction_written_bytes: Counter,
@@ -128,7 +120,7 @@ pub struct FlushMetrics {
     pub flushed_bytes: Counter,
     /// Checks at which a flush was due but did not fit on the disk.
     pub postponed: Counter,
-    /// The duration of one sweep pass over one shard.
+    /// The duration of one sweep of one shard.
     pub sweep_seconds: Histogram,
 }
 
@@ -166,7 +158,7 @@ impl Flusher {
     pub async fn run(mut self) -> StoreError {
         let (mut dirty, stagger) = (DirtyShards::default(), stagger_offset(self.node));
         let start = Instant::now();
-        let (mut scanned, mut swept, mut trimmed, mut parked) = (start, start, start, start);
+        let (mut scanned, mut swept, mut parked) = (start, start, start);
         let (mut held_bytes, mut table_peak_bytes) = (0, 0);
         let mut freed =
             FreedMemory { has_freed: false, checked_at: start, sampled_at: start, ingested_bytes: 0 };
@@ -196,17 +188,16 @@ impl Flusher {
                 }
                 freed.has_freed = true;
             }
-            let (all, trims) = (swept.elapsed() >= SWEEP_INTERVAL, trimmed.elapsed() >= TRIM_INTERVAL);
-            if all || trims || fault(Point::EarlySweep) {
-                trimmed = Instant::now();
-                swept = if all { trimmed } else { swept };
-                match self.sweep(|replica| all || !trims || replica.store.can_trim()).await {
-                    Ok(swept) => freed.has_freed |= swept,
-                    Err(error) => return error,
+            let is_sweep_due = swept.elapsed() >= SWEEP_INTERVAL;
+            if is_sweep_due || fault(Point::EarlySweep) {
+                if let Err(error) = self.sweep().await {
+                    return error;
                 }
-                if all {
-                    self.purge_logs().await; // some groups have fallen asleep since their last flush
-                }
+                freed.has_freed = true;
+            }
+            if is_sweep_due {
+                swept = Instant::now();
+                self.purge_logs().await; // some groups have fallen asleep since their last flush
             }
             if parked.elapsed() >= PARK_INTERVAL || fault(Point::EarlyPark) {
                 match self.park().await {
@@ -237,7 +228,7 @@ impl Flusher {
 
     /// Whether the memtables are large enough that one of them may be due.
     fn is_memory_short(&self) -> bool {
-        let threshold_bytes = MEMTABLE_MAX_BYTES.min(self.memory.limit_bytes() / RUNS_FLUSH_DIVISOR);
+        let threshold_bytes = MEMTABLE_MAX_BYTES.min(self.memory.limit_bytes() / FLUSH_DIVISOR);
         self.memory.used_bytes() > staggered(threshold_bytes, stagger_offset(self.node))
     }
 
@@ -249,7 +240,7 @@ impl Flusher {
             return None;
         }
         let all = self.shards.all();
-        let flushable = all.iter().filter(|replica| replica.store.can_flush());
+        let flushable = all.iter().filter(|replica| replica.store.is_file_complete());
         let sizes = Vec::from_iter(flushable.map(|replica| (replica.store.memtable_bytes() as u64, replica)));
         let (largest_bytes, largest) = *sizes.iter().max_by_key(|(bytes, _)| *bytes)?;
         let memory = MemoryUse {
@@ -258,10 +249,7 @@ impl Flusher {
             flushable_bytes: sizes.iter().map(|(bytes, _)| bytes).sum(),
             largest_bytes,
         };
-        let is_due = match largest.store.stats().runs {
-            Some(_) => memory.is_flush_to_runs_due(stagger_offset(self.node)),
-            None => self.memory.is_flush_due() && memory.is_flush_useful(),
-        };
+        let is_due = memory.is_flush_due(stagger_offset(self.node));
         // Flushing the other stores gains little while a store that cannot be flushed holds the memory.
         let frees_disk = is_disk_short && memory.flushable_bytes > memory.used_bytes / 2;
         (is_early || is_due || frees_disk).then(|| largest.clone())
@@ -276,18 +264,17 @@ impl Flusher {
         }
         let start = Instant::now();
         let earlier_pauses = self.memory.flush_pauses();
-        let kind = self.reclaimer.flush_kind(replica).await;
-        match unless_converting(&replica.store, replica.flush_as(kind)).await {
-            Some(Ok(())) => {}
-            Some(Err(error)) if is_fatal(&error) => return Err(error),
-            Some(Err(error @ StoreError::Postponed(_))) => {
+        match replica.flush().await {
+            Ok(()) => {}
+            Err(error) if is_fatal(&error) => return Err(error),
+            Err(error @ StoreError::Postponed(_)) => {
                 let error = error_chain::one_line(&error);
                 tracing::warn!(shard = %replica.shard, error, "a flush was postponed");
                 self.metrics.postponed.inc();
                 tokio::time::sleep(POSTPONED_BACKOFF).await;
                 return Ok(false);
             }
-            Some(Err(_)) | None => return Ok(false),
+            Err(_) => return Ok(false),
         }
         self.purge_logs().await;
         // Other flushes are mostly small, so their fixed costs would understate the rate.
@@ -297,10 +284,7 @@ impl Flusher {
         }
         self.metrics.flushed_bytes.inc_by(bytes);
         self.metrics.flush_seconds.observe_time(start.elapsed());
-        if kind == FlushKind::Compaction {
-            self.metrics.compaction_seconds.observe_time(start.elapsed());
-        }
-        tracing::debug!(shard = %replica.shard, ?kind, ms = start.elapsed().as_millis() as u64, "flushed");
+        tracing::debug!(shard = %replica.shard, ms = start.elapsed().as_millis() as u64, "flushed");
         Ok(true)
     }
 
@@ -329,7 +313,9 @@ impl Flusher {
     async fn park(&self) -> Result<bool, StoreError> {
         let start = Instant::now();
         let unread = if fault(Point::EarlyPark) { Duration::ZERO } else { PARK_INTERVAL };
-        for replica in self.shards.all().iter().filter(|one| one.group.is_asleep() && one.store.can_flush()) {
+        for replica in
+            self.shards.all().iter().filter(|one| one.group.is_asleep() && one.store.is_file_complete())
+        {
             if start.elapsed() >= PARK_TIME_MAX || self.memory.is_flush_due() {
                 return Ok(false);
             }
@@ -342,29 +328,17 @@ impl Flusher {
         Ok(true)
     }
 
-    /// Runs one bounded sweep pass over each selected shard, and returns whether there was any. Remaining
-    /// garbage waits for the next pass.
-    async fn sweep(&self, which: impl Fn(&Replica) -> bool) -> Result<bool, StoreError> {
-        let mut swept = false;
-        for replica in self.shards.all().iter().filter(|one| which(one) && one.store.can_flush()) {
-            swept = true;
+    /// Removes the unused run files of each shard.
+    async fn sweep(&self) -> Result<(), StoreError> {
+        for replica in self.shards.all().iter().filter(|one| one.store.is_file_complete()) {
             let start = Instant::now();
-            // A split leaves many rows to remove at once, and the shard cannot split again until they are
-            // gone.
-            loop {
-                let one = Instant::now();
-                match unless_converting(&replica.store, replica.store.sweep()).await {
-                    Some(Err(error)) if is_fatal(&error) => return Err(error),
-                    Some(Err(_)) | None => break,
-                    Some(Ok(_)) => self.metrics.sweep_seconds.observe_time(one.elapsed()),
-                }
-                if !replica.store.can_trim() || start.elapsed() >= TRIM_TIME_MAX || self.memory.is_flush_due()
-                {
-                    break;
-                }
+            match replica.store.sweep().await {
+                Ok(()) => self.metrics.sweep_seconds.observe_time(start.elapsed()),
+                Err(error) if is_fatal(&error) => return Err(error),
+                Err(_) => {}
             }
         }
-        Ok(swept)
+        Ok(())
     }
 }
 
@@ -401,21 +375,6 @@ pub(super) fn is_fatal(error: &StoreError) -> bool {
     !matches!(error, StoreError::Closed | StoreError::Damaged { .. } | StoreError::Postponed(_))
 }
 
-/// Awaits a flush or a sweep, unless a conversion has taken the store's writer lock first. All other stores would
-/// otherwise go without flushes until the conversion ends.
-async fn unless_converting<T>(store: &Store, write: impl Future<Output = T>) -> Option<T> {
-    let converting = async {
-        while store.can_flush() {
-            tokio::time::sleep(CHECK_INTERVAL).await;
-        }
-    };
-    tokio::select! {
-        biased;
-        result = write => Some(result),
-        () = converting => None,
-    }
-}
-
 /// The memtables of a node, and its budget for them.
 #[derive(Clone, Copy)]
 struct MemoryUse {
@@ -427,9 +386,9 @@ struct MemoryUse {
 }
 
 impl MemoryUse {
-    /// Whether the largest memtable is due, given that its store has sorted runs.
-    fn is_flush_to_runs_due(&self, stagger: f64) -> bool {
-        let threshold_bytes = staggered(self.limit_bytes / RUNS_FLUSH_DIVISOR, stagger);
+    /// Whether the largest memtable is due.
+    fn is_flush_due(&self, stagger: f64) -> bool {
+        let threshold_bytes = staggered(self.limit_bytes / FLUSH_DIVISOR, stagger);
         self.largest_bytes >= staggered(MEMTABLE_MAX_BYTES, stagger)
             || (self.used_bytes > threshold_bytes && self.is_flush_useful())
     }
@@ -503,7 +462,7 @@ impl DirtyShards {
     /// Returns a flushable shard whose flush is due although memory is still available.
     fn overdue(&mut self, stagger: f64, replicas: &[Arc<Replica>]) -> Option<Arc<Replica>> {
         let before = std::mem::take(&mut self.0);
-        let is_dirty = |store: &Store| store.memtable_bytes() > 0 || store.needs_flush_before_sweep();
+        let is_dirty = |store: &Store| store.memtable_bytes() > 0 || store.needs_flush_to_trim();
         for replica in replicas.iter().filter(|replica| is_dirty(&replica.store)) {
             let (now, writes) = (Instant::now(), replica.store.unflushed_writes());
             let known = before.get(&replica.shard);
@@ -513,7 +472,7 @@ impl DirtyShards {
             self.0.insert(replica.shard, Unflushed { since, writes, written_at });
         }
         let overdue = |replica: &&Arc<Replica>| {
-            let after = match replica.store.needs_flush_before_sweep() {
+            let after = match replica.store.needs_flush_to_trim() {
                 true => FLUSH_MOVED_AFTER,
                 false => FLUSH_AFTER - FLUSH_STAGGER_MAX.mul_f64(stagger),
             };
@@ -525,7 +484,7 @@ impl DirtyShards {
             old || replica.store.unflushed_writes() > writes_max(stagger)
                 || is_log_long(stagger, replica.applied().borrow().index, flushed_index)
         };
-        replicas.iter().find(|replica| overdue(replica) && replica.store.can_flush()).cloned()
+        replicas.iter().find(|replica| overdue(replica) && replica.store.is_file_complete()).cloned()
     }
 }
 
@@ -569,8 +528,7 @@ mod tests {
         let is_due = |used: u64, flushable: u64, largest: u64| {
             let [used_bytes, flushable_bytes, largest_bytes] =
                 [used, flushable, largest].map(|mib| mib << 20);
-            MemoryUse { limit_bytes: 1 << 30, used_bytes, flushable_bytes, largest_bytes }
-                .is_flush_to_runs_due(0.0)
+            MemoryUse { limit_bytes: 1 << 30, used_bytes, flushable_bytes, largest_bytes }.is_flush_due(0.0)
         };
         assert!(!is_due(512, 512, 255) && is_due(513, 513, 1) && is_due(256, 256, 256));
         assert!(!is_due(900, 255, 31), "stores that cannot be flushed hold the memory");

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | the machine | [`disk`], [`wall_clock`], [`process`], [`heap`]; [`clock`] issues timestamps; [`storage`] adds encryption and a separate log directory |
 //! | node identity | [`member`], [`versions`]; [`incarnation`], [`handshake`] and [`copies`] prevent a node with a rolled-back or copied disk from voting |
-//! | durable storage | [`wal`], one write-ahead log for all shards; [`store`], a memtable and sorted runs per shard |
+//! | durable storage | [`wal`], one write-ahead log for all shards; [`store`], a memtable and sorted runs per shard; `conversion` replaces B-tree files at the start |
 //! | the memory tier | [`memory_table`] holds the rows of a shard; [`tier_change`] moves shards between the tiers |
 //! | replication | [`raft`]; a [`replica`] combines Raft, log and store for one shard; [`shards`] holds all replicas of the node |
 //! | memory and disk space | [`flusher`], [`compactor`], [`space_reclaimer`], [`file_space`], [`disk_space`] |
@@ -97,6 +97,7 @@ pub mod http;
 pub mod running;
 pub mod worker;
 pub mod scrubber;
+mod conversion;
 pub mod start;
 pub mod inspect;
 pub mod server;

@@ -66,6 +66,8 @@ pub struct NodeDeps {
     pub formation: Option<FormationDeps>,
     pub wal: WalOptions,
     pub store: StoreOptions,
+    /// Receives the progress of the start.
+    pub readiness: Readiness,
     pub budgets: Budgets,
     /// Returns free memory to the operating system. Called on a blocking thread.
     pub release_memory: fn(),

@@ -50,7 +50,7 @@ use super::readiness::Readiness;
 use super::running::{Node, NodeDeps, NodeError};
 pub use super::running::{NodeHandle, StopReason};
 use super::storage::{self, Encryption, Storage, StorageError, StorageOptions};
-use super::store::{CacheBudget, FeedBudget, MemoryBudget, RunOptions, StoreOptions};
+use super::store::{FeedBudget, MemoryBudget, RunOptions, StoreOptions};
 use super::wal::WalOptions;
 use super::wall_clock::SystemWallClock;
 pub use addresses::HTTP_ADDRESS_FILE;
@@ -117,8 +117,6 @@ pub struct ServerOptions {
     pub is_loopback_only: bool,
     /// The memory limit of the process. `None` means that of its control group, or the machine's memory.
     pub memory_bytes: Option<u64>,
-    /// Keeps replicas in B-tree files, although the cluster version allows sorted runs.
-    pub postpone_conversion: bool,
     /// The holds that `/readyz` reports. The caller can add its own.
     pub readiness: Readiness,
 }
@@ -421,14 +419,11 @@ fn node_deps(
         formation: None,
         wal: WalOptions { cache_bytes: budgets.log_cache as usize, ..WalOptions::default() },
         store: StoreOptions {
-            cache: CacheBudget::new(budgets.page_cache),
-            runs: RunOptions {
-                converts: !options.postpone_conversion,
-                ..RunOptions::new(budgets.page_cache, descriptors as usize)
-            },
+            runs: RunOptions::new(budgets.page_cache, descriptors as usize),
             feeds: FeedBudget::new(budgets.change_feeds as usize),
             ..StoreOptions::new(MemoryBudget::new(budgets.memtables))
         },
+        readiness: options.readiness.clone(),
         budgets,
         release_memory: heap::purge,
         resource_usage: process::sample_usage,

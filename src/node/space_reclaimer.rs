@@ -5,8 +5,7 @@
 //!
 //! 1. The leader commits an empty entry when that makes much of the data garbage, because only entries advance the
 //!    watermark. That includes the keys that expired after the last write.
-//! 2. Each replica is flushed. For sorted runs, that makes the watermark durable, and [`super::compactor`] does the
-//!    rest. A B-tree file is compacted by the flush itself.
+//! 2. Each replica is flushed. That makes the watermark durable, and [`super::compactor`] does the rest.
 //! 3. The node trims its write-ahead log.
 //!
 //! The flusher ([`super::flusher`]) performs the flushes, so that it writes one file at a time.
@@ -14,8 +13,7 @@
 //! ## Invariants and what guards each
 //!
 //! - The space of deleted data is returned without further writes: guarded by
-//!   `cluster::disk::deleted_data_is_returned_to_the_file_system`,
-//!   `cluster::disk::deleted_data_is_returned_from_a_tree_file`.
+//!   `cluster::disk::deleted_data_is_returned_to_the_file_system`.
 //! - The same holds for expired keys, and the entries end once they would free nothing: guarded by
 //!   `cluster::space::expired_time_series_is_freed_and_its_shards_merge`,
 //!   `cluster::space::idle_shard_commits_only_entries_that_free_space`.
@@ -29,10 +27,8 @@ use nodenomad_model::id::ShardId;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::exec::Exec;
 
-use super::disk_space::DiskSpace;
 use super::replica::Replica;
 use super::shards::Shards;
-use super::store::FlushKind;
 use super::wal::Wal;
 
 /// The time between the end of one round and the start of the next.
@@ -49,7 +45,6 @@ const QUIET_LOG_BYTES: u64 = 4 << 20;
 /// The state of the current round.
 pub struct SpaceReclaimer {
     shards: Shards,
-    disk_space: Arc<DiskSpace>,
     wal: Wal,
     exec: Exec,
     /// The shards that this round has not checked yet, or `None` between rounds.
@@ -62,17 +57,9 @@ pub struct SpaceReclaimer {
 }
 
 impl SpaceReclaimer {
-    pub fn new(shards: Shards, disk_space: Arc<DiskSpace>, wal: Wal, exec: Exec) -> SpaceReclaimer {
+    pub fn new(shards: Shards, wal: Wal, exec: Exec) -> SpaceReclaimer {
         let (ended_at, log_position) = (Instant::now(), wal.durable_position());
-        SpaceReclaimer { shards, disk_space, wal, exec, unchecked: None, wakes: 0, ended_at, log_position }
-    }
-
-    /// Decides whether the next flush of a shard compacts its B-tree file.
-    pub async fn flush_kind(&self, replica: &Replica) -> FlushKind {
-        match replica.store.due_compaction_bytes().await {
-            Some(bytes) if self.disk_space.fits_compaction(bytes).await => FlushKind::Compaction,
-            _ => FlushKind::InPlace,
-        }
+        SpaceReclaimer { shards, wal, exec, unchecked: None, wakes: 0, ended_at, log_position }
     }
 
     /// Continues the round, if one is due, up to the next shard that the caller should flush. Skips shards that are
@@ -92,9 +79,7 @@ impl SpaceReclaimer {
                 // If the proposal fails, the next round repeats it.
                 self.exec.spawn(async move { _ = proposer.reserve(Timestamp::ZERO).await });
             }
-            if (replica.store.can_flush() && replica.store.needs_flush_before_compaction())
-                || self.flush_kind(&replica).await == FlushKind::Compaction
-            {
+            if replica.store.is_file_complete() && replica.store.needs_flush_before_compaction() {
                 return Some(replica);
             }
         }

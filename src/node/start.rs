@@ -6,7 +6,7 @@
 //! | step | state afterwards |
 //! |---|---|
 //! | `open_log` | the write-ahead log has been read, and a lost log has been detected |
-//! | `open_replicas` | the node's replicas are open, and it can call other nodes |
+//! | `open_replicas` | the node's replicas are converted to sorted runs and open, and it can call other nodes |
 //! | `open_meta` | the node has its meta shard replica, or has bootstrapped the cluster; `member.json` records that it has served |
 //! | `prepare_requests` | the node can handle every kind of request |
 //! | `accept` | the node accepts connections |
@@ -38,6 +38,7 @@ use super::audit::AuditLog;
 use super::authentication::Authenticator;
 use super::clock::Clock;
 use super::compactor::Compactor;
+use super::conversion::convert_replicas;
 use super::disk_space::DiskSpace;
 use super::early_reports;
 use super::failover::{Failover, FailoverDeps};
@@ -238,6 +239,7 @@ async fn open_replicas(
         proposal_slots: ProposalSlots::new(deps.exec),
         table_budget: TableBudget::new(deps.budgets.memory_tier),
     });
+    convert_replicas(deps).await?;
     shards.open_all().await?;
     let records = MetadataStore::new(shards.clone());
     Ok(OpenedNode {
@@ -561,7 +563,7 @@ fn start_maintenance(
         metrics: counts.clone(),
         disk_space: requests.disk_space.clone(),
         memory: requests.memory.clone(),
-        reclaimer: SpaceReclaimer::new(requests.shards.clone(), requests.disk_space.clone(), wal, deps.exec),
+        reclaimer: SpaceReclaimer::new(requests.shards.clone(), wal, deps.exec),
         exec: deps.exec,
         release_memory: deps.release_memory,
         resource_usage: deps.resource_usage,

@@ -182,7 +182,7 @@ impl Outbox {
             return Ok(operation);
         }
         // Without a base, a merge function gets `nil`, and a late reset is dead-lettered.
-        let Ok(mut overlay) = self.overlay(key, seen).await else { return Ok(operation) };
+        let Ok(mut overlay) = self.overlay(key, seen) else { return Ok(operation) };
         overlay.extend(earlier);
         let read = move || {
             match write.change {

@@ -62,8 +62,8 @@ fn unreadable(why: impl ToString) -> Failure {
 
 impl Outbox {
     /// Prepares a read of a key, at the timestamp `seen` if there is one.
-    pub async fn overlay(self: &Arc<Self>, key: &Key, seen: Option<Timestamp>) -> Result<Overlay, Failure> {
-        self.local_replica(key)?.store.ensure_open().await;
+    pub fn overlay(self: &Arc<Self>, key: &Key, seen: Option<Timestamp>) -> Result<Overlay, Failure> {
+        self.local_replica(key)?;
         let mut operations: Vec<Arc<Pending>> =
             self.lanes.lock().by_key.get(key).into_iter().flatten().cloned().collect();
         // Reading this later than the operations ensures that it covers those that have just left the index.

@@ -172,7 +172,7 @@ impl Outbox {
                 let key = Key::from_internal(key).ok().filter(|key| key.database().is_some());
                 let key =
                     key.ok_or_else(|| failure(FailureCode::FailureInvalid, "the key is not a user's key"))?;
-                let overlay = self.overlay(&key, None).await?;
+                let overlay = self.overlay(&key, None)?;
                 reply.overlay = Some(self.node.exec.blocking(move || overlay.rows()).await?);
             }
             Body::Lanes(_) => {

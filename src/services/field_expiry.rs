@@ -83,7 +83,7 @@ impl Worker for FieldExpiry {
         let mut stale = Vec::new();
         let mut expired = Vec::new();
         for key in self.0.node.expiring_hashes.take_due(now_ms, STEP_HASHES) {
-            match self.inspect(&key, now_ms).await {
+            match self.inspect(&key, now_ms) {
                 Finding::ExpiredFields => stale.push(key),
                 Finding::Ended(end_ms) if is_recent(end_ms) && announced.insert((end_ms, key.clone())) => {
                     expired.push(key);
@@ -119,13 +119,12 @@ impl FieldExpiry {
     }
 
     /// Returns the work of this node. A hash that needs work later, or on another node, is scheduled again.
-    async fn inspect(&self, key: &Key, now_ms: u64) -> Finding {
+    fn inspect(&self, key: &Key, now_ms: u64) -> Finding {
         let node = &self.0.node;
         let shard = node.view.current().map.shard_of(key).map(|shard| shard.id);
         let Some(replica) = shard.and_then(|shard| node.requests.shards.get(shard)) else {
             return Finding::Nothing;
         };
-        replica.store.ensure_open().await;
         let Ok(Some(row)) = replica.store.get(key, None) else { return Finding::Nothing };
         let head = row.value.as_ref().filter(|_| row.kind == RowKind::Collection);
         let Some(first_ms) = head.and_then(field_expiry::first_expiry_ms) else { return Finding::Nothing };

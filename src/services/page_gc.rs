@@ -99,7 +99,6 @@ impl PageScan {
         let until = Timestamp::from_ms(self.0.node.clock.agreed().ms().saturating_sub(PAGE_AGE_MIN_MS));
         let (mut remaining, mut seen, mut last) = (KeyRange::user(), 0, None);
         while replica.group.leadership().here {
-            replica.store.ensure_open().await;
             let options =
                 ScanOptions { projection: Projection::KEYS, ..ScanOptions::newest(SCAN_ROWS, SCAN_BYTES) };
             let rows = replica.store.range(&remaining, &options).ok()?;

@@ -53,7 +53,7 @@ pub fn views(workers: &[WorkerStatus], is_up: impl Fn(u64) -> bool) -> Vec<Worke
     workers.iter().filter(|worker| worker.kind != STORAGE && is_up(worker.node)).map(view).collect()
 }
 
-/// Describes a node's throttled writes, compaction backlog or unconverted replicas. `None` for any other state.
+/// Describes a node's throttled writes or compaction backlog. `None` for any other state.
 pub(crate) fn storage_message(status: &WorkerStatus) -> Option<HealthMessage> {
     if status.kind != STORAGE {
         return None;
@@ -66,11 +66,6 @@ pub(crate) fn storage_message(status: &WorkerStatus) -> Option<HealthMessage> {
             "write more slowly, add a node, or check its disk with nomad doctor --data DIR",
         ),
         "compaction" => (Severity::Busy, format!("compaction backlog of {detail}"), ""),
-        "conversion" => (
-            Severity::Busy,
-            format!("{detail} not yet converted to sorted runs"),
-            "if this lasts, free disk space, or start the node without --postpone-conversion",
-        ),
         _ => return None,
     };
     let topic = Topic::Worker(status.subject.clone(), node.to_string());

@@ -38,9 +38,7 @@ async fn put(world: &World, client: &Client, key: &str, ttl: Option<Duration>) -
 fn stored_bytes(world: &World, n: usize) -> u64 {
     let replicas = world.machine(n).node().shards.all();
     let stats = replicas.iter().filter(|one| one.shard != ShardId::META).map(|one| one.store.stats());
-    stats
-        .map(|stats| stats.memtable_bytes + stats.runs.map_or(stats.live_bytes, |runs| runs.file_bytes))
-        .sum()
+    stats.map(|stats| stats.memtable_bytes + stats.runs.file_bytes).sum()
 }
 
 /// Writes, overwrites and deletes random keys. The seed's low bits select whether the disks fill up, whether all keys

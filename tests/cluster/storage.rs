@@ -22,7 +22,7 @@ pub fn metric(world: &World, n: usize, name: &str) -> u64 {
 }
 
 fn depth(world: &World) -> u64 {
-    world.replica(0, SHARD).unwrap().store.stats().runs.map_or(0, |runs| runs.depth)
+    world.replica(0, SHARD).unwrap().store.stats().runs.depth
 }
 
 /// Writes ten values below each prefix, flushes all replicas, and returns the rows.

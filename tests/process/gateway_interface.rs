@@ -43,7 +43,6 @@ async fn a_caller_has_only_the_permissions_of_its_user() {
         insecure: false,
         is_loopback_only: true,
         memory_bytes: Some(1 << 30),
-        postpone_conversion: false,
         readiness: Default::default(),
     };
     let server = Server::start(options).await.unwrap();

@@ -88,7 +88,7 @@ pub async fn check_no_unused_runs(world: &World) {
             let (begin, mut pause) = (Instant::now(), FIRST_PAUSE);
             // A replica that has been removed in the meantime cannot be swept.
             while sweep(&machine, replica).await {
-                let listed_bytes = replica.store.stats().runs.map_or(0, |runs| runs.file_bytes);
+                let listed_bytes = replica.store.stats().runs.file_bytes;
                 let files = machine.run_files(replica.store.dir());
                 let bytes: u64 = files.iter().map(|path| machine.content(path).len() as u64).sum();
                 if bytes == listed_bytes {
@@ -110,7 +110,7 @@ pub async fn check_no_unused_runs(world: &World) {
 async fn sweep(machine: &Machine, replica: &Replica) -> bool {
     let store = replica.store.clone();
     match machine.spawn(|_| async move { store.sweep().await }).await.expect("the faults have ended") {
-        Ok(_) => true,
+        Ok(()) => true,
         Err(StoreError::Closed) => false,
         Err(error) => panic!("unused runs: cannot sweep {}: {error:?}", replica.id),
     }

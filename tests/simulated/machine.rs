@@ -212,6 +212,7 @@ impl Machine {
             formation: None,
             wal: wal_options(self.segment_bytes.get()),
             store: self.store_options(),
+            readiness: Default::default(),
             budgets: Budgets::of(self.memory_bytes.get()),
             release_memory: || MEMORY_RELEASES.set(MEMORY_RELEASES.get() + 1),
             // Real CPU usage does not depend on the seed.

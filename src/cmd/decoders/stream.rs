@@ -4,7 +4,6 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -23,10 +22,7 @@ use nodenomad_net::kind;
 use nodenomad_net::rpc::{Caller, FrameStream, ServeLimits, Service, serve};
 use nodenomad_net::transport::{Class, Connection, Peer, Pipe};
 use nodenomad_net::wire;
-use nodenomad_node::disk::Disk;
-use nodenomad_node::disk::sim::SimDisk;
 use nodenomad_node::raft::snapshot::runs::{self, ManifestDigest};
-use nodenomad_node::raft::snapshot::tree;
 
 const EXEC: Exec = Exec::Inline { delay: Duration::ZERO, gate: None };
 /// A timeout that is far longer than any input needs.
@@ -123,7 +119,7 @@ impl Drop for Sink {
     }
 }
 
-/// Echoes the body of each call, and receives B-tree files and the manifests of runs.
+/// Echoes the body of each call, and receives the manifests of runs.
 struct EchoService;
 
 impl Service for EchoService {
@@ -140,10 +136,8 @@ impl Service for EchoService {
     ) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let Ok(offer) = wire::SnapshotOffer::decode(head) else { return };
-            let disk: Arc<dyn Disk> = Arc::new(SimDisk::new());
-            match ManifestDigest::decode(&offer.digest) {
-                Some(digest) => _ = runs::receive_manifest(digest, &mut frames).await,
-                None => _ = tree::receive(&disk, &EXEC, Path::new("incoming"), &offer, &mut frames).await,
+            if let Some(digest) = ManifestDigest::decode(&offer.digest) {
+                _ = runs::receive_manifest(digest, &mut frames).await;
             }
         })
     }
@@ -196,21 +190,12 @@ fn snapshot_stream(bytes: usize, digest: Bytes, frames: &[&[u8]]) -> Vec<u8> {
 }
 
 pub(super) fn served_samples() -> Vec<Vec<u8>> {
-    let content = vec![5; 3000];
-    let chunk = wire::SnapshotChunk {
-        offset: 0,
-        crc: crc32c::crc32c(&content),
-        bytes: content.len() as u32,
-        lz4: lz4_flex::block::compress(&content).into(),
-    };
-    let digest = Bytes::copy_from_slice(blake3::hash(&content).as_bytes());
-    let file = snapshot_stream(content.len(), digest, &[&chunk.encode_to_vec()]);
-    let manifest = &content[..100];
+    let manifest: &[u8] = &[5; 100];
     // The empty frame is a keep-alive.
     let frames: [&[u8]; 3] = [&manifest[..60], &[], &manifest[60..]];
     let sorted_runs = snapshot_stream(manifest.len(), ManifestDigest::of(manifest).encode(), &frames);
     let calls = [&[1][..], &frame(0, 1, b"abc"), &frame(1, 20, b"")].concat();
-    vec![calls, [&[2][..], &frame(0, 1, &[7; 500])].concat(), file, sorted_runs]
+    vec![calls, [&[2][..], &frame(0, 1, &[7; 500])].concat(), sorted_runs]
 }
 
 pub(super) fn answers_samples() -> Vec<Vec<u8>> {

@@ -176,7 +176,6 @@ mod tests {
         let data = folder.path();
         let options = ServerOptions {
             memory_bytes: None,
-            postpone_conversion: false,
             data_dir: data.to_owned(),
             storage: Default::default(),
             start: InitMode::Bootstrap { split_at: Vec::new() },

@@ -190,11 +190,6 @@ pub struct Serve {
     #[arg(long, value_name = "SIZE", env = "NODENOMAD_MEMORY", hide_env_values = true)]
     pub memory: Option<String>,
 
-    /// Do not convert this node's replicas from B-tree files to sorted runs
-    #[arg(long, env = "NODENOMAD_POSTPONE_CONVERSION", hide_env_values = true, value_parser = FalseyValueParser::new())]
-    #[serde(deserialize_with = "settings_file::switch")]
-    pub postpone_conversion: bool,
-
     /// Region of the node, such as a data center; replicas are spread across regions, and then across zones
     #[arg(long, value_name = "NAME", env = "NODENOMAD_REGION", hide_env_values = true)]
     pub region: Option<String>,
@@ -336,7 +331,6 @@ pub struct ServeConfig {
     pub wal_dir: Option<PathBuf>,
     pub key_source: Option<KeySource>,
     pub memory_bytes: Option<u64>,
-    pub postpone_conversion: bool,
     pub region: String,
     pub zone: String,
     pub weight: Option<u32>,
@@ -461,7 +455,6 @@ impl Serve {
                 .source()?
                 .map_or_else(|| keys_in_file.source(), |source| Ok(Some(source)))?,
             memory_bytes: self.memory.or(file.memory).as_deref().map(memory_limit).transpose()?,
-            postpone_conversion: self.postpone_conversion || file.postpone_conversion,
             region: self.region.or(file.region).unwrap_or_default(),
             zone: self.zone.or(file.zone).unwrap_or_default(),
             weight: self.weight.or(file.weight),

@@ -413,7 +413,6 @@ fn server_options(
             .iter()
             .chain(&config.redis)
             .all(|it| it.ip().is_loopback()),
-        postpone_conversion: config.postpone_conversion,
         memory_bytes: config.memory_bytes,
         readiness,
     })

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::disk_space::DiskSpace;
+use crate::disk_space::{DiskSpace, ReserveAccess};
 use crate::replica::{Replica, ReplicaParts, directory, newest_timestamp};
 use crate::shards::Shards;
 use crate::store::{DurableState, FILE_NAME, write_recovered_file};
@@ -226,7 +226,7 @@ impl RecoveryAgent {
             if !self.shards.is_set_aside(ReplicaId(source.replica)).await {
                 return Err("the surviving replica is gone".to_owned());
             }
-            if !self.disk_space.fits_compaction(source.bytes).await {
+            if self.disk_space.allocate(source.bytes, ReserveAccess::Denied).await.is_none() {
                 return Err("the disk has no space for a copy of the shard".to_owned());
             }
         }

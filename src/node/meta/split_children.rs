@@ -50,9 +50,7 @@ pub async fn follow(view: ClusterView, shards: Shards, disk_space: Arc<DiskSpace
 
 /// Returns true if there is disk space for the child's file, and for the parent's unflushed rows.
 async fn has_disk_space(parent: &Replica, disk_space: &DiskSpace) -> bool {
-    let Ok(child_bytes) = parent.store.child_bytes().await else { return false };
-    // A flush is given twice the size of its rows, for copied pages. A new file has no such pages.
-    disk_space.fits_flush((child_bytes + parent.store.memtable_bytes() as u64) / 2).await
+    disk_space.fits_flush(2 * parent.store.memtable_bytes() as u64).await
 }
 
 async fn create_child(

@@ -58,15 +58,15 @@ pub(super) const METRICS: &[Metric] = &[
     unlabeled(
         Histogram,
         "nodenomad_compaction_seconds",
-        "Duration of each compaction of sorted runs, and of each flush that rewrote a B-tree file",
-        "see `nodenomad_compaction_backlog_bytes`; no other shard is flushed while a B-tree file is rewritten",
+        "Duration of each compaction of sorted runs",
+        "see `nodenomad_compaction_backlog_bytes`",
         |scrape, out| out.value(&scrape.flushes.compaction_seconds),
     ),
     unlabeled(
         Histogram,
         "nodenomad_sweep_seconds",
-        "Duration of one garbage collection pass over one shard",
-        "the shard holds many old versions; see `nodenomad_shard_history_bytes`",
+        "Duration of one pass that removes the unused run files of one shard",
+        "the disk is slow, or the pass has waited for a flush",
         |scrape, out| out.value(&scrape.flushes.sweep_seconds),
     ),
 ];

@@ -57,19 +57,8 @@ pub(super) const METRICS: &[Metric] = &[
         "a corrupt file makes its replica count in `nodenomad_replicas_damaged`",
         |scrape, out| out.value(scrape.shards.metrics().scrubbed_bytes.get()),
     ),
-    unlabeled(
-        Gauge,
-        "nodenomad_unconverted_replicas",
-        "Replicas that have rows in a B-tree file instead of sorted runs",
-        "above 0 long after an upgrade to cluster version 4: the node lacks disk space, or runs with \
-         `--postpone-conversion`",
-        |scrape, out| {
-            let stores = scrape.replicas.iter().map(|(_, stats)| stats);
-            out.value(stores.filter(|stats| stats.runs.is_none() && stats.file_rows > 0).count())
-        },
-    ),
 ];
 
 fn run_stats(scrape: &Scrape<'_>) -> impl Iterator<Item = RunStats> {
-    scrape.replicas.iter().filter_map(|(_, stats)| stats.runs)
+    scrape.replicas.iter().map(|(_, stats)| stats.runs)
 }

@@ -464,8 +464,7 @@ impl Shards {
         let _guard = self.lifecycle_lock.lock().await;
         let open = self.open.write().change(std::mem::take);
         for replica in open.into_values() {
-            // Closing aborts a conversion, whereas a flush would wait for it.
-            let flush = replica.store.can_flush() && fits(replica.store.memtable_bytes() as u64).await;
+            let flush = fits(replica.store.memtable_bytes() as u64).await;
             replica.close(flush).await;
         }
     }

@@ -175,8 +175,8 @@ impl NodeRequestHandler {
         let request::Body::Write(WriteRequest { write: Some(mut write), .. }) = body else { return None };
         // A timeout can cancel this future too, so it is safe to drop where it would wait.
         let bytes = self.prepare_write(replica.shard, &mut write).now_or_never()?.ok()?;
-        let lacks_space = may_grow(&write)
-            && (self.disk_space.check_growing(replica.shard).is_err() || replica.check_growing().is_err());
+        let lacks_space =
+            may_grow(&write) && (self.disk_space.check().is_err() || replica.check_growing().is_err());
         (!lacks_space).then_some((write, bytes))
     }
 

@@ -45,9 +45,7 @@ impl NodeRequestHandler {
         if replica.group.leadership().here {
             if may_grow(&write) {
                 replica.check_growing().map_err(|full| failure(FailureCode::FailureFull, full))?;
-                self.disk_space
-                    .check_growing(replica.shard)
-                    .map_err(|full| failure(FailureCode::FailureFull, full))?;
+                self.disk_space.check().map_err(|full| failure(FailureCode::FailureFull, full))?;
             }
             self.throttle(write.operations.len(), bytes, deadline).await?;
         }

@@ -6,10 +6,6 @@
 //! against it. Corruption that occurred while the file was closed is detected by redb's checksums when the
 //! file is opened.
 //!
-//! Written data stays in the operating system's page cache until a lot has accumulated, or until the next
-//! sync. It is then written back in file order (see `dirty`) and in small batches, because writing it all at
-//! once would delay every sync of the log.
-//!
 //! A read returns the data that was first read or last written, or else a corruption error, which is distinct
 //! from an I/O error. The backend does not lock the file, because a shard's file has one owner in one
 //! process.
@@ -23,36 +19,21 @@ use parking_lot::Mutex;
 
 use nodenomad_machine::disk::DiskFile;
 
-use super::block_checksums::{BlockChecksums, block_checksum, block_checksums};
-use super::dirty::{BLOCK_BYTES, DirtyBlocks};
+/// The size of a block. redb's pages consist of whole blocks.
+pub const BLOCK_BYTES: usize = 4096;
 
-/// Maximum dirty data of one file in the page cache. With a lower limit, adjacent blocks would be written
-/// back separately. With a much higher one, a small machine would stall all writers.
-const DIRTY_MAX_BYTES: usize = 128 << 20;
-/// Bytes written back at once. Any sync of the log may have to queue behind them.
-const WRITE_BACK_BYTES: usize = 256 << 10;
-/// Up to this much dirty data is left to the sync itself. Clients may be waiting for the sync, and sequential
-/// batches would take longer.
-const SYNC_DIRECTLY_BYTES: usize = 4 << 20;
+/// The CRC-32C of each block of a file, or 0 while it is unknown. It is locked during each read and write.
+pub type BlockChecksums = Arc<Mutex<Vec<u32>>>;
 
 /// Set when corruption is detected. Only a scrub clears it. Clones share the flag.
 #[derive(Clone, Default)]
 pub struct CorruptionFlag(Arc<AtomicBool>);
-
-/// Once set, blocks all further writes to the file. It is never cleared. Clones share the flag.
-#[derive(Clone, Default)]
-pub struct WriteFence(Arc<AtomicBool>);
-
-/// Protects work that must complete: sets the [`WriteFence`] when dropped, unless it was disarmed.
-pub struct FenceGuard(Option<WriteFence>);
 
 /// An open file, adapted to redb's storage interface.
 pub struct ChecksumBackend {
     file: Arc<dyn DiskFile>,
     checksums: BlockChecksums,
     corruption: CorruptionFlag,
-    fence: WriteFence,
-    dirty: Mutex<DirtyBlocks>,
 }
 
 impl CorruptionFlag {
@@ -74,64 +55,39 @@ impl CorruptionFlag {
     }
 }
 
-impl WriteFence {
-    fn set(&self) {
-        self.0.store(true, Ordering::Release);
-    }
-
-    /// Returns a guard that sets the fence when it is dropped without being disarmed.
-    pub fn guard(&self) -> FenceGuard {
-        FenceGuard(Some(self.clone()))
-    }
-
-    fn check(&self) -> io::Result<()> {
-        match self.0.load(Ordering::Acquire) {
-            true => Err(io::Error::other(
-                "writes to the file are blocked, because an earlier flush failed partway",
-            )),
-            false => Ok(()),
-        }
-    }
-}
-
-impl FenceGuard {
-    pub fn disarm(mut self) {
-        self.0 = None;
-    }
-}
-
-impl Drop for FenceGuard {
-    fn drop(&mut self) {
-        if let Some(fence) = &self.0 {
-            fence.set();
-        }
-    }
+/// The checksum of a block, never 0.
+pub fn block_checksum(block: &[u8]) -> u32 {
+    crc32c::crc32c(block).max(1)
 }
 
 impl ChecksumBackend {
-    pub fn new(
-        file: Arc<dyn DiskFile>,
-        checksums: BlockChecksums,
-        corruption: CorruptionFlag,
-        fence: WriteFence,
-    ) -> ChecksumBackend {
-        ChecksumBackend { file, checksums, corruption, fence, dirty: Mutex::default() }
+    pub fn new(file: Arc<dyn DiskFile>, checksums: BlockChecksums, corruption: CorruptionFlag) -> Self {
+        ChecksumBackend { file, checksums, corruption }
     }
 
-    /// Reads whole blocks and verifies their checksums.
+    /// Reads whole blocks, verifies the checksums that are known, and stores the others.
     fn read_blocks(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let first = offset as usize / BLOCK_BYTES;
+        let mut checksums = self.checksums.lock();
         self.read_file(offset, out)?;
-        if self.checksums.verify(first, &block_checksums(out)) {
-            return Ok(());
+        let known = of_blocks(&mut checksums, first..first + out.len().div_ceil(BLOCK_BYTES));
+        for (known, block) in known.iter_mut().zip(out.chunks(BLOCK_BYTES)) {
+            let found = block_checksum(block);
+            if *known != 0 && *known != found {
+                return Err(self.corruption_error(format!("checksum mismatch at byte {offset}")));
+            }
+            *known = found;
         }
-        // The mismatch may be due to a concurrent write.
-        let blocks = first..first + out.len().div_ceil(BLOCK_BYTES);
-        let reread = || self.read_file(offset, out).map(|()| block_checksums(out));
-        match self.checksums.verify_exclusive(blocks, reread)? {
-            true => Ok(()),
-            false => Err(self.corruption_error(format!("checksum mismatch at byte {offset}"))),
-        }
+        Ok(())
+    }
+
+    /// Reads block `n` from the file and returns its checksum. The last block may be short.
+    fn read_checksum(&self, n: usize) -> io::Result<u32> {
+        let offset = (n * BLOCK_BYTES) as u64;
+        let len = self.file.len()?.saturating_sub(offset).min(BLOCK_BYTES as u64);
+        let mut block = vec![0; len as usize];
+        self.read_file(offset, &mut block)?;
+        Ok(block_checksum(&block))
     }
 
     fn read_file(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
@@ -175,77 +131,43 @@ impl redb::StorageBackend for ChecksumBackend {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.fence.check()?;
+        let mut checksums = self.checksums.lock();
         // The checksum of a partial last block changes with the length.
-        let _rest = self.checksums.begin_resize((len.min(self.file.len()?) / BLOCK_BYTES as u64) as usize);
+        checksums.truncate((len.min(self.file.len()?) / BLOCK_BYTES as u64) as usize);
         self.file.set_len(len)
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.fence.check()?;
-        while self.dirty.lock().bytes() > SYNC_DIRECTLY_BYTES {
-            self.write_back_batch()?;
-        }
-        *self.dirty.lock() = DirtyBlocks::default();
         self.file.sync_data()
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.fence.check()?;
         let (begin, end) = (offset as usize, offset as usize + data.len());
         let blocks = begin / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES);
-        self.write_blocks(begin..end, data, blocks.clone())?;
-        self.dirty.lock().add(blocks);
-        // Write back only the excess, because a read may be waiting for this write while redb evicts a cached
-        // page.
-        while self.dirty.lock().bytes() > DIRTY_MAX_BYTES {
-            self.write_back_batch()?;
+        let is_whole = |n: usize| n * BLOCK_BYTES >= begin && (n + 1) * BLOCK_BYTES <= end;
+        let mut checksums = self.checksums.lock();
+        let known = of_blocks(&mut checksums, blocks.clone());
+        // Verify partially overwritten blocks first. Otherwise existing corruption would get a valid checksum.
+        for (n, sum) in blocks.clone().zip(known.iter().copied()) {
+            if !is_whole(n) && sum != 0 && self.read_checksum(n)? != sum {
+                return Err(self.corruption_error(format!("checksum mismatch in block {n}")));
+            }
+        }
+        // If the write fails, the contents of these blocks are unknown.
+        known.fill(0);
+        self.file.write_at(offset, data)?;
+        for (n, sum) in blocks.zip(known) {
+            *sum = match is_whole(n) {
+                true => block_checksum(&data[n * BLOCK_BYTES - begin..][..BLOCK_BYTES]),
+                false => self.read_checksum(n)?,
+            };
         }
         Ok(())
     }
 }
 
-impl ChecksumBackend {
-    /// Writes one batch of dirty blocks back to the device and waits for completion.
-    fn write_back_batch(&self) -> io::Result<()> {
-        let Some(blocks) = self.dirty.lock().take(WRITE_BACK_BYTES) else { return Ok(()) };
-        let bytes = (blocks.start * BLOCK_BYTES) as u64..(blocks.end * BLOCK_BYTES) as u64;
-        // Set the fence: an error during an eviction for a read reaches no writer, and the device reports
-        // each error only once.
-        self.file.write_back(bytes).inspect_err(|_| self.fence.set())
-    }
-
-    /// Writes `data` to the byte range `bytes`, which lies within `blocks`.
-    fn write_blocks(&self, bytes: Range<usize>, data: &[u8], blocks: Range<usize>) -> io::Result<()> {
-        let is_whole = |n: &usize| n * BLOCK_BYTES >= bytes.start && (n + 1) * BLOCK_BYTES <= bytes.end;
-        let mut changing = self.checksums.begin_write(blocks.clone());
-        // Verify partially overwritten blocks first. Otherwise existing corruption would get a valid
-        // checksum.
-        for (n, known) in
-            blocks.clone().zip(&changing.checksums).filter(|(n, known)| !is_whole(n) && **known != 0)
-        {
-            if self.block_checksum(n)? != *known {
-                return Err(self.corruption_error(format!("checksum mismatch in block {n}")));
-            }
-        }
-        // If the write fails, the contents of these blocks are unknown.
-        changing.checksums.fill(0);
-        self.file.write_at(bytes.start as u64, data)?;
-        for (n, sum) in blocks.zip(&mut changing.checksums) {
-            *sum = match is_whole(&n) {
-                true => block_checksum(&data[n * BLOCK_BYTES - bytes.start..][..BLOCK_BYTES]),
-                false => self.block_checksum(n)?,
-            };
-        }
-        Ok(())
-    }
-
-    /// Reads block `n` from the file and returns its checksum. The last block may be short.
-    fn block_checksum(&self, n: usize) -> io::Result<u32> {
-        let offset = (n * BLOCK_BYTES) as u64;
-        let len = self.file.len()?.saturating_sub(offset).min(BLOCK_BYTES as u64);
-        let mut block = vec![0; len as usize];
-        self.read_file(offset, &mut block)?;
-        Ok(block_checksum(&block))
-    }
+/// The part of `checksums` for `blocks`. Extends the table if necessary.
+fn of_blocks(checksums: &mut Vec<u32>, blocks: Range<usize>) -> &mut [u32] {
+    checksums.resize(blocks.end.max(checksums.len()), 0);
+    &mut checksums[blocks]
 }

@@ -18,14 +18,14 @@ use nodenomad_net::fault::{Knob, knob};
 use nodenomad_runs::LazyVersion;
 
 use super::backlog::BacklogScope;
-use super::engine::{EngineError, HistoryScan, load};
+use super::engine::{EngineError, RowScan, load};
 use super::error::StoreError;
 use super::feed::{ChangeCache, ChangeListener, FeedPosition, is_single_key};
 use super::handle::{ReadView, Store};
+use super::lsm::snapshot::RunSnapshot;
 use super::memtable::Memtable;
 use super::projection::Projection;
 use super::store_snapshot::{StoreSnapshot, has_expiries, has_newer};
-use super::writer::Snapshot;
 
 /// Maximum bytes of a page that is served from the change cache.
 const CACHED_PAGE_BYTES: usize = 1 << 20;
@@ -100,9 +100,8 @@ impl Store {
         let mut first = VersionPageBuilder::new(query.clone(), page_bytes);
         let Some(file) = self.versions_in_memory(&query, &mut first)? else { return Ok(first.page()) };
         let page = self.shared.exec.blocking(move || {
-            for rows in file.versions_lazy(&query.range, Some(query.after))? {
-                first.walk(page_candidates(rows, &query, page_bytes))?;
-            }
+            let rows = file.versions_lazy(&query.range, Some(query.after));
+            first.walk(page_candidates(rows, &query, page_bytes))?;
             Ok(first.page())
         });
         page.await.map_err(|error| self.shared.classify_error(error))
@@ -113,7 +112,7 @@ impl Store {
         &self,
         VersionQuery { range, after, upto, .. }: &VersionQuery,
         first: &mut VersionPageBuilder,
-    ) -> Result<Option<Snapshot>, StoreError> {
+    ) -> Result<Option<RunSnapshot>, StoreError> {
         let view = self.shared.view.read();
         let copy = |cache: &mut ChangeCache| {
             let requested =
@@ -135,7 +134,7 @@ impl Store {
                 table.range(range).flat_map(|(key, versions)| versions.iter().map(move |one| (key, one)));
             let Ok(()) = first.walk(rows.map(Ok::<_, Infallible>));
         }
-        Ok(has_newer(&*view.snapshot, *after).then(|| view.snapshot.clone()))
+        Ok(has_newer(&view.snapshot, *after).then(|| view.snapshot.clone()))
     }
 
     /// Returns the earliest write in `range` above the resolved timestamp, and the next time at which a key
@@ -274,7 +273,7 @@ impl Store {
 /// key are loaded: enough to overflow the page, so that the page ends before the omitted ones. Versions that do not match
 /// pass without their large values, because the page counts them to bound its work.
 fn page_candidates<'a>(
-    rows: HistoryScan<'a, LazyVersion<'static>>,
+    rows: RowScan<'a>,
     query: &'a VersionQuery,
     page_bytes: usize,
 ) -> impl Iterator<Item = Result<(Key, Version), EngineError>> + 'a {
@@ -289,7 +288,7 @@ fn page_candidates<'a>(
         while let Some(row) = rows
             .next_if(|row| row.as_ref().ok().zip(oldest.front()).is_none_or(|(row, held)| row.0 == held.0))
         {
-            let (key, version, _) = match row {
+            let (key, version) = match row {
                 Ok(row) => row,
                 Err(error) => return Some(Err(error)),
             };
@@ -356,6 +355,6 @@ impl ReadView {
 
     /// Returns true if any version may have a TTL.
     fn has_expiries(&self) -> bool {
-        has_expiries(&*self.snapshot) || self.memory.tables().any(Memtable::has_expiries)
+        has_expiries(&self.snapshot) || self.memory.tables().any(Memtable::has_expiries)
     }
 }

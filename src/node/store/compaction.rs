@@ -17,7 +17,7 @@ use super::error::StoreError;
 use super::handle::{Shared, Store};
 use super::lsm::compaction::{Compacted, CompactionJob, DueCompaction};
 use super::lsm::snapshot::RunSnapshot;
-use super::writer::{Engine, Snapshot, WriterState};
+use super::writer::WriterState;
 
 /// The longest pause between two steps, so that a compaction soon notices when writes depend on it.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
@@ -79,9 +79,9 @@ impl Store {
         self.shared.exec.blocking(move || shared.commit_compaction(writer, merged)).await
     }
 
-    /// The durable runs, unless the store has a B-tree or still reads its parent's files.
+    /// The durable runs, unless the store still reads its parent's files.
     pub(super) fn own_runs(&self) -> Option<RunSnapshot> {
-        self.is_file_complete().then(|| self.shared.view.read().snapshot.runs().cloned()).flatten()
+        self.is_file_complete().then(|| self.shared.view.read().snapshot.clone())
     }
 
     async fn merge_runs(
@@ -139,11 +139,11 @@ impl Shared {
     ) -> Result<Option<u64>, StoreError> {
         let committed = merged.and_then(|compacted| {
             self.check_usable()?;
-            let Some(Engine::Runs(runs)) = &mut writer.engine else { return Ok(None) };
+            let Some(runs) = &mut writer.engine else { return Ok(None) };
             let bytes = compacted.written_bytes();
             let is_committed =
                 catch_corruption(|| runs.replace_runs(compacted)).map_err(|error| self.write_error(error))?;
-            self.publish(Snapshot::Runs(runs.snapshot().clone()), &[]);
+            self.publish(runs.snapshot().clone(), &[]);
             self.options.memory.wake(); // applying may be waiting for a shallower stack
             Ok(is_committed.then_some(bytes))
         });

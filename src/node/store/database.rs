@@ -1,6 +1,4 @@
-//! The redb file of a replica, as both engines use it: opening with verification, the header and the replicated state.
-//!
-//! The header's format number says which engine the other tables belong to.
+//! The redb file of a replica: opening with verification, the header and the replicated state.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -10,18 +8,19 @@ use redb::{
     Builder, Database, Durability, ReadOnlyTable, ReadableDatabase, TableDefinition, WriteTransaction,
 };
 
-use nodenomad_machine::disk::{Disk, DiskFile};
+use nodenomad_machine::disk::{Disk, DiskFile, newer_format_error};
 use nodenomad_model::wire;
 use nodenomad_net::containment::OnPanic;
 
-use super::backend::{ChecksumBackend, CorruptionFlag, WriteFence};
-use super::block_checksums::BlockChecksums;
-use super::cache::CacheShare;
+use super::backend::{BlockChecksums, ChecksumBackend, CorruptionFlag};
 use super::engine::EngineError;
-use super::record::FileHeader;
+use super::record::{FORMAT_RUNS, FileHeader};
 
 /// The suffix of a file's name while the file is being created.
 pub const UNFINISHED_SUFFIX: &str = ".new";
+
+/// The cache of a manifest's file, which is read only to be changed.
+pub const CACHE_BYTES: usize = 256 << 10;
 
 /// Holds the header and the complete replicated state.
 pub const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
@@ -36,33 +35,26 @@ pub type MetaTable = ReadOnlyTable<&'static str, &'static [u8]>;
 
 /// The resources needed to open and reopen a file.
 pub struct DatabaseSource {
-    pub file: Arc<dyn DiskFile>,
+    file: Arc<dyn DiskFile>,
     pub checksums: BlockChecksums,
-    pub cache: CacheShare,
+    cache_bytes: usize,
     corruption: CorruptionFlag,
 }
 
 /// An open file. Dropping it closes it.
 pub struct OpenDatabase {
     pub database: Database,
-    pub fence: WriteFence,
     pub source: DatabaseSource,
 }
 
 impl DatabaseSource {
     /// Opens the database without verifying its contents.
-    pub fn open(&mut self) -> Result<(Database, WriteFence), EngineError> {
-        self.cache.resize_for(self.file.len()?);
-        let fence = WriteFence::default();
-        let backend = ChecksumBackend::new(
-            self.file.clone(),
-            self.checksums.clone(),
-            self.corruption.clone(),
-            fence.clone(),
-        );
+    pub fn open(&self) -> Result<Database, EngineError> {
+        let backend =
+            ChecksumBackend::new(self.file.clone(), self.checksums.clone(), self.corruption.clone());
         let mut builder = Builder::new();
-        builder.set_cache_size(self.cache.bytes());
-        Ok((builder.create_with_backend(backend)?, fence))
+        builder.set_cache_size(self.cache_bytes);
+        Ok(builder.create_with_backend(backend)?)
     }
 }
 
@@ -71,13 +63,13 @@ impl OpenDatabase {
     pub fn create(
         disk: &dyn Disk,
         path: &Path,
-        cache: CacheShare,
+        cache_bytes: usize,
         corruption: &CorruptionFlag,
     ) -> Result<OpenDatabase, EngineError> {
         if disk.exists(path)? {
             disk.remove(path)?;
         }
-        OpenDatabase::new(disk.open(path, true)?, cache, corruption)
+        OpenDatabase::new(disk.open(path, true)?, cache_bytes, corruption)
     }
 
     /// Opens the file and verifies every page. Corruption that is detected later sets the `corruption` flag. Call this
@@ -85,22 +77,22 @@ impl OpenDatabase {
     pub fn open(
         disk: &dyn Disk,
         path: &Path,
-        cache: CacheShare,
+        cache_bytes: usize,
         corruption: &CorruptionFlag,
     ) -> Result<OpenDatabase, EngineError> {
-        OpenDatabase::verified(disk.open(path, false)?, cache, corruption)
+        OpenDatabase::verified(disk.open(path, false)?, cache_bytes, corruption)
     }
 
     /// Like [`OpenDatabase::open`], for a file that is open already.
     pub fn verified(
         file: Arc<dyn DiskFile>,
-        cache: CacheShare,
+        cache_bytes: usize,
         corruption: &CorruptionFlag,
     ) -> Result<OpenDatabase, EngineError> {
         if file.is_empty()? {
             return Err(EngineError::Damaged("the file is empty".into()));
         }
-        let mut open = OpenDatabase::new(file, cache, corruption)?;
+        let mut open = OpenDatabase::new(file, cache_bytes, corruption)?;
         match open.database.check_integrity()? {
             true => Ok(open),
             false => Err(EngineError::Damaged("its checksums do not match".into())),
@@ -110,13 +102,12 @@ impl OpenDatabase {
     /// Opens the file without verifying it.
     pub fn new(
         file: Arc<dyn DiskFile>,
-        cache: CacheShare,
+        cache_bytes: usize,
         corruption: &CorruptionFlag,
     ) -> Result<OpenDatabase, EngineError> {
         let corruption = corruption.clone();
-        let mut source = DatabaseSource { file, checksums: BlockChecksums::default(), cache, corruption };
-        let (database, fence) = source.open()?;
-        Ok(OpenDatabase { database, fence, source })
+        let source = DatabaseSource { file, checksums: BlockChecksums::default(), cache_bytes, corruption };
+        Ok(OpenDatabase { database: source.open()?, source })
     }
 
     pub fn meta(&self) -> Result<MetaTable, EngineError> {
@@ -124,8 +115,14 @@ impl OpenDatabase {
     }
 }
 
+/// Reads the header, and rejects an unknown format. Call this before reading anything else.
 pub fn read_header(meta: &MetaTable) -> Result<FileHeader, EngineError> {
-    read_record(meta, HEADER_KEY, "header")
+    let header: FileHeader = read_record(meta, HEADER_KEY, "header")?;
+    match header.format {
+        0 => Err(EngineError::Damaged("the header record has no format version".into())),
+        1..=FORMAT_RUNS => Ok(header),
+        _ => Err(EngineError::Disk(newer_format_error().into())),
+    }
 }
 
 pub fn read_state(meta: &MetaTable) -> Result<wire::ShardState, EngineError> {
@@ -140,20 +137,13 @@ fn read_record<M: Message + Default>(meta: &MetaTable, key: &str, name: &str) ->
 
 pub fn begin(database: &Database) -> Result<WriteTransaction, EngineError> {
     let mut transaction = database.begin_write()?;
-    make_durable(&mut transaction)?;
+    transaction.set_durability(Durability::Immediate)?;
+    transaction.set_quick_repair(true);
     Ok(transaction)
 }
 
-pub fn make_durable(transaction: &mut WriteTransaction) -> Result<(), EngineError> {
-    transaction.set_durability(Durability::Immediate)?;
-    transaction.set_quick_repair(true);
-    Ok(())
-}
-
 pub fn put_header(transaction: &WriteTransaction, header: &FileHeader) -> Result<(), EngineError> {
-    transaction
-        .open_table(META)?
-        .insert(HEADER_KEY, header.with_stored_format().encode_to_vec().as_slice())?;
+    transaction.open_table(META)?.insert(HEADER_KEY, header.encode_to_vec().as_slice())?;
     Ok(())
 }
 
@@ -194,7 +184,6 @@ from_redb!(
     redb::TableError,
     redb::TransactionError,
     redb::CommitError,
-    redb::CursorError,
     redb::DatabaseError,
     redb::SetDurabilityError
 );

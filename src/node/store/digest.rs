@@ -1,6 +1,6 @@
 //! Consistency checks: a hash of a shard's logical contents, for comparing replicas.
 //!
-//! Replicas that applied the same entries have the same digest, regardless of what each has flushed, swept,
+//! Replicas that applied the same entries have the same digest, regardless of what each has flushed,
 //! copied or garbage-collected. Replicas that a read at or above the watermark could distinguish have
 //! different digests. The caller does the comparison.
 //!
@@ -28,6 +28,7 @@ use super::error::StoreError;
 use super::handle::{Applier, DigestPace, Shared, Store};
 use super::record::{self, VersionHeader};
 use super::store_snapshot::StoreSnapshot;
+use super::version_cursor::VersionCursor;
 
 /// Bytes of the versions of one key that a digest holds in memory while it counts them.
 const VERSION_BUFFER_BYTES: usize = 1 << 20;
@@ -142,56 +143,12 @@ impl StoreSnapshot {
     fn digest(&self, throttle: Option<Throttle<'_>>) -> Result<Digest, EngineError> {
         let mut content = BufferedHasher { throttle, ..BufferedHasher::default() };
         content.add(|to| to.extend(self.state.encode_to_vec()));
+        let watermark = Timestamp(self.state.watermark);
         let keys = match &self.range {
-            Some(range) => self.hash_rows(range, Timestamp(self.state.watermark), &mut content)?,
+            Some(range) => hash_rows(range, |range| self.cursor(range, watermark), &mut content)?,
             None => 0,
         };
         Ok(Digest { applied: self.applied, digest: content.finish(), keys })
-    }
-
-    /// Hashes the versions in `range` that are visible at or above `watermark`. Returns the number of keys.
-    fn hash_rows(
-        &self,
-        range: &KeyRange,
-        watermark: Timestamp,
-        content: &mut BufferedHasher<'_>,
-    ) -> Result<u64, EngineError> {
-        let mut keys = 0;
-        let mut rows = self.cursor(range, watermark)?;
-        let mut buffered = Vec::new();
-        let buffer_bytes = knob(Knob::ScanBytes, VERSION_BUFFER_BYTES);
-        while let Some(key) = rows.next_key()? {
-            if content.is_cancelled {
-                return Err(EngineError::Disk("the digest was cancelled".into()));
-            }
-            // The number of versions precedes them in the hash, so a history that exceeds the buffer is read twice.
-            let mut count = 0;
-            let mut bytes = 0;
-            while let Some((version, _)) = rows.next_version()? {
-                count += 1;
-                if bytes < buffer_bytes {
-                    bytes += version_bytes(&key, version.head());
-                    buffered.push(version);
-                }
-            }
-            if count == 0 {
-                continue;
-            }
-            keys += 1;
-            content.add(|to| to.extend_from_slice(key.as_bytes()));
-            content.bytes.extend_from_slice(&(count as u64).to_be_bytes());
-            if buffered.len() == count {
-                buffered.drain(..).try_for_each(|version| content.add_version(version))?;
-                continue;
-            }
-            buffered.clear();
-            let mut again = self.cursor(&KeyRange::of(&key), watermark)?;
-            again.next_key()?;
-            while let Some((version, _)) = again.next_version()? {
-                content.add_version(version)?;
-            }
-        }
-        Ok(keys)
     }
 
     /// Computes a digest of only the rows in `range`, as visible at or above `watermark`.
@@ -200,10 +157,62 @@ impl StoreSnapshot {
         range: &KeyRange,
         watermark: Timestamp,
     ) -> Result<[u8; 32], EngineError> {
-        let mut content = BufferedHasher::default();
-        self.hash_rows(range, watermark, &mut content)?;
-        Ok(content.finish())
+        digest_versions(range, |range| self.cursor(range, watermark))
     }
+}
+
+/// Computes a digest of the versions that `cursor` returns for `range`.
+pub(super) fn digest_versions<'a>(
+    range: &KeyRange,
+    cursor: impl Fn(&KeyRange) -> Result<VersionCursor<'a>, EngineError>,
+) -> Result<[u8; 32], EngineError> {
+    let mut content = BufferedHasher::default();
+    hash_rows(range, cursor, &mut content)?;
+    Ok(content.finish())
+}
+
+/// Hashes the versions that `cursor` returns for `range`. Returns the number of keys.
+fn hash_rows<'a>(
+    range: &KeyRange,
+    cursor: impl Fn(&KeyRange) -> Result<VersionCursor<'a>, EngineError>,
+    content: &mut BufferedHasher<'_>,
+) -> Result<u64, EngineError> {
+    let mut keys = 0;
+    let mut rows = cursor(range)?;
+    let mut buffered = Vec::new();
+    let buffer_bytes = knob(Knob::ScanBytes, VERSION_BUFFER_BYTES);
+    while let Some(key) = rows.next_key()? {
+        if content.is_cancelled {
+            return Err(EngineError::Disk("the digest was cancelled".into()));
+        }
+        // The number of versions precedes them in the hash, so a history that exceeds the buffer is read twice.
+        let mut count = 0;
+        let mut bytes = 0;
+        while let Some((version, _)) = rows.next_version()? {
+            count += 1;
+            if bytes < buffer_bytes {
+                bytes += version_bytes(&key, version.head());
+                buffered.push(version);
+            }
+        }
+        if count == 0 {
+            continue;
+        }
+        keys += 1;
+        content.add(|to| to.extend_from_slice(key.as_bytes()));
+        content.bytes.extend_from_slice(&(count as u64).to_be_bytes());
+        if buffered.len() == count {
+            buffered.drain(..).try_for_each(|version| content.add_version(version))?;
+            continue;
+        }
+        buffered.clear();
+        let mut again = cursor(&KeyRange::of(&key))?;
+        again.next_key()?;
+        while let Some((version, _)) = again.next_version()? {
+            content.add_version(version)?;
+        }
+    }
+    Ok(keys)
 }
 
 /// Bytes hashed at once. BLAKE3 hashes 1 KiB chunks in parallel only if it receives them together and

@@ -1,8 +1,4 @@
-//! What the two storage engines have in common: read snapshots, the input of a flush, and errors.
-//!
-//! An engine stores the rows below a shard's memtable, in sorted runs (`lsm`) or in B-trees (`legacy`). It has one writer
-//! at a time and hands out *read snapshots*. A snapshot is immutable, consistent, cheap to share, and valid for as long
-//! as it is held. A held snapshot keeps disk space from being reused, so snapshots should be short-lived.
+//! The interface between the store and its files: the input of a flush, scans, and errors.
 
 use std::error::Error;
 use std::io;
@@ -12,7 +8,6 @@ use nodenomad_machine::disk::{is_out_of_descriptors, is_out_of_space};
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::Version;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::ClusterVersion;
 use nodenomad_model::wire;
 use nodenomad_net::fault::ExtraBug;
 use nodenomad_runs::{LazyVersion, RunError};
@@ -23,12 +18,9 @@ use super::record::{BadRecord, FileHeader, without_dedup_entries};
 /// Any error, boxed.
 pub type BoxError = Box<dyn Error + Send + Sync>;
 
-/// Rows in key order, read from a snapshot.
-pub type RowScan<'a, V = Version> = Box<dyn Iterator<Item = Result<(Key, V), EngineError>> + Send + 'a>;
-/// Versions in key order, newest first within a key. Each comes with the timestamp at which it was replaced, or with
-/// `Timestamp::MAX` if that follows from the other versions.
-pub type HistoryScan<'a, V = Version> =
-    Box<dyn Iterator<Item = Result<(Key, V, Timestamp), EngineError>> + Send + 'a>;
+/// Rows in key order. A scan of all versions returns those of one key newest first.
+pub type RowScan<'a, V = LazyVersion<'static>> =
+    Box<dyn Iterator<Item = Result<(Key, V), EngineError>> + Send + 'a>;
 
 /// An error from reading or writing a shard's file.
 #[derive(Debug, thiserror::Error)]
@@ -69,10 +61,6 @@ impl FrozenState {
         Timestamp(self.state.highest_stamp)
     }
 
-    pub fn version(&self) -> ClusterVersion {
-        ClusterVersion::from_wire(self.state.version)
-    }
-
     /// Returns `header` with this state in place of its own.
     pub fn header(&self, header: FileHeader) -> FileHeader {
         FileHeader {
@@ -82,67 +70,6 @@ impl FrozenState {
             uniform: self.uniform.clone(),
             ..header
         }
-    }
-}
-
-/// A consistent read snapshot of the file.
-///
-/// The lazy form of each read leaves large values on the disk until they are needed, which only sorted runs can do.
-pub trait ReadSnapshot: Send + Sync + 'static {
-    fn header(&self) -> &FileHeader;
-
-    /// Returns true if the file is closed, so that reading anything but the header reopens it.
-    fn is_closed(&self) -> bool {
-        false
-    }
-
-    /// Reopens the file if it is closed.
-    fn ensure_open(&self) -> Result<(), EngineError> {
-        Ok(())
-    }
-
-    /// The newest version of `key`, or the newest one at or below `at`.
-    fn get(&self, key: &Key, at: Option<Timestamp>) -> Result<Option<Version>, EngineError>;
-
-    /// The newest versions of the keys in `range`, in descending order if `reverse` is set.
-    fn scan<'a>(&'a self, range: &KeyRange, reverse: bool) -> Result<RowScan<'a>, EngineError>;
-
-    /// The first key in `range` with a version newer than `since`. Reads no values.
-    fn changed_since(&self, range: &KeyRange, since: Timestamp) -> Result<Option<Key>, EngineError>;
-
-    /// All versions of the keys in `range`, in one or more iterators. If `changed_after` is set, the oldest versions
-    /// of a key may be left out, as long as none of them was written or expires after that timestamp.
-    fn versions<'a>(
-        &'a self,
-        range: &KeyRange,
-        changed_after: Option<Timestamp>,
-    ) -> Result<Vec<HistoryScan<'a>>, EngineError>;
-
-    fn get_lazy(
-        &self,
-        key: &Key,
-        at: Option<Timestamp>,
-    ) -> Result<Option<LazyVersion<'static>>, EngineError> {
-        Ok(self.get(key, at)?.map(LazyVersion::from))
-    }
-
-    fn scan_lazy<'a>(
-        &'a self,
-        range: &KeyRange,
-        reverse: bool,
-    ) -> Result<RowScan<'a, LazyVersion<'static>>, EngineError> {
-        Ok(Box::new(self.scan(range, reverse)?.map(|row| row.map(|(key, version)| (key, version.into())))))
-    }
-
-    fn versions_lazy<'a>(
-        &'a self,
-        range: &KeyRange,
-        changed_after: Option<Timestamp>,
-    ) -> Result<Vec<HistoryScan<'a, LazyVersion<'static>>>, EngineError> {
-        let lazy = |rows: HistoryScan<'a>| -> HistoryScan<'a, LazyVersion<'static>> {
-            Box::new(rows.map(|row| row.map(|(key, version, until)| (key, version.into(), until))))
-        };
-        Ok(self.versions(range, changed_after)?.into_iter().map(lazy).collect())
     }
 }
 

@@ -30,6 +30,14 @@ pub enum StoreError {
     /// A flush or a compaction ran out of disk space or file descriptors. Nothing was changed, and it can be repeated.
     #[error("cannot write the shard's files now")]
     Postponed(#[source] std::io::Error),
+    /// The B-tree file in `dir` was not converted to sorted runs, and is unchanged.
+    #[error(
+        "converting the replica in {} to sorted runs needs {} MiB of disk space, and {} MiB are free",
+        dir.display(),
+        needed_bytes.div_ceil(1 << 20),
+        free_bytes >> 20
+    )]
+    NoSpaceToConvert { dir: PathBuf, needed_bytes: u64, free_bytes: u64, source: std::io::Error },
     /// The log could not be synced, so nothing was flushed.
     #[error("cannot sync the log before a flush")]
     Log(#[source] BoxError),

@@ -1,7 +1,7 @@
 //! The `Store` handle: shared state, opening and closing, and queries that read no rows.
 //!
-//! Opening a store removes the leftovers of an interrupted copy or installation, and recovers the state of
-//! the last flush. The store reports when a flush is due, but the caller decides when to flush.
+//! Opening a store removes the leftovers of an interrupted installation, converts a B-tree file, and recovers the state
+//! of the last flush. The store reports when a flush is due, but the caller decides when to flush.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -20,35 +20,34 @@ use nodenomad_model::job::verify::DigestReport;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::TxnTable;
-use nodenomad_model::version::SORTED_RUNS_SINCE;
 use nodenomad_model::wire;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::{Bug, ExtraBug, planted};
 
 use super::backend::CorruptionFlag;
 use super::budget::{MemoryBudget, MemoryReservation};
-use super::cache::CacheBudget;
+use super::conversion::convert;
 use super::database::UNFINISHED_SUFFIX;
 use super::deletions::Deletions;
-use super::engine::{BoxError, EngineError, ReadSnapshot};
+use super::engine::{BoxError, EngineError};
 use super::error::{FailedEarlier, StoreError};
 use super::expiring_hashes::ExpiringHashes;
 use super::feed::{ChangeFeed, FeedBudget};
-use super::legacy::compaction_policy::FileUsage;
-use super::legacy::file::ShardFile;
 use super::lsm::directory::{RunDirectory, RunOptions};
 use super::lsm::engine::RunEngine;
 use super::lsm::manifest::Manifest;
+use super::lsm::snapshot::RunSnapshot;
 use super::lsm::transfer::StagedRuns;
 use super::memtable_stack::MemtableStack;
 use super::permanent_keys::PermanentKeys;
 use super::record::{BadRecord, FileHeader};
-use super::writer::{Engine, OpenFile, Snapshot, SweepProgress, WriterState};
+use super::tree_file::is_tree_file;
+use super::writer::{OpenFile, WriterState};
 
 /// The name of the shard's file in the replica's directory.
 pub const FILE_NAME: &str = "shard.redb";
-/// The suffix of private copies in the replica's directory. Opening the store removes them.
-pub const COPY_SUFFIX: &str = ".copy";
+/// The suffix of the copies that were made to send a B-tree file. Opening the store removes them.
+pub(super) const COPY_SUFFIX: &str = ".copy";
 /// The suffix of files that are being received into the replica's directory. Opening the store removes them.
 pub const RECEIVED_SUFFIX: &str = ".received";
 /// The limit of open run files, unless the options set another.
@@ -70,8 +69,6 @@ pub enum DigestPace {
 pub struct StoreOptions {
     /// The budget for memtables.
     pub memory: Arc<MemoryBudget>,
-    /// The budget for the page caches of B-tree files.
-    pub cache: Arc<CacheBudget>,
     /// The block cache and the sizes of sorted runs.
     pub runs: RunOptions,
     /// Notified when any of the stores applies a split.
@@ -89,12 +86,10 @@ pub struct StoreOptions {
 impl StoreOptions {
     /// Creates options whose caches are about as large as the memtable budget.
     pub fn new(memory: Arc<MemoryBudget>) -> StoreOptions {
-        let cache = CacheBudget::new(memory.limit_bytes());
         let (splits, versions, feeds) = (Arc::default(), VersionTracker::default(), FeedBudget::default());
         let runs = RunOptions::new(memory.limit_bytes().min(1 << 30), RUN_DESCRIPTORS);
         StoreOptions {
             memory,
-            cache,
             runs,
             splits,
             versions,
@@ -102,11 +97,6 @@ impl StoreOptions {
             deletions: Arc::default(),
             expiring_hashes: Arc::default(),
         }
-    }
-
-    /// Whether a new replica stores its rows in sorted runs.
-    pub fn creates_runs(&self) -> bool {
-        self.runs.converts && self.versions.cluster() >= SORTED_RUNS_SINCE
     }
 }
 
@@ -157,8 +147,6 @@ pub(super) struct Shared {
     /// This is the child of a split, and its file is incomplete and has a temporary name. The file is rebuilt
     /// if it is lost.
     pub is_unfinished: AtomicBool,
-    /// The B-tree file is being converted to sorted runs.
-    pub is_converting: AtomicBool,
     pub directory: Arc<RunDirectory>,
     /// The received files of a snapshot that is not installed yet.
     pub staged: Arc<Mutex<StagedRuns>>,
@@ -171,8 +159,6 @@ pub(super) struct Shared {
     pub digest_report: Mutex<DigestReport>,
     /// How that digest shares the processors, if a migration has requested it.
     pub digest_pace: Mutex<DigestPace>,
-    /// Lock it after all other locks.
-    pub usage: Mutex<FileUsage>,
     /// The change feed. Lock it after `view`.
     pub feed: Arc<ChangeFeed>,
 }
@@ -182,8 +168,8 @@ pub(super) struct StoreParts {
     pub directory: Arc<RunDirectory>,
     pub corruption: CorruptionFlag,
     /// `None` for the child of a split.
-    pub engine: Option<Engine>,
-    pub snapshot: Snapshot,
+    pub engine: Option<RunEngine>,
+    pub snapshot: RunSnapshot,
     /// The complete replicated state of `snapshot`.
     pub state: ShardState,
     pub memory: MemtableStack,
@@ -204,7 +190,7 @@ pub(super) struct ReadView {
     pub memory: MemtableStack,
     /// The memtables' share of the memory budget.
     pub reservation: MemoryReservation,
-    pub snapshot: Snapshot,
+    pub snapshot: RunSnapshot,
     /// The replicated state without the deduplication table and the transaction table.
     pub state: ShardState,
     /// The keys that transactions have locked for writing.
@@ -215,10 +201,11 @@ pub(super) struct ReadView {
 }
 
 impl Store {
-    /// Opens a replica's store in `dir`, creating the directory and the file if necessary. Blocks.
+    /// Opens a replica's store in `dir`, creating the directory and the file if necessary. Converts a B-tree file
+    /// to sorted runs. Blocks.
     ///
     /// # Errors
-    /// `Damaged` if the file is corrupt or belongs to another shard. `Failed` on a disk error.
+    /// `Damaged` if the file is corrupt or belongs to another shard. `Failed` on a disk error. Also `NoSpaceToConvert`.
     pub fn create_or_open(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -228,20 +215,22 @@ impl Store {
     ) -> Result<Store, StoreError> {
         let path = dir.join(FILE_NAME);
         let corruption = CorruptionFlag::default();
-        let opened = prepare_dir(&disk, dir, shard, &options, &corruption).and_then(|directory| {
-            let file = OpenFile::open(&path, &directory, options.cache.share(), &corruption);
-            if file.is_err() && ExtraBug::RunsOfCorruptManifestRemoved.is_planted() {
-                let _ = directory.remove_unused(|_| false);
-            }
-            Ok((directory, checked(file?, shard)?))
-        });
-        let (directory, OpenFile { engine, state, inherited }) =
-            opened.map_err(|error| classify_error(&path, error))?;
+        let classify = |error| classify_error(&path, error);
+        let directory = prepare_dir(&disk, dir, shard, &options, &corruption).map_err(classify)?;
+        if is_tree_file(&*disk, dir) {
+            convert(&directory, shard, &options.versions)?;
+        }
+        let file = OpenFile::open(&path, &directory, &corruption);
+        if file.is_err() && ExtraBug::RunsOfCorruptManifestRemoved.is_planted() {
+            let _ = directory.remove_unused(|_| false);
+        }
+        let OpenFile { engine, state } = file.map_err(classify)?;
+        check_shard(&state, shard).map_err(classify)?;
         options
             .versions
             .observe(state.version)
             .map_err(|_| StoreError::Failed(newer_format_error().into()))?;
-        let (snapshot, memory) = (engine.snapshot(), MemtableStack::new(inherited));
+        let (snapshot, memory) = (engine.snapshot().clone(), MemtableStack::default());
         let parts = StoreParts { directory, corruption, engine: Some(engine), snapshot, state, memory };
         Ok(Store::from_parts(parts, exec, options))
     }
@@ -257,7 +246,7 @@ impl Store {
         );
         let has_locks = AtomicBool::new(!applier.state.txns.is_idle());
         let is_unfinished = AtomicBool::new(engine.is_none());
-        let writer = WriterState { engine, sweep_progress: SweepProgress::Due };
+        let writer = WriterState { engine };
         let feed = ChangeFeed::new(options.feeds.clone());
         let permanent_keys = PermanentKeys::new(options.runs.permanent_keys.clone());
         let shared = Shared {
@@ -280,14 +269,12 @@ impl Store {
             prefetch_batches: AtomicU32::new(0),
             permanent_keys,
             is_unfinished,
-            is_converting: AtomicBool::new(false),
             directory,
             staged: Arc::default(),
             compacting: tokio::sync::Mutex::default(),
             borrowers: Arc::default(),
             digest_report: Mutex::default(),
             digest_pace: Mutex::new(DigestPace::Urgent),
-            usage: Mutex::default(),
             feed,
         };
         Store { shared: Arc::new(shared) }
@@ -305,7 +292,7 @@ impl Store {
         removed.map_err(|error| StoreError::Failed(error.into()))
     }
 
-    /// The replica's directory, which also holds copies and received files.
+    /// The replica's directory, which also holds received files.
     pub fn dir(&self) -> &Path {
         &self.shared.dir
     }
@@ -329,7 +316,7 @@ impl Store {
         }
         let snapshot = view.snapshot.clone();
         drop(view);
-        durable_state_of(&*snapshot)
+        durable_state_of(&snapshot)
     }
 
     /// The last log entry whose effect is durable in the file. Cheaper than [`Store::durable_state`].
@@ -394,15 +381,9 @@ impl Store {
         self.shared.view.read().dedup_size
     }
 
-    /// Returns true once the shard's file is complete and durable under its final name.
+    /// Returns true once the shard's file is complete and durable under its final name. Until then, a flush waits.
     pub fn is_file_complete(&self) -> bool {
         !self.shared.is_unfinished.load(Ordering::Acquire)
-    }
-
-    /// Returns false while a flush or a sweep would have to wait for long: until the child of a split has its file,
-    /// and during a conversion.
-    pub fn can_flush(&self) -> bool {
-        self.is_file_complete() && !self.shared.is_converting.load(Ordering::Acquire)
     }
 
     /// Waits until the shared memtable budget is within its hard limit and no stack of runs is too deep, or until the
@@ -413,7 +394,7 @@ impl Store {
         loop {
             let mut changed = std::pin::pin!(options.memory.changed());
             changed.as_mut().enable();
-            let depth = self.shared.view.read().snapshot.runs().map_or(0, |runs| runs.stats().depth);
+            let depth = self.shared.view.read().snapshot.stats().depth;
             // No compaction shortens the stacks of a damaged store, whose shard may still need its vote.
             let must_wait =
                 options.memory.is_full() || (options.memory.is_stack_full(depth) && !self.is_damaged());
@@ -516,10 +497,7 @@ impl Shared {
         let Some(engine) = writer.engine.as_ref().filter(|_| self.check_usable().is_ok()) else {
             return Ok(());
         };
-        let listed: BTreeSet<u64> = match engine {
-            Engine::Tree(_) => BTreeSet::new(),
-            Engine::Runs(runs) => runs.snapshot().manifest().files().map(|one| one.number).collect(),
-        };
+        let listed: BTreeSet<u64> = engine.snapshot().manifest().files().map(|one| one.number).collect();
         match self.directory.remove_unused(|number| listed.contains(&number)) {
             // Without a descriptor for the sync, the space is only freed later.
             Ok(()) | Err(EngineError::Exhausted(_)) => Ok(()),
@@ -529,11 +507,6 @@ impl Shared {
 
     pub fn path(&self) -> PathBuf {
         self.dir.join(FILE_NAME)
-    }
-
-    /// The name of the shard's next file until it is complete.
-    pub fn unfinished_path(&self) -> PathBuf {
-        self.dir.join(format!("{FILE_NAME}{UNFINISHED_SUFFIX}"))
     }
 
     /// Durably renames the file at `from` to the shard's file name.
@@ -559,7 +532,7 @@ impl Applier {
 impl ReadView {
     /// Creates the view of a newly opened file. `memory` holds the rows that are not in the snapshot.
     pub fn from_snapshot(
-        snapshot: Snapshot,
+        snapshot: RunSnapshot,
         memory: MemtableStack,
         applier: &Applier,
         reservation: MemoryReservation,
@@ -645,17 +618,22 @@ pub(super) fn durable_state_from(header: &FileHeader) -> Result<DurableState, Ba
 }
 
 /// Returns the durable state of an open file.
-pub(super) fn durable_state_of(snapshot: &dyn ReadSnapshot) -> DurableState {
+pub(super) fn durable_state_of(snapshot: &RunSnapshot) -> DurableState {
     durable_state_from(snapshot.header())
         .expect("the header was validated on open, or written by this process")
 }
 
-/// Checks that a file belongs to `shard`.
-pub(super) fn checked(file: OpenFile, shard: ShardId) -> Result<OpenFile, EngineError> {
-    match file.state.shard {
-        found if found == shard => Ok(file),
+/// Checks that the state of a file belongs to `shard`.
+pub(super) fn check_shard(state: &ShardState, shard: ShardId) -> Result<(), EngineError> {
+    match state.shard {
+        found if found == shard => Ok(()),
         found => Err(EngineError::Damaged(format!("it belongs to shard {found}, not {shard}"))),
     }
+}
+
+/// The name of the next shard file in `dir` until it is complete.
+pub(super) fn unfinished_path(dir: &Path) -> PathBuf {
+    dir.join(format!("{FILE_NAME}{UNFINISHED_SUFFIX}"))
 }
 
 /// The directory that contains `path`.
@@ -699,23 +677,22 @@ fn prepare_dir(
         false if directory.has_files() => {
             return Err(EngineError::Damaged("it is missing, although the replica has run files".into()));
         }
-        false if options.creates_runs() => {
+        false => {
             let state = ShardState::new(shard).to_wire();
             write_manifest(&directory, corruption, (FileHeader::new(&state), &state), Manifest::default())?;
         }
-        false => ShardFile::create(&**disk, dir, FILE_NAME, shard)?,
     }
     Ok(directory)
 }
 
-/// Durably writes the shard file of a new replica with sorted runs.
+/// Durably writes the shard file of a replica that is not open, in place of any other.
 pub(super) fn write_manifest(
     directory: &Arc<RunDirectory>,
     corruption: &CorruptionFlag,
     contents: (FileHeader, &wire::ShardState),
     manifest: Manifest,
 ) -> Result<(), EngineError> {
-    let unfinished = directory.path.join(format!("{FILE_NAME}{UNFINISHED_SUFFIX}"));
+    let unfinished = unfinished_path(&directory.path);
     let location = (directory, unfinished.as_path());
     drop(RunEngine::create(location, corruption, contents, manifest)?);
     directory.disk.rename(&unfinished, &directory.path.join(FILE_NAME))?;

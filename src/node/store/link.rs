@@ -13,14 +13,13 @@ use nodenomad_net::planted_bug::{Bug, planted};
 use nodenomad_runs::RunSource;
 
 use super::database::catch_corruption;
-use super::engine::ReadSnapshot;
 use super::error::StoreError;
 use super::handle::{Shared, Store, durable_state_of};
 use super::lsm::snapshot::RunSnapshot;
-use super::writer::{Engine, Snapshot, WriterState};
+use super::writer::WriterState;
 
 impl Store {
-    /// Whether both stores have sorted runs, and this store can link those of `right` without copying them.
+    /// Whether both stores have their own files, and this store can link those of `right` without copying them.
     ///
     /// # Errors
     /// `Copy` on a disk error. Also `Failed` and `Closed`.
@@ -63,7 +62,7 @@ impl Store {
     /// `Mismatch` if either store is in another state, and `Copy` or `Postponed` if the files cannot be linked. These
     /// leave the store unchanged. `Failed` if the commit fails. Also `Damaged` and `Closed`.
     pub async fn link_runs(&self, right: &Store, attempt: u64) -> Result<(), StoreError> {
-        let runs = right.own_runs().ok_or_else(|| mismatch("the right shard has no sorted runs"))?;
+        let runs = right.own_runs().ok_or_else(|| mismatch("the right shard has no files of its own yet"))?;
         let state = durable_state_of(&runs).state;
         let is_final = state.frozen_by == attempt || planted(Bug::UnflushedShardLinked);
         let range = state.range.filter(|_| is_final);
@@ -107,9 +106,7 @@ impl Shared {
         (right, range): (&RunSnapshot, &KeyRange),
         attempt: u64,
     ) -> Result<(), StoreError> {
-        let Some(Engine::Runs(runs)) = &mut writer.engine else {
-            return Err(mismatch("the left shard has no sorted runs"));
-        };
+        let runs = writer.engine.as_mut().ok_or(StoreError::Closed)?;
         if runs.snapshot().header().linked_attempt == attempt {
             return Ok(());
         }
@@ -123,7 +120,7 @@ impl Shared {
             catch_corruption(|| runs.commit_links(manifest, attempt)).map_err(|error| self.write_error(error))
         });
         if committed.is_ok() {
-            self.publish(Snapshot::Runs(runs.snapshot().clone()), &[]);
+            self.publish(runs.snapshot().clone(), &[]);
         }
         self.remove_unused_runs(&writer)?;
         committed

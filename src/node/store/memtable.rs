@@ -103,26 +103,6 @@ impl Memtable {
         Ok(())
     }
 
-    /// Merges in a table whose versions are all older than this table's versions of the same key.
-    pub fn merge_older(&mut self, older: &Memtable) {
-        older.iter().for_each(|(key, versions)| self.merge_older_row(key.clone(), versions.clone()));
-    }
-
-    fn merge_older_row(&mut self, key: Key, versions: VersionChain) {
-        self.bytes += versions.iter().map(version_bytes).sum::<usize>();
-        self.writes += versions.iter().count() as u64;
-        self.has_expiries |= versions.iter().any(|version| version.expires_at.is_some());
-        let hash = self.hasher.hash_one(&key);
-        if let Some(row) = self.find(&key, hash) {
-            self.rows.get_mut(row).1.push_older(&versions);
-            return;
-        }
-        self.bytes += key_bytes(&key);
-        self.live_bytes += key.as_bytes().len() as u64 + value_len(versions.newest());
-        self.live_rows += u64::from(versions.newest().value.is_some());
-        self.insert(key, hash, versions);
-    }
-
     /// The versions of `key` in this table.
     pub fn get(&self, key: &Key) -> Option<&VersionChain> {
         // A shard that is only read would otherwise hash every key in vain.

@@ -33,10 +33,6 @@ pub struct MemtableStack {
 }
 
 impl MemtableStack {
-    pub fn new(active: Memtable) -> MemtableStack {
-        MemtableStack { active, ..MemtableStack::default() }
-    }
-
     /// Creates the stack of a split's child on top of the parent's tables.
     pub fn borrowing(borrowed: Vec<Arc<Memtable>>) -> MemtableStack {
         MemtableStack { borrowed, ..MemtableStack::default() }
@@ -116,16 +112,6 @@ impl MemtableStack {
     }
 }
 
-/// Merges `tables`, which are ordered newest first, into one table.
-pub fn merge_tables(tables: &[Arc<Memtable>]) -> Arc<Memtable> {
-    if let [one] = tables {
-        return one.clone();
-    }
-    let mut all = Memtable::default();
-    tables.iter().for_each(|older| all.merge_older(older));
-    Arc::new(all)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -156,8 +142,7 @@ mod tests {
         write(&mut stack, "a", 3);
         assert_eq!((stamp(&stack, "a", None), stamp(&stack, "a", Some(2))), (Some(3), Some(1)));
         assert_eq!((first.len(), first[0].rows()), (1, 2), "a snapshot does not change");
-        let all = merge_tables(&stack.freeze());
-        assert_eq!((all.rows(), stack.rows()), (2, 3));
+        assert_eq!((stack.freeze().len(), stack.rows()), (2, 3));
         assert_eq!(stack.live(None).0, 2, "each key counts once");
         write(&mut stack, "c", 4);
         stack.remove(&first);

@@ -2,7 +2,7 @@
 //! stores.
 //!
 //! Rows are ingested before their keys belong to the absorbing shard. Until then they are stored outside its
-//! bounds, where reads do not see them and sweeps skip them. They must not mix with stale rows in the same
+//! bounds, where reads do not see them and flushes keep them. They must not mix with stale rows in the same
 //! range, so ingestion may start only after every replica has removed such rows (`replica::cleanup`).
 
 use nodenomad_model::evaluate::to_row;
@@ -68,9 +68,9 @@ impl Store {
             || view.has_foreign_in_memory(own)
     }
 
-    /// Returns true if sweeps cannot remove foreign rows until the next flush, because the file still has the
+    /// Returns true if the next flush will drop foreign rows, because the file still has the
     /// old bounds or still records a split or merge that has ended.
-    pub fn needs_flush_before_sweep(&self) -> bool {
+    pub fn needs_flush_to_trim(&self) -> bool {
         let view = self.shared.view.read();
         let is_settled = view.state.is_settled();
         let flushed = view.snapshot.header().state.as_ref();
@@ -117,7 +117,7 @@ impl StoreSnapshot {
 }
 
 impl ReadView {
-    pub(super) fn has_unflushed_bounds(&self, own: &KeyRange) -> bool {
+    fn has_unflushed_bounds(&self, own: &KeyRange) -> bool {
         let end = own.end.as_ref().map(Key::as_bytes).unwrap_or_default();
         let flushed = self.snapshot.header().state.as_ref().filter(|state| state.exists);
         flushed.is_some_and(|state| state.start != own.start.as_bytes() || state.end != end)

@@ -1,15 +1,15 @@
 //! # MVCC storage of a shard replica
 //!
-//! Multi-version (MVCC) storage that consists of a memtable on top of a storage engine. Applied writes go to the
-//! *memtable*. From time to time it is frozen and flushed to the engine, so a write never waits for the disk here.
-//! Reads merge the memtable and the engine's snapshot.
+//! Multi-version (MVCC) storage that consists of a memtable on top of sorted runs. Applied writes go to the
+//! *memtable*. From time to time it is frozen and flushed to a new run, so a write never waits for the disk here.
+//! Reads merge the memtable and a snapshot of the runs.
 //!
-//! The engine is a log-structured merge tree of sorted runs (`lsm`), whose manifest is in the replica's redb file. Below
-//! cluster version 4, the redb file holds the rows themselves, in B-trees (`legacy`). *The file* means the redb file
-//! together with any runs that it lists.
+//! The runs form a log-structured merge tree (`lsm`), whose manifest is in the replica's redb file. *The file* means the
+//! redb file together with the runs that it lists. A redb file that holds the rows themselves, in B-trees (`tree_file`),
+//! is converted when its store opens.
 //!
 //! The *watermark* is the garbage collection threshold: reads below it are rejected, so the versions that
-//! only such reads could see can be removed. Compactions remove them from runs, and *sweeps* from B-trees.
+//! only such reads could see can be removed. Compactions do that.
 //!
 //! ## Invariants and what guards each
 //!
@@ -31,9 +31,7 @@
 //! - Garbage collection of the file uses only the watermark stored in the file: guarded by
 //!   `tests::flushing::garbage_collection_uses_the_watermark_in_the_file`.
 //! - A failed write stops the store, and the partial output of a failed flush never takes effect: guarded by
-//!   `tests::crash::interrupted_flush_leaves_the_old_or_the_new_state`,
-//!   `tests::crash::large_flush_that_panics_is_rolled_back`,
-//!   `tests::crash::large_flush_that_hits_a_disk_error_is_rolled_back`.
+//!   `tests::crash::interrupted_flush_leaves_the_old_or_the_new_state`.
 //! - Corruption is reported as an error, and never appears as an empty shard or a wrong value. The redb file
 //!   is verified when it is opened, and each page or block of a run whenever it is read: guarded by
 //!   `tests::crash::corrupt_empty_or_foreign_file_is_reported_as_damaged`,
@@ -42,9 +40,7 @@
 //! - An interrupted file creation or snapshot installation leaves the old file, the new file, or no file:
 //!   guarded by `tests::crash::interrupted_creation_leaves_a_valid_file_or_none`,
 //!   `tests::crash::interrupted_installation_leaves_the_old_or_the_new_file`.
-//! - The file is not written while it is being copied, and a received file is verified before it is
-//!   installed: guarded by `tests::copies::copying_holds_the_writer_lock`,
-//!   `tests::copies::copies_taken_during_flushes_are_consistent`,
+//! - A received file is verified before it is installed: guarded by
 //!   `tests::copies::a_damaged_file_is_not_installed`,
 //!   `tests::copies::mismatched_or_stale_file_is_rejected_without_changes`.
 //! - A read in progress can finish even if an installation replaces the file: guarded by
@@ -53,8 +49,6 @@
 //!   `tests::flushing::epoch_increases_only_when_a_membership_change_completes`.
 //! - An entry that cannot be applied stops the store: guarded by
 //!   `tests::flushing::an_entry_that_cannot_be_applied_stops_the_store`.
-//! - The overflow pieces of a large value exist exactly as long as a version refers to them: guarded by
-//!   `tests::large_values::pieces_are_removed_with_the_last_version_that_references_them`.
 //! - Keys outside the shard's bounds are invisible: guarded by
 //!   `tests::versions::keys_outside_the_shard_are_invisible`.
 //! - A reader loads only the large values that it needs, and its memory does not grow with the number of versions of a
@@ -68,7 +62,7 @@
 //! The caller applies committed entries in order, one batch at a time. It makes the log durable before a
 //! flush writes (the flush calls back at the right moment), waits in `wait_for_memory` for backpressure, and
 //! stops the replica when an error requires it. The disk abstraction must keep its documented guarantees. The
-//! store does not decide when to flush, compact, sweep, copy or install, and it knows nothing about Raft or peers.
+//! store does not decide when to flush, compact, sweep or install, and it knows nothing about Raft or peers.
 //!
 //! ## Durability and crash safety
 //!
@@ -82,7 +76,7 @@
 //! - *Split*: the child reads its parent's snapshot until its own file is complete. After a crash that file is rebuilt
 //!   from the parent's rows, which are retained until then (see `split_child`).
 //! - *Linking merge*: one commit adds hard links to the neighbor's runs, outside the shard's bounds (see `link`).
-//! - *Conversion*: a flush that writes runs and a new redb file, and renames that over the B-tree file (see `rewrite`).
+//! - *Conversion*: runs and a new redb file are written, and that is renamed over the B-tree file (see `conversion`).
 //! - *Creation*: the file is created under a temporary name and then renamed, so a file with the final name
 //!   can always be opened.
 //! - *Installation*: the received file is verified and synced, like the runs that it lists. It is then renamed over
@@ -90,18 +84,17 @@
 //!   received file is removed when the store is next opened. A crash after the rename leaves either file,
 //!   which is safe because the log has not been purged yet.
 //! - *Removal of runs*: a run file is removed only when neither the durable manifest nor a reader refers to it. The
-//!   leftovers of a crash are removed by the first flush, compaction or sweep, so never on the basis of an unverified manifest.
+//!   leftovers of a crash are removed by the first flush, compaction or *sweep*, so never on the basis of an unverified manifest.
 //!
 //! ## Locks
 //!
 //! The lock order is: the *compaction* lock (held for one compaction of runs), the *writer* lock (held for one flush,
-//! commit, sweep, copy or installation), the *applier* lock (held for a whole batch), and the *view* lock (held for a
+//! commit, sweep or installation), the *applier* lock (held for a whole batch), and the *view* lock (held for a
 //! few hundred rows at a time). Readers take only the view lock.
 
 #![forbid(unsafe_code)]
 
 mod budget;
-mod cache;
 
 mod version_chain;
 
@@ -113,15 +106,12 @@ mod memtable;
 mod memtable_stack;
 mod permanent_keys;
 
-mod dirty;
-mod block_checksums;
-
 mod backend;
 mod engine;
 mod projection;
 mod database;
 
-mod legacy;
+mod tree_file;
 mod lsm;
 
 mod error;
@@ -134,7 +124,8 @@ mod handle;
 
 mod apply;
 mod prefetch;
-mod copy;
+mod install;
+mod inspection;
 mod version_cursor;
 mod store_snapshot;
 mod stats;
@@ -143,7 +134,7 @@ mod checksum;
 mod digest;
 mod merge;
 mod idle;
-mod rewrite;
+mod conversion;
 mod recovered_file;
 mod flush;
 mod compaction;
@@ -158,17 +149,15 @@ pub mod salvage;
 
 pub use apply::{CommittedEntry, CommittedPayload};
 pub use budget::MemoryBudget;
-pub use cache::{CacheBudget, FILE_MIN_BYTES as CACHE_MIN_BYTES};
 pub use changes::{ChangeQuery, PendingChanges};
 pub use checksum::{BYTES_MAX as CHECKSUM_MAX_BYTES, ChecksumPage, KEYS_MAX as CHECKSUM_KEYS_MAX};
-pub use copy::{FileCopy, inspect};
 pub use deletions::{Deletion, Deletions};
 pub use digest::Digest;
 pub use error::StoreError;
 pub use expiring_hashes::{EXPIRING_HASHES_MAX_BYTES, ExpiringHashes};
 pub use feed::{CHANGE_CACHE_MAX_BYTES, ChangeListener, FeedBudget};
-pub use handle::{COPY_SUFFIX, DigestPace, DurableState, FILE_NAME, RECEIVED_SUFFIX, Store, StoreOptions};
-pub use legacy::compaction_policy::COMPACTION_MAX_BYTES;
+pub use handle::{DigestPace, DurableState, FILE_NAME, RECEIVED_SUFFIX, Store, StoreOptions};
+pub use inspection::inspect;
 pub use lsm::compaction::DueCompaction;
 pub use lsm::directory::{RUN_SUFFIX, RunLayout, RunOptions};
 pub use lsm::snapshot::RunStats;
@@ -177,11 +166,11 @@ pub use nodenomad_runs::{CacheUsage, WriterOptions};
 pub use projection::Projection;
 pub use read::{RecentChanges, ScanOptions, ScanPage};
 pub use recovered_file::write_recovered_file;
-pub use rewrite::FlushKind;
 pub use scrub::ScrubbedPart;
 pub use split_child::{ChildFile, is_incomplete_child, remove_incomplete_child};
 pub use stats::StoreStats;
 pub use transfer::{RunExport, RunImport};
+pub use tree_file::is_tree_file;
 
 #[cfg(test)]
 mod tests;

@@ -17,7 +17,7 @@
 //! | the installation of a snapshot | empties the cache |
 //! | the creation of a replica, a restart, or the salvage of a damaged one | the new store starts without a generation |
 //!
-//! Range deletes and data jobs consist of writes. Flushes, compactions and sweeps never remove a newest version that is
+//! Range deletes and data jobs consist of writes. Flushes and compactions never remove a newest version that is
 //! permanent and within the bounds. Locks and the shard's tier are checked before the cache.
 //!
 //! ## Invariants and what guards each

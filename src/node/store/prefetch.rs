@@ -15,10 +15,10 @@ use nodenomad_model::row::Version;
 use nodenomad_model::wire;
 
 use super::apply::{CommittedEntry, CommittedPayload};
-use super::engine::{EngineError, ReadSnapshot};
+use super::engine::EngineError;
 use super::handle::{Shared, Store};
+use super::lsm::snapshot::RunSnapshot;
 use super::projection::Projection;
-use super::writer::Snapshot;
 
 /// How many batches are prefetched after one wait for the disk.
 const BATCHES_AFTER_MISS: u32 = 1024;
@@ -71,21 +71,19 @@ impl Shared {
     /// Reads the newest version of `key` for `apply`, and starts prefetching if that waits for the disk. Blocks.
     pub(super) fn read_for_apply(
         &self,
-        file: &Snapshot,
+        file: &RunSnapshot,
         key: &Key,
         projection: Projection,
     ) -> Result<Option<Version>, EngineError> {
-        let read = |file: &dyn ReadSnapshot| {
+        let read = |file: &RunSnapshot| {
             file.get_lazy(key, None)?.map(|version| projection.apply(version)).transpose()
         };
-        if let Some(runs) = file.runs() {
-            match read(&runs.nonblocking()) {
-                Err(EngineError::WouldBlock) => {
-                    self.prefetch_batches.store(BATCHES_AFTER_MISS, Ordering::Relaxed)
-                }
-                result => return result,
+        match read(&file.nonblocking()) {
+            Err(EngineError::WouldBlock) => {
+                self.prefetch_batches.store(BATCHES_AFTER_MISS, Ordering::Relaxed);
+                read(file)
             }
+            result => result,
         }
-        read(&**file)
     }
 }

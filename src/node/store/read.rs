@@ -6,7 +6,7 @@
 //! and must also check expiry for point lookups.
 //!
 //! Each read has a blocking and an asynchronous form. Both take their snapshot when they start. The asynchronous form
-//! first tries the caches, and on a miss in sorted runs repeats the read on a thread that may wait for the disk.
+//! first tries the caches, and on a miss repeats the read on a thread that may wait for the disk.
 
 use std::cmp::Ordering;
 use std::iter::Peekable;
@@ -20,15 +20,15 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_net::fault::{Bug, Knob, knob, planted};
 use nodenomad_runs::LazyVersion;
 
-use super::engine::{EngineError, ReadSnapshot, RowScan};
+use super::engine::{EngineError, RowScan};
 use super::error::StoreError;
 use super::feed::is_single_key;
 use super::handle::{ReadView, Store};
+use super::lsm::snapshot::RunSnapshot;
 use super::memtable::Memtable;
 use super::projection::Projection;
 use super::record::VersionHeader;
 use super::version_chain::VersionChain;
-use super::writer::Snapshot;
 
 /// Maximum number of keys that one page examines, including deleted and expired ones.
 pub const SCAN_KEYS_MAX: usize = 4096;
@@ -89,14 +89,14 @@ pub struct RecentChanges {
 /// A read after its first half, which consults the memtables under the view lock.
 enum Started<R: FileRead> {
     Done(R::Output),
-    Pending(R, Snapshot),
+    Pending(R, RunSnapshot),
 }
 
 /// The second half of a read, which can be repeated.
 trait FileRead: Send + 'static {
     type Output: Send + 'static;
 
-    fn read(&self, file: &dyn ReadSnapshot) -> Result<Self::Output, EngineError>;
+    fn read(&self, file: &RunSnapshot) -> Result<Self::Output, EngineError>;
 }
 
 struct KeyRead {
@@ -116,7 +116,7 @@ struct PageRead {
 
 impl Store {
     /// Returns the newest version of `key`, or the newest one at or below `at`. Tombstones and expired
-    /// versions are returned too, unless they were swept. Returns `None` for a key outside the shard.
+    /// versions are returned too, unless they were garbage-collected. Returns `None` for a key outside the shard.
     ///
     /// # Errors
     /// `BelowWatermark` for a timestamp below the watermark. `Damaged` or `Failed` if the file cannot be
@@ -259,7 +259,7 @@ impl Store {
         match started {
             Started::Done(output) => Ok(output),
             Started::Pending(read, file) => {
-                read.read(&*file).map_err(|error| self.shared.classify_error(error))
+                read.read(&file).map_err(|error| self.shared.classify_error(error))
             }
         }
     }
@@ -270,7 +270,7 @@ impl Store {
         started: Started<R>,
         permits: &Arc<Semaphore>,
     ) -> Result<R::Output, StoreError> {
-        let Started::Pending(read, Snapshot::Runs(runs)) = started else {
+        let Started::Pending(read, runs) = started else {
             return self.finish_blocking(started);
         };
         let output = match read.read(&runs.nonblocking()) {
@@ -294,7 +294,7 @@ impl Store {
 impl FileRead for KeyRead {
     type Output = Option<Version>;
 
-    fn read(&self, file: &dyn ReadSnapshot) -> Result<Option<Version>, EngineError> {
+    fn read(&self, file: &RunSnapshot) -> Result<Option<Version>, EngineError> {
         file.get_lazy(&self.key, self.at)?.map(|version| self.projection.apply(version)).transpose()
     }
 }
@@ -302,9 +302,9 @@ impl FileRead for KeyRead {
 impl FileRead for PageRead {
     type Output = ScanPage;
 
-    fn read(&self, snapshot: &dyn ReadSnapshot) -> Result<ScanPage, EngineError> {
+    fn read(&self, snapshot: &RunSnapshot) -> Result<ScanPage, EngineError> {
         let PageRead { range, options, rows, beyond } = self;
-        let file = snapshot.scan_lazy(range, options.reverse)?.peekable();
+        let file = snapshot.scan_lazy(range, options.reverse).peekable();
         MergeScan { snapshot, memory: rows.iter().peekable(), file, beyond: beyond.clone(), options }.page()
     }
 }
@@ -359,9 +359,9 @@ fn scan_order(a: Option<&Key>, b: Option<&Key>, reverse: bool) -> Ordering {
 
 /// Merges memtable rows and file rows into one page.
 struct MergeScan<'a> {
-    snapshot: &'a dyn ReadSnapshot,
+    snapshot: &'a RunSnapshot,
     memory: Peekable<std::slice::Iter<'a, (Key, Option<Version>)>>,
-    file: Peekable<RowScan<'a, LazyVersion<'static>>>,
+    file: Peekable<RowScan<'a>>,
     beyond: Option<Key>,
     options: &'a ScanOptions,
 }

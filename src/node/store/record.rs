@@ -1,7 +1,7 @@
-//! The on-disk encoding of row versions and of the file's header record.
+//! The encoding of the file's header record, and of row versions as digests hash them and as B-tree files store them.
 //!
-//! A version is stored as its header followed by its value. For a large value, only the remainder that is not
-//! in overflow pieces follows (see `pieces`).
+//! A version consists of its header followed by its value. For a large value in a B-tree file, only the remainder that is
+//! not in overflow pieces follows (see `tree_file`).
 //!
 //! Decoding reverses encoding exactly. Invalid bytes produce an error, never a panic. This module performs no
 //! I/O.
@@ -9,31 +9,14 @@
 use bytes::Bytes;
 
 use nodenomad_model::evaluate::ShardState;
-use nodenomad_model::key::{KeyRange, VALUE_MAX_BYTES};
+use nodenomad_model::key::VALUE_MAX_BYTES;
 use nodenomad_model::row::{RowKind, Version};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::version::ClusterVersion;
 use nodenomad_model::wire;
 
-/// The file holds a manifest of sorted runs instead of rows. All other formats hold B-trees of rows.
+/// The file holds a manifest of sorted runs. The formats 1 to 7 hold B-trees of rows.
 pub const FORMAT_RUNS: u32 = 8;
-/// The standard format of B-trees.
-pub const FORMAT: u32 = 3;
-/// The standard format plus [`InheritedRows`]. It has its own number, so that a release that does not know
-/// these rows rejects the file.
-pub const FORMAT_INHERITED: u32 = 5;
-/// Like `FORMAT_INHERITED`, but with the inherited rows in a single record.
-pub const FORMAT_INHERITED_SINGLE_RECORD: u32 = 4;
-/// The standard format for a shard whose cluster version, which is recorded in its state, is later than the
-/// first. A release rejects the file if it does not support that version or knows only earlier formats.
-pub const FORMAT_VERSIONED: u32 = 6;
-/// Like `FORMAT_VERSIONED`, plus [`InheritedRows`].
-pub const FORMAT_VERSIONED_INHERITED: u32 = 7;
-/// The standard format before overflow pieces were introduced. A release that knows only this format must not
-/// write to a newer file.
-pub const FORMAT_INLINE_VALUES: u32 = 1;
-/// Like `FORMAT_INLINE_VALUES`, plus [`InheritedRows`] in a single record.
-pub const FORMAT_INLINE_VALUES_INHERITED: u32 = 2;
 
 const HAS_VALUE: u8 = 1;
 const EXPIRES: u8 = 2;
@@ -69,7 +52,8 @@ pub struct OverflowRef {
     pub bytes: u32,
 }
 
-/// The record that describes the file's contents. Every transaction rewrites it.
+/// The record that describes the file's contents. Every transaction rewrites it. B-tree files also use the tags 8
+/// and 10.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct FileHeader {
     #[prost(uint32, tag = "1")]
@@ -87,37 +71,25 @@ pub struct FileHeader {
     pub uniform: Option<wire::Membership>,
     #[prost(message, optional, tag = "6")]
     pub tally: Option<TableStats>,
-    /// The history runs, oldest first.
+    /// The parts of the history, oldest first.
     #[prost(message, repeated, tag = "7")]
     pub runs: Vec<RunHeader>,
-    #[prost(uint64, tag = "8")]
-    pub next_run: u64,
     /// There may be rows outside the shard's bounds, left from a split.
     #[prost(bool, tag = "9")]
     pub has_foreign: bool,
-    /// The number of the next piece of a large value.
-    #[prost(uint64, tag = "10")]
-    pub next_piece: u64,
-    /// The last merge attempt for which the manifest has received a neighbor's runs. Since cluster version 5.
+    /// The last merge attempt for which the manifest has received a neighbor's runs.
     #[prost(uint64, tag = "11")]
     pub linked_attempt: u64,
 }
 
-/// One record of the side table that releases up to 0.3 leave in the child of a split until its first flush.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct InheritedRows {
-    #[prost(message, repeated, tag = "1")]
-    pub rows: Vec<wire::Row>,
-}
-
-/// Statistics of the newest versions. They are exact for a B-tree, and partly estimated for runs.
+/// Statistics of the newest versions. They are partly estimated.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct TableStats {
     #[prost(uint64, tag = "1")]
     pub rows: u64,
     #[prost(uint64, tag = "2")]
     pub tombstones: u64,
-    /// Rows that a sweep may one day remove: tombstones and those with an expiry.
+    /// The tombstones, plus a number that is positive if any row has an expiry.
     #[prost(uint64, tag = "3")]
     pub mortal: u64,
     /// Bytes of keys and values.
@@ -128,13 +100,14 @@ pub struct TableStats {
     pub new_permille: u64,
 }
 
-/// Describes a part of the history: a table of replaced versions in a B-tree file, or else the versions in sorted runs
-/// that were replaced at about the same time.
+/// Describes a part of the history: the versions that were replaced at about the same time. B-tree files also use the
+/// tag 5.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct RunHeader {
+    /// Names the table in a B-tree file.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// The highest timestamp at which a version in the run was replaced.
+    /// The highest timestamp at which a version in this part was replaced.
     #[prost(fixed64, tag = "2")]
     pub replaced_max: u64,
     #[prost(uint64, tag = "3")]
@@ -142,9 +115,6 @@ pub struct RunHeader {
     /// Bytes of keys and values.
     #[prost(uint64, tag = "4")]
     pub bytes: u64,
-    /// The number of rows whose values have overflow pieces.
-    #[prost(uint64, tag = "5")]
-    pub apart: u64,
 }
 
 impl VersionHeader {
@@ -157,11 +127,6 @@ impl VersionHeader {
             overflow: None,
             kind: version.kind,
         }
-    }
-
-    /// Returns true if the version is a tombstone or has an expiry time.
-    fn is_collectable(&self) -> bool {
-        self.value_bytes.is_none() || self.expires_at.is_some()
     }
 
     /// Returns true if this version, as the newest of its key, is equivalent to an absent key for every read
@@ -177,16 +142,6 @@ impl VersionHeader {
     }
 }
 
-impl RunHeader {
-    /// Counts a row that was put into the run.
-    pub fn add(&mut self, key_bytes: usize, header: &VersionHeader, until: Timestamp) {
-        self.rows += 1;
-        self.bytes += header.row_bytes(key_bytes);
-        self.apart += u64::from(header.overflow.is_some());
-        self.replaced_max = self.replaced_max.max(until.0);
-    }
-}
-
 impl FileHeader {
     /// An upper bound of the timestamps in the file. Rows that arrived for a merge carry another shard's timestamps.
     pub fn stamp_bound(&self) -> Timestamp {
@@ -199,7 +154,7 @@ impl FileHeader {
 
     /// The header of a file that has never been flushed.
     pub fn new(state: &wire::ShardState) -> FileHeader {
-        FileHeader { format: FORMAT, state: Some(without_dedup_entries(state)), ..FileHeader::default() }
+        FileHeader { format: FORMAT_RUNS, state: Some(without_dedup_entries(state)), ..FileHeader::default() }
     }
 
     /// The replicated state at the applied entry, without the deduplication table.
@@ -211,54 +166,6 @@ impl FileHeader {
     /// The cluster version that the shard uses.
     pub fn version(&self) -> ClusterVersion {
         ClusterVersion::from_wire(self.state.as_ref().map_or(0, |state| state.version))
-    }
-
-    /// Returns the header as it is stored, with the format number that its cluster version requires.
-    pub fn with_stored_format(&self) -> FileHeader {
-        let has_inherited = matches!(self.format, FORMAT_INHERITED | FORMAT_VERSIONED_INHERITED);
-        let format = match (self.version() == ClusterVersion::FIRST, has_inherited) {
-            (true, _) => self.format,
-            (false, _) if self.format == FORMAT_RUNS => FORMAT_RUNS,
-            (false, false) => FORMAT_VERSIONED,
-            (false, true) => FORMAT_VERSIONED_INHERITED,
-        };
-        FileHeader { format, ..self.clone() }
-    }
-
-    /// Returns the shard's bounds if the file may have rows outside them that are no longer needed.
-    pub fn bounds_to_trim(&self) -> Result<Option<KeyRange>, BadRecord> {
-        let settled = self.state.as_ref().is_some_and(is_settled);
-        Ok(if self.has_foreign && settled { self.summary()?.range } else { None })
-    }
-
-    /// Returns false if a sweep of this file would certainly find nothing.
-    pub fn may_have_garbage(&self) -> bool {
-        let watermark = self.watermark();
-        let is_stale = |run: &RunHeader| Timestamp(run.replaced_max) <= watermark;
-        self.has_foreign || self.tally.unwrap_or_default().mortal > 0 || self.runs.iter().any(is_stale)
-    }
-
-    /// The watermark for garbage collection of this file.
-    pub fn watermark(&self) -> Timestamp {
-        self.state.as_ref().map_or(Timestamp::ZERO, |state| Timestamp(state.watermark))
-    }
-}
-
-impl TableStats {
-    /// Counts a row that was put into the table.
-    pub fn add(&mut self, key_bytes: usize, header: &VersionHeader) {
-        self.rows += 1;
-        self.tombstones += u64::from(header.value_bytes.is_none());
-        self.mortal += u64::from(header.is_collectable());
-        self.bytes += header.row_bytes(key_bytes);
-    }
-
-    /// Accounts for a row that was removed from the table.
-    pub fn remove(&mut self, key_bytes: usize, header: &VersionHeader) {
-        self.rows -= 1;
-        self.tombstones -= u64::from(header.value_bytes.is_none());
-        self.mortal -= u64::from(header.is_collectable());
-        self.bytes -= header.row_bytes(key_bytes);
     }
 }
 

@@ -12,9 +12,8 @@ use super::backend::CorruptionFlag;
 use super::engine::EngineError;
 use super::error::StoreError;
 use super::handle::{DurableState, FILE_NAME, classify_error, write_manifest};
-use super::lsm::builder::{BuildOptions, RunBuilder};
+use super::lsm::builder::RunBuilder;
 use super::lsm::directory::{RunDirectory, RunOptions};
-use super::lsm::manifest::{Manifest, Partition, stored_key};
 use super::record::{FileHeader, without_dedup_entries};
 
 /// Durably writes `contents` and the newest versions in `pages`, whose keys must ascend, into `dir`. That directory
@@ -34,19 +33,7 @@ pub fn write_recovered_file(
     let corruption = CorruptionFlag::default();
     let directory =
         RunDirectory::new(disk.clone(), dir, options, &corruption).map_err(|error| classify(error.into()))?;
-    let run_bytes = directory.layout.policy.partition_bytes;
-    let build = BuildOptions {
-        watermark: contents.state.watermark,
-        now: contents.state.highest_stamp,
-        version: contents.state.version,
-        is_bottom: true,
-        compress: true,
-        inline_factor: 1,
-        first_run_bytes: run_bytes,
-        run_bytes,
-        undivided_upto: Vec::new(),
-    };
-    let mut builder = RunBuilder::new(directory.clone(), build);
+    let mut builder = RunBuilder::for_new_replica(directory.clone(), &contents.state);
     for page in pages {
         for (key, version) in &page? {
             builder.add(Row::new(key, version)).map_err(|error| classify(error.into()))?;
@@ -62,10 +49,7 @@ fn commit(
     builder: RunBuilder,
     contents: DurableState,
 ) -> Result<(), EngineError> {
-    let mut partitions: Vec<Arc<Partition>> = Vec::new();
-    for run in builder.finish()?.runs {
-        partitions.push(Partition::new(stored_key(&run.description().first_key)?, vec![run]));
-    }
+    let manifest = builder.into_manifest()?;
     let state = contents.state.to_wire();
     let header = FileHeader {
         state: Some(without_dedup_entries(&state)),
@@ -74,5 +58,5 @@ fn commit(
         uniform: Some(contents.membership),
         ..FileHeader::default()
     };
-    write_manifest(directory, corruption, (header, &state), Manifest::new(partitions))
+    write_manifest(directory, corruption, (header, &state), manifest)
 }

@@ -1,8 +1,8 @@
 //! Verifies a store's files against their checksums, one part at a time: first the redb file, and then the runs.
 //!
 //! Each file is opened again and dropped from the operating system's cache, so no cache can stand in for the device.
-//! The redb file is compared with the block checksums of [`super::backend`], which cover B-trees, the manifest and
-//! inline runs alike. A scrub never marks the store as damaged, and the caller sets its pace.
+//! The redb file is compared with the block checksums of [`super::backend`], which cover the manifest and its
+//! inline runs. A scrub never marks the store as damaged, and the caller sets its pace.
 
 use std::io;
 use std::path::Path;
@@ -11,13 +11,12 @@ use nodenomad_machine::disk::Disk;
 use nodenomad_net::trailer::ScrubPosition;
 use nodenomad_runs::{ReadContext, Run, RunStream};
 
+use super::backend::{BLOCK_BYTES, block_checksum};
 use super::budget::STACK_MAX_RUNS;
-use super::copy::check_blocks;
-use super::dirty::BLOCK_BYTES;
 use super::engine::EngineError;
 use super::error::StoreError;
 use super::handle::{Store, classify_error};
-use super::writer::Engine;
+use super::lsm::engine::RunEngine;
 
 /// Bytes of a run that are read at once.
 const RUN_READ_BYTES: usize = 1 << 20;
@@ -60,10 +59,9 @@ impl Store {
         self.is_damaged() && self.own_runs().is_some_and(|runs| runs.stats().depth >= STACK_MAX_RUNS)
     }
 
-    /// Forgets that a read has failed, after a scrub has found all files intact. A B-tree stays damaged, because redb
-    /// refuses all work after an I/O error.
+    /// Forgets that a read has failed, after a scrub has found all files intact.
     pub fn clear_damage(&self) {
-        if self.own_runs().is_some() && self.is_usable() {
+        if self.is_file_complete() && self.is_usable() {
             self.shared.corruption.clear();
         }
     }
@@ -72,11 +70,7 @@ impl Store {
         let writer = self.shared.writer.clone().lock_owned().await;
         let shared = self.shared.clone();
         let verify = move || {
-            let checksums = match &writer.engine {
-                Some(Engine::Tree(tree)) => tree.block_checksums(),
-                Some(Engine::Runs(runs)) => runs.block_checksums(),
-                None => Vec::new(), // the store is closed
-            };
+            let checksums = writer.engine.as_ref().map(RunEngine::block_checksums).unwrap_or_default();
             let verified = verify_part(&*shared.disk, &shared.path(), &checksums, offset);
             drop(writer);
             verified
@@ -128,6 +122,22 @@ fn verify_part(disk: &dyn Disk, path: &Path, checksums: &[u32], offset: u64) -> 
     check_blocks(&part, checksums, start)?;
     let next = ScrubPosition { offset: end, runs_below: (end == length).then_some(u64::MAX) };
     Ok(ScrubbedPart { bytes: end - start, next: Some(next) })
+}
+
+/// Verifies the blocks at `offset` against the checksums that are known.
+fn check_blocks(bytes: &[u8], checksums: &[u32], offset: u64) -> io::Result<()> {
+    let first = offset as usize / BLOCK_BYTES;
+    for (n, block) in bytes.chunks(BLOCK_BYTES).enumerate() {
+        let known = checksums.get(first + n).copied().unwrap_or(0);
+        if known != 0 && known != block_checksum(block) {
+            let at = (first + n) * BLOCK_BYTES;
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("checksum mismatch at byte {at}"),
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// A missing file and an unreadable sector count as damage.

@@ -2,9 +2,8 @@
 //!
 //! The child's rows stay in the parent, unchanged and outside its bounds, until the split is finalized. The child can
 //! therefore be created from them at any time, and again after a crash. Because clients are waiting, the child starts by
-//! reading a snapshot of the parent: its memtables, and its runs or its B-tree file. The child's own file is written
-//! while it serves requests. For sorted runs, that takes one hard link per run and a flush of the memtables' rows. The
-//! rows of a B-tree have to be copied.
+//! reading a snapshot of the parent: its memtables and its runs. The child's own file is written while it serves
+//! requests. That takes one hard link per run and a flush of the memtables' rows.
 //!
 //! The child's file gets its final name only when it is complete and durable. Until then the child flushes nothing, so
 //! its log holds all of its writes. The parent is not modified. This module does not decide whether to create the child.
@@ -19,7 +18,6 @@ use tokio::sync::{OwnedMutexGuard, OwnedRwLockReadGuard};
 
 use nodenomad_machine::disk::{Disk, is_out_of_descriptors, is_out_of_space};
 use nodenomad_model::id::ShardId;
-use nodenomad_model::version::ClusterVersion;
 use nodenomad_model::wire;
 use nodenomad_net::fault::{Point, fault};
 
@@ -27,15 +25,13 @@ use super::backend::CorruptionFlag;
 use super::database::catch_corruption;
 use super::engine::{BoxError, EngineError, FrozenState};
 use super::error::StoreError;
-use super::handle::{FILE_NAME, Shared, Store, StoreParts, parent};
-use super::legacy::parent_snapshot::ParentSnapshot;
+use super::handle::{FILE_NAME, Shared, Store, StoreParts, parent, unfinished_path};
 use super::lsm::directory::{RUN_SUFFIX, RunDirectory};
 use super::lsm::engine::RunEngine;
 use super::lsm::snapshot::RunSnapshot;
 use super::memtable_stack::MemtableStack;
 use super::record;
-use super::rewrite::FlushKind;
-use super::writer::{Engine, Snapshot, WriterState};
+use super::writer::WriterState;
 
 /// The delay that fault injection adds before the child's file is completed.
 const LATE_FILE_DELAY: Duration = Duration::from_secs(1);
@@ -53,8 +49,8 @@ pub struct ChildFile {
     writer: OwnedMutexGuard<WriterState>,
     parent: Arc<Shared>,
     _borrowed: OwnedRwLockReadGuard<()>,
-    /// The parent's B-tree, or the child's part of the parent's runs.
-    source: Snapshot,
+    /// The child's part of the parent's runs.
+    source: RunSnapshot,
     /// The child's state at the split, with the parent's memtables.
     frozen: FrozenState,
 }
@@ -86,14 +82,6 @@ impl Store {
         self.shared.check_usable()?;
         let (shared, dir) = (self.shared.clone(), dir.to_owned());
         self.shared.exec.blocking(move || shared.create_child(child, dir, borrowed)).await
-    }
-
-    /// The disk space that the child of a split may need.
-    pub async fn child_bytes(&self) -> io::Result<u64> {
-        match self.stats().runs {
-            Some(_) => Ok(self.memtable_bytes() as u64),
-            None => self.file_bytes().await,
-        }
     }
 }
 
@@ -152,9 +140,9 @@ impl ChildFile {
                 error => child.write_error(error),
             }
         })?;
-        child.replace_file(&child.unfinished_path())?;
+        child.replace_file(&unfinished_path(&child.dir))?;
         let _ = child.disk.remove(&child.dir.join(IN_PROGRESS_MARKER)); // the marker is ignored once the file is complete
-        let snapshot = self.writer.engine.insert(engine).snapshot();
+        let snapshot = self.writer.engine.insert(engine).snapshot().clone();
         child.publish(snapshot, &self.frozen.tables);
         child.is_unfinished.store(false, Ordering::Release);
         Ok(())
@@ -162,28 +150,15 @@ impl ChildFile {
 
     /// An upper estimate of the size of the child's new files.
     fn needed_bytes(&self) -> u64 {
-        let header = self.source.header();
-        let copied_bytes = match self.source {
-            Snapshot::Runs(_) => 0,
-            Snapshot::Tree(_) => {
-                header.tally.unwrap_or_default().bytes + header.runs.iter().map(|run| run.bytes).sum::<u64>()
-            }
-        };
-        copied_bytes + self.frozen.tables.iter().map(|table| table.bytes() as u64).sum::<u64>()
+        self.frozen.tables.iter().map(|table| table.bytes() as u64).sum()
     }
 
-    fn write_unfinished(&self) -> Result<Engine, EngineError> {
+    fn write_unfinished(&self) -> Result<RunEngine, EngineError> {
         let ChildFile { child, source, frozen, .. } = self;
-        let Some(runs) = source.runs() else {
-            let converts = child.may_convert(ClusterVersion::from_wire(frozen.state.version));
-            let kind = if converts { FlushKind::Conversion } else { FlushKind::Compaction };
-            return child.write_new_file(kind, source, frozen);
-        };
         catch_corruption(|| {
-            let manifest = runs.manifest().linked_into(&child.directory)?;
-            let location = (&child.directory, &*child.unfinished_path());
-            let engine = RunEngine::create_with_memtables(location, &child.corruption, &manifest, frozen)?;
-            Ok(Engine::Runs(Box::new(engine)))
+            let manifest = source.manifest().linked_into(&child.directory)?;
+            let location = (&child.directory, &*unfinished_path(&child.dir));
+            RunEngine::create_with_memtables(location, &child.corruption, &manifest, frozen)
         })
     }
 }
@@ -197,8 +172,7 @@ impl Shared {
         borrowed: OwnedRwLockReadGuard<()>,
     ) -> Result<(Store, ChildFile), StoreError> {
         let (frozen, file) = self.freeze_child(child).ok_or_else(|| unknown_child_error(child))?;
-        let (source, snapshot) =
-            self.child_snapshots(file, &frozen).map_err(|error| self.classify_error(error))?;
+        let source = child_runs(&file, &frozen).map_err(|error| self.classify_error(error))?;
         let state =
             record::shard_state(frozen.state.clone()).map_err(|error| self.classify_error(error.into()))?;
         let corruption = CorruptionFlag::default();
@@ -206,7 +180,8 @@ impl Shared {
             .and_then(|()| RunDirectory::new(self.disk.clone(), &dir, &self.options.runs, &corruption))
             .map_err(|error| StoreError::Copy(error.into()))?;
         let memory = MemtableStack::borrowing(frozen.tables.clone());
-        let parts = StoreParts { directory, corruption, engine: None, snapshot, state, memory };
+        let parts =
+            StoreParts { directory, corruption, engine: None, snapshot: source.clone(), state, memory };
         let store = Store::from_parts(parts, self.exec, self.options.clone());
         let writer = store.shared.writer.clone().try_lock_owned().expect("the store has not been shared yet");
         let file = ChildFile {
@@ -221,7 +196,7 @@ impl Shared {
     }
 
     /// Returns the state of `child` at the split with this store's memtables, and the snapshot below them.
-    fn freeze_child(&self, child: ShardId) -> Option<(FrozenState, Snapshot)> {
+    fn freeze_child(&self, child: ShardId) -> Option<(FrozenState, RunSnapshot)> {
         let applier = self.applier.lock();
         let split = applier.state.birth.as_ref().filter(|split| split.child.shard == child)?;
         let range = split.child.range.clone()?;
@@ -238,26 +213,13 @@ impl Shared {
         };
         Some((frozen, file))
     }
+}
 
-    /// Returns the snapshot from which the child's file is written, and the one that the child reads until then.
-    fn child_snapshots(
-        &self,
-        file: Snapshot,
-        child: &FrozenState,
-    ) -> Result<(Snapshot, Snapshot), EngineError> {
-        match file {
-            Snapshot::Tree(tree) => {
-                tree.ensure_open()?;
-                Ok((Snapshot::Tree(tree.clone()), Snapshot::Tree(Arc::new(ParentSnapshot::new(tree, child)))))
-            }
-            Snapshot::Runs(ref runs) => {
-                let range = child.only_range.as_ref().expect("the child of a split has bounds");
-                let header = child.header(file.header().clone());
-                let runs = RunSnapshot::new(header, runs.manifest().narrowed(range)?, runs.rules().policy)?;
-                Ok((Snapshot::Runs(runs.clone()), Snapshot::Runs(runs)))
-            }
-        }
-    }
+/// The child's part of the parent's runs.
+fn child_runs(parent: &RunSnapshot, child: &FrozenState) -> Result<RunSnapshot, EngineError> {
+    let range = child.only_range.as_ref().expect("the child of a split has bounds");
+    let header = child.header(parent.header().clone());
+    Ok(RunSnapshot::new(header, parent.manifest().narrowed(range)?, parent.rules().policy)?)
 }
 
 /// Durably creates a child's directory with the marker, and without the files of an earlier attempt.

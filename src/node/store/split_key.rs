@@ -28,7 +28,7 @@ impl Store {
         let store = self.clone();
         let stats = self.stats();
         let indexed_min_bytes = INDEXED_MIN_PARTITIONS * self.shared.directory.layout.policy.partition_bytes;
-        let is_indexed = stats.runs.is_some() && stats.live_bytes >= indexed_min_bytes;
+        let is_indexed = stats.live_bytes >= indexed_min_bytes;
         let find = move || match is_indexed.then(|| store.split_key_from_indexes()).transpose()?.flatten() {
             Some(key) => Ok(Some(key)),
             None => store.find_split_key(),
@@ -57,9 +57,8 @@ impl Store {
     fn split_key_from_indexes(&self) -> Result<Option<Key>, StoreError> {
         let stats = self.stats();
         let view = self.shared.view.read();
-        let (Some(own), Some(runs)) = (view.state.range.clone(), view.snapshot.runs().cloned()) else {
-            return Ok(None);
-        };
+        let Some(own) = view.state.range.clone() else { return Ok(None) };
+        let runs = view.snapshot.clone();
         let mut keys = Vec::new();
         for table in view.memory.tables() {
             let sample: Vec<&Key> = table.sample(PAGE_ROWS).collect();

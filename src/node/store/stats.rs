@@ -4,13 +4,10 @@ use std::io;
 
 use nodenomad_model::retention::overflow_watermark;
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::IDLE_WATERMARK_SINCE;
 
 use super::handle::Store;
 use super::lsm::snapshot::{RunSnapshot, RunStats};
 use super::memtable::Memtable;
-use super::store_snapshot::has_expiries;
-use super::writer::Snapshot;
 
 /// A flush is due for the sake of garbage collection if that would free the stored bytes divided by this.
 const RECLAIMABLE_DIVISOR: u64 = 10;
@@ -37,8 +34,7 @@ pub struct StoreStats {
     /// An upper bound of `live_bytes` and a lower bound of `history_bytes` that do not depend on the samples of flushes.
     pub live_max_bytes: u64,
     pub history_min_bytes: u64,
-    /// `None` while the rows are in a B-tree file.
-    pub runs: Option<RunStats>,
+    pub runs: RunStats,
     /// Keys in the memtables.
     pub memtable_rows: u64,
     /// Memory used by the memtables, including overhead.
@@ -62,9 +58,7 @@ impl Store {
         let new_permille = if stats.rows == 0 { 1000 } else { stats.new_permille };
         let new = |n: u64| n * new_permille / 1000;
         let history_bytes = header.runs.iter().map(|run| run.bytes).sum();
-        let runs = view.snapshot.runs();
-        let (live_max_bytes, history_min_bytes) =
-            runs.map_or((stats.bytes, history_bytes), RunSnapshot::certain_sizes);
+        let (live_max_bytes, history_min_bytes) = view.snapshot.certain_sizes();
         StoreStats {
             keys: stats.rows - stats.tombstones + new(memory_keys),
             live_bytes: stats.bytes + new(memory_live),
@@ -75,7 +69,7 @@ impl Store {
             history_bytes,
             live_max_bytes: live_max_bytes + new(memory_live),
             history_min_bytes,
-            runs: runs.map(RunSnapshot::stats),
+            runs: view.snapshot.stats(),
             memtable_rows: view.memory.rows() as u64,
             memtable_bytes: view.memory.bytes() as u64,
         }
@@ -83,7 +77,7 @@ impl Store {
 
     /// The size of the shard's files, which is also that of a snapshot.
     pub async fn file_bytes(&self) -> io::Result<u64> {
-        let run_bytes = self.stats().runs.map_or(0, |runs| runs.file_bytes);
+        let run_bytes = self.stats().runs.file_bytes;
         let shared = self.shared.clone();
         self.shared
             .exec
@@ -110,8 +104,8 @@ impl Store {
         if state.is_frozen() || state.birth.is_some() || state.linking_attempt().is_some() {
             return limit.min(state.watermark);
         }
-        if limit <= state.highest_stamp || self.versions().cluster() < IDLE_WATERMARK_SINCE {
-            return limit.min(state.highest_stamp);
+        if limit <= state.highest_stamp {
+            return limit;
         }
         last_expiry(&view.snapshot, limit).unwrap_or_default().max(state.highest_stamp)
     }
@@ -124,22 +118,17 @@ impl Store {
     /// The size of the flushed versions that `watermark` makes obsolete, and the shard's watermark does not yet.
     pub fn history_bytes_up_to(&self, watermark: Timestamp) -> u64 {
         let view = self.shared.view.read();
-        if let Some(runs) = view.snapshot.runs() {
-            return runs.garbage_bytes(watermark).saturating_sub(runs.garbage_bytes(view.state.watermark));
-        }
-        let is_freed = |replaced_max: u64| (view.state.watermark.0 + 1..=watermark.0).contains(&replaced_max);
-        let runs = view.snapshot.header().runs.iter();
-        runs.filter(|run| is_freed(run.replaced_max)).map(|run| run.bytes).sum()
+        let runs = &view.snapshot;
+        runs.garbage_bytes(watermark).saturating_sub(runs.garbage_bytes(view.state.watermark))
     }
 
     /// Whether compactions of runs could free much more space after a flush, which makes the watermark durable.
     pub fn needs_flush_before_compaction(&self) -> bool {
         let view = self.shared.view.read();
-        view.snapshot.runs().is_some_and(|runs| {
-            let durable_bytes = runs.garbage_bytes(runs.rules().watermark);
-            let bytes = runs.garbage_bytes(view.state.watermark);
-            bytes > durable_bytes && bytes >= runs.stats().stored_bytes / RECLAIMABLE_DIVISOR
-        })
+        let runs = &view.snapshot;
+        let durable_bytes = runs.garbage_bytes(runs.rules().watermark);
+        let bytes = runs.garbage_bytes(view.state.watermark);
+        bytes > durable_bytes && bytes >= runs.stats().stored_bytes / RECLAIMABLE_DIVISOR
     }
 
     /// The watermark that keeps the history within its budget ([`overflow_watermark`]).
@@ -155,10 +144,6 @@ impl Store {
 }
 
 /// The latest time up to `limit` at which flushed rows may expire.
-fn last_expiry(snapshot: &Snapshot, limit: Timestamp) -> Option<Timestamp> {
-    match snapshot.runs() {
-        Some(runs) => runs.manifest().runs().filter_map(|one| one.summary.last_expiry(limit)).max(),
-        // A B-tree file does not record when its rows expire.
-        None => has_expiries(&**snapshot).then_some(limit),
-    }
+fn last_expiry(runs: &RunSnapshot, limit: Timestamp) -> Option<Timestamp> {
+    runs.manifest().runs().filter_map(|one| one.summary.last_expiry(limit)).max()
 }

@@ -1,6 +1,6 @@
 //! A point-in-time snapshot of a whole store (memtables and file), which is read with a [`VersionCursor`].
 //!
-//! Entries applied later, flushes, sweeps and garbage collection do not affect a snapshot.
+//! Entries applied later, flushes and compactions do not affect a snapshot.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -8,14 +8,13 @@ use std::sync::Arc;
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire;
-use nodenomad_runs::LazyVersion;
 
-use super::engine::{EngineError, HistoryScan, ReadSnapshot};
+use super::engine::{EngineError, RowScan};
 use super::error::StoreError;
 use super::handle::{Applier, Shared, Store};
+use super::lsm::snapshot::RunSnapshot;
 use super::memtable::Memtable;
-use super::version_cursor::{VersionCursor, VersionSource};
-use super::writer::Snapshot;
+use super::version_cursor::{VersionCursor, VersionSource, memtable_versions};
 
 /// The complete contents of a store at one moment.
 pub(super) struct StoreSnapshot {
@@ -24,7 +23,7 @@ pub(super) struct StoreSnapshot {
     pub range: Option<KeyRange>,
     /// Newest first.
     memory: Vec<Arc<Memtable>>,
-    file: Snapshot,
+    file: RunSnapshot,
 }
 
 impl Store {
@@ -46,20 +45,20 @@ impl Shared {
 }
 
 impl StoreSnapshot {
-    /// A snapshot of only the rows in `memory` and `file`, without any replicated state.
-    pub fn of_rows(memory: Vec<Arc<Memtable>>, file: Snapshot) -> StoreSnapshot {
+    /// A snapshot of only the rows in `file`, without any replicated state.
+    pub fn of_runs(file: RunSnapshot) -> StoreSnapshot {
         let (applied, state) = Default::default();
-        StoreSnapshot { applied, state, range: None, memory, file }
+        StoreSnapshot { applied, state, range: None, memory: Vec::new(), file }
     }
 
     /// Returns true if `file` is the file snapshot that this snapshot reads from.
-    pub fn uses_file_snapshot(&self, file: &Snapshot) -> bool {
+    pub fn uses_file_snapshot(&self, file: &RunSnapshot) -> bool {
         self.file.is_same(file)
     }
 
     /// The versions in `range` that a read at or above `watermark` can see.
     pub fn cursor(&self, range: &KeyRange, watermark: Timestamp) -> Result<VersionCursor<'_>, EngineError> {
-        self.cursor_over(self.file.versions_lazy(range, None)?, range, watermark)
+        self.cursor_over(Some(self.file.versions_lazy(range, None)), range, watermark)
     }
 
     /// Like [`StoreSnapshot::cursor`], for a caller that needs only the changes after `after`. Skips the parts of the
@@ -69,42 +68,37 @@ impl StoreSnapshot {
         range: &KeyRange,
         after: Timestamp,
     ) -> Result<VersionCursor<'_>, EngineError> {
-        let stored = match has_newer(&*self.file, after) || has_expiries(&*self.file) {
-            true => self.file.versions_lazy(range, Some(after))?,
-            false => Vec::new(),
-        };
+        let has_changes = has_newer(&self.file, after) || has_expiries(&self.file);
+        let stored = has_changes.then(|| self.file.versions_lazy(range, Some(after)));
         self.cursor_over(stored, range, after)
     }
 
     fn cursor_over<'a>(
         &'a self,
-        stored: Vec<HistoryScan<'a, LazyVersion<'static>>>,
+        stored: Option<RowScan<'a>>,
         range: &KeyRange,
         watermark: Timestamp,
     ) -> Result<VersionCursor<'a>, EngineError> {
         let mut sources: Vec<VersionSource<'a>> = Vec::new();
-        for rows in stored {
+        if let Some(rows) = stored {
+            // A version is discarded only with all older ones, so the next newer version says when it was replaced.
             sources.push(Box::new(
-                rows.map(|row| row.map(|(key, version, until)| (Cow::Owned(key), version, until))),
+                rows.map(|row| row.map(|(key, version)| (Cow::Owned(key), version, Timestamp::MAX))),
             ));
         }
-        for table in &self.memory {
-            sources.push(Box::new(table.range(range).flat_map(|(key, versions)| {
-                versions.iter().map(move |version| Ok((Cow::Borrowed(key), version.into(), Timestamp::MAX)))
-            })));
-        }
+        sources.extend(self.memory.iter().map(|table| memtable_versions(table, range)));
         VersionCursor::new(sources, watermark)
     }
 }
 
 /// Returns true if the file may have versions above `than`. Rows ingested for a merge carry another shard's
 /// timestamps, so they always count.
-pub(super) fn has_newer(file: &dyn ReadSnapshot, than: Timestamp) -> bool {
+pub(super) fn has_newer(file: &RunSnapshot, than: Timestamp) -> bool {
     file.header().stamp_bound() > than
 }
 
 /// Returns true if any newest version in the file has a TTL.
-pub(super) fn has_expiries(file: &dyn ReadSnapshot) -> bool {
+pub(super) fn has_expiries(file: &RunSnapshot) -> bool {
     let stats = file.header().tally.unwrap_or_default();
     stats.mortal > stats.tombstones
 }

@@ -16,7 +16,6 @@ use super::error::StoreError;
 use super::handle::{DurableState, Shared, Store, durable_state_of};
 use super::lsm::compaction::DueCompaction;
 use super::lsm::transfer::{IncomingFiles, OutgoingFiles};
-use super::writer::Engine;
 
 /// Files with another shard's rows are rewritten before a transfer only if this much disk space remains.
 const REWRITE_RESERVE_BYTES: u64 = 256 << 20;
@@ -37,7 +36,7 @@ pub struct RunImport {
 }
 
 impl Store {
-    /// Pins the durable runs for a transfer. Returns `None` if the store has a B-tree, which [`Store::copy_file`] copies.
+    /// Pins the durable runs for a transfer.
     ///
     /// Files that still hold the rows of another shard are rewritten first, so that those rows are not copied. Without
     /// disk space for that, they are sent as they are, and their bounds hide the rows. No such file remains when a
@@ -46,21 +45,18 @@ impl Store {
     /// # Errors
     /// `Damaged`, `Failed` and `Closed`.
     #[compile_once]
-    pub async fn export_runs(&self) -> Result<Option<RunExport>, StoreError> {
+    pub async fn export_runs(&self) -> Result<RunExport, StoreError> {
         // A flush in progress may narrow the bounds, and the child of a split may still be writing its file.
         drop(self.shared.writer.lock().await);
         self.rewrite_foreign_rows().await?;
         let mut writer = self.shared.writer.clone().lock_owned().await;
         self.shared.check_usable()?;
-        if !matches!(writer.engine, Some(Engine::Runs(_))) {
-            return Ok(None);
-        }
         let shared = self.shared.clone();
         let export = move || {
-            let Some(Engine::Runs(runs)) = &mut writer.engine else { return Ok(None) };
+            let runs = writer.engine.as_mut().ok_or(StoreError::Closed)?;
             let state = catch_corruption(|| runs.state()).map_err(|error| shared.write_error(error))?;
             let (manifest, files) = OutgoingFiles::new(runs.snapshot(), state);
-            Ok(Some(RunExport { state: durable_state_of(runs.snapshot()), manifest, files, shared }))
+            Ok(RunExport { state: durable_state_of(runs.snapshot()), manifest, files, shared })
         };
         self.shared.exec.blocking(export).await
     }

@@ -55,14 +55,6 @@ impl VersionChain {
         self.older.get_or_insert_default().push_back(replaced);
     }
 
-    /// Adds versions of the same key that are older than all versions in this chain.
-    pub fn push_older(&mut self, other: &VersionChain) {
-        let older = self.older.get_or_insert_default();
-        for version in other.iter() {
-            older.push_front(version.clone());
-        }
-    }
-
     /// Drops the versions that were replaced at or below `watermark`. Returns the bytes freed.
     pub fn prune(&mut self, watermark: Timestamp) -> usize {
         let Some(older) = &mut self.older else { return 0 };

@@ -9,11 +9,12 @@ use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
 use std::collections::binary_heap::PeekMut;
 
-use nodenomad_model::key::Key;
+use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
 use nodenomad_runs::LazyVersion;
 
 use super::engine::EngineError;
+use super::memtable::Memtable;
 use super::record::VersionHeader;
 
 /// A key, a version, and the time at which the version was replaced, or `Timestamp::MAX` if that follows from another
@@ -41,6 +42,13 @@ struct OpenSource<'a> {
     rest: VersionSource<'a>,
 }
 
+/// The versions of `table` in `range`.
+pub fn memtable_versions<'a>(table: &'a Memtable, range: &KeyRange) -> VersionSource<'a> {
+    Box::new(table.range(range).flat_map(|(key, versions)| {
+        versions.iter().map(move |version| Ok((Cow::Borrowed(key), version.into(), Timestamp::MAX)))
+    }))
+}
+
 impl<'a> VersionCursor<'a> {
     pub fn new(sources: Vec<VersionSource<'a>>, watermark: Timestamp) -> Result<Self, EngineError> {
         let open = |mut rest: VersionSource<'a>| Some(rest.next()?.map(|next| OpenSource { next, rest }));
@@ -64,8 +72,8 @@ impl<'a> VersionCursor<'a> {
             && let Some((version, until)) = self.next_stored()?
         {
             let stamp = version.head().stamp;
-            // The version that replaced a row in a history run may have been removed already. A key that was split off
-            // and merged back can have duplicates in old history runs.
+            // In a B-tree file, the version that replaced this one may have been removed, and a key that was split off and
+            // merged back can have duplicates.
             if stamp.max(until) <= self.watermark || self.newer == Some(stamp) {
                 continue;
             }

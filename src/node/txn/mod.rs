@@ -308,8 +308,7 @@ impl TxnCoordinator {
         }
         if evaluate::part_of(&step).is_some_and(may_grow) {
             replica.check_growing().map_err(|full| StepError::new(PeerFailureCode::PeerFull, full))?;
-            let space_check = self.deps.disk_space.check_growing(shard);
-            space_check.map_err(|full| StepError::new(PeerFailureCode::PeerFull, full))?;
+            self.deps.disk_space.check().map_err(|full| StepError::new(PeerFailureCode::PeerFull, full))?;
         }
         if let Some(conflict) = self.waiting_writers.reject_reader(&step) {
             return Ok(step_reply::Body::Outcome(conflict));

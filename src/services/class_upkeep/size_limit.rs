@@ -196,7 +196,6 @@ impl SizeLimits {
         while let Some(from) = next {
             // The user may have raised or removed the limit in the meantime.
             self.limited_class(replica).filter(|(now, class, _)| now == range && class == owner)?;
-            replica.store.ensure_open().await;
             let page = replica.store.range(&KeyRange::new(from, range.end.clone()), &options).ok()?;
             for (key, version) in page.rows {
                 first_expiry = first_expiry.min(version.expires_at.unwrap_or(Timestamp::MAX));

@@ -36,7 +36,6 @@ fn throttling_and_backlog_are_reported_per_node() {
         state(1, "compaction", "120 MiB, up to 14 runs deep", 0),
         state(1, "added by a later release", "", 0),
         state(2, "throttle", "", 960_000),
-        state(2, "conversion", "2 replicas", 0),
         state(3, "throttle", "", 960_000),
     ]);
     let (before, mut added) = (texts(&ViewModel::new(&map, &response)), texts(&model));
@@ -45,7 +44,6 @@ fn throttling_and_backlog_are_reported_per_node() {
         (Severity::Warning, "n2: writes throttled for 16m; flushes or compactions lag"),
         (Severity::Busy, "n1: writes throttled for 7s; flushes or compactions lag"),
         (Severity::Busy, "n1: compaction backlog of 120 MiB, up to 14 runs deep"),
-        (Severity::Busy, "n2: 2 replicas not yet converted to sorted runs"),
     ];
     assert_eq!(added, expected.map(|(severity, text)| (severity, text.to_owned())));
     assert_eq!(model.health.workers, [], "these states are not tasks");

@@ -131,7 +131,6 @@ fn progress_rows_do_not_accumulate() {
         let table = KeyRange::new(keys::progress(0, 0), Some(keys::progress(u64::MAX, u64::MAX)));
         let replica =
             machine.node().shards.get(cluster.client.map().route(&table.start).unwrap().shard).unwrap();
-        replica.store.ensure_open().await;
         expect(replica.store.range(&table, &ScanOptions::newest(1000, 1 << 20)).unwrap().rows.len(), 0)?;
         expect(machine.files(lane_file::DIRECTORY).len(), 1)?;
         cluster.holds("a/n", "100").await

@@ -1,7 +1,6 @@
 //! Limits on the memory that each part of a node uses.
 
 use nodenomad::model::memory::Budgets;
-use nodenomad::node::store;
 
 use super::{BACKLOG_FILE, Row, bytes, private_constant};
 
@@ -19,9 +18,9 @@ pub fn rows() -> Vec<Row> {
         ),
         (
             "page cache for shard files",
-            format!("{}, and {} per file", of(|it| it.page_cache), bytes(store::CACHE_MIN_BYTES)),
+            of(|it| it.page_cache),
             "pages are evicted and read again when needed",
-            "node::store::cache::many_files_share_one_budget",
+            "node::runs::tests::resources::the_cache_stays_within_its_shares",
         ),
         (
             "native requests in progress",

@@ -4,7 +4,7 @@ use nodenomad::model::capacity;
 use nodenomad::model::job::merge;
 use nodenomad::model::sizing;
 use nodenomad::node::raft::snapshot;
-use nodenomad::node::{request_origins, shards, store};
+use nodenomad::node::{request_origins, shards};
 use nodenomad_model::recovery;
 
 use super::{NO_TEST, Row, bytes, ms, private_constant};
@@ -22,12 +22,6 @@ pub fn rows() -> Vec<Row> {
             format!("{}; {}", recovery::SHARDS_MAX, recovery::LOST_MAX),
             "rejected",
             NO_TEST,
-        ),
-        (
-            "internal: rows and history of a B-tree replica whose file is compacted",
-            bytes(store::COMPACTION_MAX_BYTES),
-            "the file does not shrink, but its free space is reused",
-            "node::store::legacy::compaction_policy::only_a_large_share_of_many_wasted_bytes_causes_a_compaction",
         ),
         (
             "internal: pairs of shard and region whose requests a node counts",

@@ -37,16 +37,6 @@ fn redis_cluster_mode_is_enabled_by_the_flag_or_the_file() {
 }
 
 #[test]
-fn conversion_is_postponed_by_the_flag_or_the_file() {
-    let is_postponed = |flags, file| resolve(flags, file).unwrap().postpone_conversion;
-    assert!(!is_postponed("--data /d", ""));
-    assert!(is_postponed("--data /d --postpone-conversion", ""));
-    assert!(is_postponed("--data /d", "postpone-conversion = true"));
-    assert!(is_postponed("--data /d", "postpone-conversion = 'on'"));
-    assert!(!is_postponed("--data /d", "postpone-conversion = 'off'"));
-}
-
-#[test]
 fn flags_override_the_file() {
     let file = r#"
         data = "/file"

@@ -28,6 +28,7 @@ use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::map::{Shard, ShardMap};
 use nodenomad_model::placement::{Derived, Liveness, Problem, leaks};
+use nodenomad_model::shard_size::can_be_large;
 use nodenomad_model::system::SystemKey;
 use nodenomad_net::wire::{AdminReply, ClassChange, ClassReply, ViewRecord};
 
@@ -97,7 +98,7 @@ impl Controller {
             return Err(leak.into());
         }
         for (_, shard) in missing_boundaries(map, &change.after, &change.range) {
-            check_replicas(shard, liveness, self.links_files(map, shard)).map_err(|reason| {
+            check_replicas(shard, liveness, can_be_large(map, shard)).map_err(|reason| {
                 AdminError::Invalid(format!("the class needs its own shards, but {reason}"))
             })?;
         }

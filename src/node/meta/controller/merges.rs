@@ -17,6 +17,7 @@ use nodenomad_model::job::merge::{self, FROZEN_MAX_MS, MergeShardStatus, MergeSi
 use nodenomad_model::link_merge::{self, Action, LinkStatus, ReplicaStep, begin_entry, can_link};
 use nodenomad_model::map::{Shard, ShardMap};
 use nodenomad_model::placement::Policy;
+use nodenomad_model::shard_size::can_be_large;
 use nodenomad_model::sizing::MERGED_MAX_BYTES;
 use nodenomad_model::system::{Counter, SystemKey};
 use nodenomad_model::time::Timestamp;
@@ -85,7 +86,7 @@ impl Controller {
             )));
         }
         for shard in [left_shard, right_shard] {
-            check_replicas(shard, &liveness, self.links_files(&cluster.map, shard))?;
+            check_replicas(shard, &liveness, can_be_large(&cluster.map, shard))?;
         }
         if [left, right].iter().any(|shard| planned_shards(&cluster.map).contains(shard)) {
             let message =

@@ -1,9 +1,9 @@
 //! Determines the size at which each shard is split ([`nodenomad_model::shard_size`]).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::map::{NodeState, Shard, ShardMap};
+use nodenomad_model::id::ShardId;
+use nodenomad_model::map::{NodeState, ShardMap};
 use nodenomad_model::shard_size::{self, SMALL_SPLIT_BYTES, SizeFacts};
 
 use super::{Controller, ControllerRound};
@@ -14,16 +14,9 @@ pub struct SplitLimits<'a> {
     pub facts: SizeFacts,
     map: &'a ShardMap,
     explicit: Option<u64>,
-    /// The nodes with B-tree replicas. Their reports do not name the shards, so all their shards stay small.
-    unconverted: BTreeSet<NodeId>,
 }
 
 impl Controller {
-    /// Like [`SplitLimits::has_runs`], outside a round.
-    pub(super) fn links_files(&self, map: &ShardMap, shard: &Shard) -> bool {
-        has_runs(map, shard, &self.reports.unconverted_nodes())
-    }
-
     /// Collects the inputs of the limits. It visits all shards, so call it once per round.
     pub fn split_limits<'a>(&self, round: &ControllerRound<'a>) -> SplitLimits<'a> {
         let map = &round.cluster.map;
@@ -40,7 +33,6 @@ impl Controller {
             facts: SizeFacts::new(shards + splits, members),
             map,
             explicit: map.explicit_setting("split_bytes"),
-            unconverted: self.reports.unconverted_nodes(),
         }
     }
 }
@@ -48,18 +40,14 @@ impl Controller {
 impl SplitLimits<'_> {
     /// Returns the size at which a shard is split, or 0 if splits by size are disabled.
     pub fn of(&self, shard: ShardId) -> u64 {
-        match self.has_runs(shard) {
+        match self.can_link(shard) {
             true => shard_size::split_bytes(self.explicit, &self.facts),
             false => self.explicit.unwrap_or(SMALL_SPLIT_BYTES),
         }
     }
 
     /// Returns true if the shard's sorted runs can be linked, so that neither a split nor a merge copies it.
-    pub fn has_runs(&self, shard: ShardId) -> bool {
-        self.map.shard(shard).is_some_and(|shard| has_runs(self.map, shard, &self.unconverted))
+    pub fn can_link(&self, shard: ShardId) -> bool {
+        self.map.shard(shard).is_some_and(|shard| shard_size::can_be_large(self.map, shard))
     }
-}
-
-fn has_runs(map: &ShardMap, shard: &Shard, unconverted: &BTreeSet<NodeId>) -> bool {
-    shard_size::can_be_large(map, shard) && shard.replicas.iter().all(|one| !unconverted.contains(&one.node))
 }

@@ -122,7 +122,7 @@ impl Controller {
         let limits = MergeLimits {
             needed_shards: limits.facts.wanted_leaders,
             split_bytes: &|shard| limits.of(shard),
-            can_link: &|shard| limits.has_runs(shard),
+            can_link: &|shard| limits.can_link(shard),
         };
         // A merged shard keeps only the history that both shards have. The end of a hold changes the map's version.
         let is_held = |shard: ShardId| {

@@ -15,6 +15,7 @@ use nodenomad_model::job::split::{self, SplitStatus, Step};
 use nodenomad_model::key::Key;
 use nodenomad_model::map::{Shard, ShardMap};
 use nodenomad_model::placement::{Liveness, TARGET_SILENT_MAX_MS};
+use nodenomad_model::shard_size::can_be_large;
 use nodenomad_model::system::{Counter, SystemKey};
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{JobPhase, JobRecord, LogId, Membership, Split, SplitJob};
@@ -84,7 +85,7 @@ impl Controller {
                 "shard {shard} holds the cluster metadata and cannot be split"
             )));
         }
-        check_replicas(known, &liveness, self.links_files(&cluster.map, known))?;
+        check_replicas(known, &liveness, can_be_large(&cluster.map, known))?;
         let status = self.split_status_from_leader(&cluster.map, shard, &position).await;
         let status =
             status.ok_or_else(|| AdminError::Busy(format!("shard {shard} currently has no leader")))?;

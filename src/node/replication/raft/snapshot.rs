@@ -12,8 +12,7 @@
 //!                                          <--  SnapshotReply {vote}
 //! ```
 //!
-//! The sender's engine determines the contents: sorted runs ([`runs`]) or a B-tree file ([`tree`]). The form of the offer's
-//! digest tells them apart, and a store with either engine installs either kind.
+//! The contents are sorted runs ([`runs`]). A node of release 0.5.0 can also offer a B-tree file, which is refused.
 //!
 //! The snapshot contains the state of the last flush, and the offer carries its log id. It may be newer than the
 //! snapshot that openraft requested, which is safe because it is still below the leader's commit index. An
@@ -23,11 +22,10 @@
 //! ## Invariants and what guards each
 //!
 //! - A snapshot counts as received only if it is complete, matches the offer and is on disk: guarded by
-//!   `tests::received_file_is_complete_and_durable`, `tests::transfer_that_differs_from_the_offer_is_rejected`,
-//!   `tests::either_engine_installs_either_kind_durably`, `tests::runs_that_differ_from_the_offer_are_rejected`.
-//! - A snapshot that exceeds a size limit or the free disk space is rejected: guarded by
-//!   `tests::transfer_that_differs_from_the_offer_is_rejected`, `tests::runs_that_differ_from_the_offer_are_rejected`.
-//! - No file is copied or sent while the receiver has no space for it: guarded by
+//!   `tests::received_runs_are_installed_durably`, `tests::runs_that_differ_from_the_offer_are_rejected`.
+//! - A snapshot that exceeds a size limit or the free disk space, or that is a B-tree file, is rejected: guarded by
+//!   `tests::runs_that_differ_from_the_offer_are_rejected`, `tests::offer_of_a_tree_file_is_refused`.
+//! - No file is sent while the receiver has no space for it: guarded by
 //!   `cluster::disk::a_full_follower_that_was_left_behind_gets_a_snapshot`.
 //! - A repeated transfer of runs neither sends the complete files again, nor needs space for them again: guarded by
 //!   `tests::interrupted_transfer_resumes_after_the_complete_files`.
@@ -41,11 +39,10 @@
 //!   `node::store::tests::copies::a_damaged_file_is_not_installed`.
 
 mod stream;
-pub mod tree;
 pub mod runs;
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -54,13 +51,12 @@ use tokio::time::Instant;
 
 use nodenomad_machine::disk::Disk;
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_model::version::SNAPSHOT_SPACE_QUERY_SINCE;
 use nodenomad_net::kind;
 use nodenomad_net::peers::Peers;
 use nodenomad_net::rpc::{FrameStream, open_stream};
 use nodenomad_net::transport::Class;
 use nodenomad_net::wire;
-use nodenomad_store::{COPY_SUFFIX, DurableState, RECEIVED_SUFFIX, RunExport, Store};
+use nodenomad_store::{DurableState, RECEIVED_SUFFIX, Store};
 
 use super::metrics::TransferMetrics;
 use super::rate_limit::RateLimiter;
@@ -68,7 +64,6 @@ use super::transfers::{OutgoingTransfers, TransferProgress};
 use super::types::{Vote, vote_to_wire};
 use runs::ManifestDigest;
 use stream::{ChunkSender, PAUSE_POLL_INTERVAL, fits, is_low_on_space, with_timeout};
-use tree::OutgoingFile;
 
 pub use stream::{FILE_MAX_BYTES, TransferError, installation_time};
 
@@ -98,29 +93,13 @@ pub struct SnapshotSender<'a> {
     pub to: SnapshotTarget,
 }
 
-/// Removes the private copy of a B-tree file when its transfer ends or is cancelled.
-struct CopyGuard<'a> {
-    store: &'a Store,
-    path: &'a Path,
-}
-
-impl Drop for CopyGuard<'_> {
-    fn drop(&mut self) {
-        // Best effort: the next start removes leftover files.
-        let _ = self.store.disk().remove(self.path);
-    }
-}
-
 impl<'a> SnapshotSender<'a> {
-    /// Waits while a transfer would fail for lack of disk space on either node. Each attempt to send a B-tree file
-    /// copies it first, which holds up flushes. Any other failure is left for the transfer to report.
+    /// Waits while a transfer would fail for lack of disk space on either node. Any other failure is left for the
+    /// transfer to report.
     pub async fn wait_for_space(self) {
         let SnapshotSender { store, transfers, to, .. } = self;
         while transfers.is_paused(to.replica) && is_low_on_space(store) {
             tokio::time::sleep(PAUSE_POLL_INTERVAL).await;
-        }
-        if store.versions().cluster() < SNAPSHOT_SPACE_QUERY_SINCE {
-            return;
         }
         let mut has_warned = false;
         while self.receiver_lacks_space().await.unwrap_or(false) {
@@ -142,17 +121,14 @@ impl<'a> SnapshotSender<'a> {
     /// Sends the store's durable state; returns the receiver's vote.
     pub async fn send(self, vote: &Vote) -> Result<Vote, TransferError> {
         let begin = Instant::now();
-        let sent = match self.store.export_runs().await {
-            Ok(Some(export)) => self.send_runs(vote, export).await,
-            Ok(None) => self.send_tree(vote).await,
-            Err(error) => Err(TransferError::Copy(error)),
-        };
+        let sent = self.send_runs(vote).await;
         self.metrics.record(sent.is_ok(), sent.as_ref().map_or(0, |(_, bytes)| *bytes), begin.elapsed());
         sent.map(|(vote, _)| vote)
     }
 
     /// Returns the receiver's vote and the size of the snapshot.
-    async fn send_runs(self, vote: &Vote, export: RunExport) -> Result<(Vote, u64), TransferError> {
+    async fn send_runs(self, vote: &Vote) -> Result<(Vote, u64), TransferError> {
+        let export = self.store.export_runs().await.map_err(TransferError::Copy)?;
         let manifest = export.manifest.clone();
         let digest = self.store.exec().blocking(move || ManifestDigest::of(&manifest)).await;
         let bytes = digest.bytes + export.file_bytes();
@@ -160,19 +136,6 @@ impl<'a> SnapshotSender<'a> {
         sender.advance(0);
         runs::send(&mut sender, export).await?;
         Ok((sender.finish().await?, bytes))
-    }
-
-    /// Returns the receiver's vote and the size of the snapshot.
-    async fn send_tree(self, vote: &Vote) -> Result<(Vote, u64), TransferError> {
-        let path = self.store.dir().join(format!("outgoing-{}{COPY_SUFFIX}", self.to.replica));
-        let _guard = CopyGuard { store: self.store, path: &path };
-        let copy = self.store.copy_file(&path).await.map_err(TransferError::Copy)?;
-        let digest = Bytes::copy_from_slice(&copy.digest);
-        let mut sender = self.open(self.offer(vote, &copy.state, copy.bytes, digest)).await?;
-        sender.advance(0);
-        let file = self.store.disk().open(&path, false)?;
-        sender.send_all(OutgoingFile { file, rest: 0..copy.bytes }).await?;
-        Ok((sender.finish().await?, copy.bytes))
     }
 
     fn offer(self, vote: &Vote, state: &DurableState, bytes: u64, digest: Bytes) -> wire::SnapshotOffer {
@@ -206,9 +169,8 @@ where
     F: Future<Output = io::Result<()>>,
 {
     let bytes = store.memtable_bytes();
-    let is_due = (bytes >= FLUSH_MIN_BYTES || store.needs_flush_before_sweep())
-        && store.stats().runs.is_some()
-        && store.can_flush()
+    let is_due = (bytes >= FLUSH_MIN_BYTES || store.needs_flush_to_trim())
+        && store.is_file_complete()
         && fits(&**store.disk(), 2 * bytes as u64).unwrap_or(false);
     // An error that stops the store is also reported to the store's next caller.
     is_due && store.flush(log_synced).await.is_ok()
@@ -235,6 +197,7 @@ pub async fn receive(
     offer: &wire::SnapshotOffer,
     stream: &mut FrameStream,
 ) -> Result<PathBuf, TransferError> {
+    let digest = ManifestDigest::decode(&offer.digest).ok_or(TransferError::TreeFile)?;
     if offer.bytes > FILE_MAX_BYTES {
         return Err(TransferError::Malformed("the snapshot is too large"));
     }
@@ -242,10 +205,7 @@ pub async fn receive(
     if store.disk().exists(&path)? {
         store.disk().remove(&path)?;
     }
-    match ManifestDigest::decode(&offer.digest) {
-        Some(digest) => runs::receive(store, &path, (offer.bytes, digest), stream).await?,
-        None => tree::receive(store.disk(), store.exec(), &path, offer, stream).await?,
-    }
+    runs::receive(store, &path, (offer.bytes, digest), stream).await?;
     Ok(path)
 }
 

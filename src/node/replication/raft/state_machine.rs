@@ -129,7 +129,6 @@ impl StateMachine {
         *self.waiting.0.lock() = Some(Instant::now());
         let _guard = WaitGuard(&self.waiting);
         self.store.wait_for_memory().await;
-        self.store.ensure_open().await;
         if fault(Point::SlowApply) {
             tokio::time::sleep(SLOW_APPLY).await;
         }

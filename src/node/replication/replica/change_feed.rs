@@ -28,7 +28,6 @@ impl Replica {
         after: Timestamp,
         from: Timestamp,
     ) -> Result<ChangePage, ReadError> {
-        self.store.ensure_open().await;
         let upto = self.resolved_upto(range);
         let query = ChangeQuery { range: range.clone(), after, upto, from };
         self.validate_page(range, self.store.changes(&query).await)
@@ -39,7 +38,6 @@ impl Replica {
     /// # Errors
     /// The same as for [`Replica::changes`].
     pub async fn versions(&self, query: VersionQuery) -> Result<VersionPage, ReadError> {
-        self.store.ensure_open().await;
         let range = query.range.clone();
         self.validate_page(&range, self.store.versions_between(query).await)
     }

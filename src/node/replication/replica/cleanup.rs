@@ -6,8 +6,8 @@
 //! keys. A replica built from the remaining data never sees the old rows. A replica is *clean* as of an entry
 //! once all of this is durable.
 //!
-//! A flush removes the rows from sorted runs, by narrowing their bounds. A B-tree file also needs sweeps. After an error,
-//! such as a flush that was postponed for lack of disk space, the next request starts the cleanup again.
+//! A flush removes the rows from the runs, by narrowing their bounds. After an error, such as a flush that was postponed
+//! for lack of disk space, the next request starts the cleanup again.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -16,9 +16,6 @@ use nodenomad_store::{Store, StoreError};
 use nodenomad_wal::GroupLog;
 
 use super::Replica;
-
-/// Maximum consecutive sweeps. Sweeps do not block applying, but they do block flushes.
-const SWEEPS_MAX: usize = 64;
 
 /// The cleanup progress of a replica.
 #[derive(Debug, Default)]
@@ -68,12 +65,6 @@ async fn run_cleanup(store: &Store, group: &Group, log: &GroupLog, index: u64) -
         || !store.has_foreign_rows() && store.flushed().is_some_and(|flushed| flushed.index >= index);
     if !is_clean() {
         flush_for_merge(store, log, group).await?;
-        for _ in 0..SWEEPS_MAX {
-            if !store.can_trim() {
-                break;
-            }
-            store.sweep().await?;
-        }
     }
     if !is_clean() {
         return Ok(false);

@@ -88,7 +88,6 @@ impl Replica {
             Some(at) => self.prepare_at(at).await.map(|()| at)?,
             None => self.resolve_present().await?,
         };
-        self.store.ensure_open().await;
         let own = self.store.state(|state| state.range.clone());
         let own = own.filter(|own| own.contains(&range.start)).ok_or(ReadError::WrongShard)?;
         // A committed transaction that still holds locks may have a timestamp above any that this node has

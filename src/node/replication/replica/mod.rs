@@ -84,7 +84,7 @@ use super::raft::types::Vote;
 use nodenomad_machine::clock::Clock;
 use nodenomad_machine::disk::Disk;
 use nodenomad_memory_table::TableBudget;
-use nodenomad_store::{FlushKind, Store, StoreError, StoreOptions};
+use nodenomad_store::{Store, StoreError, StoreOptions};
 use nodenomad_wal::{GroupId, GroupLog, LogPoint, Wal, WalError};
 
 use cleanup::CleanupState;
@@ -482,12 +482,15 @@ impl Replica {
 
     /// Flushes the in-memory state to the shard file.
     pub async fn flush(&self) -> Result<(), StoreError> {
-        self.flush_as(FlushKind::InPlace).await
-    }
-
-    /// Like [`Replica::flush`], but can also compact or convert a B-tree file.
-    pub async fn flush_as(&self, kind: FlushKind) -> Result<(), StoreError> {
-        flush(kind, &self.store, &self.log, &self.group).await
+        let log = self.log.clone();
+        let synced = async move || match planted(Bug::FlushOvertakesLog) {
+            true => Ok(()),
+            false => log.synced().await,
+        };
+        if self.store.flush(synced).await?.applied.is_some() {
+            self.group.notify_flushed(None).await;
+        }
+        Ok(())
     }
 
     /// The watermark that an empty entry would carry, if this replica were the leader.
@@ -593,9 +596,9 @@ impl Replica {
 
     /// Flushes if `flush` is true, stops the Raft group and closes the shard file.
     pub async fn close(&self, flush: bool) {
-        // Do not wait for a conversion or for the file of a new child. Both start again after a restart.
+        // Do not wait for the file of a new child, which is written again after a restart.
         if flush
-            && self.store.can_flush()
+            && self.store.is_file_complete()
             && let Err(error) = self.flush().await
         {
             tracing::warn!(shard = %self.shard, %error, "the final flush failed; no data is lost, because it is still in the log");
@@ -603,19 +606,6 @@ impl Replica {
         self.group.shutdown().await;
         self.store.close().await;
     }
-}
-
-async fn flush(kind: FlushKind, store: &Store, log: &GroupLog, group: &Group) -> Result<(), StoreError> {
-    let log = log.clone();
-    let synced = async move || match planted(Bug::FlushOvertakesLog) {
-        true => Ok(()),
-        false => log.synced().await,
-    };
-    let base = store.flush_as(kind, synced).await?;
-    if base.applied.is_some() {
-        group.notify_flushed(None).await;
-    }
-    Ok(())
 }
 
 /// Reconciles the log with the shard file. This is step 3 of opening a replica.

@@ -130,7 +130,6 @@ impl Replica {
         let begin = Instant::now();
         self.confirm_with(wake).await?;
         stages::update(Timeline::confirm);
-        self.store.ensure_open().await;
         Ok(ConfirmedReads { replica: self, begin })
     }
 
@@ -359,7 +358,6 @@ impl Replica {
             (None, Consistency::Stale) => {}
         }
         stages::update(Timeline::confirm);
-        self.store.ensure_open().await;
         Ok(())
     }
 

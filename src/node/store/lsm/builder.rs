@@ -6,13 +6,13 @@
 
 use std::sync::Arc;
 
+use nodenomad_model::evaluate::ShardState;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::{ClusterVersion, ROW_OUTLINES_SINCE};
 use nodenomad_runs::{BoundedRun, Row, RunError, RunWriter, WriterOptions};
 
 use super::directory::{Reservation, RunDirectory};
-use super::manifest::RunRef;
+use super::manifest::{Manifest, Partition, RunRef, stored_key};
 use super::summary::{Bucket, Summary, Timeline};
 
 /// What a [`RunBuilder`] keeps, and where it starts a new run.
@@ -21,8 +21,6 @@ pub struct BuildOptions {
     pub watermark: Timestamp,
     /// The shard's highest timestamp.
     pub now: Timestamp,
-    /// The shard's cluster version, which determines the format of the runs.
-    pub version: ClusterVersion,
     /// Whether no other run has older versions of these keys.
     pub is_bottom: bool,
     pub compress: bool,
@@ -78,9 +76,25 @@ impl RunBuilder {
         }
     }
 
+    /// A builder for all rows of a replica in this state, which writes one run for each partition.
+    pub fn for_new_replica(directory: Arc<RunDirectory>, state: &ShardState) -> RunBuilder {
+        let run_bytes = directory.layout.policy.partition_bytes;
+        let options = BuildOptions {
+            watermark: state.watermark,
+            now: state.highest_stamp,
+            is_bottom: true,
+            compress: true,
+            inline_factor: 1,
+            first_run_bytes: run_bytes,
+            run_bytes,
+            undivided_upto: Vec::new(),
+        };
+        RunBuilder::new(directory, options)
+    }
+
     /// Adds a version. Keys must ascend, and the timestamps of one key must descend.
     pub fn add(&mut self, row: Row<'_>) -> Result<(), RunError> {
-        let BuildOptions { watermark, now, version, is_bottom, compress, .. } = self.options;
+        let BuildOptions { watermark, now, is_bottom, compress, .. } = self.options;
         let replaced_at = (row.key == self.key).then_some(self.stamp);
         self.stamp = row.stamp;
         match replaced_at {
@@ -105,10 +119,9 @@ impl RunBuilder {
             self.end_run()?;
         }
         let open = self.open.get_or_insert_with(|| {
-            let outlines = version >= ROW_OUTLINES_SINCE;
             let options = WriterOptions {
                 compress,
-                outlines,
+                outlines: true,
                 inline_bytes: self.directory.layout.writer.inline_bytes * self.options.inline_factor,
                 ..self.directory.layout.writer
             };
@@ -137,6 +150,14 @@ impl RunBuilder {
     pub fn finish(mut self) -> Result<BuiltRuns, RunError> {
         self.end_run()?;
         Ok(BuiltRuns { runs: self.finished, discarded: self.discarded })
+    }
+
+    /// Like [`RunBuilder::finish`], but returns a manifest with one partition for each run.
+    pub fn into_manifest(self) -> Result<Manifest, RunError> {
+        let partition =
+            |run: RunRef| Ok(Partition::new(stored_key(&run.description().first_key)?, vec![run]));
+        let partitions = self.finish()?.runs.into_iter().map(partition);
+        Ok(Manifest::new(partitions.collect::<Result<Vec<_>, RunError>>()?))
     }
 
     /// Whether the current key starts a new run.

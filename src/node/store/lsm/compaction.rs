@@ -9,7 +9,6 @@ use std::sync::atomic::Ordering;
 
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
-use nodenomad_model::version::ClusterVersion;
 use nodenomad_net::fault::ExtraBug;
 use nodenomad_net::planted_bug::{Bug, planted};
 use nodenomad_runs::policy::{Compaction, PartitionStats, Policy, RunSize, Trigger};
@@ -39,7 +38,6 @@ pub struct DueCompaction {
     is_full: bool,
     watermark: Timestamp,
     now: Timestamp,
-    version: ClusterVersion,
 }
 
 /// The durable state of a shard, as far as compactions depend on it.
@@ -48,7 +46,6 @@ pub struct CompactionRules {
     pub policy: Policy,
     pub watermark: Timestamp,
     pub now: Timestamp,
-    pub version: ClusterVersion,
     /// The shard's bounds, unless a split or merge needs rows outside them.
     pub own: Option<KeyRange>,
 }
@@ -123,19 +120,9 @@ impl CompactionRules {
         let input_bytes = inputs.iter().map(RunRef::stored_bytes).sum();
         let garbage = inputs.iter().filter(|_| is_full).map(|one| one.summary.garbage_bytes(self.watermark));
         let garbage_bytes = garbage.sum::<u64>().min(input_bytes);
-        let CompactionRules { watermark, now, version, .. } = *self;
+        let CompactionRules { watermark, now, .. } = *self;
         let depth = partition.stack.len();
-        DueCompaction {
-            depth,
-            is_urgent,
-            input_bytes,
-            garbage_bytes,
-            inputs,
-            is_full,
-            watermark,
-            now,
-            version,
-        }
+        DueCompaction { depth, is_urgent, input_bytes, garbage_bytes, inputs, is_full, watermark, now }
     }
 }
 
@@ -170,7 +157,6 @@ impl CompactionJob {
         let options = BuildOptions {
             watermark: due.watermark,
             now: due.now,
-            version: due.version,
             is_bottom: due.is_full || ExtraBug::TombstoneDroppedEarly.is_planted(),
             compress: due.is_full,
             inline_factor: 1,

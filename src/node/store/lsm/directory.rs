@@ -44,8 +44,6 @@ pub struct RunOptions {
     /// The same for prefetching, which must not queue behind client reads, because writes wait for it.
     pub prefetch_reads: Arc<Semaphore>,
     pub layout: RunLayout,
-    /// Whether replicas are converted from B-trees to runs once their shard has cluster version 4.
-    pub converts: bool,
     /// Notified when any of the stores has new runs, so that a compaction may be due.
     pub changed: Arc<Notify>,
 }
@@ -101,7 +99,6 @@ impl RunOptions {
             disk_reads: Arc::new(Semaphore::new(DISK_READS_MAX)),
             prefetch_reads: Arc::new(Semaphore::new(DISK_READS_MAX)),
             layout: RunLayout::default(),
-            converts: true,
             changed: Arc::default(),
         }
     }

@@ -20,15 +20,12 @@ use super::flush::{self, Flushed};
 use super::manifest::{Manifest, Partition, StoredPartition};
 use super::snapshot::RunSnapshot;
 use crate::backend::CorruptionFlag;
-use crate::cache::CacheShare;
-use crate::database::{self, DatabaseSource, META, OpenDatabase};
-use crate::engine::{EngineError, FrozenState, ReadSnapshot};
+use crate::database::{self, CACHE_BYTES, DatabaseSource, META, OpenDatabase};
+use crate::engine::{EngineError, FrozenState};
 use crate::record::FileHeader;
 
 /// Maps the first key of each partition to its [`StoredPartition`].
 pub const PARTITIONS: TableDefinition<&[u8], &[u8]> = TableDefinition::new("partitions");
-/// The cache of the redb file, which is read only to be changed.
-const CACHE_BYTES: u64 = 256 << 10;
 
 /// The runs of a replica, open for writing.
 pub struct RunEngine {
@@ -47,8 +44,7 @@ impl RunEngine {
         header: FileHeader,
         directory: &Arc<RunDirectory>,
     ) -> Result<RunEngine, EngineError> {
-        let OpenDatabase { database, mut source, .. } = file;
-        source.cache = CacheShare::temporary(CACHE_BYTES);
+        let OpenDatabase { database, source } = file;
         let mut stored = Vec::new();
         for row in database.begin_read()?.open_table(PARTITIONS)?.iter()? {
             let partition = StoredPartition::decode(row?.1.value());
@@ -67,9 +63,8 @@ impl RunEngine {
         manifest: Manifest,
     ) -> Result<RunEngine, EngineError> {
         let snapshot = RunSnapshot::new(header, manifest, directory.layout.policy)?;
-        let cache = CacheShare::temporary(CACHE_BYTES);
-        let OpenDatabase { database, source, .. } =
-            OpenDatabase::create(&*directory.disk, path, cache, corruption)?;
+        let OpenDatabase { database, source } =
+            OpenDatabase::create(&*directory.disk, path, CACHE_BYTES, corruption)?;
         directory.sync_names()?;
         write(&database, &[], &snapshot, Some(state))?;
         Ok(RunEngine { database: Some(database), source, directory: directory.clone(), snapshot })
@@ -125,7 +120,7 @@ impl RunEngine {
 
     /// The checksum of each block of the redb file, or 0 where it is unknown.
     pub fn block_checksums(&self) -> Vec<u32> {
-        self.source.checksums.copy()
+        self.source.checksums.lock().clone()
     }
 
     pub fn is_open(&self) -> bool {
@@ -140,7 +135,7 @@ impl RunEngine {
     fn database(&mut self) -> Result<&Database, EngineError> {
         let database = match self.database.take() {
             Some(database) => database,
-            None => self.source.open()?.0,
+            None => self.source.open()?,
         };
         Ok(self.database.insert(database))
     }

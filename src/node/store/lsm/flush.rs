@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::time::Timestamp;
-use nodenomad_net::fault::ExtraBug;
+use nodenomad_net::fault::{Bug, ExtraBug, planted};
 use nodenomad_runs::{ReadMode, Row, RunError};
 
 use super::builder::{BuildOptions, RunBuilder};
@@ -130,9 +130,11 @@ fn build_options(directory: &RunDirectory, partition: &Partition, frozen: &Froze
     let run_bytes = directory.layout.policy.partition_bytes;
     let last_key = partition.stack.iter().map(|one| &one.description().last_key).max();
     BuildOptions {
-        watermark: Timestamp(frozen.state.watermark),
+        watermark: match planted(Bug::OwnGarbage) {
+            true => frozen.highest_stamp(),
+            false => Timestamp(frozen.state.watermark),
+        },
         now: frozen.highest_stamp(),
-        version: frozen.version(),
         is_bottom: partition.stack.is_empty(),
         compress: false,
         inline_factor: if frozen.state.frozen_by != 0 { FROZEN_INLINE_FACTOR } else { 1 },

@@ -1,6 +1,6 @@
 //! # A partitioned log-structured merge tree
 //!
-//! The storage engine of cluster version 4. A replica divides its keys into *partitions*. Each partition has a stack of
+//! A replica divides its keys into *partitions*. Each partition has a stack of
 //! immutable runs ([`nodenomad_runs`]), newest first. The *manifest* lists the partitions and their runs. It is stored in
 //! the replica's redb file together with the replicated state, so one redb transaction is the only commit point.
 //!
@@ -18,9 +18,8 @@
 //!   `node::store::tests::interruptions::interrupted_flush_leaves_the_old_or_the_new_runs`.
 //! - A compaction changes no replicated state, and survives an interruption: guarded by
 //!   `node::store::tests::interruptions::interrupted_compaction_changes_no_state`.
-//! - Installation and conversion are one rename, after all files are durable: guarded by
-//!   `node::store::tests::interruptions::interrupted_installation_leaves_the_old_or_the_new_runs`,
-//!   `node::store::tests::interruptions::interrupted_conversion_leaves_the_tree_or_the_runs`.
+//! - An installation is one rename, after all files are durable: guarded by
+//!   `node::store::tests::interruptions::interrupted_installation_leaves_the_old_or_the_new_runs`.
 //! - A run outlives its readers, bounds never widen, a compaction replaces exactly its inputs at the durable watermark,
 //!   only a full compaction drops tombstones, and a missing or corrupt run is never taken for empty: guarded by
 //!   `node::store::tests::safety_rules::every_planted_bug_is_detected`,

@@ -1,13 +1,12 @@
 //! Read snapshots of a replica's runs: one manifest with the header that was committed with it.
 //!
 //! A snapshot keeps the files of its runs from being removed. It does not use the redb file. Scans merge one partition
-//! at a time.
+//! at a time. Reads leave large values on the disk until they are needed.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use nodenomad_model::key::{Key, KeyRange};
-use nodenomad_model::row::Version;
 use nodenomad_model::time::Timestamp;
 use nodenomad_runs::policy::Policy;
 use nodenomad_runs::{Direction, LazyVersion, Merge, ReadMode, RunError, Section};
@@ -15,7 +14,7 @@ use nodenomad_runs::{Direction, LazyVersion, Merge, ReadMode, RunError, Section}
 use super::compaction::CompactionRules;
 use super::manifest::{Manifest, Partition, RunRef, stored_key};
 use super::summary::Timeline;
-use crate::engine::{EngineError, HistoryScan, ReadSnapshot, RowScan, load};
+use crate::engine::{EngineError, RowScan};
 use crate::record::{self, BadRecord, FileHeader, RunHeader, TableStats};
 
 /// A consistent view of a replica's runs. Clones share it.
@@ -63,13 +62,7 @@ impl RunSnapshot {
     pub fn new(header: FileHeader, manifest: Manifest, policy: Policy) -> Result<RunSnapshot, BadRecord> {
         let state = header.summary()?;
         let own = state.range.clone().filter(|_| state.is_settled());
-        let rules = CompactionRules {
-            policy,
-            watermark: state.watermark,
-            now: state.highest_stamp,
-            version: state.version,
-            own,
-        };
+        let rules = CompactionRules { policy, watermark: state.watermark, now: state.highest_stamp, own };
         let partitions = || manifest.partitions().iter();
         let history = |one: &RunRef| Vec::from_iter(one.summary.history(state.watermark));
         let buckets = Timeline::of(rules.now, manifest.runs().flat_map(history)).into_buckets();
@@ -94,8 +87,6 @@ impl RunSnapshot {
             tally: Some(tally),
             runs: runs.collect(),
             has_foreign: state.range.is_some_and(|own| !manifest.runs().all(|one| one.is_within(&own))),
-            next_run: 0,
-            next_piece: 0,
             ..header
         };
         let urgent = partitions().filter_map(|one| rules.due(one, false)).filter(|due| due.is_urgent);
@@ -167,18 +158,18 @@ impl RunSnapshot {
         }
         samples.into_iter().collect()
     }
-}
 
-impl ReadSnapshot for RunSnapshot {
-    fn header(&self) -> &FileHeader {
+    /// Whether both are clones of one snapshot.
+    pub fn is_same(&self, other: &RunSnapshot) -> bool {
+        Arc::ptr_eq(&self.contents, &other.contents)
+    }
+
+    pub fn header(&self) -> &FileHeader {
         &self.contents.header
     }
 
-    fn get(&self, key: &Key, at: Option<Timestamp>) -> Result<Option<Version>, EngineError> {
-        self.get_lazy(key, at)?.map(load).transpose()
-    }
-
-    fn get_lazy(
+    /// The newest version of `key`, or the newest one at or below `at`.
+    pub fn get_lazy(
         &self,
         key: &Key,
         at: Option<Timestamp>,
@@ -187,29 +178,22 @@ impl ReadSnapshot for RunSnapshot {
         Ok(nodenomad_runs::get_lazy(stack, key, at.unwrap_or(Timestamp::MAX), self.mode)?)
     }
 
-    fn scan<'a>(&'a self, range: &KeyRange, reverse: bool) -> Result<RowScan<'a>, EngineError> {
-        let rows = self.scan_lazy(range, reverse)?;
-        Ok(Box::new(rows.map(|row| row.and_then(|(key, version)| Ok((key, load(version)?))))))
-    }
-
-    fn scan_lazy<'a>(
-        &'a self,
-        range: &KeyRange,
-        reverse: bool,
-    ) -> Result<RowScan<'a, LazyVersion<'static>>, EngineError> {
+    /// The newest versions of the keys in `range`, in descending order if `reverse` is set.
+    pub fn scan_lazy<'a>(&'a self, range: &KeyRange, reverse: bool) -> RowScan<'a> {
         let partitions = self.manifest().overlapping(range).iter();
         let range = range.clone();
         let direction = if reverse { Direction::Reverse } else { Direction::Forward };
         let rows = move |partition: &'a Arc<Partition>| {
             rows_of(Merge::newest(partition.runs(), &range, direction, self.mode), Some(partition))
         };
-        Ok(match reverse {
+        match reverse {
             true => Box::new(partitions.rev().flat_map(rows)),
             false => Box::new(partitions.flat_map(rows)),
-        })
+        }
     }
 
-    fn changed_since(&self, range: &KeyRange, since: Timestamp) -> Result<Option<Key>, EngineError> {
+    /// The first key in `range` with a version newer than `since`. Reads no values.
+    pub fn changed_since(&self, range: &KeyRange, since: Timestamp) -> Result<Option<Key>, EngineError> {
         for partition in self.manifest().overlapping(range) {
             // If a key has a newer version, its newest version is in one of these runs.
             let newer = partition.runs().filter(|run| run.run().description().stamp_max > Some(since.0));
@@ -223,22 +207,9 @@ impl ReadSnapshot for RunSnapshot {
         Ok(None)
     }
 
-    fn versions<'a>(
-        &'a self,
-        range: &KeyRange,
-        changed_after: Option<Timestamp>,
-    ) -> Result<Vec<HistoryScan<'a>>, EngineError> {
-        let rows = self.versions_lazy(range, changed_after)?.into_iter().flatten();
-        Ok(vec![Box::new(
-            rows.map(|row| row.and_then(|(key, version, until)| Ok((key, load(version)?, until)))),
-        )])
-    }
-
-    fn versions_lazy<'a>(
-        &'a self,
-        range: &KeyRange,
-        changed_after: Option<Timestamp>,
-    ) -> Result<Vec<HistoryScan<'a, LazyVersion<'static>>>, EngineError> {
+    /// All versions of the keys in `range`. If `changed_after` is set, the oldest versions of a key may be left out, as
+    /// long as none of them was written or expires after that timestamp.
+    pub fn versions_lazy<'a>(&'a self, range: &KeyRange, changed_after: Option<Timestamp>) -> RowScan<'a> {
         let has_changes = move |one: &RunRef| {
             let latest = one.description().stamp_max.max(one.description().expiry_max);
             changed_after.is_none_or(|after| latest > Some(after.0))
@@ -249,11 +220,9 @@ impl ReadSnapshot for RunSnapshot {
         let stacks = partitions.filter_map(move |partition| {
             Some(&partition.stack[..=partition.stack.iter().rposition(has_changes)?])
         });
-        let rows = stacks.flat_map(move |stack| {
+        Box::new(stacks.flat_map(move |stack| {
             rows_of(Merge::all_versions(stack.iter().map(|one| &one.run), &range, ReadMode::Bulk), None)
-        });
-        // A version is discarded only with all older ones, so the next newer version says when it was replaced.
-        Ok(vec![Box::new(rows.map(|row| row.map(|(key, version)| (key, version, Timestamp::MAX))))])
+        }))
     }
 }
 

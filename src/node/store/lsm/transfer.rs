@@ -24,7 +24,7 @@ use super::engine::RunEngine;
 use super::manifest::{Manifest, StoredPartition};
 use super::snapshot::RunSnapshot;
 use crate::backend::CorruptionFlag;
-use crate::engine::{BoxError, EngineError, ReadSnapshot};
+use crate::engine::{BoxError, EngineError};
 use crate::record::FileHeader;
 
 /// How long received files are kept after the last one arrived.

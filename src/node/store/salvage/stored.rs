@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use prost::Message;
 use redb::{ReadableDatabase, ReadableTable};
 
@@ -17,17 +16,15 @@ use nodenomad_model::wire::LogId;
 use nodenomad_runs::{Extent, ReadContext, RunSource, SalvagedRun};
 
 use crate::backend::CorruptionFlag;
-use crate::cache::{CacheShare, FILE_MIN_BYTES};
-use crate::database::{OpenDatabase, catch_corruption, read_header, read_state};
-use crate::engine::{EngineError, ReadSnapshot};
+use crate::database::{CACHE_BYTES, OpenDatabase, catch_corruption, read_header, read_state};
+use crate::engine::EngineError;
 use crate::handle::FILE_NAME;
-use crate::legacy::engine::TreeEngine;
-use crate::legacy::file::ShardFile;
 use crate::lsm::directory::{RunDirectory, RunOptions};
 use crate::lsm::engine::PARTITIONS;
 use crate::lsm::manifest::{StoredPartition, StoredRun, stored_key};
 use crate::memtable::Memtable;
 use crate::record::{self, FileHeader};
+use crate::tree_file::{TREE_CACHE_BYTES, TreeFile};
 
 /// The rows that a window takes from a B-tree or from the log.
 pub const WINDOW_ROWS: usize = 256;
@@ -45,11 +42,7 @@ pub struct Window {
 
 /// The rows in a replica's files.
 pub enum StoredRows {
-    Tree {
-        snapshot: Arc<dyn ReadSnapshot>,
-        /// Keeps the file open.
-        _file: Mutex<Box<dyn TreeEngine>>,
-    },
+    Tree(Box<TreeFile>),
     /// The first key of each partition, with its runs, newest first.
     Runs(Vec<(Key, Vec<SalvagedRun>)>),
 }
@@ -79,8 +72,7 @@ pub fn flushed_entry(disk: &dyn Disk, dir: &Path) -> Option<LogId> {
         let file = disk.open(&dir.join(FILE_NAME), false)?;
         file.sync_data()?;
         disk.sync_dir(dir)?;
-        let cache = CacheShare::temporary(FILE_MIN_BYTES);
-        let file = OpenDatabase::verified(overlay_file(file)?, cache, &CorruptionFlag::default())?;
+        let file = OpenDatabase::verified(overlay_file(file)?, CACHE_BYTES, &CorruptionFlag::default())?;
         read_header(&file.meta()?)
     });
     header.ok()?.applied
@@ -101,14 +93,12 @@ impl StoredFile {
         let corruption = CorruptionFlag::default();
         catch_corruption(|| {
             let file = overlay_file(disk.open(&path, false)?)?;
-            let cache = CacheShare::temporary(FILE_MIN_BYTES);
             let file = match check {
-                ManifestCheck::Verify => OpenDatabase::verified(file, cache, &corruption)?,
-                ManifestCheck::Skip => OpenDatabase::new(file, cache, &corruption)?,
+                ManifestCheck::Verify => OpenDatabase::verified(file, TREE_CACHE_BYTES, &corruption)?,
+                ManifestCheck::Skip => OpenDatabase::new(file, TREE_CACHE_BYTES, &corruption)?,
             };
             let header = read_header(&file.meta()?)?;
-            // An error counts only after the format has been recognized.
-            let state = read_state(&file.meta()?);
+            let state = record::shard_state(read_state(&file.meta()?)?)?;
             let mut inherited = Memtable::default();
             let rows = if header.format == record::FORMAT_RUNS {
                 let directory = RunDirectory::new(disk.clone(), dir, options, &corruption)?;
@@ -119,12 +109,11 @@ impl StoredFile {
                     "the rows of a B-tree have no checksums of their own".into(),
                 ));
             } else {
-                let tree = ShardFile::new(file)?;
-                inherited = tree.inherited()?;
-                let tree: Box<dyn TreeEngine> = Box::new(tree);
-                StoredRows::Tree { snapshot: tree.snapshot(), _file: Mutex::new(tree) }
+                let mut tree = TreeFile::new(file)?;
+                inherited = std::mem::take(&mut tree.inherited);
+                StoredRows::Tree(Box::new(tree))
             };
-            Ok(StoredFile { header, state: record::shard_state(state?)?, rows, inherited })
+            Ok(StoredFile { header, state, rows, inherited })
         })
     }
 }
@@ -157,9 +146,9 @@ impl StoredRows {
     pub fn window(&self, range: &KeyRange) -> Result<Window, EngineError> {
         let mut window = Window { range: range.clone(), rows: BTreeMap::new(), is_complete: true };
         match self {
-            StoredRows::Tree { snapshot, .. } => {
+            StoredRows::Tree(tree) => {
                 let mut bytes = 0;
-                for row in snapshot.scan(range, false)? {
+                for row in tree.latest(range)? {
                     let (key, version) = row?;
                     if window.rows.len() == WINDOW_ROWS || bytes >= WINDOW_BYTES {
                         window.range.end = Some(key);

@@ -13,8 +13,6 @@
 //! A chunk is a frame of plain bytes, and an empty frame is a keep-alive. Chunks need no checksums: the offer has the
 //! hash of the manifest, and the manifest has the length and the hash of each file. The receiver's store keeps the
 //! complete files of an interrupted transfer for some time, so the next attempt skips them.
-//!
-//! Only shards at cluster version 4 have runs, so an older release never receives such an offer.
 
 use std::io;
 use std::path::Path;
@@ -29,8 +27,7 @@ use nodenomad_net::wire;
 use nodenomad_store::{RUN_SUFFIX, RunExport, RunImport, Store};
 
 use super::stream::{
-    Chunk, ChunkSender, ChunkSink, ChunkSource, TransferError, next_frame, receive_all, require_space,
-    with_timeout,
+    ChunkSender, ChunkSink, ChunkSource, TransferError, next_frame, receive_all, require_space, with_timeout,
 };
 
 /// Largest manifest accepted. A manifest includes the deduplication table and the locks of transactions. Memory is
@@ -38,8 +35,7 @@ use super::stream::{
 pub const MANIFEST_MAX_BYTES: u64 = 1 << 30;
 const DIGEST_TAG: &[u8] = b"runs";
 
-/// The `digest` of an offer of runs: a tag, the manifest's length in little-endian order, and its BLAKE3 hash. It is
-/// longer than the digest of a B-tree file, which is only a hash.
+/// The `digest` of an offer of runs: a tag, the manifest's length in little-endian order, and its BLAKE3 hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ManifestDigest {
     pub bytes: u64,
@@ -75,40 +71,23 @@ impl ManifestDigest {
         [DIGEST_TAG, &self.bytes.to_le_bytes()[..], &self.hash[..]].concat().into()
     }
 
-    /// Returns `None` if the digest belongs to another kind of offer.
+    /// Returns `None` if the digest has another form, as that of a B-tree file does.
     pub fn decode(digest: &[u8]) -> Option<ManifestDigest> {
         let (bytes, hash) = digest.strip_prefix(DIGEST_TAG)?.split_first_chunk()?;
         Some(ManifestDigest { bytes: u64::from_le_bytes(*bytes), hash: hash.try_into().ok()? })
     }
 }
 
-fn plain_chunk(frame: Bytes) -> Chunk {
-    Chunk { bytes: frame.len() as u64, frame }
-}
-
 impl ChunkSource for OutgoingManifest {
-    /// The files are pinned while their manifest is sent.
-    const PINS_FILES: bool = true;
-
-    fn read(&mut self, max_bytes: usize) -> Result<Option<Chunk>, TransferError> {
+    fn read(&mut self, max_bytes: usize) -> Result<Option<Bytes>, TransferError> {
         let bytes = self.0.len().min(max_bytes);
-        Ok((bytes > 0).then(|| plain_chunk(self.0.split_to(bytes))))
-    }
-
-    fn keep_alive(_: u64) -> Bytes {
-        Bytes::new()
+        Ok((bytes > 0).then(|| self.0.split_to(bytes)))
     }
 }
 
 impl ChunkSource for RunExport {
-    const PINS_FILES: bool = true;
-
-    fn read(&mut self, max_bytes: usize) -> Result<Option<Chunk>, TransferError> {
-        Ok(self.next_chunk(max_bytes).map_err(TransferError::Copy)?.map(plain_chunk))
-    }
-
-    fn keep_alive(_: u64) -> Bytes {
-        Bytes::new()
+    fn read(&mut self, max_bytes: usize) -> Result<Option<Bytes>, TransferError> {
+        self.next_chunk(max_bytes).map_err(TransferError::Copy)
     }
 }
 
@@ -188,7 +167,7 @@ pub async fn receive_manifest(
 /// The size of the run files that the store's manifest does not list. These are mainly the files of an interrupted
 /// transfer, which the next one either reuses or removes.
 pub(super) async fn unlisted_bytes(store: &Store) -> io::Result<u64> {
-    let listed_bytes = store.stats().runs.map_or(0, |runs| runs.file_bytes);
+    let listed_bytes = store.stats().runs.file_bytes;
     let (disk, dir) = (store.disk().clone(), store.dir().to_owned());
     let measure = move || -> io::Result<u64> {
         let names = disk.list(&dir)?.into_iter().filter(|name| name.ends_with(RUN_SUFFIX));

@@ -1,4 +1,4 @@
-//! Pipelined streaming of a snapshot's chunks, for both kinds of snapshots.
+//! Pipelined streaming of a snapshot's chunks.
 //!
 //! The sender reads ahead and the receiver writes behind, so both disks work while the network does. Each side hands a
 //! batch of chunks to a blocking thread at a time, and buffers a bounded number of them. This module applies the rate
@@ -23,7 +23,7 @@ use crate::raft::rate_limit::{LeakyBucket, RateLimiter};
 use crate::raft::transfers::{OutgoingTransfers, TransferProgress};
 use crate::raft::types::{Vote, vote_from_wire};
 
-/// Bytes of the snapshot in one chunk.
+/// The most bytes of the snapshot in one chunk.
 pub const CHUNK_BYTES: usize = 256 << 10;
 /// Largest snapshot accepted.
 pub const FILE_MAX_BYTES: u64 = 64 << 30;
@@ -36,8 +36,6 @@ pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The sender also allows time to verify and install the snapshot at this rate. A busy receiver is slow at that, and
 /// after a timeout it would receive the whole snapshot again, with the same result.
 const INSTALL_MIN_BYTES_PER_S: u64 = 1 << 20;
-/// Largest frame accepted. LZ4 slightly enlarges a chunk that it cannot compress.
-const FRAME_MAX_BYTES: usize = CHUNK_BYTES + CHUNK_BYTES / 8;
 /// Chunks that the sender reads at once. It holds at most three such batches.
 const READ_AHEAD_CHUNKS: usize = 8;
 /// Chunks that the receiver writes at once. It queues as many in the meantime.
@@ -62,25 +60,17 @@ pub enum TransferError {
     Refused(String),
     #[error("the peer sent invalid snapshot data: {0}")]
     Malformed(&'static str),
-}
-
-/// A part of a snapshot, encoded for the stream.
-pub struct Chunk {
-    pub frame: Bytes,
-    /// The size before encoding, which rate limits and progress count.
-    pub bytes: u64,
+    #[error(
+        "the sending node still stores the shard in a B-tree file; upgrade that node, or restart it without \
+         --postpone-conversion and wait until it has converted its replicas"
+    )]
+    TreeFile,
 }
 
 /// Produces the chunks that a sender sends.
 pub trait ChunkSource: Send + 'static {
-    /// Whether the source keeps files that the store has replaced from being removed.
-    const PINS_FILES: bool;
-
     /// Returns a chunk with the next `max_bytes` or fewer, or `None` at the end. Blocks.
-    fn read(&mut self, max_bytes: usize) -> Result<Option<Chunk>, TransferError>;
-
-    /// The frame that keeps the receiver from timing out during a pause after `sent_bytes`.
-    fn keep_alive(sent_bytes: u64) -> Bytes;
+    fn read(&mut self, max_bytes: usize) -> Result<Option<Bytes>, TransferError>;
 }
 
 /// Consumes the frames that a receiver receives.
@@ -102,14 +92,15 @@ pub struct ChunkSender<'a> {
 
 impl ChunkSender<'_> {
     /// Sends all chunks of `source`.
-    pub async fn send_all<S: ChunkSource>(&mut self, source: S) -> Result<(), TransferError> {
+    pub async fn send_all(&mut self, source: impl ChunkSource) -> Result<(), TransferError> {
         let (queue, mut batches) = mpsc::channel(1);
         let read = read_ahead(source, *self.store.exec(), self.transfers, queue);
         let send = async {
             let bucket = LeakyBucket::default();
             while let Some(batch) = batches.recv().await {
-                for Chunk { frame, bytes } in batch {
-                    self.wait_while_paused::<S>().await?;
+                for frame in batch {
+                    let bytes = frame.len() as u64;
+                    self.wait_while_paused().await?;
                     self.rate_limiter.admit(bytes).await;
                     self.transfers.admit(self.replica, bytes, &bucket).await;
                     with_timeout(self.stream.send(frame)).await??;
@@ -151,13 +142,14 @@ impl ChunkSender<'_> {
         }
     }
 
-    async fn wait_while_paused<S: ChunkSource>(&mut self) -> Result<(), TransferError> {
+    async fn wait_while_paused(&mut self) -> Result<(), TransferError> {
         while self.transfers.is_paused(self.replica) {
-            // A transfer that is running is never cancelled, because it may be what frees this disk.
-            if S::PINS_FILES && is_low_on_space(self.store) {
+            // The transfer pins files that the store has replaced. One that is running is never cancelled,
+            // because it may be what frees this disk.
+            if is_low_on_space(self.store) {
                 return Err(TransferError::Evicted);
             }
-            with_timeout(self.stream.send(S::keep_alive(self.progress.bytes))).await??;
+            with_timeout(self.stream.send(Bytes::new())).await??; // a keep-alive
             tokio::time::sleep(PAUSE_POLL_INTERVAL).await;
         }
         Ok(())
@@ -173,14 +165,14 @@ async fn read_ahead(
     mut source: impl ChunkSource,
     exec: Exec,
     transfers: &OutgoingTransfers,
-    queue: mpsc::Sender<Vec<Chunk>>,
+    queue: mpsc::Sender<Vec<Bytes>>,
 ) -> Result<(), TransferError> {
     loop {
         let max_bytes = transfers.chunk_bytes(knob(Knob::SnapshotChunkBytes, CHUNK_BYTES));
         // A throttled transfer must not occupy a processor for long.
         let chunks = if transfers.is_throttled() { 1 } else { READ_AHEAD_CHUNKS };
         let read = move || {
-            let batch: Result<Vec<Chunk>, TransferError> =
+            let batch: Result<Vec<Bytes>, TransferError> =
                 std::iter::from_fn(|| source.read(max_bytes).transpose()).take(chunks).collect();
             (source, batch)
         };
@@ -228,7 +220,7 @@ pub async fn receive_all<S: ChunkSink>(
 /// Waits for the sender's next frame. Returns `None` at the end of the stream.
 pub async fn next_frame(stream: &mut FrameStream) -> Result<Option<Bytes>, TransferError> {
     match with_timeout(stream.recv()).await?? {
-        Some(frame) if frame.len() > FRAME_MAX_BYTES => Err(TransferError::Malformed("a chunk is too large")),
+        Some(frame) if frame.len() > CHUNK_BYTES => Err(TransferError::Malformed("a chunk is too large")),
         frame => Ok(frame),
     }
 }

@@ -26,7 +26,7 @@ use nodenomad_net::rng::Rng;
 use nodenomad_net::rpc::{ServeLimits, Service, serve};
 use nodenomad_net::transport::sim::SimNet;
 use nodenomad_net::transport::{Address, Connection, Transport};
-use nodenomad_store::{CommittedEntry, CommittedPayload, FILE_NAME, MemoryBudget, StoreError, StoreOptions};
+use nodenomad_store::{CommittedEntry, CommittedPayload, MemoryBudget, StoreError, StoreOptions};
 
 const EXEC: Exec = Exec::Inline { delay: Duration::ZERO, gate: None };
 const DIR: &str = "replica";
@@ -36,12 +36,6 @@ const VOTE: log_wire::Vote = log_wire::Vote { term: 1, replica: 1, committed: tr
 const FLUSHES: u64 = 3;
 const FLUSH_KEYS: u64 = 30;
 const VALUE_BYTES: usize = 10_000;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Engine {
-    Tree,
-    Runs,
-}
 
 /// Receives an offered snapshot, installs it if the offer has a log id, and reports the result.
 struct Receiver {
@@ -100,9 +94,8 @@ impl Service for Receiver {
     }
 }
 
-fn open(disk: &SimDisk, engine: Engine) -> Store {
-    let mut options = StoreOptions::new(MemoryBudget::new(1 << 30));
-    options.runs.converts = engine == Engine::Runs;
+fn open(disk: &SimDisk) -> Store {
+    let options = StoreOptions::new(MemoryBudget::new(1 << 30));
     Store::create_or_open(Arc::new(disk.clone()), Path::new(DIR), TARGET.shard, EXEC, options).unwrap()
 }
 
@@ -133,8 +126,8 @@ fn write(store: &Store, keys: Range<u64>, value_bytes: usize) {
 }
 
 /// Creates a store with `flushes` flushes.
-async fn filled(disk: &SimDisk, engine: Engine, flushes: u64) -> Store {
-    let store = open(disk, engine);
+async fn filled(disk: &SimDisk, flushes: u64) -> Store {
+    let store = open(disk);
     let members = vec![log_wire::Member { replica: 1, node: 1 }];
     let configs = vec![log_wire::VoterSet { replicas: vec![1] }];
     apply(&store, CommittedPayload::Membership(log_wire::Membership { log_id: None, configs, members }));
@@ -144,15 +137,14 @@ async fn filled(disk: &SimDisk, engine: Engine, flushes: u64) -> Store {
         write(&store, n * FLUSH_KEYS..(n + 1) * FLUSH_KEYS, VALUE_BYTES);
         store.flush(|| async { io::Result::Ok(()) }).await.unwrap();
     }
-    assert_eq!(store.stats().runs.is_some(), engine == Engine::Runs);
     store
 }
 
 impl Pair {
     /// The receiver has the sender's first flush.
-    async fn new(from: Engine, to: Engine) -> Pair {
+    async fn new() -> Pair {
         let (source_disk, target_disk) = (SimDisk::new(), SimDisk::new());
-        let (source, target) = (filled(&source_disk, from, FLUSHES).await, filled(&target_disk, to, 1).await);
+        let (source, target) = (filled(&source_disk, FLUSHES).await, filled(&target_disk, 1).await);
         let net = SimNet::new(Rng::from_seed(1));
         let peers =
             Peers::new(Arc::new(net.transport("a:1", Peer::Node(NodeId(1)))), EXEC, Rng::from_seed(2));
@@ -211,14 +203,6 @@ impl Pair {
         self.results.recv().await.unwrap()
     }
 
-    async fn send_chunks(
-        &mut self,
-        (offer, chunks): (wire::SnapshotOffer, Vec<wire::SnapshotChunk>),
-        ends: bool,
-    ) -> Result<PathBuf, TransferError> {
-        self.send_frames(offer, chunks.iter().map(Message::encode_to_vec).collect(), ends).await
-    }
-
     async fn send_runs(&mut self, transfer: RunTransfer, ends: bool) -> Result<PathBuf, TransferError> {
         let files = transfer.files.concat();
         let frames = transfer.manifest.chunks(100).chain(files.chunks(CHUNK_BYTES)).map(<[u8]>::to_vec);
@@ -227,7 +211,7 @@ impl Pair {
 
     /// A valid transfer of the sender's runs.
     async fn run_transfer(&self) -> RunTransfer {
-        let mut export = self.source.export_runs().await.unwrap().unwrap();
+        let mut export = self.source.export_runs().await.unwrap();
         let files: Vec<Vec<u8>> =
             std::iter::from_fn(|| export.next_chunk(usize::MAX).unwrap()).map(Vec::from).collect();
         assert_eq!(files.len() as u64, FLUSHES);
@@ -242,87 +226,31 @@ impl Pair {
         let [(_, progress)] = self.transfers.progress()[..] else { panic!("there is one receiver") };
         assert_eq!((progress.bytes, self.metrics.bytes.get()), (progress.total_bytes, progress.total_bytes));
         let disk = self.target_disk.power_cut_with(PowerLoss::All, &Rng::from_seed(1));
-        let digest = open(&disk, Engine::Tree).digest().await.unwrap();
+        let digest = open(&disk).digest().await.unwrap();
         assert_eq!((digest, digest.keys), (self.source.digest().await.unwrap(), FLUSHES * FLUSH_KEYS));
     }
 }
 
-fn content() -> Vec<u8> {
-    (0..CHUNK_BYTES * 2 + 1000).map(|n| (n / 7) as u8).collect()
-}
-
-/// The offer and chunks of a valid transfer of a B-tree file, as older releases send them.
-fn file_transfer() -> (wire::SnapshotOffer, Vec<wire::SnapshotChunk>) {
-    let content = content();
-    let offer = wire::SnapshotOffer {
-        bytes: content.len() as u64,
-        digest: Bytes::copy_from_slice(blake3::hash(&content).as_bytes()),
-        ..wire::SnapshotOffer::default()
-    };
-    let chunk = |(n, bytes): (usize, &[u8])| wire::SnapshotChunk {
-        offset: (n * CHUNK_BYTES) as u64,
-        crc: crc32c::crc32c(bytes),
-        bytes: bytes.len() as u32,
-        lz4: lz4_flex::block::compress(bytes).into(),
-    };
-    (offer, content.chunks(CHUNK_BYTES).enumerate().map(chunk).collect())
-}
-
 #[test]
-fn received_file_is_complete_and_durable() {
+fn received_runs_are_installed_durably() {
     simulate(async {
-        let mut pair = Pair::new(Engine::Runs, Engine::Runs).await;
-        let path = pair.send_chunks(file_transfer(), true).await.unwrap();
-        let file = pair.target_disk.power_cut(&Rng::from_seed(1)).open(&path, false).unwrap();
-        let mut found = vec![0; file.len().unwrap() as usize];
-        file.read_at(0, &mut found).unwrap();
-        assert!(found == content());
+        let pair = Pair::new().await;
+        assert_eq!(pair.send().await.unwrap(), vote_from_wire(&VOTE));
+        pair.assert_installed().await;
     });
 }
 
 #[test]
-fn transfer_that_differs_from_the_offer_is_rejected() {
-    type Forgery = fn(&mut wire::SnapshotOffer, &mut Vec<wire::SnapshotChunk>);
-    let forgeries: [(&str, Forgery); 9] = [
-        ("a chunk is missing", |_, chunks| _ = chunks.remove(1)),
-        ("the last chunk is missing", |_, chunks| _ = chunks.pop()),
-        ("two chunks are swapped", |_, chunks| chunks.swap(0, 1)),
-        ("a chunk is duplicated", |_, chunks| chunks.insert(1, chunks[0].clone())),
-        ("a checksum is wrong", |_, chunks| chunks[1].crc ^= 1),
-        ("the digest differs", |offer, _| offer.digest = vec![7; 32].into()),
-        ("the file is longer than offered", |offer, _| offer.bytes -= 1),
-        ("a chunk decompresses to more than the limit", |_, chunks| chunks[0].bytes = CHUNK_BYTES as u32 + 1),
-        ("the file exceeds the size limit", |offer, _| offer.bytes = FILE_MAX_BYTES + 1),
-    ];
+fn offer_of_a_tree_file_is_refused() {
     simulate(async {
-        let mut pair = Pair::new(Engine::Runs, Engine::Tree).await;
-        for (what, forge) in forgeries {
-            let (mut offer, mut chunks) = file_transfer();
-            forge(&mut offer, &mut chunks);
-            let received = pair.send_chunks((offer, chunks), true).await;
-            assert!(matches!(received, Err(TransferError::Malformed(_))), "{what}: {received:?}");
-        }
-        let unfinished = pair.send_chunks(file_transfer(), false).await;
-        assert!(matches!(unfinished, Err(TransferError::Stream(_))), "{unfinished:?}");
-        pair.target_disk.set_capacity(RESERVE_BYTES);
-        let without_space = pair.send_chunks(file_transfer(), true).await;
-        assert!(matches!(without_space, Err(TransferError::Stream(_))), "{without_space:?}");
-        assert_eq!(pair.target_disk.list(Path::new(DIR)).unwrap(), [FILE_NAME], "no file was created");
+        let pair = Pair::new().await;
+        let names = pair.target_disk.list(Path::new(DIR)).unwrap();
+        let digest = Bytes::copy_from_slice(blake3::hash(b"a B-tree").as_bytes());
+        let offer = wire::SnapshotOffer { digest, ..pair.run_transfer().await.offer };
+        let reply: wire::SnapshotReply = pair.sender().open(offer).await.unwrap().response().await.unwrap();
+        assert_eq!(reply.failure.unwrap().message, TransferError::TreeFile.to_string());
+        assert_eq!(pair.target_disk.list(Path::new(DIR)).unwrap(), names);
     });
-}
-
-#[test]
-fn either_engine_installs_either_kind_durably() {
-    for from in [Engine::Tree, Engine::Runs] {
-        for to in [Engine::Tree, Engine::Runs] {
-            simulate(async {
-                let pair = Pair::new(from, to).await;
-                assert_eq!(pair.send().await.unwrap(), vote_from_wire(&VOTE));
-                assert_eq!(pair.target.stats().runs.is_some(), from == Engine::Runs, "{from:?} to {to:?}");
-                pair.assert_installed().await;
-            });
-        }
-    }
 }
 
 #[test]
@@ -352,7 +280,7 @@ fn runs_that_differ_from_the_offer_are_rejected() {
     simulate(async {
         for (what, forge) in forgeries {
             // A new receiver, because the last one keeps the files that were intact.
-            let mut pair = Pair::new(Engine::Runs, Engine::Runs).await;
+            let mut pair = Pair::new().await;
             let mut transfer = pair.run_transfer().await;
             forge(&mut transfer);
             let received = pair.send_runs(transfer, true).await;
@@ -363,7 +291,7 @@ fn runs_that_differ_from_the_offer_are_rejected() {
             assert!(is_rejected, "{what}: {received:?}");
             assert_eq!(pair.target.digest().await.unwrap().keys, FLUSH_KEYS, "{what}");
         }
-        let mut pair = Pair::new(Engine::Runs, Engine::Runs).await;
+        let mut pair = Pair::new().await;
         pair.target_disk.leave_free(RESERVE_BYTES);
         let refused = pair.send().await;
         assert!(matches!(refused, Err(TransferError::Refused(_))), "no disk space: {refused:?}");
@@ -377,7 +305,7 @@ fn runs_that_differ_from_the_offer_are_rejected() {
 #[test]
 fn interrupted_transfer_resumes_after_the_complete_files() {
     simulate(async {
-        let mut pair = Pair::new(Engine::Runs, Engine::Runs).await;
+        let mut pair = Pair::new().await;
         let mut transfer = pair.run_transfer().await;
         let bytes = transfer.offer.bytes;
         transfer.files.pop();
@@ -404,9 +332,9 @@ fn interrupted_transfer_resumes_after_the_complete_files() {
 #[test]
 fn pause_outlasts_the_stall_timeout() {
     // The pause begins before the first chunk, or between two chunks of the files.
-    for (from, after_ms) in [(Engine::Tree, 1000), (Engine::Runs, 0), (Engine::Runs, 1000)] {
+    for after_ms in [0, 1000] {
         simulate(async {
-            let mut pair = Pair::new(from, Engine::Runs).await;
+            let mut pair = Pair::new().await;
             let settings = Settings { migration_bytes_per_s: CHUNK_BYTES as u64, ..Settings::default() };
             pair.rate_limiter = RateLimiter::new(watch::channel(settings).1);
             let pause = async {
@@ -417,8 +345,8 @@ fn pause_outlasts_the_stall_timeout() {
                 pair.transfers.progress()[0].1
             };
             let (paused, sent) = futures_util::future::join(pause, pair.send()).await;
-            assert_eq!(paused.bytes > 0, after_ms > 0, "{from:?}: {paused:?}");
-            assert!(paused.bytes < paused.total_bytes, "{from:?}: {paused:?}");
+            assert_eq!(paused.bytes > 0, after_ms > 0, "{paused:?}");
+            assert!(paused.bytes < paused.total_bytes, "{paused:?}");
             sent.unwrap();
             pair.assert_installed().await;
         });
@@ -428,7 +356,7 @@ fn pause_outlasts_the_stall_timeout() {
 #[test]
 fn paused_transfer_releases_its_runs_when_the_disk_fills_up() {
     simulate(async {
-        let pair = Pair::new(Engine::Runs, Engine::Runs).await;
+        let pair = Pair::new().await;
         let fill = async {
             sleep(Duration::from_secs(5)).await;
             pair.source_disk.leave_free(RESERVE_BYTES - 1);
@@ -444,7 +372,7 @@ fn paused_transfer_releases_its_runs_when_the_disk_fills_up() {
 #[test]
 fn installation_of_a_large_snapshot_may_outlast_the_stall_timeout() {
     simulate(async {
-        let pair = Pair::new(Engine::Tree, Engine::Tree).await;
+        let pair = Pair::new().await;
         for n in 0..6 {
             write(&pair.source, n..n + 1, 1 << 20);
         }
@@ -463,27 +391,10 @@ fn installation_of_a_large_snapshot_may_outlast_the_stall_timeout() {
 }
 
 #[test]
-fn cancelled_transfer_removes_its_copy() {
-    simulate(async {
-        let pair = Pair::new(Engine::Tree, Engine::Tree).await;
-        let has_copy = || {
-            let names = pair.source.disk().list(Path::new(DIR)).unwrap();
-            names.iter().any(|name| name.ends_with(COPY_SUFFIX))
-        };
-        pair.transfers.throttle(Some(Throttle { replica: TARGET.replica, bytes_per_s: 0 }));
-        let mut send = Box::pin(pair.send());
-        assert!(tokio::time::timeout(Duration::from_secs(2), &mut send).await.is_err());
-        assert!(has_copy());
-        drop(send);
-        assert!(!has_copy());
-    });
-}
-
-#[test]
 fn only_large_memtables_are_flushed_for_a_new_replica() {
     simulate(async {
         let disk = SimDisk::new();
-        let store = filled(&disk, Engine::Runs, 1).await;
+        let store = filled(&disk, 1).await;
         let flush = || flush_for_new_replica(&store, || async { Ok(()) });
         write(&store, 0..1, VALUE_BYTES);
         assert!(!flush().await);
@@ -501,8 +412,8 @@ fn only_large_memtables_are_flushed_for_a_new_replica() {
 #[test]
 fn snapshot_after_a_split_lacks_the_rows_of_the_child() {
     simulate(async {
-        let store = filled(&SimDisk::new(), Engine::Runs, FLUSHES).await;
-        let whole_bytes = store.export_runs().await.unwrap().unwrap().file_bytes();
+        let store = filled(&SimDisk::new(), FLUSHES).await;
+        let whole_bytes = store.export_runs().await.unwrap().file_bytes();
         let membership = Some(log_wire::Membership {
             log_id: Some(log_wire::LogId::default()),
             configs: vec![log_wire::VoterSet { replicas: vec![11] }],
@@ -513,14 +424,14 @@ fn snapshot_after_a_split_lacks_the_rows_of_the_child() {
         apply(&store, entry(Kind::Split(log_wire::Split { epoch, at, child: 8, membership, leader: 11 })));
         apply(&store, entry(Kind::Settled(log_wire::SplitComplete { child: 8 })));
         assert!(flush_for_new_replica(&store, || async { Ok(()) }).await);
-        assert!(store.export_runs().await.unwrap().unwrap().file_bytes() < whole_bytes / 2);
+        assert!(store.export_runs().await.unwrap().file_bytes() < whole_bytes / 2);
     });
 }
 
 #[test]
 fn transfer_ends_when_its_remainder_no_longer_fits() {
     simulate(async {
-        let mut pair = Pair::new(Engine::Runs, Engine::Runs).await;
+        let mut pair = Pair::new().await;
         let settings = Settings { migration_bytes_per_s: CHUNK_BYTES as u64, ..Settings::default() };
         pair.rate_limiter = RateLimiter::new(watch::channel(settings).1);
         let fill = async {

@@ -53,6 +53,7 @@ async fn with_handler_of(member: Member, test: impl AsyncFnOnce(&NodeRequestHand
         exec: Exec::Inline { delay: Duration::ZERO, gate: None },
         wall_clock: Arc::new(SimWallClock::new(1_700_000_000_000)),
         rng: rng.fork(),
+        readiness: Default::default(),
         member,
         advertise: address.to_owned(),
         zone: String::new(),

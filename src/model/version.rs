@@ -41,8 +41,9 @@
 //! - A node that does not support the version cannot join, and stops if it encounters the version: guarded by
 //!   `cluster::upgrade::node_without_support_for_the_version_is_rejected`.
 //!
-//! This module does not implement the differences between versions. Each is implemented where it applies,
-//! with the old behavior next to the new.
+//! This module does not implement the differences between versions. Each has a `_SINCE` constant beside the code that
+//! differs. A gate on the cluster's version goes once [`SUPPORTED`] starts at that version. The rules for log entries
+//! and the readers of stored data stay.
 
 use std::fmt;
 
@@ -211,9 +212,6 @@ pub const SCRIPT_BATCHES_SINCE: ClusterVersion = ClusterVersion(5);
 
 /// From this version on, every node executes the Redis jobs of other nodes, in one queue for each shard.
 pub const JOBS_AT_LEADER_SINCE: ClusterVersion = ClusterVersion(5);
-
-/// From this version on, two lost voters of the meta shard can become learners. An older leader would promote them again.
-pub(crate) const META_DEMOTION_SINCE: ClusterVersion = ClusterVersion(5);
 
 /// A cluster version, which determines the behavior and the formats that all members use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

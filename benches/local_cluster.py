@@ -8,7 +8,7 @@ import subprocess
 import tempfile
 import time
 import urllib.request
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -135,7 +135,6 @@ def start_cluster(
     nodes: int,
     *bootstrap: str,
     memory: str = "2GiB",
-    env: Mapping[str, str] | None = None,
     network: Network = LOOPBACK,
 ) -> Cluster:
     """Starts a cluster that lasts as long as `stack`. `bootstrap` has more flags for the first node."""
@@ -144,7 +143,7 @@ def start_cluster(
     launcher.timeout = math.inf
     # Profilers and allocators take their settings from the environment.
     launcher.environment = dict(os.environ)
-    launcher.node_environment = {**os.environ, "NODENOMAD_MEMORY": memory, **(env or {})}
+    launcher.node_environment = {**os.environ, "NODENOMAD_MEMORY": memory}
     cluster = Cluster(launcher, network)
     cluster.start_node(stack, *bootstrap)
     for _ in range(1, nodes):

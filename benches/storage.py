@@ -15,7 +15,6 @@ migration      a verified migration of 500 MiB on loopback, against Valkey 9's C
 link           a migration of 200 MiB over 200 Mbit/s with a round trip of 30 ms, without and with 0.1% loss
 split          a split of 500 MiB
 
-`--nomad PATH:btree` measures an executable with the conversion to sorted runs postponed, so its rows stay in B-trees.
 `beyond_memory` does not limit the page cache; to do that, run this script in a control group with a memory limit.
 
 Kvrocks uses LZ4, does not sync its log, and gets 8 connections with pipelines of 64; the node gets 512 concurrent puts.
@@ -64,7 +63,6 @@ CLIENTS_MAX, CONNECTIONS_MAX = 4096, 2
 OPEN_LOOP_CLIENTS = 2048
 # Puts per second before `reads`. Without a limit, a faster build would have more versions to read through.
 OVERWRITE_RATE = 15_000
-BTREE_SUFFIX = ":btree"
 # Kvrocks gets this many connections and pipelined commands, and a node gets as many concurrent puts.
 CONNECTIONS, PIPELINE = 8, 64
 LINKS = {"link": Link(200e6, 0.030, 0.0), "link with 0.1% loss": Link(200e6, 0.030, 0.001)}
@@ -141,9 +139,8 @@ def flush_and_compact(cluster: Cluster) -> None:
 
 
 def start_fixed(stack: contextlib.ExitStack, nomad: str, nodes: int, *bootstrap: str, memory: str = "2GiB") -> Cluster:
-    """Starts a cluster that neither splits nor moves its shards by itself. `nomad` is a value of `--nomad`."""
-    env = {"NODENOMAD_POSTPONE_CONVERSION": "true"} if nomad.endswith(BTREE_SUFFIX) else None
-    cluster = start_cluster(stack, nomad.removesuffix(BTREE_SUFFIX), nodes, *bootstrap, memory=memory, env=env)
+    """Starts a cluster that neither splits nor moves its shards by itself."""
+    cluster = start_cluster(stack, nomad, nodes, *bootstrap, memory=memory)
     for setting in ["split_bytes", "split_per_s", "rebalance", "merge_after_ms"]:
         cluster.run("config", "set", setting, 0)
     return cluster
@@ -547,7 +544,7 @@ def format_cell(values: list[float], baseline: list[float]) -> str:
 
 
 def find_driver(executables: list[str]) -> str:
-    for nomad in (path.removesuffix(BTREE_SUFFIX) for path in reversed(executables)):
+    for nomad in reversed(executables):
         if "--half-random" in subprocess.check_output([nomad, "bench", "--help"], text=True):
             return nomad
     sys.exit("no executable offers `nomad bench --half-random`; name a current build with --driver")
@@ -557,7 +554,7 @@ def main() -> None:
     names = ["sustained", "overwrite", "reads", "beyond_memory", "overload", "hot_values", "catch_up"]
     names += ["migration", "link", "split"]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--nomad", action="append", required=True, help="PATH or PATH:btree to measure; can be repeated")
+    parser.add_argument("--nomad", action="append", required=True, help="the executable to measure; can be repeated")
     parser.add_argument("--driver", help="the executable that generates the load [default: the last one that can]")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--scale", type=float, default=1.0, help="a factor for all data sizes and durations")

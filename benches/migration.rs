@@ -28,10 +28,10 @@ use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use nodenomad::client::Client;
-use nodenomad::model::id::{NodeId, ShardId};
-use nodenomad::net::wire::admin_request::Body;
-use nodenomad::net::wire::{
+use nodenomad_client::Client;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_net::wire::admin_request::Body;
+use nodenomad_net::wire::{
     ConfigSet, MigrationBegin, MigrationList, MigrationRequest, MigrationRequestKind, MigrationStatus,
 };
 use parking_lot::Mutex;

@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use nodenomad::client::Client;
+use nodenomad_client::Client;
 use tokio::runtime::{Builder, Runtime};
 
 use support::Cluster;

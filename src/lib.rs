@@ -5,15 +5,15 @@
 //! other nodes while it serves reads and writes.
 //!
 //! **For applications:** [`client`] is the client library. Connect with [`client::Client::open`], and use
-//! [`client::Client::txn`] to change any keys atomically. Its argument and result types are in [`model`]
-//! (keys, timestamps) and [`net`] (addresses, identities). [`sql`] runs queries over JSON values, with the
-//! expressions of [`query`]. The modules that are internal to the executable are hidden from this documentation.
+//! [`client::Client::txn`] to change any keys atomically. Some of its argument and result types are in [`model`]
+//! (keys, timestamps) and [`net`] (addresses, identities). [`graph`] stores property graphs, and [`sql`] runs queries
+//! over JSON values, with the expressions of [`query`]. The library exports nothing of the server.
 //!
 //! A program that needs only the library can set `default-features = false`, which leaves out the
 //! server and its dependencies.
 //!
 //! **For contributors:** `ls src` shows the architecture. Each folder is a crate, `nodenomad-FOLDER`, and
-//! this crate only re-exports them. A crate's `mod.rs` describes its purpose, its guarantees and its
+//! this crate only re-exports what applications use. A crate's `mod.rs` describes its purpose, its guarantees and its
 //! dependencies.
 //!
 //! | folder | contents |
@@ -42,8 +42,8 @@
 //! above it. The tests in `tests/rules` check both rules.
 //!
 //! Nondeterminism enters through five abstractions, each with a real and a simulated implementation: the
-//! network ([`net::transport`]), the disk (`node::disk`), time (`tokio::time` and `node::wall_clock`),
-//! randomness ([`net::rng`]) and threads ([`net::exec`]). The same code therefore runs in deterministic
+//! network (`net::transport`), the disk (`node::disk`), time (`tokio::time` and `node::wall_clock`),
+//! randomness (`net::rng`) and threads (`net::exec`). The same code therefore runs in deterministic
 //! simulation, where a seed determines the whole run.
 //!
 //! ## Glossary
@@ -67,83 +67,119 @@
 #[doc(inline)]
 pub use {nodenomad_client as client, nodenomad_graph as graph, nodenomad_sql as sql};
 
-// `query`, `model` and `net` list the modules of release 0.3.0 by name. A newer module of their crates stays internal, so its
-// types can gain fields and variants without breaking a program.
+// These modules list only the items that the signatures of the three crates above need. Their paths are part of the
+// API, and need not follow the folders of the internal crates.
 
 /// Expressions over JSON values: the parser, the evaluator and the aggregates that the query languages share.
 pub mod query {
     #[doc(inline)]
     pub use nodenomad_query::{
-        Accumulator, Aggregate, AggregateKind, BinaryOp, Case, DecodeError, Dialect, EvalError, Expr,
-        Extension, Function, Grouping, Groups, NESTING_MAX, OPERANDS_MAX_BYTES, Output, PageBuilder,
+        Accumulator, Aggregate, AggregateKind, BinaryOp, Builtin, Case, DecodeError, Dialect, EvalError,
+        Expr, Extension, Function, Grouping, Groups, NESTING_MAX, OPERANDS_MAX_BYTES, Output, PageBuilder,
         PageData, Parameters, Parser, Program, ScannedRow, Scope, StoredValue, SyntaxError, TEXT_MAX_BYTES,
         Token, TokenKind, UnaryOp, Value, WORK_MAX_BYTES, Warning, WarningKind, WorkBudget, codec, json,
     };
 }
 
-/// The cluster's data types and deterministic logic, without any I/O.
-///
-/// Applications mostly need [`key`](model::key) for keys and ranges, [`time`](model::time) for timestamps, and
-/// [`id`](model::id) for the IDs of nodes and shards.
+/// The data types in the arguments and results of [`client`], [`graph`] and [`sql`].
 pub mod model {
-    #[doc(inline)]
-    pub use nodenomad_model::{
-        access, admission, assign, backup, backup_runs, capacity, checksum, class, cluster_time, collection,
-        config, dedup, evaluate, feed, fence, forecast, formation, glob, history, id, incarnation, job, key,
-        label, latency, leadership, load_history, locality, map, materialized, membership, memory, placement,
-        retention, ring, row, script, setting_history, sizing, stages, state, system, text, tier, tiering,
-        time, timeline, token, trace_parent, txn, version, why, wire, workload,
-    };
-}
-
-/// Authenticated connections and remote procedure calls.
-///
-/// Applications mostly need [`identity`](net::identity) for certificates, [`transport`](net::transport) for addresses,
-/// and [`wire`](net::wire) for the messages of administrative requests.
-pub mod net {
-    #[doc(hidden)]
-    pub use nodenomad_net::{commit_delay, fair_semaphore, http, listener};
-    #[doc(inline)]
-    pub use nodenomad_net::{
-        exec, happy_eyeballs, identity, io_digest, kind, peers, renewal, rng, rpc, tls, transport, wire,
-    };
-
-    /// Fault points, planted bugs and knobs for deterministic simulation. Only tests activate them.
-    pub mod fault {
-        #[doc(hidden)]
-        pub use nodenomad_net::fault::{Armed, arm, disarm};
+    /// Keys, ranges of keys, and their limits.
+    pub mod key {
         #[doc(inline)]
-        pub use nodenomad_net::fault::{Bug, ENABLED, Knob, Point, cached_if_planted, knob};
+        pub use nodenomad_model::key::{
+            Database, KEY_MAX_BYTES, Key, KeyError, KeyRange, VALUE_DEFAULT_MAX_BYTES, VALUE_MAX_BYTES,
+        };
+    }
 
-        // As in release 0.2.0, these functions are `const` unless the feature `simulation` is enabled.
-        #[cfg(feature = "simulation")]
+    /// The timestamps of versions and snapshots.
+    pub mod time {
         #[doc(inline)]
-        pub use nodenomad_net::fault::{fault, planted};
+        pub use nodenomad_model::time::Timestamp;
+    }
 
-        /// Returns `false`. Only a simulation fires fault points.
-        #[cfg(not(feature = "simulation"))]
-        pub const fn fault(_: Point) -> bool {
-            false
-        }
+    /// The kinds of stored rows.
+    pub mod row {
+        #[doc(inline)]
+        pub use nodenomad_model::row::RowKind;
+    }
 
-        /// Returns `false`. Only a simulation plants bugs.
-        #[cfg(not(feature = "simulation"))]
-        pub const fn planted(_: Bug) -> bool {
-            false
-        }
+    /// The checksum of a range.
+    pub mod checksum {
+        #[doc(inline)]
+        pub use nodenomad_model::checksum::Checksum;
+    }
+
+    /// Data classes, which decide how the keys under a prefix are stored, written and read.
+    pub mod class {
+        #[doc(inline)]
+        pub use nodenomad_model::class::{
+            Class, ClassError, Classes, Conflict, Evict, Placement, PrefixClass, Preset, Reads, Span,
+            Storage, Tier, Writes,
+        };
+    }
+
+    /// The IDs of nodes, shards and replicas.
+    pub mod id {
+        #[doc(inline)]
+        pub use nodenomad_model::id::{NodeId, ParseIdError, ReplicaId, ShardId};
+    }
+
+    /// The version of the rules and formats that a cluster uses.
+    pub mod version {
+        #[doc(inline)]
+        pub use nodenomad_model::version::ClusterVersion;
+    }
+
+    /// The reasons for which a shard refuses a write.
+    pub mod wire {
+        #[doc(inline)]
+        pub use nodenomad_model::wire::Refusal;
     }
 }
 
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub use {nodenomad_backup as backup, nodenomad_cmd as cmd, nodenomad_node as node, nodenomad_tui as tui};
+/// The network types in the options and errors of [`client`].
+pub mod net {
+    /// Certificates and their keys.
+    pub mod identity {
+        #[doc(inline)]
+        pub use nodenomad_net::identity::{Identity, IdentityError, Peer, Validity};
+    }
 
-/// The protocol gateways, and the code that they share.
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod gateway {
-    pub use nodenomad_gateway::*;
-    pub use nodenomad_redis as redis;
+    /// Addresses, and the network that a client uses.
+    pub mod transport {
+        #[doc(inline)]
+        pub use nodenomad_net::transport::{Address, ConnectError, Transport};
+
+        /// The QUIC transport.
+        pub mod quic {
+            #[doc(inline)]
+            pub use nodenomad_net::transport::quic::BindError;
+        }
+    }
+
+    /// The errors of calls.
+    pub mod rpc {
+        #[doc(inline)]
+        pub use nodenomad_net::rpc::CallError;
+    }
+
+    /// The codes with which a node refuses a request.
+    pub mod wire {
+        #[doc(inline)]
+        pub use nodenomad_net::wire::FailureCode;
+    }
+
+    /// The executor of background tasks.
+    pub mod exec {
+        #[doc(inline)]
+        pub use nodenomad_net::exec::Exec;
+    }
+
+    /// The random number generator.
+    pub mod rng {
+        #[doc(inline)]
+        pub use nodenomad_net::rng::Rng;
+    }
 }
 
 /// Compiles the manual's example of a transaction as a doctest.

@@ -1,6 +1,6 @@
-//! The executable. It passes its arguments to [`nodenomad::cmd`], which determines the exit code.
+//! The executable. It passes its arguments to [`nodenomad_cmd`], which determines the exit code.
 
-use nodenomad::node::heap;
+use nodenomad_node::heap;
 
 /// Memory is often allocated on one thread and freed on another, which mimalloc handles efficiently.
 #[global_allocator]
@@ -8,5 +8,5 @@ static ALLOCATOR: heap::Allocator = heap::Allocator;
 
 fn main() -> std::process::ExitCode {
     heap::disable_auto_purge();
-    nodenomad::cmd::main(std::env::args_os())
+    nodenomad_cmd::main(std::env::args_os())
 }

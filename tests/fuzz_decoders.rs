@@ -4,9 +4,9 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use data_encoding::HEXLOWER;
-use nodenomad::cmd::decoders::{DECODERS, Decoder};
-use nodenomad::net::rng::Rng;
+use nodenomad_cmd::decoders::{DECODERS, Decoder};
 use nodenomad_features::memory::{CountingAllocator, PeakMemory};
+use nodenomad_net::rng::Rng;
 use nodenomad_runs::fuzzing as runs;
 
 /// Number of random inputs per decoder.

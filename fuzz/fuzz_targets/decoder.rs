@@ -3,7 +3,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use nodenomad::cmd::decoders::DECODERS;
+use nodenomad_cmd::decoders::DECODERS;
 
 fuzz_target!(|bytes: &[u8]| {
     let decoder = DECODERS.iter().find(|decoder| decoder.name == env!("CARGO_BIN_NAME"));

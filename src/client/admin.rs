@@ -113,6 +113,7 @@ impl Client {
 
     /// Returns the status of all members, as reported to the meta leader. If no majority responds, a leader that has
     /// lost its quorum supplies its last reports within a few seconds.
+    #[doc(hidden)]
     pub async fn status(&self) -> Result<StatusReply, Error> {
         let unconfirmed = request::Body::Status(StatusRequest { cluster: true });
         tokio::select! {
@@ -123,6 +124,7 @@ impl Client {
     }
 
     /// Returns monitoring data for the cluster from the meta leader. Without a quorum, see [`Client::status`].
+    #[doc(hidden)]
     pub async fn monitor(&self, request: MonitorRequest) -> Result<MonitorReply, Error> {
         let unconfirmed = request::Body::Monitor(MonitorRequest { databases: true, ..request });
         tokio::select! {
@@ -186,6 +188,7 @@ impl Client {
     }
 
     /// Returns the status that one member reports for itself.
+    #[doc(hidden)]
     pub async fn node_status(&self, node: NodeId) -> Result<StatusReply, Error> {
         let mut retry = Retry::new(RetryKind::Read, self.0.timeout);
         let request = request::Body::Status(StatusRequest { cluster: false });
@@ -222,6 +225,7 @@ impl Client {
     }
 
     /// Returns the last `limit` lines of one member's audit log, oldest first. Each line is a JSON object.
+    #[doc(hidden)]
     pub async fn audit(&self, node: NodeId, limit: u32) -> Result<Vec<String>, Error> {
         let mut retry = Retry::new(RetryKind::Read, self.0.timeout);
         match self.0.call_member(&mut retry, node, request::Body::Audit(AuditRequest { limit })).await? {
@@ -234,6 +238,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Error::Invalid`] if the member's release keeps no history.
+    #[doc(hidden)]
     pub async fn node_history(
         &self,
         node: NodeId,
@@ -252,12 +257,14 @@ impl Client {
     ///
     /// # Errors
     /// [`Error::Invalid`] if the release of the meta leader keeps no history.
+    #[doc(hidden)]
     pub async fn config(&self) -> Result<ConfigReply, Error> {
         let reply = self.admin(admin_request::Body::ConfigGet(ConfigGet {})).await?;
         Ok(*reply.config.unwrap_or_default())
     }
 
     /// The content digest of a member's replica of a shard.
+    #[doc(hidden)]
     pub async fn digest(&self, node: NodeId, shard: ShardId) -> Result<DigestReply, Error> {
         // The member reads the whole replica, and an early retry would only compete with that scan.
         let mut retry = Retry::new(RetryKind::Read, self.0.timeout).with_long_attempts()?;
@@ -280,6 +287,7 @@ impl Client {
     /// A change of users, roles, credentials, settings, classes, schemas or views returns once all members obey it. If
     /// a member does not confirm that within two seconds, the change succeeds with a warning in
     /// [`AdminReply::sentences`].
+    #[doc(hidden)]
     pub async fn admin(&self, body: admin_request::Body) -> Result<AdminReply, Error> {
         let is_read_only = |access: &AccessRequest| match &access.body {
             Some(access_request::Body::Authority(access)) => {

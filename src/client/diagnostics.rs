@@ -27,6 +27,7 @@ impl Client {
     }
 
     /// Returns the newest records of one member's slow-request log, oldest first.
+    #[doc(hidden)]
     pub async fn slow_requests(&self, node: NodeId, query: SlowQuery) -> Result<Vec<SlowRequest>, Error> {
         let retry = Retry::new(RetryKind::Read, self.0.timeout);
         let reader = self.0.on_behalf_of().map(|caller| request::Extension::SlowLogReader(caller.user));
@@ -38,6 +39,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Error::Conflict`] if another profile of that member is in progress.
+    #[doc(hidden)]
     pub async fn profile(&self, node: NodeId, duration: Duration) -> Result<Profile, Error> {
         // The one attempt gets the whole time.
         let retry = Retry::new(RetryKind::Once, duration + self.0.timeout);

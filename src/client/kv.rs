@@ -130,6 +130,7 @@ impl Client {
     ///
     /// # Errors
     /// The same as for [`Client::connect`].
+    #[doc(hidden)]
     pub async fn connect_within(local_node: LocalNode, options: Options) -> Result<Client, Error> {
         Client::join(Cluster::new(options, Some(local_node))).await
     }

@@ -128,6 +128,7 @@ impl ClusterMap {
     }
 
     /// Returns the labels of the nodes and the replica counts that classes set, if there are any.
+    #[doc(hidden)]
     pub fn placement(&self) -> Option<&MapPlacement> {
         self.placement.as_deref()
     }

@@ -156,6 +156,7 @@ mod congestion;
 mod retry;
 mod request_queue;
 mod cert_renewal;
+#[doc(hidden)]
 pub mod local_node;
 mod cluster;
 mod cut_off;
@@ -205,6 +206,7 @@ mod diagnostics;
 pub mod private_file;
 pub mod context;
 mod context_file;
+#[doc(hidden)]
 pub mod login;
 
 #[doc(hidden)]

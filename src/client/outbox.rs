@@ -38,6 +38,7 @@ impl Client {
     /// # Errors
     /// [`Error::Unknown`] if any of the writes may take effect. After every other error, none will.
     /// [`Error::Full`] if the outbox is full.
+    #[doc(hidden)]
     pub async fn accept(&self, writes: Vec<AvailableWrite>) -> Result<Vec<AcceptResult>, Error> {
         Ok(self.accept_at(writes).await?.1)
     }

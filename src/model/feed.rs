@@ -101,6 +101,7 @@ pub struct ChangePage {
 
 impl Change {
     /// Returns the change that writing `version` made to `key`.
+    #[doc(hidden)]
     pub fn of(key: &Key, version: &Version) -> Change {
         let kind = match &version.value {
             None => ChangeKind::Deleted,

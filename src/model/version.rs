@@ -261,6 +261,7 @@ impl ClusterVersion {
 
     /// Returns the version of a running cluster that has stored `record`. A cluster that was stopped at a version below the
     /// supported ones resumes at the lowest of them. Log entries and shard states keep their own version instead.
+    #[doc(hidden)]
     pub fn of_cluster(record: &wire::VersionRecord) -> ClusterVersion {
         ClusterVersion(record.version).max(SUPPORTED.lowest)
     }

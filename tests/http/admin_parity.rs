@@ -4,11 +4,11 @@
 
 use std::collections::BTreeSet;
 
-use nodenomad::model::id::NodeId;
-use nodenomad::model::key::Key;
-use nodenomad::net::wire::available_write::Change;
-use nodenomad::net::wire::{AcceptRequest, AvailableWrite, outbox_request};
 use nodenomad_api::proto;
+use nodenomad_model::id::NodeId;
+use nodenomad_model::key::Key;
+use nodenomad_net::wire::available_write::Change;
+use nodenomad_net::wire::{AcceptRequest, AvailableWrite, outbox_request};
 use serde_json::Value;
 
 use crate::operator::{items, send, settled_cluster, wait_until_idle};

@@ -1,8 +1,8 @@
 //! Change streams: every change arrives once and in order, or the stream ends with an error.
 
 use futures_util::future::join_all;
-use nodenomad::gateway::changes::CATCH_UPS_MAX;
 use nodenomad_api::proto;
+use nodenomad_gateway::changes::CATCH_UPS_MAX;
 use serde_json::{Value, json};
 
 use crate::support::process::commands::succeeds;

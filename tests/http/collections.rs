@@ -6,12 +6,12 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use futures_util::future::join_all;
-use nodenomad::net::rng::Rng;
 use nodenomad_api::proto::{
     self, CollectionElement as Element, CollectionOperation as Operation, CollectionReadRequest as Read,
     CollectionReadResponse as Page, CollectionType as Type, CollectionUpdateRequest as Update,
     CollectionUpdateResponse as Updated,
 };
+use nodenomad_net::rng::Rng;
 use serde_json::{Value, json};
 
 use crate::support::grpc::Status;

@@ -1,6 +1,6 @@
 //! The GraphQL endpoint, compared with the graph library.
 
-use nodenomad::graph::{Direction, EdgeSelection, Filter, Graph, Vertex};
+use nodenomad_graph::{Direction, EdgeSelection, Filter, Graph, Vertex};
 use serde_json::{Value, json};
 
 use crate::support::process::commands::succeeds;

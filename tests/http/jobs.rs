@@ -1,6 +1,6 @@
 //! Data jobs through REST, compared with the command line.
 
-use nodenomad::client::BatchOperation;
+use nodenomad_client::BatchOperation;
 use nodenomad_operator::KEPT_KEYS_MAX;
 use serde_json::json;
 

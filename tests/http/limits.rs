@@ -2,10 +2,10 @@
 
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use nodenomad::net::rng::Rng;
 use nodenomad_api::proto;
 use nodenomad_api::upload_queue::WAITING_UPLOADS_MAX;
 use nodenomad_http::connection::LINGER_MAX_BYTES;
+use nodenomad_net::rng::Rng;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 

@@ -9,9 +9,9 @@ mod grpc;
 mod native;
 
 use bytes::Bytes;
-use nodenomad::client::Client;
-use nodenomad::net::rng::Rng;
 use nodenomad_api::proto::{self, condition::Test, operation::Kind, read::What};
+use nodenomad_client::Client;
+use nodenomad_net::rng::Rng;
 
 use crate::support::{Cluster, Http, single_with};
 use reference::{Listing, Reference, Scan};

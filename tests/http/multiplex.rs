@@ -2,11 +2,11 @@
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD_NO_PAD;
-use nodenomad::model::key::Key;
 use nodenomad_api::proto::single_call::Request;
 use nodenomad_api::proto::single_result::Result as Outcome;
 use nodenomad_api::proto::{self, LeaderHint, MultiplexRequest, MultiplexResponse, SingleCall};
 use nodenomad_http::MULTIPLEXED_CALLS_MAX;
+use nodenomad_model::key::Key;
 use prost::Message;
 
 use crate::support::grpc::{Messages, Status, frame};

@@ -1,8 +1,8 @@
 //! What the gateway still does while a shard, or the whole cluster, has no quorum.
 
 use futures_util::{StreamExt, stream};
-use nodenomad::model::key::Key;
 use nodenomad_api::proto;
+use nodenomad_model::key::Key;
 use serde_json::json;
 
 use crate::support::process::LOAD_LOCK;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
-use nodenomad::client::pubsub::{Channels, SubscriptionEvent};
 use nodenomad_api::proto;
+use nodenomad_client::pubsub::{Channels, SubscriptionEvent};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -82,7 +82,7 @@ async fn publish_with_every_protocol() {
         !address.is_empty()
     })
     .await;
-    let mut context = nodenomad::client::Context::read(&cluster.context()).unwrap();
+    let mut context = nodenomad_client::Context::read(&cluster.context()).unwrap();
     context.endpoints = vec![cluster.quic(1)];
     let client = context.connect(Some(Duration::from_secs(30))).await.unwrap();
 

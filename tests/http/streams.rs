@@ -13,8 +13,8 @@ use tokio::net::{TcpSocket, TcpStream};
 use crate::support::process::LOAD_LOCK;
 use crate::support::process::stalls::StallMeter;
 use crate::support::{Http, TIMEOUT, eventually, memory_mib, single_with};
-use nodenomad::client::Client;
-use nodenomad::model::memory::{BYTES_PER_CONNECTION, Budgets};
+use nodenomad_client::Client;
+use nodenomad_model::memory::{BYTES_PER_CONNECTION, Budgets};
 
 const REJECTED: &str = "nodenomad_rejected_total{reason=\"http\"} ";
 

@@ -1,7 +1,7 @@
 //! Warnings about background work in `status`, `doctor`, REST and gRPC.
 
-use nodenomad::net::wire::{SchemaApply, SchemaRequest, admin_request, schema_request};
 use nodenomad_api::proto;
+use nodenomad_net::wire::{SchemaApply, SchemaRequest, admin_request, schema_request};
 use serde_json::json;
 
 use crate::operator::{cli, items};
@@ -18,11 +18,11 @@ fn a_stopped_view_and_an_unfinished_schema_are_warnings() {
 async fn check_warnings() {
     let cluster = Cluster::single();
     let (http, client) = (Http::admin(&cluster, 0).await, cluster.client().await);
-    let query = nodenomad::sql::views::ViewQuery::parse("SELECT sum(value) FROM '/n/'").unwrap();
+    let query = nodenomad_sql::views::ViewQuery::parse("SELECT sum(value) FROM '/n/'").unwrap();
     for key in [b"/n/1", b"/n/2"] {
         client.put(key, (1_i64 << 62).to_string()).await.unwrap();
     }
-    nodenomad::sql::views::View::create(&client, "total", &query, "/v/").await.unwrap();
+    nodenomad_sql::views::View::create(&client, "total", &query, "/v/").await.unwrap();
     let text =
         r#"{"title": "p", "x-prefix": "/p/", "properties": {"m": {"type": "string", "x-unique": true}}}"#;
     let apply = schema_request::Body::Apply(SchemaApply { text: text.to_owned(), expected_version: 0 });

@@ -9,14 +9,14 @@ use std::time::{Duration, SystemTime};
 
 use crate::support::writers::{Writers, verify};
 use crate::support::{Cluster, NOMAD};
-use nodenomad::client::pubsub::Channels;
-use nodenomad::client::{Client, Context};
-use nodenomad::net::exec::Exec;
-use nodenomad::net::identity::{Identity, NodeKey, Validity};
-use nodenomad::net::renewal::{self, RenewalError};
-use nodenomad::net::transport::Address;
-use nodenomad::net::transport::quic::{QuicTransport, Security};
-use nodenomad::net::wire::{
+use nodenomad_client::pubsub::Channels;
+use nodenomad_client::{Client, Context};
+use nodenomad_net::exec::Exec;
+use nodenomad_net::identity::{Identity, NodeKey, Validity};
+use nodenomad_net::renewal::{self, RenewalError};
+use nodenomad_net::transport::Address;
+use nodenomad_net::transport::quic::{QuicTransport, Security};
+use nodenomad_net::wire::{
     AccessReply, AccessRequest, CertificateIssue, CredentialRevoke, UserAdd, access_request, admin_request,
     credential_revoke::Whose,
 };
@@ -94,7 +94,7 @@ fn succeeds(file: &Path, args: &[&str]) {
 /// Returns when the certificate in a context file expires, in milliseconds since the Unix epoch.
 fn expiry_ms(file: &Path) -> u64 {
     let context = Context::read(file).unwrap_or_else(|failure| panic!("{failure:?}"));
-    let certificate = nodenomad::net::identity::pem::certificates(&context.cert.unwrap()).unwrap();
+    let certificate = nodenomad_net::identity::pem::certificates(&context.cert.unwrap()).unwrap();
     Validity::of(&certificate[0]).unwrap().until_ms
 }
 

@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 use crate::support::Cluster;
 use crate::support::commands::{assert_has_fields, fails, healthy_status, run, run_with_input, succeeds};
 use bytes::Bytes;
-use nodenomad::backup::history_restore::CHANGES_MAX;
-use nodenomad::backup::location::Location;
-use nodenomad::backup::repository::Repository;
-use nodenomad::backup::rows::PartRows;
-use nodenomad::model::row::RowKind;
-use nodenomad::net::exec::Exec;
-use nodenomad::net::identity::Secrets;
+use nodenomad_backup::history_restore::CHANGES_MAX;
+use nodenomad_backup::location::Location;
+use nodenomad_backup::repository::Repository;
+use nodenomad_backup::rows::PartRows;
+use nodenomad_model::row::RowKind;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::identity::Secrets;
 
 /// `tests/backup-1` was written by the first release with backups, and is never regenerated.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

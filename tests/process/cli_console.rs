@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use nodenomad::cmd::cluster::node_file::NodeFile;
+use nodenomad_cmd::cluster::node_file::NodeFile;
 use serde_json::json;
 
 use crate::support::commands::{eventually, fails, succeeds, wait_for_http_addresses};

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use nodenomad::cmd::help::runnable_examples;
+use nodenomad_cmd::help::runnable_examples;
 
 use crate::support::commands::{eventually, run, run_with_input, succeeds};
 use crate::support::terminal::Terminal;

@@ -4,7 +4,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
-use nodenomad::client::{Client, RangeQuery};
+use nodenomad_client::{Client, RangeQuery};
 use nodenomad_model::lock::LockKeys;
 use nodenomad_model::time::Timestamp;
 use rustix::process::{Pid, Signal, kill_process};

@@ -10,14 +10,14 @@ use crate::support::commands::eventually;
 use crate::support::stalls::repeat_if_stalled;
 use crate::support::terminal::Terminal;
 use crate::support::{Cluster, NOMAD};
-use nodenomad::client::Client;
-use nodenomad::client::login::{LoginError, login};
-use nodenomad::cmd::cluster::context_file::Context;
-use nodenomad::net::exec::Exec;
-use nodenomad::net::identity::{Identity, NodeKey, UserToken, fingerprint, pem};
-use nodenomad::net::transport::Address;
-use nodenomad::net::transport::quic::{QuicTransport, Security};
-use nodenomad::net::wire::{LoginRequest, PasswordProof, login_request::Proof};
+use nodenomad_client::Client;
+use nodenomad_client::login::{LoginError, login};
+use nodenomad_cmd::cluster::context_file::Context;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::identity::{Identity, NodeKey, UserToken, fingerprint, pem};
+use nodenomad_net::transport::Address;
+use nodenomad_net::transport::quic::{QuicTransport, Security};
+use nodenomad_net::wire::{LoginRequest, PasswordProof, login_request::Proof};
 use serde_json::Value;
 
 /// Marker strings that the leak check searches for.

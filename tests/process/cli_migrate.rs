@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use crate::support::Cluster;
 use crate::support::commands::{assert_has_fields, fails, fields, run, run_with_input, succeeds};
-use nodenomad::model::id::ShardId;
-use nodenomad::model::job::migration::Stage;
+use nodenomad_model::id::ShardId;
+use nodenomad_model::job::migration::Stage;
 use serde_json::Value;
 
 const EVENT_FIELDS: &str = "migration shard source target stage state bytes_done bytes_total bytes_per_s seconds_left write_pause_us";

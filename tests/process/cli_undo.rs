@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::support::commands::{run, run_with_input, succeeds};
 use crate::support::{Cluster, NOMAD};
-use nodenomad::model::id::ShardId;
+use nodenomad_model::id::ShardId;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn undo_goes_back_through_the_changes_of_its_user() {

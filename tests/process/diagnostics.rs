@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use nodenomad::cmd::serve::otlp::messages::{ExportTraceServiceRequest, KeyValue};
+use nodenomad_cmd::serve::otlp::messages::{ExportTraceServiceRequest, KeyValue};
 use prost::Message;
 use serde_json::Value;
 

@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 
 use crate::support::Cluster;
 use crate::support::commands::{run, succeeds};
-use nodenomad::client::Client;
-use nodenomad::model::id::ShardId;
+use nodenomad_client::Client;
+use nodenomad_model::id::ShardId;
 
 /// Defines a test for each of these pages of `docs/`.
 macro_rules! planned_pages {

@@ -100,7 +100,7 @@ async fn a_lagging_node_catches_up_from_a_snapshot() {
     let mut batcher = client.batcher();
     for n in 0..count {
         let (key, value) = (format!("bulk/{n:06}"), format!("value {n} {}", "x".repeat(100)));
-        let put = nodenomad::client::BatchOperation::Put { key: key.into(), value: value.into(), ttl: None };
+        let put = nodenomad_client::BatchOperation::Put { key: key.into(), value: value.into(), ttl: None };
         batcher.push(put).await.unwrap();
     }
     batcher.finish().await.unwrap();

@@ -8,8 +8,8 @@ use std::time::Duration;
 use crate::support::commands::{eventually, fails, healthy_status, run, succeeds};
 use crate::support::writers::{Writers, verify};
 use crate::support::{Cluster, program};
-use nodenomad::cmd::private_file;
-use nodenomad::node::disk::encrypted::WrappingKey;
+use nodenomad_cmd::private_file;
+use nodenomad_node::disk::encrypted::WrappingKey;
 
 const MARKER: &str = "marker-7f3a9c";
 const KEY_FILE: &str = "NODENOMAD_ENCRYPTION_KEY_FILE";

@@ -4,7 +4,7 @@ use std::process::{Command, Stdio};
 
 use crate::support::commands::{eventually, succeeds};
 use crate::support::{Cluster, NOMAD, free_port};
-use nodenomad::cmd::cluster::node_file::NodeFile;
+use nodenomad_cmd::cluster::node_file::NodeFile;
 
 #[tokio::test]
 #[ignore = "slow"]

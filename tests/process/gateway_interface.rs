@@ -5,17 +5,17 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
-use nodenomad::client::{Error, RangeQuery};
-use nodenomad::gateway::{
+use nodenomad_client::{Error, RangeQuery};
+use nodenomad_gateway::{
     Caller, Denied, Host, ReadPurpose, RequiredPermission, SubscribeError, Subscription,
 };
-use nodenomad::model::access::{Rule, Verb};
-use nodenomad::model::key::{Key, KeyRange};
-use nodenomad::model::wire::RoleRecord;
-use nodenomad::net::rng::Rng;
-use nodenomad::net::wire::access_request::Body;
-use nodenomad::net::wire::{AccessRequest, AccessRescue, RolePut, UserAdd, UserGrant, admin_request};
-use nodenomad::node::server::{InitMode, Server, ServerOptions};
+use nodenomad_model::access::{Rule, Verb};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::wire::RoleRecord;
+use nodenomad_net::rng::Rng;
+use nodenomad_net::wire::access_request::Body;
+use nodenomad_net::wire::{AccessRequest, AccessRescue, RolePut, UserAdd, UserGrant, admin_request};
+use nodenomad_node::server::{InitMode, Server, ServerOptions};
 
 async fn admin_call(caller: &Caller, body: Body) -> Result<(), Error> {
     let request = admin_request::Body::Access(AccessRequest { body: Some(body) });

@@ -7,11 +7,11 @@ use serde_json::{Value, json};
 
 use crate::support::Cluster;
 use crate::support::commands::{eventually, fails, succeeds};
-use nodenomad::client::{Cause, Client, Error};
-use nodenomad::model::id::ShardId;
-use nodenomad::model::setting_history::CHANGES_MAX;
-use nodenomad::model::wire::{BackupRunKind, BackupRunState};
-use nodenomad::net::wire::{
+use nodenomad_client::{Cause, Client, Error};
+use nodenomad_model::id::ShardId;
+use nodenomad_model::setting_history::CHANGES_MAX;
+use nodenomad_model::wire::{BackupRunKind, BackupRunState};
+use nodenomad_net::wire::{
     BackupRequest, BackupsGet, ConfigSet, FailureCode, admin_request::Body, backup_request,
 };
 

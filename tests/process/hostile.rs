@@ -14,18 +14,18 @@ use std::time::{Duration, Instant};
 
 use crate::support::writers::{Writers, verify};
 use crate::support::{Cluster, LOAD_LOCK, NOMAD};
-use nodenomad::cmd::cluster::context_file::Context;
-use nodenomad::cmd::cluster::session::with_identity;
-use nodenomad::model::id::NodeId;
-use nodenomad::model::key::Key;
-use nodenomad::net::exec::Exec;
-use nodenomad::net::identity::{Authority, Identity};
-use nodenomad::net::kind;
-use nodenomad::net::rng::Rng;
-use nodenomad::net::transport::quic::{HANDSHAKES_PER_ADDRESS_MAX, QuicTransport, Security};
-use nodenomad::net::transport::{Address, Class, Connection, Transport};
-use nodenomad::net::wire::{Range, Request, request};
+use nodenomad_cmd::cluster::context_file::Context;
+use nodenomad_cmd::cluster::session::with_identity;
 use nodenomad_http::connection::FIRST_REQUEST_TIMEOUT;
+use nodenomad_model::id::NodeId;
+use nodenomad_model::key::Key;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::identity::{Authority, Identity};
+use nodenomad_net::kind;
+use nodenomad_net::rng::Rng;
+use nodenomad_net::transport::quic::{HANDSHAKES_PER_ADDRESS_MAX, QuicTransport, Security};
+use nodenomad_net::transport::{Address, Class, Connection, Transport};
+use nodenomad_net::wire::{Range, Request, request};
 use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
@@ -298,7 +298,7 @@ async fn announced_lengths(cluster: &Cluster) {
 }
 
 /// Requests 2,000 large pages and never reads the responses.
-async fn unread_responses(cluster: &Cluster, client: &nodenomad::client::Client) {
+async fn unread_responses(cluster: &Cluster, client: &nodenomad_client::Client) {
     for n in 0..4 {
         client.put(format!("/large/{n}").as_bytes(), vec![n as u8; 250_000]).await.unwrap();
     }

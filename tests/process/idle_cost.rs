@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use crate::support::commands::succeeds;
 use crate::support::{Cluster, LOAD_LOCK, Node};
-use nodenomad::client::Client;
-use nodenomad::model::id::ShardId;
+use nodenomad_client::Client;
+use nodenomad_model::id::ShardId;
 
 const SHARDS: usize = 300;
 /// The timeout is long because placement migrates only a few shards at a time.

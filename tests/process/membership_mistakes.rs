@@ -242,10 +242,10 @@ fn users_change_their_own_password_with_the_current_one() {
 /// The command line never sends these requests, so they go through the library.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_node_refuses_other_password_changes_without_the_permission() {
-    use nodenomad::client::Error;
-    use nodenomad::cmd::cluster::{context_file::Context, session};
-    use nodenomad::net::identity::{Secrets, password::PasswordHash};
-    use nodenomad::net::wire::{AccessRequest, PasswordSet, Secret, access_request, admin_request};
+    use nodenomad_client::Error;
+    use nodenomad_cmd::cluster::{context_file::Context, session};
+    use nodenomad_net::identity::{Secrets, password::PasswordHash};
+    use nodenomad_net::wire::{AccessRequest, PasswordSet, Secret, access_request, admin_request};
 
     let c = &Cluster::single();
     for name in ["ann", "bob"] {

@@ -9,12 +9,12 @@
 use std::time::{Duration, Instant};
 
 use crate::support::{Cluster, incompressible};
-use nodenomad::client::Client;
-use nodenomad::model::id::{NodeId, ShardId};
-use nodenomad::model::job::migration::Stage;
-use nodenomad::net::wire::admin_request::Body;
-use nodenomad::net::wire::{MigrationBegin, MigrationList, MigrationStatus};
-use nodenomad::node::replica::parse_directory;
+use nodenomad_client::Client;
+use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::job::migration::Stage;
+use nodenomad_net::wire::admin_request::Body;
+use nodenomad_net::wire::{MigrationBegin, MigrationList, MigrationStatus};
+use nodenomad_node::replica::parse_directory;
 use tokio::time::sleep;
 
 const SHARD: ShardId = ShardId(1);

@@ -8,13 +8,13 @@ use std::process::Command;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use nodenomad::backup::location::Location;
-use nodenomad::backup::repository::Repository;
-use nodenomad::backup::rows::PartRows;
-use nodenomad::client::StoredRow;
-use nodenomad::model::row::RowKind;
-use nodenomad::net::exec::Exec;
-use nodenomad::net::identity::Secrets;
+use nodenomad_backup::location::Location;
+use nodenomad_backup::repository::Repository;
+use nodenomad_backup::rows::PartRows;
+use nodenomad_client::StoredRow;
+use nodenomad_model::row::RowKind;
+use nodenomad_net::exec::Exec;
+use nodenomad_net::identity::Secrets;
 use serde_json::{Map, Value, json};
 
 const ZSTANDARD: &str = "try: import compression.zstd\nexcept ImportError: import zstandard";

@@ -35,10 +35,10 @@ use std::time::{Duration, Instant};
 use crate::support::commands::eventually;
 use crate::support::stalls::repeat_if_stalled;
 use crate::support::{Cluster, free_port, read_uninterrupted};
-use nodenomad::gateway::redis::connection::multi::{QUEUED_MAX, WATCHED_MAX};
-use nodenomad::gateway::redis::memory_usage::READ_MAX_BYTES;
-use nodenomad::net::rng::Rng;
-use nodenomad::node::pubsub::MESSAGE_MAX_BYTES;
+use nodenomad_net::rng::Rng;
+use nodenomad_node::pubsub::MESSAGE_MAX_BYTES;
+use nodenomad_redis::connection::multi::{QUEUED_MAX, WATCHED_MAX};
+use nodenomad_redis::memory_usage::READ_MAX_BYTES;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 

@@ -11,8 +11,8 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use nodenomad::cmd::private_file;
-use nodenomad::net::rng::Rng;
+use nodenomad_cmd::private_file;
+use nodenomad_net::rng::Rng;
 
 use crate::support::commands::{eventually, fails, run, run_with_input, succeeds};
 use crate::support::{Cluster, program};

@@ -26,8 +26,8 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use nodenomad::client::Client;
-use nodenomad::net::rng::Rng;
+use nodenomad_client::Client;
+use nodenomad_net::rng::Rng;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;

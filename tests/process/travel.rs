@@ -21,9 +21,9 @@ use std::time::{Duration, Instant};
 use crate::support::commands::{run, succeeds};
 use crate::support::{Cluster, PROGRAM_OVERRIDE};
 use futures_util::future::join_all;
-use nodenomad::client::{self, Client, Error};
-use nodenomad::model::history::{Outcome, Transaction, check_transactions};
-use nodenomad::net::rng::Rng;
+use nodenomad_client::{self as client, Client, Error};
+use nodenomad_model::history::{Outcome, Transaction, check_transactions};
+use nodenomad_net::rng::Rng;
 use serde_json::Value;
 
 pub const NODES: usize = 4;

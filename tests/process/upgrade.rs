@@ -18,10 +18,10 @@ use crate::support::commands::{eventually, run, succeeds};
 use crate::support::writers::{Writers, verify};
 use crate::support::{Cluster, LOAD_LOCK, NOMAD, Node, free_port};
 use futures_util::future::join_all;
-use nodenomad::client::Client;
-use nodenomad::cmd::cluster::context_file::Context;
-use nodenomad::cmd::cluster::session;
-use nodenomad::model::version::SUPPORTED;
+use nodenomad_client::Client;
+use nodenomad_cmd::cluster::context_file::Context;
+use nodenomad_cmd::cluster::session;
+use nodenomad_model::version::SUPPORTED;
 use serde_json::{Value, json};
 
 /// The number of writes that must succeed between two steps.

@@ -8,22 +8,22 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use nodenomad::model::id::{ReplicaId, ShardId};
-use nodenomad::net::exec::Exec;
-use nodenomad::net::identity::Secrets;
-use nodenomad::net::rng::Rng;
-use nodenomad::node::disk::Disk;
-use nodenomad::node::disk::encrypted::{EncryptedDisk, Keyring, WrappingKey};
-use nodenomad::node::disk::sim::SimDisk;
-use nodenomad::node::raft::state_machine::to_committed;
-use nodenomad::node::raft::types::decode_entry;
-use nodenomad::node::replica::directory;
-use nodenomad::node::shards::list_replicas;
-use nodenomad::node::storage::open_read_only;
-use nodenomad::node::store::{
+use nodenomad_model::id::{ReplicaId, ShardId};
+use nodenomad_net::exec::Exec;
+use nodenomad_net::identity::Secrets;
+use nodenomad_net::rng::Rng;
+use nodenomad_node::disk::Disk;
+use nodenomad_node::disk::encrypted::{EncryptedDisk, Keyring, WrappingKey};
+use nodenomad_node::disk::sim::SimDisk;
+use nodenomad_node::raft::state_machine::to_committed;
+use nodenomad_node::raft::types::decode_entry;
+use nodenomad_node::replica::directory;
+use nodenomad_node::shards::list_replicas;
+use nodenomad_node::storage::open_read_only;
+use nodenomad_node::store::{
     CommittedEntry, Digest, FILE_NAME, MemoryBudget, Store, StoreError, StoreOptions, is_tree_file,
 };
-use nodenomad::node::wal::{GroupId, WalOptions, WalReader};
+use nodenomad_node::wal::{GroupId, WalOptions, WalReader};
 use tempfile::TempDir;
 
 use crate::upgrade::{released, shell};

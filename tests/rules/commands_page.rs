@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use nodenomad::cmd;
+use nodenomad_cmd as cmd;
 
 const FILE: &str = "docs/reference/commands.md";
 

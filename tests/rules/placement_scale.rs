@@ -4,16 +4,16 @@
 
 use std::time::{Duration, Instant};
 
-use nodenomad::model::assign::{CandidateNode, ShardPlacement, assign};
-use nodenomad::model::forecast::{forecast, with_state};
-use nodenomad::model::id::{NodeId, ReplicaId, ShardId};
-use nodenomad::model::key::{Key, KeyRange};
-use nodenomad::model::map::{Node, NodeState, Replica, Role, Shard, ShardMap};
-use nodenomad::model::placement::{Liveness, plan};
-use nodenomad::model::system::SystemKey;
-use nodenomad::model::time::Timestamp;
-use nodenomad::model::version::SUPPORTED;
-use nodenomad::model::wire::{NodeRecord, ShardRecord};
+use nodenomad_model::assign::{CandidateNode, ShardPlacement, assign};
+use nodenomad_model::forecast::{forecast, with_state};
+use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::map::{Node, NodeState, Replica, Role, Shard, ShardMap};
+use nodenomad_model::placement::{Liveness, plan};
+use nodenomad_model::system::SystemKey;
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::version::SUPPORTED;
+use nodenomad_model::wire::{NodeRecord, ShardRecord};
 use prost::Message;
 
 const NODES: u64 = 100;

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use nodenomad::gateway::redis::commands::catalog;
+use nodenomad_redis::commands::catalog;
 
 const FILE: &str = "docs/reference/redis.md";
 const TABLE_HEAD: &str = "| group | missing commands |\n|---|---|\n";

@@ -138,7 +138,7 @@ fn an_installed_program_has_no_test_features() {
 /// Planted bugs exist only with debug assertions (`net::fault::ENABLED`).
 #[test]
 fn the_release_profiles_cannot_contain_planted_bugs() {
-    assert_eq!(nodenomad::net::fault::ENABLED, cfg!(debug_assertions));
+    assert_eq!(nodenomad_net::fault::ENABLED, cfg!(debug_assertions));
     let manifest: toml::Table = include_str!("../../Cargo.toml").parse().unwrap();
     let profiles = &manifest["profile"];
     assert_eq!(profiles["dist"]["inherits"].as_str(), Some("release"));

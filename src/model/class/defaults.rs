@@ -42,6 +42,7 @@ impl Operation {
 
 impl Classes {
     /// Protects the TTL of an operation from renewal. Call it before [`Classes::fill_default_ttl`].
+    #[doc(hidden)]
     pub fn fix_own_ttl(&self, operation: &mut Operation, version: ClusterVersion) {
         let is_renewed = version >= FIXED_EXPIRY_SINCE && self.of_stored(&operation.key).renew;
         match &mut operation.change {
@@ -57,6 +58,7 @@ impl Classes {
 
     /// Gives the TTL of its key's class to a put that has none, and to an increment in case it creates its counter.
     /// Collection pages get no TTL, or they would expire under a live head.
+    #[doc(hidden)]
     pub fn fill_default_ttl(&self, operation: &mut Operation) {
         let Some(default_ms) = self.of_stored(&operation.key).ttl_ms else { return };
         let ttl_ms = match &mut operation.change {

@@ -110,6 +110,7 @@ impl PrefixClass {
     /// # Errors
     ///
     /// Fails if this release does not understand the record.
+    #[doc(hidden)]
     pub fn from_record(record: &ClassRecord) -> Result<PrefixClass, ClassError> {
         let mut class = Class::parse(&record.class, &record.options)?;
         if class.has_former_default_reads() {
@@ -119,6 +120,7 @@ impl PrefixClass {
     }
 
     /// Returns the stored form.
+    #[doc(hidden)]
     pub fn to_record(&self) -> ClassRecord {
         let (class, options) = (self.class.preset.to_string(), self.class.arguments());
         ClassRecord { prefix: self.prefix.clone(), class, options }
@@ -264,6 +266,7 @@ impl Classes {
     }
 
     /// Returns the form in which clients receive the classes, or `None` if the cluster has never had a class.
+    #[doc(hidden)]
     pub fn to_wire(&self) -> Option<ClassList> {
         let classes = self.iter().map(|class| class.to_record()).collect();
         (*self != Classes::default()).then_some(ClassList { classes, version: self.version.0 })
@@ -271,6 +274,7 @@ impl Classes {
 
     /// Parses the classes that a node sent. A class of a later release that cannot be parsed counts as `persistent`,
     /// which makes the fewest assumptions. The nodes still enforce its real options.
+    #[doc(hidden)]
     pub fn from_wire(list: Option<&ClassList>) -> Classes {
         let Some(list) = list else { return Classes::default() };
         let parsed = list.classes.iter().filter_map(|record| {

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
-use nodenomad::client::{
+use nodenomad_api::proto::{self, condition::Test, operation::Kind};
+use nodenomad_client::{
     BranchOperation, BranchResult, Branches, Cause, Change, ChangeKind, Client, Expected, RangeQuery,
     ReadOptions, Value,
 };
-use nodenomad::model::key::{Key, KeyRange};
-use nodenomad::model::time::Timestamp;
-use nodenomad::model::wire::Refusal;
-use nodenomad_api::proto::{self, condition::Test, operation::Kind};
+use nodenomad_model::key::{Key, KeyRange};
+use nodenomad_model::time::Timestamp;
+use nodenomad_model::wire::Refusal;
 
 use super::Outcome;
 use super::reference::{Listing, Scan};

@@ -4,7 +4,7 @@ use super::pushes::{restricted_user, two_gateways};
 use super::*;
 use crate::support::Node;
 use crate::support::commands::eventually;
-use nodenomad::model::id::NodeId;
+use nodenomad_model::id::NodeId;
 
 /// Returns a function that counts the reads of rows on all nodes. It uses their status, because metrics are cached.
 fn read_counter(cluster: &Cluster) -> impl Fn() -> u64 {

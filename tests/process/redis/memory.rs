@@ -160,7 +160,7 @@ fn a_client_that_never_reads_is_not_buffered_without_bound() {
     line.stream.set_write_timeout(Some(Duration::from_secs(2))).unwrap();
     let accepted = (0..4000).take_while(|_| (&line.stream).write_all(command.as_bytes()).is_ok()).count()
         * command.len();
-    let limit = nodenomad::gateway::redis::READ_AHEAD_MAX_BYTES;
+    let limit = nodenomad_redis::READ_AHEAD_MAX_BYTES;
     assert!((limit..2 * limit).contains(&accepted), "{accepted}");
 }
 

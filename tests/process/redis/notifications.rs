@@ -188,7 +188,7 @@ fn a_blocked_pop_has_events_and_lost_events_close_the_subscribers() {
     let events = [(); 3].map(|()| subscriber.next_words().replace("message __keyspace@0__:q ", ""));
     assert_eq!(events, ["rpush", "lpop", "del"]);
     // One transaction whose events exceed the relay's queue.
-    let count = nodenomad::gateway::keyspace_events::publisher::QUEUED_MAX_BYTES / 8000 + 1;
+    let count = nodenomad_gateway::keyspace_events::publisher::QUEUED_MAX_BYTES / 8000 + 1;
     let script = format!(
         "for i = 1, {count} do redis.call('set', KEYS[1], 1, 'EX', 9) redis.call('del', KEYS[1]) end"
     );

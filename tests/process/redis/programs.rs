@@ -1,6 +1,6 @@
 //! Generates short random Lua programs, for which Redis and NodeNomad must return the same reply.
 
-use nodenomad::net::rng::Rng;
+use nodenomad_net::rng::Rng;
 
 /// A Lua program and its arguments.
 #[derive(Clone, Debug)]

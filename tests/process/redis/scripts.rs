@@ -3,9 +3,9 @@
 
 use std::time::{Duration, Instant};
 
-use nodenomad::gateway::redis::memory_usage::READ_MAX_BYTES;
-use nodenomad::gateway::redis::script::calls::PUBLISHED_MAX;
-use nodenomad::net::rng::Rng;
+use nodenomad_net::rng::Rng;
+use nodenomad_redis::memory_usage::READ_MAX_BYTES;
+use nodenomad_redis::script::calls::PUBLISHED_MAX;
 
 use super::programs::Program;
 use super::{RedisServer, RespConnection, TIMEOUT, free_port, start_gateway};

@@ -3,7 +3,7 @@
 use super::pushes::{assert_same_as_redis, restricted_user, transcript};
 use super::*;
 use crate::support::commands::eventually;
-use nodenomad::gateway::redis::connection::slow_log::ENTRIES_MAX;
+use nodenomad_redis::connection::slow_log::ENTRIES_MAX;
 
 #[test]
 fn replies_are_those_of_redis() {

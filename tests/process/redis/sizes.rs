@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::support::commands::{eventually, succeeds};
-use nodenomad::model::key::{KEY_MAX_BYTES, VALUE_MAX_BYTES};
+use nodenomad_model::key::{KEY_MAX_BYTES, VALUE_MAX_BYTES};
 
 const OK: &str = r"+OK\r\n";
 

@@ -6,7 +6,7 @@ use super::pushes::{assert_same_as_redis, restricted_user, transcript, two_gatew
 use super::*;
 use crate::support::commands::eventually;
 use crate::support::stalls::repeat_if_stalled;
-use nodenomad::gateway::redis::connection::tracking_table::{PREFIXES_MAX, TRACKED_MAX_BYTES};
+use nodenomad_redis::connection::tracking_table::{PREFIXES_MAX, TRACKED_MAX_BYTES};
 
 /// The keys that are invalidated up to and including `last`. The feed is ordered, so nothing earlier can follow.
 fn invalidated_until(line: &mut RespConnection, last: &str) -> String {

@@ -1,10 +1,10 @@
 //! Runs NodeNomad's collection commands on in-memory keys, which are loaded only on demand.
 
 use bytes::{Bytes, BytesMut};
-use nodenomad::gateway::redis::collections::view::{AttemptError, MemoryView};
-use nodenomad::gateway::redis::collections::{self, CommandContext};
-use nodenomad::gateway::redis::reply::{Protocol, Reply};
-use nodenomad::model::collection::Sizes;
+use nodenomad_model::collection::Sizes;
+use nodenomad_redis::collections::view::{AttemptError, MemoryView};
+use nodenomad_redis::collections::{self, CommandContext};
+use nodenomad_redis::reply::{Protocol, Reply};
 
 use super::Executor;
 use super::value::Value;

@@ -10,9 +10,9 @@ use super::server::RespServer;
 use super::value::Value;
 use crate::support::commands::eventually;
 use crate::support::{Cluster, free_port};
-use nodenomad::client::RangeQuery;
-use nodenomad::model::collection::rng::Rng;
-use nodenomad::model::key::{Key, KeyRange};
+use nodenomad_client::RangeQuery;
+use nodenomad_model::collection::rng::Rng;
+use nodenomad_model::key::{Key, KeyRange};
 
 /// A node with three shards and the smallest memory limit, which leaves 72 MiB for the execution of commands.
 fn start() -> (Cluster, RespServer) {

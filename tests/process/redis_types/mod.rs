@@ -18,8 +18,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::support::{Cluster, free_port};
 use in_memory::InMemory;
-use nodenomad::gateway::redis::collections::{TABLE, hash_expiry};
-use nodenomad::model::collection::rng::Rng;
+use nodenomad_model::collection::rng::Rng;
+use nodenomad_redis::collections::{TABLE, hash_expiry};
 use server::RespServer;
 use value::Value;
 

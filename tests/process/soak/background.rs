@@ -10,16 +10,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
-use nodenomad::client::{Client, Error, RangeQuery, ReadOptions, Row};
-use nodenomad::model::id::ShardId;
-use nodenomad::model::key::KeyRange;
-use nodenomad::model::time::Timestamp;
-use nodenomad::net::rng::Rng;
-use nodenomad::sql::views::{View, ViewQuery};
-use nodenomad::sql::{Parameters, Query, QueryOptions};
+use nodenomad_client::{Client, Error, RangeQuery, ReadOptions, Row};
 use nodenomad_model::data_job::wire::{Migrate, Range, Undo};
 use nodenomad_model::data_job::{JobKind, JobOrder, JobRequest, JobState};
+use nodenomad_model::id::ShardId;
+use nodenomad_model::key::KeyRange;
+use nodenomad_model::time::Timestamp;
+use nodenomad_net::rng::Rng;
 use nodenomad_net::trailer::Integrity;
+use nodenomad_sql::views::{View, ViewQuery};
+use nodenomad_sql::{Parameters, Query, QueryOptions};
 use serde_json::{Value, from_value, json};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 

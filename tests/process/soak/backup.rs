@@ -1,11 +1,11 @@
 //! The backup log of the soak test. The base backup precedes the load, so the restore depends on the log.
 
 use futures_util::TryStreamExt;
-use nodenomad::client::{Client, StoredRow};
-use nodenomad::model::key::KeyRange;
-use nodenomad::model::row::RowKind;
-use nodenomad::model::time::Timestamp;
-use nodenomad::sql::views::View;
+use nodenomad_client::{Client, StoredRow};
+use nodenomad_model::key::KeyRange;
+use nodenomad_model::row::RowKind;
+use nodenomad_model::time::Timestamp;
+use nodenomad_sql::views::View;
 use tokio::time::timeout;
 
 use super::{STUCK_TIMEOUT, new_cluster, queue, spawn_thread};

@@ -8,8 +8,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use nodenomad::client::{Client, ReadOptions};
-use nodenomad::sql::{Parameters, Query, QueryOptions};
+use nodenomad_client::{Client, ReadOptions};
+use nodenomad_sql::{Parameters, Query, QueryOptions};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
 use super::KEYS;

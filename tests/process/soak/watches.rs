@@ -7,9 +7,9 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use nodenomad::client::{ChangeKind, ChangeSet, Client, Error, Watch};
-use nodenomad::model::key::KeyRange;
-use nodenomad::model::time::Timestamp;
+use nodenomad_client::{ChangeKind, ChangeSet, Client, Error, Watch};
+use nodenomad_model::key::KeyRange;
+use nodenomad_model::time::Timestamp;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{STUCK_TIMEOUT, spawn_thread};

@@ -19,10 +19,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use namespaces::Namespaces;
-use nodenomad::client::Client;
-use nodenomad::cmd::cluster::context_file::Context;
-use nodenomad::cmd::cluster::session;
-use nodenomad::model::id::{ReplicaId, ShardId};
+use nodenomad_client::Client;
+use nodenomad_cmd::cluster::context_file::Context;
+use nodenomad_cmd::cluster::session;
+use nodenomad_model::id::{ReplicaId, ShardId};
 use tempfile::TempDir;
 
 pub use skip::skip;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use nodenomad::client::{Client, ErrorOutcome};
+use nodenomad_client::{Client, ErrorOutcome};
 use tokio::task::JoinHandle;
 
 /// The number of keys per writer.

@@ -1,10 +1,10 @@
 //! Limits on users, roles, credentials and the audit log.
 
-use nodenomad::model::access;
-use nodenomad::net::identity;
-use nodenomad::node::meta::controller::{credentials, logins};
-use nodenomad::node::meta::token_use;
-use nodenomad::node::{audit, authentication};
+use nodenomad_model::access;
+use nodenomad_net::identity;
+use nodenomad_node::meta::controller::{credentials, logins};
+use nodenomad_node::meta::token_use;
+use nodenomad_node::{audit, authentication};
 
 use super::{NO_TEST, Row, bytes, ms};
 

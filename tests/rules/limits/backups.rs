@@ -1,9 +1,9 @@
 //! Limits on backups, restores and history.
 
-use nodenomad::backup::{create, export, history_restore, location};
-use nodenomad::model::{backup, retention};
-use nodenomad::node::meta::controller::backups;
-use nodenomad::node::store;
+use nodenomad_backup::{create, export, history_restore, location};
+use nodenomad_model::{backup, retention};
+use nodenomad_node::meta::controller::backups;
+use nodenomad_node::store;
 
 use super::{NO_TEST, Row, bytes, duration, ms};
 

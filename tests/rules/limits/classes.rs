@@ -1,7 +1,7 @@
 //! Limits of data classes.
 
-use nodenomad::model::class;
-use nodenomad::node::class_activity;
+use nodenomad_model::class;
+use nodenomad_node::class_activity;
 
 use super::{NO_TEST, Row, bytes};
 

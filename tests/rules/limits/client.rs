@@ -1,8 +1,8 @@
 //! Limits on the client library.
 
-use nodenomad::client::{IN_FLIGHT_MAX, PENDING_WATCHES_MAX, RANGE_MAX_BYTES};
-use nodenomad::net::rpc::ServeLimits;
-use nodenomad::net::transport::Class;
+use nodenomad_client::{IN_FLIGHT_MAX, PENDING_WATCHES_MAX, RANGE_MAX_BYTES};
+use nodenomad_net::rpc::ServeLimits;
+use nodenomad_net::transport::Class;
 
 use super::{NO_TEST, Row, bytes};
 

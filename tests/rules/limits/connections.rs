@@ -1,7 +1,7 @@
 //! Limits on the QUIC connections of a node.
 
-use nodenomad::net::peers;
-use nodenomad::net::transport::{CONNECT_TIMEOUT_MS, IDLE_TIMEOUT_MS, quic};
+use nodenomad_net::peers;
+use nodenomad_net::transport::{CONNECT_TIMEOUT_MS, IDLE_TIMEOUT_MS, quic};
 
 use super::{Row, ms};
 

@@ -1,10 +1,10 @@
 //! Limits on keys, values, requests and transactions.
 
-use nodenomad::model::evaluate::OPERATIONS_MAX;
-use nodenomad::model::key::{KEY_MAX_BYTES, VALUE_MAX_BYTES};
-use nodenomad::model::time::CLOCK_BOUND_MS;
-use nodenomad::model::{dedup, txn};
-use nodenomad::node::serve;
+use nodenomad_model::evaluate::OPERATIONS_MAX;
+use nodenomad_model::key::{KEY_MAX_BYTES, VALUE_MAX_BYTES};
+use nodenomad_model::time::CLOCK_BOUND_MS;
+use nodenomad_model::{dedup, txn};
+use nodenomad_node::serve;
 
 use super::{NO_TEST, Row, bytes, ms, private_constant};
 

@@ -1,12 +1,12 @@
 //! Limits on graphs, their queries and their files.
 
-use nodenomad::cmd::graph::draw::DRAWN_MAX;
-use nodenomad::cmd::graph::files::property::PROPERTY_NAMES_MAX;
-use nodenomad::graph::cypher::{
+use nodenomad_cmd::graph::draw::DRAWN_MAX;
+use nodenomad_cmd::graph::files::property::PROPERTY_NAMES_MAX;
+use nodenomad_graph::cypher::{
     CLAUSES_MAX, COLUMNS_MAX, COMPUTED_MAX_BYTES, CONCATENATION_MAX_BYTES, HOPS_MAX, ROW_STEPS_MAX,
     VALUE_DEPTH_MAX, VARIABLES_MAX,
 };
-use nodenomad::graph::{
+use nodenomad_graph::{
     Budget, DELETION_ROWS, EDGE_MAX_BYTES, ID_MAX_BYTES, NAME_MAX_BYTES, NESTING_MAX, PENDING_DELETIONS_MAX,
     POSITION_MAX_BYTES, PREFIX_MAX_BYTES, TYPES_MAX, VERTEX_MAX_BYTES,
 };

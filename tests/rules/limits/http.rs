@@ -1,6 +1,6 @@
 //! Limits on the HTTP server.
 
-use nodenomad::node::http;
+use nodenomad_node::http;
 
 use super::{Row, bytes, ms};
 

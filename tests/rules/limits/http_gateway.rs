@@ -1,9 +1,9 @@
 //! Limits on the HTTP gateway.
 
-use nodenomad::gateway::changes;
-use nodenomad::gateway::ticket::TICKET_LIFETIME;
 use nodenomad_api::data::{batch, collections, idempotent, read};
 use nodenomad_api::{call, etag, extract, gzip, upload_queue};
+use nodenomad_gateway::changes;
+use nodenomad_gateway::ticket::TICKET_LIFETIME;
 use nodenomad_http::{ANONYMOUS_REQUESTS_MAX, MULTIPLEXED_CALLS_MAX, connection, rest, sending};
 
 use super::{NO_TEST, Row, bytes, duration};

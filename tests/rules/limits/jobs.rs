@@ -1,11 +1,11 @@
 //! Limits on data jobs and their undo.
 
-use nodenomad::model::backup::{HELD_MAX_BYTES, HELD_MAX_TIMES};
-use nodenomad::node::meta::controller::data_job_plans::JOB_REQUEST_MAX_BYTES;
+use nodenomad_model::backup::{HELD_MAX_BYTES, HELD_MAX_TIMES};
 use nodenomad_model::data_job::{
     JOBS_MAX, KEPT_EXAMPLES_MAX, RECORDS_PER_USER_MAX, RESTORE_LEASE_MS, UNDOABLE_PER_USER_MAX,
     UNFINISHED_MAX,
 };
+use nodenomad_node::meta::controller::data_job_plans::JOB_REQUEST_MAX_BYTES;
 use nodenomad_operator::KEPT_KEYS_MAX;
 
 use super::{NO_TEST, Row, bytes, ms};

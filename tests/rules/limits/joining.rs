@@ -1,16 +1,16 @@
 //! Limits on join tokens and joining nodes.
 
-use nodenomad::cmd::serve::options::ZONE_MAX_BYTES;
-use nodenomad::cmd::serve::peer_command;
-use nodenomad::model::formation::decision::FOUNDERS_MAX;
-use nodenomad::model::formation::secret::REVOKED_MAX;
-use nodenomad::model::label::LABELS_MAX;
-use nodenomad::model::map::WEIGHT_MAX;
-use nodenomad::model::token;
-use nodenomad::net::identity;
-use nodenomad::node::meta::controller::tokens;
-use nodenomad::node::meta::join;
-use nodenomad::node::server::lan;
+use nodenomad_cmd::serve::options::ZONE_MAX_BYTES;
+use nodenomad_cmd::serve::peer_command;
+use nodenomad_model::formation::decision::FOUNDERS_MAX;
+use nodenomad_model::formation::secret::REVOKED_MAX;
+use nodenomad_model::label::LABELS_MAX;
+use nodenomad_model::map::WEIGHT_MAX;
+use nodenomad_model::token;
+use nodenomad_net::identity;
+use nodenomad_node::meta::controller::tokens;
+use nodenomad_node::meta::join;
+use nodenomad_node::server::lan;
 
 use super::{NO_TEST, Row, bytes, duration, ms};
 

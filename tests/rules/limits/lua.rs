@@ -1,9 +1,9 @@
 //! Limits on Lua scripts in the Redis gateway.
 
-use nodenomad::gateway::redis::script::{
+use nodenomad_node::meta::controller::scripts;
+use nodenomad_redis::script::{
     cache, calls, engine, functions, interpreter, json, libraries, library, pattern, time_limit, value,
 };
-use nodenomad::node::meta::controller::scripts;
 
 use super::{NO_TEST, Row, bytes, duration};
 

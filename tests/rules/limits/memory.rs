@@ -1,6 +1,6 @@
 //! Limits on the memory that each part of a node uses.
 
-use nodenomad::model::memory::Budgets;
+use nodenomad_model::memory::Budgets;
 
 use super::{BACKLOG_FILE, Row, bytes, private_constant};
 

@@ -1,8 +1,8 @@
 //! Limits on the queues and timeouts of a node.
 
-use nodenomad::node::raft::group::QUORUM_TIMEOUT;
-use nodenomad::node::serve::{self, request_limiter};
-use nodenomad::node::{clock, failover, replica, stall, store, txn, wal};
+use nodenomad_node::raft::group::QUORUM_TIMEOUT;
+use nodenomad_node::serve::{self, request_limiter};
+use nodenomad_node::{clock, failover, replica, stall, store, txn, wal};
 
 use super::{BACKLOG_FILE, NO_TEST, Row, bytes, duration, ms, private_constant};
 

@@ -1,10 +1,10 @@
 //! Limits on queries and materialized views.
 
-use nodenomad::model::materialized::{VIEW_ROWS_MAX, VIEWS_MAX};
-use nodenomad::query::{NESTING_MAX, OPERANDS_MAX_BYTES, TEXT_MAX_BYTES, WORK_MAX_BYTES, json};
-use nodenomad::sql::{Budget, COLUMNS_MAX, INDEX_ENTRIES_MAX};
 use nodenomad_api::data::query::QUERY_MEMORY_MAX_BYTES;
 use nodenomad_http::rest::QUERY_RESULT_MAX_BYTES;
+use nodenomad_model::materialized::{VIEW_ROWS_MAX, VIEWS_MAX};
+use nodenomad_query::{NESTING_MAX, OPERANDS_MAX_BYTES, TEXT_MAX_BYTES, WORK_MAX_BYTES, json};
+use nodenomad_sql::{Budget, COLUMNS_MAX, INDEX_ENTRIES_MAX};
 
 use super::{NO_TEST, Row, bytes};
 

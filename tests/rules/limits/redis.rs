@@ -1,17 +1,17 @@
 //! Limits on the Redis gateway.
 
-use nodenomad::client::TRANSACTION_KEYS_MAX;
-use nodenomad::gateway::keyspace_events::publisher;
-use nodenomad::gateway::redis::collections::{arguments, range_removal, reply_budget, streams};
-use nodenomad::gateway::redis::commands::{keyspace, scan};
-use nodenomad::gateway::redis::connection::multi;
-use nodenomad::gateway::redis::connection::{monitors, slow_log, tracking_table};
-use nodenomad::gateway::redis::txn::{escalation, forwarding, remote_waiters, round};
-use nodenomad::gateway::redis::values::{budget, lcs};
-use nodenomad::gateway::redis::{self, memory_usage, request};
-use nodenomad::gateway::{OPERATION_TIMEOUT, mailbox, memory, tls};
-use nodenomad::model::memory::{BYTES_PER_CONNECTION, GATEWAY_CONNECTIONS_MAX};
-use nodenomad::node::pubsub;
+use nodenomad_client::TRANSACTION_KEYS_MAX;
+use nodenomad_gateway::keyspace_events::publisher;
+use nodenomad_gateway::{OPERATION_TIMEOUT, mailbox, memory, tls};
+use nodenomad_model::memory::{BYTES_PER_CONNECTION, GATEWAY_CONNECTIONS_MAX};
+use nodenomad_node::pubsub;
+use nodenomad_redis::collections::{arguments, range_removal, reply_budget, streams};
+use nodenomad_redis::commands::{keyspace, scan};
+use nodenomad_redis::connection::multi;
+use nodenomad_redis::connection::{monitors, slow_log, tracking_table};
+use nodenomad_redis::txn::{escalation, forwarding, remote_waiters, round};
+use nodenomad_redis::values::{budget, lcs};
+use nodenomad_redis::{self as redis, memory_usage, request};
 
 use super::{NO_TEST, Row, bytes, duration};
 
@@ -174,7 +174,7 @@ pub fn rows() -> Vec<Row> {
         ),
         (
             "absent keys that a command, script or `MULTI` block reads in addition to the keys per transaction",
-            nodenomad::model::txn::ABSENT_KEYS_MAX.to_string(),
+            nodenomad_model::txn::ABSENT_KEYS_MAX.to_string(),
             "further ones count as keys",
             "client::txn::draft::absent_keys_have_their_own_limit",
         ),

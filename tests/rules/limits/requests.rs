@@ -1,9 +1,9 @@
 //! Limits of admission control and of a node's diagnostics.
 
-use nodenomad::model::admission::{
+use nodenomad_model::admission::{
     CONCURRENCY_GROWTH_MAX, CONCURRENCY_MIN, LIGHT_RESERVE, LIGHT_WAITING_MAX, WAITING_MAX,
 };
-use nodenomad::node::{profiler, serve, slow_log};
+use nodenomad_node::{profiler, serve, slow_log};
 
 use super::{NO_TEST, Row, duration};
 

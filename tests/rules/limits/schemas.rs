@@ -1,12 +1,12 @@
 //! Limits on schemas, indexes and the write fence.
 
-use nodenomad::client::schema::{
+use nodenomad_client::schema::{
     COMPOSITION_MAX, GROUP_MAX_BYTES, GROUP_ROWS_MAX, GROUPS_MAX, INDEX_FIELDS_MAX, INDEXED_ITEMS_MAX,
     INDEXES_MAX, PATTERNS_SIZE_MAX, SCHEMAS_MAX, TEXT_MAX_BYTES, VALIDATION_DEPTH_MAX, VALIDATION_STEPS_MAX,
     VERSIONS_KEPT,
 };
-use nodenomad::model::fence::{GUARDS_MAX, PENDING_MAX, PREFIX_MAX_BYTES};
-use nodenomad::node::txn::INDEX_CHANGES_MAX;
+use nodenomad_model::fence::{GUARDS_MAX, PENDING_MAX, PREFIX_MAX_BYTES};
+use nodenomad_node::txn::INDEX_CHANGES_MAX;
 
 use nodenomad_operator::SCHEMA_JOBS_MAX;
 use nodenomad_query::pattern;

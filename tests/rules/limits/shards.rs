@@ -1,11 +1,11 @@
 //! Limits on the number and size of shards, and on merges.
 
-use nodenomad::model::capacity;
-use nodenomad::model::job::merge;
-use nodenomad::model::sizing;
-use nodenomad::node::raft::snapshot;
-use nodenomad::node::{request_origins, shards};
+use nodenomad_model::capacity;
+use nodenomad_model::job::merge;
 use nodenomad_model::recovery;
+use nodenomad_model::sizing;
+use nodenomad_node::raft::snapshot;
+use nodenomad_node::{request_origins, shards};
 
 use super::{NO_TEST, Row, bytes, ms, private_constant};
 

@@ -1,8 +1,8 @@
 //! Limits on the calls and streams of one connection.
 
-use nodenomad::net::rpc::{self, ServeLimits};
-use nodenomad::net::transport::Class;
-use nodenomad::net::transport::quic::{UNKNOWN, windows};
+use nodenomad_net::rpc::{self, ServeLimits};
+use nodenomad_net::transport::Class;
+use nodenomad_net::transport::quic::{UNKNOWN, windows};
 
 use super::{NO_TEST, Row, bytes, duration, ms};
 
@@ -82,7 +82,7 @@ pub fn rows() -> Vec<Row> {
         ),
         (
             "time within which a native subscriber must read a batch of messages, besides 1 s per 64 KiB",
-            duration(nodenomad::gateway::FRAME_TIMEOUT),
+            duration(nodenomad_gateway::FRAME_TIMEOUT),
             "the subscription reports a gap",
             NO_TEST,
         ),

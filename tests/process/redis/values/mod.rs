@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 
 use super::*;
 use crate::support::commands::eventually;
-use nodenomad::client::TRANSACTION_KEYS_MAX;
-use nodenomad::model::key::VALUE_MAX_BYTES;
+use nodenomad_client::TRANSACTION_KEYS_MAX;
+use nodenomad_model::key::VALUE_MAX_BYTES;
 
 const OK: &str = r"+OK\r\n";
 

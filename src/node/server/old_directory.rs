@@ -13,7 +13,8 @@
 //!
 //! The check only protects an operator who attempts a rolling upgrade, because it cannot see a member that is stopped or
 //! unreachable. The fence separates the releases: to such a member, the upgraded nodes are partitioned. A majority
-//! suffices for the upgrade, and the other nodes catch up when they start with this program.
+//! suffices for the upgrade, and the other nodes catch up when they start with this program. As in any partition,
+//! members of an earlier release keep serving a shard in which they have a majority, by the rules of its old version.
 //!
 //! A crash before the log segment is written leaves an old directory, for which the next start repeats all steps. The
 //! fence is never lifted, so a fenced node cannot run beside a node that was rolled back to 0.5.0.

@@ -124,12 +124,7 @@ impl Controller {
                 return Err(AdminError::Invalid(message));
             }
             (UpgradeRequestKind::UpgradeFinish, UpgradeStage::Ready { next }) => {
-                // An upgrade may skip a release, so several versions can be ready at once.
-                let mut raised = VersionRecord { version: next.0, held: false };
-                while let UpgradeStage::Ready { next } = self.metadata.upgrade_stage(&raised)? {
-                    raised.version = next.0;
-                }
-                raised
+                VersionRecord { version: next.0, held: false }
             }
             (UpgradeRequestKind::UpgradeFinish, _) => VersionRecord { held: false, ..record },
         };

@@ -109,6 +109,17 @@ async fn duplicates_take_effect_once_and_get_the_first_response() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_confined_row_is_not_recorded() {
+    let cluster = single_with("--label country=de");
+    succeeds(&cluster, "class set de/ persistent placement=performance label=country=de --yes");
+    let http = Http::admin(&cluster, 0).await;
+    http.put("/v1/kv?key=de/1").body("secret").await.ok();
+    let refused = http.put("/v1/kv?key=de/1").header("idempotency-key", "k").header("if-none-match", "*");
+    assert_eq!(refused.clone().await.problem(412, "condition_failed")["current"]["value"], "secret");
+    assert_eq!(refused.await.problem(412, "condition_failed").get("current"), None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_new_user_does_not_inherit_the_write_ids_of_its_name() {
     let cluster = Cluster::single();
     for expected in [1, 2] {

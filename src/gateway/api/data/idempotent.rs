@@ -30,6 +30,7 @@ use crate::json::memory_for;
 use crate::problem::{Code, OrProblem, Problem};
 use crate::proto::{self, condition::Test, operation::Kind};
 use nodenomad_client::{Cause, Client, Error, FoundRow, ReadOptions};
+use nodenomad_model::class::Classes;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::row::RowKind;
@@ -138,7 +139,7 @@ pub async fn txn(call: &Call, key: &[u8], request: proto::TxnRequest) -> Result<
             None => &[],
         };
         let writes = writes.iter().filter(|operation| !matches!(operation.change, Some(Change::Get(_))));
-        let then = writes.cloned().chain([record.to_operation(&record_key)]).collect();
+        let then = writes.cloned().chain([record.to_operation(&record_key, &client.classes())]).collect();
         relies_on.extend(
             rows.iter()
                 .map(|(key, row)| key_dependency(key, row.as_ref().and_then(|row| row.value.expires_at_ms))),
@@ -179,7 +180,7 @@ async fn record_refusal(
     let transaction = wire::Transaction {
         snapshot: absent_at.0,
         relies_on: vec![key_dependency(key, None)],
-        then: vec![record.to_operation(key)],
+        then: vec![record.to_operation(key, &client.classes())],
         ..Default::default()
     };
     let committed = client.forward_commit(transaction).await?;
@@ -295,9 +296,14 @@ impl Record {
         }
     }
 
-    fn to_operation(&self, key: &Key) -> wire::Operation {
+    /// Any node can hold the record, so it omits the results if they include a row that its class confines.
+    fn to_operation(&self, key: &Key, classes: &Classes) -> wire::Operation {
+        let is_confined =
+            |row: &proto::Row| classes.of(&Key::FIRST_USER.sibling(&row.key)).confining_label().is_some();
         let mut kept = self.clone();
-        if let Some(response) = kept.response.as_mut().filter(|it| it.encoded_len() > RESULTS_KEPT_MAX_BYTES)
+        if let Some(response) = &mut kept.response
+            && (response.encoded_len() > RESULTS_KEPT_MAX_BYTES
+                || response.results.iter().filter_map(|result| result.row.as_ref()).any(is_confined))
         {
             (response.results, response.results_missing) = (Vec::new(), true);
         }

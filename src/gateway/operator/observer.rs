@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use nodenomad_api::{Call, OrProblem, Problem};
 use nodenomad_client::{Client, Error};
-use nodenomad_model::id::{NodeId, ShardId};
+use nodenomad_model::id::NodeId;
 use nodenomad_net::wire::{MapReply, MonitorRequest};
 use nodenomad_view::history::MetricsHistory;
 use nodenomad_view::observation::{self, LeaderWait, Observed};
@@ -43,29 +43,19 @@ impl Observer {
     }
 
     async fn race(&self, client: &Client, now_ms: u64, node: NodeId) -> Result<Observation, Error> {
-        let model =
-            match observation::observe(client, LeaderWait::Brief, Box::pin(self.ask_leader(client))).await? {
-                Observed::Leader(model) => model,
-                Observed::Members(probe) => {
-                    let replicas = *self.replicas.lock();
-                    ViewModel {
-                        now_ms,
-                        reported_by: node.0,
-                        ..observation::from_members(client, probe, replicas)?
-                    }
+        let model = match observation::observe(client, LeaderWait::Brief, Box::pin(self.poll(client))).await?
+        {
+            Observed::Leader(model) => model,
+            Observed::Members(probe) => {
+                let replicas = *self.replicas.lock();
+                ViewModel {
+                    now_ms,
+                    reported_by: node.0,
+                    ..observation::from_members(client, probe, replicas)?
                 }
-            };
+            }
+        };
         Ok(Observation { model })
-    }
-
-    async fn ask_leader(&self, client: &Client) -> Result<ViewModel, Error> {
-        let model = self.poll(client).await?;
-        if model.shard(ShardId::META.0).is_none_or(|meta| meta.view.leader.is_some()) {
-            return Ok(model);
-        }
-        // A leader of release 0.3.0 keeps reporting without a quorum, but does not return the newest map then.
-        client.newest_map().await?;
-        self.poll(client).await
     }
 
     async fn poll(&self, client: &Client) -> Result<ViewModel, Error> {

@@ -260,6 +260,29 @@ fn a_restore_narrows_enclosing_definitions() {
 }
 
 #[test]
+fn a_permanent_key_returns_without_the_ttl_of_its_class() {
+    for_seeds("a_permanent_key_returns_without_the_ttl_of_its_class", [1], |world| async move {
+        let client = world.start_single_node().await;
+        client.put(b"a/1", "v").await.unwrap();
+        client.set_class(b"a/", "persistent", &["ttl=1h"]).await.unwrap();
+        let at = client.fresh_snapshot().await.unwrap().at();
+        let expiry = async |key: &str| client.get(key.as_bytes()).await.unwrap().unwrap().expires_at_ms;
+
+        let copy = save(&client).await.restore("a/", "b/").await.unwrap();
+        assert_eq!(copy.warnings, [""; 0]);
+        assert!(class_of(&client, "b/").await.is_some());
+        assert_eq!(expiry("b/1").await, None);
+
+        client.delete(b"a/1").await.unwrap();
+        assert_eq!(restore_history(&world, &client, "a/", at).await, [""; 0]);
+        assert_eq!(expiry("a/1").await, None);
+
+        assert_eq!(reimport(&world, &client, "a/").await.unwrap(), [""; 0]);
+        assert_eq!(expiry("a/1").await, None);
+    });
+}
+
+#[test]
 fn a_placeholder_in_an_old_backup_is_restored_as_its_schema() {
     for_seeds("a_placeholder_in_an_old_backup_is_restored_as_its_schema", [1], |world| async move {
         let client = world.start_single_node().await;

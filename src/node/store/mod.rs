@@ -16,7 +16,7 @@
 //! - The file holds all replicated state (rows, bounds, epoch, timestamps, watermark, deduplication table,
 //!   membership) as of *one* log entry, whose id is written in the same transaction. Replaying the log from
 //!   that entry reproduces the same state: guarded by
-//!   `tests::crash::interrupted_flush_leaves_the_old_or_the_new_state`,
+//!   `tests::interruptions::interrupted_flush_leaves_the_old_or_the_new_runs`,
 //!   `tests::versions::digest_does_not_depend_on_flush_timing`.
 //! - An entry is flushed only after it is durable in the log: guarded by
 //!   `tests::flushing::flush_excludes_entries_applied_during_the_log_sync`,
@@ -31,15 +31,15 @@
 //! - Garbage collection of the file uses only the watermark stored in the file: guarded by
 //!   `tests::flushing::garbage_collection_uses_the_watermark_in_the_file`.
 //! - A failed write stops the store, and the partial output of a failed flush never takes effect: guarded by
-//!   `tests::crash::interrupted_flush_leaves_the_old_or_the_new_state`.
+//!   `tests::interruptions::interrupted_flush_leaves_the_old_or_the_new_runs`.
 //! - Corruption is reported as an error, and never appears as an empty shard or a wrong value. The redb file
 //!   is verified when it is opened, and each page or block of a run whenever it is read: guarded by
-//!   `tests::crash::corrupt_empty_or_foreign_file_is_reported_as_damaged`,
+//!   `tests::damage::corrupt_empty_or_foreign_file_is_reported_as_damaged`,
 //!   `tests::damage::corruption_of_a_closed_store_is_detected`,
 //!   `tests::damage::corruption_of_an_open_file_never_returns_wrong_data`.
 //! - An interrupted file creation or snapshot installation leaves the old file, the new file, or no file:
-//!   guarded by `tests::crash::interrupted_creation_leaves_a_valid_file_or_none`,
-//!   `tests::crash::interrupted_installation_leaves_the_old_or_the_new_file`.
+//!   guarded by `tests::interruptions::interrupted_creation_leaves_a_valid_file_or_none`,
+//!   `tests::interruptions::interrupted_installation_leaves_the_old_or_the_new_runs`.
 //! - A received file is verified before it is installed: guarded by
 //!   `tests::copies::a_damaged_file_is_not_installed`,
 //!   `tests::copies::mismatched_or_stale_file_is_rejected_without_changes`.

@@ -1,32 +1,16 @@
 //! Tests of the whole store on an in-memory disk. This file has the helpers that build and apply a log.
 //!
-//! A test's stores use B-trees, unless the test is repeated by `on_runs!` or runs within `engines::simulate`.
-
-/// Repeats tests of the calling module on sorted runs, each group with its own layout.
-macro_rules! on_runs {
-    ($($layout:expr => [$($test:ident),+ $(,)?]),+ $(,)?) => {
-        mod on_runs {
-            use super::*;
-            $($(
-                #[test]
-                fn $test() {
-                    crate::tests::engines::with_runs($layout, super::$test);
-                }
-            )+)+
-        }
-    };
-}
+//! A test's stores have `engines::small_layout`, unless the test selects another layout.
 
 mod splits;
-mod compactions;
 mod conversion;
 mod copies;
-mod crash;
 mod damage;
 mod encrypted;
 mod engines;
 mod existence;
 mod feeds;
+mod fixtures;
 mod flushing;
 mod interruptions;
 mod large_values;
@@ -69,11 +53,7 @@ const BUDGET_BYTES: usize = 64 << 10;
 const HARD_LIMIT_BYTES: usize = 2 * BUDGET_BYTES;
 
 fn options() -> StoreOptions {
-    StoreOptions {
-        cache: CacheBudget::with_file_max(0, 1 << 20),
-        runs: engines::run_options(),
-        ..StoreOptions::new(MemoryBudget::new(BUDGET_BYTES as u64))
-    }
+    StoreOptions { runs: engines::run_options(), ..StoreOptions::new(MemoryBudget::new(BUDGET_BYTES as u64)) }
 }
 
 /// A log that tests append to, as a leader would.
@@ -93,12 +73,6 @@ impl Log {
 
     fn between(start: Bytes, end: Bytes) -> Log {
         Log::default().started(start, end)
-    }
-
-    /// Like [`Log::new`], for a shard whose cluster version does not allow sorted runs.
-    fn before_sorted_runs() -> Log {
-        let version = Some(nodenomad_model::version::SORTED_RUNS_SINCE.0 - 1);
-        Log { version, ..Log::default() }.started(Key::FIRST_USER.to_bytes(), Bytes::new())
     }
 
     /// Creates the log of the child of this log's last split.
@@ -249,6 +223,12 @@ fn open_with(disk: &RamDisk, dir: &str, shard: ShardId, options: StoreOptions) -
     Store::create_or_open(encrypted::mount(disk), Path::new(dir), shard, engines::exec(), options).unwrap()
 }
 
+/// Opens a store for so many rows that the small layout would be slow.
+fn open_large(disk: &RamDisk, dir: &str) -> Store {
+    let runs = RunOptions { layout: RunLayout::default(), ..engines::run_options() };
+    open_with(disk, dir, SHARD, StoreOptions { runs, ..options() })
+}
+
 fn key(name: impl AsRef<[u8]>) -> Key {
     Key::from_name(name.as_ref()).unwrap()
 }
@@ -284,14 +264,6 @@ fn value(store: &Store, name: &str) -> Option<Bytes> {
 
 async fn flush(store: &Store) -> Result<DurableState, StoreError> {
     store.flush(|| async { Ok::<(), std::io::Error>(()) }).await
-}
-
-async fn compact(store: &Store) -> Result<DurableState, StoreError> {
-    store.flush_as(FlushKind::Compaction, || async { Ok::<(), std::io::Error>(()) }).await
-}
-
-async fn convert(store: &Store) -> Result<DurableState, StoreError> {
-    store.flush_as(FlushKind::Conversion, || async { Ok::<(), std::io::Error>(()) }).await
 }
 
 /// Creates the store of a split's child, whose file remains to be written.

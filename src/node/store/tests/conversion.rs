@@ -1,196 +1,306 @@
-//! The conversion of a B-tree file to sorted runs: when it happens, and which files it accepts.
+//! The conversion of B-tree files when their stores open, compared with the recorded results of [`super::fixtures`].
 
-use super::engines::{
-    assert_no_unused_files, compact_fully, has_runs, numbered, put_rows, send_snapshot, simulate,
-    tree_options,
-};
+use super::damage::set_format;
+use super::engines::{assert_no_unused_files, compact_fully, recover_child, simulate};
+use super::fixtures::{FIXTURES, Fixture, Replica};
+use super::ram_disk::Access;
 use super::*;
-use crate::backend::CorruptionFlag;
-use crate::cache::CacheShare;
-use crate::database::{OpenDatabase, begin, put_header, read_header};
-use crate::legacy::read_snapshot::INHERITED;
-use crate::record::{FileHeader, InheritedRows};
+use nodenomad_machine::disk::Disk;
 
-/// A store that may convert, with rows in its B-tree.
-async fn unconverted(disk: &RamDisk) -> (Store, Log) {
+/// Power cuts after a complete conversion. They differ in what survives of the unsynced changes.
+const FINAL_CUTS: u64 = 4;
+/// The size of redb's pages.
+const PAGE_BYTES: usize = 4096;
+
+fn read_file(disk: &RamDisk, dir: &Path) -> Vec<u8> {
+    let file = encrypted::mount(disk).open(&dir.join(FILE_NAME), false).unwrap();
+    let mut bytes = vec![0; file.len().unwrap() as usize];
+    file.read_at(0, &mut bytes).unwrap();
+    bytes
+}
+
+/// Checks that the directory `s` has the file `tree`, and nothing else.
+fn assert_untouched(disk: &RamDisk, tree: &[u8]) {
+    assert_eq!(disk.list(Path::new("s")).unwrap(), [FILE_NAME]);
+    assert!(read_file(disk, Path::new("s")) == tree, "the B-tree file has changed");
+}
+
+/// Opens the stores that have a file, which converts them.
+fn open_all(fixture: &Fixture, disk: &RamDisk) -> Result<Vec<Store>, StoreError> {
+    let complete = fixture.replicas().filter(|(replica, ..)| replica.tree().is_some());
+    let open = |(_, dir, shard)| {
+        Store::create_or_open(encrypted::mount(disk), dir, shard, engines::exec(), options())
+    };
+    complete.map(open).collect()
+}
+
+/// Counts the B-tree files that remain, and checks that they have not changed.
+fn count_trees(fixture: &Fixture, disk: &RamDisk) -> usize {
+    let trees = fixture.replicas().filter(|(_, dir, _)| is_tree_file(&*encrypted::mount(disk), dir));
+    let check = |(replica, dir, _): &(&Replica, &Path, ShardId)| {
+        assert!(read_file(disk, dir) == **replica.tree().unwrap(), "the B-tree file has changed");
+    };
+    trees.inspect(check).count()
+}
+
+async fn assert_stored(replica: &Replica, store: &Store) {
+    assert_eq!(store.memtable_rows(), 0);
+    match &replica.stored {
+        Some(stored) => stored.assert_matches(store).await,
+        None => assert_eq!(store.applied().0, None),
+    }
+}
+
+/// Starts on `disk` and applies the remaining entries, which complete any split or merge. Compares the contents before
+/// and after with the recorded ones, and returns the stores.
+async fn resume(fixture: &Fixture, disk: &RamDisk) -> Vec<Store> {
     let store = open(disk, "s");
-    let mut log = Log::before_sorted_runs();
-    put_rows(&mut log, 0..40, "1");
-    log.flush_into(&store).await;
-    convert(&store).await.unwrap();
-    assert!(!has_runs(&store) && store.due_conversion_bytes().is_none(), "the cluster version is too low");
-    log.version = None;
-    put_rows(&mut log, 30..50, "2");
-    log.flush_into(&store).await;
-    assert!(!has_runs(&store), "an ordinary flush does not convert rows");
-    (store, log)
+    assert_stored(&fixture.replica, &store).await;
+    let mut stores = vec![store.clone()];
+    let mut pending_child = fixture.child.as_ref();
+    for entry in &fixture.replica.remaining {
+        if let Some(replica) = pending_child.take_if(|_| store.state(|state| state.birth.is_some())) {
+            let (child, file) = recover_child(disk, &store).await;
+            if let Some(file) = file {
+                file.finish().await.unwrap();
+            }
+            assert_stored(replica, &child).await;
+            replica.remaining.iter().for_each(|entry| entry.apply_to(&child));
+            stores.push(child);
+        }
+        entry.apply_to(&store);
+    }
+    assert!(pending_child.is_none() && store.state(|state| state.is_settled()));
+    for ((replica, ..), store) in fixture.replicas().zip(&stores) {
+        replica.last.assert_matches(store).await;
+        store.sweep().await.unwrap();
+        assert_no_unused_files(store);
+    }
+    stores
+}
+
+/// Converts a fixture without faults. The results must also outlast a flush, a compaction and a power cut.
+async fn convert(name: &str) {
+    let fixture = Fixture::load(name);
+    let disk = fixture.disk();
+    assert_eq!(
+        count_trees(&fixture, &disk),
+        fixture.replicas().filter_map(|(replica, ..)| replica.tree()).count()
+    );
+    for ((replica, dir, shard), store) in fixture.replicas().zip(resume(&fixture, &disk).await) {
+        flush(&store).await.unwrap();
+        assert!(!store.has_foreign_rows());
+        replica.last.assert_matches(&store).await;
+        compact_fully(&store).await.unwrap();
+        let restarted = open_with(&disk.cut_power(1), dir.to_str().unwrap(), shard, options());
+        replica.last.assert_matches(&restarted).await;
+    }
+    assert_eq!(count_trees(&fixture, &disk), 0);
+}
+
+pub(super) async fn convert_before_the_child_has_a_file() {
+    convert("split_without_child").await;
+}
+
+pub(super) async fn convert_during_a_merge_of_deleted_keys() {
+    convert("merge_of_deleted_keys").await;
 }
 
 #[test]
-fn new_store_starts_with_runs_unless_the_version_or_the_setting_forbids_them() {
+fn each_fixture_reaches_its_recorded_contents() {
+    for (name, _) in FIXTURES {
+        simulate(RunLayout::default(), convert(name));
+        simulate(small_layout(), convert(name));
+    }
+}
+
+/// Interrupts the conversion at each of its disk operations: by a power cut, and by a kill that a power cut follows after
+/// the restart.
+async fn crash_at_each_operation(name: &str) {
+    let fixture = Fixture::load(name);
+    let prepared = fixture.disk();
+    for changes in 0.. {
+        println!("the disk breaks after {changes} changes");
+        let disk = prepared.kill();
+        disk.fail_after(changes);
+        let opened = open_all(&fixture, &disk);
+        assert!(matches!(opened, Ok(_) | Err(StoreError::Failed(_))), "{:?}", opened.err());
+        let is_whole = disk.repair().is_none();
+        for seed in changes..changes + if is_whole { FINAL_CUTS } else { 1 } {
+            let disk = disk.cut_power(seed);
+            assert!(count_trees(&fixture, &disk) == 0 || opened.is_err(), "a complete conversion was undone");
+            resume(&fixture, &disk).await;
+        }
+        if is_whole {
+            return assert!(opened.is_ok() && changes > 10, "{changes} changes");
+        }
+        let killed = disk.kill();
+        let _restarted = open_all(&fixture, &killed).unwrap();
+        let disk = killed.cut_power(changes);
+        assert_eq!(count_trees(&fixture, &disk), 0, "a complete conversion was undone");
+        resume(&fixture, &disk).await;
+    }
+}
+
+fn interrupt(names: &[&str]) {
+    for name in names {
+        simulate(small_layout(), crash_at_each_operation(name));
+    }
+}
+
+#[test]
+pub(super) fn interrupted_conversion_leaves_the_tree_or_the_runs() {
+    interrupt(&["plain"]);
+}
+
+#[test]
+fn interrupted_conversion_without_a_genesis_entry() {
+    interrupt(&["new_file", "before_genesis"]);
+}
+
+#[test]
+fn interrupted_conversion_before_the_child_has_a_file() {
+    interrupt(&["split_in_log", "split_without_child"]);
+}
+
+#[test]
+fn interrupted_conversion_of_both_halves_of_a_split() {
+    interrupt(&["split_with_child"]);
+}
+
+#[test]
+fn interrupted_conversion_during_a_merge() {
+    interrupt(&["merge_of_deleted_keys", "merge_of_history"]);
+}
+
+#[test]
+fn interrupted_conversion_with_stale_rows() {
+    interrupt(&["finalized_split", "merge_in_log", "completed_merge"]);
+}
+
+#[test]
+fn interrupted_conversion_of_inherited_rows() {
+    interrupt(&["inherited_rows", "oldest_format"]);
+}
+
+/// A B-tree keeps the history of the keys that a split took, and a merge brings the same versions back.
+#[test]
+fn conversion_stores_each_needed_version_once() {
     simulate(small_layout(), async {
-        for (version, options, expected) in
-            [(3, options(), false), (4, options(), true), (4, tree_options(), false)]
-        {
-            options.versions.observe(nodenomad_model::version::ClusterVersion(version)).unwrap();
-            let disk = RamDisk::default();
-            open_with(&disk, "s", SHARD, options).close().await;
-            let store = open(&disk, "s");
-            assert_eq!((has_runs(&store), store.flushed()), (expected, None));
-            let mut log = Log::new();
-            put_rows(&mut log, 0..40, "1");
-            log.flush_into(&store).await;
-            assert_eq!(store.digest().await.unwrap(), log.digest().await);
+        for (name, keys, history_rows) in [("finalized_split", 12, 12), ("completed_merge", 22, 38)] {
+            let stats = open(&Fixture::load(name).disk(), "s").stats();
+            assert_eq!((stats.keys, stats.history_rows), (keys, history_rows));
         }
     });
 }
 
+/// These formats have the same tables as a recorded one.
 #[test]
-fn flush_without_descriptors_closes_the_cached_ones() {
-    simulate(super::engines::single_stack_layout(), async {
-        let disk = RamDisk::default();
-        let store = open(&disk, "s");
-        let mut log = Log::new();
-        put_rows(&mut log, 0..40, "1");
-        log.flush_into(&store).await;
-        assert_eq!(names(&store).len(), 40);
-        let open_files = || store.shared.options.runs.cache.usage().descriptors;
-        assert_eq!(open_files(), 1);
-        put_rows(&mut log, 40..80, "1");
-        log.replay(&store);
-        disk.fail_once_after(0, libc::EMFILE);
-        assert!(matches!(flush(&store).await, Err(StoreError::Postponed(_))));
-        assert_eq!(open_files(), 0);
-        flush(&store).await.unwrap();
-    });
-}
-
-#[test]
-fn conversion_waits_for_the_setting_and_for_a_pending_split() {
+fn formats_without_a_fixture_are_converted() {
     simulate(small_layout(), async {
-        let disk = RamDisk::default();
-        let (store, mut log) = unconverted(&disk).await;
-        store.close().await;
-        let postponed = open_with(&disk, "s", SHARD, tree_options());
-        convert(&postponed).await.unwrap();
-        assert!(!has_runs(&postponed) && postponed.due_conversion_bytes().is_none());
-        postponed.close().await;
-
-        let store = open(&disk, "s");
-        log.split(&store, &numbered(20));
-        convert(&store).await.unwrap();
-        assert!(!has_runs(&store) && store.due_conversion_bytes().is_none());
-        let child = create_finished_child(&store, "child").await;
-        assert!(has_runs(&child) && names(&child).len() == 30);
-        log.finalize_split();
-        log.replay(&store);
-        assert!(store.due_conversion_bytes().is_some());
-        convert(&store).await.unwrap();
-        assert!(has_runs(&store) && !store.has_foreign_rows() && store.due_conversion_bytes().is_none());
-        assert_eq!(store.digest().await.unwrap(), log.digest().await);
+        for (name, format) in [("before_genesis", 1), ("oldest_format", 4), ("inherited_rows", 5)] {
+            let fixture = Fixture::load(name);
+            let disk = fixture.disk();
+            set_format(&disk, format);
+            resume(&fixture, &disk).await;
+        }
     });
 }
 
 #[test]
 fn conversion_without_space_keeps_the_tree() {
+    const FREE_BYTES: u64 = 10_000;
     simulate(small_layout(), async {
-        let disk = RamDisk::default();
-        let (store, log) = unconverted(&disk).await;
-        disk.fail_once_after(5, libc::ENOSPC);
-        convert(&store).await.unwrap();
-        assert!(!has_runs(&store) && store.can_flush());
-        assert_no_unused_files(&store);
-        let reader = store.shared.view.read().snapshot.clone();
-        convert(&store).await.unwrap();
-        assert!(has_runs(&store));
-        assert_eq!(reader.scan(&KeyRange::user(), false).unwrap().map(Result::unwrap).count(), 50);
-        assert_eq!(store.digest().await.unwrap(), log.digest().await);
+        let fixture = Fixture::load("plain");
+        let disk = fixture.disk();
+        disk.report_free_bytes(FREE_BYTES);
+        let refused = try_open(&disk, "s").err();
+        let Some(StoreError::NoSpaceToConvert { needed_bytes, free_bytes: FREE_BYTES, .. }) = refused else {
+            panic!("{refused:?}")
+        };
+        assert_untouched(&disk, fixture.replica.tree().unwrap());
+
+        disk.report_free_bytes(needed_bytes);
+        let stores = resume(&fixture, &disk).await;
+        assert!(stores[0].file_bytes().await.unwrap() <= needed_bytes, "the named amount is enough");
     });
 }
 
 #[test]
-fn either_engine_installs_either_kind_of_snapshot() {
+fn conversion_that_fills_the_disk_removes_its_output() {
     simulate(small_layout(), async {
-        let (tree, log) = unconverted(&RamDisk::default()).await;
-        let runs = open(&RamDisk::default(), "s");
-        log.flush_into(&runs).await;
-        let disk = RamDisk::default();
-        let mut target = open_with(&disk, "s", SHARD, tree_options());
-        for source in [&tree, &runs, &runs, &tree] {
-            send_snapshot(source, &target).await.unwrap();
-            assert_eq!(has_runs(&target), has_runs(source));
-            assert_no_unused_files(&target);
-            target.close().await;
-            target = open_with(&disk, "s", SHARD, tree_options());
-            assert_eq!(target.digest().await.unwrap(), log.digest().await);
+        let fixture = Fixture::load("plain");
+        let prepared = fixture.disk();
+        for changes in 0.. {
+            println!("the disk is full after {changes} changes");
+            let disk = prepared.kill();
+            disk.fail_once_after(changes, libc::ENOSPC);
+            let error = try_open(&disk, "s").err();
+            let Some(refused) = disk.repair() else { return assert!(error.is_none() && changes > 10) };
+            match error {
+                Some(StoreError::NoSpaceToConvert { .. }) => {
+                    assert_untouched(&disk, fixture.replica.tree().unwrap())
+                }
+                None | Some(StoreError::Failed(_)) => assert_ne!(refused, Access::RunWrite, "{error:?}"),
+                Some(error) => panic!("{error:?}"),
+            }
+            resume(&fixture, &disk).await;
         }
     });
 }
 
-/// A B-tree keeps the history of the keys that a split took, and a merge brings the same versions back.
+/// The runs would have valid checksums, so corruption must not be copied into them.
 #[test]
-fn conversion_after_a_split_and_a_merge_stores_each_version_once() {
+fn damaged_tree_is_reported_and_kept() {
     simulate(small_layout(), async {
-        let (store, mut log) = unconverted(&RamDisk::default()).await;
-        log.split(&store, &numbered(20));
-        let child = create_finished_child(&store, "child").await;
-        let mut other = log.of_child();
-        log.finalize_split();
-        log.flush_into(&store).await;
-        while store.has_foreign_rows() {
-            store.sweep().await.unwrap();
-        }
-        log.ingest(&child, &mut other, 1).await;
-        log.take_over(1);
-        log.replay(&store);
-        let digest = store.digest().await.unwrap();
-        convert(&store).await.unwrap();
-        compact_fully(&store).await.unwrap();
-        assert_eq!(store.digest().await.unwrap(), digest);
-        assert_eq!((store.stats().keys, store.stats().history_rows), (50, 10));
-    });
-}
-
-/// Adds rows to a closed file as releases up to 0.3 do in the child of a split.
-fn add_inherited_rows(disk: &RamDisk, keys: std::ops::Range<usize>, stamp: Timestamp) {
-    let version = wire::RowVersion { stamp: stamp.0, value: "inherited".into(), ..Default::default() };
-    let row = |n| wire::Row { key: key(numbered(n)).to_bytes(), versions: vec![version.clone()] };
-    let rows = InheritedRows { rows: keys.map(row).collect() }.encode_to_vec();
-    let (path, cache) = (Path::new("s").join(FILE_NAME), CacheShare::temporary(1 << 20));
-    let file = OpenDatabase::open(disk, &path, cache, &CorruptionFlag::default()).unwrap();
-    let header = read_header(&file.meta().unwrap()).unwrap();
-    let transaction = begin(&file.database).unwrap();
-    transaction.open_table(INHERITED).unwrap().insert(0, rows.as_slice()).unwrap();
-    put_header(&transaction, &FileHeader { format: record::FORMAT_INHERITED, ..header }).unwrap();
-    transaction.commit().unwrap();
-}
-
-/// Inherited rows are in memory after opening, in every copy of the file, and in either engine after a flush.
-#[test]
-fn inherited_rows_survive_copying_reopening_and_flushing() {
-    simulate(small_layout(), async {
-        for converts in [false, true] {
-            let disk = RamDisk::default();
-            let (store, log) = unconverted(&disk).await;
-            store.close().await;
-            add_inherited_rows(&disk, 45..60, log.stamp.plus(1));
+        for name in ["plain", "inherited_rows"] {
+            let fixture = Fixture::load(name);
+            let tree = fixture.replica.tree().unwrap();
             let path = Path::new("s").join(FILE_NAME);
-            assert_eq!(inspect(&encrypted::mount(&disk), &path, SHARD).unwrap().1, 60);
-            let store = open(&disk, "s");
-            assert_eq!((store.memtable_rows(), names(&store).len()), (15, 60));
-            let whole = store.digest().await.unwrap();
-            let other = open(&disk, "other");
-            send_snapshot(&store, &other).await.unwrap();
-            assert_eq!(other.digest().await.unwrap(), whole);
-
-            // There is no new entry, but other stores may be waiting for the memory.
-            let flushed = if converts { convert(&store).await } else { flush(&store).await };
-            flushed.unwrap();
-            store.close().await;
-            assert_eq!(inspect(&encrypted::mount(&disk), &path, SHARD).unwrap().1, 60);
-            let store = open(&disk, "s");
-            assert_eq!((store.memtable_rows(), has_runs(&store)), (0, converts));
-            assert_eq!(store.digest().await.unwrap(), whole);
+            let is_refused = |disk: &RamDisk| {
+                let before = read_file(disk, Path::new("s"));
+                let Err(error) = try_open(disk, "s") else { return false };
+                assert!(matches!(error, StoreError::Damaged { .. }), "{error:?}");
+                assert_untouched(disk, &before);
+                true
+            };
+            let mut refused = 0;
+            for (page, bytes) in tree.chunks(PAGE_BYTES).enumerate() {
+                let used = Vec::from_iter((0..bytes.len()).filter(|at| bytes[*at] != 0));
+                let Some(at) = used.get(used.len() / 2) else { continue };
+                println!("byte {at} of page {page}");
+                let disk = fixture.disk();
+                disk.flip(&path, (page * PAGE_BYTES + at) as u64);
+                match is_refused(&disk) {
+                    true => refused += 1,
+                    false => drop(resume(&fixture, &disk).await), // the page is free
+                }
+            }
+            assert!(refused > 5, "{refused}");
+            for bytes in [0, 100, 3 * PAGE_BYTES as u64] {
+                let disk = fixture.disk();
+                disk.open(&path, false).unwrap().set_len(bytes).unwrap();
+                assert!(is_refused(&disk), "truncated to {bytes} bytes");
+            }
         }
     });
+}
+
+#[test]
+fn tree_of_another_shard_is_not_converted() {
+    let fixture = Fixture::load("plain");
+    let disk = fixture.disk();
+    let opened =
+        Store::create_or_open(encrypted::mount(&disk), Path::new("s"), CHILD, Exec::Threads, options());
+    assert!(matches!(opened, Err(StoreError::Damaged { .. })), "{:?}", opened.err());
+    assert_untouched(&disk, fixture.replica.tree().unwrap());
+}
+
+#[test]
+fn inspection_counts_inherited_rows_and_changes_nothing() {
+    let fixture = Fixture::load("inherited_rows");
+    let disk = fixture.disk();
+    let (state, keys) = inspect(&encrypted::mount(&disk), &Path::new("s").join(FILE_NAME), SHARD).unwrap();
+    assert_eq!((state.applied, keys), (fixture.replica.stored.as_ref().map(|stored| stored.applied), 28));
+    assert_untouched(&disk, fixture.replica.tree().unwrap());
 }

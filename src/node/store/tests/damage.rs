@@ -1,17 +1,17 @@
-//! Corruption of the file: each read either reports damage or returns the correct data.
+//! Corruption of a store's files: each read either reports damage or returns the correct data.
 
 use proptest::prelude::*;
+use proptest::sample::Index;
 
 use super::*;
-use crate::backend::{ChecksumBackend, CorruptionFlag, WriteFence};
-use crate::block_checksums::BlockChecksums;
-use crate::database::{HEADER_KEY, META};
+use crate::backend::CorruptionFlag;
+use crate::database::{HEADER_KEY, META, OpenDatabase, begin, read_header};
 use crate::record::FileHeader;
 use nodenomad_machine::disk::{Disk, is_newer_format};
 use nodenomad_machine::versions::VersionTracker;
-use nodenomad_model::version::{ClusterVersion, VersionRange};
+use nodenomad_model::version::{ClusterVersion, SUPPORTED, VersionRange};
 
-const ROWS: usize = 400;
+const ROWS: usize = 100;
 
 /// Ways in which a disk can corrupt a file.
 #[derive(Clone, Debug)]
@@ -29,12 +29,15 @@ fn path() -> std::path::PathBuf {
     Path::new("s").join(FILE_NAME)
 }
 
-fn corrupt(disk: &RamDisk, corruption: &Corruption, at: prop::sample::Index) {
-    let file = disk.open(&path(), false).unwrap();
+fn corrupt(disk: &RamDisk, path: &Path, corruption: &Corruption, at: Index) {
+    let file = disk.open(path, false).unwrap();
     let len = file.len().unwrap() as usize;
+    if len == 0 {
+        return;
+    }
     let at = at.index(len);
     match corruption {
-        Corruption::Flip => disk.flip(path(), at as u64),
+        Corruption::Flip => disk.flip(path, at as u64),
         Corruption::Zero { len: zeros } => {
             file.write_at(at as u64, &vec![0; (*zeros).min(len - at)]).unwrap()
         }
@@ -86,14 +89,14 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 40, ..ProptestConfig::default() })]
 
     #[test]
-    fn corruption_of_a_closed_store_is_detected(corruptions in prop::collection::vec((corruption(), any::<prop::sample::Index>()), 1..4)) {
+    fn corruption_of_a_closed_store_is_detected(corruptions in prop::collection::vec((corruption(), any::<Index>()), 1..4)) {
         block_on(async {
             let disk = RamDisk::default();
             let (store, log) = flushed(&disk).await;
             let applied = store.durable_state().applied;
             store.close().await;
             for (corruption, at) in corruptions {
-                corrupt(&disk, &corruption, at);
+                corrupt(&disk, &path(), &corruption, at);
             }
             match try_open(&disk, "s") {
                 Err(StoreError::Damaged { .. }) => Ok(()),
@@ -114,57 +117,30 @@ proptest! {
     }
 
     #[test]
-    fn corruption_of_an_open_file_never_returns_wrong_data(corruptions in prop::collection::vec((corruption(), any::<prop::sample::Index>()), 1..4)) {
+    fn corruption_of_an_open_file_never_returns_wrong_data(
+        is_idle in any::<bool>(),
+        corruptions in prop::collection::vec((any::<Option<Index>>(), corruption(), any::<Index>()), 1..4),
+    ) {
         block_on(async {
             let disk = RamDisk::default();
-            let (store, log) = flushed(&disk).await;
+            let (store, mut log) = flushed(&disk).await;
             store.close().await;
             let store = open(&disk, "s");
-            for (corruption, at) in corruptions {
-                corrupt(&disk, &corruption, at);
+            store.close_if_idle(move || is_idle).await.unwrap();
+            let runs = Vec::from_iter(engines::run_files(&store).iter().map(|name| store.dir().join(name)));
+            for (run, corruption, at) in corruptions {
+                let file = run.map_or_else(path, |run| run.get(&runs).clone());
+                corrupt(&disk, &file, &corruption, at);
             }
-            if check_reads(&store, &log)? {
-                // Detected corruption stays recorded, and is not reported as a disk failure.
-                let flushed = flush(&store).await;
-                prop_assert!(flushed.is_ok() || store.is_damaged());
-                if let Err(error) = flushed {
-                    let is_damage = matches!(error, StoreError::Damaged { .. });
-                    prop_assert!(is_damage, "{error:?}");
-                }
-            }
+            let was_damaged = check_reads(&store, &log)?;
+            log.write(vec![put(name(0), &"new value of 0".repeat(5), 0)]);
+            log.replay(&store);
+            // Detected corruption stays recorded, and is not reported as a disk failure.
+            let error = flush(&store).await.err();
+            let is_damage = matches!(error, Some(StoreError::Damaged { .. }));
+            prop_assert!(error.is_none() || is_damage, "{error:?}");
+            prop_assert!(check_reads(&store, &log)? || !(was_damaged || is_damage));
             Ok(())
-        })?;
-    }
-
-    #[test]
-    fn corruption_of_an_idle_file_never_returns_wrong_data(corruptions in prop::collection::vec((corruption(), any::<prop::sample::Index>()), 1..4)) {
-        block_on(async {
-            let disk = RamDisk::default();
-            let (store, log) = flushed(&disk).await;
-            store.close_if_idle(|| true).await.unwrap();
-            prop_assert!(store.shared.view.read().snapshot.is_closed());
-            for (corruption, at) in corruptions {
-                corrupt(&disk, &corruption, at);
-            }
-            store.ensure_open().await;
-            check_reads(&store, &log)?;
-            Ok(())
-        })?;
-    }
-
-    #[test]
-    fn copying_a_corrupt_file_fails(at in any::<prop::sample::Index>()) {
-        block_on(async {
-            let disk = RamDisk::default();
-            let (store, _) = flushed(&disk).await;
-            corrupt(&disk, &Corruption::Flip, at);
-            let to = Path::new("s").join(format!("c{COPY_SUFFIX}"));
-            match store.copy_file(&to).await {
-                // The flipped byte was in a block that was never read or written, so no data is affected.
-                Ok(_) => store.check_received(&to, &store.durable_state().applied.unwrap()).await.unwrap(),
-                Err(_) => prop_assert!(store.is_damaged()),
-            }
-            Ok::<(), TestCaseError>(())
         })?;
     }
 }
@@ -174,64 +150,75 @@ proptest! {
 async fn unsupported_cluster_version_is_not_reported_as_damage() {
     let disk = RamDisk::default();
     let open = |highest| {
-        let supported = VersionRange { lowest: ClusterVersion::FIRST, highest: ClusterVersion(highest) };
+        let supported = VersionRange { highest: ClusterVersion(highest), ..SUPPORTED };
         let options = StoreOptions { versions: VersionTracker::new(supported), ..options() };
         Store::create_or_open(Arc::new(disk.clone()), Path::new("s"), SHARD, Exec::Threads, options)
     };
-    let format_of = |store: &Store| store.shared.view.read().snapshot.header().format;
-    let (store, mut log) = (open(2).unwrap(), Log::new());
+    let (store, mut log) = (open(RULES + 1).unwrap(), Log::new());
     log.write(vec![put("a", "1", 0)]);
-    for entry in &mut log.entries {
-        let CommittedPayload::Normal(bytes) = &mut entry.payload else { continue };
-        let written = wire::Entry { rules: 1, ..wire::Entry::decode(bytes.clone()).unwrap() };
-        *bytes = written.encode_to_vec().into();
-    }
-    log.replay(&store);
-    flush(&store).await.unwrap();
+    log.flush_into(&store).await;
     store.close().await;
-    let store = open(1).expect("the cluster version has not been raised yet");
-    assert_eq!(format_of(&store), record::FORMAT);
-    store.close().await;
+    open(RULES).expect("the cluster version has not been raised yet").close().await;
 
-    let store = open(2).unwrap();
-    let entry = wire::Entry { rules: 2, kind: Some(wire::entry::Kind::Batch(wire::Batch::default())) };
-    log.push(CommittedPayload::Normal(entry.encode_to_vec().into()));
-    log.replay(&store);
-    flush(&store).await.unwrap();
+    let store = open(RULES + 1).unwrap();
+    log.version = Some(RULES + 1);
+    log.watermark(Timestamp::ZERO);
+    log.flush_into(&store).await;
     store.close().await;
-    let Err(StoreError::Failed(why)) = open(1) else { panic!("the file was opened or reported as damaged") };
+    let Err(StoreError::Failed(why)) = open(RULES) else {
+        panic!("the file was opened or reported as damaged")
+    };
     assert!(why.downcast_ref().is_some_and(is_newer_format), "{why}");
-    let store = open(2).unwrap();
-    assert_eq!(
-        format_of(&store),
-        record::FORMAT_VERSIONED,
-        "releases without cluster versions reject this format"
-    );
-    assert_eq!(value(&store, "a"), Some(Bytes::from_static(b"1")));
+    assert_eq!(value(&open(RULES + 1).unwrap(), "a"), Some(Bytes::from_static(b"1")));
+}
+
+/// Changes the format number in the header of a closed store.
+pub(super) fn set_format(disk: &RamDisk, format: u32) {
+    let file = OpenDatabase::open(disk, &path(), 1 << 20, &CorruptionFlag::default()).unwrap();
+    let header = FileHeader { format, ..read_header(&file.meta().unwrap()).unwrap() }.encode_to_vec();
+    let transaction = begin(&file.database).unwrap();
+    transaction.open_table(META).unwrap().insert(HEADER_KEY, header.as_slice()).unwrap();
+    transaction.commit().unwrap();
 }
 
 #[tokio::test]
-async fn unknown_file_format_is_not_reported_as_damage() {
+async fn file_without_a_format_is_damaged_but_one_with_a_newer_format_is_not() {
     let disk = RamDisk::default();
     open(&disk, "s").close().await;
-    {
-        let file = disk.open(&path(), false).unwrap();
-        let backend = ChecksumBackend::new(
-            file,
-            BlockChecksums::default(),
-            CorruptionFlag::default(),
-            WriteFence::default(),
-        );
-        let database = redb::Database::builder().create_with_backend(backend).unwrap();
-        let transaction = database.begin_write().unwrap();
-        let head = FileHeader { format: 99, ..FileHeader::default() }.encode_to_vec();
-        transaction.open_table(META).unwrap().insert(HEADER_KEY, head.as_slice()).unwrap();
-        transaction.commit().unwrap();
-    }
+    set_format(&disk, 0);
+    assert!(matches!(try_open(&disk, "s"), Err(StoreError::Damaged { .. })));
+    set_format(&disk, 99);
     let Err(StoreError::Failed(why)) = try_open(&disk, "s") else {
         panic!("the file was opened or reported as damaged")
     };
     assert!(why.downcast_ref().is_some_and(is_newer_format), "{why}");
 }
 
-on_runs!(small_layout() => [corruption_of_a_closed_store_is_detected]);
+#[tokio::test]
+async fn corrupt_empty_or_foreign_file_is_reported_as_damaged() {
+    // Corruption must produce an error, never an empty shard or a panic.
+    let mut log = Log::new();
+    engines::put_rows(&mut log, 0..20, "1");
+    let disk = RamDisk::default();
+    let store = open(&disk, "s");
+    log.replay(&store);
+    flush(&store).await.unwrap();
+    store.close().await;
+    for offset in 0..64 {
+        disk.flip("s/shard.redb", offset);
+    }
+    let opened = try_open(&disk, "s");
+    assert!(matches!(opened, Err(StoreError::Damaged { ref path, .. }) if path.ends_with(FILE_NAME)));
+    let other = open(&disk, "other");
+    other.close().await;
+    let wrong = Store::create_or_open(
+        Arc::new(disk.clone()),
+        Path::new("other"),
+        ShardId(8),
+        Exec::Threads,
+        options(),
+    );
+    assert!(matches!(wrong, Err(StoreError::Damaged { .. })));
+    disk.open(Path::new("empty/shard.redb"), true).unwrap();
+    assert!(matches!(try_open(&disk, "empty"), Err(StoreError::Damaged { .. })));
+}

@@ -3,7 +3,6 @@
 use std::cell::Cell;
 
 use super::*;
-use crate::legacy::file::ShardFile;
 use nodenomad_machine::disk::Disk;
 use nodenomad_machine::disk::encrypted::{EncryptedDisk, Keyring, WrappingKey};
 use nodenomad_net::identity::Secrets;
@@ -28,7 +27,7 @@ pub fn mount(disk: &RamDisk) -> Arc<dyn Disk> {
 fn with_encryption(test: fn()) {
     IS_ENCRYPTED.set(true);
     let (disk, mut magic) = (RamDisk::default(), [0; 7]);
-    ShardFile::create(&*mount(&disk), Path::new("s"), FILE_NAME, SHARD).unwrap();
+    drop(open(&disk, "s"));
     disk.open(&Path::new("s").join(FILE_NAME), false).unwrap().read_at(0, &mut magic).unwrap();
     assert_eq!(&magic, b"NNCRYPT");
     test();
@@ -37,27 +36,27 @@ fn with_encryption(test: fn()) {
 
 #[test]
 fn power_cut_during_a_flush() {
-    with_encryption(crash::interrupted_flush_leaves_the_old_or_the_new_state);
+    with_encryption(interruptions::interrupted_flush_leaves_the_old_or_the_new_runs);
 }
 
 #[test]
 fn power_cut_during_a_compaction() {
-    with_encryption(compactions::interrupted_compaction_leaves_the_old_or_the_new_state);
+    with_encryption(interruptions::interrupted_compaction_changes_no_state);
 }
 
 #[test]
 fn power_cut_during_creation() {
-    with_encryption(crash::interrupted_creation_leaves_a_valid_file_or_none);
+    with_encryption(interruptions::interrupted_creation_leaves_a_valid_file_or_none);
 }
 
 #[test]
 fn power_cut_during_installation() {
-    with_encryption(crash::interrupted_installation_leaves_the_old_or_the_new_file);
+    with_encryption(interruptions::interrupted_installation_leaves_the_old_or_the_new_runs);
 }
 
 #[test]
 fn power_cut_during_a_conversion() {
-    with_encryption(interruptions::interrupted_conversion_leaves_the_tree_or_the_runs);
+    with_encryption(conversion::interrupted_conversion_leaves_the_tree_or_the_runs);
 }
 
 #[test]

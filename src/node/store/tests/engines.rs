@@ -1,13 +1,15 @@
-//! Selects the engine and the executor of a test's stores, and drives the maintenance of sorted runs.
+//! Selects the layout and the executor of a test's stores, and drives the maintenance of sorted runs.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::ops::Range;
+use std::path::PathBuf;
 use std::pin::Pin;
 use std::time::Duration;
 
 use super::model::pick;
 use super::*;
+use crate::engine::load;
 use crate::lsm::snapshot::RunSnapshot;
 use nodenomad_net::fault::{Armed, arm, disarm};
 use nodenomad_net::rng::Rng;
@@ -18,8 +20,7 @@ const JOB_DELAY: Duration = Duration::from_millis(1);
 const COMPACTIONS_MAX: usize = 500;
 
 thread_local! {
-    /// `None` keeps the rows in B-trees.
-    static LAYOUT: Cell<Option<RunLayout>> = const { Cell::new(None) };
+    static LAYOUT: Cell<RunLayout> = Cell::new(small_layout());
     static EXEC: Cell<Exec> = const { Cell::new(Exec::Threads) };
 }
 
@@ -28,7 +29,7 @@ struct Reset;
 
 impl Drop for Reset {
     fn drop(&mut self) {
-        LAYOUT.set(None);
+        LAYOUT.set(small_layout());
         EXEC.set(Exec::Threads);
         disarm();
     }
@@ -40,17 +41,7 @@ pub fn exec() -> Exec {
 
 /// There is one descriptor, so reading a removed file fails.
 pub fn run_options() -> RunOptions {
-    let layout = LAYOUT.get();
-    RunOptions {
-        layout: layout.unwrap_or_default(),
-        converts: layout.is_some(),
-        ..RunOptions::new(256 << 10, 1)
-    }
-}
-
-/// Options that postpone the conversion to sorted runs.
-pub fn tree_options() -> StoreOptions {
-    StoreOptions { runs: RunOptions { converts: false, ..run_options() }, ..options() }
+    RunOptions { layout: LAYOUT.get(), ..RunOptions::new(256 << 10, 1) }
 }
 
 /// A few rows fill a block, a group, a step and a partition. Only the smallest runs are inline.
@@ -96,16 +87,16 @@ pub fn random_layout(rng: &Rng) -> RunLayout {
     }
 }
 
-/// Runs a test whose stores convert to sorted runs at their first flush.
-pub fn with_runs(layout: RunLayout, test: fn()) {
+/// Runs a test whose stores have this layout.
+pub fn with_layout(layout: RunLayout, test: fn()) {
     let _reset = Reset;
-    LAYOUT.set(Some(layout));
+    LAYOUT.set(layout);
     test();
 }
 
-/// Runs a test on sorted runs, in simulated time.
+/// Runs a test in simulated time.
 pub fn simulate<R>(layout: RunLayout, test: impl Future<Output = R>) -> R {
-    simulate_armed(Some(layout), without_faults(), test)
+    simulate_armed(layout, without_faults(), test)
 }
 
 pub fn without_faults() -> Armed {
@@ -113,7 +104,7 @@ pub fn without_faults() -> Armed {
 }
 
 /// Knobs and planted bugs belong to a thread, so the stores do all their work on this one.
-pub fn simulate_armed<R>(layout: Option<RunLayout>, armed: Armed, test: impl Future<Output = R>) -> R {
+pub fn simulate_armed<R>(layout: RunLayout, armed: Armed, test: impl Future<Output = R>) -> R {
     let _reset = Reset;
     LAYOUT.set(layout);
     EXEC.set(Exec::Inline { delay: JOB_DELAY, gate: None });
@@ -137,12 +128,14 @@ pub fn put_rows(log: &mut Log, keys: Range<usize>, fill: &str) {
     }
 }
 
-pub fn has_runs(store: &Store) -> bool {
-    store.stats().runs.is_some()
+pub fn runs_of(store: &Store) -> RunSnapshot {
+    store.own_runs().expect("the store's file is complete")
 }
 
-pub fn runs_of(store: &Store) -> RunSnapshot {
-    store.own_runs().expect("the store has sorted runs")
+/// Scans the newest values in `runs`.
+pub fn values(runs: &RunSnapshot) -> impl Iterator<Item = Bytes> {
+    let rows = runs.scan_lazy(&KeyRange::user(), false);
+    rows.map(|row| load(row.unwrap().1).unwrap().value.unwrap())
 }
 
 /// The names of the run files in the store's directory.
@@ -202,7 +195,7 @@ pub async fn compact_while_due(store: &Store, is_idle: bool) {
     panic!("the compactions do not end: {:?}", store.stats());
 }
 
-/// One step of garbage collection, on either engine.
+/// One step of garbage collection.
 pub async fn collect_garbage(store: &Store) {
     store.sweep().await.unwrap();
     if let Some(due) = store.due_compaction(true) {
@@ -244,8 +237,8 @@ impl SteppedCompaction {
     }
 }
 
-/// Sends the files of `export` that `target` lacks, and installs them.
-pub async fn send_runs(mut export: RunExport, target: &Store) -> Result<DurableState, StoreError> {
+/// Sends the files of `export` that `target` lacks. Returns the file to install.
+pub async fn receive_runs(mut export: RunExport, target: &Store) -> Result<PathBuf, StoreError> {
     let mut import = target.import_runs(&export.manifest).await?;
     export.select(&Vec::from_iter(import.missing().into_iter().map(|(position, _)| position)));
     while let Some(chunk) = export.next_chunk(1500)? {
@@ -253,24 +246,19 @@ pub async fn send_runs(mut export: RunExport, target: &Store) -> Result<DurableS
     }
     let path = target.dir().join(format!("in{RECEIVED_SUFFIX}"));
     import.finish(&path)?;
-    target.install(&path, &export.state.applied.unwrap()).await
+    Ok(path)
 }
 
-/// Installs the durable state of `source` in `target`. Each may have either engine, and a disk of its own.
+/// Sends the files of `export`, and installs them.
+pub async fn send_runs(export: RunExport, target: &Store) -> Result<DurableState, StoreError> {
+    let applied = export.state.applied.unwrap();
+    let path = receive_runs(export, target).await?;
+    target.install(&path, &applied).await
+}
+
+/// Installs the durable state of `source` in `target`. Each may have a disk of its own.
 pub async fn send_snapshot(source: &Store, target: &Store) -> Result<DurableState, StoreError> {
-    if let Some(export) = source.export_runs().await? {
-        return send_runs(export, target).await;
-    }
-    let from = source.dir().join(format!("out{COPY_SUFFIX}"));
-    let to = target.dir().join(format!("in{RECEIVED_SUFFIX}"));
-    let copy = source.copy_file(&from).await?;
-    let mut bytes = vec![0; copy.bytes as usize];
-    source.disk().open(&from, false).unwrap().read_at(0, &mut bytes).unwrap();
-    source.disk().remove(&from).unwrap();
-    let file = target.disk().open(&to, true);
-    let written = file.and_then(|file| file.set_len(0).and_then(|()| file.write_at(0, &bytes)));
-    written.map_err(|error| StoreError::Copy(error.into()))?;
-    target.install(&to, &copy.state.applied.unwrap()).await
+    send_runs(source.export_runs().await?, target).await
 }
 
 /// Opens the child of `parent` after a restart. Without a complete file, the child is created again.

@@ -94,9 +94,7 @@ async fn splits_and_installed_files_empty_the_cache() {
 
     log.write(vec![delete("a")]);
     log.flush_into(&source).await;
-    let received = Path::new("target/in.received");
-    let copy = source.copy_file(received).await.unwrap();
-    target.install(received, &copy.state.applied.unwrap()).await.unwrap();
+    engines::send_snapshot(&source, &target).await.unwrap();
     assert!(!passes_check(&mut log, &target, "a"));
 
     // The child may delete the key and discard its tombstone before the two shards merge again.

@@ -88,7 +88,7 @@ async fn listener_is_woken_only_by_changes_to_its_keys() {
 
 #[tokio::test]
 async fn listener_behind_the_cache_misses_no_change() {
-    let (store, mut log) = (open(&RamDisk::default(), "s"), Log::new());
+    let (store, mut log) = (open_large(&RamDisk::default(), "s"), Log::new());
     let mut cursor = log.stamp;
     let mut received = Vec::new();
     let read_page = async |cursor: Timestamp, upto| {
@@ -120,7 +120,7 @@ async fn listener_behind_the_cache_misses_no_change() {
 async fn all_expirations_are_delivered_beyond_the_index_limit() {
     const COUNT: usize = 76_000;
     const _: () = assert!(COUNT > EXPIRIES_MAX);
-    let (store, mut log) = (open(&RamDisk::default(), "s"), Log::new());
+    let (store, mut log) = (open_large(&RamDisk::default(), "s"), Log::new());
     for first in (0..COUNT).step_by(1000) {
         log.write((first..first + 1000).map(|n| put(format!("k{n:06}"), "", 1_000 + n as u64)).collect());
         log.replay(&store);
@@ -139,5 +139,3 @@ async fn all_expirations_are_delivered_beyond_the_index_limit() {
     assert_eq!(received, COUNT);
     assert!(pages < 200, "{pages}");
 }
-
-on_runs!(small_layout() => [change_feed_matches_the_model]);

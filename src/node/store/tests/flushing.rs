@@ -1,4 +1,4 @@
-//! Flushes, back-pressure, sweeps, membership.
+//! Flushes, back-pressure, garbage collection, membership.
 
 use super::*;
 
@@ -131,6 +131,7 @@ async fn garbage_collection_uses_the_watermark_in_the_file() {
     let disk = RamDisk::default();
     let store = open(&disk, "s");
     let mut log = Log::new();
+    let first = log.stamp.plus(1);
     for n in 0..4 {
         log.write(vec![put("a", &n.to_string(), 0), put("b", &n.to_string(), 0)]);
         log.replay(&store);
@@ -139,17 +140,20 @@ async fn garbage_collection_uses_the_watermark_in_the_file() {
     log.write(vec![delete("b")]);
     log.replay(&store);
     flush(&store).await.unwrap();
-    let stats = store.stats();
-    assert_eq!((stats.history_runs, stats.history_rows, stats.file_rows, stats.keys), (4, 7, 2, 1));
+    let counts = || {
+        let stats = store.stats();
+        (stats.history_rows, stats.file_rows, stats.keys)
+    };
+    assert_eq!(counts(), (7, 2, 1));
     log.watermark(log.stamp);
     log.replay(&store);
-    store.sweep().await.unwrap();
-    assert_eq!(store.stats(), stats, "an unflushed watermark has no effect");
-    // The flush that writes the watermark drops the history runs, but the tombstone needs a sweep.
+    engines::compact_fully(&store).await.unwrap();
+    assert_eq!(counts(), (7, 2, 1), "an unflushed watermark has no effect");
+    let oldest = open(&disk.cut_power(1), "s").get(&key("b"), Some(first)).unwrap();
+    assert_eq!(oldest.unwrap().value.unwrap(), "0");
     flush(&store).await.unwrap();
-    assert_eq!((store.stats().history_runs, store.stats().file_rows), (0, 2));
-    store.sweep().await.unwrap();
-    assert_eq!((store.stats().history_rows, store.stats().file_rows, store.stats().keys), (0, 1, 1));
+    engines::compact_fully(&store).await.unwrap();
+    assert_eq!(counts(), (0, 1, 1));
     log.write(vec![put("b", "new", 0)]);
     log.replay(&store);
     assert_eq!(store.digest().await.unwrap(), log.digest().await);
@@ -242,11 +246,22 @@ async fn writes_and_their_log_id_become_visible_atomically() {
     applying.await.unwrap();
 }
 
-on_runs!(small_layout() => [
-    flush_excludes_entries_applied_during_the_log_sync,
-    failed_log_sync_writes_nothing_and_the_next_flush_writes_everything,
-    empty_flush_does_not_sync_the_log,
-    waiting_for_memory_ends_after_a_flush_or_close,
-    snapshot_detects_a_later_flush,
-    epoch_increases_only_when_a_membership_change_completes,
-]);
+#[test]
+fn flush_without_descriptors_closes_the_cached_ones() {
+    engines::simulate(engines::single_stack_layout(), async {
+        let disk = RamDisk::default();
+        let store = open(&disk, "s");
+        let mut log = Log::new();
+        engines::put_rows(&mut log, 0..40, "1");
+        log.flush_into(&store).await;
+        assert_eq!(names(&store).len(), 40);
+        let open_files = || store.shared.options.runs.cache.usage().descriptors;
+        assert_eq!(open_files(), 1);
+        engines::put_rows(&mut log, 40..80, "1");
+        log.replay(&store);
+        disk.fail_once_after(0, libc::EMFILE);
+        assert!(matches!(flush(&store).await, Err(StoreError::Postponed(_))));
+        assert_eq!(open_files(), 0);
+        flush(&store).await.unwrap();
+    });
+}

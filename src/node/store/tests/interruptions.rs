@@ -2,8 +2,7 @@
 //! cut follows after the restart, and by a disk that is full for a moment.
 
 use super::engines::{
-    assert_no_unused_files, compact_fully, has_runs, numbered, put_rows, recover_child, send_snapshot,
-    simulate, tree_options,
+    assert_no_unused_files, compact_fully, numbered, put_rows, recover_child, send_snapshot, simulate,
 };
 use super::ram_disk::Access;
 use super::*;
@@ -15,7 +14,6 @@ const FINAL_CUTS: u64 = 6;
 enum Work {
     Flush,
     Compaction,
-    Conversion,
     Installation,
     Split,
 }
@@ -34,8 +32,7 @@ struct Case {
 impl Case {
     async fn new(work: Work) -> Case {
         let prepared = RamDisk::default();
-        let first_options = if work == Work::Conversion { tree_options() } else { options() };
-        let store = open_with(&prepared, "s", SHARD, first_options);
+        let store = open(&prepared, "s");
         let ahead = open(&RamDisk::default(), "ahead");
         let mut log = Log::new();
         for (keys, fill) in [(0..28, "1"), (12..24, "2")] {
@@ -67,7 +64,6 @@ impl Case {
         match self.work {
             Work::Flush => flush(store).await.map(drop),
             Work::Compaction => compact_fully(store).await,
-            Work::Conversion => convert(store).await.map(drop),
             Work::Installation => send_snapshot(&self.ahead, store).await.map(drop),
             Work::Split => create_child(store, "child").await?.1.finish().await,
         }
@@ -76,6 +72,8 @@ impl Case {
     /// Restarts on `disk`, and checks that the log leads to the same state. Returns the state that was durable.
     async fn recover(&self, disk: &RamDisk) -> DurableState {
         let store = open(disk, "s");
+        let names = store.disk().list(store.dir()).unwrap();
+        assert!(names.iter().all(|name| name == FILE_NAME || name.ends_with(RUN_SUFFIX)), "{names:?}");
         store.sweep().await.unwrap();
         assert_no_unused_files(&store);
         self.log.replay(&store);
@@ -103,6 +101,13 @@ impl Case {
                 "{outcome:?}"
             );
             let is_whole = disk.repair().is_none();
+            if self.work == Work::Flush && outcome.is_err() {
+                assert!(
+                    matches!(flush(&store).await, Err(StoreError::Failed(_))),
+                    "a failed flush is not retried"
+                );
+                assert!(matches!(store.apply(Vec::new()), Err(StoreError::Failed(_))));
+            }
             for seed in changes..changes + if is_whole { FINAL_CUTS } else { 1 } {
                 let found = self.recover(&disk.cut_power(seed)).await;
                 match outcome {
@@ -111,10 +116,7 @@ impl Case {
                 }
             }
             if is_whole {
-                assert!(
-                    outcome.is_ok() && changes > 10 && has_runs(&store),
-                    "{changes} changes: {outcome:?}"
-                );
+                assert!(outcome.is_ok() && changes > 10, "{changes} changes: {outcome:?}");
                 return assert_no_unused_files(&store);
             }
             // The restart sees unsynced writes, and removes files on their basis.
@@ -175,26 +177,42 @@ pub(super) async fn cut_power_after_a_flush() {
 }
 
 #[test]
-fn interrupted_flush_leaves_the_old_or_the_new_runs() {
+pub(super) fn interrupted_flush_leaves_the_old_or_the_new_runs() {
     interrupt(Work::Flush);
 }
 
 #[test]
-fn interrupted_compaction_changes_no_state() {
+pub(super) fn interrupted_compaction_changes_no_state() {
     interrupt(Work::Compaction);
 }
 
 #[test]
-pub(super) fn interrupted_conversion_leaves_the_tree_or_the_runs() {
-    interrupt(Work::Conversion);
-}
-
-#[test]
-fn interrupted_installation_leaves_the_old_or_the_new_runs() {
+pub(super) fn interrupted_installation_leaves_the_old_or_the_new_runs() {
     interrupt(Work::Installation);
 }
 
 #[test]
 fn interrupted_child_is_rebuilt_from_its_parent() {
     interrupt(Work::Split);
+}
+
+#[tokio::test]
+pub(super) async fn interrupted_creation_leaves_a_valid_file_or_none() {
+    let mut log = Log::new();
+    put_rows(&mut log, 0..20, "1");
+    for changes in 0.. {
+        let disk = RamDisk::default();
+        disk.fail_after(changes);
+        let opened = try_open(&disk, "s");
+        let whole = opened.is_ok();
+        drop(opened);
+        for seed in 0..2 {
+            let store = open(&disk.cut_power(seed), "s");
+            assert_eq!(store.durable_state().applied, None);
+            log.replay(&store);
+        }
+        if whole {
+            return assert!(changes > 5);
+        }
+    }
 }

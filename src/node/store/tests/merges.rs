@@ -1,6 +1,7 @@
 //! Shard merges: rows are ingested before their keys belong to the absorbing shard, and must survive flushes
-//! and sweeps in between.
+//! and compactions in between.
 
+use super::engines::compact_fully;
 use super::*;
 use nodenomad_model::feed::VersionQuery;
 
@@ -43,8 +44,7 @@ async fn merged_rows_survive_a_flush_at_any_stage() {
         assert!(left.has_foreign_rows(), "the ingested rows are still outside the bounds");
         if flush_at == 2 {
             flush(&left).await.unwrap();
-            assert!(!left.can_trim());
-            while left.sweep().await.unwrap() {}
+            compact_fully(&left).await.unwrap();
         }
         let own = right.state(|state| state.range.clone()).unwrap();
         let (theirs, watermark) = right.range_digest(own.clone(), Timestamp::ZERO).await.unwrap();
@@ -56,7 +56,7 @@ async fn merged_rows_survive_a_flush_at_any_stage() {
         log.replay(&left);
         if flush_at >= 3 {
             flush(&left).await.unwrap();
-            while left.sweep().await.unwrap() {}
+            compact_fully(&left).await.unwrap();
         }
         assert_eq!(names(&left).len(), 90);
         let key = Key::from_name(b"k065").unwrap();
@@ -88,9 +88,6 @@ async fn rows_of_an_aborted_merge_are_removed() {
         log.replay(&left);
         assert!(left.has_foreign_rows(), "the ingested rows are in memory or in the file");
         flush(&left).await.unwrap();
-        let needs_sweeps = flushes && !engines::has_runs(&left);
-        assert_eq!(left.can_trim(), needs_sweeps, "rows of an aborted merge are not flushed");
-        while left.sweep().await.unwrap() {}
         assert!(!left.has_foreign_rows());
         assert_eq!((names(&left).len(), left.flushed_rows()), (50, 50));
     }
@@ -153,10 +150,3 @@ async fn change_feed_includes_rows_flushed_before_the_merge_completed() {
     let query = VersionQuery { range, start_stamp: Timestamp::ZERO, after, upto };
     assert_eq!(left.versions_between(query).await.unwrap().versions.len(), 10);
 }
-
-on_runs!(small_layout() => [
-    merged_rows_survive_a_flush_at_any_stage,
-    rows_of_an_aborted_merge_are_removed,
-    split_includes_merged_rows_that_are_not_flushed_yet,
-    change_feed_includes_rows_flushed_before_the_merge_completed,
-]);

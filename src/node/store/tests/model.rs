@@ -1,14 +1,13 @@
 //! Model-based test: seeded random operations on a store with shrunk bounds, compared with an ordered map.
 //!
 //! Writes cover runs of neighboring keys, so that dense and sparse stretches alternate between the memtables and the
-//! file. Each seed runs on a B-tree, and on sorted runs with a layout of its own. With an odd seed, the runs come from a
-//! conversion in the middle. `NODENOMAD_MODEL_SEEDS=1000..2000` runs other seeds.
+//! file. Each seed has a layout of its own. `NODENOMAD_MODEL_SEEDS=1000..2000` runs other seeds.
 
 use std::ops::Range;
 
 use proptest::prelude::*;
 
-use super::engines::{collect_garbage, compact_any, has_runs, random_layout, simulate_armed};
+use super::engines::{collect_garbage, compact_any, random_layout, simulate_armed};
 use super::versions::Model;
 use super::*;
 use nodenomad_model::checksum::Checksum;
@@ -68,7 +67,7 @@ pub(super) fn random_changes(
             operations.push(delete(name));
             continue;
         }
-        // The largest values are stored in pieces, or in blocks of their own.
+        // The largest values are stored in blocks of their own.
         let bytes = if rng.between(0, 40) == 0 { 9_000 } else { pick(rng, &[0, 10, 100]) };
         let value = format!("{:.<bytes$}", rng.between(0, 1_000));
         let ttl_ms = if rng.between(0, 3) == 0 { pick(rng, &PERIODS_MS) } else { 0 };
@@ -93,8 +92,7 @@ impl Run {
             10 | 11 => _ = flush(&self.store).await.unwrap(),
             12 | 13 => collect_garbage(&self.store).await,
             14 => self.store.close_if_idle(|| true).await.unwrap(),
-            15 if has_runs(&self.store) => compact_any(&self.store, &self.rng).await,
-            15 => _ = compact(&self.store).await.unwrap(),
+            15 => compact_any(&self.store, &self.rng).await,
             _ => {
                 self.store.close().await;
                 self.store = open(&self.disk, "s");
@@ -107,16 +105,6 @@ impl Run {
         let stamp = self.log.stamp.plus(1);
         let operations = random_changes(&self.rng, (&mut self.model, &mut self.events), 0..KEYS, stamp);
         self.events.push(self.log.write(operations));
-    }
-
-    /// Raises the cluster version, and converts the store.
-    async fn upgrade(&mut self) {
-        assert!(!has_runs(&self.store), "the cluster version does not allow runs yet");
-        self.log.version = None;
-        self.write();
-        self.log.replay(&self.store);
-        convert(&self.store).await.unwrap();
-        assert!(has_runs(&self.store));
     }
 
     /// A timestamp between the watermark and the last write, at or just before an event.
@@ -218,20 +206,17 @@ impl Run {
 }
 
 /// Returns the first difference between the store and the model.
-fn run(seed: u64, layout: Option<RunLayout>, bug: Option<Bug>) -> Result<(), String> {
+fn run(seed: u64, bug: Option<Bug>) -> Result<(), String> {
     let rng = Rng::from_seed(seed);
     let armed = Armed::generate(rng.fork()).without_points().with_knobs(&rng);
-    let upgrades = layout.is_some() && !seed.is_multiple_of(2);
+    let layout = random_layout(&Rng::from_seed(!seed));
     let outcome = simulate_armed(layout, bug.into_iter().fold(armed, Armed::with_bug), async {
         let disk = RamDisk::default();
         let store = open(&disk, "s");
-        let log = if upgrades { Log::before_sorted_runs() } else { Log::new() };
+        let log = Log::new();
         log.replay(&store);
         let mut run = Run { rng, disk, store, log, model: Model::default(), events: Vec::new() };
-        for step in 0..STEPS {
-            if upgrades && step == STEPS / 2 {
-                run.upgrade().await;
-            }
+        for _ in 0..STEPS {
             run.step().await;
             run.check_reads(None)?;
             run.check_reads(Some(run.readable_time()))?;
@@ -247,27 +232,18 @@ fn run(seed: u64, layout: Option<RunLayout>, bug: Option<Bug>) -> Result<(), Str
     outcome.map_err(|error| error.to_string())
 }
 
-fn check_seeds(layout_of: impl Fn(u64) -> Option<RunLayout>) {
+#[test]
+fn the_store_matches_the_model() {
     for seed in selected_seeds().unwrap_or(SEEDS) {
         // The test harness shows this only after a failure, also after a panic in the store.
         println!("NODENOMAD_MODEL_SEEDS={seed}..{}", seed + 1);
-        run(seed, layout_of(seed), None).unwrap_or_else(|difference| panic!("seed {seed}: {difference}"));
+        run(seed, None).unwrap_or_else(|difference| panic!("seed {seed}: {difference}"));
     }
 }
 
 #[test]
-fn the_store_matches_the_model() {
-    check_seeds(|_| None);
-}
-
-#[test]
-fn sorted_runs_match_the_model() {
-    check_seeds(|seed| Some(random_layout(&Rng::from_seed(!seed))));
-}
-
-#[test]
 fn the_model_detects_a_scan_that_skips_keys() {
-    let mut differences = SEEDS.filter_map(|seed| run(seed, None, Some(Bug::ScanSkipsMemtable)).err());
+    let mut differences = SEEDS.filter_map(|seed| run(seed, Some(Bug::ScanSkipsMemtable)).err());
     let difference = differences.next().expect("no seed detects the planted bug");
     assert!(difference.contains("scan of") && difference.contains("reverse: false"), "{difference}");
 }

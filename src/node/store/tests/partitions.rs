@@ -243,31 +243,13 @@ fn transfer_after_a_split_sends_no_rows_of_the_other_shard() {
 }
 
 #[test]
-fn idle_store_reads_its_runs_without_reopening_its_file() {
-    simulate(small_layout(), async {
-        let disk = RamDisk::default();
-        let store = open(&disk, "s");
-        let mut log = Log::new();
-        put_rows(&mut log, 0..30, "1");
-        log.flush_into(&store).await;
-        store.close_if_idle(|| true).await.unwrap();
-        disk.fail_after(0); // opening a redb file writes to it
-        store.ensure_open().await;
-        assert_eq!((names(&store).len(), disk.repair()), (30, None));
-        put_rows(&mut log, 20..40, "2");
-        log.flush_into(&store).await;
-        assert_eq!(open(&disk.cut_power(1), "s").digest().await.unwrap(), log.digest().await);
-    });
-}
-
-#[test]
 fn manifest_with_a_corrupt_inline_run_is_not_imported() {
     simulate(RunLayout::default(), async {
         let (store, mut log) = new_store();
         log.write(vec![put("a", "marker", 0)]);
         log.flush_into(&store).await;
         assert!(engines::run_files(&store).is_empty(), "a small run needs no file");
-        let mut manifest = store.export_runs().await.unwrap().unwrap().manifest.to_vec();
+        let mut manifest = store.export_runs().await.unwrap().manifest.to_vec();
         let at = manifest.windows(6).position(|bytes| bytes == b"marker").unwrap();
         manifest[at] ^= 1;
         assert!(matches!(new_store().0.import_runs(&manifest).await, Err(StoreError::Mismatch(_))));

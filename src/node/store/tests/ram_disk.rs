@@ -5,21 +5,19 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::RUN_SUFFIX;
 use nodenomad_machine::disk::{Disk, DiskFile, EntryMetadata, conformance};
 use nodenomad_net::rng::Rng;
 
 const SECTOR_BYTES: usize = 512;
-const COPY_PIECE_BYTES: usize = 4096;
 
 /// An in-memory disk. Clones share the same contents.
 #[derive(Clone, Default)]
 pub struct RamDisk {
     names: Arc<Mutex<Names>>,
     faults: Arc<Mutex<Faults>>,
-    during_copy: Arc<Mutex<Option<Hook>>>,
 }
 
 /// The kind of a modifying operation.
@@ -40,12 +38,10 @@ struct Faults {
     /// The first operation that failed.
     refused: Option<Access>,
     is_full: bool,
+    free_bytes: Option<u64>,
     is_uncached: bool,
     read_bytes: usize,
 }
-
-/// A callback that runs at a specific point.
-type Hook = Box<dyn Fn() + Send>;
 
 #[derive(Default)]
 struct Names {
@@ -89,6 +85,11 @@ impl RamDisk {
         self.faults.lock().is_full = true;
     }
 
+    /// Sets the free space that the disk reports. It does not limit any write.
+    pub fn report_free_bytes(&self, bytes: u64) {
+        self.faults.lock().free_bytes = Some(bytes);
+    }
+
     /// Makes every nonblocking read miss the operating system's cache.
     pub fn evict_cache(&self) {
         self.faults.lock().is_uncached = true;
@@ -102,11 +103,6 @@ impl RamDisk {
     /// Ends all faults. Returns the operation at which the disk began to fail, if it did.
     pub fn repair(&self) -> Option<Access> {
         std::mem::take(&mut *self.faults.lock()).refused
-    }
-
-    /// Calls `hook` in the middle of every copy.
-    pub fn during_copy(&self, hook: impl Fn() + Send + 'static) {
-        *self.during_copy.lock() = Some(Box::new(hook));
     }
 
     /// Returns the disk after a power loss: all synced data, and a random part of the unsynced data. Of the unsynced
@@ -289,18 +285,7 @@ impl Disk for RamDisk {
 
     fn copy(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.faults.lock().count(Access::Other)?;
-        // Copy in chunks, as a real disk does, so that concurrent writes tear the copy.
-        let (content, mut now) = (self.content(from)?, Vec::new());
-        loop {
-            let content = content.lock();
-            let end = content.now.len().min(now.len() + COPY_PIECE_BYTES);
-            match content.now.get(now.len()..end) {
-                Some(piece) if !piece.is_empty() => now.extend_from_slice(piece),
-                _ => break,
-            }
-            MutexGuard::unlock_fair(content);
-        }
-        self.during_copy.lock().iter().for_each(|hook| hook());
+        let now = self.content(from)?.lock().now.clone();
         let pending = vec![Change::Length(now.len()), Change::Write(0, now.clone())];
         let content = Content { now, synced: Vec::new(), pending };
         self.names.lock().now.insert(to.to_owned(), Arc::new(Mutex::new(content)));
@@ -322,7 +307,7 @@ impl Disk for RamDisk {
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
-        Ok(u64::MAX)
+        Ok(self.faults.lock().free_bytes.unwrap_or(u64::MAX))
     }
 
     fn size_bytes(&self) -> io::Result<u64> {

@@ -2,7 +2,6 @@
 
 use nodenomad_features::memory::{CountingAllocator, PeakMemory};
 use nodenomad_model::feed::VersionQuery;
-use nodenomad_model::version::ROW_OUTLINES_SINCE;
 use nodenomad_net::rng::Rng;
 
 use super::engines::{numbered, simulate};
@@ -13,14 +12,11 @@ static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 const LARGE_BYTES: usize = 1 << 20;
 
-/// A store on sorted runs. Its later flushes do not compress, so a value that is read counts with its whole size.
-async fn empty_store(version: u32) -> (RamDisk, Store, Log) {
+/// Flushes do not compress, so a value that is read counts with its whole size.
+fn empty_store() -> (RamDisk, Store, Log) {
     let disk = RamDisk::default();
     let store = open(&disk, "s");
-    let log =
-        Log { version: Some(version), ..Log::default() }.started(Key::FIRST_USER.to_bytes(), Bytes::new());
-    log.flush_into(&store).await;
-    (disk, store, log)
+    (disk, store, Log::new())
 }
 
 fn count_rows(store: &Store, range: &KeyRange, options: &ScanOptions) -> usize {
@@ -55,57 +51,47 @@ async fn copy_versions(store: &Store, upto: Timestamp) -> Vec<Timestamp> {
 
 #[test]
 fn a_scan_reads_no_value_outside_its_range_or_below_a_tombstone() {
-    for version in [ROW_OUTLINES_SINCE.0 - 1, ROW_OUTLINES_SINCE.0] {
-        simulate(RunLayout::default(), async {
-            let (disk, store, mut log) = empty_store(version).await;
-            log.write(
-                ["/a/blob", "/a/cfg/x", "/a/file"].map(|name| put(name, &"v".repeat(LARGE_BYTES), 0)).into(),
-            );
-            log.write((0..5).map(|n| put(format!("/a/cfg/{n}"), "small", 0)).collect());
-            log.flush_into(&store).await;
-            log.write(vec![delete("/a/cfg/x")]);
-            log.flush_into(&store).await;
-            disk.take_read_bytes();
-            for (start, end, rows) in [("/a/cfg/", "/a/cfg0", 5), ("/a/d/", "/a/d0", 0)] {
-                for reverse in [false, true] {
-                    let options = ScanOptions { reverse, ..all(None, log.stamp) };
-                    assert_eq!(
-                        count_rows(&store, &KeyRange::new(key(start), Some(key(end))), &options),
-                        rows
-                    );
-                }
+    simulate(RunLayout::default(), async {
+        let (disk, store, mut log) = empty_store();
+        log.write(
+            ["/a/blob", "/a/cfg/x", "/a/file"].map(|name| put(name, &"v".repeat(LARGE_BYTES), 0)).into(),
+        );
+        log.write((0..5).map(|n| put(format!("/a/cfg/{n}"), "small", 0)).collect());
+        log.flush_into(&store).await;
+        log.write(vec![delete("/a/cfg/x")]);
+        log.flush_into(&store).await;
+        disk.take_read_bytes();
+        for (start, end, rows) in [("/a/cfg/", "/a/cfg0", 5), ("/a/d/", "/a/d0", 0)] {
+            for reverse in [false, true] {
+                let options = ScanOptions { reverse, ..all(None, log.stamp) };
+                assert_eq!(count_rows(&store, &KeyRange::new(key(start), Some(key(end))), &options), rows);
             }
-            assert!(disk.take_read_bytes() < LARGE_BYTES / 10, "version {version}");
-        });
-    }
+        }
+        assert!(disk.take_read_bytes() < LARGE_BYTES / 10);
+    });
 }
 
 #[test]
 fn work_on_keys_reads_no_large_value() {
     const KEYS: usize = 10;
-    let read_bytes = |version| {
-        simulate(RunLayout::default(), async {
-            let (disk, store, mut log) = empty_store(version).await;
-            let written =
-                log.write((0..KEYS).map(|n| put(numbered(n), &"v".repeat(LARGE_BYTES), 0)).collect());
-            log.flush_into(&store).await;
-            disk.take_read_bytes();
-            let keys = ScanOptions { projection: Projection::KEYS, ..all(Some(written), written) };
-            assert_eq!(count_rows(&store, &KeyRange::user(), &keys), KEYS);
-            log.write((0..KEYS).map(|n| delete(numbered(n))).collect());
-            store.prefetch(&log.entries[log.entries.len() - 1..]).await;
-            log.replay(&store);
-            assert!(names(&store).is_empty());
-            log.flush_into(&store).await;
-            assert_eq!(store.stats().live_bytes, 0);
-            assert_eq!(count_rows(&store, &KeyRange::user(), &keys), KEYS);
-            let page = store.checksum(&KeyRange::user(), written, written).await.unwrap();
-            assert_eq!(page.checksum.rows, KEYS as u64);
-            disk.take_read_bytes()
-        })
-    };
-    assert!(read_bytes(ROW_OUTLINES_SINCE.0) < LARGE_BYTES / 2);
-    assert!(read_bytes(ROW_OUTLINES_SINCE.0 - 1) > KEYS * LARGE_BYTES, "an older cluster keeps its format");
+    simulate(RunLayout::default(), async {
+        let (disk, store, mut log) = empty_store();
+        let written = log.write((0..KEYS).map(|n| put(numbered(n), &"v".repeat(LARGE_BYTES), 0)).collect());
+        log.flush_into(&store).await;
+        disk.take_read_bytes();
+        let keys = ScanOptions { projection: Projection::KEYS, ..all(Some(written), written) };
+        assert_eq!(count_rows(&store, &KeyRange::user(), &keys), KEYS);
+        log.write((0..KEYS).map(|n| delete(numbered(n))).collect());
+        store.prefetch(&log.entries[log.entries.len() - 1..]).await;
+        log.replay(&store);
+        assert!(names(&store).is_empty());
+        log.flush_into(&store).await;
+        assert_eq!(store.stats().live_bytes, 0);
+        assert_eq!(count_rows(&store, &KeyRange::user(), &keys), KEYS);
+        let page = store.checksum(&KeyRange::user(), written, written).await.unwrap();
+        assert_eq!(page.checksum.rows, KEYS as u64);
+        assert!(disk.take_read_bytes() < LARGE_BYTES / 2);
+    });
 }
 
 /// One key has 32 MiB of versions, which the seed sizes and spreads over the runs and the memtable.
@@ -115,7 +101,7 @@ fn no_readers_memory_grows_with_the_versions_of_a_key() {
     for seed in 0..4 {
         simulate(RunLayout::default(), async {
             let rng = Rng::from_seed(seed);
-            let (_, store, mut log) = empty_store(ROW_OUTLINES_SINCE.0 - seed as u32 % 2).await;
+            let (_, store, mut log) = empty_store();
             let value = "v"
                 .repeat(if seed < 2 { rng.between(1500, 3500) } else { rng.between(5000, 100_000) } as usize);
             let versions = (HISTORY_BYTES / value.len()) as u64;
@@ -156,7 +142,7 @@ fn catching_up_reads_each_change_a_few_times() {
     const CHANGES: usize = 10_000;
     const VALUE_BYTES: usize = 3000;
     simulate(RunLayout::default(), async {
-        let (disk, store, mut log) = empty_store(RULES).await;
+        let (disk, store, mut log) = empty_store();
         let value = "v".repeat(VALUE_BYTES);
         let scattered = (0..CHANGES).map(|n| numbered(n * 7919 % CHANGES));
         let stamps = Vec::from_iter(scattered.map(|name| log.write(vec![put(name, &value, 0)])));
@@ -173,7 +159,7 @@ fn catching_up_reads_each_change_a_few_times() {
 fn a_long_history_of_large_values_is_read_only_as_far_as_needed() {
     const VERSIONS: usize = 33;
     simulate(RunLayout::default(), async {
-        let (disk, store, mut log) = empty_store(RULES).await;
+        let (disk, store, mut log) = empty_store();
         let value = "v".repeat(LARGE_BYTES);
         let stamps = Vec::from_iter((0..VERSIONS).map(|_| log.write(vec![put("hot", &value, 0)])));
         log.flush_into(&store).await;
@@ -190,7 +176,7 @@ fn catching_up_reads_no_run_below_the_changes() {
     const KEYS: usize = 300;
     const VALUE_BYTES: usize = 3000;
     simulate(RunLayout::default(), async {
-        let (disk, store, mut log) = empty_store(RULES).await;
+        let (disk, store, mut log) = empty_store();
         log.write((0..KEYS).map(|n| put(numbered(n), &"v".repeat(VALUE_BYTES), 0)).collect());
         log.flush_into(&store).await;
         // The expiry of the first version is no change, which only the run above it shows.

@@ -1,19 +1,9 @@
 //! File snapshots, the bounds of a scan page, and the counts that are derived from the memtables.
 
-use redb::Database;
-use redb::backends::InMemoryBackend;
-
-use super::super::backend::WriteFence;
-use super::super::database::{HEADER_KEY, META};
-use super::super::engine::{EngineError, ReadSnapshot};
-use super::super::legacy::overlay::{KeyOverlap, MemtableOverlay};
-use super::super::legacy::read_snapshot::{FileSnapshot, INHERITED_SINGLE_RECORD, LATEST, SnapshotReaders};
-use super::super::memtable::Memtable;
-use super::super::memtable_stack::MemtableStack;
-use super::super::record::{self, FileHeader, InheritedRows};
-use super::super::writer::Snapshot;
 use super::*;
-use nodenomad_model::evaluate::to_row;
+use crate::lsm::snapshot::RunSnapshot;
+use crate::memtable::Memtable;
+use crate::memtable_stack::MemtableStack;
 use nodenomad_model::row::{RowKind, Version};
 use nodenomad_net::fault::{Armed, Knob, arm, disarm};
 use nodenomad_net::rng::Rng;
@@ -34,19 +24,8 @@ fn memtable(names: &[&str], stamp: Timestamp) -> Memtable {
     table
 }
 
-/// Creates a file that has only a header with the given format.
-fn empty_file(format: u32) -> Database {
-    let database = Database::builder().create_with_backend(InMemoryBackend::new()).unwrap();
-    let header = FileHeader { format, ..FileHeader::default() }.encode_to_vec();
-    let transaction = database.begin_write().unwrap();
-    transaction.open_table(META).unwrap().insert(HEADER_KEY, header.as_slice()).unwrap();
-    transaction.open_table(LATEST).unwrap();
-    transaction.commit().unwrap();
-    database
-}
-
 /// Applies and flushes `log`, and returns the snapshot of the file.
-async fn flushed(log: &Log, store: &Store) -> Snapshot {
+async fn flushed(log: &Log, store: &Store) -> RunSnapshot {
     log.replay(store);
     flush(store).await.unwrap();
     store.shared.view.read().snapshot.clone()
@@ -126,7 +105,7 @@ async fn file_returns_the_newest_version_at_or_below_a_timestamp() {
     let second = log.write(vec![put("a", "2", 0)]);
     let file = flushed(&log, &store).await;
 
-    let stamp_at = |at| file.get(&key("a"), Some(at)).unwrap().map(|version| version.stamp);
+    let stamp_at = |at| file.get_lazy(&key("a"), Some(at)).unwrap().map(|version| version.head().stamp);
     assert_eq!([first, second, second.plus(1)].map(stamp_at), [Some(first), Some(second), Some(second)]);
 }
 
@@ -159,78 +138,12 @@ async fn unflushed_writes_counts_the_versions_since_the_last_flush() {
     assert_eq!(store.unflushed_writes(), 0);
 }
 
-#[tokio::test]
-async fn overlay_counts_the_memtable_keys_that_are_not_in_the_file() {
-    let store = open(&RamDisk::default(), "s");
-    let mut log = Log::new();
-    let stamp = log.write(vec![put("a", "v", 0), put("b", "v", 0)]);
-    let file = flushed(&log, &store).await;
-
-    let (table, range) = (memtable(&["b", "c", "d"], stamp.plus(1)), user_keys());
-    let view = MemtableOverlay { file: &*file, memtable: &table, range: &range, watermark: Timestamp::ZERO };
-    let mut overlap = KeyOverlap::default();
-    let keys: Vec<Key> = view.newest(&mut overlap).unwrap().map(|row| row.unwrap().0).collect();
-    assert_eq!(keys, [key("a"), key("b"), key("c"), key("d")]);
-    assert_eq!((overlap.keys, overlap.new_keys), (3, 2));
-}
-
 #[test]
 fn key_in_two_memtables_counts_once_in_the_live_bytes() {
-    let mut stack = MemtableStack::new(memtable(&["a", "b"], Timestamp(1)));
+    let mut stack = MemtableStack::default();
+    stack.active = memtable(&["a", "b"], Timestamp(1));
     let bytes = stack.active.live_bytes();
     stack.freeze();
     stack.active = memtable(&["a"], Timestamp(2));
     assert_eq!(stack.live(None), (2, bytes));
 }
-
-#[test]
-fn inherited_rows_in_the_single_record_formats_are_readable() {
-    let rows = vec![wire::Row { key: key("a").to_bytes(), versions: vec![to_row(&version(Timestamp(1)))] }];
-    let stored = InheritedRows { rows }.encode_to_vec();
-    for format in [record::FORMAT_INHERITED_SINGLE_RECORD, record::FORMAT_INLINE_VALUES_INHERITED] {
-        let database = empty_file(format);
-        let transaction = database.begin_write().unwrap();
-        transaction.open_table(INHERITED_SINGLE_RECORD).unwrap().insert((), stored.as_slice()).unwrap();
-        transaction.commit().unwrap();
-
-        let inherited = FileSnapshot::new(&database, &Arc::default()).unwrap().inherited().unwrap();
-        assert_eq!(inherited.get(&key("a")).unwrap().newest(), &version(Timestamp(1)), "format {format}");
-    }
-}
-
-#[test]
-fn file_without_a_format_is_damaged_but_one_with_a_newer_format_is_not() {
-    let error = |format| FileSnapshot::new(&empty_file(format), &Arc::default()).err();
-    assert!(matches!(error(0), Some(EngineError::Damaged(_))));
-    assert!(matches!(error(u32::MAX), Some(EngineError::Disk(_))));
-}
-
-#[test]
-fn snapshot_of_a_retired_file_stays_readable() {
-    // Without a cache, every read needs the file to be open.
-    let database = Database::builder().set_cache_size(0).create_with_backend(InMemoryBackend::new()).unwrap();
-    let header = FileHeader { format: record::FORMAT, ..FileHeader::default() }.encode_to_vec();
-    let (expected, mut stored) = (version(Timestamp(1)), Vec::new());
-    record::encode(&record::VersionHeader::of(&expected), b"v", &mut stored);
-    let keys: Vec<Key> = (0..1000).map(|n| key(format!("key{n}"))).collect();
-    let transaction = database.begin_write().unwrap();
-    transaction.open_table(META).unwrap().insert(HEADER_KEY, header.as_slice()).unwrap();
-    let mut latest = transaction.open_table(LATEST).unwrap();
-    for key in &keys {
-        latest.insert(key.as_bytes(), stored.as_slice()).unwrap();
-    }
-    drop(latest);
-    transaction.commit().unwrap();
-
-    let readers = Arc::new(SnapshotReaders::default());
-    let snapshot = FileSnapshot::new(&database, &readers).unwrap();
-    readers.adopt(database, &WriteFence::default());
-    drop(readers);
-    assert_eq!(snapshot.get(&keys[0], None).unwrap(), Some(expected));
-}
-
-on_runs!(small_layout() => [
-    file_returns_the_newest_version_at_or_below_a_timestamp,
-    file_reports_the_first_key_in_a_range_that_changed_after_a_timestamp,
-    unflushed_writes_counts_the_versions_since_the_last_flush,
-]);

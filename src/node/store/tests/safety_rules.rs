@@ -6,11 +6,11 @@ use std::sync::Barrier;
 
 use super::engines::{
     SteppedCompaction, assert_no_unused_files, compact_fully, numbered, put_rows, run_files, runs_of,
-    send_runs, send_snapshot, simulate_armed, single_stack_layout, top_runs, with_runs, without_faults,
+    send_runs, send_snapshot, simulate_armed, single_stack_layout, top_runs, values, with_layout,
+    without_faults,
 };
 use super::merges::half;
 use super::*;
-use crate::engine::ReadSnapshot;
 use nodenomad_machine::disk::Disk;
 use nodenomad_net::fault::ExtraBug;
 use nodenomad_net::trailer::ScrubPosition;
@@ -53,11 +53,13 @@ scenarios! {
     missing_or_truncated_run_is_damage: remove_or_truncate_a_run, detects DamagedRunIsEmpty;
     corrupt_block_is_damage: corrupt_each_block;
     lack_of_space_or_descriptors_is_retried: delete_on_a_full_disk, detects FullDiskStopsStore;
+    rows_of_a_pending_split_are_converted: conversion::convert_before_the_child_has_a_file, detects PendingRowsNotConverted;
+    conversion_revives_no_deleted_key: conversion::convert_during_a_merge_of_deleted_keys, detects OrphanedHistoryConverted;
 }
 
 fn run(scenario: impl Future<Output = ()>, bug: Option<ExtraBug>) {
     let armed = bug.into_iter().fold(without_faults(), |armed, bug| armed.with_extra_bug(bug));
-    simulate_armed(Some(single_stack_layout()), armed, scenario);
+    simulate_armed(single_stack_layout(), armed, scenario);
 }
 
 #[test]
@@ -72,7 +74,7 @@ fn every_planted_bug_is_detected() {
 /// This needs real threads, because a simulated job is cancelled with its caller.
 #[test]
 fn cancelled_compaction_creates_no_file_after_closing() {
-    with_runs(RunLayout { step_bytes: 1 << 20, ..single_stack_layout() }, || {
+    with_layout(RunLayout { step_bytes: 1 << 20, ..single_stack_layout() }, || {
         let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
         runtime.block_on(close_before_an_abandoned_step());
     });
@@ -134,17 +136,16 @@ async fn compact_during_a_scan_and_a_transfer() {
     let (disk, store, mut log) = stacked(&["1", "2", "3"]).await;
     let exported = log.digest().await;
     let pinned = runs_of(&store);
-    let export = store.export_runs().await.unwrap().unwrap();
-    let mut scan = pinned.scan(&KeyRange::user(), false).unwrap();
-    scan.next().unwrap().unwrap();
+    let export = store.export_runs().await.unwrap();
+    let mut scan = values(&pinned);
+    scan.next().unwrap();
     put_rows(&mut log, 0..ROWS, "4");
     log.watermark(log.stamp);
     log.flush_into(&store).await;
     compact_fully(&store).await.unwrap();
     assert_eq!(open(&disk.cut_power(1), "s").digest().await.unwrap(), log.digest().await);
 
-    let values: Vec<Bytes> = scan.map(|row| row.unwrap().1.value.unwrap()).collect();
-    assert_eq!(values, vec![Bytes::from("3".repeat(100)); ROWS - 1]);
+    assert_eq!(Vec::from_iter(scan), vec![Bytes::from("3".repeat(100)); ROWS - 1]);
     drop(pinned);
     store.sweep().await.unwrap();
     let target = open(&disk, "target");
@@ -295,7 +296,7 @@ async fn compact_during_a_split_and_a_merge() {
 
 /// The manifest and the files of a snapshot. Each file is one chunk.
 async fn exported_files(store: &Store) -> (Bytes, Vec<Bytes>) {
-    let mut export = store.export_runs().await.unwrap().unwrap();
+    let mut export = store.export_runs().await.unwrap();
     let files = std::iter::from_fn(|| export.next_chunk(usize::MAX).unwrap()).collect();
     (export.manifest, files)
 }
@@ -354,7 +355,7 @@ async fn resume_a_transfer() {
     interrupt().await;
     put_rows(&mut log, 0..5, "4");
     log.flush_into(&source).await;
-    let export = source.export_runs().await.unwrap().unwrap();
+    let export = source.export_runs().await.unwrap();
     let missing = target.import_runs(&export.manifest).await.unwrap().missing();
     assert_eq!(Vec::from_iter(missing.into_iter().map(|(position, _)| position)), [0, 2, 3]);
     send_runs(export, &target).await.unwrap();
@@ -416,7 +417,7 @@ async fn corrupt_each_block() {
             "apply" => store.apply(log.entries[log.entries.len() - 1..].to_vec()).is_err(),
             "scrub" => is_damage(&store.scrub(runs).await),
             "compaction" => is_damage(&compact_fully(&store).await),
-            _ => is_damage(&store.export_runs().await.unwrap().unwrap().next_chunk(usize::MAX)),
+            _ => is_damage(&store.export_runs().await.unwrap().next_chunk(usize::MAX)),
         };
         assert!(is_reported && store.is_damaged() == (reader != "scrub"), "{reader}");
         assert_eq!(store.is_usable(), reader != "apply", "{reader}");
@@ -426,7 +427,7 @@ async fn corrupt_each_block() {
 
 async fn delete_on_a_full_disk() {
     let (disk, store, mut log) = stacked(&["1", "2"]).await;
-    let before = store.stats().runs.unwrap().file_bytes;
+    let before = store.stats().runs.file_bytes;
     log.write((1..ROWS).map(|n| delete(numbered(n))).collect());
     log.watermark(log.stamp);
     disk.fill();
@@ -442,7 +443,7 @@ async fn delete_on_a_full_disk() {
     assert!(store.needs_flush_before_compaction());
     flush(&store).await.unwrap();
     store.compact(store.most_reclaiming_compaction().unwrap(), || true).await.unwrap().unwrap();
-    assert!(store.stats().runs.unwrap().file_bytes < before / 10);
+    assert!(store.stats().runs.file_bytes < before / 10);
     assert_eq!(store.digest().await.unwrap(), log.digest().await);
     assert_no_unused_files(&store);
 }

@@ -5,9 +5,11 @@ use std::collections::BTreeMap;
 use super::engines::{
     compact_any, numbered, put_rows, random_layout, run_files, run_options, simulate, single_stack_layout,
 };
+use super::fixtures::Fixture;
 use super::*;
 use crate::salvage::{Combination, Origin, SalvagedStore};
 use nodenomad_machine::disk::Disk;
+use nodenomad_model::evaluate::to_row;
 use nodenomad_model::row::{RowKind, Version};
 use nodenomad_net::rng::Rng;
 
@@ -17,9 +19,6 @@ const MODEL_KEYS: usize = 80;
 /// Creates a store that has uncompressed runs with the entries of `log`, and closes it.
 async fn store_log(disk: &RamDisk, dir: &str, log: &Log) {
     let store = open(disk, dir);
-    // The first flush converts the store, and compresses its rows.
-    log.replay_until(&store, 2);
-    flush(&store).await.unwrap();
     log.flush_into(&store).await;
     store.close().await;
 }
@@ -326,15 +325,24 @@ fn a_gap_never_cuts_a_collection() {
     });
 }
 
-#[tokio::test]
-async fn a_tree_is_read_whole_or_not_at_all() {
-    let disk = RamDisk::default();
-    let mut log = Log::new();
-    put_rows(&mut log, 0..600, "a");
-    store_log(&disk, "s", &log).await;
-    log.write(vec![delete("k0300")]);
-    assert_eq!(combined(vec![salvaged(&disk, "s", &log)]).1.len(), 599);
-    disk.flip(Path::new("s").join(FILE_NAME), 0);
-    let opened = SalvagedStore::open(&encrypted::mount(&disk), Path::new("s"), SHARD, &run_options());
-    assert!(matches!(opened, Err(StoreError::Damaged { .. })), "{:?}", opened.err());
+#[test]
+fn a_tree_is_read_whole_or_not_at_all() {
+    for name in ["inherited_rows", "merge_of_deleted_keys"] {
+        let fixture = Fixture::load(name);
+        let disk = fixture.disk();
+        let open = || SalvagedStore::open(&encrypted::mount(&disk), Path::new("s"), SHARD, &run_options());
+        let mut store = open().unwrap();
+        fixture.replica.remaining.iter().for_each(|entry| store.replay(entry.committed()).unwrap());
+        let (combination, rows) = combined(vec![Arc::new(store)]);
+        assert_eq!(combination.missing().count(), 0, "{:?}", combination.pieces());
+        let rows = rows
+            .iter()
+            .map(|(key, version)| wire::Row { key: key.to_bytes(), versions: vec![to_row(version)] });
+        assert_eq!(Vec::from_iter(rows), fixture.replica.last.scans.last().unwrap().rows);
+        assert!(is_tree_file(&disk, Path::new("s")), "salvage converts nothing");
+
+        disk.flip(Path::new("s").join(FILE_NAME), 0);
+        let opened = open();
+        assert!(matches!(opened, Err(StoreError::Damaged { .. })), "{:?}", opened.err());
+    }
 }

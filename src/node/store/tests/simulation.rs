@@ -1,7 +1,7 @@
 //! A seeded crash simulation of sorted runs, compared with an ordered map and with the digest of another replica.
 //!
-//! One shard is repeatedly split and merged again. Compactions advance a few steps at a time between its writes, flushes,
-//! installations and conversions, while readers and transfers pin old runs. The disk breaks or fills up at random
+//! One shard is repeatedly split and merged again. Compactions advance a few steps at a time between its writes, flushes
+//! and installations, while readers and transfers pin old runs. The disk breaks or fills up at random
 //! operations, and the node restarts after a kill or a power cut. `NODENOMAD_MODEL_SEEDS=1000..2000` runs other seeds.
 
 use std::collections::BTreeSet;
@@ -9,13 +9,13 @@ use std::ops::Range;
 use std::time::Duration;
 
 use super::engines::{
-    SteppedCompaction, any_compaction, assert_no_unused_files, compact_while_due, has_runs, random_layout,
-    recover_child, send_runs, send_snapshot, simulate_armed, tree_options, without_faults,
+    SteppedCompaction, any_compaction, assert_no_unused_files, compact_while_due, random_layout,
+    recover_child, send_runs, send_snapshot, simulate_armed, without_faults,
 };
 use super::model::{KEYS, PERIODS_MS, name, pick, random_changes, selected_seeds};
 use super::versions::Model;
 use super::*;
-use crate::engine::ReadSnapshot;
+use crate::engine::load;
 use crate::lsm::snapshot::RunSnapshot;
 use nodenomad_machine::disk::Disk;
 use nodenomad_model::row::Version;
@@ -24,10 +24,9 @@ use nodenomad_net::rng::Rng;
 const SEEDS: Range<u64> = 0..30;
 const STEPS: usize = 200;
 /// The default seeds must reach all of these.
-const EVENTS: [&str; 10] = [
+const EVENTS: [&str; 9] = [
     "aborted merge",
     "committed compaction",
-    "conversion",
     "discarded compaction",
     "failure",
     "installation",
@@ -74,16 +73,13 @@ struct World {
 }
 
 fn all_versions(runs: &RunSnapshot) -> Vec<(Key, Version)> {
-    let rows = runs.versions(&KeyRange::user(), None).unwrap().into_iter().flatten();
-    rows.map(|row| row.map(|(key, version, _)| (key, version)).unwrap()).collect()
+    let rows = runs.versions_lazy(&KeyRange::user(), None).map(Result::unwrap);
+    rows.map(|(key, version)| (key, load(version).unwrap())).collect()
 }
 
 /// Removes the rows outside the shard's bounds, as every replica does before a merge.
 async fn remove_foreign_rows(store: &Store) {
     flush(store).await.unwrap();
-    while store.can_trim() {
-        store.sweep().await.unwrap();
-    }
     assert!(!store.has_foreign_rows());
 }
 
@@ -91,9 +87,8 @@ impl World {
     fn new(rng: Rng) -> World {
         let disk = RamDisk::default();
         let log = Log::new();
-        let peer_options = if rng.between(0, 3) == 0 { tree_options() } else { options() };
         World {
-            peer: open_with(&RamDisk::default(), "peer", SHARD, peer_options),
+            peer: open(&RamDisk::default(), "peer"),
             clock: log.stamp,
             stamps: vec![log.stamp],
             shards: vec![Replica { store: open(&disk, "s"), log, keys: 0..KEYS, compaction: None }],
@@ -253,10 +248,6 @@ impl World {
                 send_snapshot(&self.peer, &store).await?;
                 self.events.insert("installation");
             }
-            6..9 if store.due_conversion_bytes().is_some() => {
-                convert(&store).await?;
-                self.events.extend(has_runs(&store).then_some("conversion"));
-            }
             _ => {
                 if self.shards[side].compaction.is_none() {
                     let due = store.due_compaction(pick(&self.rng, &[false, true]));
@@ -301,7 +292,7 @@ impl World {
         let parent = self.parent();
         flush(&parent).await.unwrap();
         let digest = parent.digest().await.unwrap();
-        self.export = parent.export_runs().await.unwrap().map(|export| (export, digest));
+        self.export = Some((parent.export_runs().await.unwrap(), digest));
     }
 
     async fn restart(&mut self) {
@@ -381,7 +372,7 @@ fn sorted_runs_survive_crashes_splits_and_merges() {
         // The test harness shows this only after a failure.
         println!("NODENOMAD_MODEL_SEEDS={seed}..{}", seed + 1);
         let rng = Rng::from_seed(seed);
-        events.extend(simulate_armed(Some(random_layout(&rng)), without_faults(), async {
+        events.extend(simulate_armed(random_layout(&rng), without_faults(), async {
             let mut world = World::new(rng);
             world.replay();
             for _ in 0..STEPS {

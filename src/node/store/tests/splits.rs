@@ -1,5 +1,6 @@
-//! Shard splits: the child's contents are the same regardless of when the parent flushes, sweeps or compacts.
+//! Shard splits: the child's contents are the same regardless of when the parent flushes or compacts.
 
+use super::engines::compact_fully;
 use super::*;
 use nodenomad_machine::disk::Disk;
 
@@ -51,7 +52,7 @@ async fn children_created_early_or_late_have_the_same_contents() {
     log.watermark(log.stamp);
     log.replay(&late);
     flush(&late).await.unwrap();
-    while late.sweep().await.unwrap() {}
+    compact_fully(&late).await.unwrap();
     let other = child(&disk, &late, "other").await;
     assert_eq!(one.digest().await.unwrap(), other.digest().await.unwrap());
     assert_eq!(one.applied().0, Some(wire::LogId::default()));
@@ -69,7 +70,7 @@ async fn parent_trims_the_childs_rows_after_the_split_is_finalized() {
     log.split(&parent, "k030");
     flush(&parent).await.unwrap();
     assert_eq!(parent.split_key().await.unwrap().unwrap().name(), b"k016");
-    while parent.sweep().await.unwrap() {}
+    compact_fully(&parent).await.unwrap();
     assert_eq!(parent.stats().keys, 100, "the rows stay while the child may be rebuilt from them");
     let child_store = child(&disk, &parent, "child").await;
     log.finalize_split();
@@ -77,11 +78,8 @@ async fn parent_trims_the_childs_rows_after_the_split_is_finalized() {
     flush(&parent).await.unwrap();
     for (half, keys) in [(&parent, 30), (&child_store, 70)] {
         let before = half.digest().await.unwrap();
-        let needs_sweeps = keys == 30 && !engines::has_runs(half);
-        assert_eq!(half.can_trim(), needs_sweeps, "the child has only its own rows");
-        while half.can_trim() {
-            half.sweep().await.unwrap();
-        }
+        assert!(!half.has_foreign_rows());
+        compact_fully(half).await.unwrap();
         assert_eq!(half.stats().keys, keys);
         assert_eq!(half.digest().await.unwrap(), before);
     }
@@ -232,23 +230,13 @@ async fn child_includes_late_transaction_writes() {
 async fn compaction_drops_the_childs_rows_only_after_the_split_is_finalized() {
     let (disk, mut log, parent) = flushed_parent().await;
     log.split(&parent, "k050");
-    compact(&parent).await.unwrap();
+    flush(&parent).await.unwrap();
+    compact_fully(&parent).await.unwrap();
     assert_eq!(names(&child(&disk, &parent, "child").await).len(), 50);
     log.finalize_split();
     log.replay(&parent);
-    compact(&parent).await.unwrap();
+    flush(&parent).await.unwrap();
+    compact_fully(&parent).await.unwrap();
     assert_eq!((parent.has_foreign_rows(), parent.stats().file_rows), (false, 50));
     assert_eq!(parent.digest().await.unwrap(), log.digest().await);
 }
-
-on_runs!(small_layout() => [
-    children_created_early_or_late_have_the_same_contents,
-    parent_trims_the_childs_rows_after_the_split_is_finalized,
-    child_does_not_depend_on_when_the_parent_flushed,
-    child_estimates_its_key_count_correctly,
-    child_includes_the_rows_of_an_installed_snapshot,
-    closing_the_parent_ends_the_creation_of_the_childs_file,
-    child_serves_requests_before_its_file_is_complete,
-    child_includes_late_transaction_writes,
-    compaction_drops_the_childs_rows_only_after_the_split_is_finalized,
-]);

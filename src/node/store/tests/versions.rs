@@ -1,4 +1,4 @@
-//! Reads and digests, compared with a simple model that keeps every version, across flushes, sweeps and
+//! Reads and digests, compared with a simple model that keeps every version, across flushes, compactions and
 //! reopening.
 
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ pub(super) enum Step {
     Watermark { back_ms: u64 },
     Members { voters: u64 },
     Flush,
-    Sweep,
+    Compact,
     CloseIdle,
     Reopen,
 }
@@ -30,7 +30,7 @@ pub(super) enum Step {
 pub(super) fn step() -> impl Strategy<Value = Step> {
     let key = 0..NAMES.len();
     let ttl_ms = prop_oneof![2 => Just(0u64), 1 => 1u64..12];
-    // Some values are stored inline, and some mostly in overflow pieces.
+    // The largest values get blocks of their own.
     let bytes = prop_oneof![4 => Just(0usize), 1 => Just(2000), 1 => Just(4096), 1 => 3000..30_000usize];
     prop_oneof![
         6 => (key.clone(), ttl_ms, bytes).prop_map(|(key, ttl_ms, bytes)| Step::Put { key, ttl_ms, bytes }),
@@ -40,7 +40,7 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
         2 => (0u64..10).prop_map(|back_ms| Step::Watermark { back_ms }),
         1 => (1u64..4).prop_map(|voters| Step::Members { voters }),
         2 => Just(Step::Flush),
-        1 => Just(Step::Sweep),
+        1 => Just(Step::Compact),
         1 => Just(Step::CloseIdle),
         1 => Just(Step::Reopen),
     ]
@@ -126,7 +126,7 @@ pub(super) fn extend(log: &mut Log, model: &mut Model, step: &Step) {
         Step::Wait { ms } => log.stamp = Timestamp::from_ms(log.stamp.ms() + ms),
         Step::Watermark { back_ms } => log.watermark(Timestamp::from_ms(log.stamp.ms() - back_ms)),
         Step::Members { voters } => log.members(&(1..=voters).collect::<Vec<_>>()),
-        Step::Flush | Step::Sweep | Step::CloseIdle | Step::Reopen => {}
+        Step::Flush | Step::Compact | Step::CloseIdle | Step::Reopen => {}
     }
 }
 
@@ -134,7 +134,7 @@ pub(super) fn extend(log: &mut Log, model: &mut Model, step: &Step) {
 pub(super) async fn run_step(disk: &RamDisk, mut store: Store, log: &Log, step: &Step) -> Store {
     match step {
         Step::Flush => _ = flush(&store).await.unwrap(),
-        Step::Sweep => engines::collect_garbage(&store).await,
+        Step::Compact => engines::collect_garbage(&store).await,
         Step::CloseIdle => store.close_if_idle(|| true).await.unwrap(),
         Step::Reopen => {
             store.close().await;
@@ -224,7 +224,7 @@ proptest! {
     #[test]
     fn digest_does_not_depend_on_flush_timing(
         steps in prop::collection::vec(step(), 1..60),
-        other in prop::collection::vec(prop_oneof![Just(Step::Flush), Just(Step::Sweep), Just(Step::CloseIdle), Just(Step::Reopen), Just(Step::Wait { ms: 1 })], 60),
+        other in prop::collection::vec(prop_oneof![Just(Step::Flush), Just(Step::Compact), Just(Step::CloseIdle), Just(Step::Reopen), Just(Step::Wait { ms: 1 })], 60),
     ) {
         runtime().block_on(async {
             let disks = [RamDisk::default(), RamDisk::default()];
@@ -278,7 +278,7 @@ async fn digest_differs_when_rows_or_state_differ() {
 #[tokio::test]
 async fn scan_over_deleted_rows_ends_the_page_early_and_continues() {
     use crate::read::SCAN_KEYS_MAX;
-    let store = open(&RamDisk::default(), "s");
+    let store = open_large(&RamDisk::default(), "s");
     let mut log = Log::new();
     let names: Vec<_> = (0..SCAN_KEYS_MAX + 10).map(|n| format!("k{n:06}")).collect();
     for names in names.chunks(1000) {
@@ -330,7 +330,7 @@ async fn paged_scans_match_a_btree_map() {
     let keys = SCAN_KEYS_MAX as u64 + 900;
     let name = |n: u64| format!("k{n:06}");
     for seed in 1..=2 {
-        let (rng, store) = (Rng::from_seed(seed), open(&RamDisk::default(), "s"));
+        let (rng, store) = (Rng::from_seed(seed), open_large(&RamDisk::default(), "s"));
         let (mut log, mut model) = (Log::new(), LiveKeys::new());
         let mut snapshots = Vec::new();
         // Each round writes a sparse or dense run of keys: (keys, one in how many, deletes in percent, flush).
@@ -419,8 +419,3 @@ fn keys_outside_the_shard_are_invisible() {
     let upside_down = KeyRange::new(key("d"), Some(key("a")));
     assert_eq!(store.range(&upside_down, &all(None, log.stamp)).unwrap(), ScanPage::default());
 }
-
-on_runs!(
-    small_layout() => [reads_at_or_above_the_watermark_match_the_model, digest_does_not_depend_on_flush_timing],
-    RunLayout::default() => [scan_over_deleted_rows_ends_the_page_early_and_continues],
-);

@@ -7,7 +7,7 @@ use nodenomad_model::history_cut::HistoryCut;
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::span_of;
-use nodenomad_net::trailer::{RecoverAction, RecoverRequest};
+use nodenomad_net::wire::{RecoverAction, RecoverRequest};
 use nodenomad_view::cluster::problems::history_cuts::describe;
 
 use super::error::Error;

@@ -13,7 +13,7 @@ use nodenomad_model::key::Key;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::range_of;
 use nodenomad_model::wire::Span;
-use nodenomad_net::trailer::{RecoverAction, RecoverRequest, RecoveryPhase, ShardRecovery};
+use nodenomad_net::wire::{RecoverAction, RecoverRequest, RecoveryPhase, ShardRecovery};
 use nodenomad_view::escape;
 
 use super::error::{Error, ErrorKind, after_change};

@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use nodenomad_client::Client;
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_net::trailer::{Integrity, ReplicaScrub, ShardScrub};
+use nodenomad_net::wire::{Integrity, ReplicaScrub, ShardScrub};
 
 use super::error::Error;
 use super::outcome::Outcome;

@@ -25,7 +25,7 @@ use nodenomad_model::key::Key;
 use nodenomad_model::row::RowKind;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
-use nodenomad_net::trailer::{CatalogReply, CatalogRequest, CatalogRow};
+use nodenomad_net::wire::{CatalogReply, CatalogRequest, CatalogRow};
 use nodenomad_node::serve::function_rows::source_ranges;
 
 /// The rows of the catalog at one time.

@@ -12,7 +12,7 @@ use nodenomad_model::key::KeyRange;
 use nodenomad_model::wire::Owner;
 use nodenomad_model::wording::counted;
 use nodenomad_net::compile_once;
-use nodenomad_net::trailer::CatalogRequest;
+use nodenomad_net::wire::CatalogRequest;
 
 /// Repairs the graphs that have rows in `range`, and describes the repairs and the problems that remain.
 #[compile_once]

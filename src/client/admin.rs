@@ -21,13 +21,13 @@ use super::warnings::Warnings;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::version::ClusterVersion;
 use nodenomad_net::compile_once;
-use nodenomad_net::trailer::{KeySpace, NodeEvidence, StopEvidence, WorkerStatus, WorkersRequest};
 use nodenomad_net::transport::Address;
 use nodenomad_net::wire::{
     AccessRequest, AdminReply, AdminRequest, AuditRequest, AuthorityRequestKind, ConfigGet, ConfigReply,
-    DigestReply, DigestRequest, HistoryReply, HistoryRequest, MapReply, MapRequest, MonitorReply,
-    MonitorRequest, Reply, RequestOrigin, SchemaRequest, StatusReply, StatusRequest, ViewRequest,
-    access_request, admin_request, history_request, reply, request, schema_request, view_request,
+    DigestReply, DigestRequest, HistoryReply, HistoryRequest, KeySpace, MapReply, MapRequest, MonitorReply,
+    MonitorRequest, NodeEvidence, Reply, RequestOrigin, SchemaRequest, StatusReply, StatusRequest,
+    StopEvidence, ViewRequest, WorkerStatus, WorkersRequest, access_request, admin_request, history_request,
+    reply, request, schema_request, view_request,
 };
 
 /// How long a status request waits for a leader with a quorum before it looks for one without.

@@ -15,8 +15,9 @@ use nodenomad_model::key::KeyRange;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::wire::Guard;
 use nodenomad_net::planted_bug::{Bug, planted};
-use nodenomad_net::trailer::CatalogRequest;
-use nodenomad_net::wire::{AccessRequest, AccessWhy, FailureCode, access_request, admin_request};
+use nodenomad_net::wire::{
+    AccessRequest, AccessWhy, CatalogRequest, FailureCode, access_request, admin_request,
+};
 
 impl Client {
     /// Plans an operation of several writes. Changes nothing.

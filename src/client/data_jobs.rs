@@ -25,8 +25,9 @@ use nodenomad_model::reason::Reason;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{CredentialRecord, Owner};
 use nodenomad_net::compile_once;
-use nodenomad_net::trailer::{CatalogReply, CatalogRequest, RestoredCredentials};
-use nodenomad_net::wire::{AdminRequest, FailureCode, Reply, request};
+use nodenomad_net::wire::{
+    AdminRequest, CatalogReply, CatalogRequest, FailureCode, Reply, RestoredCredentials, request,
+};
 
 /// A job that a request has created, found or planned.
 #[doc(hidden)]

@@ -38,8 +38,7 @@ use nodenomad_model::key::Key;
 use nodenomad_net::compile_once;
 use nodenomad_net::happy_eyeballs::first_of;
 use nodenomad_net::kind;
-use nodenomad_net::trailer::{AwaitLeader, AwaitLeaderReply};
-use nodenomad_net::wire::{MapRequest, Reply, reply, request};
+use nodenomad_net::wire::{AwaitLeader, AwaitLeaderReply, MapRequest, Reply, reply, request};
 
 /// How long a member can leave all requests unanswered before the client asks a voter about it.
 const SILENCE: Duration = Duration::from_millis(100);

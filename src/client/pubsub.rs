@@ -44,13 +44,13 @@ use super::retry::{AttemptError, Retry, RetryAction, RetryKind};
 use nodenomad_model::id::NodeId;
 use nodenomad_net::kind;
 use nodenomad_net::rpc::{CallError, FrameStream, INLINE_MAX_BYTES, open_stream};
-use nodenomad_net::trailer::channel_frame::Body;
-use nodenomad_net::trailer::channel_publish_reply::Outcome;
-use nodenomad_net::trailer::{
-    ChannelFrame, ChannelMessage, ChannelPublish, ChannelPublishReply, ChannelRefusal, ChannelSubscribe,
-};
 use nodenomad_net::transport::{Address, Connection};
-use nodenomad_net::wire::Failure;
+use nodenomad_net::wire::channel_frame::Body;
+use nodenomad_net::wire::channel_publish_reply::Outcome;
+use nodenomad_net::wire::{
+    ChannelFrame, ChannelMessage, ChannelPublish, ChannelPublishReply, ChannelRefusal, ChannelSubscribe,
+    Failure,
+};
 
 /// How long a publication waits for a connection before it tries another member.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);

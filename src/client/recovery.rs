@@ -3,8 +3,8 @@
 use super::error::Error;
 use super::kv::{Client, unexpected_response};
 use super::retry::RetryKind;
-use nodenomad_net::trailer::{RecoverAction, RecoverReply, RecoverRequest};
 use nodenomad_net::wire::request::Extension;
+use nodenomad_net::wire::{RecoverAction, RecoverReply, RecoverRequest};
 
 #[doc(hidden)]
 impl Client {

@@ -9,8 +9,8 @@ use super::error::Error;
 use super::kv::{Client, unexpected_response};
 use super::retry::RetryKind;
 use nodenomad_model::id::ShardId;
-use nodenomad_net::trailer::{ScrubRequest, ShardScrub};
 use nodenomad_net::wire::request::Extension;
+use nodenomad_net::wire::{ScrubRequest, ShardScrub};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 

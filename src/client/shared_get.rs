@@ -46,8 +46,7 @@ use super::routing::ReplicaChoice;
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::Key;
 use nodenomad_net::compile_once;
-use nodenomad_net::trailer::KeyShards;
-use nodenomad_net::wire::{Get, GetReply, Reply, Row, reply, request};
+use nodenomad_net::wire::{Get, GetReply, KeyShards, Reply, Row, reply, request};
 
 /// After a shared request has timed out, a get with less time left gets that error instead of sending its own request.
 const OWN_REQUEST_MIN: Duration = Duration::from_millis(10);

@@ -59,8 +59,7 @@ use nodenomad_model::shared_write::is_shareable;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{self, Identity, Operation, Outcome, Refusal, Write, outcome};
 use nodenomad_net::compile_once;
-use nodenomad_net::trailer::SharedWrites;
-use nodenomad_net::wire::{FailureCode, Reply, WriteRequest, reply, request};
+use nodenomad_net::wire::{FailureCode, Reply, SharedWrites, WriteRequest, reply, request};
 
 /// How long after its deadline a caller still waits for the result of its attempt, which ends by that deadline. Without
 /// the result, it could not tell that the request was never sent.

@@ -22,7 +22,7 @@ use crate::output::ui::Ui;
 use crate::private_file;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::Secrets;
-use nodenomad_net::trailer::NodeCheck;
+use nodenomad_net::wire::NodeCheck;
 use nodenomad_node::disk::encrypted::WrappingKey;
 use nodenomad_node::disk::real::is_in_use;
 use nodenomad_node::meta::reports::NodeReports;

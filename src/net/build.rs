@@ -2,9 +2,17 @@
 
 use std::io::{Error, Result};
 
-/// One file for each kind of peer, and one for later additions. They import the other files.
-const MESSAGES: [&str; 4] =
-    ["proto/client.proto", "proto/join.proto", "proto/member.proto", "proto/trailer.proto"];
+/// The files that no other file imports.
+const MESSAGES: [&str; 8] = [
+    "proto/channels.proto",
+    "proto/client.proto",
+    "proto/endorsement.proto",
+    "proto/failover.proto",
+    "proto/join.proto",
+    "proto/link_merge.proto",
+    "proto/member.proto",
+    "proto/relay.proto",
+];
 
 /// Messages with secrets that must not reach a log. Their `Debug` implementations are in `wire.rs`.
 const SECRET: [&str; 5] = [

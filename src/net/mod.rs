@@ -102,7 +102,6 @@ pub mod peers;
 pub mod wire;
 mod request_context;
 pub mod kind;
-pub mod trailer;
 pub mod relay;
 pub mod fair_semaphore;
 pub mod commit_delay;

@@ -13,8 +13,8 @@ use prost::Message;
 
 use crate::kind;
 use crate::rpc::{CallError, Caller};
-use crate::trailer::relay_reply::Outcome;
-use crate::trailer::{RelayReply, RelayRequest};
+use crate::wire::relay_reply::Outcome;
+use crate::wire::{RelayReply, RelayRequest};
 use nodenomad_model::id::NodeId;
 
 /// How a call reaches a member.

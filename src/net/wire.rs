@@ -1,8 +1,8 @@
 //! The protobuf messages that members and clients exchange: all messages in `proto/` except those of
-//! `model.proto`.
+//! `model.proto` and `data_job.proto`.
 
 #![allow(clippy::doc_markdown)]
-#![allow(clippy::large_enum_variant, reason = "boxing a released variant would break programs that use it")]
+#![allow(clippy::large_enum_variant, reason = "the large variants are those of frequent requests")]
 
 use std::fmt;
 

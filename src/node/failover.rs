@@ -39,9 +39,8 @@ use nodenomad_net::exec::Exec;
 use nodenomad_net::happy_eyeballs::first_of;
 use nodenomad_net::kind;
 use nodenomad_net::peers::Peers;
-use nodenomad_net::trailer::{AwaitLeader, AwaitLeaderReply};
 use nodenomad_net::transport::Transport;
-use nodenomad_net::wire::NodeHeartbeatReply;
+use nodenomad_net::wire::{AwaitLeader, AwaitLeaderReply, NodeHeartbeatReply};
 use nodenomad_replication::damage::is_damage;
 
 use super::handshake::NodeHandshake;

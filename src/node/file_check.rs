@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use nodenomad_net::exec::Exec;
-use nodenomad_net::trailer::NodeCheck;
+use nodenomad_net::wire::NodeCheck;
 
 use super::disk::Disk;
 use super::disk_space::DiskSpace;

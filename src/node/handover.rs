@@ -42,8 +42,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
 use nodenomad_model::fitness::{Defect, FitnessTracker, LedShard, Observation, Transfer, Voter};
 use nodenomad_model::id::{NodeId, ReplicaId};
 use nodenomad_model::wire::Member;
-use nodenomad_net::trailer::SlowDisk;
 use nodenomad_net::transport::IDLE_TIMEOUT_MS;
+use nodenomad_net::wire::SlowDisk;
 
 use super::meta::view::ClusterView;
 use super::node_heartbeat::NodeHeartbeats;

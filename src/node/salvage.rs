@@ -23,7 +23,7 @@ use nodenomad_model::row::PendingVersion;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::{TxnId, TxnOutcome};
 use nodenomad_model::wire::{self, entry::Kind};
-use nodenomad_net::trailer::Integrity;
+use nodenomad_net::wire::Integrity;
 use nodenomad_replication::damage::stored_integrity;
 use nodenomad_replication::scrub::describe;
 

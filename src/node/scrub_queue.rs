@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 
 use nodenomad_model::id::ShardId;
 use nodenomad_model::map::ShardMap;
-use nodenomad_net::trailer::{ReplicaScrub, ScrubAge, ShardScrub};
+use nodenomad_net::wire::{ReplicaScrub, ScrubAge, ShardScrub};
 
 #[derive(Debug, Default)]
 pub struct ScrubQueue {

@@ -36,7 +36,7 @@ use nodenomad_model::id::ShardId;
 use nodenomad_model::map::Shard;
 use nodenomad_model::scrub::disjoint;
 use nodenomad_model::system::SystemKey;
-use nodenomad_net::trailer::{Integrity, ScrubAge};
+use nodenomad_net::wire::{Integrity, ScrubAge};
 
 use super::meta::metadata::{MetaError, MetadataBatch};
 use super::meta::view::ClusterMetadata;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use nodenomad_net::trailer::{WorkerState, WorkerStatus};
+use nodenomad_net::wire::{WorkerState, WorkerStatus};
 
 /// This many failures in a row are logged as a warning. Single failures are normal during elections.
 const FAILURES_BEFORE_WARNING: u64 = 10;

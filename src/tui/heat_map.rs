@@ -13,8 +13,7 @@ use std::cmp::Reverse;
 
 use nodenomad_client::StatusDetails;
 use nodenomad_model::wire::Span;
-use nodenomad_net::trailer::KeySpace;
-use nodenomad_net::wire::MapReply;
+use nodenomad_net::wire::{KeySpace, MapReply};
 use nodenomad_view::view_model::ViewModel;
 
 use rows::{Prefixes, RowLoad};

@@ -12,8 +12,7 @@ use nodenomad_model::id::{MigrationId, NodeId, PlanId, ShardId};
 use nodenomad_model::job::migration::KEPT_MS;
 use nodenomad_model::state::MigrationState;
 use nodenomad_model::wire::{PlanRecord, TimelineEvent};
-use nodenomad_net::trailer::{BalanceNote, ShardJob};
-use nodenomad_net::wire::{EventQuery, MonitorReply, history_request};
+use nodenomad_net::wire::{BalanceNote, EventQuery, MonitorReply, ShardJob, history_request};
 
 use super::escape;
 use super::humanize::{counted, short_size};

@@ -13,9 +13,8 @@ use nodenomad_model::can_stop::{
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::state::{NodeCondition, ReplicaState};
 use nodenomad_model::wire::{Member, Membership, VoterSet};
-use nodenomad_net::trailer::{StopEvidence, StopEvidenceRequest};
 use nodenomad_net::wire::request::Extension;
-use nodenomad_net::wire::{NodeStatus, ReplicaStatus};
+use nodenomad_net::wire::{NodeStatus, ReplicaStatus, StopEvidence, StopEvidenceRequest};
 
 use super::links::REFRESH_TIMEOUT;
 use super::probe::{self, Probe};

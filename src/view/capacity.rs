@@ -16,8 +16,7 @@ use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::Key;
 use nodenomad_model::load_history::{NODE_RESOLUTIONS, Window};
 use nodenomad_model::state::NodeCondition;
-use nodenomad_net::trailer::BalanceNote;
-use nodenomad_net::wire::{LoadQuery, history_request::Query};
+use nodenomad_net::wire::{BalanceNote, LoadQuery, history_request::Query};
 
 use super::severity::Severity;
 use super::view_model::{HealthMessage, NodeRow, Topic, ViewModel};
@@ -265,8 +264,9 @@ fn hot_shard(shard: ShardId, per_s: u64, total: u64, keys: &[(Key, u32)]) -> Hea
 mod tests {
     use super::*;
     use nodenomad_model::wire::NodeRecord;
-    use nodenomad_net::trailer::{NodeEvidence, ProcessorUse};
-    use nodenomad_net::wire::{MapReply, MonitorReply, NodeStatus, ReplicaStatus};
+    use nodenomad_net::wire::{
+        MapReply, MonitorReply, NodeEvidence, NodeStatus, ProcessorUse, ReplicaStatus,
+    };
 
     const GIB: u64 = 1 << 30;
 

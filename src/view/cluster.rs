@@ -17,8 +17,7 @@ use nodenomad_model::placement::META_VOTERS_MAX;
 use nodenomad_model::state::{NodeCondition, ReplicaState};
 use nodenomad_model::voters;
 use nodenomad_model::wire::{NodeRecord, ReplicaRecord, ReplicaRole, ShardRecord};
-use nodenomad_net::trailer::NodeEvidence;
-use nodenomad_net::wire::{MapReply, NodeStatus, ReplicaStatus, StatusReply};
+use nodenomad_net::wire::{MapReply, NodeEvidence, NodeStatus, ReplicaStatus, StatusReply};
 
 use super::classes::{self, ClassView};
 use super::escape;

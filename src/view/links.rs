@@ -10,8 +10,7 @@ use std::time::Duration;
 use serde::{Serialize, Serializer};
 
 use nodenomad_client::{Cause, Client, Error};
-use nodenomad_net::trailer::{LinkEvidence, NodeEvidence};
-use nodenomad_net::wire::NodeStatus;
+use nodenomad_net::wire::{LinkEvidence, NodeEvidence, NodeStatus};
 
 use super::probe;
 

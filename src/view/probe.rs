@@ -8,9 +8,10 @@ use std::time::Duration;
 use nodenomad_client::{Cause, Client, Error, StatusDetails};
 use nodenomad_model::id::{NodeId, ShardId, format_nodes};
 use nodenomad_net::compile_once;
-use nodenomad_net::trailer::{NodeEvidence, StopEvidence, StopEvidenceRequest, WorkersRequest};
 use nodenomad_net::wire::request::Extension;
-use nodenomad_net::wire::{NodeStatus, StatusReply};
+use nodenomad_net::wire::{
+    NodeEvidence, NodeStatus, StatusReply, StopEvidence, StopEvidenceRequest, WorkersRequest,
+};
 
 use super::message::{HealthMessage, Topic};
 use super::severity::Severity;

@@ -13,8 +13,10 @@ use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::state::{NodeCondition, ReplicaState};
 use nodenomad_model::wire::{PlanRecord, ShardRecord, Span, TimelineEvent};
 use nodenomad_model::wording::counted;
-use nodenomad_net::trailer::{BalanceNote, NodeEvidence, ShardJob, WorkerStatus};
-use nodenomad_net::wire::{MapReply, MonitorReply, NodeLoad, NodeStatus, OutboxStatus, ShardLoad};
+use nodenomad_net::wire::{
+    BalanceNote, MapReply, MonitorReply, NodeEvidence, NodeLoad, NodeStatus, OutboxStatus, ShardJob,
+    ShardLoad, WorkerStatus,
+};
 
 use super::activity::{self, Activity, Sources};
 use super::backups;

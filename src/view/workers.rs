@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use nodenomad_model::id::NodeId;
-use nodenomad_net::trailer::{WorkerState, WorkerStatus};
+use nodenomad_net::wire::{WorkerState, WorkerStatus};
 
 use super::escape;
 use super::humanize::short_duration;

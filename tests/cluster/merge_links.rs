@@ -7,9 +7,8 @@ use nodenomad_model::id::ShardId;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::link_merge::ReplicaStep;
 use nodenomad_model::time::Timestamp;
-use nodenomad_net::trailer::LinkRequest;
 use nodenomad_net::wire::admin_request::Body;
-use nodenomad_net::wire::{MigrationBegin, ShardMerge};
+use nodenomad_net::wire::{LinkRequest, MigrationBegin, ShardMerge};
 use nodenomad_node::store::Store;
 use tokio::time::{Instant, sleep};
 

@@ -21,7 +21,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use nodenomad_client::Client;
-use nodenomad_net::trailer::WorkerState;
+use nodenomad_net::wire::WorkerState;
 use nodenomad_services::Services;
 use nodenomad_simulation::World;
 use tokio::time::{Instant, sleep};

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use nodenomad_client::Client;
 use nodenomad_net::rng::Rng;
-use nodenomad_net::trailer::scrub_step::Action;
-use nodenomad_net::trailer::{Integrity, ScrubPosition, ScrubStep};
+use nodenomad_net::wire::scrub_step::Action;
+use nodenomad_net::wire::{Integrity, ScrubPosition, ScrubStep};
 use nodenomad_node::replica::Replica;
 use nodenomad_node::running::Node;
 use nodenomad_node::store::StoreError;

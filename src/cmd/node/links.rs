@@ -106,8 +106,7 @@ fn losses(matrix: &LinkMatrix, columns: Option<u16>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use nodenomad_net::trailer::{LinkEvidence, NodeEvidence};
-    use nodenomad_net::wire::{Link, NodeStatus};
+    use nodenomad_net::wire::{Link, LinkEvidence, NodeEvidence, NodeStatus};
 
     /// The lines for a cluster in which every link of n1 is down, with single spaces.
     fn lines(count: u64) -> Vec<String> {

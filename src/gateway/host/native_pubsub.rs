@@ -17,11 +17,10 @@ use super::{Host, HostState};
 use crate::memory::WAIT_MAX;
 use crate::message_stream::{ChannelNames, MessageStream, PubSubError};
 use nodenomad_net::rpc::FrameStream;
-use nodenomad_net::trailer::channel_frame::Body;
-use nodenomad_net::trailer::{
-    ChannelFrame, ChannelMessage, ChannelMessages, ChannelPublish, ChannelSubscribe,
+use nodenomad_net::wire::channel_frame::Body;
+use nodenomad_net::wire::{
+    ChannelFrame, ChannelMessage, ChannelMessages, ChannelPublish, ChannelSubscribe, Failure, FailureCode,
 };
-use nodenomad_net::wire::{Failure, FailureCode};
 use nodenomad_node::pubsub::Delivery;
 use nodenomad_node::serve::{ChannelService, GatewayCaller};
 

@@ -31,9 +31,8 @@ use nodenomad_model::id::NodeId;
 use nodenomad_model::wire::{MemberState, peer_state::Stage};
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::cluster_secret::{self, Side};
-use nodenomad_net::trailer::NodeCheck;
 use nodenomad_net::transport::Connection;
-use nodenomad_net::wire::{FormationReply, FormationRequest};
+use nodenomad_net::wire::{FormationReply, FormationRequest, NodeCheck};
 
 use super::exchange::{self, PeerClient};
 use super::neighbors::Neighbors;

@@ -32,8 +32,8 @@ use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::Identity;
 use nodenomad_net::kind;
 use nodenomad_net::rpc::Caller;
-use nodenomad_net::trailer::{Endorsement, Endorsements};
 use nodenomad_net::transport::{Address, Class, Connection, Peer, Transport};
+use nodenomad_net::wire::{Endorsement, Endorsements};
 
 use super::addresses::AddressBook;
 use super::trusted_keys::{applies, is_key_of};

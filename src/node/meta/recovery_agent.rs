@@ -27,7 +27,7 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::{TransactionName, range_of, span_of};
 use nodenomad_model::wire::{LogId, Member, Membership, Span, VoterSet};
 use nodenomad_net::error_chain::one_line;
-use nodenomad_net::trailer::{
+use nodenomad_net::wire::{
     Integrity, RecoveryCall, RecoveryCallReply, RecoveryPhase, RecoverySurvivor, ShardRecovery,
 };
 

@@ -19,8 +19,8 @@ use tokio::time::Instant;
 use crate::clock::Clock;
 use nodenomad_model::access::directory::key_id;
 use nodenomad_model::wire::{CredentialKind, CredentialRecord};
-use nodenomad_net::trailer::ExpiringToken;
 use nodenomad_net::transport::Connection;
+use nodenomad_net::wire::ExpiringToken;
 
 use super::view::ClusterView;
 

@@ -28,7 +28,7 @@ use nodenomad_model::access::directory::CredentialOwner;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::map::{NodeState, ShardMap};
 use nodenomad_net::identity::KnownKeys;
-use nodenomad_net::trailer::Endorsement;
+use nodenomad_net::wire::Endorsement;
 
 use super::view::{ClusterMetadata, ClusterView};
 

@@ -45,7 +45,7 @@ use nodenomad_model::txn::range_of;
 use nodenomad_model::wire::FormationRecord;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::fault::{Knob, knob};
-use nodenomad_net::trailer::ShardRecovery;
+use nodenomad_net::wire::ShardRecovery;
 use nodenomad_schema::Schemas;
 
 /// Interval between checks for a local replica of the meta shard, while there is none.

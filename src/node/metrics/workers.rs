@@ -2,7 +2,7 @@
 
 use super::metric::MetricKind::Gauge;
 use super::metric::{Metric, labeled};
-use nodenomad_net::trailer::WorkerState;
+use nodenomad_net::wire::WorkerState;
 
 pub(super) const METRICS: &[Metric] = &[labeled(
     Gauge,

@@ -28,9 +28,8 @@ use crate::readiness::{Hold, Readiness};
 use nodenomad_model::id::NodeId;
 use nodenomad_net::exec::Exec;
 use nodenomad_net::peers::Peers;
-use nodenomad_net::trailer::{AddressEvidence, AddressTest};
 use nodenomad_net::transport::{Address, ConnectError};
-use nodenomad_net::wire::NodeHeartbeatReply;
+use nodenomad_net::wire::{AddressEvidence, AddressTest, NodeHeartbeatReply};
 
 use super::NODES_MAX;
 use super::links::describe;

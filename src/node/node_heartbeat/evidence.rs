@@ -11,9 +11,8 @@ use tokio::time::{Instant, timeout};
 use crate::isolation::Isolation;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::progress::Verdict;
-use nodenomad_net::trailer::LinkEvidence;
 use nodenomad_net::transport::{Address, IDLE_TIMEOUT_MS};
-use nodenomad_net::wire::NodeHeartbeatReply;
+use nodenomad_net::wire::{LinkEvidence, NodeHeartbeatReply};
 
 use super::address::OwnAddress;
 use super::lag::obstacles;

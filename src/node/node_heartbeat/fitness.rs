@@ -12,7 +12,7 @@ use crate::clock::AHEAD_MAX_MS;
 use nodenomad_model::fitness::{Defect, MOVE_INTERVAL, NodeHealth};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_net::fault::{Bug, planted};
-use nodenomad_net::trailer::{Fitness, RecentMove, SlowDisk};
+use nodenomad_net::wire::{Fitness, RecentMove, SlowDisk};
 
 use super::NodeHeartbeats;
 use super::address::AddressState;

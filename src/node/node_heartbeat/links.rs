@@ -21,9 +21,8 @@ use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::progress::{self, PacketLoss, Verdict};
 use nodenomad_net::error_chain::one_line;
 use nodenomad_net::peers::LastFailure;
-use nodenomad_net::trailer::{Fitness, LinkEvidence};
 use nodenomad_net::transport::ConnectError;
-use nodenomad_net::wire::NodeHeartbeatReply;
+use nodenomad_net::wire::{Fitness, LinkEvidence, NodeHeartbeatReply};
 
 use super::{HEARTBEAT_INTERVAL, RESPONSE_TIMEOUT, SILENT_AFTER};
 
@@ -289,7 +288,7 @@ mod tests {
     use tokio::time::advance;
 
     use super::*;
-    use nodenomad_net::trailer::AddressTest;
+    use nodenomad_net::wire::AddressTest;
 
     const PEER: NodeId = NodeId(2);
 

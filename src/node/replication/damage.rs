@@ -13,7 +13,7 @@ use nodenomad_machine::clock::Clock;
 use nodenomad_machine::disk::Disk;
 use nodenomad_machine::member::{read_file, write_file};
 use nodenomad_model::id::{ReplicaId, ShardId};
-use nodenomad_net::trailer::{DamageEvent, DamageMark, DamageRecords, Integrity};
+use nodenomad_net::wire::{DamageEvent, DamageMark, DamageRecords, Integrity};
 
 const FILE: &str = "damage";
 /// The number of findings that a node keeps.

@@ -13,8 +13,8 @@ use nodenomad_model::id::{ReplicaId, ShardId};
 use nodenomad_model::wire::Verify;
 use nodenomad_model::wire::entry::Kind;
 use nodenomad_net::error_chain::one_line;
-use nodenomad_net::trailer::scrub_step::Action;
-use nodenomad_net::trailer::{Integrity, ScrubPosition, ScrubStep, ScrubStepReply};
+use nodenomad_net::wire::scrub_step::Action;
+use nodenomad_net::wire::{Integrity, ScrubPosition, ScrubStep, ScrubStepReply};
 use nodenomad_store::StoreError;
 
 use super::replica::{Replica, is_sole_voter};

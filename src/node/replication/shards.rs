@@ -39,7 +39,7 @@ use tokio::time::Instant;
 use nodenomad_model::id::{ReplicaId, ShardId};
 use nodenomad_net::compile_once;
 use nodenomad_net::error_chain;
-use nodenomad_net::trailer::Integrity;
+use nodenomad_net::wire::Integrity;
 
 use super::damage::{DamageLog, Finding, is_damage};
 use super::raft::group::WakeSignal;

@@ -18,8 +18,8 @@ use nodenomad_model::job::verify::{Digest, DigestReport, Verdict, compare_digest
 use nodenomad_model::map::{Replica, Shard};
 use nodenomad_model::scrub::confirmed;
 use nodenomad_model::shard_size::scaled_timeout;
-use nodenomad_net::trailer::scrub_step::Action;
-use nodenomad_net::trailer::{Integrity, ReplicaScrub, ScrubPosition, ScrubStepReply};
+use nodenomad_net::wire::scrub_step::Action;
+use nodenomad_net::wire::{Integrity, ReplicaScrub, ScrubPosition, ScrubStepReply};
 use nodenomad_replication::scrub::describe;
 
 /// The maximum average rate at which a node verifies files.

@@ -25,8 +25,8 @@ use crate::meta::reports::SILENT_AFTER;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::kind;
-use nodenomad_net::trailer::{AwaitMetadata, AwaitMetadataReply};
 use nodenomad_net::wire::admin_request::Body;
+use nodenomad_net::wire::{AwaitMetadata, AwaitMetadataReply};
 
 use super::NodeRequestHandler;
 

@@ -39,8 +39,7 @@ use nodenomad_model::row::Version;
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::time::Timestamp;
 use nodenomad_model::wire::{CredentialKind, CredentialRecord, FenceRecord, Owner, SchemaRecord};
-use nodenomad_net::trailer::{CatalogReply, CatalogRequest, CatalogRow};
-use nodenomad_net::wire::{Consistency, Failure, ViewRecord};
+use nodenomad_net::wire::{CatalogReply, CatalogRequest, CatalogRow, Consistency, Failure, ViewRecord};
 
 /// The system keys that hold definitions, in key order.
 const DEFINITIONS: &[&str] = &["_/classes/", "_/fence", "_/schema/", "_/views/"];

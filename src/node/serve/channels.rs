@@ -11,12 +11,12 @@ use prost::Message;
 
 use nodenomad_model::access::directory::key_id;
 use nodenomad_net::rpc::FrameStream;
-use nodenomad_net::trailer::channel_publish_reply::Outcome;
-use nodenomad_net::trailer::{
-    ChannelFrame, ChannelPublish, ChannelPublishReply, ChannelRefusal, ChannelSubscribe, channel_frame,
-};
 use nodenomad_net::transport::{Connection, Peer};
-use nodenomad_net::wire::{Failure, FailureCode, MapRequest, request};
+use nodenomad_net::wire::channel_publish_reply::Outcome;
+use nodenomad_net::wire::{
+    ChannelFrame, ChannelPublish, ChannelPublishReply, ChannelRefusal, ChannelSubscribe, Failure,
+    FailureCode, MapRequest, channel_frame, request,
+};
 
 use super::NodeRequestHandler;
 use super::failures::{failure, forbidden, invalid, replaying};

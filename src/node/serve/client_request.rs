@@ -25,10 +25,11 @@ use nodenomad_model::data_job::JobClaim;
 use nodenomad_model::data_job::wire::JobsRequest;
 use nodenomad_model::shared_write::SHARED_WRITES_MAX;
 use nodenomad_model::wire::{CredentialRecord, Write};
-use nodenomad_net::trailer::{CatalogRequest, RecoverRequest, ScrubRequest};
 use nodenomad_net::transport::{Connection, Peer};
 use nodenomad_net::wire::request::{Body, Extension};
-use nodenomad_net::wire::{AdminRequest, RequestContext, StatusRequest, WriteRequest};
+use nodenomad_net::wire::{
+    AdminRequest, CatalogRequest, RecoverRequest, RequestContext, ScrubRequest, StatusRequest, WriteRequest,
+};
 
 use super::reads::PARALLEL_READS_MAX;
 
@@ -152,8 +153,7 @@ pub(super) fn acting_user<'a>(from: &'a dyn Connection, body: &'a Body) -> Optio
 #[cfg(test)]
 mod tests {
     use super::*;
-    use nodenomad_net::trailer::SharedWrites;
-    use nodenomad_net::wire::admin_request;
+    use nodenomad_net::wire::{SharedWrites, admin_request};
 
     #[test]
     fn an_extension_counts_only_with_its_own_bodies() {

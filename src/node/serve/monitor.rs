@@ -14,11 +14,10 @@ use nodenomad_model::capacity;
 use nodenomad_model::job::migration::Stage;
 use nodenomad_model::key::{Key, KeyRange};
 use nodenomad_model::wire::Span;
-use nodenomad_net::trailer::{KeySpace, ShardWork};
 use nodenomad_net::transport::Peer;
 use nodenomad_net::wire::{
-    BackupReply, FailureCode, Get, HistoryReply, HistoryRequest, HotKey, MigrationStatus, MonitorReply,
-    MonitorRequest, ReplicaStatus, history_request::Query, reply, request,
+    BackupReply, FailureCode, Get, HistoryReply, HistoryRequest, HotKey, KeySpace, MigrationStatus,
+    MonitorReply, MonitorRequest, ReplicaStatus, ShardWork, history_request::Query, reply, request,
 };
 
 use super::NodeRequestHandler;

@@ -20,8 +20,7 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_net::error_chain::one_line;
 use nodenomad_net::fault::{Bug, planted};
 use nodenomad_net::rpc::FrameStream;
-use nodenomad_net::trailer::{LinkReply, LinkRequest};
-use nodenomad_net::wire::{self, PeerFailure, PeerFailureCode};
+use nodenomad_net::wire::{self, LinkReply, LinkRequest, PeerFailure, PeerFailureCode};
 
 use super::NodeRequestHandler;
 

@@ -11,8 +11,9 @@ use nodenomad_model::access::{Rule, Verb};
 use nodenomad_model::data_job::grants;
 use nodenomad_model::id::{NodeId, ShardId, format_nodes};
 use nodenomad_model::recovery::{LOST_MAX, SHARDS_MAX};
-use nodenomad_net::trailer::{RecoverAction, RecoverReply, RecoverRequest, RecoveryCall, RecoveryCallReply};
-use nodenomad_net::wire::Failure;
+use nodenomad_net::wire::{
+    Failure, RecoverAction, RecoverReply, RecoverRequest, RecoveryCall, RecoveryCallReply,
+};
 
 impl NodeRequestHandler {
     /// `user` is `None` for a member.

@@ -15,9 +15,9 @@ use nodenomad_model::id::NodeId;
 use nodenomad_net::error_chain::one_line;
 use nodenomad_net::kind;
 use nodenomad_net::rpc::CallError;
-use nodenomad_net::trailer::relay_reply::Outcome;
-use nodenomad_net::trailer::{RelayReply, RelayRequest, RelayedCall};
 use nodenomad_net::transport::{Connection, Peer};
+use nodenomad_net::wire::relay_reply::Outcome;
+use nodenomad_net::wire::{RelayReply, RelayRequest, RelayedCall};
 
 use super::NodeRequestHandler;
 use super::in_process::StandInConnection;

@@ -5,8 +5,7 @@ use prost::Message;
 
 use nodenomad_model::access::Verb;
 use nodenomad_model::id::ShardId;
-use nodenomad_net::trailer::{ScrubReply, ScrubRequest, ScrubStep, ScrubStepReply};
-use nodenomad_net::wire::{Failure, FailureCode};
+use nodenomad_net::wire::{Failure, FailureCode, ScrubReply, ScrubRequest, ScrubStep, ScrubStepReply};
 
 use super::NodeRequestHandler;
 use super::failures::{failure, forbidden};

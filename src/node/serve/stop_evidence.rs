@@ -4,7 +4,7 @@ use nodenomad_model::can_stop::Intent;
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::map::ShardMap;
 use nodenomad_model::wire::{JobRecord, Member};
-use nodenomad_net::trailer::{StopEvidence, TargetVoters};
+use nodenomad_net::wire::{StopEvidence, TargetVoters};
 
 use super::NodeRequestHandler;
 

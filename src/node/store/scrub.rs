@@ -8,7 +8,7 @@ use std::io;
 use std::path::Path;
 
 use nodenomad_machine::disk::Disk;
-use nodenomad_net::trailer::ScrubPosition;
+use nodenomad_net::wire::ScrubPosition;
 use nodenomad_runs::{ReadContext, Run, RunStream};
 
 use super::backend::{BLOCK_BYTES, block_checksum};

@@ -14,7 +14,7 @@ use crate::theme::{MUTED, SELECTED, STRONG};
 use crate::widgets::{LineWriter, pane, sparkline, tail};
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::key::Key;
-use nodenomad_net::trailer::SplitObstacle;
+use nodenomad_net::wire::SplitObstacle;
 use nodenomad_view::humanize::{format_duration, short_count};
 use nodenomad_view::{escape, key_bounds};
 

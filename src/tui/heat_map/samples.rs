@@ -5,8 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use nodenomad_model::wire::ShardRecord;
-use nodenomad_net::trailer::{ShardWork, SplitObstacle};
-use nodenomad_net::wire::MapReply;
+use nodenomad_net::wire::{MapReply, ShardWork, SplitObstacle};
 use nodenomad_view::view_model::ViewModel;
 
 /// Maximum number of samples in the history.

@@ -15,7 +15,7 @@ use crate::theme::TerminalCapabilities;
 use nodenomad_client::StatusDetails;
 use nodenomad_model::key::Key;
 use nodenomad_model::wire::Span;
-use nodenomad_net::trailer::{KeySpace, LoadSplitPoint, ShardWork};
+use nodenomad_net::wire::{KeySpace, LoadSplitPoint, ShardWork};
 use nodenomad_view::view_model::ViewModel;
 
 fn key(name: &str) -> Bytes {

@@ -12,8 +12,7 @@ use crate::app::{Event, Sample};
 use crate::draw::{draw, lines};
 use crate::theme::TerminalCapabilities;
 use nodenomad_client::StatusDetails;
-use nodenomad_net::trailer::{LinkEvidence, NodeEvidence};
-use nodenomad_net::wire::{MapReply, MonitorReply};
+use nodenomad_net::wire::{LinkEvidence, MapReply, MonitorReply, NodeEvidence};
 
 fn down(node: u64) -> LinkEvidence {
     LinkEvidence { node, is_down: true, for_ms: 7000, lost: 14, cause: "no\x1b route".to_owned() }

@@ -3,7 +3,7 @@
 use super::fixtures::{self, healthy};
 use crate::theme::Severity;
 use crate::view_model::ViewModel;
-use nodenomad_net::trailer::WorkerStatus;
+use nodenomad_net::wire::WorkerStatus;
 
 fn texts(model: &ViewModel) -> Vec<(Severity, String)> {
     model.messages.iter().map(|message| (message.state, message.text.clone())).collect()

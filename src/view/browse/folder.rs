@@ -16,7 +16,7 @@ use nodenomad_client::{Client, Error, Row};
 use nodenomad_model::collection::Kind;
 use nodenomad_model::key::{Database, Key, KeyRange};
 use nodenomad_model::time::Timestamp;
-use nodenomad_net::trailer::{CatalogReply, CatalogRequest};
+use nodenomad_net::wire::{CatalogReply, CatalogRequest};
 
 /// After this time, a page of large folders ends early.
 const PAGE_TIME: Duration = Duration::from_millis(100);

@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::state::NodeCondition;
-use nodenomad_net::trailer::NodeEvidence;
+use nodenomad_net::wire::NodeEvidence;
 
 use super::{NodeView, ShardView};
 use crate::humanize::{short_duration, size};

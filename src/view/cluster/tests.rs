@@ -142,7 +142,7 @@ fn outage_is_a_problem_even_if_every_report_looks_healthy() {
 
 /// The observations of three nodes that have run for a minute. `down` lists links that have been down for as long.
 fn observations(down: &[(u64, u64)]) -> Vec<NodeEvidence> {
-    let link = |node: u64| nodenomad_net::trailer::LinkEvidence {
+    let link = |node: u64| nodenomad_net::wire::LinkEvidence {
         node,
         is_down: true,
         for_ms: 60_000,
@@ -198,10 +198,10 @@ fn only_the_leader_can_report_a_voter_as_lagging() {
 fn only_a_failed_address_is_marked() {
     let (map, status) = cluster();
     let mut evidence = observations(&[]);
-    let untested = nodenomad_net::trailer::AddressEvidence::default();
+    let untested = nodenomad_net::wire::AddressEvidence::default();
     evidence[1].address = Some(untested.clone());
     evidence[2].address =
-        Some(nodenomad_net::trailer::AddressEvidence { failure: "why".to_owned(), ..untested });
+        Some(nodenomad_net::wire::AddressEvidence { failure: "why".to_owned(), ..untested });
     let nodes = Cluster::new(&map, &status).with_evidence(&evidence).nodes();
     let failures: Vec<Option<&str>> = nodes.iter().map(|node| node.address_failure.as_deref()).collect();
     assert_eq!(failures, [None, None, Some("why")]);

@@ -7,9 +7,8 @@ use futures_util::future::join_all;
 use nodenomad_client::ClusterMap;
 use nodenomad_model::access::Verb::Operate;
 use nodenomad_model::key::Key;
-use nodenomad_net::trailer::Integrity;
 use nodenomad_net::wire::admin_request::Body;
-use nodenomad_net::wire::{MigrationBegin, ShardMerge, ShardSplit};
+use nodenomad_net::wire::{Integrity, MigrationBegin, ShardMerge, ShardSplit};
 use tokio::time::sleep;
 
 use super::cluster::{Cluster, maintain_views};

@@ -17,7 +17,7 @@ use nodenomad_model::id::ShardId;
 use nodenomad_model::key::KeyRange;
 use nodenomad_model::time::Timestamp;
 use nodenomad_net::rng::Rng;
-use nodenomad_net::trailer::Integrity;
+use nodenomad_net::wire::Integrity;
 use nodenomad_sql::views::{View, ViewQuery};
 use nodenomad_sql::{Parameters, Query, QueryOptions};
 use serde_json::{Value, from_value, json};

@@ -23,9 +23,9 @@ use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::map::{Replica, Shard};
 use nodenomad_model::scrub::{self, Condition, ObservedReplica, Remedy};
 use nodenomad_net::kind;
-use nodenomad_net::trailer::scrub_step::Action;
-use nodenomad_net::trailer::{Integrity, ScrubStep, ScrubStepReply};
 use nodenomad_net::wire::placement_step::Step;
+use nodenomad_net::wire::scrub_step::Action;
+use nodenomad_net::wire::{Integrity, ScrubStep, ScrubStepReply};
 
 use super::{Controller, ControllerRound};
 

@@ -10,8 +10,7 @@ use nodenomad_model::id::NodeId;
 use nodenomad_model::link_merge::{ReplicaStep, STEP_MAX_MS, preparation_limit_ms};
 use nodenomad_model::wire::{JobRecord, MergeJob};
 use nodenomad_net::kind;
-use nodenomad_net::trailer::{LinkReply, LinkRequest};
-use nodenomad_net::wire::PlacementReply;
+use nodenomad_net::wire::{LinkReply, LinkRequest, PlacementReply};
 
 use super::Controller;
 

@@ -20,9 +20,7 @@ use nodenomad_model::time::Timestamp;
 use nodenomad_model::txn::{range_of, span_of};
 use nodenomad_model::wire::{Member, ReplicaRecord, ReplicaRole, ShardRecord, Span};
 use nodenomad_net::kind;
-use nodenomad_net::trailer::{
-    RecoveryCall, RecoveryCallReply, RecoveryPhase, RecoverySurvivor, ShardRecovery,
-};
+use nodenomad_net::wire::{RecoveryCall, RecoveryCallReply, RecoveryPhase, RecoverySurvivor, ShardRecovery};
 
 use super::{Controller, ControllerRound};
 

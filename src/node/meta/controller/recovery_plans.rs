@@ -21,7 +21,7 @@ use nodenomad_model::recovery::{self, LOST_MAX, RecoveryRefusal, SHARDS_MAX, log
 use nodenomad_model::system::{Counter, SystemKey};
 use nodenomad_model::txn::span_of;
 use nodenomad_model::wire::{Member, Owner, ShardRecord, VoterSet};
-use nodenomad_net::trailer::{
+use nodenomad_net::wire::{
     RecoverAction, RecoverReply, RecoverRequest, RecoveryCall, RecoveryFollowUp, RecoveryPhase,
     RecoverySurvivor, ShardRecovery,
 };

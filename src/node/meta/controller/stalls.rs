@@ -15,8 +15,7 @@ use nodenomad_model::stall::repair::{self, AVOIDED_FOR, Planning};
 use nodenomad_model::stall::{self, Sample, Stall, Timer, Transfer};
 use nodenomad_model::system::SystemKey;
 use nodenomad_model::wire::JobRecord;
-use nodenomad_net::trailer::StalledJob;
-use nodenomad_net::wire::PlacementReply;
+use nodenomad_net::wire::{PlacementReply, StalledJob};
 
 use super::{Controller, ControllerRound};
 

@@ -7,8 +7,7 @@ use crate::meta::token_use::{REPORTED_MAX, TokensInUse};
 use nodenomad_model::history_cut::{CutCause, HistoryCut};
 use nodenomad_model::id::NodeId;
 use nodenomad_model::key::KeyRange;
-use nodenomad_net::trailer::NodeEvidence;
-use nodenomad_net::wire::NodeStatus;
+use nodenomad_net::wire::{NodeEvidence, NodeStatus};
 
 use super::{NodeReports, SILENT_AFTER};
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use nodenomad_model::id::NodeId;
-use nodenomad_net::trailer::{CheckFinding, NodeCheck};
+use nodenomad_net::wire::{CheckFinding, NodeCheck};
 
 use super::NodeReports;
 

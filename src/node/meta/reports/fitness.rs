@@ -8,8 +8,7 @@ use crate::disk_space::has_spare_space;
 use nodenomad_model::fitness::NodeHealth;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::state::NodeCondition;
-use nodenomad_net::trailer::NodeEvidence;
-use nodenomad_net::wire::NodeStatus;
+use nodenomad_net::wire::{NodeEvidence, NodeStatus};
 
 use super::NodeReports;
 

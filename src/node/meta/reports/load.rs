@@ -10,7 +10,7 @@ use nodenomad_model::balance::work::{BUSY, Processors, Work};
 use nodenomad_model::balance::{Facts, NodeFacts, Note, ShardFacts};
 use nodenomad_model::id::{NodeId, ReplicaId, ShardId};
 use nodenomad_model::key::Key;
-use nodenomad_net::trailer::{BalanceNote, LoadReport, ShardWork, SplitObstacle};
+use nodenomad_net::wire::{BalanceNote, LoadReport, ShardWork, SplitObstacle};
 
 use super::leaders::LeaderReport;
 use super::load_meter::Reading;

@@ -11,7 +11,7 @@ use crate::replica::Replica;
 use nodenomad_model::balance::split_points::{KEY_MAX_BYTES, Obstacle};
 use nodenomad_model::balance::work::{self, Work};
 use nodenomad_model::id::{ReplicaId, ShardId};
-use nodenomad_net::trailer::{LoadReport, LoadSplitPoint, ProcessorUse, ShardWork, SplitObstacle};
+use nodenomad_net::wire::{LoadReport, LoadSplitPoint, ProcessorUse, ShardWork, SplitObstacle};
 
 /// A report averages at least this period.
 pub const LOAD_WINDOW: Duration = Duration::from_millis(3500);

@@ -50,9 +50,8 @@ use nodenomad_model::placement::Liveness;
 use nodenomad_model::state::{NodeCondition, ReplicaState};
 use nodenomad_net::identity::Validity;
 use nodenomad_net::kind;
-use nodenomad_net::trailer::{self, LoadReport, NodeEvidence, WorkerStatus};
 use nodenomad_net::transport::Class;
-use nodenomad_net::wire::{self, Link, NodeStatus};
+use nodenomad_net::wire::{self, Link, LoadReport, NodeEvidence, NodeStatus, WorkerStatus};
 
 use super::addresses::AddressBook;
 use super::token_use::TokensInUse;
@@ -134,8 +133,8 @@ struct ReceivedReports {
     nodes: BTreeMap<NodeId, (Instant, Arc<NodeStatus>)>,
     workers: BTreeMap<NodeId, Vec<WorkerStatus>>,
     evidence: BTreeMap<NodeId, NodeEvidence>,
-    stalled_jobs: Vec<trailer::StalledJob>,
-    shard_jobs: Vec<trailer::ShardJob>,
+    stalled_jobs: Vec<wire::StalledJob>,
+    shard_jobs: Vec<wire::ShardJob>,
     loads: BTreeMap<NodeId, LoadReport>,
     balance_notes: Vec<Note>,
     traffic: TrafficStats,

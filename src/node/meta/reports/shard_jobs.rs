@@ -10,7 +10,7 @@ use nodenomad_model::job::JobReason;
 use nodenomad_model::job_summary;
 use nodenomad_model::map::ShardMap;
 use nodenomad_model::wire::JobRecord;
-use nodenomad_net::trailer::ShardJob;
+use nodenomad_net::wire::ShardJob;
 
 use super::NodeReports;
 

@@ -1,6 +1,6 @@
 //! The stalled jobs, which are among the observations of the meta leader.
 
-use nodenomad_net::trailer::StalledJob;
+use nodenomad_net::wire::StalledJob;
 
 use super::NodeReports;
 

@@ -8,8 +8,7 @@ use std::time::Duration;
 use crate::store::StoreStats;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::wording::counted;
-use nodenomad_net::trailer::{WorkerState, WorkerStatus};
-use nodenomad_net::wire::NodeStatus;
+use nodenomad_net::wire::{NodeStatus, WorkerState, WorkerStatus};
 
 use super::NodeReports;
 

@@ -15,7 +15,7 @@ use nodenomad_model::wire::entry::Kind;
 use nodenomad_net::error_chain::one_line;
 use nodenomad_net::fault::{Point, fault};
 use nodenomad_net::planted_bug::{Bug, planted};
-use nodenomad_net::trailer::LinkRequest;
+use nodenomad_net::wire::LinkRequest;
 
 use super::Replica;
 use super::cleanup::flush_for_merge;

@@ -13,7 +13,7 @@ use super::merges::half;
 use super::*;
 use nodenomad_machine::disk::Disk;
 use nodenomad_net::fault::ExtraBug;
-use nodenomad_net::trailer::ScrubPosition;
+use nodenomad_net::wire::ScrubPosition;
 
 const ROWS: usize = 20;
 

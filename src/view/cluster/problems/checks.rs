@@ -5,7 +5,7 @@
 //! rotation.
 
 use nodenomad_model::id::NodeId;
-use nodenomad_net::trailer::{CheckFinding, NodeCheck, NodeEvidence};
+use nodenomad_net::wire::{CheckFinding, NodeCheck, NodeEvidence};
 
 use super::{Problem, ProblemKind, Subject};
 use crate::escape;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use nodenomad_model::id::{NodeId, ShardId};
 use nodenomad_model::wording::counted;
-use nodenomad_net::trailer::{DamageMark, Integrity, NodeEvidence};
+use nodenomad_net::wire::{DamageMark, Integrity, NodeEvidence};
 
 use super::{Evidence, Problem, ProblemKind, Subject};
 use crate::cluster::ShardView;
@@ -131,7 +131,7 @@ fn names(shards: &BTreeSet<u64>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use nodenomad_net::trailer::ScrubAge;
+    use nodenomad_net::wire::ScrubAge;
 
     #[test]
     fn a_scrub_is_overdue_after_twice_the_interval() {

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use nodenomad_model::id::NodeId;
 use nodenomad_model::state::{NodeCondition, ReplicaState};
 use nodenomad_model::wording::counted;
-use nodenomad_net::trailer::{AddressEvidence, LinkEvidence, NodeEvidence};
+use nodenomad_net::wire::{AddressEvidence, LinkEvidence, NodeEvidence};
 
 use super::{Evidence, Problem, ProblemKind, Subject};
 use crate::cluster::{NodeView, ShardView};

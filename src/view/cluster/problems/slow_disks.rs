@@ -1,7 +1,7 @@
 //! Disks that are very slow, or much slower than another node's. Each node checks its own disk.
 
 use nodenomad_model::id::NodeId;
-use nodenomad_net::trailer::NodeEvidence;
+use nodenomad_net::wire::NodeEvidence;
 
 use super::{Evidence, Problem, ProblemKind, Subject};
 use crate::message::{HealthMessage, Topic};

@@ -1,7 +1,7 @@
 //! Shard jobs that make no progress. Only the meta leader observes them.
 
 use nodenomad_model::id::{NodeId, ShardId};
-use nodenomad_net::trailer::StalledJob;
+use nodenomad_net::wire::StalledJob;
 
 use super::{Evidence, Problem, ProblemKind, Subject};
 use crate::cluster::NodeView;

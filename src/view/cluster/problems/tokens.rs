@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use nodenomad_net::trailer::{ExpiringToken, NodeEvidence};
+use nodenomad_net::wire::{ExpiringToken, NodeEvidence};
 
 use crate::humanize::short_duration;
 use crate::message::{HealthMessage, Topic};

@@ -24,8 +24,8 @@ use nodenomad_model::wire::{NodeRecord, ReplicaRecord, ReplicaRole, RoleRecord, 
 use nodenomad_net::exec::Exec;
 use nodenomad_net::identity::Secrets;
 use nodenomad_net::rng::Rng;
-use nodenomad_net::trailer::{self, CatalogRequest, ScrubRequest};
 use nodenomad_net::transport::{self, sim::SimNet};
+use nodenomad_net::wire::{CatalogRequest, ScrubRequest};
 
 fn founder() -> Member {
     Member {
@@ -195,8 +195,8 @@ async fn monitor_receives_only_the_sampled_keys_that_its_user_may_read() {
         set_record(handler, enforcement_record()).await;
         let report = |keys: [Bytes; 4]| {
             let split_points =
-                keys.map(|key| trailer::LoadSplitPoint { key, below: 0.5, ..Default::default() }).to_vec();
-            vec![trailer::ShardWork { split_points, ..Default::default() }]
+                keys.map(|key| wire::LoadSplitPoint { key, below: 0.5, ..Default::default() }).to_vec();
+            vec![wire::ShardWork { split_points, ..Default::default() }]
         };
         let mut sampled = report([key("a"), key("ap"), key("z"), Key::FIRST_HIDDEN.sibling(b"x").to_bytes()]);
         sampled[0].split_points[1].sampled_key = key("app/x");

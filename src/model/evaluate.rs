@@ -28,6 +28,9 @@
 //!   `model::job::merge::tests::takeover_preserves_read_guarantees`.
 //! - The shard's version never decreases, and an entry with a lower version changes nothing: guarded by
 //!   `tests::shard_version_never_decreases`.
+//! - An entry keeps the effect that it had in the release that wrote it: guarded by
+//!   `node::store::tests::old_logs::every_starting_position_gives_the_recorded_digest`,
+//!   `node::store::tests::old_logs::each_entry_gives_its_recorded_digest`.
 //! - An entry with an unsupported version stops the replica: guarded by
 //!   `tests::entry_with_unsupported_version_stops_the_replica`.
 //! - All replicas reach the same state, regardless of what each has flushed: guarded by

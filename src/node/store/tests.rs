@@ -17,6 +17,7 @@ mod large_values;
 mod links;
 mod merges;
 mod model;
+mod old_logs;
 mod partitions;
 mod ram_disk;
 mod read_costs;

@@ -312,14 +312,13 @@ impl Flusher {
     /// parked.
     async fn park(&self) -> Result<bool, StoreError> {
         let start = Instant::now();
-        let unread = if fault(Point::EarlyPark) { Duration::ZERO } else { PARK_INTERVAL };
         for replica in
             self.shards.all().iter().filter(|one| one.group.is_asleep() && one.store.is_file_complete())
         {
             if start.elapsed() >= PARK_TIME_MAX || self.memory.is_flush_due() {
                 return Ok(false);
             }
-            if let Err(error) = replica.park(unread).await
+            if let Err(error) = replica.park().await
                 && is_fatal(&error)
             {
                 return Err(error);

@@ -251,7 +251,7 @@ fn waiting_writer_gets_a_new_leader_for_a_hibernating_group() {
             let client = start_hibernating(&world).await;
             if is_parked {
                 for n in 0..3 {
-                    world.replica(n, SHARD).unwrap().park(Duration::ZERO).await.unwrap();
+                    world.replica(n, SHARD).unwrap().park().await.unwrap();
                 }
             }
             world.machine(0).crash();

@@ -45,7 +45,7 @@ async fn wait_until_all_hibernate(world: &World) {
     world.until("all shards hibernate", HIBERNATE_LIMIT, all).await;
     if world.rng.between(0, 2) == 0 {
         for replica in user_replicas(world) {
-            replica.park(Duration::ZERO).await.unwrap();
+            replica.park().await.unwrap();
         }
     }
 }

@@ -322,7 +322,7 @@ async fn park(world: &World, shard: ShardId) {
         for n in 0..3 {
             let replica = world.replica(n, shard).unwrap();
             replica.purge_log().await;
-            replica.park(Duration::ZERO).await.unwrap();
+            replica.park().await.unwrap();
         }
         is_parked(world, shard)
     };

@@ -173,8 +173,6 @@ pub struct Replica {
     /// The last term in which a read met damage on this leader, and when the first one did.
     pub(crate) first_failed_read: Mutex<Option<(u64, Instant)>>,
     cleanup: Arc<CleanupState>,
-    /// The operation count last seen during sleep, and when that value was first seen.
-    last_activity: Mutex<Option<(u64, Instant)>>,
     /// When a leader last checked this replica's vote for a read.
     vote_checked_at: Mutex<Option<Instant>>,
     /// Transactions that were still undecided when their status was queried, each with the timestamp up to
@@ -338,7 +336,6 @@ impl Replica {
             must_close: AtomicBool::new(false),
             first_failed_read: Mutex::default(),
             cleanup: Arc::default(),
-            last_activity: Mutex::default(),
             vote_checked_at: Mutex::default(),
             undecided: Mutex::default(),
             resolved_timestamp: AtomicU64::new(0),

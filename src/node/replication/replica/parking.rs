@@ -1,17 +1,13 @@
 //! Releases the resources of a sleeping replica: its log, openraft's queues, and the cached pages of its
-//! file.
+//! manifest.
 //!
 //! | resource | released once | reacquired |
 //! |---|---|---|
 //! | the log, except its last entry | it is flushed to the shard file | never |
 //! | the Raft core ([`crate::raft::group`]) | the log is purged | when the group wakes |
-//! | the cached pages of the file | the core is parked and there were no reads for a while | by the next read or flush |
+//! | the cached pages of the manifest | the core is parked | by the next flush or compaction |
 //!
 //! The next request takes a few milliseconds longer. The flusher decides when to release these resources.
-
-use std::time::Duration;
-
-use tokio::time::Instant;
 
 use crate::raft::retention::MatchIndexes;
 use nodenomad_model::id::NodeId;
@@ -77,12 +73,11 @@ impl Replica {
         log.purged.is_none_or(|purged| purged.index < index).then_some(index)
     }
 
-    /// Releases the replica's memory if it is asleep and has no work left. Also closes its file if there were
-    /// no reads for `unread`.
+    /// Releases the replica's memory if it is asleep and has no work left. Also closes its manifest's file.
     ///
     /// # Errors
     /// The same as for [`nodenomad_store::Store::close_if_idle`].
-    pub async fn park(&self, unread: Duration) -> Result<(), StoreError> {
+    pub async fn park(&self) -> Result<(), StoreError> {
         let log = self.log.state();
         // A leader with an empty log could not probe its followers, and would send them snapshots instead.
         let can_probe = !self.group.leadership().here || log.last != log.purged;
@@ -90,21 +85,10 @@ impl Replica {
         if is_done {
             self.group.park().await;
         }
-        if self.group.is_parked() && self.is_unread_for(unread) {
+        if self.group.is_parked() {
             let group = self.group.clone();
             self.store.close_if_idle(move || group.is_parked()).await?;
         }
         Ok(())
-    }
-
-    /// Returns true if there were no requests for `limit`, counted from the first check. Reads can occur
-    /// while the group sleeps.
-    fn is_unread_for(&self, limit: Duration) -> bool {
-        let operations = self.counts.operations();
-        let mut last = self.last_activity.lock();
-        if last.is_none_or(|(before, _)| before != operations) {
-            *last = Some((operations, Instant::now()));
-        }
-        last.is_some_and(|(_, since)| since.elapsed() >= limit)
     }
 }
